@@ -12,14 +12,16 @@ use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 
 use super::file::{self, Format};
-use super::origin::Origin;
+use super::origin::{Origin, Unready};
 use super::safe_point::SafePoint;
-use super::source::Source;
+use super::source::{Source, is_snapshot_broken};
 use super::{Cluster, Record, Selection};
 use crate::output::Output;
 
 /// How long a killed export delays GC.
 const SAFE_POINT_TTL: Duration = Duration::from_secs(600);
+/// An export takes a new snapshot if a break in history makes its snapshot unreadable before it has written a record.
+const SNAPSHOTS_MAX: usize = 4;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -61,7 +63,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     let cluster = Cluster::from_args(global, args.selection.txn).await?;
     let origin = Origin::new(&cluster, &range).await?;
     let mut source = Source::new(&cluster, args.selection.ttl).await?;
-    source.ts = origin.snapshot().await?.ts;
+    let was_complete = warn_if_incomplete(&origin).await?;
     let mut destination = if is_stdout {
         Destination::stdout()?
     } else {
@@ -71,16 +73,29 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
 
     // A progress bar would mix with data that goes to the terminal.
     let label = (!is_stdout || !io::stdout().is_terminal()).then_some("export");
-    let write = async |records: &[Record]| {
-        let text = file::print(records, format, global.hex);
-        destination.write(&text).await.map_err(failed)
+    let (mut snapshots, mut has_written) = (1, false);
+    let totals = loop {
+        let write = async |records: &[Record]| {
+            has_written = true;
+            let text = file::print(records, format, global.hex);
+            destination.write(&text).await.map_err(failed)
+        };
+        let safe_point = SafePoint::new(&source, "export", SAFE_POINT_TTL);
+        let outcome = safe_point.hold(source.copy(label, range.clone(), write)).await;
+        safe_point.release().await;
+        match outcome {
+            Err(error) if is_snapshot_broken(&error) && !has_written && snapshots < SNAPSHOTS_MAX => snapshots += 1,
+            outcome => break outcome?,
+        }
+        source.ts = cluster.pd().timestamp().await?;
     };
-    let safe_point = SafePoint::new(&source, "export", SAFE_POINT_TTL);
-    let outcome = safe_point.hold(source.copy(label, range, write)).await;
-    safe_point.release().await;
-    let totals = outcome?;
-    let checked = origin.check_since(source.ts).await;
-    checked.context("the exported data may be wrong; repeat the command")?;
+    if was_complete {
+        match origin.check_since(source.ts).await {
+            // The stores reject the reads of a snapshot that has changed, unless they are of release 0.3.0.
+            Err(error) if args.selection.txn => eprintln!("warning: the export may be incomplete: {error:#}"),
+            checked => checked.context("the exported data may be wrong; repeat the command")?,
+        }
+    }
     destination.finish(args.yes).await.map_err(failed)?;
 
     if totals.pairs == 0 && !out.is_json() {
@@ -94,6 +109,19 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
         out.card(summary)?
     }
     Ok(true)
+}
+
+/// Returns true if there was nothing to warn about. An export is also how an operator saves what is left, so it does not fail.
+async fn warn_if_incomplete(origin: &Origin) -> anyhow::Result<bool> {
+    match origin.snapshot().await {
+        Ok(snapshot) if !snapshot.is_recovery_point => return Ok(true),
+        Ok(_) => eprintln!(
+            "warning: the keys are a standby, so the export may hold part of a transaction; use `ferrite ctl backup create`"
+        ),
+        Err(error) if error.is::<Unready>() => eprintln!("warning: the export may be incomplete: {error}"),
+        Err(error) => return Err(error),
+    }
+    Ok(false)
 }
 
 /// Writes on another thread, so that a slow pipe does not block the renewal of the safe point.

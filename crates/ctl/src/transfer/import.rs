@@ -7,12 +7,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use backup::job::Connections;
-use base::{ByteSize, MonoTime, codec};
+use backup::Coverage;
+use backup::job::{Connections, Selection, breaks};
+use base::{ByteSize, KeyRange, MonoTime, codec};
 use futures::future::join_all;
+use storage::ApiVersion;
 use tokio::sync::mpsc;
 
 use super::file::{Encoding, Format, ReadOptions, Reader};
+use super::standby::key_set::KeySet;
 use super::{Chunk, Cluster, Record, Totals, target};
 use crate::output::Output;
 use crate::progress::Progress;
@@ -81,6 +84,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
                 .get_or_insert("API V1 does not support TTL: remove it, or create the cluster with --api-version v1ttl or v2");
         }
         if input.extent.is_some() {
+            input.checks.fenced = fenced_ranges(&cluster).await;
             input
                 .read(None, &mut Totals::default())
                 .await
@@ -100,8 +104,22 @@ async fn entry_max(cluster: &Cluster) -> anyhow::Result<Option<ByteSize>> {
     Ok(limits.iter().flatten().map(|limits| ByteSize(limits.entry_bytes_max)).min())
 }
 
+/// Returns none if the caller may not list them, or a region is unavailable. The stores reject fenced writes in any case.
+async fn fenced_ranges(cluster: &Cluster) -> KeySet {
+    let span = Selection::client_span(cluster.keyspace_id, &KeyRange::default(), cluster.is_txn());
+    let (connections, spans) = (Connections::new(cluster.pd()), [span]);
+    let listed = tokio::time::timeout(LIMIT_TIMEOUT, Box::pin(breaks::list(&connections, &spans))).await;
+    let fences = listed.ok().and_then(Result::ok).unwrap_or_default().fences;
+    let api = cluster.keyspace_id.map_or(ApiVersion::V1, |_| ApiVersion::V2);
+    let mut fenced = KeySet::default();
+    for fence in fences {
+        fenced.insert(&Coverage::of(api, &[fence.span]).range);
+    }
+    fenced
+}
+
 /// What the target requires of a record.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct Checks {
     /// Why records must not have a TTL.
     ttl_error: Option<&'static str>,
@@ -111,10 +129,16 @@ struct Checks {
     is_encoded: bool,
     /// Raw values are stored with an expiry.
     has_expiry: bool,
+    /// The user keys of standbys.
+    fenced: KeySet,
 }
 
 impl Checks {
     fn check(&self, record: &Record) -> anyhow::Result<()> {
+        ensure!(
+            !self.fenced.contains(&record.key),
+            "the key belongs to a standby; run `ferrite ctl promote` first"
+        );
         if let (Some(_), Some(error)) = (record.ttl, self.ttl_error) {
             bail!("{error}");
         }
@@ -174,7 +198,7 @@ impl Input {
     /// Reads all records, and writes them if there is a `cluster`. `totals` is updated even after a failure.
     async fn read(&mut self, cluster: Option<&Cluster>, totals: &mut Totals) -> anyhow::Result<()> {
         let file = self.rewind().map_err(|error| anyhow!("cannot read {}: {error}", self.name))?;
-        let (options, checks) = (self.options.clone(), self.checks);
+        let (options, checks) = (self.options.clone(), self.checks.clone());
         let (sender, mut chunks) = mpsc::channel(1);
         let parser = base::thread::spawn("ctl-import", move || parse(Reader::new(file, options)?, checks, &sender));
 

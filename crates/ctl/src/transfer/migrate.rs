@@ -9,13 +9,13 @@ use backup::Progress;
 use backup::job::Connections;
 use backup::job::lease::{Describe, Lease};
 use base::{MonoTime, Ts};
-use client::{AbortKind, ClientOptions, KeyRange};
+use client::{ClientOptions, KeyRange};
 use futures::TryStreamExt;
 
 use super::checkpoint::{Checkpoint, Job};
 use super::origin::Origin;
 use super::safe_point::SafePoint;
-use super::source::Source;
+use super::source::{Source, is_snapshot_broken};
 use super::standby::{self, Route};
 use super::verify::Comparison;
 use super::{Cluster, Record, Selection, Totals, TtlPolicy, target, verify};
@@ -272,10 +272,6 @@ async fn migrate(
         snapshot_ts: source.ts,
         resumed,
     })
-}
-
-fn is_snapshot_broken(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<client::Error>().and_then(client::Error::abort_kind) == Some(AbortKind::BrokenHistory)
 }
 
 async fn connect_source(args: &MigrateArgs, deadline: Duration) -> anyhow::Result<Cluster> {

@@ -3,7 +3,7 @@
 use anyhow::bail;
 use base::Ts;
 use bytes::Bytes;
-use client::{KeyRange, Pair, ScanOptions, Ttl};
+use client::{AbortKind, KeyRange, Pair, ScanOptions, Ttl};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 
@@ -106,6 +106,11 @@ impl Source<'_> {
         }
         Ok(live)
     }
+}
+
+/// Returns true if a read has failed because a break in history has made its snapshot unreadable.
+pub(super) fn is_snapshot_broken(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<client::Error>().and_then(client::Error::abort_kind) == Some(AbortKind::BrokenHistory)
 }
 
 /// Decides whether to request TTLs. Probing is not an option: TiKV panics on a TTL request unless TTLs are enabled.

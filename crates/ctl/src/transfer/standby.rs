@@ -24,7 +24,7 @@ pub mod compare;
 pub(super) mod damage;
 mod fence;
 pub mod follow;
-mod key_set;
+pub(super) mod key_set;
 pub mod promote;
 mod source_clock;
 mod undo;

@@ -31,6 +31,12 @@ async fn must_both_catch_up(standby: &Clients, primary: &Clients) {
     .await;
 }
 
+/// Expects an export to succeed with a warning.
+#[track_caller]
+fn export_must_warn(cluster: &Cluster, args: &[&str], warning: &str) {
+    must_fail(cluster, &[&["export"], args].concat(), 0, warning);
+}
+
 /// Returns clients that write with the tokens of the cluster's latest followers.
 async fn as_follower(target: &Cluster) -> Clients {
     let clients = Clients::of(target).await;

@@ -90,7 +90,8 @@ pub(in crate::transfer) async fn run(out: &mut Output<impl Write>, args: &Migrat
             "TiKV's raw data cannot be followed; stop its writers, and migrate without --follow"
         );
         eprintln!(
-            "warning: TiKV's feed omits some changes, such as range deletions, so this command compares all data when it stops"
+            "warning: TiKV's feed omits range deletions, ingestions, rows that TiDB rewrites for DDL, and some changes of keys \
+             that start with `r`, so this command compares all data when it stops"
         );
     }
     let (connections, stop) = (Connections::new(route.to.pd()), Stop::default());

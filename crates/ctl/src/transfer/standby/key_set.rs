@@ -3,8 +3,8 @@
 use client::KeyRange;
 
 /// The ranges ascend, and neither overlap nor touch.
-#[derive(Debug, Default)]
-pub(super) struct KeySet(Vec<KeyRange>);
+#[derive(Clone, Debug, Default)]
+pub(in crate::transfer) struct KeySet(Vec<KeyRange>);
 
 impl KeySet {
     pub fn is_empty(&self) -> bool {

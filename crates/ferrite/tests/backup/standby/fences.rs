@@ -24,6 +24,10 @@ async fn only_the_follower_writes_before_the_promotion_and_only_applications_aft
         must_stop(follower);
     }
     assert_eq!(rejections(&standby, "b").await, [Some(AbortKind::Fenced); 2]);
+    let directory = Backups::new();
+    let file = directory.at("pairs.csv");
+    std::fs::write(&file, "key,value\nb,1\n").unwrap();
+    must_fail(&target, &["import", &file, "--txn"], 2, "nothing was imported");
 
     let (late, before) = (as_follower(&target).await, standby.txn.timestamp().await.unwrap());
     assert_eq!(column(&target, &["promote", "--yes"], "compared"), [false, false]);
@@ -61,7 +65,7 @@ async fn a_fence_without_a_job_is_taken_over_or_lifted_only_on_request() {
         assert!(lease::forget(&connections, &job).await.unwrap());
     }
     must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
-    must_fail(&target, &["export", "--txn"], 2, "--as-is");
+    export_must_warn(&target, &["--txn"], "--as-is");
     must_fail(&target, &["promote", "--yes"], 2, "--as-is");
     must_fail(&target, &["promote", "--as-is"], 2, "pass --yes");
     assert_eq!(rejections(&standby, "b").await, [None, Some(AbortKind::Fenced)]);

@@ -40,14 +40,13 @@ async fn nothing_copies_an_unfinished_restore_whether_or_not_it_records_a_break(
             primary.raw.delete_range("a".."b").await?;
             primary.commit(&[("a", None)]).await;
             let deleted = primary.txn.timestamp().await?;
-            must_fail(&source, &["export", "--txn"], 2, "is unfinished");
-            must_fail(&source, &["export"], 2, "is unfinished");
+            export_must_warn(&source, &["--txn"], "is unfinished");
+            export_must_warn(&source, &[], "is unfinished");
             // The second wait outlasts the confirmation of a point.
             must_read_feed(&standby, &primary).await;
             let jobs = must_read_feed(&standby, &primary).await;
             assert!(jobs.iter().all(|job| Ts(job.recoverable_ts) < deleted), "{jobs:?}");
             assert_eq!(standby.raw_pairs().await, pairs(&[("a", old)]));
-            assert_eq!(column(&target, &["export", "--txn"], "value"), [old]);
             primary.put_both("a", new).await;
             breaks::end(&connections, &spans, began).await
         });
@@ -82,9 +81,9 @@ async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
     }
 
     diverge_and_recover(&standby).await;
-    for command in [&["promote", "--yes"][..], &["export", "--txn"], &["export"]] {
-        must_fail(&target, command, 2, "an unsafe recovery");
-    }
+    must_fail(&target, &["promote", "--yes"], 2, "an unsafe recovery");
+    export_must_warn(&target, &["--txn"], "an unsafe recovery");
+    export_must_warn(&target, &[], "an unsafe recovery");
     let followers = follow_both(&target, &source);
     must_both_catch_up(&standby, &primary).await;
     for follower in followers {
