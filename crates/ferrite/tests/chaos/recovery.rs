@@ -114,7 +114,7 @@ fn explore(seed: u64) -> Vec<String> {
 impl Campaign {
     /// Runs one world after another. Reports the failures, and returns their seeds and steps.
     fn run_worlds(&self, thread: u64) -> Vec<(u64, Vec<Step>)> {
-        let (mut random, mut found) = (StdRng::seed_from_u64(self.seed << 8 | thread), Vec::new());
+        let (mut random, mut found) = (StdRng::seed_from_u64((self.seed << 8) | thread), Vec::new());
         while !self.is_over() {
             let seed = u64::from(random.random::<u32>());
             let next = |world: &World, done: &[Step]| {

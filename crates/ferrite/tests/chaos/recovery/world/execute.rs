@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::{MonoTime, Ts};
+use proto::ferrite_backup::Job;
+use proto::jobs::RESTORE;
 use serde_json::Value;
 
 use super::World;
@@ -18,6 +20,7 @@ const REPETITIONS_MAX: u32 = 3;
 const REPETITION_PAUSE: Duration = Duration::from_secs(1);
 /// Long enough for a follower to store a new recovery point.
 const TOOLS_KILL_PAUSE: Duration = Duration::from_secs(4);
+const TO_LATEST: &str = "--to-time latest";
 /// Errors that ask the operator to wait, mostly for the lease of a killed process.
 const WAITS: [&str; 5] = [
     "is running on the same keys",
@@ -54,6 +57,11 @@ impl World {
     pub(super) fn execute(&mut self, on: On, line: &str, expect: Expect, done: Option<&str>) -> Result<Option<Vec<Value>>> {
         let (mut line, deadline) = (line.to_owned(), MonoTime::now() + TIMEOUT);
         let (mut was_interrupted, mut repetitions) = (false, 0);
+        let earlier_restore = if line.contains(TO_LATEST) {
+            self.last_restore()?
+        } else {
+            None
+        };
         loop {
             let had_kill = self.kill.is_some();
             let outcome = self.attempt(on, &line)?;
@@ -73,11 +81,14 @@ impl World {
                 return Ok(None);
             }
             repetitions += u32::from(!must_wait);
-            // `latest` moves, so an interrupted restore of it names the time at which to resume.
-            if let Some(ts) = suggested_time(&outcome.stderr) {
-                line = line.replace("--to-time latest", &format!("--to-time {ts}"));
-            }
             pause(REPETITION_PAUSE);
+            // `latest` moves. An unfinished restore of it names the time at which to resume, and a finished one records its time.
+            if line.contains(TO_LATEST) {
+                let finished = self.last_restore()?.filter(|job| Some(job) != earlier_restore.as_ref());
+                if let Some(ts) = suggested_time(&outcome.stderr).or(finished.map(|job| job.snapshot_ts)) {
+                    line = line.replace(TO_LATEST, &format!("--to-time {ts}"));
+                }
+            }
         }
     }
 
@@ -141,6 +152,11 @@ impl World {
             Victim::Spare => crash(&mut self.spare)?,
         }
         Ok(())
+    }
+
+    /// Returns the primary's latest successful restore.
+    fn last_restore(&self) -> Result<Option<Job>> {
+        Ok(self.primary.jobs()?.succeeded.into_iter().find(|job| job.kind == RESTORE))
     }
 
     fn site(&self, on: On) -> &Site {

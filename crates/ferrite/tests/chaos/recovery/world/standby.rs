@@ -141,7 +141,12 @@ impl World {
 
     /// Forgets a stopped standby, and the promotions that would reject a new one.
     fn forget_jobs_of_spare(&mut self) -> Result<()> {
-        let jobs = self.spare.jobs()?;
+        // A killed follower counts as running, and not as unfinished, until its lease expires.
+        let jobs = retry("no standby is running", || {
+            let jobs = self.spare.jobs()?;
+            ensure!(jobs.running.iter().all(|job| job.kind != STANDBY), "{:?}", jobs.running);
+            Ok(jobs)
+        })?;
         let standbys = jobs.unfinished.iter().filter(|job| job.kind == STANDBY);
         for job in standbys.chain(jobs.succeeded.iter().filter(|job| job.kind == PROMOTE)) {
             let line = format!("job forget {} --yes", job.id);
