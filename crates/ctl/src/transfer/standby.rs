@@ -76,6 +76,13 @@ pub(super) fn latest_checkpoint<'j>(jobs: impl IntoIterator<Item = &'j Job>, spa
     (!checkpoint.id.is_empty()).then_some(checkpoint)
 }
 
+/// Lists the jobs, without the commands that have only just started. The records of their predecessors still have the state.
+async fn begun_jobs(cluster: &backup::job::Connections) -> backup::Result<proto::jobs::Jobs> {
+    let mut jobs = backup::job::lease::list(cluster).await?;
+    jobs.running.retain(|job| !job.checkpoint.is_empty());
+    Ok(jobs)
+}
+
 pub(super) fn is_standby(job: &Job) -> bool {
     [proto::jobs::STANDBY, proto::jobs::PROMOTE].contains(&job.kind.as_str())
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use backup::job::Connections;
-use backup::job::lease::{self, Lease};
+use backup::job::lease::Lease;
 use base::Ts;
 use proto::ferrite_backup::StandbyCheckpoint;
 use proto::jobs::STANDBY;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Route, invalidate, point_fields, safe_point_name, set_state};
+use super::{Route, begun_jobs, invalidate, point_fields, safe_point_name, set_state};
 use crate::output::Output;
 use crate::text::excerpt;
 use crate::transfer::migrate::JobError;
@@ -24,7 +24,7 @@ const SAFE_POINT_TTL: Duration = Duration::from_secs(600);
 
 /// Returns true if the two snapshots of the recovery point are equal. Raw data is compared as it is now.
 pub(in crate::transfer) async fn run(out: &mut Output<impl Write>, route: &Route<'_>) -> Result<bool> {
-    let jobs = lease::list(&Connections::new(route.to.pd())).await?;
+    let jobs = begun_jobs(&Connections::new(route.to.pd())).await?;
     let state = route
         .find_checkpoint(jobs.running.iter().chain(&jobs.unfinished).chain(&jobs.succeeded))
         .filter(|state| state.source_ts > 0)

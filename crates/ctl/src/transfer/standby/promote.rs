@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use backup::Coverage;
 use backup::job::breaks::{self, Break, Cause, History};
-use backup::job::lease::{self, Lease};
+use backup::job::lease::Lease;
 use backup::job::{barrier, raise_tso};
 use base::Ts;
 use client::{Api, ClientOptions, KeyRange, Keyspace};
@@ -18,7 +18,7 @@ use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
 use proto::jobs::{PROMOTE, STANDBY};
 
 use super::damage::{checked_ts, find_damage};
-use super::{fence, is_standby, latest_checkpoint, point_fields, safe_point_name, span_fields, undo, unlisted};
+use super::{begun_jobs, fence, is_standby, latest_checkpoint, point_fields, safe_point_name, span_fields, undo, unlisted};
 use crate::output::{Field, Output};
 use crate::transfer::Cluster;
 use crate::transfer::migrate::JobError;
@@ -90,7 +90,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
 
 /// Returns the standbys of the jobs with these IDs, or all of them if there is no ID.
 async fn select(cluster: &backup::job::Cluster, ids: &[String]) -> Result<Vec<(Span, StandbyCheckpoint)>> {
-    let jobs = lease::list(cluster).await?;
+    let jobs = begun_jobs(cluster).await?;
     let mut jobs = [jobs.running, jobs.unfinished].concat();
     jobs.retain(|job| is_standby(job) && (ids.is_empty() || ids.contains(&job.id)));
     if let Some(id) = ids.iter().find(|id| jobs.iter().all(|job| job.id != **id)) {
