@@ -130,8 +130,13 @@ async fn crash(cluster: &Cluster, command: Background) {
 }
 
 /// Stores the record of a flashback of all keys that was killed right after its checks, which need every region.
-async fn record_first_check(cluster: &Cluster, clients: &Clients, to_ts: Ts) {
-    let (start_ts, commit_ts) = (clients.now().await.0, 0);
+async fn record_first_check(cluster: &Cluster, clients: &Clients, to_ts: Ts) -> Ts {
+    let start_ts = clients.now().await;
+    record(cluster, to_ts, start_ts, Ts(0)).await;
+    start_ts
+}
+
+async fn record(cluster: &Cluster, to_ts: Ts, Ts(start_ts): Ts, Ts(commit_ts): Ts) {
     let job = Job {
         id: start_ts.to_string(),
         kind: proto::jobs::FLASHBACK.to_owned(),
@@ -288,7 +293,7 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
     assert!(clients.txn_pairs().await == new && !has_barrier(&cluster));
 
     // The first phase is interrupted together with PD.
-    record_first_check(&cluster, &clients, to_ts).await;
+    let start_ts = record_first_check(&cluster, &clients, to_ts).await;
     cluster.nodes[z].kill();
     let command = Background::ctl(&cluster, &flashback);
     clients.wait_until_closed("a", true).await;
@@ -320,6 +325,11 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
     let reopened = version().await + 2;
     cluster.nodes[a].kill();
     restart(&mut cluster, z);
+    clients.wait_until_closed("z", true).await;
+    crash(&cluster, command).await;
+    // The second check needs both regions, so its result is stored here.
+    record(&cluster, to_ts, start_ts, clients.now().await).await;
+    let command = Background::ctl(&cluster, &flashback);
     wait_until("the second region to be reverted", async || version().await == reopened).await;
     crash(&cluster, command).await;
     restart(&mut cluster, a);

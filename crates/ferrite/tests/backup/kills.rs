@@ -16,7 +16,13 @@ async fn a_restore_continues_when_a_killed_store_returns() {
     target.must_be_replicated();
     let restored = Clients::of(&target).await;
     let restore = Background::ctl(&target, &["restore", "--from", &backup]);
-    wait_until("the first ingestion", async || !restored.txn_pairs().await.is_empty()).await;
+    // A scan fails if an ingestion overtakes it.
+    let has_pairs = async || {
+        let snapshot = restored.txn.snapshot(restored.txn.timestamp().await.unwrap());
+        let first = std::pin::pin!(snapshot.scan(.., ScanOptions::default())).try_next().await;
+        matches!(first, Ok(Some(_)))
+    };
+    wait_until("the first ingestion", has_pairs).await;
     let victim = target.stores()[0];
     target.nodes[victim].kill();
     target.nodes[victim].start();

@@ -208,7 +208,7 @@ async fn a_follower_survives_the_loss_of_pd_and_times_follow_the_clock() {
     assert!(causes(&source, &url, "gap").contains(&"a recovery of PD".into()));
     must_succeed(
         &target,
-        &restore(&url, &before_mistake.to_string(), &["--start", "new", "--end", "other"]),
+        &restore(&url, &before_mistake.to_string(), &["--start", "new", "--end", "old"]),
     );
     assert_eq!(Clients::of(&target).await.txn_pairs().await, pairs(&[("new", "paid")]));
 }
