@@ -37,6 +37,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use base::ClusterLevel;
 use bytes::Bytes;
 use crypto::{KeyId, Usage};
 
@@ -471,6 +472,10 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Replaces the keys at which the engine prefers to start a new SST, so that deleting the range between two of them rewrites
     /// few files. They must ascend. This is only a hint: it may be out of date, and it is not stored.
     fn set_boundaries(&self, _keys: Vec<Bytes>) {}
+
+    /// Permits the file formats of `level`, which the store must have made durable. Call it again after each start. An engine
+    /// that has used a format keeps using it without that call.
+    fn set_cluster_level(&self, _level: ClusterLevel) {}
 
     /// Returns the name in status reports: `memory`, `rocksdb`, or `fjall` for the `lsm` engine, whose released name that is.
     fn name(&self) -> &'static str;

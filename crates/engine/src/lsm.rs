@@ -50,6 +50,7 @@ mod made_up;
 mod manifest;
 mod memtable;
 mod merge;
+mod overlap;
 mod pace;
 mod parallel;
 mod peek;
@@ -79,6 +80,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
+use base::ClusterLevel;
 use bytes::Bytes;
 use crypto::Usage;
 use parking_lot::{Condvar, Mutex};
@@ -96,6 +98,7 @@ use levels::Levels;
 use log::{Log, Writer};
 use manifest::ManifestWriter;
 use memtable::Memory;
+use overlap::Overlap;
 use picker::Picker;
 use readers::{Current, Readers, Shared};
 use reclaim::Skips;
@@ -150,6 +153,8 @@ struct Core {
     scrub: Mutex<Scrub>,
     /// True if there are no background threads, and writers do their work (see `inline`).
     is_inline: bool,
+    /// No other lock is taken under this one.
+    overlap: Mutex<Overlap>,
     poisoned: AtomicBool,
 }
 
@@ -201,6 +206,9 @@ impl Core {
         metrics::export_lookups();
         let row_cache_bytes = config.cache_size.0 / ROWS_PART;
         let files = Files::new(disk, dir, config.cache_size.0 - row_cache_bytes);
+        if format.has_bound_blocks() {
+            files.bind_blocks();
+        }
         let (version, base, manifest_usage) = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
         let memory = Arc::new(Memory::new(stripes));
         let mut bytes = 0;
@@ -251,6 +259,7 @@ impl Core {
             ticks: Mutex::default(),
             scrub: Mutex::default(),
             is_inline,
+            overlap: Mutex::default(),
             poisoned: AtomicBool::new(false),
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
@@ -399,6 +408,12 @@ impl Engine for LsmEngine {
 
     fn set_boundaries(&self, keys: Vec<Bytes>) {
         self.core.boundaries.set(keys);
+    }
+
+    fn set_cluster_level(&self, level: ClusterLevel) {
+        if level >= ClusterLevel::V0_4 {
+            self.core.files.bind_blocks();
+        }
     }
 
     fn name(&self) -> &'static str {

@@ -321,7 +321,14 @@ impl Core {
     pub(super) fn catch_up(&self) -> Result<()> {
         while self.background.state.lock().needs_flush() && self.try_flush()? {}
         let mut is_retry = self.background.state.lock().compaction_shortage.is_some();
+        let may_pause = !self.has_suspended_pieces();
         while std::mem::take(&mut self.background.state.lock().uncompacted) | std::mem::take(&mut is_retry) {
+            if self.overlaps_pieces() && self.background.state.lock().compaction_shortage.is_none() {
+                ignore_transient(self.suspend_new_pieces()).map_err(|e| self.fail(e))?;
+                if may_pause && !self.background.stalled.load(Ordering::Relaxed) {
+                    break;
+                }
+            }
             self.try_compact()?;
         }
         Ok(())
@@ -358,7 +365,7 @@ impl Core {
 
     /// Runs a piece of the most urgent compaction. After a transient error, the next tick tries again.
     fn try_compact(&self) -> Result<()> {
-        let outcome = self.compact_once(&Pick::ALL);
+        let outcome = self.resume_piece().unwrap_or_else(|| self.compact_once(&Pick::ALL));
         if matches!(outcome, Ok(Progress::Busy)) {
             return Ok(());
         }
@@ -431,7 +438,7 @@ impl Core {
         let mut has_work = self.reads.bursts.on_tick();
         has_work |= std::mem::replace(&mut ticks.corruption_finds, finds) != finds;
         has_work |= self.background.state.lock().compaction_shortage.is_some();
-        has_work |= self.background.stalled.load(Ordering::Relaxed);
+        has_work |= self.background.stalled.load(Ordering::Relaxed) || self.has_suspended_pieces();
         ignore_transient(ticks.reclaimer.tick(self)).map_err(|e| self.fail(e))?;
         has_work |= is_idle && reclaim::count_deleted_bytes(self);
         let levels = &mut *self.levels.lock();

@@ -24,12 +24,21 @@ pub(super) const FORMAT_2: &str = "ferrite engine 2";
 pub(super) const FORMAT_3: &str = "ferrite engine 3";
 /// Adds encryption to format 3. A directory has this format while its keyring has a secret. Older releases quote the name.
 pub(super) const FORMAT_4: &str = "ferrite engine 4 (encrypted)";
+/// Adds SSTs whose checksums depend on the file and the offset to format 3 or 4. It requires cluster level 4, and is permanent.
+pub(super) const FORMAT_5: &str = "ferrite engine 5";
+pub(super) const FORMAT_5_ENCRYPTED: &str = "ferrite engine 5 (encrypted)";
 
 /// The contents of [`FORMAT_FILE`].
 #[derive(Clone, Copy)]
 pub struct Format {
     pub name: &'static str,
     pub key: u32,
+}
+
+impl Format {
+    pub fn has_bound_blocks(self) -> bool {
+        matches!(self.name, FORMAT_5 | FORMAT_5_ENCRYPTED)
+    }
 }
 
 /// Locks the directory for this process.
@@ -70,8 +79,12 @@ pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
     if let Some(manifest) = &manifest {
         Manifest::install(&manifest.prepare(disk, dir, &manifest_key)?)?;
     }
-    if manifest.is_some() || (has_secrets && name != FORMAT_4) {
-        name = if has_secrets { FORMAT_4 } else { name };
+    let encrypted = match name {
+        FORMAT_5 | FORMAT_5_ENCRYPTED => FORMAT_5_ENCRYPTED,
+        _ => FORMAT_4,
+    };
+    if manifest.is_some() || (has_secrets && name != encrypted) {
+        name = if has_secrets { encrypted } else { name };
         write_format(dir, name, key)?;
     }
     upgrade::remove_old_lists(dir)?;
@@ -80,7 +93,7 @@ pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
 
 /// Returns true if the engine in `dir` may contain encrypted data.
 pub fn is_encrypted(dir: &Path) -> bool {
-    matches!(read_format(dir), Ok(Some((FORMAT_4, _))))
+    matches!(read_format(dir), Ok(Some((FORMAT_4 | FORMAT_5_ENCRYPTED, _))))
 }
 
 /// Returns the directory's format and key, or `None` if its creation has not completed.
@@ -99,9 +112,9 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
     let format = || Error::Format {
         dir: dir.display().to_string(),
         found: format!("{:?}", found.trim_end()),
-        wanted: format!("{FORMAT_4} and earlier"),
+        wanted: format!("{FORMAT_5} and earlier"),
     };
-    [FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4]
+    [FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_5_ENCRYPTED]
         .into_iter()
         .find_map(parse)
         .map(Some)

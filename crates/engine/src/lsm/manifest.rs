@@ -23,7 +23,7 @@ use super::dir::{Dir, sync_dir};
 use super::parallel;
 use super::run::{Extent, Run};
 use super::span::Span;
-use super::sst::{Files, Sst, corrupt, read_error};
+use super::sst::{Expected, Files, Sst, corrupt, read_error};
 use super::version::{BOTTOM, Position, Version};
 use crate::disk::Disk;
 use crate::{Cf, Error, Result};
@@ -47,6 +47,10 @@ pub struct Manifest {
     /// The number of the base, or 0 without one.
     #[prost(uint64, tag = "2")]
     pub base: u64,
+    /// Release 0.3.0 drops this field. It may refer to an extent of the base for a new SST with the same number and bounds, so
+    /// the unique IDs of the base are void after it has run.
+    #[prost(bool, tag = "3")]
+    pub base_has_ids: bool,
 }
 
 #[derive(Message)]
@@ -80,6 +84,9 @@ pub struct ExtentRecord {
     pub base_first: u64,
     #[prost(uint64, tag = "5")]
     pub base_count: u64,
+    /// The SST's unique ID, or 0 if it is unknown. Release 0.3.0 drops it.
+    #[prost(fixed64, tag = "6")]
+    pub unique_id: u64,
 }
 
 impl ExtentRecord {
@@ -92,6 +99,7 @@ impl ExtentRecord {
             sst: extent.sst.id,
             start: bound(&extent.span.start),
             end: bound(&extent.span.end),
+            unique_id: extent.sst.identity().unique_id,
             ..ExtentRecord::default()
         }
     }
@@ -113,6 +121,7 @@ impl Manifest {
         Manifest {
             families: Cf::ALL.into_iter().map(family).collect(),
             base: base.map_or(0, |base| base.number),
+            base_has_ids: base.is_some(),
         }
     }
 
@@ -151,7 +160,10 @@ impl Manifest {
             return Ok((manifest, None, usage));
         }
         let path = Base::path(dir, manifest.base);
-        let base = Base::new(manifest.base, Manifest::read_file(&path, keyring, &mut usage)?);
+        let mut base = Base::new(manifest.base, Manifest::read_file(&path, keyring, &mut usage)?);
+        if !manifest.base_has_ids {
+            base.forget_unique_ids();
+        }
         for run in manifest.families.iter_mut().flat_map(|family| &mut family.runs) {
             run.extents = (base.expand(&run.extents)).ok_or_else(|| corrupt(&path, "belongs to another manifest"))?;
         }
@@ -216,9 +228,10 @@ pub fn open_family(
     let mut listed = BTreeSet::new();
     let ids = record.runs.iter().flat_map(|run| &run.extents).map(|extent| extent.sst);
     let ids: Vec<_> = ids.filter(|id| listed.insert(*id)).collect();
+    let expected = expected_ssts(&record);
     let threads = ids.len().div_ceil(SSTS_PER_THREAD).min(OPEN_THREADS_MAX);
     let (mut ssts, mut bytes) = (BTreeMap::new(), 0);
-    for mut sst in parallel::map("engine-open", threads, &ids, |id| open_sst(files, cf, &record, *id))? {
+    for mut sst in parallel::map("engine-open", threads, &ids, |id| open_sst(files, cf, *id, &expected[id]))? {
         if bytes < pinned_bytes {
             sst.pin();
         }
@@ -244,20 +257,23 @@ pub fn open_family(
     Ok(listed)
 }
 
-/// An SST with corrupt metadata does not fail the start if the manifest has its bounds. Its whole range is then corrupt.
-fn open_sst(files: &Files, cf: Cf, family: &FamilyRecord, id: u64) -> Result<Sst> {
-    files.open(cf, id).or_else(|error| {
-        let extents = family
-            .runs
-            .iter()
-            .flat_map(|run| &run.extents)
-            .filter(|extent| extent.sst == id);
-        let spans = extents
-            .filter(|extent| !extent.end.is_empty())
-            .map(|extent| Span::new(&extent.start, &extent.end));
-        match spans.reduce(|a, b| a.hull(&b)) {
-            Some(span) if matches!(error, Error::Corrupt { .. }) => files.open_unreadable(cf, id, span, &error),
-            _ => Err(error),
+fn expected_ssts(family: &FamilyRecord) -> BTreeMap<u64, Expected> {
+    let mut ssts = BTreeMap::<u64, Expected>::new();
+    for extent in family.runs.iter().flat_map(|run| &run.extents) {
+        let expected = ssts.entry(extent.sst).or_default();
+        expected.unique_id = expected.unique_id.max(extent.unique_id);
+        if !extent.end.is_empty() {
+            let span = Span::new(&extent.start, &extent.end);
+            expected.span = Some(expected.span.as_ref().unwrap_or(&span).hull(&span));
         }
+    }
+    ssts
+}
+
+/// A file with corrupt or foreign metadata does not fail the start if the manifest has its bounds. That range is then corrupt.
+fn open_sst(files: &Files, cf: Cf, id: u64, expected: &Expected) -> Result<Sst> {
+    files.open(cf, id, expected).or_else(|error| match (&expected.span, &error) {
+        (Some(span), Error::Corrupt { .. }) => files.open_unreadable(cf, id, expected.unique_id, span.clone(), &error),
+        _ => Err(error),
     })
 }

@@ -190,12 +190,11 @@ impl Picker {
         self.range(version, cf, &extent.span)
     }
 
-    /// Rewrites an SST of which only a part is in use, or whose metadata is corrupt.
+    /// Rewrites an SST of which only a part is in use, whose metadata is corrupt, or whose format is outdated.
     pub fn narrowed_extent(self, version: &Version, extents: &[Located<'_>]) -> Option<Job> {
-        let (cf, target, extent) = extents
-            .iter()
-            .copied()
-            .find(|(.., extent)| !extent.is_whole() || extent.sst.needs_rewrite())?;
+        let (cf, target, extent) = extents.iter().copied().find(|(.., extent)| {
+            !extent.is_whole() || extent.sst.needs_rewrite() || extent.sst.is_outdated.load(Ordering::Relaxed)
+        })?;
         let span = self.target_input(&version[cf], target, &extent.span)?;
         Some(Job {
             cf,

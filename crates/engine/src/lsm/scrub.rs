@@ -1,8 +1,9 @@
 //! Finds and reports corruption in the SSTs.
 //!
 //! The scrub verifies one file after another, so that corruption in cold data is found while other replicas can still
-//! repair it.
+//! repair it. It also has each file of an older format rewritten, so the conversion proceeds at the rate of the scrub.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -37,7 +38,13 @@ impl Core {
         let mut bytes = 0;
         while let Some(sst) = scrub.remaining.last().filter(|_| bytes < bytes_max) {
             let (verified, next) = match sst.upgrade() {
-                Some(sst) => sst.verify(scrub.position, bytes_max - bytes)?,
+                Some(sst) => {
+                    let (verified, next) = sst.verify(scrub.position, bytes_max - bytes)?;
+                    if next.is_none() {
+                        self.maybe_convert(&sst);
+                    }
+                    (verified, next)
+                }
                 None => (0, None),
             };
             bytes += verified;
@@ -51,6 +58,12 @@ impl Core {
             bytes,
             is_pass_complete: scrub.remaining.is_empty(),
         })
+    }
+
+    fn maybe_convert(&self, sst: &Sst) {
+        if self.files.binds_blocks() && !sst.identity().binds_blocks && !sst.is_outdated.swap(true, Ordering::Relaxed) {
+            self.request_compaction(&mut self.levels.lock());
+        }
     }
 
     pub(super) fn run_scrub(&self) {

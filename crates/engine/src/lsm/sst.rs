@@ -10,6 +10,7 @@ mod codec;
 mod corruption;
 mod file;
 mod footer;
+mod identity;
 mod output;
 mod reader;
 mod seal;
@@ -23,7 +24,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crypto::Usage;
 use lsm_tree::table::filter::standard_bloom;
@@ -39,6 +40,7 @@ pub use corruption::CorruptionCounts;
 use file::{BlockFile, Shared};
 use footer::Footer;
 pub use footer::take;
+pub use identity::Expected;
 pub use output::{Layout, Output};
 pub use reader::{Access, Sst, SstCursor};
 use seal::Seal;
@@ -48,6 +50,14 @@ pub use verify::BlockPosition;
 const PREFIX_PROPERTY: &str = "filter_prefixes";
 /// The lowest [suffix](super::prefix::suffix) of the keys that have a prefix.
 const SUFFIX_PROPERTY: &str = "suffix#min";
+/// The file's [unique ID](identity).
+const UNIQUE_ID_PROPERTY: &str = "unique_id";
+/// The values of the property `table_version`: that of `lsm-tree`, and ours for checksums that are [bound](identity).
+const PLAIN_VERSION: u8 = 3;
+const BOUND_VERSION: u8 = 128;
+
+/// The defect of a file that is valid in itself.
+const FOREIGN: &str = "is not the SST that the manifest lists; it may be from another store or from a copy of this one";
 
 /// The hash that [`Sst::get`] expects.
 pub fn key_hash(key: &[u8]) -> u64 {
@@ -61,6 +71,8 @@ pub struct Files {
     dir: PathBuf,
     shared: Arc<Shared>,
     next_id: AtomicU64,
+    /// True if new files get checksums that require engine format 5.
+    binds_blocks: AtomicBool,
     /// The files that a manifest has listed, and that were not deleted yet.
     listed: Mutex<Usage>,
 }
@@ -73,22 +85,34 @@ impl Files {
             dir: dir.to_owned(),
             shared: Arc::new(Shared::new(cache_bytes)),
             next_id: AtomicU64::new(0),
+            binds_blocks: AtomicBool::new(false),
             listed: Mutex::default(),
         }
     }
 
-    /// Opens a file that the manifest lists.
-    pub fn open(&self, cf: Cf, id: u64) -> Result<Sst> {
-        self.next_id.fetch_max(id + 1, Ordering::Relaxed);
-        self.load(cf, id).inspect(|sst| self.mark_listed(sst))
+    /// Binds the checksums of all later files to their [identity].
+    pub fn bind_blocks(&self) {
+        self.binds_blocks.store(true, Ordering::Relaxed);
     }
 
-    /// Opens a listed file whose metadata is corrupt. Every read in `span` fails. A missing file is an error, because the
-    /// operator may be able to restore it.
-    pub fn open_unreadable(&self, cf: Cf, id: u64, span: Span, cause: &Error) -> Result<Sst> {
+    pub fn binds_blocks(&self) -> bool {
+        self.binds_blocks.load(Ordering::Relaxed)
+    }
+
+    /// Opens a file that the manifest lists.
+    pub fn open(&self, cf: Cf, id: u64, expected: &Expected) -> Result<Sst> {
+        self.next_id.fetch_max(id + 1, Ordering::Relaxed);
+        self.load(cf, id, expected).inspect(|sst| self.mark_listed(sst))
+    }
+
+    /// Opens a listed file whose metadata is corrupt or that of another SST. Every read in `span` fails. A missing file is an
+    /// error, because the operator may be able to restore it. Later manifests keep the listed `unique_id`.
+    pub fn open_unreadable(&self, cf: Cf, id: u64, unique_id: u64, span: Span, cause: &Error) -> Result<Sst> {
         let path = self.path(cf, id);
         let (file, bytes) = self.open_file(&path)?;
-        let sst = Sst::unreadable(id, self.block_file(path, self.disk.cache(file), bytes, Seal::default()), span);
+        let mut file = self.block_file(path, self.disk.cache(file), bytes, Seal::default());
+        file.identity.unique_id = unique_id;
+        let sst = Sst::unreadable(id, file, span);
         sst.file.corruption.record_lost(sst.span.clone(), cause);
         self.mark_listed(&sst);
         Ok(sst)
@@ -169,14 +193,16 @@ impl Files {
         BlockFile::new(path, descriptor, bytes, seal, self.shared.clone(), self.corruption.clone())
     }
 
-    fn load(&self, cf: Cf, id: u64) -> Result<Sst> {
+    fn load(&self, cf: Cf, id: u64, expected: &Expected) -> Result<Sst> {
         let path = self.path(cf, id);
         let (file, bytes) = self.open_file(&path)?;
         let (footer, seal) = Footer::read(&file, bytes, &path, |header| Seal::open(self.disk.keyring(), header))?;
-        if footer.id != id {
-            return Err(corrupt(&path, "contains another SST"));
+        if footer.id != id || !expected.matches(footer.identity, &footer.span) {
+            return Err(corrupt(&path, FOREIGN));
         }
-        Ok(Sst::new(footer, self.block_file(path, self.disk.cache(file), bytes, seal)))
+        let mut file = self.block_file(path, self.disk.cache(file), bytes, seal);
+        file.identity = footer.identity;
+        Ok(Sst::new(footer, file))
     }
 }
 

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::dir::sync_dir;
 use super::manifest::{ExtentRecord, FamilyRecord, Manifest, RunRecord};
-use super::sst::{Files, corrupt, read_error, take};
+use super::sst::{Expected, Files, corrupt, read_error, take};
 use crate::disk::Disk;
 use crate::{Cf, Error, Result};
 
@@ -36,7 +36,7 @@ pub fn convert(disk: &Disk, dir: &Path) -> Result<Manifest> {
     };
     Ok(Manifest {
         families: Cf::ALL.into_iter().map(family).collect::<Result<_>>()?,
-        base: 0,
+        ..Manifest::default()
     })
 }
 
@@ -49,7 +49,7 @@ fn convert_family(dir: &Path, cf: Cf, files: &Files) -> Result<FamilyRecord> {
     for (level, runs) in levels.into_iter().enumerate() {
         for run in runs {
             for listed in &run {
-                let seqno = files.open(cf, listed.id)?.highest_seqno + listed.seqno_offset;
+                let seqno = files.open(cf, listed.id, &Expected::default())?.highest_seqno + listed.seqno_offset;
                 family.flushed = family.flushed.max(seqno);
             }
             let extent = |listed: &Listed| ExtentRecord {

@@ -21,6 +21,13 @@ pub(super) enum Progress {
     Interrupted,
 }
 
+/// What the schedule offers to a free thread.
+pub(super) enum Next {
+    Idle,
+    Busy,
+    Piece(Task, Start),
+}
+
 impl Core {
     /// Runs one piece of the most urgent compaction among `picks`.
     pub(super) fn compact_once(&self, picks: &[Pick]) -> Result<Progress> {
@@ -49,9 +56,18 @@ impl Core {
     }
 
     fn compact(&self, pick: Pick) -> Result<Progress> {
+        match self.next_piece(pick)? {
+            Next::Idle => Ok(Progress::Idle),
+            Next::Busy => Ok(Progress::Busy),
+            Next::Piece(task, start) => self.run_task(&task, start),
+        }
+    }
+
+    /// Starts a piece, which the caller must pass to [`Core::run_task`].
+    pub(super) fn next_piece(&self, pick: Pick) -> Result<Next> {
         self.alive()?;
         if pick == Pick::AboveCorruption && !self.files.corruption.has_losses() {
-            return Ok(Progress::Idle);
+            return Ok(Next::Idle);
         }
         let conditions = Conditions {
             free_bytes: self.unreserved_bytes()?,
@@ -60,20 +76,19 @@ impl Core {
         let mut levels = self.levels.lock();
         let (mut picked, finds) = self.version_to_pick_from(&mut levels);
         if !levels.schedule.has_capacity(&picked.version) {
-            return Ok(Progress::Busy);
+            return Ok(Next::Busy);
         }
         if pick == Pick::AboveCorruption {
             (picked.version, picked.corrupt) = (self.readers.version(), Default::default());
         }
         let Some(piece) = levels.schedule.start(pick, &picked.version, conditions) else {
             let is_busy = levels.schedule.running() > 0;
-            return Ok(if is_busy { Progress::Busy } else { Progress::Idle });
+            return Ok(if is_busy { Next::Busy } else { Next::Idle });
         };
         let (mut task, start) = self.begin_task(&levels, piece, picked, finds);
         let is_awaited = self.is_inline || levels.schedule.manual.iter().any(|count| *count > 0);
         task.is_paced = pick == Pick::OversizedLevel && !is_awaited;
-        drop(levels);
-        self.run_task(&task, start)
+        Ok(Next::Piece(task, start))
     }
 
     fn compact_pieces(&self, cf: Cf, mut span: Span) -> Result<()> {
@@ -116,6 +131,13 @@ impl Core {
                         Err(error) => return Err(error),
                     }
                 }
+                Turn::Wait if self.has_suspended_pieces() => {
+                    drop((picked, levels));
+                    match self.resume_piece().transpose() {
+                        Ok(_) | Err(Error::DiskFull { .. }) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
                 Turn::Wait => {
                     drop(picked);
                     self.piece_ended.wait(&mut levels);
@@ -133,7 +155,7 @@ impl Core {
         (intact, finds)
     }
 
-    fn run_task(&self, task: &Task, start: Start) -> Result<Progress> {
+    pub(super) fn run_task(&self, task: &Task, start: Start) -> Result<Progress> {
         let (job, finds) = (&task.piece.job, start.corruption_finds);
         self.background.offer_compaction();
         let progress = match job.kind {

@@ -10,7 +10,8 @@ const ROUNDS: usize = 10;
 
 /// What release 0.3.0 says about a directory of level 4.
 const LOG_REJECTED: &str = "start a newer version";
-const STORE_REJECTED: &str = "data directory has format 4, this version reads 2";
+/// It names the engine's format, or the store's until the engine has written an SST at that level.
+const STORE_REJECTED: &str = "has format";
 /// What PD says about a new node of that release.
 const NODE_REJECTED: &str = "does not support cluster level 4";
 

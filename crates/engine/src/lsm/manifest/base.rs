@@ -34,6 +34,10 @@ impl Base {
         Base { number, extents, by_sst }
     }
 
+    pub fn forget_unique_ids(&mut self) {
+        self.extents.iter_mut().for_each(|extent| extent.unique_id = 0);
+    }
+
     pub fn path(dir: &Path, number: u64) -> PathBuf {
         dir.join(format!("{FILE_PREFIX}{number}"))
     }
@@ -85,7 +89,9 @@ impl Base {
     }
 
     fn has(&self, index: usize, extent: &Extent) -> bool {
-        let record = self.extents.get(index).filter(|record| record.sst == extent.sst.id);
+        // A restart can reuse the number of a deleted SST.
+        let ids = (extent.sst.id, extent.sst.identity().unique_id);
+        let record = self.extents.get(index).filter(|record| (record.sst, record.unique_id) == ids);
         record.is_some_and(|record| {
             if record.end.is_empty() {
                 extent.is_whole()

@@ -22,7 +22,7 @@ fn bases(dir: &Path) -> usize {
 
 fn assert_stored(dir: &Path, version: &Version) {
     let (mut stored, ..) = Manifest::read(dir, &Keyring::default()).unwrap();
-    stored.base = 0;
+    (stored.base, stored.base_has_ids) = (0, false);
     assert!(stored.encode_to_vec() == Manifest::of(version, None).encode_to_vec());
 }
 
@@ -99,6 +99,26 @@ fn overlapping_extents_with_a_valid_checksum_are_an_error() {
     }
 }
 
+#[test]
+fn the_ids_of_a_base_are_void_once_an_older_release_has_referred_to_it() {
+    let (dir, ssts, mut version) = (tempfile::tempdir().unwrap(), MadeUp::new(), Version::default());
+    let (dir, disk, key) = (dir.path(), Disk::new(dir.path()), Key::default());
+    version[CF].insert(Position::of_level(BOTTOM), ssts.extents(0..1, 1, 1));
+    let mut manifest = Manifest::of(&version, Some(&Base::new(1, Manifest::of(&version, None))));
+    let mut whole = Manifest::of(&version, None);
+    whole.families[CF as usize].runs[0].extents[0].unique_id = 7;
+    whole.write(&disk, &Base::path(dir, 1), &key).unwrap();
+    for (base_has_ids, unique_id) in [(true, 7), (false, 0)] {
+        manifest.base_has_ids = base_has_ids;
+        manifest.write(&disk, &dir.join(FILE), &key).unwrap();
+        let (read, ..) = Manifest::read(dir, &Keyring::default()).unwrap();
+        assert_eq!(read.families[CF as usize].runs[0].extents[0].unique_id, unique_id);
+    }
+    // The base's record is for another file with the same number and bounds.
+    let abbreviated = Manifest::of(&version, Some(&Base::new(1, whole)));
+    assert_eq!(abbreviated.families[CF as usize].runs[0].extents[0].base_count, 0);
+}
+
 /// `docs/reference/formats.md` describes these fields.
 #[test]
 fn golden() {
@@ -108,5 +128,5 @@ fn golden() {
     version[Cf::Default].remove(bottom, &span(0..1));
     let bytes = Manifest::of(&version, Some(&base)).encode_to_vec();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(hex, format!("0a0a12080806120420012802{}1007", "0a00".repeat(6)));
+    assert_eq!(hex, format!("0a0a12080806120420012802{}10071801", "0a00".repeat(6)));
 }

@@ -12,7 +12,7 @@ use super::base::Base;
 use crate::Result;
 use crate::disk::Disk;
 use crate::lsm::dir::Dir;
-use crate::lsm::format::{self, FORMAT_2, FORMAT_3, FORMAT_4, Format};
+use crate::lsm::format::{self, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_5_ENCRYPTED, Format};
 use crate::lsm::sst::Sst;
 use crate::lsm::version::Version;
 
@@ -55,6 +55,10 @@ impl ManifestWriter {
 
     /// Writes the manifest of `version`, in which the SSTs `new` appear for the first time. A failure changes no data.
     pub fn prepare(&mut self, version: &Version, new: &[Arc<Sst>]) -> Result<Prepared> {
+        if !self.format.has_bound_blocks() && new.iter().any(|sst| sst.identity().binds_blocks) {
+            let has_secrets = self.disk.keyring().has_secrets();
+            self.write_format(if has_secrets { FORMAT_5_ENCRYPTED } else { FORMAT_5 })?;
+        }
         if new.iter().any(|sst| sst.is_zstd()) {
             self.set_format(FORMAT_3)?;
         }
@@ -114,6 +118,9 @@ impl ManifestWriter {
 
     /// Returns the directory to format 2 if the installed `version` allows it, so that release 0.2.0 can open it again.
     pub fn lower_format(&mut self, version: &Version) -> Result<()> {
+        if self.format.name == FORMAT_5_ENCRYPTED && !self.disk.keyring().has_secrets() {
+            self.write_format(FORMAT_5)?;
+        }
         if self.format.name == FORMAT_4 && !self.disk.keyring().has_secrets() {
             self.set_format(FORMAT_3)?;
         }
@@ -133,11 +140,16 @@ impl ManifestWriter {
     }
 
     fn set_format(&mut self, name: &'static str) -> Result<()> {
-        // Format 4 includes the others.
-        if self.format.name != name && !self.disk.keyring().has_secrets() {
-            format::write_format(&self.dir, name, self.format.key)?;
-            self.format.name = name;
+        // Formats 4 and 5 include the others.
+        if self.format.name != name && !self.disk.keyring().has_secrets() && !self.format.has_bound_blocks() {
+            self.write_format(name)?;
         }
+        Ok(())
+    }
+
+    fn write_format(&mut self, name: &'static str) -> Result<()> {
+        format::write_format(&self.dir, name, self.format.key)?;
+        self.format.name = name;
         Ok(())
     }
 }

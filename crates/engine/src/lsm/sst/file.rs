@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::block::{Handle, u32_at};
 use super::codec::Codec;
 use super::corruption::{CorruptionCounts, FileCorruption};
+use super::identity::Identity;
 use super::seal::{self, Seal};
 use super::{corrupt, read_error};
 use crate::disk::CachedFile;
@@ -99,6 +100,7 @@ pub struct BlockFile {
     pub bytes: u64,
     pub corruption: FileCorruption,
     pub seal: Seal,
+    pub identity: Identity,
     /// Its number identifies the file in the block cache. The IDs of format 1 are unique only within a column family.
     descriptor: CachedFile,
     shared: Arc<Shared>,
@@ -122,6 +124,7 @@ impl BlockFile {
             bytes,
             corruption: FileCorruption::new(corruption),
             seal,
+            identity: Identity::default(),
             descriptor,
             shared,
             is_new: false,
@@ -154,7 +157,8 @@ impl BlockFile {
             window.bytes.resize(handle.bytes.max(ahead), 0);
             self.read_at(&mut window.bytes, handle.offset)?;
         }
-        let block = unpack(window.get(handle).unwrap_or_default(), handle.offset, codec, &self.seal);
+        let stored = window.get(handle).unwrap_or_default();
+        let block = unpack(stored, handle.offset, codec, &self.seal, self.identity);
         block.map_err(|defect| corrupt(&self.path, &format!("{defect} in the block at byte {}", handle.offset)))
     }
 
@@ -208,10 +212,16 @@ fn read_from_page_cache(_: &File, _: &mut [u8], _: u64) -> bool {
 }
 
 /// Verifies, decrypts and decompresses the block at `offset`. An error describes the defect.
-pub fn unpack(stored: &[u8], offset: u64, codec: Codec, seal: &Seal) -> std::result::Result<Bytes, &'static str> {
+pub fn unpack(
+    stored: &[u8],
+    offset: u64,
+    codec: Codec,
+    seal: &Seal,
+    identity: Identity,
+) -> std::result::Result<Bytes, &'static str> {
     const MISMATCH: &str = "checksum mismatch";
     let (header, body) = stored.split_first_chunk::<HEADER_BYTES>().ok_or(MISMATCH)?;
-    if xxh3_128(&header[..29]).to_le_bytes()[..4] != header[29..] {
+    if identity.header_checksum(&header[..29], offset) != header[29..] {
         return Err(MISMATCH);
     }
     let (is_intact, bytes) = (|| xxh3_128(body).to_le_bytes() == header[5..21], u32_at(header, 25));

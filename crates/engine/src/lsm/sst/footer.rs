@@ -6,14 +6,16 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use bytes::Bytes;
 use crypto::Header;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::block::{BlockCursor, Handle};
 use super::codec::Codec;
 use super::file::unpack;
+use super::identity::Identity;
 use super::seal::Seal;
-use super::{PREFIX_PROPERTY, SUFFIX_PROPERTY, corrupt, read_error};
+use super::{BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, corrupt, read_error};
 use crate::lsm::span::Span;
 use crate::{Error, Result};
 
@@ -26,6 +28,7 @@ const TAIL_BYTES: u64 = 2048;
 
 pub struct Footer {
     pub id: u64,
+    pub identity: Identity,
     pub span: Span,
     pub entries: u64,
     pub tombstones: u64,
@@ -80,19 +83,21 @@ impl Footer {
         }
         let sections = Sections::parse(&directory).ok_or_else(|| corrupt(path, "lacks a section"))?;
         let block = |handle: Handle, seal: &Seal| {
-            let unpacked = unpack(&part(handle.offset, handle.bytes)?, handle.offset, Codec::None, seal);
+            let stored = part(handle.offset, handle.bytes)?;
+            let unpacked = unpack(&stored, handle.offset, Codec::None, seal, Identity::default());
             unpacked.map_err(|defect| corrupt(path, &format!("metadata {defect}")))
         };
         let header = sections.seal.map(|handle| block(handle, &Seal::default())).transpose()?;
         let header = header.map(|block| Header::split(&block).map(|(header, _)| header));
         let seal = (header.transpose().and_then(open_seal)).map_err(|e| Error::from_crypto(path, "metadata", e))?;
-        let mut properties = BlockCursor::default();
-        properties.open(block(sections.metadata, &seal)?);
-        let footer = Footer::parse(properties, sections).ok_or_else(|| corrupt(path, "has metadata of an unknown format"))?;
+        let metadata = block(sections.metadata, &seal)?;
+        let footer = Footer::parse(&metadata, sections).ok_or_else(|| corrupt(path, "has metadata of an unknown format"))?;
         Ok((footer, seal))
     }
 
-    fn parse(mut properties: BlockCursor, sections: Sections) -> Option<Footer> {
+    fn parse(metadata: &Bytes, sections: Sections) -> Option<Footer> {
+        let mut properties = BlockCursor::default();
+        properties.open(metadata.clone());
         let mut get = |name: &str| {
             let is_found = properties.find(name.as_bytes());
             (properties.value().filter(|_| is_found)).map(|(value, block)| block.slice_ref(value))
@@ -101,8 +106,15 @@ impl Footer {
         let [id, entries, tombstones, highest_seqno] =
             ["table_id", "item_count", "tombstone_count", "seqno#max"].map(&mut number);
         let suffix_min = number(SUFFIX_PROPERTY);
-        (*get("table_version")? == [3]).then_some(Footer {
+        let unique_id = number(UNIQUE_ID_PROPERTY).unwrap_or_else(|| Identity::derive_id(metadata));
+        let binds_blocks = match get("table_version")?[..] {
+            [PLAIN_VERSION] => false,
+            [BOUND_VERSION] => true,
+            _ => return None,
+        };
+        Some(Footer {
             id: id?,
+            identity: Identity { unique_id, binds_blocks },
             span: Span::inclusive(&get("key#min")?, &get("key#max")?),
             entries: entries?,
             tombstones: tombstones?,

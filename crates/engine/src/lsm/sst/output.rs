@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::identity::Identity;
 use super::writer::Writer;
-use super::{Codec, Files, Sst, tables_dir};
+use super::{Codec, Expected, Files, Sst, tables_dir};
 use crate::lsm::dir::Dir;
 use crate::lsm::prefix;
 use crate::{Cf, Error, Result};
@@ -109,7 +110,7 @@ impl<'a> Output<'a> {
             return Ok(());
         };
         let _seal = writer.finish().map_err(|e| Error::from_io("write SST", &path.0, e))?;
-        let mut sst = self.files.load(self.cf, id)?;
+        let mut sst = self.files.load(self.cf, id, &Expected::default())?;
         sst.pin();
         sst.file.is_new = true;
         path.0.clear();
@@ -127,8 +128,17 @@ impl OpenFile {
             .create_new(&path)
             .map_err(|e| Error::from_io("create SST", &path, e))?;
         let path = DeleteOnDrop(path);
-        let writer = Writer::new(&files.disk, file, id, layout.codec, layout.partitioned, cf == prefix::CF)
-            .map_err(|e| Error::from_io("create SST", &path.0, e))?;
+        let (identity, has_prefixes) = (Identity::for_new_file(files.binds_blocks()), cf == prefix::CF);
+        let writer = Writer::new(
+            &files.disk,
+            file,
+            id,
+            identity,
+            layout.codec,
+            layout.partitioned,
+            has_prefixes,
+        )
+        .map_err(|e| Error::from_io("create SST", &path.0, e))?;
         Ok(OpenFile {
             writer,
             id,

@@ -18,6 +18,7 @@ use super::codec::Codec;
 use super::corrupt;
 use super::file::{BlockFile, Window};
 use super::footer::Footer;
+use super::identity::Identity;
 use crate::lsm::puts::PutFreeRanges;
 use crate::lsm::span::Span;
 use crate::{Error, Result};
@@ -42,6 +43,8 @@ pub struct Sst {
     pub deleted_bytes: AtomicU64,
     /// This file's tombstones were added to the `deleted_bytes` of older files.
     pub has_counted_deletes: AtomicBool,
+    /// The scrub has asked for a rewrite in the current format.
+    pub is_outdated: AtomicBool,
     pub put_free: PutFreeRanges,
     /// False if the metadata was corrupt when the file was opened.
     pub is_readable: bool,
@@ -95,6 +98,7 @@ impl Sst {
             suffix_min: footer.suffix_min.filter(|_| footer.has_prefixes).unwrap_or(0),
             deleted_bytes: AtomicU64::new(0),
             has_counted_deletes: AtomicBool::new(false),
+            is_outdated: AtomicBool::new(false),
             put_free: PutFreeRanges::default(),
             is_readable: true,
             file,
@@ -121,6 +125,7 @@ impl Sst {
             suffix_min: 0,
             deleted_bytes: AtomicU64::new(0),
             has_counted_deletes: AtomicBool::new(false),
+            is_outdated: AtomicBool::new(false),
             put_free: PutFreeRanges::default(),
             is_readable: false,
             file,
@@ -142,6 +147,10 @@ impl Sst {
         for root in std::iter::once(&mut self.index).chain(&mut self.filter) {
             root.pinned.get_or_insert_default();
         }
+    }
+
+    pub fn identity(&self) -> Identity {
+        self.file.identity
     }
 
     pub fn is_zstd(&self) -> bool {

@@ -80,7 +80,7 @@ fn reads_the_newest_entries_of_every_layout() {
             }
         }
         writer.finish().unwrap();
-        let mut sst = files.open(CF, 7).unwrap();
+        let mut sst = files.open(CF, 7, &Expected::default()).unwrap();
         if pin {
             sst.pin();
         }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::block::{Handle, Index};
 use super::file::Window;
 use super::footer::Footer;
-use super::{Codec, Sst};
+use super::{Codec, FOREIGN, Sst, corrupt};
 use crate::{Error, Result};
 
 const READ_AHEAD_BYTES: usize = 256 << 10;
@@ -73,7 +73,12 @@ impl Sst {
     /// Verifies everything but the data blocks and the partitions of the index.
     fn verify_metadata(&self, bytes: &mut u64) -> Result<()> {
         let seal = |_| Ok(self.file.seal.clone());
-        Footer::read(&*self.file.open()?, self.file.bytes, &self.file.path, seal)?;
+        let (footer, _) = Footer::read(&*self.file.open()?, self.file.bytes, &self.file.path, seal)?;
+        if footer.identity.unique_id != self.identity().unique_id {
+            let cause = corrupt(&self.file.path, FOREIGN);
+            self.file.corruption.record_lost(self.span.clone(), &cause);
+            return Ok(());
+        }
         let mut read = |handle: Handle, codec| {
             *bytes += handle.bytes as u64;
             self.file.read(handle, codec, &mut Window::default())

@@ -11,8 +11,9 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::block::{BlockBuilder, Handle};
 use super::codec::{Codec, Compressor};
 use super::file::HEADER_BYTES;
+use super::identity::Identity;
 use super::seal::{self, Seal};
-use super::{PREFIX_PROPERTY, SUFFIX_PROPERTY, key_hash};
+use super::{BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, key_hash};
 use crate::disk::Disk;
 use crate::lsm::prefix;
 use crate::writeback;
@@ -38,6 +39,7 @@ pub struct Writer {
     buffer: Vec<u8>,
     written: u64,
     id: u64,
+    identity: Identity,
     codec: Codec,
     compressor: Compressor,
     seal: Seal,
@@ -63,7 +65,15 @@ struct Partition {
 }
 
 impl Writer {
-    pub fn new(disk: &Disk, file: File, id: u64, codec: Codec, is_partitioned: bool, has_prefixes: bool) -> io::Result<Writer> {
+    pub fn new(
+        disk: &Disk,
+        file: File,
+        id: u64,
+        identity: Identity,
+        codec: Codec,
+        is_partitioned: bool,
+        has_prefixes: bool,
+    ) -> io::Result<Writer> {
         let mut file = sfa::Writer::from_writer(file);
         file.start("data")?;
         Ok(Writer {
@@ -72,6 +82,7 @@ impl Writer {
             buffer: Vec::new(),
             written: 0,
             id,
+            identity,
             codec,
             compressor: Compressor::new(codec)?,
             seal: Seal::for_new_file(disk.keyring()),
@@ -138,6 +149,8 @@ impl Writer {
             self.section("tli", BlockType::Index, &indexes[0].block)?;
             self.section("filter", BlockType::Filter, &filters[0].block)?;
         }
+        // A reader needs the last two blocks to learn the identity.
+        self.identity = Identity::default();
         self.section("meta", BlockType::Meta, &metadata)?;
         // Without the seal, the last block stays readable.
         let seal = std::mem::take(&mut self.seal);
@@ -190,8 +203,8 @@ impl Writer {
         header[5..21].copy_from_slice(&xxh3_128(body).to_le_bytes());
         header[21..25].copy_from_slice(&(body.len() as u32).to_le_bytes());
         header[25..29].copy_from_slice(&(block.len() as u32).to_le_bytes());
-        let checksum = xxh3_128(&header[..29]) as u32;
-        header[29..].copy_from_slice(&checksum.to_le_bytes());
+        let checksum = self.identity.header_checksum(&header[..29], offset);
+        header[29..].copy_from_slice(&checksum);
         Ok(Handle {
             offset,
             bytes: HEADER_BYTES + body.len(),
@@ -227,6 +240,11 @@ impl Writer {
 
     /// The properties that `lsm-tree` requires to open a file, and our own, sorted by name.
     fn metadata(&self) -> Vec<u8> {
+        let version = if self.identity.binds_blocks {
+            BOUND_VERSION
+        } else {
+            PLAIN_VERSION
+        };
         let properties: [(&str, &[u8]); _] = [
             ("block_count#data", &self.blocks.to_le_bytes()),
             ("block_count#filter", &(self.filters.len() as u64).to_le_bytes()),
@@ -246,8 +264,9 @@ impl Writer {
             ("seqno#min", &[0; 8]),
             (SUFFIX_PROPERTY, &self.suffix_min.to_le_bytes()),
             ("table_id", &self.id.to_le_bytes()),
-            ("table_version", &[3]),
+            ("table_version", &[version]),
             ("tombstone_count", &self.tombstones.to_le_bytes()),
+            (UNIQUE_ID_PROPERTY, &self.identity.unique_id.to_le_bytes()),
             ("weak_tombstone_count", &[0; 8]),
             ("weak_tombstone_reclaimable", &[0; 8]),
         ];

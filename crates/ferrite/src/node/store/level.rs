@@ -30,6 +30,7 @@ impl LevelFollower {
     pub async fn start(link: Arc<dyn PdLink>, engine: Arc<dyn Engine>) -> anyhow::Result<LevelFollower> {
         let (level, recorded) = (SharedLevel::default(), store::read_level(&*engine)?);
         level.raise(recorded);
+        engine.set_cluster_level(recorded);
         let current = link.cluster_level(deadline()).await.context("get the cluster level")?;
         if current < recorded {
             warn!(%current, %recorded, "PD has lost the cluster level; run `ferrite ctl upgrade finish`");
@@ -73,6 +74,7 @@ impl LevelFollower {
         if level > self.level.get() {
             let engine = self.engine.clone();
             blocking(move || store::raise_level(&*engine, level).context("record the cluster level")).await?;
+            self.engine.set_cluster_level(level);
             self.level.raise(level);
             info!(%level, "the store has recorded the cluster level");
         }
