@@ -160,12 +160,14 @@ const COMBINED: &[&str] = &[
     "split_applied",
     "merge_committed",
     "peer_created",
+    "peer_destroyed",
     "raft_snapshot_installed",
     "met_lock",
     "version_collected",
     "txn_data_in_three_levels",
     "raw_data_in_three_levels",
     "range_compacted",
+    "compaction_pieces_overlapped",
     "raw_file_ingested",
     "txn_file_ingested",
     "ingest_abandoned",
@@ -189,6 +191,8 @@ const COMBINED: &[&str] = &[
     "replica_repaired",
     "write_rejected_on_full_disk",
     "entries_withheld_from_full_store",
+    "sync_met_full_disk",
+    "crash_while_waiting_for_space",
 ];
 
 /// Sites of the `overload` workload.

@@ -40,6 +40,8 @@ impl Options {
         let engine = EngineConfig {
             memtable_size: ByteSize(*rng.pick(&[2 << 10, 4 << 10, 4 << 10, 8 << 10])),
             cache_size: ByteSize(*rng.pick(&[32 << 10, 1 << 20])),
+            // Half of them run while compactions keep up.
+            compaction_threads: 6,
             ..EngineConfig::default()
         };
         let tables = TableOptions {
@@ -53,7 +55,7 @@ impl Options {
             (Duration::ZERO, SPLIT_KEYS),
             (Duration::from_secs(3), SPLIT_KEYS),
         ]);
-        Options {
+        let options = Options {
             stores: options.stores.min(4),
             replicas: 3,
             clients: rng.between(2, 4),
@@ -74,6 +76,22 @@ impl Options {
             merge_after,
             region_split_keys,
             ..options
+        };
+        if seed.is_multiple_of(3) {
+            options.with_moves_on_full_disks(rng)
+        } else {
+            options
+        }
+    }
+
+    /// Few writes meet a full disk, because it soon rejects requests. Here disks fill often, while replicas move and stores sync.
+    fn with_moves_on_full_disks(self, rng: &mut Rng) -> Options {
+        Options {
+            stores: 4,
+            conf_changes: Some(recurring(rng, (500, 1_500), (1, 2))),
+            full_disks: Some(recurring(rng, (400, 1_000), (300, 800))),
+            flush_interval: millis(rng, 200, 400),
+            ..self
         }
     }
 }

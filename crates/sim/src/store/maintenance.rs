@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::{MonoTime, RegionId, StoreId, WallTime};
+use base::{ClusterLevel, MonoTime, RegionId, StoreId, WallTime};
 use crypto::Keyring;
 use engine::{Cf, Engine};
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ const ALMOST_FULL_BYTES: u64 = 8 << 20;
 /// Per tick. A pass takes about a second, so that readers and compactions often find a flipped bit first.
 const SCRUB_BYTES: u64 = 48 << 10;
 /// The share of writes that wait for space and are ended by a crash.
-const CRASHES_WHILE_WAITING: f64 = 0.3;
+const CRASHES_WHILE_WAITING: f64 = 0.5;
 
 /// The search for corruption since the store started.
 #[derive(Default)]
@@ -70,7 +70,12 @@ impl Store {
                 _ => DiskSpace::Enough,
             });
         }
+        engine.overlap_compactions();
+        let overlap = engine.running_compactions() >= 2;
+        self.counts.add_many("compaction_pieces_overlapped", u64::from(overlap));
         if self.ticks.is_multiple_of(ENGINE_TICKS) {
+            // The SSTs that a store writes before this have the format of level 3, so runs mix the formats.
+            engine.set_cluster_level(ClusterLevel::NEWEST);
             engine.tick().unwrap_or_else(|error| self.stop(&error));
             if let Some(keyring) = self.data.keyring() {
                 self.tick_keys(&*engine, &keyring);
