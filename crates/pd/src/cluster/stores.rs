@@ -49,6 +49,35 @@ pub enum Liveness {
     Down,
 }
 
+/// The values of `slow_score` in a heartbeat, on TiKV's scale. Release 0.3.0 sends zero.
+pub const SCORE_HEALTHY: u64 = 1;
+pub const SCORE_SLOW: u64 = 80;
+pub const SCORE_HUNG: u64 = 100;
+
+/// The worst that a store reports about its disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskCondition {
+    #[default]
+    Healthy,
+    Slow,
+    /// Less than the store's reserve is free.
+    AlmostFull,
+    Hung,
+}
+
+impl DiskCondition {
+    /// A store is busy if it is almost full or stopping. Release 0.3.0 is busy only when it stops.
+    pub fn of(stats: &StoreStats) -> DiskCondition {
+        match stats.slow_score {
+            0 => DiskCondition::Healthy,
+            SCORE_HUNG.. => DiskCondition::Hung,
+            _ if stats.is_busy && !stats.is_stopping => DiskCondition::AlmostFull,
+            SCORE_SLOW.. => DiskCondition::Slow,
+            _ => DiskCondition::Healthy,
+        }
+    }
+}
+
 /// All that is known of one store.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoreView {

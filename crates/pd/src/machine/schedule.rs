@@ -351,7 +351,10 @@ impl<T> Machine<T> {
     /// Requests heartbeats if regions may have waited for this store, drops obsolete scheduling state, and removes a drained
     /// store once it is empty.
     pub(super) fn after_store_heartbeat(&mut self, now: MonoTime, id: StoreId, effects: &mut Effects<T>) {
+        let unhealthy = self.fleet.unhealthy_disks();
         self.renew_fleet(now);
+        // Leaders must leave or return now, not at the regular heartbeats of their regions.
+        self.reports_due |= self.fleet.unhealthy_disks() != unhealthy;
         if self.reports_due {
             self.request_heartbeats(now, effects);
         }

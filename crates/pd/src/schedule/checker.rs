@@ -13,6 +13,7 @@
 use base::StoreId;
 use proto::metapb::{Peer, PeerRole};
 
+use crate::cluster::stores::{DiskCondition, Liveness};
 use crate::schedule::fit::{Fit, levels_of, serves};
 use crate::schedule::fleet::Candidate;
 use crate::schedule::operator::{OperatorKind, Plan};
@@ -53,8 +54,11 @@ pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(OperatorKind) -> bool) -> Ve
     match change_leader(fit) {
         Some((plan, kind)) => Verdict::Do(plan, kind),
         None if waits => Verdict::Wait,
-        None if admits(OperatorKind::Spread) => spread(fit),
-        None => Verdict::Fine,
+        None => match leave_full_store(fit) {
+            Some(plan) if admits(OperatorKind::BalanceRegion) => Verdict::Do(plan, OperatorKind::BalanceRegion),
+            _ if admits(OperatorKind::Spread) => spread(fit),
+            _ => Verdict::Fine,
+        },
     }
 }
 
@@ -179,18 +183,40 @@ pub fn next_leader<'a>(fit: &Fit<'a>) -> Option<(&'a Peer, &'a Candidate)> {
     able.min_by_key(|(peer, store)| (!store.grants, store.leader_load().score(), peer.id))
 }
 
-/// Transfers leadership if the rules, `evict-leader`, a drain or `grant-leader` require it.
+/// Transfers leadership if the rules, `evict-leader`, a drain, the store's disk or `grant-leader` require it.
 fn change_leader(fit: &Fit<'_>) -> Option<(Plan, OperatorKind)> {
     let at = fit.peers().iter().position(|peer| fit.is_leader(peer))?;
     let leads_on = fit.store_of(&fit.info.leader)?;
     let (peer, to) = next_leader(fit)?;
     let kind = match leads_on {
         _ if fit.rule_at(at).is_some() && !fit.may_lead(at) => OperatorKind::LeaderRule,
-        store if store.evicts || store.is_draining => OperatorKind::EvictLeader,
+        store if store.sheds_leaders() => OperatorKind::EvictLeader,
         store if to.grants && !store.grants => OperatorKind::GrantLeader,
         _ => return None,
     };
     Some((Plan::TransferLeader(*peer), kind))
+}
+
+/// Moves a peer away from an almost full store, if the peer lags or the store needs the space. Balancing cannot do this, because
+/// it skips regions with a lagging peer.
+fn leave_full_store(fit: &Fit<'_>) -> Option<Plan> {
+    fit.assigned().find_map(|(at, peer, rule)| {
+        let from = fit.store_of(peer).filter(|store| store.disk == DiskCondition::AlmostFull)?;
+        if from.liveness != Liveness::Up || !fit.is_exact() || (from.is_relieved() && fit.has_caught_up(peer)) {
+            return None;
+        }
+        let others = fit.others_of(rule, Some(at));
+        let here = fit.isolation(from, others, rule);
+        let suits = |to: &&Candidate| fit.isolation(to, others, rule) >= here && to.keeps(fit.info.approximate_bytes, from);
+        let to = fit
+            .free_stores(rule)
+            .filter(suits)
+            .min_by_key(|to| (to.region_score(), to.store))?;
+        Some(Plan::AddLearner {
+            to: to.store,
+            instead_of: Some(from.store),
+        })
+    })
 }
 
 /// Moves a peer to a store that is better isolated from the other peers.

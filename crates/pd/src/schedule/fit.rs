@@ -12,7 +12,7 @@ use proto::metapb::{Peer, PeerRole};
 
 use crate::cluster::regions::RegionInfo;
 use crate::cluster::rules::{PEERS_MAX, Rule};
-use crate::cluster::stores::Liveness;
+use crate::cluster::stores::{DiskCondition, Liveness};
 use crate::schedule::fleet::{Candidate, Fleet, location_unit};
 use crate::schedule::operator::MOVE_TIMEOUT;
 
@@ -240,9 +240,9 @@ impl<'a> Fit<'a> {
         store.is_open() && !holds() && rule.allows(&store.labels)
     }
 
-    /// Returns true if a peer of `rule` may move to `store` now.
+    /// Returns true if a peer of `rule` may move to `store` now. A slow store gets only the peers that the rules require.
     pub fn is_free(&self, store: &Candidate, rule: &Rule) -> bool {
-        store.takes_peers() && serves(store, rule) && self.is_open(store, rule)
+        store.takes_peers() && store.disk == DiskCondition::Healthy && serves(store, rule) && self.is_open(store, rule)
     }
 
     /// Returns all stores that a peer of `rule` may move to now.

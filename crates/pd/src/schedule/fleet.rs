@@ -11,7 +11,7 @@ use proto::ferrite_pd::StoreShares;
 use proto::metapb::{Store, StoreLabel, StoreState};
 
 use crate::cluster::regions::Directory;
-use crate::cluster::stores::{Liveness, StoreHeartbeat, StoreHeartbeats};
+use crate::cluster::stores::{DiskCondition, Liveness, StoreHeartbeat, StoreHeartbeats};
 use crate::schedule::config::Scheduling;
 use crate::schedule::operator::Operators;
 use crate::schedule::pacing::Pacing;
@@ -22,6 +22,8 @@ use crate::schedule::share::Load;
 pub const ARRIVING_MAX: u64 = 4;
 /// The weight of a region in addition to its size, so that stores with equal bytes are balanced by count.
 pub const REGION_WEIGHT: u64 = 8 << 20;
+/// The fraction of its disk that an almost full store frees at a time. It gives up more if it is still almost full afterwards.
+const SHED_FRACTION: f64 = 0.05;
 /// The interval between rebuilds of the table.
 const RENEW: Duration = Duration::from_secs(1);
 
@@ -82,7 +84,10 @@ impl DiskSpace {
 #[derive(Clone, Debug)]
 pub struct Candidate {
     pub store: StoreId,
+    /// A store with a hung disk counts as disconnected.
     pub liveness: Liveness,
+    /// `Slow` only if enough other stores are faster.
+    pub disk: DiskCondition,
     /// How long a peer there must be unreachable before it is replaced.
     pub down_after: Duration,
     /// The number of peers, their weight, and the number of leaders. All three include the moves in flight.
@@ -102,7 +107,7 @@ pub struct Candidate {
     pub is_known: bool,
     /// The store is being drained.
     pub is_draining: bool,
-    /// The store must not have leaders, because of `evict-leader` or because it is shutting down.
+    /// The store must not have leaders, because of `evict-leader` or because it reports that it is busy.
     pub evicts: bool,
     /// The store should lead all regions that it can (`grant-leader`).
     pub grants: bool,
@@ -124,7 +129,13 @@ impl Candidate {
 
     /// Returns true if the store reported so little free space that it may reject Raft snapshots.
     pub fn is_full(&self) -> bool {
-        self.space.is_some_and(|space| space.left_with(0.0) < self.marks.full)
+        self.disk == DiskCondition::AlmostFull || self.space.is_some_and(|space| space.left_with(0.0) < self.marks.full)
+    }
+
+    /// Returns true if the peers that are leaving the store, or await deletion, free enough of an almost full disk for now.
+    pub fn is_relieved(&self) -> bool {
+        let reported = self.space.map_or(1.0, |space| space.left_with(0.0));
+        self.left_with(0.0) >= self.marks.low.max(reported + SHED_FRACTION)
     }
 
     /// Returns true if the store is low on space and should give up peers.
@@ -154,9 +165,11 @@ impl Candidate {
         Load::new(self.leaders, self.shares.leaders)
     }
 
-    /// Returns the store's score. The lowest is the best target for a peer: first by ample free space, then by load.
+    /// Returns the store's score. The lowest is the best target for a peer: first by a healthy disk with ample free
+    /// space, then by load.
     pub fn region_score(&self) -> (bool, u128) {
-        (self.left_with(0.0) < self.marks.ample, self.region_load().score())
+        let is_avoided = self.disk != DiskCondition::Healthy || self.left_with(0.0) < self.marks.ample;
+        (is_avoided, self.region_load().score())
     }
 
     /// Returns true if the store can take another peer now.
@@ -165,7 +178,12 @@ impl Candidate {
     }
 
     pub fn may_lead(&self) -> bool {
-        self.liveness == Liveness::Up && !self.is_draining && !self.evicts
+        self.liveness == Liveness::Up && !self.sheds_leaders()
+    }
+
+    /// Returns true if the store's leaders should move to other stores.
+    pub fn sheds_leaders(&self) -> bool {
+        self.is_draining || self.evicts || self.disk != DiskCondition::Healthy
     }
 }
 
@@ -206,6 +224,7 @@ impl Fleet {
             stores,
             ..Fleet::default()
         };
+        fleet.tolerate_common_slowness();
         fleet.summarize();
         fleet
     }
@@ -226,6 +245,7 @@ impl Fleet {
             self.stores.push(candidate(now, store, sources));
             self.count(self.stores.len() - 1, sources);
         }
+        self.tolerate_common_slowness();
         self.summarize();
     }
 
@@ -250,6 +270,12 @@ impl Fleet {
 
     pub fn get(&self, store: StoreId) -> Option<&Candidate> {
         self.index_of(store).map(|at| &self.stores[at])
+    }
+
+    /// Returns the stores that are avoided because of their disks.
+    pub fn unhealthy_disks(&self) -> Vec<(StoreId, DiskCondition)> {
+        let disks = self.stores.iter().map(|store| (store.store, store.disk));
+        disks.filter(|(_, disk)| *disk != DiskCondition::Healthy).collect()
     }
 
     /// Returns true if leaders should be on this store (`grant-leader`).
@@ -288,6 +314,17 @@ impl Fleet {
         store.is_behind = (1..load.pending).contains(&sources.settings.pending_max);
     }
 
+    /// Treats slow stores as healthy if they outnumber the healthy ones, which could not take over their work.
+    fn tolerate_common_slowness(&mut self) {
+        let connected = self.stores.iter().filter(|store| store.liveness == Liveness::Up);
+        let count = |disk: DiskCondition| connected.clone().filter(|store| store.disk == disk).count();
+        if count(DiskCondition::Slow) > count(DiskCondition::Healthy) {
+            for store in self.stores.iter_mut().filter(|store| store.disk == DiskCondition::Slow) {
+                store.disk = DiskCondition::Healthy;
+            }
+        }
+    }
+
     /// Recomputes the values that summarize all stores.
     fn summarize(&mut self) {
         // A disconnected store cannot update its last report, so it does not count.
@@ -303,9 +340,14 @@ impl Fleet {
 fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
     let id = StoreId(store.id);
     let beat = sources.heartbeats.last(id);
+    let disk = beat.map(|beat| DiskCondition::of(&beat.stats)).unwrap_or_default();
     Candidate {
         store: id,
-        liveness: sources.heartbeats.liveness(now, id, sources.settings.down_after()),
+        liveness: match sources.heartbeats.liveness(now, id, sources.settings.down_after()) {
+            Liveness::Up if disk == DiskCondition::Hung => Liveness::Disconnected,
+            liveness => liveness,
+        },
+        disk,
         down_after: sources.settings.down_after(),
         regions: 0,
         weight: 0,

@@ -10,7 +10,7 @@ use proto::metapb::{Peer, PeerRole, Region, RegionEpoch, StoreLabel};
 
 use crate::cluster::regions::{DownPeer, RegionInfo};
 use crate::cluster::rules::RuleSet;
-use crate::cluster::stores::Liveness;
+use crate::cluster::stores::{DiskCondition, Liveness};
 use crate::schedule::config::Scheduling;
 use crate::schedule::fleet::{ARRIVING_MAX, Candidate, DiskSpace, Fleet, REGION_WEIGHT, location_unit};
 use crate::schedule::operator::{MOVE_TIMEOUT, Plan};
@@ -58,7 +58,7 @@ pub fn region(peers: &str) -> RegionInfo {
 /// Parses stores. `4:10/2` is store 4 with 10 regions and 2 leaders. It may be followed by:
 ///
 /// - One flag: `d` down, `s` disconnected, `l` draining, `e` evicts leaders, `g` is granted leaders, `a` at its limit of incoming
-///   peers, `f` full, `r` low on space.
+///   peers, `f` full, `r` low on space, `w` slow disk, `x` almost full by its own report.
 /// - `@z1/h2` for the labels `zone` and `host`.
 /// - `#ssd` for the label `disk`.
 pub fn stores(text: &str) -> Vec<Candidate> {
@@ -95,6 +95,11 @@ fn store(text: &str) -> Candidate {
             "d" => Liveness::Down,
             "s" => Liveness::Disconnected,
             _ => Liveness::Up,
+        },
+        disk: match flags {
+            "w" => DiskCondition::Slow,
+            "x" => DiskCondition::AlmostFull,
+            _ => DiskCondition::Healthy,
         },
         regions,
         weight: regions * REGION_WEIGHT,

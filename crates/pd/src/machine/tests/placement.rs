@@ -6,6 +6,7 @@ use proto::ferrite_pd::{PlacementRule, Schedule, Scheduler, SchedulerPause};
 
 use super::*;
 use crate::request::ManualRequest;
+use crate::stores::{SCORE_HEALTHY, SCORE_HUNG, SCORE_SLOW};
 use crate::{OperatorKind, Progress};
 
 /// Creates four stores that have sent heartbeats. Region 10 covers all keys, and has peers on the first three.
@@ -274,6 +275,35 @@ fn a_store_that_is_about_to_stop_leads_no_more() {
     bench.now = bench.now + Duration::from_secs(10);
     bench.must_ask(beat(false));
     assert_eq!(bench.beat(info), Ok(None), "it has started again");
+}
+
+#[test]
+fn a_store_with_a_sick_disk_loses_its_leaders_at_once_and_may_lead_after_it_recovers() {
+    for (slow_score, is_busy) in [(SCORE_SLOW, false), (SCORE_HUNG, false), (SCORE_HEALTHY, true)] {
+        let (mut bench, mut info) = four_stores();
+        (1..=4).for_each(|id| beat_of_store(&mut bench, id, u32::from(id < 4)));
+        let report = |bench: &mut Bench, slow_score, is_busy| {
+            bench.heartbeat_requests.clear();
+            bench.must_ask(ClusterRequest::StoreHeartbeat(StoreStats {
+                store_id: 1,
+                region_count: 1,
+                slow_score,
+                is_busy,
+                ..StoreStats::default()
+            }));
+            assert_eq!(bench.heartbeat_requests, [HeartbeatRequest::AllRegions]);
+        };
+        report(&mut bench, slow_score, is_busy);
+        let to = info.region.peers[1];
+        assert_eq!(bench.beat(info.clone()), Ok(Some(Operator::TransferLeader(to))));
+        (info.leader, info.term) = (to, info.term + 1);
+        let next = bench.beat(info).expect("a good report");
+        assert_eq!(matches!(next, Some(Operator::AddLearner(_))), is_busy, "{next:?}");
+        let lead_on_first = ClusterRequest::ManualRequest(RegionId(10), ManualRequest::Leader(StoreId(1)));
+        assert!(bench.ask(lead_on_first.clone()).is_err());
+        report(&mut bench, SCORE_HEALTHY, false);
+        assert!(is_busy || bench.ask(lead_on_first).is_ok());
+    }
 }
 
 /// It never counted as disconnected. Its leaders must still return before the regions' regular heartbeats.

@@ -19,6 +19,37 @@ fn next_plan_while_moving(from: Option<StoreId>, of: &str, peers: &str, on: &str
 }
 
 #[test]
+fn a_slow_store_is_avoided_unless_most_are_slow() {
+    for (name, peers, on, expected) in [
+        ("it loses its leaders", "1 2 3", "1:5/1w 2:5/2 3:5/3", "lead 2"),
+        ("it gets none", "1 2 3", "1:5/5 2:5/0w 3:5/5", "-"),
+        ("balancing gives it no peers", "1 2 3", "1:9/2 2:9/2 3:9/2 4:0/0w", "-"),
+        ("a repair prefers another store", "1 2", "1:5/2 2:5/2 3:5/2 4:0/0w", "add 3"),
+        ("but uses it as a last resort", "1 2", "1:5/2 2:5/2 3:0/0w", "add 3"),
+        ("all are slow", "1 2 3", "1:5/2w 2:5/2w 3:5/2w", "-"),
+        ("most are slow", "1 2 3", "1:5/2w 2:5/2w 3:5/2", "-"),
+        ("a slow cluster still evicts", "1 2 3", "1:5/2e 2:5/1w 3:5/2w", "lead 2"),
+    ] {
+        assert_eq!(next_plan("", peers, on), expected, "{name}");
+    }
+}
+
+#[test]
+fn an_almost_full_store_gives_up_leaders_and_peers() {
+    let on = "1:5/2 2:5/2 3:5/0x 4:5/2";
+    for (name, peers, on, expected) in [
+        ("leaders first", "3 1 2", "1:5/1 2:5/2 3:5/1x 4:5/2", "lead 1"),
+        ("then peers", "1 2 3", on, "add 4"),
+        ("even if they lag", "1 2 ?3", on, "add 4"),
+        ("the new peer replaces it", "1 2 ?3 +4", on, "4 for 3"),
+        ("it gets no peers", "1 2", "1:5/2 2:5/2 3:0/0x", "-"),
+        ("all are almost full", "1 2 3", "1:5/5x 2:5/0x 3:5/0x 4:0/0x", "-"),
+    ] {
+        assert_eq!(next_plan("", peers, on), expected, "{name}");
+    }
+}
+
+#[test]
 fn without_rules_each_case_has_its_plan() {
     let even = "1:5/2 2:5/2 3:5/1 4:5/0";
     for (name, peers, on, expected) in [
