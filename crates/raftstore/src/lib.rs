@@ -12,7 +12,7 @@
 //!
 //! | Modules | Contents |
 //! |---|---|
-//! | [`config`], [`space`], `metrics`, [`injected_bugs`] | Self-contained parts, including the wait for disk space |
+//! | [`config`], [`space`], [`disk_health`], `metrics`, [`injected_bugs`] | Self-contained parts, such as the wait for space |
 //! | [`log`] | The Raft log of all regions: positions, writes, and the files |
 //! | `error`, [`region`] | [`Error`]; region metadata, and how splits, merges and flashbacks change it |
 //! | [`data`], [`registry`] | The store's records and region data in the engine; the ranges that the store holds |
@@ -40,6 +40,7 @@ pub mod apply;
 pub mod command;
 pub mod config;
 pub mod data;
+pub mod disk_health;
 mod error;
 pub mod injected_bugs;
 pub mod log;

@@ -2,7 +2,7 @@
 
 /// A top-level module may use itself and the layers before its own.
 const LAYERS: [&[&str]; 10] = [
-    &["config", "space", "metrics", "injected_bugs"],
+    &["config", "space", "disk_health", "metrics", "injected_bugs"],
     &["log"],
     &["error", "region"],
     &["data", "registry"],

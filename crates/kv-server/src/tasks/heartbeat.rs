@@ -1,16 +1,21 @@
-//! Store heartbeats, which report liveness, disk usage and an imminent shutdown to PD.
+//! Store heartbeats, which report liveness, the usage and health of the disks, and an imminent shutdown to PD.
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::{ByteSize, MonoTime, WallTime};
-use prometheus::IntGauge;
+use pd::stores::{SCORE_HEALTHY, SCORE_HUNG, SCORE_SLOW};
+use prometheus::{IntGauge, IntGaugeVec};
 use proto::pdpb::StoreStats;
+use raftstore::disk_health::{DiskHealth, DiskState, StoreDisks};
 use raftstore::shell::RaftStore;
-use tracing::warn;
+use raftstore::space::DiskSpace;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tracing::{info, warn};
 
-use crate::disk::disk_space::usage;
+use crate::disk::disk_space::{Usage, usage};
 use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
 
@@ -18,6 +23,10 @@ use crate::pd_client::deadline;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout of the final heartbeat. It is short because it delays the shutdown.
 const FINAL_TIMEOUT: Duration = Duration::from_millis(700);
+/// The time between two checks of the disks' state. A change is reported without waiting for the next regular heartbeat.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a regular heartbeat waits for the disk usage, which a hung disk may never return.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 static CAPACITY: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
@@ -25,6 +34,21 @@ static CAPACITY: LazyLock<IntGauge> = LazyLock::new(|| {
         "Bytes that the store uses plus bytes available to it. A store with less than 10% free receives no new replicas.",
     )
 });
+
+static DISK_STATE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_server_disk_state",
+        "State of the disk of the Raft log or of the engine: 0 healthy, 1 slow, 2 hung or failing",
+        &["disk"],
+    )
+});
+
+/// The last known disk usage, and the measurement that has not returned yet.
+#[derive(Default)]
+struct UsageMeter {
+    last: Usage,
+    in_flight: Option<JoinHandle<std::io::Result<Usage>>>,
+}
 
 /// Sends a store's heartbeats.
 #[derive(Clone)]
@@ -41,21 +65,62 @@ pub struct StoreHeartbeat {
 impl StoreHeartbeat {
     /// Sends heartbeats until aborted.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(INTERVAL);
-        loop {
-            ticks.tick().await;
-            self.send(false, deadline()).await;
-        }
+        let changed = Notify::new();
+        let heartbeats = async {
+            let mut meter = UsageMeter::default();
+            loop {
+                let due = MonoTime::now() + INTERVAL;
+                let usage = self.measure(&mut meter, USAGE_TIMEOUT).await;
+                self.send(usage, false, deadline()).await;
+                let _elapsed = tokio::time::timeout(due.since(MonoTime::now()), changed.notified()).await;
+            }
+        };
+        futures::future::join(heartbeats, self.watch_disks(&changed)).await;
     }
 
     /// Reports that the store is shutting down. PD moves no leaders to it until its next heartbeat.
     pub async fn send_final(&self) {
-        self.send(true, MonoTime::now() + FINAL_TIMEOUT).await;
+        let mut meter = UsageMeter::default();
+        let usage = self.measure(&mut meter, FINAL_TIMEOUT).await;
+        self.send(usage, true, MonoTime::now() + FINAL_TIMEOUT).await;
     }
 
-    async fn send(&self, is_busy: bool, deadline: MonoTime) {
+    /// Notifies `changed` when the state of a disk changes. A store with a hung disk gives up its leaders without PD, which may
+    /// share the disk. PD decides about a slow store, because that depends on the other stores.
+    async fn watch_disks(&self, changed: &Notify) {
+        let (mut disks, mut space) = (StoreDisks::default(), DiskSpace::Enough);
+        loop {
+            let (new_disks, new_space) = (self.raft.disk_health(), self.raft.disk_space());
+            publish("log", disks.log.state, new_disks.log);
+            publish("engine", disks.engine.state, new_disks.engine);
+            let state = new_disks.worst().state;
+            if (state, new_space) != (disks.worst().state, space) {
+                self.raft.set_disk_slow(state == DiskState::Hung);
+                changed.notify_one();
+            }
+            (disks, space) = (new_disks, new_space);
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns the disk usage, or the last known one if the disk does not answer in time. At most one thread waits for the disk.
+    async fn measure<'a>(&self, meter: &'a mut UsageMeter, timeout: Duration) -> &'a Usage {
+        let in_flight = meter.in_flight.get_or_insert_with(|| {
+            let (raft, dir, capacity) = (self.raft.clone(), self.dir.clone(), self.capacity);
+            tokio::task::spawn_blocking(move || usage(&raft, &dir, capacity))
+        });
+        let outcome = tokio::time::timeout(timeout, in_flight).await;
+        if let Ok(measured) = outcome {
+            meter.in_flight = None;
+            if let Ok(Ok(usage)) = measured {
+                meter.last = usage;
+            }
+        }
+        &meter.last
+    }
+
+    async fn send(&self, usage: &Usage, is_stopping: bool, deadline: MonoTime) {
         let (regions, _) = self.raft.counts();
-        let usage = usage(&self.raft, &self.dir, self.capacity).unwrap_or_default();
         let (used, available) = (usage.used.0, usage.free.0);
         let capacity = used + available;
         CAPACITY.set(i64::try_from(capacity).unwrap_or(i64::MAX));
@@ -66,11 +131,29 @@ impl StoreHeartbeat {
             used_size: used,
             region_count: regions as u32,
             start_time: self.started.seconds() as u32,
-            is_busy,
+            is_busy: is_stopping || self.raft.disk_space() != DiskSpace::Enough,
+            is_stopping,
+            slow_score: match self.raft.disk_health().worst().state {
+                DiskState::Healthy => SCORE_HEALTHY,
+                DiskState::Slow => SCORE_SLOW,
+                DiskState::Hung => SCORE_HUNG,
+            },
             ..StoreStats::default()
         };
         if let Err(error) = self.link.store_heartbeat(stats, deadline).await {
             warn!(error = %base::log::chain(&error), "store heartbeat to PD failed");
         }
+    }
+}
+
+/// Exports the state of a disk, and logs it if it has changed.
+fn publish(disk: &str, before: DiskState, health: DiskHealth) {
+    DISK_STATE.with_label_values(&[disk]).set(health.state as i64);
+    let latency = health.latency;
+    match health.state {
+        state if state == before => {}
+        DiskState::Healthy => info!(disk, "disk is healthy again"),
+        DiskState::Slow => warn!(disk, ?latency, "disk is slow: leaders move to faster stores"),
+        DiskState::Hung => warn!(disk, ?latency, "disk cannot commit writes: giving up leaderships"),
     }
 }

@@ -1,11 +1,19 @@
-//! [`Stall`] stops a store's outgoing messages while its Raft log's disk hangs.
+//! [`Stall`] watches a store's disks, and stops its outgoing messages while an operation of its Raft log hangs.
 //!
 //! Its leaders would otherwise keep sending heartbeats without being able to write, and their regions would be unavailable until
 //! the disk recovers. Without messages the store looks partitioned, so the other stores elect new leaders.
 
+mod probe;
+
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tracing::{info, warn};
+
+use self::probe::Probe;
+use super::{RaftStore, Shared};
+use crate::disk_health::{DiskState, StoreDisks};
+use crate::space::DiskSpace;
 
 /// The time that one disk operation may take, in election timeouts. It is generous because a slow disk is better than an
 /// election, and all stores may share that disk.
@@ -19,6 +27,8 @@ pub(super) struct Stall {
     /// The ticks with an operation in progress since the last one finished.
     ticks: AtomicU64,
     is_stalled: AtomicBool,
+    log: Probe,
+    engine: Probe,
 }
 
 impl Stall {
@@ -44,6 +54,33 @@ impl Stall {
 
     pub fn is_stalled(&self) -> bool {
         self.is_stalled.load(Ordering::Relaxed)
+    }
+}
+
+impl Shared {
+    /// Whether requests must be sent to other stores, which are electing new leaders. A Raft thread may hang with the disk, and
+    /// could then not even reject them. A store that is alone, or only waits for space, still serves what it can.
+    pub(super) fn is_isolated_by_stall(&self) -> bool {
+        self.stall.is_stalled() && self.disk_space() == DiskSpace::Enough && self.liveness.lock().neighbours() > 0
+    }
+}
+
+impl RaftStore {
+    /// Starts measuring the disks that hold these directories. Call it once.
+    pub fn start_disk_probes(&self, log_dir: PathBuf, engine_dir: PathBuf) {
+        let (stall, shutdown) = (&self.shared.stall, &self.shared.shutdown);
+        stall.log.start("log", log_dir, shutdown.clone());
+        stall.engine.start("engine", engine_dir, shutdown.clone());
+    }
+
+    /// Returns whether the store's disks can commit a write now, and how slowly. It never waits for a disk.
+    pub fn disk_health(&self) -> StoreDisks {
+        let stall = &self.shared.stall;
+        let (mut log, engine) = (stall.log.health(), stall.engine.health());
+        if stall.is_stalled() {
+            log.state = DiskState::Hung;
+        }
+        StoreDisks { log, engine }
     }
 }
 

@@ -480,6 +480,13 @@ fn leaders_fail_over_when_disk_hangs() {
         let is_new_leader = |store: &RaftStore| store.store_id() != hung.store_id() && leads(store, id);
         must("another leader", || cluster.stores().into_iter().find(is_new_leader));
     }
+    assert_eq!(hung.disk_health().worst().state, crate::disk_health::DiskState::Hung);
+    let (reply, replied) = crossbeam_channel::bounded(1);
+    hung.snapshot_at(&cluster.ctx(&first), 1, Box::new(move |read| drop(reply.send(read.err()))));
+    assert!(
+        matches!(replied.try_recv(), Ok(Some(KvError::NotLeader { .. }))),
+        "a request is rejected without a Raft thread, which may hang too"
+    );
     cluster.net.slow.store(0, Ordering::Relaxed);
     cluster.must_put("c", "2");
     must("the store to catch up", || {
