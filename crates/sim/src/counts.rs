@@ -191,6 +191,7 @@ const COMBINED: &[&str] = &[
     "replica_repaired",
     "write_rejected_on_full_disk",
     "entries_withheld_from_full_store",
+    "snapshot_rejected_on_full_disk",
     "sync_met_full_disk",
     "crash_while_waiting_for_space",
 ];

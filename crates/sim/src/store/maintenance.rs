@@ -6,7 +6,6 @@ use base::{ClusterLevel, MonoTime, RegionId, StoreId, WallTime};
 use crypto::Keyring;
 use engine::{Cf, Engine};
 use parking_lot::Mutex;
-use raftstore::RaftMessage;
 use raftstore::peer::Event;
 use raftstore::space::{DiskSpace, Space};
 use raftstore::store::repair::{Repair, Status};
@@ -169,16 +168,5 @@ impl Store {
             Event::Ingest { .. } => self.liveness.blocking_store(region, DiskSpace::Full),
             _ => None,
         }
-    }
-
-    /// Drops the entries for full followers that `region` can commit without.
-    pub(super) fn withhold_from_full_stores(&mut self, region: RegionId, messages: &mut Vec<RaftMessage>) {
-        let Some(peer) = self.peer(region).filter(|_| self.liveness.is_any_full()) else {
-            return;
-        };
-        let withheld = messages
-            .extract_if(.., |message| self.liveness.withholds(peer.region(), message))
-            .count();
-        self.counts.add_many("entries_withheld_from_full_store", withheld as u64);
     }
 }
