@@ -23,7 +23,7 @@ use proto::ferrite_backup::{Family, RegionSpan, Span};
 use proto::metapb::Region;
 use storage::ApiVersion;
 use storage::call::{Call, OpKind};
-use storage::error::{WireError, of_region};
+use storage::error::{UNDETERMINED, WireError, of_region};
 use storage::import::{self, Importer};
 use storage::txn::Txn;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -209,5 +209,6 @@ fn describe(error: &WireError) -> String {
         WireError::Key(error) if error.locked.is_some() => "a key is locked".to_owned(),
         WireError::Key(error) => error.abort.clone(),
         WireError::Text(text) => text.clone(),
+        WireError::Undetermined => UNDETERMINED.to_owned(),
     }
 }

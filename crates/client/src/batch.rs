@@ -215,8 +215,9 @@ async fn receive(mut responses: Streaming<tikvpb::BatchCommandsResponse>, in_fli
             Ok(Some(batch)) => {
                 for (id, response) in batch.request_ids.into_iter().zip(batch.responses) {
                     let Some(waiter) = in_flight.take(id) else { continue };
-                    let response = response.cmd.ok_or_else(|| Status::internal("an empty response"));
-                    drop(waiter.send(response));
+                    // A response without a command is how a store reports an unknown outcome.
+                    let unknown = || Status::unavailable("the store does not know whether the request took effect");
+                    drop(waiter.send(response.cmd.ok_or_else(unknown)));
                 }
             }
             Ok(None) => return Status::unavailable("the store ended the stream of batched requests"),

@@ -215,7 +215,7 @@ mod tests {
         let message = match error {
             WireError::Text(text) => text,
             WireError::Key(error) => error.abort,
-            WireError::Region(error) => panic!("expected an error text, got {error:?}"),
+            other => panic!("expected an error text, got {other:?}"),
         };
         client::Error::Refused { message }
     }

@@ -82,6 +82,11 @@ pub fn wait(retry: &mut Retry, now: MonoTime, step: Step) -> Option<Duration> {
 fn wire(error: Error) -> errorpb::Error {
     match storage::error::of_region(error, OpKind::Write).for_unary() {
         WireError::Region(error) => *error,
+        // The call fails without a response. This error leads the region cache to the same step.
+        WireError::Undetermined => errorpb::Error {
+            undetermined_result: Some(errorpb::UndeterminedResult::default()),
+            ..Default::default()
+        },
         other => unreachable!("a plain write fails only with region errors, not with {other:?}"),
     }
 }

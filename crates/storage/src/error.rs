@@ -10,11 +10,13 @@
 //!   `StaleCommand` for unary calls, which the Rust client makes, and `ServerIsBusy` for batched commands
 //!   ([`WireError::for_unary`]). An exceeded deadline should not be retried. It is always `ServerIsBusy`, with the text that the
 //!   Go client matches.
-//! - `UndeterminedResult`: the Go client ends the request. Older clients do not know this error and retry. That is harmless for
-//!   plain writes and for transactional commands, but not for a compare-and-swap. Its unknown outcome is therefore reported as
-//!   text, which ends the request in every client.
 //! - `FlashbackInProgress`: the Go client ends the request, and TiDB loads its schema from before the flashback.
 //! - A key error sets exactly one field, except that `TxnLockNotFound` also sets `retryable`, whose text older clients match.
+//!
+//! A region error promises that the write has not taken effect and never will. Most clients do not know TiKV's
+//! `UndeterminedResult`, and read it as that promise too. An unknown outcome is therefore [`WireError::Undetermined`], which
+//! clients cannot tell from a lost response. They repeat such a request, which is wrong for a compare-and-swap. Its unknown
+//! outcome is reported as text, which ends the request in the Rust and Go clients.
 
 use base::codec;
 use engine::kv;
@@ -37,6 +39,8 @@ pub enum WireError {
     Text(String),
     /// For the field `error` or `errors` of a transactional response. Clients resolve locks, restart the transaction or fail.
     Key(Box<KeyError>),
+    /// The write may have taken effect, or may still do so. No field of a response can say that, so the call itself must fail.
+    Undetermined,
 }
 
 impl WireError {
@@ -65,7 +69,8 @@ impl From<transaction::Error> for WireError {
 
 /// The text for an exceeded deadline. The Go client matches it.
 const DEADLINE: &str = "deadline is exceeded";
-const UNDETERMINED: &str = "result is undetermined: the write may or may not have taken place";
+/// The text for an unknown outcome. Our client matches it.
+pub const UNDETERMINED: &str = "result is undetermined: the write may or may not have taken place";
 
 /// Converts the error of a raw request. Logs the errors that need an operator's attention.
 pub fn of_raw(error: raw::Error) -> WireError {
@@ -116,7 +121,7 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
     }
 }
 
-/// The region error of an import request, or `None` if repeating the request cannot help.
+/// The region error of an import request, or `None` if repeating the request cannot help or its outcome is unknown.
 pub fn of_import(error: crate::import::Error) -> Option<Box<errorpb::Error>> {
     use crate::import::Error as E;
     let wire = match error {
@@ -133,7 +138,7 @@ pub fn of_import(error: crate::import::Error) -> Option<Box<errorpb::Error>> {
     };
     match wire {
         WireError::Region(error) => Some(error),
-        WireError::Text(_) | WireError::Key(_) => None,
+        WireError::Text(_) | WireError::Key(_) | WireError::Undetermined => None,
     }
 }
 
@@ -267,13 +272,13 @@ pub fn of_region(error: kv::Error, kind: OpKind) -> WireError {
         },
         E::Deadline => match kind {
             OpKind::Read => wire.server_is_busy = Some(busy(DEADLINE)),
-            OpKind::Write => wire.undetermined_result = Some(undetermined()),
+            OpKind::Write => return WireError::Undetermined,
             OpKind::Swap => return WireError::Text(UNDETERMINED.into()),
         },
         // Another store will lead soon.
         E::Shutdown => match kind {
             OpKind::Read => wire.stale_command = Some(errorpb::StaleCommand {}),
-            OpKind::Write => wire.undetermined_result = Some(undetermined()),
+            OpKind::Write => return WireError::Undetermined,
             OpKind::Swap => return WireError::Text(UNDETERMINED.into()),
         },
     }
@@ -284,12 +289,6 @@ fn busy(reason: &str) -> errorpb::ServerIsBusy {
     errorpb::ServerIsBusy {
         reason: reason.into(),
         ..Default::default()
-    }
-}
-
-fn undetermined() -> errorpb::UndeterminedResult {
-    errorpb::UndeterminedResult {
-        message: UNDETERMINED.into(),
     }
 }
 

@@ -323,7 +323,7 @@ fn failed(error: WireError) -> BackupResponse {
     let detail = match error {
         WireError::Region(error) => Some(Detail::RegionError(*error)),
         WireError::Key(error) if error.locked.is_some() => Some(Detail::KvError(*error)),
-        WireError::Key(_) | WireError::Text(_) => None,
+        WireError::Key(_) | WireError::Text(_) | WireError::Undetermined => None,
     };
     error_response(message, detail)
 }

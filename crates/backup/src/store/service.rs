@@ -110,7 +110,7 @@ impl BackupStore for BackupService {
 
 pub(super) fn reply<T>(served: Served<T>) -> Reply<T> {
     served.map(Response::new).map_err(|error| match &error {
-        WireError::Region(_) => Status::unavailable(describe(&error)),
+        WireError::Region(_) | WireError::Undetermined => Status::unavailable(describe(&error)),
         WireError::Key(key) if key.locked.is_some() => Status::unavailable(describe(&error)),
         WireError::Key(_) | WireError::Text(_) => Status::failed_precondition(describe(&error)),
     })

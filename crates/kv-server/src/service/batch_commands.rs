@@ -50,7 +50,12 @@ const RESPONSES_MAX: usize = 256;
 type Outcome = (u64, Result<BatchResponse, Status>);
 
 /// A result that waits to be sent, with its share of the response memory. The stream stalls while the client does not read.
-type Waiting = (Outcome, Share);
+struct Waiting {
+    outcome: Outcome,
+    /// Whether it belongs to a pessimistic lock request. A response without a command does not show that.
+    is_lock: bool,
+    _share: Share,
+}
 
 /// The response side of one stream.
 pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
@@ -66,7 +71,7 @@ pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     /// The number of commands that wait in other tasks. The channel has capacity for all of them.
     waiting: usize,
     /// How many of the waiting commands are pessimistic lock requests.
-    waiting_locks: usize,
+    pub(super) waiting_locks: usize,
     receiver: mpsc::Receiver<Waiting>,
     sender: mpsc::Sender<Waiting>,
     /// The queue of the task that awaits writes, created on first use. Bounded by `waiting`.
@@ -112,15 +117,10 @@ where
     fn progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         while !self.is_full() {
             if self.waiting > 0
-                && let Poll::Ready(Some((outcome, _share))) = self.receiver.poll_recv(cx)
+                && let Poll::Ready(Some(Waiting { outcome, is_lock, .. })) = self.receiver.poll_recv(cx)
             {
                 self.waiting -= 1;
-                self.waiting_locks -= usize::from(matches!(
-                    outcome.1,
-                    Ok(BatchResponse {
-                        cmd: Some(Response::PessimisticLock(_))
-                    })
-                ));
+                self.waiting_locks -= usize::from(is_lock);
                 self.collect(outcome)?;
             } else if self.has_capacity()
                 && let Some((id, command)) = self.read.pop_front()
@@ -181,7 +181,7 @@ where
             arrival: self.arrival,
         };
         let (mut work, waits_in) = dispatcher.start(command);
-        let is_batched_write = self.waiting > 0 && waits_in == WaitsIn::SharedTask;
+        let is_batched_write = self.waiting > 0 && waits_in == WaitsIn::SharedTask && !is_lock;
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
@@ -192,7 +192,7 @@ where
             let _sent = self.writes().send((id, work));
         } else {
             let sender = self.sender.clone();
-            tokio::spawn(async move { send_outcome(&sender, (id, work.await)) });
+            tokio::spawn(async move { send(&sender, (id, work.await), is_lock) });
         }
         Ok(())
     }
@@ -317,10 +317,19 @@ where
     }
 }
 
+/// Sends the outcome of a command that is not a pessimistic lock request.
 fn send_outcome(sender: &mpsc::Sender<Waiting>, outcome: Outcome) {
+    send(sender, outcome, false);
+}
+
+fn send(sender: &mpsc::Sender<Waiting>, outcome: Outcome, is_lock: bool) {
     let share = Share::of(outcome.1.as_ref().map_or(0, BatchResponse::encoded_len));
     // The channel has capacity for every command, so sending fails only if the client has disconnected.
-    let _sent = sender.try_send((outcome, share));
+    let _sent = sender.try_send(Waiting {
+        outcome,
+        is_lock,
+        _share: share,
+    });
 }
 
 fn send_when_ready(sender: &mpsc::Sender<Waiting>, fetch: Fetch<Outcome>) {

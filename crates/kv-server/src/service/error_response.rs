@@ -3,7 +3,7 @@
 
 use proto::errorpb;
 use proto::kvrpcpb::{KeyError, KvPair, LockInfo};
-use storage::error::WireError;
+use storage::error::{UNDETERMINED, WireError};
 
 type RegionError = Option<Box<errorpb::Error>>;
 
@@ -89,7 +89,7 @@ pub fn never(_: WireError) {}
 pub fn coprocessor(error: WireError, region: &mut RegionError, locked: &mut Option<Box<LockInfo>>, other: &mut String) {
     match error {
         WireError::Region(error) => *region = Some(error),
-        WireError::Text(text) => *other = text,
+        WireError::Text(_) | WireError::Undetermined => *other = into_text(error),
         WireError::Key(error) => match (error.locked, error.conflict) {
             (Some(lock), _) => *locked = Some(lock),
             // TiDB looks for the first two words, and then retries with a new timestamp.
@@ -111,6 +111,7 @@ fn into_text(error: WireError) -> String {
     match error {
         WireError::Region(error) => error.message,
         WireError::Text(text) => text,
+        WireError::Undetermined => UNDETERMINED.into(),
         WireError::Key(error) if error.abort.is_empty() => format!("{error:?}"),
         WireError::Key(error) => error.abort,
     }

@@ -40,7 +40,8 @@ pub(super) trait Handler: Unary {
     /// Passes all keys and ranges of the request to `check`. What its context claims does not matter.
     fn check(&self, check: &mut Check<'_>) -> Verdict;
 
-    /// Returns `Err` only for a failure that ends the call or the stream. Other failures are in the response.
+    /// Returns `UNAVAILABLE` if the outcome of a write is unknown, and another status only for a failure that ends the call or
+    /// the stream. Other failures are in the response.
     fn handle(self, handlers: &Handlers, arrival: Arrival) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
     /// Returns true if a client would misread a rejection by the guard in the response's own error field.
@@ -168,6 +169,7 @@ impl Handlers {
         let mut response = A::default();
         match outcome.inspect_err(count_error) {
             Ok(found) => fill(&mut response, found),
+            Err(WireError::Undetermined) => return Err(Status::unavailable(error::UNDETERMINED)),
             Err(failure) if arrival.batched => response = A::failed(failure),
             Err(failure) => response = A::failed(failure.for_unary()),
         }

@@ -14,7 +14,7 @@ use proto::import_sstpb::import_sst_server::{ImportSst, ImportSstServer};
 use proto::import_sstpb::*;
 use proto::{errorpb, kvrpcpb};
 use storage::call::{Call, OpKind};
-use storage::error::of_import;
+use storage::error::{UNDETERMINED, WireError, of_import, of_region};
 use storage::import::{self, Duplicates, Importer, Writer, unblock};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
@@ -157,13 +157,8 @@ impl ImportSst for ImportService {
         // Spawned, so that a client that disconnects does not leave pinned files behind.
         let result = tokio::spawn(async move { importer.ingest(&call?, &ssts).await }).await;
         let result = result.map_err(|_| Status::unavailable("the store is shutting down"))?;
-        // Tools retry every error in the response.
-        if let Err(import::Error::Region {
-            source: source @ (kv::Error::Fenced | kv::Error::FenceLost),
-            ..
-        }) = &result
-        {
-            return Err(Status::failed_precondition(source.to_string()));
+        if let Some(status) = result.as_ref().err().and_then(status_of) {
+            return Err(status);
         }
         let error = result.err().map(wire_error).map(|Error { message, store_error }| {
             store_error.unwrap_or_else(|| {
@@ -254,6 +249,17 @@ fn add_raw_batch(writer: &mut Writer, batch: RawWriteBatch) -> import::Result<()
 fn is_put(pair: &Pair) -> import::Result<bool> {
     let op = pair::Op::try_from(pair.op).map_err(|_| import::Error::Invalid("a pair must be a put or a delete"))?;
     Ok(op == pair::Op::Put)
+}
+
+/// Returns the status for an error that must not be in the response, where tools would take it for a rejection to retry.
+pub(super) fn status_of(error: &import::Error) -> Option<Status> {
+    let import::Error::Region { act, source } = error else {
+        return None;
+    };
+    if matches!(source, kv::Error::Fenced | kv::Error::FenceLost) {
+        return Some(Status::failed_precondition(source.to_string()));
+    }
+    (of_region(source.clone(), *act) == WireError::Undetermined).then(|| Status::unavailable(UNDETERMINED))
 }
 
 fn wire_error(error: import::Error) -> Error {

@@ -8,7 +8,8 @@
 //! makes clients fall back to other RPCs.
 //!
 //! Invariant: a response never has both a region error and another error, except where `error_response::both` repeats the other
-//! error as a region error.
+//! error as a region error. A write whose outcome is unknown gets no response of its type, because clients read every error in
+//! one as "not written". A unary call fails with `UNAVAILABLE`, and a batched command gets a response without a command.
 
 mod batch_commands;
 pub mod debug;

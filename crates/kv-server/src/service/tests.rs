@@ -5,6 +5,7 @@ mod details;
 mod errors;
 mod model;
 mod ops;
+mod outcomes;
 mod reads;
 mod safety;
 mod txn;

@@ -12,7 +12,7 @@ use proto::tikvpb::batch_commands_response::Response as BatchResponse;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse};
 use storage::error::WireError;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::service::Arrival;
 use crate::service::handlers::{Handler, Handlers};
@@ -87,15 +87,22 @@ impl Dispatcher<'_> {
             return ready(Some(wrap(Q::Response::failed(error))));
         }
         let (handlers, arrival) = (self.handlers.clone(), self.arrival);
-        let respond = |response| BatchResponse {
-            cmd: Some(wrap(response)),
+        let respond = |result: Result<Q::Response, Status>| match result {
+            // The outcome is unknown. Clients treat a response without a command like a failed call, for this command only.
+            Err(status) if status.code() == Code::Unavailable => Ok(BatchResponse { cmd: None }),
+            result => result.map(wrap).map(|cmd| BatchResponse { cmd: Some(cmd) }),
         };
         if const { Q::ROW.is_audited() } {
             let caller = self.caller.clone();
             return Box::pin(async move {
-                let response = handlers.guarded(caller.clone(), request, arrival).await?;
-                caller.record_change(&Q::action(), if response.has_failed() { Err("failed") } else { Ok(()) });
-                Ok(respond(response))
+                let result = handlers.guarded(caller.clone(), request, arrival).await;
+                let outcome = match &result {
+                    Ok(response) if !response.has_failed() => Ok(()),
+                    Err(status) if status.code() == Code::Unavailable => Err("undetermined"),
+                    Ok(_) | Err(_) => Err("failed"),
+                };
+                caller.record_change(&Q::action(), outcome);
+                respond(result)
             });
         }
         // This spares other callers a reference count that the whole connection shares.
@@ -104,7 +111,7 @@ impl Dispatcher<'_> {
         } else {
             Caller::default()
         };
-        Box::pin(async move { handlers.guarded(caller, request, arrival).await.map(respond) })
+        Box::pin(async move { respond(handlers.guarded(caller, request, arrival).await) })
     }
 }
 

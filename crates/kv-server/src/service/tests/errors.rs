@@ -529,8 +529,8 @@ fn region_errors_depend_on_the_kind_of_operation() {
     assert!(whole(E::StaleCommand, OpKind::Read).stale_command.is_some());
     assert!(whole(E::StaleCommand, OpKind::Write).stale_command.is_some());
     assert!(whole(E::Shutdown, OpKind::Read).stale_command.is_some());
-    assert!(whole(E::Shutdown, OpKind::Write).undetermined_result.is_some());
-    assert!(whole(E::Deadline, OpKind::Write).undetermined_result.is_some());
+    assert_eq!(of_region(E::Shutdown, OpKind::Write), WireError::Undetermined);
+    assert_eq!(of_region(E::Deadline, OpKind::Write), WireError::Undetermined);
     let busy = whole(E::Deadline, OpKind::Read).server_is_busy.expect("busy");
     assert_eq!(busy.reason, "deadline is exceeded");
 }
@@ -568,8 +568,8 @@ async fn deadlines() {
                 .reason,
             "deadline is exceeded"
         );
-        let answer = service.raw_put(put).await.expect("ends well").into_inner();
-        assert!(answer.region_error.is_some_and(|error| error.undetermined_result.is_some()));
+        let status = service.raw_put(put).await.expect_err("the outcome is unknown");
+        assert_eq!(status.code(), tonic::Code::Unavailable);
         // If the timeout were ignored, the default would apply.
         assert!(began.elapsed() < net::limits::DEADLINE_DEFAULT / 2, "{:?}", began.elapsed());
     }
