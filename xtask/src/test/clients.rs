@@ -78,7 +78,7 @@ fn redis_libraries() -> Result<Outcome> {
 /// Installs Go and downloads TiKV's Go client. Returns the path of `go`.
 pub fn install_go() -> Result<PathBuf> {
     let go = tools::go()?;
-    stage::output(in_suite("ecosystem/go", &go).args(["list", "-deps", "-test"]))?;
+    stage::output(in_suite("ecosystem/go", &go).args(["list", "-deps", "-test", "./..."]))?;
     Ok(go)
 }
 
@@ -96,7 +96,7 @@ pub fn go(report: &mut Report) {
         Ok(go) => output::stage(
             report,
             name,
-            in_suite("ecosystem/go", go).args(["test", "-count=1", "-timeout=20m", "-v"]),
+            in_suite("ecosystem/go", go).args(["test", "-count=1", "-timeout=20m", "-v", "./..."]),
         ),
         Err(error) => report.stage(name, || Outcome::missing(error)),
     }
