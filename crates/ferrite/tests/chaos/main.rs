@@ -14,6 +14,7 @@ mod elastic;
 mod everything;
 mod load;
 mod model;
+mod namespaces;
 mod network;
 mod process;
 mod recovery;

@@ -5,13 +5,12 @@
 //! The test re-executes itself in new namespaces (`unshare`), so that everything is cleaned up however it ends.
 
 mod fault;
-mod lan;
+pub mod lan;
 mod relay;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::Write;
 use std::net::SocketAddr;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -27,14 +26,12 @@ use self::lan::Lan;
 use crate::bank::{self, Bank};
 use crate::callers::{self, AnyClient, Callers};
 use crate::common::{Cluster, Host, Part};
-use crate::{count, goal, runtime};
+use crate::{count, goal, namespaces, runtime};
 
 /// The name of this test in the test binary.
 const TEST_NAME: &str = "network::network";
 /// The environment variable that selects the role of the re-executed binary.
 const PART: &str = "FERRITE_CHAOS_PART";
-/// The `unshare` flags for private namespaces. All their processes are killed when the first one exits.
-const UNSHARE_FLAGS: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
 const PDS: usize = 3;
 const STORES: usize = 5;
@@ -79,54 +76,20 @@ async fn run_relay(addresses: &str) -> Result<()> {
 
 /// Re-executes the test in private namespaces, and forwards its output.
 fn begin(seed: u64) -> Result<()> {
-    let probe = Command::new("unshare")
-        .args(UNSHARE_FLAGS)
-        .args(["nft", "list", "ruleset"])
-        .output();
-    let problem = match &probe {
-        Err(error) => Some(error.to_string()),
-        Ok(output) if output.status.success() => None,
-        Ok(output) => Some(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-    };
-    if let Some(problem) = problem {
-        let reported = format!("cannot create a network namespace, which requires root, iproute2 and nftables: {problem}");
+    if let Err(error) = namespaces::check_supported() {
         // An explicitly requested run must not be skipped. A run in the whole suite may lack these prerequisites.
-        ensure!(std::env::var_os("FERRITE_CHAOS_NETWORK_SECONDS").is_none(), reported);
-        testkit::skip_unsupported(&reported);
+        ensure!(std::env::var_os("FERRITE_CHAOS_NETWORK_SECONDS").is_none(), "{error:#}");
+        testkit::skip_unsupported(&format!("{error:#}"));
         return Ok(());
     }
     fault::tidy();
-    let mut again = Command::new("unshare");
-    again
-        .args(UNSHARE_FLAGS)
-        .arg(std::env::current_exe().context("find this program")?);
-    again.args(["--exact", TEST_NAME, "--nocapture"]);
-    again.env(PART, "run").env("FERRITE_CHAOS_SEED", seed.to_string());
-    let mut inside = again
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("start unshare")?;
-    // The pipe stays open while this process lives, and the child exits when it closes.
-    let _lives = inside.stdin.take();
-    let reported = BufReader::new(inside.stdout.take().expect("it is a pipe"));
-    reported.lines().map_while(Result::ok).for_each(|line| println!("{line}"));
-    let ended = inside.wait().context("wait for the test")?;
+    let ended = namespaces::rerun(TEST_NAME, &[(PART, "run"), ("FERRITE_CHAOS_SEED", &seed.to_string())]);
     fault::tidy();
-    ensure!(ended.success(), "see above");
-    Ok(())
-}
-
-/// Exits this process when its parent is gone.
-fn end_with_parent() {
-    base::thread::spawn("test-parent", || {
-        let _end = std::io::stdin().read(&mut [0]);
-        std::process::exit(1);
-    });
+    ended
 }
 
 async fn run(seed: u64) -> Result<()> {
-    end_with_parent();
+    namespaces::end_with_parent();
     let span = Duration::from_secs(count("FERRITE_CHAOS_NETWORK_SECONDS", 12));
     println!("network: {span:?}, seed {seed}");
     let lan = Lan::build(PDS + STORES)?;
@@ -170,7 +133,8 @@ async fn run(seed: u64) -> Result<()> {
     world.bank.close(&world.cluster).await
 }
 
-fn host(number: usize) -> Host {
+/// Returns the namespace and addresses of a host of the [`Lan`].
+pub fn host(number: usize) -> Host {
     Host {
         netns: Some(lan::name(number)),
         listens: [PD_PORT, STORE_PORT, STATUS_PORT].map(|port| SocketAddr::from((lan::address(number), port))),
