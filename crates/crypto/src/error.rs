@@ -9,6 +9,9 @@ use crate::KeyId;
 pub enum Error {
     #[error("cannot read the key from {origin}: {reason}")]
     KeySource { origin: String, reason: String },
+    /// The command for the key failed, hung or printed nothing, as it does while its key service is down.
+    #[error("cannot read the key from {origin}: {reason}")]
+    KeyUnavailable { origin: String, reason: String },
     #[error("{} is encrypted, but no master key is configured; set security.encryption.master-key", .dir.display())]
     NoMasterKey { dir: PathBuf },
     #[error(

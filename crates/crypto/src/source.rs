@@ -22,6 +22,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A key has 64 digits. The rest is for white space.
 const TEXT_BYTES_MAX: usize = 1024;
+/// Marks the failures of a command that may succeed later.
+const UNAVAILABLE: ErrorKind = ErrorKind::NotConnected;
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 const UTF16_BOMS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 
@@ -51,9 +53,25 @@ impl KeySource {
         let text = match self {
             KeySource::Plaintext {} => Err(io::Error::other("no key is set")),
             KeySource::File { path } => File::open(path).and_then(read_text),
-            KeySource::Command { command } => run(command, COMMAND_TIMEOUT, File::open("/dev/tty").is_ok()),
+            KeySource::Command { command } => run(command, COMMAND_TIMEOUT, has_terminal()),
         };
-        text.and_then(|text| parse(&text, sizes)).map_err(|error| self.failed(error))
+        text.and_then(|text| parse(&text, sizes)).map_err(|error| match self {
+            KeySource::Command { .. } if error.kind() == UNAVAILABLE => Error::KeyUnavailable {
+                origin: self.to_string(),
+                reason: error.to_string(),
+            },
+            _ => self.failed(error),
+        })
+    }
+
+    /// Returns true if the key can be read in the background. A pipe is empty after the first read, and a command that has a
+    /// terminal may prompt for a password.
+    pub fn can_be_polled(&self) -> bool {
+        match self {
+            KeySource::Plaintext {} => true,
+            KeySource::File { path } => !path.metadata().is_ok_and(|found| !found.is_file()),
+            KeySource::Command { .. } => !has_terminal(),
+        }
     }
 
     /// Replaces the arguments of a command, for a configuration that is shown to others.
@@ -103,6 +121,10 @@ impl<'de> Deserialize<'de> for KeySource {
             )
         })
     }
+}
+
+fn has_terminal() -> bool {
+    File::open("/dev/tty").is_ok()
 }
 
 /// A program's name with spaces is usually a whole command line.
@@ -166,8 +188,15 @@ fn run(command: &[String], timeout: Duration, has_terminal: bool) -> io::Result<
     if let Ok(text) = receiver.recv_timeout(timeout) {
         while MonoTime::now() < deadline {
             match child.try_wait()? {
-                Some(status) if status.success() => return text,
-                Some(status) => return Err(io::Error::other(format!("it failed ({status}); run it to see its error"))),
+                Some(status) if !status.success() => {
+                    let reason = format!("it failed ({status}); run it to see its error");
+                    return Err(io::Error::new(UNAVAILABLE, reason));
+                }
+                // A shell pipeline succeeds even if the program that fetches the key has failed.
+                Some(_) if text.as_ref().is_ok_and(|text| text.trim_ascii().is_empty()) => {
+                    return Err(io::Error::new(UNAVAILABLE, "it printed nothing; run it to see its error"));
+                }
+                Some(_) => return text,
                 None => std::thread::sleep(EXIT_POLL_INTERVAL),
             }
         }
@@ -176,12 +205,23 @@ fn run(command: &[String], timeout: Duration, has_terminal: bool) -> io::Result<
         let _already_gone = kill_process_group(Pid::from_child(&child), Signal::KILL);
     }
     child.kill().and_then(|()| child.wait())?;
-    Err(io::Error::other(format!("it did not finish within {timeout:?}")))
+    Err(io::Error::new(UNAVAILABLE, format!("it did not finish within {timeout:?}")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_command_that_yields_no_key_is_worth_repeating() {
+        let is_unavailable = |words: &[&str]| {
+            let command = words.iter().map(|word| word.to_string()).collect();
+            let source = KeySource::Command { command };
+            matches!(source.read(&[32]), Err(Error::KeyUnavailable { .. }))
+        };
+        assert!(is_unavailable(&["false"]) && is_unavailable(&["sh", "-c", "false | cat"]));
+        assert!(!is_unavailable(&["echo", "no key"]) && !is_unavailable(&["/no/such/program"]));
+    }
 
     #[test]
     fn a_command_that_hangs_is_ended() {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -14,22 +14,34 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Json, Router};
-use base::{ByteSize, WallTime};
-use crypto::{EncryptionConfig, KeyId, Keyring, MasterKeys, Report, Usage};
+use base::{ByteSize, MonoTime, WallTime};
+use crypto::{EncryptionConfig, KeyId, KeySource, Keyring, MasterKeys, Report, Usage};
 use engine::Engine;
 use engine::disk::Disk;
 use engine::staging::DirStaging;
 use parking_lot::Mutex;
+use prometheus::IntGauge;
 use raftstore::log::{EngineLog, RaftLog};
 use raftstore::snapshot::FileSnapshots;
 use tokio::task::spawn_blocking;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use crate::config::Role;
 use crate::status::Status;
 
 const TICK: Duration = Duration::from_secs(1);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
+/// How often a key file is read again, and a command that has failed is repeated.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
+/// Longer, because a KMS may audit or bill each request.
+const VERIFY_COMMAND_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+static KEY_LOST: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_encryption_master_key_lost",
+        "1 while the configured master key cannot be loaded or does not open the data, so that a restart would fail.",
+    )
+});
 
 /// The master keys of a process, and the keyrings that they have opened.
 pub struct Encryption {
@@ -40,6 +52,10 @@ pub struct Encryption {
 struct Opened {
     masters: MasterKeys,
     keyrings: BTreeMap<PathBuf, Keyring>,
+    /// What the next start would use. It differs from that of `masters` after a failed reload.
+    next_config: EncryptionConfig,
+    /// When `next_config` was last tried. `None` if a reload may have changed the outcome.
+    verified: Option<MonoTime>,
 }
 
 /// The encrypted files of a store or a PD member.
@@ -66,8 +82,12 @@ pub struct StoreFiles {
 impl Encryption {
     /// Loads no key yet.
     pub fn new(config: &EncryptionConfig) -> Encryption {
-        let (masters, keyrings) = (MasterKeys::new(config), BTreeMap::new());
-        let state = Mutex::new(Opened { masters, keyrings });
+        let state = Mutex::new(Opened {
+            masters: MasterKeys::new(config),
+            keyrings: BTreeMap::new(),
+            next_config: config.clone(),
+            verified: Some(MonoTime::now()),
+        });
         Encryption { state }
     }
 
@@ -110,7 +130,9 @@ impl Encryption {
 
     /// Reads the master key again, and changes every keyring to it. An error changes nothing.
     pub fn reload(&self, config: &EncryptionConfig) -> crypto::Result<()> {
-        self.state.lock().reload(config)
+        let mut state = self.state.lock();
+        state.next_config.clone_from(config);
+        state.reload(config)
     }
 
     /// As [`Encryption::reload`] with the configuration in effect, and gives `keyring` a new data key.
@@ -131,6 +153,23 @@ impl Encryption {
         state.map_or(Ok(()), |state| change_master(&part.dir, &part.keyring, &state.masters))
     }
 
+    /// Checks from time to time that the node could start again. While it runs, a new master key can still save its data.
+    fn maybe_verify(&self) {
+        let Some(mut state) = self.state.try_lock() else { return };
+        let was_lost = KEY_LOST.get() > 0;
+        if !state.is_verification_due(was_lost) {
+            return;
+        }
+        let outcome = state.verify();
+        state.verified = Some(MonoTime::now());
+        KEY_LOST.set(outcome.is_err().into());
+        match outcome {
+            Err(error) if !was_lost => error!(%error, "the node cannot start again: restore its master key, or set a new one"),
+            Ok(()) if was_lost => info!("the master key is available again"),
+            _ => {}
+        }
+    }
+
     fn open(&self, dir: &Path, is_encrypted: bool) -> crypto::Result<Keyring> {
         let state = &mut *self.state.lock();
         let keyring = Keyring::open(dir, &state.masters, is_encrypted, WallTime::now())?;
@@ -142,6 +181,7 @@ impl Encryption {
 impl Opened {
     fn reload(&mut self, config: &EncryptionConfig) -> crypto::Result<()> {
         let masters = MasterKeys::new(config);
+        self.verified = None;
         for (dir, keyring) in &self.keyrings {
             match change_master(dir, keyring, &masters) {
                 // Another keyring may have changed already, so this one must follow.
@@ -152,6 +192,33 @@ impl Opened {
             }
         }
         self.masters = masters;
+        self.verified = (KEY_LOST.get() == 0).then(MonoTime::now);
+        Ok(())
+    }
+
+    fn is_verification_due(&self, is_lost: bool) -> bool {
+        let source = &self.next_config.master_key;
+        let Some(verified) = self.verified else {
+            // The operator who has asked for the reload can answer a prompt, but a pipe would block.
+            return source.can_be_polled() || matches!(source, KeySource::Command { .. });
+        };
+        let interval = match source {
+            KeySource::Command { .. } if !is_lost => VERIFY_COMMAND_INTERVAL,
+            _ => VERIFY_INTERVAL,
+        };
+        MonoTime::now().since(verified) >= interval && source.can_be_polled()
+    }
+
+    /// Loads the master key as the next start would. Changes nothing.
+    fn verify(&self) -> crypto::Result<()> {
+        let masters = MasterKeys::new(&self.next_config);
+        for (dir, _) in self.keyrings.iter().filter(|(_, keyring)| keyring.has_secrets()) {
+            match Keyring::peek(dir, &masters, true) {
+                // This is a fault of the disk, or a lack of descriptors.
+                Ok(_) | Err(crypto::Error::Io { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
         Ok(())
     }
 }
@@ -192,6 +259,7 @@ impl Part {
     }
 
     fn tick(&self, encryption: &Encryption, period: Duration) -> anyhow::Result<()> {
+        encryption.maybe_verify();
         encryption.finish_change(self)?;
         self.keyring.maybe_rotate(period, WallTime::now())?;
         let is_settled = self.keyring.ids().len() == 1 && self.keyring.has_secrets();

@@ -1,13 +1,14 @@
-//! Starts and stops the parts of a process in order: ports, data directory, status port, PD and store.
+//! Starts and stops the parts of a process in order: ports, master key, data directory, PD and store.
 //!
-//! Ports are bound first, because that is the most common failure. The master key is checked next, and then the data directory is
-//! locked. The status port then serves requests while PD and the store start. Shutdown, on SIGTERM or SIGINT, runs in reverse order
-//! and is bounded in time.
+//! Ports are bound first, because that is the most common failure. The status port serves requests from then on, so that a
+//! liveness probe passes while the process waits for its key service or for PD. Shutdown, on SIGTERM or SIGINT, runs in reverse
+//! order and is bounded in time.
 //!
 //! A rejected start leaves the data as it was. [`PreparedStore`] and [`PreparedPd`] only read their directories, and every check
 //! runs on what they found. Only [`PdNode::start`] and [`StoreNode::start`] create, upgrade or recover a directory.
 
 mod combined;
+mod key_service;
 mod pd;
 mod reload;
 mod store;
@@ -86,21 +87,21 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
         security.tenants.assume_unchanged();
     }
     let audit_file = AuditFile::start(&config.log)?;
-    let ports = Ports::bind(config)?;
+    let mut ports = Ports::bind(config)?;
     ports.register_advertised(config)?;
     let status = Status::new(config, &security, awaited(config.server.role));
-    let (encryption, data_dir, role) = (status.encryption.clone(), config.server.data_dir.clone(), config.server.role);
-    // A command for the master key may take a minute.
-    tokio::select! {
-        checked = blocking(move || encryption.check(&data_dir, role)) => checked?,
+    tokio::spawn(security.clone().watch());
+    let status_port = ports.status.take().map(|port| serve_status(port, config, &status, &security));
+    let status_port = status_port.transpose()?;
+    let ports = tokio::select! {
+        ports = key_service::wait(config, &status, ports) => ports?,
         () = stop_signal.wait() => return Ok(()),
-    }
+    };
     let data = DataDir::open(&config.server.data_dir, config.server.disk_reserve)?;
     info!(version = crate::VERSION, commit = crate::COMMIT, data_dir = %data.path().display(), grpc_threads = config.grpc_threads(), "start");
     config.warnings().iter().for_each(|warning| warn!("{warning}"));
     let crash_marker = CrashMarker::read(data.path(), base::WallTime::now());
     status.agent.set_crashes(crash_marker.crashes_ms.clone());
-    tokio::spawn(security.clone().watch());
     let reloader = reload::Reloader {
         load,
         log_file,
@@ -109,10 +110,6 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
         status: status.clone(),
     };
     tokio::spawn(reloader.run(hangup));
-    let status_port = ports
-        .status
-        .map(|port| serve_status(port, config, &status, &security))
-        .transpose()?;
     let drain = config.server.drain.0;
     // Set first, because the node recovers its data and becomes ready before `Node::start` returns.
     crash_marker.set();
@@ -248,13 +245,22 @@ struct Ports {
 
 impl Ports {
     fn bind(config: &Config) -> Result<Ports, listen::BindError> {
+        let (mut ports, addr) = (Ports::bind_services(config)?, &config.server.status_addr);
+        if !addr.is_empty() {
+            ports.status = Some(listen::bind(checked(addr), "--status-addr")?);
+        }
+        Ok(ports)
+    }
+
+    /// Binds all ports but the status port.
+    fn bind_services(config: &Config) -> Result<Ports, listen::BindError> {
         let Config { server, pd, .. } = config;
         let bind = |is_enabled: bool, addr: &str, flag| is_enabled.then(|| listen::bind(checked(addr), flag)).transpose();
         let pd_port = bind(server.role.has_pd(), &pd.addr, "--pd-addr")?;
         Ok(Ports {
             pd: pd_port.map(|port| PdPorts::bind(config, port)).transpose()?,
             store: bind(server.role.has_store(), &server.addr, "--addr")?,
-            status: bind(!server.status_addr.is_empty(), &server.status_addr, "--status-addr")?,
+            status: None,
         })
     }
 

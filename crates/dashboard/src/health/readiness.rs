@@ -1,9 +1,11 @@
 //! The part of the health model that a process knows by itself: whether it is ready, and whether it keeps crashing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+
+use super::writes::WriteState;
 
 /// This many crashes within `CRASH_LOOP_WINDOW_MS` are a crash loop.
 pub const CRASH_LOOP_CRASHES: usize = 3;
@@ -12,12 +14,14 @@ const STABLE_MS_MIN: u64 = 60 * 1000;
 
 /// A reason why a process is not ready.
 ///
-/// A full disk and lagging replicas are not among them. The process still serves requests then, and a supervisor that waits for
-/// readiness would hold back the restart that repairs it.
+/// A full or hung disk and lagging replicas are not among them. The process still serves requests then, and a supervisor that
+/// waits for readiness would hold back the restart that repairs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Obstacle {
     #[error("the process is shutting down")]
     ShuttingDown,
+    #[error("the process is waiting for its master key")]
+    WithoutMasterKey,
     #[error("the {0} is starting")]
     Starting(&'static str),
     #[error("the PD member has no leader")]
@@ -64,6 +68,12 @@ pub struct NodeState {
     pub is_crash_looping: bool,
     /// Idle regions that wait for their turn to elect a leader or to catch up.
     pub queued_regions: u64,
+    /// By the address of the store or PD member. Release 0.3.0 reports neither this nor the following fields.
+    pub writes: BTreeMap<String, WriteState>,
+    pub are_requests_failing: bool,
+    pub are_requests_slow: bool,
+    /// The process could not start again.
+    pub is_master_key_lost: bool,
 }
 
 /// Decides from the ascending times of a node's crashes. The loop has ended once the node has run for as long as its last

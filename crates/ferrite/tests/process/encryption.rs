@@ -170,7 +170,7 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     assert!(
         fs::read_to_string(dir.join("store/engine/FORMAT"))
             .unwrap()
-            .starts_with("ferrite engine 2 ")
+            .starts_with("ferrite engine 5 key ")
     );
 }
 
@@ -188,7 +188,10 @@ fn a_wrong_key_changes_nothing_and_the_right_one_opens_a_moved_directory() {
         (keys.master("b"), "wrong master key"),
         (String::new(), "no master key is configured"),
         (keys.master("absent"), "cannot read the key from file"),
-        ("master-key = { type = 'command', command = ['false'] }".into(), "it failed"),
+        (
+            "master-key = { type = 'command', command = ['echo', 'no key'] }".into(),
+            "64 hexadecimal digits",
+        ),
     ] {
         keys.configure(&settings);
         assert_rejected(&run_in(&dir, &["--config", &keys.path("config")]), reason);
@@ -307,6 +310,40 @@ fn a_node_that_waits_for_its_key_can_be_stopped() {
     cluster.nodes[0].start();
     wait_until("the command runs", || Path::new(&started).exists());
     cluster.nodes[0].stop();
+}
+
+#[test]
+fn a_node_waits_for_its_key_service_and_reports_a_lost_key() {
+    let keys = Keys::new();
+    let service = keys.path("service");
+    keys.configure(&format!(
+        "master-key = {{ type = 'command', command = ['cat', '{service}'] }}"
+    ));
+    let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &["--config", &keys.path("config")]);
+    let node = &mut cluster.nodes[0];
+    node.start();
+    wait_until("the reason is logged", || node.log().contains("waiting for the key service"));
+    assert_eq!(get(node.status, "/live", &[]).unwrap().1, "live\n");
+    let (_, reason) = get(node.status, "/ready", &[]).unwrap();
+    assert!(reason.contains("waiting for its master key"), "{reason}");
+    assert!(std::net::TcpStream::connect(node.pd_addr).is_err(), "clients would hang");
+    fs::rename(keys.path("a"), &service).unwrap();
+    node.must_be_ready();
+    ctl(&cluster, "put key value");
+
+    let node = &cluster.nodes[0];
+    fs::remove_file(&service).unwrap();
+    kill_process(node.pid(), Signal::HUP).unwrap();
+    wait_until("the lost key is reported", || {
+        String::from_utf8_lossy(&cluster.ctl(&["status", "--json"]).stdout).contains("master_key_lost")
+    });
+    fs::rename(keys.path("b"), &service).unwrap();
+    kill_process(node.pid(), Signal::HUP).unwrap();
+    wait_until("a new key has replaced it", || {
+        node.metric("ferrite_encryption_master_key_lost") == 0.0
+    });
+    restart(&mut cluster);
+    assert_eq!(ctl(&cluster, "get key").trim(), "value");
 }
 
 /// `FERRITE_CRASH_ROUNDS` sets the number of kills.

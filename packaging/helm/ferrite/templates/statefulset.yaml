@@ -67,7 +67,7 @@ spec:
             exec: { command: [bash, /run/ferrite/config/probe.sh, /ready] }
             periodSeconds: 5
             timeoutSeconds: 5
-          # The status port responds during startup and without a quorum, so only a hung process is restarted.
+          # The status port responds while a node waits for its key service or for a quorum, so only a hung process is restarted.
           livenessProbe:
             exec: { command: [bash, /run/ferrite/config/probe.sh, /live] }
             periodSeconds: 20
