@@ -51,6 +51,26 @@ groups:
           severity: critical
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, and the store takes no new data"
+      - alert: FerriteWritesBlocked
+        expr: avg by (job) (ferrite_health_condition{code="disk_hung", severity="critical"}) >= 0.5
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Disks hang, and too few other nodes can write: see `ferrite ctl status`"
+      - alert: FerriteRequestsFailing
+        expr: ferrite_health_condition{code="requests_failing", severity="critical"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Requests to {{ $labels.instance }} fail: see `ferrite ctl status`"
+      - alert: FerriteEtcdFull
+        expr: avg by (job) (ferrite_health_condition{code="etcd_full", severity="critical"}) >= 0.5
+        labels:
+          severity: critical
+        annotations:
+          summary: "PD's etcd store is full: delete keys or leases"
       - alert: FerriteAllStoresCorrupt
         expr: avg by (job) (ferrite_health_condition{code="corrupt_replicas", severity="critical"}) >= 0.5
         for: 1m
@@ -104,6 +124,40 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is not ready: see /ready and its log"
+      - alert: FerriteDiskHung
+        expr: ferrite_health_condition{code="disk_hung", severity="warning"} == 1
+        for: 30s
+        labels:
+          severity: warning
+        annotations:
+          summary: "A disk of {{ $labels.instance }} does not complete writes: check the kernel log"
+      - alert: FerriteDiskDegraded
+        expr: ferrite_health_condition{code="disk_slow", severity="warning"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A disk of {{ $labels.instance }} is so slow that the store avoids leading regions"
+      - alert: FerriteStoreBehind
+        expr: ferrite_health_condition{code="store_behind", severity="warning"} == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} started from an old copy of its disk: see `ferrite ctl status`"
+      - alert: FerriteMasterKeyLost
+        expr: ferrite_health_condition{code="master_key_lost", severity="warning"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its master key: do not stop it, and restore or replace the key"
+      - alert: FerriteRequestsSlow
+        expr: ferrite_health_condition{code="requests_slow", severity="warning"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Requests to {{ $labels.instance }} are slow or rejected as busy"
       - alert: FerriteCorruptReplicas
         expr: ferrite_health_condition{code="corrupt_replicas", severity="warning"} == 1
         for: 1m
@@ -138,6 +192,27 @@ groups:
           severity: warning
         annotations:
           summary: "Regions are under-replicated: see `ferrite ctl rule check`"
+      - alert: FerriteSingleReplica
+        expr: avg by (job) (ferrite_health_condition{code="single_replica", severity="warning"}) >= 0.5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Data has only one replica, although there are several stores: see `ferrite ctl rule list`"
+      - alert: FerriteEtcdAlmostFull
+        expr: avg by (job) (ferrite_health_condition{code="etcd_full", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "PD's etcd store is more than 90% full: delete keys or leases"
+      - alert: FerriteKeyspaceFull
+        expr: avg by (job) (ferrite_health_condition{code="keyspace_full", severity="warning"}) >= 0.5
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A keyspace is at its space quota, and rejects writes: see `ferrite ctl status`"
       - alert: FerriteDiskLow
         expr: ferrite_health_condition{code="disk_low", severity="warning"} == 1
         for: 1m

@@ -13,7 +13,7 @@ use anyhow::Context;
 use base::{MonoTime, Span};
 use bytes::Bytes;
 use client::RawClient;
-use dashboard::{Client, Condition, Health};
+use dashboard::{Client, Condition, Health, WriteState};
 use futures::future::join_all;
 use net::addr::strip_scheme;
 use proto::ferrite_pd::CheckRulesRequest;
@@ -36,8 +36,8 @@ Examples:
 
 /// Check that PD and every region keep their quorum without a node; exit code 1 if not.
 ///
-/// Replicas that lag, and nodes that are down, not ready or in a crash loop, do not count towards a quorum. The check reserves
-/// nothing, so stop one node at a time.
+/// Only nodes that can commit a write count towards a quorum. Replicas that lag do not, nor do nodes that are down, not ready or
+/// in a crash loop, or whose disk is full or hangs. The check reserves nothing, so stop one node at a time.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct SafeToStopArgs {
@@ -104,7 +104,7 @@ async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Optio
     let states = states.await;
     nodes.iter_mut().zip(states).for_each(|(node, state)| node.state = state);
     if let Some(summary) = super::inspect::summary(&client).await {
-        add_crash_loops(&mut nodes, &summary.health);
+        add_collected(&mut nodes, &summary.health);
     }
     let Some(mut check) = Check::new(&nodes, name) else {
         return Ok(None);
@@ -154,14 +154,17 @@ async fn nodes(client: &RawClient) -> anyhow::Result<Vec<Node>> {
     Ok(stores.chain(members).collect())
 }
 
-/// Only the collectors know the crash loops of release 0.2.0.
-fn add_crash_loops(nodes: &mut [Node], health: &Health) {
-    for reason in health.reasons.iter().filter(|reason| reason.is(Condition::CrashLoop)) {
-        for node in nodes.iter_mut().filter(|node| reason.nodes.contains(&node.address)) {
-            if let Some(state) = &mut node.state {
-                state.is_crash_looping = true;
-            }
-        }
+/// Only the collectors know the crash loops of release 0.2.0, and the full disks of releases up to 0.3.0.
+fn add_collected(nodes: &mut [Node], health: &Health) {
+    for Node { address, state, .. } in nodes {
+        let Some(state) = state else { continue };
+        let address = &*address;
+        let holds = |condition| (health.reasons.iter()).any(|reason| reason.is(condition) && reason.nodes.contains(address));
+        state.is_crash_looping |= holds(Condition::CrashLoop);
+        state.writes.entry(address.clone()).or_insert_with(|| WriteState {
+            is_disk_full: holds(Condition::DiskFull),
+            ..WriteState::default()
+        });
     }
 }
 

@@ -19,9 +19,10 @@ use storage::feed::Feeds;
 use storage::txn::Txn;
 
 use crate::health::readiness::is_crash_loop;
+use crate::health::requests::Requests;
 use crate::heat::KeyLoad;
 use crate::sampler::{self, Counters, Gauges};
-use crate::{Error, INTERVAL, NodeState, Readiness, blocking, keys};
+use crate::{Error, INTERVAL, NodeState, Readiness, WriteState, blocking, keys};
 
 pub const REPORT_PATH: &str = "/dashboard/node/report";
 pub const CLOCK_PATH: &str = "/dashboard/node/clock";
@@ -153,6 +154,7 @@ pub struct Deadlock {
 /// What the agent reads of a store in its process.
 #[derive(Clone)]
 pub struct LocalStore {
+    pub address: String,
     pub raft: RaftStore,
     pub txn: Arc<Txn>,
     pub loads: Arc<LoadStats>,
@@ -168,6 +170,9 @@ pub struct Agent {
     crashes_ms: Mutex<Vec<u64>>,
     /// A playground has several.
     stores: Mutex<Vec<LocalStore>>,
+    /// With its address.
+    member: Mutex<Option<(String, pd::Handle)>>,
+    requests: Mutex<Requests>,
     encryption: Mutex<BTreeMap<String, ReadEncryption>>,
 }
 
@@ -184,6 +189,8 @@ impl Agent {
             readiness,
             crashes_ms: Mutex::default(),
             stores: Mutex::default(),
+            member: Mutex::default(),
+            requests: Mutex::default(),
             encryption: Mutex::default(),
         });
         let (weak, started) = (Arc::downgrade(&agent), MonoTime::now());
@@ -202,6 +209,10 @@ impl Agent {
 
     pub fn add_store(&self, store: LocalStore) {
         self.stores.lock().push(store);
+    }
+
+    pub fn set_member(&self, address: &str, pd: pd::Handle) {
+        *self.member.lock() = Some((address.to_owned(), pd));
     }
 
     /// Registers the source of the keys of the store or PD member at `address`.
@@ -228,6 +239,8 @@ impl Agent {
     /// Renews the report, and returns the new totals.
     fn sample(&self, earlier: &Counters, elapsed: Duration, uptime: Duration) -> Counters {
         let (totals, gauges) = sampler::read(&base::metrics::gather());
+        let rates = totals.rates_since(earlier, elapsed);
+        self.requests.lock().on_sample(&rates);
         let keys = self
             .stores()
             .iter()
@@ -238,20 +251,34 @@ impl Agent {
         export_encryption(&encryption);
         let mut report = self.report.lock();
         report.encryption = encryption;
-        report.rates = totals.rates_since(earlier, elapsed);
+        report.rates = rates;
         (report.gauges, report.keys, report.uptime_seconds) = (gauges, keys, uptime.as_secs());
         totals
     }
 
     fn state(&self, gauges: &Gauges) -> NodeState {
         let crashes_ms = self.crashes_ms.lock().clone();
+        let (process, writes) = (self.report.lock().process, self.write_states());
+        let requests = self.requests.lock();
         NodeState {
-            process: self.report.lock().process,
+            process,
             obstacles: self.readiness.obstacles(),
             has_crashed: !crashes_ms.is_empty(),
             is_crash_looping: is_crash_loop(&crashes_ms, WallTime::now().0),
             queued_regions: gauges.queued_regions,
+            writes,
+            are_requests_failing: requests.are_failing(),
+            are_requests_slow: requests.are_slow(),
+            is_master_key_lost: gauges.is_master_key_lost,
         }
+    }
+
+    fn write_states(&self) -> BTreeMap<String, WriteState> {
+        let stores = self.stores().into_iter();
+        let stores = stores.map(|store| (store.address, WriteState::of_store(&store.raft)));
+        let member = self.member.lock().clone();
+        let member = member.map(|(address, pd)| (address, WriteState::of_member(&pd)));
+        stores.chain(member).collect()
     }
 
     fn stores(&self) -> Vec<LocalStore> {

@@ -114,6 +114,7 @@ fn node(cluster: &Cluster, record: &impl Serialize, address: &str, is_up: bool) 
     let down_since = |condition| cluster.journal.since_ms(condition, Some(address)).filter(|_| !is_up);
     node["down_since_ms"] = json!(down_since(Condition::StoreDown).or(down_since(Condition::PdMemberDown)));
     node["process_addresses"] = json!(cluster.journal.process_addresses(address));
+    node["writes"] = json!(cluster.write_state(address));
     node["version"] = json!(cluster.journal.version(address));
     if let Some(report) = cluster.report(address) {
         node["encryption"] = json!(report.encryption.get(address));

@@ -24,7 +24,7 @@ use crate::jobs::JobsView;
 use crate::journal::{Journal, Progress};
 use crate::node_history::NodeHistory;
 use crate::topology::{Reader, Store, Topology};
-use crate::{CRASH_LOOP_CRASHES, Client, Error, Health, INTERVAL, STARTUP_INTERVAL, blocking, health};
+use crate::{CRASH_LOOP_CRASHES, Client, Error, Health, INTERVAL, STARTUP_INTERVAL, WriteState, blocking, health};
 
 /// Followers forward the paths below `/pd/` to the leader.
 pub const TOPOLOGY_PATH: &str = "/pd/api/dashboard/topology";
@@ -144,6 +144,12 @@ impl Cluster {
     /// The latest report of a node that responds.
     pub fn report(&self, address: &str) -> Option<&Report> {
         self.nodes.get(address)?.report.as_ref().filter(|_| self.responds(address))
+    }
+
+    /// What impairs the writes of a node that responds.
+    pub fn write_state(&self, address: &str) -> WriteState {
+        let state = self.report(address).and_then(|report| report.state.as_ref());
+        state.and_then(|state| state.writes.get(address)).cloned().unwrap_or_default()
     }
 
     /// Each process that responded in this round, once, under its store's address if it has one.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! Readiness ─> /ready
+//! WriteState, Requests ─> ctl safe-to-stop
 //!     │ reported by the agent
 //!     v
 //! Cluster ─ checks ─> Findings ─> Health ─> ctl status, /status, the page
@@ -16,8 +17,10 @@ mod checks;
 mod condition;
 pub(crate) mod metrics;
 pub(crate) mod readiness;
+pub(crate) mod requests;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod writes;
 
 use serde::{Deserialize, Serialize};
 

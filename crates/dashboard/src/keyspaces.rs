@@ -67,6 +67,25 @@ pub async fn list_on_leader(State(collector): State<Arc<Collector>>) -> Result<J
     )))
 }
 
+/// Returns the names of the enabled keyspaces that reject writes because of their space quota. Fails on a follower.
+pub async fn full(pd: &pd::Handle) -> Result<Vec<String>, pd::Error> {
+    if pd.status().tenants.keyspaces.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(full_names(&pd_server::tenants::describe(pd).await?))
+}
+
+fn full_names(described: &DescribeResponse) -> Vec<String> {
+    let listed = described.keyspaces.iter().zip(&described.usage);
+    let used: BTreeMap<u32, u64> = listed.map(|(keyspace, usage)| (keyspace.id, usage.space_bytes)).collect();
+    let limited = described.policy.iter().flat_map(|policy| &policy.keyspaces);
+    let full = limited.filter(|keyspace| {
+        let quota = keyspace.quota.map_or(0, |quota| quota.space_bytes);
+        keyspace.state() == KeyspaceState::Enabled && quota > 0 && used.get(&keyspace.id).is_some_and(|used| *used >= quota)
+    });
+    full.take(ROWS_MAX).map(|keyspace| keyspace.name.clone()).collect()
+}
+
 fn summarize(described: DescribeResponse) -> Keyspaces {
     let policy = described.policy.unwrap_or_default();
     let (mut holders, mut prefix_grants) = (BTreeMap::<u32, Vec<Holder>>::new(), Vec::new());
@@ -120,5 +139,38 @@ fn summarize(described: DescribeResponse) -> Keyspaces {
         count,
         keyspaces,
         prefix_grants,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::ferrite_tenant::{KeyspacePolicy, Policy, Quota};
+
+    use super::*;
+
+    #[test]
+    fn a_keyspace_is_full_from_its_space_quota_on() {
+        let is_full = |quota, space_bytes| {
+            let limited = KeyspacePolicy {
+                quota: Some(Quota {
+                    space_bytes: quota,
+                    requests_per_second: 1,
+                }),
+                ..KeyspacePolicy::default()
+            };
+            let described = DescribeResponse {
+                policy: Some(Policy {
+                    keyspaces: vec![limited],
+                    ..Policy::default()
+                }),
+                keyspaces: vec![KeyspaceMeta::default()],
+                usage: vec![Usage {
+                    space_bytes,
+                    ..Usage::default()
+                }],
+            };
+            !full_names(&described).is_empty()
+        };
+        assert_eq!([is_full(0, 9), is_full(10, 9), is_full(10, 10)], [false, false, true]);
     }
 }

@@ -41,6 +41,7 @@ pub use client::{Client, Error};
 pub use collector::{Collector, Summary};
 pub use gateway::{Audience, Gateway};
 pub use health::readiness::{CRASH_LOOP_CRASHES, NodeState, Obstacle, Readiness};
+pub use health::writes::WriteState;
 pub use health::{Condition, Health, Reason, Severity, Verdict};
 
 /// How often agents sample and collectors poll.

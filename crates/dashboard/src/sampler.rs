@@ -9,6 +9,16 @@ use serde::{Deserialize, Serialize};
 const READ_WORDS: [&str; 5] = ["get", "scan", "checksum", "coprocessor", "read_index"];
 /// RPCs that access no data.
 const CONTROL_WORDS: [&str; 4] = ["safe_ts", "health", "lock_wait_info", "broadcast"];
+/// RPCs that commit one write, and do not wait for another transaction.
+const PLAIN_WRITES: [&str; 7] = [
+    "raw_put",
+    "raw_batch_put",
+    "raw_delete",
+    "raw_batch_delete",
+    "raw_compare_and_swap",
+    "kv_prewrite",
+    "kv_commit",
+];
 
 /// Events per bucket of [`base::metrics::latency_buckets`], followed by the slower ones.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -61,11 +71,19 @@ impl Histogram {
 pub struct Counters {
     pub reads: Histogram,
     pub writes: Histogram,
+    /// The part of `writes` that is always fast in a healthy cluster. Only the agent uses it.
+    #[serde(skip)]
+    pub plain_writes: Histogram,
     pub log_writes: Histogram,
     pub timestamps: Histogram,
     pub region_errors: f64,
     pub key_errors: f64,
     pub other_errors: f64,
+    /// Writes with an unknown outcome, and those that a full disk rejected.
+    pub failed_writes: f64,
+    /// Requests for a region that has no known leader.
+    pub leaderless: f64,
+    pub busy: f64,
     pub stall_seconds: f64,
     pub cpu_seconds: f64,
     /// Of the block cache.
@@ -77,11 +95,15 @@ impl Counters {
     pub fn add(&mut self, other: &Counters, factor: f64) {
         self.reads.add(&other.reads, factor);
         self.writes.add(&other.writes, factor);
+        self.plain_writes.add(&other.plain_writes, factor);
         self.log_writes.add(&other.log_writes, factor);
         self.timestamps.add(&other.timestamps, factor);
         self.region_errors += other.region_errors * factor;
         self.key_errors += other.key_errors * factor;
         self.other_errors += other.other_errors * factor;
+        self.failed_writes += other.failed_writes * factor;
+        self.leaderless += other.leaderless * factor;
+        self.busy += other.busy * factor;
         self.stall_seconds += other.stall_seconds * factor;
         self.cpu_seconds += other.cpu_seconds * factor;
         self.cache_hits += other.cache_hits * factor;
@@ -100,6 +122,7 @@ impl Counters {
 #[serde(default)]
 pub struct Gauges {
     pub is_disk_full: bool,
+    pub is_master_key_lost: bool,
     pub corrupt_replicas: u64,
     pub has_corrupt_metadata: bool,
     /// Found since the process started, including those that have been repaired.
@@ -127,7 +150,16 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
             match family.get_name() {
                 "ferrite_server_request_seconds" if has_word(&CONTROL_WORDS) => {}
                 "ferrite_server_request_seconds" if has_word(&READ_WORDS) => counters.reads.add_metric(metric),
-                "ferrite_server_request_seconds" => counters.writes.add_metric(metric),
+                "ferrite_server_request_seconds" => {
+                    counters.writes.add_metric(metric);
+                    if PLAIN_WRITES.contains(&label) {
+                        counters.plain_writes.add_metric(metric);
+                    }
+                }
+                "ferrite_server_requests_unserved_total" if label == "busy" => counters.busy += count,
+                "ferrite_server_requests_unserved_total" if label == "no_leader" => counters.leaderless += count,
+                "ferrite_server_requests_unserved_total" => counters.failed_writes += count,
+                "ferrite_encryption_master_key_lost" => gauges.is_master_key_lost = level > 0.0,
                 "ferrite_raftstore_log_write_seconds" => counters.log_writes.add_metric(metric),
                 "ferrite_server_request_errors_total" if label == "region" => counters.region_errors += count,
                 "ferrite_server_request_errors_total" if label == "key" => counters.key_errors += count,

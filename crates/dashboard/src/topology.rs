@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{ClusterLevel, Ts};
+use bytes::Bytes;
+use pd::etcd::{EtcdRequest, EtcdResponse};
 use pd::gc::{Gc, GcStates, Scope};
 use pd::rules::RuleSet;
 use pd::schedule::config::Scheduling;
-use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView};
+use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, Request, StoreView};
 use pd_server::health::{Faults, LatestSurvey};
 use pd_server::peers::convert;
 use pd_server::service::{ask, gc_states};
@@ -17,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::heat::evenly;
 use crate::jobs::JobsView;
 use crate::journal::Progress;
-use crate::{blocking, keys};
+use crate::{blocking, keys, keyspaces};
 
 const OPERATORS_MAX: usize = 100;
 const BOUNDARIES_MAX: usize = 32;
@@ -51,6 +53,12 @@ pub struct Topology {
     pub shortfalls: Vec<String>,
     pub jobs: JobsView,
     pub cluster_level: ClusterLevel,
+    /// The placement rules give some key range only one replica.
+    pub has_single_replica: bool,
+    /// The size of the live data in the etcd store, which [`pd::etcd::LIVE_BYTES_MAX`] limits.
+    pub etcd_bytes: usize,
+    /// The names of the keyspaces that have reached their space quota.
+    pub full_keyspaces: Vec<String>,
 }
 
 impl Topology {
@@ -154,9 +162,9 @@ impl Reader {
         let Reply::MaxPeerCount(replicas) = ask(pd, ClusterRequest::MaxPeerCount).await? else {
             unreachable!("unexpected reply type");
         };
-        let (stores, shortfalls) = blocking(move || {
+        let ((stores, shortfalls), has_single_replica) = blocking(move || {
             let rules = Scheduling::from_record(scheduling.unwrap_or_default()).rules(replicas);
-            check_capacity(stores, &rules)
+            (check_capacity(stores, &rules), has_single_replica(&rules))
         })
         .await;
         let survey = self.survey.lock().clone();
@@ -189,6 +197,9 @@ impl Reader {
             shortfalls,
             jobs: JobsView::read(pd).await?,
             cluster_level: pd.status().cluster_level,
+            has_single_replica,
+            etcd_bytes: etcd_bytes(pd).await?,
+            full_keyspaces: keyspaces::full(pd).await?,
         })
     }
 
@@ -220,6 +231,21 @@ impl Reader {
         };
         due.into_iter().take(SAFE_POINTS_MAX).map(describe).collect()
     }
+}
+
+async fn etcd_bytes(pd: &Handle) -> Result<usize, pd::Error> {
+    if let Reply::Etcd(response) = ask(pd, Request::Etcd(EtcdRequest::Status)).await?
+        && let EtcdResponse::Status(status) = *response
+    {
+        return Ok(status.db_size_in_use as usize);
+    }
+    unreachable!("unexpected reply type")
+}
+
+fn has_single_replica(rules: &RuleSet) -> bool {
+    let unbounded = Bytes::new();
+    let mut starts = std::iter::once(&unbounded).chain(rules.boundaries(&unbounded, &unbounded));
+    starts.any(|start| rules.at(start).iter().map(|rule| rule.count).sum::<usize>() == 1)
 }
 
 /// Returns the stores that have not been removed, and describes the rules that they cannot satisfy even if all are up.
@@ -297,6 +323,12 @@ mod tests {
         let stall_seconds = [0, 1, 60, 86_400].map(|seconds| due(seconds).map(|due| due.stall_seconds));
         assert_eq!(stall_seconds, [None, Some(60), Some(600), Some(5400)]);
         assert!(due(1).unwrap().cause.contains("backup"));
+    }
+
+    #[test]
+    fn the_replica_count_comes_from_the_rules() {
+        let is_single = |replicas| has_single_replica(&Scheduling::default().rules(replicas));
+        assert!(is_single(1) && !is_single(3));
     }
 
     #[test]

@@ -10,8 +10,9 @@
  *   cpu?: number | null, memory?: number | null}} Process
  * @typedef {{id: string | null, created_ms: number | null, bytes: number}} DataKey
  * @typedef {{master_id: string | null, keys: DataKey[]}} Encryption
+ * @typedef {{is_disk_hung: boolean, is_disk_slow: boolean, is_disk_full: boolean, quarantined_replicas: number}} WriteState
  * @typedef {{address: string, is_up: boolean, down_since_ms?: number | null, version?: string | null,
- *   process_addresses?: string[], process?: Process, encryption?: Encryption | null}} ClusterNode
+ *   process_addresses?: string[], process?: Process, encryption?: Encryption | null, writes?: WriteState}} ClusterNode
  * @typedef {ClusterNode & {name: string, is_leader: boolean}} Member
  * @typedef {ClusterNode & {id: number, labels: Record<string, string>, is_being_removed: boolean, regions: number,
  *   leaders: number, disk_used: number, disk_free: number}} Store

@@ -20,11 +20,15 @@ const labels = store =>
     .filter(([name]) => !INTERNAL_LABELS.includes(name))
     .map(pair => pair.join('='));
 
-/** @type {(store: Store) => [import('./dom.mjs').Tone, string]} */
-const state = store => {
-  if (!store.is_up) return ['bad', 'down'];
-  if (store.process?.is_disk_full) return ['bad', 'disk full'];
-  return store.is_being_removed ? ['warn', 'draining'] : ['good', 'up'];
+/** @type {(node: ClusterNode & {is_being_removed?: boolean}) => [import('./dom.mjs').Tone, string]} */
+const state = node => {
+  if (!node.is_up) return ['bad', 'down'];
+  if (node.writes?.is_disk_hung) return ['bad', 'disk hung'];
+  // A PD member shares the report of its process with the store.
+  if ('id' in node && node.process?.is_disk_full) return ['bad', 'disk full'];
+  if (node.writes?.quarantined_replicas) return ['warn', 'behind'];
+  if (node.writes?.is_disk_slow) return ['warn', 'disk slow'];
+  return node.is_being_removed ? ['warn', 'draining'] : ['good', 'up'];
 };
 
 /** @type {(store: Store) => Node} */
@@ -101,7 +105,7 @@ export const nodesPage = (params, closed) => {
       const memberTable = table(members, 'PD is starting.', [
         ['Name', member => el('b', '', member.name)],
         ['Address', member => nodeLink(member.address)],
-        ['State', member => withDownSince(member, member.is_up ? badge('good', 'up') : badge('bad', 'down'), time_ms)],
+        ['State', member => withDownSince(member, badge(...state(member)), time_ms)],
         ['Role', member => (member.is_leader ? badge('info', 'leader') : badge('plain', 'follower'))],
         ['CPU', member => format.percent(member.process?.cpu), 'number'],
         ['Memory', member => format.bytes(member.process?.memory), 'number'],

@@ -19,7 +19,7 @@ const banner = ({ health: { verdict, reasons }, time_ms }) => {
     const since = since_ms && severity !== 'notice' ? `Since ${format.moment(since_ms, time_ms)}. ` : '';
     return el('p', '', badge(TONES[severity], severity), ' ', ...withCode(`${message}. `), muted(since, ...withCode(action)));
   });
-  if (lines.length === 0) lines.push(el('p', 'muted', 'No problems with nodes, replicas, disks, clocks, GC or certificates.'));
+  if (lines.length === 0) lines.push(el('p', 'muted', 'Every node can write, and no other problem is known.'));
   const symbol = icon(verdict === 'healthy' ? 'M5 13l5 5 9-11' : 'M12 5v9M12 19v.1');
   const section = el(
     'section',

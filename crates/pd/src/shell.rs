@@ -112,6 +112,13 @@ impl Handle {
         self.inbox.term.load(Ordering::Relaxed)
     }
 
+    /// Returns how long the log write in progress has waited for the disk, or else how long the last one took.
+    pub fn log_latency(&self) -> Duration {
+        let queue = self.inbox.queue.lock();
+        let waited = queue.write_started.map(|started| MonoTime::now().since(started));
+        waited.unwrap_or_default().max(queue.last_write)
+    }
+
     /// Blocks until the status satisfies `predicate`. Returns false if `deadline` passes first. Do not call it from async code.
     pub fn wait_for(&self, deadline: MonoTime, predicate: impl Fn(&Status) -> bool) -> bool {
         let mut status = self.inbox.status.lock();
@@ -270,6 +277,10 @@ struct Queue {
     writing: Option<MonoTime>,
     /// That write took too long, and the machine was notified that there is no leader.
     has_stalled: bool,
+    /// Like `writing`, but for every write, and until it ends.
+    write_started: Option<MonoTime>,
+    /// The duration of the last write that has ended.
+    last_write: Duration,
     started: bool,
     closed: bool,
 }
@@ -579,11 +590,14 @@ impl<T: Transport> RaftThread<T> {
         let (started, status) = (MonoTime::now(), self.inbox.status.lock().clone());
         // With fewer than three voters, the others have no majority.
         let is_dispensable = status.members.iter().filter(|member| !member.is_learner).count() >= 3;
-        self.inbox.queue.lock().writing = is_dispensable.then_some(started);
-        self.write_when_possible(write)?;
-        metrics::LOG_SECONDS.observe(MonoTime::now().since(started).as_secs_f64());
         let mut queue = self.inbox.queue.lock();
-        queue.writing = None;
+        (queue.writing, queue.write_started) = (is_dispensable.then_some(started), Some(started));
+        drop(queue);
+        self.write_when_possible(write)?;
+        let took = MonoTime::now().since(started);
+        metrics::LOG_SECONDS.observe(took.as_secs_f64());
+        let mut queue = self.inbox.queue.lock();
+        (queue.writing, queue.write_started, queue.last_write) = (None, None, took);
         Ok(std::mem::take(&mut queue.has_stalled))
     }
 

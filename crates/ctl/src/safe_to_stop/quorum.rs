@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use dashboard::NodeState;
+use dashboard::{NodeState, WriteState};
 use proto::metapb::{Peer, PeerRole};
 use proto::pdpb::Region;
 
@@ -52,12 +52,23 @@ impl Node {
         is_recovering.then(|| format!("regions on store {id} are still electing a leader or catching up"))
     }
 
+    /// Describes a node that could not start again.
+    fn lost_key(&self) -> Option<String> {
+        let is_lost = self.state.as_ref()?.is_master_key_lost;
+        is_lost.then(|| format!("{} cannot load its master key, so it would not start again", self.address))
+    }
+
     /// Returns why a quorum cannot rely on this node.
     fn problem(&self) -> Option<String> {
         let problem = match &self.state {
             None => "is down".to_owned(),
             Some(state) if state.is_crash_looping => "crashes repeatedly".to_owned(),
-            Some(state) => format!("is not ready: {}", state.obstacles.first()?),
+            Some(state) if !state.obstacles.is_empty() => format!("is not ready: {}", state.obstacles[0]),
+            Some(state) => {
+                let is_failing = state.are_requests_failing && matches!(self.part, Part::Store(_));
+                let obstacle = state.writes.get(&self.address).and_then(WriteState::obstacle);
+                obstacle.or(is_failing.then_some("fails requests"))?.to_owned()
+            }
         };
         Some(match &self.part {
             Part::Store(id) => format!("store {id} ({}) {problem}", self.address),
@@ -103,6 +114,7 @@ impl Check {
             Part::Member { .. } => None,
         };
         let mut reasons = check_pd(&stopping, &others);
+        reasons.extend(stopping.iter().find_map(|node| node.lost_key()));
         if stopping.iter().any(|node| store_id(node).is_some()) {
             reasons.extend(nodes.iter().filter_map(Node::recovery));
         }
@@ -306,6 +318,34 @@ mod tests {
             check.add_region(&region("1"), !is_reported);
             assert_eq!(check.reasons().is_empty(), is_reported);
         }
+    }
+
+    #[test]
+    fn only_nodes_that_can_commit_a_write_count() {
+        let reasons_with = |index: usize, name: &str, fault: fn(&mut WriteState)| {
+            let mut nodes = cluster();
+            let Node { address, state, .. } = &mut nodes[index];
+            fault(state.as_mut().unwrap().writes.entry(address.clone()).or_default());
+            reasons(&nodes, name, region("1 2 3"))
+        };
+        assert!(reasons_with(1, "1", |writes| writes.is_disk_full = true).ends_with("has a full disk"));
+        assert!(reasons_with(1, "1", |writes| writes.is_disk_hung = true).ends_with("does not complete writes"));
+        assert!(reasons_with(1, "1", |writes| writes.quarantined_replicas = 1).ends_with("old copy of its disk"));
+        assert!(reasons_with(5, "1", |writes| writes.is_disk_hung = true).starts_with("PD would have no quorum"));
+        assert_eq!(reasons_with(1, "1", |writes| writes.is_disk_slow = true), "");
+        assert_eq!(reasons_with(1, "2", |writes| writes.is_disk_hung = true), "");
+
+        let mut nodes = cluster();
+        nodes[1].state.as_mut().unwrap().are_requests_failing = true;
+        assert!(reasons(&nodes, "1", region("1 2 3")).ends_with("fails requests"));
+    }
+
+    #[test]
+    fn a_node_that_has_lost_its_master_key_must_keep_running() {
+        let mut nodes = cluster();
+        nodes[0].state.as_mut().unwrap().is_master_key_lost = true;
+        assert!(reasons(&nodes, "1", region("1 2 3")).ends_with("would not start again"));
+        assert_eq!(reasons(&nodes, "2", region("1 2 3")), "");
     }
 
     #[test]

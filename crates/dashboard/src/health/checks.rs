@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::ClusterLevel;
+use pd::etcd::LIVE_BYTES_MAX;
 
 use super::Condition::{self, *};
-use super::Finding;
 use super::readiness::is_crash_loop;
+use super::{Finding, NAMES_MAX};
 use crate::collector::{Cluster, FAILURES_MAX};
 use crate::topology::Store;
 
@@ -21,12 +22,18 @@ const STALL_SHARE_MAX: f64 = 0.1;
 const DRAIN_STALL: Duration = Duration::from_secs(10 * 60);
 /// A flashback is lost if no store has done a step of it for this long.
 const FLASHBACK_STALL: Duration = Duration::from_secs(15);
+/// With less free space, the etcd store rejects ordinary writes.
+const ETCD_FREE_BYTES_MIN: usize = 64 << 10;
 
 pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     let mut found: Vec<_> = cluster.topology.jobs.findings().collect();
     for check in [
         check_pd,
         check_stores,
+        check_hung_disks,
+        check_rollbacks,
+        check_requests,
+        check_quotas,
         check_drains,
         check_regions,
         check_flashback,
@@ -72,10 +79,13 @@ fn check_stores(cluster: &Cluster, found: &mut Vec<Finding>) {
         let gauges = &report.gauges;
         let is_low = (store.disk_free as f64) < DISK_FREE_SHARE_MIN * (store.disk_free as f64 + store.disk_used as f64);
         let is_repaired = gauges.corrupt_blocks > 0 && !is_corrupt(store) && !gauges.has_corrupt_metadata;
+        let writes = cluster.write_state(&store.address);
+        let is_full = gauges.is_disk_full || writes.is_disk_full;
         let conditions = [
             (down, !cluster.is_up(store)),
-            (DiskFull, gauges.is_disk_full),
-            (DiskLow, is_low && !gauges.is_disk_full),
+            (DiskFull, is_full),
+            (DiskLow, is_low && !is_full),
+            (DiskDegraded, writes.is_disk_slow),
             (WriteStall, report.rates.stall_seconds > STALL_SHARE_MAX),
             (corrupt, is_corrupt(store)),
             (CorruptMetadata, gauges.has_corrupt_metadata),
@@ -83,6 +93,77 @@ fn check_stores(cluster: &Cluster, found: &mut Vec<Finding>) {
         ];
         let holding = conditions.into_iter().filter(|(_, holds)| *holds);
         found.extend(holding.map(|(condition, _)| Finding::on_node(condition, &store.address, store.label())));
+    }
+}
+
+/// A hung disk is critical if it leaves PD without a majority, or the cluster without a store. Where it only takes the quorum of
+/// some regions, their failing requests are critical.
+fn check_hung_disks(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let (stores, members) = (&cluster.topology.stores, &cluster.members);
+    let is_hung = |address: &str| cluster.write_state(address).is_disk_hung;
+    let can_write = |address: &str| cluster.responds(address) && !is_hung(address);
+    let has_store = stores.iter().any(|store| can_write(&store.address));
+    let has_majority = 2 * members.iter().filter(|member| can_write(&member.address)).count() > members.len();
+    let stores = stores.iter().map(|store| (&store.address, store.label(), has_store));
+    let members = members.iter().map(|member| (&member.address, member.label(), has_majority));
+    for (address, label, is_tolerated) in stores.chain(members) {
+        if is_hung(address) {
+            let condition = if is_tolerated { DiskHung } else { WritesBlocked };
+            found.push(Finding::on_node(condition, address, label));
+        }
+    }
+}
+
+fn check_rollbacks(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let stores = &cluster.topology.stores;
+    let down = stores.iter().filter(|store| !cluster.is_up(store));
+    let down: Vec<String> = down.map(|store| store.id.to_string()).collect();
+    let (remedy, flag) = if down.is_empty() {
+        ("Its replicas are rebuilt from the others.", String::new())
+    } else {
+        (
+            "Start the stores that are down.",
+            format!(" --lost-stores {}", down.join(",")),
+        )
+    };
+    for store in stores {
+        let replicas = cluster.write_state(&store.address).quarantined_replicas;
+        if replicas > 0 {
+            let text = format!("{}, with {} that cannot vote", store.label(), count(replicas, "replica"));
+            found.push(Finding {
+                action: Some(format!(
+                    "{remedy} Only if no quorum remains, accept the loss of recent writes with \
+                     `ferrite ctl unsafe-recover{flag} --yes`."
+                )),
+                ..Finding::on_node(StoreBehind, &store.address, text)
+            });
+        }
+    }
+}
+
+fn check_requests(cluster: &Cluster, found: &mut Vec<Finding>) {
+    for (address, _, report) in cluster.processes() {
+        let Some(state) = &report.state else { continue };
+        if state.are_requests_failing {
+            found.push(Finding::on_node(RequestsFailing, address, address.clone()));
+        } else if state.are_requests_slow {
+            found.push(Finding::on_node(RequestsSlow, address, address.clone()));
+        }
+    }
+}
+
+fn check_quotas(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let etcd_free = LIVE_BYTES_MAX.saturating_sub(cluster.topology.etcd_bytes);
+    if etcd_free < ETCD_FREE_BYTES_MIN {
+        found.push(Finding::new(EtcdFull));
+    } else if etcd_free < LIVE_BYTES_MAX / 10 {
+        found.push(Finding::new(EtcdAlmostFull));
+    }
+    let full = &cluster.topology.full_keyspaces;
+    if !full.is_empty() {
+        let names = full[..full.len().min(NAMES_MAX)].join(", ");
+        let more = if full.len() > NAMES_MAX { " and more" } else { "" };
+        found.push(Finding::with_detail(KeyspaceFull, format!("{names}{more}")));
     }
 }
 
@@ -121,6 +202,9 @@ fn check_regions(cluster: &Cluster, found: &mut Vec<Finding>) {
     } else if topology.regions_lacking > 0 {
         let message = regions_have(topology.regions_lacking) + " a missing or lagging replica";
         found.push(Finding::with_message(RegionsUnderReplicated, message));
+    }
+    if topology.has_single_replica && topology.stores.len() > 1 {
+        found.push(Finding::new(SingleReplica));
     }
     if !topology.shortfalls.is_empty() {
         found.push(Finding::with_detail(RuleUnsatisfiable, topology.shortfalls.join("; ")));
@@ -171,6 +255,9 @@ fn check_processes(cluster: &Cluster, found: &mut Vec<Finding>) {
         };
         if is_crash_looping {
             found.push(Finding::on_node(CrashLoop, address, label.clone()));
+        }
+        if report.gauges.is_master_key_lost && cluster.responds(address) {
+            found.push(Finding::on_node(MasterKeyLost, address, label.clone()));
         }
         // Without a PD leader, no node is ready.
         let is_unready = node.unready_polls >= FAILURES_MAX && node.failures == 0 && cluster.leader_failures == 0;

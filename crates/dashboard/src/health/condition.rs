@@ -63,6 +63,12 @@ conditions! {
          Only if none ever will, reopen them with `ferrite ctl flashback --cancel --yes`.";
     DiskFull: "disk_full", Critical, Node, "Disk full",
         "Free up space, enlarge the disk or add a store.";
+    WritesBlocked: "disk_hung", Critical, Cluster, "Disk does not complete writes",
+        "Too few other nodes can write. Check the kernel log and the free space, and start the nodes that are down.";
+    RequestsFailing: "requests_failing", Critical, Node, "Requests fail",
+        "Resolve the other reasons first. Then check the network between the stores, and see `ferrite ctl rule check`.";
+    EtcdFull: "etcd_full", Critical, Cluster, "PD's etcd store is full",
+        "Delete keys or leases with etcdctl. Elections, sessions and jobs need space in it.";
     AllStoresCorrupt: "corrupt_replicas", Critical, Cluster, "Corrupt replicas",
         "Every store that is up has some, so reads may fail. Start the others. If this persists, restore a backup.";
     CertificateExpired: "certificate_expired", Critical, Node, "Certificate expired",
@@ -80,6 +86,16 @@ conditions! {
         "Read its log, and look for out-of-memory kills in the kernel log.";
     NodeNotReady: "node_not_ready", Warning, Node, "Not ready",
         "Read its log.";
+    DiskHung: "disk_hung", Warning, Node, "Disk does not complete writes",
+        "Check the kernel log and the free space, or replace the node. Stop no other node until then.";
+    DiskDegraded: "disk_slow", Warning, Node, "Slow disk",
+        "Check the disk and what else uses it, or replace the store.";
+    StoreBehind: "store_behind", Warning, Node, "Started from an old copy of its disk",
+        "Its replicas are rebuilt from the others. Stop no other store until then.";
+    MasterKeyLost: "master_key_lost", Warning, Node, "The master key cannot be loaded",
+        "Do not stop the node. Restore the key, or configure a new one and send SIGHUP. Its log has the cause.";
+    RequestsSlow: "requests_slow", Warning, Node, "Requests are slow or rejected as busy",
+        "See the dashboard's slow requests. Check the disks, reduce the load or add stores.";
     CorruptReplicas: "corrupt_replicas", Warning, Node, "Corrupt replicas",
         "They are rebuilt from good replicas. If this persists, start the stores that are down, or restore a backup.";
     CorruptMetadata: "corrupt_metadata", Warning, Node, "Corrupt store metadata",
@@ -90,6 +106,12 @@ conditions! {
         "Add stores with matching labels, or change the rule. See `ferrite ctl rule list`.";
     RegionsUnderReplicated: "regions_under_replicated", Warning, Cluster, "Regions with a missing or lagging replica",
         "See `ferrite ctl rule check`.";
+    SingleReplica: "single_replica", Warning, Cluster, "Data has only one replica, although there are several stores",
+        "The loss of one disk loses data. With three stores, raise the count to 3. See `ferrite ctl rule list`.";
+    EtcdAlmostFull: "etcd_full", Warning, Cluster, "PD's etcd store is more than 90% full",
+        "Delete keys or leases with etcdctl. Elections, sessions and jobs need space in it.";
+    KeyspaceFull: "keyspace_full", Warning, Cluster, "Keyspaces at their space quota reject writes",
+        "Raise the quota, or delete data. See `ferrite ctl keyspace usage`.";
     DiskLow: "disk_low", Warning, Node, "Less than 20% of the disk is free",
         "Free up space, enlarge the disk or add a store.";
     WriteStall: "write_stall", Warning, Node, "Writes outpace compaction",

@@ -7,10 +7,10 @@ use base::ClusterLevel;
 use super::condition::Scope;
 use super::readiness::is_crash_loop;
 use super::*;
-use crate::NodeState;
 use crate::agent::Report;
 use crate::collector::{Cluster, Member, Node};
 use crate::topology::{SafePoint, Store};
+use crate::{NodeState, WriteState};
 
 const ALERTS: &str = include_str!("../../../../docs/alerts.yml");
 const MANUAL: &str = include_str!("../../../../docs/how-to/monitor.md");
@@ -61,6 +61,11 @@ pub fn state(cluster: &mut Cluster) -> &mut NodeState {
     report(cluster).state.as_mut().unwrap()
 }
 
+fn writes(cluster: &mut Cluster, id: u64) -> &mut WriteState {
+    let state = node(cluster, id).report.as_mut().unwrap().state.as_mut().unwrap();
+    state.writes.entry(format!("db-{id}")).or_default()
+}
+
 fn wait_minutes(cluster: &mut Cluster, minutes: u64) {
     cluster.update_journal();
     cluster.journal.rounds += minutes * 60 / crate::INTERVAL.as_secs();
@@ -101,6 +106,9 @@ fn health_with(condition: Condition) -> Health {
         RegionsUnavailable => c.topology.regions_down = 1,
         RegionsClosed => close_regions(c, 15),
         DiskFull => report(c).gauges.is_disk_full = true,
+        WritesBlocked => writes(c, 0).is_disk_hung = true,
+        RequestsFailing => state(c).are_requests_failing = true,
+        EtcdFull => c.topology.etcd_bytes = pd::etcd::LIVE_BYTES_MAX - 300,
         AllStoresCorrupt => (1..=3).for_each(|id| node(c, id).report.as_mut().unwrap().gauges.corrupt_replicas = 1),
         CertificateExpired => report(c).gauges.certificate_expiry = Some(999),
         CaExpired => report(c).gauges.ca_expiry = Some(999),
@@ -109,6 +117,11 @@ fn health_with(condition: Condition) -> Health {
         StoreDown => node(c, 1).failures = 2,
         CrashLoop => state(c).is_crash_looping = true,
         NodeNotReady => node(c, 1).unready_polls = 2,
+        DiskHung => writes(c, 1).is_disk_hung = true,
+        DiskDegraded => writes(c, 1).is_disk_slow = true,
+        StoreBehind => writes(c, 1).quarantined_replicas = 1,
+        MasterKeyLost => report(c).gauges.is_master_key_lost = true,
+        RequestsSlow => state(c).are_requests_slow = true,
         CorruptReplicas => report(c).gauges.corrupt_replicas = 1,
         CorruptMetadata => report(c).gauges.has_corrupt_metadata = true,
         DrainStuck => {
@@ -117,6 +130,9 @@ fn health_with(condition: Condition) -> Health {
         }
         RuleUnsatisfiable => c.topology.shortfalls.push(String::new()),
         RegionsUnderReplicated => c.topology.regions_lacking = 1,
+        SingleReplica => c.topology.has_single_replica = true,
+        EtcdAlmostFull => c.topology.etcd_bytes = pd::etcd::LIVE_BYTES_MAX - (1 << 20),
+        KeyspaceFull => c.topology.full_keyspaces.push("shop".into()),
         DiskLow => c.topology.stores[0].disk_used = 41,
         WriteStall => report(c).rates.stall_seconds = 0.5,
         GcStalled => hold_gc(c, 90),
@@ -214,6 +230,31 @@ fn corruption_is_critical_if_the_only_good_store_is_down() {
     let mut cluster = healthy(2);
     (report(&mut cluster).gauges.corrupt_replicas, node(&mut cluster, 2).failures) = (1, 2);
     assert!(cluster.health().reasons[0].is(Condition::AllStoresCorrupt));
+}
+
+#[test]
+fn a_hung_disk_is_critical_if_the_only_other_store_is_down() {
+    let mut cluster = healthy(2);
+    writes(&mut cluster, 1).is_disk_hung = true;
+    node(&mut cluster, 2).failures = 2;
+    assert!(cluster.health().reasons[0].is(Condition::WritesBlocked));
+}
+
+#[test]
+fn a_store_that_is_behind_names_the_command_that_accepts_the_loss() {
+    let mut cluster = healthy(3);
+    writes(&mut cluster, 1).quarantined_replicas = 2;
+    assert!(cluster.health().reasons[0].action.contains("ctl unsafe-recover --yes"));
+    node(&mut cluster, 3).failures = 2;
+    let action = &cluster.health().reasons[1].action;
+    assert!(action.contains("ctl unsafe-recover --lost-stores 3 --yes"), "{action}");
+}
+
+#[test]
+fn a_single_store_with_one_replica_is_healthy() {
+    let mut cluster = healthy(1);
+    cluster.topology.has_single_replica = true;
+    assert_eq!(cluster.health().verdict, Verdict::Healthy);
 }
 
 #[test]

@@ -60,13 +60,35 @@ static ERRORS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     )
 });
 
+static UNSERVED: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    counters(
+        "ferrite_server_requests_unserved_total",
+        "Failed requests for which the cluster is at fault, by cause: `undetermined`, `disk_full`, `no_leader` or `busy`.",
+        &["cause"],
+    )
+});
+
 pub fn count_error(error: &WireError) {
+    if let Some(cause) = unserved_cause(error) {
+        UNSERVED.with_label_values(&[cause]).inc();
+    }
     let kind = match error {
-        WireError::Region(_) => "region",
+        WireError::Region(_) | WireError::Undetermined => "region",
         WireError::Key(_) => "key",
         WireError::Text(_) => "other",
     };
     ERRORS.with_label_values(&[kind]).inc();
+}
+
+/// Returns `None` for the errors of a healthy cluster, such as a conflict, an invalid request or an outdated route.
+fn unserved_cause(error: &WireError) -> Option<&'static str> {
+    match error {
+        WireError::Undetermined => Some("undetermined"),
+        WireError::Region(error) if error.disk_full.is_some() => Some("disk_full"),
+        WireError::Region(error) if error.server_is_busy.is_some() => Some("busy"),
+        WireError::Region(error) => error.not_leader.as_ref()?.leader.is_none().then_some("no_leader"),
+        WireError::Key(_) | WireError::Text(_) => None,
+    }
 }
 
 /// Counts requests as in flight until it is dropped, then records how long they took.
@@ -123,5 +145,26 @@ impl Drop for Timed {
         for _ in 0..self.requests {
             SECONDS[self.method as usize].observe(took);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::kv;
+    use storage::error::of_region;
+
+    use super::*;
+
+    #[test]
+    fn a_redirect_to_the_leader_is_not_the_fault_of_the_cluster() {
+        let cause = |error| unserved_cause(&of_region(error, storage::call::OpKind::Write));
+        let not_leader = |leader| kv::Error::NotLeader {
+            region: RegionId(1),
+            leader,
+        };
+        assert_eq!(cause(not_leader(Some(proto::metapb::Peer::default()))), None);
+        assert_eq!(cause(not_leader(None)), Some("no_leader"));
+        assert_eq!(cause(kv::Error::Deadline), Some("undetermined"));
+        assert_eq!(cause(kv::Error::DiskFull { store: 1 }), Some("disk_full"));
     }
 }

@@ -71,6 +71,11 @@ fn a_member_waits_on_a_full_disk_and_can_be_stopped() {
     let pd = Pd::start(Handle::not_started(ME), log, options(), Nowhere, 3, Box::new(fatal));
     let leads = pd.handle().wait_for(MonoTime::now() + 5 * TICK, |status| status.leads());
     assert!(!leads, "its vote is not durable");
+    let deadline = MonoTime::now() + Duration::from_secs(30);
+    while pd.handle().log_latency() < 5 * TICK {
+        assert!(MonoTime::now() < deadline, "the write that waits is not reported");
+        std::thread::park_timeout(TICK);
+    }
     assert_eq!(pd.handle().ask(Request::Tso { count: 1 }), Err(Error::NotLeader));
     drop(pd);
     assert_eq!(reasons.try_recv().ok(), None);
