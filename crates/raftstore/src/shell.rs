@@ -32,7 +32,6 @@ mod wakes;
 mod write_limit;
 
 use std::collections::BTreeMap;
-use std::io as std_io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -63,8 +62,8 @@ use crate::region::map::RegionMap;
 use crate::region::recovery::RecoveryStep;
 use crate::region::split::SplitOne;
 use crate::registry::{NewSplitPeer, Registry};
-use crate::snapshot::{FileSnapshots, Receiving};
-use crate::space::{DiskSpace, Space};
+use crate::snapshot::FileSnapshots;
+use crate::space::Space;
 use crate::store::liveness::StoreLiveness;
 use crate::store::pacer::{self, Pacer};
 use crate::store::{Decision, Store};
@@ -283,11 +282,6 @@ impl RaftStore {
         self.shared.liveness.lock().is_unreachable(store)
     }
 
-    /// Sets the state of this store's disk. See [`crate::store::liveness`] for the effect.
-    pub fn set_disk_space(&self, space: DiskSpace) {
-        self.shared.with_liveness(|liveness| liveness.set_space(space));
-    }
-
     /// Returns the regions that this store leads.
     pub fn led_regions(&self) -> Vec<Arc<metapb::Region>> {
         self.shared.led_regions()
@@ -345,31 +339,6 @@ impl RaftStore {
         }
     }
 
-    /// Starts receiving the snapshot that `message` announces. After finishing it, pass the message to
-    /// [`on_messages`](RaftStore::on_messages).
-    pub fn receive_snapshot(&self, message: &RaftMessage) -> std_io::Result<Receiving> {
-        let invalid = |what| std_io::Error::new(std_io::ErrorKind::InvalidInput, what);
-        let meta = message
-            .snapshot
-            .as_ref()
-            .ok_or_else(|| invalid("the message carries no raft snapshot"))?;
-        let region = meta
-            .region
-            .as_ref()
-            .ok_or_else(|| invalid("the raft snapshot has no region"))?;
-        if self.shared.disk_space() != DiskSpace::Enough {
-            return Err(std_io::Error::new(
-                std_io::ErrorKind::StorageFull,
-                "the disk is almost full: rejecting raft snapshots",
-            ));
-        }
-        if region.id != message.region_id {
-            return Err(invalid("the raft snapshot and its message belong to different regions"));
-        }
-        let key = crate::message::snapshot_key(RegionId(region.id), meta);
-        self.shared.snapshots.receive(key, region)
-    }
-
     /// Ingests files into a region that this store leads. A majority of the voters of `ctx.epoch` must have pinned them.
     pub fn ingest(&self, ctx: Context, ingest: Ingest, reply: Reply<()>) {
         self.shared.send_change(ctx.region, Event::Ingest { ctx, ingest, reply });
@@ -398,9 +367,9 @@ impl RaftStore {
 
     /// Transfers a region's leadership to another of its peers.
     pub fn transfer_leader(&self, region: RegionId, to: PeerId, reply: AdminReply) {
-        match self.shared.full_store_for_transfer(region, to) {
-            Some(store) => reply(Err(KvError::DiskFull { store: store.0 }.into())),
-            None => self.shared.send_request(region, Event::TransferLeader { to, reply }),
+        match self.shared.check_transfer(region, to) {
+            Ok(()) => self.shared.send_request(region, Event::TransferLeader { to, reply }),
+            Err(error) => reply(Err(error)),
         }
     }
 
@@ -625,6 +594,9 @@ impl Shared {
 
     /// Sends a request to a region, or fails it if the mailbox is full or gone.
     fn send_request(&self, region: RegionId, event: Event) {
+        if self.is_isolated_by_stall() {
+            return answer_error(event, KvError::NotLeader { region, leader: None });
+        }
         match self.peers.try_send(region, event) {
             Ok(()) => {}
             Err(Rejected::Full(event)) => answer_error(
@@ -683,40 +655,18 @@ impl Kv for RaftStore {
                 if lease.is_over() {
                     // The lease was revoked in the meantime, so the range or the peer may have changed and the snapshot is
                     // unreliable.
-                    shared.send_request(
-                        ctx.region,
-                        Event::Read {
-                            ctx: ctx.clone(),
-                            at: None,
-                            reply,
-                        },
-                    )
+                    shared.send_read(ctx, None, reply)
                 } else {
                     reply(Ok(Arc::new(RegionView::new(snapshot, region, term))))
                 }
             }
             Some(Err(error)) => reply(Err(error)),
-            None => shared.send_request(
-                ctx.region,
-                Event::Read {
-                    ctx: ctx.clone(),
-                    at: None,
-                    reply,
-                },
-            ),
+            None => shared.send_read(ctx, None, reply),
         }
     }
 
     fn snapshot_at(&self, ctx: &Context, index: u64, reply: Reply<SnapshotRef>) {
-        let at = Some(index);
-        self.shared.send_request(
-            ctx.region,
-            Event::Read {
-                ctx: ctx.clone(),
-                at,
-                reply,
-            },
-        );
+        self.shared.send_read(ctx, Some(index), reply);
     }
 
     fn write(&self, ctx: &Context, changes: Vec<Modify>, deadline: MonoTime, reply: Reply<()>) {

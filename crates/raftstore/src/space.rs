@@ -18,6 +18,13 @@ pub enum DiskSpace {
     Full,
 }
 
+/// Whether a Raft snapshot may take the free space that `server.disk-reserve` sets aside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reserve {
+    Keep,
+    Use,
+}
+
 /// The kind of write that waits for space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {

@@ -95,13 +95,16 @@ pub struct Watcher {
 impl Watcher {
     /// Runs until aborted.
     pub async fn run(self) {
-        let mut space = DiskSpace::Enough;
+        let (watcher, mut space) = (Arc::new(self), DiskSpace::Enough);
         loop {
-            let pause = match self.measure() {
+            // A hung disk must not block one of tokio's workers.
+            let measuring = watcher.clone();
+            let measured = tokio::task::spawn_blocking(move || measuring.measure()).await;
+            let pause = match measured.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
                 Ok(measured) => {
-                    space = self.update(&measured, space);
+                    space = watcher.update(&measured, space);
                     match space {
-                        DiskSpace::Enough => interval(measured.available(), self.reserve),
+                        DiskSpace::Enough => interval(measured.available(), watcher.reserve),
                         DiskSpace::AlmostFull | DiskSpace::Full => INTERVAL_MAX,
                     }
                 }
@@ -110,7 +113,7 @@ impl Watcher {
                     INTERVAL_MAX
                 }
             };
-            let _elapsed = tokio::time::timeout(pause, self.guard.failed.notified()).await;
+            let _elapsed = tokio::time::timeout(pause, watcher.guard.failed.notified()).await;
         }
     }
 

@@ -86,15 +86,23 @@ impl Outgoing {
             let _permit = sending.acquire_owned().await.expect("the semaphore is never closed");
             drop(permit);
             let (region_id, to) = (message.region_id, message.to.as_ref().map_or(0, |peer| peer.store_id));
+            let is_offer = message.region_bytes > 0;
             let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, &limiter)).await;
-            let sent = sent.unwrap_or_else(|_| Err("timed out".to_owned()));
-            metrics::SNAPSHOTS
-                .with_label_values(&["sent", if sent.is_ok() { "ok" } else { "failed" }])
-                .inc();
-            match &sent {
-                Ok(bytes) => info!(region_id, store_id = to, bytes, "raft snapshot sent"),
-                Err(error) => warn!(region_id, store_id = to, error, "failed to send raft snapshot"),
-            }
+            let sent = sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+            let result = match &sent {
+                Ok(bytes) => {
+                    info!(region_id, store_id = to, bytes, "raft snapshot sent");
+                    "ok"
+                }
+                // An almost full store rejects every offer that would not free space.
+                Err(status) if is_offer && status.code() == Code::ResourceExhausted => "refused",
+                Err(status) => {
+                    let error = format!("{}: {}", status.code(), status.message());
+                    warn!(region_id, store_id = to, error, "failed to send raft snapshot");
+                    "failed"
+                }
+            };
+            metrics::SNAPSHOTS.with_label_values(&["sent", result]).inc();
             outcome.report(sent.is_ok());
         };
         runtime.spawn(async move { stop.run_until_cancelled(work).await });
@@ -108,7 +116,7 @@ async fn send(
     message: RaftMessage,
     made: &Arc<OutgoingSnapshot>,
     limiter: &Arc<RateLimiter>,
-) -> Result<u64, String> {
+) -> Result<u64, Status> {
     let mut waits = RETRY_BACKOFFS.iter();
     loop {
         let status = match send_remaining(network, to, message.clone(), made, limiter).await {
@@ -120,7 +128,7 @@ async fn send(
             Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal
         );
         let Some(wait) = waits.next().filter(|_| is_broken) else {
-            return Err(format!("{}: {}", status.code(), status.message()));
+            return Err(status);
         };
         tokio::time::sleep(*wait).await;
     }

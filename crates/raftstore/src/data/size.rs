@@ -71,6 +71,13 @@ impl Weight {
     }
 }
 
+/// Estimates the space that a region's data takes on this store, without a scan. What the engine cannot estimate counts as zero.
+pub fn stored_bytes(engine: &dyn Engine, region: &Region) -> u64 {
+    let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+    let sizes = Cf::DATA.into_iter().map(|cf| engine.approximate_size(cf, &start, &end));
+    sizes.map(|bytes| bytes.unwrap_or(0)).sum()
+}
+
 /// Scans a region. This is slow, so call it from a background thread.
 pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine::Result<Measured> {
     let data = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));

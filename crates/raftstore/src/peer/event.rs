@@ -129,6 +129,10 @@ pub enum Event {
     },
     /// The result of [`ApplyTask::Generate`], or `None` if it failed.
     Generated(Option<Generated>),
+    /// Send a snapshot to a follower from which entries are withheld. Its store decides whether that would free space.
+    OfferSnapshot {
+        to: PeerId,
+    },
     /// The transfer of a Raft snapshot has ended.
     SnapshotSent {
         to: PeerId,

@@ -1,11 +1,11 @@
 //! Raft snapshots: a follower admits the one it receives, and a leader generates one for a follower that needs it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::PeerId;
 use bytes::Bytes;
 use proto::metapb;
-use raft::eraftpb;
+use raft::{INVALID_INDEX, ProgressState, eraftpb};
 
 use super::{Effects, Peer, Transition};
 use crate::log::LogPosition;
@@ -28,6 +28,8 @@ pub(super) struct Snapshots {
     generated_tick: u64,
     /// Followers that were sent a snapshot and have not caught up yet.
     pub catching_up: BTreeSet<u64>,
+    /// The tick at which the offer to each follower expires, unless its snapshot has left by then.
+    offers: BTreeMap<u64, u64>,
 }
 
 /// A received snapshot that has not been passed to the applier yet.
@@ -101,6 +103,23 @@ impl Peer {
         unwanted.is_some()
     }
 
+    /// Sends a lagging follower a snapshot, although the log may still have the entries that it lacks.
+    pub(super) fn on_offer_snapshot(&mut self, to: PeerId) {
+        if !self.is_leader() || self.needs_rebuild() || self.merge.prepared.is_some() {
+            return;
+        }
+        let (applied, expiry_tick) = (self.applied.index, self.ticks + self.unsent_ticks_max());
+        let Some(progress) = self.node.raft.mut_prs().get_mut(to.0) else {
+            return;
+        };
+        let is_requested = progress.state == ProgressState::Snapshot || progress.pending_request_snapshot != INVALID_INDEX;
+        if progress.matched < applied && !is_requested {
+            // Raft acts on this at the follower's next heartbeat response.
+            progress.pending_request_snapshot = applied;
+            self.snapshots.offers.insert(to.0, expiry_tick);
+        }
+    }
+
     pub(super) fn on_generated(&mut self, generated: Option<Generated>) {
         self.snapshots.is_generating = false;
         // A snapshot with an older membership may not list the receiver, which would reject it every time.
@@ -125,6 +144,7 @@ impl Peer {
     }
 
     pub(super) fn on_snapshot_sent(&mut self, to: PeerId, ok: bool, fx: &mut Effects) {
+        self.snapshots.offers.remove(&to.0);
         let to_store = self.store_of(to.0);
         fx.transitions.push(Transition::SnapshotSent { to_store, ok });
         let status = if ok {
@@ -138,10 +158,21 @@ impl Peer {
     }
 
     /// Drops a snapshot that was not sent in time, for example because its receiver is down. It pins data in the engine.
+    /// Also ends the offers that have expired.
     pub(super) fn tick_generated(&mut self) {
-        let timeout = UNSENT_ELECTIONS * u64::from(self.config.election_ticks);
-        if self.snapshots.generated.is_some() && self.ticks >= self.snapshots.generated_tick + timeout {
+        if self.snapshots.generated.is_some() && self.ticks >= self.snapshots.generated_tick + self.unsent_ticks_max() {
             self.drop_generated();
         }
+        // Raft sends a follower no entries while an offer is pending, so one whose snapshot cannot be generated must end.
+        let ticks = self.ticks;
+        for (follower, _) in self.snapshots.offers.extract_if(.., |_, expiry_tick| *expiry_tick <= ticks) {
+            if let Some(progress) = self.node.raft.mut_prs().get_mut(follower) {
+                progress.pending_request_snapshot = INVALID_INDEX;
+            }
+        }
+    }
+
+    fn unsent_ticks_max(&self) -> u64 {
+        UNSENT_ELECTIONS * u64::from(self.config.election_ticks)
     }
 }

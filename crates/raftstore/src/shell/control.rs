@@ -150,6 +150,9 @@ impl Shared {
         crate::metrics::SILENT.set(unreachable as i64);
         self.stall.on_tick(stall::ELECTIONS_MAX * self.config.election_ticks);
         self.send(beat.send);
+        if let Some((region, to)) = beat.offer {
+            self.send_request(region, Event::OfferSnapshot { to });
+        }
         for store in beat.reachable {
             self.peers.broadcast(|| Event::StoreReachable(store));
         }
@@ -159,7 +162,7 @@ impl Shared {
         }
         if number.is_multiple_of(HIBERNATED_PASS_TICKS) {
             crate::metrics::HIBERNATING.set(self.count_hibernating() as i64);
-            self.yield_leaderships_if_full(number / HIBERNATED_PASS_TICKS);
+            self.maybe_yield_leaderships(number / HIBERNATED_PASS_TICKS);
             // Spread the events over time, so that PD does not receive thousands of reports at once.
             let turns = (self.config.hibernated_tick_interval() / HIBERNATED_PASS_TICKS).max(1);
             let turn = number / HIBERNATED_PASS_TICKS % turns;

@@ -1,18 +1,65 @@
-//! Applies the policy of [`crate::store::liveness`] for full disks to requests and messages.
+//! Applies the rules of [`crate::store::liveness`] for full and hung disks to requests and messages.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use base::{PeerId, RegionId, StoreId};
-use engine::kv::{Context, Modify};
+use engine::kv::{Context, Error as KvError, Modify, Reply, SnapshotRef};
 use proto::metapb::Region;
 
-use super::Shared;
+use super::{RaftStore, Shared};
 use crate::RaftMessage;
+use crate::data::size;
 use crate::peer::Event;
-use crate::region::AdminReply;
+use crate::region::{AdminError, AdminReply};
+use crate::snapshot::Receiving;
 use crate::space::DiskSpace;
+use crate::store::liveness::admit_snapshot;
 use crate::store::pacer::TURNS_MAX;
+
+impl RaftStore {
+    /// Sets the state of this store's disk. See [`crate::store::liveness`] for the effect.
+    pub fn set_disk_space(&self, space: DiskSpace) {
+        self.shared.with_liveness(|liveness| liveness.set_space(space));
+    }
+
+    pub fn disk_space(&self) -> DiskSpace {
+        self.shared.disk_space()
+    }
+
+    /// Sets whether this store's disk is hung. A hung store leaves its leaderships to the stores that are not.
+    pub fn set_disk_hung(&self, is_hung: bool) {
+        self.shared.with_liveness(|liveness| liveness.set_hung(is_hung));
+    }
+
+    /// Starts receiving the snapshot that `message` announces. After finishing it, pass the message to
+    /// [`on_messages`](RaftStore::on_messages).
+    pub fn receive_snapshot(&self, message: &RaftMessage) -> io::Result<Receiving> {
+        let invalid = |what| io::Error::new(io::ErrorKind::InvalidInput, what);
+        let meta = message
+            .snapshot
+            .as_ref()
+            .ok_or_else(|| invalid("the message carries no raft snapshot"))?;
+        let region = meta
+            .region
+            .as_ref()
+            .ok_or_else(|| invalid("the raft snapshot has no region"))?;
+        if region.id != message.region_id {
+            return Err(invalid("the raft snapshot and its message belong to different regions"));
+        }
+        let (shared, id) = (&self.shared, RegionId(region.id));
+        let replaced_bytes = || {
+            shared
+                .replica(id)
+                .map_or(0, |held| size::stored_bytes(&*shared.engine, &held))
+        };
+        let reserve = admit_snapshot(shared.disk_space(), message, replaced_bytes)
+            .ok_or_else(|| io::Error::new(io::ErrorKind::StorageFull, "the disk has no space for the raft snapshot"))?;
+        let receiving = shared.snapshots.receive(crate::message::snapshot_key(id, meta), region)?;
+        Ok(receiving.with_reserve(reserve))
+    }
+}
 
 impl Shared {
     pub(super) fn disk_space(&self) -> DiskSpace {
@@ -35,23 +82,35 @@ impl Shared {
         self.liveness.lock().blocking_store(&region, DiskSpace::Full)
     }
 
-    pub(super) fn full_store_for_transfer(&self, region: RegionId, to: PeerId) -> Option<StoreId> {
-        let region = self.led_region_if_any_full(region)?;
-        self.liveness.lock().rejects_transfer(&region, to)
+    pub(super) fn check_transfer(&self, region: RegionId, to: PeerId) -> Result<(), AdminError> {
+        let Some(region) = self.led(region) else { return Ok(()) };
+        self.liveness.lock().check_transfer(&region, to)
     }
 
-    /// Transfers a limited number of leaderships away from a full disk. Each pass over them tries another successor.
-    pub(super) fn yield_leaderships_if_full(&self, attempt: u64) {
-        if self.disk_space() != DiskSpace::Full {
+    /// Transfers a limited number of leaderships away from a full or hung disk. Each pass over them tries another successor.
+    pub(super) fn maybe_yield_leaderships(&self, attempt: u64) {
+        if !self.liveness.lock().is_impaired() {
             return;
         }
-        let led = self.led_regions();
+        self.transfer_some(&self.led_regions(), attempt);
+        if self.liveness.lock().is_hung(self.store_id) {
+            // A peer that was elected on a hung engine never applies an entry of its term, so it has no delegate. Followers
+            // ignore the request.
+            let regions = self.applied.collect(|region, _| Some(region)).into_iter();
+            let others = regions.filter(|region| self.led(*region).is_none() && !self.is_hibernating(*region));
+            let others: Vec<_> = others.filter_map(|region| self.replica(region).map(Arc::new)).collect();
+            self.transfer_some(&others, attempt);
+        }
+    }
+
+    fn transfer_some(&self, regions: &[Arc<Region>], attempt: u64) {
         // Each attempt continues after the regions of the previous one, so that regions that cannot move block no others.
-        let first = (attempt as usize).wrapping_mul(TURNS_MAX) % led.len().max(1);
-        for region in led[first..].iter().chain(&led[..first]).take(TURNS_MAX) {
-            let successors = self.liveness.lock().successors(region);
-            if let Some(turn) = (attempt / led.len().div_ceil(TURNS_MAX) as u64).checked_rem(successors.len() as u64) {
-                let (to, reply): (_, AdminReply) = (successors[turn as usize], Box::new(drop));
+        let first = (attempt as usize).wrapping_mul(TURNS_MAX) % regions.len().max(1);
+        for region in regions[first..].iter().chain(&regions[..first]).take(TURNS_MAX) {
+            let pass = attempt / regions.len().div_ceil(TURNS_MAX) as u64;
+            let successor = self.liveness.lock().successor(region, pass);
+            if let Some(to) = successor {
+                let reply: AdminReply = Box::new(drop);
                 self.send_request(RegionId(region.id), Event::TransferLeader { to, reply });
             }
         }
@@ -62,6 +121,37 @@ impl Shared {
             let region = self.led_region_if_any_full(RegionId(message.region_id));
             !region.is_some_and(|region| self.liveness.lock().withholds(&region, message))
         });
+    }
+
+    /// Passes a read to its peer, unless it is a follower read that could wait for entries which the leader withholds.
+    pub(super) fn send_read(&self, ctx: &Context, at: Option<u64>, reply: Reply<SnapshotRef>) {
+        let region = ctx.region;
+        let is_applied = |index| self.applied.get(region, |applied| *applied) >= Some(index);
+        if ctx.replica_read && self.is_left_behind(region) && !at.is_some_and(is_applied) {
+            return reply(Err(KvError::ReadIndexNotReady { region }));
+        }
+        let ctx = ctx.clone();
+        self.send_request(region, Event::Read { ctx, at, reply });
+    }
+
+    pub(super) fn describe_snapshot(&self, message: &mut RaftMessage) {
+        self.liveness
+            .lock()
+            .describe_snapshot(message, |region| size::stored_bytes(&*self.engine, region));
+    }
+
+    /// Whether this store follows a region that commits without it.
+    fn is_left_behind(&self, region: RegionId) -> bool {
+        if self.disk_space() == DiskSpace::Enough || self.led(region).is_some() {
+            return false;
+        }
+        self.replica(region)
+            .is_some_and(|region| self.liveness.lock().is_left_behind(&region, self.store_id))
+    }
+
+    /// The region as this store's replica knows it, unless that has no data yet.
+    fn replica(&self, region: RegionId) -> Option<Region> {
+        self.registry.held(region)?.1
     }
 
     fn led_region_if_any_full(&self, region: RegionId) -> Option<Arc<Region>> {

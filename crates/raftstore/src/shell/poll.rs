@@ -133,7 +133,8 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     }
 }
 
-fn send_snapshot(shared: &Shared, region: RegionId, message: crate::RaftMessage) {
+fn send_snapshot(shared: &Shared, region: RegionId, mut message: crate::RaftMessage) {
+    shared.describe_snapshot(&mut message);
     let (Some(meta), Some(to)) = (&message.snapshot, &message.to) else {
         return;
     };

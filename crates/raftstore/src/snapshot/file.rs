@@ -17,7 +17,11 @@ use proto::metapb::Region;
 
 use super::{Checker, Generate, Generated, Key, Part, Snapshots};
 use crate::log::LogPosition;
+use crate::space::Reserve;
 use crate::{Error, Result};
+
+/// The free space that even a snapshot that may use the reserve leaves, so that the engine can still flush.
+const KEEP_FREE_MIN: ByteSize = ByteSize::mib(8);
 
 /// The directory of received snapshots, and the outgoing snapshots. A file gets its final name only once it is complete and
 /// durable.
@@ -109,6 +113,7 @@ pub struct Receiving {
     checker: Checker,
     space: Arc<Reservations>,
     reservation: Option<Reservation>,
+    reserve: Reserve,
 }
 
 impl FileSnapshots {
@@ -172,6 +177,7 @@ impl FileSnapshots {
             checker: Checker::default(),
             space: self.space.clone(),
             reservation: None,
+            reserve: Reserve::Keep,
         })
     }
 
@@ -237,12 +243,23 @@ fn publish(out: FileWriter, from: &Path, to: &Path, dir: &Path) -> io::Result<()
 }
 
 impl Receiving {
+    /// Sets whether the snapshot may take most of the `keep_free` of [`FileSnapshots::open_on`]. By default it may not.
+    #[must_use]
+    pub fn with_reserve(mut self, reserve: Reserve) -> Receiving {
+        self.reserve = reserve;
+        self
+    }
+
     /// Verifies and writes the next part.
     pub fn part(&mut self, part: &Part) -> io::Result<()> {
         self.checker.check(part)?;
+        let keep_free = match self.reserve {
+            Reserve::Keep => self.space.keep_free,
+            Reserve::Use => self.space.keep_free.min(KEEP_FREE_MIN),
+        };
         // The new reservation replaces the old one.
         self.reservation = None;
-        self.reservation = Some(self.space.disk.reserve(self.checker.bytes, self.space.keep_free.0)?);
+        self.reservation = Some(self.space.disk.reserve(self.checker.bytes, keep_free.0)?);
         let out = self.out.as_mut().expect("only finish takes the file");
         super::write_part(part, out)
     }

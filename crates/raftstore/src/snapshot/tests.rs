@@ -249,3 +249,18 @@ fn an_encrypted_snapshot_has_no_plain_text_and_holds_its_key() {
     snapshots.remove(KEY);
     assert_eq!(rotate_and_retire(), 1);
 }
+
+#[test]
+fn a_snapshot_may_use_most_of_the_reserve_if_it_is_allowed_to() {
+    use crate::space::Reserve;
+
+    let (dir, source) = (tempfile::tempdir().expect("temp dir"), filled(1000));
+    let disk = engine::disk::Disk::new(dir.path());
+    let snapshots = FileSnapshots::open_on(&disk, dir.path(), base::ByteSize::mib(32)).expect("open");
+    for (free_mib, reserve, fits) in [(24, Reserve::Keep, false), (24, Reserve::Use, true), (8, Reserve::Use, false)] {
+        disk.inject_free_bytes(Some(free_mib << 20));
+        let mut receiving = snapshots.receive(KEY, &region()).expect("receive").with_reserve(reserve);
+        let received = write_parts(&*source.snapshot(), &region(), &mut |part| receiving.part(&part));
+        assert_eq!(received.is_ok(), fits, "{free_mib} MiB free, {reserve:?}");
+    }
+}

@@ -1,23 +1,23 @@
-//! Store heartbeats: which other stores are reachable, and which are short of disk space.
+//! Store heartbeats: which other stores are reachable, and which have a full or hung disk.
 //!
 //! A hibernated region sends no messages, so it cannot detect a failed peer. Stores therefore exchange one heartbeat for all
 //! their regions. Each peer is notified when a store becomes unreachable and when it returns (`peer::hibernate`).
 //!
-//! The heartbeats also report a disk that is almost or completely full. A leader withholds entries from such a follower while the
-//! other replicas form a majority. Otherwise it rejects the writes that this disk should not take.
+//! The heartbeats also report a disk that is hung, almost full or full. The module `disks` has the rules that follow from that.
 //!
 //! A store whose engine is behind adds its write limit ([`engine::limiter`]), and the other stores' leaders slow down to it.
 //! Release 0.2.0 neither sends nor obeys one.
 
+mod disks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::{MonoTime, PeerId, StoreId};
-use engine::Cf;
-use engine::kv::{Context, Modify};
+use base::{MonoTime, PeerId, RegionId, StoreId};
 use engine::limiter::Limit;
-use proto::metapb::{Peer, PeerRole, Region};
+use proto::metapb::Peer;
 
+pub use self::disks::admit_snapshot;
 use crate::RaftMessage;
 use crate::config::{Config, DOWN_ELECTIONS};
 use crate::space::DiskSpace;
@@ -34,6 +34,8 @@ pub struct TickOutput {
     /// The stores that became unreachable in this tick. Each is listed once more when its peers count as down, so that hibernated
     /// leaders report them.
     pub unreachable: Vec<StoreId>,
+    /// A follower to which its region's leader should [offer a snapshot](crate::peer::Event::OfferSnapshot).
+    pub offer: Option<(RegionId, PeerId)>,
 }
 
 pub struct StoreLiveness {
@@ -50,6 +52,9 @@ pub struct StoreLiveness {
     returned: Vec<StoreId>,
     /// The stores whose disks are almost or completely full, including this one.
     full: BTreeMap<StoreId, DiskSpace>,
+    /// The stores whose disks are hung, including this one.
+    hung: BTreeSet<StoreId>,
+    offers: disks::Offers,
     /// The bytes per second that this store's leaders may write to each store that has a limit, including this one.
     write_limits: BTreeMap<StoreId, u64>,
     /// The limit in this store's heartbeats.
@@ -69,6 +74,8 @@ impl StoreLiveness {
             down: BTreeSet::new(),
             returned: Vec::new(),
             full: BTreeMap::new(),
+            hung: BTreeSet::new(),
+            offers: disks::Offers::default(),
             write_limits: BTreeMap::new(),
             announced_limit: None,
             waits_for_followers: config.wait_for_slow_followers,
@@ -78,6 +85,11 @@ impl StoreLiveness {
     /// Sets the state of this store's disk.
     pub fn set_space(&mut self, space: DiskSpace) {
         self.note_space(self.me, space);
+    }
+
+    /// Sets whether this store's disk is hung. Each change can move leaderships, so the caller must apply hysteresis.
+    pub fn set_hung(&mut self, is_hung: bool) {
+        self.note_hung(self.me, is_hung);
     }
 
     /// Sets the write limit of this store's engine.
@@ -111,72 +123,22 @@ impl StoreLiveness {
         };
     }
 
+    fn note_hung(&mut self, store: StoreId, is_hung: bool) {
+        if is_hung {
+            self.hung.insert(store);
+        } else {
+            self.hung.remove(&store);
+        }
+    }
+
     /// The state of a store's disk, as it last reported it.
     pub fn space(&self, store: StoreId) -> DiskSpace {
         self.full.get(&store).copied().unwrap_or_default()
     }
 
-    /// The store because of whose disk a region led by this store must reject a write.
-    pub fn rejects_write(&self, region: &Region, ctx: &Context, changes: &[Modify]) -> Option<StoreId> {
-        let is_restricted = !ctx.allow_almost_full && adds_data(changes);
-        self.blocking_store(
-            region,
-            if is_restricted {
-                DiskSpace::AlmostFull
-            } else {
-                DiskSpace::Full
-            },
-        )
-    }
-
-    /// Whether the leader of `region` must drop an append, because the region can commit it on stores with more space. Raft sends
-    /// the entries again later.
-    pub fn withholds(&self, region: &Region, message: &RaftMessage) -> bool {
-        let space = self.space(StoreId(message.to.map_or(0, |to| to.store_id)));
-        let has_entries = crate::message::is_append(message.kind) && !message.entries.is_empty();
-        has_entries && space != DiskSpace::Enough && self.has_majority_better_than(region, space)
-    }
-
-    /// A store whose disk is at least as full as `limit`, and without which a region led by this store cannot commit.
-    pub fn blocking_store(&self, region: &Region, limit: DiskSpace) -> Option<StoreId> {
-        if self.space(self.me) >= limit {
-            return Some(self.me);
-        }
-        let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
-        let full = stores.find(|store| self.space(*store) >= limit)?;
-        (!self.has_majority_better_than(region, limit)).then_some(full)
-    }
-
-    /// The voters that should lead `region` instead of this store, because its disk is full and the region can accept writes
-    /// without it.
-    pub fn successors(&self, region: &Region) -> Vec<PeerId> {
-        if self.space(self.me) != DiskSpace::Full || !self.has_majority_better_than(region, DiskSpace::AlmostFull) {
-            return Vec::new();
-        }
-        let has_space = |store| self.space(store) == DiskSpace::Enough && !self.is_unreachable(store);
-        let voters = region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
-        voters
-            .filter(|peer| has_space(StoreId(peer.store_id)))
-            .map(|peer| PeerId(peer.id))
-            .collect()
-    }
-
-    /// The store of the peer `to`, if it must not receive the leadership because its disk is fuller than this store's.
-    pub fn rejects_transfer(&self, region: &Region, to: PeerId) -> Option<StoreId> {
-        let store = StoreId(crate::region::peer_of(region, to)?.store_id);
-        (self.space(store) > self.space(self.me)).then_some(store)
-    }
-
-    /// Whether the reachable voters with more space than `limit` form a majority, in both halves of a joint configuration.
-    fn has_majority_better_than(&self, region: &Region, limit: DiskSpace) -> bool {
-        let is_healthy = |id: &&u64| {
-            let store = crate::region::peer_of(region, PeerId(**id)).map(|peer| StoreId(peer.store_id));
-            store.is_some_and(|store| self.space(store) < limit && !self.is_unreachable(store))
-        };
-        let conf = crate::region::conf_state(region);
-        [&conf.voters, &conf.voters_outgoing]
-            .iter()
-            .all(|voters| voters.is_empty() || 2 * voters.iter().filter(is_healthy).count() > voters.len())
+    /// Whether a store's disk is hung, as it last reported it.
+    pub fn is_hung(&self, store: StoreId) -> bool {
+        self.hung.contains(&store)
     }
 
     /// Whether any store lacks space, including this one.
@@ -199,6 +161,7 @@ impl StoreLiveness {
                 (false, false) => DiskSpace::Enough,
             };
             self.note_space(store, space);
+            self.note_hung(store, message.disk_hung);
             self.note_write_limit(store, self.waits_for_followers.then_some(message.write_rate_max));
         }
     }
@@ -211,6 +174,7 @@ impl StoreLiveness {
             self.returned
                 .extend(self.unreachable.extract_if(.., |store| !neighbours.contains(store)));
             self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
+            self.hung.retain(|store| *store == self.me || neighbours.contains(store));
             self.write_limits
                 .retain(|store, _| *store == self.me || neighbours.contains(store));
             for store in neighbours.into_iter().filter(|store| *store != self.me) {
@@ -220,12 +184,14 @@ impl StoreLiveness {
         self.down.retain(|store| self.unreachable.contains(store));
         let mut beat = TickOutput {
             reachable: std::mem::take(&mut self.returned),
+            offer: self.next_offer(),
             ..TickOutput::default()
         };
         if self.ticks.is_multiple_of(self.interval_ticks) {
             let space = self.space(self.me);
             let heartbeat = |&to| RaftMessage {
                 write_rate_max: self.announced_limit.unwrap_or(0),
+                disk_hung: self.is_hung(self.me),
                 ..message(self.me, to, space)
             };
             beat.send = self.last_heartbeat.keys().map(heartbeat).collect();
@@ -236,6 +202,7 @@ impl StoreLiveness {
                 beat.unreachable.push(store);
                 // An unreachable store accepts no writes, so its disk and its engine do not matter.
                 self.full.remove(&store);
+                self.hung.remove(&store);
                 self.write_limits.remove(&store);
             } else if now.since(last_heartbeat) >= self.timeout * (DOWN_ELECTIONS + 2) && self.down.insert(store) {
                 // The margin covers the delay with which the peers were notified the first time.
@@ -254,18 +221,6 @@ impl StoreLiveness {
     pub fn is_unreachable(&self, store: StoreId) -> bool {
         self.unreachable.contains(&store)
     }
-}
-
-/// Deletes add no data, and neither does a commit record that replaces a lock.
-fn adds_data(changes: &[Modify]) -> bool {
-    let unlocks = changes
-        .iter()
-        .any(|change| matches!(change, Modify::Delete { cf: Cf::Lock, .. }));
-    changes.iter().any(|change| match change {
-        Modify::Put { cf: Cf::Write, .. } => !unlocks,
-        Modify::Put { .. } => true,
-        Modify::Delete { .. } | Modify::DeleteRange { .. } => false,
-    })
 }
 
 fn message(from: StoreId, to: StoreId, space: DiskSpace) -> RaftMessage {

@@ -1,6 +1,7 @@
 //! Regions with replicas on almost full disks.
 
 use super::*;
+use crate::space::DiskSpace;
 
 fn put(cf: Cf) -> Modify {
     Modify::Put {
@@ -43,7 +44,9 @@ fn without_a_healthy_majority_only_deletes_commits_and_allowed_writes_succeed() 
         allow_almost_full: true,
         ..ctx.clone()
     };
-    for full in [followers, vec![leader.clone()]] {
+    // The leader fills up last and recovers first, so it keeps the leadership.
+    let all = [followers.clone(), vec![leader.clone()]].concat();
+    for full in [followers, all] {
         full.iter().for_each(|store| fill(&leader, store, DiskSpace::AlmostFull));
         for cf in [Cf::Default, Cf::Lock, Cf::Write] {
             assert!(matches!(write(&leader, &ctx, vec![put(cf)]), Err(KvError::DiskFull { .. })));
@@ -52,7 +55,7 @@ fn without_a_healthy_majority_only_deletes_commits_and_allowed_writes_succeed() 
         assert_eq!(write(&leader, &allowed, vec![put(Cf::Default)]), Ok(()));
         assert_eq!(write(&leader, &ctx, vec![delete(Cf::Default)]), Ok(()));
         assert_eq!(cluster.must_get("a"), None);
-        full.iter().for_each(|store| store.set_disk_space(DiskSpace::Enough));
+        full.iter().rev().for_each(|store| store.set_disk_space(DiskSpace::Enough));
         must("writes to resume", || write(&leader, &ctx, vec![put(Cf::Default)]).ok());
     }
 }
@@ -88,16 +91,85 @@ fn completely_full_disks_reject_deletes_too_and_serve_reads() {
 }
 
 #[test]
-fn a_leader_with_a_full_disk_is_replaced_and_does_not_get_the_leadership_back() {
+fn a_leader_with_a_full_or_hung_disk_is_replaced_and_does_not_get_the_leadership_back() {
+    for (space, is_hung) in [
+        (DiskSpace::Full, false),
+        (DiskSpace::AlmostFull, false),
+        (DiskSpace::Enough, true),
+    ] {
+        let cluster = Cluster::new(3, 3);
+        let (sick, _, others) = roles(&cluster);
+        sick.set_disk_space(space);
+        sick.set_disk_hung(is_hung);
+        let leader = must("another leader", || {
+            others.iter().find(|store| store.led(RegionId(1)).is_some())
+        });
+        cluster.must_put("a", "2");
+        must("the leader to learn of the disk", || {
+            let liveness = leader.shared.liveness.lock();
+            (liveness.space(sick.store_id()) == space && liveness.is_hung(sick.store_id()) == is_hung).then_some(())
+        });
+        let result = wait(|reply| leader.transfer_leader(RegionId(1), PeerId(10 + sick.store_id().0), reply));
+        match result.expect("a response") {
+            Err(AdminError::Region(KvError::DiskFull { .. })) => assert!(!is_hung),
+            Err(AdminError::Rejected { .. }) => assert!(is_hung),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn an_almost_full_follower_drops_deleted_data_even_after_it_has_missed_a_put() {
+    for misses_put in [false, true] {
+        let cluster = Cluster::new(3, 3);
+        let (leader, ctx, followers) = roles(&cluster);
+        let full = followers[0].store_id().0;
+        cluster.must_put("a", &"x".repeat(1000));
+        cluster.must_put("b", "1");
+        must("replication", || cluster.holds(full, "b").then_some(()));
+        fill(&leader, &followers[0], DiskSpace::AlmostFull);
+        if misses_put {
+            cluster.must_put("c", "1");
+        }
+        must("a delete", || write(&leader, &ctx, vec![delete(Cf::Default)]).ok());
+        must("the follower to drop the key", || (!cluster.holds(full, "a")).then_some(()));
+    }
+}
+
+#[test]
+fn an_almost_full_follower_catches_up_by_snapshot_when_the_majority_needs_it() {
     let cluster = Cluster::new(3, 3);
-    let (full, ..) = roles(&cluster);
-    full.set_disk_space(DiskSpace::Full);
-    let (leader, ..) = roles(&cluster);
-    assert_ne!(leader.store_id(), full.store_id());
-    fill(&leader, &full, DiskSpace::Full);
-    let result = wait(|reply| leader.transfer_leader(RegionId(1), PeerId(10 + full.store_id().0), reply));
-    assert!(
-        matches!(result, Some(Err(AdminError::Region(KvError::DiskFull { .. })))),
-        "{result:?}"
-    );
+    let (leader, _, followers) = roles(&cluster);
+    fill(&leader, &followers[0], DiskSpace::AlmostFull);
+    must("the healthy follower to compact entries that the other lacks", || {
+        cluster.must_put("b", "1");
+        let is_gone = || {
+            followers[1]
+                .raft_log()
+                .entries(RegionId(1), 20, 21, 1)
+                .is_ok_and(|entries| entries.is_empty())
+        };
+        (followers[1].applied(RegionId(1)) > 20 && is_gone()).then_some(())
+    });
+    *cluster.net.cut.write() = Some(leader.store_id().0);
+    assert_eq!(cluster.must_get("b").as_deref(), Some("1"));
+}
+
+#[test]
+fn an_almost_full_follower_rejects_reads_of_what_it_has_not_applied() {
+    let cluster = Cluster::new(3, 3);
+    let (leader, ctx, followers) = roles(&cluster);
+    let (full, region) = (&followers[0], ctx.region);
+    let ctx = Context {
+        replica_read: true,
+        ..ctx
+    };
+    fill(&leader, full, DiskSpace::AlmostFull);
+    cluster.must_put("b", "1");
+    let read_at = |index| wait(|reply| full.snapshot_at(&ctx, index, reply)).map(|view| view.map(drop));
+    let rejected = Some(Err(KvError::ReadIndexNotReady { region }));
+    assert_eq!(read_at(full.applied(region)), Some(Ok(())));
+    assert_eq!(read_at(full.applied(region) + 100), rejected);
+    let current = wait(|reply| full.snapshot(&ctx, MonoTime::now(), reply));
+    assert_eq!(current.map(|view| view.map(drop)), rejected);
 }

@@ -1,0 +1,151 @@
+//! Tests of the rules for full and hung disks. Store 1 decides, and each store holds the peer with its own ID.
+
+use base::MonoTime;
+use proto::ferrite_raft::{Ingest, SnapshotMeta};
+use proto::metapb::{Peer, RegionEpoch};
+use raft::eraftpb::MessageType;
+
+use super::*;
+use crate::command;
+use crate::config::Config;
+
+/// Store 1's view of the stores, one letter each: `h` healthy, `a` almost full, `f` full, `s` hung, `u` unreachable.
+fn view(disks: &str) -> StoreLiveness {
+    let mut liveness = StoreLiveness::new(StoreId(1), &Config::default());
+    for (disk, store) in disks.chars().zip((1..).map(StoreId)) {
+        match disk {
+            's' => liveness.note_hung(store, true),
+            'a' => liveness.note_space(store, DiskSpace::AlmostFull),
+            'f' => liveness.note_space(store, DiskSpace::Full),
+            'u' => assert!(liveness.unreachable.insert(store)),
+            _ => {}
+        }
+    }
+    liveness
+}
+
+fn peer(id: u64) -> Peer {
+    Peer {
+        id,
+        store_id: id,
+        ..Peer::default()
+    }
+}
+
+fn region() -> Region {
+    Region {
+        id: 7,
+        peers: (1..=3).map(peer).collect(),
+        ..Region::default()
+    }
+}
+
+fn append_to_3(data: Vec<u8>) -> RaftMessage {
+    RaftMessage {
+        kind: MessageType::MsgAppend as u32,
+        to: Some(peer(3)),
+        entries: vec![Entry {
+            data: data.into(),
+            ..Entry::default()
+        }],
+        ..RaftMessage::default()
+    }
+}
+
+fn put() -> RaftMessage {
+    let (cf, key, value) = (Cf::Default, "k".into(), "v".into());
+    append_to_3(command::encode_changes(
+        RegionEpoch::default(),
+        vec![Modify::Put { cf, key, value }],
+    ))
+}
+
+#[test]
+fn leaderships_move_only_to_the_best_reachable_voter_that_is_better() {
+    for (disks, expected) in [
+        ("hhh", [None, None]),
+        ("sss", [None, None]),
+        ("aaa", [None, None]),
+        ("afs", [None, None]),
+        ("aau", [None, None]),
+        ("ahh", [Some(2), Some(3)]),
+        ("shh", [Some(2), Some(3)]),
+        ("ash", [Some(3), Some(3)]),
+        ("sua", [Some(3), Some(3)]),
+        ("faf", [Some(2), Some(2)]),
+    ] {
+        let successors = [0, 1].map(|attempt| view(disks).successor(&region(), attempt).map(|peer| peer.0));
+        assert_eq!(successors, expected, "{disks}");
+    }
+}
+
+#[test]
+fn transfers_to_worse_disks_are_rejected() {
+    for (disks, is_allowed) in [
+        ("hs", false),
+        ("ha", false),
+        ("as", false),
+        ("sa", true),
+        ("ss", true),
+        ("aa", true),
+    ] {
+        let checked = view(disks).check_transfer(&region(), PeerId(2));
+        assert_eq!(checked.is_ok(), is_allowed, "{disks}");
+    }
+}
+
+#[test]
+fn a_follower_gets_data_only_if_it_is_needed_and_deletes_unless_it_is_full() {
+    let (cf, key) = (Cf::Default, "k".into());
+    let delete = command::encode_changes(RegionEpoch::default(), vec![Modify::Delete { cf, key }]);
+    let ingest = command::encode_ingest(&Context::default(), Ingest::default());
+    let appends = [put(), append_to_3(ingest), append_to_3(delete), append_to_3(Vec::new())];
+    for (disks, expected) in [
+        ("hha", [true, true, false, false]),
+        ("hhf", [true; 4]),
+        ("hsa", [false; 4]),
+        ("hua", [false; 4]),
+        ("aaa", [false; 4]),
+    ] {
+        let withheld = appends.each_ref().map(|append| view(disks).withholds(&region(), append));
+        assert_eq!(withheld, expected, "{disks}");
+    }
+}
+
+#[test]
+fn a_follower_that_misses_entries_gets_one_offer_per_round() {
+    let mut liveness = view("hha");
+    let mut offers = Vec::new();
+    for _ in 0..2 * OFFER_TICKS {
+        assert!(liveness.withholds(&region(), &put()));
+        offers.extend(liveness.on_tick(MonoTime(1), || (1..=3).map(StoreId).collect()).offer);
+    }
+    assert_eq!(offers, [(RegionId(7), PeerId(3)); 2]);
+}
+
+#[test]
+fn a_snapshot_uses_the_reserve_only_if_it_frees_space_or_restores_a_majority() {
+    for (disks, sent_bytes, expected) in [
+        ("hhh", 100, Some(Reserve::Keep)),
+        ("hha", 90, None),
+        ("hha", 50, Some(Reserve::Use)),
+        ("hha", 0, Some(Reserve::Use)),
+        ("hua", 200, Some(Reserve::Use)),
+        ("huh", 200, Some(Reserve::Use)),
+        ("aaa", 200, Some(Reserve::Use)),
+        ("huf", 0, None),
+    ] {
+        let mut message = RaftMessage {
+            to: Some(peer(3)),
+            snapshot: Some(Box::new(SnapshotMeta {
+                region: Some(region()),
+                ..SnapshotMeta::default()
+            })),
+            ..RaftMessage::default()
+        };
+        let liveness = view(disks);
+        liveness.describe_snapshot(&mut message, |_| sent_bytes);
+        let admitted = admit_snapshot(liveness.space(StoreId(3)), &message, || 100);
+        assert_eq!(admitted, expected, "{disks}, {sent_bytes} bytes");
+    }
+}
