@@ -18,6 +18,7 @@ mod operators;
 mod poll;
 mod requests;
 mod service;
+mod space;
 mod tables;
 mod tasks;
 
@@ -313,7 +314,7 @@ impl Store {
             Message::Snapshot { message, file } => {
                 let region = RegionId(message.region_id);
                 let to_peer = message.to.as_ref().map_or(0, |peer| peer.id);
-                let ok = self.on_raft(now, message, Some(file), out);
+                let ok = self.take_space_for_snapshot(&message, file.len() as u64) && self.on_raft(now, message, Some(file), out);
                 out.send.push((
                     from,
                     Message::SnapshotDone {
@@ -727,7 +728,8 @@ impl Store {
         out.send.push((Node::Store(to), Message::Raft(message)));
     }
 
-    fn send_snapshot(&mut self, now: MonoTime, message: RaftMessage, out: &mut Out) {
+    fn send_snapshot(&mut self, now: MonoTime, mut message: RaftMessage, out: &mut Out) {
+        self.describe_snapshot(&mut message);
         let region = RegionId(message.region_id);
         let Some(to) = message.to else { return };
         let file = snapshot_key(&message).and_then(|key| self.data.snapshots.made(key));

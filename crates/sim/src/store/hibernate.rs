@@ -18,6 +18,11 @@ impl Store {
             .send
             .into_iter()
             .for_each(|message| self.send_raft(message, out));
+        if let Some((region, to)) = liveness_tick.offer {
+            self.counts.add("snapshot_offered_to_full_store");
+            self.post(now, region, Event::OfferSnapshot { to }, out);
+        }
+        self.maybe_yield_leaderships(now, out);
         let interval = self.config.hibernated_tick_interval();
         let regions: Vec<_> = self.cells.iter().map(|(&id, cell)| (id, cell.is_awake)).collect();
         let is_busy = self.pacer.is_busy(regions.iter().filter(|(_, is_awake)| *is_awake).count());
