@@ -23,6 +23,7 @@ mod io;
 pub mod mailbox;
 mod pacing;
 mod poll;
+mod quarantine;
 mod repair;
 mod stall;
 mod timed;
