@@ -73,7 +73,12 @@ impl Launch {
 
     /// Returns a cluster with a process on loopback for each of `parts`, and starts none. The first must run PD.
     pub fn stopped(self, parts: &[Part]) -> Result<Cluster> {
-        Cluster::new(self, Host::on_loopback(parts.len()), parts)
+        self.stopped_on(Host::on_loopback(parts.len()), parts)
+    }
+
+    /// Like [`Launch::stopped`], with a given host for each process.
+    pub fn stopped_on(self, hosts: Vec<Host>, parts: &[Part]) -> Result<Cluster> {
+        Cluster::new(self, hosts, parts)
     }
 
     /// Like [`Launch::stopped`], but starts the processes. It does not wait until they are ready.
