@@ -97,10 +97,11 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
-    /// Run all features at once against a model, with kills, pauses, full disks and bit flips.
+    /// Run all features at once against a model, with overlapping faults, and check availability and the status.
     ///
     /// Covers transactions, raw writes, watches, imports, backups, restores, GC, compactions, splits, merges and moves.
-    /// Full disks require root and loop devices.
+    /// The faults are kills, pauses, partitions, full, slow and hung disks, bit flips and old copies of disks.
+    /// client-go runs as a second client. Full disks and partitions require root. See docs/design/testing.md.
     Everything {
         /// How long, in seconds. API V1 and API V2 run at the same time.
         #[arg(long, default_value_t = 1200)]
@@ -195,7 +196,8 @@ struct Common {
 pub fn run(args: &Args) -> Result<bool> {
     match args.chaos {
         Chaos::Network { .. } => system::ensure_with(needs::NETWORK)?,
-        Chaos::PowerCut { .. } | Chaos::DiskFull { .. } | Chaos::Everything { .. } => system::ensure_with(needs::DISKS)?,
+        Chaos::PowerCut { .. } | Chaos::DiskFull { .. } => system::ensure_with(needs::DISKS)?,
+        Chaos::Everything { .. } => system::ensure_with(&[needs::DISKS, needs::NETWORK].concat())?,
         _ => system::ensure()?,
     }
     let (name, dev, variables) = match &args.chaos {
@@ -288,9 +290,21 @@ pub fn run(args: &Args) -> Result<bool> {
     {
         test.env("FERRITE_CHAOS_REPLAY", replay.join(" "));
     }
+    if matches!(args.chaos, Chaos::Everything { .. }) {
+        test.env("FERRITE_CHAOS_GO_CLIENT", build_go_client()?);
+    }
     let mut report = Report::new("cluster");
     output::stage(&mut report, name, &mut test);
     Ok(report.finish())
+}
+
+/// Builds the program that runs client-go and checks its histories, and returns its path.
+fn build_go_client() -> Result<PathBuf> {
+    let program = workspace::target().join("ecosystem/histories");
+    let mut build = Command::new(tools::go()?);
+    build.args(["build", "-o"]).arg(&program).arg("./histories");
+    stage::must(build.current_dir(workspace::root().join("tests/ecosystem/go")))?;
+    Ok(program)
 }
 
 fn upgrade(args: &Args) -> Result<bool> {

@@ -1,24 +1,33 @@
 //! All features at once, on real processes, checked against a model.
 //!
 //! [`workloads`] run transactions, raw writes, imports, backups and restores, while GC, compactions, splits, merges and moves
-//! rearrange the data. [`faults`] kills and pauses processes, fills disks and flips bits. Each read must match the model, and
-//! no process may exit. In the end the cluster must be healthy, with equal replicas and no corrupt file. The nodes of the run on
-//! API V2 are encrypted, and rotate their data keys every few seconds.
+//! rearrange the data. [`faults`] injects the overlapping faults of a seeded [`plan`]. Each read must match the model, no process
+//! may exit, and [`probes`] must find the [`availability`] that Ferrite promises. In the end the cluster must be healthy, with
+//! equal replicas and no corrupt file. On API V2, the nodes are encrypted and rotate their data keys every few seconds.
 //!
 //! To cover a new feature, implement [`Workload`] for it on a key prefix of its own, and start it in [`start_workloads`].
 
+mod availability;
 mod continuous_backup;
+mod damage;
 mod faults;
+mod go_client;
+mod plan;
+mod probes;
+mod sync_delays;
 mod table;
+mod testbed;
 mod workloads;
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use base::MonoTime;
 use client::{Api, ClientOptions, Keyspace, RawClient, TxnClient};
 use parking_lot::Mutex;
@@ -27,25 +36,34 @@ use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 
 use crate::bank::Bank;
-use crate::common::{Cluster, Host, Part};
+use crate::common::Cluster;
 use crate::model::Kind;
 use crate::watch::Mirrors;
-use crate::{count, runtime};
+use crate::{count, namespaces, runtime};
+use availability::Availability;
 use continuous_backup::ContinuousBackup;
 use faults::Faults;
+use go_client::GoClient;
+use plan::Shape;
+use probes::Probes;
 use table::Table;
+use testbed::Testbed;
 use workloads::{Expiry, Imports, Maintenance, Restores, Writes};
 
-/// Four stores, so that a replica has somewhere to move.
-const PARTS: [Part; 5] = [Part::Pd, Part::Store, Part::Store, Part::Store, Part::Store];
+/// The duration of a campaign. Without it, the run has one short round of faults.
+const SECONDS: &str = "FERRITE_CHAOS_EVERYTHING_SECONDS";
+/// Set for the process that runs in private namespaces.
+const IN_NAMESPACES: &str = "FERRITE_CHAOS_IN_NAMESPACES";
+/// One store is spare, so that a replica has somewhere to move.
+const SMALL: Shape = Shape { stores: 4, replicas: 3 };
+/// Survives two sick stores at once. The campaign on API V1 uses it.
+const LARGE: Shape = Shape { stores: 6, replicas: 5 };
 /// Makes flushes, GC, merges and Raft snapshots happen within seconds, on the threads of a large machine.
+/// `pd.replicas` is appended.
 const CONFIG: &str = r#"
 [server]
 disk-reserve = "64MiB"
 expired-sweep = "3s"
-[pd]
-gc-life-time = "8s"
-merge-after = "6s"
 [engine]
 memtable-size = "1MiB"
 cache-size = "1MiB"
@@ -55,6 +73,9 @@ flush-interval = "1s"
 hibernate-after = "4s"
 raft-threads = 4
 apply-threads = 4
+[pd]
+gc-life-time = "8s"
+merge-after = "6s"
 "#;
 const ENCRYPTION: &str = r#"
 [security.encryption]
@@ -95,8 +116,9 @@ struct Run {
     txn: TxnClient,
     endpoints: String,
     api: Api,
-    /// Holds backups and import files.
-    dir: tempfile::TempDir,
+    /// Holds logs, backups and import files.
+    dir: PathBuf,
+    availability: Mutex<Availability>,
     events: Mutex<BTreeMap<&'static str, u64>>,
     is_over: AtomicBool,
 }
@@ -115,7 +137,7 @@ impl Run {
     }
 
     fn path(&self, name: &str) -> String {
-        self.dir.path().join(name).display().to_string()
+        self.dir.join(name).display().to_string()
     }
 
     /// Runs `ferrite ctl`. Dropping the future kills the command.
@@ -145,14 +167,11 @@ impl Run {
         }
     }
 
-    /// Ignores `crash_loop`, which outlasts the kills that have caused it.
     async fn wait_until_healthy(&self) -> Result<()> {
         let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
         loop {
             let output = self.ctl(&["status"]).await?;
-            let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-            let is_harmless = |reason: &serde_json::Value| reason["severity"] == "notice" || reason["code"] == "crash_loop";
-            if status["reasons"].as_array().is_some_and(|all| all.iter().all(is_harmless)) {
+            if is_healthy(&output) {
                 return Ok(());
             }
             ensure!(MonoTime::now() < deadline, "the cluster stays unhealthy: {output:?}");
@@ -160,11 +179,68 @@ impl Run {
         }
     }
 
+    async fn wait_for_required_events(&self) -> Result<()> {
+        let deadline = MonoTime::now() + 2 * RECOVERY_TIMEOUT;
+        while !self.missing_events().is_empty() {
+            ensure!(
+                MonoTime::now() < deadline,
+                "these never happened: {:?}",
+                self.missing_events()
+            );
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Adds the flag that selects the workloads' keyspace.
     fn in_keyspace<'a>(&self, args: &[&'a str]) -> Vec<&'a str> {
         match self.api {
             Api::V1 => args.to_vec(),
             Api::V2(_) => [args, &["--keyspace", "0"]].concat(),
+        }
+    }
+}
+
+/// Everything that uses and checks the cluster during the faults.
+struct Clients {
+    bank: Bank,
+    mirrors: Mirrors,
+    workloads: JoinSet<Result<()>>,
+    probes: Probes,
+    go: Option<GoClient>,
+}
+
+impl Clients {
+    /// Returns only if a client finds a violation.
+    async fn supervise(&mut self) -> Result<()> {
+        loop {
+            self.bank.check()?;
+            self.mirrors.check()?;
+            self.probes.check()?;
+            if let Some(go) = &mut self.go {
+                go.check()?;
+            }
+            if let Some(ended) = self.workloads.try_join_next() {
+                ended??;
+                bail!("a workload ended early");
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Stops the clients after the last fault, and verifies their data.
+    async fn finish(mut self, cluster: &Cluster, run: &Run) -> Result<()> {
+        // The probes end first, because a workload restores a range in which they write.
+        self.probes.finish().await?;
+        run.is_over.store(true, Relaxed);
+        while let Some(ended) = self.workloads.join_next().await {
+            ended??;
+        }
+        self.bank.close(cluster).await?;
+        self.mirrors.finish().await?;
+        match self.go {
+            Some(go) => go.finish().await,
+            None => Ok(()),
         }
     }
 }
@@ -181,23 +257,52 @@ fn api_v2() {
 
 fn must_pass(api: Api, api_version: &str) {
     let seed = count("FERRITE_CHAOS_SEED", 1);
-    let duration = Duration::from_secs(count("FERRITE_CHAOS_EVERYTHING_SECONDS", 20));
-    let config = tempfile::NamedTempFile::new().expect("a temporary file");
-    let encryption = if api == Api::V1 { "" } else { ENCRYPTION };
-    std::fs::write(&config, [CONFIG, encryption].concat()).expect("the configuration is written");
-    let args = ["--config", &config.path().display().to_string(), "--api-version", api_version];
-    let cluster = Cluster::stopped(Host::on_loopback(PARTS.len()), &PARTS, &args);
-    let mut faults = Faults::new(&cluster, seed).expect("the stores have data directories");
-    // Declared after `faults`, so that the processes end before their disks are unmounted.
-    let mut cluster = cluster;
-    cluster.start_all();
-    if let Err(error) = runtime().block_on(run(&mut cluster, &mut faults, api, duration, seed)) {
+    let outcome = if std::env::var_os(IN_NAMESPACES).is_some() {
+        namespaces::end_with_parent();
+        start_and_run(api, api_version, seed, true)
+    } else if let Err(error) = namespaces::check_supported() {
+        testkit::skip_unsupported(&format!("partitions are not tested: {error:#}"));
+        start_and_run(api, api_version, seed, false)
+    } else {
+        namespaces::rerun(&format!("everything::api_{api_version}"), &[(IN_NAMESPACES, "1")])
+    };
+    if let Err(error) = outcome {
         panic!("everything on {api_version} (FERRITE_CHAOS_SEED={seed}): {error:?}");
     }
 }
 
-async fn run(cluster: &mut Cluster, faults: &mut Faults, api: Api, duration: Duration, seed: u64) -> Result<()> {
-    let endpoints = cluster.endpoints();
+/// Prints the timeline of faults and keeps the logs if the run fails.
+fn start_and_run(api: Api, api_version: &str, seed: u64, has_namespaces: bool) -> Result<()> {
+    let campaign = std::env::var_os(SECONDS).map(|_| Duration::from_secs(count(SECONDS, 0)));
+    let is_v1 = api == Api::V1;
+    let shape = if is_v1 && campaign.is_some() { LARGE } else { SMALL };
+    let dir = tempfile::TempDir::with_prefix("ferrite-everything-")?.keep().canonicalize()?;
+    let kept = format!("the logs are kept in {}", dir.display());
+    eprintln!("everything on {api_version}: seed {seed}, {shape:?}; if it fails, {kept}");
+
+    let config = dir.join("ferrite.toml");
+    let encryption = if is_v1 { "" } else { ENCRYPTION };
+    let (replicas, backups) = (shape.replicas, dir.display());
+    let tables = format!("{CONFIG}replicas = {replicas}\n[backup]\nlocal-dir = \"{backups}\"\n{encryption}");
+    std::fs::write(&config, tables)?;
+    let args = ["--config", &config.display().to_string(), "--api-version", api_version];
+    let testbed = Testbed::start(shape, &args, &dir, has_namespaces).context(kept.clone())?;
+    // The two APIs get different faults.
+    let mut faults = Faults::new(testbed, (seed << 1) | u64::from(is_v1));
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        runtime().block_on(run(&mut faults, api, &dir, campaign, seed))
+    }));
+    if let Err(error) = outcome.unwrap_or_else(|_| Err(anyhow!("see the panic above"))) {
+        let (timeline, now) = (faults.timeline.join("\n"), jiff::Timestamp::now());
+        eprintln!("the timeline on {api_version}:\n{timeline}\n{now:.3} the run failed");
+        return Err(error.context(kept));
+    }
+    drop(faults);
+    Ok(std::fs::remove_dir_all(dir)?)
+}
+
+async fn run(faults: &mut Faults, api: Api, dir: &Path, campaign: Option<Duration>, seed: u64) -> Result<()> {
+    let endpoints = faults.testbed.cluster.endpoints();
     let options = ClientOptions {
         api: api.clone(),
         deadline: Duration::from_secs(10),
@@ -209,35 +314,29 @@ async fn run(cluster: &mut Cluster, faults: &mut Faults, api: Api, duration: Dur
         txn: TxnClient::connect(&endpoints, options.clone()).await?,
         endpoints: endpoints.join(","),
         api,
-        dir: tempfile::tempdir()?,
+        dir: dir.to_owned(),
+        availability: Mutex::default(),
         events: Mutex::default(),
         is_over: AtomicBool::new(false),
     });
     run.ctl_until_success(&["rule", "check", "--strict"]).await?;
-    let mut bank = Bank::open(&endpoints, &options, seed, 2).await?;
-    let mut mirrors = Mirrors::start(&run.txn);
-    let mut workloads = start_workloads(&run, seed);
-
-    let end = MonoTime::now() + duration;
-    while MonoTime::now() < end || !faults.has_injected_all() || !run.missing_events().is_empty() {
-        let is_overdue = MonoTime::now() > end + 2 * RECOVERY_TIMEOUT;
-        ensure!(!is_overdue, "these never happened: {:?}", run.missing_events());
-        faults.inject(cluster, &run).await?;
-        bank.check()?;
-        mirrors.check()?;
-        if let Some(ended) = workloads.try_join_next() {
-            ended??;
-            bail!("a workload ended early");
-        }
+    let mut clients = Clients {
+        bank: Bank::open(&endpoints, &options, seed, 2).await?,
+        mirrors: Mirrors::start(&run.txn),
+        workloads: start_workloads(&run, seed),
+        probes: Probes::start(&run),
+        go: GoClient::start(&run, seed)?,
+    };
+    let inject = async {
+        faults.inject(&run, campaign).await?;
+        run.wait_for_required_events().await
+    };
+    tokio::select! {
+        ended = inject => ended?,
+        violation = clients.supervise() => violation?,
     }
-
-    run.is_over.store(true, Relaxed);
-    while let Some(ended) = workloads.join_next().await {
-        ended??;
-    }
-    bank.close(cluster).await?;
-    mirrors.finish().await?;
-    check_cluster(cluster, &run).await?;
+    clients.finish(&faults.testbed.cluster, &run).await?;
+    check_cluster(&mut faults.testbed.cluster, &run).await?;
     println!("everything: {:?}", run.events.lock());
     Ok(())
 }
@@ -272,6 +371,13 @@ fn start<W: Workload>(tasks: &mut JoinSet<Result<()>>, run: &Arc<Run>, seed: u64
         }
         workload.verify(&run).await.context(name)
     });
+}
+
+/// Reads the output of `ctl status`. Ignores `crash_loop`, which outlasts the kills that have caused it.
+fn is_healthy(output: &Output) -> bool {
+    let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let is_harmless = |reason: &serde_json::Value| reason["severity"] == "notice" || reason["code"] == "crash_loop";
+    status["reasons"].as_array().is_some_and(|all| all.iter().all(is_harmless))
 }
 
 /// Checks that the cluster has repaired everything.

@@ -83,7 +83,7 @@ fn begin(seed: u64) -> Result<()> {
         return Ok(());
     }
     fault::tidy();
-    let ended = namespaces::rerun(TEST_NAME, &[(PART, "run"), ("FERRITE_CHAOS_SEED", &seed.to_string())]);
+    let ended = namespaces::rerun(TEST_NAME, &[(PART, "run"), ("FERRITE_CHAOS_SEED", seed.to_string().as_str())]);
     fault::tidy();
     ended
 }

@@ -11,6 +11,7 @@ use futures::TryStreamExt;
 use rand::Rng;
 use rand::rngs::StdRng;
 
+use super::probes::is_probe;
 use super::{RECOVERY_TIMEOUT, RETRY_INTERVAL, Run};
 use crate::model::{Kind, Model};
 use crate::value;
@@ -198,7 +199,7 @@ impl Table {
     }
 
     fn check(&mut self, numbers: Range<u32>, pairs: Vec<Pair>) -> Result<()> {
-        let mut pairs = pairs.into_iter().peekable();
+        let mut pairs = pairs.into_iter().filter(|(key, _)| !is_probe(key)).peekable();
         for key in numbers.map(|number| key(self.prefix, number)) {
             let found = pairs.next_if(|(found, _)| *found == key).map(|(_, value)| value);
             let checked = self.model.on_read(&key, value::name_of(&key, found.as_ref()));

@@ -1,0 +1,88 @@
+//! The properties of plans, over many seeds.
+
+use super::*;
+
+const THREE: Shape = Shape { stores: 4, replicas: 3 };
+const FIVE: Shape = Shape { stores: 6, replicas: 5 };
+
+fn rounds(seed: u64, shape: Shape, count: usize) -> Vec<Round> {
+    let mut plan = Plan::new(seed, shape, Fault::TRANSIENT.to_vec());
+    (0..count).map(|_| plan.long_round()).collect()
+}
+
+fn faults(rounds: &[Round]) -> BTreeSet<Fault> {
+    rounds.iter().flat_map(|round| &round.0).map(|it| it.fault).collect()
+}
+
+#[test]
+fn the_seed_decides_the_plan() {
+    assert_eq!(rounds(1, THREE, 20), rounds(1, THREE, 20));
+    assert_ne!(rounds(1, THREE, 20), rounds(2, THREE, 20));
+}
+
+#[test]
+fn a_majority_needs_pd_and_enough_healthy_stores() {
+    let one = Active::from([(1, Fault::HungLog), (1, Fault::Partition)]);
+    let two = Active::from([(1, Fault::AlmostFull), (2, Fault::Kill)]);
+    assert!(THREE.has_majority(&one) && !THREE.has_majority(&two));
+    assert!(FIVE.has_majority(&two));
+    assert!(!FIVE.has_majority(&Active::from([(PD, Fault::Pause)])));
+}
+
+#[test]
+fn a_round_damages_only_a_minority_and_ends_without_faults() {
+    for shape in [THREE, FIVE] {
+        for round in rounds(1, shape, 500) {
+            let damaged = [round.nodes_with(Fault::BitFlip), round.nodes_with(Fault::OldCopy)].concat();
+            assert!(damaged.len() <= shape.victims() && !damaged.contains(&PD), "{round:?}");
+            assert_eq!(BTreeSet::from_iter(&damaged).len(), damaged.len(), "{round:?}");
+
+            let changes = round.changes();
+            let (end, last) = changes.last().expect("a round has faults");
+            assert!(LONG_ROUND_MS.contains(end) && last.is_empty(), "{round:?}");
+            // A damaged store stays sick until the end, so it never counts towards a healthy majority.
+            let sick: Vec<usize> = round.active_at(end - 1).into_iter().map(|(node, _)| node).collect();
+            assert!(damaged.iter().all(|node| sick.contains(node)), "{round:?}");
+        }
+    }
+}
+
+#[test]
+fn faults_overlap_while_a_majority_exists() {
+    for shape in [THREE, FIVE] {
+        let rounds = rounds(1, shape, 200);
+        assert_eq!(faults(&rounds).len(), Fault::TRANSIENT.len() + 2);
+        let states: Vec<Active> = rounds.iter().flat_map(Round::changes).map(|(_, active)| active).collect();
+        let (survivable, outages): (Vec<_>, Vec<_>) = states.into_iter().partition(|active| shape.has_majority(active));
+        assert!(!outages.is_empty() && survivable.len() > 2 * outages.len());
+        assert!(survivable.iter().any(|active| active.len() > 2 * shape.victims()));
+    }
+}
+
+#[test]
+fn every_fault_lasts_once_before_any_repeats() {
+    let rounds = rounds(1, THREE, Fault::TRANSIENT.len());
+    let lasting = rounds.iter().map(|round| &round.0[0]);
+    assert!(lasting.clone().all(|it| it.span_ms.end - it.span_ms.start > ALONE_MS));
+    assert_eq!(
+        BTreeSet::from_iter(lasting.map(|it| it.fault)),
+        BTreeSet::from(Fault::TRANSIENT)
+    );
+}
+
+#[test]
+fn the_short_round_keeps_a_majority_at_first_and_has_only_supported_faults() {
+    for supported in [Fault::TRANSIENT.to_vec(), vec![Fault::Kill, Fault::HungLog]] {
+        for seed in 0..50 {
+            let round = Plan::new(seed, THREE, supported.clone()).short_round();
+            for (ms, active) in round.changes() {
+                assert!(
+                    ms <= SHORT_ROUND_MS && (ms >= ALONE_MS || THREE.has_majority(&active)),
+                    "{round:?}"
+                );
+            }
+            let expected: BTreeSet<Fault> = supported.iter().copied().chain([Fault::BitFlip]).collect();
+            assert_eq!(faults(&[round]), expected);
+        }
+    }
+}
