@@ -18,6 +18,7 @@ use tracing::{info, warn};
 use crate::disk::disk_space::{Usage, usage};
 use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
+use crate::tasks::marks::Marks;
 
 /// The heartbeat interval that PD's clients expect.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -60,6 +61,7 @@ pub struct StoreHeartbeat {
     /// `server.capacity`.
     pub capacity: ByteSize,
     pub started: WallTime,
+    pub marks: Marks,
 }
 
 impl StoreHeartbeat {
@@ -95,7 +97,7 @@ impl StoreHeartbeat {
             publish("engine", disks.engine.state, new_disks.engine);
             let state = new_disks.worst().state;
             if (state, new_space) != (disks.worst().state, space) {
-                self.raft.set_disk_slow(state == DiskState::Hung);
+                self.raft.set_disk_hung(state == DiskState::Hung);
                 changed.notify_one();
             }
             (disks, space) = (new_disks, new_space);
@@ -133,6 +135,7 @@ impl StoreHeartbeat {
             start_time: self.started.seconds() as u32,
             is_busy: is_stopping || self.raft.disk_space() != DiskSpace::Enough,
             is_stopping,
+            ferrite_log_mark: Some(self.marks.latest()),
             slow_score: match self.raft.disk_health().worst().state {
                 DiskState::Healthy => SCORE_HEALTHY,
                 DiskState::Slow => SCORE_SLOW,
