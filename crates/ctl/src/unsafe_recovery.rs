@@ -16,7 +16,8 @@ use proto::ferrite_rescue::rescue_client::RescueClient;
 use proto::ferrite_rescue::{GoOnRequest, ReportRequest};
 use proto::metapb::{Store, StoreState};
 use raftstore::offline::Facts;
-use raftstore::unsafe_recovery::{Choice, Plan, Step};
+use raftstore::region::quarantine::Quarantine;
+use raftstore::unsafe_recovery::{Choice, Plan, Quarantines, Step};
 use tonic::transport::Channel;
 
 use super::offline::recover::{Loss, print_notes, row};
@@ -33,6 +34,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Recover regions that have permanently lost a majority of their replicas, while the other stores run.
 ///
 /// Each region continues from the surviving replica with the most recent log. Writes that only the lost stores had are lost.
+/// A replica on a rolled-back disk counts as lost, but can still be the one with the most recent log.
 /// Prints the plan; --yes applies it and removes the lost stores. See docs/how-to/recover.md.
 #[derive(Debug, clap::Args)]
 pub struct UnsafeRecoverArgs {
@@ -53,7 +55,7 @@ pub async fn run(
         time,
         progress: &|line| eprintln!("{line}"),
     };
-    let first = work.plan().await?;
+    let (first, _) = work.plan().await?;
     out.table(first.steps.iter().map(|step| row(step, out.form)).collect())?;
     print_notes(&first, out.form);
     if !args.loss.yes {
@@ -91,7 +93,10 @@ pub async fn remove_failed_stores(
         time,
         progress,
     };
-    progress(format!("{} regions have lost their majority", work.plan().await?.steps.len()));
+    progress(format!(
+        "{} regions have lost their majority",
+        work.plan().await?.0.steps.len()
+    ));
     if are_detected {
         for store in work.loss.stores() {
             schedule::change(client, Kind::LoseUnknownStore(store.0), time).await?;
@@ -113,7 +118,7 @@ async fn unlisted_stores(client: &RawClient, time: Duration) -> anyhow::Result<V
     let (listed, mut named) = (client.pd().stores(true).await?, BTreeSet::new());
     for store in &listed {
         let facts = report(client, store, time).await;
-        let facts = facts.with_context(|| format!("store {} does not respond: start it, or name it as failed", store.id))?;
+        let (facts, _) = facts.with_context(|| format!("store {} does not respond: start it, or name it as failed", store.id))?;
         named.extend(facts.iter().flat_map(|facts| &facts.known.peers).map(|peer| peer.store_id));
     }
     named.retain(|id| listed.iter().all(|store| store.id != *id));
@@ -127,8 +132,8 @@ pub async fn dial(client: &RawClient, store: &Store) -> anyhow::Result<RescueCli
     Ok(RescueClient::new(dialer.connect(endpoint).await?))
 }
 
-/// Returns the state of all replicas on a store.
-async fn report(client: &RawClient, store: &Store, time: Duration) -> anyhow::Result<Vec<Facts>> {
+/// Returns the state of all replicas on a store, and its quarantine.
+async fn report(client: &RawClient, store: &Store, time: Duration) -> anyhow::Result<(Vec<Facts>, Quarantine)> {
     let mut link = dial(client, store).await?;
     let (cluster_id, mut facts, mut after_region) = (client.pd().cluster_id(), Vec::<Facts>::new(), 0);
     loop {
@@ -143,7 +148,7 @@ async fn report(client: &RawClient, store: &Store, time: Duration) -> anyhow::Re
         facts.extend(answer.regions.into_iter().map(|one| from_wire(StoreId(store.id), one)));
         match facts.last().map(|last| last.region.id).filter(|&last| last > after_region) {
             Some(last) => after_region = last,
-            None => return Ok(facts),
+            None => return Ok((facts, Quarantine(answer.quarantine))),
         }
     }
 }
@@ -173,28 +178,32 @@ impl Work<'_> {
     }
 
     /// Makes a plan from the reports of all surviving stores.
-    async fn plan(&self) -> anyhow::Result<Plan> {
+    async fn plan(&self) -> anyhow::Result<(Plan, Quarantines)> {
         let lost = self.loss.stores();
         let all = self.client.pd().stores(true).await?;
-        let mut stores = Vec::new();
+        let (mut stores, mut quarantines) = (Vec::new(), Quarantines::new());
         for store in all.iter().filter(|store| !lost.contains(&StoreId(store.id))) {
             let id = store.id;
             let facts = report(self.client, store, self.time).await;
-            let facts = facts.with_context(|| format!("store {id} does not respond: start it, or add it to --lost-stores"))?;
+            let (facts, quarantine) =
+                facts.with_context(|| format!("store {id} does not respond: start it, or add it to --lost-stores"))?;
             stores.push((StoreId(id), facts));
+            if quarantine != Quarantine::default() {
+                quarantines.insert(StoreId(id), quarantine);
+            }
         }
-        self.loss.plan(&stores)
+        Ok((self.loss.plan(&stores, &quarantines)?, quarantines))
     }
 
     /// Plans and executes steps until none is left or none makes progress. Returns the last plan.
     async fn recover(&self) -> anyhow::Result<Plan> {
         let (mut last_progress, mut rejections) = (MonoTime::now(), BTreeMap::new());
         loop {
-            let plan = self.plan().await?;
+            let (plan, quarantines) = self.plan().await?;
             if plan.steps.is_empty() {
                 return Ok(plan);
             }
-            if self.execute(&plan, &mut rejections).await? {
+            if self.execute(&plan, &quarantines, &mut rejections).await? {
                 last_progress = MonoTime::now();
             }
             let is_hopeless = plan.steps.iter().all(|step| matches!(step.choice, Choice::Rejected(_)));
@@ -212,7 +221,12 @@ impl Work<'_> {
 
     /// Sends the steps of a plan. Returns true if anything has changed. Each rejection is printed once, and recorded in
     /// `rejections`.
-    async fn execute(&self, plan: &Plan, rejections: &mut BTreeMap<RegionId, String>) -> anyhow::Result<bool> {
+    async fn execute(
+        &self,
+        plan: &Plan,
+        quarantines: &Quarantines,
+        rejections: &mut BTreeMap<RegionId, String>,
+    ) -> anyhow::Result<bool> {
         let all = self.client.pd().stores(true).await?;
         let waits = plan.steps.iter().any(|step| matches!(step.choice, Choice::ApplyLog { .. }));
         let mut is_new = false;
@@ -227,7 +241,7 @@ impl Work<'_> {
                         .iter()
                         .find(|one| one.id == store.0)
                         .context("a store disappeared during recovery")?;
-                    self.order(store, step).await?
+                    self.order(store, step, quarantines).await?
                 }
             };
             match outcome {
@@ -242,7 +256,7 @@ impl Work<'_> {
         Ok(is_new)
     }
 
-    async fn order(&self, store: &Store, step: &Step) -> anyhow::Result<Result<&'static str, String>> {
+    async fn order(&self, store: &Store, step: &Step, quarantines: &Quarantines) -> anyhow::Result<Result<&'static str, String>> {
         let (above, rolls_back, done) = match step.choice {
             Choice::OnlyVoter { above, rolls_back, .. } => (Some(above), rolls_back, "is the only voter"),
             _ => (None, false, "applies its log"),
@@ -253,6 +267,10 @@ impl Work<'_> {
             lost_stores: self.loss.lost_stores.clone(),
             above,
             rolls_back,
+            quarantines: quarantines
+                .iter()
+                .map(|(store, quarantine)| (store.0, quarantine.0))
+                .collect(),
         };
         let refused = dial(self.client, store).await?.go_on(request).await?.into_inner().refused;
         Ok(if refused.is_empty() { Ok(done) } else { Err(refused) })

@@ -5,7 +5,7 @@
 //!   versioned.
 //! - In the local column family, `s` holds the store identity. `r`, a big-endian region ID, and `m` or `a` hold the region state
 //!   or the apply state. `f` and a region ID hold the [feed state](crate::kv::FeedState), and `u` is [`FEED_UPGRADE`].
-//!   `c` and `g` are [`CLOCK_MAP`] and [`GC_SAFE_POINTS`].
+//!   `c` and `g` are [`CLOCK_MAP`] and [`GC_SAFE_POINTS`], and `q` is [`QUARANTINE`].
 //! - The [raw journal](crate::kv::journal) has the prefix `j`.
 
 use base::RegionId;
@@ -65,6 +65,9 @@ pub const CLOCK_MAP: &[u8] = b"c";
 
 /// Key in the local family of the highest GC safe points that the store has learned.
 pub const GC_SAFE_POINTS: &[u8] = b"g";
+
+/// Key in the local family that says which peers must not vote, because the store's disk was rolled back.
+pub const QUARANTINE: &[u8] = b"q";
 
 fn region_local(region: RegionId, what: u8) -> Bytes {
     let mut key = [0u8; 10];

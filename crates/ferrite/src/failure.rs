@@ -34,6 +34,14 @@ pub enum Failure {
     ClusterApiVersion { found: String, expected: &'static str },
     #[error("{} is a copy of a node that is still running at {address}; stop that node, or start the copied cluster with only new addresses in --initial-cluster and --join", .dir.display())]
     OriginalRunning { dir: PathBuf, address: String },
+    #[error("{} is an outdated copy of the store at {address}; start that store, or use an empty --data-dir. If its disk is lost and the copy is needed, start the copy once with --advertise-addr {address}", .dir.display())]
+    OutdatedCopy { dir: PathBuf, address: String },
+    #[error("a copy of this store has started in the same cluster and replaced it; keep only one of the two")]
+    ReplacedByCopy,
+    #[error(
+        "this store has lost Raft entries that it had synced, so its disk was probably rolled back; start it again, and its replicas are rebuilt"
+    )]
+    StoreRolledBack,
     #[error("{} holds data of TiKV or its PD, which Ferrite cannot open; use an empty --data-dir, and copy the data with `ferrite ctl migrate`", .dir.display())]
     UpstreamData { dir: PathBuf },
     #[error("{dir} holds a store of cluster {cluster} but no PD data, and a new cluster could not use that store; if a PD member survives, pass its address to --join, and if all are lost, run `ferrite ctl offline found-pd {dir}`", dir = .data_dir.display())]

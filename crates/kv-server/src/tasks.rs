@@ -2,6 +2,7 @@
 
 pub mod drain;
 pub mod heartbeat;
+pub mod marks;
 pub mod operators;
 mod region_tasks;
 pub mod resolved_ts;

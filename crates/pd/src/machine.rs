@@ -609,7 +609,7 @@ impl<T> Machine<T> {
         let stores = self.state.stores.len();
         let outcome = self.state.apply(command);
         self.after_gc(command);
-        if schedule::affects_scheduling(command) {
+        if schedule::affects_scheduling(command) && !crate::state::is_mark_update(command) {
             self.on_scheduling_changed();
         }
         // Regions may now use a new store, or have to leave one.

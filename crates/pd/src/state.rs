@@ -18,6 +18,7 @@ use proto::ferrite_pd::change_member::Kind;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_tenant::Policy;
 use proto::metapb::{NodeState, Region, Store, StoreState};
+use raftstore::log::ledger::is_later;
 
 use proto::ferrite_pd::schedule::Kind as Schedule;
 
@@ -115,6 +116,7 @@ impl State {
             Command::ChangeMember(c) => self.change_member(c),
             Command::Schedule(c) => return self.schedule(c),
             Command::Bootstrap(c) => return self.bootstrap(c),
+            Command::PutStore(c) if is_mark_update(command) => self.raise_mark(c.store.as_ref()),
             Command::PutStore(c) => return self.put_store(c.store.as_ref()),
             Command::ReserveIds(c) => return Ok(self.reserve_ids(c.count)),
             Command::ReserveTso(c) => self.reserve_tso(c),
@@ -264,10 +266,27 @@ impl State {
         })?;
         store.state = known.map_or(StoreState::Up as i32, |known| known.state);
         store.node_state = known.map_or(NodeState::Serving as i32, |known| known.node_state);
+        if let Some(record) = known.and_then(|known| known.ferrite_log_mark)
+            && is_later(record, store.ferrite_log_mark)
+        {
+            store.ferrite_log_mark = Some(record);
+        }
         self.restore_labels(&mut store);
         self.unconfirmed_stores.remove(&id);
         self.stores.insert(id, store);
         Ok(Reply::Done)
+    }
+
+    /// No command depends on the marks, so a member that ran release 0.3.0 may have older ones or none.
+    fn raise_mark(&mut self, update: Option<&Store>) {
+        if let Some(update) = update
+            && let Some(known) = self.stores.get_mut(&StoreId(update.id))
+            && update
+                .ferrite_log_mark
+                .is_some_and(|mark| is_later(mark, known.ferrite_log_mark))
+        {
+            known.ferrite_log_mark = update.ferrite_log_mark;
+        }
     }
 
     fn reserve_tso(&mut self, command: &record::ReserveTso) {
@@ -384,6 +403,13 @@ impl State {
             external_ts: Ts(record.external_ts),
         }
     }
+}
+
+/// Returns true if the command only records how far a store has synced its Raft log. It has the form of a registration without an
+/// address, which release 0.3.0 can read and rejects, so it needs no cluster level.
+pub(crate) fn is_mark_update(command: &Command) -> bool {
+    let is_bare = |store: &Store| store.address.is_empty() && store.ferrite_log_mark.is_some();
+    matches!(command, Command::PutStore(put) if put.store.as_ref().is_some_and(is_bare))
 }
 
 /// Returns true if the store was removed permanently.

@@ -22,7 +22,7 @@ pub enum Error {
     Inconsistent { region: RegionId, what: String },
     #[error(
         "this store has lost Raft entries that it had acknowledged (region {region}, index {index}), so its disk was probably \
-         rolled back; remove it with `ferrite ctl store remove`, move DATA_DIR/store aside, and start it as a new store"
+         rolled back; start it again, and its replicas are rebuilt"
     )]
     LostEntries { region: RegionId, index: u64 },
     #[error("stored {what} cannot be read")]

@@ -5,6 +5,7 @@
 
 mod engine;
 mod files;
+pub mod ledger;
 mod memory;
 mod synced_marker;
 

@@ -46,6 +46,7 @@ pub mod lease;
 pub mod log_cache;
 mod merge;
 mod propose;
+pub(crate) mod quarantine;
 mod read;
 mod ready;
 mod rebuild;
@@ -75,6 +76,7 @@ use crate::log::LogPosition;
 use crate::peer::lease::Lease;
 use crate::peer::log_cache::LogCache;
 use crate::region::AdminReply;
+use crate::region::quarantine::Quarantine;
 
 pub use event::{Activity, Effects, Event, ServeRead, Transition};
 pub use report::Report;
@@ -123,6 +125,7 @@ pub struct Peer {
     remotes: remotes::Remotes,
     snapshots: snapshot::Snapshots,
     rebuild: rebuild::Rebuild,
+    quarantine: Quarantine,
     compaction: compaction::Compaction,
     merge: merge::Merge,
     hibernation: hibernate::Hibernation,
@@ -184,6 +187,7 @@ impl Peer {
             remotes: remotes::Remotes::default(),
             snapshots: snapshot::Snapshots::default(),
             rebuild: rebuild::Rebuild::default(),
+            quarantine: Quarantine::default(),
             compaction: compaction::Compaction::default(),
             merge: merge::Merge::default(),
             hibernation: hibernate::Hibernation::default(),
@@ -263,6 +267,7 @@ impl Peer {
             Event::Applied(applied) => self.on_applied(now, applied, fx),
             Event::Fetched { fetch, entries } => self.on_fetched(fetch, entries),
             Event::Generated(generated) => self.on_generated(generated),
+            Event::OfferSnapshot { to } => self.on_offer_snapshot(to),
             Event::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok, fx),
             Event::Measured(measured) => self.on_measured(measured, fx),
             Event::Durable { applied } => self.on_durable(applied, fx),
@@ -270,6 +275,9 @@ impl Peer {
     }
 
     fn on_message(&mut self, now: MonoTime, mut message: RaftMessage, fx: &mut Effects) {
+        if self.is_quarantined() {
+            return self.on_message_in_quarantine(&message, fx);
+        }
         if let Some(merge) = message.merge.take() {
             return self.on_merge_message(now, *merge, fx);
         }
@@ -278,6 +286,9 @@ impl Peer {
         }
         // The query has woken the leader, whose heartbeats will answer it.
         if message.asks_membership {
+            if let Some(from) = message.from.filter(|_| message.reject) {
+                self.on_removal_request(now, from, fx);
+            }
             return;
         }
         let Some(from) = message.from else { return };

@@ -3,6 +3,7 @@
 pub mod flashback;
 pub(crate) mod map;
 pub mod merge;
+pub mod quarantine;
 pub(crate) mod recovery;
 pub mod split;
 

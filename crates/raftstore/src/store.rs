@@ -19,10 +19,11 @@ use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
 use crate::apply::Applier;
 use crate::config::Config;
-pub use crate::data::records::{raise_level, read_ident, read_level, write_ident, write_regions};
-use crate::data::records::{read, read_region_states};
+pub use crate::data::records::{raise_level, read_ident, read_level, write_ident, write_quarantine, write_regions};
+use crate::data::records::{read, read_quarantine, read_region_states};
 use crate::log::{INITIAL, LogPosition, RaftLog, initial_log};
 use crate::peer::log_cache::LogCache;
+use crate::peer::quarantine::removal_request;
 use crate::peer::{Peer, Start};
 use crate::region::merge::{Merging, merging_of};
 use crate::registry::{NewSplitPeer, Registry, Tombstone};
@@ -120,6 +121,7 @@ impl Store {
 
     /// Loads all peers at startup, and finishes any work that a crash interrupted.
     pub fn recover(&mut self, now: MonoTime) -> Result<Vec<(Peer, Applier)>> {
+        self.registry.set_quarantine(read_quarantine(&*self.engine)?);
         let own = FeedState::read(&*self.engine.snapshot(), feed_state::STORE);
         let own = own.map_err(|source| Error::Engine { act: "read", source })?;
         self.registry.tap().publish(feed_state::STORE, &Arc::new(own));
@@ -269,6 +271,7 @@ impl Store {
         };
         let mut peer = Peer::new(self.config.clone(), start);
         peer.restore_merging(past.merging);
+        peer.set_quarantine(self.registry.quarantine());
         Ok((peer, applier))
     }
 
@@ -443,6 +446,14 @@ impl Store {
                 message,
                 tombstone.applied,
             )));
+        }
+        if self
+            .registry
+            .quarantine()
+            .covers(PeerId(to.id), message.epoch.unwrap_or_default())
+        {
+            // The peer may have existed, and voted, before the disk was rolled back.
+            return Ok(removal_request(message).map_or(Decision::Drop, Decision::Respond));
         }
         let interrupted = match self.interrupted(id)? {
             Some((_, region)) if region::peer_on(&region, self.id).is_some_and(|peer| peer.id > to.id) => {

@@ -25,13 +25,13 @@ use proto::ferrite_raft::{Cause, RaftState, RegionState, region_state};
 use proto::metapb::{Region, RegionEpoch};
 use raft::eraftpb::Entry;
 
-pub use self::plan::{Choice, Plan, PlanError, Step, lost_voters, plan};
+pub use self::plan::{Choice, Plan, PlanError, Quarantines, Step, lost_voters, plan, plan_with_quarantines};
 use crate::apply::{Applier, ApplyTask, Committed, Outcome, Wait};
 use crate::command::membership::{changes_conf, removes};
 use crate::config::Config;
 use crate::log::{INITIAL, LogPosition, RaftLog, RaftWrite};
 use crate::offline::{Facts, find, last_position};
-pub use crate::region::recovery::RecoveryStep;
+pub use crate::region::recovery::{OFFLINE_IDS, RecoveryStep};
 use crate::region::recovery::{RAISE, only_voter};
 use crate::snapshot::Snapshots;
 use crate::store::{self, Store};
@@ -135,7 +135,7 @@ impl UnsafeRecovery {
         let Some(me) = region::peer_of(applier.region(), peer) else {
             return reject(id, format!("it does not list this store's peer {peer}"));
         };
-        let region = only_voter(applier.region(), me, above);
+        let region = only_voter(applier.region(), me, self.store.registry().quarantine().release(above));
         let found = find(&*self.log, id, applier.applied())?;
         let last = last_position(&found);
         if applier.applied() != last {
@@ -215,7 +215,7 @@ impl UnsafeRecovery {
             conf_ver: highest(|facts| region::epoch(&facts.region).conf_ver),
             version: highest(|facts| region::epoch(&facts.region).version),
         };
-        let made = only_voter(&region, me, above);
+        let made = only_voter(&region, me, self.store.registry().quarantine().release(above));
         let state = RaftState {
             term: highest(|facts| facts.log.term).max(INITIAL.term) + RAISE,
             vote: 0,

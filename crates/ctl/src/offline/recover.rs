@@ -11,7 +11,7 @@ use net::random_id;
 use proto::metapb::{Peer, Region};
 use raftstore::offline::Facts;
 use raftstore::region;
-use raftstore::unsafe_recovery::{Choice, Plan, Step, UnsafeRecovery, UnsafeRecoveryError, plan};
+use raftstore::unsafe_recovery::{Choice, Plan, Quarantines, Step, UnsafeRecovery, UnsafeRecoveryError, plan_with_quarantines};
 use serde_json::json;
 
 use super::report::{Report, reported};
@@ -42,8 +42,9 @@ pub struct RecoverArgs {
 /// The lost stores and the recovery options, for both offline and online recovery.
 #[derive(Debug, clap::Args)]
 pub struct Loss {
-    /// Ids of the permanently lost stores. In a running cluster they must have been unreachable for 20 s.
-    #[arg(long, value_name = "ID", value_delimiter = ',', required = true)]
+    /// Ids of the permanently lost stores. In a running cluster they must have been unreachable for 20 s, and the list
+    /// can be omitted if a store's disk was rolled back.
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
     pub lost_stores: Vec<u64>,
     /// Abort pending merges even if the state of the target region is unknown.
     #[arg(long)]
@@ -73,8 +74,8 @@ impl Loss {
     }
 
     /// Makes a plan from the reports of the surviving stores.
-    pub fn plan(&self, left: &[(StoreId, Vec<Facts>)]) -> anyhow::Result<Plan> {
-        let mut plan = plan(left, &self.stores(), self.give_up_merges)?;
+    pub fn plan(&self, left: &[(StoreId, Vec<Facts>)], quarantines: &Quarantines) -> anyhow::Result<Plan> {
+        let mut plan = plan_with_quarantines(left, &self.stores(), quarantines, self.give_up_merges)?;
         plan.steps.retain(|step| !self.leave_out.contains(&step.best.region.id));
         Ok(plan)
     }
@@ -147,7 +148,7 @@ impl Survivors {
         for disk in &self.here {
             stores.push((disk.id, disk.facts()?));
         }
-        args.loss.plan(&stores)
+        args.loss.plan(&stores, &Quarantines::new())
     }
 }
 

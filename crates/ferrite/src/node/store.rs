@@ -15,6 +15,7 @@ mod prepared;
 mod registration;
 mod replication;
 mod requests;
+mod rollback;
 mod services;
 mod tasks;
 
@@ -99,7 +100,7 @@ impl StoreNode {
         admission::check(config, security, &prepared, &view).await?;
 
         let disk = Disk::open(config, &prepared.dir, prepared.staged.take(), &status.encryption).await?;
-        let registration = Registration::new(config, &prepared, &view, &disk, &*pd.link).await?;
+        let registration = Registration::new(config, &prepared, &view, &disk, &*pd.link, &security.dialer).await?;
         let level = LevelFollower::start(pd.link.clone(), disk.engine.clone()).await?;
         breaks::date_offline_breaks(&*pd.link, disk.engine.clone()).await?;
         // Below this level, release 0.3.0 may have collected versions without updating the store's copy of the safe point.
@@ -180,6 +181,7 @@ impl Base<'_> {
         let (raft, address, status) = (replication.raft.clone(), self.address.clone(), self.status);
         status.gateway.add_local(&address);
         status.agent.add_store(dashboard::LocalStore {
+            address: address.clone(),
             raft: raft.clone(),
             txn: requests.txn.clone(),
             loads: replication.loads.clone(),

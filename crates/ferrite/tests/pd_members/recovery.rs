@@ -114,28 +114,63 @@ fn a_rolled_back_pd_member_stops_with_advice_and_then_rejoins() {
 }
 
 #[test]
-fn a_rolled_back_store_stops_with_advice() {
-    let mut cluster = with_data(&[Part::Both, Part::Store, Part::Store]);
-    let dir = cluster.nodes[2].data_dir().join("store");
-    must_ctl(
-        &cluster,
-        &format!("scheduler add evict-leader {}", cluster.nodes[2].store_id()),
-    );
-    cluster.nodes[2].stop();
-    take_snapshot(&dir);
-    restart(&mut cluster.nodes[2]);
-    must_ctl(&cluster, "put k newer");
+fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
+    let mut cluster = with_data(&[Part::Pd, Part::Store, Part::Store, Part::Store]);
     must_ctl(&cluster, "region --compare");
-    cluster.nodes[2].kill();
+    let dir = cluster.nodes[2].data_dir().join("store");
+    // The copy is of a running store.
+    cluster.nodes[2].pause();
+    take_snapshot(&dir);
+    cluster.nodes[2].resume();
+    cluster.nodes[3].stop();
+    must_ctl(&cluster, "put k newer");
+    cluster.nodes[1].kill();
+    cluster.nodes[2].stop();
     roll_back(&dir);
 
     cluster.nodes[2].start();
-    let has_stopped = eventually(&cluster, "the store stops, or catches up after an election", || {
-        let has_stopped = cluster.nodes[2].log().contains("ferrite: this store has lost Raft entries");
-        (has_stopped || cluster.ctl(&["region", "--compare", "--timeout", "1s"]).status.success()).then_some(has_stopped)
-    });
-    assert!(!has_stopped || cluster.nodes[2].must_exit().code() == Some(2));
+    cluster.nodes[3].start();
+    assert!(!cluster.ctl(&["get", "k", "--timeout", "4s"]).status.success());
+    cluster.nodes[1].start();
+    let are_equal = || cluster.ctl(&["region", "--compare", "--timeout", "1s"]).status.success();
+    eventually(&cluster, "the old replica is removed", || are_equal().then_some(()));
+    cluster.must_be_replicated();
+    eventually(&cluster, "the new replica is complete", || are_equal().then_some(()));
     assert_eq!(must_ctl(&cluster, "get k"), "newer\n");
+}
+
+#[test]
+fn the_only_replica_stays_behind_until_its_loss_is_accepted() {
+    let mut cluster = with_data(&[Part::Pd, Part::Store]);
+    let dir = cluster.nodes[1].data_dir().join("store");
+    cluster.nodes[1].kill();
+    take_snapshot(&dir);
+    restart(&mut cluster.nodes[1]);
+    must_ctl(&cluster, "put k lost");
+    cluster.nodes[1].kill();
+    roll_back(&dir);
+    for _ in 0..2 {
+        cluster.nodes[1].start();
+        let is_planned = || cluster.ctl(&["unsafe-recover"]).status.success();
+        eventually(&cluster, "the store reports its quarantine", || is_planned().then_some(()));
+        assert!(!cluster.ctl(&["get", "k", "--timeout", "500ms"]).status.success());
+        cluster.nodes[1].kill();
+    }
+    take_snapshot(&dir);
+    cluster.nodes[1].start();
+    let is_recovered = || cluster.ctl(&["unsafe-recover", "--yes"]).status.success();
+    eventually(&cluster, "the region is recovered", || is_recovered().then_some(()));
+    cluster.nodes[1].kill();
+    restart(&mut cluster.nodes[1]);
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+
+    let join = cluster.endpoints().join(",");
+    let store = &mut cluster.nodes[1];
+    store.kill();
+    roll_back(&dir);
+    let flags = format!("server --join {join} --addr 127.0.0.1:0 --status-addr {}", store.status);
+    store.set_command(env!("CARGO_BIN_EXE_ferrite"), &flags);
+    must_stop_with(store, "is an outdated copy of the store at");
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! The store checks two conditions before it executes a step:
 //!
 //! - PD has removed the stores that are listed as lost, so they can never return.
-//! - The region has no majority without them.
+//! - The region has no majority without them and without the quarantined peers that the command lists.
 //!
 //! Before a replica becomes the only voter, the store records a break in the history of its range. Every other replica is then
 //! created from this store's Raft snapshots, which pass the break on.
@@ -19,13 +19,15 @@ use engine::kv::region_range;
 use proto::ferrite_raft::{ApplyState, Cause, RaftState, RegionState, region_state};
 use proto::ferrite_rescue::rescue_server::{Rescue, RescueServer};
 use proto::ferrite_rescue::{
-    DigestAnswer, DigestRequest, FamilyDigest, GoOnAnswer, GoOnRequest, RegionFacts, ReportAnswer, ReportRequest,
+    DigestAnswer, DigestRequest, FamilyDigest, GoOnAnswer, GoOnRequest, Ledger, LedgerRequest, RegionFacts, ReportAnswer,
+    ReportRequest,
 };
 use proto::metapb::StoreState;
 use raftstore::data::digest;
 use raftstore::log::LogPosition;
 use raftstore::offline::{self, Facts, LogFacts, State};
 use raftstore::region::merge::Merging;
+use raftstore::region::quarantine::Quarantine;
 use raftstore::shell::RaftStore;
 use raftstore::unsafe_recovery::{RecoveryStep, lost_voters};
 use storage::feed::Feeds;
@@ -34,6 +36,7 @@ use tonic::{Request, Response, Status, async_trait};
 use tracing::warn;
 
 use crate::pd_client::{self, PdLink};
+use crate::tasks::marks::Marks;
 
 /// The maximum number of regions in a response. Each takes about 300 bytes.
 const PAGE: usize = 1000;
@@ -45,11 +48,17 @@ pub struct UnsafeRecoveryService {
     raft: RaftStore,
     link: Arc<dyn PdLink>,
     feeds: Arc<Feeds>,
+    marks: Marks,
 }
 
 impl UnsafeRecoveryService {
-    pub fn new(raft: RaftStore, link: Arc<dyn PdLink>, feeds: Arc<Feeds>) -> UnsafeRecoveryService {
-        UnsafeRecoveryService { raft, link, feeds }
+    pub fn new(raft: RaftStore, link: Arc<dyn PdLink>, feeds: Arc<Feeds>, marks: Marks) -> UnsafeRecoveryService {
+        UnsafeRecoveryService {
+            raft,
+            link,
+            feeds,
+            marks,
+        }
     }
 
     /// Returns the gRPC server.
@@ -89,7 +98,11 @@ impl UnsafeRecoveryService {
         let id = RegionId(request.region_id);
         let facts = facts.iter().find(|facts| facts.id() == id && facts.state.holds_range());
         let facts = facts.ok_or_else(|| "this store has no data for the region".to_owned())?;
-        match lost_voters(&facts.known, &lost) {
+        let quarantines = request
+            .quarantines
+            .iter()
+            .map(|(store, id)| (StoreId(*store), Quarantine(*id)));
+        match lost_voters(&facts.known, &lost, &quarantines.collect()) {
             Some(_) => Ok(facts.clone()),
             None => Err("the region still has a majority of its voters".to_owned()),
         }
@@ -147,7 +160,20 @@ impl Rescue for UnsafeRecoveryService {
         Ok(Response::new(ReportAnswer {
             store_id: self.raft.store_id().0,
             regions: selected.take(PAGE).map(to_wire).collect(),
+            quarantine: self.raft.quarantine().0,
         }))
+    }
+
+    async fn read_ledger(&self, request: Request<LedgerRequest>) -> Result<Response<Ledger>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(request.cluster_id)?;
+        if request.store_id != self.raft.store_id().0 {
+            return Err(Status::not_found(format!(
+                "store {} is not at this address",
+                request.store_id
+            )));
+        }
+        Ok(Response::new(self.marks.ledger().0))
     }
 
     async fn go_on(&self, request: Request<GoOnRequest>) -> Result<Response<GoOnAnswer>, Status> {

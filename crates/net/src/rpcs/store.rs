@@ -31,6 +31,7 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("Report", Admin,  Denied,   Unlogged),
         rpc("GoOn",   Admin,  Denied,   Rare(message::<ferrite_rescue::GoOnRequest>, message::<ferrite_rescue::GoOnAnswer>)),
         rpc("Digest", Admin,  Denied,   Unlogged),
+        rpc("ReadLedger", Peer, Denied, Unlogged),
     ]),
     // Backups, downloads and staged files name an object store and its credentials, so their requests are opaque.
     ("import_sstpb.ImportSST", &[

@@ -1,5 +1,8 @@
 //! Serves the requests about stores, regions and scheduling.
 
+use proto::metapb::LogMark;
+use raftstore::log::ledger::is_later;
+
 use super::*;
 use crate::cluster::regions::invalid_reason;
 
@@ -24,6 +27,7 @@ impl<T> Machine<T> {
             ClusterRequest::AllStores => Reply::Stores(self.listed_stores().map(|store| self.view(now, store)).collect()),
             ClusterRequest::StoreHeartbeat(stats) => {
                 let store = StoreId(stats.store_id);
+                self.maybe_record_mark(store, stats.ferrite_log_mark, effects);
                 let outcome = self.on_store_heartbeat(now, wall, stats);
                 self.after_store_heartbeat(now, store, effects);
                 outcome?
@@ -102,6 +106,19 @@ impl<T> Machine<T> {
 
     pub(super) fn is_up(&self, now: MonoTime, store: StoreId) -> bool {
         self.heartbeats.liveness(now, store, self.settings.down_after()) == Liveness::Up
+    }
+
+    /// Replicates a store's new mark. If the proposal fails, the next heartbeat repeats it.
+    fn maybe_record_mark(&mut self, id: StoreId, mark: Option<LogMark>, effects: &mut Effects<T>) {
+        let is_new = |known: &Store| mark.is_some_and(|mark| is_later(mark, known.ferrite_log_mark));
+        if self.live_store(id).is_ok_and(is_new) {
+            let store = Some(Store {
+                id: id.0,
+                ferrite_log_mark: mark,
+                ..Store::default()
+            });
+            self.propose(Command::PutStore(record::PutStore { store }), None, effects);
+        }
     }
 
     fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats) -> Result<Reply, Error> {

@@ -16,6 +16,7 @@ mod gc;
 mod keyspaces;
 mod labels;
 mod level;
+mod marks;
 mod overload;
 mod placement;
 mod settings;

@@ -5,6 +5,7 @@ use base::{ClockMap, ClusterId, ClusterLevel, Ts, WallTime};
 use proto::ferrite_pd as record;
 use proto::metapb::Region;
 use raftstore::log::LogPosition;
+pub use raftstore::unsafe_recovery::OFFLINE_IDS;
 
 use crate::MemberId;
 use crate::cluster::keyspaces::Keyspaces;
@@ -14,8 +15,6 @@ use crate::raft::log::{Error, FOUNDING, Stored, command_of};
 use crate::state::State;
 use crate::tso::{RECOVERY_SKIP_MS, encode_jumps};
 
-/// The first of the ids that offline recovery gives to new regions. PD's own ids count from 1.
-pub const OFFLINE_IDS: u64 = 1 << 52;
 /// The number of ids to skip, because lost members may have issued them. It is far more than a cluster uses while a member lags.
 const IDS_SKIPPED: u64 = 1 << 30;
 

@@ -4,9 +4,11 @@ use base::{ClusterId, ClusterLevel, RegionId, StoreId};
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
 use proto::ferrite_raft::{ApplyState, RaftState, RegionState, StoreIdent, region_state};
+use proto::ferrite_rescue::QuarantineState;
 use proto::metapb::Region;
 
 use crate::log::{INITIAL, RaftLog, RaftWrite};
+use crate::region::quarantine::Quarantine;
 use crate::{Error, Result, region};
 
 /// Version of the data directory's layout. [`crate::data::legacy`] upgrades version 1. Higher versions are cluster levels.
@@ -66,6 +68,24 @@ fn put_ident(engine: &dyn Engine, ident: StoreIdent) -> Result<()> {
             act: "write identity to",
             source,
         })
+}
+
+pub(crate) fn read_quarantine(engine: &dyn Engine) -> Result<Quarantine> {
+    let state: QuarantineState = read(engine, keys::QUARANTINE, "quarantine")?.unwrap_or_default();
+    Ok(Quarantine(state.first_trusted_id))
+}
+
+/// Raises the store's quarantine durably. It takes effect when the peers are next loaded.
+pub fn write_quarantine(engine: &dyn Engine, quarantine: Quarantine) -> Result<()> {
+    let first_trusted_id = quarantine.0.max(read_quarantine(engine)?.0);
+    let mut batch = Batch::new();
+    batch.put(
+        Cf::Local,
+        keys::QUARANTINE,
+        QuarantineState { first_trusted_id }.encode_to_vec(),
+    );
+    let written = engine.write(batch).and_then(|()| engine.sync());
+    written.map_err(|source| Error::Engine { act: "write", source })
 }
 
 /// Writes and syncs new regions with their initial membership. The log comes first, because recovery rejects a region without

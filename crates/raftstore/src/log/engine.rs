@@ -17,6 +17,7 @@ use raft_engine::env::Handle;
 use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 use super::files::{Fd, Files, OnFailedSync};
+use super::ledger::Ledger;
 use super::synced_marker::SyncedMarker;
 use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result};
 use crate::space::Space;
@@ -72,6 +73,7 @@ const STATE: &[u8] = b"state";
 /// The group for the store's own records. Region IDs start at 1.
 const STORE_GROUP: u64 = 0;
 const SYNC_MARK: &[u8] = b"sync";
+const LEDGER: &[u8] = b"ledger";
 
 pub struct EngineLog {
     engine: Engine<Files>,
@@ -160,6 +162,25 @@ impl EngineLog {
     /// Seals and opens entries with `keyring`. Call it before the first use.
     pub fn with_keyring(self, keyring: Keyring) -> EngineLog {
         EngineLog { keyring, ..self }
+    }
+
+    /// Returns the store's ledger, which is empty if none was written. Uses no I/O.
+    pub fn read_ledger(&self) -> Result<Ledger> {
+        let stored = self.engine.get(STORE_GROUP, LEDGER).unwrap_or_default();
+        Message::decode(&stored[..]).map(Ledger).map_err(|error| Error::Corrupt {
+            dir: self.dir.clone(),
+            message: format!("the ledger: {error}"),
+        })
+    }
+
+    /// Replaces the ledger. It and all earlier writes are durable when this returns.
+    pub fn write_ledger(&self, ledger: &Ledger) -> Result<()> {
+        let _writing = self.writing.read();
+        let mut batch = LogBatch::default();
+        batch
+            .put(STORE_GROUP, LEDGER.to_vec(), ledger.0.encode_to_vec())
+            .map_err(self.failed("write"))?;
+        self.write_batch(batch, true)
     }
 
     fn failed(&self, act: &'static str) -> impl Fn(raft_engine::Error) -> Error {

@@ -83,7 +83,7 @@ impl SyncedMarker {
         }
         let noted = Name { number, ..name };
         let message = format!(
-            "it is readable up to byte {bytes} of {name}, but was synced up to byte {synced} of {noted}; replace this store, or if there is no other replica, remove {} to start without the lost entries",
+            "it is readable up to byte {bytes} of {name}, but was synced up to byte {synced} of {noted}; replace this store, or if there is no other replica, remove {} to start without the lost entries, and follow `ferrite ctl status`",
             self.path.display()
         );
         Err(io::Error::new(io::ErrorKind::InvalidData, message))

@@ -73,6 +73,9 @@ impl Election {
 impl Peer {
     /// Advances the election timer by one tick, which may start a campaign.
     pub(super) fn tick_election(&mut self) {
+        if self.is_quarantined() {
+            return;
+        }
         let was = (self.node.raft.state, self.node.raft.term);
         let transfers = self.node.raft.lead_transferee.is_some();
         self.tick_leader_transfer();
@@ -154,7 +157,7 @@ impl Peer {
     }
 
     pub(super) fn on_campaign(&mut self) {
-        if self.node.raft.promotable() && !self.is_installing() {
+        if self.node.raft.promotable() && !self.is_installing() && !self.is_quarantined() {
             // The crate fails only while a membership change is unapplied. The election timeout then retries.
             drop(self.node.campaign());
         }

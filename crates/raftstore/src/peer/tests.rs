@@ -2,6 +2,7 @@
 
 mod hibernate;
 mod merge;
+mod quarantine;
 mod rebuild;
 mod regressions;
 mod rejection;

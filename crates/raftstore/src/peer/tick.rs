@@ -83,6 +83,7 @@ impl Peer {
             // A receiver with an older epoch cannot know whether this peer is a member.
             epoch: self.region.region_epoch.or(Some(self.remotes.epoch)),
             asks_membership: true,
+            reject: self.is_quarantined(),
             ..RaftMessage::default()
         }
     }

@@ -72,7 +72,7 @@ impl Peer {
             return self.reject_recovery("it is merging: recover its target region first");
         }
         match region::peer_of(&self.region, self.peer_id()) {
-            Some(me) => Ok(recovery::only_voter(&self.region, me, above)),
+            Some(me) => Ok(recovery::only_voter(&self.region, me, self.quarantine.release(above))),
             None => self.reject_recovery("it does not list this store's peer"),
         }
     }

@@ -9,6 +9,9 @@ use crate::region;
 /// per hour, and the counters have 64 bits.
 pub const RAISE: u64 = 1 << 16;
 
+/// The first of the IDs that offline recovery gives to new regions and peers. PD's own IDs count from 1.
+pub const OFFLINE_IDS: u64 = 1 << 52;
+
 /// A recovery step for a replica on a running store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryStep {

@@ -75,6 +75,30 @@ fn tombstone(peer: u64) -> Tombstone {
 }
 
 #[test]
+fn a_rolled_back_store_creates_only_peers_that_it_cannot_have_forgotten() {
+    use raft::eraftpb::MessageType::{MsgHeartbeat, MsgRequestVote};
+
+    let disk = disk();
+    crate::data::records::write_quarantine(&*disk.0, region::quarantine::Quarantine(50)).unwrap();
+    let mut store = disk.start();
+    let mut decide = |to, kind: raft::eraftpb::MessageType, commit| {
+        let message = RaftMessage {
+            region_id: ID.0,
+            from: Some(peer(20, 2)),
+            to: Some(peer(to, 1)),
+            kind: kind as u32,
+            term: 6,
+            commit,
+            ..RaftMessage::default()
+        };
+        store.on_message(&message, MonoTime(0)).unwrap()
+    };
+    assert!(matches!(decide(49, MsgRequestVote, 0), Decision::Drop));
+    assert!(matches!(decide(49, MsgHeartbeat, 9), Decision::Respond(query) if query.asks_membership && query.reject));
+    assert!(matches!(decide(51, MsgHeartbeat, 0), Decision::Create(_)));
+}
+
+#[test]
 fn recovery_finishes_destruction_once_and_keeps_next_peers_vote() {
     let disk = disk();
     let store = disk.start();

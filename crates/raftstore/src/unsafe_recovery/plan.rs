@@ -3,19 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::{RegionId, StoreId};
+use base::{PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 
 use super::log_order;
 use crate::offline::{Facts, State};
+use crate::region::quarantine::Quarantine;
 use crate::region::recovery::RAISE;
 use crate::region::{self, merge};
+
+/// The quarantines of the stores that were rolled back.
+pub type Quarantines = BTreeMap<StoreId, Quarantine>;
 
 /// An invalid list of stores, for which there can be no plan.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PlanError {
-    #[error("no store is listed as lost")]
+    #[error("no store is listed as lost: pass --lost-stores")]
     NothingLost,
     #[error("store {0} is listed as lost, but its data was given: remove it from one of the two lists")]
     LostIsHere(StoreId),
@@ -72,6 +76,19 @@ pub struct Plan {
 /// Plans the recovery from the permanent loss of the stores in `lost`. `stores` holds the state of the surviving stores. If
 /// `gives_up_merges` is set, prepared merges are rolled back even if the state of their targets is unknown.
 pub fn plan(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>, gives_up_merges: bool) -> Result<Plan, PlanError> {
+    plan_with_quarantines(stores, lost, &Quarantines::new(), gives_up_merges)
+}
+
+/// As [`plan`]. A quarantined peer counts as a lost voter, but its region can still continue from it.
+pub fn plan_with_quarantines(
+    stores: &[(StoreId, Vec<Facts>)],
+    lost: &BTreeSet<StoreId>,
+    quarantines: &Quarantines,
+    gives_up_merges: bool,
+) -> Result<Plan, PlanError> {
+    if lost.is_empty() && quarantines.is_empty() {
+        return Err(PlanError::NothingLost);
+    }
     let given = check_stores(stores, lost)?;
     let mut replicas: BTreeMap<RegionId, Vec<&Facts>> = BTreeMap::new();
     for facts in stores
@@ -95,7 +112,7 @@ pub fn plan(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>, gives_up
         gives_up_merges,
     };
     for facts in best.values() {
-        match lost_voters(&facts.known, lost) {
+        match lost_voters(&facts.known, lost, quarantines) {
             None => plan.healthy += 1,
             Some(gone) => plan.steps.push(Step {
                 best: (*facts).clone(),
@@ -109,9 +126,6 @@ pub fn plan(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>, gives_up
 }
 
 fn check_stores(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>) -> Result<BTreeSet<StoreId>, PlanError> {
-    if lost.is_empty() {
-        return Err(PlanError::NothingLost);
-    }
     let mut given = BTreeSet::new();
     for (store, _) in stores {
         if lost.contains(store) {
@@ -134,8 +148,12 @@ fn best_of<'a>(all: &[&'a Facts]) -> &'a Facts {
 }
 
 /// Returns the stores of the lost voters, if the rest are not a majority of either half of the configuration.
-pub fn lost_voters(region: &Region, lost: &BTreeSet<StoreId>) -> Option<Vec<StoreId>> {
-    let is_lost = |peer: &&Peer| lost.contains(&StoreId(peer.store_id));
+pub fn lost_voters(region: &Region, lost: &BTreeSet<StoreId>, quarantines: &Quarantines) -> Option<Vec<StoreId>> {
+    let is_lost = |peer: &&Peer| {
+        let store = StoreId(peer.store_id);
+        let quarantine = quarantines.get(&store).copied().unwrap_or_default();
+        lost.contains(&store) || quarantine.covers(PeerId(peer.id), region::epoch(region))
+    };
     let lacks_majority = |without: PeerRole| {
         let votes = |peer: &&Peer| peer.role() != PeerRole::Learner && peer.role() != without;
         let (all, gone) = (

@@ -29,7 +29,7 @@ pub struct ClusterView {
     /// Whether the store was permanently removed.
     is_removed: bool,
     /// The stores that were not removed. One that has not confirmed its address has none.
-    stores: Vec<Store>,
+    pub(super) stores: Vec<Store>,
     /// A store that holds data of the cluster, and so has its API version.
     api_witness: Option<Store>,
     enforcement: Enforcement,

@@ -32,6 +32,8 @@ pub struct Disk {
     pub guard: Arc<SpaceGuard>,
     pub engine: Arc<dyn Engine>,
     pub log: Arc<dyn RaftLog>,
+    /// The same as `log`.
+    pub log_files: Arc<EngineLog>,
     pub snapshots: Arc<FileSnapshots>,
     pub staging: Arc<DirStaging>,
     pub encrypted: Part,
@@ -91,6 +93,7 @@ impl Disk {
                 files,
                 guard,
                 engine,
+                log_files: log.clone(),
                 log,
                 snapshots,
                 staging,

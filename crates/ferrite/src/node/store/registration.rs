@@ -5,13 +5,16 @@ use base::{StoreId, WallTime};
 use kv_server::adapters::feed;
 use kv_server::disk::pd_copy;
 use kv_server::pd_client::{PdLink, deadline};
+use kv_server::tasks::marks::Marks;
 use proto::API_LABEL;
 use proto::metapb::{Store, StoreLabel};
+use tls::Dialer;
 use txn::gc::SafePoint;
 
 use super::admission::ClusterView;
 use super::disk::{Disk, record_api_version};
 use super::prepared::{PreparedStore, id_max};
+use super::rollback;
 use crate::config::Config;
 use crate::node::blocking;
 
@@ -23,6 +26,9 @@ pub struct Registration {
     /// Whether change feeds must wait until no store of an old release is left.
     pub is_upgrading: bool,
     pub safe_point: SafePoint,
+    pub marks: Marks,
+    /// The stores that PD listed before this one registered.
+    pub stores: Vec<Store>,
 }
 
 impl Registration {
@@ -33,6 +39,7 @@ impl Registration {
         view: &ClusterView,
         disk: &Disk,
         link: &dyn PdLink,
+        dialer: &Dialer,
     ) -> anyhow::Result<Registration> {
         let id = match store.identity {
             Some(identity) => identity.store,
@@ -40,7 +47,11 @@ impl Registration {
         };
         // After a crash, the Raft log can have regions that the engine lacks.
         view.check_pd_is_current(id_max(id, disk.log.regions()))?;
-        let meta = meta(config, id, &store.address);
+        let marks = rollback::check(id, store, &view.stores, disk, link, dialer).await?;
+        let meta = Store {
+            ferrite_log_mark: Some(marks.latest()),
+            ..meta(config, id, &store.address)
+        };
         record_api_version(&disk.dir, config.server.api_version)?;
         disk.maybe_bootstrap(config, link, &meta).await?;
         let is_upgrading = feed::upgrade::check(link, disk.engine.clone()).await?;
@@ -56,6 +67,8 @@ impl Registration {
             id,
             is_upgrading,
             safe_point,
+            marks,
+            stores: view.stores.clone(),
         })
     }
 }

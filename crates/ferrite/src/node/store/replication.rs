@@ -39,6 +39,7 @@ impl Replication {
         let loads: Arc<LoadStats> = Arc::default();
         let parts = raft_parts(base, Arc::new(network.clone()), loads.clone());
         let raft = blocking(move || Ok(RaftStore::start(parts)?)).await?;
+        raft.start_disk_probes(base.disk.dir.join("raft-log"), base.disk.dir.join("engine"));
 
         let (for_messages, for_snapshots) = (raft.clone(), raft.clone());
         let deliver: Deliver = Arc::new(move |messages| for_messages.on_messages(messages));
@@ -56,6 +57,7 @@ fn raft_parts(base: &Base<'_>, transport: Arc<dyn Transport>, loads: Arc<LoadSta
     let Base { config, disk, pd, .. } = base;
     let Identity { cluster, store } = base.identity();
     let runtime = tokio::runtime::Handle::current();
+    let marks = base.registration.marks.clone();
     Parts {
         store,
         cluster,
@@ -75,6 +77,11 @@ fn raft_parts(base: &Base<'_>, transport: Arc<dyn Transport>, loads: Arc<LoadSta
         answer: Box::new(move |answer| drop(runtime.spawn(async move { answer() }))),
         garbage: txn::gc::garbage_filter,
         seed: random_id(),
-        fatal: Box::new(|error| exit_on_fatal_error(STORE, error)),
+        fatal: Box::new(move |error| {
+            if matches!(error, raftstore::Error::LostEntries { .. }) {
+                marks.set_behind();
+            }
+            exit_on_fatal_error(STORE, error);
+        }),
     }
 }

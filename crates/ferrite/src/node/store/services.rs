@@ -35,7 +35,7 @@ pub(super) fn serve(
     } = base;
     let (Replication { raft, receiver, .. }, link) = (replication, &base.pd.link);
     let tikv = tikv_service(base, replication, requests, enforcer);
-    let unsafe_recovery = UnsafeRecoveryService::new(raft.clone(), link.clone(), feeds.clone());
+    let unsafe_recovery = UnsafeRecoveryService::new(raft.clone(), link.clone(), feeds.clone(), base.registration.marks.clone());
     let feeds = FeedService::new(feeds.clone(), link.clone(), base.identity());
     let routes = tonic::service::Routes::new(tikv.replica_reads())
         .add_service(receiver.clone().into_service())

@@ -1,6 +1,7 @@
 //! Runs the background tasks of a store.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use backup::store::BackupService;
 use base::WallTime;
@@ -8,6 +9,7 @@ use kv_server::adapters::feed;
 use kv_server::disk::disk_space;
 use kv_server::stats::load;
 use kv_server::tasks::heartbeat::StoreHeartbeat;
+use kv_server::tasks::marks::Witnesses;
 use kv_server::tasks::tenants::Enforcer;
 use storage::feed::Feeds;
 use storage::raw::expiry;
@@ -19,7 +21,11 @@ use super::adapters::{hot_region_limits, split_hot_region};
 use super::backups::Backups;
 use super::replication::Replication;
 use super::requests::Requests;
+use super::rollback;
 use crate::status::probes;
+
+/// How long a shutdown waits for its last mark to be synced.
+const LAST_MARK_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub struct Tasks {
     heartbeat: StoreHeartbeat,
@@ -43,6 +49,7 @@ impl Tasks {
             dir: base.disk.dir.clone(),
             capacity: base.config.server.capacity,
             started: WallTime::now(),
+            marks: base.registration.marks.clone(),
         };
         let mut others = vec![
             follow_rate_limits(base, replication, backups.service),
@@ -51,6 +58,8 @@ impl Tasks {
             sweep_expired(base, requests),
             split_hot_regions(base, replication),
             watch_disk_space(base, replication),
+            tokio::spawn(base.registration.marks.clone().run()),
+            watch_for_rollback(base),
             tokio::spawn(feeds.clone().run()),
             tokio::spawn(base.level.clone().run()),
             tokio::spawn(base.clock.clone().run()),
@@ -71,6 +80,8 @@ impl Tasks {
     /// Sends the last heartbeat. Call it before transferring leaders away, or PD would transfer them back.
     pub async fn end_heartbeats(&self) {
         self.heartbeats.abort();
+        // PD then notices every copy that was taken while the store ran.
+        let _is_late = tokio::time::timeout(LAST_MARK_TIMEOUT, self.heartbeat.marks.advance()).await;
         self.heartbeat.send_final().await;
     }
 
@@ -93,6 +104,12 @@ fn follow_rate_limits(base: &Base<'_>, replication: &Replication, backups: Backu
             backups.set_rate_limit(config.backup.rate_limit);
         }
     })
+}
+
+fn watch_for_rollback(base: &Base<'_>) -> JoinHandle<()> {
+    let (own, link) = (&base.registration, base.pd.link.clone());
+    let witnesses = Witnesses::new(link.cluster(), own.id, base.security.dialer.clone());
+    tokio::spawn(rollback::watch(own.marks.clone(), link, witnesses, own.stores.clone()))
 }
 
 fn sweep_expired(base: &Base<'_>, requests: &Requests) -> JoinHandle<()> {

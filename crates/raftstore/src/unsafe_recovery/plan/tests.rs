@@ -1,5 +1,3 @@
-use base::PeerId;
-
 use super::*;
 use crate::log::LogPosition;
 use crate::offline::LogFacts;
@@ -64,6 +62,18 @@ fn choices(plan: &Plan) -> Vec<(u64, Choice)> {
         .iter()
         .map(|step| (step.best.region.id, step.choice.clone()))
         .collect()
+}
+
+#[test]
+fn quarantined_peers_count_as_lost_voters_but_can_have_the_best_log() {
+    let replica = |store, index| (StoreId(store), vec![whole(store, &[1, 2, 3], (6, index))]);
+    let stores = [replica(1, 8), replica(2, 9), replica(3, 7)];
+    let planned = |first_trusted: [u64; 2]| {
+        let quarantines = (1..).map(StoreId).zip(first_trusted.map(Quarantine)).collect();
+        choices(&plan_with_quarantines(&stores, &BTreeSet::new(), &quarantines, false).unwrap())
+    };
+    assert_eq!(planned([50, 50]), [(1, only_voter(2, 2))]);
+    assert_eq!(planned([50, 5]), [], "the second store's peer is newer than its quarantine");
 }
 
 fn only_voter(store: u64, version: u64) -> Choice {
