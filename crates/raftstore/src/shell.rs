@@ -9,7 +9,7 @@
 //! | `raft-control` | Destroys peers |
 //! | `raft-tick` | Sends ticks and store heartbeats |
 //! | `raft-back` | Scans regions, syncs the engine and purges the log |
-//! | `raft-repair` | Watches for corruption |
+//! | `raft-repair` | Watches for corruption, and deletes data that no replica owns |
 //!
 //! A region's mailbox holds at most `raft.mailbox-max` requests, and rejects more with `Busy`. The store's internal events are
 //! bounded by the work in flight.
@@ -17,6 +17,7 @@
 mod background;
 mod ballast;
 mod control;
+mod erasure;
 mod feed;
 mod full_disk;
 mod io;

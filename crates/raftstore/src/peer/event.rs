@@ -144,6 +144,8 @@ pub enum Event {
     Durable {
         applied: u64,
     },
+    /// Compact the log as far as possible, whatever its size. It may hold data that must leave the disk.
+    TrimLog,
 }
 
 /// Whether a peer needs ticks.
