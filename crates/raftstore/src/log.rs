@@ -115,6 +115,11 @@ pub trait RaftLog: Send + Sync {
     /// Reclaims the disk space of compacted entries. This is slow, so call it from a background thread.
     fn purge(&self) -> Result<()>;
 
+    /// Replaces all files, so that none contains a compacted entry. This copies the other entries, and is slow.
+    fn erase_compacted(&self) -> Result<()> {
+        self.purge()
+    }
+
     /// Returns the size on disk, for reports.
     fn disk_bytes(&self) -> u64;
 }

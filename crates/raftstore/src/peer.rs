@@ -271,6 +271,7 @@ impl Peer {
             Event::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok, fx),
             Event::Measured(measured) => self.on_measured(measured, fx),
             Event::Durable { applied } => self.on_durable(applied, fx),
+            Event::TrimLog => self.on_trim_log(fx),
         }
     }
 

@@ -1,11 +1,12 @@
 //! The lifecycle of a store's peers: recovery at startup, creation by bootstrap, split or message, and destruction.
 //!
 //! [`Store`] makes the decisions and a shell executes them. It owns no peers, so a shell can distribute them over threads.
-//! [`liveness`], [`pacer`] and [`repair`] make the other decisions that concern many peers at once.
+//! [`liveness`], [`pacer`], [`repair`] and [`sweep`] make the other decisions that concern many peers at once.
 
 pub mod liveness;
 pub mod pacer;
 pub mod repair;
+pub mod sweep;
 
 use std::sync::Arc;
 

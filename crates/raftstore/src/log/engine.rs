@@ -420,6 +420,10 @@ impl RaftLog for EngineLog {
         self.engine.purge_expired_files().map(drop).map_err(self.failed("purge"))
     }
 
+    fn erase_compacted(&self) -> Result<()> {
+        self.reseal()
+    }
+
     fn disk_bytes(&self) -> u64 {
         let sizes = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         sizes.filter_map(|file| file.metadata().ok()).map(|meta| meta.len()).sum()

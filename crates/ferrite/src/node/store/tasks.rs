@@ -65,7 +65,7 @@ impl Tasks {
             tokio::spawn(base.clock.clone().run()),
             tokio::spawn(base.disk.encrypted.clone().maintain(base.status.clone())),
             tokio::spawn(backups.imports.sweep()),
-            tokio::spawn(enforcer.run(requests.txn.clone())),
+            tokio::spawn(enforcer.run(requests.txn.clone(), replication.raft.clone())),
         ];
         if base.registration.is_upgrading {
             others.push(tokio::spawn(feed::upgrade::wait(link.clone(), feeds.clone())));
