@@ -18,6 +18,7 @@ use crate::RaftMessage;
 use crate::log::LogPosition;
 use crate::region::map::RegionMap;
 use crate::region::merge::{self, Merging};
+use crate::region::quarantine::Quarantine;
 use crate::region::split::Parts;
 use crate::region::{self};
 
@@ -31,6 +32,8 @@ struct RegionEntry {
     peer: PeerId,
     /// Set once the peer is initialized.
     region: Option<Region>,
+    /// The range that an uninitialized peer was created for. Its snapshot may be about to reserve that range.
+    expected: Option<Box<Region>>,
     /// The region of an incoming Raft snapshot.
     incoming: Option<Region>,
     /// The log position of that snapshot.
@@ -59,6 +62,7 @@ impl RegionEntry {
             peer,
             since: region.as_ref().map(region::epoch).unwrap_or_default(),
             region,
+            expected: None,
             incoming: None,
             incoming_at: LogPosition::default(),
             merging: None,
@@ -123,6 +127,7 @@ pub struct Registry {
     /// The peers in `inner.held`, so that incoming messages need not take its lock. It changes only under that lock.
     peers: RegionMap<PeerId>,
     version: AtomicU64,
+    quarantine: AtomicU64,
     tap: Arc<Tap>,
 }
 
@@ -131,12 +136,12 @@ fn reaches(epoch: RegionEpoch, wanted: RegionEpoch) -> bool {
 }
 
 /// The engine keys of a region's journal and of its data.
-fn engine_ranges(region: &Region) -> [(Bytes, Bytes); 2] {
+pub(crate) fn engine_ranges(region: &Region) -> [(Bytes, Bytes); 2] {
     let data = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
     [journal::engine_range(&region_range(region)), data]
 }
 
-fn has_engine_keys(region: &Region, start: &[u8], end: &[u8]) -> bool {
+pub(crate) fn has_engine_keys(region: &Region, start: &[u8], end: &[u8]) -> bool {
     engine_ranges(region).iter().any(|range| overlaps(range, start, end))
 }
 
@@ -144,7 +149,31 @@ fn overlaps(range: &(Bytes, Bytes), start: &[u8], end: &[u8]) -> bool {
     range.0[..] < *end && *start < range.1[..]
 }
 
+/// Returns the parts of the engine keys `[start, end)` that are outside all of `regions`.
+fn gaps_between(regions: Vec<Region>, start: &Bytes, end: &Bytes) -> Vec<(Bytes, Bytes)> {
+    let ranges = regions.into_iter().flat_map(|region| engine_ranges(&region));
+    let mut owned: Vec<_> = ranges.filter(|range| overlaps(range, start, end)).collect();
+    owned.sort();
+    let (mut gaps, mut next) = (Vec::new(), start.clone());
+    for (owned_start, owned_end) in owned.into_iter().chain([(end.clone(), end.clone())]) {
+        if next < owned_start {
+            gaps.push((next.clone(), owned_start));
+        }
+        next = next.max(owned_end);
+    }
+    gaps
+}
+
 impl Inner {
+    /// Returns the ranges that peers hold, expect or have reserved.
+    fn owned(&self) -> Vec<Region> {
+        let ranges = self.held.values().flat_map(|held| {
+            let own = held.region.as_ref().or(held.expected.as_deref());
+            own.into_iter().chain(&held.incoming)
+        });
+        ranges.cloned().collect()
+    }
+
     /// Returns true if another region holds or has reserved part of the range.
     fn is_taken(&self, range: &Region) -> bool {
         let others = self.held.iter().filter(|(id, _)| id.0 != range.id);
@@ -179,7 +208,8 @@ impl Registry {
         &self.tap
     }
 
-    /// Returns a number that changes whenever [`Registry::stores`] or [`Registry::boundaries`] may have. Read it before them.
+    /// Returns a number that changes whenever [`Registry::stores`] or [`Registry::boundaries`] may have, or a range may have
+    /// become [unowned](Registry::unowned). Read it before them.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -220,6 +250,27 @@ impl Registry {
         self.inner.lock().held.keys().copied().collect()
     }
 
+    pub(crate) fn quarantine(&self) -> Quarantine {
+        Quarantine(self.quarantine.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_quarantine(&self, quarantine: Quarantine) {
+        self.quarantine.store(quarantine.0, Ordering::Release);
+    }
+
+    /// Counts the initialized peers that the quarantine covers. Takes no lock on a store that was never rolled back.
+    pub(crate) fn count_quarantined(&self) -> usize {
+        let quarantine = self.quarantine();
+        if quarantine == Quarantine::default() {
+            return 0;
+        }
+        let is_covered = |held: &&RegionEntry| {
+            let epoch = held.region.as_ref().map(region::epoch);
+            epoch.is_some_and(|epoch| quarantine.covers(held.peer, epoch))
+        };
+        self.inner.lock().held.values().filter(is_covered).count()
+    }
+
     /// Returns a region's peer ID, and the region if the peer is initialized.
     pub fn held(&self, id: RegionId) -> Option<(PeerId, Option<Region>)> {
         let inner = self.inner.lock();
@@ -248,7 +299,14 @@ impl Registry {
         let id = RegionId(range.id);
         let is_free = !inner.held.contains_key(&id) && !inner.is_taken(range);
         if is_free {
-            inner.held.insert(id, RegionEntry::new(peer, None));
+            // Copy the keys, because slices would keep the whole message in memory.
+            let expected = Some(Box::new(Region {
+                start_key: Bytes::copy_from_slice(&range.start_key),
+                end_key: Bytes::copy_from_slice(&range.end_key),
+                ..Region::default()
+            }));
+            let held = RegionEntry::new(peer, None);
+            inner.held.insert(id, RegionEntry { expected, ..held });
             self.peers.insert(id, peer);
         }
         is_free
@@ -407,8 +465,14 @@ impl Registry {
         regions.map(|region| RegionId(region.id)).collect()
     }
 
-    /// Calls `clear` with each part of the engine keys `[start, end)` that no region holds or has reserved. No region can take
-    /// these parts during the call. Only one thread may call this.
+    /// Returns the parts of the engine keys `[start, end)` that no region holds, expects or has reserved.
+    pub fn unowned(&self, start: &Bytes, end: &Bytes) -> Vec<(Bytes, Bytes)> {
+        let owned = self.inner.lock().owned();
+        gaps_between(owned, start, end)
+    }
+
+    /// Calls `clear` with each [unowned](Registry::unowned) part of the engine keys `[start, end)`. No region can take these
+    /// parts during the call. Only one thread may call this.
     pub fn with_unowned<E>(
         &self,
         start: &Bytes,
@@ -416,19 +480,7 @@ impl Registry {
         mut clear: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut inner = self.inner.lock();
-        let regions = inner.held.values().flat_map(|held| held.region.iter().chain(&held.incoming));
-        let mut owned: Vec<_> = regions
-            .flat_map(engine_ranges)
-            .filter(|range| overlaps(range, start, end))
-            .collect();
-        owned.sort();
-        let (mut gaps, mut next) = (Vec::new(), start.clone());
-        for (owned_start, owned_end) in owned.into_iter().chain([(end.clone(), end.clone())]) {
-            if next < owned_start {
-                gaps.push((next.clone(), owned_start));
-            }
-            next = next.max(owned_end);
-        }
+        let gaps = gaps_between(inner.owned(), start, end);
         inner.clearing.clone_from(&gaps);
         drop(inner);
         let result = gaps.iter().try_for_each(|(start, end)| clear(start, end));
@@ -489,7 +541,7 @@ impl Registry {
 
     /// Releases the reservation of the rejected snapshot at `at`, unless a later snapshot has replaced it.
     pub fn release(&self, id: RegionId, at: LogPosition) {
-        if let Some(held) = self.inner.lock().held.get_mut(&id) {
+        if let Some(held) = self.change().held.get_mut(&id) {
             held.incoming.take_if(|_| held.incoming_at == at);
         }
     }
@@ -500,7 +552,7 @@ impl Registry {
         if let Some(held) = inner.held.get_mut(&RegionId(region.id)) {
             (held.since, held.merging) = (region::epoch(region), None);
             held.region = Some(region.clone());
-            (held.incoming, held.is_paused) = (None, false);
+            (held.expected, held.incoming, held.is_paused) = (None, None, false);
         }
     }
 

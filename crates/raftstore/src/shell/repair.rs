@@ -1,4 +1,4 @@
-//! The thread `raft-repair`, which runs [`Repair`] and reports its status.
+//! The thread `raft-repair`, which runs [`Repair`] and [`Sweep`], and reports what they do.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use tracing::{error, info};
 use super::Shared;
 use crate::metrics;
 use crate::store::repair::{Repair, Status};
+use crate::store::sweep::Sweep;
 
 const INTERVAL: Duration = Duration::from_millis(50);
 /// A log line names at most this many regions.
@@ -18,7 +19,7 @@ const REGIONS_LOGGED_MAX: usize = 16;
 
 pub(super) fn start(shared: Arc<Shared>) -> JoinHandle<()> {
     base::thread::spawn("raft-repair", move || {
-        let (store, mut repair) = (shared.store(), Repair::default());
+        let (store, mut repair, mut sweep) = (shared.store(), Repair::default(), Sweep::default());
         let (mut status, mut affected) = (Status::default(), BTreeSet::new());
         update_metrics(status, status);
         for _ in crossbeam_channel::tick(INTERVAL)
@@ -37,6 +38,11 @@ pub(super) fn start(shared: Arc<Shared>) -> JoinHandle<()> {
                 shared.digests.corrupt.lock().clone_from(repair.affected());
                 update_metrics(status, repair.status());
                 (status, affected) = (repair.status(), repair.affected().clone());
+            }
+            match sweep.check(&store) {
+                Ok(0) => {}
+                Ok(ranges) => info!(ranges, "deleted data that no replica owns"),
+                Err(error) => return shared.die(&error),
             }
         }
         update_metrics(status, Status::default());

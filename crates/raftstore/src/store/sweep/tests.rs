@@ -1,0 +1,124 @@
+use std::sync::Arc;
+
+use base::{MonoTime, PeerId, RegionId, StoreId};
+use engine::kv::region_range;
+use engine::staging::MemStaging;
+use engine::{Batch, MemEngine, keys};
+use proto::metapb::Peer;
+
+use super::*;
+use crate::log::{INITIAL, MemLog};
+use crate::snapshot::{Generate, Key, MemSnapshots, Snapshots};
+use crate::store::write_regions;
+
+const KEYS: [&str; 4] = ["a", "g", "m", "t"];
+
+fn region(id: u64, start: &'static str, end: &'static str) -> Region {
+    let peer = Peer {
+        id: 10 * id,
+        store_id: 1,
+        ..Peer::default()
+    };
+    Region {
+        id,
+        start_key: start.into(),
+        end_key: end.into(),
+        peers: vec![peer],
+        ..Region::default()
+    }
+}
+
+/// Returns where `key` is stored: in each column family of data, and in the journal.
+fn places(key: &'static str) -> Vec<(Cf, Bytes)> {
+    let in_journal = journal::engine_range(&region_range(&region(0, key, ""))).0;
+    let data = Cf::DATA.map(|cf| (cf, keys::data_key(key.as_bytes())));
+    data.into_iter().chain([(journal::CF, in_journal)]).collect()
+}
+
+/// Starts a store that has `regions`, and data at all of [`KEYS`].
+fn start(regions: &[Region]) -> (Store, Arc<MemSnapshots>) {
+    let (engine, log) = (Arc::<MemEngine>::default(), Arc::<MemLog>::default());
+    let (snapshots, staging) = (Arc::<MemSnapshots>::default(), Arc::<MemStaging>::default());
+    write_regions(&*engine, &*log, StoreId(1), regions).expect("memory writes");
+    let mut store = Store::new(StoreId(1), Arc::default(), engine, log, snapshots.clone(), staging, 7);
+    store.recover(MonoTime(0)).expect("memory reads");
+    let mut batch = Batch::new();
+    for (cf, key) in KEYS.into_iter().flat_map(places) {
+        batch.put(cf, key, "value");
+    }
+    store.engine.write(batch).expect("memory writes");
+    (store, snapshots)
+}
+
+/// Runs the sweep for a whole pass, and returns the keys that remain.
+fn must_sweep(sweep: &mut Sweep, store: &Store) -> String {
+    for _ in 0..2 * PAUSE_CHECKS {
+        sweep.check(store).expect("memory writes");
+    }
+    let remains = |key: &&'static str| {
+        let is_stored = |(cf, key): (Cf, Bytes)| store.engine.get(cf, &key).expect("memory reads").is_some();
+        let stored: Vec<bool> = places(key).into_iter().map(is_stored).collect();
+        assert!(stored.iter().all(|each| *each == stored[0]), "{key} is partly deleted");
+        stored[0]
+    };
+    KEYS.into_iter().filter(remains).collect()
+}
+
+#[test]
+fn the_sweep_deletes_exactly_the_ranges_without_a_replica() {
+    let cases = [
+        (vec![region(1, "", "")], "agmt"),
+        (vec![region(1, "", "m"), region(2, "m", "")], "agmt"),
+        (vec![region(1, "g", "m")], "g"),
+        (vec![region(1, "", "g"), region(2, "t", "")], "at"),
+    ];
+    for (regions, kept) in cases {
+        assert_eq!(must_sweep(&mut Sweep::default(), &start(&regions).0), kept);
+    }
+}
+
+#[test]
+fn the_sweep_waits_until_a_smaller_range_is_stored() {
+    let ((store, _), mut sweep) = (start(&[region(1, "", "")]), Sweep::default());
+    assert_eq!(must_sweep(&mut sweep, &store), "agmt");
+    let smaller = region(1, "m", "");
+    store.registry.on_installed(&smaller);
+    assert_eq!(must_sweep(&mut sweep, &store), "agmt", "a restart would load the old range");
+    write_regions(&*store.engine, &*store.log, StoreId(1), &[smaller]).expect("memory writes");
+    assert_eq!(must_sweep(&mut sweep, &store), "mt");
+}
+
+#[test]
+fn the_sweep_spares_new_peers_and_their_snapshots() {
+    let ((store, snapshots), mut sweep) = (start(&[region(1, "g", "m")]), Sweep::default());
+    let key = Key {
+        region: RegionId(2),
+        position: INITIAL,
+    };
+    let job = Generate {
+        key,
+        region: region(2, "", "g"),
+        data: store.engine.snapshot(),
+    };
+    snapshots.generate(&job).expect("memory writes");
+    snapshots.receive(key, snapshots.made(key).expect("just made"));
+    assert!(store.registry.try_register(PeerId(30), &region(3, "m", "t")));
+    store.registry.hold(RegionId(4), PeerId(40), None);
+    assert!(store.registry.reserve(&region(4, "t", ""), INITIAL));
+    assert_eq!(must_sweep(&mut sweep, &store), "agmt");
+
+    snapshots.remove(key);
+    assert_eq!(must_sweep(&mut sweep, &store), "gmt");
+    store.registry.release(RegionId(4), INITIAL);
+    assert_eq!(must_sweep(&mut sweep, &store), "gm");
+    store.registry.free(RegionId(3));
+    assert_eq!(must_sweep(&mut sweep, &store), "g");
+}
+
+#[test]
+fn the_sweep_spares_a_range_that_is_taken_during_its_pass() {
+    let ((store, _), mut sweep) = (start(&[region(1, "", "g")]), Sweep::default());
+    sweep.maybe_start_pass(&store);
+    assert!(store.registry.try_register(PeerId(20), &region(2, "m", "t")));
+    assert_eq!(must_sweep(&mut sweep, &store), "am");
+}
