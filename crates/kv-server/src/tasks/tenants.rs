@@ -2,6 +2,7 @@
 //!
 //! A store loads the policy before it serves, and keeps the last one while PD is unreachable. `service::guard` enforces it.
 
+mod logs;
 mod meter;
 mod space;
 
@@ -17,10 +18,12 @@ use base::{MonoTime, StoreId};
 use engine::Engine;
 use net::tenants::Registry;
 use proto::ferrite_tenant::{Enforcement, SyncRequest, Usage};
+use raftstore::shell::RaftStore;
 use storage::ApiVersion;
 use storage::txn::Txn;
 use tracing::{debug, warn};
 
+use self::logs::LogEraser;
 pub use self::meter::Quotas;
 pub(crate) use self::meter::{Lane, Meter, Meters};
 use crate::pd_client::{self, PdLink, deadline};
@@ -101,11 +104,11 @@ impl Enforcer {
     }
 
     /// Runs until aborted.
-    pub async fn run(mut self, txn: Arc<Txn>) {
-        let reclaimer = self
-            .engine
-            .clone()
-            .map(|engine| space::reclaim(engine, txn, self.registry.clone(), self.quotas()));
+    pub async fn run(mut self, txn: Arc<Txn>, raft: RaftStore) {
+        let reclaimer = self.engine.clone().map(|engine| {
+            let eraser = LogEraser::open(raft, &self.dir);
+            space::reclaim(engine, txn, eraser, self.registry.clone(), self.quotas())
+        });
         let syncs = async {
             loop {
                 tokio::time::sleep(INTERVAL).await;

@@ -9,7 +9,8 @@
 //!
 //! A peer deletes only entries that it has applied and that the engine has synced. Within that bound, it compacts when the log
 //! reaches `raft.log-entries-max` or `raft.log-bytes-max`, when it hibernates, and when a large log is no longer needed. A leader
-//! keeps the entries that a reachable follower lacks, until the log reaches the size limit or four times the entry limit.
+//! keeps the entries that a reachable follower lacks, until the log reaches the size limit or four times the entry limit. The
+//! store can also request a compaction, so that deleted data leaves the disk.
 //!
 //! # Why this is safe
 //!
@@ -57,6 +58,15 @@ impl Peer {
             self.compact_hibernated(fx);
         } else if self.compaction.log_bytes >= TRIM_BYTES {
             self.trim(fx);
+        }
+    }
+
+    /// Compacts the log whatever its size. A leader keeps only the entries that a follower lacks.
+    pub(super) fn on_trim_log(&mut self, fx: &mut Effects) {
+        if self.is_leader() {
+            self.trim(fx);
+        } else {
+            self.compact(self.applied.index, fx);
         }
     }
 

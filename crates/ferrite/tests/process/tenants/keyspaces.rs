@@ -114,6 +114,36 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
+    const VALUE: &str = "a value of the deleted keyspace";
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(config.path(), "[raft]\nflush-interval = '200ms'\nhibernate-after = '200ms'\n").expect("write");
+    let cluster = Cluster::one(&["--api-version", "v2", "--config", &config.path().display().to_string()]);
+    ctl(&cluster, "keyspace create shop");
+    let options = ClientOptions {
+        api: keyspace(1024),
+        deadline: TIMEOUT,
+        ..ClientOptions::default()
+    };
+    let shop = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");
+    shop.put("k", VALUE).await.expect("put");
+    let is_in_log = || {
+        let files = cluster.nodes[0].data_dir().join("store/raft-log").read_dir().expect("list");
+        let mut contents = files.flatten().filter_map(|file| std::fs::read(file.path()).ok());
+        contents.any(|bytes| bytes.windows(VALUE.len()).any(|window| window == VALUE.as_bytes()))
+    };
+    assert!(is_in_log());
+
+    ctl(&cluster, "keyspace disable shop");
+    ctl(&cluster, "keyspace delete shop --yes");
+    wait_until("the log is erased", async || {
+        cluster.logs().contains("erased deleted keyspaces from the Raft log")
+    })
+    .await;
+    assert!(!is_in_log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
     let (cluster, shop, txn, other) = start().await;
     fill(&shop, 3).await;

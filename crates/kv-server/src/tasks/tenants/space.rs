@@ -15,6 +15,7 @@ use storage::txn::Txn;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
+use super::logs::LogEraser;
 use super::{INTERVAL, Quotas};
 
 /// How often deleted keyspaces are checked again. A Raft snapshot or a replayed log can bring some of their data back.
@@ -41,14 +42,24 @@ pub fn measure(engine: &dyn Engine, keyspace: u32) -> engine::Result<u64> {
 }
 
 /// Runs until aborted.
-pub async fn reclaim(engine: Arc<dyn Engine>, txn: Arc<Txn>, registry: Registry, quotas: Arc<Quotas>) {
-    tokio::join!(destroy_deleted(&engine, &txn, &registry), compact_full(&engine, &quotas));
+pub async fn reclaim(engine: Arc<dyn Engine>, txn: Arc<Txn>, eraser: LogEraser, registry: Registry, quotas: Arc<Quotas>) {
+    tokio::join!(
+        destroy_deleted(&engine, &txn, eraser, &registry),
+        compact_full(&engine, &quotas)
+    );
 }
 
-async fn destroy_deleted(engine: &Arc<dyn Engine>, txn: &Txn, registry: &Registry) {
+async fn destroy_deleted(engine: &Arc<dyn Engine>, txn: &Txn, mut eraser: LogEraser, registry: &Registry) {
     let (mut checked_version, mut recheck_at) = (0, MonoTime::default());
     loop {
         tokio::time::sleep(INTERVAL).await;
+        if eraser.is_due(MonoTime::now()) {
+            // An error means that the runtime is shutting down.
+            let Ok(returned) = spawn_blocking(move || eraser.step()).await else {
+                return;
+            };
+            eraser = returned;
+        }
         let (rules, now) = (registry.rules(), MonoTime::now());
         let policy = rules.policy();
         if policy.version == checked_version && now < recheck_at {
@@ -61,8 +72,12 @@ async fn destroy_deleted(engine: &Arc<dyn Engine>, txn: &Txn, registry: &Registr
             .filter(|each| each.state() == KeyspaceState::Tombstone);
         for keyspace in Vec::from_iter(deleted.map(|each| each.id)) {
             match destroy(engine, txn, keyspace).await {
-                Ok(true) => info!(keyspace, "destroyed the data of a deleted keyspace"),
-                Ok(false) => {}
+                Ok(had_data) => {
+                    if had_data {
+                        info!(keyspace, "destroyed the data of a deleted keyspace");
+                    }
+                    eraser.on_destroyed(keyspace, had_data);
+                }
                 Err(error) => {
                     recheck_at = now + RETRY_INTERVAL;
                     let error = format!("{error:#}");

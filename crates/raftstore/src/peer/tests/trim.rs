@@ -26,3 +26,21 @@ fn a_large_log_is_trimmed_once_every_replica_has_it() {
     }));
     assert_eq!(step(Event::Durable { applied }), applied + 1);
 }
+
+#[test]
+fn a_small_log_is_trimmed_on_request_once_it_is_durable_and_replicated() {
+    let mut peer = lead_three_of_seed(1);
+    let (first, applied) = (peer.first_index(), peer.last_index());
+    let mut step = |event| {
+        let fx = peer.step(START, [event]);
+        let _sent = settle(&mut peer, START, fx);
+        peer.first_index()
+    };
+    step(acknowledged(applied, 6));
+    step(from_peer(3, raft::eraftpb::MessageType::MsgAppendResponse, 6, |message| {
+        message.index = applied
+    }));
+    assert_eq!(step(Event::TrimLog), first, "the engine has not synced the entries");
+    assert_eq!(step(Event::Durable { applied }), first, "the log is small");
+    assert_eq!(step(Event::TrimLog), applied + 1);
+}
