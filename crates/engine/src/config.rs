@@ -13,12 +13,12 @@ section! { "engine",
         /// `lsm`, of which `fjall` is an alias. Applies only to new data directories. `rocksdb`, in a build with
         /// `--features rocksdb`, is deprecated: it lacks encryption, repair and write limits. See `docs/how-to/leave-rocksdb.md`.
         pub kind: Kind = Kind::Lsm,
-        /// Size of the block cache, an eighth of which caches single rows. At least 1MiB. `0` chooses 256MiB, or a quarter of
-        /// the memory if the process may use more than 4 cores and 8GiB.
+        /// Size of the block cache, an eighth of which caches single rows. At least 1MiB. `0` chooses an eighth of the
+        /// memory up to 256MiB, or a quarter of it if the process may use more than 4 cores and 8GiB.
         pub cache_size: ByteSize = ByteSize(0),
         /// Size at which memtables are flushed to SSTs. Larger values reduce write amplification and lengthen restarts. Memtables
-        /// use up to four times this under heavy writes. From 1MiB to 1GiB. `0` chooses 16MiB, and up to 128MiB if the
-        /// process may use more than 4 cores and 8GiB.
+        /// use up to four times this under heavy writes. From 1MiB to 1GiB. `0` chooses a 64th of the memory up to 16MiB,
+        /// and up to 128MiB if the process may use more than 4 cores and 8GiB.
         pub memtable_size: ByteSize = ByteSize(0),
         /// Compactions that may run at the same time. Half as many threads share a flush. At most 32. `0` chooses one for every
         /// three cores, from 2 to 16.
@@ -72,10 +72,10 @@ impl EngineConfig {
     /// Returns the configuration with each `0` that asks for a default replaced by the value for `resources`.
     pub fn sized_for(&self, resources: Resources) -> EngineConfig {
         let Resources { cores, memory_bytes } = resources;
+        let memory_mib = memory_bytes >> 20;
         let (cache_mib, memtable_mib) = if resources.is_small() {
-            (256, 16)
+            ((memory_mib / 8).clamp(1, 256), (memory_mib / 64).clamp(1, 16))
         } else {
-            let memory_mib = memory_bytes >> 20;
             (memory_mib / 4, (4 * cores as u64).min(memory_mib / 256).clamp(16, 128))
         };
         let size = |set: ByteSize, mib| if set.0 == 0 { ByteSize::mib(mib) } else { set };
@@ -151,6 +151,7 @@ mod tests {
             )
         };
         let default = EngineConfig::default();
+        assert_eq!(sizes(&default, 2, 1), (128, 16, 2));
         assert_eq!(sizes(&default, 2, 64), (256, 16, 2));
         assert_eq!(sizes(&default, 32, 2), (256, 16, 10));
         assert_eq!(sizes(&default, 8, 32), (8192, 32, 2));

@@ -100,7 +100,7 @@ async fn memory_of_unread_responses_is_bounded() {
     // A split by load would invalidate the epoch in the requests.
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
     let no_load_splits = "[server]\nsplit-qps = 0\nsplit-byte-rate = \"0B\"\nsplit-cpu = 0\n";
-    std::fs::write(config.path(), no_load_splits).expect("write");
+    std::fs::write(config.path(), format!("{no_load_splits}memory-limit = \"8GiB\"\n")).expect("write");
     let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
     let client = client_of(&cluster).await;
     let (address, scan) = fill(&client).await;
@@ -175,6 +175,33 @@ async fn memory_of_unread_responses_is_bounded() {
         client.put(key.clone(), vec![0; MIB]).await.expect("put");
     }
     assert_eq!(client.batch_get(keys).await.expect("the client takes it").len(), 80);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_response_budget_follows_the_memory_limit() {
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(config.path(), "[server]\nmemory-limit = \"256MiB\"\n").expect("write");
+    let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
+    let (address, mut scan) = fill(&client_of(&cluster).await).await;
+    scan.context.get_or_insert_default().max_execution_duration_ms = TIMEOUT.as_millis() as u64;
+    let mut unary = tonic::client::Grpc::new(connect(&address).await);
+    unary.ready().await.expect("connected");
+    let (message, path) = (scan.encode_to_vec().into(), "/tikvpb.Tikv/RawScan".parse().expect("a path"));
+    let unread = unary.server_streaming(Request::new(message), path, Plain).await;
+    let unread = unread.expect("its headers come");
+    must_hold(&cluster, SCANNED * MIB..=2 * SCANNED * MIB).await;
+
+    // Each response exceeds the whole budget, so they are served in turn.
+    let mut other = TikvClient::new(connect(&address).await).max_decoding_message_size(usize::MAX);
+    let second = tokio::spawn(async move { other.raw_scan(scan).await });
+    let deadline = MonoTime::now() + TIMEOUT;
+    while cluster.nodes[0].metric("ferrite_server_responses_waiting") < 1.0 {
+        assert!(MonoTime::now() < deadline, "the scan does not wait");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    drop(unread);
+    let served = second.await.expect("no panic").expect("it gets its turn").into_inner();
+    assert_eq!(served.kvs.len(), SCANNED);
 }
 
 #[tokio::test]

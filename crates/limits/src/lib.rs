@@ -7,14 +7,14 @@ mod responses;
 
 use std::time::Duration;
 
-pub use self::responses::{ResponseQuota, Share, Turn, counted};
+pub use self::responses::{ResponseQuota, Share, Turn, counted, set_response_budget};
 
 /// The maximum length of a key as the client sends it. Range bounds are limited only by the message size.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
 /// Keys and values in one response: several times the default size of a region, and within protobuf's limit of 2 GiB. A larger
 /// response fails, because clients would take a truncated one for the end of the region.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 30;
-/// Memory of all responses in the process that are being built or have not been sent. Beyond it, large responses wait.
+/// The largest and initial budget for responses that are being built or have not been sent. See [`set_response_budget`].
 pub const RESPONSE_BUDGET_BYTES: usize = 1 << 30;
 /// Reads that wait for that memory. More are rejected as busy, so that they cannot take all of [`REQUESTS_MAX`].
 pub const RESPONSES_WAITING_MAX: usize = 4096;

@@ -8,6 +8,7 @@
 //! Small responses never wait, so other work continues while the budget is used up. A finished response only counts ([`Share`]).
 
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use prometheus::IntGauge;
@@ -34,7 +35,7 @@ static PROCESS: LazyLock<Budget> = LazyLock::new(|| {
 });
 
 struct Budget {
-    bytes_max: usize,
+    bytes_max: AtomicUsize,
     held: IntGauge,
     waiting: IntGauge,
     /// Fair, so reads get the turn in their order of arrival.
@@ -46,7 +47,7 @@ struct Budget {
 impl Budget {
     fn new(bytes_max: usize, held: IntGauge, waiting: IntGauge) -> Budget {
         Budget {
-            bytes_max,
+            bytes_max: AtomicUsize::new(bytes_max),
             held,
             waiting,
             turn: Mutex::new(()),
@@ -55,7 +56,7 @@ impl Budget {
     }
 
     fn has_capacity_for(&self, bytes: usize) -> bool {
-        self.held.get() as usize + bytes <= self.bytes_max
+        self.held.get() as usize + bytes <= self.bytes_max.load(Ordering::Relaxed)
     }
 
     async fn wait_for_turn(&'static self) -> Result<Turn, LimitExceeded> {
@@ -77,6 +78,11 @@ impl Budget {
         }
         Ok(Turn { _guard: turn })
     }
+}
+
+/// Sets the memory of all responses in the process, beyond which large responses wait. Call it before serving requests.
+pub fn set_response_budget(bytes: usize) {
+    PROCESS.bytes_max.store(bytes, Ordering::Relaxed);
 }
 
 /// The right to build one response that exceeds the budget, with [`ResponseQuota::beyond_budget`].

@@ -120,7 +120,7 @@ mod tests {
             (
                 "Memory of unsent responses",
                 format!(
-                    "{} GiB, plus responses of up to {} KiB",
+                    "at most {} GiB, plus responses of up to {} KiB",
                     RESPONSE_BUDGET_BYTES >> 30,
                     SMALL_RESPONSE_BYTES >> 10
                 ),

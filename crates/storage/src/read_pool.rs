@@ -35,6 +35,11 @@ static TASKS: LazyLock<IntGauge> = LazyLock::new(|| {
 static MEMORY: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_read_pool_memory_bytes", "Memory held by the tasks of the read pool."));
 
+/// The bounds of the automatic `read-pool.memory` and `read-pool.request-memory`.
+const MEMORY_MIN: ByteSize = ByteSize::mib(1);
+const MEMORY_MAX: ByteSize = ByteSize::mib(1024);
+const REQUEST_MEMORY_MAX: ByteSize = ByteSize::mib(512);
+
 section! { "read-pool",
     /// The threads that run coprocessor requests and long scans.
     pub struct ReadPoolConfig {
@@ -44,13 +49,26 @@ section! { "read-pool",
         /// take half of this. At least 1.
         pub tasks_max: usize = 4_096,
         /// Memory of all requests together. A large request that would exceed it is rejected as busy. At least `request-memory`.
-        pub memory: ByteSize = ByteSize::mib(1024),
-        /// Memory of one request, including its response. A request that exceeds it fails. At least 1MiB.
-        pub request_memory: ByteSize = ByteSize::mib(512),
+        /// `0` chooses a quarter of `server.memory-limit`, up to 1GiB.
+        pub memory: ByteSize = ByteSize(0),
+        /// Memory of one request, including its response. A request that exceeds it fails. At least 1MiB. `0` chooses
+        /// `memory`, up to 512MiB.
+        pub request_memory: ByteSize = ByteSize(0),
     }
 }
 
 impl ReadPoolConfig {
+    /// Returns the configuration with its automatic sizes resolved, for a store that can spare `available`.
+    pub fn sized_for(&self, available: ByteSize) -> ReadPoolConfig {
+        let or = |set: ByteSize, automatic: ByteSize| if set.0 == 0 { automatic } else { set };
+        let memory = or(self.memory, available.clamp(MEMORY_MIN, MEMORY_MAX).max(self.request_memory));
+        ReadPoolConfig {
+            memory,
+            request_memory: or(self.request_memory, memory.min(REQUEST_MEMORY_MAX)),
+            ..self.clone()
+        }
+    }
+
     /// Returns one line for each invalid value.
     pub fn validate(&self) -> Vec<String> {
         let mut errors = Vec::new();
@@ -60,10 +78,13 @@ impl ReadPoolConfig {
         if self.tasks_max == 0 {
             errors.push("read-pool.tasks-max = 0: expected at least 1".to_owned());
         }
-        if self.request_memory < ByteSize::mib(1) || self.request_memory > self.memory {
+        let sized = self.sized_for(MEMORY_MAX);
+        if sized.memory < MEMORY_MIN {
+            errors.push(format!("read-pool.memory = {}: expected at least 1MiB, or 0", self.memory));
+        } else if !(MEMORY_MIN..=sized.memory).contains(&sized.request_memory) {
             errors.push(format!(
-                "read-pool.request-memory = {}: expected 1MiB to read-pool.memory ({})",
-                self.request_memory, self.memory
+                "read-pool.request-memory = {}: expected 1MiB to read-pool.memory ({}), or 0",
+                self.request_memory, sized.memory
             ));
         }
         errors
@@ -138,11 +159,12 @@ struct Permit {
 struct CancelOnDrop(Arc<AtomicBool>);
 
 impl ReadPool {
+    /// Sizes that are still automatic get their largest value.
     pub fn new(config: ReadPoolConfig) -> ReadPool {
         LazyLock::force(&TASKS);
         LazyLock::force(&MEMORY);
         let shared = Arc::new(Shared {
-            config,
+            config: config.sized_for(MEMORY_MAX),
             queues: Mutex::default(),
             has_work: Condvar::new(),
             tasks: AtomicUsize::new(0),
@@ -470,7 +492,7 @@ mod tests {
             threads: 257,
             tasks_max: 0,
             memory: ByteSize::mib(1),
-            ..ReadPoolConfig::default()
+            request_memory: ByteSize::mib(2),
         };
         assert_eq!(config.validate().len(), 3);
     }

@@ -218,6 +218,8 @@ pub struct Config {
     pub conflict_delay_max: Duration,
     /// Whether to keep pessimistic locks in memory while there is capacity.
     pub in_memory_pessimistic: bool,
+    /// The maximum size of those locks. Further locks are replicated.
+    pub memory_lock_bytes_max: usize,
 }
 
 impl Default for Config {
@@ -234,6 +236,7 @@ impl Default for Config {
             commit_wait_max: Duration::from_millis(25),
             conflict_delay_max: Duration::from_millis(100),
             in_memory_pessimistic: true,
+            memory_lock_bytes_max: 64 << 20,
         }
     }
 }
@@ -284,7 +287,7 @@ impl Scheduler {
             next_task: 0,
             tasks: FastMap::default(),
             latches: Latches::default(),
-            memory: MemoryLocks::new(shared.memory_bytes.clone()),
+            memory: MemoryLocks::new(shared.memory_bytes.clone(), config.memory_lock_bytes_max),
             synced: BTreeMap::new(),
             versions: FastMap::default(),
             waits: WaitQueues::new(shared.lock_waiters.clone()),

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::ByteSize;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -11,13 +12,12 @@ use tokio::sync::OnceCell;
 use crate::Result;
 use crate::directory::Directory;
 
-/// Beyond either limit, the oldest files are dropped.
-const BYTES_MAX: usize = 256 << 20;
+/// Beyond this or the limit on their size, the oldest files are dropped.
 const FILES_MAX: usize = 256;
 const LIFETIME: Duration = Duration::from_secs(60);
 
-#[derive(Default)]
 pub struct Downloads {
+    bytes_max: usize,
     /// Oldest first.
     files: Mutex<VecDeque<Arc<Download>>>,
 }
@@ -30,6 +30,13 @@ struct Download {
 }
 
 impl Downloads {
+    pub fn new(size_max: ByteSize) -> Downloads {
+        Downloads {
+            bytes_max: size_max.0 as usize,
+            files: Mutex::default(),
+        }
+    }
+
     /// Returns the unverified content of a file. Concurrent calls share one download. With `keep`, later calls do too.
     pub async fn get(self: &Arc<Self>, directory: &Directory, name: &str, keep: bool) -> Result<Bytes> {
         // The page cache keeps local files.
@@ -40,7 +47,7 @@ impl Downloads {
         let content = download.content.get_or_try_init(|| directory.download(name)).await.cloned();
         let mut files = self.files.lock();
         let size = |file: &Arc<Download>| file.content.get().map_or(0, Bytes::len);
-        while files.len() > FILES_MAX || files.iter().map(size).sum::<usize>() > BYTES_MAX {
+        while files.len() > FILES_MAX || files.iter().map(size).sum::<usize>() > self.bytes_max {
             files.pop_front();
         }
         content

@@ -140,12 +140,7 @@ fn translate_sizes(settings: &mut Translation) {
         }
     }
     let [has_max_size, has_max_keys] = ["raft.region-max-size", "raft.region-max-keys"].map(|option| settings.has_set(option));
-    let Config {
-        raft,
-        raft_log,
-        read_pool,
-        ..
-    } = settings.config();
+    let Config { raft, raft_log, .. } = settings.config();
     if !has_max_size {
         raft.region_max_size = ByteSize(raft.region_split_size.0 / 2 * 3);
     }
@@ -153,7 +148,6 @@ fn translate_sizes(settings: &mut Translation) {
         raft.region_max_keys = (raft.region_split_keys / 2 * 3).min(i64::MAX as u64);
     }
     raft_log.purge_threshold = raft_log.purge_threshold.max(ByteSize(raft_log.file_size.0.saturating_mul(4)));
-    read_pool.request_memory = read_pool.request_memory.min(read_pool.memory);
 }
 
 fn translate_timing(settings: &mut Translation) {

@@ -8,6 +8,7 @@ mod certificate;
 #[cfg(test)]
 mod docs;
 mod load;
+mod memory;
 mod online;
 mod sizing;
 
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 
 pub use load::LoadError;
 pub(crate) use load::load_table;
+pub use memory::MemoryBudgets;
 pub(crate) use online::pointer;
 
 pub use kv_server::transport::TransportConfig;
@@ -77,6 +79,9 @@ section! { "server",
         /// Location labels of the store, such as `["zone=z1", "host=h1"]`. `ferrite ctl scheduler location-labels` selects the
         /// ones across which replicas are spread.
         pub labels: Vec<String> = Vec::new(),
+        /// Memory from which the store derives its caches and budgets. At least 256MiB. 0 means the machine's memory, or the
+        /// limit of the process's cgroup. Set it if other programs share that memory.
+        pub memory_limit: ByteSize = ByteSize(0),
         /// Disk space that the store may use, including `disk-reserve`. 0 means the whole disk.
         pub capacity: ByteSize = ByteSize(0),
         /// Free space below which a store is almost full. A region rejects new data with `DiskFull` while its leader is almost
@@ -375,6 +380,9 @@ impl Config {
         }
         if !server.advertise_status_addr.is_empty() {
             errors.dial_address("server.advertise-status-addr", &server.advertise_status_addr);
+        }
+        if server.memory_limit.0 > 0 {
+            errors.at_least("server.memory-limit", server.memory_limit, memory::LIMIT_MIN);
         }
         if server.capacity.0 > 0 && server.capacity <= server.disk_reserve {
             errors.add(

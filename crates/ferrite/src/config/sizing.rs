@@ -5,6 +5,7 @@ use std::path::Path;
 use base::ByteSize;
 use engine::Resources;
 
+use super::memory::LIMIT_MIN;
 use super::{Config, ServerConfig};
 
 /// Compactions need this many memtables of free space, so `server.disk-reserve` must cover them.
@@ -20,10 +21,10 @@ impl Config {
 
     /// As [`Config::sized`], for each of `stores` stores that share this process and have their data under `dir`.
     pub fn shared_by(&self, stores: usize, dir: &Path) -> Config {
-        let Resources { cores, memory_bytes } = Resources::get();
+        let Resources { cores, memory_bytes } = self.within_memory_limit(Resources::get());
         let share = Resources {
             cores: cores.div_ceil(stores),
-            memory_bytes: memory_bytes / stores as u64,
+            memory_bytes: (memory_bytes / stores as u64).max(LIMIT_MIN.0),
         };
         self.sized_for(share, disk_bytes(dir))
     }
@@ -42,6 +43,8 @@ impl Config {
             raft: self.raft.sized_for(resources),
             ..self.clone()
         };
+        sized.server.memory_limit = ByteSize(resources.memory_bytes);
+        sized.read_pool = sized.memory_budgets_for(resources).read_pool;
         let (reserve, capacity) = (self.server.disk_reserve, self.server.capacity.0);
         if self.engine.memtable_size.0 > 0 || reserve.0 == 0 {
             return sized;
@@ -91,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_small_machine_keeps_the_sizes_of_earlier_releases() {
-        for (cores, memory_gib) in [(1, 1), (4, 512), (64, 8)] {
+        for (cores, memory_gib) in [(1, 2), (4, 512), (64, 8)] {
             assert_eq!(sizes("", cores, memory_gib, 4000), (1, 1, [256, 16, 256]));
         }
         assert_eq!([1, 2, 4, 8].map(grpc_threads), [2, 2, 4, 8]);

@@ -23,8 +23,6 @@ use crate::lock::Lock;
 
 /// The maximum size of one region's locks.
 const REGION_BYTES_MAX: usize = 512 << 10;
-/// The maximum size of all locks on a store.
-const BYTES_MAX: usize = 64 << 20;
 /// How long in-memory locks stay disabled in a region whose leader or range is about to change.
 const CLOSE_DURATION: Duration = Duration::from_secs(5);
 /// When memory is full, a region that has been idle for this long loses its locks.
@@ -89,14 +87,16 @@ pub struct MemoryLocks {
     closed: BTreeMap<RegionId, (TermAndEpoch, MonoTime)>,
     /// The size of the locks in all stripes.
     store_bytes: Arc<AtomicUsize>,
+    store_bytes_max: usize,
     /// The time of the last search for idle regions.
     last_sweep: MonoTime,
 }
 
 impl MemoryLocks {
-    pub fn new(store_bytes: Arc<AtomicUsize>) -> MemoryLocks {
+    pub fn new(store_bytes: Arc<AtomicUsize>, store_bytes_max: usize) -> MemoryLocks {
         MemoryLocks {
             store_bytes,
+            store_bytes_max,
             ..MemoryLocks::default()
         }
     }
@@ -112,7 +112,7 @@ impl MemoryLocks {
         if let Some(region) = self.regions.get_mut(&term_epoch.region) {
             region.last_used = Some(now);
         }
-        if self.store_bytes() >= BYTES_MAX && now >= self.last_sweep + SWEEP_INTERVAL {
+        if self.store_bytes() >= self.store_bytes_max && now >= self.last_sweep + SWEEP_INTERVAL {
             self.last_sweep = now;
             // This store no longer leads most of the idle regions.
             self.regions.retain(|_, region| {
@@ -128,7 +128,7 @@ impl MemoryLocks {
             return false;
         }
         let of_region = self.regions.get(&term_epoch.region).map_or(0, |region| region.bytes);
-        of_region < REGION_BYTES_MAX && self.store_bytes() < BYTES_MAX
+        of_region < REGION_BYTES_MAX && self.store_bytes() < self.store_bytes_max
     }
 
     fn store_bytes(&self) -> usize {
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn bytes_are_counted_and_bounded() {
-        let mut memory = MemoryLocks::default();
+        let mut memory = MemoryLocks::new(Arc::default(), 1 << 20);
         for _ in 0..2 {
             memory.apply(term_epoch(5), [(key("a"), Some(lock(1)))]);
             assert_eq!(memory.store_bytes(), entry_bytes(&key("a"), &lock(1)));
@@ -303,11 +303,13 @@ mod tests {
             ..term_epoch(5)
         };
         assert!(memory.has_capacity(now, other));
+        memory.store_bytes_max = REGION_BYTES_MAX;
+        assert!(!memory.has_capacity(now, other));
     }
 
     #[test]
     fn closing_a_region_disables_in_memory_locks_temporarily() {
-        let (now, mut memory) = (MonoTime(0), MemoryLocks::default());
+        let (now, mut memory) = (MonoTime(0), MemoryLocks::new(Arc::default(), 1 << 20));
         memory.close(now, term_epoch(5));
         assert!(!memory.has_capacity(now, term_epoch(5)) && memory.has_capacity(now, term_epoch(6)));
         assert!(memory.has_capacity(now + CLOSE_DURATION, term_epoch(5)), "it did not end");

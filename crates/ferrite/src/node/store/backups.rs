@@ -47,6 +47,7 @@ impl Backups {
             free_space: Box::new(move || Ok(disk_space::usage(&measured, &dir, capacity)?.free)),
             disk_reserve: config.server.disk_reserve,
             entry_max: config.raft.entry_max,
+            download_cache: config.memory_budgets().downloads,
         });
         Backups {
             imports: ImportService::new(importer, service.clone(), identity),

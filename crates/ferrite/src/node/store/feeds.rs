@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use engine::Resources;
 use kv_server::adapters::feed::StoreReplicas;
 use kv_server::service::Identity;
 use storage::feed::{Feeds, Parts};
@@ -18,7 +17,7 @@ pub(super) fn new(base: &Base<'_>, replication: &Replication, requests: &Request
         store,
         api: base.config.server.api_version,
         level: base.level.shared(),
-        memory_bytes: memory_bytes(),
+        memory_bytes: base.config.memory_budgets().feeds.0 as usize,
         kv: Arc::new(raft.clone()),
         engine: base.disk.engine.clone(),
         tap: raft.tap().clone(),
@@ -30,9 +29,4 @@ pub(super) fn new(base: &Base<'_>, replication: &Replication, requests: &Request
         raw: requests.raw.clone(),
         txn: requests.txn.clone(),
     })
-}
-
-/// Returns the limit on the unsent events of change feeds: 1/32 of the machine's memory, from 64 MiB to 512 MiB.
-fn memory_bytes() -> usize {
-    (Resources::get().memory_bytes / 32).clamp(64 << 20, 512 << 20) as usize
 }

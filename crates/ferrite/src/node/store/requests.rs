@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use ::txn::scheduler;
 use engine::kv::Kv;
 use kv_server::adapters::write_limits::RaftWriteLimits;
 use kv_server::stats::load::LoadTrackingKv;
@@ -13,10 +14,12 @@ use storage::raw::Raw;
 use storage::read_pool::ReadPool;
 use storage::throttle::Throttle;
 use storage::txn::{self, Txn};
+use tracing::{info, warn};
 
 use super::Base;
 use super::adapters::Cluster;
 use super::replication::Replication;
+use crate::config::MemoryBudgets;
 
 pub struct Requests {
     /// The store's regions. Access through it counts as load.
@@ -43,7 +46,10 @@ impl Requests {
         });
         let kv: Arc<dyn Kv> = Arc::new(LoadTrackingKv::new(Arc::new(raft.clone()), replication.loads.clone()));
         let leaders = Arc::new(LeaderStores::new(raft.clone(), link.clone(), dialer.clone()));
-        let read_pool = Arc::new(ReadPool::new(base.config.read_pool.clone()));
+        let budgets = base.config.memory_budgets();
+        log_budgets(&budgets);
+        net::limits::set_response_budget(budgets.responses.0 as usize);
+        let read_pool = Arc::new(ReadPool::new(budgets.read_pool.clone()));
         let (scans, throttle) = (Scans::new(read_pool.clone()), Throttle::new(RaftWriteLimits(raft.clone())));
         let txn = Arc::new(Txn::new(txn::Parts {
             kv: kv.clone(),
@@ -52,7 +58,11 @@ impl Requests {
             timestamps: base.clock.timestamps(),
             detectors: cluster.clone(),
             leaders: leaders.clone(),
-            scheduler: Default::default(),
+            scheduler: scheduler::Config {
+                bytes_max: budgets.commands.0,
+                memory_lock_bytes_max: budgets.locks.0 as usize,
+                ..scheduler::Config::default()
+            },
             safe_point: base.registration.safe_point.clone(),
             scans: scans.clone(),
             throttle: throttle.clone(),
@@ -67,5 +77,13 @@ impl Requests {
             cluster,
             leaders,
         }
+    }
+}
+
+fn log_budgets(budgets: &MemoryBudgets) {
+    let (limit, total) = (budgets.limit, budgets.total());
+    info!(%limit, %total, responses = %budgets.responses, read_pool = %budgets.read_pool.memory, "divided the memory");
+    if !budgets.fits() {
+        warn!(%limit, %total, "the store may run out of memory; lower the sizes in [engine] and [read-pool]");
     }
 }
