@@ -10,6 +10,7 @@
 mod admin;
 mod backup;
 mod breaks;
+mod commit;
 mod contention;
 pub mod deadlock;
 #[cfg(test)]
@@ -215,7 +216,10 @@ impl Txn {
             Command::Prewrite(prewrite) if prewrite.rejects_newer_records() && !prewrite.mutations.is_empty() => {
                 self.prewrite_optimistic(call, &command, prewrite).await?
             }
-            _ => self.submit(call.ctx.clone(), command.clone(), call.deadline).await?,
+            other => match self.submit(call.ctx.clone(), command.clone(), call.deadline).await {
+                Err(error) if matches!(other, Command::Commit(_)) => return Err(self.mask_inconclusive(error).into()),
+                outcome => outcome?,
+            },
         })
     }
 

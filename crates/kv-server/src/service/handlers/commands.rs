@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use base::Ts;
 use bytes::Bytes;
-use engine::kv;
 use net::tenants::Rights;
 use proto::kvrpcpb::*;
 use storage::ApiVersion;
@@ -64,11 +63,8 @@ impl Handler for CommitRequest {
 
     async fn handle(mut self, handlers: &Handlers, arrival: Arrival) -> Result<CommitResponse, Status> {
         let context = self.context.take();
-        let work = |call: Call| async move {
-            let command = wire::commit(&self, handlers.txn.keys(&call)?)?;
-            wire::committed(handlers.txn.run(&call, command).await.map_err(retry_unreadable)?)
-        };
-        handlers.run_on_leader(context, arrival, work).await
+        let command = |keys| wire::commit(&self, keys);
+        handlers.command(context, arrival, command, wire::committed).await
     }
 
     fn needs_region_error(&self) -> bool {
@@ -352,18 +348,6 @@ impl Handlers {
         };
         self.run_on_leader(context, arrival, work).await
     }
-}
-
-/// Makes the client retry a commit whose keys the store cannot read. Clients take a key error as proof that the transaction has
-/// failed, although an earlier attempt may have committed it.
-fn retry_unreadable(error: Error) -> Error {
-    let Error::Txn(cause @ (TxnError::Engine(_) | TxnError::Corrupt { .. })) = &error else {
-        return error;
-    };
-    tracing::error!(error = %base::log::chain(cause), "read the keys of a commit");
-    let reason = "the store cannot read the transaction's keys; see `ferrite ctl status` and the store's log";
-    let (proposed, source) = (false, kv::Error::Busy { reason });
-    TxnError::Region { proposed, source }.into()
 }
 
 /// Builds a response without a payload.
