@@ -39,6 +39,8 @@ type operation struct {
 	seen       string
 	written    string
 	begin, end time.Duration
+	// The prewrite attempts whose values a transactional get saw.
+	sources []string
 }
 
 func (o operation) String() string {
@@ -120,8 +122,11 @@ func (h *history) writes() map[outcome]int {
 // values. It also omits an unknown write whose value was never seen, which can be taken not to have happened. The other unknown
 // writes did happen, at any time after they began.
 func effective(operations []operation) (kept []porcupine.Operation) {
-	isSeen, replaced := map[string]bool{}, map[string]string{}
+	isSeen, isRejected, replaced := map[string]bool{}, map[string]bool{}, map[string]string{}
 	for _, o := range operations {
+		if o.action != get && o.outcome == rejected {
+			isRejected[o.written] = true
+		}
 		if o.action == swap && o.outcome == unknown {
 			replaced[o.written] = o.seen
 		}
@@ -133,6 +138,12 @@ func effective(operations []operation) (kept []porcupine.Operation) {
 		}
 	}
 	for _, o := range operations {
+		// A get that saw a rejected attempt is not explained by a later attempt of the same transaction.
+		for _, source := range o.sources {
+			if isRejected[source] {
+				o.seen = source
+			}
+		}
 		// The client ID only selects a row of the diagram.
 		entry := porcupine.Operation{ClientId: len(kept) % 8, Input: o, Call: int64(o.begin), Return: int64(o.end)}
 		if o.outcome == unknown {
@@ -148,7 +159,7 @@ func effective(operations []operation) (kept []porcupine.Operation) {
 // brokenPromise returns a rejected write whose value was seen.
 func brokenPromise(operations []operation) (operation, bool) {
 	for _, write := range operations {
-		saw := func(o operation) bool { return o.seen == write.written }
+		saw := func(o operation) bool { return o.seen == write.written || slices.Contains(o.sources, write.written) }
 		if write.outcome == rejected && slices.ContainsFunc(operations, saw) {
 			return write, true
 		}

@@ -46,6 +46,14 @@ func TestUnknownWritesApplyLateOrNever(t *testing.T) {
 	require.True(t, isLinearizable(wrote("a", unknown), swapped("a", "b", unknown), saw("b")))
 }
 
+func TestARetryDoesNotHideARejectedPrewrite(t *testing.T) {
+	from := func(attempt string) operation {
+		return operation{action: get, seen: "a", sources: []string{"second", attempt}}
+	}
+	require.True(t, isLinearizable(wrote("first", rejected), swapped("", "a", done), from("second")))
+	require.False(t, isLinearizable(wrote("first", rejected), swapped("", "a", done), from("first")))
+}
+
 func TestEveryRegionErrorIsAPromise(t *testing.T) {
 	require.Equal(t, rejected, outcomeOf(&errorpb.Error{Message: undeterminedText}, ""))
 	require.Equal(t, unknown, completed(wrote("a", done), nil, errors.New("no response")).outcome)

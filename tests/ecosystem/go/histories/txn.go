@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"math/rand/v2"
+	"strings"
 	"time"
 
 	tikverr "github.com/tikv/client-go/v2/error"
@@ -14,11 +15,12 @@ import (
 const lockWaitMillis = 1000
 
 // txnRegisters keeps each register in two keys, which a transaction reads and then writes together. Under snapshot isolation,
-// that is a compare-and-swap. The attempts of a commit are idempotent, so the history holds what client-go concludes from them.
+// that is a compare-and-swap. The history has one operation for each transaction, and one for each rejected prewrite attempt.
 type txnRegisters struct {
-	client  *txnkv.Client
-	history *history
-	prefix  string
+	client   *txnkv.Client
+	attempts *txnRecorder
+	history  *history
+	prefix   string
 }
 
 func connectTxn(o options, h *history) (workload, error) {
@@ -26,7 +28,10 @@ func connectTxn(o options, h *history) (workload, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &txnRegisters{client, h, o.prefix + "txn/"}, nil
+	prefix := o.prefix + "txn/"
+	attempts := &txnRecorder{Client: client.GetTiKVClient(), history: h, prefix: prefix, unanswered: map[uint64]int{}}
+	client.SetTiKVClient(attempts)
+	return &txnRegisters{client, attempts, h, prefix}, nil
 }
 
 // keys returns adjacent keys for half of the registers, which allows 1PC. Those of the others are on both sides of a split key.
@@ -58,7 +63,9 @@ func (t *txnRegisters) begin(register string) (*transaction.KVTxn, string, error
 		_ = txn.Rollback()
 		return nil, "", err
 	}
-	o.seen = combine(string(found[string(keys[0])].Value), string(found[string(keys[1])].Value))
+	first, firstSource, _ := strings.Cut(string(found[string(keys[0])].Value), attemptSeparator)
+	second, secondSource, _ := strings.Cut(string(found[string(keys[1])].Value), attemptSeparator)
+	o.seen, o.sources = combine(first, second), []string{firstSource, secondSource}
 	t.history.record(register, o)
 	return txn, o.seen, nil
 }
@@ -98,7 +105,8 @@ func (t *txnRegisters) step(register string, random *rand.Rand) {
 			return
 		}
 	}
-	if err := txn.Commit(ctx); tikverr.IsErrorUndetermined(err) {
+	// If every attempt was answered, the errors are promises, even those that a newer client-go reads as an unknown outcome.
+	if err := txn.Commit(ctx); tikverr.IsErrorUndetermined(err) && t.attempts.hasUnanswered(txn.StartTS()) {
 		o.outcome = unknown
 	} else if err != nil {
 		o.outcome = rejected
