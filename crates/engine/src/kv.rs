@@ -101,7 +101,7 @@ pub enum Error {
     /// The request was for another peer of the region.
     #[error("request for peer {wanted} reached peer {actual}")]
     MismatchPeer { wanted: u64, actual: u64 },
-    /// The request was dropped before it was proposed, or was lost in a leader change before it was known to be applied.
+    /// The request was dropped before it was proposed, or another leader's entry has replaced it. It never takes effect.
     #[error("request is stale: the leader or its term changed")]
     StaleCommand,
     /// A queue stayed full for too long.

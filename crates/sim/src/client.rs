@@ -165,6 +165,10 @@ impl Client {
         if running.op.is_write() && is_outcome_unknown(&error) {
             return self.end(Kind::Info, reason, out);
         }
+        // This write may have been proposed. A successful retry would hide from the checker that it took effect after all.
+        if running.op.is_write() && error == Error::StaleCommand {
+            return self.end(Kind::Fail, reason, out);
+        }
         let route = running.route.as_ref().expect("stores are asked for a region");
         let step = self.routes.on_region_error(route, error);
         self.retry(now, step, &reason, out);
@@ -254,8 +258,9 @@ fn action(op: &Op) -> RawAction {
 /// Whether the request may have taken effect, or may still do so.
 fn is_outcome_unknown(error: &Error) -> bool {
     match error {
-        Error::StaleCommand | Error::Deadline | Error::Shutdown => true,
-        Error::NotLeader { .. }
+        Error::Deadline | Error::Shutdown => true,
+        Error::StaleCommand
+        | Error::NotLeader { .. }
         | Error::RegionNotFound { .. }
         | Error::EpochNotMatch { .. }
         | Error::KeyNotInRegion { .. }
@@ -406,7 +411,7 @@ mod tests {
         assert_eq!(out.ended.map(|ended| ended.kind), Some(Kind::Info));
         let (_, request) = begin(&mut client, put());
         let out = answer(&mut client, &request, Err(Error::StaleCommand));
-        assert_eq!(out.ended.map(|ended| ended.kind), Some(Kind::Info));
+        assert_eq!(out.ended.map(|ended| ended.kind), Some(Kind::Fail));
         let (_, request) = begin(&mut client, put());
         let out = answer(&mut client, &request, Err(Error::Busy { reason: "test" }));
         assert!(out.ended.is_none(), "tried again");

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use raftstore::peer::Event;
 use raftstore::space::{DiskSpace, Space};
 use raftstore::store::repair::{Repair, Status};
+use raftstore::store::sweep::Sweep;
 
 use super::{Data, Out, Store};
 use crate::fail::FailPoints;
@@ -28,10 +29,11 @@ const SCRUB_BYTES: u64 = 48 << 10;
 /// The share of writes that wait for space and are ended by a crash.
 const CRASHES_WHILE_WAITING: f64 = 0.5;
 
-/// The search for corruption since the store started.
+/// The search for corruption and unowned data since the store started.
 #[derive(Default)]
 pub struct Integrity {
     repair: Repair,
+    sweep: Sweep,
     /// The scrub passes that have ended since a bit was flipped or corruption was seen.
     clean_passes: u32,
 }
@@ -59,6 +61,9 @@ pub fn wait_for_space(data: &Data, points: &Arc<FailPoints>, rng: Rng) -> Space 
 
 impl Store {
     pub(super) fn tick_engine(&mut self, now: MonoTime, out: &mut Out) {
+        let swept = self.integrity.sweep.check(&self.control);
+        let swept = swept.unwrap_or_else(|error| self.stop(&error));
+        self.counts.add_many("unowned_range_swept", swept);
         let Some(engine) = self.data.real_engine().cloned() else {
             return;
         };
