@@ -18,6 +18,8 @@ use crate::{Cf, Corruption, Result, Scrubbed, metrics};
 const STEP_PAUSE: Duration = Duration::from_secs(1);
 /// The shortest time between the starts of two passes. It keeps a small store from reading its files continuously.
 const PASS_INTERVAL_MIN: Duration = Duration::from_secs(30);
+/// The free space that the conversion of a file leaves. Its rewrite may use the space that writes need, but frees none.
+const CONVERSION_FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// The state of the current pass.
 #[derive(Default)]
@@ -60,8 +62,12 @@ impl Core {
         })
     }
 
+    /// Without free space, the file waits for a later pass. A snapshot can keep the original on disk after its rewrite.
     fn maybe_convert(&self, sst: &Sst) {
-        if self.files.binds_blocks() && !sst.identity().binds_blocks && !sst.is_outdated.swap(true, Ordering::Relaxed) {
+        let free_min = CONVERSION_FREE_BYTES_MIN + sst.bytes;
+        let has_space = || self.unreserved_bytes().is_ok_and(|free| free >= free_min);
+        let is_due = self.files.binds_blocks() && !sst.identity().binds_blocks && has_space();
+        if is_due && !sst.is_outdated.swap(true, Ordering::Relaxed) {
             self.request_compaction(&mut self.levels.lock());
         }
     }

@@ -150,7 +150,8 @@ fn a_block_from_another_offset_or_file_is_corrupt() {
 #[test]
 fn the_format_waits_for_the_level_and_the_scrub_converts_old_files() {
     let (dir, old) = filled(LEVELS[0], KEYS, 1);
-    let (dir, engine) = (dir.path(), open(dir.path()));
+    let (dir, disk) = (dir.path(), Disk::new(dir.path()));
+    let engine = open_on(&disk, dir);
     let convert = || {
         scrub(&engine);
         engine.tick().unwrap();
@@ -158,6 +159,9 @@ fn the_format_waits_for_the_level_and_the_scrub_converts_old_files() {
     };
     assert_eq!(convert(), ("ferrite engine 2".to_owned(), vec![old.clone()]));
     engine.set_cluster_level(LEVELS[1]);
+    disk.inject_free_bytes(Some(64 << 20));
+    assert_eq!(convert().1, std::slice::from_ref(&old), "the disk is almost full");
+    disk.inject_free_bytes(Some(1 << 30));
     let converted = convert();
     assert_eq!((&*converted.0, old.exists()), ("ferrite engine 5", false));
     assert_eq!(convert(), converted);
