@@ -52,6 +52,8 @@ pub struct Parts {
     pub free_space: Box<dyn Fn() -> std::io::Result<ByteSize> + Send + Sync>,
     pub disk_reserve: ByteSize,
     pub entry_max: ByteSize,
+    /// The limit on the downloaded files that are kept for reuse.
+    pub download_cache: ByteSize,
 }
 
 /// Serves `ferrite ctl` and BR. Cheap to clone.
@@ -82,7 +84,7 @@ impl BackupService {
             pacer: Arc::default(),
             default_rate: Arc::new(parts.config.rate_limit.0.into()),
             speed_limit: Arc::default(),
-            downloads: Arc::default(),
+            downloads: Arc::new(downloads::Downloads::new(parts.download_cache)),
             clients: Arc::default(),
             parts: Arc::new(parts),
         }
