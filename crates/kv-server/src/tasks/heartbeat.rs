@@ -60,6 +60,8 @@ pub struct StoreHeartbeat {
     pub dir: PathBuf,
     /// `server.capacity`.
     pub capacity: ByteSize,
+    /// `server.disk-reserve`.
+    pub reserve: ByteSize,
     pub started: WallTime,
     pub marks: Marks,
 }
@@ -136,6 +138,7 @@ impl StoreHeartbeat {
             is_busy: is_stopping || self.raft.disk_space() != DiskSpace::Enough,
             is_stopping,
             ferrite_log_mark: Some(self.marks.latest()),
+            ferrite_reserve: self.reserve.0,
             slow_score: match self.raft.disk_health().worst().state {
                 DiskState::Healthy => SCORE_HEALTHY,
                 DiskState::Slow => SCORE_SLOW,

@@ -52,7 +52,8 @@ impl SpaceMarks {
     }
 }
 
-/// A store's disk space, as of its last heartbeat.
+/// A store's disk space without its reserve, as of its last heartbeat. Every mark therefore lies above the reserve, whatever its
+/// size, and balancing cannot make a store almost full.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskSpace {
     /// Zero if the store did not report it.
@@ -64,9 +65,11 @@ pub struct DiskSpace {
 
 impl DiskSpace {
     pub fn of(beat: &StoreHeartbeat) -> DiskSpace {
+        let (capacity, reserve) = (beat.stats.capacity, beat.stats.ferrite_reserve);
         DiskSpace {
-            capacity: beat.stats.capacity,
-            available: beat.stats.available,
+            // A reserve that takes the whole disk must not look like a missing report.
+            capacity: capacity.saturating_sub(reserve).max(capacity.min(1)),
+            available: beat.stats.available.saturating_sub(reserve),
             held: beat.held(),
         }
     }

@@ -48,6 +48,7 @@ impl Tasks {
             raft: replication.raft.clone(),
             dir: base.disk.dir.clone(),
             capacity: base.config.server.capacity,
+            reserve: base.config.server.disk_reserve,
             started: WallTime::now(),
             marks: base.registration.marks.clone(),
         };

@@ -251,6 +251,26 @@ fn removed_regions_count_as_freed_before_compaction() {
     assert_eq!(beat_and_move(134), 132, "it is short again");
 }
 
+/// The store would otherwise become almost full, give up its peers, and get them back without end.
+#[test]
+fn balancing_leaves_a_large_reserve_free() {
+    for (reserve_gib, expected) in [(0_u64, 76), (5, 38), (20, 0)] {
+        let mut world = World::new(200, "", "1:0/0 2:0/0 3:0/0 4:0/0").with_disks([1000, 1000, 1000, 10]);
+        let stats = StoreStats {
+            store_id: 4,
+            capacity: 10 << 30,
+            available: 10 << 30,
+            ferrite_reserve: reserve_gib << 30,
+            ..StoreStats::default()
+        };
+        let mut heartbeats = StoreHeartbeats::default();
+        heartbeats.put(MonoTime(1), WallTime(1), stats, StoreLoad::default(), 0);
+        world.stores[3].space = heartbeats.last(StoreId(4)).map(DiskSpace::of);
+        // The regions fill three quarters of the space outside the reserve.
+        assert_eq!(world.grow(100).1, expected, "{reserve_gib} GiB");
+    }
+}
+
 #[test]
 fn nearly_full_equal_disks_are_balanced() {
     let mut world = World::new(110, "", "1:0/0 2:0/0 3:0/0 4:0/0").with_disks([10; 4]);
