@@ -34,8 +34,8 @@ impl Peer {
         self.wake(now, fx);
         self.stay_awake();
         self.turn.is_granted = true;
-        // A learner cannot campaign, so it wakes a hibernated leader with a query.
-        if !self.is_leader() && !self.node.raft.promotable() {
+        // A learner or a quarantined peer cannot campaign, so it wakes a hibernated leader with a query.
+        if !self.is_leader() && (!self.node.raft.promotable() || self.is_quarantined()) {
             fx.send.extend(self.other_peers().map(|peer| self.membership_query_to(*peer)));
         }
     }

@@ -29,6 +29,13 @@ fn a_quarantined_peer_neither_votes_nor_acknowledges_nor_campaigns() {
 }
 
 #[test]
+fn a_quarantined_peer_uses_its_turn_to_ask_for_its_removal() {
+    let fx = quarantined(&[1, 2, 3]).step(START, [Event::Turn]);
+    assert_eq!(fx.send.len(), 2);
+    assert!(fx.send.iter().all(|query| query.asks_membership && query.reject));
+}
+
+#[test]
 fn a_leader_removes_a_quarantined_peer_once() {
     let mut leader = lead_three_of_seed(1);
     let [first, _, third] = region(&[1, 2, 3]).peers[..] else {
