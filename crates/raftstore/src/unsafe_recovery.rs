@@ -25,7 +25,7 @@ use proto::ferrite_raft::{Cause, RaftState, RegionState, region_state};
 use proto::metapb::{Region, RegionEpoch};
 use raft::eraftpb::Entry;
 
-pub use self::plan::{Choice, Plan, PlanError, Quarantines, Step, lost_voters, plan, plan_with_quarantines};
+pub use self::plan::{Choice, Plan, PlanError, Quarantines, Step, lost_voters, plan};
 use crate::apply::{Applier, ApplyTask, Committed, Outcome, Wait};
 use crate::command::membership::{changes_conf, removes};
 use crate::config::Config;

@@ -11,7 +11,7 @@ use net::random_id;
 use proto::metapb::{Peer, Region};
 use raftstore::offline::Facts;
 use raftstore::region;
-use raftstore::unsafe_recovery::{Choice, Plan, Quarantines, Step, UnsafeRecovery, UnsafeRecoveryError, plan_with_quarantines};
+use raftstore::unsafe_recovery::{Choice, Plan, Quarantines, Step, UnsafeRecovery, UnsafeRecoveryError, plan};
 use serde_json::json;
 
 use super::report::{Report, reported};
@@ -75,7 +75,7 @@ impl Loss {
 
     /// Makes a plan from the reports of the surviving stores.
     pub fn plan(&self, left: &[(StoreId, Vec<Facts>)], quarantines: &Quarantines) -> anyhow::Result<Plan> {
-        let mut plan = plan_with_quarantines(left, &self.stores(), quarantines, self.give_up_merges)?;
+        let mut plan = plan(left, &self.stores(), quarantines, self.give_up_merges)?;
         plan.steps.retain(|step| !self.leave_out.contains(&step.best.region.id));
         Ok(plan)
     }

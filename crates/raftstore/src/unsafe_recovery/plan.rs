@@ -75,12 +75,9 @@ pub struct Plan {
 
 /// Plans the recovery from the permanent loss of the stores in `lost`. `stores` holds the state of the surviving stores. If
 /// `gives_up_merges` is set, prepared merges are rolled back even if the state of their targets is unknown.
-pub fn plan(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>, gives_up_merges: bool) -> Result<Plan, PlanError> {
-    plan_with_quarantines(stores, lost, &Quarantines::new(), gives_up_merges)
-}
-
-/// As [`plan`]. A quarantined peer counts as a lost voter, but its region can still continue from it.
-pub fn plan_with_quarantines(
+///
+/// A quarantined peer counts as a lost voter, but its region can still continue from it.
+pub fn plan(
     stores: &[(StoreId, Vec<Facts>)],
     lost: &BTreeSet<StoreId>,
     quarantines: &Quarantines,

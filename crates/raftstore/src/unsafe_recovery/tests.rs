@@ -406,7 +406,8 @@ fn removed_replica_is_ignored_before_it_is_destroyed() {
     let disk = Disk::default().with(&range(1, "", "m"), log);
     let all = disk.facts();
     assert!(all[0].is_removed());
-    let plan = plan(&[(StoreId(1), all.clone())], &[StoreId(2), StoreId(3)].into(), false).expect("the store lists are valid");
+    let lost = [StoreId(2), StoreId(3)].into();
+    let plan = plan(&[(StoreId(1), all.clone())], &lost, &Quarantines::new(), false).expect("the store lists are valid");
     assert_eq!((plan.steps, plan.holes), (vec![], vec![(Bytes::new(), Bytes::new())]));
 
     let empty = Region {

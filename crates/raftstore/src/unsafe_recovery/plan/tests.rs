@@ -54,7 +54,7 @@ fn planned(all: Vec<Facts>, given: &[u64], lost: &[u64]) -> Plan {
     let of = |store: u64| all.iter().filter(|facts| facts.store.0 == store).cloned().collect();
     let stores: Vec<_> = given.iter().map(|&store| (StoreId(store), of(store))).collect();
     let lost = lost.iter().copied().map(StoreId).collect();
-    plan(&stores, &lost, false).expect("a plan")
+    plan(&stores, &lost, &Quarantines::new(), false).expect("a plan")
 }
 
 fn choices(plan: &Plan) -> Vec<(u64, Choice)> {
@@ -70,7 +70,7 @@ fn quarantined_peers_count_as_lost_voters_but_can_have_the_best_log() {
     let stores = [replica(1, 8), replica(2, 9), replica(3, 7)];
     let planned = |first_trusted: [u64; 2]| {
         let quarantines = (1..).map(StoreId).zip(first_trusted.map(Quarantine)).collect();
-        choices(&plan_with_quarantines(&stores, &BTreeSet::new(), &quarantines, false).unwrap())
+        choices(&plan(&stores, &BTreeSet::new(), &quarantines, false).unwrap())
     };
     assert_eq!(planned([50, 50]), [(1, only_voter(2, 2))]);
     assert_eq!(planned([50, 5]), [], "the second store's peer is newer than its quarantine");
@@ -155,10 +155,13 @@ fn all_surviving_stores_must_be_given() {
     );
     let lost: BTreeSet<_> = [StoreId(1)].into();
     assert_eq!(
-        super::plan(&[(StoreId(1), Vec::new())], &lost, false),
+        super::plan(&[(StoreId(1), Vec::new())], &lost, &Quarantines::new(), false),
         Err(PlanError::LostIsHere(StoreId(1)))
     );
-    assert_eq!(super::plan(&[], &BTreeSet::new(), false), Err(PlanError::NothingLost));
+    assert_eq!(
+        super::plan(&[], &BTreeSet::new(), &Quarantines::new(), false),
+        Err(PlanError::NothingLost)
+    );
 }
 
 #[test]
