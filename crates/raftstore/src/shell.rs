@@ -328,7 +328,10 @@ impl RaftStore {
         for message in messages {
             if self.shared.is_for_peer(&message) {
                 self.shared.deliver(RegionId(message.region_id), message);
-            } else if message.is_beat {
+                continue;
+            }
+            self.shared.maybe_note_quarantined(&message);
+            if message.is_beat {
                 self.shared
                     .with_liveness(|liveness| liveness.on_message(&message, MonoTime::now()));
             } else if crate::message::is_snapshot(&message) || self.shared.is_first_vote(&message) {
@@ -596,7 +599,7 @@ impl Shared {
 
     /// Sends a request to a region, or fails it if the mailbox is full or gone.
     fn send_request(&self, region: RegionId, event: Event) {
-        if self.is_isolated_by_stall() {
+        if self.is_isolated_by_stall(region) {
             return answer_error(event, KvError::NotLeader { region, leader: None });
         }
         match self.peers.try_send(region, event) {

@@ -144,9 +144,12 @@ impl Peer {
     }
 
     pub(super) fn on_snapshot_sent(&mut self, to: PeerId, ok: bool, fx: &mut Effects) {
-        self.snapshots.offers.remove(&to.0);
-        let to_store = self.store_of(to.0);
-        fx.transitions.push(Transition::SnapshotSent { to_store, ok });
+        // Most offers are rejected, for as long as the follower lacks space.
+        let is_offer = self.snapshots.offers.remove(&to.0).is_some();
+        if ok || !is_offer {
+            let to_store = self.store_of(to.0);
+            fx.transitions.push(Transition::SnapshotSent { to_store, ok });
+        }
         let status = if ok {
             raft::SnapshotStatus::Finish
         } else {

@@ -140,6 +140,17 @@ impl Shared {
             .describe_snapshot(message, |region| size::stored_bytes(&*self.engine, region));
     }
 
+    /// Notes the sender of a request to be removed, if it is a member of a region on this store.
+    pub(super) fn maybe_note_quarantined(&self, message: &RaftMessage) {
+        let Some(from) = message.from.filter(|_| message.asks_membership && message.reject) else {
+            return;
+        };
+        let (region, peer) = (self.replica(RegionId(message.region_id)), PeerId(from.id));
+        if region.is_some_and(|region| crate::region::peer_of(&region, peer).is_some()) {
+            self.liveness.lock().note_quarantined(peer);
+        }
+    }
+
     /// Whether this store follows a region that commits without it.
     fn is_left_behind(&self, region: RegionId) -> bool {
         if self.disk_space() == DiskSpace::Enough || self.led(region).is_some() {
@@ -150,7 +161,7 @@ impl Shared {
     }
 
     /// The region as this store's replica knows it, unless that has no data yet.
-    fn replica(&self, region: RegionId) -> Option<Region> {
+    pub(super) fn replica(&self, region: RegionId) -> Option<Region> {
         self.registry.held(region)?.1
     }
 

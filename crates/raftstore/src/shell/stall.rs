@@ -8,6 +8,8 @@ mod probe;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use base::RegionId;
+use proto::metapb::{Peer, PeerRole};
 use tracing::{info, warn};
 
 use self::probe::Probe;
@@ -58,10 +60,15 @@ impl Stall {
 }
 
 impl Shared {
-    /// Whether requests must be sent to other stores, which are electing new leaders. A Raft thread may hang with the disk, and
-    /// could then not even reject them. A store that is alone, or only waits for space, still serves what it can.
-    pub(super) fn is_isolated_by_stall(&self) -> bool {
-        self.stall.is_stalled() && self.disk_space() == DiskSpace::Enough && self.liveness.lock().neighbours() > 0
+    /// Whether a region's requests must be sent to other stores, which are electing a new leader. A Raft thread may hang with the
+    /// disk, and could then not even reject them. A sole voter, or a store that only waits for space, still serves what it can.
+    pub(super) fn is_isolated_by_stall(&self, region: RegionId) -> bool {
+        let is_other_voter = |peer: &Peer| peer.store_id != self.store_id.0 && peer.role() != PeerRole::Learner;
+        self.stall.is_stalled()
+            && self.disk_space() == DiskSpace::Enough
+            && self
+                .replica(region)
+                .is_some_and(|region| region.peers.iter().any(is_other_voter))
     }
 }
 

@@ -54,6 +54,8 @@ pub struct StoreLiveness {
     full: BTreeMap<StoreId, DiskSpace>,
     /// The stores whose disks are hung, including this one.
     hung: BTreeSet<StoreId>,
+    /// The quarantined peers of this store's regions, each with the tick at which it is forgotten.
+    quarantined: BTreeMap<PeerId, u64>,
     offers: disks::Offers,
     /// The bytes per second that this store's leaders may write to each store that has a limit, including this one.
     write_limits: BTreeMap<StoreId, u64>,
@@ -75,6 +77,7 @@ impl StoreLiveness {
             returned: Vec::new(),
             full: BTreeMap::new(),
             hung: BTreeSet::new(),
+            quarantined: BTreeMap::new(),
             offers: disks::Offers::default(),
             write_limits: BTreeMap::new(),
             announced_limit: None,
@@ -175,6 +178,7 @@ impl StoreLiveness {
                 .extend(self.unreachable.extract_if(.., |store| !neighbours.contains(store)));
             self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
             self.hung.retain(|store| *store == self.me || neighbours.contains(store));
+            self.quarantined.retain(|_, expiry_tick| *expiry_tick > self.ticks);
             self.write_limits
                 .retain(|store, _| *store == self.me || neighbours.contains(store));
             for store in neighbours.into_iter().filter(|store| *store != self.me) {

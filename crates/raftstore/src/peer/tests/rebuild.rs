@@ -132,6 +132,16 @@ fn replication_resumes_if_the_snapshot_waits_for_the_followers_acknowledgement()
 }
 
 #[test]
+fn a_rejected_offer_of_a_snapshot_is_not_logged_as_a_failure() {
+    let (mut peer, to) = (lead_three_of_seed(1), base::PeerId(3));
+    run(&mut peer, Event::OfferSnapshot { to });
+    for expected in [0, 1] {
+        let fx = peer.step(START, [Event::SnapshotSent { to, ok: false }]);
+        assert_eq!(fx.transitions.len(), expected);
+    }
+}
+
+#[test]
 fn the_last_good_replica_is_not_removed() {
     for (removed, is_rejected) in [(1, true), (2, false)] {
         let mut peer = leader_with_two_followers();

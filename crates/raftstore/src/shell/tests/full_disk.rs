@@ -1,4 +1,4 @@
-//! Regions with replicas on almost full disks.
+//! Regions with replicas on full or hung disks.
 
 use super::*;
 use crate::space::DiskSpace;
@@ -118,6 +118,23 @@ fn a_leader_with_a_full_or_hung_disk_is_replaced_and_does_not_get_the_leadership
     }
 }
 
+/// No other store could lead the region, although this one shares a region with another.
+#[test]
+fn a_sole_voter_completes_a_write_that_arrives_during_a_stall() {
+    let cluster = Cluster::new(2, 1);
+    cluster.must_change(RegionId(2), vec![one(ConfKind::AddLearner, 2, 2)]);
+    let (store, ctx, _) = roles(&cluster);
+    let (reply, replied) = crossbeam_channel::bounded(1);
+    cluster.net.slow.store(slow::BLOCK_WRITES + 1, Ordering::Relaxed);
+    let deadline = MonoTime::now() + Duration::from_secs(60);
+    store.write(&ctx, vec![delete(Cf::Default)], deadline, Box::new(drop));
+    must("a stall", || store.shared.stall.is_stalled().then_some(()));
+    let reply = Box::new(move |result| drop(reply.send(result)));
+    store.write(&ctx, vec![put(Cf::Default)], deadline, reply);
+    cluster.net.slow.store(0, Ordering::Relaxed);
+    assert_eq!(replied.recv_timeout(Duration::from_secs(30)), Ok(Ok(())));
+}
+
 #[test]
 fn an_almost_full_follower_drops_deleted_data_even_after_it_has_missed_a_put() {
     for misses_put in [false, true] {
@@ -153,6 +170,34 @@ fn an_almost_full_follower_catches_up_by_snapshot_when_the_majority_needs_it() {
     });
     *cluster.net.cut.write() = Some(leader.store_id().0);
     assert_eq!(cluster.must_get("b").as_deref(), Some("1"));
+}
+
+#[test]
+fn a_quarantined_peer_is_removed_with_the_help_of_an_almost_full_follower() {
+    let cluster = Cluster::new(3, 3);
+    let (leader, _, followers) = roles(&cluster);
+    fill(&leader, &followers[0], DiskSpace::AlmostFull);
+    cluster.must_put("b", "1");
+    let [from, to] = [&followers[1], &leader].map(|store| one(ConfKind::Remove, 1, store.store_id().0).peer);
+    // Like a rolled-back store, it sends heartbeats and asks for its removal, but acknowledges nothing.
+    *cluster.net.cut.write() = Some(followers[1].store_id().0);
+    let beat = RaftMessage {
+        from,
+        to,
+        is_beat: true,
+        ..RaftMessage::default()
+    };
+    let request = RaftMessage {
+        region_id: 1,
+        is_beat: false,
+        asks_membership: true,
+        reject: true,
+        ..beat.clone()
+    };
+    must("the removal", || {
+        leader.on_messages(vec![beat.clone(), request.clone()]);
+        leader.led(RegionId(1)).filter(|region| region.peers.len() == 2)
+    });
 }
 
 #[test]

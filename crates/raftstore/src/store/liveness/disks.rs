@@ -28,7 +28,7 @@ use engine::Cf;
 use engine::kv::{Context, Error, Modify};
 use prost::Message;
 use proto::ferrite_raft::{Command, Entry};
-use proto::metapb::{PeerRole, Region};
+use proto::metapb::{Peer, PeerRole, Region};
 use raft::eraftpb::EntryType;
 
 use super::StoreLiveness;
@@ -38,6 +38,8 @@ use crate::space::{DiskSpace, Reserve};
 
 /// The minimum number of ticks between two offers to one follower. A store makes at most one offer per tick.
 const OFFER_TICKS: u64 = 30;
+/// The ticks for which a peer counts as quarantined after its last request to be removed.
+const QUARANTINE_TICKS: u64 = 100;
 
 /// The almost full followers that lack entries, each with its region and store. There is at most one element per follower.
 #[derive(Default)]
@@ -112,11 +114,17 @@ impl StoreLiveness {
             return;
         };
         let receiver = StoreId(to.store_id);
-        let is_optional = to.role() == PeerRole::Learner
-            || self.has_majority(region, |store| store != receiver && self.space(store) == DiskSpace::Enough);
-        let needs_size = is_optional && self.space(receiver) == DiskSpace::AlmostFull;
+        let is_needed = to.role() != PeerRole::Learner
+            && !self.has_majority(region, |store| store != receiver && self.space(store) == DiskSpace::Enough);
+        let needs_size = !is_needed && self.space(receiver) == DiskSpace::AlmostFull;
         message.region_bytes = if needs_size { stored_bytes(region).max(1) } else { 0 };
-        message.is_optional = is_optional;
+        message.is_needed = is_needed;
+    }
+
+    /// Notes that a peer has asked to be removed because it is [quarantined](crate::region::quarantine). It acknowledges nothing,
+    /// so even its removal may need a follower that lacks space.
+    pub fn note_quarantined(&mut self, peer: PeerId) {
+        self.quarantined.insert(peer, self.ticks + QUARANTINE_TICKS);
     }
 
     /// Whether this store has a reason to give up its leaderships.
@@ -128,7 +136,7 @@ impl StoreLiveness {
     pub fn successor(&self, region: &Region, attempt: u64) -> Option<PeerId> {
         let voters = region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
         let mut candidates: Vec<_> = voters
-            .filter(|peer| !self.is_unreachable(StoreId(peer.store_id)))
+            .filter(|peer| self.takes_part(peer))
             .map(|peer| (self.rank(StoreId(peer.store_id)), PeerId(peer.id)))
             .collect();
         let best = candidates.iter().map(|(rank, _)| *rank).min()?;
@@ -150,17 +158,23 @@ impl StoreLiveness {
         }
     }
 
+    /// Whether a peer can answer its leader.
+    fn takes_part(&self, peer: &Peer) -> bool {
+        !self.is_unreachable(StoreId(peer.store_id)) && !self.quarantined.contains_key(&PeerId(peer.id))
+    }
+
     /// Lower is better.
     fn rank(&self, store: StoreId) -> (bool, DiskSpace) {
         (self.is_hung(store), self.space(store))
     }
 
     /// Whether the voters on the stores that `counts` accepts form a majority, in both halves of a joint configuration.
-    /// Stores that are unreachable or hung never count.
+    /// Voters that are unreachable, quarantined or on a hung disk never count.
     fn has_majority(&self, region: &Region, counts: impl Fn(StoreId) -> bool) -> bool {
         let is_counted = |id: &&u64| {
-            let store = crate::region::peer_of(region, PeerId(**id)).map(|peer| StoreId(peer.store_id));
-            store.is_some_and(|store| counts(store) && !self.is_unreachable(store) && !self.is_hung(store))
+            let peer = crate::region::peer_of(region, PeerId(**id)).filter(|peer| self.takes_part(peer));
+            let store = peer.map(|peer| StoreId(peer.store_id));
+            store.is_some_and(|store| counts(store) && !self.is_hung(store))
         };
         let conf = crate::region::conf_state(region);
         [&conf.voters, &conf.voters_outgoing]
@@ -176,7 +190,7 @@ pub fn admit_snapshot(space: DiskSpace, message: &RaftMessage, replaced_bytes: i
     let frees_space = || message.region_bytes > 0 && message.region_bytes < replaced_bytes() / 4 * 3;
     match space {
         DiskSpace::Full => None,
-        _ if !message.is_optional || frees_space() => Some(Reserve::Use),
+        _ if message.is_needed || frees_space() => Some(Reserve::Use),
         DiskSpace::AlmostFull => None,
         DiskSpace::Enough => Some(Reserve::Keep),
     }

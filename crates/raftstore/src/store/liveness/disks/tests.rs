@@ -2,14 +2,15 @@
 
 use base::MonoTime;
 use proto::ferrite_raft::{Ingest, SnapshotMeta};
-use proto::metapb::{Peer, RegionEpoch};
+use proto::metapb::RegionEpoch;
 use raft::eraftpb::MessageType;
 
 use super::*;
 use crate::command;
 use crate::config::Config;
 
-/// Store 1's view of the stores, one letter each: `h` healthy, `a` almost full, `f` full, `s` hung, `u` unreachable.
+/// Store 1's view of the stores, one letter each: `h` healthy, `a` almost full, `f` full, `s` hung, `u` unreachable,
+/// `q` quarantined.
 fn view(disks: &str) -> StoreLiveness {
     let mut liveness = StoreLiveness::new(StoreId(1), &Config::default());
     for (disk, store) in disks.chars().zip((1..).map(StoreId)) {
@@ -18,6 +19,7 @@ fn view(disks: &str) -> StoreLiveness {
             'a' => liveness.note_space(store, DiskSpace::AlmostFull),
             'f' => liveness.note_space(store, DiskSpace::Full),
             'u' => assert!(liveness.unreachable.insert(store)),
+            'q' => liveness.note_quarantined(PeerId(store.0)),
             _ => {}
         }
     }
@@ -72,6 +74,7 @@ fn leaderships_move_only_to_the_best_reachable_voter_that_is_better() {
         ("shh", [Some(2), Some(3)]),
         ("ash", [Some(3), Some(3)]),
         ("sua", [Some(3), Some(3)]),
+        ("aqh", [Some(3), Some(3)]),
         ("faf", [Some(2), Some(2)]),
     ] {
         let successors = [0, 1].map(|attempt| view(disks).successor(&region(), attempt).map(|peer| peer.0));
@@ -105,6 +108,7 @@ fn a_follower_gets_data_only_if_it_is_needed_and_deletes_unless_it_is_full() {
         ("hhf", [true; 4]),
         ("hsa", [false; 4]),
         ("hua", [false; 4]),
+        ("hqa", [false; 4]),
         ("aaa", [false; 4]),
     ] {
         let withheld = appends.each_ref().map(|append| view(disks).withholds(&region(), append));
@@ -124,6 +128,23 @@ fn a_follower_that_misses_entries_gets_one_offer_per_round() {
 }
 
 #[test]
+fn a_peer_that_no_longer_asks_for_its_removal_counts_again() {
+    let mut liveness = view("hqa");
+    for _ in 0..2 * QUARANTINE_TICKS {
+        liveness.on_tick(MonoTime(1), || (1..=3).map(StoreId).collect());
+    }
+    assert!(liveness.withholds(&region(), &put()));
+}
+
+/// Release 0.3.0 sets neither field.
+#[test]
+fn a_snapshot_without_a_description_keeps_the_reserve() {
+    let admit = |space| admit_snapshot(space, &RaftMessage::default(), || 100);
+    assert_eq!(admit(DiskSpace::Enough), Some(Reserve::Keep));
+    assert_eq!(admit(DiskSpace::AlmostFull), None);
+}
+
+#[test]
 fn a_snapshot_uses_the_reserve_only_if_it_frees_space_or_restores_a_majority() {
     for (disks, sent_bytes, expected) in [
         ("hhh", 100, Some(Reserve::Keep)),
@@ -131,6 +152,7 @@ fn a_snapshot_uses_the_reserve_only_if_it_frees_space_or_restores_a_majority() {
         ("hha", 50, Some(Reserve::Use)),
         ("hha", 0, Some(Reserve::Use)),
         ("hua", 200, Some(Reserve::Use)),
+        ("hqa", 200, Some(Reserve::Use)),
         ("huh", 200, Some(Reserve::Use)),
         ("aaa", 200, Some(Reserve::Use)),
         ("huf", 0, None),
