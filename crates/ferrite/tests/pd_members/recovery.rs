@@ -3,6 +3,12 @@
 use std::path::Path;
 use std::process::Command;
 
+use base::StoreId;
+use proto::ferrite_rescue::LedgerRequest;
+use proto::ferrite_rescue::rescue_client::RescueClient;
+use raftstore::log::ledger::Ledger;
+use tokio::runtime::Runtime;
+
 use crate::common::{Cluster, Node, Part};
 use crate::tikv_commands::{eventually, must_ctl};
 
@@ -43,6 +49,15 @@ fn roll_back(dir: &Path) {
 fn restart(node: &mut Node) {
     node.start();
     node.must_be_ready();
+}
+
+async fn read_ledger(cluster_id: u64, node: &Node) -> Ledger {
+    let request = LedgerRequest {
+        cluster_id,
+        store_id: node.store_id(),
+    };
+    let mut rescue = RescueClient::connect(format!("http://{}", node.addr)).await.unwrap();
+    Ledger(rescue.read_ledger(request).await.unwrap().into_inner())
 }
 
 fn must_be_whole(cluster: &Cluster) {
@@ -137,6 +152,45 @@ fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
     cluster.must_be_replicated();
     eventually(&cluster, "the new replica is complete", || are_equal().then_some(()));
     assert_eq!(must_ctl(&cluster, "get k"), "newer\n");
+}
+
+/// The store is killed in the run from which the copy was taken, so only its regular marks show the rollback.
+#[test]
+fn another_store_notices_the_copy_of_a_running_store() {
+    let (mut cluster, runtime) = (
+        Cluster::start(&[Part::Pd, Part::Store, Part::Store], &[]),
+        Runtime::new().unwrap(),
+    );
+    let cluster_id = runtime.block_on(async { crate::connect(&cluster).await.pd().cluster_id() });
+    let ledger = |node: &Node| runtime.block_on(read_ledger(cluster_id, node));
+    let (id, dir) = (
+        StoreId(cluster.nodes[2].store_id()),
+        cluster.nodes[2].data_dir().join("store"),
+    );
+    cluster.nodes[2].pause();
+    take_snapshot(&dir);
+    cluster.nodes[2].resume();
+    // The copy can have a mark whose sync had not returned yet.
+    let count_max = ledger(&cluster.nodes[2]).latest().count + 1;
+    eventually(&cluster, "the other store has a later record", || {
+        ledger(&cluster.nodes[1]).record_of(id).filter(|mark| mark.count > count_max)
+    });
+    cluster.nodes[2].kill();
+    roll_back(&dir);
+
+    cluster.nodes[1].pause();
+    restart(&mut cluster.nodes[2]);
+    // On a slow machine, a heartbeat has given PD a later record too.
+    let has_noticed = |node: &Node| ledger(node).0.first_run > 0;
+    let pd_has_noticed = has_noticed(&cluster.nodes[2]);
+    cluster.nodes[1].resume();
+    if !pd_has_noticed {
+        let store = &mut cluster.nodes[2];
+        assert_eq!(store.must_exit().code(), Some(2));
+        assert!(store.log().contains("this store has lost Raft entries"), "{}", store.log());
+        restart(store);
+        assert!(has_noticed(store));
+    }
 }
 
 #[test]

@@ -140,3 +140,26 @@ fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
         assert_eq!(must_ctl(&original, "get k"), "before\n");
     }
 }
+
+/// The original does not respond while the copy starts, so the copy is admitted as a moved store.
+#[test]
+fn a_running_store_stops_once_its_copy_has_replaced_it() {
+    let parts = [Part::Pd, Part::Store];
+    let mut original = Cluster::start(&parts, &[]);
+    must_ctl(&original, "put k before");
+    original.nodes.iter().for_each(Node::pause);
+    let mut copy = copy_of(&original, &parts);
+    original.nodes[0].resume();
+    let (join, store) = (original.endpoints().join(","), &mut copy.nodes[1]);
+    let flags = format!("server --join {join} --addr {} --status-addr {}", store.addr, store.status);
+    store.set_command(env!("CARGO_BIN_EXE_ferrite"), &flags);
+    store.start();
+    store.must_be_ready();
+
+    let replaced = &mut original.nodes[1];
+    replaced.resume();
+    assert_eq!(replaced.must_exit().code(), Some(2));
+    let log = replaced.log();
+    assert!(log.contains("a copy of this store has started"), "{log}");
+    assert_eq!(must_ctl(&original, "get k"), "before\n");
+}
