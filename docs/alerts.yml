@@ -157,7 +157,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Requests to {{ $labels.instance }} are slow or rejected as busy"
+          summary: "Requests to {{ $labels.instance }} are slow or need retries"
       - alert: FerriteCorruptReplicas
         expr: ferrite_health_condition{code="corrupt_replicas", severity="warning"} == 1
         for: 1m

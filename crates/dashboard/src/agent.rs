@@ -170,8 +170,8 @@ pub struct Agent {
     crashes_ms: Mutex<Vec<u64>>,
     /// A playground has several.
     stores: Mutex<Vec<LocalStore>>,
-    /// With its address.
-    member: Mutex<Option<(String, pd::Handle)>>,
+    /// By address. A playground can have several.
+    members: Mutex<BTreeMap<String, pd::Handle>>,
     requests: Mutex<Requests>,
     encryption: Mutex<BTreeMap<String, ReadEncryption>>,
 }
@@ -189,7 +189,7 @@ impl Agent {
             readiness,
             crashes_ms: Mutex::default(),
             stores: Mutex::default(),
-            member: Mutex::default(),
+            members: Mutex::default(),
             requests: Mutex::default(),
             encryption: Mutex::default(),
         });
@@ -211,8 +211,8 @@ impl Agent {
         self.stores.lock().push(store);
     }
 
-    pub fn set_member(&self, address: &str, pd: pd::Handle) {
-        *self.member.lock() = Some((address.to_owned(), pd));
+    pub fn add_member(&self, address: &str, pd: pd::Handle) {
+        self.members.lock().insert(address.to_owned(), pd);
     }
 
     /// Registers the source of the keys of the store or PD member at `address`.
@@ -258,7 +258,8 @@ impl Agent {
 
     fn state(&self, gauges: &Gauges) -> NodeState {
         let crashes_ms = self.crashes_ms.lock().clone();
-        let (process, writes) = (self.report.lock().process, self.write_states());
+        let process = self.report.lock().process;
+        let writes = self.write_states();
         let requests = self.requests.lock();
         NodeState {
             process,
@@ -276,9 +277,9 @@ impl Agent {
     fn write_states(&self) -> BTreeMap<String, WriteState> {
         let stores = self.stores().into_iter();
         let stores = stores.map(|store| (store.address, WriteState::of_store(&store.raft)));
-        let member = self.member.lock().clone();
-        let member = member.map(|(address, pd)| (address, WriteState::of_member(&pd)));
-        stores.chain(member).collect()
+        let members = self.members.lock().clone().into_iter();
+        let members = members.map(|(address, pd)| (address, WriteState::of_member(&pd)));
+        stores.chain(members).collect()
     }
 
     fn stores(&self) -> Vec<LocalStore> {

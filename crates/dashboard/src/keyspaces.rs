@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, DescribeResponse, Enforcement, Usage};
+use proto::ferrite_tenant::{Access, DescribeResponse, Enforcement, KeyspacePolicy, Usage};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use serde::Serialize;
 use serde_json::Value;
@@ -69,7 +69,9 @@ pub async fn list_on_leader(State(collector): State<Arc<Collector>>) -> Result<J
 
 /// Returns the names of the enabled keyspaces that reject writes because of their space quota. Fails on a follower.
 pub async fn full(pd: &pd::Handle) -> Result<Vec<String>, pd::Error> {
-    if pd.status().tenants.keyspaces.is_empty() {
+    // Describing all keyspaces holds up the PD leader, so only a cluster with a space quota pays for it.
+    let has_space_quota = |keyspace: &KeyspacePolicy| keyspace.quota.is_some_and(|quota| quota.space_bytes > 0);
+    if !pd.status().tenants.keyspaces.iter().any(has_space_quota) {
         return Ok(Vec::new());
     }
     Ok(full_names(&pd_server::tenants::describe(pd).await?))
@@ -144,7 +146,7 @@ fn summarize(described: DescribeResponse) -> Keyspaces {
 
 #[cfg(test)]
 mod tests {
-    use proto::ferrite_tenant::{KeyspacePolicy, Policy, Quota};
+    use proto::ferrite_tenant::{Policy, Quota};
 
     use super::*;
 

@@ -156,6 +156,7 @@ impl Reader {
             Err(pd::Error::NotBootstrapped) => return Ok(Topology::default()),
             Err(error) => return Err(error),
         };
+        probe_member_disks(pd, &stores);
         let mut operators = convert::operators(ask(pd, ClusterRequest::Operators).await?).operators;
         operators.sort_by_key(|operator| std::cmp::Reverse(operator.age_seconds));
         let scheduling = convert::scheduling(ask(pd, ClusterRequest::Scheduling).await?).scheduling;
@@ -230,6 +231,15 @@ impl Reader {
             }
         };
         due.into_iter().take(SAFE_POINTS_MAX).map(describe).collect()
+    }
+}
+
+/// Takes a timestamp. That moves the durable bound, so every member writes to its log, and a hung disk shows in an idle cluster.
+/// While all stores are down, the TSO must leave a gap instead, so that GC does not count the downtime.
+fn probe_member_disks(pd: &Handle, stores: &[StoreView]) {
+    let is_running = |view: &StoreView| view.liveness == Liveness::Up && view.store.state() != StoreState::Tombstone;
+    if stores.iter().any(is_running) {
+        pd.submit(Request::Tso { count: 1 }, Box::new(drop));
     }
 }
 

@@ -94,7 +94,7 @@ conditions! {
         "Its replicas are rebuilt from the others. Stop no other store until then.";
     MasterKeyLost: "master_key_lost", Warning, Node, "The master key cannot be loaded",
         "Do not stop the node. Restore the key, or configure a new one and send SIGHUP. Its log has the cause.";
-    RequestsSlow: "requests_slow", Warning, Node, "Requests are slow or rejected as busy",
+    RequestsSlow: "requests_slow", Warning, Node, "Requests are slow or need retries",
         "See the dashboard's slow requests. Check the disks, reduce the load or add stores.";
     CorruptReplicas: "corrupt_replicas", Warning, Node, "Corrupt replicas",
         "They are rebuilt from good replicas. If this persists, start the stores that are down, or restore a backup.";

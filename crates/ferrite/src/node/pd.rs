@@ -108,7 +108,7 @@ impl PdNode {
         let listener = serve(config, security, ports.client, &handle, &peers, pages, status)?;
         status.gateway.add_pd(&address);
         status.gateway.add_local(&address);
-        status.agent.set_member(&address, handle.clone());
+        status.agent.add_member(&address, handle.clone());
         let peer_listener = ports
             .peer
             .map(|port| serve_peers(config, security, port, &handle, &peers))

@@ -1,4 +1,4 @@
-//! Tasks that keep the process's readiness and health current by watching its contact with the PD leader.
+//! Tasks that keep the process's readiness current by watching its contact with the PD leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +13,12 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBER_INTERVAL: Duration = Duration::from_millis(250);
 /// Longer, because each probe is a request to the PD leader.
 const STORE_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the PD leader takes a timestamp. That moves its durable bound, so every member writes to its log, and a hung disk
-/// shows even in an idle cluster.
-const WRITE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Watches a PD member until aborted.
 pub async fn watch_member(readiness: Arc<Readiness>, pd: pd::Handle) {
-    let (mut last_contact, mut last_write) = (MonoTime::now(), MonoTime::now());
+    let mut last_contact = MonoTime::now();
     loop {
         let (status, now) = (pd.status(), MonoTime::now());
-        if status.leads() && now.since(last_write) >= WRITE_INTERVAL {
-            last_write = now;
-            pd.submit(pd::Request::Tso { count: 1 }, Box::new(|_| ()));
-        }
         // A removed member receives no messages from the leader.
         if status.leader.is_some() || status.removed {
             last_contact = now;

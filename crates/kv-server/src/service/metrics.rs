@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use base::metrics::{counter, counters, gauge, latencies};
 use base::{MonoTime, RegionId};
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
-use storage::error::WireError;
+use storage::error::{UNDETERMINED, WireError};
 use storage::trace::Trace;
 
 use super::methods::Method;
@@ -84,6 +84,8 @@ pub fn count_error(error: &WireError) {
 fn unserved_cause(error: &WireError) -> Option<&'static str> {
     match error {
         WireError::Undetermined => Some("undetermined"),
+        // A compare-and-swap reports its unknown outcome as text.
+        WireError::Text(text) if text == UNDETERMINED => Some("undetermined"),
         WireError::Region(error) if error.disk_full.is_some() => Some("disk_full"),
         WireError::Region(error) if error.server_is_busy.is_some() => Some("busy"),
         WireError::Region(error) => error.not_leader.as_ref()?.leader.is_none().then_some("no_leader"),
@@ -166,5 +168,7 @@ mod tests {
         assert_eq!(cause(not_leader(None)), Some("no_leader"));
         assert_eq!(cause(kv::Error::Deadline), Some("undetermined"));
         assert_eq!(cause(kv::Error::DiskFull { store: 1 }), Some("disk_full"));
+        let of_swap = of_region(kv::Error::Deadline, storage::call::OpKind::Swap);
+        assert_eq!(unserved_cause(&of_swap), Some("undetermined"));
     }
 }
