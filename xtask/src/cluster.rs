@@ -302,7 +302,9 @@ pub fn run(args: &Args) -> Result<bool> {
 fn build_go_client() -> Result<PathBuf> {
     let program = workspace::target().join("ecosystem/histories");
     let mut build = Command::new(tools::go()?);
-    build.args(["build", "-o"]).arg(&program).arg("./histories");
+    // Stamping the version fails in a checkout that belongs to another user.
+    build.args(["build", "-buildvcs=false"]);
+    build.arg("-o").arg(&program).arg("./histories");
     stage::must(build.current_dir(workspace::root().join("tests/ecosystem/go")))?;
     Ok(program)
 }

@@ -98,6 +98,9 @@ const REQUIRED_EVENTS: [&str; 9] = [
     "GC",
 ];
 
+/// The reasons of the status that outlast the kills of nodes and commands. They describe neither the stores nor the requests.
+const AFTEREFFECTS: [&str; 5] = ["crash_loop", "gc_stalled", "job_unfinished", "job_retrying", "job_lagging"];
+
 /// A client of one feature.
 trait Workload: Send + 'static {
     /// The longest pause between two steps.
@@ -167,11 +170,11 @@ impl Run {
         }
     }
 
-    async fn wait_until_healthy(&self) -> Result<()> {
+    async fn wait_until_healthy(&self, ignored: &[&str]) -> Result<()> {
         let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
         loop {
             let output = self.ctl(&["status"]).await?;
-            if is_healthy(&output) {
+            if is_healthy(&output, ignored) {
                 return Ok(());
             }
             ensure!(MonoTime::now() < deadline, "the cluster stays unhealthy: {output:?}");
@@ -373,16 +376,25 @@ fn start<W: Workload>(tasks: &mut JoinSet<Result<()>>, run: &Arc<Run>, seed: u64
     });
 }
 
-/// Reads the output of `ctl status`. Ignores `crash_loop`, which outlasts the kills that have caused it.
-fn is_healthy(output: &Output) -> bool {
-    let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let is_harmless = |reason: &serde_json::Value| reason["severity"] == "notice" || reason["code"] == "crash_loop";
-    status["reasons"].as_array().is_some_and(|all| all.iter().all(is_harmless))
+/// Returns the codes of the warnings and critical reasons in the output of `ctl status`, or `None` if the command has failed.
+fn problems(output: &Output) -> Option<Vec<String>> {
+    let status: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
+    let mut codes = Vec::new();
+    for reason in status["reasons"].as_array()? {
+        if reason["severity"] != "notice" {
+            codes.push(reason["code"].as_str()?.to_owned());
+        }
+    }
+    Some(codes)
+}
+
+fn is_healthy(output: &Output, ignored: &[&str]) -> bool {
+    problems(output).is_some_and(|codes| codes.iter().all(|code| ignored.contains(&code.as_str())))
 }
 
 /// Checks that the cluster has repaired everything.
 async fn check_cluster(cluster: &mut Cluster, run: &Run) -> Result<()> {
-    run.wait_until_healthy().await?;
+    run.wait_until_healthy(&["crash_loop"]).await?;
     run.ctl_until_success(&["region", "--compare"]).await?;
     let config = run.path("offline.toml");
     std::fs::write(&config, ENCRYPTION)?;

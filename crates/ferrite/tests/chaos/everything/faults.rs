@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use base::MonoTime;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::plan::{Active, Fault, Plan, Round};
 use super::testbed::Testbed;
-use super::{Run, damage};
+use super::{AFTEREFFECTS, Run, damage, problems};
 
 /// How often the disks are filled again, and the processes are checked.
 const TICK: Duration = Duration::from_millis(200);
@@ -17,6 +17,8 @@ const TICK: Duration = Duration::from_millis(200);
 const COPY_AGE: Duration = Duration::from_secs(20);
 /// A status that is still healthy after this long cannot predate the round.
 const STABLE_FOR: Duration = Duration::from_secs(6);
+/// The time that a loaded machine gets on top of the manual's 15 s, before the status must name a lasting fault.
+const REPORT_GRACE: Duration = Duration::from_secs(10);
 
 pub struct Faults {
     pub testbed: Testbed,
@@ -61,10 +63,14 @@ impl Faults {
             corrupt.push((node, sst));
         }
 
-        let start = MonoTime::now();
+        let (start, mut alone_until, mut current) = (MonoTime::now(), round.alone_until(), Active::new());
         for (ms, active) in round.changes() {
             self.wait_until(start + Duration::from_millis(ms)).await?;
+            if alone_until.take_if(|until| ms >= *until).is_some() && self.testbed.shape.has_majority(&current) {
+                self.check_reported(run, &current).await?;
+            }
             self.change(run, &active)?;
+            current = active;
         }
 
         self.testbed.cluster.wait_until_ready()?;
@@ -106,11 +112,27 @@ impl Faults {
         Ok(())
     }
 
+    /// Fails unless the status names each of these faults, which have been alone for a long time.
+    async fn check_reported(&mut self, run: &Run, active: &Active) -> Result<()> {
+        let deadline = MonoTime::now() + REPORT_GRACE;
+        for code in active.iter().filter_map(|(_, fault)| fault.status_code()) {
+            loop {
+                let output = run.ctl(&["status"]).await?;
+                if problems(&output).unwrap_or_default().iter().any(|found| found == code) {
+                    break;
+                }
+                ensure!(MonoTime::now() < deadline, "the status does not report {code}: {output:?}");
+                self.wait_until(MonoTime::now() + TICK).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Waits until the victims have recovered, so that the next round cannot damage a majority.
     async fn wait_for_recovery(&mut self, run: &Run) -> Result<()> {
-        run.wait_until_healthy().await?;
+        run.wait_until_healthy(&AFTEREFFECTS).await?;
         self.wait_until(MonoTime::now() + STABLE_FOR).await?;
-        run.wait_until_healthy().await?;
+        run.wait_until_healthy(&AFTEREFFECTS).await?;
         run.ctl_until_success(&["rule", "check"]).await?;
         self.note("the cluster has recovered".to_owned());
         Ok(())

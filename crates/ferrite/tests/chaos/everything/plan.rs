@@ -24,6 +24,8 @@ use rand::{Rng, SeedableRng};
 pub const PD: usize = 0;
 /// A lasting fault that is alone for this long exceeds the limit on unavailability, so the cluster must recover by itself.
 const ALONE_MS: u64 = 16_000;
+/// The lasting faults of a long round begin within this time.
+const ONSET_MS_MAX: u64 = 5000;
 const SHORT_ROUND_MS: u64 = 24_000;
 /// Even after TCP's backoff, no request that a round delays is older than the model allows.
 const LONG_ROUND_MS: RangeInclusive<u64> = 30_000..=45_000;
@@ -66,6 +68,17 @@ impl Fault {
         Fault::Partition,
         Fault::Isolation,
     ];
+
+    /// The reason that `ferrite ctl status` must give for a store that has only this fault.
+    pub fn status_code(self) -> Option<&'static str> {
+        match self {
+            Fault::Kill | Fault::Pause | Fault::Isolation => Some("store_down"),
+            Fault::AlmostFull | Fault::Full => Some("disk_full"),
+            Fault::SlowLog | Fault::SlowEngine => Some("disk_slow"),
+            Fault::HungLog | Fault::HungEngine => Some("disk_hung"),
+            Fault::Partition | Fault::BitFlip | Fault::OldCopy => None,
+        }
+    }
 }
 
 /// The faults at one moment, each with its node.
@@ -109,6 +122,15 @@ impl Round {
     pub fn changes(&self) -> Vec<(u64, Active)> {
         let moments: BTreeSet<u64> = self.0.iter().flat_map(|it| [it.span_ms.start, it.span_ms.end]).collect();
         moments.into_iter().map(|ms| (ms, self.active_at(ms))).collect()
+    }
+
+    /// Returns the moment at which the lasting faults have all been alone for [`ALONE_MS`], if no other fault comes first.
+    pub fn alone_until(&self) -> Option<u64> {
+        let end = self.0.iter().map(|it| it.span_ms.end).max()?;
+        let is_lasting = |it: &&Episode| it.span_ms.start < ONSET_MS_MAX && it.span_ms.end == end;
+        let (lasting, others): (Vec<&Episode>, Vec<&Episode>) = self.0.iter().partition(is_lasting);
+        let moment = lasting.iter().map(|it| it.span_ms.start).max()? + ALONE_MS;
+        others.iter().all(|it| it.span_ms.start >= moment).then_some(moment)
     }
 
     pub fn nodes_with(&self, fault: Fault) -> Vec<usize> {
@@ -172,14 +194,14 @@ impl Plan {
     pub fn long_round(&mut self) -> Round {
         let end = self.random.random_range(LONG_ROUND_MS);
         // A kill can do what the cluster should have done by itself, so half of the rounds begin with the lasting faults alone.
-        let start = if self.random.random_bool(0.5) { ALONE_MS } else { 0 };
+        let start = [0, ONSET_MS_MAX + ALONE_MS][self.random.random_range(0..2)];
         let window = start..end;
         let mut stores: Vec<usize> = self.shape.store_nodes().collect();
         stores.shuffle(&mut self.random);
 
         let mut round = Round::default();
         for &victim in &stores[..self.shape.victims()] {
-            let onset = self.random.random_range(0..5000);
+            let onset = self.random.random_range(0..ONSET_MS_MAX);
             round.add([victim], self.next_lasting(), onset..end);
             for _ in 0..self.random.random_range(1..=3) {
                 let fault = *self.supported.choose(&mut self.random).expect("any machine can kill");

@@ -14,7 +14,7 @@ use client::{Error, TxnOptions};
 use tokio::task::JoinSet;
 
 use super::table::{self, KEYS};
-use super::{RETRY_INTERVAL, Run};
+use super::{AFTEREFFECTS, RETRY_INTERVAL, Run};
 use crate::model::Kind;
 
 /// Each prefix, and whether probes may write there. The bank's watches expect only accounts. `restore-` is absent, because an
@@ -168,7 +168,7 @@ async fn attempt(run: &Run, target: &Target) -> Result<(), Error> {
 async fn poll_status(run: &Run) -> Result<()> {
     loop {
         let asked = MonoTime::now();
-        let is_healthy = super::is_healthy(&run.ctl(&["status"]).await?);
+        let is_healthy = super::is_healthy(&run.ctl(&["status"]).await?, &AFTEREFFECTS);
         run.availability.lock().on_status(is_healthy, asked, MonoTime::now());
         tokio::time::sleep(INTERVAL).await;
     }

@@ -10,7 +10,7 @@ use rustix::fs::FallocateFlags;
 use super::damage;
 use super::plan::{Active, Fault, Shape};
 use super::sync_delays::{HUNG, SyncDelays};
-use crate::common::{Cluster, Host, Launch, Part};
+use crate::common::{Cluster, Host, Launch, Node, Part};
 use crate::disk::Disk;
 use crate::network::lan::{self, Lan};
 
@@ -116,7 +116,7 @@ impl Testbed {
             }
         }
         let mut started = self.cluster.nodes.iter_mut().filter(|node| node.process().is_ok());
-        started.try_for_each(|node| node.check_alive())
+        started.try_for_each(supervise)
     }
 
     fn update_process(&mut self, number: usize) -> Result<()> {
@@ -173,6 +173,18 @@ impl Testbed {
     fn copy_path(&self, node: usize) -> PathBuf {
         self.dir.join(format!("copy-{node}"))
     }
+}
+
+/// Fails if a process has exited, unless it was a store that lost PD in the middle of its start. A supervisor restarts that.
+fn supervise(node: &mut Node) -> Result<()> {
+    let Err(error) = node.check_alive() else { return Ok(()) };
+    let log = node.log();
+    let reason = log.lines().last().unwrap_or_default();
+    if !reason.starts_with("ferrite: ") || !reason.contains("no placement driver responds") {
+        return Err(error);
+    }
+    node.kill();
+    node.try_start()
 }
 
 fn create_disk() -> Result<(File, Disk)> {

@@ -71,10 +71,19 @@ fn every_fault_lasts_once_before_any_repeats() {
 }
 
 #[test]
+fn many_rounds_leave_their_lasting_faults_alone_for_longer_than_the_limit() {
+    for shape in [THREE, FIVE] {
+        let count = rounds(1, shape, 200).iter().filter_map(Round::alone_until).count();
+        assert!((60..140).contains(&count), "{count}");
+    }
+}
+
+#[test]
 fn the_short_round_keeps_a_majority_at_first_and_has_only_supported_faults() {
     for supported in [Fault::TRANSIENT.to_vec(), vec![Fault::Kill, Fault::HungLog]] {
         for seed in 0..50 {
             let round = Plan::new(seed, THREE, supported.clone()).short_round();
+            assert_eq!(round.alone_until(), Some(ALONE_MS));
             for (ms, active) in round.changes() {
                 assert!(
                     ms <= SHORT_ROUND_MS && (ms >= ALONE_MS || THREE.has_majority(&active)),
