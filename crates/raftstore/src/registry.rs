@@ -34,6 +34,8 @@ struct RegionEntry {
     region: Option<Region>,
     /// The range that an uninitialized peer was created for. Its snapshot may be about to reserve that range.
     expected: Option<Box<Region>>,
+    /// The parts of splits that got no peer on this store. This peer serves reads of them until it learns of the split.
+    split_off: Vec<Region>,
     /// The region of an incoming Raft snapshot.
     incoming: Option<Region>,
     /// The log position of that snapshot.
@@ -63,6 +65,7 @@ impl RegionEntry {
             since: region.as_ref().map(region::epoch).unwrap_or_default(),
             region,
             expected: None,
+            split_off: Vec::new(),
             incoming: None,
             incoming_at: LogPosition::default(),
             merging: None,
@@ -141,7 +144,7 @@ pub(crate) fn engine_ranges(region: &Region) -> [(Bytes, Bytes); 2] {
     [journal::engine_range(&region_range(region)), data]
 }
 
-pub(crate) fn has_engine_keys(region: &Region, start: &[u8], end: &[u8]) -> bool {
+fn has_engine_keys(region: &Region, start: &[u8], end: &[u8]) -> bool {
     engine_ranges(region).iter().any(|range| overlaps(range, start, end))
 }
 
@@ -150,8 +153,8 @@ fn overlaps(range: &(Bytes, Bytes), start: &[u8], end: &[u8]) -> bool {
 }
 
 /// Returns the parts of the engine keys `[start, end)` that are outside all of `regions`.
-fn gaps_between(regions: Vec<Region>, start: &Bytes, end: &Bytes) -> Vec<(Bytes, Bytes)> {
-    let ranges = regions.into_iter().flat_map(|region| engine_ranges(&region));
+pub(crate) fn gaps_between(regions: &[Region], start: &Bytes, end: &Bytes) -> Vec<(Bytes, Bytes)> {
+    let ranges = regions.iter().flat_map(engine_ranges);
     let mut owned: Vec<_> = ranges.filter(|range| overlaps(range, start, end)).collect();
     owned.sort();
     let (mut gaps, mut next) = (Vec::new(), start.clone());
@@ -165,11 +168,11 @@ fn gaps_between(regions: Vec<Region>, start: &Bytes, end: &Bytes) -> Vec<(Bytes,
 }
 
 impl Inner {
-    /// Returns the ranges that peers hold, expect or have reserved.
+    /// Returns the ranges that peers hold, expect, have reserved or may still read.
     fn owned(&self) -> Vec<Region> {
         let ranges = self.held.values().flat_map(|held| {
             let own = held.region.as_ref().or(held.expected.as_deref());
-            own.into_iter().chain(&held.incoming)
+            own.into_iter().chain(&held.incoming).chain(&held.split_off)
         });
         ranges.cloned().collect()
     }
@@ -465,10 +468,10 @@ impl Registry {
         regions.map(|region| RegionId(region.id)).collect()
     }
 
-    /// Returns the parts of the engine keys `[start, end)` that no region holds, expects or has reserved.
+    /// Returns the parts of the engine keys `[start, end)` that no peer holds, expects, has reserved or may still read.
     pub fn unowned(&self, start: &Bytes, end: &Bytes) -> Vec<(Bytes, Bytes)> {
         let owned = self.inner.lock().owned();
-        gaps_between(owned, start, end)
+        gaps_between(&owned, start, end)
     }
 
     /// Calls `clear` with each [unowned](Registry::unowned) part of the engine keys `[start, end)`. No region can take these
@@ -480,7 +483,7 @@ impl Registry {
         mut clear: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut inner = self.inner.lock();
-        let gaps = gaps_between(inner.owned(), start, end);
+        let gaps = gaps_between(&inner.owned(), start, end);
         inner.clearing.clone_from(&gaps);
         drop(inner);
         let result = gaps.iter().try_for_each(|(start, end)| clear(start, end));
@@ -570,6 +573,15 @@ impl Registry {
         held.incoming.take_if(|incoming| reaches(epoch, region::epoch(incoming)));
     }
 
+    /// As [`Registry::on_region_changed`], once the peer itself has `region` and so serves no reads of an older range.
+    pub fn on_peer_updated(&self, region: &Region) {
+        self.on_region_changed(region);
+        if let Some(held) = self.change().held.get_mut(&RegionId(region.id)) {
+            let version = region::epoch(region).version;
+            held.split_off.retain(|part| region::epoch(part).version > version);
+        }
+    }
+
     /// Registers a split, and returns the peers to create. It omits those that have already been destroyed or replaced. `write`
     /// persists the change. No peer is created or destroyed until it returns.
     pub fn split<T>(&self, parts: &Parts, me: &Peer, write: impl FnOnce(&[NewSplitPeer]) -> T) -> (Vec<NewSplitPeer>, T) {
@@ -602,6 +614,10 @@ impl Registry {
                 me: *peer,
                 was_waiting,
             });
+        }
+        if let Some(held) = inner.held.get_mut(&RegionId(parts.region.id)) {
+            let has_no_peer = |child: &&Region| created.iter().all(|new| new.region.id != child.id);
+            held.split_off.extend(parts.children.iter().filter(has_no_peer).cloned());
         }
         let written = write(&created);
         for child in &created {

@@ -85,7 +85,7 @@ pub trait Snapshots: Send + Sync {
     /// Returns true if this snapshot has been received completely.
     fn contains(&self, key: Key) -> bool;
     /// Lists the snapshots that have been received completely.
-    fn received(&self) -> Vec<Key>;
+    fn received(&self) -> io::Result<Vec<Key>>;
     /// Deletes a received snapshot.
     fn remove(&self, key: Key);
 }

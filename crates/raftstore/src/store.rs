@@ -178,7 +178,8 @@ impl Store {
                 }
             }
         }
-        let received = self.snapshots.received();
+        // A file that cannot be listed now only wastes space until the next start.
+        let received = self.snapshots.received().unwrap_or_default();
         received.into_iter().try_for_each(|key| self.forget_snapshot(key))?;
         // Aborted merges can be detected only now that all targets are loaded.
         for (peer, _) in &mut peers {
@@ -560,9 +561,9 @@ impl Store {
         Ok(())
     }
 
-    /// Records a region's new range and membership.
+    /// Records a region's new range and membership, once its peer has learned of them.
     pub fn on_region_changed(&mut self, region: &Region) {
-        self.registry.on_region_changed(region);
+        self.registry.on_peer_updated(region);
     }
 
     /// Destroys a removed peer: first its data, then its log. Recovery finishes the work after a crash.
@@ -604,7 +605,8 @@ impl Store {
         })?;
         self.log.sync().map_err(|source| Error::Log { act: "sync", source })?;
         let was_for_it = |region: Region| region::peer_on(&region, self.id).is_none_or(|peer| peer.id <= tombstone.peer.0);
-        for key in self.snapshots.received().into_iter().filter(|key| key.region == id) {
+        let received = self.snapshots.received().unwrap_or_default();
+        for key in received.into_iter().filter(|key| key.region == id) {
             if self.snapshots.region(key).is_ok_and(was_for_it) {
                 self.snapshots.remove(key);
             }

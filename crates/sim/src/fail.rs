@@ -292,7 +292,7 @@ impl<D: Snapshots> Snapshots for Failing<D> {
         self.inner.contains(key)
     }
 
-    fn received(&self) -> Vec<Key> {
+    fn received(&self) -> std::io::Result<Vec<Key>> {
         self.inner.received()
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use base::RegionId;
-use tracing::{error, info};
+use base::{MonoTime, RegionId};
+use tracing::{error, info, warn};
 
 use super::Shared;
 use crate::metrics;
@@ -14,6 +14,8 @@ use crate::store::repair::{Repair, Status};
 use crate::store::sweep::Sweep;
 
 const INTERVAL: Duration = Duration::from_millis(50);
+/// The least time between two warnings that the sweep cannot proceed.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A log line names at most this many regions.
 const REGIONS_LOGGED_MAX: usize = 16;
 
@@ -21,6 +23,7 @@ pub(super) fn start(shared: Arc<Shared>) -> JoinHandle<()> {
     base::thread::spawn("raft-repair", move || {
         let (store, mut repair, mut sweep) = (shared.store(), Repair::default(), Sweep::default());
         let (mut status, mut affected) = (Status::default(), BTreeSet::new());
+        let mut next_warning = MonoTime::default();
         update_metrics(status, status);
         for _ in crossbeam_channel::tick(INTERVAL)
             .iter()
@@ -43,6 +46,10 @@ pub(super) fn start(shared: Arc<Shared>) -> JoinHandle<()> {
                 Ok(0) => {}
                 Ok(ranges) => info!(ranges, "deleted data that no replica owns"),
                 Err(error) => return shared.die(&error),
+            }
+            if let Some(obstacle) = sweep.take_obstacle().filter(|_| MonoTime::now() >= next_warning) {
+                next_warning = MonoTime::now() + WARNING_INTERVAL;
+                warn!(error = %base::log::chain(&obstacle), "skipped a range that no replica seems to own; will retry");
             }
         }
         update_metrics(status, Status::default());

@@ -320,9 +320,9 @@ impl Snapshots for FileSnapshots {
         self.received_path(key).exists()
     }
 
-    fn received(&self) -> Vec<Key> {
-        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        files.filter_map(|file| parse(file.file_name().to_str()?)).collect()
+    fn received(&self) -> io::Result<Vec<Key>> {
+        let files = fs::read_dir(&self.dir)?.collect::<io::Result<Vec<_>>>()?;
+        Ok(files.iter().filter_map(|file| parse(file.file_name().to_str()?)).collect())
     }
 
     fn remove(&self, key: Key) {

@@ -87,12 +87,12 @@ impl Snapshots for MemSnapshots {
         self.received.lock().contains_key(&place(key))
     }
 
-    fn received(&self) -> Vec<Key> {
+    fn received(&self) -> io::Result<Vec<Key>> {
         let key = |&(region, index, term): &Place| Key {
             region: RegionId(region),
             position: LogPosition { index, term },
         };
-        self.received.lock().keys().map(key).collect()
+        Ok(self.received.lock().keys().map(key).collect())
     }
 
     fn remove(&self, key: Key) {

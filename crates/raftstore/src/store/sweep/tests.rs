@@ -4,11 +4,13 @@ use base::{MonoTime, PeerId, RegionId, StoreId};
 use engine::kv::region_range;
 use engine::staging::MemStaging;
 use engine::{Batch, MemEngine, keys};
-use proto::metapb::Peer;
+use proto::metapb::{Peer, RegionEpoch};
 
 use super::*;
 use crate::log::{INITIAL, MemLog};
-use crate::snapshot::{Generate, Key, MemSnapshots, Snapshots};
+use crate::region::split::Parts;
+use crate::registry::Tombstone;
+use crate::snapshot::{FileSnapshots, Generate, Key, MemSnapshots, Snapshots};
 use crate::store::write_regions;
 
 const KEYS: [&str; 4] = ["a", "g", "m", "t"];
@@ -121,4 +123,68 @@ fn the_sweep_spares_a_range_that_is_taken_during_its_pass() {
     sweep.maybe_start_pass(&store);
     assert!(store.registry.try_register(PeerId(20), &region(2, "m", "t")));
     assert_eq!(must_sweep(&mut sweep, &store), "am");
+}
+
+/// The applier has split the region, and the peer has not learned of it yet.
+#[test]
+fn the_sweep_spares_a_range_that_a_follower_may_still_read() {
+    let ((store, _), mut sweep) = (start(&[region(1, "", "")]), Sweep::default());
+    let after_split = |region| Region {
+        region_epoch: Some(RegionEpoch { conf_ver: 0, version: 1 }),
+        ..region
+    };
+    let parts = Parts {
+        region: after_split(region(1, "m", "")),
+        children: vec![after_split(region(2, "", "m"))],
+    };
+    let removed = Tombstone {
+        peer: PeerId(20),
+        ..Tombstone::default()
+    };
+    store.registry.restore_tombstone(RegionId(2), removed);
+    let (created, ()) = store.registry.split(&parts, &parts.region.peers[0], |_| ());
+    assert!(created.is_empty());
+    write_regions(&*store.engine, &*store.log, StoreId(1), std::slice::from_ref(&parts.region)).expect("memory writes");
+    store.registry.on_region_changed(&parts.region);
+    store.registry.on_peer_updated(&region(1, "", ""));
+    assert_eq!(must_sweep(&mut sweep, &store), "agmt");
+    store.registry.on_peer_updated(&parts.region);
+    assert_eq!(must_sweep(&mut sweep, &store), "mt");
+}
+
+#[test]
+fn an_owner_on_disk_protects_only_its_own_range() {
+    let ((store, _), mut sweep) = (start(&[region(1, "", "g")]), Sweep::default());
+    write_regions(&*store.engine, &*store.log, StoreId(1), &[region(2, "m", "t")]).expect("memory writes");
+    assert_eq!(must_sweep(&mut sweep, &store), "am");
+}
+
+#[test]
+fn the_sweep_deletes_nothing_while_a_check_fails() {
+    let ((mut store, _), mut sweep) = (start(&[region(1, "g", "m")]), Sweep::default());
+    let parent = tempfile::tempdir().expect("a temporary directory");
+    let dir = parent.path().join("snap");
+    store.snapshots = Arc::new(FileSnapshots::open(&dir).expect("a new directory"));
+    let mut must_skip = || {
+        assert_eq!(must_sweep(&mut sweep, &store), "agmt");
+        sweep.take_obstacle().expect("the sweep reports why")
+    };
+
+    std::fs::remove_dir(&dir).expect("it is empty");
+    assert!(matches!(must_skip(), Obstacle::Listing(_)));
+    std::fs::create_dir(&dir).expect("create");
+
+    let file = dir.join("got-2-5-5.snap");
+    std::fs::write(&file, "not a snapshot").expect("write");
+    assert!(matches!(must_skip(), Obstacle::Records(Error::Snapshot { .. })));
+    std::fs::remove_file(&file).expect("remove");
+
+    let (state, mut garble, mut repair) = (keys::region_state(RegionId(2)), Batch::new(), Batch::new());
+    garble.put(Cf::Local, state.clone(), vec![0xff_u8]);
+    store.engine.write(garble).expect("memory writes");
+    assert!(matches!(must_skip(), Obstacle::Records(Error::Decode { .. })));
+    repair.delete(Cf::Local, state);
+    store.engine.write(repair).expect("memory writes");
+
+    assert_eq!(must_sweep(&mut sweep, &store), "g");
 }
