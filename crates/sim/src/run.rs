@@ -157,8 +157,12 @@ pub fn finish(world: &mut World) -> Result<(), Failure> {
             format!("change feeds are at {}, and not at {goal}", world.feeds_resolved())
         })?;
     }
-    let done = world.run_until(bound, World::replicas_agree)?;
-    require(done, bound, || "replicas did not catch up".into())?;
+    // Replicas are compared after the sweep, so that they show any live data that it has deleted.
+    let done = world.run_until(bound, |world| world.replicas_agree() && world.unowned_data().is_none())?;
+    require(done, bound, || {
+        let unowned = world.unowned_data().filter(|_| world.replicas_agree());
+        unowned.unwrap_or_else(|| "replicas did not catch up".into())
+    })?;
     PROGRESS.set((world.step_number(), world.elapsed()));
     world.check_replicas()?;
     world.check_records()?;

@@ -14,6 +14,7 @@ mod ranges;
 mod records;
 mod tables;
 mod txns;
+mod unowned;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
