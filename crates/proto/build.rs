@@ -70,7 +70,9 @@ fn write_server(service: &Service, code: &mut String) {
     *code += &format!("\"{}.{}\" as {name}, {name}Server {{\n", service.package, service.proto_name);
     for method in &service.methods {
         let (request, response) = (&method.input_type, &method.output_type);
-        let received = if method.client_streaming {
+        let received = if method.proto_name == "BatchCommands" {
+            format!("receive_batches(crate::incoming::Batches<super::{request}>)")
+        } else if method.client_streaming {
             format!("receive_stream(tonic::Streaming<super::{request}>)")
         } else {
             format!("receive_message(super::{request})")

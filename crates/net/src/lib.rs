@@ -9,6 +9,7 @@ mod id;
 pub mod inline_wake;
 pub mod limits;
 pub mod listen;
+pub mod request_memory;
 pub mod rpcs;
 pub mod security;
 pub mod tenants;

@@ -9,6 +9,8 @@ mod cause;
 pub mod jobs;
 mod rpc;
 
+pub use rpc::incoming;
+
 include!(concat!(env!("OUT_DIR"), "/modules.rs"));
 
 /// All compiled files as a serialized `google.protobuf.FileDescriptorSet`, without comments.

@@ -8,6 +8,7 @@
 
 pub mod client;
 mod fields;
+pub mod incoming;
 pub mod server;
 mod stream;
 
@@ -43,6 +44,8 @@ pub struct Limits {
     /// Replaces `received_bytes` on streams whose messages are batches of requests.
     pub joined_bytes: Option<usize>,
     pub sent_bytes: usize,
+    /// Counts the memory of unary requests.
+    pub meter: Option<incoming::Meter>,
 }
 
 impl Default for Limits {
@@ -51,6 +54,7 @@ impl Default for Limits {
             received_bytes: 4 << 20,
             joined_bytes: None,
             sent_bytes: usize::MAX,
+            meter: None,
         }
     }
 }

@@ -13,6 +13,8 @@
 //! A stream has at most [`STREAM_COMMANDS_MAX`] commands in flight. At the limit, the server stops reading, and HTTP/2 flow
 //! control blocks the client. Pessimistic lock requests have a separate limit, [`STREAM_LOCKS_MAX`], because the command that
 //! releases a lock may be behind them in the stream. After the client closes its side, the stream ends with the last response.
+//!
+//! A message counts against the [request budget](net::request_memory) until its last command has finished.
 
 mod dispatch;
 
@@ -24,6 +26,7 @@ use std::task::{Context, Poll, ready};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use net::inline_wake;
 use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
+use net::request_memory::{Metered, Reservation};
 use net::tenants::Caller;
 use prost::Message;
 use proto::kvrpcpb::{RawGetRequest, RawGetResponse};
@@ -34,7 +37,7 @@ use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use storage::raw::{Fetch, Get};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use self::dispatch::{Dispatcher, WaitsIn, Work};
 use super::Arrival;
@@ -49,6 +52,12 @@ const RESPONSES_MAX: usize = 256;
 /// A command's id and result. `Err` ends the stream.
 type Outcome = (u64, Result<BatchResponse, Status>);
 
+/// The memory of the message that carried a command.
+type Memory = Option<Arc<Reservation>>;
+
+/// A write that waits in the stream's shared task.
+type Write = (u64, Work, Memory);
+
 /// A result that waits to be sent, with its share of the response memory. The stream stalls while the client does not read.
 struct Waiting {
     outcome: Outcome,
@@ -58,7 +67,7 @@ struct Waiting {
 }
 
 /// The response side of one stream.
-pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
+pub struct BatchCommands<S> {
     handlers: Arc<Handlers>,
     /// Whether the client may send the commands that require the admin role.
     is_admin: bool,
@@ -68,6 +77,8 @@ pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     /// Commands that were received but not started. `arrival` is when they were received.
     read: VecDeque<(u64, Option<Request>)>,
     arrival: Arrival,
+    /// The memory of `read`. It is released when that is empty, because the next message may have to wait for it.
+    memory: Memory,
     /// The number of commands that wait in other tasks. The channel has capacity for all of them.
     waiting: usize,
     /// How many of the waiting commands are pessimistic lock requests.
@@ -75,14 +86,15 @@ pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     receiver: mpsc::Receiver<Waiting>,
     sender: mpsc::Sender<Waiting>,
     /// The queue of the task that awaits writes, created on first use. Bounded by `waiting`.
-    writes: Option<mpsc::UnboundedSender<(u64, Work)>>,
+    writes: Option<mpsc::UnboundedSender<Write>>,
     ready: BatchCommandsResponse,
     ready_bytes: usize,
 }
 
-impl<S> BatchCommands<S>
+impl<S, M> BatchCommands<S>
 where
-    S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
+    S: Stream<Item = Result<M, Status>> + Unpin,
+    M: Into<Metered<BatchCommandsRequest>>,
 {
     pub fn new(handlers: Arc<Handlers>, commands: S) -> BatchCommands<S> {
         let (sender, receiver) = mpsc::channel(STREAM_COMMANDS_MAX + STREAM_LOCKS_MAX);
@@ -93,6 +105,7 @@ where
             commands: Some(commands),
             read: VecDeque::new(),
             arrival: Arrival::of_batch(),
+            memory: None,
             waiting: 0,
             waiting_locks: 0,
             receiver,
@@ -126,11 +139,12 @@ where
                 && let Some((id, command)) = self.read.pop_front()
             {
                 self.start(cx, id, command)?;
+                self.maybe_release_memory();
             } else if self.read.is_empty()
                 && let Some(commands) = &mut self.commands
             {
                 match ready!(Pin::new(commands).poll_next(cx)) {
-                    Some(message) => self.take(message?)?,
+                    Some(message) => self.receive(message?.into())?,
                     None => self.commands = None,
                 }
             } else if self.waiting == 0 {
@@ -151,7 +165,8 @@ where
     }
 
     /// Queues the commands of a received message.
-    fn take(&mut self, message: BatchCommandsRequest) -> Result<(), Status> {
+    fn receive(&mut self, batch: Metered<BatchCommandsRequest>) -> Result<(), Status> {
+        let Metered { message, memory } = batch;
         let BatchCommandsRequest {
             requests, request_ids, ..
         } = message;
@@ -164,7 +179,15 @@ where
         self.arrival = Arrival::of_batch();
         self.read
             .extend(request_ids.into_iter().zip(requests.into_iter().map(|request| request.cmd)));
+        self.memory = memory;
+        self.maybe_release_memory();
         Ok(())
+    }
+
+    fn maybe_release_memory(&mut self) {
+        if self.read.is_empty() {
+            self.memory = None;
+        }
     }
 
     /// Polls a command once, and moves it to another task if it is still pending.
@@ -187,12 +210,16 @@ where
         }
         self.wait_for(1);
         self.waiting_locks += usize::from(is_lock);
+        let memory = self.memory.clone();
         if is_batched_write {
             // The receiving task ends before the stream only if the runtime shuts down.
-            let _sent = self.writes().send((id, work));
+            let _sent = self.writes().send((id, work, memory));
         } else {
             let sender = self.sender.clone();
-            tokio::spawn(async move { send(&sender, (id, work.await), is_lock) });
+            tokio::spawn(async move {
+                send(&sender, (id, work.await), is_lock);
+                drop(memory);
+            });
         }
         Ok(())
     }
@@ -224,8 +251,9 @@ where
             return Ok(());
         }
         self.wait_for(ids.len());
-        let sender = self.sender.clone();
+        let (sender, memory) = (self.sender.clone(), self.memory.clone());
         tokio::spawn(async move {
+            let _memory = memory;
             match work.await {
                 Ok(responses) => with_ids(ids, responses).for_each(|fetch| send_when_ready(&sender, fetch)),
                 Err(status) => send_outcome(&sender, (id, Err(status))),
@@ -240,7 +268,7 @@ where
         self.waiting += commands;
     }
 
-    fn writes(&mut self) -> &mpsc::UnboundedSender<(u64, Work)> {
+    fn writes(&mut self) -> &mpsc::UnboundedSender<Write> {
         self.writes.get_or_insert_with(|| {
             // Bounded by the stream's limit on waiting commands.
             let (writes, started) = mpsc::unbounded_channel();
@@ -294,9 +322,10 @@ where
     }
 }
 
-impl<S> Stream for BatchCommands<S>
+impl<S, M> Stream for BatchCommands<S>
 where
-    S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
+    S: Stream<Item = Result<M, Status>> + Unpin,
+    M: Into<Metered<BatchCommandsRequest>>,
 {
     type Item = Result<BatchCommandsResponse, Status>;
 
@@ -343,12 +372,14 @@ fn send_when_ready(sender: &mpsc::Sender<Waiting>, fetch: Fetch<Outcome>) {
 }
 
 /// Drives writes until the stream is dropped and all of them have completed.
-fn await_writes(started: mpsc::UnboundedReceiver<(u64, Work)>, sender: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
-    let writes = UnboundedReceiverStream::new(started).map(|(id, work)| work.map(move |done| (id, done)));
-    writes.buffer_unordered(STREAM_COMMANDS_MAX).for_each(move |outcome| {
-        send_outcome(&sender, outcome);
-        std::future::ready(())
-    })
+fn await_writes(started: mpsc::UnboundedReceiver<Write>, sender: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
+    let writes = UnboundedReceiverStream::new(started).map(|(id, work, memory)| work.map(move |done| (id, done, memory)));
+    writes
+        .buffer_unordered(STREAM_COMMANDS_MAX)
+        .for_each(move |(id, done, _memory)| {
+            send_outcome(&sender, (id, done));
+            std::future::ready(())
+        })
 }
 
 /// Pairs the responses to a batch of gets with their ids.

@@ -2,19 +2,22 @@
 
 use net::rpcs::{Rpc, tikv};
 use net::tenants::{Caller, Rights};
-use net::{limits, listen};
+use net::{limits, listen, request_memory};
 use proto::ferrite_read::SafeTsResponse;
+use proto::incoming::{Batches, Memory};
 use proto::kvrpcpb::*;
 use proto::tikvpb::tikv_server::Tikv;
 use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use storage::error::WireError;
+use storage::call::OpKind;
+use storage::error::{self, WireError};
 use storage::trace::Trace;
 use tonic::codegen::BoxStream;
-use tonic::{Request, Response, Status, Streaming, async_trait};
+use tonic::{Request, Response, Status, async_trait};
 
 use super::batch_commands::BatchCommands;
 use super::exec_details::{self, Timeline, Units};
 use super::guard::mask;
+use super::metrics::REJECTED;
 use super::{Arrival, TikvService, error_response};
 
 /// What a row says about its request.
@@ -47,6 +50,19 @@ pub(super) trait Reply: Default + Send + 'static {
 
     /// Adds the execution details of a request that ends now.
     fn set_details(&mut self, _: Timeline, _: &Trace) {}
+}
+
+/// Rejects a unary request that was discarded for lack of memory. The error is that of a read, because nothing was written.
+fn reject_unread<A: Reply>() -> Result<Response<A>, Status> {
+    REJECTED.with_label_values(&["memory"]).inc();
+    let reason = request_memory::BUSY_REASON;
+    let response = A::failed(error::of_region(engine::kv::Error::Busy { reason }, OpKind::Read).for_unary());
+    if response.has_failed() {
+        Ok(Response::new(response))
+    } else {
+        // The response has no field for errors.
+        Err(Status::resource_exhausted(reason))
+    }
 }
 
 /// Expands to `$code`, unless the column `keys` is `none`.
@@ -118,16 +134,21 @@ macro_rules! methods {
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let arrival = Arrival::read(limits::grpc_timeout(request.metadata()));
                 let caller = Caller::of(&request);
-                self.handlers.guarded(caller, request.into_inner(), arrival).await.map(Response::new)
+                let (_, mut extensions, request) = request.into_parts();
+                let memory = extensions.remove::<Memory>();
+                if matches!(memory, Some(Memory::Denied)) {
+                    return reject_unread();
+                }
+                self.handlers.guarded(caller, request, arrival).await.map(Response::new)
             })*
 
             async fn batch_commands(
                 &self,
-                request: Request<Streaming<BatchCommandsRequest>>,
+                request: Request<Batches<BatchCommandsRequest>>,
             ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
                 let caller = Caller::of(&request);
                 let is_admin = !request.metadata().contains_key(listen::NOT_ADMIN.as_str());
-                let commands = BatchCommands::new(self.handlers.clone(), request.into_inner());
+                let commands = BatchCommands::new(self.handlers.clone(), request_memory::metered(request.into_inner()));
                 Ok(Response::new(Box::pin(commands.with_admin_role(is_admin).of(caller))))
             }
         }

@@ -160,6 +160,7 @@ impl TikvService {
             // Go clients batch up to 128 requests of any size. Rejecting the message would fail all of them.
             .max_joined_message_size(JOINED_MAX)
             .max_encoding_message_size(usize::MAX)
+            .with_meter(net::request_memory::METER)
     }
 }
 

@@ -32,13 +32,11 @@ use crate::audit::Auditor;
 use crate::rpcs::{self, Rpc};
 use crate::tenants::revocation::Revocation;
 use crate::tenants::{Caller, FORWARDED};
-use crate::{inline_wake, limits};
+use crate::{inline_wake, limits, request_memory};
 
 /// The maximum number of concurrent requests on one connection, as in other servers of this protocol. Clients open several
 /// connections.
 const STREAMS_MAX: u32 = 1024;
-/// Bytes in flight on one stream: a batch of requests fits, and a stream that is not read holds no more than this.
-const STREAM_WINDOW: u32 = 2 << 20;
 /// Bytes in flight on one connection over all its streams.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// The maximum size of a request's headers. Clients send a few hundred bytes.
@@ -115,7 +113,7 @@ impl Http {
             .auto_date_header(false)
             .max_local_error_reset_streams(RESETS_MAX)
             .max_concurrent_streams(STREAMS_MAX)
-            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_stream_window_size(request_memory::stream_window())
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_header_list_size(HEADERS_MAX)
             .keep_alive_interval(KEEPALIVE)

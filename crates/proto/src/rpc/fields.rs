@@ -1,8 +1,12 @@
 //! Limits the number of fields in a message before it is decoded. An empty list entry takes two bytes on the wire, but up to 200
 //! in memory.
 
+use bytes::Buf;
+use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
+use tonic::codec::{DecodeBuf, Decoder};
+use tonic_prost::ProstDecoder;
 
 /// The number of fields, including list entries, that any message may have. Messages too short to exceed it are not scanned.
 const FIELDS_MAX: usize = 1 << 18;
@@ -10,6 +14,32 @@ const FIELDS_MAX: usize = 1 << 18;
 const FIELD_BYTES: usize = 16;
 /// The limit of requests and request IDs in one batch.
 const JOINED_MAX: usize = 1 << 16;
+
+type Check = fn(&[u8]) -> Result<(), Status>;
+
+/// Decodes the messages of a stream that pass a check.
+pub struct Checked<Q> {
+    check: Check,
+    decoder: ProstDecoder<Q>,
+}
+
+impl<Q: Message + Default> Checked<Q> {
+    pub fn new(check: Check) -> Checked<Q> {
+        let decoder = ProstDecoder::default();
+        Checked { check, decoder }
+    }
+}
+
+impl<Q: Message + Default> Decoder for Checked<Q> {
+    type Item = Q;
+    type Error = Status;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Q>, Status> {
+        // The buffer is contiguous.
+        (self.check)(message.chunk())?;
+        self.decoder.decode(message)
+    }
+}
 
 /// Rejects a request that would take far more memory than its encoded size.
 pub fn check(message: &[u8]) -> Result<(), Status> {

@@ -3,20 +3,19 @@
 //! tonic's router passes an HTTP request. `receive_*` converts it to the method's argument, and `respond_with_*` converts the
 //! result to an HTTP response.
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request as HttpRequest, Response as HttpResponse};
-use http_body::Frame;
-use http_body_util::BodyExt;
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder, Streaming};
+use tonic::codec::Streaming;
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
-use tonic_prost::ProstDecoder;
 
+use super::fields::{self, Checked};
+use super::incoming::{Batches, Messages};
 use super::stream::StreamBody;
-use super::{Limits, PREFIX, Undecoded, Whole, check_length, decode, encode, encoding, fields, headers};
+use super::{Limits, Whole, decode, encode, encoding, headers};
 
 /// The limit for a batch after decompression, which can multiply its size by a thousand.
 const INFLATED_MAX: usize = 64 << 20;
@@ -74,6 +73,13 @@ macro_rules! service {
                 self
             }
 
+            /// Counts the memory of unary requests. Each method must then check the extension [`crate::incoming::Memory`].
+            #[must_use]
+            pub fn with_meter(mut self, meter: crate::incoming::Meter) -> Self {
+                self.limits.meter = Some(meter);
+                self
+            }
+
             /// Sets the maximum response size. The default is unlimited.
             #[must_use]
             pub fn max_encoding_message_size(mut self, bytes: usize) -> Self {
@@ -115,7 +121,7 @@ pub(crate) use service;
 
 /// Receives a unary request.
 pub async fn receive_message<Q: Message + Default>(request: HttpRequest<Body>, limits: Limits) -> Result<Request<Q>, Status> {
-    let (metadata, extensions, message) = receive(request, limits.received_bytes).await?.into_parts();
+    let (metadata, extensions, message) = receive(request, limits).await?.into_parts();
     fields::check(&message)?;
     Ok(Request::from_parts(metadata, extensions, decode(message)?))
 }
@@ -126,36 +132,24 @@ pub async fn receive_stream<Q: Message + Default + 'static>(
     limits: Limits,
 ) -> Result<Request<Streaming<Q>>, Status> {
     let encoding = encoding(request.headers())?;
-    let (check, bytes_max): (Check, usize) = match limits.joined_bytes {
-        None => (fields::check, limits.received_bytes),
-        Some(bytes) if encoding.is_none() => (fields::check_joined, bytes),
-        Some(bytes) => (fields::check_joined, bytes.min(INFLATED_MAX)),
-    };
-    let decoder = Checked {
-        check,
-        decoder: ProstDecoder::default(),
-    };
-    let messages = |body| Streaming::new_request(decoder, body, encoding, Some(bytes_max));
+    let decoder = Checked::<Q>::new(fields::check);
+    let messages = |body| Streaming::new_request(decoder, body, encoding, Some(limits.received_bytes));
     Ok(Request::from_http(request.map(messages)))
 }
 
-type Check = fn(&[u8]) -> Result<(), Status>;
-
-/// Decodes messages that pass a check.
-struct Checked<Q> {
-    check: Check,
-    decoder: ProstDecoder<Q>,
-}
-
-impl<Q: Message + Default> Decoder for Checked<Q> {
-    type Item = Q;
-    type Error = Status;
-
-    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Q>, Status> {
-        // The buffer is contiguous.
-        (self.check)(message.chunk())?;
-        self.decoder.decode(message)
-    }
+/// Receives a streaming request whose messages are batches of requests.
+pub async fn receive_batches<Q: Message + Default + 'static>(
+    request: HttpRequest<Body>,
+    limits: Limits,
+) -> Result<Request<Batches<Q>>, Status> {
+    let encoding = encoding(request.headers())?;
+    let bytes_max = match limits.joined_bytes {
+        None => limits.received_bytes,
+        Some(bytes) if encoding.is_none() => bytes,
+        Some(bytes) => bytes.min(INFLATED_MAX),
+    };
+    let batches = |body| Batches::new(Messages::new(body, encoding, bytes_max));
+    Ok(Request::from_http(request.map(batches)))
 }
 
 /// Encodes a unary response into a buffer of its exact size.
@@ -182,13 +176,23 @@ pub fn unknown(service: &str) -> HttpResponse<Body> {
 }
 
 /// Receives the encoded message of a unary request. Further messages are read and discarded.
-async fn receive(request: HttpRequest<Body>, bytes_max: usize) -> Result<Request<Bytes>, Status> {
+async fn receive(request: HttpRequest<Body>, limits: Limits) -> Result<Request<Bytes>, Status> {
     let (mut head, body) = request.into_parts();
-    let (message, trailers) = match encoding(&head.headers)? {
-        None => read_uncompressed(body, bytes_max).await?,
-        Some(encoding) => Box::pin(read_compressed(body, encoding, bytes_max)).await?,
+    let mut messages = Messages::new(body, encoding(&head.headers)?, limits.received_bytes);
+    let length = messages.next_length().await?.ok_or_else(no_message)?;
+    let message = match limits.meter {
+        Some(meter) if length > meter.uncounted_bytes || messages.is_compressed() => {
+            let (message, memory) = (meter.read)(&mut messages, length).await?;
+            head.extensions.insert(memory);
+            message
+        }
+        _ => {
+            let message = messages.take().await?;
+            messages.skip_rest().await?;
+            message
+        }
     };
-    head.headers.extend(trailers);
+    head.headers.extend(messages.trailers);
     Ok(Request::from_parts(
         MetadataMap::from_headers(head.headers),
         head.extensions,
@@ -196,92 +200,8 @@ async fn receive(request: HttpRequest<Body>, bytes_max: usize) -> Result<Request
     ))
 }
 
-/// Returns the first message of an uncompressed body, and the trailers.
-async fn read_uncompressed(body: Body, bytes_max: usize) -> Result<(Bytes, HeaderMap), Status> {
-    let mut messages = Messages {
-        body,
-        buffer: BytesMut::new(),
-        trailers: HeaderMap::new(),
-        bytes_max,
-    };
-    let message = messages.next().await?.ok_or_else(no_message)?;
-    while messages.next().await?.is_some() {}
-    Ok((message, messages.trailers))
-}
-
-/// Returns the first message of a compressed body, and the trailers.
-async fn read_compressed(body: Body, encoding: CompressionEncoding, bytes_max: usize) -> Result<(Bytes, HeaderMap), Status> {
-    let mut messages = Streaming::new_request(Undecoded, body, Some(encoding), Some(bytes_max));
-    let message = messages.message().await?.ok_or_else(no_message)?;
-    let trailers = messages.trailers().await?.unwrap_or_default();
-    Ok((message, trailers.into_headers()))
-}
-
 fn no_message() -> Status {
     Status::internal("the request ended before its message")
-}
-
-/// Reassembles the messages of a body, which data frames may split anywhere.
-struct Messages {
-    body: Body,
-    /// Received bytes that were not consumed yet.
-    buffer: BytesMut,
-    /// Complete once there is no further message.
-    trailers: HeaderMap,
-    bytes_max: usize,
-}
-
-impl Messages {
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        if !self.wait_for(PREFIX).await? && self.buffer.is_empty() {
-            return Ok(None);
-        }
-        let length = message_length(&self.buffer, self.bytes_max)?;
-        // Allocate once for a long message, which arrives in many frames.
-        self.buffer.reserve((PREFIX + length).saturating_sub(self.buffer.len()));
-        if !self.wait_for(PREFIX + length).await? {
-            return Err(cut_short());
-        }
-        self.buffer.advance(PREFIX);
-        Ok(Some(self.buffer.split_to(length).freeze()))
-    }
-
-    /// Reads until `bytes` bytes are buffered. Returns false if the body ends first.
-    async fn wait_for(&mut self, bytes: usize) -> Result<bool, Status> {
-        while self.buffer.len() < bytes {
-            match self.body.frame().await.transpose()?.map(Frame::into_data) {
-                Some(Ok(data)) => self.buffer.extend_from_slice(&data),
-                Some(Err(last)) => {
-                    self.trailers = last.into_trailers().unwrap_or_default();
-                    return Ok(false);
-                }
-                None => return Ok(false),
-            }
-        }
-        Ok(true)
-    }
-}
-
-/// Parses the message length from a prefix.
-fn message_length(mut prefix: &[u8], bytes_max: usize) -> Result<usize, Status> {
-    if prefix.len() < PREFIX {
-        return Err(cut_short());
-    }
-    match prefix.get_u8() {
-        0 => {}
-        flag => {
-            return Err(Status::internal(format!(
-                "the message has compression flag {flag}, expected 0 (not compressed)"
-            )));
-        }
-    }
-    let length = prefix.get_u32() as usize;
-    check_length(length, bytes_max)?;
-    Ok(length)
-}
-
-fn cut_short() -> Status {
-    Status::internal("the request ended in the middle of a message")
 }
 
 /// Builds the body of a successful response.
