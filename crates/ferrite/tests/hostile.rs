@@ -14,7 +14,7 @@ use common::{Cluster, Host, Part, TIMEOUT};
 use net::limits::{RESPONSE_BUDGET_BYTES, RESPONSES_BUSY_REASON};
 use plain::{BROKEN, Plain};
 use prost::Message;
-use proto::kvrpcpb::{Context, RawGetRequest, RawScanRequest};
+use proto::kvrpcpb::{Context, RawGetRequest, RawPutRequest, RawScanRequest};
 use proto::tikvpb::BatchCommandsRequest;
 use proto::tikvpb::batch_commands_request::{Request as Command, request::Cmd};
 use proto::tikvpb::batch_commands_response::{Response as Answer, response::Cmd as Told};
@@ -202,6 +202,51 @@ async fn the_response_budget_follows_the_memory_limit() {
     drop(unread);
     let served = second.await.expect("no panic").expect("it gets its turn").into_inner();
     assert_eq!(served.kvs.len(), SCANNED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_writes_wait_or_are_rejected_while_requests_have_used_up_their_memory() {
+    use tonic::codegen::Service as _;
+
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(config.path(), "[server]\nmemory-limit = \"256MiB\"\n").expect("write");
+    let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
+    let client = client_of(&cluster).await;
+    let (address, scan) = fill(&client).await;
+    let must_reserve = async |bytes: usize| {
+        let deadline = MonoTime::now() + TIMEOUT;
+        while cluster.nodes[0].metric("ferrite_server_request_bytes") as usize != bytes {
+            assert!(MonoTime::now() < deadline, "requests do not hold {bytes} bytes");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+
+    // Only the prefix of a message of 8 MiB arrives.
+    let (upload, frames) = futures::channel::mpsc::unbounded::<std::io::Result<Bytes>>();
+    let prefix = Bytes::from_static(&[0, 0, 0x80, 0, 0]);
+    upload.unbounded_send(Ok(prefix)).expect("it is open");
+    let body = tonic::body::Body::new(axum::body::Body::from_stream(frames));
+    let request = axum::http::Request::post("/tikvpb.Tikv/RawPut").body(body);
+    let mut channel = connect(&address).await;
+    std::future::poll_fn(|cx| channel.poll_ready(cx)).await.expect("connected");
+    let _call = tokio::spawn(channel.call(request.expect("a request")));
+    must_reserve(8 * MIB).await;
+
+    let put = RawPutRequest {
+        context: scan.context,
+        key: "unary".into(),
+        value: vec![0_u8; MIB].into(),
+        ..RawPutRequest::default()
+    };
+    let rejected = TikvClient::new(connect(&address).await).raw_put(put).await;
+    let error = rejected.expect("is answered").into_inner().region_error.expect("it is busy");
+    assert!(error.message.contains(net::request_memory::BUSY_REASON), "{error:?}");
+    client.put("short", vec![0_u8; 32 << 10]).await.expect("put");
+    let mut batched = std::pin::pin!(client.put("batched", vec![0_u8; MIB]));
+    assert!(tokio::time::timeout(Duration::from_millis(200), &mut batched).await.is_err());
+    drop(upload);
+    batched.await.expect("it gets the memory");
+    must_reserve(0).await;
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, StoreId};
+use base::{ByteSize, ClusterId, StoreId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::ferrite_raft::RaftMessage;
@@ -60,6 +60,7 @@ struct Inner {
     cluster: ClusterId,
     safe_point: SafePoint,
     config: TransportConfig,
+    queue_memory: ByteSize,
     resolve: Resolve,
     snapshots: Arc<FileSnapshots>,
     dialer: Dialer,
@@ -70,11 +71,12 @@ struct Inner {
 
 impl Network {
     /// Creates the transport for a store of `cluster`. Its tasks run on the current Tokio runtime. `snapshots` holds the Raft
-    /// snapshots to send.
+    /// snapshots to send. The queues to other stores get equal shares of `queue_memory`, so a slow store cannot fill the others.
     pub fn new(
         cluster: ClusterId,
         safe_point: SafePoint,
         config: &TransportConfig,
+        queue_memory: ByteSize,
         resolve: Resolve,
         snapshots: Arc<FileSnapshots>,
         dialer: Dialer,
@@ -84,6 +86,7 @@ impl Network {
             cluster,
             safe_point,
             config: config.clone(),
+            queue_memory,
             resolve,
             snapshots,
             dialer,
@@ -94,7 +97,7 @@ impl Network {
     }
 
     /// Changes `transport.snapshot-rate` for outgoing Raft snapshots.
-    pub fn set_snapshot_rate(&self, rate: base::ByteSize) {
+    pub fn set_snapshot_rate(&self, rate: ByteSize) {
         self.0.outgoing.limiter.set_max(rate);
     }
 
@@ -105,12 +108,15 @@ impl Network {
 
     fn queue(&self, store: StoreId) -> Arc<Queue> {
         let mut links = self.0.links.lock();
-        let queue = links.entry(store).or_insert_with(|| {
-            let queue = Arc::new(Queue::new(self.0.config.queue_max));
-            self.0.runtime.spawn(link::run(self.clone(), store, queue.clone()));
-            queue
-        });
-        queue.clone()
+        if let Some(queue) = links.get(&store) {
+            return queue.clone();
+        }
+        let queue = Arc::new(Queue::new(self.0.config.queue_max));
+        self.0.runtime.spawn(link::run(self.clone(), store, queue.clone()));
+        links.insert(store, queue.clone());
+        let share = self.0.queue_memory.0 as usize / links.len();
+        links.values().for_each(|queue| queue.set_share(share));
+        queue
     }
 
     async fn resolve(&self, store: StoreId) -> Result<String, ConnectError> {

@@ -95,6 +95,13 @@ pub(crate) static LIMITING_STORES: LazyLock<IntGauge> = LazyLock::new(|| {
         "Stores whose flushes or compactions limit the writes of this store's leaders, including itself",
     )
 });
+pub(crate) static MEMORY_REJECTIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    base::metrics::counters(
+        "ferrite_raftstore_memory_rejections_total",
+        "Writes that were rejected, and appends that were dropped, because raft entries had used up their memory",
+        &["kind"],
+    )
+});
 pub(crate) static LOCK_HOLD: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_raftstore_lock_hold_seconds",

@@ -78,6 +78,7 @@ use crate::peer::log_cache::LogCache;
 use crate::region::AdminReply;
 use crate::region::quarantine::Quarantine;
 
+pub use compaction::MemoryPressure;
 pub use event::{Activity, Effects, Event, ServeRead, Transition};
 pub use report::Report;
 pub use size::SplitWanted;

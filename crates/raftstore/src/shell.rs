@@ -12,7 +12,7 @@
 //! | `raft-repair` | Watches for corruption, and deletes data that no replica owns |
 //!
 //! A region's mailbox holds at most `raft.mailbox-max` requests, and rejects more with `Busy`. The store's internal events are
-//! bounded by the work in flight.
+//! bounded by the work in flight. `memory` limits the size of the entries of all regions together.
 
 mod background;
 mod ballast;
@@ -22,6 +22,7 @@ mod feed;
 mod full_disk;
 mod io;
 pub mod mailbox;
+mod memory;
 mod pacing;
 mod poll;
 mod quarantine;
@@ -40,7 +41,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::shutdown::Shutdown;
-use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
+use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, StoreId};
 use crossbeam_channel::Sender;
 use engine::kv::{Context, Error as KvError, Kv, Modify, RegionView, Reply, SnapshotRef};
 use engine::staging::Staging;
@@ -93,6 +94,8 @@ pub struct Parts {
     pub store: StoreId,
     pub cluster: ClusterId,
     pub config: Config,
+    /// The budget for the Raft entries of all regions.
+    pub entry_memory: ByteSize,
     pub engine: Arc<dyn Engine>,
     pub log: Arc<dyn RaftLog>,
     pub snapshots: Arc<FileSnapshots>,
@@ -137,6 +140,7 @@ pub(crate) struct Shared {
     registry: Arc<Registry>,
     peers: PeerRouter,
     appliers: ApplyRouter,
+    memory: memory::EntryMemory,
     pace: io::Pace,
     stall: stall::Stall,
     delegates: RegionMap<Delegate>,
@@ -176,8 +180,8 @@ impl RaftStore {
     /// Recovers the store's peers and starts its threads.
     pub fn start(parts: Parts) -> Result<RaftStore> {
         let config = Arc::new(parts.config.sized_for(Resources::get()));
-        let (peers, ready_peers) = Router::new(config.mailbox_max as usize);
-        let (appliers, ready_appliers) = Router::new(usize::MAX);
+        let (peers, ready_peers) = Router::new(config.mailbox_max as usize, memory::event_bytes);
+        let (appliers, ready_appliers) = Router::new(usize::MAX, memory::task_bytes);
         let (control, control_inbox) = crossbeam_channel::unbounded(); // Bounded by the peers to destroy.
         let (background, background_inbox) = crossbeam_channel::bounded(64);
         let (io, io_inbox) = crossbeam_channel::bounded(1024); // When it is full, Raft threads wait for the disk.
@@ -212,6 +216,7 @@ impl RaftStore {
             any_full: AtomicBool::new(false),
             peers,
             appliers,
+            memory: memory::EntryMemory::new(parts.entry_memory),
             pace: io::Pace::default(),
             stall: stall::Stall::default(),
             delegates: RegionMap::default(),
@@ -441,6 +446,7 @@ impl Shared {
         let members = peer.region().clone();
         self.applied.insert(region, peer.applied().index);
         self.appliers.insert(region, applier);
+        self.memory.on_cache_changed(0, peer.cached_bytes());
         let mailbox = self.peers.insert(region, peer);
         self.wakes.lock().push(region);
         self.notify_of_unreachable_stores(&members);
@@ -544,6 +550,9 @@ impl Shared {
     }
 
     fn deliver(&self, region: RegionId, message: RaftMessage) {
+        if !self.admits_entries(&message) {
+            return;
+        }
         let (is_snapshot, at) = (
             crate::message::is_snapshot(&message),
             crate::message::snapshot_position(&message),
@@ -680,6 +689,9 @@ impl Kv for RaftStore {
         }
         let Ok(checked_fences) = self.tap().check_fences(ctx, changes.iter().map(Modify::target)) else {
             return self.reject_fenced(ctx, changes, reply);
+        };
+        let Some(reply) = self.shared.memory.admit_write(&changes, reply) else {
+            return;
         };
         self.shared.send_request(
             ctx.region,

@@ -49,7 +49,7 @@ section! { "read-pool",
         /// take half of this. At least 1.
         pub tasks_max: usize = 4_096,
         /// Memory of all requests together. A large request that would exceed it is rejected as busy. At least `request-memory`.
-        /// `0` chooses a quarter of `server.memory-limit`, up to 1GiB.
+        /// `0` chooses a seventh of `server.memory-limit`, up to 1GiB.
         pub memory: ByteSize = ByteSize(0),
         /// Memory of one request, including its response. A request that exceeds it fails. At least 1MiB. `0` chooses
         /// `memory`, up to 512MiB.

@@ -1,7 +1,7 @@
 //! Divides a store's memory limit among its caches and budgets.
 //!
 //! Together they take at most three quarters of the limit. The rest is for what no budget counts: the program, connections,
-//! regions and their Raft entries, and the one response that may exceed its budget.
+//! regions, and the one request or response that may exceed its budget.
 
 use base::ByteSize;
 use engine::Resources;
@@ -21,6 +21,12 @@ pub struct MemoryBudgets {
     /// The block cache and the memtables.
     engine: ByteSize,
     pub read_pool: ReadPoolConfig,
+    /// Requests that are being received or have not finished.
+    pub requests: ByteSize,
+    /// The Raft entries of all regions, and the writes that will become entries.
+    pub entries: ByteSize,
+    /// Raft messages that wait to be sent.
+    pub transport: ByteSize,
     /// Responses that clients have not read.
     pub responses: ByteSize,
     /// Each of the two queues of change feeds: applied batches, and unsent events.
@@ -37,7 +43,8 @@ impl MemoryBudgets {
     pub fn total(&self) -> ByteSize {
         let feeds = ByteSize(2 * self.feeds.0);
         let reads = [self.engine, self.read_pool.memory, self.responses, feeds];
-        let all = reads.into_iter().chain([self.commands, self.locks, self.downloads]);
+        let writes = [self.requests, self.entries, self.transport, self.commands, self.locks];
+        let all = reads.into_iter().chain(writes).chain([self.downloads]);
         ByteSize(all.map(|size| size.0).fold(0, u64::saturating_add))
     }
 
@@ -78,12 +85,15 @@ impl Config {
         MemoryBudgets {
             limit: ByteSize(resources.memory_bytes),
             engine: ByteSize(engine.cache_size.0.saturating_add(memtables)),
-            read_pool: self.read_pool.sized_for(ByteSize(bytes / 4)),
+            read_pool: self.read_pool.sized_for(ByteSize(bytes / 7)),
+            requests: ByteSize(bytes / 32),
+            entries: ByteSize(bytes / 16),
+            transport: ByteSize(bytes / 32),
             responses: share(8, ByteSize(RESPONSE_BUDGET_BYTES as u64)),
             feeds: share(32, ByteSize::mib(512)).max(feeds_min),
             commands: share(32, ByteSize::mib(128)),
             locks: share(64, ByteSize::mib(64)),
-            downloads: share(32, ByteSize::mib(256)),
+            downloads: share(64, ByteSize::mib(256)),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use txn::gc::SafePoint;
 
 use super::{Network, frames, metrics};
 
-/// The maximum bytes of entries queued for one store.
+/// The maximum bytes of entries queued for one store, if the memory budget allows.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The target size of a batch: large enough to amortize the cost of a frame, and small enough to decode quickly.
 const BATCH_BYTES: usize = 512 << 10;
@@ -35,6 +36,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(800);
 /// Messages that wait to be sent. Bounded by count and by bytes. A full queue drops the newest message.
 pub struct Queue {
     messages_max: usize,
+    bytes_max: AtomicUsize,
     waiting: Mutex<Waiting>,
     /// Present while connected. The lock is held only for nonblocking writes.
     writer: Mutex<Option<Writer>>,
@@ -60,10 +62,16 @@ impl Queue {
     pub fn new(messages_max: usize) -> Queue {
         Queue {
             messages_max,
+            bytes_max: AtomicUsize::new(QUEUE_BYTES_MAX),
             waiting: Mutex::default(),
             writer: Mutex::default(),
             has_pending: Notify::new(),
         }
+    }
+
+    /// Sets this queue's share of the memory budget.
+    pub fn set_share(&self, bytes: usize) {
+        self.bytes_max.store(bytes.min(QUEUE_BYTES_MAX), Ordering::Relaxed);
     }
 
     /// Queues a message for [`Queue::send`].
@@ -78,9 +86,9 @@ impl Queue {
             }
             return waiting.messages.push_front(message);
         }
-        // An empty queue accepts even a message that exceeds the byte limit.
-        let full = waiting.messages.len() >= self.messages_max || (waiting.bytes > 0 && waiting.bytes + bytes > QUEUE_BYTES_MAX);
-        if full {
+        // The last message may exceed the byte limit. Votes and acknowledgements have no entries, and are exempt from it.
+        let lacks_memory = bytes > 0 && waiting.bytes >= self.bytes_max.load(Ordering::Relaxed);
+        if lacks_memory || waiting.messages.len() >= self.messages_max {
             drop(waiting);
             metrics::DROPPED.with_label_values(&["full"]).inc();
             return;
@@ -286,6 +294,25 @@ async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_queue_beyond_its_share_drops_only_entries() {
+        let queue = Queue::new(128);
+        queue.set_share(100);
+        for (index, bytes) in (1..).zip([60, 60, 60, 0]) {
+            let entry = proto::ferrite_raft::Entry {
+                data: vec![0_u8; bytes].into(),
+                ..Default::default()
+            };
+            queue.push(RaftMessage {
+                index,
+                entries: vec![entry],
+                ..RaftMessage::default()
+            });
+        }
+        let sent: Vec<u64> = queue.take().iter().map(|message| message.index).collect();
+        assert_eq!(sent, [1, 2, 4]);
+    }
 
     #[test]
     fn latest_store_heartbeat_overtakes_a_full_queue() {

@@ -114,6 +114,7 @@ fn network(address: SocketAddr, dir: &tempfile::TempDir) -> Network {
         CLUSTER,
         SafePoint::default(),
         &config,
+        base::ByteSize::gib(1),
         resolve,
         snapshots,
         tls::Dialer::plain(),

@@ -30,6 +30,8 @@ use crate::log::RaftWrite;
 
 /// The limit on the size of committed entries that wait in memory to be applied.
 const UNAPPLIED_MAX: u64 = 64 << 20;
+/// The same under [`MemoryPressure::High`].
+const UNAPPLIED_UNDER_PRESSURE_MAX: u64 = 1 << 20;
 /// The factor by which a log may exceed its limits while a follower catches up from a snapshot. Compacting past the snapshot
 /// would make the follower need another one immediately.
 const CATCH_UP_LOG_FACTOR: u64 = 4;
@@ -41,6 +43,17 @@ const TRIM_BYTES: u64 = 1 << 20;
 /// A follower does not know what the others need. It keeps entries for this many ticks, in case it becomes the leader.
 const FOLLOWER_TRIM_TICKS: u64 = 300;
 
+/// How much memory the entry caches of a store's peers take together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MemoryPressure {
+    #[default]
+    None,
+    /// A leader caches no applied entries, and reads them from disk for lagging followers.
+    Low,
+    /// A follower also drops appends much sooner while its applier is behind.
+    High,
+}
+
 #[derive(Default)]
 pub(super) struct Compaction {
     /// The engine has synced everything up to this index. Later entries are needed to recover from a power cut.
@@ -49,9 +62,20 @@ pub(super) struct Compaction {
     pub log_bytes: u64,
     /// The tick from which a follower may trim its log, and the index up to which.
     next_trim: (u64, u64),
+    pressure: MemoryPressure,
 }
 
 impl Peer {
+    /// Returns the size of the entries that this peer keeps in memory.
+    pub fn cached_bytes(&self) -> u64 {
+        self.node.store().cached_bytes() + self.node.store().fetched_bytes()
+    }
+
+    /// Takes effect in the following steps.
+    pub fn set_memory_pressure(&mut self, pressure: MemoryPressure) {
+        self.compaction.pressure = pressure;
+    }
+
     pub(super) fn on_durable(&mut self, applied: u64, fx: &mut Effects) {
         self.compaction.durable_index = self.compaction.durable_index.max(applied);
         if self.hibernates_with_all() {
@@ -175,13 +199,17 @@ impl Peer {
     /// Returns true if so many committed entries are unapplied that the peer must drop appends, which the leader resends. The
     /// other replicas can form a quorum indefinitely, and all unapplied entries are held in memory, also after a restart.
     pub(super) fn is_apply_backlog_full(&self) -> bool {
-        self.node.store().cached_bytes() > UNAPPLIED_MAX && self.applied.index < self.committed_index()
+        let bytes_max = match self.compaction.pressure {
+            MemoryPressure::None | MemoryPressure::Low => UNAPPLIED_MAX,
+            MemoryPressure::High => UNAPPLIED_UNDER_PRESSURE_MAX,
+        };
+        self.node.store().cached_bytes() > bytes_max && self.applied.index < self.committed_index()
     }
 
     /// Evicts the cached entries that no follower is expected to need.
     pub(super) fn evict(&mut self, now: MonoTime) {
         let applied = self.applied.index;
-        let keep_from = if self.is_leader() {
+        let keep_from = if self.is_leader() && self.compaction.pressure == MemoryPressure::None {
             self.matched_by_all(now) + 1
         } else {
             u64::MAX

@@ -69,6 +69,8 @@ pub struct LogCache {
     entries_bytes: u64,
     /// The entries read from disk for a lagging follower. They are kept until the next fetch, or until no follower needs them.
     fetched: Vec<Entry>,
+    /// The size of the last fetch.
+    fetched_bytes: u64,
     /// The first indexes of the fetches in flight. The crate repeats its request at each proposal and each follower response.
     fetching: BTreeSet<u64>,
     snapshot: Option<Snapshot>,
@@ -107,6 +109,7 @@ impl LogCache {
             entries_bytes: tail.iter().map(entry_bytes).sum(),
             entries: tail.into(),
             fetched: Vec::new(),
+            fetched_bytes: 0,
             fetching: BTreeSet::new(),
             snapshot: None,
             wanted: RefCell::default(),
@@ -116,6 +119,11 @@ impl LogCache {
     /// Returns the size of the cached entries, which include all unapplied ones.
     pub fn cached_bytes(&self) -> u64 {
         self.entries_bytes
+    }
+
+    /// Returns the size of the entries that were read from disk for a lagging follower.
+    pub fn fetched_bytes(&self) -> u64 {
+        if self.fetched.is_empty() { 0 } else { self.fetched_bytes }
     }
 
     pub fn truncated(&self) -> LogPosition {
@@ -235,6 +243,7 @@ impl LogCache {
     /// Stores the result of a [`Fetch`] that started at `low`. The crate then repeats its request immediately.
     pub(crate) fn put_fetched(&mut self, low: u64, entries: Vec<Entry>) {
         self.fetching.remove(&low);
+        self.fetched_bytes = entries.iter().map(entry_bytes).sum();
         self.fetched = entries;
     }
 

@@ -1,6 +1,7 @@
 //! Tests of a single peer that is stepped manually.
 
 mod hibernate;
+mod memory;
 mod merge;
 mod quarantine;
 mod rebuild;

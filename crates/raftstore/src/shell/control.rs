@@ -85,6 +85,7 @@ fn destroy(shared: &Shared, io: &Sender<Io>, region: RegionId) -> Result<()> {
 /// Removes the peer and its applier from the pools, and fails their pending requests.
 fn remove_peer(shared: &Shared, region: RegionId) -> Option<Peer> {
     let (mut peer, events) = shared.peers.remove(region)?;
+    shared.memory.on_cache_changed(peer.cached_bytes(), 0);
     let mut fx = Effects::default();
     peer.destroy(&mut fx);
     complete_requests(&mut fx);

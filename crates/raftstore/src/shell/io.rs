@@ -11,6 +11,7 @@ use std::time::Duration;
 use base::{MonoTime, RegionId};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 
+use super::memory::Share;
 use super::{Shared, background};
 use crate::log::RaftWrite;
 use crate::peer::Event;
@@ -25,6 +26,8 @@ pub(super) struct Io {
     pub fetches: Vec<(RegionId, Fetch)>,
     /// Notified when this and all earlier I/O is done.
     pub waiters: Vec<Sender<()>>,
+    /// Counts the entries while they wait for the log thread.
+    memory: Vec<Share>,
 }
 
 impl Io {
@@ -66,7 +69,7 @@ impl Pace {
 
 /// Submits log I/O. It runs on the calling thread if no other peer waits for that thread (`alone`), the log thread has no earlier
 /// work, and the disk is fast.
-pub(super) fn submit(shared: &Shared, thread: &Sender<Io>, io: Io, alone: bool) {
+pub(super) fn submit(shared: &Shared, thread: &Sender<Io>, mut io: Io, alone: bool) {
     // On a full disk a write can block for long, and the peers must continue to serve reads.
     let is_fast = shared.pace.is_fast() && shared.disk_space() == DiskSpace::Enough;
     if alone && io.fetches.is_empty() && shared.pace.is_idle() && is_fast {
@@ -75,6 +78,7 @@ pub(super) fn submit(shared: &Shared, thread: &Sender<Io>, io: Io, alone: bool) 
         }
         return;
     }
+    io.memory.extend(shared.memory.count_unwritten(weight(&io.writes)));
     shared.pace.submitted.fetch_add(1, Ordering::AcqRel);
     if thread.send(io).is_err() {
         assert!(
@@ -103,6 +107,7 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Io>) -> JoinHandle<()> 
                 group.writes.extend(more.writes);
                 group.fetches.extend(more.fetches);
                 group.waiters.extend(more.waiters);
+                group.memory.extend(more.memory);
             }
             if let Err(error) = write(&shared, group.writes).and_then(|()| fetch(&shared, group.fetches)) {
                 // After a failed sync, no written data can be trusted. The store must restart and recover.

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::RegionId;
@@ -29,6 +29,32 @@ pub struct Mailbox<M, E> {
     /// Signaled when a batch releases the machine.
     free: Condvar,
     ready: Arc<Queue<Arc<Mailbox<M, E>>>>,
+    scale: Arc<Scale<E>>,
+}
+
+/// The size of the events in all mailboxes of a router. An event counts until its machine has handled it.
+struct Scale<E> {
+    weigh: fn(&E) -> u64,
+    bytes: AtomicU64,
+}
+
+impl<E> Scale<E> {
+    fn add(&self, event: &E) {
+        let bytes = (self.weigh)(event);
+        if bytes > 0 {
+            self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+    }
+
+    fn bytes_of(&self, events: &VecDeque<E>) -> u64 {
+        events.iter().map(self.weigh).sum()
+    }
+
+    fn subtract(&self, bytes: u64) {
+        if bytes > 0 {
+            self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
 }
 
 struct Slot<M> {
@@ -64,6 +90,7 @@ impl<M, E> Mailbox<M, E> {
             if queue.len() >= max {
                 return Err(Rejected::Full(event));
             }
+            self.scale.add(&event);
             queue.push_back(event);
         }
         self.notify();
@@ -84,10 +111,12 @@ impl<M, E> Mailbox<M, E> {
     fn poll(&self, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) {
         let mut slot = self.machine.lock();
         let events = std::mem::take(&mut *self.queue.lock());
+        let bytes = self.scale.bytes_of(&events);
         if let Some(machine) = slot.machine.as_mut() {
             handle(machine, events);
             slot.is_held = true;
         }
+        self.scale.subtract(bytes);
     }
 
     /// Makes the mailbox idle, or notifies it again if more events have arrived.
@@ -112,6 +141,7 @@ pub struct Router<M, E> {
     awake: RwLock<BTreeMap<RegionId, Arc<Mailbox<M, E>>>>,
     requests_max: usize,
     ready: Arc<Queue<Arc<Mailbox<M, E>>>>,
+    scale: Arc<Scale<E>>,
 }
 
 /// The maximum number of machines in a batch.
@@ -119,14 +149,16 @@ const BATCH: usize = 64;
 
 impl<M, E> Router<M, E> {
     /// Returns a router and the queue that its threads poll. The queue holds each mailbox at most once, which bounds its size.
-    pub fn new(requests_max: usize) -> (Arc<Router<M, E>>, Ready<M, E>) {
-        let ready = Arc::new(Queue::new());
+    /// `weigh` returns the size of an event, for [`Router::queued_bytes`].
+    pub fn new(requests_max: usize, weigh: fn(&E) -> u64) -> (Arc<Router<M, E>>, Ready<M, E>) {
+        let (ready, bytes) = (Arc::new(Queue::new()), AtomicU64::new(0));
         (
             Arc::new(Router {
                 mailboxes: RegionMap::default(),
                 awake: RwLock::default(),
                 requests_max,
                 ready: ready.clone(),
+                scale: Arc::new(Scale { weigh, bytes }),
             }),
             Ready {
                 queue: ready,
@@ -152,6 +184,7 @@ impl<M, E> Router<M, E> {
             }),
             free: Condvar::new(),
             ready: self.ready.clone(),
+            scale: self.scale.clone(),
         });
         let mut all = self.mailboxes.stripe(region).write();
         let before = all.insert(region, mailbox.clone());
@@ -171,6 +204,7 @@ impl<M, E> Router<M, E> {
         mailbox.state.store(DROPPED, Ordering::Release);
         let left = std::mem::take(&mut *queue);
         drop(queue);
+        self.scale.subtract(self.scale.bytes_of(&left));
         let mut slot = mailbox.machine.lock();
         mailbox.free.wait_while(&mut slot, |slot| slot.is_held);
         Some((slot.machine.take()?, left))
@@ -232,6 +266,11 @@ impl<M, E> Router<M, E> {
         let hibernating: Vec<_> = hibernating.map(|(_, mailbox)| mailbox).collect();
         drop(awake);
         send_all(&hibernating, event);
+    }
+
+    /// Returns the size of the events that no machine has finished handling.
+    pub fn queued_bytes(&self) -> u64 {
+        self.scale.bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the number of regions.
@@ -396,7 +435,7 @@ mod tests {
 
     #[test]
     fn events_arrive_in_order_with_one_notification() {
-        let (router, ready) = Router::<Vec<u32>, u32>::new(10);
+        let (router, ready) = Router::<Vec<u32>, u32>::new(10, |_| 0);
         router.insert(ONE, Vec::new());
         for event in 0..5 {
             assert!(router.send(ONE, event).is_ok());
@@ -416,8 +455,20 @@ mod tests {
     }
 
     #[test]
+    fn events_count_until_they_are_handled_or_removed() {
+        let (router, ready) = Router::<(), u64>::new(2, |bytes| *bytes);
+        router.insert(ONE, ());
+        assert!(router.try_send(ONE, 1).is_ok() && router.try_send(ONE, 2).is_ok() && router.try_send(ONE, 4).is_err());
+        drop(ready.poll(Duration::ZERO, &mut |_, _| assert_eq!(router.queued_bytes(), 3)));
+        assert!(router.send(ONE, 8).is_ok());
+        assert_eq!(router.queued_bytes(), 8);
+        assert!(router.remove(ONE).is_some() && router.send(ONE, 16).is_err());
+        assert_eq!(router.queued_bytes(), 0);
+    }
+
+    #[test]
     fn an_event_during_a_poll_notifies_again() {
-        let (router, ready) = Router::<(), u32>::new(10);
+        let (router, ready) = Router::<(), u32>::new(10, |_| 0);
         let mailbox = router.insert(ONE, ());
         assert!(mailbox.send(1).is_ok());
         let mut seen = Vec::new();
@@ -437,7 +488,7 @@ mod tests {
     /// A machine's effects stay in order only if no other thread polls it while they are executed.
     #[test]
     fn a_machine_is_not_polled_again_before_its_batch_is_dropped() {
-        let (router, ready) = Router::<(), u32>::new(10);
+        let (router, ready) = Router::<(), u32>::new(10, |_| 0);
         let mailbox = router.insert(ONE, ());
         assert!(mailbox.send(1).is_ok());
         let batch = ready.poll(Duration::ZERO, &mut |(), _| {});
@@ -451,7 +502,7 @@ mod tests {
 
     #[test]
     fn machines_with_slow_events_use_separate_queue() {
-        let (router, ready) = Router::<RegionId, u32>::new(10);
+        let (router, ready) = Router::<RegionId, u32>::new(10, |_| 0);
         let (ready, long) = ready.part(|event| *event > 100);
         for region in (1..=3).map(RegionId) {
             router.insert(region, region);
@@ -474,7 +525,7 @@ mod tests {
 
     #[test]
     fn requests_are_bounded_and_the_stores_own_events_are_not() {
-        let (router, _ready) = Router::<(), u32>::new(2);
+        let (router, _ready) = Router::<(), u32>::new(2, |_| 0);
         router.insert(ONE, ());
         assert!(router.try_send(ONE, 1).is_ok() && router.try_send(ONE, 2).is_ok());
         assert!(matches!(router.try_send(ONE, 3), Err(Rejected::Full(3))));
@@ -483,7 +534,7 @@ mod tests {
 
     #[test]
     fn removed_machine_rejects_events() {
-        let (router, ready) = Router::<(), u32>::new(2);
+        let (router, ready) = Router::<(), u32>::new(2, |_| 0);
         let mailbox = router.insert(ONE, ());
         assert!(mailbox.send(1).is_ok());
         assert_eq!(router.remove(ONE).map(|((), left)| left), Some([1].into()));
@@ -494,7 +545,7 @@ mod tests {
 
     #[test]
     fn remove_waits_for_current_batch() {
-        let (router, ready) = Router::<(), u32>::new(2);
+        let (router, ready) = Router::<(), u32>::new(2, |_| 0);
         assert!(router.insert(ONE, ()).send(1).is_ok());
         let batch = ready.poll(Duration::ZERO, &mut |(), _| {});
         let is_over = Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -515,7 +566,7 @@ mod tests {
 
     #[test]
     fn broadcasts_distinguish_hibernated_machines() {
-        let (router, ready) = Router::<u32, u32>::new(2);
+        let (router, ready) = Router::<u32, u32>::new(2, |_| 0);
         (1..=3).for_each(|region| drop(router.insert(RegionId(region), 0)));
         router.set_hibernates(RegionId(2), true);
         router.set_hibernates(RegionId(3), true);
@@ -543,7 +594,7 @@ mod tests {
 
     #[test]
     fn concurrent_polling_loses_no_events() {
-        let (router, ready) = Router::<u64, u64>::new(usize::MAX);
+        let (router, ready) = Router::<u64, u64>::new(usize::MAX, |_| 0);
         for region in 1..=8 {
             router.insert(RegionId(region), 0);
         }

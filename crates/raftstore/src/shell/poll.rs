@@ -28,8 +28,11 @@ pub(super) fn start_raft(n: u32, shared: Arc<Shared>, ready: Ready<Peer, Event>,
             let mut batch = Batch::default();
             let polled = ready.poll(WAIT, &mut |peer, events| {
                 metrics::EVENTS.observe(events.len() as f64);
+                let cached_bytes = peer.cached_bytes();
+                peer.set_memory_pressure(shared.memory.pressure());
                 // Read the clock after taking the events, because a lease must be checked at a time after the request arrived.
                 let fx = peer.step(MonoTime::now(), events);
+                shared.memory.on_cache_changed(cached_bytes, peer.cached_bytes());
                 execute(&shared, peer, fx, &mut batch);
             });
             if !polled.is_empty() {
@@ -94,7 +97,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
         send_snapshot(shared, region, message);
     }
     if let Some(changed) = fx.region_changed.take() {
-        shared.registry.on_region_changed(&changed);
+        shared.registry.on_peer_updated(&changed);
         shared.wakes.lock().push(region);
         shared.notify_of_unreachable_stores(&changed);
     }

@@ -14,6 +14,7 @@ use engine::{Cf, MemEngine};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
 mod full_disk;
+mod memory;
 mod observers;
 mod slow;
 mod split_peers;
@@ -122,6 +123,7 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
         store: StoreId(id),
         cluster: ClusterId(7),
         config,
+        entry_memory: ByteSize::mib(16),
         engine,
         log,
         snapshots: Arc::new(FileSnapshots::open(&dir.join("snap")).expect("open snapshots")),

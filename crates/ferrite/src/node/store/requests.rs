@@ -49,6 +49,7 @@ impl Requests {
         let budgets = base.config.memory_budgets();
         log_budgets(&budgets);
         net::limits::set_response_budget(budgets.responses.0 as usize);
+        net::request_memory::set_budget(budgets.requests.0 as usize);
         let read_pool = Arc::new(ReadPool::new(budgets.read_pool.clone()));
         let (scans, throttle) = (Scans::new(read_pool.clone()), Throttle::new(RaftWriteLimits(raft.clone())));
         let txn = Arc::new(Txn::new(txn::Parts {
