@@ -70,12 +70,19 @@ fn write_server(service: &Service, code: &mut String) {
     *code += &format!("\"{}.{}\" as {name}, {name}Server {{\n", service.package, service.proto_name);
     for method in &service.methods {
         let (request, response) = (&method.input_type, &method.output_type);
-        let received = if method.proto_name == "BatchCommands" {
-            format!("receive_batches(crate::incoming::Batches<super::{request}>)")
-        } else if method.client_streaming {
-            format!("receive_stream(tonic::Streaming<super::{request}>)")
+        let received = if method.client_streaming {
+            format!("tonic::Streaming<super::{request}>")
         } else {
-            format!("receive_message(super::{request})")
+            format!("super::{request}")
+        };
+        let function = &method.name;
+        let route = if method.proto_name == "BatchCommands" {
+            let encoded = format!("{function}_encoded");
+            format!("receive_batches, {encoded}, {encoded}(crate::incoming::Batches<super::{request}>)")
+        } else if method.client_streaming {
+            format!("receive_stream, {function}")
+        } else {
+            format!("receive_message, {function}")
         };
         let sent = if method.server_streaming {
             format!("respond_with_stream(tonic::codegen::BoxStream<super::{response}>)")
@@ -83,7 +90,7 @@ fn write_server(service: &Service, code: &mut String) {
             format!("respond_with_message(super::{response})")
         };
         method.comments.append_with_indent(0, code);
-        *code += &format!("{:?} => {}: {received} -> {sent};\n", path(service, method), method.name);
+        *code += &format!("{:?} => {function}({received}) -> {sent}: {route};\n", path(service, method));
     }
     *code += "}\n}\n}\n";
 }

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use proto::incoming::Batches;
 use proto::kvrpcpb::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
 use proto::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use proto::tikvpb::batch_commands_response::{Response as BatchResponse, response::Cmd as ResponseCmd};
@@ -13,7 +12,7 @@ use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
 use tonic::transport::server::{Router, Server};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -63,7 +62,7 @@ impl Tikv for Echo {
 
     async fn batch_commands(
         &self,
-        request: Request<Batches<BatchCommandsRequest>>,
+        request: Request<Streaming<BatchCommandsRequest>>,
     ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
         let get = self.get();
         let respond = move |command: &Option<RequestCmd>| match command {
@@ -71,7 +70,7 @@ impl Tikv for Echo {
             Some(RequestCmd::RawPut(_)) => Some(ResponseCmd::RawPut(RawPutResponse::default())),
             _ => None,
         };
-        let batches = request.into_inner().into_stream().map(move |batch| {
+        let batches = request.into_inner().map(move |batch| {
             let batch = batch?;
             let responses = batch
                 .requests

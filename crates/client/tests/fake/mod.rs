@@ -587,9 +587,9 @@ macro_rules! unary {
 
             async fn batch_commands(
                 &self,
-                requests: Request<proto::incoming::Batches<tikvpb::BatchCommandsRequest>>,
+                requests: Request<Streaming<tikvpb::BatchCommandsRequest>>,
             ) -> Result<Response<BoxStream<tikvpb::BatchCommandsResponse>>, Status> {
-                Ok(Response::new(self.batches(requests.into_inner().into_stream())))
+                Ok(Response::new(self.batches(requests.into_inner())))
             }
         }
     };

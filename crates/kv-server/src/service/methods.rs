@@ -142,7 +142,7 @@ macro_rules! methods {
                 self.handlers.guarded(caller, request, arrival).await.map(Response::new)
             })*
 
-            async fn batch_commands(
+            async fn batch_commands_encoded(
                 &self,
                 request: Request<Batches<BatchCommandsRequest>>,
             ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {

@@ -15,7 +15,7 @@ const FIELD_BYTES: usize = 16;
 /// The limit of requests and request IDs in one batch.
 const JOINED_MAX: usize = 1 << 16;
 
-type Check = fn(&[u8]) -> Result<(), Status>;
+pub type Check = fn(&[u8]) -> Result<(), Status>;
 
 /// Decodes the messages of a stream that pass a check.
 pub struct Checked<Q> {

@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::{CompressionEncoding, Streaming};
 
-use super::fields::{self, Checked};
+use super::fields::{self, Check, Checked};
 use super::{PREFIX, Undecoded, Whole, check_length, decode};
 
 /// A longer message has a buffer of its own, which is freed with it.
@@ -48,13 +48,14 @@ pub enum Memory {
 /// The argument of a method whose messages are batches of requests.
 pub struct Batches<Q> {
     messages: Messages,
+    check: Check,
     kind: PhantomData<fn() -> Q>,
 }
 
 impl<Q: Message + Default + 'static> Batches<Q> {
-    pub(super) fn new(messages: Messages) -> Batches<Q> {
+    pub(super) fn new(messages: Messages, check: Check) -> Batches<Q> {
         let kind = PhantomData;
-        Batches { messages, kind }
+        Batches { messages, check, kind }
     }
 
     /// Returns the encoded batches, for [`Batches::decode`].
@@ -69,8 +70,8 @@ impl<Q: Message + Default + 'static> Batches<Q> {
     }
 
     /// Returns the decoded batches, for a server that does not count memory.
-    pub fn into_stream(self) -> Streaming<Q> {
-        let (messages, decoder) = (self.messages, Checked::<Q>::new(fields::check_joined));
+    pub(crate) fn into_stream(self) -> Streaming<Q> {
+        let (messages, decoder) = (self.messages, Checked::<Q>::new(self.check));
         Streaming::new_request(decoder, messages.body, messages.encoding, Some(messages.bytes_max))
     }
 }

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request as HttpRequest, Response as HttpResponse};
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::Streaming;
+use tonic::codec::{CompressionEncoding, Streaming};
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::fields::{self, Checked};
+use super::fields::{self, Check, Checked};
 use super::incoming::{Batches, Messages};
 use super::stream::StreamBody;
 use super::{Limits, Whole, decode, encode, encoding, headers};
@@ -21,9 +21,12 @@ use super::{Limits, Whole, decode, encode, encoding, headers};
 const INFLATED_MAX: usize = 64 << 20;
 
 /// Generates a service's trait, with a default for every RPC, and its server. Invoke it in a separate module.
+///
+/// The server passes the result of `$receive` to `$called`, which is `$method` or, for a stream of batches, `$encoded`.
 macro_rules! service {
     ($(#[$service_doc:meta])* $name:literal as $service:ident, $server:ident {
-        $($(#[$doc:meta])* $path:literal => $method:ident: $receive:ident($request:ty) -> $result:ident($response:ty);)*
+        $($(#[$doc:meta])* $path:literal => $method:ident($request:ty) -> $result:ident($response:ty):
+            $receive:ident, $called:ident $(, $encoded:ident($batches:ty))?;)*
     }) => {
         use std::convert::Infallible;
         use std::sync::Arc;
@@ -43,7 +46,15 @@ macro_rules! service {
             $($(#[$doc])*
             async fn $method(&self, _request: Request<$request>) -> Result<Response<$response>, Status> {
                 Err(Status::unimplemented(concat!($path, " is not supported")))
-            })*
+            }
+
+            $(
+                /// Receives the batches before they are decoded. Override it to reserve memory for each. The default passes
+                /// the decoded batches to the method without the suffix `_encoded`.
+                async fn $encoded(&self, request: Request<$batches>) -> Result<Response<$response>, Status> {
+                    self.$method(request.map(crate::incoming::Batches::into_stream)).await
+                }
+            )?)*
         }
 
         /// Serves the RPCs of a service, for a tonic router.
@@ -106,7 +117,7 @@ macro_rules! service {
                 match request.uri().path() {
                     $($path => Box::pin(async move {
                         let result = match server::$receive(request, limits).await {
-                            Ok(request) => service.$method(request).await,
+                            Ok(request) => service.$called(request).await,
                             Err(status) => Err(status),
                         };
                         Ok(server::$result(result, limits))
@@ -132,8 +143,8 @@ pub async fn receive_stream<Q: Message + Default + 'static>(
     limits: Limits,
 ) -> Result<Request<Streaming<Q>>, Status> {
     let encoding = encoding(request.headers())?;
-    let decoder = Checked::<Q>::new(fields::check);
-    let messages = |body| Streaming::new_request(decoder, body, encoding, Some(limits.received_bytes));
+    let (check, bytes_max) = stream_limits(limits, encoding);
+    let messages = |body| Streaming::new_request(Checked::<Q>::new(check), body, encoding, Some(bytes_max));
     Ok(Request::from_http(request.map(messages)))
 }
 
@@ -143,13 +154,18 @@ pub async fn receive_batches<Q: Message + Default + 'static>(
     limits: Limits,
 ) -> Result<Request<Batches<Q>>, Status> {
     let encoding = encoding(request.headers())?;
-    let bytes_max = match limits.joined_bytes {
-        None => limits.received_bytes,
-        Some(bytes) if encoding.is_none() => bytes,
-        Some(bytes) => bytes.min(INFLATED_MAX),
-    };
-    let batches = |body| Batches::new(Messages::new(body, encoding, bytes_max));
+    let (check, bytes_max) = stream_limits(limits, encoding);
+    let batches = |body| Batches::new(Messages::new(body, encoding, bytes_max), check);
     Ok(Request::from_http(request.map(batches)))
+}
+
+/// Returns the field check and the size limit for each message of a stream.
+fn stream_limits(limits: Limits, encoding: Option<CompressionEncoding>) -> (Check, usize) {
+    match limits.joined_bytes {
+        None => (fields::check, limits.received_bytes),
+        Some(bytes) if encoding.is_none() => (fields::check_joined, bytes),
+        Some(bytes) => (fields::check_joined, bytes.min(INFLATED_MAX)),
+    }
 }
 
 /// Encodes a unary response into a buffer of its exact size.
