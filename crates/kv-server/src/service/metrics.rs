@@ -22,7 +22,8 @@ static SECONDS: LazyLock<[Histogram; Method::NAMES.len()]> = LazyLock::new(|| {
 
 pub static IN_FLIGHT: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_server_requests_in_flight", "Requests in flight."));
 
-/// Labels: `queue` (timed out waiting for admission), `cluster` (addressed to another cluster).
+/// Labels: `queue` (timed out waiting for admission), `cluster` (addressed to another cluster), `memory` (a unary call found
+/// the request budget used up).
 pub static REJECTED: LazyLock<IntCounterVec> = LazyLock::new(|| {
     counters(
         "ferrite_server_requests_refused_total",
