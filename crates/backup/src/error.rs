@@ -78,7 +78,9 @@ pub enum Error {
     Mismatch { keys: Coverage, found: u64, expected: u64 },
     #[error("a {kind} job ({subject}) is running on the same keys; wait for it to end, and see `ferrite ctl job`")]
     Busy { kind: String, subject: String },
-    #[error("this command lost its lease on the key range, and another job has taken it over; see `ferrite ctl job`")]
+    #[error(
+        "this command lost its lease on the key range, and another job has run since; see `ferrite ctl job` before you repeat it"
+    )]
     LeaseLost,
     #[error("the restore is incomplete; repeat the command to resume it")]
     PartialRestore(#[source] Box<Error>),

@@ -10,6 +10,9 @@
 //!
 //! The lease does not block clients, and stores do not check it. A job calls [`Lease::check`] before each change, so that it
 //! stops after a long pause, and it ends by verifying its result.
+//!
+//! An expired lease is taken again only if no other job can have changed the keys meanwhile. A job that has begun knows that
+//! because its unfinished record still exists. Any other job looks for records that are newer than its first lease.
 
 use std::time::Duration;
 
@@ -26,6 +29,7 @@ use proto::etcdserverpb::{
 };
 use proto::ferrite_backup::{Job, Span};
 use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FOLLOWERS, Jobs, MIGRATE, PROMOTE, RUNNING, STANDBY, SUCCEEDED, UNFINISHED};
+use proto::mvccpb::KeyValue;
 use tokio::sync::Semaphore;
 use tonic::{Code, Response};
 
@@ -39,6 +43,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ERROR_CHARS_MAX: usize = 500;
+/// Holds the latest forgotten job that changed data, which would otherwise leave no trace for [`is_outdated`].
+const FORGOTTEN: &str = "/ferrite/jobs/forgotten";
 
 pub struct Lease<'a> {
     connections: &'a Connections,
@@ -53,6 +59,8 @@ struct State {
     is_dirty: bool,
     /// The job has an unfinished record.
     has_begun: bool,
+    /// The etcd revision at which the job first got the lease. Its plan rests on the state since then.
+    first_revision: Option<i64>,
     etcd_lease: i64,
     /// The etcd lease cannot expire before this time.
     valid_until: MonoTime,
@@ -99,6 +107,7 @@ impl<'a> Lease<'a> {
                 job,
                 is_dirty: false,
                 has_begun: false,
+                first_revision: None,
                 etcd_lease: 0,
                 valid_until: MonoTime::default(),
             }),
@@ -239,11 +248,15 @@ impl<'a> Lease<'a> {
     async fn acquire(&self, timeout: Duration) -> Result<()> {
         let (deadline, mut awaited) = (MonoTime::now() + timeout, None::<Job>);
         loop {
-            let (job, has_begun) = {
+            let (job, has_begun, first_revision) = {
                 let state = self.state.lock();
-                (state.job.clone(), state.has_begun)
+                (state.job.clone(), state.has_begun, state.first_revision)
             };
-            let (jobs, revision) = read(self.connections).await?;
+            let (pairs, revision) = read(self.connections).await?;
+            let jobs = Jobs::decode(&pairs);
+            if !has_begun && first_revision.is_some_and(|first| is_outdated(&job, first, &pairs)) {
+                return Err(Error::LeaseLost);
+            }
             if has_begun && jobs.running.iter().chain(&jobs.unfinished).all(|other| other.id != job.id) {
                 return Err(Error::LeaseLost);
             }
@@ -264,23 +277,30 @@ impl<'a> Lease<'a> {
         }
     }
 
-    /// Adds the job to the running ones, unless a record was created after `revision`.
+    /// Adds the job to the running ones, unless a record was created after `revision`, or changed if the lease has expired.
     async fn try_register(&self, job: &Job, revision: i64) -> Result<bool> {
         let (sent, ttl) = (MonoTime::now(), TTL.as_secs() as i64);
         let grant = async |channel| LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl, id: 0 }).await;
         let etcd_lease = self.connections.call_pd(grant).await?.id;
         let all = Jobs::request();
+        // A job that has run from start to end since `revision` may only have overwritten a record.
+        let (target, bound) = if self.state.lock().first_revision.is_some() {
+            (CompareTarget::Mod, TargetUnion::ModRevision(revision + 1))
+        } else {
+            (CompareTarget::Create, TargetUnion::CreateRevision(revision + 1))
+        };
         let none_is_new = Compare {
             result: CompareResult::Less.into(),
-            target: CompareTarget::Create.into(),
+            target: target.into(),
             key: all.key,
             range_end: all.range_end,
-            target_union: Some(TargetUnion::CreateRevision(revision + 1)),
+            target_union: Some(bound),
         };
         let is_registered = transact(self.connections, none_is_new, vec![put(RUNNING, &job.id, job, etcd_lease)]).await?;
         if is_registered {
             let mut state = self.state.lock();
             (state.etcd_lease, state.valid_until) = (etcd_lease, sent + TTL);
+            state.first_revision = state.first_revision.or(Some(revision));
         }
         Ok(is_registered)
     }
@@ -380,7 +400,7 @@ impl Describe for Error {
 }
 
 pub async fn list(connections: &Connections) -> Result<Jobs> {
-    Ok(read(connections).await?.0)
+    Ok(Jobs::decode(&read(connections).await?.0))
 }
 
 /// Like [`list`], but a running job that has begun counts as unfinished, and the other running ones are left out.
@@ -430,12 +450,29 @@ pub async fn promotions(connections: &Connections, spans: &[Span]) -> Result<Vec
 /// Deletes the record of an unfinished job or of a promotion, and its GC barrier. Returns false if the job is running.
 pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
     let is_stopped = has_version(RUNNING, &job.id, CompareResult::Equal);
-    let deletes = vec![delete(UNFINISHED, &job.id), delete(SUCCEEDED, &job.id)];
-    let is_forgotten = transact(connections, is_stopped, deletes).await?;
+    let mut ops = vec![delete(UNFINISHED, &job.id), delete(SUCCEEDED, &job.id)];
+    ops.extend(changes_data(job).then(|| put(FORGOTTEN, "", job, 0)));
+    let is_forgotten = transact(connections, is_stopped, ops).await?;
     if is_forgotten && !job.gc_barrier.is_empty() {
         barrier::release(connections, &job.gc_barrier).await;
     }
     Ok(is_forgotten)
+}
+
+fn changes_data(job: &Job) -> bool {
+    job.kind != BACKUP && job.kind != CONTINUOUS_BACKUP
+}
+
+/// Returns true if `job` is going to change keys that another job may have changed after `revision`.
+fn is_outdated(job: &Job, revision: i64, records: &[KeyValue]) -> bool {
+    let is_evidence = |pair: &KeyValue| {
+        // These hold only the latest job, so one on other keys may have replaced one on the same keys.
+        let is_shared = pair.key.starts_with(SUCCEEDED.as_bytes()) || pair.key.starts_with(FORGOTTEN.as_bytes());
+        let is_unfinished = pair.key.starts_with(UNFINISHED.as_bytes());
+        Job::decode(pair.value.clone())
+            .is_ok_and(|other| changes_data(&other) && (is_shared || (is_unfinished && conflict(job, &other))))
+    };
+    changes_data(job) && records.iter().any(|pair| pair.mod_revision > revision && is_evidence(pair))
 }
 
 fn conflict(job: &Job, other: &Job) -> bool {
@@ -468,11 +505,11 @@ async fn now_ms(connections: &Connections) -> Result<u64> {
     super::connections::retry(async || Ok(connections.pd().timestamp().await?.physical_ms())).await
 }
 
-/// Returns the jobs and their revision.
-async fn read(connections: &Connections) -> Result<(Jobs, i64)> {
+/// Returns the records of all jobs, and their revision.
+async fn read(connections: &Connections) -> Result<(Vec<KeyValue>, i64)> {
     let range = async |channel| KvClient::new(channel).range(Jobs::request()).await;
     let found = connections.call_pd(range).await?;
-    Ok((Jobs::decode(&found.kvs), found.header.map_or(0, |header| header.revision)))
+    Ok((found.kvs, found.header.map_or(0, |header| header.revision)))
 }
 
 async fn transact(connections: &Connections, condition: Compare, ops: Vec<Op>) -> Result<bool> {

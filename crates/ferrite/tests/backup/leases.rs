@@ -1,5 +1,12 @@
 //! A restore holds its range, is reported until it has finished, and succeeds only if the range equals the backup.
 
+use backup::job::lease::{self, Lease};
+use backup::job::{Connections, Selection};
+use client::KeyRange;
+use proto::etcdserverpb::DeleteRangeRequest;
+use proto::etcdserverpb::kv_client::KvClient;
+use proto::jobs::{BACKUP, RESTORE, RUNNING};
+
 use super::restore_checks::has_open_restore;
 use super::s3::{Fault, REGIONS, S3, SECRET, loaded_cluster, must_be_equal};
 use super::*;
@@ -80,4 +87,64 @@ async fn a_second_job_is_rejected_until_the_first_has_died() {
     must_be_equal(&source, &target).await;
     assert!(!has_open_restore(&Clients::of(&target).await).await);
     assert!(target.logs().contains("job was interrupted"));
+}
+
+/// Runs a job on the keys with `prefix` up to its first change, and then ends it.
+async fn run_job(connections: &Connections, kind: &str, prefix: &'static str, succeeds: bool) {
+    let spans = vec![Selection::client_span(None, &KeyRange::prefix(prefix), true)];
+    let job = Lease::hold(connections, kind, String::new(), spans, async |lease| {
+        lease.begin().await?;
+        if succeeds { Ok(()) } else { Err(backup::Error::Standby) }
+    });
+    assert_eq!(Box::pin(job).await.is_ok(), succeeds);
+}
+
+/// Returns whether a restore of the prefix `a` may begin, after its lease has expired and `meanwhile` has run.
+async fn begins_after(connections: &Connections, meanwhile: impl Future<Output = ()>) -> bool {
+    let (paused, resumed) = (tokio::sync::Notify::new(), tokio::sync::Notify::new());
+    let spans = vec![Selection::client_span(None, &KeyRange::prefix("a"), true)];
+    let mut job = Box::pin(Lease::hold(connections, RESTORE, String::new(), spans, async |lease| {
+        paused.notify_one();
+        resumed.notified().await;
+        lease.begin().await
+    }));
+    // A future that is not polled is like a stopped process.
+    tokio::select! {
+        outcome = &mut job => panic!("the job ended early: {outcome:?}"),
+        () = paused.notified() => {}
+    }
+    let id = lease::list(connections).await.unwrap().running.remove(0).id;
+    let request = DeleteRangeRequest {
+        key: format!("{RUNNING}{id}").into(),
+        ..DeleteRangeRequest::default()
+    };
+    let expire = async |channel| KvClient::new(channel).delete_range(request.clone()).await;
+    connections.call_pd(expire).await.unwrap();
+    Box::pin(meanwhile).await;
+    resumed.notify_one();
+    let outcome = job.await;
+    assert!(matches!(outcome, Ok(()) | Err(backup::Error::LeaseLost)), "{outcome:?}");
+    outcome.is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_expired_lease_is_taken_again_only_if_no_job_has_changed_the_keys() {
+    let cluster = Cluster::one(&[]);
+    let connections = &Connections::new(Clients::of(&cluster).await.txn.pd());
+    assert!(begins_after(connections, async {}).await);
+    assert!(begins_after(connections, run_job(connections, BACKUP, "a", true)).await);
+    assert!(!begins_after(connections, run_job(connections, RESTORE, "a", true)).await);
+    let hidden = async {
+        run_job(connections, RESTORE, "a", true).await;
+        run_job(connections, RESTORE, "b", true).await;
+    };
+    assert!(!begins_after(connections, hidden).await);
+    let forgotten = async {
+        run_job(connections, RESTORE, "a", false).await;
+        let job = lease::list(connections).await.unwrap().unfinished.remove(0);
+        assert!(lease::forget(connections, &job).await.unwrap());
+    };
+    assert!(!begins_after(connections, forgotten).await);
+    assert!(begins_after(connections, run_job(connections, RESTORE, "b", false)).await);
+    assert!(!begins_after(connections, run_job(connections, RESTORE, "a", false)).await);
 }
