@@ -49,6 +49,10 @@ pub struct BackupArgs {
 }
 
 impl BackupArgs {
+    pub fn is_prune(&self) -> bool {
+        matches!(self.action, Action::Prune(_))
+    }
+
     pub fn uses_cluster(&self) -> bool {
         matches!(self.action, Action::Create(_) | Action::Follow(_))
     }

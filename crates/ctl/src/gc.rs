@@ -34,6 +34,12 @@ pub struct GcArgs {
     action: Option<Action>,
 }
 
+impl GcArgs {
+    pub fn is_release(&self) -> bool {
+        matches!(self.action, Some(Action::Release { .. }))
+    }
+}
+
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     /// List safe points, barriers and TiDB's oldest transactions (the default).

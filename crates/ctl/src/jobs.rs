@@ -11,7 +11,7 @@ use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY};
 
 use super::backups::SelectionArgs;
 use super::output::{Field, Output, clock_time};
-use super::{Args, endpoints, options};
+use super::{Args, endpoints, keyspace_id, options};
 
 /// List the running and unfinished backups, restores and migrations, and the latest successful one of each kind.
 #[derive(Debug, clap::Args)]
@@ -46,7 +46,9 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
     let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
     match &args.action {
         None | Some(Action::List) => list(&cluster, out).await,
-        Some(Action::Forget { id: Some(id), yes, .. }) => forget_one(&cluster, id, *yes).await,
+        Some(Action::Forget { id: Some(id), yes, .. }) => {
+            forget_one(&cluster, id, keyspace_id(global, &cluster).await?, *yes).await
+        }
         Some(Action::Forget { keys, yes, .. }) => {
             let selection = keys.parse(global, out)?;
             forget_lost(&cluster, out, &selection, *yes).await
@@ -93,7 +95,7 @@ async fn forget_lost(cluster: &Cluster, out: &mut Output<impl Write>, selection:
     Ok(true)
 }
 
-async fn forget_one(cluster: &Cluster, id: &str, yes: bool) -> Result<bool> {
+async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: bool) -> Result<bool> {
     let jobs = lease::list(cluster).await?;
     let promotions = jobs.succeeded.iter().filter(|job| job.kind == PROMOTE);
     let mut candidates = jobs.unfinished.iter().chain(&jobs.running).chain(promotions);
@@ -102,6 +104,10 @@ async fn forget_one(cluster: &Cluster, id: &str, yes: bool) -> Result<bool> {
         return Ok(false);
     };
     let keys = Coverage::of(cluster.api(), &job.spans);
+    ensure!(
+        keyspace.is_none() || keys.keyspace_id == keyspace,
+        "job {id} covers {keys}, which differs from --keyspace"
+    );
     let consequence = match job.kind.as_str() {
         CONTINUOUS_BACKUP => "GC may then remove the changes that the continuous backup has not written".to_owned(),
         STANDBY => format!("the standby of {keys} can then no longer be promoted, and may keep parts of transactions"),

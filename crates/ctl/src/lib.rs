@@ -42,7 +42,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use base::Span;
 use bytes::Bytes;
 use client::{Api, ClientOptions, Hint, Identity, Keyspace, RawClient, TlsOptions, TxnClient};
@@ -201,6 +201,16 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns true if the command destroys something in all keyspaces, although `--keyspace` would seem to limit it.
+    fn destroys_across_keyspaces(&self) -> bool {
+        match self {
+            Command::Backup(backup) => backup.is_prune(),
+            Command::Gc(gc) => gc.is_release(),
+            Command::UnsafeRecover(_) => true,
+            _ => false,
+        }
+    }
+
     /// Returns true if the command's region boundaries are given as transactional keys.
     fn names_txn_keys(&self) -> bool {
         match self {
@@ -213,6 +223,10 @@ impl Command {
 
 /// Runs one command. The exit code is 0 for success and 1 for a negative result. The caller turns an error into 2.
 pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
+    ensure!(
+        args.keyspace.is_none() || !args.command.destroys_across_keyspaces(),
+        "nothing was changed: this command affects all keyspaces, and cannot be limited to one; omit --keyspace"
+    );
     let requirement = tikv::FerriteRequirement::of(&args);
     match (execute(args, load).await, requirement) {
         (Err(error), Some(requirement)) => Err(requirement.explain(error).await),
@@ -359,6 +373,18 @@ fn endpoints(args: &Args) -> Vec<&str> {
 fn api(keyspace: Option<&str>) -> Api {
     let parse = |text: &str| text.parse().map_or_else(|_| Keyspace::Name(text.to_owned()), Keyspace::Id);
     keyspace.map(parse).map_or(Api::V1, Api::V2)
+}
+
+/// Resolves `--keyspace`, for a command whose connection covers all keyspaces.
+async fn keyspace_id(args: &Args, cluster: &backup::job::Cluster) -> anyhow::Result<Option<u32>> {
+    let Api::V2(keyspace) = api(args.keyspace.as_deref()) else {
+        return Ok(None);
+    };
+    ensure!(cluster.api().name() == "v2", "only API V2 has keyspaces; omit --keyspace");
+    Ok(Some(match keyspace {
+        Keyspace::Id(id) => id,
+        Keyspace::Name(name) => cluster.pd().keyspace_id(&name).await?,
+    }))
 }
 
 fn tls_options(ca: &Option<PathBuf>, certificate: &Option<PathBuf>, key: &Option<PathBuf>) -> Option<TlsOptions> {

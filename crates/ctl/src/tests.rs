@@ -157,3 +157,17 @@ async fn an_unreachable_cluster_is_told_with_its_address() {
         "{text}"
     );
 }
+
+#[tokio::test]
+async fn a_destructive_command_rejects_a_keyspace_that_cannot_limit_it() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let prune = format!("backup prune {} --keep 1d", directory.path().display());
+    let pd = test_pd::TestPd::start().await;
+    for line in [prune.as_str(), "gc release name"] {
+        let args = parse(&format!("{line} --yes --keyspace shop --pd-addr {}", pd.address)).expect(line);
+        let error = run(args, |_| unreachable!("only offline commands load settings"))
+            .await
+            .expect_err(line);
+        assert!(error.to_string().contains("omit --keyspace"), "{error}");
+    }
+}

@@ -158,3 +158,38 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
     must_succeed(&target, &["promote", "--yes"]);
     assert_eq!(standby.raw_pairs().await, pairs(&[("a", "2"), ("e", "2"), ("f", "3")]));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn promote_and_forget_stay_within_the_given_keyspace() {
+    let cluster = Cluster::one(&["--api-version", "v2"]);
+    for name in ["source", "shop", "blog"] {
+        must_succeed(&cluster, &["keyspace", "create", name]);
+    }
+    let source = Clients::of_keyspace(&cluster, "source").await;
+    let blog = Clients::of_keyspace(&cluster, "blog").await;
+    source.commit(&[("a", Some("1"))]).await;
+    let follower = follow_source(
+        &cluster,
+        &cluster,
+        &["--txn", "--from-keyspace", "source", "--keyspace", "blog"],
+    );
+    must_catch_up(STANDBY, &blog, &source).await;
+    must_stop(follower);
+
+    let job = must_succeed(&cluster, &["job"]);
+    let id = job["id"].as_str().unwrap();
+    must_fail(&cluster, &["promote", "--keyspace", "shop", "--yes"], 1, "no standby");
+    must_fail(
+        &cluster,
+        &["promote", id, "--keyspace", "shop", "--yes"],
+        2,
+        "another keyspace",
+    );
+    must_fail(
+        &cluster,
+        &["job", "forget", id, "--keyspace", "shop", "--yes"],
+        2,
+        "differs from --keyspace",
+    );
+    must_succeed(&cluster, &["promote", "--keyspace", "blog", "--yes"]);
+}

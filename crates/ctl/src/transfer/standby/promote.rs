@@ -22,7 +22,7 @@ use super::{begun_jobs, fence, is_standby, latest_checkpoint, point_fields, safe
 use crate::output::{Field, Output};
 use crate::transfer::Cluster;
 use crate::transfer::migrate::JobError;
-use crate::{Args, endpoints, options};
+use crate::{Args, endpoints, keyspace_id, options};
 
 /// The raw writes of a follower without a fence look like an application's. The promotion rejects all writes for this long.
 const LATE_WRITES_GRACE: Duration = Duration::from_secs(3);
@@ -48,17 +48,19 @@ pub struct PromoteArgs {
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs) -> Result<bool> {
     let cluster = backup::job::Cluster::connect(&endpoints(global), options(global)).await?;
+    let keyspace = keyspace_id(global, &cluster).await?;
     if args.as_is {
-        return unlisted::run(&cluster, out, args.yes).await;
+        return unlisted::run(&cluster, out, keyspace, args.yes).await;
     }
-    let standbys = select(&cluster, &args.ids).await?;
+    let standbys = select(&cluster, &args.ids, keyspace).await?;
     if standbys.is_empty() {
         ensure!(
-            unlisted::find(&cluster).await?.is_empty(),
+            unlisted::find(&cluster, keyspace).await?.is_empty(),
             "this cluster has a standby whose job was lost, so its recovery point is unknown; see `ferrite ctl promote --as-is`, \
              or copy the source again with `ferrite ctl migrate --follow --yes`"
         );
-        eprintln!("this cluster has no standby; see `ferrite ctl job`");
+        let scope = if keyspace.is_some() { "keyspace" } else { "cluster" };
+        eprintln!("this {scope} has no standby; see `ferrite ctl job`");
         return Ok(false);
     }
     let mut rows = Vec::new();
@@ -88,13 +90,19 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
     Ok(true)
 }
 
-/// Returns the standbys of the jobs with these IDs, or all of them if there is no ID.
-async fn select(cluster: &backup::job::Cluster, ids: &[String]) -> Result<Vec<(Span, StandbyCheckpoint)>> {
+/// Returns the standbys of the jobs with these IDs, or all of them if there is no ID. A `keyspace` limits both.
+async fn select(cluster: &backup::job::Cluster, ids: &[String], keyspace: Option<u32>) -> Result<Vec<(Span, StandbyCheckpoint)>> {
     let jobs = begun_jobs(cluster).await?;
     let mut jobs = [jobs.running, jobs.unfinished].concat();
     jobs.retain(|job| is_standby(job) && (ids.is_empty() || ids.contains(&job.id)));
     if let Some(id) = ids.iter().find(|id| jobs.iter().all(|job| job.id != **id)) {
         bail!("there is no standby job {id}; each run of its command has a new id, see `ferrite ctl job`");
+    }
+    if keyspace.is_some() {
+        jobs.retain(|job| Coverage::of(cluster.api(), &job.spans).keyspace_id == keyspace);
+        if let Some(id) = ids.iter().find(|id| jobs.iter().all(|job| job.id != **id)) {
+            bail!("nothing was promoted: standby job {id} is in another keyspace than --keyspace");
+        }
     }
     let mut standbys: Vec<(Span, StandbyCheckpoint)> = Vec::new();
     for span in jobs.iter().flat_map(|job| &job.spans) {

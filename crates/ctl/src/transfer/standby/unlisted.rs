@@ -6,7 +6,7 @@ use std::io::Write;
 use anyhow::{Result, anyhow, bail};
 use backup::job::breaks::{self, Cause};
 use backup::job::lease::{self, Lease};
-use backup::job::{Cluster, Connections};
+use backup::job::{Cluster, Connections, Selection};
 use base::Ts;
 use client::KeyRange;
 use proto::ferrite_backup::{Family, Span};
@@ -18,10 +18,16 @@ use crate::output::Output;
 use crate::transfer::migrate::JobError;
 
 /// Returns false if there are no such keys.
-pub(super) async fn run(cluster: &Cluster, out: &mut Output<impl Write>, is_confirmed: bool) -> Result<bool> {
-    let spans = find(cluster).await?;
+pub(super) async fn run(
+    cluster: &Cluster,
+    out: &mut Output<impl Write>,
+    keyspace: Option<u32>,
+    is_confirmed: bool,
+) -> Result<bool> {
+    let spans = find(cluster, keyspace).await?;
     if spans.is_empty() {
-        eprintln!("this cluster has no standby whose job was lost; see `ferrite ctl job`");
+        let scope = if keyspace.is_some() { "keyspace" } else { "cluster" };
+        eprintln!("this {scope} has no standby whose job was lost; see `ferrite ctl job`");
         return Ok(false);
     }
     if is_confirmed {
@@ -37,11 +43,11 @@ pub(super) async fn run(cluster: &Cluster, out: &mut Output<impl Write>, is_conf
     Ok(true)
 }
 
-/// Asks every region of the cluster.
-pub(super) async fn find(connections: &Connections) -> Result<Vec<Span>> {
+/// Asks every region of the keyspace, or of the cluster.
+pub(super) async fn find(connections: &Connections, keyspace: Option<u32>) -> Result<Vec<Span>> {
     let everything = [Family::Txn, Family::RawDefault].map(|family| Span {
         family: family.into(),
-        ..Span::default()
+        ..Selection::client_span(keyspace, &KeyRange::default(), family == Family::Txn)
     });
     let mut by_owner: BTreeMap<(i32, Ts), KeySet> = BTreeMap::new();
     for breaks::Fence { span, owner } in breaks::list(connections, &everything).await?.fences {
