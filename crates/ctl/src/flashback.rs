@@ -96,7 +96,8 @@ async fn execute(
     to_ts: Ts,
 ) -> Result<()> {
     let started = MonoTime::now();
-    let outcome = job::flashback(cluster, selection, to_ts, &progress_bars()).await?;
+    let warn = |error: &backup::Error| eprintln!("warning: the keys stay closed while the flashback retries: {error}");
+    let outcome = job::flashback(cluster, selection, to_ts, &progress_bars(), &warn).await?;
     out.card(vec![
         ("keys", outcome.target.to_string().into()),
         ("to_time", clock_time(to_time).into()),

@@ -1,6 +1,6 @@
 //! Coordinates a flashback of a transactional range. `txn::flashback` describes the protocol.
 //!
-//! 1. **Plan** checks the stores, the time, GC, other jobs and the breaks in history. It changes nothing.
+//! 1. **Plan** checks the stores, their disks, the time, GC, other jobs and the breaks in history. It changes nothing.
 //! 2. **Act** closes all regions, and checks the breaks again, because a closed region accepts no range deletion or ingestion. It
 //!    then reverts and reopens each region, or only reopens them if it has found a break.
 //! 3. **Verify** compares the snapshots at the target time and at the flashback's commit, by checksums that the stores compute.
@@ -11,6 +11,7 @@
 
 mod barrier;
 mod regions;
+mod stall;
 
 use std::cell::Cell;
 
@@ -91,10 +92,18 @@ pub async fn plan_flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts,
 }
 
 /// Returns the selected transactional keys to their state at `to_ts`, or continues an interrupted run with the same arguments.
-pub async fn flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts, report: Report<'_>) -> Result<FlashbackOutcome> {
+///
+/// Passes an error to `warn` if it has been retried for some seconds.
+pub async fn flashback(
+    cluster: &Cluster,
+    selection: &Selection,
+    to_ts: Ts,
+    report: Report<'_>,
+    warn: &dyn Fn(&Error),
+) -> Result<FlashbackOutcome> {
     let target = Target::select(cluster, selection).await?;
     let (subject, ended) = (format!("--to-time {to_ts}"), Cell::new(None));
-    let run = async |lease: &Lease<'_>| target.run(lease, to_ts, &ended, report).await;
+    let run = async |lease: &Lease<'_>| target.run(lease, to_ts, &ended, report, warn).await;
     let outcome = Lease::hold(cluster, FLASHBACK, subject, target.spans().to_vec(), run).await;
     match ended.get() {
         Some(Ended::Verified(start_ts)) if outcome.is_ok() => _ = target.barrier(start_ts).release().await,
@@ -150,6 +159,7 @@ impl<'a> Target<'a> {
         let regions = self.regions(&|_| {});
         regions.check_open().await?;
         regions.check_role().await?;
+        regions.check_space(&stores).await?;
         match self.find_obstacle(to_ts).await? {
             Some(reason) => Err(Error::Flashback(reason)),
             None => Ok(None),
@@ -191,6 +201,7 @@ impl<'a> Target<'a> {
         to_ts: Ts,
         ended: &Cell<Option<Ended>>,
         report: Report<'_>,
+        warn: &dyn Fn(&Error),
     ) -> Result<FlashbackOutcome> {
         let interrupted = self.check(to_ts).await?;
         let mut saved = match interrupted {
@@ -219,7 +230,7 @@ impl<'a> Target<'a> {
             start_ts,
             commit_ts: Ts(saved.commit_ts),
         };
-        self.regions(&report).revert(lease, flashback).await.map_err(partial)?;
+        self.regions(&report).revert(lease, flashback, warn).await.map_err(partial)?;
         let verified_pairs = self.verify(lease, flashback, &report).await?;
         ended.set(Some(Ended::Verified(start_ts)));
         Ok(FlashbackOutcome {

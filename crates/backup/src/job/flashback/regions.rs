@@ -1,25 +1,30 @@
 //! [`Regions`]: runs one phase of a flashback on every region of its range.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::Ts;
+use base::{MonoTime, Ts};
 use bytes::Bytes;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use proto::errorpb;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Checksum, ChecksumRegionRequest, Span};
 use proto::kvrpcpb::{Context, FlashbackToVersionRequest, PrepareFlashbackToVersionRequest};
+use proto::metapb::{Store, StoreState};
 use proto::tikvpb::tikv_client::TikvClient;
 use txn::flashback::Flashback;
 
+use super::stall::Stall;
 use crate::job::Cluster;
 use crate::job::cluster::Route;
-use crate::job::lease::Lease;
+use crate::job::lease::{Describe, Lease};
 use crate::{Error, Progress, Report, Result, checksum, span};
 
 /// The time that a store gets for one region. A retry skips the keys that are already reverted.
 const REGION_TIMEOUT: Duration = Duration::from_secs(100);
+/// A store that takes longer to report its free space is not checked.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct Regions<'a> {
     pub cluster: &'a Cluster,
@@ -47,6 +52,28 @@ impl Regions<'_> {
         self.cluster.walk(self.span.clone(), probe_first).await
     }
 
+    /// Fails if a store with a replica of the range is full. It would close its regions, and then reject the reverting writes.
+    pub async fn check_space(&self, stores: &[Store]) -> Result<()> {
+        let mut holders = BTreeSet::new();
+        let collect = |found: proto::pdpb::Region| {
+            holders.extend(found.region.unwrap_or_default().peers.iter().map(|peer| peer.store_id));
+            Ok(())
+        };
+        self.cluster.scan_regions(self.span, collect).await?;
+        let asked = stores
+            .iter()
+            .filter(|store| store.state() == StoreState::Up && holders.contains(&store.id));
+        let calls = asked.map(async |store| (store.id, self.cluster.limits(store.id, SPACE_TIMEOUT).await));
+        for (store, limits) in join_all(calls).await {
+            if limits.is_ok_and(|limits| limits.usable_bytes == 0) {
+                return Err(Error::Flashback(format!(
+                    "store {store} has no free disk space beyond server.disk-reserve; free up space or add stores"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     pub async fn prepare(&self, lease: &Lease<'_>, to_ts: Ts, start_ts: Ts) -> Result<()> {
         self.for_each("close", async |route| {
             let [start_key, end_key] = span::user_bounds(self.cluster.api, &route.span);
@@ -64,8 +91,22 @@ impl Regions<'_> {
         .await
     }
 
-    pub async fn revert(&self, lease: &Lease<'_>, flashback: Flashback) -> Result<()> {
-        let revert = async |route: &Route| self.finish(route, lease, flashback).await.map(drop);
+    /// Reports a lasting error, such as a full disk, to `warn` and in the job's record.
+    pub async fn revert(&self, lease: &Lease<'_>, flashback: Flashback, warn: &dyn Fn(&Error)) -> Result<()> {
+        let stall = Mutex::new(Stall::default());
+        let revert = async |route: &Route| -> Result<()> {
+            let outcome = self.finish(route, lease, flashback).await.map(drop);
+            let mut stall = stall.lock();
+            match &outcome {
+                Err(error) if error.is_transient() && stall.fail(&route.span.start, MonoTime::now()) => {
+                    lease.set_retrying(Some(error.describe()));
+                    warn(error);
+                }
+                Ok(()) if stall.succeed(&route.span.start) => lease.set_retrying(None),
+                _ => {}
+            }
+            outcome
+        };
         self.for_each("revert", revert).await
     }
 
