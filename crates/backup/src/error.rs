@@ -76,7 +76,7 @@ pub enum Error {
          stop all writers, and repeat the command with --yes"
     )]
     Mismatch { keys: Coverage, found: u64, expected: u64 },
-    #[error("a {kind} job ({subject}) is running on the same keys; wait for it to end, and see `ferrite ctl job`")]
+    #[error("{}", describe_busy(.kind, .subject))]
     Busy { kind: String, subject: String },
     #[error(
         "this command lost its lease on the key range, and another job has run since; see `ferrite ctl job` before you repeat it"
@@ -140,6 +140,20 @@ pub enum Error {
     Region { region: u64, reason: String },
     #[error(transparent)]
     Client(#[from] client::Error),
+}
+
+fn describe_busy(kind: &str, subject: &str) -> String {
+    let subject = if subject.is_empty() {
+        String::new()
+    } else {
+        format!(" ({subject})")
+    };
+    let advice = if proto::jobs::FOLLOWERS.contains(&kind) {
+        "it does not end by itself, so stop its command first"
+    } else {
+        "wait for it to end"
+    };
+    format!("a {kind} job{subject} is running on the same keys; {advice}, and see `ferrite ctl job`")
 }
 
 /// Why a file cannot be read.
@@ -211,6 +225,22 @@ impl Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_advice_about_a_running_job_fits_its_kind() {
+        let text = |kind: &str, subject: &str| {
+            let (kind, subject) = (kind.to_owned(), subject.to_owned());
+            Error::Busy { kind, subject }.to_string()
+        };
+        assert!(text("promote", "").starts_with("a promote job is running on the same keys; wait"));
+        for kind in proto::jobs::FOLLOWERS {
+            let text = text(kind, "x");
+            assert!(
+                text.contains("job (x) is running") && text.contains("stop its command"),
+                "{text}"
+            );
+        }
+    }
 
     #[test]
     fn expired_credentials_are_permanent_also_on_a_store() {

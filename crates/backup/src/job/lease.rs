@@ -160,7 +160,10 @@ impl<'a> Lease<'a> {
             .iter()
             .find(|earlier| is_flashback(earlier) && !is_flashback(&job))
         {
-            let reason = format!("flashback job {id} on the same keys is unfinished; repeat or cancel it first");
+            let reason = format!(
+                "flashback job {id} on the same keys is unfinished; repeat its command, or give it up with `ferrite ctl job \
+                 forget {id} --yes` and then `ferrite ctl flashback --cancel --yes` on its keys"
+            );
             return Err(Error::Unfinished(reason));
         }
         if job.kind != STANDBY && job.kind != PROMOTE {

@@ -106,7 +106,8 @@ async fn check_writable(cluster: &Cluster, spans: &[Span]) -> Result<()> {
     let reason = if !found.fences.is_empty() {
         history::FENCED
     } else if !found.closed.is_empty() {
-        "a flashback has closed some of the keys; finish it, or run `ferrite ctl flashback --cancel`"
+        "a flashback has closed some of the keys; repeat its command to finish it, or give it up with `ferrite ctl job \
+         forget ID --yes` if `ferrite ctl job` lists it, and then `ferrite ctl flashback --cancel --yes` on its keys"
     } else {
         return Ok(());
     };
