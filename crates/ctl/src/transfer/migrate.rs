@@ -159,6 +159,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
     let (started, range) = (MonoTime::now(), args.selection.range(out.form)?);
     let to = Cluster::from_args(global, args.selection.txn).await?;
     let from = connect_source(args, global.timeout.0).await?;
+    check_source_keyspace(&from, &to, &range).await?;
     let span = backup::job::Selection::client_span(to.keyspace_id, &range, args.selection.txn);
     ensure!(
         (from.pd().cluster_id(), from.keyspace_id) != (to.pd().cluster_id(), to.keyspace_id),
@@ -289,6 +290,19 @@ async fn connect_source(args: &MigrateArgs, deadline: Duration) -> anyhow::Resul
             let cause = base::log::chain(&error);
             anyhow!("cannot connect to the source; check --from, --from-keyspace and --from-ca-path: {cause}")
         })
+}
+
+/// Fails if the source requires `--from-keyspace`. In API V2, only TiDB's transactional keys are outside of keyspaces.
+async fn check_source_keyspace(from: &Cluster, to: &Cluster, range: &KeyRange) -> anyhow::Result<()> {
+    let may_be_tidb = from.is_txn() && (to.keyspace_id.is_none() || matches!(range.start.first(), Some(b'm' | b't')));
+    if from.keyspace_id.is_none() && !may_be_tidb {
+        let api = crate::inspect::api_version(from.pd()).await?;
+        ensure!(
+            api.is_none_or(|api| api != "v2"),
+            "the source uses API V2: name its keyspace with --from-keyspace, because --keyspace names only the target's"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the checkpoint, and whether an earlier run left it.

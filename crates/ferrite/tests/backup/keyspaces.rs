@@ -37,3 +37,14 @@ async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
     must_succeed(&cluster, &["keyspace", "delete", "gone", "--yes"]);
     must_fail(&cluster, &restore_into("gone"), 2, "was deleted");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_migration_from_api_v2_asks_for_the_source_keyspace() {
+    let cluster = Cluster::one(&["--api-version", "v2"]);
+    must_succeed(&cluster, &["keyspace", "create", "shop"]);
+    let from = cluster.endpoints().join(",");
+    let args = ["migrate", "--from", &from, "--keyspace", "shop", "--txn", "--follow"];
+    for count in 5..=args.len() {
+        must_fail(&cluster, &args[..count], 2, "name its keyspace with --from-keyspace");
+    }
+}
