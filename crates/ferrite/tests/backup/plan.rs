@@ -65,3 +65,19 @@ async fn space_and_rules_are_checked_before_anything_is_deleted() {
     assert_eq!(column(&target, &["rule", "list"], "rule"), ["pd/default"]);
     assert!(column(&target, &["job"], "state").is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_flashback_on_a_full_store_closes_no_keys() {
+    let (mut cluster, directory) = (Cluster::one(&[]), Backups::new());
+    let clients = Clients::of(&cluster).await;
+    let before = clients.txn.timestamp().await.unwrap().to_string();
+    clients.commit(&[("live", Some("1"))]).await;
+    let config = directory.at("full.toml");
+    std::fs::write(&config, "[server]\ndisk-reserve = \"1000000GiB\"").unwrap();
+    cluster.restart_with(0, &["--config", &config]);
+    assert_eq!(clients.txn_pairs().await, pairs(&[("live", "1")]));
+    for flag in ["--dry-run", "--yes"] {
+        must_fail(&cluster, &["flashback", "--to-time", &before, flag], 2, "no free disk space");
+    }
+    assert_eq!(clients.txn_pairs().await, pairs(&[("live", "1")]));
+}

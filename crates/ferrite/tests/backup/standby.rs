@@ -162,17 +162,14 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn promote_and_forget_stay_within_the_given_keyspace() {
     let cluster = Cluster::one(&["--api-version", "v2"]);
-    for name in ["source", "shop", "blog"] {
+    let origin = Cluster::one(&[]);
+    for name in ["shop", "blog"] {
         must_succeed(&cluster, &["keyspace", "create", name]);
     }
-    let source = Clients::of_keyspace(&cluster, "source").await;
+    let source = Clients::of(&origin).await;
     let blog = Clients::of_keyspace(&cluster, "blog").await;
     source.commit(&[("a", Some("1"))]).await;
-    let follower = follow_source(
-        &cluster,
-        &cluster,
-        &["--txn", "--from-keyspace", "source", "--keyspace", "blog"],
-    );
+    let follower = follow_source(&cluster, &origin, &["--txn", "--keyspace", "blog"]);
     must_catch_up(STANDBY, &blog, &source).await;
     must_stop(follower);
 
