@@ -73,7 +73,7 @@ async fn a_flashback_on_a_full_store_closes_no_keys() {
     let before = clients.txn.timestamp().await.unwrap().to_string();
     clients.commit(&[("live", Some("1"))]).await;
     let config = directory.at("full.toml");
-    std::fs::write(&config, "[server]\ndisk-reserve = \"1000000GiB\"").unwrap();
+    std::fs::write(&config, "[server]\ncapacity = \"262145KiB\"\ndisk-reserve = \"256MiB\"").unwrap();
     cluster.restart_with(0, &["--config", &config]);
     assert_eq!(clients.txn_pairs().await, pairs(&[("live", "1")]));
     for flag in ["--dry-run", "--yes"] {
