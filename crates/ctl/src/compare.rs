@@ -23,6 +23,8 @@ use super::unsafe_recovery::dial;
 
 /// The timeout for one region, which may have to elect a leader and then read all its data.
 const REGION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much longer than the leader a follower may take in the first round.
+const FOLLOWER_DELAY: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(20);
 /// How often a region is compared if the safe point advances during each comparison.
 const TRIES: usize = 3;
@@ -133,8 +135,18 @@ impl Work<'_> {
     }
 
     /// Replicas may appear to differ if GC passes `safe_point` on one of them during the comparison.
-    async fn compare_at(&mut self, mut region: pdpb::Region, safe_point: Ts) -> anyhow::Result<Option<Verdict>> {
-        let until = MonoTime::now() + REGION_TIMEOUT;
+    async fn compare_at(&mut self, region: pdpb::Region, safe_point: Ts) -> anyhow::Result<Option<Verdict>> {
+        // A follower that catches up by a Raft snapshot skips the entry, so waiting does not help, but a second round does.
+        match self.round(region.clone(), safe_point, FOLLOWER_DELAY).await? {
+            Some(verdict) if !verdict.unchecked.is_empty() => self.round(region, safe_point, REGION_TIMEOUT).await,
+            verdict => Ok(verdict),
+        }
+    }
+
+    /// Proposes one digest entry. Followers get as long again as the leader has taken, plus `delay`.
+    async fn round(&mut self, mut region: pdpb::Region, safe_point: Ts, delay: Duration) -> anyhow::Result<Option<Verdict>> {
+        let begin = MonoTime::now();
+        let until = begin + REGION_TIMEOUT;
         let id = region.region.as_ref().map_or(0, |region| region.id);
         let (request, first) = loop {
             // An earlier request may have been applied without a response. Its digest must not be mistaken for this one.
@@ -165,7 +177,9 @@ impl Work<'_> {
         let peers = region.region.map(|region| region.peers).unwrap_or_default();
         let followers = peers.iter().map(|peer| peer.store_id).filter(|store| *store != first);
         let mut verdict = Verdict::default();
-        for store in [first].into_iter().chain(followers) {
+        verdict.add(first, self.digest(first, request, until).await);
+        let until = until.min(MonoTime::now() + MonoTime::now().since(begin) + delay);
+        for store in followers {
             verdict.add(store, self.digest(store, request, until).await);
         }
         Ok(Some(verdict))
