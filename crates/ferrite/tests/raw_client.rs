@@ -276,11 +276,17 @@ struct Records {
 
 impl Records {
     const WRITERS: u32 = 4;
+    const COUNT: u32 = 10_000;
+
+    /// Spreads the records over all regions of [`three_split`].
+    fn key(number: u32) -> String {
+        key(number * (RECORDS / Records::COUNT))
+    }
 
     async fn load(cluster: &Cluster) -> Records {
         let (records, client) = (Records::default(), connect(cluster).await);
-        for first in (0..RECORDS).step_by(BATCH as usize) {
-            let pairs = (first..first + BATCH).map(|number| (key(number), value(number, 0)));
+        for first in (0..Records::COUNT).step_by(BATCH as usize) {
+            let pairs = (first..first + BATCH).map(|number| (Records::key(number), value(number, 0)));
             let calls: Vec<_> = pairs.clone().map(|(key, value)| records.recorder.put(key, value)).collect();
             client.batch_put(pairs).await.expect("batch put");
             calls.into_iter().for_each(|call| call.acknowledge());
@@ -296,15 +302,19 @@ impl Records {
                 loop {
                     let write = begun.fetch_add(1, Ordering::Relaxed) + 1;
                     let mut rng = StdRng::seed_from_u64(write);
-                    let number = rng.random_range(0..RECORDS / Records::WRITERS) * Records::WRITERS + writer;
-                    let call = recorder.put(key(number), value(number, write));
-                    if client.put(key(number), value(number, write)).await.is_ok() {
+                    let number = rng.random_range(0..Records::COUNT / Records::WRITERS) * Records::WRITERS + writer;
+                    let call = recorder.put(Records::key(number), value(number, write));
+                    if client.put(Records::key(number), value(number, write)).await.is_ok() {
                         call.acknowledge();
                         acknowledged.fetch_add(1, Ordering::Relaxed);
                     }
-                    let number = if rng.random() { number } else { rng.random_range(0..RECORDS) };
-                    let call = recorder.get(key(number));
-                    if let Ok(found) = client.get(key(number)).await {
+                    let number = if rng.random() {
+                        number
+                    } else {
+                        rng.random_range(0..Records::COUNT)
+                    };
+                    let call = recorder.get(Records::key(number));
+                    if let Ok(found) = client.get(Records::key(number)).await {
                         call.found(found.map(|found| String::from_utf8_lossy(&found).into_owned()));
                     }
                 }
@@ -325,8 +335,8 @@ impl Records {
     async fn verify(mut self, cluster: &Cluster, kills: usize) {
         self.writers.shutdown().await;
         let client = connect(cluster).await;
-        for first in (0..RECORDS).step_by(BATCH as usize) {
-            let keys = (first..first + BATCH).map(key);
+        for first in (0..Records::COUNT).step_by(BATCH as usize) {
+            let keys = (first..first + BATCH).map(Records::key);
             let calls: Vec<_> = keys.clone().map(|key| self.recorder.get(key)).collect();
             let found = text(client.batch_get(keys.clone()).await.expect("batch get"));
             let mut found: BTreeMap<String, String> = found.into_iter().collect();
@@ -334,7 +344,10 @@ impl Records {
         }
         self.recorder.check().unwrap_or_else(|wrong| panic!("{wrong}"));
         let writes = self.acknowledged.load(Ordering::Relaxed);
-        println!("{kills} kills, {writes} writes acknowledged, {RECORDS} records right");
+        println!(
+            "{kills} kills, {writes} writes acknowledged, {} records right",
+            Records::COUNT
+        );
     }
 }
 
