@@ -41,8 +41,12 @@ fn a_follower_under_pressure_drops_appends_only_while_its_applier_is_behind() {
     };
     let mut peer = peer(&[1, 2, 3]);
     peer.set_memory_pressure(MemoryPressure::High);
-    let fx = peer.step(START, [append(6, 5), append(7, 7), append(8, 7)]);
+    let fx = peer.step(START, [append(6, 5)]);
+    let _sent = settle(&mut peer, START, fx);
+    let fx = peer.step(START, [append(7, 7)]);
     assert_eq!(peer.last_index(), 7, "uncommitted entries do not block the next append");
+    let _nothing = peer.step(START, [append(8, 7)]);
+    assert_eq!(peer.last_index(), 7, "unapplied entries do");
     let _sent = settle(&mut peer, START, fx);
     let _unsynced = peer.step(START, [append(8, 7)]);
     assert_eq!(peer.last_index(), 8);
