@@ -23,8 +23,8 @@ use super::unsafe_recovery::dial;
 
 /// The timeout for one region, which may have to elect a leader and then read all its data.
 const REGION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much longer than the leader a follower may take in the first round.
-const FOLLOWER_DELAY: Duration = Duration::from_secs(3);
+/// How many seconds longer than the leader a follower may take in each round.
+const FOLLOWER_DELAYS: [u64; 4] = [3, 6, 12, 36];
 const PAUSE: Duration = Duration::from_millis(20);
 /// How often a region is compared if the safe point advances during each comparison.
 const TRIES: usize = 3;
@@ -91,6 +91,8 @@ struct Verdict {
     corrupt: Vec<u64>,
     /// These stores are down, or their replica is too far behind.
     unchecked: Vec<u64>,
+    /// Whether the wait for a follower has ended before the region's timeout.
+    has_late_follower: bool,
 }
 
 impl Verdict {
@@ -136,11 +138,15 @@ impl Work<'_> {
 
     /// Replicas may appear to differ if GC passes `safe_point` on one of them during the comparison.
     async fn compare_at(&mut self, region: pdpb::Region, safe_point: Ts) -> anyhow::Result<Option<Verdict>> {
-        // A follower that catches up by a Raft snapshot skips the entry, so waiting does not help, but a second round does.
-        match self.round(region.clone(), safe_point, FOLLOWER_DELAY).await? {
-            Some(verdict) if !verdict.unchecked.is_empty() => self.round(region, safe_point, REGION_TIMEOUT).await,
-            verdict => Ok(verdict),
+        // A follower that catches up by a Raft snapshot skips the entry, so waiting does not help, but another round does.
+        let mut verdict = None;
+        for delay in FOLLOWER_DELAYS {
+            verdict = self.round(region.clone(), safe_point, Duration::from_secs(delay)).await?;
+            if !verdict.as_ref().is_some_and(|verdict| verdict.has_late_follower) {
+                break;
+            }
         }
+        Ok(verdict)
     }
 
     /// Proposes one digest entry. Followers get as long again as the leader has taken, plus `delay`.
@@ -178,10 +184,11 @@ impl Work<'_> {
         let followers = peers.iter().map(|peer| peer.store_id).filter(|store| *store != first);
         let mut verdict = Verdict::default();
         verdict.add(first, self.digest(first, request, until).await);
-        let until = until.min(MonoTime::now() + MonoTime::now().since(begin) + delay);
+        let late = MonoTime::now() + MonoTime::now().since(begin) + delay;
         for store in followers {
-            verdict.add(store, self.digest(store, request, until).await);
+            verdict.add(store, self.digest(store, request, late.min(until)).await);
         }
+        verdict.has_late_follower = !verdict.unchecked.is_empty() && late < until && late <= MonoTime::now();
         Ok(Some(verdict))
     }
 
