@@ -226,10 +226,10 @@ async fn large_writes_wait_or_are_rejected_while_requests_have_used_up_their_mem
     let prefix = Bytes::from_static(&[0, 0, 0x80, 0, 0]);
     upload.unbounded_send(Ok(prefix)).expect("it is open");
     let body = tonic::body::Body::new(axum::body::Body::from_stream(frames));
-    let request = axum::http::Request::post("/tikvpb.Tikv/RawPut").body(body);
+    let request = axum::http::Request::post("/tikvpb.Tikv/RawPut").header("content-type", "application/grpc");
     let mut channel = connect(&address).await;
     std::future::poll_fn(|cx| channel.poll_ready(cx)).await.expect("connected");
-    let _call = tokio::spawn(channel.call(request.expect("a request")));
+    let _call = tokio::spawn(channel.call(request.body(body).expect("a request")));
     must_reserve(8 * MIB).await;
 
     let put = RawPutRequest {
