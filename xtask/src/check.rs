@@ -25,14 +25,15 @@ pub fn run(_args: &Args) -> Result<bool> {
         workspace::cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--quiet", "--"]).args(["-D", "warnings"]),
     );
     report.stage("clippy with DPDK", dpdk::clippy);
+    report.command(
+        "docs",
+        workspace::cargo(&["doc", "--workspace", "--no-deps", "--locked", "--quiet"]).env("RUSTDOCFLAGS", "-D warnings"),
+    );
+    // The stages above lock the build directory, which the later stages of `test` need when both run at once.
     lint::stages(&mut report)?;
     deny::stages(&mut report);
     codegen::check(&mut report);
     let mut package = workspace::cargo(&["package", "--no-verify", "--allow-dirty", "--quiet"]);
     report.command("package", package.args(PUBLISHED.map(|name| format!("--package={name}"))));
-    report.command(
-        "docs",
-        workspace::cargo(&["doc", "--workspace", "--no-deps", "--locked", "--quiet"]).env("RUSTDOCFLAGS", "-D warnings"),
-    );
     Ok(report.finish())
 }
