@@ -58,6 +58,9 @@ pub async fn run(
     let (first, _) = work.plan().await?;
     out.table(first.steps.iter().map(|step| row(step, out.form)).collect())?;
     print_notes(&first, out.form);
+    if let Some(warning) = removal_warning(&args.loss) {
+        eprintln!("{warning}");
+    }
     if !args.loss.yes {
         eprintln!("nothing was changed: pass --yes to confirm");
         return Ok(true);
@@ -69,6 +72,13 @@ pub async fn run(
         eprintln!("done: PD restores the number of replicas once there are enough stores");
     }
     Ok(left.steps.is_empty() && left.holes.is_empty())
+}
+
+/// The stores are removed even if the plan has no step.
+fn removal_warning(loss: &Loss) -> Option<String> {
+    let stores: Vec<String> = loss.stores().iter().map(ToString::to_string).collect();
+    let ids = stores.join(",");
+    (!stores.is_empty()).then(|| format!("--yes removes the listed stores ({ids}): they can never rejoin, even with their data"))
 }
 
 /// Does what `unsafe-recover --yes` does, for `pd-ctl unsafe remove-failed-stores`. If `lost` is empty, the lost stores are those
@@ -274,5 +284,17 @@ impl Work<'_> {
         };
         let refused = dial(self.client, store).await?.go_on(request).await?.into_inner().refused;
         Ok(if refused.is_empty() { Ok(done) } else { Err(refused) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_plan_warns_that_lost_stores_cannot_rejoin() {
+        let warning = removal_warning(&Loss::confirmed(vec![5, 4])).unwrap();
+        assert!(warning.contains("(4,5): they can never rejoin"), "{warning}");
+        assert_eq!(removal_warning(&Loss::confirmed(Vec::new())), None);
     }
 }

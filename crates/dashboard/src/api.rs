@@ -22,6 +22,7 @@ use crate::heat::HeatMap;
 use crate::history::Timeline;
 use crate::journal::{Event, Journal};
 use crate::topology::Topology;
+use crate::voters::{self, VoterSets};
 use crate::{Collector, Condition, Error, Summary, blocking, keyspaces, regions};
 
 /// Requests that compute or contact other nodes. Further ones wait.
@@ -56,6 +57,7 @@ impl Collector {
             .route(JOURNAL_PATH, get(journal))
             .route(Summary::PATH, get(summary))
             .route(TOPOLOGY_PATH, get(topology))
+            .route(voters::LEADER_PATH, get(voter_sets))
             .route(regions::LEADER_PATH, get(regions::list_on_leader))
             .route(keyspaces::LEADER_PATH, get(keyspaces::list_on_leader))
             .with_state(self.clone())
@@ -65,6 +67,10 @@ impl Collector {
 
 async fn topology(State(collector): Shared) -> Result<Json<Topology>, Error> {
     Ok(Json(collector.reader.read(&collector.pd).await?))
+}
+
+async fn voter_sets(State(collector): Shared) -> Result<Json<VoterSets>, Error> {
+    Ok(Json(voters::read(&collector.pd).await?))
 }
 
 async fn journal(State(collector): Shared) -> Result<Json<Journal>, Error> {

@@ -24,6 +24,7 @@ use crate::jobs::JobsView;
 use crate::journal::{Journal, Progress};
 use crate::node_history::NodeHistory;
 use crate::topology::{Reader, Store, Topology};
+use crate::voters::{self, VoterSets};
 use crate::{CRASH_LOOP_CRASHES, Client, Error, Health, INTERVAL, STARTUP_INTERVAL, WriteState, blocking, health};
 
 /// Followers forward the paths below `/pd/` to the leader.
@@ -123,6 +124,8 @@ pub struct Cluster {
     pub time_ms: u64,
     /// The last one that a PD leader provided.
     pub topology: Topology,
+    /// Empty unless a store is behind.
+    pub voter_sets: VoterSets,
     /// Rounds in a row without a PD leader.
     pub leader_failures: u32,
     /// The PD leader runs release 0.1.0, which provides no topology.
@@ -139,6 +142,11 @@ impl Cluster {
 
     pub fn is_up(&self, store: &Store) -> bool {
         !store.is_silent && self.responds(&store.address)
+    }
+
+    /// Returns true if the store started from an old copy of its disk, and still has replicas that do not vote.
+    pub fn is_behind(&self, store: &Store) -> bool {
+        self.write_state(&store.address).quarantined_replicas > 0
     }
 
     /// The latest report of a node that responds.
@@ -367,6 +375,7 @@ impl Collector {
             Ok(topology) => cluster.set_topology(topology),
             Err(_) => cluster.leader_failures += 1,
         }
+        self.update_voter_sets(&mut cluster).await;
         let addresses: Vec<String> = cluster.addresses().cloned().collect();
         self.client.retain(&addresses);
         let polls = join_all(addresses.iter().map(|address| self.poll(address)));
@@ -374,6 +383,18 @@ impl Collector {
         cluster.journal = cluster.journal.best(leader, others, is_starting);
         let collector = self.clone();
         blocking(move || collector.record(round, cluster, addresses.into_iter().zip(polls))).await
+    }
+
+    /// Keeps the previous sets if the leader does not provide them.
+    async fn update_voter_sets(&self, cluster: &mut Cluster) {
+        if !cluster.topology.stores.iter().any(|store| cluster.is_behind(store)) {
+            cluster.voter_sets.clear();
+        } else if cluster.leader_failures == 0
+            && let Ok(body) = self.ask_leader(voters::LEADER_PATH).await
+            && let Ok(sets) = client::parse(&body)
+        {
+            cluster.voter_sets = sets;
+        }
     }
 
     /// Returns the journals of the leader and of the remaining members. A follower needs only the leader's, unless that runs

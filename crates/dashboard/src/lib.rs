@@ -29,6 +29,7 @@ mod regions;
 mod sampler;
 mod topology;
 pub mod upgrade;
+mod voters;
 
 use std::sync::LazyLock;
 use std::time::Duration;

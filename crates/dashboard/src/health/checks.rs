@@ -115,30 +115,41 @@ fn check_hung_disks(cluster: &Cluster, found: &mut Vec<Finding>) {
 }
 
 fn check_rollbacks(cluster: &Cluster, found: &mut Vec<Finding>) {
-    let stores = &cluster.topology.stores;
-    let down = stores.iter().filter(|store| !cluster.is_up(store));
-    let down: Vec<String> = down.map(|store| store.id.to_string()).collect();
-    let (remedy, flag) = if down.is_empty() {
-        ("Its replicas are rebuilt from the others.", String::new())
-    } else {
-        (
-            "Start the stores that are down.",
-            format!(" --lost-stores {}", down.join(",")),
-        )
-    };
-    for store in stores {
+    for store in &cluster.topology.stores {
         let replicas = cluster.write_state(&store.address).quarantined_replicas;
         if replicas > 0 {
             let text = format!("{}, with {} that cannot vote", store.label(), count(replicas, "replica"));
-            found.push(Finding {
-                action: Some(format!(
-                    "{remedy} Only if no quorum remains, accept the loss of recent writes with \
-                     `ferrite ctl unsafe-recover{flag} --yes`."
-                )),
-                ..Finding::on_node(StoreBehind, &store.address, text)
-            });
+            found.push(Finding::on_node(StoreBehind, &store.address, text));
         }
     }
+}
+
+/// Returns true if a region has a voter on a store that is behind, and no majority on the other stores that are up. As in
+/// `safe-to-stop`, no replica of such a store counts until all are rebuilt.
+fn has_rollback_lost_quorum(cluster: &Cluster) -> bool {
+    let stores = || cluster.topology.stores.iter();
+    let behind: BTreeSet<u64> = stores()
+        .filter(|store| cluster.is_behind(store))
+        .map(|store| store.id)
+        .collect();
+    let voting = stores().filter(|store| cluster.is_up(store) && !behind.contains(&store.id));
+    let voting: BTreeSet<u64> = voting.map(|store| store.id).collect();
+    let mut affected = cluster.voter_sets.iter().filter(|voters| !voters.is_disjoint(&behind));
+    affected.any(|voters| 2 * voters.intersection(&voting).count() <= voters.len())
+}
+
+/// Names only the command that prints the plan. A store that is down may return, and may be the only one with the latest writes.
+fn recovery_advice(cluster: &Cluster) -> String {
+    let down = cluster.topology.stores.iter().filter(|store| !cluster.is_up(store));
+    let down = down.map(|store| store.id.to_string()).collect::<Vec<_>>().join(",");
+    if down.is_empty() {
+        return "`ferrite ctl unsafe-recover` prints a recovery plan, which may lose recent writes.".to_owned();
+    }
+    format!(
+        "Start the stores that are down. Only if they are permanently lost, print a recovery plan with \
+         `ferrite ctl unsafe-recover --lost-stores {down}`. Applying it may lose recent writes, \
+         and the listed stores can never rejoin."
+    )
 }
 
 fn check_requests(cluster: &Cluster, found: &mut Vec<Finding>) {
@@ -193,7 +204,12 @@ fn check_drains(cluster: &Cluster, found: &mut Vec<Finding>) {
 fn check_regions(cluster: &Cluster, found: &mut Vec<Finding>) {
     let topology = &cluster.topology;
     let regions_have = |number| format!("{} {}", count(number, "region"), if number == 1 { "has" } else { "have" });
-    if topology.regions_down > 0 {
+    if has_rollback_lost_quorum(cluster) {
+        found.push(Finding {
+            action: Some(recovery_advice(cluster)),
+            ..Finding::with_detail(RegionsUnavailable, "replicas on an old copy of a disk cannot vote")
+        });
+    } else if topology.regions_down > 0 {
         let message = regions_have(topology.regions_down) + " no quorum";
         found.push(Finding::with_message(RegionsUnavailable, message));
     }

@@ -240,14 +240,42 @@ fn a_hung_disk_is_critical_if_the_only_other_store_is_down() {
     assert!(cluster.health().reasons[0].is(Condition::WritesBlocked));
 }
 
+/// Store 1 of five is behind, and one region has `voters`.
+fn health_after_rollback(voters: &[u64], down: &[u64]) -> Health {
+    let mut cluster = healthy(5);
+    writes(&mut cluster, 1).quarantined_replicas = 1;
+    cluster.voter_sets.insert(voters.iter().copied().collect());
+    for &id in down {
+        node(&mut cluster, id).failures = 2;
+    }
+    cluster.health()
+}
+
 #[test]
-fn a_store_that_is_behind_names_the_command_that_accepts_the_loss() {
-    let mut cluster = healthy(3);
-    writes(&mut cluster, 1).quarantined_replicas = 2;
-    assert!(cluster.health().reasons[0].action.contains("ctl unsafe-recover --yes"));
-    node(&mut cluster, 3).failures = 2;
-    let action = &cluster.health().reasons[1].action;
-    assert!(action.contains("ctl unsafe-recover --lost-stores 3 --yes"), "{action}");
+fn a_store_that_is_behind_is_critical_and_names_the_recovery_only_without_a_quorum() {
+    let check = |voters: &[u64], down: &[u64], is_lost: bool| {
+        let health = health_after_rollback(voters, down);
+        let names_recovery = health.reasons.iter().any(|reason| reason.action.contains("unsafe-recover"));
+        assert_eq!(health.reasons[0].is(Condition::RegionsUnavailable), is_lost, "{health:?}");
+        assert_eq!((health.verdict == Verdict::Critical, names_recovery), (is_lost, is_lost));
+    };
+    check(&[1, 2, 3], &[], false);
+    check(&[1, 2, 3], &[3], true);
+    check(&[1, 2, 3], &[4, 5], false);
+    check(&[1, 2, 3, 4, 5], &[3], false);
+    check(&[1, 2], &[], true);
+    check(&[1], &[], true);
+    // Store 9 was removed.
+    check(&[1, 2, 9], &[], true);
+}
+
+#[test]
+fn recovery_advice_only_prints_the_plan_and_warns_of_the_removal() {
+    let action = health_after_rollback(&[1, 2, 3], &[3, 4]).reasons.remove(0).action;
+    assert!(action.contains("`ferrite ctl unsafe-recover --lost-stores 3,4`"), "{action}");
+    assert!(action.contains("can never rejoin") && !action.contains("--yes"), "{action}");
+    let action = health_after_rollback(&[1], &[]).reasons.remove(0).action;
+    assert!(action.contains("`ferrite ctl unsafe-recover`"), "{action}");
 }
 
 #[test]
