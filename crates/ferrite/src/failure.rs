@@ -32,7 +32,7 @@ pub enum Failure {
     },
     #[error("the cluster holds data of API version {found}, not {expected}; start with --api-version {found}")]
     ClusterApiVersion { found: String, expected: &'static str },
-    #[error("{} is a copy of a node that is still running at {address}; stop that node, or start the copied cluster with only new addresses in --initial-cluster and --join", .dir.display())]
+    #[error("{} is a copy of a node that is still running at {address}, or is the original of that node; keep the running one, which may have newer data, and use an empty --data-dir here. To run a copied cluster, give it only new addresses in --initial-cluster and --join", .dir.display())]
     OriginalRunning { dir: PathBuf, address: String },
     #[error("{} is an outdated copy of the store at {address}; start that store, or use an empty --data-dir. If its disk is lost and the copy is needed, start the copy once with --advertise-addr {address}", .dir.display())]
     OutdatedCopy { dir: PathBuf, address: String },
