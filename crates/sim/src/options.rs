@@ -403,6 +403,7 @@ impl Options {
             Workload::Combined => Options::swarm_combined(seed),
             Workload::Overload => Options::swarm_overload(seed),
             Workload::Rows => Options::swarm_transactional(seed).with_late_prewrites(),
+            Workload::Flashback => Options::swarm_transactional(seed).splitting_often(),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
             _ if seed % STALLED_MERGE_SEEDS == 4 => Options::swarm(seed).stalling_merges(),
             _ if seed % SPLIT_SNAPSHOT_SEEDS == 7 => Options::swarm(seed).splitting_at_snapshots(),
@@ -415,6 +416,15 @@ impl Options {
         self.regions = LETTERS.len() as u64;
         (self.txn.pessimistic, self.txn.async_commit, self.txn.replays) = (1.0, 0.2, 0.3);
         self
+    }
+
+    /// Adds so many splits that some meet a region that a flashback has closed.
+    fn splitting_often(self) -> Options {
+        let splits = Some(Recurring {
+            every: Duration::from_millis(500),
+            lasts: Duration::from_millis(1),
+        });
+        Options { splits, ..self }
     }
 
     /// Adds frequent merges, during which a replica stops responding.
