@@ -2,6 +2,26 @@
 
 use crate::options::Workload;
 
+/// A seed that shows each of the rarer bugs, which saves minutes of searching. When a change to the simulator moves one, the search
+/// continues from there.
+const FIRST_SEEDS: &[(&str, u64)] = &[
+    ("delete-collected-alone", 26),
+    ("expired-lock-awaited", 52),
+    ("fair-insert-unchecked", 26),
+    ("fair-lock-not-taken", 42),
+    ("ingested-file-removed-before-sync", 213),
+    ("lease-over-pause", 312),
+    ("lease-over-split", 88),
+    ("max-ts-forgotten", 55),
+    ("merge-over-epoch", 1714),
+    ("merge-without-all", 54),
+    ("min-commit-ts-ignored", 34),
+    ("newest-version-collected", 26),
+    ("primary-rollback-erased", 65),
+    ("read-index-without-quorum", 36),
+    ("vote-before-persist", 19),
+];
+
 /// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
@@ -72,17 +92,26 @@ impl Bug {
         }
     }
 
-    /// The seed at which the search starts. Rare bugs need hundreds of seeds, so their search starts near one that shows them.
+    /// The seed at which the search starts.
     pub fn first_seed(self) -> u64 {
-        match self {
-            Bug::Raft(raftstore::injected_bugs::Bug::MergeOverEpoch) => 1640,
-            Bug::Raft(raftstore::injected_bugs::Bug::LeaseOverPause) => 300,
-            _ => 0,
-        }
+        let listed = FIRST_SEEDS.iter().find(|(name, _)| *name == self.name());
+        listed.map_or(0, |(_, seed)| *seed)
     }
 
     /// Whether the bug is enabled on this thread.
     pub(crate) fn is_injected(self) -> bool {
         base::injected_bugs::is_injected(self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_seeds_name_existing_bugs() {
+        for (name, seed) in FIRST_SEEDS {
+            assert_eq!(Bug::named(name).map(Bug::first_seed), Some(*seed), "{name}");
+        }
     }
 }
