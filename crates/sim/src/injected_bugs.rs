@@ -19,6 +19,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("newest-version-collected", 26),
     ("primary-rollback-erased", 65),
     ("read-index-without-quorum", 36),
+    ("split-reopens-region", 64),
     ("vote-before-persist", 19),
 ];
 
