@@ -1,7 +1,7 @@
 //! Decides from the duration of regular syncs whether a disk is healthy, slow or hung.
 //!
 //! One late sync proves nothing, so slow syncs add points and fast ones take them away. A disk is slow once it has
-//! [`SLOW_POINTS`]. It is healthy again after an unbroken period of clearly faster syncs. That period doubles with each relapse,
+//! `SLOW_POINTS`. It is healthy again after an unbroken period of clearly faster syncs. That period doubles with each relapse,
 //! so a disk that is slow only under load does not gain and lose its leaders in a tight loop.
 
 use std::time::Duration;
