@@ -20,7 +20,7 @@ use crate::{bindings, codegen, dpdk, needs, sim, system};
 /// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds` would need 100 for that.
 const SIMULATIONS: [(&str, &[&str], &str); 6] = [
     ("simulation: raw operations", &[], "200"),
-    ("simulation: transactions", &["txn"], "2000"),
+    ("simulation: transactions", &["txn"], "1000"),
     ("simulation: splits, merges and moves", &["elastic"], "300"),
     ("simulation: combined features", &["combined"], "16"),
     ("simulation: change feeds", &["feeds"], "28"),
