@@ -1,7 +1,7 @@
 //! [`TidbFlashbacks`]: rejects a `FLASHBACK CLUSTER` across a break in history while TiDB can still cancel it.
 //!
 //! TiDB retries the flashback RPCs for ever. The last step that it can cancel begins by reading the schema version at the target
-//! time. Stale reads and schema reloads send the same request, so a store tells them apart in three steps:
+//! time. Stale reads and schema reloads send the same request, so a store distinguishes them in three steps:
 //!
 //! 1. Every DDL job takes an ID. If the ID counter has not changed since the read's timestamp, no flashback to it is running.
 //!    This is a local read, and settles nearly all requests.

@@ -1,4 +1,4 @@
-//! Tells an SST from every other file, and each of its blocks from every other block.
+//! Distinguishes an SST from every other file, and each of its blocks from every other block.
 //!
 //! Every store numbers its SSTs from 0, and a plain checksum stays valid when its block is written to the wrong place. So each
 //! SST has a random ID in its metadata, which the manifest repeats. From engine format 5 on, the checksum of each block's header
