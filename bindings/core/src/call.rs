@@ -236,12 +236,17 @@ mod tests {
         ));
         let panicked = poll_once(&mut async { panic!("injected") }.boxed());
         assert!(matches!(panicked, Some(Err(failure)) if failure.class == Class::Internal));
+        let (release, released) = oneshot::channel();
         let mut later = async {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            Ok(Reply::Count(7))
+            // A timer needs the runtime, but can expire before its first poll.
+            let timer = tokio::time::sleep(Duration::from_millis(1));
+            let count = released.await.expect("the sender is alive");
+            timer.await;
+            Ok(Reply::Count(count))
         }
         .boxed();
         assert!(poll_once(&mut later).is_none());
+        release.send(7).expect("the call is pending");
         assert!(matches!(outcome_of(later, false), Ok(Reply::Count(7))));
     }
 
