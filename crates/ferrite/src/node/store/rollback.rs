@@ -48,7 +48,7 @@ pub async fn check(
         }
         let quarantine = Quarantine(link.alloc_ids(1, deadline()).await.context("allocate an id")?);
         let engine = disk.engine.clone();
-        blocking(move || Ok(write_quarantine(&*engine, quarantine)?)).await?;
+        blocking(move || write_quarantine(&*engine, quarantine).context("record that the disk was rolled back")).await?;
         error!(
             store_id = id.0,
             "the store's disk was rolled back, so its replicas do not vote until they are rebuilt; see `ferrite ctl status`"
