@@ -152,18 +152,28 @@ impl Lease for Etcd {
 #[tonic::async_trait]
 impl Cluster for Etcd {
     async fn member_list(&self, _: Call<MemberListRequest>) -> Outcome<MemberListResponse> {
-        let member = |member: &proto::ferrite_pd::Member| Member {
-            id: member.id,
-            name: member.name.clone(),
-            peer_ur_ls: member.peer_urls.clone(),
-            client_ur_ls: member.client_urls.clone(),
-            is_learner: member.is_learner,
-        };
+        let members = usable_members(&self.handle.status()).ok_or_else(error::no_leader)?;
         Ok(Response::new(MemberListResponse {
             header: self.header(0),
-            members: self.handle.status().members.iter().map(member).collect(),
+            members,
         }))
     }
+}
+
+/// Returns `None` while this member starts or joins, and after its removal. Clients replace their endpoints with the addresses of
+/// the listed voters, so an empty or outdated list would disconnect them permanently.
+fn usable_members(status: &pd::Status) -> Option<Vec<Member>> {
+    status.member(status.me)?;
+    let to_wire = |member: &proto::ferrite_pd::Member| Member {
+        id: member.id,
+        name: member.name.clone(),
+        peer_ur_ls: member.peer_urls.clone(),
+        client_ur_ls: member.client_urls.clone(),
+        is_learner: member.is_learner,
+    };
+    let members: Vec<Member> = status.members.iter().map(to_wire).collect();
+    let is_endpoint = |member: &Member| !member.is_learner && !member.name.is_empty() && !member.client_ur_ls.is_empty();
+    members.iter().any(is_endpoint).then_some(members)
 }
 
 #[tonic::async_trait]
@@ -200,5 +210,48 @@ impl Auth for Etcd {
     /// Clients that have a password match this text, and continue without authentication.
     async fn authenticate(&self, _: Call<AuthenticateRequest>) -> Outcome<AuthenticateResponse> {
         Err(Status::failed_precondition("etcdserver: authentication is not enabled"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pd::MemberId;
+    use tonic::Code;
+
+    use super::*;
+
+    fn record(id: u64, is_learner: bool) -> proto::ferrite_pd::Member {
+        proto::ferrite_pd::Member {
+            id,
+            name: format!("pd-{id}"),
+            client_urls: vec![format!("http://127.0.0.{id}:2379")],
+            is_learner,
+            ..Default::default()
+        }
+    }
+
+    fn listed_by_member_2(members: Vec<proto::ferrite_pd::Member>) -> Option<Vec<u64>> {
+        let status = pd::Status {
+            me: MemberId(2),
+            members,
+            ..pd::Status::default()
+        };
+        Some(usable_members(&status)?.iter().map(|member| member.id).collect())
+    }
+
+    #[tokio::test]
+    async fn a_member_that_is_starting_lists_no_members() {
+        let handle = Handle::not_started(MemberId(1));
+        let listed = Etcd { handle }.member_list(Call::new(MemberListRequest::default())).await;
+        assert_eq!(listed.unwrap_err().code(), Code::Unavailable);
+    }
+
+    #[test]
+    fn the_list_must_have_this_member_and_the_address_of_a_voter() {
+        assert_eq!(listed_by_member_2(vec![record(1, false), record(2, true)]), Some(vec![1, 2]));
+        assert_eq!(listed_by_member_2(vec![record(1, false)]), None);
+        let mut unregistered = record(1, false);
+        unregistered.client_urls.clear();
+        assert_eq!(listed_by_member_2(vec![unregistered, record(2, true)]), None);
     }
 }
