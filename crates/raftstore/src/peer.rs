@@ -59,6 +59,7 @@ mod split;
 mod tick;
 mod turn;
 mod unsafe_recovery;
+mod writes;
 
 use std::sync::Arc;
 
@@ -119,7 +120,7 @@ pub struct Peer {
     is_published: bool,
     reads: read::Reads,
     proposals: propose::Proposals,
-    writes: ready::Writes,
+    writes: writes::Writes,
     backlog: backlog::Backlog,
 
     election: election::Election,
@@ -182,7 +183,7 @@ impl Peer {
             is_published: false,
             reads,
             proposals: propose::Proposals::default(),
-            writes: ready::Writes::starting_after(now.0),
+            writes: writes::Writes::starting_after(now.0),
             backlog: backlog::Backlog::default(),
             election: election::Election::new(first_wait, votes_from),
             remotes: remotes::Remotes::default(),
