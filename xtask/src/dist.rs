@@ -8,18 +8,25 @@ use anyhow::{Context, Result};
 
 use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
-use crate::{needs, system};
+use crate::{needs, pgo, system};
 
 /// Build a tarball and a Debian package in target/dist.
 ///
 /// Both contain `ferrite` and the three services, systemd units, shell completions, example
 /// configurations, the manual, alert rules, a Grafana dashboard and the Helm chart. The package requires
 /// dpkg-dev. packaging/test-install.sh tests both.
+///
+/// The server is built with profile-guided optimization (PGO), trained on key-value workloads, and on SQL through the tidb-server
+/// binary that TIDB_SERVER names. Without TIDB_SERVER the SQL training is skipped, and SQL may be slower than with --no-pgo. If
+/// the command is interrupted, repeat it: finished stages are reused from target/pgo.
 #[derive(clap::Args)]
 pub struct Args {
     /// Package the debug build, to test the packaging quickly.
     #[arg(long)]
     dev: bool,
+    /// Package the build of `cargo install`, without PGO.
+    #[arg(long)]
+    no_pgo: bool,
 }
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -47,17 +54,27 @@ const FILES: [(&str, &str); 12] = [
 pub fn run(args: &Args) -> Result<bool> {
     system::ensure_with(needs::CODECS)?;
     let profile = if args.dev { Profile::Dev } else { Profile::Release };
-    stage::must(&mut workspace::build(
-        profile,
-        &[&["ferrite-server"], &workspace::SERVICES[..]].concat(),
-    ))?;
+    let mut report = Report::new("dist");
+    let mut packages = workspace::SERVICES.to_vec();
+    let server = if args.dev || args.no_pgo {
+        packages.push("ferrite-server");
+        workspace::binary(profile, "ferrite")
+    } else {
+        pgo::build(&mut report)?
+    };
+    if !report.has_failed() {
+        report.command("build", &mut workspace::build(profile, &packages));
+    }
+    if report.has_failed() {
+        return Ok(report.finish());
+    }
+
     let out = workspace::empty_dir(workspace::target().join("dist"))?;
     let staging = out.join("staging");
     let name = format!("ferrite-{VERSION}-linux-{}", std::env::consts::ARCH);
     let prefix = staging.join(&name);
-    install(profile, &prefix)?;
+    install(&server, profile, &prefix)?;
 
-    let mut report = Report::new("dist");
     let mut tar = Command::new("tar");
     tar.args(["--owner=0", "--group=0", "--mode=u=rwX,go=rX", "--sort=name", "-czf"]);
     report.command(
@@ -70,10 +87,11 @@ pub fn run(args: &Args) -> Result<bool> {
     Ok(report.finish())
 }
 
-fn install(profile: Profile, prefix: &Path) -> Result<()> {
-    for program in workspace::programs() {
-        // Symbols stay, because the profiler needs them.
-        copy(&workspace::binary(profile, program), &prefix.join("bin").join(program))?;
+fn install(server: &Path, profile: Profile, prefix: &Path) -> Result<()> {
+    // Symbols stay, because the profiler needs them.
+    copy(server, &prefix.join("bin/ferrite"))?;
+    for service in workspace::SERVICES {
+        copy(&workspace::binary(profile, service), &prefix.join("bin").join(service))?;
     }
     for (from, to) in FILES {
         copy(&workspace::root().join(from), &prefix.join(to))?;

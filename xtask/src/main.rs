@@ -18,6 +18,7 @@ mod lint;
 mod needs;
 mod new_machine;
 mod packages;
+mod pgo;
 mod sim;
 mod stage;
 mod system;

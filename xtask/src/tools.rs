@@ -19,11 +19,12 @@ pub const RUFF: &str = "ruff==0.17.5";
 /// Returns the cache directory `name`. Runs `install` on it first, unless it holds a complete installation of `version`.
 pub fn cached(name: &str, version: &str, install: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let dir = workspace::cache().join("tools").join(name);
-    install_once(&dir, version, install).with_context(|| format!("install {name}"))?;
+    fill_once(&dir, version, install).with_context(|| format!("install {name}"))?;
     Ok(dir)
 }
 
-fn install_once(dir: &Path, version: &str, install: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+/// Runs `fill`, which creates `dir`, unless an earlier call with the same `version` has finished.
+pub fn fill_once(dir: &Path, version: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     fs::create_dir_all(dir)?;
     // All checkouts share the cache.
     let lock = fs::File::create(dir.with_extension("lock"))?;
@@ -33,7 +34,7 @@ fn install_once(dir: &Path, version: &str, install: impl FnOnce(&Path) -> Result
         return Ok(());
     }
     fs::remove_dir_all(dir)?;
-    install(dir)?;
+    fill(dir)?;
     Ok(fs::write(stamp, version)?)
 }
 
@@ -150,7 +151,7 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let installs = |version: &str, succeeds: bool| {
             let mut ran = false;
-            let result = install_once(&cache.path().join("tool"), version, |dir| {
+            let result = fill_once(&cache.path().join("tool"), version, |dir| {
                 ran = true;
                 fs::create_dir(dir)?;
                 ensure!(succeeds, "download failed");
