@@ -23,6 +23,7 @@ mod full_disk;
 mod io;
 pub mod mailbox;
 mod memory;
+mod messages;
 mod pacing;
 mod poll;
 mod quarantine;
@@ -38,7 +39,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use base::shutdown::Shutdown;
 use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, StoreId};
@@ -69,7 +69,7 @@ use crate::snapshot::FileSnapshots;
 use crate::space::Space;
 use crate::store::liveness::StoreLiveness;
 use crate::store::pacer::{self, Pacer};
-use crate::store::{Decision, Store};
+use crate::store::Store;
 use crate::{Error, RaftMessage, Result, Transport};
 
 /// Reports regions to PD. Its methods never block.
@@ -110,10 +110,6 @@ pub struct Parts {
     /// Called with a fatal error. It must end the process promptly.
     pub fatal: Box<dyn Fn(&Error) + Send + Sync>,
 }
-
-/// How long a message for an unknown region waits for the store lock, which is held while a peer is created. Waiting longer would
-/// delay the messages after it, and the sender retries anyway.
-const STORE_WAIT: Duration = Duration::from_millis(10);
 
 pub(crate) type PeerRouter = Arc<Router<Peer, Event>>;
 pub(crate) type ApplyRouter = Arc<Router<Applier, ApplyTask>>;
@@ -327,28 +323,6 @@ impl RaftStore {
         &self.shared.snapshots
     }
 
-    /// Handles messages from another store.
-    pub fn on_messages(&self, messages: Vec<RaftMessage>) {
-        let mut lock_timeout = STORE_WAIT;
-        for message in messages {
-            if self.shared.is_for_peer(&message) {
-                self.shared.deliver(RegionId(message.region_id), message);
-                continue;
-            }
-            self.shared.maybe_note_quarantined(&message);
-            if message.is_beat {
-                self.shared
-                    .with_liveness(|liveness| liveness.on_message(&message, MonoTime::now()));
-            } else if crate::message::is_snapshot(&message) || self.shared.is_first_vote(&message) {
-                self.shared.on_message(&mut self.shared.store.lock(), message);
-            } else if let Some(mut store) = self.shared.store.try_lock_for(lock_timeout) {
-                self.shared.on_message(&mut store, message);
-            } else {
-                lock_timeout = Duration::ZERO;
-            }
-        }
-    }
-
     /// Ingests files into a region that this store leads. A majority of the voters of `ctx.epoch` must have pinned them.
     pub fn ingest(&self, ctx: Context, ingest: Ingest, reply: Reply<()>) {
         self.shared.send_change(ctx.region, Event::Ingest { ctx, ingest, reply });
@@ -496,79 +470,6 @@ impl Shared {
         for store in stores.filter(|store| liveness.is_unreachable(*store)) {
             // The region may have been destroyed.
             let _gone = self.peers.send(RegionId(region.id), Event::StoreUnreachable(store));
-        }
-    }
-
-    /// Returns true if the message can go directly to its peer without a decision by the store. Almost all can.
-    fn is_for_peer(&self, message: &RaftMessage) -> bool {
-        let (Some(to), Some(from)) = (&message.to, &message.from) else {
-            return false;
-        };
-        let concerns_store =
-            message.is_beat || message.is_tombstone || message.asks_membership || crate::message::is_snapshot(message);
-        if concerns_store || to.store_id != self.store_id.0 || from.id == 0 {
-            return false;
-        }
-        let region = RegionId(message.region_id);
-        if !crate::message::is_vote_request(message.kind) {
-            self.registry.holds(region, PeerId(to.id))
-        } else if self.peers.get(region).is_none() {
-            // A split is creating the peer. See `deliver`.
-            false
-        } else {
-            // The store must notify a removed sender.
-            self.registry.held(region).is_some_and(|(peer, range)| {
-                let is_removed = range.is_some_and(|range| crate::store::is_removed(&range, message));
-                peer.0 == to.id && !is_removed
-            })
-        }
-    }
-
-    /// Returns true if the message may be the first vote request for a new region on this store. It then waits for the store
-    /// lock.
-    fn is_first_vote(&self, message: &RaftMessage) -> bool {
-        let is_held = |to: metapb::Peer| self.registry.holds(RegionId(message.region_id), PeerId(to.id));
-        crate::message::is_vote_request(message.kind) && message.to.is_some_and(is_held)
-    }
-
-    fn on_message(&self, store: &mut Store, message: RaftMessage) {
-        let region = RegionId(message.region_id);
-        match store.on_message(&message, MonoTime::now()) {
-            Ok(Decision::Deliver) => self.deliver(region, message),
-            Ok(Decision::Create(made)) => {
-                let (peer, applier) = *made;
-                self.install(peer, applier);
-                self.deliver(region, message);
-            }
-            // The control thread runs for as long as there are senders.
-            Ok(Decision::Destroy(peer)) => drop(self.control.send(control::Control::Destroy { region, peer })),
-            Ok(Decision::Clear(regions)) => drop(self.control.send(control::Control::Clear(regions))),
-            Ok(Decision::Respond(answer)) => self.send(vec![answer]),
-            Ok(Decision::Drop) => {}
-            Err(error) => self.die(&error),
-        }
-    }
-
-    fn deliver(&self, region: RegionId, message: RaftMessage) {
-        if !self.admits_entries(&message) {
-            return;
-        }
-        let (is_snapshot, at) = (
-            crate::message::is_snapshot(&message),
-            crate::message::snapshot_position(&message),
-        );
-        let event = Event::Raft(Box::new(message));
-        // Raft resends dropped messages, but a snapshot is expensive to resend, and a lost vote request costs an election
-        // timeout. A new region's first vote request often arrives during the split, when it is registered but has no mailbox.
-        if !is_snapshot {
-            match self.peers.try_send(region, event) {
-                Err(Rejected::Gone(Event::Raft(early))) if crate::message::is_vote_request(early.kind) => {
-                    self.registry.buffer_early_message(*early);
-                }
-                Ok(()) | Err(_) => {}
-            }
-        } else if self.peers.send(region, event).is_err() {
-            self.registry.release(region, at);
         }
     }
 
