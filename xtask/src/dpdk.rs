@@ -18,13 +18,13 @@ pub fn needs() -> Vec<Need> {
     [needs::DPDK, needs::NETWORK, &needs::of_tests(PROXY)].concat()
 }
 
-/// Runs clippy on the code that only the feature compiles, if DPDK is installed.
-pub fn clippy() -> Result<Outcome> {
+/// Passes `run` a cargo `subcommand` that selects the code that only the feature compiles, if DPDK is installed.
+pub fn check(subcommand: &str, run: impl FnOnce(&mut Command) -> Result<Outcome>) -> Result<Outcome> {
     if !system::has(needs::LIBDPDK.0) {
         return Ok(Outcome::Skipped(format!("{} is not installed", needs::LIBDPDK.1)));
     }
-    let mut clippy = workspace::cargo(&["clippy", "--workspace", "--locked", "--quiet", FEATURE]);
-    stage::run(clippy.args(["--test=dpdk", "--", "-D", "warnings"]))
+    let mut cargo = workspace::cargo(&[subcommand, "--workspace", "--locked", "--quiet", FEATURE]);
+    run(cargo.arg("--test=dpdk"))
 }
 
 /// Runs the tests whose names contain `filter`. It replaces the proxy's binary with one that has the feature. `selection` is that
