@@ -112,7 +112,12 @@ pub fn run(args: &Args) -> Result<bool> {
 }
 
 fn build(report: &mut Report) -> Result<Available> {
-    let available = prerequisites::install_all(report)?;
+    system::ensure()?;
+    // Installing mostly waits for downloads, and the shared dependencies require only a C compiler and make.
+    let dependencies = ("shared dependencies", workspace::build(Profile::Dev, &[]));
+    let mut available = Ok(Available::default());
+    report.with_background(vec![dependencies], |report| available = prerequisites::install_all(report));
+    let available = available?;
     if !report.has_failed() {
         report.command("build", workspace::build_tests().args(available.workspace()));
     }
