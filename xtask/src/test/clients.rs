@@ -11,6 +11,9 @@ use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{needs, system, tools};
 
+/// `cargo xtask lint` runs all of `go vet`. The subset in `go test` would analyze every dependency again.
+const NO_VET: &str = "-vet=off";
+
 // The rounds of the coprocessor's generated tests. A doc comment would replace the help of `test`.
 #[derive(clap::Args)]
 pub struct Rounds {
@@ -85,7 +88,7 @@ pub fn install_go() -> Result<PathBuf> {
 /// Returns the command that compiles the Go client's tests into Go's cache, if the client is installed.
 pub fn compile_go() -> Option<Command> {
     let mut go = in_suite("ecosystem/go", install_go().ok()?);
-    go.args(["test", "-c", "-o", "/dev/null"]);
+    go.args(["test", NO_VET, "-c", "-o", "/dev/null"]);
     Some(go)
 }
 
@@ -96,7 +99,7 @@ pub fn go(report: &mut Report) {
         Ok(go) => output::stage(
             report,
             name,
-            in_suite("ecosystem/go", go).args(["test", "-count=1", "-timeout=20m", "-v", "./..."]),
+            in_suite("ecosystem/go", go).args(["test", NO_VET, "-count=1", "-timeout=20m", "-v", "./..."]),
         ),
         Err(error) => report.stage(name, || Outcome::missing(error)),
     }
