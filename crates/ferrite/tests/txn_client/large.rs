@@ -1,6 +1,7 @@
 //! Tests a transaction that is larger than a store's memory budget. `cargo xtask cluster large-txn` runs it at the documented
 //! size, and the default is smaller.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -9,6 +10,8 @@ use bytes::Bytes;
 use client::{Api, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use proto::kvrpcpb::{BatchRollbackRequest, Mutation, Op, PrewriteRequest};
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
 
 use super::replica::at_leader;
 use super::{Setup, wait_until};
@@ -29,16 +32,18 @@ fn key(number: u64) -> Bytes {
     format!("{first}/large/{number:06}").into()
 }
 
-/// Returns an incompressible value that is unique to the key.
+/// Returns an incompressible value that is unique to the key. Values are slices of one buffer, because generating each of them is
+/// slow in a debug build.
 fn value(number: u64) -> Bytes {
-    let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let word = |_| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    };
-    (0..VALUE_BYTES / 8).flat_map(word).collect()
+    const OFFSETS: usize = 16 << 20;
+    static NOISE: LazyLock<Bytes> = LazyLock::new(|| {
+        let mut noise = vec![0; OFFSETS + VALUE_BYTES];
+        StdRng::seed_from_u64(1).fill_bytes(&mut noise);
+        noise.into()
+    });
+    // The odd step gives each key its own offset, and neighboring keys share no bytes.
+    let start = number as usize * (VALUE_BYTES + 1) % OFFSETS;
+    NOISE.slice(start..start + VALUE_BYTES)
 }
 
 /// The transaction appears atomically, concurrent readers do not abort it, and the stores' memory stays bounded.
