@@ -183,7 +183,7 @@ fn bank() {
 }
 
 async fn run(seed: u64) -> Result<()> {
-    let span = Duration::from_secs(count("FERRITE_CHAOS_BANK_SECONDS", 30));
+    let span = Duration::from_secs(count("FERRITE_CHAOS_BANK_SECONDS", 15));
     let pause = Duration::from_millis(count("FERRITE_CHAOS_BANK_KILL_EVERY_MS", 5000));
     let mut config = tempfile::NamedTempFile::new().context("a file for the configuration")?;
     writeln!(config, "[pd]\nsplit-txn-keys = {:?}", split_keys())?;

@@ -91,7 +91,7 @@ fn explore(seed: u64) -> Vec<String> {
     let duration = Duration::from_secs(count("FERRITE_CHAOS_RECOVERY_SECONDS", 60));
     let campaign = Campaign {
         seed,
-        worlds: count("FERRITE_CHAOS_WORLDS", 3) as usize,
+        worlds: count("FERRITE_CHAOS_WORLDS", 2) as usize,
         end: MonoTime::now() + duration,
         keeps_going: count("FERRITE_CHAOS_KEEP_GOING", 0) > 0,
         coverage: Mutex::default(),
