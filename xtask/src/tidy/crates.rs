@@ -41,7 +41,8 @@ const EDGES: &[(&str, &str)] = &[
     ("dpdk", "netstack"),
     ("redis-model", "base client"),
     ("cache-proxy", "base tls http-guard client chassis redis-model netstack dpdk"),
-    ("thumbnails", "base tls http-guard client blob-store chassis"),
+    ("resample", ""),
+    ("thumbnails", "base tls http-guard client blob-store chassis resample"),
 ];
 
 /// Returns true if `dependency` names a workspace crate. `server` is the library of `crates/ferrite`.

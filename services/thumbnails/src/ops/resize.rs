@@ -1,8 +1,6 @@
 //! Scaling, by convolution with Lanczos3.
 
-use fast_image_resize::images::{TypedImage, TypedImageRef};
-use fast_image_resize::pixels::{U8x3, U8x4};
-use fast_image_resize::{FilterType, PixelTrait, ResizeAlg, ResizeOptions, Resizer};
+use resample::{Layout, Source};
 
 use crate::picture::{Picture, Samples};
 
@@ -49,29 +47,20 @@ pub fn resized(source: Picture, width: u32, height: u32) -> Picture {
 }
 
 fn scale(source: &Picture, part: Part, width: u32, height: u32) -> Picture {
-    let pixels = match source.samples() {
-        Samples::Rgb => convolve::<U8x3>(source, part, width, height),
-        Samples::Rgba | Samples::Cmyk => convolve::<U8x4>(source, part, width, height),
+    let from = Source {
+        layout: match source.samples() {
+            Samples::Rgb => Layout::Rgb,
+            Samples::Rgba => Layout::Rgba,
+            Samples::Cmyk => Layout::Cmyk,
+        },
+        width: source.width(),
+        height: source.height(),
+        pixels: source.pixels(),
     };
+    let pixels = resample::lanczos3(&from, [part.left, part.top, part.width, part.height], width, height);
     let mut picture = Picture::new(width, height, source.samples(), pixels).expect("the buffer was made for this size");
     picture.icc = source.icc.clone();
     picture
-}
-
-/// Scales one pixel type. The library's dynamic dispatch would compile the code for all of its pixel types, which takes minutes.
-fn convolve<P: PixelTrait>(source: &Picture, part: Part, width: u32, height: u32) -> Vec<u8> {
-    let from = TypedImageRef::<P>::from_buffer(source.width(), source.height(), source.pixels())
-        .expect("a picture has all of its pixels");
-    let mut pixels = vec![0; width as usize * height as usize * P::size()];
-    let mut to = TypedImage::<P>::from_buffer(width, height, &mut pixels).expect("the buffer was made for this size");
-    let options = ResizeOptions::new()
-        .resize_alg(ResizeAlg::Convolution(FilterType::Lanczos3))
-        .use_alpha(source.samples() == Samples::Rgba)
-        .crop(part.left, part.top, part.width, part.height);
-    Resizer::new()
-        .resize_typed(&from, &mut to, &options)
-        .expect("the part is inside the image");
-    pixels
 }
 
 impl Part {
