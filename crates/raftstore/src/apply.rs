@@ -40,6 +40,8 @@ pub struct Committed {
     pub data: Bytes,
     pub context: Bytes,
     pub changes_conf: bool,
+    /// The index up to which this peer's log is synced, if that is before this entry.
+    pub synced: Option<u64>,
     pub replies: Vec<Reply<()>>,
     pub admin: Option<AdminReply>,
     /// The times up to the commit, if this peer proposed the entry.
@@ -202,6 +204,9 @@ pub struct Applier {
     /// The regions that the last split created. Requests with a stale epoch learn of them.
     siblings: Vec<Region>,
     applied: LogPosition,
+    /// [`Committed::synced`] of the latest entry.
+    synced: Option<u64>,
+    apply_state_key: Bytes,
     engine: Arc<dyn Engine>,
     snapshots: Arc<dyn Snapshots>,
     staging: Arc<dyn Staging>,
@@ -240,9 +245,11 @@ impl Applier {
     ) -> Applier {
         Applier {
             me,
+            apply_state_key: keys::apply_state(RegionId(region.id)),
             region,
             siblings: Vec::new(),
             applied,
+            synced: None,
             engine,
             snapshots,
             staging,
@@ -354,6 +361,7 @@ impl Applier {
             index: entry.index,
             term: entry.term,
         };
+        self.synced = entry.synced;
         let (changes, version) = (applied.changes.len(), region::epoch(&self.region).version);
         let (mut result, mut admin_result) = (Ok(()), Ok(()));
         if entry.changes_conf {
@@ -469,9 +477,7 @@ impl Applier {
         self.announce_breaks(&feed_records)?;
         // One more for the apply state.
         self.batch.reserve(changes.len() + 1);
-        for change in changes {
-            self.apply_change(change)?;
-        }
+        self.add_changes(changes)?;
         self.put_feed_records(feed_records);
         Ok(Ok(()))
     }
@@ -481,14 +487,30 @@ impl Applier {
         KvError::EpochNotMatch { current }
     }
 
-    fn apply_change(&mut self, change: Modify) -> Result<()> {
+    /// Adds changes to the batch. Their engine keys share one allocation.
+    fn add_changes(&mut self, changes: Vec<Modify>) -> Result<()> {
+        let region_keys = changes.iter().filter_map(|change| match change {
+            Modify::Put { key, .. } | Modify::Delete { key, .. } => Some(key),
+            Modify::DeleteRange { .. } => None,
+        });
+        let mut buffer = Vec::with_capacity(region_keys.clone().map(|key| key.len() + 1).sum());
+        region_keys.for_each(|key| keys::data_key_to(key, &mut buffer));
+        let mut data_keys = Bytes::from(buffer);
+        for change in changes {
+            self.add_change(change, &mut data_keys)?;
+        }
+        Ok(())
+    }
+
+    /// A put or a delete takes its engine key from the front of `data_keys`.
+    fn add_change(&mut self, change: Modify, data_keys: &mut Bytes) -> Result<()> {
         match change {
             Modify::Put { cf, key, value } => {
                 self.put_bytes += (key.len() + value.len() + 1) as u64;
                 self.put_keys += u64::from(cf != Cf::Lock);
-                self.batch.put(cf, keys::data_key(&key), value);
+                self.batch.put(cf, data_keys.split_to(key.len() + 1), value);
             }
-            Modify::Delete { cf, key } => self.batch.delete(cf, keys::data_key(&key)),
+            Modify::Delete { cf, key } => self.batch.delete(cf, data_keys.split_to(key.len() + 1)),
             Modify::DeleteRange { cf, start, end } => {
                 // A range deletion is not part of the batch, so earlier changes must be written first. A crash repeats all of it.
                 if !self.batch.is_empty() {
@@ -548,7 +570,7 @@ impl Applier {
                     since: Some(region::epoch(&child.region)),
                     ..RegionState::default()
                 });
-                self.put_apply_state(RegionId(child.region.id), INITIAL);
+                self.put_apply_state(keys::apply_state(RegionId(child.region.id)), INITIAL, None);
             }
             self.split_feed_state(&parts.region, created.iter().map(|child| &child.region));
             self.write_batch()
@@ -590,17 +612,18 @@ impl Applier {
         self.batch.put(Cf::Local, keys::region_state(region), record.encode_to_vec());
     }
 
-    fn put_apply_state(&mut self, region: RegionId, position: LogPosition) {
+    fn put_apply_state(&mut self, key: Bytes, position: LogPosition, synced: Option<u64>) {
         let state = ApplyState {
             applied_index: position.index,
             applied_term: position.term,
+            synced_index: synced.unwrap_or(0),
         };
-        self.batch.put(Cf::Local, keys::apply_state(region), state.encode_to_vec());
+        self.batch.put(Cf::Local, key, state.encode_to_vec());
     }
 
     /// Writes the batch together with the apply state of its last entry.
     fn write_batch(&mut self) -> Result<()> {
-        self.put_apply_state(RegionId(self.region.id), self.applied);
+        self.put_apply_state(self.apply_state_key.clone(), self.applied, self.synced);
         let batch = std::mem::take(&mut self.batch);
         let written = self.space.retry(Need::Bulk, || self.engine.write(batch.clone()));
         written.map_err(|source| Error::Engine { act: "write", source })?;
@@ -636,17 +659,16 @@ impl Applier {
                 .retry_if(Need::Bulk, Error::is_transient, || self.replace_data(key, region))?;
         }
         self.region = region.clone();
-        self.applied = key.position;
+        (self.applied, self.synced) = (key.position, None);
         self.siblings.clear();
         (self.merging, self.since) = (None, region::epoch(region));
         self.registry.on_installed(region);
         self.load_feed_state()?;
         self.is_feed_reset = true;
         self.put_own_state(region);
-        for change in std::mem::take(&mut self.replay) {
-            if injected_bugs::on(Bug::ApplyTwiceAfterSnapshot) {
-                self.apply_change(change)?;
-            }
+        if injected_bugs::on(Bug::ApplyTwiceAfterSnapshot) {
+            let replay = std::mem::take(&mut self.replay);
+            self.add_changes(replay)?;
         }
         self.write_batch()?;
         if injected_bugs::on(Bug::SnapshotRemovedBeforeSync) {

@@ -5,6 +5,8 @@ base::injected_bugs! {
     pub enum Bug {
         /// A follower acknowledges an append before its entries are durable.
         AckBeforeFsync = "ack-before-fsync",
+        /// A leader counts its own copy of an entry towards the quorum before that copy is durable.
+        LeaderCountsUnsynced = "leader-counts-unsynced",
         /// A vote is sent before it is durable.
         VoteBeforePersist = "vote-before-persist",
         /// The leader checks its lease against the time of its last tick instead of now.

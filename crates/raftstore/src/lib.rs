@@ -26,6 +26,8 @@
 //! # Invariants
 //!
 //! - `applied <= committed <= last_index`, and `applied` never decreases, even across a restart.
+//! - An applied entry is synced by a majority. Only a leader's puts and deletes are applied before the peer's own sync, and the
+//!   applied index is then stored with the synced one.
 //! - A vote or an append is acknowledged only once it is durable.
 //! - The live regions of a store never overlap.
 //! - The Raft log is compacted only up to what the engine has synced.
@@ -33,8 +35,8 @@
 //!
 //! # Safety arguments
 //!
-//! [`region::split`], [`region::merge`], [`snapshot`], [`peer::lease`], `peer::compaction`, `peer::hibernate` and `peer::rebuild`
-//! each start with their rules and the reasons why they are safe.
+//! [`region::split`], [`region::merge`], [`snapshot`], [`peer::lease`], `peer::ahead`, `peer::compaction`, `peer::hibernate` and
+//! `peer::rebuild` each start with their rules and the reasons why they are safe.
 
 pub mod apply;
 pub mod command;

@@ -12,7 +12,7 @@ mod synced_marker;
 use std::path::PathBuf;
 
 use base::RegionId;
-use proto::ferrite_raft::RaftState;
+use proto::ferrite_raft::{ApplyState, RaftState};
 pub use raft::eraftpb::Entry;
 
 pub use self::engine::{EngineLog, LogConfig};
@@ -138,6 +138,32 @@ pub(crate) fn initial_log(state: &RaftState) -> Found {
         last_index: INITIAL.index,
         term_runs: Vec::new(),
     }
+}
+
+/// Returns the log that replaces `found` if a leader applied entries before its own sync, and a crash then lost them. It is empty
+/// and continues after the applied entry, as if the engine's data had come from a Raft snapshot. It keeps the term and the vote.
+///
+/// Returns `None` if the log has the applied entry, or if it lacks something that was synced. Recovery rejects the latter.
+pub(crate) fn continued_log(found: &Found, apply: &ApplyState) -> Option<Found> {
+    let (index, term) = (apply.applied_index, apply.applied_term);
+    let was_ahead = (1..index).contains(&apply.synced_index);
+    let has_synced_part = found.last_index >= apply.synced_index && found.state.term >= term;
+    let run = found.term_runs.iter().rfind(|run| run.index <= index);
+    let has_entry = found.last_index >= index && run.is_some_and(|run| run.term == term);
+    if !was_ahead || !has_synced_part || has_entry || found.state.truncated_index >= index {
+        return None;
+    }
+    let state = RaftState {
+        commit: index,
+        truncated_index: index,
+        truncated_term: term,
+        ..found.state
+    };
+    Some(Found {
+        state,
+        last_index: index,
+        term_runs: Vec::new(),
+    })
 }
 
 #[cfg(test)]

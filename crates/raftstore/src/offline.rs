@@ -10,7 +10,7 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 
 use crate::command::membership;
 use crate::data::records;
-use crate::log::{Found, INITIAL, LogPosition, RaftLog, initial_log};
+use crate::log::{Found, INITIAL, LogPosition, RaftLog, continued_log, initial_log};
 use crate::region::merge::{Merging, merging_of};
 use crate::snapshot::{Key, Snapshots};
 use crate::{Error, Result, region};
@@ -46,7 +46,7 @@ impl State {
     }
 }
 
-/// The state of a region's Raft log on disk.
+/// The state of a region's Raft log, as the next start would see it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogFacts {
     /// The peer's current term. `vote` is its vote in that term.
@@ -114,7 +114,8 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
             term: apply.applied_term,
         };
         let entries = log;
-        let log = log_facts(entries, id, applied)?;
+        let found = find(entries, id, applied)?;
+        let log = log_facts(&continued_log(&found, &apply).unwrap_or(found));
         let commit = log.commit.max(applied.index).min(log.last.index);
         let known = match record.state() {
             region_state::State::Tombstone => region.clone(),
@@ -154,7 +155,7 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
             merged_into: RegionId(0),
             since: RegionEpoch::default(),
             applied: LogPosition::default(),
-            log: log_facts(log, id, LogPosition::default())?,
+            log: log_facts(&find(log, id, LogPosition::default())?),
         });
     }
     all.sort_by_key(Facts::id);
@@ -202,19 +203,18 @@ pub(crate) fn find(log: &dyn RaftLog, id: RegionId, applied: LogPosition) -> Res
     }
 }
 
-fn log_facts(log: &dyn RaftLog, id: RegionId, applied: LogPosition) -> Result<LogFacts> {
-    let found = find(log, id, applied)?;
+fn log_facts(found: &Found) -> LogFacts {
     let truncated = LogPosition {
         index: found.state.truncated_index,
         term: found.state.truncated_term,
     };
-    Ok(LogFacts {
+    LogFacts {
         term: found.state.term,
         vote: found.state.vote,
         commit: found.state.commit,
         truncated,
-        last: last_position(&found),
-    })
+        last: last_position(found),
+    }
 }
 
 pub(crate) fn last_position(found: &Found) -> LogPosition {

@@ -24,6 +24,9 @@
 //! | 1 | `Raft` (acknowledgement of 2) | Entry 10 is committed. `apply`: entry 10 with the client's callback |
 //! | 1 | `Applied` | None. The applier has written the data and answered the client |
 //!
+//! The followers learn of the commit from the next append or heartbeat. If both had acknowledged the entry before the leader's
+//! sync, the leader would not have waited for that sync (`ahead`).
+//!
 //! The commit also renews the leader's lease, so a following `Read` is served without any message. If peer 1 loses
 //! leadership and another entry replaces entry 10, the client gets `StaleCommand` and can retry safely.
 //!
@@ -34,6 +37,7 @@
 //! - The apply tasks of a region run in order, and each is answered with [`Event::Applied`].
 //! - A [`ServeRead`] takes its engine snapshot after the step that returned it.
 
+mod ahead;
 mod backlog;
 mod compaction;
 pub mod delegate;
@@ -63,7 +67,7 @@ mod writes;
 
 use std::sync::Arc;
 
-use base::{MonoTime, PeerId, RegionId};
+use base::{ClusterLevel, MonoTime, PeerId, RegionId};
 use engine::kv::Error;
 use proto::metapb;
 use raft::{RawNode, StateRole};
@@ -100,6 +104,7 @@ pub struct Start {
 pub struct Peer {
     me: metapb::Peer,
     config: Arc<Config>,
+    cluster_level: ClusterLevel,
     rng: SmallRng,
     ticks: u64,
     /// The last step with a tick had several, so the Raft threads are behind.
@@ -171,6 +176,7 @@ impl Peer {
             me: peer,
             lease: Lease::new(config.lease.0),
             config,
+            cluster_level: ClusterLevel::default(),
             rng,
             ticks: 0,
             has_missed_tick: false,
@@ -216,6 +222,7 @@ impl Peer {
             self.observe_role(now, &mut fx);
             self.maybe_finish_merge_probe(now, &mut fx);
         }
+        self.maybe_apply_ahead();
         self.maybe_flush_writes(now, &mut fx);
         self.flush_reads(now, &mut fx);
         self.collect_ready(now, &mut fx);
@@ -307,6 +314,9 @@ impl Peer {
         if crate::message::is_append(message.kind) && self.is_apply_backlog_full() {
             return;
         }
+        if crate::message::is_append(message.kind) && message.entries.is_empty() {
+            self.backlog.announced_index = message.commit;
+        }
         let is_snapshot = crate::message::is_snapshot(&message);
         let requests_snapshot = crate::message::is_snapshot_request(&message);
         let position = crate::message::snapshot_position(&message);
@@ -330,7 +340,7 @@ impl Peer {
             return;
         }
         let from = raft.from;
-        self.defer_commit_broadcast(raft.index);
+        self.defer_commit_broadcast();
         if is_snapshot && self.is_rebuilt_by(position) {
             // Otherwise the crate ignores a snapshot whose last entry is in the log.
             self.node.raft.pending_request_snapshot = position.index;

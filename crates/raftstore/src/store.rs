@@ -6,6 +6,7 @@
 pub mod liveness;
 pub mod pacer;
 pub mod repair;
+mod short_log;
 pub mod sweep;
 
 use std::sync::Arc;
@@ -127,7 +128,9 @@ impl Store {
         let own = own.map_err(|source| Error::Engine { act: "read", source })?;
         self.registry.tap().publish(feed_state::STORE, &Arc::new(own));
         let mut peers = Vec::new();
-        for state in read_region_states(&*self.engine)? {
+        let states = read_region_states(&*self.engine)?;
+        self.continue_short_logs(&states)?;
+        for state in states {
             let gone = state.state() == region_state::State::Tombstone;
             let region = state.region.clone().unwrap_or_default();
             if gone {
@@ -232,7 +235,7 @@ impl Store {
             past = StoredState::begins_with(&region);
         }
         if found.last_index < applied.index {
-            // Entries are durable before they are applied, so the log has lost synced data, possibly including votes.
+            // A log that lost only unsynced entries was continued. This one has lost synced data, possibly including votes.
             let what = format!(
                 "its log ends at {}, but {} is applied: the raft log is corrupt",
                 found.last_index, applied.index
@@ -277,9 +280,13 @@ impl Store {
         Ok((peer, applier))
     }
 
+    fn apply_state(&self, id: RegionId) -> Result<ApplyState> {
+        Ok(read(&*self.engine, &keys::apply_state(id), "apply state")?.unwrap_or_default())
+    }
+
     /// Reads a region's applied position from the engine.
     fn applied(&self, id: RegionId) -> Result<LogPosition> {
-        let apply: ApplyState = read(&*self.engine, &keys::apply_state(id), "apply state")?.unwrap_or_default();
+        let apply = self.apply_state(id)?;
         Ok(LogPosition {
             index: apply.applied_index,
             term: apply.applied_term,

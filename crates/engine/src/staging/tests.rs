@@ -138,6 +138,7 @@ fn a_pinned_file_stays_while_its_entry_can_be_applied() {
         let applied = ApplyState {
             applied_index: 9,
             applied_term,
+            ..ApplyState::default()
         };
         batch.put(Cf::Local, keys::region_state(PIN.region), region.encode_to_vec());
         batch.put(Cf::Local, keys::apply_state(PIN.region), applied.encode_to_vec());

@@ -86,6 +86,7 @@ impl Fixture {
         let applied = ApplyState {
             applied_index: self.index,
             applied_term: 1,
+            ..ApplyState::default()
         };
         batch.put(Cf::Local, keys::apply_state(REGION), applied.encode_to_vec());
         engine.write(batch.clone()).expect("memory");

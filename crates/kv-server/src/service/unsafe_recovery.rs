@@ -251,6 +251,7 @@ fn to_wire(facts: &Facts) -> RegionFacts {
         applied: Some(ApplyState {
             applied_index: facts.applied.index,
             applied_term: facts.applied.term,
+            ..ApplyState::default()
         }),
         log: Some(RaftState {
             term: log.term,

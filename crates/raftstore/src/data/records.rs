@@ -121,6 +121,7 @@ pub fn write_regions(engine: &dyn Engine, log: &dyn RaftLog, store: StoreId, reg
         let applied = ApplyState {
             applied_index: INITIAL.index,
             applied_term: INITIAL.term,
+            ..ApplyState::default()
         };
         batch.put(Cf::Local, keys::region_state(RegionId(region.id)), state.encode_to_vec());
         batch.put(Cf::Local, keys::apply_state(RegionId(region.id)), applied.encode_to_vec());

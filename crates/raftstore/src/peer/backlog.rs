@@ -21,14 +21,16 @@ pub(super) struct Backlog {
     tasks: Vec<ApplyTask>,
     bytes: usize,
     since: MonoTime,
+    /// The commit index of the last append without entries. The leader sends one if the commit must not wait.
+    pub announced_index: u64,
 }
 
 /// Returns the size of a task, or `None` if it must not be delayed.
-fn bytes_of(task: &ApplyTask) -> Option<usize> {
+fn bytes_of(task: &ApplyTask, announced_index: u64) -> Option<usize> {
     let ApplyTask::Entries(entries) = task else { return None };
     let bytes = entries.iter().map(|entry| {
         let is_awaited = !entry.replies.is_empty() || entry.admin.is_some() || entry.changes_conf;
-        (!is_awaited).then_some(entry.data.len())
+        (!is_awaited && entry.index > announced_index).then_some(entry.data.len())
     });
     bytes.sum()
 }
@@ -41,11 +43,19 @@ impl Peer {
         let is_unread = self.node.raft.state == StateRole::Follower && self.reads.is_empty() && !self.is_destroyed();
         let backlog = &mut self.backlog;
         if backlog.tasks.is_empty() {
+            if !(is_busy && is_unread) {
+                return;
+            }
             (backlog.bytes, backlog.since) = (0, now);
         }
-        let bytes: Option<usize> = fx.apply.iter().map(bytes_of).sum();
+        let bytes: Option<usize> = fx.apply.iter().map(|task| bytes_of(task, backlog.announced_index)).sum();
         backlog.bytes += bytes.unwrap_or(BYTES_MAX);
-        backlog.tasks.append(&mut fx.apply);
+        for task in fx.apply.drain(..) {
+            match (backlog.tasks.last_mut(), task) {
+                (Some(ApplyTask::Entries(earlier)), ApplyTask::Entries(entries)) => earlier.extend(entries),
+                (_, task) => backlog.tasks.push(task),
+            }
+        }
         if !(is_busy && is_unread && backlog.bytes < BYTES_MAX && now.since(backlog.since) < WAIT) {
             fx.apply = std::mem::take(&mut backlog.tasks);
         }

@@ -7,10 +7,10 @@
 //!
 //! # Rule
 //!
-//! A peer deletes only entries that it has applied and that the engine has synced. Within that bound, it compacts when the log
-//! reaches `raft.log-entries-max` or `raft.log-bytes-max`, when it hibernates, and when a large log is no longer needed. A leader
-//! keeps the entries that a reachable follower lacks, until the log reaches the size limit or four times the entry limit. The
-//! store can also request a compaction, so that deleted data leaves the disk.
+//! A peer deletes only entries that it has applied, and that the log and the engine have synced. Within that bound, it compacts
+//! when the log reaches `raft.log-entries-max` or `raft.log-bytes-max`, when it hibernates, and when a large log is no longer
+//! needed. A leader keeps the entries that a reachable follower lacks, until the log reaches the size limit or four times the
+//! entry limit. The store can also request a compaction, so that deleted data leaves the disk.
 //!
 //! # Why this is safe
 //!
@@ -48,7 +48,7 @@ const FOLLOWER_TRIM_TICKS: u64 = 300;
 pub enum MemoryPressure {
     #[default]
     None,
-    /// A leader caches no applied entries, and reads them from disk for lagging followers.
+    /// A leader caches no applied entries, and reads them from disk for lagging followers. Its writes wait for its own sync.
     Low,
     /// A follower also drops appends much sooner while its applier is behind.
     High,
@@ -62,7 +62,7 @@ pub(super) struct Compaction {
     pub log_bytes: u64,
     /// The tick from which a follower may trim its log, and the index up to which.
     next_trim: (u64, u64),
-    pressure: MemoryPressure,
+    pub pressure: MemoryPressure,
 }
 
 impl Peer {
@@ -176,7 +176,7 @@ impl Peer {
     fn compact(&mut self, to: u64, fx: &mut Effects) {
         let (first, to) = (
             self.node.store().truncated().index,
-            to.min(self.compaction.durable_index).min(self.applied.index),
+            to.min(self.compaction.durable_index).min(self.applied_and_synced()),
         );
         if to <= first {
             return;
@@ -206,9 +206,14 @@ impl Peer {
         self.node.store().cached_bytes() > bytes_max && self.applied.index < self.committed_index()
     }
 
+    /// Returns the last entry that neither the applier nor a pending log write needs.
+    fn applied_and_synced(&self) -> u64 {
+        self.applied.index.min(self.synced_index())
+    }
+
     /// Evicts the cached entries that no follower is expected to need.
     pub(super) fn evict(&mut self, now: MonoTime) {
-        let applied = self.applied.index;
+        let applied = self.applied_and_synced();
         let keep_from = if self.is_leader() && self.compaction.pressure == MemoryPressure::None {
             self.matched_by_all(now) + 1
         } else {

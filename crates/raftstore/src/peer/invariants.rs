@@ -1,7 +1,7 @@
 //! The invariants that hold after every step. They are checked in release builds too: a store that stops can be
 //! restarted or replaced, while one that continues could spread the fault to other replicas.
 
-use super::{Effects, Peer};
+use super::{Effects, Peer, ahead};
 use crate::log::RaftWrite;
 use crate::region;
 
@@ -41,6 +41,11 @@ impl Peer {
                 && after.version >= before.version
                 && after.conf_ver >= before.conf_ver,
             "region {id}: a counter decreased from {before:?} to {after:?}"
+        );
+        let synced = self.synced_index();
+        assert!(
+            after.applied <= synced + ahead::ENTRIES_MAX,
+            "region {id}: too many entries are applied beyond the synced index {synced}: {after:?}"
         );
         let is_durable = |write: &RaftWrite| write.sync || (write.entries.is_empty() && write.state.is_none());
         assert!(

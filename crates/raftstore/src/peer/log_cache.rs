@@ -13,6 +13,9 @@ use raft::{Error, GetEntriesContext, StorageError};
 
 use crate::log::{Found, LogPosition};
 
+/// An empty cache keeps its allocation up to this capacity, unless it may cache nothing.
+const SPARE_ENTRIES_MAX: usize = 4;
+
 /// A request to read entries of `[low, high)` from disk: at least one, and up to about `bytes_max`.
 #[derive(Debug)]
 pub struct Fetch {
@@ -64,7 +67,7 @@ pub struct LogCache {
     truncated: LogPosition,
     last_index: u64,
     terms: TermRuns,
-    /// A contiguous suffix of the log, which includes all unapplied entries.
+    /// A contiguous suffix of the log, which includes all unapplied or unsynced entries.
     entries: VecDeque<Entry>,
     entries_bytes: u64,
     /// The entries read from disk for a lagging follower. They are kept until the next fetch, or until no follower needs them.
@@ -212,7 +215,8 @@ impl LogCache {
             self.entries_bytes -= entry_bytes(first);
             self.entries.pop_front();
         }
-        if self.entries.is_empty() {
+        // A region with one write at a time empties its cache after each.
+        if self.entries.is_empty() && (bytes_max == 0 || self.entries.capacity() > SPARE_ENTRIES_MAX) {
             self.entries = VecDeque::new();
         }
     }

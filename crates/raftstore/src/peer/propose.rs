@@ -21,6 +21,8 @@ pub(super) struct Proposals {
     pub pending: VecDeque<Proposal>,
     /// How long the last entry took from proposal to commit.
     pub commit_time: Duration,
+    /// The last proposed entry that is not [ordinary](Proposal::is_ordinary).
+    last_admin_index: u64,
 }
 
 impl Proposals {
@@ -45,6 +47,8 @@ pub(super) struct Proposal {
     pub asked: MonoTime,
     /// When this peer learned that the entry is in its own synced log.
     pub synced: Option<MonoTime>,
+    /// The entry only puts and deletes keys.
+    pub is_ordinary: bool,
     pub replies: Vec<Reply<()>>,
     pub admin: Option<AdminReply>,
 }
@@ -94,7 +98,7 @@ impl Peer {
         let under = (region::epoch(&self.region), self.term());
         // Range deletions get their own entry, so that they can be routed to the bulk apply threads. They also divide an
         // entry over several engine batches, and feeds could not tell from the applied index which of those a snapshot has.
-        let is_alone = changes.iter().any(|change| matches!(change, Modify::DeleteRange { .. }));
+        let is_alone = deletes_range(&changes);
         if is_alone
             || self.proposals.batch.bytes + bytes > BATCH_BYTES_MAX
             || (self.proposals.batch.epoch, self.proposals.batch.term) != under
@@ -108,7 +112,11 @@ impl Peer {
         let first = self.proposals.batch.changes.len();
         let stamp = command::stamp_of(first..first + changes.len(), ctx.stamp);
         self.proposals.batch.stamps.extend(stamp);
-        self.proposals.batch.changes.extend(changes);
+        if first == 0 {
+            self.proposals.batch.changes = changes;
+        } else {
+            self.proposals.batch.changes.extend(changes);
+        }
         self.proposals.batch.replies.push(reply);
         if is_alone {
             self.flush_writes(now, fx);
@@ -185,7 +193,7 @@ impl Peer {
     /// one message per follower and one sync.
     pub(super) fn maybe_flush_writes(&mut self, now: MonoTime, fx: &mut Effects) {
         // Do not wait for all pending log writes. Those without entries only order messages, and can follow each other
-        // indefinitely.
+        // indefinitely. An entry that is applied ahead of the log counts as persisted.
         let is_durable = self.node.raft.raft_log.persisted >= self.node.store().last().index;
         if (is_durable && !self.is_about_to_commit(now)) || !self.is_leader() {
             self.flush_writes(now, fx);
@@ -226,12 +234,13 @@ impl Peer {
                 .extend(replies.into_iter().map(|reply| (reply, Err(error.clone()))));
             return;
         }
+        let is_ordinary = !deletes_range(&changes);
         let (context, data) = (
             command::context_of(&changes),
             command::encode_stamped_changes(epoch, changes, stamps, checked_fences),
         );
         match self.node.propose(context, data) {
-            Ok(()) => self.track_proposal(now, replies, None),
+            Ok(()) => self.track(now, is_ordinary, replies, None),
             Err(_) => {
                 let error = self.dropped_proposal_error();
                 fx.write_results
@@ -240,12 +249,12 @@ impl Peer {
         }
     }
 
-    /// Suppresses the commit broadcast if more entries follow `index`. Call it before a step that may commit up to `index`.
-    /// Followers learn the commit index from the next append or commit. Separate broadcasts and their responses would be half of
-    /// a busy region's messages.
-    pub(super) fn defer_commit_broadcast(&mut self, index: u64) {
-        let is_followed = index < self.last_index() || !self.proposals.batch.is_empty();
-        self.node.skip_bcast_commit(is_followed);
+    /// Suppresses the commit broadcast, unless an entry that is not ordinary waits for its commit. Call it before anything that
+    /// may commit. Followers learn the commit index from the next append or heartbeat, and ask for it if a read needs it sooner.
+    /// Separate broadcasts and their responses would be half of a write's messages.
+    pub(super) fn defer_commit_broadcast(&mut self) {
+        let can_wait = self.proposals.last_admin_index <= self.committed_index();
+        self.node.skip_bcast_commit(can_wait);
     }
 
     /// Returns the error for a proposal that the crate dropped. It was not appended, so a retry is safe.
@@ -264,13 +273,22 @@ impl Peer {
         }
     }
 
+    /// Tracks the entry that was just proposed. It waits for this peer's sync, and its commit is broadcast at once.
     pub(super) fn track_proposal(&mut self, now: MonoTime, replies: Vec<Reply<()>>, admin: Option<AdminReply>) {
+        self.track(now, false, replies, admin);
+    }
+
+    fn track(&mut self, now: MonoTime, is_ordinary: bool, replies: Vec<Reply<()>>, admin: Option<AdminReply>) {
         let index = self.node.raft.raft_log.last_index();
+        if !is_ordinary {
+            self.proposals.last_admin_index = index;
+        }
         self.proposals.pending.push_back(Proposal {
             index,
             term: self.term(),
             asked: now,
             synced: None,
+            is_ordinary,
             replies,
             admin,
         });
@@ -372,4 +390,8 @@ impl Peer {
         self.node.transfer_leader(to.0);
         Ok(())
     }
+}
+
+fn deletes_range(changes: &[Modify]) -> bool {
+    changes.iter().any(|change| matches!(change, Modify::DeleteRange { .. }))
 }

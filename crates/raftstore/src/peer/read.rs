@@ -42,6 +42,8 @@ pub(super) struct Reads {
     /// The reads that wait for the leader to apply an entry of its term.
     before_term: Vec<Waiting>,
     rounds: VecDeque<Round>,
+    /// The highest index that a read of the current step has brought, unless an earlier read already waits for it.
+    awaited_index: u64,
 }
 
 impl Reads {
@@ -112,7 +114,10 @@ impl Peer {
             version: crate::region::epoch(&self.region).version,
             reply,
         };
-        if at.is_some() {
+        if let Some(index) = at {
+            if self.reads.rounds.back().is_none_or(|earlier| earlier.index < at) {
+                self.reads.awaited_index = self.reads.awaited_index.max(index);
+            }
             self.reads.begin(self.node.raft.term, now, vec![reply]).index = at;
             return;
         }
@@ -185,8 +190,9 @@ impl Peer {
             let waited = std::mem::take(&mut self.reads.before_term);
             self.reads.new.extend(waited);
         }
+        let awaited_index = std::mem::take(&mut self.reads.awaited_index);
         if self.reads.new.is_empty() {
-            return;
+            return self.maybe_ask_for_commit(awaited_index);
         }
         let replies = std::mem::take(&mut self.reads.new);
         if injected_bugs::on(Bug::ReadIndexWithoutQuorum) && self.is_leader() {
@@ -195,6 +201,16 @@ impl Peer {
         }
         let id = self.reads.begin(self.node.raft.term, now, replies).id;
         self.node.read_index(self.reads.context(id));
+    }
+
+    /// Asks the leader for its commit index, which the next heartbeat would otherwise bring, if a read waits for `index`. The
+    /// leader answers any read index request with its commit index. This one belongs to no round, and is not repeated.
+    fn maybe_ask_for_commit(&mut self, index: u64) {
+        if index > self.committed_index() && !self.is_leader() && !self.is_destroyed() {
+            let id = self.reads.next_id;
+            self.reads.next_id += 1;
+            self.node.read_index(self.reads.context(id));
+        }
     }
 
     /// Records a quorum's confirmation that no write after `index` had been acknowledged when the round started.

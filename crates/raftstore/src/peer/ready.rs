@@ -42,12 +42,7 @@ impl Peer {
         {
             self.writes.last_with_term = number;
         }
-        let has_term = self.writes.last_with_term < number
-            && self
-                .writes
-                .pending
-                .front()
-                .is_none_or(|&first| self.writes.last_with_term < first);
+        let has_term = self.writes.has_synced_term(number);
         for message in ready.take_messages() {
             // A sole voter becomes the leader immediately. Its messages must wait until the term is durable, or after a crash it
             // could lead the same term again with different entries.
@@ -119,12 +114,13 @@ impl Peer {
         if entries.is_empty() {
             return;
         }
-        let (term, leads) = (self.term(), self.is_leader());
+        let (term, leads, synced) = (self.term(), self.is_leader(), self.synced_index());
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
             let mut applied = Committed {
                 index: entry.index,
                 term: entry.term,
+                synced: (entry.index > synced).then_some(synced),
                 ..Committed::default()
             };
             // Terms never decrease along a log, so a proposal of an earlier term that has not appeared by now never will.

@@ -1,5 +1,7 @@
 //! Tests of a single peer that is stepped manually.
 
+mod ahead;
+mod commit;
 mod hibernate;
 mod memory;
 mod merge;
@@ -450,14 +452,14 @@ fn writes_wait_for_batched_entry_only_if_commits_are_fast() {
     assert_eq!(proposed(peer, 50, writes(2)), 1, "the last commit was slow");
 }
 
-/// With a busy log, read index requests can keep some log write pending at all times.
+/// Each would cost a hand-off to the log and another step.
 #[test]
-fn proposals_do_not_wait_for_log_writes_without_entries() {
+fn leader_submits_no_empty_log_writes_during_a_sync() {
     let (mut peer, leaseless) = (lead_three_of_seed(1), START + Duration::from_millis(900));
     let ready = peer.step(START, [write("a", Box::new(|_| ()))]).writes[0].ready;
     let (ctx, reply) = (ctx(), Box::new(|_| ()));
     let fx = peer.step(leaseless, [Event::Read { ctx, at: None, reply }]);
-    assert!(matches!(&fx.writes[..], [write] if write.entries.is_empty()), "{fx:?}");
+    assert!(fx.writes.is_empty() && !fx.send.is_empty(), "{fx:?}");
     assert!(peer.step(leaseless, [write("b", Box::new(|_| ()))]).writes.is_empty());
     let fx = peer.step(leaseless, [Event::Persisted { ready }]);
     assert!(matches!(&fx.writes[..], [write] if write.entries.len() == 1), "{fx:?}");
@@ -590,29 +592,6 @@ fn destroyed_peer_fails_all_requests() {
         reply(Err(error));
     }
     assert!(matches!(read.lock().take(), Some(Err(Error::RegionNotFound { .. }))));
-}
-
-#[test]
-fn commit_is_broadcast_only_if_no_entry_follows() {
-    let mut peer = lead_three_of_seed(1);
-    let mut commits_sent = |events: Vec<Event>| {
-        let fx = peer.step(START, events);
-        let sent = settle(&mut peer, START, fx).send.into_iter();
-        let to_follower = sent.filter(|message| message.to.is_some_and(|to| to.id == 2));
-        to_follower.map(|message| message.commit).collect::<Vec<_>>()
-    };
-    let put = |key| write(key, Box::new(|_| ()));
-    assert_eq!(
-        (commits_sent(vec![put("7")]), commits_sent(vec![put("8")])),
-        (vec![6], vec![6])
-    );
-    assert_eq!(
-        commits_sent(vec![acknowledged(7, 6)]),
-        [0; 0],
-        "the commit of entry 8 will carry it"
-    );
-    assert_eq!(commits_sent(vec![put("9"), acknowledged(8, 6)]), [8], "with the entry 9");
-    assert_eq!(commits_sent(vec![acknowledged(9, 6)]), [9]);
 }
 
 /// GC writes mix range deletions with other changes. They are short, and must not wait behind the long deletions of other

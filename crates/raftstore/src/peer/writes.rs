@@ -11,8 +11,10 @@ use crate::snapshot::Key;
 
 /// The Raft log writes that the peer has returned to the shell. Each has a number, derived from the `raft` crate's.
 pub(super) struct Writes {
-    /// The numbers of the writes that are not durable yet, oldest first.
-    pub pending: VecDeque<u64>,
+    /// The writes that are not durable yet, oldest first.
+    pub pending: VecDeque<Pending>,
+    /// The size of their entries.
+    pub pending_bytes: usize,
     /// The last write that changed the term or the vote.
     pub last_with_term: u64,
     /// Added to the crate's numbers, which start at 1. Completions can still arrive for earlier peers of the region on this
@@ -21,10 +23,18 @@ pub(super) struct Writes {
     pub last: u64,
 }
 
+pub(super) struct Pending {
+    number: u64,
+    /// The index of the write's first entry, if it has any.
+    first_index: Option<u64>,
+    bytes: usize,
+}
+
 impl Writes {
     pub fn starting_after(base: u64) -> Writes {
         Writes {
             pending: VecDeque::new(),
+            pending_bytes: 0,
             last_with_term: 0,
             base,
             last: base,
@@ -41,30 +51,54 @@ impl Writes {
     pub fn take_for_replacement(&mut self) -> Writes {
         Writes {
             pending: std::mem::take(&mut self.pending),
+            pending_bytes: std::mem::take(&mut self.pending_bytes),
             ..Writes::starting_after(self.last)
         }
+    }
+
+    /// Returns true if the term and the vote are durable. `next` is the number of the write that is being prepared.
+    pub fn has_synced_term(&self, next: u64) -> bool {
+        self.last_with_term < self.pending.front().map_or(next, |first| first.number)
     }
 }
 
 impl Peer {
-    /// Passes a write to the shell. It completes immediately if it needs no sync and no earlier write is pending.
+    /// Returns the index up to which this peer's own log is durable. The crate's `persisted` can be higher (`peer::ahead`).
+    pub(super) fn synced_index(&self) -> u64 {
+        let persisted = self.node.raft.raft_log.persisted;
+        let first_unsynced = self.writes.pending.iter().find_map(|write| write.first_index);
+        first_unsynced.map_or(persisted, |first| persisted.min(first - 1))
+    }
+
+    /// Passes a write to the shell, if it needs a sync or has messages that must follow an earlier one.
     pub(super) fn submit_write(&mut self, write: RaftWrite, fx: &mut Effects) {
-        if write.sync || !self.writes.pending.is_empty() {
-            self.writes.pending.push_back(write.ready);
-            return fx.writes.push(write);
+        if !write.sync && self.writes.pending.is_empty() {
+            fx.send.extend(write.send_after);
+            return self.node.on_persist_ready(write.ready - self.writes.base);
         }
-        fx.send.extend(write.send_after);
-        self.node.on_persist_ready(write.ready - self.writes.base);
+        if !write.sync && write.send_after.is_empty() {
+            // For the crate, the completion of any later write covers this one.
+            return;
+        }
+        let bytes: usize = write.entries.iter().map(|entry| entry.data.len()).sum();
+        self.writes.pending_bytes += bytes;
+        self.writes.pending.push_back(Pending {
+            number: write.ready,
+            first_index: write.entries.first().map(|entry| entry.index),
+            bytes,
+        });
+        fx.writes.push(write);
     }
 
     pub(super) fn on_persisted(&mut self, now: MonoTime, number: u64, fx: &mut Effects) {
-        while self.writes.pending.front().is_some_and(|&first| first <= number) {
-            self.writes.pending.pop_front();
+        while let Some(write) = self.writes.pending.pop_front_if(|write| write.number <= number) {
+            self.writes.pending_bytes -= write.bytes;
         }
         if number > self.writes.base {
-            self.defer_commit_broadcast(self.last_index());
+            self.defer_commit_broadcast();
             self.node.on_persist_ready(number - self.writes.base);
-            self.proposals.on_synced(now, self.node.raft.raft_log.persisted);
+            let synced = self.synced_index();
+            self.proposals.on_synced(now, synced);
         }
         if let Some(incoming) = self
             .snapshots

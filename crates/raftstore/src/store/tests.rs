@@ -137,6 +137,7 @@ fn new_split_region_recovers_after_crash() {
         let applied = ApplyState {
             applied_index: INITIAL.index,
             applied_term: INITIAL.term,
+            ..ApplyState::default()
         };
         let mut batch = Batch::new();
         batch.put(Cf::Local, keys::region_state(ID), state.encode_to_vec());
@@ -353,6 +354,7 @@ fn removed_voter_reports_commit_index_to_remaining_voter() {
         let applied = ApplyState {
             applied_index: 27,
             applied_term: 8,
+            ..ApplyState::default()
         };
         let removed = RegionState {
             state: region_state::State::Tombstone as i32,

@@ -328,6 +328,7 @@ fn inconsistencies_are_reported() {
     let applied = ApplyState {
         applied_index: 7,
         applied_term: 4,
+        ..ApplyState::default()
     };
     batch.put(Cf::Local, keys::apply_state(ID), applied.encode_to_vec());
     disk.engine.write(batch).expect("memory writes");
