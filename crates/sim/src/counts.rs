@@ -59,7 +59,7 @@ const FLASHBACK: [&str; 4] = [
     "rejected_in_flashback",
 ];
 
-const FAULTS: [&str; 54] = [
+const FAULTS: [&str; 56] = [
     "crash",
     "crash_of_all",
     "crash_lost_log_writes",
@@ -68,6 +68,8 @@ const FAULTS: [&str; 54] = [
     "failed_start",
     "crash_at_vote",
     "crash_at_append_response",
+    "crash_ahead_of_log",
+    "log_continued_after_applied",
     "restart",
     "pause",
     "pause_of_leader_over_lease",
@@ -229,7 +231,8 @@ const MEMBERS: [&str; 14] = [
 const OPERATIONS: [&str; 2] = ["rejected_stale_command", "merge_aborted"];
 
 /// Additional sites of the `txn` workload.
-const TRANSACTIONS: [&str; 27] = [
+const TRANSACTIONS: [&str; 29] = [
+    "applied_far_ahead_of_log",
     "request_replayed",
     "request_replayed_to_new_leader",
     "request_withheld",
@@ -252,6 +255,7 @@ const TRANSACTIONS: [&str; 27] = [
     "pessimistic_lock_rolled_back",
     "max_ts_synchronised",
     "replica_read",
+    "read_waited_for_commit_index",
     "stale_read_of_a_known_time",
     "stale_read_held_back",
     "promise_met_lock_in_memory",

@@ -257,6 +257,8 @@ pub struct Options {
     pub crash_at_vote: f64,
     /// Share of append responses after which the store immediately crashes.
     pub crash_at_append: f64,
+    /// Share of the writes that a leader applies before its own sync, after which it immediately crashes.
+    pub crash_ahead_of_log: f64,
     pub pauses: Option<Recurring>,
     pub partitions: Option<Recurring>,
     /// Whether partitioned links recover one at a time.
@@ -348,6 +350,7 @@ impl Options {
             crashes_of_all: 0.0,
             crash_at_vote: 0.0,
             crash_at_append: 0.0,
+            crash_ahead_of_log: 0.0,
             pauses: None,
             partitions: None,
             swizzle: false,
@@ -568,6 +571,7 @@ impl Options {
             crashes_of_all: *rng.pick(&[0.0, 0.1, 0.3]),
             crash_at_vote: *rng.pick(&[0.0, 0.1, 0.3]),
             crash_at_append: *rng.pick(&[0.0, 0.0005, 0.002]),
+            crash_ahead_of_log: *Rng::stream(seed, "options of slow logs").pick(&[0.0, 0.0, 0.01, 0.03]),
             pauses: maybe(rng, 0.5, (2_000, 8_000), (500, 4_000)),
             partitions: maybe(rng, 0.6, (2_000, 8_000), (500, 6_000)),
             swizzle: rng.chance(0.3),
@@ -699,8 +703,8 @@ impl fmt::Display for Options {
         }
         write!(
             f,
-            " crashes_of_all={} crash_at_vote={}",
-            self.crashes_of_all, self.crash_at_vote
+            " crashes_of_all={} crash_at_vote={} crash_ahead_of_log={}",
+            self.crashes_of_all, self.crash_at_vote, self.crash_ahead_of_log
         )?;
         write!(
             f,

@@ -6,6 +6,7 @@
 //! Client requests run in the real `storage` crate: `service` starts them on an `executor`, and `host` connects them to the
 //! store.
 
+mod ahead;
 mod data;
 mod executor;
 mod feed;
@@ -194,6 +195,8 @@ pub struct Store {
     streams: BTreeSet<(RegionId, PeerId)>,
     split_recently: bool,
     merged_recently: bool,
+    /// The number of entries by which the last apply task was ahead of its Raft log.
+    applied_ahead: u64,
     pub counts: Counts,
 }
 
@@ -223,6 +226,7 @@ impl Store {
             seed,
         )
         .with_space(space);
+        let log_ends = ahead::log_ends(&data);
         let recovered = control.recover(now).unwrap_or_else(|error| points.stop(&error));
         let cells = recovered
             .into_iter()
@@ -235,7 +239,7 @@ impl Store {
         let host = Host::new(id, data.engine.clone(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
         let service = Service::start(host, &data, &options, control.registry().tap(), now, task_rng);
-        Store {
+        let mut store = Store {
             id,
             config,
             service,
@@ -256,8 +260,11 @@ impl Store {
             streams: BTreeSet::new(),
             split_recently: false,
             merged_recently: false,
+            applied_ahead: 0,
             counts: Counts::default(),
-        }
+        };
+        store.note_short_logs(&log_ends);
+        store
     }
 
     pub fn data(&self) -> &Data {
@@ -650,6 +657,7 @@ impl Store {
             return;
         };
         let task = cell.tasks.pop_front().expect("a task is done only once");
+        self.applied_ahead = ahead::lead_of(&task);
         let outcome = cell.applier.run(task);
         let mut outcome = outcome.unwrap_or_else(|error| self.stop(&error));
         self.resume_with(region, std::mem::take(&mut outcome.resumed));

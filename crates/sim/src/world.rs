@@ -458,6 +458,7 @@ impl World {
                     .print_line(now, format_args!("    store{store} {}", Position(peer)))
             });
         }
+        let has_applied_ahead = running.take_applied_ahead();
         if running.take_split_recently() {
             self.maybe_crash_after_split(store);
         }
@@ -465,6 +466,9 @@ impl World {
         if running.take_merged_recently() {
             self.maybe_crash_in_merge(store);
             self.maybe_stall_merge(store);
+        }
+        if has_applied_ahead {
+            self.maybe_crash_ahead_of_log(store);
         }
         self.apply_store_effects(store, out)
     }

@@ -115,6 +115,11 @@ fn ack_before_fsync_is_caught() {
 }
 
 #[test]
+fn leader_counts_unsynced_is_caught() {
+    must_catch("leader-counts-unsynced");
+}
+
+#[test]
 fn vote_before_persist_is_caught() {
     must_catch("vote-before-persist");
 }

@@ -191,6 +191,33 @@ fn persist_partition_unreliable() {
 }
 
 #[test]
+fn writes_that_skip_a_slow_leader_disk_survive_a_power_cut() {
+    let mut continued_logs = 0;
+    for seed in 0..16 {
+        let mut world = world(seed, Options::quiet());
+        must_put(&mut world, "ar0", "0");
+        let (leader, _) = world.leader(REGION).expect("the region has a leader");
+        // Each sync takes at least 900 ms.
+        world.set_disk_slowness(leader, 3000);
+        let start = world.now();
+        for value in 1..=5 {
+            must_put(&mut world, "ar0", &value.to_string());
+        }
+        let took = world.now().since(start);
+        assert!(took < Duration::from_millis(900), "seed {seed}: five puts took {took:?}");
+
+        for store in world.store_ids() {
+            world.crash(store);
+        }
+        world.heal();
+        assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("5"), "seed {seed}");
+        continued_logs += world.all_counts().get("log_continued_after_applied");
+        finish(&mut world).expect("the final checks pass");
+    }
+    assert!(continued_logs > 0, "no engine kept more than its log");
+}
+
+#[test]
 fn all_stores_crash_at_once() {
     let mut world = world(3, Options::quiet());
     for round in 0..5 {

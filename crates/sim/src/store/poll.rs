@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::{MonoTime, RegionId};
+use base::{ClusterLevel, MonoTime, RegionId};
 use raftstore::peer::Event;
 
 use super::{Out, Store, Timer};
@@ -43,6 +43,12 @@ impl Store {
                 .iter()
                 .filter(|event| !matches!(event, Event::Tick | Event::BusyTick))
                 .count();
+            let committed = cell.peer.committed_index();
+            let is_early = |event: &Event| matches!(event, Event::Read { at: Some(index), .. } if *index > committed);
+            if events.iter().any(is_early) {
+                self.counts.add("read_waited_for_commit_index");
+            }
+            cell.peer.set_cluster_level(ClusterLevel::NEWEST);
             let fx = cell.peer.step(now, events);
             work += fx.send.len();
             if cell.peer.is_leader() && std::mem::replace(&mut cell.led_term, cell.peer.term()) != cell.peer.term() {

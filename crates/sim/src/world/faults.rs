@@ -178,7 +178,7 @@ impl World {
             Fault::PdLeaderCrash => {}
             Fault::Restart(store) => self.restart(store),
             Fault::Resume(store) => self.resume(store)?,
-            Fault::DiskRecovers(store) => self.stores.get_mut(&store).expect("stores are never removed").disk.slowness = 1,
+            Fault::DiskRecovers(store) => self.set_disk_slowness(store, 1),
             Fault::DiskFreed(store) => self.set_free_bytes(store, None),
             Fault::Reconnect { all: true } => drop(self.reconnect()),
             Fault::Reconnect { all: false } => {
@@ -216,7 +216,7 @@ impl World {
             Kind::SlowDisk => {
                 let store = self.pick_store();
                 let slowness = self.rng_faults.between(10, 200) as u32;
-                self.stores.get_mut(&store).expect("picked from the stores").disk.slowness = slowness;
+                self.set_disk_slowness(store, slowness);
                 self.counts.add("disk_slow");
                 let lasts = self.draw_duration(kind);
                 self.after(lasts, Fault::DiskRecovers(store));
@@ -243,6 +243,11 @@ impl World {
                 self.fill_some_disk(lasts);
             }
         }
+    }
+
+    /// Multiplies the latency of a store's syncs.
+    pub fn set_disk_slowness(&mut self, store: u64, slowness: u32) {
+        self.stores.get_mut(&store).expect("stores are never removed").disk.slowness = slowness;
     }
 
     /// Picks a random store, with a bias towards those that lead a region.
@@ -368,6 +373,18 @@ impl World {
             self.counts.add(site);
             let after = Duration::from_micros(self.rng_faults.between(0, 500));
             self.after(after, Fault::Crash(store));
+        }
+    }
+
+    /// May crash a leader that has just acknowledged a write before its own sync. A power cut also crashes the followers.
+    pub(super) fn maybe_crash_ahead_of_log(&mut self, store: u64) {
+        if !self.chaos || !self.rng_faults.chance(self.options.crash_ahead_of_log) {
+            return;
+        }
+        self.counts.add("crash_ahead_of_log");
+        let is_power_cut = self.rng_faults.chance(self.options.crashes_of_all);
+        for victim in if is_power_cut { self.store_ids() } else { vec![store] } {
+            self.after(Duration::ZERO, Fault::Crash(victim));
         }
     }
 
