@@ -204,7 +204,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Chaos::Upgrade => return upgrade(args),
         Chaos::Kill9 { kills: n, common } => ("kill9", common.dev, common.variables("FERRITE_CHAOS_KILLS", *n, SERVED_MIB)),
         Chaos::PowerCut { cuts: n, common } => (
-            "power_cut",
+            "power_cut leader_cut::power_cut",
             common.dev,
             common.variables("FERRITE_CHAOS_CUTS", *n, SERVED_MIB),
         ),

@@ -14,7 +14,7 @@ mod faults;
 mod go_client;
 mod plan;
 mod probes;
-mod sync_delays;
+pub mod sync_delays;
 mod table;
 mod testbed;
 mod workloads;

@@ -137,7 +137,7 @@ async fn write(client: RawClient, recorder: Arc<Recorder>, turns: Arc<AtomicU64>
     }
 }
 
-fn key(number: u64) -> String {
+pub fn key(number: u64) -> String {
     format!("written/{number}")
 }
 

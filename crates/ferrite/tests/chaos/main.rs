@@ -12,6 +12,7 @@ mod common;
 mod disk;
 mod elastic;
 mod everything;
+mod leader_cut;
 mod load;
 mod model;
 mod namespaces;
@@ -163,8 +164,15 @@ fn disk_full() {
 
 /// Injects a fault on a dedicated disk. The environment variable `variable` overrides the number of rounds.
 fn on_a_disk<F: Fault>(variable: &str, mib: u64, fault: impl FnOnce(Disk) -> F, rounds: u64) {
-    match Disk::create(mib + 3 * preload_mib()) {
-        Ok(disk) => must_survive(fault(disk), count(variable, rounds)),
+    with_disk(variable, mib + 3 * preload_mib(), |disk| {
+        must_survive(fault(disk), count(variable, rounds));
+    });
+}
+
+/// Runs a test on a dedicated disk, if this machine can create one.
+fn with_disk(variable: &str, mib: u64, test: impl FnOnce(Disk)) {
+    match Disk::create(mib) {
+        Ok(disk) => test(disk),
         // An explicitly requested run must not be skipped. A run in the whole suite may lack root or loop devices.
         Err(error) if std::env::var_os(variable).is_some() => panic!("no disk of its own: {error:#}"),
         Err(error) => testkit::skip_unsupported(&format!("no disk of its own: {error:#}")),

@@ -26,6 +26,8 @@ pub const PD: usize = 0;
 const ALONE_MS: u64 = 16_000;
 /// The lasting faults of a long round begin within this time.
 const ONSET_MS_MAX: u64 = 5000;
+/// When a victim is killed whose Raft log has hung since the round began. It still leads, and has applied ahead of its log.
+const EARLY_KILL_MS: Range<u64> = 2000..2500;
 const SHORT_ROUND_MS: u64 = 24_000;
 /// Even after TCP's backoff, no request that a round delays is older than the model allows.
 const LONG_ROUND_MS: RangeInclusive<u64> = 30_000..=45_000;
@@ -201,8 +203,14 @@ impl Plan {
 
         let mut round = Round::default();
         for &victim in &stores[..self.shape.victims()] {
-            let onset = self.random.random_range(0..ONSET_MS_MAX);
+            let is_killed_early = start == 0 && self.random.random_ratio(2, 3);
+            let onset_min = if is_killed_early { EARLY_KILL_MS.end } else { 0 };
+            let onset = self.random.random_range(onset_min..ONSET_MS_MAX);
             round.add([victim], self.next_lasting(), onset..end);
+            if is_killed_early {
+                round.add([victim], Fault::HungLog, 0..EARLY_KILL_MS.end);
+                round.add([victim], Fault::Kill, EARLY_KILL_MS);
+            }
             for _ in 0..self.random.random_range(1..=3) {
                 let fault = *self.supported.choose(&mut self.random).expect("any machine can kill");
                 round.add([victim], fault, self.span(&window, 500..=15_000));

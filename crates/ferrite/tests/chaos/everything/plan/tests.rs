@@ -60,6 +60,16 @@ fn faults_overlap_while_a_majority_exists() {
 }
 
 #[test]
+fn some_victims_are_killed_while_they_lead_ahead_of_a_hung_log() {
+    let faults_at = |round: &Round, ms| Vec::from_iter(round.active_at(ms).into_iter().map(|(_, fault)| fault));
+    let is_killed_ahead = |round: &&Round| {
+        faults_at(round, EARLY_KILL_MS.start - 1) == [Fault::HungLog]
+            && faults_at(round, EARLY_KILL_MS.start) == [Fault::Kill, Fault::HungLog]
+    };
+    assert!(rounds(1, THREE, 200).iter().filter(is_killed_ahead).count() > 15);
+}
+
+#[test]
 fn every_fault_lasts_once_before_any_repeats() {
     let rounds = rounds(1, THREE, Fault::TRANSIENT.len());
     let lasting = rounds.iter().map(|round| &round.0[0]);
