@@ -24,6 +24,7 @@ type client interface {
 	split(key []byte) error
 }
 
+// A write without values deletes its keys.
 type write struct {
 	keys, values    [][]byte
 	readsFirst      bool
@@ -64,6 +65,9 @@ func (c rawClient) write(w write) (done outcome, err error) {
 		if done.previous, err = c.get(w.keys[0]); err != nil {
 			return done, err
 		}
+	}
+	if w.values == nil {
+		return done, c.BatchDelete(ctx, w.keys)
 	}
 	if len(w.keys) == 1 {
 		return done, c.Put(ctx, w.keys[0], w.values[0])
@@ -132,7 +136,11 @@ func (c txnClient) prepare(txn *transaction.KVTxn, w write) (previous []byte, er
 		previous = entry.Value
 	}
 	for i := 0; err == nil && i < len(w.keys); i++ {
-		err = txn.Set(w.keys[i], w.values[i])
+		if w.values == nil {
+			err = txn.Delete(w.keys[i])
+		} else {
+			err = txn.Set(w.keys[i], w.values[i])
+		}
 	}
 	return previous, err
 }

@@ -22,14 +22,21 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// A request describes one run. It ends after Seconds or Operations if they are not zero, and a load ends after the last record.
+// A request describes one run. It ends after Seconds or Operations if they are not zero, and a load also ends at LoadEnd.
 type request struct {
 	Workload   string  `json:"workload"`
 	Clients    int     `json:"clients"`
 	Seconds    float64 `json:"seconds"`
 	Operations int64   `json:"operations"`
-	// Rate limits the operations per second of all clients, if it is not zero. Latencies exclude the wait.
+	// Rate is the offered operations per second of an open loop, or zero for a closed loop. In an open loop, latencies start at
+	// the scheduled time, so they include the wait for a free client.
 	Rate float64 `json:"rate"`
+	// LoadEnd is the number of records that all loads together must write. Zero means each record once, and more overwrite them.
+	LoadEnd int64 `json:"load_end"`
+	// Seed makes the choice of records independent of earlier runs, if it is not zero.
+	Seed uint64 `json:"seed"`
+	// Continues makes the percentiles also cover the runs since the last one that did not continue.
+	Continues bool `json:"continues"`
 	// Locking is optimistic, pessimistic or fair. Fair locking is the kind of pessimistic locking that TiDB uses.
 	Locking string `json:"locking"`
 	// Commit is the fastest protocol that a transaction may use: 1pc, async or 2pc.
@@ -39,7 +46,8 @@ type request struct {
 // A result counts the records of a load, and the operations of other workloads. Latencies include retries.
 type result struct {
 	Operations int64 `json:"operations"`
-	// PerSecond excludes the operations that finished after the deadline.
+	// Seconds ends at the deadline, and PerSecond excludes the operations that finished after it.
+	Seconds   float64 `json:"seconds"`
 	PerSecond float64 `json:"per_second"`
 	P50       uint32  `json:"p50_us"`
 	P99       uint32  `json:"p99_us"`
@@ -73,8 +81,8 @@ func serve() error {
 	flag.Int64Var(&data.batch, "batch", 64, "records per request or transaction of the workloads load and batch")
 	flag.BoolVar(&data.isUniform, "uniform", false, "choose records uniformly instead of by a Zipfian distribution")
 	flag.Parse()
-	if data.records < 100 || data.batch < 1 || data.valueBytes < 1 || data.valueBytes >= noiseBytes {
-		return errors.New("expected at least 100 records, a positive batch size, and values of 1 byte to 16 MiB")
+	if data.records < 100 || data.records >= recordsMax || data.batch < 1 || data.valueBytes < 1 || data.valueBytes >= noiseBytes {
+		return errors.New("expected 100 to 2 billion records, a positive batch size, and values of 1 byte to 16 MiB")
 	}
 	// The client logs every retry, to standard output.
 	log.SetLevel(zapcore.FatalLevel)
@@ -119,6 +127,8 @@ func parseRequest(line []byte) (request, error) {
 		return r, errors.New("expected at least one client")
 	case r.Workload != "load" && r.Seconds <= 0 && r.Operations <= 0:
 		return r, errors.New("expected seconds or operations")
+	case r.Rate < 0 || r.Rate > 0 && r.Workload == "load":
+		return r, errors.New("expected a positive rate, and none for a load")
 	case r.Locking != "optimistic" && r.Locking != "pessimistic" && r.Locking != "fair":
 		return r, errors.New("expected optimistic, pessimistic or fair locking")
 	case r.Commit != "1pc" && r.Commit != "async" && r.Commit != "2pc":

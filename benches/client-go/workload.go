@@ -15,6 +15,8 @@ import (
 const (
 	scanMax = 100
 	hotKeys = 16
+	// The items that one operation of the workload consume writes and deletes.
+	queueBatch = 500
 	// Values are slices of this many random bytes, so blocks do not compress.
 	noiseBytes = 16 << 20
 )
@@ -36,6 +38,8 @@ var workloads = map[string]operation{
 	"scan":      (*worker).scan,
 	"modify":    (*worker).modify,
 	"hot":       (*worker).modifyHot,
+	"consume":   (*worker).consume,
+	"head":      (*worker).readHead,
 	"sustained": (*worker).updateUniformly,
 }
 
@@ -48,16 +52,17 @@ func mix(percent int, first, second operation) operation {
 	}
 }
 
-// A generator runs closed-loop workers on one data set. Every read checks that its record exists and has the right length.
+// A generator runs workers on one data set. Every read checks that its record exists and has the right length.
 type generator struct {
 	dataSet
 	client                   client
-	zipfian                  zipfian
 	noise                    []byte
 	nextLoaded, nextInserted atomic.Int64
-	written                  atomic.Int64
+	nextQueued, written      atomic.Int64
 	nextSeed                 uint64
 	isSplit                  bool
+	// The microseconds of each operation of the last run, and of the runs that it continued.
+	latencies []uint32
 }
 
 type worker struct {
@@ -67,14 +72,14 @@ type worker struct {
 	// The records that this worker has inserted. Those of other workers may not be written yet.
 	inserted []int64
 
-	latencies       []uint32
+	ownLatencies    []uint32
 	timeline        []int64
 	onTime, retries int64
 	err             error
 }
 
 func newGenerator(client client, data dataSet) *generator {
-	g := &generator{dataSet: data, client: client, zipfian: newZipfian(data.records), noise: make([]byte, noiseBytes)}
+	g := &generator{dataSet: data, client: client, noise: make([]byte, noiseBytes)}
 	rand.NewChaCha8([32]byte{}).Read(g.noise)
 	g.nextInserted.Store(data.records)
 	return g
@@ -87,40 +92,42 @@ func (g *generator) run(r request) (result, error) {
 		}
 		g.isSplit = true
 	}
-	var (
-		group   sync.WaitGroup
-		started atomic.Int64
-		failed  atomic.Bool
-	)
-	mayStart := func() bool { return !failed.Load() && (r.Operations <= 0 || started.Add(1) <= r.Operations) }
-	workers, start := make([]*worker, r.Clients), time.Now()
+	r.LoadEnd = cmp.Or(r.LoadEnd, g.records)
+	g.nextSeed = cmp.Or(r.Seed, g.nextSeed)
+	if !r.Continues {
+		g.latencies = g.latencies[:0]
+	}
+	var group sync.WaitGroup
+	workers, schedule := make([]*worker, r.Clients), newSchedule(r)
 	for i := range workers {
 		g.nextSeed++
 		w := &worker{generator: g, request: r, rng: rand.New(rand.NewPCG(g.nextSeed, 0))}
 		workers[i] = w
 		group.Go(func() {
-			if w.err = w.run(start, mayStart); w.err != nil {
-				failed.Store(true)
+			if w.err = w.run(schedule); w.err != nil {
+				schedule.hasFailed.Store(true)
 			}
 		})
 	}
 	group.Wait()
-	seconds := time.Since(start).Seconds()
+	seconds := schedule.elapsed().Seconds()
 	if r.Seconds > 0 {
 		seconds = min(seconds, r.Seconds)
 	}
-	total, err := summarize(workers, seconds)
-	total.Records, total.Written = g.nextInserted.Load(), g.written.Load()
-	return total, err
+	if r.Workload == "load" {
+		// Each worker has claimed a batch beyond the end, which a later load must write.
+		g.nextLoaded.Store(min(g.nextLoaded.Load(), r.LoadEnd))
+	}
+	return g.summarize(workers, seconds)
 }
 
-func summarize(workers []*worker, seconds float64) (result, error) {
-	total := result{Timeline: make([]int64, int(seconds))}
-	var latencies []uint32
+func (g *generator) summarize(workers []*worker, seconds float64) (result, error) {
+	total := result{Seconds: seconds, Records: g.nextInserted.Load(), Written: g.written.Load()}
+	total.Timeline = make([]int64, int(seconds))
 	var err error
 	for _, w := range workers {
 		err = cmp.Or(err, w.err)
-		latencies = append(latencies, w.latencies...)
+		g.latencies = append(g.latencies, w.ownLatencies...)
 		total.PerSecond += float64(w.onTime) / seconds
 		total.Retries += w.retries
 		for second, count := range w.timeline {
@@ -130,36 +137,30 @@ func summarize(workers []*worker, seconds float64) (result, error) {
 			}
 		}
 	}
-	if err != nil || len(latencies) == 0 {
+	if err != nil || total.Operations == 0 {
 		return total, cmp.Or(err, errors.New("no operation ran"))
 	}
-	slices.Sort(latencies)
-	total.P50, total.P99 = latencies[len(latencies)/2], latencies[len(latencies)*99/100]
+	slices.Sort(g.latencies)
+	total.P50, total.P99 = g.latencies[len(g.latencies)/2], g.latencies[len(g.latencies)*99/100]
 	return total, nil
 }
 
-func (w *worker) run(start time.Time, mayStart func() bool) error {
+func (w *worker) run(s *schedule) error {
 	operate := workloads[w.request.Workload]
-	for mayStart() {
-		if w.request.Rate > 0 {
-			due := float64(len(w.latencies)*w.request.Clients) / w.request.Rate
-			time.Sleep(time.Duration(due*float64(time.Second)) - time.Since(start))
-		}
-		sent := time.Since(start)
+	for due, ok := s.next(); ok; due, ok = s.next() {
 		count, err := operate(w)
 		if count == 0 || err != nil {
 			return err
 		}
-		now := time.Since(start)
-		w.latencies = append(w.latencies, uint32((now - sent).Microseconds()))
+		now := s.elapsed()
+		w.ownLatencies = append(w.ownLatencies, uint32((now - due).Microseconds()))
 		for len(w.timeline) <= int(now/time.Second) {
 			w.timeline = append(w.timeline, 0)
 		}
 		w.timeline[now/time.Second] += count
-		if w.request.Seconds > 0 && now.Seconds() > w.request.Seconds {
-			break
+		if !s.isAfterDeadline(now) {
+			w.onTime += count
 		}
-		w.onTime += count
 	}
 	return nil
 }
@@ -167,8 +168,8 @@ func (w *worker) run(start time.Time, mayStart func() bool) error {
 func (w *worker) load() (int64, error) {
 	var keys [][]byte
 	end := w.nextLoaded.Add(w.batch)
-	for record := end - w.batch; record < min(end, w.records); record++ {
-		keys = append(keys, w.key(record))
+	for position := end - w.batch; position < min(end, w.request.LoadEnd); position++ {
+		keys = append(keys, w.key(w.loadOrder(position)))
 	}
 	if len(keys) == 0 {
 		return 0, nil
@@ -180,7 +181,7 @@ func (w *worker) load() (int64, error) {
 func (w *worker) read() (int64, error) { return w.get(w.choose()) }
 
 func (w *worker) readLatest() (int64, error) {
-	age, own := w.choose(), int64(len(w.inserted))
+	age, own := w.rank()%w.records, int64(len(w.inserted))
 	if age < own {
 		return w.get(w.inserted[own-1-age])
 	}
@@ -228,11 +229,44 @@ func (w *worker) modifyHot() (int64, error) {
 	return 1, err
 }
 
-func (w *worker) choose() int64 {
+// consume appends items to a queue, and deletes them.
+func (w *worker) consume() (int64, error) {
+	keys, first := make([][]byte, queueBatch), w.nextQueued.Add(queueBatch)-queueBatch
+	for i := range keys {
+		keys[i] = w.queueKey(first + int64(i))
+	}
+	_, err := w.write(write{keys: keys})
+	if err == nil {
+		_, err = w.client.write(write{keys: keys, locking: w.request.Locking, commit: w.request.Commit})
+	}
+	return queueBatch, err
+}
+
+// readHead reads the first item of the queue. The records follow its consumed items, and stand for the remaining ones.
+func (w *worker) readHead() (int64, error) {
+	keys, values, err := w.client.scan(w.queueKey(0), []byte(w.prefix+"~"), 1)
+	if err != nil {
+		return 1, err
+	}
+	if len(keys) == 0 || bytes.Compare(keys[0], w.queueKey(w.nextQueued.Load())) < 0 {
+		return 1, errors.New("the head of the queue is missing or was consumed")
+	}
+	return 1, w.check(values[0], nil)
+}
+
+// rank returns the popularity of the next record. Rank 0 is the most frequent.
+func (w *worker) rank() int64 {
 	if w.isUniform {
 		return w.rng.Int64N(w.records)
 	}
-	return w.zipfian.rank(w.rng.Float64())
+	return zipfianRank(w.rng.Float64())
+}
+
+func (w *worker) choose() int64 {
+	if w.isUniform {
+		return w.rank()
+	}
+	return int64(scramble(w.rank()) % uint64(w.records))
 }
 
 func (w *worker) get(record int64) (int64, error) { return 1, w.check(w.client.get(w.key(record))) }
