@@ -4,11 +4,12 @@ pub mod cluster;
 pub mod generator;
 pub mod results;
 pub mod security;
+pub mod slices;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use tokio::process::Command;
 use tokio::runtime::Runtime;
 
@@ -18,14 +19,25 @@ use crate::report::Origin;
 
 /// The name of the system that goals refer to.
 pub const BASELINE: &str = "baseline";
+/// The name of the second copy of the baseline.
+pub const CONTROL: &str = "control";
+const THIS_BUILD: &str = "this build";
+const ROCKSDB: &str = "RocksDB engine";
+const EXTERNAL: &str = "external";
+/// The systems that are measured only for comparison, and have no goals.
+pub const REFERENCES: [&str; 4] = [BASELINE, CONTROL, ROCKSDB, EXTERNAL];
+const DEFAULT_BINARY: &str = "target/release/ferrite";
 
 #[derive(clap::Args)]
 #[group(id = "systems")]
 pub struct Args {
-    /// The `ferrite` binary to measure.
-    #[arg(long, env = "FERRITE_BIN", default_value = "target/release/ferrite")]
-    ferrite: PathBuf,
-    /// Also measure this older `ferrite` binary. The goals assume release 0.2.0.
+    /// The `ferrite` binary to measure [default: target/release/ferrite, unless there is a --build].
+    #[arg(long, env = "FERRITE_BIN")]
+    ferrite: Option<PathBuf>,
+    /// Measure this `ferrite` binary under this name. Repeatable.
+    #[arg(long = "build", value_name = "NAME=PATH", value_parser = parse_build)]
+    builds: Vec<(String, PathBuf)>,
+    /// Also measure this older `ferrite` binary. The goals assume release 0.3.0.
     #[arg(long)]
     baseline: Option<PathBuf>,
     /// Also measure the RocksDB engine, with this `ferrite` binary built with `--features rocksdb`.
@@ -49,18 +61,20 @@ pub struct External {
     #[arg(long, requires = "pd", value_delimiter = ',')]
     pids: Vec<u32>,
     /// Measure only that cluster.
-    #[arg(long, requires = "pd", conflicts_with_all = ["baseline", "rocksdb"])]
+    #[arg(long, requires = "pd", conflicts_with_all = ["baseline", "builds", "rocksdb"])]
     only_pd: bool,
 }
 
+#[derive(Clone)]
 pub struct System {
-    pub name: &'static str,
+    pub name: String,
     pub version: String,
     source: Source,
     access: Access,
     is_encrypted: bool,
 }
 
+#[derive(Clone)]
 enum Source {
     Binary { path: PathBuf, engine: &'static str },
     Running { pd: String, pids: Vec<u32> },
@@ -72,16 +86,12 @@ impl Args {
         Ok(prepare(&self.dir, &self.out)?.machine())
     }
 
-    /// Returns the systems to measure. Ratios divide the first by each of the others.
+    /// Returns the systems to measure.
     pub async fn systems(&self, external: Option<&External>) -> Result<Vec<System>> {
         let is_only_external = external.is_some_and(|external| external.only_pd);
         let mut systems = Vec::new();
-        for (name, path, engine) in [
-            ("this build", Some(&self.ferrite).filter(|_| !is_only_external), "fjall"),
-            (BASELINE, self.baseline.as_ref(), "fjall"),
-            ("RocksDB engine", self.rocksdb.as_ref(), "rocksdb"),
-        ] {
-            let Some(path) = path.cloned() else { continue };
+        for (name, path) in if is_only_external { Vec::new() } else { self.binaries()? } {
+            let engine = if name == ROCKSDB { "rocksdb" } else { "fjall" };
             let version = version(&path).await?;
             let source = Source::Binary { path, engine };
             let access = Access::Plaintext;
@@ -95,7 +105,7 @@ impl Args {
         }
         if let Some(External { pd: Some(pd), pids, .. }) = external {
             systems.push(System {
-                name: "external",
+                name: EXTERNAL.to_owned(),
                 version: "a running cluster".to_owned(),
                 access: Access::Plaintext,
                 is_encrypted: false,
@@ -121,18 +131,38 @@ impl Args {
     }
 
     async fn variants(&self, variants: [(&'static str, Access, bool); 2]) -> Result<Vec<System>> {
-        let version = version(&self.ferrite).await?;
-        let system = |(name, access, is_encrypted)| System {
-            name,
+        let path = self.ferrite.clone().unwrap_or_else(|| DEFAULT_BINARY.into());
+        let version = version(&path).await?;
+        let system = |(name, access, is_encrypted): (&str, Access, bool)| System {
+            name: name.to_owned(),
             version: version.clone(),
             source: Source::Binary {
-                path: self.ferrite.clone(),
+                path: path.clone(),
                 engine: "fjall",
             },
             access,
             is_encrypted,
         };
         Ok(variants.map(system).into())
+    }
+
+    /// Returns the name and the path of each binary. The baseline is the second.
+    fn binaries(&self) -> Result<Vec<(String, PathBuf)>> {
+        let named = |name: &str, path: Option<PathBuf>| Some((name.to_owned(), path?));
+        let default = self.builds.is_empty().then(|| DEFAULT_BINARY.into());
+        let mut binaries = Vec::from_iter(named(THIS_BUILD, self.ferrite.clone().or(default)));
+        for (name, path) in &self.builds {
+            ensure!(
+                binaries.iter().all(|(known, _)| known != name),
+                "--build {name}: the name is repeated"
+            );
+            binaries.push((name.clone(), path.clone()));
+        }
+        if let Some(baseline) = named(BASELINE, self.baseline.clone()) {
+            binaries.insert(1, baseline);
+        }
+        binaries.extend(named(ROCKSDB, self.rocksdb.clone()));
+        Ok(binaries)
     }
 }
 
@@ -146,6 +176,9 @@ impl System {
         };
         let cluster = match &self.source {
             Source::Binary { path, engine } => Cluster::start(path, engine, setup, parent).await,
+            Source::Running { .. } if setup.memory_limit.is_some() => {
+                Err(anyhow!("cannot limit the memory of a running cluster"))
+            }
             Source::Running { pd, pids } => Cluster::connect(pd, pids).await,
         };
         cluster.with_context(|| format!("start {}", self.name))
@@ -173,6 +206,15 @@ pub fn save(out: &Path, name: &str, json: &str, markdown: &str) -> Result<()> {
         std::fs::write(&path, contents).with_context(|| format!("write {}", path.display()))?;
     }
     Ok(())
+}
+
+/// The name is also that of a directory, and of a column in a CSV file.
+fn parse_build(text: &str) -> Result<(String, PathBuf)> {
+    let (name, path) = text.split_once('=').context("expected NAME=PATH")?;
+    let is_plain = name.starts_with(char::is_alphanumeric) && name.chars().all(|c| c.is_alphanumeric() || "+-._".contains(c));
+    ensure!(is_plain, "expected a name of letters, digits and `+-._`");
+    ensure!(!REFERENCES.contains(&name), "the name {name} is reserved");
+    Ok((name.to_owned(), path.into()))
 }
 
 /// Names a build by its commit, which `--version` prints in parentheses. Builds between releases share a version number.
@@ -214,4 +256,29 @@ pub fn run_on<T>(runtime: &Runtime, benchmark: impl Future<Output = Result<T>>) 
             done = benchmark => done,
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn named_builds_replace_the_default_binary() {
+        let names = |builds: &[&str]| -> Result<Vec<String>> {
+            let args = Args {
+                ferrite: None,
+                builds: builds.iter().map(|build| parse_build(build)).collect::<Result<_>>()?,
+                baseline: Some("old".into()),
+                rocksdb: None,
+                dir: PathBuf::new(),
+                out: PathBuf::new(),
+            };
+            Ok(args.binaries()?.into_iter().map(|(name, _)| name).collect())
+        };
+        assert_eq!(names(&[]).unwrap(), [THIS_BUILD, BASELINE]);
+        assert_eq!(names(&["lto=a", "pgo=b"]).unwrap(), ["lto", BASELINE, "pgo"]);
+        for invalid in [&["lto"][..], &["control=a"], &["../x=a"], &["lto=a", "lto=b"]] {
+            assert!(names(invalid).is_err(), "{invalid:?}");
+        }
+    }
 }

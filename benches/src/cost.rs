@@ -1,33 +1,57 @@
-//! `ferrite-bench cost`: the instructions, allocations, system calls and syncs of fixed operations.
+//! `ferrite-bench cost`: the instructions, allocations, syncs, messages and other counts of fixed operations.
 //!
 //! Counts depend little on the machine's other work, so they show changes that timing cannot. One client sends one operation at
-//! a time to one process with PD and a store. The counts cover the whole process, less what it uses when idle for the same time.
-//! The data fits in the memtables, so flushes, compactions, replication and batching are not measured.
+//! a time, and its keys are the same in every run. The counts cover all servers, less what they use when idle for the same time.
+//! Each round starts new clusters. Batching and the work of flushes and compactions are not measured.
 
+mod baseline;
+mod case;
 mod meter;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use clap::builder::PossibleValuesParser;
 
+use self::baseline::Baseline;
+use self::case::{CASES, Case, Data, Layout};
 use self::meter::{Meter, Tool};
-use crate::compare::generator::{self, DataSet, Generator, Request};
-use crate::compare::results::{Figure, Method, Results, Row, Sample, Targets};
+use crate::compare::generator::{self, Generator, Request};
+use crate::compare::results::{Figure, Method, Results, Row, Sample};
 use crate::compare::{self, System};
-use crate::report::Target;
-use crate::spread;
+use crate::process::sub_dir;
+use crate::spread::{self, Spread};
 
-const GROUP: &str = "Per operation, one client, one store";
-const RECORDS: u64 = 1000;
-const IDLE_SECONDS: usize = 6;
-/// The tolerance covers the noise of background work.
-const TARGETS: Targets = &[(Figure::Instructions, Target::AtMost(1.05))];
+/// How often `--check` measures a case before it fails.
+const ATTEMPTS: usize = 3;
+/// This many scans read every block of a data set into the cache.
+const WARM_UP_SCANS: u64 = 100;
+const WARM_UP_SEED: u64 = 1000;
+const SEED: u64 = 2000;
 
 #[derive(clap::Args)]
+#[command(mut_arg("rounds", |rounds| rounds.default_value("1").default_value_if("update", "true", "3")))]
 pub struct Args {
-    /// Number of operations per round. Batches run a tenth of it.
-    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(10..=100_000))]
+    /// Number of operations per case. Batches run a tenth of it, snapshot gets twice as many, and raw gets four times as many.
+    #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(10..=100_000))]
     operations: u64,
+    /// Comma-separated cases or groups of cases to measure [default: all].
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(case::selectors()))]
+    only: Vec<String>,
+    /// Exit with code 1 if a count that repeats is over 3% above the baseline file, in each of three attempts.
+    #[arg(long, conflicts_with_all = ["operations", "rounds", "baseline", "rocksdb", "builds"])]
+    check: bool,
+    /// Write the medians of the measured cases to the baseline file. The default is then three rounds.
+    #[arg(long, conflicts_with_all = ["operations", "check", "baseline", "rocksdb", "builds"])]
+    update: bool,
+    /// The baseline file of --check and --update.
+    #[arg(long, default_value = "benches/cost-baseline.json")]
+    baseline_file: PathBuf,
+    /// Keep callgrind's output, as callgrind/SYSTEM/CASE.STORE.out in the directory of --out.
+    #[arg(long)]
+    keep_profiles: bool,
     #[command(flatten)]
     method: Method,
     #[command(flatten)]
@@ -36,119 +60,196 @@ pub struct Args {
     common: compare::Args,
 }
 
-#[derive(Clone, Copy)]
-enum Data {
-    Raw,
-    Txn,
-    /// These values are too long to be stored in the commit record.
-    TxnLarge,
-}
-
-const OPERATIONS: [(&str, Data, Request); 14] = [
-    ("Raw get", Data::Raw, Request::new("c")),
-    ("Raw scan of 1 to 100", Data::Raw, Request::new("scan")),
-    ("Raw put", Data::Raw, Request::new("put")),
-    ("Raw put of 64", Data::Raw, Request::new("batch")),
-    ("Snapshot get", Data::Txn, Request::new("c")),
-    ("Snapshot scan of 1 to 100", Data::Txn, Request::new("scan")),
-    ("Insert, 1PC", Data::Txn, Request::new("put")),
-    ("Insert, async commit", Data::Txn, Request::new("put").with_commit("async")),
-    ("Insert, 2PC", Data::Txn, Request::new("put").with_commit("2pc")),
-    ("Insert of 1 KiB, 1PC", Data::TxnLarge, Request::new("put")),
-    ("Insert of 64, 1PC", Data::Txn, Request::new("batch")),
-    ("Optimistic update", Data::Txn, Request::new("modify")),
-    ("Pessimistic update", Data::Txn, Request::new("modify").with_locking("fair")),
-    ("Pessimistic update in two regions", Data::Txn, Request::new("hot")),
-];
-
-/// One system under one tool.
+/// The cluster of one system and layout, under one tool.
 struct Subject {
-    /// Indexed by [`Data`].
-    generators: Vec<Generator>,
+    generators: BTreeMap<Data, Generator>,
     meter: Meter,
     /// The counts per second without requests.
     idle: Sample,
 }
 
-pub async fn run(args: &Args) -> Result<()> {
+/// Returns false if `--check` has failed.
+pub async fn run(args: &Args) -> Result<bool> {
+    let (cases, file) = (case::select(&args.only), &args.baseline_file);
+    let mut baseline = if args.check {
+        Baseline::read(file, cases.iter().map(|case| case.id))?
+    } else if args.update && !args.only.is_empty() && file.exists() {
+        Baseline::read(file, [])?
+    } else {
+        Baseline::default()
+    };
     let systems = args.common.systems(None).await?;
     let mut results = Results::new(args.common.prepare()?, &systems, &args.method);
-    let mut report = String::new();
-    // Valgrind serializes threads and turns clock reads into system calls, so strace counts those in a separate run.
-    for tool in [Tool::Callgrind, Tool::Strace] {
-        let mut subjects = Vec::new();
-        for system in &systems {
-            subjects.push(Subject::start(args, tool, system).await?);
-        }
-        for round in 0..args.method.rounds {
-            for index in spread::order(round, systems.len()) {
-                let subject = &mut subjects[index];
-                for (name, data, request) in OPERATIONS {
-                    let operations = args.operations / if request.workload == "batch" { 10 } else { 1 };
-                    let sample = subject.measure(data, Request { operations, ..request }).await;
-                    let sample = sample.with_context(|| format!("{name}: {}", systems[index].name))?;
-                    results.add(Row::new(GROUP, name, TARGETS), index, round, sample);
-                }
-            }
-            report = results.save(&args.common.out, "cost")?;
+    let (mut pending, mut report) = (cases.clone(), String::new());
+    for round in 0..if args.check { ATTEMPTS } else { args.method.rounds } {
+        measure_round(args, &systems, &pending, round, &mut results).await?;
+        report = results.save(&args.common.out, "cost")?;
+        if args.check {
+            pending.retain(|case| {
+                baseline
+                    .changes(case.id, counts(&results, case))
+                    .iter()
+                    .any(|change| change.is_increase)
+            });
         }
     }
     print!("{report}");
+    if args.update {
+        baseline.origin = format!("{}; {}", systems[0].version, results.machine);
+        cases.iter().for_each(|case| baseline.update(case.id, counts(&results, case)));
+        baseline.write(file)?;
+        println!("wrote {}", file.display());
+    }
+    if args.check {
+        for change in cases
+            .iter()
+            .flat_map(|case| baseline.changes(case.id, counts(&results, case)))
+        {
+            println!(
+                "{} {}",
+                if change.is_increase { "FAILED" } else { "improved" },
+                change.description
+            );
+        }
+        println!(
+            "{} of {} cases are above the baseline ({})",
+            pending.len(),
+            cases.len(),
+            baseline.origin
+        );
+    }
+    Ok(!args.check || pending.is_empty())
+}
+
+async fn measure_round(args: &Args, systems: &[System], cases: &[&Case], round: usize, results: &mut Results) -> Result<()> {
+    // The baseline has no system calls.
+    let is_needed = |tool: &Tool| *tool != Tool::Strace || !(args.check || args.update);
+    for cases in cases.chunk_by(|a, b| a.layout == b.layout) {
+        for tool in [Tool::Callgrind, Tool::Kernel, Tool::Strace].into_iter().filter(is_needed) {
+            for index in spread::order(round, systems.len()) {
+                let system = &systems[index];
+                let mut subject = Subject::start(args, tool, cases[0].layout, system).await?;
+                for case in cases {
+                    let sample = subject.measure(case, case.operations(args.operations)).await;
+                    let sample = sample.with_context(|| format!("{}: {}", case.id, system.name))?;
+                    results.add(row(case), index, round, sample);
+                    if args.keep_profiles && tool == Tool::Callgrind {
+                        let dir = sub_dir(&args.common.out.join("callgrind"), &system.name.replace(' ', "-"))?;
+                        subject.meter.save_profiles(&dir, case.id)?;
+                    }
+                }
+            }
+        }
+    }
     Ok(())
 }
 
+fn row(case: &Case) -> Row {
+    Row::new(case.layout.title(), case.name, case.targets())
+}
+
+/// Returns the rounds of each count of a case, on the first system.
+fn counts(results: &Results, case: &Case) -> impl Fn(Figure) -> Option<Spread> {
+    let wanted = row(case);
+    let measured = results.rows.iter().find(|row| row.is_same_workload(&wanted));
+    move |figure| measured?.spread(0, figure)
+}
+
 impl Subject {
-    /// Loads the data, and runs each operation once to open connections and split the region.
-    async fn start(args: &Args, tool: Tool, system: &System) -> Result<Subject> {
-        let mut meter = Meter::start(tool, system, &args.common.dir).await?;
-        let mut generators = Vec::new();
-        for (is_txn, value_bytes) in [(false, 100), (true, 100), (true, 1024)] {
-            let data = DataSet {
-                is_txn,
-                records: RECORDS,
-                value_bytes,
-                is_uniform: true,
-            };
-            let mut generator = Generator::start(&args.generator, meter.pd(), &data, generators.len()).await?;
+    /// Loads the data of all cases of the layout, so that it does not depend on which are selected.
+    async fn start(args: &Args, tool: Tool, layout: Layout, system: &System) -> Result<Subject> {
+        let mut meter = Meter::start(tool, layout.stores(), system, &args.common.dir).await?;
+        let all_data: BTreeSet<Data> = CASES
+            .iter()
+            .filter(|case| case.layout == layout)
+            .map(|case| case.data)
+            .collect();
+        let mut generators = BTreeMap::new();
+        for data in all_data {
+            let mut generator = Generator::start(&args.generator, &meter.cluster.pd, &data.set(), data as usize).await?;
             generator.load(1).await?;
-            generators.push(generator);
+            generators.insert(data, generator);
         }
-        for (_, data, request) in OPERATIONS {
-            generators[data as usize]
-                .run(Request {
-                    operations: 1,
-                    ..request
-                })
-                .await?;
+        if layout == Layout::Flushed {
+            meter.cluster.ctl(&["compact"]).await?;
+            for generator in generators.values_mut() {
+                generator
+                    .run(counted(Request::new("scan"), WARM_UP_SCANS, WARM_UP_SEED))
+                    .await?;
+            }
         }
-        let idle = idle_rates(&mut meter).await?;
+        let idle = idle_rates(&mut meter, if tool == Tool::Callgrind { 5 } else { 3 }).await?;
         Ok(Subject { generators, meter, idle })
     }
 
-    async fn measure(&mut self, data: Data, request: Request) -> Result<Sample> {
+    /// A warm-up opens connections, wakes the region and fills the allocator's caches.
+    async fn measure(&mut self, case: &Case, operations: u64) -> Result<Sample> {
+        let generator = self.generators.get_mut(&case.data).expect("the layout's data is loaded");
+        self.meter.cluster.fill_page_cache()?;
+        generator
+            .run(counted(case.request, operations.div_ceil(30), WARM_UP_SEED))
+            .await?;
         self.meter.reset().await?;
-        let reply = self.generators[data as usize].run(request).await?;
+        let reply = generator.run(counted(case.request, operations, SEED)).await?;
         let (mut counts, seconds) = self.meter.read().await?;
         for (figure, count) in &mut counts {
             let per_operation = (*count - self.idle[figure] * seconds).max(0.0) / reply.operations as f64;
             // Smaller amounts are noise, and their ratios would mislead.
-            *count = (per_operation * 10.0).round() / 10.0;
+            *count = (per_operation * 100.0).round() / 100.0;
         }
         Ok(counts)
     }
 }
 
-/// Returns the counts of the quietest second. The others can include the work that follows a start.
-async fn idle_rates(meter: &mut Meter) -> Result<Sample> {
-    let mut rates = Sample::new();
-    for _ in 0..IDLE_SECONDS {
+fn counted(request: Request, operations: u64, seed: u64) -> Request {
+    Request {
+        operations,
+        seed,
+        ..request
+    }
+}
+
+/// Returns the median counts of some idle seconds. The first ones can include the work that follows a start.
+async fn idle_rates(meter: &mut Meter, seconds: usize) -> Result<Sample> {
+    let mut rates = BTreeMap::<Figure, Vec<f64>>::new();
+    for _ in 0..seconds {
         meter.reset().await?;
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let (counts, seconds) = meter.read().await?;
+        let (counts, elapsed) = meter.read().await?;
         for (figure, count) in counts {
-            let lowest = rates.entry(figure).or_insert(f64::INFINITY);
-            *lowest = lowest.min(count / seconds);
+            rates.entry(figure).or_default().push(count / elapsed);
         }
     }
-    Ok(rates)
+    let median = |(figure, rates): (Figure, Vec<f64>)| Some((figure, Spread::of(rates)?.median));
+    Ok(rates.into_iter().filter_map(median).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    #[test]
+    fn the_baseline_has_one_number_of_operations() {
+        let parse = |flags: &str| Command::try_parse_from(format!("cost --client-go=x {flags}").split(' ')).map(|all| all.args);
+        let check = parse("--check --only flushed,raw-get").unwrap();
+        assert_eq!((check.operations, check.method.rounds), (1500, 1));
+        assert_eq!(parse("--update").unwrap().method.rounds, 3);
+        assert!(parse("--operations 100 --rounds 3 --busy --baseline old").is_ok());
+        for invalid in [
+            "--check --operations 100",
+            "--update --operations 100",
+            "--check --update",
+            "--only none",
+        ] {
+            assert!(parse(invalid).is_err(), "{invalid}");
+        }
+    }
 }

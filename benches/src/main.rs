@@ -36,7 +36,7 @@ enum Bench {
     Ycsb(ycsb::Args),
     /// Measure sysbench, TPC-C and analytic scans through TiDB, compared with an older build or another cluster.
     Sql(sql::Args),
-    /// Count the instructions, allocations, system calls and syncs of fixed operations, compared with an older build.
+    /// Count the instructions, allocations, syncs and messages of fixed operations, or check them against their baseline.
     Cost(cost::Args),
     /// Measure each second of minutes of writes, with the causes of slow seconds, compared with an older build and RocksDB.
     Sustained(sustained::Args),
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     let done = match Bench::parse() {
         Bench::Ycsb(args) => ycsb::run(&args),
         Bench::Sql(args) => compare::run(sql::run(&args)).map(|()| true),
-        Bench::Cost(args) => compare::run(cost::run(&args)).map(|()| true),
+        Bench::Cost(args) => compare::run(cost::run(&args)),
         Bench::Sustained(args) => compare::run(sustained::run(&args)).map(|()| true),
         Bench::Tenants(args) => compare::run(tenants::run(&args)),
         Bench::Record(args) => record::run(&args).map(|()| true),

@@ -108,11 +108,23 @@ fn comparison(results: &Results) -> String {
 }
 
 fn cost(results: &Results) -> String {
-    let mut table = Table::new(&["Operation", "Instructions", "Ratio", "Allocations", "System calls", "Syncs"]);
-    for row in &results.rows {
-        let instructions = [median(row, Figure::Instructions), ratio(row, Figure::Instructions)];
-        let others = [Figure::Allocations, Figure::SystemCalls, Figure::Syncs].map(|figure| median(row, figure));
-        table.row(once(row.name.clone()).chain(instructions).chain(others).collect());
+    let counts = [
+        ("Allocations", Figure::Allocations),
+        ("System calls", Figure::SystemCalls),
+        ("Syncs", Figure::Syncs),
+        ("Raft messages", Figure::RaftMessages),
+        ("Thread sleeps", Figure::Sleeps),
+        ("Bytes written", Figure::BytesWritten),
+    ];
+    let mut table = Table::new(&[&["Operation", "Instructions", "Ratio"][..], &counts.map(|(name, _)| name)].concat());
+    for rows in results.rows.chunk_by(|a, b| a.group == b.group) {
+        let heading = once(format!("*{}*", rows[0].group));
+        table.row(heading.chain(repeat_n(String::new(), 2 + counts.len())).collect());
+        for row in rows {
+            let instructions = [median(row, Figure::Instructions), ratio(row, Figure::Instructions)];
+            let others = counts.map(|(_, figure)| median(row, figure));
+            table.row(once(row.name.clone()).chain(instructions).chain(others).collect());
+        }
     }
     format!("{}\n\n{}", origin(results), table.markdown())
 }

@@ -14,11 +14,11 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
 use self::tidb::Tidb;
-use self::workload::{Outcome, Workload};
+use self::workload::{Data, Limit, Outcome, Workload};
 use crate::compare::cluster::{Cluster, Setup};
 use crate::compare::results::{Figure, Method, Results, Row, Sample};
+use crate::compare::slices::{self, Account};
 use crate::compare::{self, External};
-use crate::spread;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -31,7 +31,7 @@ pub struct Args {
     /// Comma-separated workloads to measure, in this order [default: all].
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Workload>,
-    /// Duration of each workload. A warm-up precedes its first round.
+    /// Duration of each workload in each round. A warm-up precedes its first round.
     #[arg(long, default_value = "10s")]
     duration: base::Span,
     /// Rows in each of sysbench's four tables.
@@ -46,6 +46,11 @@ pub struct Args {
     /// Connections of sysbench. TPC-C uses half as many.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(2..=10_000))]
     threads: u64,
+    /// Stop the servers with SIGTERM at the end, so that an instrumented binary writes its profile.
+    #[arg(long)]
+    graceful_stop: bool,
+    #[command(flatten)]
+    slices: slices::Args,
     #[command(flatten)]
     method: Method,
     #[command(flatten)]
@@ -54,16 +59,38 @@ pub struct Args {
     external: External,
 }
 
+/// One system with its TiDB.
+struct Subject {
+    name: String,
+    /// Dropped before the cluster.
+    tidb: Tidb,
+    cluster: Cluster,
+    /// The charges of the current workload.
+    account: Account,
+    /// The slices of the current round together.
+    total: Outcome,
+}
+
 pub async fn run(args: &Args) -> Result<()> {
-    let (warm_up, duration) = ((args.duration.0 / 4).max(Duration::from_secs(1)), args.duration.0);
-    ensure!(duration >= warm_up, "--duration {}: expected at least 1s", args.duration);
-    let systems = args.common.systems(Some(&args.external)).await?;
+    ensure!(
+        args.duration.0.as_secs() >= 1,
+        "--duration {}: expected at least 1s",
+        args.duration
+    );
+    let mut systems = args.common.systems(Some(&args.external)).await?;
+    args.slices.add_control(&mut systems);
     let mut results = Results::new(args.common.prepare()?, &systems, &args.method);
     let mut subjects = Vec::new();
     for system in &systems {
         eprintln!("starting {} and TiDB", system.name);
         let cluster = system.start(&Setup::stores(3), &args.common.dir).await?;
-        subjects.push((Tidb::start(&args.tidb_server, &cluster.pd, &args.common.dir).await?, cluster));
+        subjects.push(Subject {
+            name: system.name.clone(),
+            tidb: Tidb::start(&args.tidb_server, &cluster.pd, &args.common.dir).await?,
+            cluster,
+            account: Account::default(),
+            total: Outcome::default(),
+        });
     }
     let workloads = if args.only.is_empty() {
         Workload::value_variants()
@@ -73,48 +100,103 @@ pub async fn run(args: &Args) -> Result<()> {
     let (mut report, mut loaded) = (String::new(), Vec::new());
     for &workload in workloads {
         let row = Row::new("Through TiDB, 3 stores", &workload.name(args), workload.targets());
-        let mut answers = Vec::new();
-        for ((tidb, cluster), system) in subjects.iter_mut().zip(&systems) {
-            let prepare = async {
-                if !loaded.contains(&workload.data()) {
-                    eprintln!("{}: loading the data for {}", system.name, row.name);
-                    workload.data().load(args, tidb).await?;
-                }
-                workload.run(args, tidb, warm_up).await
-            };
-            let outcome = prepare.await;
-            answers.push(cluster.check_alive().and(outcome).context(system.name)?.answer);
+        if !loaded.contains(&workload.data()) {
+            load(args, workload, &mut subjects).await?;
+            loaded.push(workload.data());
         }
-        loaded.push(workload.data());
-        let is_same = answers.iter().all(|answer| *answer == answers[0]);
-        ensure!(is_same, "{}: the systems returned different rows: {answers:#?}", row.name);
+        let (count, limit) = warm_up(args, workload, &mut subjects).await?;
         for round in 0..args.method.rounds {
-            for index in spread::order(round, systems.len()) {
-                let (tidb, cluster) = &mut subjects[index];
-                let sample = measure(args, workload, tidb, cluster).await;
-                let sample = cluster.check_alive().and(sample);
-                let sample = sample.with_context(|| format!("{}: {}", row.name, systems[index].name))?;
-                results.add(row.clone(), index, round, sample);
+            for subject in &subjects {
+                subject.cluster.fill_page_cache()?;
+            }
+            for index in slices::turns(round, count, subjects.len()) {
+                subjects[index].slice(args, workload, limit).await?;
+            }
+            for (index, subject) in subjects.iter_mut().enumerate() {
+                results.add(row.clone(), index, round, subject.sample(limit).await?);
             }
             report = results.save(&args.common.out, "sql")?;
         }
     }
     print!("{report}");
+    if args.graceful_stop {
+        for mut subject in subjects {
+            drop(subject.tidb);
+            subject.cluster.stop().await.context(subject.name)?;
+        }
+    }
     Ok(())
 }
 
-async fn measure(args: &Args, workload: Workload, tidb: &Tidb, cluster: &Cluster) -> Result<Sample> {
-    let before = cluster.cpu();
-    let outcome: Outcome = workload.run(args, tidb, args.duration.0).await?;
-    ensure!(outcome.operations > 0.0, "no operation finished: increase --duration");
-    // Background commits and compactions belong to this turn, and must not slow down the next one.
-    cluster
-        .wait_until_idle(Duration::from_millis(250), Duration::from_secs(10))
-        .await;
-    let mut sample = Sample::from([
-        (Figure::Throughput, outcome.operations / outcome.seconds),
-        (Figure::Cpu, cluster.cpu_us_since(before) / outcome.operations),
-    ]);
-    sample.extend(outcome.p99_ms.map(|p99_ms| (Figure::P99, p99_ms * 1e3)));
-    Ok(sample)
+async fn load(args: &Args, workload: Workload, subjects: &mut [Subject]) -> Result<()> {
+    for subject in subjects {
+        eprintln!("{}: loading the data for {}", subject.name, workload.name(args));
+        let loaded = workload.data().load(args, &subject.tidb).await;
+        subject
+            .cluster
+            .check_alive()
+            .and(loaded)
+            .with_context(|| subject.name.clone())?;
+    }
+    Ok(())
+}
+
+/// Returns the number of slices in a round, and their limit. All systems get the work that the slowest has done in that time.
+async fn warm_up(args: &Args, workload: Workload, subjects: &mut [Subject]) -> Result<(usize, Limit)> {
+    let duration = (args.duration.0 / 4).max(Duration::from_secs(1));
+    let (mut answers, mut slowest) = (Vec::new(), f64::INFINITY);
+    for subject in subjects {
+        subject.account = Account::default();
+        subject.slice(args, workload, Limit::Time(duration)).await?;
+        let outcome = std::mem::take(&mut subject.total);
+        // Discards the charges of the warm-up.
+        subject.account.take(1.0);
+        slowest = slowest.min(outcome.operations / outcome.seconds);
+        answers.push(outcome.answer);
+    }
+    let is_same = answers.iter().all(|answer| *answer == answers[0]);
+    ensure!(
+        is_same,
+        "{}: the systems returned different rows: {answers:#?}",
+        workload.name(args)
+    );
+    if args.slices.slice.is_none() || workload.data() == Data::None {
+        return Ok((1, Limit::Time(args.duration.0)));
+    }
+    let (count, length) = args.slices.divide(args.duration.0);
+    Ok((count, Limit::Operations((slowest * length.as_secs_f64()) as u64)))
+}
+
+impl Subject {
+    async fn slice(&mut self, args: &Args, workload: Workload, limit: Limit) -> Result<()> {
+        let outcome = self
+            .account
+            .charge(&self.cluster, workload.run(args, &self.tidb, limit))
+            .await;
+        let outcome = self.cluster.check_alive().and(outcome);
+        let outcome = outcome.with_context(|| format!("{}: {}", workload.name(args), self.name))?;
+        self.total = Outcome {
+            operations: self.total.operations + outcome.operations,
+            seconds: self.total.seconds + outcome.seconds,
+            ..outcome
+        };
+        Ok(())
+    }
+
+    /// Ends a round. The clients report no latencies that could be combined over slices.
+    async fn sample(&mut self, limit: Limit) -> Result<Sample> {
+        let total = std::mem::take(&mut self.total);
+        ensure!(
+            total.operations > 0.0,
+            "{}: no operation finished: increase --duration",
+            self.name
+        );
+        let mut sample = self.account.take(total.operations);
+        sample.insert(Figure::Throughput, total.operations / total.seconds);
+        sample.insert(Figure::Resident, self.cluster.resident_percent().await?);
+        if let (Limit::Time(_), Some(p99_ms)) = (limit, total.p99_ms) {
+            sample.insert(Figure::P99, p99_ms * 1e3);
+        }
+        Ok(sample)
+    }
 }

@@ -54,8 +54,10 @@ enum Subject {
 
 /// What a system did in each second.
 struct Timeline {
-    name: &'static str,
+    name: String,
     version: String,
+    /// The percentage of a store's data that was in the page cache at the end.
+    resident: Option<f64>,
     writes: Vec<f64>,
     seconds: Vec<Second>,
 }
@@ -96,7 +98,7 @@ async fn load(args: &Args, system: Option<&System>) -> Result<(Subject, Timeline
         is_uniform: true,
         ..DataSet::of_size(args.size.0, VALUE_BYTES)
     };
-    let name = system.map_or("RocksDB", |system| system.name);
+    let name = system.map_or("RocksDB", |system| system.name.as_str());
     eprintln!("{name}: loading {}", args.size);
     let (subject, version) = if let Some(system) = system {
         let cluster = system.start(&Setup::stores(1), &args.common.dir).await?;
@@ -111,8 +113,9 @@ async fn load(args: &Args, system: Option<&System>) -> Result<(Subject, Timeline
         (Subject::RocksDb(db_bench), version)
     };
     let timeline = Timeline {
-        name,
+        name: name.to_owned(),
         version,
+        resident: None,
         writes: Vec::new(),
         seconds: Vec::new(),
     };
@@ -128,15 +131,16 @@ async fn measure(args: &Args, mut subject: Subject, mut timeline: Timeline) -> R
                 seconds: seconds as f64,
                 ..Request::new("sustained")
             };
-            let run = tokio::try_join!(generator.run(request), probe::watch(timeline.name, Some(cluster), seconds));
+            let run = tokio::try_join!(generator.run(request), probe::watch(&timeline.name, Some(cluster), seconds));
             cluster.check_alive()?;
             let (reply, watched) = run?;
             timeline.seconds = watched;
+            timeline.resident = Some(cluster.resident_percent().await?);
             reply.timeline
         }
         Subject::RocksDb(db_bench) => {
             let run = db_bench.overwrite(args.clients, seconds);
-            let (writes, watched) = tokio::try_join!(run, probe::watch(timeline.name, None, seconds))?;
+            let (writes, watched) = tokio::try_join!(run, probe::watch(&timeline.name, None, seconds))?;
             timeline.seconds = watched;
             writes
         }
@@ -169,6 +173,7 @@ fn save(args: &Args, machine: &str, timelines: &[Timeline]) -> Result<String> {
         "Puts in the median second",
         "Slowest second",
         "Seconds below half the median",
+        "Resident %",
     ]);
     for timeline in timelines {
         for (second, (writes, figures)) in timeline.writes.iter().zip(&timeline.seconds).enumerate() {
@@ -182,6 +187,7 @@ fn save(args: &Args, machine: &str, timelines: &[Timeline]) -> Result<String> {
             format!("{median:.0}"),
             format!("{min:.0}"),
             slow,
+            spread::cell(timeline.resident),
         ]);
     }
     let order = if args.concurrent { "at the same time" } else { "in turn" };

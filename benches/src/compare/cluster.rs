@@ -1,30 +1,40 @@
 //! The servers under test, and the resources that they use.
 
-use std::fs::{self, File};
+mod counters;
+mod memory_limit;
+mod page_cache;
+mod regions;
+
+use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::{ByteSize, MonoTime};
 use bytes::Bytes;
 use proto::metapb::PeerRole;
-use rustix::fs::{Advice, fadvise};
+use rustix::process::Signal;
 use tempfile::TempDir;
 use test_cluster::{Launch, Node, Part};
-use testkit::{Process, process};
+use testkit::Process;
 
+pub use self::counters::Sleeps;
+use self::memory_limit::MemoryLimit;
 use super::security::{ADMIN, Access, CLIENT, Certificates};
 use crate::cluster::launch;
 use crate::process::wait_for;
 
 pub const ENGINE_DIR: &str = "store/engine";
 pub const TIMEOUT: Duration = Duration::from_secs(120);
-/// Every system gets the same block cache, whatever it would choose for this machine.
+/// Every system without a memory limit gets the same block cache, whatever it would choose for this machine.
 pub const CACHE_BYTES: u64 = 256 << 20;
 const POLL: Duration = Duration::from_millis(250);
+/// Turns off the splits by load and by size.
+const FIXED_REGIONS: &str = "[server]\nsplit-qps = 0\nsplit-cpu = 0\nsplit-byte-rate = '0B'\n\
+                             [raft]\nregion-max-size = '1TiB'\nregion-max-keys = 1000000000\n";
 
 /// How to start a cluster.
 #[derive(Clone)]
@@ -37,6 +47,10 @@ pub struct Setup {
     pub has_keyspaces: bool,
     /// The status port serves metrics, and samples the process for the dashboard.
     pub has_status_port: bool,
+    /// Whether regions split only on request.
+    pub has_fixed_regions: bool,
+    /// The memory of the only store, including its page cache. The store derives its block cache from it.
+    pub memory_limit: Option<ByteSize>,
     /// A program and its arguments, which replaces itself with each server.
     pub wrapper: Vec<String>,
 }
@@ -52,6 +66,8 @@ pub struct Cluster {
     eviction: Option<SyncSender<()>>,
     /// The servers and their directory, unless the cluster is external.
     local: Option<(test_cluster::Cluster, TempDir)>,
+    /// Dropped after the servers.
+    memory_limit: Option<MemoryLimit>,
     binary: PathBuf,
     certificates: Option<Certificates>,
     written_before_restart: u64,
@@ -65,6 +81,8 @@ impl Setup {
             is_encrypted: false,
             has_keyspaces: false,
             has_status_port: true,
+            has_fixed_regions: false,
+            memory_limit: None,
             wrapper: Vec::new(),
         }
     }
@@ -74,7 +92,7 @@ impl Cluster {
     /// Checks that a running cluster responds and that its processes exist.
     pub async fn connect(pd: &str, pids: &[u32]) -> Result<Cluster> {
         for pid in pids {
-            process::cpu(*pid).with_context(|| format!("--pids: there is no process {pid}"))?;
+            counters::cpu(*pid).with_context(|| format!("--pids: there is no process {pid}"))?;
         }
         let connected = client::Pd::connect(&[pd], Duration::from_secs(10)).await;
         connected.with_context(|| format!("connect to PD at {pd}"))?;
@@ -85,11 +103,12 @@ impl Cluster {
         })
     }
 
-    /// Starts servers with default settings except for the cache, and waits until each has a replica.
+    /// Starts servers with default settings except for the cache and `setup`, and waits until each has a replica.
     pub async fn start(binary: &Path, engine: &str, setup: &Setup, parent: &Path) -> Result<Cluster> {
         let stores = setup.stores;
         let mut cluster = Cluster {
             binary: binary.to_owned(),
+            memory_limit: setup.memory_limit.map(MemoryLimit::create).transpose()?,
             ..Cluster::default()
         };
         if setup.access != Access::Plaintext {
@@ -102,15 +121,18 @@ impl Cluster {
             security += &format!("[security.encryption]\nmaster-key = {{ type = 'command', command = ['echo', '{key}'] }}\n");
         }
         let dir = tempfile::tempdir_in(parent)?;
-        let (config, cache) = (dir.path().join("config.toml"), ByteSize(CACHE_BYTES));
+        let config = dir.path().join("config.toml");
+        let cache = ByteSize(if setup.memory_limit.is_some() { 0 } else { CACHE_BYTES });
+        let regions = if setup.has_fixed_regions { FIXED_REGIONS } else { "" };
         fs::write(
             &config,
-            format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n{security}"),
+            format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n{regions}{security}"),
         )?;
         let mut args = vec![format!("--config={}", config.display())];
         args.extend(setup.has_keyspaces.then(|| "--api-version=v2".to_owned()));
+        let limit = cluster.memory_limit.iter().flat_map(|limit| &limit.wrapper);
         let launch = Launch {
-            wrapper: setup.wrapper.clone(),
+            wrapper: limit.chain(&setup.wrapper).cloned().collect(),
             has_status_port: if setup.has_status_port { |_| true } else { |_| false },
             ..launch(binary, dir.path(), &args)
         };
@@ -121,10 +143,7 @@ impl Cluster {
         cluster.status = setup.has_status_port.then_some(servers.nodes[0].status);
         cluster.local = Some((servers, dir));
         cluster.spawn().await?;
-        let pd = match cluster.tls_options(ADMIN) {
-            Some(tls) => client::Pd::connect_secure(&[&cluster.pd], TIMEOUT, &tls).await?,
-            None => client::Pd::connect(&[&cluster.pd], TIMEOUT).await?,
-        };
+        let pd = cluster.connect_to_pd().await?;
         wait_for("a replica on every store", TIMEOUT, async || {
             let region = pd.region(Bytes::new()).await?.region.context("no region")?;
             let voters = region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter).count();
@@ -184,6 +203,21 @@ impl Cluster {
         Ok(())
     }
 
+    /// Shuts the servers down gracefully, and PD last. Fails unless each exits with code 0.
+    pub async fn stop(&mut self) -> Result<()> {
+        let nodes: Vec<_> = self.nodes_mut().collect();
+        for node in nodes.into_iter().rev() {
+            node.process()?.signal(Signal::TERM)?;
+            let status = wait_for("a server's exit", TIMEOUT, async || node.try_wait()?.context("it is running")).await?;
+            ensure!(
+                status.success(),
+                "a server exited ({status}); its log ends with:\n{}",
+                node.log()
+            );
+        }
+        Ok(())
+    }
+
     /// Fails with the end of the log of a server that has exited.
     pub fn check_alive(&mut self) -> Result<()> {
         self.nodes_mut().try_for_each(Node::check_alive)
@@ -197,60 +231,16 @@ impl Cluster {
         self.local.is_some()
     }
 
-    pub fn is_uncached(&self) -> bool {
-        self.eviction.is_some()
-    }
-
-    /// From now on, drops the engines' SSTs from the page cache four times per second. Unlike a cgroup, this needs no privileges.
-    pub fn evict_from_page_cache(&mut self) {
-        let (sender, stop) = mpsc::sync_channel(0);
-        let dirs = self.dirs(ENGINE_DIR);
-        self.eviction = Some(sender);
-        let evict = move || {
-            let ssts = dirs
-                .iter()
-                .flat_map(|dir| files(dir))
-                .filter(|path| path.extension().is_none_or(|end| end == "sst"));
-            for file in ssts.filter_map(|path| File::open(path).ok()) {
-                fadvise(file, 0, None, Advice::DontNeed).expect("regular files take advice");
-            }
-        };
-        evict();
-        base::thread::spawn("evict", move || {
-            while stop.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
-                evict();
-            }
-        });
-    }
-
     /// Waits until the servers have used under a sixth of a core for `idle` in total.
     pub async fn wait_until_idle(&self, idle: Duration, timeout: Duration) {
-        let start = MonoTime::now();
-        let mut busy = Duration::ZERO;
-        while MonoTime::now() < start + (busy + idle).min(timeout) {
+        let (end, poll, mut idled) = (MonoTime::now() + timeout, idle.min(POLL), Duration::ZERO);
+        while idled < idle && MonoTime::now() < end {
             let before = self.cpu();
-            tokio::time::sleep(POLL).await;
-            if self.cpu().saturating_sub(before) > POLL / 6 {
-                busy += POLL;
+            tokio::time::sleep(poll).await;
+            if self.cpu().saturating_sub(before) <= poll / 6 {
+                idled += poll;
             }
         }
-    }
-
-    pub fn cpu(&self) -> Duration {
-        self.pids().filter_map(process::cpu).sum()
-    }
-
-    /// Returns the CPU time since an earlier result of [`Cluster::cpu`], or NaN if the processes are unknown.
-    pub fn cpu_us_since(&self, before: Duration) -> f64 {
-        match self.pids().next() {
-            Some(_) => self.cpu().saturating_sub(before).as_secs_f64() * 1e6,
-            None => f64::NAN,
-        }
-    }
-
-    pub fn memory_mib(&self) -> Result<f64> {
-        let bytes: u64 = self.processes().map(Process::rss_bytes).sum::<Result<_>>()?;
-        Ok(bytes as f64 / f64::from(1 << 20))
     }
 
     /// The allocated size of a part of all data directories.
@@ -259,15 +249,11 @@ impl Cluster {
         files.filter_map(|path| Some(path.metadata().ok()?.blocks() * 512)).sum()
     }
 
-    /// What the servers have written to all their files, as the kernel counts it.
-    pub fn written_bytes(&self) -> Result<u64> {
-        let mut bytes = self.written_before_restart;
-        for server in self.processes() {
-            let io = fs::read_to_string(format!("/proc/{}/io", server.id())).context("read I/O counters")?;
-            let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-            bytes += written.context("no write_bytes counter")?.parse::<u64>()?;
-        }
-        Ok(bytes)
+    async fn connect_to_pd(&self) -> Result<client::Pd> {
+        Ok(match self.tls_options(ADMIN) {
+            Some(tls) => client::Pd::connect_secure(&[&self.pd], TIMEOUT, &tls).await?,
+            None => client::Pd::connect(&[&self.pd], TIMEOUT).await?,
+        })
     }
 
     fn dirs(&self, part: &str) -> Vec<PathBuf> {

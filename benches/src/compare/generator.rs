@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use anyhow::{Context, Result};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -27,7 +28,7 @@ pub struct DataSet {
     pub is_txn: bool,
     pub records: u64,
     pub value_bytes: u64,
-    /// Whether requests choose records uniformly, instead of by a Zipfian distribution.
+    /// Whether requests choose records uniformly, instead of by YCSB's scrambled Zipfian distribution.
     pub is_uniform: bool,
 }
 
@@ -39,14 +40,18 @@ pub struct Request {
     pub seconds: f64,
     pub operations: u64,
     pub rate: f64,
+    pub load_end: u64,
+    pub seed: u64,
+    pub continues: bool,
     pub locking: &'static str,
     pub commit: &'static str,
 }
 
 /// The result of a run. A load counts each record as an operation.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 pub struct Reply {
     pub operations: u64,
+    pub seconds: f64,
     pub per_second: f64,
     pub p50_us: f64,
     pub p99_us: f64,
@@ -80,6 +85,33 @@ impl DataSet {
     pub fn record_bytes(&self) -> u64 {
         KEY_BYTES + self.value_bytes
     }
+
+    /// Returns the region boundaries that divide the data set with this `number` into equal parts.
+    pub fn boundaries(&self, number: usize, regions: u64) -> Vec<Bytes> {
+        let boundary = |part: u64| {
+            let key = format!("{}{:016x}", self.prefix(number), u64::MAX / regions * part).into_bytes();
+            Bytes::from(if self.is_txn { base::codec::encode_bytes(&key) } else { key })
+        };
+        (1..regions).map(boundary).collect()
+    }
+
+    fn prefix(&self, number: usize) -> String {
+        format!("{PREFIX}{}{number:02}", if self.is_txn { 't' } else { 'r' })
+    }
+}
+
+impl Reply {
+    /// Adds the reply of a run that has continued this one. The timeline is that of the last run.
+    pub fn append(&mut self, next: Reply) {
+        let seconds = self.seconds + next.seconds;
+        *self = Reply {
+            operations: self.operations + next.operations,
+            seconds,
+            per_second: (self.per_second * self.seconds + next.per_second * next.seconds) / seconds,
+            retries: self.retries + next.retries,
+            ..next
+        };
+    }
 }
 
 impl Request {
@@ -91,6 +123,9 @@ impl Request {
             seconds: 0.0,
             operations: 0,
             rate: 0.0,
+            load_end: 0,
+            seed: 0,
+            continues: false,
             locking: "optimistic",
             commit: "1pc",
         }
@@ -117,7 +152,7 @@ impl Generator {
         let mut command = Command::new(program);
         command.args(flags).args([
             format!("-pd={pd}"),
-            format!("-prefix={PREFIX}{}{number:02}", if data.is_txn { 't' } else { 'r' }),
+            format!("-prefix={}", data.prefix(number)),
             format!("-txn={}", data.is_txn),
             format!("-records={}", data.records),
             format!("-value={}", data.value_bytes),
@@ -156,5 +191,34 @@ impl Generator {
 
     async fn read_line(&mut self) -> Result<String> {
         self.output.next_line().await?.context("the load generator exited: see above")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn boundaries_divide_the_keys_evenly() {
+        let raw = DataSet::of_size(1 << 20, 100);
+        assert_eq!(raw.boundaries(3, 2), ["ycsb/r037fffffffffffffff"]);
+        assert!(raw.boundaries(3, 1).is_empty());
+        let boundaries = DataSet { is_txn: true, ..raw }.boundaries(0, 32);
+        assert_eq!(boundaries.len(), 31);
+        assert!(boundaries.is_sorted() && boundaries.iter().all(|key| base::codec::is_encoded(key)));
+    }
+
+    #[test]
+    fn the_throughput_of_slices_is_weighted_by_their_length() {
+        let mut total = Reply::default();
+        for (operations, seconds) in [(300, 0.75), (200, 0.25)] {
+            total.append(Reply {
+                operations,
+                seconds,
+                per_second: operations as f64 / seconds,
+                ..Reply::default()
+            });
+        }
+        assert_eq!((total.operations, total.per_second), (500, 500.0));
     }
 }

@@ -7,14 +7,14 @@ use std::path::Path;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use super::{BASELINE, System};
+use super::{BASELINE, CONTROL, REFERENCES, System};
 use crate::report::{Goal, Table, Target};
 use crate::spread::{self, Spread};
 
 /// The targets of a workload that has no others.
 pub const NO_SLOWER: Targets = &[(Figure::Throughput, Target::AtLeast(1.0)), (Figure::Cpu, Target::AtMost(1.0))];
 
-/// Bounds for this build's figures divided by the baseline's.
+/// Bounds for a build's figures divided by the baseline's.
 pub type Targets = &'static [(Figure, Target)];
 
 /// The figures of one workload, system and round.
@@ -33,11 +33,16 @@ pub enum Figure {
     DiskPerLiveByte,
     EnginePerLiveByte,
     WriteAmplification,
+    WrittenPerLoadedByte,
+    Resident,
     Start,
     Instructions,
     Allocations,
     SystemCalls,
     Syncs,
+    RaftMessages,
+    Sleeps,
+    BytesWritten,
 }
 
 /// How a comparison is measured.
@@ -54,7 +59,7 @@ pub struct Method {
 #[derive(Serialize, Deserialize)]
 pub struct Results {
     pub machine: String,
-    /// Names and versions. Ratios divide the first system by each of the others.
+    /// Names and versions.
     pub systems: Vec<(String, String)>,
     pub is_busy: bool,
     pub rows: Vec<Row>,
@@ -83,11 +88,16 @@ impl Figure {
             Figure::DiskPerLiveByte => "disk per live byte",
             Figure::EnginePerLiveByte => "engine only",
             Figure::WriteAmplification => "write amplification",
+            Figure::WrittenPerLoadedByte => "written per byte loaded",
+            Figure::Resident => "resident %",
             Figure::Start => "start ms",
             Figure::Instructions => "instructions",
             Figure::Allocations => "allocations",
             Figure::SystemCalls => "system calls",
             Figure::Syncs => "syncs",
+            Figure::RaftMessages => "Raft messages",
+            Figure::Sleeps => "thread sleeps",
+            Figure::BytesWritten => "bytes written",
         }
     }
 
@@ -110,9 +120,14 @@ impl Row {
         Spread::of(self.figures(system, figure))
     }
 
-    /// Divides the first system's figure by that of `other` in each round, which cancels slow periods of the machine.
+    /// Divides the first system's figure by that of `other`.
     pub fn ratio(&self, other: usize, figure: Figure) -> Option<Spread> {
-        let rounds = self.figures(0, figure).zip(self.figures(other, figure));
+        self.ratio_of(0, other, figure)
+    }
+
+    /// Divides within each round, which cancels slow periods of the machine.
+    fn ratio_of(&self, system: usize, other: usize, figure: Figure) -> Option<Spread> {
+        let rounds = self.figures(system, figure).zip(self.figures(other, figure));
         Spread::of(rounds.map(|(ours, theirs)| ours / theirs))
     }
 
@@ -134,7 +149,7 @@ impl Row {
 
 impl Results {
     pub fn new(machine: String, systems: &[System], method: &Method) -> Results {
-        let names = systems.iter().map(|system| (system.name.to_owned(), system.version.clone()));
+        let names = systems.iter().map(|system| (system.name.clone(), system.version.clone()));
         Results {
             machine,
             systems: names.collect(),
@@ -182,6 +197,14 @@ impl Results {
         )
     }
 
+    /// Returns the ratios to print: each system divided by the baseline, and the first one divided by the others.
+    fn pairs(&self) -> Vec<(usize, usize)> {
+        let others = || (0..self.systems.len()).filter(|index| Some(*index) != self.baseline());
+        let to_baseline = others().filter_map(|index| Some((index, self.baseline()?)));
+        let from_first = others().skip(1).filter(|index| self.systems[*index].0 != CONTROL);
+        to_baseline.chain(from_first.map(|index| (0, index))).collect()
+    }
+
     fn tables(&self) -> String {
         let mut text = String::new();
         for rows in self.rows.chunk_by(|a, b| a.group == b.group) {
@@ -198,28 +221,40 @@ impl Results {
                 };
                 for (index, (system, _)) in self.systems.iter().enumerate() {
                     line(system.clone(), &|figure| row.spread(index, figure));
-                    if index > 0 {
-                        line(format!("**ratio to {system}**"), &|figure| row.ratio(index, figure));
-                    }
+                }
+                for (ours, theirs) in self.pairs() {
+                    let label = format!("**{} / {}**", self.systems[ours].0, self.systems[theirs].0);
+                    line(label, &|figure| row.ratio_of(ours, theirs, figure));
                 }
             }
-            let (group, rounds) = (&rows[0].group, rows[0].rounds());
+            let (group, rounds) = (&rows[0].group, rows.iter().map(Row::rounds).max().unwrap_or(0));
             writeln!(text, "**{group}** (rounds: {rounds})\n\n{}", table.markdown()).expect("writing to memory");
         }
         text
     }
 
+    /// A goal names its build only if there are several.
     fn goals(&self) -> Vec<Goal> {
-        let goals = self.rows.iter().flat_map(|row| {
-            row.targets.iter().filter_map(move |&(figure, target)| {
-                Some(Goal {
-                    name: format!("{}, {}, {} vs {BASELINE}", row.group, row.name, figure.name()),
-                    value: row.ratio(self.baseline()?, figure)?.median,
-                    target,
-                })
-            })
-        });
-        goals.collect()
+        let names = self.systems.iter().map(|(name, _)| name.as_str()).enumerate();
+        let builds: Vec<_> = names.filter(|(_, name)| !REFERENCES.contains(name)).collect();
+        let mut goals = Vec::new();
+        for &(build, name) in &builds {
+            let prefix = if builds.len() > 1 {
+                format!("{name}: ")
+            } else {
+                String::new()
+            };
+            for row in &self.rows {
+                goals.extend(row.targets.iter().filter_map(|&(figure, target)| {
+                    Some(Goal {
+                        name: format!("{prefix}{}, {}, {} vs {BASELINE}", row.group, row.name, figure.name()),
+                        value: row.ratio_of(build, self.baseline()?, figure)?.median,
+                        target,
+                    })
+                }));
+            }
+        }
+        goals
     }
 }
 
@@ -254,7 +289,24 @@ pub mod tests {
             "goal raw, A, CPU µs vs baseline: 2.00 (wanted <= 1): missed",
         ];
         assert_eq!(lines, expected);
-        assert!(results.tables().contains("| **ratio to baseline** | 2.00 (0.50–2.00) |"));
+        assert!(results.tables().contains("| **this build / baseline** | 2.00 (0.50–2.00) |"));
+    }
+
+    #[test]
+    fn every_build_is_divided_by_the_baseline_and_the_control_has_no_goal() {
+        let mut results = results(true, &[]);
+        let names = ["lto", BASELINE, CONTROL, "pgo"];
+        results.systems = names.map(|name| (name.to_owned(), String::new())).into();
+        for (system, cpu) in [6.0, 10.0, 11.0, 5.0].into_iter().enumerate() {
+            results.add(Row::new("raw", "A", NO_SLOWER), system, 0, Sample::from([(Figure::Cpu, cpu)]));
+        }
+        assert_eq!(results.pairs(), [(0, 1), (2, 1), (3, 1), (0, 3)]);
+        let lines: Vec<_> = results.goals().iter().map(Goal::line).collect();
+        let expected = [
+            "goal lto: raw, A, CPU µs vs baseline: 0.60 (wanted <= 1): met",
+            "goal pgo: raw, A, CPU µs vs baseline: 0.50 (wanted <= 1): met",
+        ];
+        assert_eq!(lines, expected);
     }
 
     #[test]

@@ -1,15 +1,16 @@
-//! Runs a server under callgrind or strace, and reads their counts while it runs.
+//! Runs a cluster under a tool that counts, and reads the counts while it runs.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use base::MonoTime;
+use futures::future::try_join_all;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::compare::cluster::{Cluster, Setup};
+use crate::compare::cluster::{Cluster, Setup, Sleeps};
 use crate::compare::results::{Figure, Sample};
 use crate::compare::{self, System};
 
@@ -21,28 +22,36 @@ const ALLOCATORS: [&str; 5] = [
     "_rjem_realloc",
     "_rjem_rallocx",
 ];
+/// The functions of the C library through which the engine and the Raft log sync.
 const SYNCS: [&str; 2] = ["fsync", "fdatasync"];
 
-#[derive(Clone, Copy)]
+/// Each needs its own run. Valgrind serializes threads and turns clock reads into system calls, and strace makes threads sleep.
+#[derive(Clone, Copy, PartialEq)]
 pub enum Tool {
-    /// Counts instructions and allocations.
+    /// Counts instructions, allocations and syncs.
     Callgrind,
-    /// Counts system calls and syncs.
+    /// Counts thread sleeps and bytes written, at full speed. The stores count their Raft messages.
+    Kernel,
+    /// Counts system calls.
     Strace,
 }
 
 pub struct Meter {
     tool: Tool,
     /// Dropped before the directory.
-    cluster: Cluster,
+    pub cluster: Cluster,
     /// Holds the tool's files.
     dir: TempDir,
     dumps: usize,
     reset_at: MonoTime,
+    /// The counters of [`Tool::Kernel`] at the last reset. Raft messages are counted only between several stores.
+    sleeps: Sleeps,
+    bytes: u64,
+    messages: Option<f64>,
 }
 
 impl Meter {
-    pub async fn start(tool: Tool, system: &System, parent: &Path) -> Result<Meter> {
+    pub async fn start(tool: Tool, stores: u64, system: &System, parent: &Path) -> Result<Meter> {
         let dir = tempfile::tempdir_in(parent)?;
         let out = dir.path().join("out").display().to_string();
         let wrapper = match tool {
@@ -50,18 +59,19 @@ impl Meter {
                 "valgrind".to_owned(),
                 "--tool=callgrind".to_owned(),
                 "--dump-line=no".to_owned(),
-                format!("--callgrind-out-file={out}"),
+                format!("--callgrind-out-file={out}.%p"),
                 format!("--vgdb-prefix={out}"),
             ],
-            // With -D, the server is our child, and strace exits with it. With -A, its log can be truncated.
+            Tool::Kernel => Vec::new(),
+            // With -D, the server is our child, and strace exits with it. With -A, its log can be shared and truncated.
             Tool::Strace => ["strace", "-DfAqq", "--raw=all", "--signal=none", "-o", &out]
                 .map(str::to_owned)
                 .into(),
         };
         let setup = Setup {
-            has_status_port: false,
+            has_status_port: tool == Tool::Kernel && stores > 1,
             wrapper,
-            ..Setup::stores(1)
+            ..Setup::stores(stores)
         };
         Ok(Meter {
             tool,
@@ -69,79 +79,115 @@ impl Meter {
             dir,
             dumps: 0,
             reset_at: MonoTime::now(),
+            sleeps: Sleeps::default(),
+            bytes: 0,
+            messages: None,
         })
-    }
-
-    pub fn pd(&self) -> &str {
-        &self.cluster.pd
     }
 
     pub async fn reset(&mut self) -> Result<()> {
         match self.tool {
             Tool::Callgrind => self.send_to_callgrind("zero").await?,
+            // Serving the metrics writes bytes and wakes threads, so they are read first here and last in `read`.
+            Tool::Kernel => {
+                self.messages = self.cluster.status.map(|_| self.cluster.raft_messages()).transpose()?;
+                (self.sleeps, self.bytes) = (self.cluster.sleeps(), self.cluster.write_call_bytes()?);
+            }
             Tool::Strace => drop(File::create(self.dir.path().join("out")).context("truncate strace's log")?),
         }
         self.reset_at = MonoTime::now();
         Ok(())
     }
 
-    /// Returns the counts and the seconds since the last reset.
+    /// Returns the counts of all servers and the seconds since the last reset.
     pub async fn read(&mut self) -> Result<(Sample, f64)> {
         let seconds = MonoTime::now().since(self.reset_at).as_secs_f64();
-        let counts = match self.tool {
+        self.cluster.check_alive()?;
+        let mut counts = Sample::new();
+        match self.tool {
             Tool::Callgrind => {
                 self.send_to_callgrind("dump").await?;
                 self.dumps += 1;
-                let path = self.dir.path().join(format!("out.{}", self.dumps));
-                let dump = fs::read_to_string(&path).context("read callgrind's dump")?;
-                fs::remove_file(path)?;
-                parse_callgrind(&dump)?
+                for path in self.last_dumps() {
+                    for (figure, count) in parse_callgrind(&fs::read_to_string(path).context("read callgrind's dump")?)? {
+                        *counts.entry(figure).or_default() += count;
+                    }
+                }
             }
-            Tool::Strace => parse_strace(&fs::read_to_string(self.dir.path().join("out")).context("read strace's log")?),
-        };
+            Tool::Kernel => {
+                counts.insert(Figure::Sleeps, self.cluster.sleeps().since(&self.sleeps) as f64);
+                counts.insert(Figure::BytesWritten, (self.cluster.write_call_bytes()? - self.bytes) as f64);
+                if let Some(before) = self.messages {
+                    counts.insert(Figure::RaftMessages, self.cluster.raft_messages()? - before);
+                }
+            }
+            Tool::Strace => {
+                let log = fs::read(self.dir.path().join("out")).context("read strace's log")?;
+                counts.insert(Figure::SystemCalls, count_system_calls(&log) as f64);
+            }
+        }
         Ok((counts, seconds))
+    }
+
+    /// Copies callgrind's output of the last [`Meter::read`] to `NAME.STORE.out`. Store 1 also runs PD.
+    pub fn save_profiles(&self, dir: &Path, name: &str) -> Result<()> {
+        for (dump, store) in self.last_dumps().zip(1..) {
+            let path = dir.join(format!("{name}.{store}.out"));
+            fs::copy(dump, &path).with_context(|| format!("write {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    fn last_dumps(&self) -> impl Iterator<Item = PathBuf> {
+        self.cluster
+            .pids()
+            .map(|pid| self.dir.path().join(format!("out.{pid}.{}", self.dumps)))
     }
 
     async fn send_to_callgrind(&mut self, command: &str) -> Result<()> {
         self.cluster.check_alive()?;
-        let pid = self.cluster.pids().next().expect("the cluster has a server");
         let prefix = format!("--vgdb-prefix={}", self.dir.path().join("out").display());
-        compare::output(Command::new("vgdb").args([&prefix, &format!("--pid={pid}"), command])).await?;
-        Ok(())
+        let vgdb = |pid: u32| {
+            let mut vgdb = Command::new("vgdb");
+            vgdb.arg(&prefix).arg(format!("--pid={pid}")).arg(command);
+            vgdb
+        };
+        let mut commands: Vec<_> = self.cluster.pids().map(vgdb).collect();
+        try_join_all(commands.iter_mut().map(compare::output)).await.map(drop)
     }
 }
 
 /// A dump names each function once, as `(ID) name`, and later only as `(ID)`. A `calls=` line follows the `cfn=` of its callee.
 fn parse_callgrind(dump: &str) -> Result<Sample> {
-    let (mut allocators, mut callee) = (HashSet::new(), "");
-    let (mut instructions, mut allocations) = (None, 0.0);
+    let (mut counted, mut callee) = (HashMap::<&str, Figure>::new(), "");
+    let mut counts = Sample::from([(Figure::Allocations, 0.0), (Figure::Syncs, 0.0)]);
     for line in dump.lines() {
         if let Some(function) = line.strip_prefix("cfn=").or_else(|| line.strip_prefix("fn=")) {
             let (id, name) = function.split_once(' ').unwrap_or((function, ""));
-            allocators.extend(ALLOCATORS.contains(&name).then_some(id));
+            counted.extend(ALLOCATORS.contains(&name).then_some((id, Figure::Allocations)));
+            counted.extend(SYNCS.contains(&name).then_some((id, Figure::Syncs)));
             callee = id;
         } else if let Some(calls) = line.strip_prefix("calls=")
-            && allocators.contains(callee)
+            && let Some(figure) = counted.get(callee)
         {
-            allocations += calls.split(' ').next().unwrap_or_default().parse::<f64>()?;
+            *counts.entry(*figure).or_default() += calls.split(' ').next().unwrap_or_default().parse::<f64>()?;
         } else if let Some(total) = line.strip_prefix("totals: ") {
-            instructions = Some(total.parse()?);
+            counts.insert(Figure::Instructions, total.parse()?);
         }
     }
-    let instructions = instructions.context("callgrind's dump has no totals")?;
+    ensure!(counts.contains_key(&Figure::Instructions), "callgrind's dump has no totals");
     ensure!(
-        !allocators.is_empty(),
+        counted.values().any(|figure| *figure == Figure::Allocations),
         "callgrind saw no call of jemalloc: measure a binary that has its symbols"
     );
-    Ok([(Figure::Instructions, instructions), (Figure::Allocations, allocations)].into())
+    Ok(counts)
 }
 
-/// Each call starts a line `THREAD name(`. If another thread interrupts it, it ends on a line `THREAD <... name resumed>`.
-fn parse_strace(log: &str) -> Sample {
-    let calls = log.lines().filter_map(|line| line.split_whitespace().nth(1)?.split_once('('));
-    let names: Vec<&str> = calls.map(|(name, _)| name).collect();
-    let syncs = names.iter().filter(|name| SYNCS.contains(name)).count();
-    [(Figure::SystemCalls, names.len() as f64), (Figure::Syncs, syncs as f64)].into()
+/// Each call appears once as `name(`. Lines cannot be counted, because the logs of several servers interleave within them.
+fn count_system_calls(log: &[u8]) -> usize {
+    log.windows(2)
+        .filter(|pair| pair[0].is_ascii_alphanumeric() && pair[1] == b'(')
+        .count()
 }
 
 #[cfg(test)]
@@ -149,10 +195,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allocations_are_the_calls_of_jemalloc() {
+    fn allocations_and_syncs_are_the_calls_of_their_functions() {
         let dump = "fn=(1) _rjem_malloc\n0 5\ncfn=(2) refill\ncalls=9 0\n0 1\n\nfn=(3) put\ncfn=(1)\ncalls=3 0\n0 6\n\
-                    cfn=(4) _rjem_realloc\ncalls=2 0\n0 4\n\ntotals: 77\n";
-        let expected = Sample::from([(Figure::Instructions, 77.0), (Figure::Allocations, 5.0)]);
+                    cfn=(4) _rjem_realloc\ncalls=2 0\n0 4\ncfn=(5) fdatasync\ncalls=7 0\n0 9\n\ntotals: 77\n";
+        let expected = Sample::from([(Figure::Instructions, 77.0), (Figure::Allocations, 5.0), (Figure::Syncs, 7.0)]);
         assert_eq!(parse_callgrind(dump).unwrap(), expected);
         assert!(
             parse_callgrind("fn=(1) 0x1234\n0 5\ntotals: 5\n").is_err(),
@@ -162,10 +208,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_system_call_counts_once() {
-        let log = "7  fdatasync(0x5 <unfinished ...>\n8  write(0x3, 0x7f, 0x8) = 0x8\n7  <... fdatasync resumed>) = 0\n";
-        assert_eq!(
-            parse_strace(log),
-            Sample::from([(Figure::SystemCalls, 2.0), (Figure::Syncs, 1.0)])
-        );
+        let log = "7  fdatasync(0x5 <unfinished ...>\n8  read(0x3, 0x7f, 0x89  write(0x3, 0x7f, 0x8) = 0x8\n\
+                   ) = -1 EAGAIN (Resource temporarily unavailable)\n7  <... fdatasync resumed>) = 0\n";
+        assert_eq!(count_system_calls(log.as_bytes()), 3);
     }
 }

@@ -18,6 +18,10 @@ const TPCC_DATABASE: &str = "ferrite_bench_tpcc";
 const TABLES: u64 = 4;
 /// Each start of the client repeats a query this often, so that connecting takes a small part of the time.
 const QUERIES_PER_CONNECTION: usize = 4;
+/// The queries of a slice are one argument of the client, whose length is limited.
+const QUERIES_MAX: u64 = 200;
+/// With fewer transactions per connection, a slice of TPC-C would consist of its start and its end.
+const TPCC_TRANSACTIONS_MIN: u64 = 3;
 
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
 pub enum Workload {
@@ -52,6 +56,14 @@ enum Kind {
     Scan(&'static str),
     Tpcc,
     Load,
+}
+
+/// When a run ends. A load ignores this.
+#[derive(Clone, Copy)]
+pub enum Limit {
+    Time(Duration),
+    /// About this many operations. Unlike a time, this can take under a second, and cancels no transaction at its end.
+    Operations(u64),
 }
 
 #[derive(Default)]
@@ -102,41 +114,50 @@ impl Workload {
 
     pub fn targets(self) -> Targets {
         match self.data() {
-            _ if self == Workload::PointSelect => NO_SLOWER,
-            Data::Sysbench | Data::Tpcc => &[(Figure::Cpu, Target::AtMost(0.6))],
-            Data::Lineitem => &[(Figure::Cpu, Target::AtMost(0.5))],
-            Data::None => NO_SLOWER,
+            Data::Sysbench | Data::Tpcc => &[(Figure::Cpu, Target::AtMost(0.55))],
+            _ if matches!(self, Workload::FilteredSum | Workload::GroupBy) => &[(Figure::Cpu, Target::AtMost(0.6))],
+            Data::Lineitem | Data::None => NO_SLOWER,
         }
     }
 
-    /// A load ignores the duration.
-    pub async fn run(self, args: &Args, tidb: &Tidb, duration: Duration) -> Result<Outcome> {
+    pub async fn run(self, args: &Args, tidb: &Tidb, limit: Limit) -> Result<Outcome> {
         let elapsed = {
             let start = MonoTime::now();
             move || MonoTime::now().since(start)
         };
         match self.describe().1 {
             Kind::Sysbench(script) => {
+                let (seconds, events) = match limit {
+                    Limit::Time(duration) => (duration.as_secs(), 0),
+                    Limit::Operations(count) => (0, count.max(args.threads)),
+                };
                 let mut command = sysbench(args, tidb, script, SYSBENCH_DATABASE);
                 command.args([
                     format!("--threads={}", args.threads),
-                    format!("--time={}", duration.as_secs()),
+                    format!("--time={seconds}"),
+                    format!("--events={events}"),
                 ]);
                 parse_sysbench(&compare::output(command.args(["--percentile=99", "run"])).await?)
             }
             Kind::Tpcc => {
+                let threads = args.threads / 2;
+                let (flag, seconds) = match limit {
+                    Limit::Time(duration) => (format!("--time={}s", duration.as_secs()), Some(duration.as_secs() as f64)),
+                    Limit::Operations(count) => (format!("--count={}", count.max(threads * TPCC_TRANSACTIONS_MIN)), None),
+                };
                 let mut command = go_tpc(args, tidb);
-                command.args([
-                    format!("--threads={}", args.threads / 2),
-                    format!("--time={}s", duration.as_secs()),
-                ]);
-                parse_tpcc(&compare::output(command.arg("run")).await?, duration.as_secs() as f64)
+                let report = compare::output(command.args([format!("--threads={threads}"), flag]).arg("run")).await?;
+                parse_tpcc(&report, seconds.unwrap_or_else(|| elapsed().as_secs_f64()))
             }
             Kind::Scan(query) => {
-                let (mut outcome, queries) = (Outcome::default(), [query; QUERIES_PER_CONNECTION].join(";"));
-                while elapsed() < duration {
+                let (count, duration) = match limit {
+                    Limit::Time(duration) => (QUERIES_PER_CONNECTION, duration),
+                    Limit::Operations(rows) => ((rows / args.scan_rows).clamp(1, QUERIES_MAX) as usize, Duration::ZERO),
+                };
+                let (mut outcome, queries) = (Outcome::default(), vec![query; count].join(";"));
+                while outcome.operations == 0.0 || elapsed() < duration {
                     outcome.answer = tidb.query(scans::DATABASE, &queries).await?;
-                    outcome.operations += args.scan_rows as f64 * QUERIES_PER_CONNECTION as f64;
+                    outcome.operations += args.scan_rows as f64 * count as f64;
                 }
                 outcome.seconds = elapsed().as_secs_f64();
                 Ok(outcome)

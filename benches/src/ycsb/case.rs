@@ -11,19 +11,24 @@ use crate::compare::results::{Figure, NO_SLOWER, Targets};
 use crate::report::Target;
 
 /// The workloads of the comparison with TiKV, and pessimistic transactions. The bulk load has ten times the block cache.
-pub const DEFAULTS: [&str; 4] = [
-    "api=txn,stores=3,run=f+a+f/fair+a/fair+f/pessimistic+a/pessimistic",
+pub const DEFAULTS: [&str; 5] = [
+    "api=txn,stores=3,run=f+a+a/paced+f/fair+a/fair+f/pessimistic+a/pessimistic",
     "api=txn,stores=3,value=100B,size=50MiB,run=",
-    "stores=3,run=put+a+b+c+e",
+    "stores=3,run=put+put/paced+a+b+c+e",
+    "stores=3,regions=32,run=put+a",
     "size=2560MiB,keys=uniform,run=c+a",
 ];
 
-const WORKLOADS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "put", "hot"];
+const WORKLOADS: [&str; 10] = ["a", "b", "c", "d", "e", "f", "put", "scan", "hot", "head"];
 
 #[derive(Clone, Debug)]
 pub struct Case {
     pub data: DataSet,
     pub stores: u64,
+    /// The exact number of regions, if it is fixed.
+    pub regions: Option<u64>,
+    /// The memory limit of the store.
+    pub memory: Option<ByteSize>,
     pub steps: Vec<Step>,
     size: ByteSize,
 }
@@ -31,27 +36,54 @@ pub struct Case {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step {
     Run(Request),
+    /// An open loop at half the throughput that the same request has reached in an earlier step.
+    Paced(Request),
+    /// The number of passes over the data set.
+    Overwrite(u64),
+    Consume,
+    Compact,
     Uncached,
     Footprint,
+    SlowLeader,
 }
 
 impl Case {
+    /// Returns the size of this many records on all stores together.
+    pub fn stored_bytes(&self, records: u64) -> f64 {
+        (records * self.data.record_bytes() * self.stores) as f64
+    }
+
     pub fn load_targets(&self) -> Targets {
         match (self.data.is_txn, self.data.value_bytes) {
-            (true, 100) => &[(Figure::Cpu, Target::AtMost(0.65))],
-            (false, _) if self.size >= ByteSize::gib(2) => &[(Figure::Throughput, Target::AtLeast(1.5))],
+            (_, 65_536) => &[(Figure::Throughput, Target::AtLeast(2.0))],
+            (true, _) => &[(Figure::Cpu, Target::AtMost(0.5))],
+            (false, _) if self.size >= ByteSize::gib(2) => &[(Figure::Cpu, Target::AtMost(0.6))],
             _ => NO_SLOWER,
         }
     }
 
     pub fn targets(&self, request: &Request) -> Targets {
-        match (self.data.is_txn, request.workload, request.locking) {
+        match (self.data.is_txn, request.workload) {
+            _ if request.rate > 0.0 => &[(Figure::P99, Target::AtMost(0.5))],
+            (false, "a" | "c") if self.memory.is_some() => &[(Figure::Cpu, Target::AtMost(0.55))],
             _ if self.data.is_uniform => NO_SLOWER,
-            (true, "f", "optimistic") => &[(Figure::Cpu, Target::AtMost(0.5))],
-            (true, "a", "optimistic") => &[(Figure::Cpu, Target::AtMost(0.65))],
-            (true, "a" | "f", _) => &[(Figure::P99, Target::AtMost(0.5))],
-            (false, "put", _) => &[(Figure::P99, Target::AtMost(0.333))],
+            (false, "put" | "a") | (true, "a" | "f") => &[(Figure::Cpu, Target::AtMost(0.5))],
+            (_, "e" | "scan") => &[(Figure::Cpu, Target::AtMost(0.6))],
+            (_, "c") => &[(Figure::Cpu, Target::AtMost(0.7))],
             _ => NO_SLOWER,
+        }
+    }
+}
+
+impl Step {
+    /// Returns what the step adds to the names of later results. It is empty unless the step changes the data or its place.
+    pub fn suffix(self) -> &'static str {
+        match self {
+            Step::Overwrite(_) => ", overwritten",
+            Step::Consume => ", after 50,000 items",
+            Step::Compact => ", compacted",
+            Step::Uncached => ", uncached",
+            Step::Run(_) | Step::Paced(_) | Step::Footprint | Step::SlowLeader => "",
         }
     }
 }
@@ -63,11 +95,15 @@ pub fn name(request: &Request) -> String {
     if request.locking != "optimistic" {
         name += &format!(", {} locking", request.locking);
     }
-    match request.commit {
-        "async" => name + ", async commit",
-        "2pc" => name + ", 2PC",
-        _ => name,
+    name += match request.commit {
+        "async" => ", async commit",
+        "2pc" => ", 2PC",
+        _ => "",
+    };
+    if request.rate > 0.0 {
+        name += &format!(", at {} per second", request.rate);
     }
+    name
 }
 
 impl FromStr for Case {
@@ -76,6 +112,7 @@ impl FromStr for Case {
     fn from_str(text: &str) -> Result<Case> {
         let (mut is_txn, mut is_uniform, mut stores) = (false, false, 1);
         let (mut value, mut size, mut run) = (ByteSize::kib(1), ByteSize::mib(100), "c+b+a+f+d+e+put");
+        let (mut regions, mut memory) = (None, None);
         for setting in text.split(',') {
             let bytes = |text: &str| text.parse::<ByteSize>().map_err(|error| anyhow!("{setting}: {error}"));
             match setting.split_once('=') {
@@ -84,6 +121,8 @@ impl FromStr for Case {
                 Some(("value", text)) => value = bytes(text)?,
                 Some(("size", text)) => size = bytes(text)?,
                 Some(("stores", count @ ("1" | "3"))) => stores = count.parse()?,
+                Some(("regions", count)) => regions = Some(number(count, 1000)?),
+                Some(("memory", text)) => memory = Some(bytes(text)?),
                 Some(("run", list)) => run = list,
                 _ => bail!("invalid setting {setting:?}"),
             }
@@ -99,13 +138,17 @@ impl FromStr for Case {
             .split_terminator('+')
             .map(|text| step(text, is_txn))
             .collect::<Result<_>>()?;
-        for part in steps.split(|step| *step == Step::Uncached) {
-            let is_repeated = (1..part.len()).any(|index| part[..index].contains(&part[index]));
-            ensure!(!is_repeated, "run={run}: a step is repeated; use --rounds instead");
-        }
+        check_order(&steps)?;
+        ensure!(memory.is_none() || stores == 1, "memory requires stores=1");
+        ensure!(
+            !steps.contains(&Step::SlowLeader) || (stores, regions) == (3, Some(1)),
+            "the step slow-leader requires stores=3,regions=1"
+        );
         Ok(Case {
             data,
             stores,
+            regions,
+            memory,
             steps,
             size,
         })
@@ -118,32 +161,70 @@ impl fmt::Display for Case {
         let keys = if self.data.is_uniform { "uniform" } else { "Zipfian" };
         let stores = if self.stores == 1 { "store" } else { "stores" };
         let (size, value) = (self.size, ByteSize(self.data.value_bytes));
-        write!(f, "{api}, {size} of {value} values, {keys}, {} {stores}", self.stores)
+        write!(f, "{api}, {size} of {value} values, {keys}, {} {stores}", self.stores)?;
+        if let Some(regions) = self.regions {
+            write!(f, ", {regions} {}", if regions == 1 { "region" } else { "regions" })?;
+        }
+        self.memory.map_or(Ok(()), |memory| write!(f, ", {memory} of memory"))
     }
 }
 
 fn step(text: &str, is_txn: bool) -> Result<Step> {
     let mut parts = text.split('/');
-    let workload = match parts.next() {
-        _ if text == "uncached" => return Ok(Step::Uncached),
-        _ if text == "footprint" => return Ok(Step::Footprint),
-        name => WORKLOADS.into_iter().find(|known| name == Some(known)),
+    let workload = match (text, text.split_once('/')) {
+        ("uncached", _) => return Ok(Step::Uncached),
+        ("footprint", _) => return Ok(Step::Footprint),
+        ("consume", _) => return Ok(Step::Consume),
+        ("compact", _) => return Ok(Step::Compact),
+        ("slow-leader", _) => return Ok(Step::SlowLeader),
+        ("overwrite", _) => return Ok(Step::Overwrite(1)),
+        (_, Some(("overwrite", passes))) => return number(passes, 100).map(Step::Overwrite),
+        _ => parts
+            .next()
+            .and_then(|name| WORKLOADS.into_iter().find(|known| *known == name)),
     };
-    let mut request = Request::new(workload.with_context(|| format!("unknown step {text:?}"))?);
+    let plain = Request::new(workload.with_context(|| format!("unknown step {text:?}"))?);
+    let (mut request, mut rate, mut is_paced) = (plain, 0.0, false);
     for option in parts {
-        request = match option {
-            "pessimistic" => request.with_locking("pessimistic"),
-            "fair" => request.with_locking("fair"),
-            "async" => request.with_commit("async"),
-            "2pc" => request.with_commit("2pc"),
+        match option {
+            "pessimistic" => request.locking = "pessimistic",
+            "fair" => request.locking = "fair",
+            "async" => request.commit = "async",
+            "2pc" => request.commit = "2pc",
+            "paced" => is_paced = true,
+            _ if option.starts_with(|c: char| c.is_ascii_digit()) => rate = number(option, 10_000_000)? as f64,
             _ => bail!("unknown option {option:?} in the step {text:?}"),
-        };
+        }
     }
     ensure!(
-        is_txn || !(text == "hot" || text.contains('/')),
+        is_txn || (request == plain && request.workload != "hot"),
         "the step {text} requires api=txn"
     );
-    Ok(Step::Run(request))
+    ensure!(!is_paced || rate == 0.0, "the step {text} has two rates");
+    Ok(if is_paced {
+        Step::Paced(request)
+    } else {
+        Step::Run(Request { rate, ..request })
+    })
+}
+
+fn check_order(steps: &[Step]) -> Result<()> {
+    for part in steps.split(|step| !step.suffix().is_empty()) {
+        let is_repeated = (1..part.len()).any(|index| part[..index].contains(&part[index]));
+        ensure!(!is_repeated, "a step is repeated; use --rounds instead");
+    }
+    for (index, step) in steps.iter().enumerate() {
+        if let Step::Paced(request) = step {
+            let has_peak = steps[..index].contains(&Step::Run(*request));
+            ensure!(has_peak, "a paced step must follow the same step without `/paced`");
+        }
+    }
+    Ok(())
+}
+
+fn number(text: &str, max: u64) -> Result<u64> {
+    let number = text.parse::<u64>().ok().filter(|number| (1..=max).contains(number));
+    number.with_context(|| format!("invalid number {text:?}: expected 1 to {max}"))
 }
 
 #[cfg(test)]
@@ -157,10 +238,33 @@ mod tests {
         let request = Request::new("f").with_locking("fair").with_commit("2pc");
         assert_eq!(case.steps, [Step::Run(request), Step::Footprint]);
         assert_eq!(name(&request), "F, fair locking, 2PC");
-        for valid in DEFAULTS.into_iter().chain(["run=c+uncached+c"]) {
+        for valid in DEFAULTS
+            .into_iter()
+            .chain(["run=c+uncached+c", "run=head+consume+head+compact+head"])
+        {
             assert!(valid.parse::<Case>().is_ok(), "{valid}");
         }
         for invalid in "api=sql size=1KiB value=0B run=g run=hot run=a/fair run=a+a api=txn,run=a/b stores=2 size".split(' ') {
+            assert!(invalid.parse::<Case>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn rates_regions_and_memory_are_parsed_and_validated() {
+        let case: Case = "regions=32,memory=256MiB,run=put+put/paced+put/500+overwrite/3"
+            .parse()
+            .unwrap();
+        assert!(case.to_string().ends_with("1 store, 32 regions, 256MiB of memory"));
+        let put = Request::new("put");
+        let fixed = Request { rate: 500.0, ..put };
+        assert_eq!(
+            case.steps,
+            [Step::Run(put), Step::Paced(put), Step::Run(fixed), Step::Overwrite(3)]
+        );
+        assert_eq!(name(&fixed), "Put, at 500 per second");
+        let invalid = "run=put/paced+put run=a+put/paced run=put/0 run=put/5+put/5/paced run=overwrite/0 regions=0 \
+                       stores=3,memory=1GiB stores=3,run=slow-leader";
+        for invalid in invalid.split(' ') {
             assert!(invalid.parse::<Case>().is_err(), "{invalid}");
         }
     }

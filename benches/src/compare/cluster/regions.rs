@@ -1,0 +1,70 @@
+//! Prepares the regions of a cluster: splits them, and slows down the disk of their leader.
+
+use std::collections::BTreeMap;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use base::StoreId;
+use bytes::Bytes;
+use testkit::Process;
+
+use super::counters::{field, thread_statuses};
+use super::{Cluster, TIMEOUT};
+use crate::process::wait_for;
+
+/// How many more leaders than its share PD may leave on a store.
+const LEADERS_TOLERANCE: usize = 2;
+
+impl Cluster {
+    /// Splits the regions at `boundaries`, and waits until PD has spread their leaders over the stores.
+    pub async fn split_and_balance(&self, boundaries: Vec<Bytes>) -> Result<()> {
+        if boundaries.is_empty() {
+            return Ok(());
+        }
+        let pd = self.connect_to_pd().await?;
+        wait_for("the splits", TIMEOUT, async || {
+            let (percent, _) = pd.split_regions(boundaries.clone()).await?;
+            ensure!(percent == 100, "{percent}% are done");
+            Ok(())
+        })
+        .await?;
+        let stores = pd.stores(true).await?.len();
+        wait_for("balanced leaders", TIMEOUT, async || {
+            let regions = pd.scan_regions(Bytes::new(), Bytes::new(), 0).await?;
+            let mut leaders = BTreeMap::<u64, usize>::new();
+            for region in &regions {
+                *leaders
+                    .entry(region.leader.as_ref().context("no leader")?.store_id)
+                    .or_default() += 1;
+            }
+            let most = regions.len() / stores + LEADERS_TOLERANCE;
+            ensure!(leaders.values().all(|count| *count <= most), "leaders by store: {leaders:?}");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Delays each sync of the store that leads the first region, until the returned process is dropped.
+    pub async fn delay_leader_syncs(&self, delay: Duration) -> Result<Process> {
+        let pd = self.connect_to_pd().await?;
+        let leader = pd.region(Bytes::new()).await?.leader.context("no leader")?;
+        let (store, _) = pd.store(StoreId(leader.store_id)).await?;
+        let node = self.nodes().find(|node| node.addr.to_string() == store.address);
+        let pid = node.context("the leader is not a local store")?.process()?.id();
+        let mut command = Command::new("strace");
+        command.args(["-fqq", "--output=/dev/null", "--trace=fsync,fdatasync"]).args([
+            format!("--inject=fsync,fdatasync:delay_exit={}", delay.as_micros()),
+            format!("--attach={pid}"),
+        ]);
+        let mut strace = Process::spawn("strace", command.stdin(Stdio::null()))?;
+        wait_for("strace to attach", TIMEOUT, async || {
+            let alive = strace.check_alive();
+            let is_attached = thread_statuses(pid).all(|status| field(&status, "TracerPid") != Some(0));
+            ensure!(alive.is_err() || is_attached, "a thread is not traced");
+            Ok(alive)
+        })
+        .await??;
+        Ok(strace)
+    }
+}
