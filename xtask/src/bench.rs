@@ -16,7 +16,7 @@ use crate::{dpdk, needs, system, tools};
 ///   ycsb kv      puts, gets, startup and failover, compared with etcd and a gRPC echo server (alias: kv)
 ///   ycsb txn     1PC, async commit and 2PC, compared with etcd (alias: txn)
 ///   sql          sysbench, TPC-C and scans through the TiDB that TIDB_SERVER names, compared likewise
-///   cost         instructions, allocations, system calls and syncs per operation, compared with an older build
+///   cost         instructions, allocations, syncs and messages per operation; --check compares them with their baseline
 ///   sustained    each second of ten minutes of writes; --db-bench includes RocksDB
 ///   tenants      one tenant's p99 while another sends ten times its rate quota
 ///   engine       the storage engines; --rocksdb includes RocksDB
@@ -34,6 +34,7 @@ use crate::{dpdk, needs, system, tools};
 ///   record       writes the results in target/bench to docs/reference/benchmarks.md
 ///
 /// Further arguments go to the benchmark: try `cargo xtask bench ycsb --help`. Use an idle machine.
+/// With --ferrite PATH or --build NAME=PATH, a benchmark measures those binaries and builds no server.
 /// A benchmark prints one `goal` line per threshold. Missing an absolute limit, such as failover
 /// time, gives exit code 1. Comparisons with other systems are informational.
 #[derive(clap::Args)]
@@ -44,10 +45,17 @@ pub struct Args {
     bench: Vec<String>,
 }
 
-/// What `ferrite-bench` needs. All of its benchmarks use one selection, because another would compile the dependencies again.
+/// What a release build of `ferrite-bench` measures. Its benchmarks share one selection, because another would compile the
+/// dependencies again.
 const PACKAGES: &[&str] = &["ferrite-server", "ferrite-cache-proxy", "ferrite-bench"];
+const HARNESS: &[&str] = &["ferrite-bench"];
+/// The selection of `cargo install`.
+const SERVER: &[&str] = &["ferrite-server"];
 
 pub fn run(args: &Args) -> Result<bool> {
+    if has_flag(&args.bench, &["--help", "-h"]) {
+        return help(&args.bench);
+    }
     let mut report = Report::new("bench");
     if let Some(service) = SERVICES.iter().find(|service| **service == args.bench[0]) {
         system::ensure_with(&needs::of_bench(service))?;
@@ -65,19 +73,83 @@ pub fn run(args: &Args) -> Result<bool> {
     if args.bench[0] == "clients" {
         return clients(report, &args.bench);
     }
-    system::ensure_with(&needs::of_bench(&args.bench[0]))?;
     if args.bench[0] == "engine" {
+        system::ensure()?;
         report.stage("bench", || engine(&args.bench));
         return Ok(report.finish());
     }
-    report.stage("bench", || {
-        stage::must(&mut workspace::build(Profile::Release, PACKAGES))?;
-        bench(&args.bench)
-    });
+    let mut bench = command(&args.bench)?;
+    report.command("bench", &mut bench);
     if args.bench == ["cache-proxy"] {
         report.stage("bench with DPDK", || dpdk::bench(PACKAGES, &[]));
     }
     Ok(report.finish())
+}
+
+/// Installs and builds what a benchmark of `ferrite-bench` requires, and returns the command that runs it. Binaries that the
+/// arguments name need not exist yet.
+pub fn command(arguments: &[String]) -> Result<Command> {
+    system::ensure_with(&needs::of_bench(&arguments[0]))?;
+    let builds = builds(arguments);
+    for &(profile, packages) in &builds {
+        stage::must(&mut workspace::build(profile, packages))?;
+    }
+    harness(builds[0].0, arguments)
+}
+
+/// Returns the builds of a benchmark. The first has `ferrite-bench`, which is optimized only if it generates load itself.
+fn builds(arguments: &[String]) -> Vec<(Profile, &'static [&'static str])> {
+    let is_load_external = matches!(arguments[0].as_str(), "ycsb" | "cost" | "sustained" | "sql") && !is_suite(arguments);
+    match (is_load_external, names_servers(arguments)) {
+        (true, true) => vec![(Profile::Dev, HARNESS)],
+        (true, false) => vec![(Profile::Dev, HARNESS), (Profile::Release, SERVER)],
+        (false, true) if arguments[0] != "cache-proxy" => vec![(Profile::Release, HARNESS)],
+        (false, _) => vec![(Profile::Release, PACKAGES)],
+    }
+}
+
+/// Prints the options of a benchmark. That requires no tools and no release build.
+fn help(arguments: &[String]) -> Result<bool> {
+    let mut command = match arguments[0].as_str() {
+        "placement" => return Ok(usage("placement [STORES REGIONS]")),
+        "thumbnails" => return Ok(usage("thumbnails [images] [sources] [gifs] [load] [soak] [allocators]")),
+        "build-cache" => {
+            let mut python = Command::new("python3");
+            python
+                .arg(workspace::root().join("services/build-cache/bench.py"))
+                .arg("--help");
+            python
+        }
+        _ => {
+            system::ensure()?;
+            stage::must(&mut workspace::build(Profile::Dev, HARNESS))?;
+            let mut bench = Command::new(workspace::binary(Profile::Dev, "ferrite-bench"));
+            let names = if is_suite(arguments) { 2 } else { 1 };
+            bench.args(&arguments[..names]).arg("--help");
+            bench
+        }
+    };
+    Ok(stage::run(&mut command)? == Outcome::Passed)
+}
+
+fn usage(line: &str) -> bool {
+    println!("Usage: cargo xtask bench {line}");
+    true
+}
+
+/// These suites of `ycsb` have their own clients.
+fn is_suite(arguments: &[String]) -> bool {
+    arguments[0] == "ycsb" && matches!(arguments.get(1).map(String::as_str), Some("kv" | "txn"))
+}
+
+/// Returns true if the arguments replace this checkout's server.
+fn names_servers(arguments: &[String]) -> bool {
+    has_flag(arguments, &["--ferrite", "--build", "--only-pd"])
+}
+
+fn has_flag(arguments: &[String], flags: &[&str]) -> bool {
+    let mut names = arguments.iter().filter_map(|word| word.split('=').next());
+    names.any(|name| flags.contains(&name))
 }
 
 /// Builds RocksDB only on request, because it is slow to compile (docs/design/engine.md).
@@ -96,7 +168,7 @@ fn engine(arguments: &[String]) -> Result<Outcome> {
             "rocksdb",
         ])
     })?;
-    bench(&arguments)
+    stage::run(&mut harness(Profile::Release, &arguments)?)
 }
 
 /// Passes `ferrite-bench` the command that starts each client's load generator.
@@ -107,7 +179,7 @@ fn clients(mut report: Report, arguments: &[String]) -> Result<bool> {
     arguments.extend(["--runner".into(), format!("rust={} load", core.display())]);
     arguments.extend(bindings::runners(Profile::Release, &Language::ALL, "load"));
     if is_built {
-        report.stage("bench", || bench(&arguments));
+        report.stage("bench", || stage::run(&mut harness(Profile::Release, &arguments)?));
     }
     Ok(report.finish())
 }
@@ -127,13 +199,12 @@ fn placement(arguments: &[String]) -> Result<Outcome> {
     stage::run(command.args(arguments))
 }
 
-/// Runs `ferrite-bench`, which finds `ferrite` through the environment.
-fn bench(arguments: &[String]) -> Result<Outcome> {
-    let mut command = Command::new(workspace::binary(Profile::Release, "ferrite-bench"));
+/// Returns the command that runs `ferrite-bench`, which finds its tools and `ferrite` through the environment.
+fn harness(profile: Profile, arguments: &[String]) -> Result<Command> {
+    let mut command = Command::new(workspace::binary(profile, "ferrite-bench"));
     command.args(arguments).current_dir(workspace::root());
     match arguments[0].as_str() {
-        // These suites have their own clients.
-        "ycsb" if matches!(arguments.get(1).map(String::as_str), Some("kv" | "txn")) => &mut command,
+        "ycsb" if is_suite(arguments) => &mut command,
         "ycsb" | "cost" | "sustained" | "tenants" => command.env("CLIENT_GO", client_go()?),
         "sql" => command.env("GO_TPC", tools::go_tpc()?),
         "copr" => {
@@ -149,12 +220,16 @@ fn bench(arguments: &[String]) -> Result<Outcome> {
         },
         _ => &mut command,
     };
-    command.env("FERRITE_BIN", workspace::binary(Profile::Release, "ferrite"));
-    // A running cluster cannot be reached from another network namespace.
-    if arguments.iter().any(|word| word == "--pd" || word.starts_with("--pd=")) {
-        return stage::run(&mut command);
+    if names_servers(arguments) {
+        command.env_remove("FERRITE_BIN");
+    } else {
+        command.env("FERRITE_BIN", workspace::binary(Profile::Release, "ferrite"));
     }
-    stage::run(&mut without_pacing(command)?)
+    // A running cluster cannot be reached from another network namespace.
+    if has_flag(arguments, &["--pd"]) {
+        return Ok(command);
+    }
+    without_pacing(command)
 }
 
 /// Builds the load generator on TiKV's client for Go.
@@ -182,7 +257,12 @@ fn without_pacing(command: Command) -> Result<Command> {
     }
     let mut wrapped = Command::new(workspace::root().join("benches/own-network.sh"));
     wrapped.arg(command.get_program()).args(command.get_args());
-    wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => wrapped.env(name, value),
+            None => wrapped.env_remove(name),
+        };
+    }
     if let Some(folder) = command.get_current_dir() {
         wrapped.current_dir(folder);
     }
@@ -233,4 +313,24 @@ fn thumbnail_peers() -> Result<Vec<(String, String)>> {
     let variables = String::from_utf8(got.stdout)?;
     let pairs = variables.lines().filter_map(|line| line.split_once('='));
     Ok(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_built_only_if_no_binary_is_named() {
+        let builds = |line: &str| builds(&Vec::from_iter(line.split(' ').map(String::from)));
+        assert!(builds("cost --check") == [(Profile::Dev, HARNESS), (Profile::Release, SERVER)]);
+        for line in [
+            "cost --check --ferrite new",
+            "ycsb --build=lto=new --baseline old",
+            "sql --pd a:1 --only-pd",
+        ] {
+            assert!(builds(line) == [(Profile::Dev, HARNESS)], "{line}");
+        }
+        assert!(builds("ycsb kv --ferrite new") == [(Profile::Release, HARNESS)]);
+        assert!(builds("ycsb kv") == [(Profile::Release, PACKAGES)]);
+    }
 }

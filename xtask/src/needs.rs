@@ -32,6 +32,8 @@ pub const BROWSER: &[Need] = &[("chromium", "chromium")];
 pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
 
 pub const GIT: Need = ("git", "git");
+const FINCORE: Need = ("fincore", "util-linux-extra");
+const STRACE: Need = ("strace", "strace");
 const KILL: Need = ("kill", "procps");
 const CURL: Need = ("curl", "curl");
 const OPENSSL: Need = ("openssl", "openssl");
@@ -116,9 +118,10 @@ pub fn of_bench(name: &str) -> Vec<Need> {
             CURL,
             PYTHON,
         ],
-        "sql" => vec![("sysbench", "sysbench"), ("mariadb", "mariadb-client-core")],
-        "cost" => vec![("valgrind", "valgrind"), ("strace", "strace")],
-        "sustained" => vec![("db_bench", "rocksdb-tools")],
+        "ycsb" => vec![FINCORE, STRACE],
+        "sql" => vec![("sysbench", "sysbench"), ("mariadb", "mariadb-client-core"), FINCORE],
+        "cost" => vec![("valgrind", "valgrind"), STRACE],
+        "sustained" => vec![("db_bench", "rocksdb-tools"), FINCORE],
         "backup" => vec![("zstd", "zstd")],
         "cache-proxy" => CACHE_SERVERS.to_vec(),
         "cache-proxy-dpdk" => [CACHE_SERVERS, &[("perf", "linux-perf")]].concat(),
