@@ -17,6 +17,8 @@ pub enum Error {
         region: RegionId,
         source: std::io::Error,
     },
+    #[error("create the epoll set of the raft threads")]
+    Poller { source: std::io::Error },
     /// Stored records contradict each other, so none of them can be trusted.
     #[error("region {region}: {what}")]
     Inconsistent { region: RegionId, what: String },

@@ -2,9 +2,9 @@
 //!
 //! | Thread | Work |
 //! |---|---|
-//! | `raft-N` | Steps peers |
-//! | `raft-log` | Writes the Raft log, with one sync for many regions |
-//! | `apply-N` | Applies committed entries |
+//! | `raft-N` | Read the messages of other stores, step peers, apply small entries and write the Raft log (`worker`) |
+//! | `raft-inbox` | Handles the messages that need the store lock, such as those that create peers |
+//! | `apply-N` | Apply large entries and admin commands, and all entries while the engine is behind |
 //! | `apply-snapshot`, `apply-ranges` | Run the slow apply tasks: snapshots, range deletions and ingestions |
 //! | `raft-control` | Destroys peers |
 //! | `raft-tick` | Sends ticks and store heartbeats |
@@ -14,34 +14,39 @@
 //! A region's mailbox holds at most `raft.mailbox-max` requests, and rejects more with `Busy`. The store's internal events are
 //! bounded by the work in flight. `memory` limits the size of the entries of all regions together.
 
+mod applying;
 mod background;
 mod ballast;
 mod control;
+mod crew;
 mod erasure;
 mod feed;
 mod full_disk;
 mod io;
+mod log_queue;
 pub mod mailbox;
 mod memory;
 mod messages;
 mod pacing;
-mod poll;
+pub mod poller;
 mod quarantine;
 mod repair;
 mod stall;
+mod stepping;
 mod timed;
 mod transitions;
 pub(crate) mod transport;
 mod wakes;
+mod worker;
 mod write_limit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use base::shutdown::Shutdown;
-use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, StoreId};
+use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, SharedLevel, StoreId};
 use crossbeam_channel::Sender;
 use engine::kv::{Context, Error as KvError, Kv, Modify, RegionView, Reply, SnapshotRef};
 use engine::staging::Staging;
@@ -51,7 +56,10 @@ use proto::ferrite_raft::Ingest;
 use proto::metapb;
 
 pub use self::ballast::Ballast;
+use self::crew::Crew;
+use self::log_queue::LogQueue;
 use self::mailbox::{Rejected, Router};
+use self::poller::Poller;
 use self::timed::TimedMutex;
 use crate::apply::{Applier, ApplyTask};
 use crate::command::ConfOne;
@@ -67,9 +75,9 @@ use crate::region::split::SplitOne;
 use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::FileSnapshots;
 use crate::space::Space;
+use crate::store::Store;
 use crate::store::liveness::StoreLiveness;
 use crate::store::pacer::{self, Pacer};
-use crate::store::Store;
 use crate::{Error, RaftMessage, Result, Transport};
 
 /// Reports regions to PD. Its methods never block.
@@ -87,6 +95,7 @@ pub trait Reporter: Send + Sync {
 pub type Completions = Box<dyn FnOnce() + Send>;
 
 /// Runs [`Completions`], ideally on the threads where the callers wait. Waking each from a store thread costs a system call.
+/// It must not block.
 pub type CompletionRunner = Box<dyn Fn(Completions) + Send + Sync>;
 
 /// The dependencies of a store.
@@ -94,6 +103,7 @@ pub struct Parts {
     pub store: StoreId,
     pub cluster: ClusterId,
     pub config: Config,
+    pub level: SharedLevel,
     /// The budget for the Raft entries of all regions.
     pub entry_memory: ByteSize,
     pub engine: Arc<dyn Engine>,
@@ -118,6 +128,7 @@ pub(crate) struct Shared {
     store_id: StoreId,
     cluster: ClusterId,
     config: Arc<Config>,
+    level: SharedLevel,
     engine: Arc<dyn Engine>,
     log: Arc<dyn RaftLog>,
     snapshots: Arc<FileSnapshots>,
@@ -137,7 +148,11 @@ pub(crate) struct Shared {
     peers: PeerRouter,
     appliers: ApplyRouter,
     memory: memory::EntryMemory,
-    pace: io::Pace,
+    crew: Arc<Crew>,
+    log_queue: LogQueue,
+    /// Bytes of entries written since the last request for a flush.
+    unflushed_bytes: AtomicU64,
+    inbox: messages::Inbox,
     stall: stall::Stall,
     delegates: RegionMap<Delegate>,
     /// The terms of the delegates whose regions start at the empty key. There can be two during a split.
@@ -162,9 +177,6 @@ impl Shared {
     }
 }
 
-/// Threads that apply ingestions and range deletions.
-const BULK_THREADS_MAX: usize = 4;
-
 /// A running store. Clones share it.
 #[derive(Clone)]
 pub struct RaftStore {
@@ -177,10 +189,14 @@ impl RaftStore {
     pub fn start(parts: Parts) -> Result<RaftStore> {
         let config = Arc::new(parts.config.sized_for(Resources::get()));
         let (peers, ready_peers) = Router::new(config.mailbox_max as usize, memory::event_bytes);
+        let poller = Poller::new().map_err(|source| Error::Poller { source })?;
+        let crew = Arc::new(Crew::new(poller.clone(), config.raft_threads as usize));
+        let woken_crew = crew.clone();
+        let ready_peers = ready_peers.with_waker(move |waiting| woken_crew.on_work(waiting));
         let (appliers, ready_appliers) = Router::new(usize::MAX, memory::task_bytes);
         let (control, control_inbox) = crossbeam_channel::unbounded(); // Bounded by the peers to destroy.
         let (background, background_inbox) = crossbeam_channel::bounded(64);
-        let (io, io_inbox) = crossbeam_channel::bounded(1024); // When it is full, Raft threads wait for the disk.
+        let (inbox, store_messages) = messages::Inbox::new();
         let store = Store::new(
             parts.store,
             config.clone(),
@@ -196,6 +212,7 @@ impl RaftStore {
             store_id: parts.store,
             cluster: parts.cluster,
             config,
+            level: parts.level,
             engine: parts.engine,
             log: parts.log,
             snapshots: parts.snapshots,
@@ -213,7 +230,10 @@ impl RaftStore {
             peers,
             appliers,
             memory: memory::EntryMemory::new(parts.entry_memory),
-            pace: io::Pace::default(),
+            crew,
+            log_queue: LogQueue::new(poller),
+            unflushed_bytes: AtomicU64::new(0),
+            inbox,
             stall: stall::Stall::default(),
             delegates: RegionMap::default(),
             first_regions: RwLock::default(),
@@ -230,27 +250,14 @@ impl RaftStore {
             shared.install(peer, applier);
         }
         let mut threads = vec![
-            io::start(shared.clone(), io_inbox),
-            control::start(shared.clone(), control_inbox, io.clone()),
+            messages::start(shared.clone(), store_messages),
+            control::start(shared.clone(), control_inbox),
             control::start_ticks(shared.clone()),
             background::start(shared.clone(), background_inbox),
             repair::start(shared.clone()),
         ];
-        for n in 0..shared.config.raft_threads {
-            threads.push(poll::start_raft(n, shared.clone(), ready_peers.clone(), io.clone()));
-        }
-        // Installing a snapshot or deleting a range takes seconds, which must not delay other regions.
-        let (ready_appliers, installing) = ready_appliers.part(|task| matches!(task, ApplyTask::Install { .. }));
-        let (ready_appliers, bulk) = ready_appliers.part(ApplyTask::is_bulk);
-        threads.push(poll::start_apply("apply-snapshot", shared.clone(), installing));
-        // An ingestion compresses its data, so it can use a whole core.
-        for _ in 0..Resources::get().cores.min(BULK_THREADS_MAX) {
-            threads.push(poll::start_apply("apply-ranges", shared.clone(), bulk.clone()));
-        }
-        for n in 0..shared.config.apply_threads {
-            let name = format!("apply-{n}");
-            threads.push(poll::start_apply(&name, shared.clone(), ready_appliers.clone()));
-        }
+        threads.extend((0..shared.crew.threads()).map(|number| worker::start(number, shared.clone(), ready_peers.clone())));
+        threads.extend(applying::start_threads(&shared, ready_appliers));
         Ok(RaftStore {
             shared,
             threads: Arc::new(Mutex::new(threads)),
@@ -317,6 +324,11 @@ impl RaftStore {
 
     pub fn raft_log(&self) -> &Arc<dyn RaftLog> {
         &self.shared.log
+    }
+
+    /// Returns the set of sockets that the Raft threads read.
+    pub fn poller(&self) -> &Arc<Poller> {
+        &self.shared.crew.poller
     }
 
     pub fn snapshots(&self) -> &Arc<FileSnapshots> {
@@ -390,11 +402,12 @@ impl RaftStore {
     /// that then fail are not fatal.
     pub fn begin_stop(&self) {
         self.shared.shutdown.stop();
+        self.shared.crew.poller.ring();
     }
 
     /// Stops all threads and syncs the engine and the log. The callbacks of pending requests are dropped without being called.
     pub fn stop(&self) -> Result<()> {
-        self.shared.shutdown.stop();
+        self.begin_stop();
         for thread in std::mem::take(&mut *self.threads.lock()) {
             // A thread that panicked has ended the process already.
             drop(thread.join());
@@ -410,6 +423,25 @@ impl RaftStore {
             Ok(()) | Err(log::Error::DiskFull { .. } | log::Error::Poisoned) => Ok(()),
             Err(source) => Err(Error::Log { act: "sync", source }),
         }
+    }
+
+    /// Takes a snapshot on the caller's thread. Returns `None` if the peer must serve the read.
+    fn read_under_lease(&self, ctx: &Context, now: MonoTime) -> Option<std::result::Result<SnapshotRef, KvError>> {
+        let verdict = self.shared.delegates.get(ctx.region, |delegate| {
+            delegate
+                .try_read(ctx, now)
+                .map(|verdict| verdict.map(|()| (delegate.region.clone(), delegate.term, delegate.lease.clone())))
+        });
+        let (region, term, lease) = match verdict.flatten()? {
+            Ok(leader) => leader,
+            Err(error) => return Some(Err(error)),
+        };
+        let snapshot = self.shared.engine.snapshot();
+        if lease.is_over() {
+            // The lease was revoked in the meantime, so the range or the peer may have changed and the snapshot is unreliable.
+            return None;
+        }
+        Some(Ok(Arc::new(RegionView::new(snapshot, region, term))))
     }
 }
 
@@ -512,7 +544,7 @@ impl Shared {
         if self.is_isolated_by_stall(region) {
             return answer_error(event, KvError::NotLeader { region, leader: None });
         }
-        match self.peers.try_send(region, event) {
+        match self.queue_request(region, event) {
             Ok(()) => {}
             Err(Rejected::Full(event)) => answer_error(
                 event,
@@ -522,6 +554,20 @@ impl Shared {
             ),
             Err(Rejected::Gone(event)) => answer_error(event, KvError::RegionNotFound { region }),
         }
+    }
+
+    /// Queues a request and notifies its peer, unless it is a write that the log [holds](log_queue).
+    fn queue_request(&self, region: RegionId, event: Event) -> std::result::Result<(), Rejected<Event>> {
+        let Some(mailbox) = self.peers.get(region) else {
+            return Err(Rejected::Gone(event));
+        };
+        if !matches!(event, Event::Write { .. }) {
+            return mailbox.try_send(event);
+        }
+        if mailbox.try_queue(event)? && !self.log_queue.hold(region, MonoTime::now()) {
+            mailbox.notify_if_pending();
+        }
+        Ok(())
     }
 }
 
@@ -558,26 +604,14 @@ pub(crate) fn complete_requests(fx: &mut Effects) {
 
 impl Kv for RaftStore {
     fn snapshot(&self, ctx: &Context, now: MonoTime, reply: Reply<SnapshotRef>) {
-        let shared = &self.shared;
-        let local_read = shared.delegates.get(ctx.region, |delegate| {
-            delegate
-                .try_read(ctx, now)
-                .map(|verdict| verdict.map(|()| (delegate.region.clone(), delegate.term, delegate.lease.clone())))
-        });
-        match local_read.flatten() {
-            Some(Ok((region, term, lease))) => {
-                let snapshot = shared.engine.snapshot();
-                if lease.is_over() {
-                    // The lease was revoked in the meantime, so the range or the peer may have changed and the snapshot is
-                    // unreliable.
-                    shared.send_read(ctx, None, reply)
-                } else {
-                    reply(Ok(Arc::new(RegionView::new(snapshot, region, term))))
-                }
-            }
-            Some(Err(error)) => reply(Err(error)),
-            None => shared.send_read(ctx, None, reply),
+        match self.read_under_lease(ctx, now) {
+            Some(outcome) => reply(outcome),
+            None => self.shared.send_read(ctx, None, reply),
         }
+    }
+
+    fn local_snapshot(&self, ctx: &Context, now: MonoTime) -> Option<SnapshotRef> {
+        self.read_under_lease(ctx, now)?.ok()
     }
 
     fn snapshot_at(&self, ctx: &Context, index: u64, reply: Reply<SnapshotRef>) {

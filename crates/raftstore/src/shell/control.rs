@@ -6,12 +6,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError};
 use engine::kv::Error as KvError;
 use tracing::info;
 
-use super::io::{self, Io};
-use super::{Shared, answer_error, background, complete_requests, stall};
+use super::{Shared, answer_error, background, complete_requests, io, stall};
 use crate::Result;
 use crate::apply::ApplyTask;
 use crate::metrics;
@@ -27,12 +26,12 @@ pub(super) enum Control {
     Merged { region: RegionId },
 }
 
-pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Control>, io: Sender<Io>) -> JoinHandle<()> {
+pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Control>) -> JoinHandle<()> {
     base::thread::spawn("raft-control", move || {
         while !shared.shutdown.is_stopped() {
             match inbox.recv_timeout(Duration::from_millis(50)) {
                 Ok(control) => {
-                    if let Err(error) = execute(&shared, &io, control) {
+                    if let Err(error) = execute(&shared, control) {
                         return shared.die(&error);
                     }
                 }
@@ -43,14 +42,14 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Control>, io: Sender<Io
     })
 }
 
-fn execute(shared: &Shared, io: &Sender<Io>, control: Control) -> Result<()> {
+fn execute(shared: &Shared, control: Control) -> Result<()> {
     match control {
         Control::Destroy { region, peer } => match shared.registry.held(region) {
-            Some((held, _)) if held == peer => destroy(shared, io, region),
+            Some((held, _)) if held == peer => destroy(shared, region),
             _ => Ok(()),
         },
         Control::Clear(regions) => {
-            regions.into_iter().try_for_each(|region| destroy(shared, io, region))?;
+            regions.into_iter().try_for_each(|region| destroy(shared, region))?;
             // A merge target may be waiting for one of them.
             shared.appliers.broadcast(|| ApplyTask::Resume);
             Ok(())
@@ -59,7 +58,7 @@ fn execute(shared: &Shared, io: &Sender<Io>, control: Control) -> Result<()> {
             if let Some(since) = remove_peer(shared, region).and_then(|peer| peer.prepared_at()) {
                 metrics::MERGE.observe(MonoTime::now().since(since).as_secs_f64());
             }
-            if !io::wait_written(shared, io) {
+            if !io::wait_written(shared) {
                 return Ok(());
             }
             shared.store().end_merged(region)?;
@@ -69,12 +68,12 @@ fn execute(shared: &Shared, io: &Sender<Io>, control: Control) -> Result<()> {
     }
 }
 
-fn destroy(shared: &Shared, io: &Sender<Io>, region: RegionId) -> Result<()> {
+fn destroy(shared: &Shared, region: RegionId) -> Result<()> {
     let Some(peer) = remove_peer(shared, region) else {
         return Ok(());
     };
     // A pending write would otherwise recreate the log with a gap at its start.
-    if !io::wait_written(shared, io) {
+    if !io::wait_written(shared) {
         return Ok(());
     }
     shared.store().destroy(peer.region(), peer.peer_id())?;

@@ -4,10 +4,12 @@
 //! however many events follow. A thread takes a batch of notified machines and passes each its events. They become idle when the
 //! batch is dropped. Until then no other thread polls them, so the batched I/O of a machine is submitted in the order of its
 //! steps.
+//!
+//! A sender can also [claim](Claim) an idle mailbox instead of queuing it, and poll it on its own thread.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base::RegionId;
@@ -73,44 +75,72 @@ pub enum Rejected<E> {
 impl<M, E> Mailbox<M, E> {
     /// Queues an event that must not be lost.
     pub fn send(self: &Arc<Self>, event: E) -> Result<(), Rejected<E>> {
-        self.put(event, usize::MAX)
+        self.put(event, usize::MAX).map(|_| self.notify())
     }
 
     /// Queues a client request, or rejects it if the mailbox is full.
     pub fn try_send(self: &Arc<Self>, event: E) -> Result<(), Rejected<E>> {
+        self.try_queue(event).map(|_| self.notify())
+    }
+
+    /// Like [`Mailbox::try_send`], but does not notify. If it returns true, the event is the only one, and the caller must see to
+    /// it that [`Mailbox::notify_if_pending`] is called. Otherwise the event is handled together with the earlier ones.
+    pub fn try_queue(&self, event: E) -> Result<bool, Rejected<E>> {
         self.put(event, self.requests_max)
     }
 
-    fn put(self: &Arc<Self>, event: E, max: usize) -> Result<(), Rejected<E>> {
-        {
-            let mut queue = self.queue.lock();
-            if self.state.load(Ordering::Acquire) == DROPPED {
-                return Err(Rejected::Gone(event));
-            }
-            if queue.len() >= max {
-                return Err(Rejected::Full(event));
-            }
-            self.scale.add(&event);
-            queue.push_back(event);
+    /// Like [`Mailbox::send`], but claims the mailbox if it is idle. A removed machine's event is dropped.
+    pub fn send_and_claim(self: Arc<Self>, event: E) -> Option<Claim<M, E>> {
+        self.put(event, usize::MAX).ok()?;
+        self.leave_idle().then(|| Claim {
+            mailbox: Some(self),
+            accepted: 0,
+        })
+    }
+
+    pub fn notify_if_pending(self: &Arc<Self>) {
+        if !self.queue.lock().is_empty() {
+            self.notify();
         }
-        self.notify();
-        Ok(())
+    }
+
+    /// Returns whether the mailbox was empty.
+    fn put(&self, event: E, max: usize) -> Result<bool, Rejected<E>> {
+        let mut queue = self.queue.lock();
+        if self.state.load(Ordering::Acquire) == DROPPED {
+            return Err(Rejected::Gone(event));
+        }
+        if queue.len() >= max {
+            return Err(Rejected::Full(event));
+        }
+        self.scale.add(&event);
+        queue.push_back(event);
+        Ok(queue.len() == 1)
     }
 
     fn notify(self: &Arc<Self>) {
-        if self
-            .state
-            .compare_exchange(IDLE, NOTIFIED, Ordering::AcqRel, Ordering::Acquire)
-            .is_ok()
-        {
+        if self.leave_idle() {
             self.ready.push(self.clone());
         }
     }
 
-    /// Passes the pending events to the machine. The mailbox stays notified.
-    fn poll(&self, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) {
+    /// Returns true if the mailbox was idle. The caller must then queue or poll it.
+    fn leave_idle(&self) -> bool {
+        self.state
+            .compare_exchange(IDLE, NOTIFIED, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
+    }
+
+    /// Passes up to `count` pending events to the machine. The mailbox stays notified.
+    fn poll(&self, count: usize, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) {
         let mut slot = self.machine.lock();
-        let events = std::mem::take(&mut *self.queue.lock());
+        let mut queue = self.queue.lock();
+        let events = if count < queue.len() {
+            queue.drain(..count).collect()
+        } else {
+            std::mem::take(&mut *queue)
+        };
+        drop(queue);
         let bytes = self.scale.bytes_of(&events);
         if let Some(machine) = slot.machine.as_mut() {
             handle(machine, events);
@@ -127,9 +157,41 @@ impl<M, E> Mailbox<M, E> {
             .state
             .compare_exchange(NOTIFIED, IDLE, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
-            && !self.queue.lock().is_empty()
         {
-            self.notify();
+            self.notify_if_pending();
+        }
+    }
+}
+
+/// The right to poll a notified mailbox. Dropping it passes the mailbox to the pool.
+#[must_use]
+pub struct Claim<M, E> {
+    mailbox: Option<Arc<Mailbox<M, E>>>,
+    accepted: usize,
+}
+
+impl<M, E> Claim<M, E> {
+    /// Keeps the claim if `accept` accepts the pending events.
+    pub fn keep_if(mut self, accept: impl FnOnce(&VecDeque<E>) -> bool) -> Option<Claim<M, E>> {
+        let queue = self.mailbox.as_ref()?.queue.lock();
+        let accepted = accept(&queue).then_some(queue.len());
+        drop(queue);
+        self.accepted = accepted?;
+        Some(self)
+    }
+
+    /// Passes the accepted events to the machine. Later ones go to the pool when the result is dropped.
+    pub fn poll(mut self, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) -> Polled<M, E> {
+        let mailbox = self.mailbox.take().expect("only this call and the drop take the mailbox");
+        mailbox.poll(self.accepted, handle);
+        Polled(vec![mailbox])
+    }
+}
+
+impl<M, E> Drop for Claim<M, E> {
+    fn drop(&mut self) {
+        if let Some(mailbox) = self.mailbox.take() {
+            mailbox.ready.push(mailbox.clone());
         }
     }
 }
@@ -306,19 +368,32 @@ fn send_all<M, E>(mailboxes: &[Arc<Mailbox<M, E>>], event: impl Fn() -> E) {
 struct Queue<T> {
     items: Mutex<VecDeque<T>>,
     not_empty: Condvar,
+    on_push: OnceLock<OnPush>,
 }
+
+/// Gets the length of a queue.
+type OnPush = Box<dyn Fn(usize) + Send + Sync>;
 
 impl<T> Queue<T> {
     fn new() -> Queue<T> {
         Queue {
             items: Mutex::default(),
             not_empty: Condvar::new(),
+            on_push: OnceLock::new(),
         }
     }
 
     fn push(&self, item: T) {
-        self.items.lock().push_back(item);
-        self.not_empty.notify_one();
+        let mut items = self.items.lock();
+        items.push_back(item);
+        let length = items.len();
+        drop(items);
+        match self.on_push.get() {
+            Some(on_push) => on_push(length),
+            None => {
+                self.not_empty.notify_one();
+            }
+        }
     }
 
     fn try_pop(&self) -> Option<T> {
@@ -328,7 +403,7 @@ impl<T> Queue<T> {
     /// Waits up to `wait` for an item. It returns `None` earlier if another reader takes the item first.
     fn pop(&self, wait: Duration) -> Option<T> {
         let mut items = self.items.lock();
-        if items.is_empty() {
+        if items.is_empty() && !wait.is_zero() {
             self.not_empty.wait_for(&mut items, wait);
         }
         items.pop_front()
@@ -383,6 +458,12 @@ impl<M, E> Ready<M, E> {
         (self, long)
     }
 
+    /// For a pool that does not wait in [`Ready::poll`]: calls `wake` with the number of waiting machines whenever one is added.
+    pub fn with_waker(self, wake: impl Fn(usize) + Send + Sync + 'static) -> Ready<M, E> {
+        assert!(self.queue.on_push.set(Box::new(wake)).is_ok(), "a queue has one waker");
+        self
+    }
+
     /// Polls a batch of machines, waiting up to `wait` for the first. They cannot be polled again until the batch is dropped.
     pub fn poll(&self, wait: Duration, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) -> Polled<M, E> {
         let mut polled = Vec::new();
@@ -392,7 +473,7 @@ impl<M, E> Ready<M, E> {
             match slow_queues.find(|slow| mailbox.queue.lock().iter().any(slow.is_slow)) {
                 Some(slow) => slow.queue.push(mailbox),
                 None => {
-                    mailbox.poll(handle);
+                    mailbox.poll(usize::MAX, handle);
                     polled.push(mailbox);
                 }
             }
@@ -415,8 +496,9 @@ impl<M, E> Ready<M, E> {
 #[must_use]
 pub struct Polled<M, E>(Vec<Arc<Mailbox<M, E>>>);
 
+#[cfg(test)]
 impl<M, E> Polled<M, E> {
-    pub fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }

@@ -3,7 +3,7 @@
 //! | What is counted | Limit | At the limit |
 //! |---|---|---|
 //! | Writes, until they are applied or have failed | 1/4 of the budget | Further writes are rejected as busy |
-//! | Entries that wait for a Raft, log or apply thread | 1/2 | Appends are dropped, and leaders resend them |
+//! | Entries that wait for their peer, the log or their applier | 1/2 | Appends are dropped, and leaders resend them |
 //! | Entries in the peers' caches | 1/8, and 1/4 | Peers cache less, and then accept less ([`MemoryPressure`]) |
 //!
 //! The last write or append that is admitted may exceed its limit, so any size makes progress. Small ones are neither counted nor
@@ -31,7 +31,7 @@ const UNCOUNTED_BYTES: usize = 4 << 10;
 pub(super) struct EntryMemory {
     budget: u64,
     writes: Arc<AtomicU64>,
-    /// The entries that wait for the log thread. The routers count those in their mailboxes.
+    /// The entries that wait for the log. The routers count those in their mailboxes.
     unwritten: Arc<AtomicU64>,
     cached: AtomicU64,
 }
@@ -88,7 +88,7 @@ impl EntryMemory {
         }))
     }
 
-    /// Counts entries that wait for the log thread.
+    /// Counts entries that wait for the log.
     pub fn count_unwritten(&self, bytes: usize) -> Option<Share> {
         Share::of(&self.unwritten, bytes)
     }

@@ -1,8 +1,16 @@
 //! Routes the messages of other stores to their peers.
+//!
+//! Almost all go straight to a mailbox. The others need the store lock, which is held during disk I/O, so a Raft thread leaves
+//! them to the thread `raft-inbox`. Later messages can overtake them, which Raft tolerates.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{MonoTime, PeerId, RegionId};
+use crossbeam_channel::{Receiver, Sender};
+use prost::Message as _;
 
 use super::mailbox::Rejected;
 use super::{RaftStore, Shared, control};
@@ -13,32 +21,91 @@ use crate::store::{Decision, Store};
 /// How long a message for an unknown region waits for the store lock, which is held while a peer is created. Waiting longer would
 /// delay the messages after it, and the sender retries anyway.
 const STORE_WAIT: Duration = Duration::from_millis(10);
+/// The size of the messages that wait for `raft-inbox`. Further ones are dropped, and their senders retry.
+const INBOX_BYTES_MAX: usize = 32 << 20;
+/// The messages that share one [`STORE_WAIT`].
+const BATCH_MESSAGES: usize = 256;
+
+/// The messages that wait for the store lock.
+pub(super) struct Inbox {
+    sender: Sender<RaftMessage>,
+    bytes: AtomicUsize,
+}
+
+impl Inbox {
+    pub fn new() -> (Inbox, Receiver<RaftMessage>) {
+        let ((sender, receiver), bytes) = (crossbeam_channel::unbounded(), AtomicUsize::new(0));
+        (Inbox { sender, bytes }, receiver)
+    }
+
+    fn push(&self, message: RaftMessage) {
+        if self.bytes.load(Ordering::Relaxed) < INBOX_BYTES_MAX {
+            self.bytes.fetch_add(weight(&message), Ordering::Relaxed);
+            // The thread exits only at shutdown.
+            let _stopped = self.sender.send(message);
+        }
+    }
+}
+
+fn weight(message: &RaftMessage) -> usize {
+    size_of::<RaftMessage>() + message.encoded_len()
+}
+
+pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<RaftMessage>) -> JoinHandle<()> {
+    base::thread::spawn("raft-inbox", move || {
+        while !shared.shutdown.is_stopped() {
+            let Ok(first) = inbox.recv_timeout(Duration::from_millis(50)) else {
+                continue;
+            };
+            let batch: Vec<_> = std::iter::once(first).chain(inbox.try_iter()).take(BATCH_MESSAGES).collect();
+            let bytes: usize = batch.iter().map(weight).sum();
+            shared.on_messages(batch);
+            shared.inbox.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    })
+}
 
 impl RaftStore {
-    /// Handles messages from another store.
+    /// Handles messages from another store. It can wait for the store lock, and never drops a Raft snapshot's message for that.
     pub fn on_messages(&self, messages: Vec<RaftMessage>) {
-        let mut lock_timeout = STORE_WAIT;
-        for message in messages {
-            if self.shared.is_for_peer(&message) {
-                self.shared.deliver(RegionId(message.region_id), message);
-                continue;
-            }
-            self.shared.maybe_note_quarantined(&message);
-            if message.is_beat {
-                self.shared
-                    .with_liveness(|liveness| liveness.on_message(&message, MonoTime::now()));
-            } else if crate::message::is_snapshot(&message) || self.shared.is_first_vote(&message) {
-                self.shared.on_message(&mut self.shared.store.lock(), message);
-            } else if let Some(mut store) = self.shared.store.try_lock_for(lock_timeout) {
-                self.shared.on_message(&mut store, message);
-            } else {
-                lock_timeout = Duration::ZERO;
-            }
+        self.shared.on_messages(messages);
+    }
+
+    /// Like [`RaftStore::on_messages`], but queues the messages that would wait. A Raft thread may call it.
+    pub fn post_messages(&self, messages: Vec<RaftMessage>) {
+        for message in messages.into_iter().filter_map(|message| self.shared.route(message)) {
+            self.shared.inbox.push(message);
         }
     }
 }
 
 impl Shared {
+    fn on_messages(&self, messages: Vec<RaftMessage>) {
+        let mut lock_timeout = STORE_WAIT;
+        for message in messages.into_iter().filter_map(|message| self.route(message)) {
+            self.maybe_note_quarantined(&message);
+            if crate::message::is_snapshot(&message) || self.is_first_vote(&message) {
+                self.on_message(&mut self.store.lock(), message);
+            } else if let Some(mut store) = self.store.try_lock_for(lock_timeout) {
+                self.on_message(&mut store, message);
+            } else {
+                lock_timeout = Duration::ZERO;
+            }
+        }
+    }
+
+    /// Handles a message, or returns it if it needs the store lock.
+    fn route(&self, message: RaftMessage) -> Option<RaftMessage> {
+        if self.is_for_peer(&message) {
+            self.deliver(RegionId(message.region_id), message);
+        } else if message.is_beat {
+            self.with_liveness(|liveness| liveness.on_message(&message, MonoTime::now()));
+        } else {
+            return Some(message);
+        }
+        None
+    }
+
     /// Returns true if the message can go directly to its peer without a decision by the store. Almost all can.
     fn is_for_peer(&self, message: &RaftMessage) -> bool {
         let (Some(to), Some(from)) = (&message.to, &message.from) else {

@@ -60,8 +60,8 @@ impl Stall {
 }
 
 impl Shared {
-    /// Whether a region's requests must be sent to other stores, which are electing a new leader. A Raft thread may hang with the
-    /// disk, and could then not even reject them. A sole voter, or a store that only waits for space, still serves what it can.
+    /// Whether a region's requests must be sent to other stores, which are electing a new leader. Once the log's queue is full,
+    /// the peers could not even reject them. A sole voter, or a store that only waits for space, still serves what it can.
     pub(super) fn is_isolated_by_stall(&self, region: RegionId) -> bool {
         let is_other_voter = |peer: &Peer| peer.store_id != self.store_id.0 && peer.role() != PeerRole::Learner;
         self.stall.is_stalled()

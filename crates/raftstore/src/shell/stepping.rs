@@ -1,63 +1,57 @@
-//! The Raft thread pool and the apply thread pool.
+//! Steps a batch of peers, and executes their effects without blocking.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{MonoTime, RegionId};
-use crossbeam_channel::Sender;
 use engine::kv::RegionView;
-use tracing::warn;
 
-use super::io::{self, Io};
+use super::applying::ApplierClaim;
+use super::log_queue::Io;
 use super::mailbox::Ready;
 use super::{Shared, background, complete_requests, control};
-use crate::apply::{Applier, ApplyTask, Outcome};
-use crate::message;
-use crate::metrics;
 use crate::peer::{Effects, Event, Peer};
 use crate::snapshot::{Key, Snapshots};
+use crate::{RaftMessage, message, metrics};
 
-/// How long a thread waits for work before it checks for shutdown.
-const WAIT: Duration = Duration::from_millis(50);
-
-pub(super) fn start_raft(n: u32, shared: Arc<Shared>, ready: Ready<Peer, Event>, io: Sender<Io>) -> JoinHandle<()> {
-    base::thread::spawn(&format!("raft-{n}"), move || {
-        while !shared.shutdown.is_stopped() {
-            let mut batch = Batch::default();
-            let polled = ready.poll(WAIT, &mut |peer, events| {
-                metrics::EVENTS.observe(events.len() as f64);
-                let cached_bytes = peer.cached_bytes();
-                peer.set_memory_pressure(shared.memory.pressure());
-                // Read the clock after taking the events, because a lease must be checked at a time after the request arrived.
-                let fx = peer.step(MonoTime::now(), events);
-                shared.memory.on_cache_changed(cached_bytes, peer.cached_bytes());
-                execute(&shared, peer, fx, &mut batch);
-            });
-            if !polled.is_empty() {
-                // Submit before releasing the peers, so that the log gets each peer's writes in the order of its steps.
-                batch.send(&shared, &io, ready.waiting() == 0);
-            }
-        }
-    })
-}
-
-/// The messages and log I/O of the peers in one poll.
+/// What the peers of one poll share.
 #[derive(Default)]
 struct Batch {
-    messages: Vec<crate::RaftMessage>,
+    messages: Vec<RaftMessage>,
     io: Io,
+    appliers: Vec<ApplierClaim>,
 }
 
-impl Batch {
-    /// `alone`: no other peer waits for this thread.
-    fn send(self, shared: &Shared, io: &Sender<Io>, alone: bool) {
-        shared.send(self.messages);
-        if !self.io.is_empty() {
-            io::submit(shared, io, self.io, alone);
-        }
+/// Sends the peers' messages after `messages`, and queues their log I/O. Returns the idle appliers that got tasks.
+pub(super) fn step_batch(shared: &Shared, ready: &Ready<Peer, Event>, messages: Vec<RaftMessage>) -> Vec<ApplierClaim> {
+    let mut batch = Batch {
+        messages,
+        ..Batch::default()
+    };
+    let polled = ready.poll(Duration::ZERO, &mut |peer, events| {
+        metrics::EVENTS.observe(events.len() as f64);
+        let cached_bytes = peer.cached_bytes();
+        peer.set_memory_pressure(shared.memory.pressure());
+        peer.set_cluster_level(shared.level.get());
+        // Read the clock after taking the events, because a lease must be checked at a time after the request arrived.
+        let fx = peer.step(MonoTime::now(), events);
+        shared.memory.on_cache_changed(cached_bytes, peer.cached_bytes());
+        execute(shared, peer, fx, &mut batch);
+    });
+    let Batch {
+        messages,
+        mut io,
+        appliers,
+    } = batch;
+    shared.send(messages);
+    if io.operations() > 0 {
+        let share = shared.memory.count_unwritten(io.entry_bytes());
+        io.memory.extend(share);
+        shared.log_queue.push(io);
     }
+    // Release the peers last, so that the log gets each peer's writes in the order of its steps.
+    drop(polled);
+    appliers
 }
 
 fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch) {
@@ -83,7 +77,9 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     batch.io.fetches.extend(fx.fetch.drain(..).map(|fetch| (region, fetch)));
     for task in fx.apply.drain(..) {
         // An applier is removed only after its peer.
-        let _gone = shared.appliers.send(region, task);
+        batch
+            .appliers
+            .extend(shared.appliers.get(region).and_then(|applier| applier.send_and_claim(task)));
     }
     if !fx.serve.is_empty() {
         // The reads of this step share a new snapshot. An older one could miss writes that were acknowledged before they arrived.
@@ -136,7 +132,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     }
 }
 
-fn send_snapshot(shared: &Shared, region: RegionId, mut message: crate::RaftMessage) {
+fn send_snapshot(shared: &Shared, region: RegionId, mut message: RaftMessage) {
     shared.describe_snapshot(&mut message);
     let (Some(meta), Some(to)) = (&message.snapshot, &message.to) else {
         return;
@@ -148,94 +144,4 @@ fn send_snapshot(shared: &Shared, region: RegionId, mut message: crate::RaftMess
         let _gone = peers.send(region, Event::SnapshotSent { to, ok });
     });
     shared.transport.send_snapshot(message, key, done);
-}
-
-pub(super) fn start_apply(name: &str, shared: Arc<Shared>, ready: Ready<Applier, ApplyTask>) -> JoinHandle<()> {
-    base::thread::spawn(name, move || {
-        while !shared.shutdown.is_stopped() {
-            let polled = ready.poll(WAIT, &mut |applier, tasks| {
-                let mut tasks = VecDeque::from(merge(tasks));
-                while let Some(task) = tasks.pop_front() {
-                    let started = MonoTime::now();
-                    match applier.run(task) {
-                        Ok(mut outcome) => {
-                            for resumed in std::mem::take(&mut outcome.resumed).into_iter().rev() {
-                                tasks.push_front(resumed);
-                            }
-                            if let Err(error) = finish(&shared, applier.region_id(), outcome, started) {
-                                return shared.die(&error);
-                            }
-                        }
-                        Err(error) => return shared.die(&error),
-                    }
-                }
-            });
-            drop(polled);
-        }
-    })
-}
-
-/// Concatenates adjacent entry tasks, so that they share an engine batch.
-fn merge(tasks: impl IntoIterator<Item = ApplyTask>) -> Vec<ApplyTask> {
-    let mut merged: Vec<ApplyTask> = Vec::new();
-    for task in tasks {
-        match (merged.last_mut(), task) {
-            (Some(ApplyTask::Entries(before)), ApplyTask::Entries(entries)) => before.extend(entries),
-            (_, task) => merged.push(task),
-        }
-    }
-    merged
-}
-
-fn finish(shared: &Shared, region: RegionId, outcome: Outcome, started: MonoTime) -> crate::Result<()> {
-    let applied_at = MonoTime::now();
-    // Create the new peers before the parent learns of the split and asks them to campaign.
-    shared.create_split_peer(outcome.created)?;
-    if let Some(merged) = outcome.merged {
-        // The control thread runs for as long as there are senders.
-        drop(shared.control.send(control::Control::Merged { region: merged }));
-    }
-    // The regions below may have been destroyed, so send errors are ignored.
-    if let Some(wakes) = outcome.wakes {
-        let _gone = shared.appliers.send(wakes, ApplyTask::Resume);
-    }
-    if let Some(wait) = outcome.waits {
-        let _gone = if wait.is_gone {
-            shared.peers.send(region, Event::SourceGone)
-        } else {
-            shared.peers.send(wait.source, Event::CatchUp { at: wait.at })
-        };
-    }
-    for left in outcome.leaves {
-        let _gone = shared.peers.send(left, Event::MergeAborted);
-    }
-    let replies: usize = outcome.write_results.iter().map(|result| result.replies.len()).sum();
-    let results = outcome.write_results;
-    let complete = move || results.into_iter().for_each(|result| result.complete(started, applied_at));
-    if replies > 1 {
-        (shared.answer)(Box::new(complete));
-    } else {
-        complete();
-    }
-    for (reply, result) in outcome.admin_results {
-        reply(result);
-    }
-    if let Some(applied) = outcome.applied {
-        shared.applied.insert(region, applied.position.index);
-        // The peer may have been destroyed.
-        let _gone = shared.peers.send(region, Event::Applied(applied));
-    }
-    for job in outcome.digests {
-        if shared.background.try_send(background::Job::Digest(job)).is_err() {
-            warn!(region_id = region.0, "too busy to compute a digest of the region");
-        }
-    }
-    if let Some(job) = outcome.generate {
-        let generated = shared.snapshots.generate(&job)?;
-        let _gone = shared.peers.send(region, Event::Generated(Some(generated)));
-    }
-    let now = MonoTime::now();
-    metrics::APPLY.observe(now.since(started).as_secs_f64());
-    shared.maybe_update_write_limit(now);
-    Ok(())
 }

@@ -18,6 +18,7 @@ mod memory;
 mod observers;
 mod slow;
 mod split_peers;
+mod threads;
 
 /// Delivers to stores of the same test by direct call.
 #[derive(Default)]
@@ -27,6 +28,8 @@ struct Net {
     /// The store whose disk is slow.
     slow: Arc<AtomicU64>,
     groups: slow::Groups,
+    /// Replaces the usual length of a tick.
+    tick: Option<base::Span>,
 }
 
 struct Link {
@@ -47,7 +50,7 @@ impl Transport for Link {
         for message in messages {
             let to = message.to.as_ref().map_or(0, |to| to.store_id);
             if let Some(store) = self.open(to) {
-                store.on_messages(vec![message]);
+                store.post_messages(vec![message]);
             }
         }
     }
@@ -99,14 +102,18 @@ fn regions(stores: u64) -> Vec<Region> {
 }
 
 fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftStore {
-    let engine: Arc<dyn Engine> = Arc::new(MemEngine::new());
+    let engine: Arc<dyn Engine> = Arc::new(threads::BlockingEngine {
+        engine: MemEngine::new(),
+        store: id,
+        slow: net.slow.clone(),
+    });
     let dir = dir.join(id.to_string());
     let log = EngineLog::open(&dir.join("log"), &LogConfig::default(), Box::new(|error| panic!("{error}"))).expect("open log");
     let log: Arc<dyn RaftLog> = Arc::new(slow::Log::new(log, id, net.slow.clone(), net.groups.clone()));
     store::write_ident(&*engine, ClusterId(7), StoreId(id)).expect("ident");
     store::write_regions(&*engine, &*log, StoreId(id), regions).expect("regions");
     let config = Config {
-        tick: base::Span::millis(20),
+        tick: net.tick.unwrap_or(base::Span::millis(20)),
         // A long timeout keeps a briefly stalled thread from deposing the leader that a test uses.
         election_ticks: 50,
         lease: base::Span::millis(160),
@@ -123,6 +130,7 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
         store: StoreId(id),
         cluster: ClusterId(7),
         config,
+        level: SharedLevel::default(),
         entry_memory: ByteSize::mib(16),
         engine,
         log,
@@ -487,7 +495,7 @@ fn leaders_fail_over_when_disk_hangs() {
     hung.snapshot_at(&cluster.ctx(&first), 1, Box::new(move |read| drop(reply.send(read.err()))));
     assert!(
         matches!(replied.try_recv(), Ok(Some(KvError::NotLeader { .. }))),
-        "a request is rejected without a Raft thread, which may hang too"
+        "a request is rejected without its peer, which may wait for the log"
     );
     cluster.net.slow.store(0, Ordering::Relaxed);
     cluster.must_put("c", "2");
@@ -500,9 +508,9 @@ fn leaders_fail_over_when_disk_hangs() {
 #[test]
 fn log_waiter_returns_after_shutdown() {
     let cluster = Cluster::new(1, 1);
-    let (store, (queue, _unread)) = (cluster.stores().remove(0), crossbeam_channel::bounded(1));
+    let store = cluster.stores().remove(0);
     store.stop().expect("stop");
-    let waiter = base::thread::spawn("waiter", move || io::wait_written(&store.shared, &queue));
+    let waiter = base::thread::spawn("waiter", move || io::wait_written(&store.shared));
     must("the waiter to return", || waiter.is_finished().then_some(()));
 }
 

@@ -62,7 +62,7 @@ impl WriteLimits {
 }
 
 impl Shared {
-    /// Samples the engine's pressure if that is due. The apply threads and the tick thread call this.
+    /// Samples the engine's pressure if that is due. The tick thread and the threads that apply entries call this.
     pub(super) fn maybe_update_write_limit(&self, now: MonoTime) {
         let limits = &self.write_limits;
         if now.0 < limits.next_sample.load(Ordering::Relaxed) {

@@ -203,3 +203,34 @@ fn concurrent_polling_loses_no_events() {
         assert_eq!(mailbox.machine.lock().machine.expect("machine"), 3 * (0..1000).sum::<u64>());
     }
 }
+
+#[test]
+fn a_claim_gets_only_the_events_that_it_has_accepted() {
+    let (router, ready) = Router::<(), u32>::new(10, |_| 0);
+    let mailbox = router.insert(ONE, ());
+    let claim = mailbox.clone().send_and_claim(1).expect("it is idle");
+    let claim = claim.keep_if(|events| events.len() == 1).expect("accepted");
+    assert!(mailbox.clone().send_and_claim(2).is_none());
+    let mut seen = Vec::new();
+    let polled = claim.poll(&mut |(), events| seen.push(Vec::from(events)));
+    assert_eq!(ready.waiting(), 0);
+    drop(polled);
+    drop(ready.poll(Duration::ZERO, &mut |(), events| seen.push(Vec::from(events))));
+    let claim = mailbox.send_and_claim(3).expect("it is idle again");
+    assert!(claim.keep_if(|_| false).is_none());
+    drop(ready.poll(Duration::ZERO, &mut |(), events| seen.push(Vec::from(events))));
+    assert_eq!(seen, [[1], [2], [3]]);
+}
+
+#[test]
+fn queued_events_wait_for_a_notification() {
+    let (router, ready) = Router::<(), u32>::new(10, |_| 0);
+    let (sender, wakes) = crossbeam_channel::unbounded();
+    let ready = ready.with_waker(move |waiting| sender.send(waiting).expect("the test listens"));
+    let mailbox = router.insert(ONE, ());
+    mailbox.notify_if_pending();
+    assert!(matches!((mailbox.try_queue(1), mailbox.try_queue(2)), (Ok(true), Ok(false))));
+    assert!(wakes.is_empty());
+    mailbox.notify_if_pending();
+    assert_eq!((wakes.try_recv(), ready.waiting()), (Ok(1), 1));
+}

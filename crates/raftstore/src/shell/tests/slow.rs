@@ -17,6 +17,8 @@ pub const DELAY: Duration = Duration::from_millis(8);
 pub const BLOCK_REMOVAL: u64 = 100;
 /// Add this to the store ID in `slow` to block writes.
 pub const BLOCK_WRITES: u64 = 200;
+/// Add this to the store ID in `slow` to block the writes of its engine.
+pub const BLOCK_ENGINE: u64 = 300;
 /// Limits a hang, so that a failed test still ends.
 const DELAYS_MAX: u32 = 4000;
 
@@ -40,15 +42,16 @@ impl Log {
             groups,
         }
     }
+}
 
-    fn hang_while(&self, fault: u64) {
-        let delays = crossbeam_channel::tick(DELAY);
-        for _ in 0..DELAYS_MAX {
-            if self.slow.load(Ordering::Relaxed) != fault + self.store {
-                break;
-            }
-            delays.recv().expect("a tick channel never closes");
+/// Blocks for as long as `slow` holds `fault`.
+pub fn hang_while(slow: &AtomicU64, fault: u64) {
+    let delays = crossbeam_channel::tick(DELAY);
+    for _ in 0..DELAYS_MAX {
+        if slow.load(Ordering::Relaxed) != fault {
+            break;
         }
+        delays.recv().expect("a tick channel never closes");
     }
 }
 
@@ -59,7 +62,7 @@ impl RaftLog for Log {
             let regions: BTreeSet<_> = writes.iter().filter(|write| write.sync).map(|write| write.region).collect();
             self.groups.lock().extend(sync.then_some(regions.len()));
         }
-        self.hang_while(BLOCK_WRITES);
+        hang_while(&self.slow, BLOCK_WRITES + self.store);
         self.log.write(writes, sync)
     }
 
@@ -80,7 +83,7 @@ impl RaftLog for Log {
     }
 
     fn remove(&self, region: RegionId) -> Result<()> {
-        self.hang_while(BLOCK_REMOVAL);
+        hang_while(&self.slow, BLOCK_REMOVAL + self.store);
         self.log.remove(region)
     }
 

@@ -1,0 +1,193 @@
+//! Which thread does what, and what continues while one of them blocks.
+
+use std::fmt;
+
+use bytes::Bytes;
+use engine::{Batch, Filter, Snapshot};
+
+use super::*;
+
+/// An engine whose writes block while `slow` holds [`slow::BLOCK_ENGINE`] plus the store's ID.
+pub struct BlockingEngine {
+    pub engine: MemEngine,
+    pub store: u64,
+    pub slow: Arc<AtomicU64>,
+}
+
+impl fmt::Debug for BlockingEngine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BlockingEngine").finish_non_exhaustive()
+    }
+}
+
+impl Engine for BlockingEngine {
+    fn write(&self, batch: Batch) -> engine::Result<()> {
+        slow::hang_while(&self.slow, slow::BLOCK_ENGINE + self.store);
+        self.engine.write(batch)
+    }
+
+    fn sync(&self) -> engine::Result<()> {
+        self.engine.sync()
+    }
+
+    fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
+        self.engine.get(cf, key)
+    }
+
+    fn snapshot(&self) -> Arc<dyn Snapshot> {
+        self.engine.snapshot()
+    }
+
+    fn delete_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<()> {
+        self.engine.delete_range(cf, start, end)
+    }
+
+    fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> engine::Result<()> {
+        self.engine.ingest(cf, pairs)
+    }
+
+    fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<()> {
+        self.engine.compact_range(cf, start, end)
+    }
+
+    fn set_filter(&self, cf: Cf, filter: Filter) {
+        self.engine.set_filter(cf, filter);
+    }
+
+    fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<u64> {
+        self.engine.approximate_size(cf, start, end)
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.engine.disk_bytes()
+    }
+
+    fn name(&self) -> &'static str {
+        self.engine.name()
+    }
+}
+
+/// Starts a put on the leader of the key's region.
+fn put(cluster: &Cluster, key: &str, bytes: usize, reply: Reply<()>) {
+    let (store, region) = must("a leader", || cluster.leader_of(region_of(key)));
+    let (cf, key, value) = (Cf::Default, key.to_owned().into(), vec![0_u8; bytes].into());
+    let deadline = MonoTime::now() + Duration::from_secs(60);
+    store.write(&cluster.ctx(&region), vec![Modify::Put { cf, key, value }], deadline, reply);
+}
+
+/// Returns the store with one token of each kind, once it leads the first region and has applied a put.
+fn small_leader(cluster: &Cluster) -> RaftStore {
+    let small = cluster.stores().remove(0);
+    must("the first store to lead", || {
+        let (leader, _) = cluster.leader_of(RegionId(1))?;
+        if leader.store_id() != small.store_id() {
+            wait(|reply| leader.transfer_leader(RegionId(1), PeerId(11), reply))?.ok()?;
+        }
+        small.led(RegionId(1))
+    });
+    cluster.must_put("a", "1");
+    small
+}
+
+#[test]
+fn raft_threads_apply_small_entries_and_apply_threads_large_ones() {
+    let cluster = Cluster::new(1, 1);
+    let applier = |bytes: usize| {
+        wait(|done| {
+            let name = || std::thread::current().name().unwrap_or_default().to_owned();
+            put(&cluster, "a", bytes, Box::new(move |result| done(result.map(|()| name()))));
+        })?
+        .ok()
+    };
+    must("a small entry on a Raft thread", || {
+        applier(100).filter(|name| name.starts_with("raft-"))
+    });
+    assert_eq!(must("a large entry", || applier(1 << 20)), "apply-0");
+}
+
+/// The followers learn of the commit only if the leader steps their acknowledgements.
+#[test]
+fn a_leader_replicates_while_its_log_write_blocks() {
+    let (cluster, mut attempts) = (Cluster::new(3, 3), 0_u32..);
+    // An election, which a stalled machine can cause, would commit the entry too.
+    must("a commit without an election", || {
+        let (leader, key) = (small_leader(&cluster), format!("b{}", attempts.next()?));
+        let term = || leader.led_in_term(RegionId(1)).map(|(_, term)| term);
+        let before = Some(term()?);
+        cluster.net.slow.store(slow::BLOCK_WRITES + 1, Ordering::Relaxed);
+        put(&cluster, &key, 1, Box::new(drop));
+        must("the followers to apply the entry", || {
+            ((cluster.holds(2, &key) && cluster.holds(3, &key)) || term() != before).then_some(())
+        });
+        let after = term();
+        cluster.net.slow.store(0, Ordering::Relaxed);
+        (after == before).then_some(())
+    });
+}
+
+#[test]
+fn a_leader_syncs_and_replicates_while_its_engine_write_blocks() {
+    let cluster = Cluster::new(3, 3);
+    let leader = small_leader(&cluster);
+    let last_index = || leader.raft_log().peek(RegionId(1)).map(|(_, last)| last);
+    cluster.net.slow.store(slow::BLOCK_ENGINE + 1, Ordering::Relaxed);
+    for key in ["b", "c", "d", "e"] {
+        let before = must("the log's end", last_index);
+        must("the followers to apply the entry, and the leader to log it", || {
+            put(&cluster, key, 1, Box::new(drop));
+            (cluster.holds(2, key) && cluster.holds(3, key) && last_index() > Some(before)).then_some(())
+        });
+    }
+    let is_applied = cluster.holds(1, "b");
+    cluster.net.slow.store(0, Ordering::Relaxed);
+    assert!(!is_applied);
+    must("the leader to catch up", || cluster.holds(1, "e").then_some(()));
+}
+
+/// A sole voter gets no messages, and no tick comes to its rescue within the timeout.
+#[test]
+fn no_write_waits_for_a_tick() {
+    let cluster = Cluster {
+        net: Arc::new(Net {
+            tick: Some(base::Span::secs(3600)),
+            ..Net::default()
+        }),
+        dir: tempfile::tempdir().expect("temp dir"),
+    };
+    start_store(&cluster.net, cluster.dir.path(), 1, &regions(1));
+    std::thread::scope(|scope| {
+        for key in ["a", "b", "x", "y"] {
+            let cluster = &cluster;
+            scope.spawn(move || {
+                for _ in 0..100 {
+                    let (sender, result) = crossbeam_channel::bounded(1);
+                    put(cluster, key, 1, Box::new(move |done| drop(sender.send(done))));
+                    assert_eq!(result.recv_timeout(Duration::from_secs(30)), Ok(Ok(())));
+                }
+            });
+        }
+    });
+}
+
+#[test]
+fn posting_a_message_does_not_wait_for_the_store_lock() {
+    let cluster = Cluster::new(3, 3);
+    let (leader, _) = must("a leader", || cluster.leader_of(RegionId(2)));
+    let follower = cluster
+        .stores()
+        .into_iter()
+        .find(|store| store.store_id() != leader.store_id());
+    let follower = follower.expect("there are three stores");
+    let message = removal(2, leader.store_id().0, follower.store_id().0);
+    let vote = RaftMessage {
+        kind: raft::eraftpb::MessageType::MsgRequestPreVote as u32,
+        ..message.clone()
+    };
+    let lock = follower.shared.store.lock();
+    follower.post_messages(vec![vote]);
+    drop(lock);
+    must("the peer's removal", || {
+        follower.post_messages(vec![message.clone()]);
+        (!follower.regions().contains(&RegionId(2))).then_some(())
+    });
+}
