@@ -4,6 +4,7 @@ pub mod access;
 pub mod addr;
 pub mod audit;
 pub mod descriptors;
+pub mod doorbell;
 pub mod drain;
 mod id;
 pub mod inline_wake;
