@@ -3,7 +3,7 @@
 //!
 //! The transport may lose messages, because Raft retransmits. A full queue drops the newest message, and a broken connection
 //! drops its queue. Nothing here blocks a Raft thread. `raftstore` sends through [`raftstore::Transport`], and [`service`]
-//! delivers the messages on the receiving store.
+//! delivers the messages on the receiving store, whose Raft threads read the connections.
 //!
 //! Messages carry the GC safe point. A store that cannot reach PD therefore still rejects reads of versions that its leaders have
 //! collected.
@@ -11,6 +11,7 @@
 pub mod addresses;
 mod config;
 mod frames;
+mod incoming;
 mod link;
 mod metrics;
 mod rate_limiter;

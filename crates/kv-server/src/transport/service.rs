@@ -6,29 +6,28 @@ use std::time::Duration;
 
 use base::{ClusterId, StoreId, Ts};
 use bytes::Bytes;
-use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
-use net::listen::{Connection, Protocol};
+use futures::FutureExt as _;
+use net::listen::Protocol;
 use prost::Message as _;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::ferrite_raft::store_transport_server::{StoreTransport, StoreTransportServer};
 use proto::ferrite_raft::{Done, RaftBatch, RaftMessage, SnapshotHeld, SnapshotPart, SnapshotTransfer};
+use raftstore::shell::poller::Poller;
 use raftstore::snapshot::{Part, Receiving};
-use tokio::io::AsyncReadExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio_util::codec::Framed;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 use txn::gc::SafePoint;
 
 use super::rate_limiter::RateLimiter;
 use super::transfers::{Stream, Transfers};
-use super::{MESSAGE_MAX, frames, metrics};
+use super::{MESSAGE_MAX, frames, incoming, metrics};
 use crate::transport::TransportConfig;
 
 /// The timeout for the next part of a snapshot. It frees the slot of a stalled sender for others.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Delivers messages to the store. It must not block, and drops messages if a queue is full.
+/// Delivers messages to the store.
 pub type Deliver = Arc<dyn Fn(Vec<RaftMessage>) + Send + Sync>;
 
 /// Starts receiving the Raft snapshot that accompanies a message. May block.
@@ -39,7 +38,10 @@ pub type BeginSnapshot = Arc<dyn Fn(&RaftMessage) -> io::Result<Receiving> + Sen
 pub struct Receiver {
     pub cluster: ClusterId,
     pub store: StoreId,
+    /// For the messages in frames. It must not block, and drops messages if a queue is full.
     pub deliver: Deliver,
+    /// For the message of a received Raft snapshot, which it must not drop.
+    pub deliver_snapshot: Deliver,
     pub begin: BeginSnapshot,
     safe_point: SafePoint,
     permits: Arc<Semaphore>,
@@ -53,6 +55,7 @@ impl Receiver {
         store: StoreId,
         safe_point: SafePoint,
         deliver: Deliver,
+        deliver_snapshot: Deliver,
         begin: BeginSnapshot,
         config: &TransportConfig,
     ) -> Receiver {
@@ -60,6 +63,7 @@ impl Receiver {
             cluster,
             store,
             deliver,
+            deliver_snapshot,
             begin,
             safe_point,
             permits: Arc::new(Semaphore::new(config.snapshots_max)),
@@ -77,38 +81,16 @@ impl Receiver {
         StoreTransportServer::new(self).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// Returns the protocol handler for the dedicated connections that carry Raft messages.
-    pub fn into_protocol(self) -> Protocol {
+    /// Returns the protocol handler for the dedicated connections that carry Raft messages. The threads of `poller` read them.
+    pub fn into_protocol(self, poller: Arc<Poller>) -> Protocol {
         Protocol {
             first_byte: frames::PREFACE[0],
             role: net::access::Role::Peer,
-            serve: Arc::new(move |connection| self.clone().receive_messages(connection).boxed()),
+            serve: Arc::new(move |connection| {
+                let receiver = self.clone();
+                incoming::serve(connection, poller.clone(), Box::new(move |frame| receiver.take(frame))).boxed()
+            }),
         }
-    }
-
-    /// Receives messages until the sender disconnects or is rejected. A rejected sender is sent the reason.
-    async fn receive_messages(self, mut connection: Connection) {
-        let mut preface = [0; frames::PREFACE.len()];
-        if connection.read_exact(&mut preface).await.is_err() {
-            return;
-        }
-        let mut frames = Framed::new(connection, frames::codec());
-        let rejection = if preface == *frames::PREFACE {
-            loop {
-                let frame = match frames.next().await {
-                    Some(Ok(frame)) => frame,
-                    Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => break error.to_string(),
-                    _ => return,
-                };
-                if let Err(reason) = self.take(frame.freeze()) {
-                    break reason;
-                }
-            }
-        } else {
-            "this release does not support the sender's protocol version".to_owned()
-        };
-        // If this fails, the sender still notices the closed connection.
-        let _sent = frames.send(Bytes::from(rejection)).await;
     }
 
     fn take(&self, frame: Bytes) -> Result<(), String> {
@@ -227,7 +209,7 @@ impl Receiver {
         blocking(move || Receiving::finish(receiving)).await?;
         let index = message.snapshot.as_ref().map_or(0, |meta| meta.index);
         info!(region_id = message.region_id, index, "raft snapshot received");
-        (self.deliver)(vec![message]);
+        (self.deliver_snapshot)(vec![message]);
         Ok(())
     }
 }

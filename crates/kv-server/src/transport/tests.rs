@@ -15,10 +15,13 @@ use proto::ferrite_raft::{ConfState, Entry, SnapshotHead, SnapshotMeta, Snapshot
 use proto::metapb::{Peer, Region};
 use raftstore::Transport;
 use raftstore::log::LogPosition;
+use raftstore::shell::poller::{Events, Poller};
 use raftstore::snapshot::{Generate, Generated, Snapshots};
 use tokio::io::AsyncReadExt;
 
 use super::*;
+
+mod connections;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const SENDER: StoreId = StoreId(1);
@@ -49,11 +52,40 @@ struct Sink {
     /// The safe point at the time when the last message was delivered.
     safe_point: SafePoint,
     listener: listen::Listener,
+    _reader: ReaderThread,
     _dir: tempfile::TempDir,
+}
+
+/// Stands in for the Raft threads, until it is dropped.
+struct ReaderThread(Arc<Poller>);
+
+impl ReaderThread {
+    fn start() -> ReaderThread {
+        let poller = Poller::new().expect("descriptors");
+        let reader = ReaderThread(poller.clone());
+        base::thread::spawn("reader", move || {
+            let mut events = Events::default();
+            while !events.has_bell() {
+                poller.wait(&mut events, true);
+                poller.read(&events);
+            }
+        });
+        reader
+    }
+}
+
+impl Drop for ReaderThread {
+    fn drop(&mut self) {
+        self.0.ring();
+    }
 }
 
 impl Sink {
     fn start(cluster: ClusterId, port: TcpListener) -> Sink {
+        Sink::start_with(cluster, port, None)
+    }
+
+    fn start_with(cluster: ClusterId, port: TcpListener, tls: Option<tls::Acceptor>) -> Sink {
         port.set_nonblocking(true).expect("a socket can be made non-blocking");
         let dir = tempfile::tempdir().expect("a temporary directory");
         let snapshots = Arc::new(FileSnapshots::open(dir.path()).expect("a fresh directory"));
@@ -71,21 +103,23 @@ impl Sink {
             let key = raftstore::message::snapshot_key(RegionId(message.region_id), meta);
             folder.receive(key, meta.region.as_ref().expect("its region"))
         });
-        let receiver = service::Receiver::new(cluster, RECEIVER, reported, deliver, begin, &TransportConfig::default());
+        let (config, reader) = (TransportConfig::default(), ReaderThread::start());
+        let receiver = service::Receiver::new(cluster, RECEIVER, reported, deliver.clone(), deliver, begin, &config);
         let routes = tonic::service::Routes::new(receiver.clone().into_service()).into_axum_router();
-        let extra_protocol = Some(receiver.into_protocol());
+        let extra_protocol = Some(receiver.into_protocol(reader.0.clone()));
         let served = listen::Served {
             routes,
             tikv: None,
             extra_protocol,
             policy: Default::default(),
         };
-        let listener = listen::serve(port, served, 100, None).expect("a bound socket can be served");
+        let listener = listen::serve(port, served, 100, tls).expect("a bound socket can be served");
         Sink {
             got,
             snapshots,
             safe_point,
             listener,
+            _reader: reader,
             _dir: dir,
         }
     }

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use kv_server::service::Identity;
 use kv_server::stats::load::LoadStats;
 use kv_server::tasks::stale_peers::StalePeers;
 use kv_server::transport::service::{BeginSnapshot, Deliver, Receiver};
 use kv_server::transport::{Network, addresses};
+use net::doorbell::Doorbell;
 use raftstore::Transport;
 use raftstore::shell::{Parts, RaftStore};
 
@@ -38,31 +40,33 @@ impl Replication {
             base.security.dialer.clone(),
         );
         let loads: Arc<LoadStats> = Arc::default();
-        let parts = raft_parts(base, Arc::new(network.clone()), loads.clone());
+        let doorbell = Doorbell::start().context("create the pipe to the network threads")?;
+        let parts = raft_parts(base, Arc::new(network.clone()), loads.clone(), doorbell);
         let raft = blocking(move || Ok(RaftStore::start(parts)?)).await?;
         raft.start_disk_probes(base.disk.dir.join("raft-log"), base.disk.dir.join("engine"));
 
-        let (for_messages, for_snapshots) = (raft.clone(), raft.clone());
-        let deliver: Deliver = Arc::new(move |messages| for_messages.on_messages(messages));
+        let (for_messages, for_received, for_snapshots) = (raft.clone(), raft.clone(), raft.clone());
+        let deliver: Deliver = Arc::new(move |messages| for_messages.post_messages(messages));
+        let deliver_snapshot: Deliver = Arc::new(move |messages| for_received.on_messages(messages));
         let begin: BeginSnapshot = Arc::new(move |message| for_snapshots.receive_snapshot(message));
         Ok(Replication {
             raft,
             network,
-            receiver: Receiver::new(cluster, store, safe_point.clone(), deliver, begin, config),
+            receiver: Receiver::new(cluster, store, safe_point.clone(), deliver, deliver_snapshot, begin, config),
             loads,
         })
     }
 }
 
-fn raft_parts(base: &Base<'_>, transport: Arc<dyn Transport>, loads: Arc<LoadStats>) -> Parts {
+fn raft_parts(base: &Base<'_>, transport: Arc<dyn Transport>, loads: Arc<LoadStats>, doorbell: Doorbell) -> Parts {
     let Base { config, disk, pd, .. } = base;
     let Identity { cluster, store } = base.identity();
-    let runtime = tokio::runtime::Handle::current();
     let marks = base.registration.marks.clone();
     Parts {
         store,
         cluster,
         config: config.raft.clone(),
+        level: base.level.shared(),
         entry_memory: config.memory_budgets().entries,
         engine: disk.engine.clone(),
         log: disk.log.clone(),
@@ -76,7 +80,7 @@ fn raft_parts(base: &Base<'_>, transport: Arc<dyn Transport>, loads: Arc<LoadSta
             stale: StalePeers::new(pd.link.clone(), transport),
             loads,
         }),
-        answer: Box::new(move |answer| drop(runtime.spawn(async move { answer() }))),
+        answer: Box::new(move |answer| doorbell.run(answer)),
         garbage: txn::gc::garbage_filter,
         seed: random_id(),
         fatal: Box::new(move |error| {

@@ -60,7 +60,7 @@ pub(super) fn serve(
     let served = listen::Served {
         routes,
         tikv: Some(tikv.into_server()),
-        extra_protocol: Some(receiver.clone().into_protocol()),
+        extra_protocol: Some(receiver.clone().into_protocol(raft.poller().clone())),
         policy: config.access_policy(security),
     };
     listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve the store")
