@@ -5,11 +5,13 @@
 //!
 //! Names and field numbers are never changed or reused. An RPC that a server does not implement returns UNIMPLEMENTED.
 
+pub mod batch;
 mod cause;
 pub mod jobs;
 mod rpc;
 
 pub use rpc::incoming;
+pub use rpc::stream::Framed;
 
 include!(concat!(env!("OUT_DIR"), "/modules.rs"));
 

@@ -7,16 +7,16 @@
 //! Apart from error texts, the behavior equals that of tonic's generated code. `tests/rpc.rs` compares them.
 
 pub mod client;
-mod fields;
+pub mod fields;
 pub mod incoming;
 pub mod server;
-mod stream;
+pub mod stream;
 
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http_body::{Body, Frame};
@@ -26,7 +26,7 @@ use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap, MetadataValue};
 
 /// The size of a message's prefix: a compression flag and a big-endian length.
-const PREFIX: usize = 5;
+pub const PREFIX: usize = 5;
 
 /// Headers of the protocol itself, which metadata must not set.
 const RESERVED: [HeaderName; 5] = [
@@ -96,16 +96,21 @@ fn encode_to(message: &impl Message, bytes_max: usize, framed: &mut Vec<u8>) -> 
 
 /// Reserves space for a message of `length` bytes, and appends its prefix.
 fn begin(length: usize, bytes_max: usize, framed: &mut Vec<u8>) -> Result<(), Status> {
-    check_length(length, bytes_max)?;
-    let too_long = |_| Status::resource_exhausted(format!("a message of {length} bytes is too long: at most 4 GiB can be sent"));
-    let announced = u32::try_from(length).map_err(too_long)?;
+    let prefix = prefix(length, bytes_max)?;
     framed.reserve(PREFIX + length);
-    framed.put_u8(0);
-    framed.put_u32(announced);
+    framed.extend_from_slice(&prefix);
     Ok(())
 }
 
-fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+/// Returns the prefix of an uncompressed message of `length` bytes.
+fn prefix(length: usize, bytes_max: usize) -> Result<[u8; PREFIX], Status> {
+    check_length(length, bytes_max)?;
+    let too_long = |_| Status::resource_exhausted(format!("a message of {length} bytes is too long: at most 4 GiB can be sent"));
+    let [a, b, c, d] = u32::try_from(length).map_err(too_long)?.to_be_bytes();
+    Ok([0, a, b, c, d])
+}
+
+pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|error| Status::internal(error.to_string()))
 }
 

@@ -48,10 +48,10 @@ pub fn check(message: &[u8]) -> Result<(), Status> {
 
 /// Like [`check`] for a batch, in which each request is nested two levels deep.
 pub fn check_joined(message: &[u8]) -> Result<(), Status> {
-    match Fields(message).nth(JOINED_MAX) {
-        Some(_) => Err(too_many(JOINED_MAX, message)),
-        None => check_depth(message, 3),
+    if message.len() / 2 > JOINED_MAX && Fields(message).nth(JOINED_MAX).is_some() {
+        return Err(too_many(JOINED_MAX, message));
     }
+    check_depth(message, 3)
 }
 
 fn check_depth(message: &[u8], depth: usize) -> Result<(), Status> {

@@ -16,8 +16,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::{CompressionEncoding, Streaming};
 
-use super::fields::{self, Check, Checked};
-use super::{PREFIX, Undecoded, Whole, check_length, decode};
+use super::fields::{Check, Checked};
+use super::{PREFIX, Undecoded, Whole, check_length};
 
 /// A longer message has a buffer of its own, which is freed with it.
 const SHARED_BYTES_MAX: usize = 64 << 10;
@@ -58,15 +58,9 @@ impl<Q: Message + Default + 'static> Batches<Q> {
         Batches { messages, check, kind }
     }
 
-    /// Returns the encoded batches, for [`Batches::decode`].
+    /// Returns the encoded batches, for a [`Decoder`](crate::batch::Decoder).
     pub fn into_messages(self) -> Messages {
         self.messages
-    }
-
-    /// Rejects a batch that would take far more memory than its encoded size.
-    pub fn decode(message: Bytes) -> Result<Q, Status> {
-        fields::check_joined(&message)?;
-        decode(message)
     }
 
     /// Returns the decoded batches, for a server that does not count memory.

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use super::fields::{self, Check, Checked};
 use super::incoming::{Batches, Messages};
-use super::stream::StreamBody;
+use super::stream::{Outgoing, StreamBody};
 use super::{Limits, Whole, decode, encode, encoding, headers};
 
 /// The limit for a batch after decompression, which can multiply its size by a thousand.
@@ -49,10 +49,14 @@ macro_rules! service {
             }
 
             $(
-                /// Receives the batches before they are decoded. Override it to reserve memory for each. The default passes
-                /// the decoded batches to the method without the suffix `_encoded`.
-                async fn $encoded(&self, request: Request<$batches>) -> Result<Response<$response>, Status> {
-                    self.$method(request.map(crate::incoming::Batches::into_stream)).await
+                /// Receives and returns encoded batches. Override it to reserve memory for each, and to use [`crate::batch`].
+                /// The default calls the method without the suffix `_encoded`.
+                async fn $encoded(
+                    &self,
+                    request: Request<$batches>,
+                ) -> Result<Response<tonic::codegen::BoxStream<crate::Framed>>, Status> {
+                    let response = self.$method(request.map(crate::incoming::Batches::into_stream)).await?;
+                    Ok(response.map(crate::rpc::stream::framed))
                 }
             )?)*
         }
@@ -178,7 +182,7 @@ pub fn respond_with_message<A: Message>(result: Result<Response<A>, Status>, lim
 }
 
 /// Builds a streaming response.
-pub fn respond_with_stream<A: Message + 'static>(
+pub fn respond_with_stream<A: Outgoing + 'static>(
     result: Result<Response<BoxStream<A>>, Status>,
     limits: Limits,
 ) -> HttpResponse<Body> {
