@@ -7,8 +7,11 @@
 //! input. Connections of the second protocol, on which those requests may depend, close after them. After a timeout, the
 //! remaining connections are closed.
 
+mod bdp_pings;
+mod cancelled;
 mod coalesce;
 mod connection;
+mod detached;
 mod http;
 mod metrics;
 mod slots;
@@ -33,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 pub use self::connection::Connection;
+pub use self::detached::Detached;
 pub use self::http::{ConnectionState, unknown_route};
 use self::http::{Gate, Http};
 use self::slots::{Slot, Slots};

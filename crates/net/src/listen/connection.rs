@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use base::MonoTime;
 use bytes::{Bytes, BytesMut};
-use futures::Future;
 use tls::Acceptor;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
+use super::cancelled::Cancelled;
+use super::detached::{Detached, Stream};
 use super::metrics::HANDSHAKES;
 
 /// The timeout of a TLS handshake, which normally takes two round trips.
@@ -40,12 +41,8 @@ pub struct Connection {
     /// The bytes that protocol detection has read. The next reads return them first.
     seen: Bytes,
     /// Once this completes, a read fails instead of waiting.
-    abort: Pin<Box<WaitForCancellationFutureOwned>>,
+    abort: Cancelled,
 }
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Connection {
     /// Waits for the TLS handshake, if any, and for the bytes that identify the protocol. Logs failures. `abort` breaks the
@@ -74,13 +71,25 @@ impl Connection {
             peer,
             seen,
             // Use a child token, because all waiters on one token share a mutex.
-            abort: Box::pin(abort.child_token().cancelled_owned()),
+            abort: Cancelled::new(abort.child_token()),
         })
     }
 
     /// The first byte that the peer sent, until it is read.
     pub fn first_byte(&self) -> Option<u8> {
         self.seen.first().copied()
+    }
+
+    /// Takes the connection out of the runtime, and appends the bytes that were received but not read to `unread`. The caller
+    /// must close the result when its future is dropped, because that is how the listener ends a connection.
+    pub fn detach(self, unread: &mut BytesMut) -> io::Result<Detached> {
+        unread.extend_from_slice(&self.seen);
+        self.io.detach(unread)
+    }
+
+    /// Returns true if the peer has sent the HTTP/2 preface, until that is read.
+    pub(super) fn is_http2(&self) -> bool {
+        self.seen.starts_with(PREFACE)
     }
 }
 
@@ -150,7 +159,7 @@ impl AsyncRead for Connection {
         }
         let read = Pin::new(&mut self.io).poll_read(cx, buf);
         if read.is_pending() {
-            ready!(self.abort.as_mut().poll(cx));
+            ready!(self.abort.poll(cx));
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         read

@@ -20,11 +20,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
 use proto::tikvpb::tikv_server::TikvServer;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::Service as _;
 use tracing::debug;
 
+use super::bdp_pings::BdpPings;
+use super::cancelled::Cancelled;
 use super::coalesce::Coalesced;
 use super::{Connection, FORWARDED_HOST, NOT_ADMIN};
 use crate::access::{Permissions, Role, TenantRule};
@@ -118,15 +120,17 @@ impl Http {
             .max_header_list_size(HEADERS_MAX)
             .keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE * 2);
-        let mut stopped = Some(Box::pin(stop.clone().cancelled_owned()));
+        let mut stopped = Some(Cancelled::new(stop.clone()));
         let answer = hyper::service::service_fn(move |request: Request<Incoming>| {
             self.answer(request, &stop).map_ok(|answer| answer.map(Counted))
         });
+        let is_http2 = connection.is_http2();
         let (connection, output) = Coalesced::pair(connection);
+        let connection = BdpPings::new(connection, is_http2);
         let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());
         // Use `poll_fn`, because the compiler cannot prove that an async block with hyper's connection is `Send`.
         Box::pin(std::future::poll_fn(move |cx| {
-            if stopped.take_if(|stopped| stopped.as_mut().poll(cx).is_ready()).is_some() {
+            if stopped.take_if(|stopped| stopped.poll(cx).is_ready()).is_some() {
                 served.as_mut().graceful_shutdown();
             }
             let progress = served.as_mut().poll(cx);
@@ -146,7 +150,7 @@ impl Http {
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         let rpc = rpcs::find(request.uri().path());
         let mut request = if rpc.is_some_and(|rpc| rpc.is_endless) {
-            let stop = Box::pin(stop.clone().cancelled_owned());
+            let stop = Cancelled::new(stop.clone());
             request.map(|body| Body::new(EndOnStop { body, stop }))
         } else {
             request.map(Body::new)
@@ -274,7 +278,7 @@ impl hyper::body::Body for Counted {
 /// A request body that ends when the listener stops, as if the client had closed its stream.
 struct EndOnStop {
     body: Incoming,
-    stop: Pin<Box<WaitForCancellationFutureOwned>>,
+    stop: Cancelled,
 }
 
 impl hyper::body::Body for EndOnStop {
@@ -286,7 +290,7 @@ impl hyper::body::Body for EndOnStop {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
             return Poll::Ready(frame);
         }
-        ready!(self.stop.as_mut().poll(cx));
+        ready!(self.stop.poll(cx));
         Poll::Ready(None)
     }
 }

@@ -67,13 +67,14 @@ impl Pd for PdService {
 
     async fn tso(&self, call: Call<Streaming<TsoRequest>>) -> Outcome<BoxStream<TsoResponse>> {
         let (handle, client) = (self.handle.clone(), Client::of(&call));
-        let answers = call.into_inner().map(move |request| {
+        // One at a time, because the machine nearly always replies on this thread.
+        let answers = call.into_inner().then(move |request| {
             // Not when the stream opens: the raw Go client opens one too, and sends nothing.
             client.on_timestamp_request();
             let handle = handle.clone();
             async move { tso::timestamps(&handle, request?).await }
         });
-        Ok(Response::new(Box::pin(answers.buffered(STREAM_PIPELINE))))
+        Ok(Response::new(Box::pin(answers)))
     }
 
     async fn get_min_ts(&self, call: Call<GetMinTsRequest>) -> Outcome<GetMinTsResponse> {
