@@ -170,6 +170,12 @@ pub trait Kv: Send + Sync + 'static {
     /// after the request arrived.
     fn snapshot(&self, ctx: &Context, now: MonoTime, reply: Reply<SnapshotRef>);
 
+    /// Returns what [`Kv::snapshot`] would reply, if this store leads the region and needs no wait. After `None`, which also
+    /// stands for any error, the caller uses that method.
+    fn local_snapshot(&self, _ctx: &Context, _now: MonoTime) -> Option<SnapshotRef> {
+        None
+    }
+
     /// Replies with a snapshot once this store has applied the region's log up to `index`, as leader or follower. The context
     /// must allow replica reads.
     fn snapshot_at(&self, ctx: &Context, index: u64, reply: Reply<SnapshotRef>);

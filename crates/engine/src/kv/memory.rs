@@ -92,6 +92,11 @@ impl MemKv {
         self.engine.write(batch)
     }
 
+    fn try_snapshot(&self, ctx: &Context) -> Result<SnapshotRef, Error> {
+        let region = Arc::new(self.check(ctx)?);
+        Ok(Arc::new(RegionView::new(self.engine.snapshot(), region, TERM)))
+    }
+
     fn try_write(&self, ctx: &Context, changes: Vec<Modify>) -> Result<(), Error> {
         let region = self.check(ctx)?;
         for change in &changes {
@@ -114,10 +119,13 @@ impl MemKv {
 
 impl Kv for MemKv {
     fn snapshot(&self, ctx: &Context, _now: MonoTime, reply: Reply<SnapshotRef>) {
-        let view = self
-            .check(ctx)
-            .map(|region| RegionView::new(self.engine.snapshot(), Arc::new(region), TERM));
-        reply(view.map(|view| Arc::new(view) as SnapshotRef));
+        reply(self.try_snapshot(ctx));
+    }
+
+    fn local_snapshot(&self, ctx: &Context, _now: MonoTime) -> Option<SnapshotRef> {
+        // An injected failure is left for the call that reports it.
+        let will_fail = !self.failures.lock().is_empty();
+        if will_fail { None } else { self.try_snapshot(ctx).ok() }
     }
 
     fn snapshot_at(&self, ctx: &Context, _index: u64, reply: Reply<SnapshotRef>) {

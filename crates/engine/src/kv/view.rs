@@ -128,7 +128,10 @@ impl RegionSnapshot for RegionView {
             (end, b"") => end,
             (end, limit) => end.min(limit),
         };
-        let inner = self.snapshot.cursor(cf, &keys::data_key(start), &keys::data_end_key(end))?;
+        let inner = keys::with_data_key(start, |start| match end {
+            b"" => self.snapshot.cursor(cf, start, &keys::data_end_key(end)),
+            _ => keys::with_data_key(end, |end| self.snapshot.cursor(cf, start, end)),
+        })?;
         Ok(Box::new(RegionCursor { inner, buf: Vec::new() }))
     }
 }

@@ -227,22 +227,17 @@ impl LoadTrackingKv {
 
     fn tracked(&self, reply: Reply<SnapshotRef>) -> Reply<SnapshotRef> {
         let loads = self.loads.clone();
-        let view = |inner| {
-            let (is_timed, started) = (draw_sample().is_some(), OnceLock::new());
-            Arc::new(TrackingSnapshot {
-                inner,
-                loads,
-                is_timed,
-                started,
-            }) as SnapshotRef
-        };
-        Box::new(move |outcome| reply(outcome.map(view)))
+        Box::new(move |outcome| reply(outcome.map(|inner| TrackingSnapshot::wrap(inner, loads))))
     }
 }
 
 impl Kv for LoadTrackingKv {
     fn snapshot(&self, ctx: &Context, now: MonoTime, reply: Reply<SnapshotRef>) {
         self.kv.snapshot(ctx, now, self.tracked(reply));
+    }
+
+    fn local_snapshot(&self, ctx: &Context, now: MonoTime) -> Option<SnapshotRef> {
+        Some(TrackingSnapshot::wrap(self.kv.local_snapshot(ctx, now)?, self.loads.clone()))
     }
 
     fn snapshot_at(&self, ctx: &Context, index: u64, reply: Reply<SnapshotRef>) {
@@ -284,6 +279,15 @@ impl Drop for TrackingSnapshot {
 }
 
 impl TrackingSnapshot {
+    fn wrap(inner: SnapshotRef, loads: Arc<LoadStats>) -> SnapshotRef {
+        Arc::new(TrackingSnapshot {
+            inner,
+            loads,
+            is_timed: draw_sample().is_some(),
+            started: OnceLock::new(),
+        })
+    }
+
     fn region_id(&self) -> RegionId {
         RegionId(self.inner.region().id)
     }
