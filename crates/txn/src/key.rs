@@ -57,6 +57,18 @@ impl Key {
         end.into()
     }
 
+    /// Calls `read` with [`Key::at`] and [`Key::versions_end`], in one allocation.
+    pub(crate) fn with_versions_from<T>(&self, ts: Ts, read: impl FnOnce(&[u8], &[u8]) -> T) -> T {
+        let mut bounds = Vec::with_capacity(2 * self.0.len() + 17);
+        for ts in [ts, Ts(0)] {
+            bounds.extend_from_slice(&self.0);
+            codec::encode_ts_desc(ts, &mut bounds);
+        }
+        bounds.push(0);
+        let (start, end) = bounds.split_at(self.0.len() + 8);
+        read(start, end)
+    }
+
     /// Returns true if this is the encoding of `user`.
     pub fn is_of(&self, user: &[u8]) -> bool {
         // Each group of eight bytes is followed by a marker. Most keys differ in a group, which saves encoding them.
@@ -66,10 +78,16 @@ impl Key {
 
     /// Splits a versioned key into key and timestamp, without copying.
     pub fn split(versioned: &Bytes) -> Result<(Key, Ts)> {
-        let (key, ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
+        let ts = Key::ts_of(versioned)?;
+        Ok((Key(versioned.slice(..versioned.len() - 8)), ts))
+    }
+
+    /// Returns the timestamp of a versioned key.
+    pub(crate) fn ts_of(versioned: &[u8]) -> Result<Ts> {
+        let (_, ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
             what: "version of a key",
         })?;
-        Ok((Key(versioned.slice(..key.len())), ts))
+        Ok(ts)
     }
 }
 
@@ -94,6 +112,7 @@ mod tests {
         assert_eq!(Key::split(&new).expect("own encoding"), (key.clone(), Ts(9)));
         assert_eq!(key.user().expect("own encoding"), "account");
         assert!(key.at(Ts(0)) < key.versions_end() && key.versions_end() < *Key::from_user(b"account\0").encoded());
+        assert!(key.with_versions_from(Ts(9), |start, end| *start == *new && *end == *key.versions_end()));
         assert!(key.is_of(b"account") && !key.is_of(b"accounT") && !key.is_of(b"account\0"));
     }
 

@@ -26,7 +26,7 @@ pub use changes::{ChangeSink, Version, scan_changes};
 pub use get::{get, get_counted, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
 pub(crate) use reader::{Reader, TxnCommitRecord, Versions, value_of_write};
-pub use scan::{Scan, Scanner};
+pub use scan::Scan;
 pub use stats::ReadStats;
 
 use crate::injected_bugs;

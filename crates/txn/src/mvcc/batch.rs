@@ -114,7 +114,7 @@ impl BatchScanner {
     /// Lends pairs to `visit` until it returns false or a bounded amount of work is done. Returns false when the scan has ended.
     ///
     /// A blocking lock is an error only in a call that has emitted nothing, so a caller that needs no more pairs never sees it.
-    /// The scanner must not be used after an error.
+    /// After `Error::Locked`, the scan can continue with the next key. The scanner must not be used after any other error.
     pub fn read(&mut self, visit: &mut Visit) -> Result<bool> {
         let resolver = &mut self.resolver;
         (resolver.steps_left, resolver.has_emitted) = (STEPS_MAX, false);
@@ -239,7 +239,12 @@ impl OpenRange {
                 resolver.steps_left = 0;
                 return Ok(());
             }
-            Err(error) => return Err(error),
+            Err(error) => {
+                resolver.start_key(key.encoded());
+                resolver.is_resolved = true;
+                self.step_lock(resolver.scan)?;
+                return Err(error);
+            }
         }
         self.step_lock(resolver.scan)
     }
@@ -441,11 +446,12 @@ mod tests {
     use proptest::prelude::*;
     use proto::metapb::Region;
 
-    use super::super::{Isolation, Scanner};
+    use super::super::{Isolation, get};
     use super::*;
     use crate::lock::LockKind;
 
-    type Row = (Vec<u8>, Vec<u8>, Ts);
+    /// A user key with its value and commit timestamp, or with `None` if it is locked.
+    type Row = (Vec<u8>, Option<(Vec<u8>, Ts)>);
 
     /// Keys of 0 to 21 bytes, so that all paddings of the encoding occur.
     fn key(number: usize) -> Key {
@@ -480,27 +486,30 @@ mod tests {
         Arc::new(RegionView::new(engine.snapshot(), Arc::new(Region::default()), 0))
     }
 
-    /// Returns the rows that [`Scanner`] finds before its first error, and that error.
-    fn expected(snapshot: &SnapshotRef, ranges: &[(Bytes, Bytes)], scan: Scan, options: &ReadOptions) -> (Vec<Row>, Result<()>) {
-        let (mut rows, mut ranges) = (Vec::new(), ranges.to_vec());
+    /// Returns the rows that gets find in `ranges` before the first conflict, and that conflict. A range is the number of its
+    /// first key and its number of keys.
+    fn expected(snapshot: &SnapshotRef, ranges: &[(usize, usize)], scan: Scan, options: &ReadOptions) -> (Vec<Row>, Result<()>) {
+        let mut numbers: Vec<_> = ranges.iter().flat_map(|&(start, len)| start..start + len).collect();
         if scan.reverse {
-            ranges.reverse();
+            numbers.reverse();
         }
-        let outcome = ranges.iter().try_for_each(|(start, end)| {
-            let mut scanner = Scanner::new(&**snapshot, start, end, scan, options.clone())?;
-            while let Some((key, found)) = scanner.next()? {
-                if let Some(found) = found? {
-                    rows.push((key.user()?.to_vec(), found.value.to_vec(), found.commit_ts));
-                }
+        let mut rows = Vec::new();
+        for number in numbers {
+            let user = vec![b'k'; number];
+            match get(&**snapshot, &key(number), options) {
+                Ok(None) => {}
+                Ok(Some(found)) if scan.key_only => rows.push((user, Some((Vec::new(), found.commit_ts)))),
+                Ok(Some(found)) => rows.push((user, Some((found.value.to_vec(), found.commit_ts)))),
+                Err(Error::Locked(_)) => rows.push((user, None)),
+                Err(error) => return (rows, Err(error)),
             }
-            Ok(())
-        });
-        (rows, outcome)
+        }
+        (rows, Ok(()))
     }
 
     proptest! {
         #[test]
-        fn agrees_with_the_row_scanner(
+        fn agrees_with_gets(
             records in prop::collection::vec((0..22usize, 2..30u64, 0..5u8, 0..400usize), 0..60),
             locks in prop::collection::vec((0..22usize, 10..14u64, 0..3u8), 0..5),
             ranges in prop::collection::vec((0..22usize, 1..22usize), 0..4),
@@ -509,7 +518,6 @@ mod tests {
         ) {
             let snapshot = snapshot(&records, &locks);
             let bounds = |&(start, len): &(usize, usize)| (key(start).encoded().clone(), key(start + len).encoded().clone());
-            let ranges: Vec<_> = ranges.iter().map(bounds).collect();
             let options = ReadOptions {
                 ts: Ts(ts),
                 isolation: *[Isolation::ReadCommitted, Isolation::ReadCommittedCheckTs].get(isolation).unwrap_or(&Isolation::Snapshot),
@@ -519,24 +527,25 @@ mod tests {
             let scan = Scan { reverse, key_only };
             let (expected_rows, expected_outcome) = expected(&snapshot, &ranges, scan, &options);
 
-            let mut scanner = BatchScanner::new(snapshot, ranges, scan, options);
+            let mut scanner = BatchScanner::new(snapshot, ranges.iter().map(bounds).collect(), scan, options);
             let mut rows = Vec::new();
             let outcome = loop {
                 let end = rows.len() + batch_rows;
                 let outcome = scanner.read(&mut |key, value, commit_ts| {
-                    rows.push((key.to_vec(), value.to_vec(), commit_ts));
+                    rows.push((key.to_vec(), Some((value.to_vec(), commit_ts))));
                     rows.len() < end
                 });
                 prop_assert!(rows.len() <= end, "a pair was emitted after the pause");
                 prop_assert!(!matches!(outcome, Err(Error::Locked(_))) || rows.len() + batch_rows == end);
-                if !matches!(outcome, Ok(true)) {
-                    break outcome;
+                match outcome {
+                    Ok(true) => {}
+                    Err(Error::Locked(locked)) => rows.push((locked.key.user().expect("encoded").to_vec(), None)),
+                    ended => break ended,
                 }
             };
             prop_assert_eq!(rows, expected_rows);
             match (outcome, expected_outcome) {
                 (Ok(_), Ok(())) => {}
-                (Err(Error::Locked(found)), Err(Error::Locked(expected))) => prop_assert_eq!(found.key, expected.key),
                 (Err(Error::WriteConflict { key: found, .. }), Err(Error::WriteConflict { key, .. })) => prop_assert_eq!(found, key),
                 outcomes => prop_assert!(false, "{outcomes:?}"),
             }
@@ -582,9 +591,10 @@ mod tests {
                 reverse,
                 key_only: false,
             };
-            let mut scanner = Scanner::new(&*snapshot, b"", b"", scan, ReadOptions::snapshot(Ts(9))).expect("memory");
-            let visited = std::iter::from_fn(|| scanner.next().expect("memory")).count();
-            assert!(visited < 500, "{visited} keys");
+            let whole = vec![(Bytes::new(), Bytes::new())];
+            let mut scanner = BatchScanner::new(snapshot.clone(), whole, scan, ReadOptions::snapshot(Ts(9)));
+            while scanner.read(&mut |_, _, _| panic!("all keys are deleted")).expect("no locks") {}
+            assert!(scanner.records() < 500, "{} records", scanner.records());
         }
     }
 }

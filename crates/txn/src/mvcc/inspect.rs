@@ -47,7 +47,7 @@ impl<'a> Locks<'a> {
         Ok(())
     }
 
-    #[allow(clippy::should_implement_trait)] // Like `Scanner::next`, it returns errors that the caller must handle.
+    #[allow(clippy::should_implement_trait)] // It returns errors that the caller must handle.
     pub fn next(&mut self) -> Result<Option<Locked>> {
         if let Some(holder) = self.co_holders.pop() {
             return Ok(Some(holder));

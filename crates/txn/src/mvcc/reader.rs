@@ -25,7 +25,7 @@ pub struct Versions<'a> {
 impl<'a> Versions<'a> {
     /// Starts at the newest record at or before `ts`.
     pub fn open(snapshot: &dyn RegionSnapshot, key: &Key, ts: Ts) -> Result<Versions<'a>> {
-        let cursor = snapshot.cursor(Cf::Write, &key.at(ts), &key.versions_end())?;
+        let cursor = key.with_versions_from(ts, |start, end| snapshot.cursor(Cf::Write, start, end))?;
         Ok(Versions { cursor, stats: None })
     }
 
@@ -73,7 +73,7 @@ impl<'a> Versions<'a> {
         if let Some(stats) = self.stats {
             count(stats, ReadStats::RECORD);
         }
-        let (_, ts) = Key::split(&versioned)?;
+        let ts = Key::ts_of(&versioned)?;
         Ok(Some((ts, Write::decode(&record)?)))
     }
 }

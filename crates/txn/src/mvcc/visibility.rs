@@ -1,7 +1,7 @@
 //! [`ReadOptions::visibility`]: decides what a read sees.
 //!
 //! The entries of a key are its lock, if any, and then its records from newest to oldest. The first entry that is not hidden is
-//! the result of the read. Gets and both scanners differ only in how they move their cursors to those entries.
+//! the result of the read. Gets and scans differ only in how they move their cursors to those entries.
 //!
 //! ```text
 //! snapshot read at 30

@@ -9,7 +9,6 @@ use proptest::prelude::*;
 use proptest::test_runner::{FileFailurePersistence, TestRunner};
 
 use super::*;
-use crate::mvcc::{Scan, Scanner};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const TXNS: u64 = 4;
@@ -562,15 +561,10 @@ impl Pair {
                 }
             }
             for reverse in [false, true] {
-                let walk = Scan {
-                    reverse,
-                    key_only: false,
-                };
-                let mut scanner = Scanner::new(&*snapshot, b"", b"", walk, options.clone()).unwrap();
                 let mut found = vec![Answer::Value(None); KEYS.len()];
-                while let Some((at, value)) = scanner.next().unwrap() {
-                    let n = KEYS.iter().position(|user| key(user) == at).unwrap();
-                    found[n] = value.map_or(Answer::Locked, |value| Answer::Value(value.map(|value| value.value)));
+                for (at, value) in super::reads::scan(&self.store, "", "", reverse, &options) {
+                    let n = KEYS.iter().position(|user| at == *user).unwrap();
+                    found[n] = value.map_or(Answer::Locked, |value| Answer::Value(Some(value)));
                 }
                 assert_eq!(found, expected, "scan at {ts}, reverse: {reverse}");
             }

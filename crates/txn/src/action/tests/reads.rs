@@ -1,7 +1,7 @@
 //! Gets, scans and key histories.
 
 use super::*;
-use crate::mvcc::{Isolation, Locks, Scan, Scanner};
+use crate::mvcc::{BatchScanner, Isolation, Locks, Scan};
 use crate::write::WriteKind;
 
 fn rc(ts: u64) -> ReadOptions {
@@ -130,15 +130,15 @@ fn read_committed_with_check_finds_newer_versions() {
             reverse,
             key_only: false,
         };
-        let mut scanner = Scanner::new(&*snapshot, b"", b"", walk, rc_check(25)).unwrap();
-        assert_eq!(conflict(scanner.next()), ConflictReason::RcCheckTs);
+        let mut scanner = BatchScanner::new(snapshot, vec![(Bytes::new(), Bytes::new())], walk, rc_check(25));
+        assert_eq!(conflict(scanner.read(&mut |_, _, _| true)), ConflictReason::RcCheckTs);
     }
 }
 
-type Pairs = Vec<(Bytes, std::result::Result<Bytes, u64>)>;
+pub(super) type Pairs = Vec<(Bytes, std::result::Result<Bytes, u64>)>;
 
 /// Returns each user key with its value, or with the `start_ts` of the lock that blocks it.
-fn scan(store: &Store, start: &str, end: &str, reverse: bool, options: &ReadOptions) -> Pairs {
+pub(super) fn scan(store: &Store, start: &str, end: &str, reverse: bool, options: &ReadOptions) -> Pairs {
     walk(
         store,
         start,
@@ -156,19 +156,20 @@ fn walk(store: &Store, start: &str, end: &str, walk: Scan, options: &ReadOptions
         "" => Bytes::new(),
         user => key(user).encoded().clone(),
     };
-    let snapshot = store.snapshot();
-    let mut scanner = Scanner::new(&*snapshot, &bound(start), &bound(end), walk, options.clone()).unwrap();
-    let mut pairs = Vec::new();
-    while let Some((key, found)) = scanner.next().unwrap() {
-        let found = match found {
-            Ok(None) => continue,
-            Ok(Some(found)) => Ok(found.value),
-            Err(Error::Locked(locked)) => Err(locked.lock.start_ts.0),
+    let mut scanner = BatchScanner::new(store.snapshot(), vec![(bound(start), bound(end))], walk, options.clone());
+    let mut pairs = Pairs::new();
+    loop {
+        let outcome = scanner.read(&mut |key, value, _| {
+            pairs.push((Bytes::copy_from_slice(key), Ok(Bytes::copy_from_slice(value))));
+            true
+        });
+        match outcome {
+            Ok(true) => {}
+            Ok(false) => return pairs,
+            Err(Error::Locked(locked)) => pairs.push((locked.key.user().unwrap(), Err(locked.lock.start_ts.0))),
             Err(other) => panic!("{other}"),
-        };
-        pairs.push((key.user().unwrap(), found));
+        }
     }
-    pairs
 }
 
 #[test]
