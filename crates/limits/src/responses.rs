@@ -15,9 +15,7 @@ use prometheus::IntGauge;
 use proto::kvrpcpb::KvPair;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use super::{
-    BATCH_RESPONSE_BYTES, LimitExceeded, RESPONSE_BUDGET_BYTES, RESPONSE_BYTES_MAX, RESPONSES_WAITING_MAX, SMALL_RESPONSE_BYTES,
-};
+use super::{LimitExceeded, RESPONSE_BUDGET_BYTES, RESPONSE_BYTES_MAX, RESPONSES_WAITING_MAX, SMALL_RESPONSE_BYTES};
 
 /// Responses up to this size are not counted, because a stream has at most about a thousand pending.
 const UNCOUNTED_BYTES: usize = 2 << 10;
@@ -156,7 +154,6 @@ pub struct ResponseQuota {
     left: usize,
     /// Memory that is not in `share` yet. The share grows in steps, and the first step is allowed even if the budget is used up.
     uncounted: usize,
-    step: usize,
     may_exceed_budget: bool,
     share: Share,
 }
@@ -173,18 +170,8 @@ impl ResponseQuota {
         ResponseQuota {
             left: bytes,
             uncounted: 0,
-            step: SMALL_RESPONSE_BYTES,
             may_exceed_budget: false,
             share: Share::empty(&PROCESS),
-        }
-    }
-
-    /// Creates the allowance for a batch of gets. Each value has its own limit, and the batch counts as small while it fits in
-    /// one message.
-    pub fn of_gets() -> ResponseQuota {
-        ResponseQuota {
-            step: BATCH_RESPONSE_BYTES,
-            ..ResponseQuota::of(usize::MAX)
         }
     }
 
@@ -200,7 +187,7 @@ impl ResponseQuota {
     pub fn take(&mut self, bytes: usize) -> Result<(), LimitExceeded> {
         let left = self.left.checked_sub(bytes).ok_or(LimitExceeded::Answer)?;
         let mut uncounted = self.uncounted + size_of::<KvPair>() + bytes;
-        if uncounted > self.step {
+        if uncounted > SMALL_RESPONSE_BYTES {
             if !self.may_exceed_budget && !self.share.budget.has_capacity_for(uncounted) {
                 return Err(LimitExceeded::Answers);
             }

@@ -48,7 +48,7 @@ pub struct Admission {
     wait: Duration,
 }
 
-/// The permits of admitted requests.
+/// The permits of an admitted request.
 pub struct Admitted<'a> {
     _permits: SemaphorePermit<'a>,
     _low_priority: Option<SemaphorePermit<'a>>,
@@ -70,20 +70,19 @@ impl Admission {
         }
     }
 
-    /// Acquires permits for `requests` requests that run together. Returns `None` if the wait times out.
-    pub async fn enter(&self, priority: Priority, requests: usize) -> Option<Admitted<'_>> {
-        let count = u32::try_from(requests).expect("a stream has a thousand commands at most");
+    /// Acquires the permits of a request. Returns `None` if the wait times out.
+    pub async fn enter(&self, priority: Priority) -> Option<Admitted<'_>> {
         let low_priority = match priority {
-            Priority::Low => Some(self.acquire(&self.low_priority, count).await?),
+            Priority::Low => Some(self.acquire(&self.low_priority).await?),
             Priority::Medium | Priority::High => None,
         };
         let reserved = match priority {
-            Priority::High => self.reserve.try_acquire_many(count).ok(),
+            Priority::High => self.reserve.try_acquire().ok(),
             Priority::Low | Priority::Medium => None,
         };
         let permits = match reserved {
             Some(permits) => permits,
-            None => self.acquire(&self.permits, count).await?,
+            None => self.acquire(&self.permits).await?,
         };
         Some(Admitted {
             _permits: permits,
@@ -91,14 +90,23 @@ impl Admission {
         })
     }
 
-    async fn acquire<'a>(&self, semaphore: &'a Semaphore, count: u32) -> Option<SemaphorePermit<'a>> {
-        if let Ok(held) = semaphore.try_acquire_many(count) {
+    /// Returns true if a request would be admitted without a wait. One that completes on the calling thread needs no permit then,
+    /// because the number of threads bounds such requests.
+    pub fn has_capacity(&self, priority: Priority) -> bool {
+        let is_free = |semaphore: &Semaphore| semaphore.available_permits() > 0;
+        match priority {
+            Priority::Low => is_free(&self.low_priority) && is_free(&self.permits),
+            Priority::Medium => is_free(&self.permits),
+            Priority::High => is_free(&self.reserve) || is_free(&self.permits),
+        }
+    }
+
+    async fn acquire<'a>(&self, semaphore: &'a Semaphore) -> Option<SemaphorePermit<'a>> {
+        if let Ok(held) = semaphore.try_acquire() {
             return Some(held);
         }
         // Box the rare slow path, so that it does not enlarge every request's future.
-        let held = Box::pin(tokio::time::timeout(self.wait, semaphore.acquire_many(count)))
-            .await
-            .ok()?;
+        let held = Box::pin(tokio::time::timeout(self.wait, semaphore.acquire())).await.ok()?;
         Some(held.expect("the semaphore is never closed"))
     }
 }
@@ -182,27 +190,27 @@ mod tests {
     #[tokio::test]
     async fn admission_waits_and_then_rejects() {
         let admission = Admission::new(1, Duration::from_millis(5));
-        let held = admission.enter(Priority::Medium, 1).await.expect("free");
-        assert!(
-            admission.enter(Priority::Medium, 1).await.is_none(),
-            "rejected after the wait"
-        );
+        let held = admission.enter(Priority::Medium).await.expect("free");
+        assert!(admission.enter(Priority::Medium).await.is_none(), "rejected after the wait");
         drop(held);
-        assert!(admission.enter(Priority::Medium, 1).await.is_some(), "free again");
+        assert!(admission.enter(Priority::Medium).await.is_some(), "free again");
         let long_wait = Admission::new(1, Duration::from_secs(60));
-        let held = long_wait.enter(Priority::Medium, 1).await.expect("free");
-        let (permit, ()) = tokio::join!(long_wait.enter(Priority::Medium, 1), async { drop(held) });
+        let held = long_wait.enter(Priority::Medium).await.expect("free");
+        let (permit, ()) = tokio::join!(long_wait.enter(Priority::Medium), async { drop(held) });
         assert!(permit.is_some(), "a permit was released during the wait");
     }
 
     #[tokio::test]
     async fn admission_confines_low_priority_and_has_a_reserve_for_high() {
         let admission = Admission::new(16, Duration::from_millis(1));
-        let _low = admission.enter(Priority::Low, 4).await.expect("its quarter");
-        assert!(admission.enter(Priority::Low, 1).await.is_none());
-        let _medium = admission.enter(Priority::Medium, 12).await.expect("the rest");
-        assert!(admission.enter(Priority::Medium, 1).await.is_none());
-        let _high = admission.enter(Priority::High, 1).await.expect("the reserve");
-        assert!(admission.enter(Priority::High, 1).await.is_none());
+        let mut held = Vec::new();
+        for (priority, permits) in [(Priority::Low, 4), (Priority::Medium, 12), (Priority::High, 1)] {
+            for _ in 0..permits {
+                assert!(admission.has_capacity(priority));
+                held.push(admission.enter(priority).await.expect("a permit is free"));
+            }
+            assert!(!admission.has_capacity(priority));
+            assert!(admission.enter(priority).await.is_none());
+        }
     }
 }

@@ -21,8 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _};
 use prometheus::IntGauge;
-use prost::Message;
-use proto::incoming::{Batches, Memory, Messages, Meter, Reading};
+use proto::incoming::{Memory, Messages, Meter, Reading};
 use tokio::sync::Notify;
 use tonic::Status;
 
@@ -54,16 +53,11 @@ static HELD: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
-/// A batch, and its memory unless it is too short to count. Each of its commands must keep the memory until it has finished.
-pub struct Metered<Q> {
-    pub message: Q,
+/// An encoded batch, and its memory unless it is too short to count. Each of its commands must keep the memory until it has
+/// finished.
+pub struct Metered {
+    pub message: Bytes,
     pub memory: Option<Arc<Reservation>>,
-}
-
-impl<Q> From<Q> for Metered<Q> {
-    fn from(message: Q) -> Metered<Q> {
-        Metered { message, memory: None }
-    }
 }
 
 /// Bytes that count against the budget until this is dropped.
@@ -98,16 +92,16 @@ pub(crate) fn stream_window() -> u32 {
 }
 
 /// Reads each batch once there is memory for it.
-pub fn metered<Q: Message + Default + 'static>(batches: Batches<Q>) -> BoxStream<'static, Result<Metered<Q>, Status>> {
-    futures::stream::try_unfold(batches.into_messages(), next_batch::<Q>).boxed()
-}
-
-async fn next_batch<Q: Message + Default + 'static>(mut messages: Messages) -> Result<Option<(Metered<Q>, Messages)>, Status> {
-    let Some((encoded, memory)) = PROCESS.read_batch(&mut messages).await? else {
-        return Ok(None);
-    };
-    let (message, memory) = (Batches::<Q>::decode(encoded)?, memory.map(Arc::new));
-    Ok(Some((Metered { message, memory }, messages)))
+pub fn metered(messages: Messages) -> BoxStream<'static, Result<Metered, Status>> {
+    // Boxed, because the state moves twice for each message.
+    futures::stream::try_unfold(Box::new(messages), |mut messages| async move {
+        let Some((message, memory)) = PROCESS.read_batch(&mut messages).await? else {
+            return Ok::<_, Status>(None);
+        };
+        let memory = memory.map(Arc::new);
+        Ok(Some((Metered { message, memory }, messages)))
+    })
+    .boxed()
 }
 
 fn read_unary(messages: &mut Messages, length: usize) -> Reading<'_> {
@@ -156,16 +150,22 @@ impl Budget {
         let Some(length) = messages.next_length().await? else {
             return Ok(None);
         };
-        let is_compressed = messages.is_compressed();
-        if length <= UNCOUNTED_BYTES && !is_compressed {
+        if length <= UNCOUNTED_BYTES && !messages.is_compressed() {
             return Ok(Some((messages.take().await?, None)));
         }
+        // Boxed, so that its timers do not enlarge the read of every short message.
+        let (message, reservation) = Box::pin(self.read_counted(messages, length)).await?;
+        Ok(Some((message, Some(reservation))))
+    }
+
+    async fn read_counted(&'static self, messages: &mut Messages, length: usize) -> Result<(Bytes, Reservation), Status> {
         // A compressed message may turn out to be long.
+        let is_compressed = messages.is_compressed();
         let pool = if is_compressed { &self.long } else { self.pool(length) };
         let mut reservation = pool.reserve(length).await;
         let message = reservation.read(messages).await?;
         reservation.grow(message.len().saturating_sub(length));
-        Ok(Some((message, Some(reservation))))
+        Ok((message, reservation))
     }
 }
 

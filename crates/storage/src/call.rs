@@ -57,6 +57,14 @@ pub(crate) fn internal_call(ctx: kv::Context, deadline: MonoTime) -> Call {
 
 /// Returns a snapshot of the call's region that contains every write acknowledged before `now`.
 pub async fn snapshot(kv: &dyn Kv, call: &Call, now: MonoTime) -> Result<SnapshotRef, kv::Error> {
+    if let Some(snapshot) = kv.local_snapshot(&call.ctx, now) {
+        return Ok(snapshot);
+    }
+    // Boxed, so that its timers do not enlarge every request.
+    Box::pin(request_snapshot(kv, call, now)).await
+}
+
+async fn request_snapshot(kv: &dyn Kv, call: &Call, now: MonoTime) -> Result<SnapshotRef, kv::Error> {
     let mut backoff = Backoff::of(call);
     loop {
         let (sender, receiver) = oneshot::channel();
@@ -87,8 +95,8 @@ pub async fn snapshot_at(kv: &dyn Kv, call: &Call, index: u64) -> Result<Snapsho
     }
 }
 
-/// Waits for a response from the Raft layer until the call's deadline. Under a leader lease the response is already there, so the
-/// fast path uses neither a timer nor the executor.
+/// Waits for a response from the Raft layer until the call's deadline. If the response is already there, it uses neither a timer
+/// nor the executor.
 pub async fn await_reply<T>(call: &Call, mut receiver: oneshot::Receiver<T>) -> Result<T, kv::Error> {
     match receiver.try_recv() {
         Ok(answer) => Ok(answer),

@@ -28,6 +28,8 @@ use crate::trace::{self, Stage};
 const SLICE: Duration = Duration::from_micros(500);
 /// Rows between two readings of the clock.
 const ROWS: u32 = 64;
+/// The same in bytes of keys and values, for a read that handles its rows in batches.
+pub(crate) const BATCH_BYTES: usize = 64 << 10;
 
 /// Runs `read` here, unless it needs the disk. The simulator always waits, because the page cache is not deterministic.
 #[inline]
@@ -36,6 +38,22 @@ pub(crate) fn attempt<T>(read: impl FnOnce() -> T) -> Option<T> {
         Some(read())
     } else {
         nowait::attempt(read)
+    }
+}
+
+/// The attempts of gets that share a snapshot. A get without a result runs again alone, through [`point`].
+#[derive(Default)]
+pub(crate) struct Attempts {
+    has_missed: bool,
+}
+
+impl Attempts {
+    /// Like [`attempt`], until one read needs the disk. The others probably do too, and would be attempted twice.
+    #[inline]
+    pub fn run<T>(&mut self, read: impl FnOnce() -> T) -> Option<T> {
+        let output = if self.has_missed { None } else { attempt(read) };
+        self.has_missed = output.is_none();
+        output
     }
 }
 
@@ -88,7 +106,7 @@ impl Scans {
         Scans(pool)
     }
 
-    /// Runs the future of `read`, which may await only [`SliceTimer::row`], under the memory [`budget`] of responses.
+    /// Runs the future of `read`, which may await only a [`SliceTimer`], under the memory [`budget`] of responses.
     pub(crate) async fn run<T, E, F>(
         &self,
         call: &Call,
@@ -168,6 +186,12 @@ impl SliceTimer {
         })
     }
 
+    /// Like [`SliceTimer::row`], once per batch of [`BATCH_BYTES`].
+    pub fn batch(&mut self) -> impl Future<Output = ()> + use<> {
+        self.rows = 0;
+        self.row()
+    }
+
     fn has_slice_ended(&mut self) -> bool {
         let now = runtime::now();
         self.slice_start.get_or_insert(now);
@@ -206,6 +230,14 @@ mod tests {
         .await;
         assert!(get.unwrap() && scan.unwrap().unwrap());
         assert_eq!(cached.unwrap(), thread::current().id());
+    }
+
+    #[test]
+    fn a_group_of_gets_makes_no_attempt_after_a_miss() {
+        let mut attempts = Attempts::default();
+        assert_eq!(attempts.run(|| 1), Some(1));
+        assert_eq!(attempts.run(|| nowait::check_may_block().is_ok()), None);
+        assert_eq!(attempts.run(|| 1), None);
     }
 
     #[tokio::test]

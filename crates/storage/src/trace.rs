@@ -75,6 +75,15 @@ pub struct Trace {
 }
 
 impl Trace {
+    /// Returns the trace of requests that complete without a wait. `key` is their first key.
+    pub fn without_waits(key: &[u8], read: ReadStats) -> Trace {
+        Trace {
+            work: Work { read, ..Work::default() },
+            key: RECORDS_KEYS.load(Ordering::Relaxed).then(|| truncated(key)),
+            ..Trace::default()
+        }
+    }
+
     /// Runs `request` and records its waits.
     pub fn follow<F: Future + Unpin>(&mut self, mut request: F) -> impl Future<Output = F::Output> {
         poll_fn(move |cx| {
@@ -143,7 +152,7 @@ pub fn record_keys(is_on: bool) {
 #[inline]
 pub(crate) fn record_key(key: &[u8]) {
     if RECORDS_KEYS.load(Ordering::Relaxed) {
-        KEY.set(KEY.take().or_else(|| Some(key[..key.len().min(KEY_BYTES_MAX)].into())));
+        KEY.set(KEY.take().or_else(|| Some(truncated(key))));
     }
 }
 
@@ -175,6 +184,10 @@ pub fn record_pool(times: PoolTimes) {
         work.pool_running += times.running;
         work.pool_suspended += times.suspended;
     });
+}
+
+fn truncated(key: &[u8]) -> Box<[u8]> {
+    key[..key.len().min(KEY_BYTES_MAX)].into()
 }
 
 fn record(change: impl FnOnce(&mut Work)) {

@@ -1,14 +1,14 @@
 //! `BatchCommands`: a stream of messages that each hold many commands. Responses are matched by id and may come in any order.
 //! Nearly all traffic from Go clients uses this RPC.
 //!
-//! Each command is first polled inline, which completes most reads for the cost of a function call. Consecutive raw gets for one
+//! Each command is first polled inline, which completes most reads for the cost of a function call. Consecutive gets for one
 //! region share a snapshot. A command that has to wait moves to another task, so that its progress never depends on the client
 //! reading responses:
 //!
 //! - A read gets its own task, because it may have much work to do. So does a write if no other command is waiting.
 //! - Other writes share one task, because they only wait and tend to complete together.
 //!
-//! Responses that are ready at the same time are sent in one message.
+//! Responses that are ready at the same time are sent in one message. [`proto::batch`] decodes and encodes the messages.
 //!
 //! A stream has at most [`STREAM_COMMANDS_MAX`] commands in flight. At the limit, the server stops reading, and HTTP/2 flow
 //! control blocks the client. Pessimistic lock requests have a separate limit, [`STREAM_LOCKS_MAX`], because the command that
@@ -28,29 +28,25 @@ use net::inline_wake;
 use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
 use net::request_memory::{Metered, Reservation};
 use net::tenants::Caller;
-use prost::Message;
-use proto::kvrpcpb::{RawGetRequest, RawGetResponse};
+use proto::Framed;
+use proto::batch::{Command, Decoder, Pairs, Responses};
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
-use proto::tikvpb::batch_commands_response::Response as BatchResponse;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
-use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use storage::raw::{Fetch, Get};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
-use self::dispatch::{Dispatcher, WaitsIn, Work};
+use self::dispatch::{Answer, Dispatcher, WaitsIn, Work};
 use super::Arrival;
-use super::envelope::Envelope;
-use super::guard::mask;
 use super::handlers::Handlers;
+use super::handlers::gets::may_share_snapshot;
 use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
 
 /// The maximum number of responses in one message.
 const RESPONSES_MAX: usize = 256;
 
 /// A command's id and result. `Err` ends the stream.
-type Outcome = (u64, Result<BatchResponse, Status>);
+type Outcome = (u64, Result<Answer, Status>);
 
 /// The memory of the message that carried a command.
 type Memory = Option<Arc<Reservation>>;
@@ -74,8 +70,9 @@ pub struct BatchCommands<S> {
     caller: Caller,
     /// `None` once the client has closed its side.
     commands: Option<S>,
+    decoder: Decoder,
     /// Commands that were received but not started. `arrival` is when they were received.
-    read: VecDeque<(u64, Option<Request>)>,
+    read: VecDeque<Command>,
     arrival: Arrival,
     /// The memory of `read`. It is released when that is empty, because the next message may have to wait for it.
     memory: Memory,
@@ -87,15 +84,10 @@ pub struct BatchCommands<S> {
     sender: mpsc::Sender<Waiting>,
     /// The queue of the task that awaits writes, created on first use. Bounded by `waiting`.
     writes: Option<mpsc::UnboundedSender<Write>>,
-    ready: BatchCommandsResponse,
-    ready_bytes: usize,
+    ready: Responses,
 }
 
-impl<S, M> BatchCommands<S>
-where
-    S: Stream<Item = Result<M, Status>> + Unpin,
-    M: Into<Metered<BatchCommandsRequest>>,
-{
+impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
     pub fn new(handlers: Arc<Handlers>, commands: S) -> BatchCommands<S> {
         let (sender, receiver) = mpsc::channel(STREAM_COMMANDS_MAX + STREAM_LOCKS_MAX);
         BatchCommands {
@@ -103,6 +95,7 @@ where
             is_admin: false,
             caller: Caller::default(),
             commands: Some(commands),
+            decoder: Decoder::default(),
             read: VecDeque::new(),
             arrival: Arrival::of_batch(),
             memory: None,
@@ -111,8 +104,7 @@ where
             receiver,
             sender,
             writes: None,
-            ready: BatchCommandsResponse::default(),
-            ready_bytes: 0,
+            ready: Responses::default(),
         }
     }
 
@@ -135,16 +127,14 @@ where
                 self.waiting -= 1;
                 self.waiting_locks -= usize::from(is_lock);
                 self.collect(outcome)?;
-            } else if self.has_capacity()
-                && let Some((id, command)) = self.read.pop_front()
-            {
-                self.start(cx, id, command)?;
+            } else if self.read.front().is_some_and(|next| self.has_capacity_for(next)) {
+                self.start_next(cx)?;
                 self.maybe_release_memory();
             } else if self.read.is_empty()
                 && let Some(commands) = &mut self.commands
             {
                 match ready!(Pin::new(commands).poll_next(cx)) {
-                    Some(message) => self.receive(message?.into())?,
+                    Some(message) => self.receive(message?)?,
                     None => self.commands = None,
                 }
             } else if self.waiting == 0 {
@@ -156,29 +146,24 @@ where
         Poll::Ready(Ok(()))
     }
 
-    /// Whether the next command may start.
-    fn has_capacity(&self) -> bool {
-        match self.read.front() {
-            Some((_, Some(Request::PessimisticLock(_)))) => self.waiting_locks < STREAM_LOCKS_MAX,
-            _ => self.waiting - self.waiting_locks < STREAM_COMMANDS_MAX,
+    fn has_capacity_for(&self, command: &Command) -> bool {
+        match command.request {
+            Some(Request::PessimisticLock(_)) => self.waiting_locks < STREAM_LOCKS_MAX,
+            _ => self.capacity() > 0,
         }
     }
 
-    /// Queues the commands of a received message.
-    fn receive(&mut self, batch: Metered<BatchCommandsRequest>) -> Result<(), Status> {
-        let Metered { message, memory } = batch;
-        let BatchCommandsRequest {
-            requests, request_ids, ..
-        } = message;
-        if requests.len() != request_ids.len() {
-            let text = format!("{} commands with {} ids", requests.len(), request_ids.len());
-            return Err(Status::invalid_argument(text));
-        }
+    /// Returns how many more commands may start, apart from pessimistic lock requests.
+    fn capacity(&self) -> usize {
+        STREAM_COMMANDS_MAX - (self.waiting - self.waiting_locks)
+    }
+
+    /// Queues the commands of a received message. The queue must be empty.
+    fn receive(&mut self, Metered { message, memory }: Metered) -> Result<(), Status> {
+        self.decoder.decode(message, &mut self.read)?;
         BATCH_MESSAGES.inc();
-        BATCH_COMMANDS.inc_by(requests.len() as u64);
+        BATCH_COMMANDS.inc_by(self.read.len() as u64);
         self.arrival = Arrival::of_batch();
-        self.read
-            .extend(request_ids.into_iter().zip(requests.into_iter().map(|request| request.cmd)));
         self.memory = memory;
         self.maybe_release_memory();
         Ok(())
@@ -190,25 +175,65 @@ where
         }
     }
 
+    /// Starts the first queued command, together with the gets behind it that can share its snapshot.
+    fn start_next(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
+        let gets_max = self.capacity().min(RESPONSES_MAX - self.ready.len());
+        let candidates = self.read.iter().take(gets_max);
+        match candidates.take_while(|next| may_share_snapshot(&self.read[0], next)).count() {
+            0 => {
+                let command = self.read.pop_front().expect("a command is queued");
+                self.start(cx, command, self.arrival)
+            }
+            gets => self.start_gets(cx, gets),
+        }
+    }
+
+    /// Answers the first `count` commands from one snapshot, and starts those alone that it cannot answer. The rest stay in the
+    /// queue once the response message is full.
+    fn start_gets(&mut self, cx: &mut Context<'_>, count: usize) -> Result<(), Status> {
+        let (handlers, arrival, tenant) = (self.handlers.clone(), self.arrival, self.caller.tenant());
+        let is_guarded = tenant.is_some() || handlers.guard.is_active();
+        let mut group = handlers.share_snapshot(self.read.iter().take(count), arrival);
+        for index in 0..count {
+            if self.is_full() {
+                break;
+            }
+            let get = self.read.pop_front().expect("the gets are queued");
+            let is_admitted = match &get.request {
+                _ if !is_guarded => true,
+                Some(Request::Get(get)) => handlers.admit_at_once(tenant.as_ref(), get, arrival.now),
+                Some(Request::RawGet(get)) => handlers.admit_at_once(tenant.as_ref(), get, arrival.now),
+                _ => false,
+            };
+            let response = match (&mut group, &get.request) {
+                (Some(group), Some(request)) if is_admitted => group.answer(index, request),
+                _ => None,
+            };
+            match response {
+                Some(response) => self.push(get.id, Some(&response), &Pairs::default()),
+                None => self.start(cx, get, Arrival { is_admitted, ..arrival })?,
+            }
+        }
+        Ok(())
+    }
+
     /// Polls a command once, and moves it to another task if it is still pending.
-    fn start(&mut self, cx: &mut Context<'_>, id: u64, command: Option<Request>) -> Result<(), Status> {
-        let command = match command {
-            Some(Request::RawGet(request)) if self.may_start_get()(&request) => return self.start_gets(cx, id, request),
-            other => other,
-        };
+    fn start(&mut self, cx: &mut Context<'_>, command: Command, arrival: Arrival) -> Result<(), Status> {
+        let (id, command) = (command.id, command.into_request());
         let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
         let dispatcher = Dispatcher {
             handlers: &self.handlers,
             caller: &self.caller,
             is_admin: self.is_admin,
-            arrival: self.arrival,
+            arrival,
         };
         let (mut work, waits_in) = dispatcher.start(command);
         let is_batched_write = self.waiting > 0 && waits_in == WaitsIn::SharedTask && !is_lock;
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
-        self.wait_for(1);
+        BATCH_WAITING.inc();
+        self.waiting += 1;
         self.waiting_locks += usize::from(is_lock);
         let memory = self.memory.clone();
         if is_batched_write {
@@ -224,50 +249,6 @@ where
         Ok(())
     }
 
-    /// Returns the check of gets that share a snapshot. A get that fails it runs alone, which rejects or delays it.
-    fn may_start_get(&self) -> impl Fn(&RawGetRequest) -> bool {
-        let tenant = self.caller.tenant();
-        let is_guarded = tenant.is_some() || self.handlers.guard.is_active();
-        move |get| !is_guarded || self.handlers.admit_at_once(tenant.as_ref(), get, self.arrival.now)
-    }
-
-    /// Starts a raw get together with the matching gets that follow it.
-    fn start_gets(&mut self, cx: &mut Context<'_>, id: u64, first: RawGetRequest) -> Result<(), Status> {
-        let (handlers, arrival) = (self.handlers.clone(), self.arrival);
-        let envelope = Envelope::of(first.context.as_deref());
-        let (ids, gets) = self.take_gets(&envelope, id, first);
-        let mut work = Box::pin(async move { handlers.raw_gets(envelope, gets, arrival).await });
-        if let Poll::Ready(done) = work.as_mut().poll(cx) {
-            for fetch in with_ids(ids, done?) {
-                match fetch {
-                    Fetch::Ready(outcome) if !self.is_full() => self.collect(outcome)?,
-                    // Values that do not fit, or that need a disk read, are sent in later messages.
-                    later => {
-                        self.wait_for(1);
-                        send_when_ready(&self.sender, later);
-                    }
-                }
-            }
-            return Ok(());
-        }
-        self.wait_for(ids.len());
-        let (sender, memory) = (self.sender.clone(), self.memory.clone());
-        tokio::spawn(async move {
-            let _memory = memory;
-            match work.await {
-                Ok(responses) => with_ids(ids, responses).for_each(|fetch| send_when_ready(&sender, fetch)),
-                Err(status) => send_outcome(&sender, (id, Err(status))),
-            }
-        });
-        Ok(())
-    }
-
-    /// Counts commands that continue in another task, which sends their results through `sender`.
-    fn wait_for(&mut self, commands: usize) {
-        BATCH_WAITING.inc_by(commands as u64);
-        self.waiting += commands;
-    }
-
     fn writes(&mut self) -> &mpsc::UnboundedSender<Write> {
         self.writes.get_or_insert_with(|| {
             // Bounded by the stream's limit on waiting commands.
@@ -277,57 +258,24 @@ where
         })
     }
 
-    /// Returns `first` and the queued gets directly behind it that have the same envelope, up to the stream's limits.
-    fn take_gets(&mut self, envelope: &Envelope, id: u64, first: RawGetRequest) -> (Vec<u64>, Vec<Get>) {
-        let capacity = (RESPONSES_MAX - self.ready.responses.len()).min(STREAM_COMMANDS_MAX + self.waiting_locks - self.waiting);
-        let may_start = self.may_start_get();
-        let may_join = move |(_, command): &&(u64, Option<Request>)| match command {
-            Some(Request::RawGet(next)) => Envelope::of(next.context.as_deref()) == *envelope && may_start(next),
-            _ => false,
-        };
-        let count = self.read.iter().take(capacity - 1).take_while(may_join).count();
-        let following = self.read.drain(..count).map(|(id, command)| match command {
-            Some(Request::RawGet(next)) => (id, next),
-            _ => unreachable!("these commands were counted as gets"),
-        });
-        let get = |(id, RawGetRequest { key, cf, .. })| (id, Get { key, cf });
-        std::iter::once((id, first)).chain(following).map(get).unzip()
-    }
-
     fn collect(&mut self, (id, outcome): Outcome) -> Result<(), Status> {
-        let mut response = outcome?;
-        if let Some(Response::RawGet(get)) = &mut response.cmd
-            && get.region_error.is_some()
-            && let Some(tenant) = self.caller.tenant()
-        {
-            mask::raw(&tenant.rights, &mut get.region_error);
-        }
-        if self.ready.responses.is_empty() {
-            let expected = (1 + self.receiver.len() + self.read.len()).min(RESPONSES_MAX);
-            self.ready.request_ids.reserve(expected);
-            self.ready.responses.reserve(expected);
-        }
-        // client-go reads the feedback from the enclosing message.
-        if let Some(Response::GetHealthFeedback(health)) = &response.cmd {
-            self.ready.health_feedback = health.health_feedback;
-        }
-        self.ready_bytes += response.encoded_len();
-        self.ready.request_ids.push(id);
-        self.ready.responses.push(response);
+        let Answer { response, pairs } = outcome?;
+        self.push(id, response.as_ref(), &pairs);
         Ok(())
     }
 
+    fn push(&mut self, id: u64, response: Option<&Response>, pairs: &Pairs) {
+        let following = (self.read.len() + self.receiver.len()).min(RESPONSES_MAX);
+        self.ready.push(id, response, pairs, following);
+    }
+
     fn is_full(&self) -> bool {
-        self.ready.responses.len() >= RESPONSES_MAX || self.ready_bytes >= BATCH_RESPONSE_BYTES
+        self.ready.len() >= RESPONSES_MAX || self.ready.bytes() >= BATCH_RESPONSE_BYTES
     }
 }
 
-impl<S, M> Stream for BatchCommands<S>
-where
-    S: Stream<Item = Result<M, Status>> + Unpin,
-    M: Into<Metered<BatchCommandsRequest>>,
-{
-    type Item = Result<BatchCommandsResponse, Status>;
+impl<S: Stream<Item = Result<Metered, Status>> + Unpin> Stream for BatchCommands<S> {
+    type Item = Result<Framed, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let ended = match self.progress(cx) {
@@ -335,24 +283,17 @@ where
             Poll::Ready(Ok(())) => true,
             Poll::Pending => false,
         };
-        match (self.ready.responses.is_empty(), ended) {
-            (false, _) => {
-                self.ready_bytes = 0;
-                Poll::Ready(Some(Ok(std::mem::take(&mut self.ready))))
-            }
-            (true, true) => Poll::Ready(None),
-            (true, false) => Poll::Pending,
+        match self.ready.finish() {
+            Some(message) => Poll::Ready(Some(Ok(message))),
+            None if ended => Poll::Ready(None),
+            None => Poll::Pending,
         }
     }
 }
 
-/// Sends the outcome of a command that is not a pessimistic lock request.
-fn send_outcome(sender: &mpsc::Sender<Waiting>, outcome: Outcome) {
-    send(sender, outcome, false);
-}
-
 fn send(sender: &mpsc::Sender<Waiting>, outcome: Outcome, is_lock: bool) {
-    let share = Share::of(outcome.1.as_ref().map_or(0, BatchResponse::encoded_len));
+    let bytes = |answer: &Answer| answer.response.as_ref().map_or(0, Response::encoded_len) + answer.pairs.encoded_len();
+    let share = Share::of(outcome.1.as_ref().map_or(0, bytes));
     // The channel has capacity for every command, so sending fails only if the client has disconnected.
     let _sent = sender.try_send(Waiting {
         outcome,
@@ -361,32 +302,13 @@ fn send(sender: &mpsc::Sender<Waiting>, outcome: Outcome, is_lock: bool) {
     });
 }
 
-fn send_when_ready(sender: &mpsc::Sender<Waiting>, fetch: Fetch<Outcome>) {
-    match fetch {
-        Fetch::Ready(outcome) => send_outcome(sender, outcome),
-        Fetch::Pending(outcome) => {
-            let sender = sender.clone();
-            tokio::spawn(async move { send_outcome(&sender, outcome.await) });
-        }
-    }
-}
-
 /// Drives writes until the stream is dropped and all of them have completed.
 fn await_writes(started: mpsc::UnboundedReceiver<Write>, sender: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
     let writes = UnboundedReceiverStream::new(started).map(|(id, work, memory)| work.map(move |done| (id, done, memory)));
     writes
         .buffer_unordered(STREAM_COMMANDS_MAX)
         .for_each(move |(id, done, _memory)| {
-            send_outcome(&sender, (id, done));
+            send(&sender, (id, done), false);
             std::future::ready(())
         })
-}
-
-/// Pairs the responses to a batch of gets with their ids.
-fn with_ids(ids: Vec<u64>, responses: Vec<Fetch<RawGetResponse>>) -> impl Iterator<Item = Fetch<Outcome>> {
-    let wrap = |response| {
-        let cmd = Some(Response::RawGet(response));
-        Ok(BatchResponse { cmd })
-    };
-    std::iter::zip(ids, responses).map(move |(id, fetch)| fetch.map(move |response| (id, wrap(response))))
 }

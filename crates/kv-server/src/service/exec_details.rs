@@ -24,11 +24,19 @@ pub struct Timeline {
     pub arrived: MonoTime,
     /// Later than `arrived` by the time of the requests before it in its batch.
     pub started: MonoTime,
+    pub ended: MonoTime,
 }
 
-/// Returns the details of a request that ends now.
+impl Timeline {
+    pub fn ending_now(arrived: MonoTime, started: MonoTime) -> Timeline {
+        let ended = MonoTime::now();
+        Timeline { arrived, started, ended }
+    }
+}
+
+/// Returns the details of a request that has ended.
 pub fn of(units: Units, timeline: Timeline, trace: &Trace) -> Box<ExecDetailsV2> {
-    let (Timeline { arrived, started }, ended) = (timeline, MonoTime::now());
+    let Timeline { arrived, started, ended } = timeline;
     let (stages, work) = (trace.times(ended), &trace.work);
     let pool_wait = stages
         .get(Stage::ReadPool)

@@ -98,7 +98,7 @@ impl Handlers {
         mut arrival: Arrival,
     ) -> Result<Q::Response, Status> {
         let tenant = caller.tenant();
-        if tenant.is_some() || self.guard.is_active() {
+        if !arrival.is_admitted && (tenant.is_some() || self.guard.is_active()) {
             // A request that expires while it waits would waste its part of the quota.
             let max_execution_ms = request.context().map_or(0, |context| context.max_execution_duration_ms);
             let time_allowed = limits::time_allowed(arrival.timeout, max_execution_ms);

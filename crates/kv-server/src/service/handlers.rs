@@ -3,8 +3,10 @@
 mod commands;
 mod coprocessor;
 mod flashback;
+pub(super) mod gets;
 mod raw;
 mod reads;
+pub(super) mod scans;
 mod store;
 
 use std::pin::pin;
@@ -132,7 +134,8 @@ impl Handlers {
         work: impl AsyncFnOnce(Call) -> Result<A, E>,
     ) -> impl Future<Output = Result<A, Status>> {
         let (arrived, started) = (arrival.now, MonoTime::now());
-        let add_details = move |response: &mut A, trace: &Trace| response.set_details(Timeline { arrived, started }, trace);
+        let add_details =
+            move |response: &mut A, trace: &Trace| response.set_details(Timeline::ending_now(arrived, started), trace);
         self.run_traced(context, arrival, work, |response, built| *response = built, add_details)
     }
 
@@ -164,7 +167,7 @@ impl Handlers {
         drop(context);
         self.check_cluster(&envelope)?;
         let outcome = timed
-            .follow(envelope.ctx.region, pin!(self.try_run(envelope, arrival, 1, work)))
+            .follow(envelope.ctx.region, pin!(self.try_run(envelope, arrival, work)))
             .await;
         let mut response = A::default();
         match outcome.inspect_err(count_error) {
@@ -181,17 +184,16 @@ impl Handlers {
         &self,
         envelope: Envelope,
         arrival: Arrival,
-        permits: usize,
         work: impl AsyncFnOnce(Call) -> Result<T, E>,
     ) -> Result<T, WireError> {
         // Nothing has been written yet, so report these as read failures, which clients may retry.
         let reject = |source| Err(error::of_region(source, OpKind::Read));
-        let (wanted, actual) = (envelope.store, self.identity.store.0);
-        if wanted != 0 && wanted != actual {
+        if !self.is_for_store(&envelope) {
+            let (wanted, actual) = (envelope.store, self.identity.store.0);
             return reject(kv::Error::StoreNotMatch { wanted, actual });
         }
         let priority = envelope.ctx.priority;
-        let Some(_permit) = trace::wait(Stage::Queue, pin!(self.admission.enter(priority, permits))).await else {
+        let Some(_permit) = trace::wait(Stage::Queue, pin!(self.admission.enter(priority))).await else {
             REJECTED.with_label_values(&["queue"]).inc();
             return reject(kv::Error::Busy {
                 reason: "too many requests in flight",
@@ -203,13 +205,21 @@ impl Handlers {
     /// Rejects a request for another cluster with a gRPC status. A region error would make the client reload the region and
     /// retry.
     fn check_cluster(&self, envelope: &Envelope) -> Result<(), Status> {
-        let (wanted, actual) = (envelope.ctx.cluster, self.identity.cluster);
-        if !wanted.is_some() || wanted == actual {
+        if self.is_for_cluster(envelope) {
             return Ok(());
         }
+        let (wanted, actual) = (envelope.ctx.cluster, self.identity.cluster);
         REJECTED.with_label_values(&["cluster"]).inc();
         Err(Status::invalid_argument(format!(
             "request for cluster {wanted} reached cluster {actual}"
         )))
+    }
+
+    fn is_for_cluster(&self, envelope: &Envelope) -> bool {
+        !envelope.ctx.cluster.is_some() || envelope.ctx.cluster == self.identity.cluster
+    }
+
+    fn is_for_store(&self, envelope: &Envelope) -> bool {
+        envelope.store == 0 || envelope.store == self.identity.store.0
     }
 }

@@ -3,11 +3,12 @@
 use net::rpcs::{Rpc, tikv};
 use net::tenants::{Caller, Rights};
 use net::{limits, listen, request_memory};
+use proto::Framed;
 use proto::ferrite_read::SafeTsResponse;
 use proto::incoming::{Batches, Memory};
 use proto::kvrpcpb::*;
+use proto::tikvpb::BatchCommandsRequest;
 use proto::tikvpb::tikv_server::Tikv;
-use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use storage::call::OpKind;
 use storage::error::{self, WireError};
 use storage::trace::Trace;
@@ -48,7 +49,7 @@ pub(super) trait Reply: Default + Send + 'static {
     /// Hides other tenants' regions in the region error.
     fn mask_regions(&mut self, _: &Rights) {}
 
-    /// Adds the execution details of a request that ends now.
+    /// Adds the execution details of a request that has ended.
     fn set_details(&mut self, _: Timeline, _: &Trace) {}
 }
 
@@ -145,10 +146,11 @@ macro_rules! methods {
             async fn batch_commands_encoded(
                 &self,
                 request: Request<Batches<BatchCommandsRequest>>,
-            ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
+            ) -> Result<Response<BoxStream<Framed>>, Status> {
                 let caller = Caller::of(&request);
                 let is_admin = !request.metadata().contains_key(listen::NOT_ADMIN.as_str());
-                let commands = BatchCommands::new(self.handlers.clone(), request_memory::metered(request.into_inner()));
+                let messages = request_memory::metered(request.into_inner().into_messages());
+                let commands = BatchCommands::new(self.handlers.clone(), messages);
                 Ok(Response::new(Box::pin(commands.with_admin_role(is_admin).of(caller))))
             }
         }

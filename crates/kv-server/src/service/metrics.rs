@@ -1,6 +1,7 @@
 //! Metrics of the `Tikv` service.
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use base::metrics::{counter, counters, gauge, latencies};
 use base::{MonoTime, RegionId};
@@ -94,33 +95,37 @@ fn unserved_cause(error: &WireError) -> Option<&'static str> {
     }
 }
 
-/// Counts requests as in flight until it is dropped, then records how long they took.
+/// Records the latency of `requests` that ran together, and logs them if they were slow.
+pub(super) fn record(method: Method, region: RegionId, requests: usize, took: Duration, trace: &Trace) {
+    if slow_log::is_slow(took) {
+        slow_log::record(Method::NAMES[method as usize], region, requests, took, trace);
+    }
+    let (histogram, seconds) = (&SECONDS[method as usize], took.as_secs_f64());
+    for _ in 0..requests {
+        histogram.observe(seconds);
+    }
+}
+
+/// Counts a request as in flight until it is dropped, then records how long it took.
 pub(super) struct Timed {
     method: Method,
     began: MonoTime,
-    requests: usize,
     region: RegionId,
     trace: Trace,
 }
 
 impl Timed {
     pub fn new(method: Method, began: MonoTime) -> Timed {
-        Timed::several(method, began, 1)
-    }
-
-    /// Starts timing a batch of requests that run together.
-    pub fn several(method: Method, began: MonoTime, requests: usize) -> Timed {
-        IN_FLIGHT.add(requests as i64);
+        IN_FLIGHT.inc();
         Timed {
             method,
             began,
-            requests,
             region: RegionId(0),
             trace: Trace::default(),
         }
     }
 
-    /// Runs the requests, and records their stages for the slow-request log.
+    /// Runs the request, and records its stages for the slow-request log.
     pub fn follow<F: Future + Unpin>(&mut self, region: RegionId, work: F) -> impl Future<Output = F::Output> {
         self.region = region;
         self.trace.follow(work)
@@ -133,21 +138,8 @@ impl Timed {
 
 impl Drop for Timed {
     fn drop(&mut self) {
-        IN_FLIGHT.sub(self.requests as i64);
-        let took = MonoTime::now().since(self.began);
-        if slow_log::is_slow(took) {
-            slow_log::record(
-                Method::NAMES[self.method as usize],
-                self.region,
-                self.requests,
-                took,
-                &self.trace,
-            );
-        }
-        let took = took.as_secs_f64();
-        for _ in 0..self.requests {
-            SECONDS[self.method as usize].observe(took);
-        }
+        IN_FLIGHT.dec();
+        record(self.method, self.region, 1, MonoTime::now().since(self.began), &self.trace);
     }
 }
 

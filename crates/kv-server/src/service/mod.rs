@@ -95,6 +95,8 @@ struct Arrival {
     timeout: Option<Duration>,
     /// Whether the request came through `BatchCommands`.
     batched: bool,
+    /// Whether the guard has already admitted and charged it.
+    is_admitted: bool,
 }
 
 impl Arrival {
@@ -105,6 +107,7 @@ impl Arrival {
             wall: WallTime::now(),
             timeout,
             batched: false,
+            is_admitted: false,
         }
     }
 

@@ -3,6 +3,7 @@
 mod batch;
 mod details;
 mod errors;
+mod gets;
 mod model;
 mod ops;
 mod outcomes;
@@ -22,15 +23,16 @@ use base::{RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{self, Kv, MemKv, Modify, Reply, SnapshotRef, memory};
 use engine::{Engine, MemEngine};
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{Stream, StreamExt};
+use net::request_memory::Metered;
 use parking_lot::Mutex;
 use proto::kvrpcpb::*;
 use proto::metapb::{Peer, Region, RegionEpoch};
-use proto::tikvpb::BatchCommandsRequest;
 use proto::tikvpb::batch_commands_request::{self, request::Cmd as Request};
 use proto::tikvpb::batch_commands_response::response::Cmd as Answer;
 use proto::tikvpb::tikv_server::Tikv;
+use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use storage::ApiVersion::{self, V1, V1Ttl, V2};
 use storage::raw;
 use storage::txn::Parts;
@@ -295,10 +297,24 @@ fn message(commands: Vec<(u64, Request)>) -> BatchCommandsRequest {
     BatchCommandsRequest { requests, request_ids }
 }
 
+fn encoded(message: BatchCommandsRequest) -> Metered {
+    let message = prost::Message::encode_to_vec(&message).into();
+    Metered { message, memory: None }
+}
+
+/// Serves a `BatchCommands` stream, and decodes its responses.
+fn batch_stream(
+    handlers: Arc<Handlers>,
+    messages: impl Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
+) -> impl Stream<Item = Result<BatchCommandsResponse, Status>> + Unpin {
+    let decoded = |message: proto::Framed| <BatchCommandsResponse as prost::Message>::decode(message.as_ref()).expect("valid");
+    BatchCommands::new(handlers, messages.map(|message| message.map(encoded))).map(move |message| message.map(decoded))
+}
+
 /// Sends `messages` on one stream, and returns the responses in arrival order, without their execution details.
 async fn batched(service: &TikvService, messages: Messages) -> Vec<(u64, Option<Answer>)> {
     let stream = futures::stream::iter(messages.into_iter().map(|commands| Ok(message(commands))));
-    let answers = BatchCommands::new(service.handlers.clone(), stream);
+    let answers = batch_stream(service.handlers.clone(), stream);
     let messages: Vec<_> = answers.map(|message| message.expect("the stream ends well")).collect().await;
     messages
         .into_iter()

@@ -127,7 +127,7 @@ async fn dispatch(host: &Host, txn: &Txn, call: &Call, action: TxnAction) -> sto
                 reverse: false,
                 sample_step: 0,
             };
-            pairs(txn.scan(call, scan, read_options(call, &options)).await?)?
+            pairs(txn.scan(call, scan, read_options(call, &options)).await?.decode())?
         }
         TxnAction::Flashback(flashback) => {
             super::flashback::serve(host, txn, call.clone(), flashback).await?;
@@ -165,8 +165,8 @@ async fn pessimistic_lock(txn: &Txn, call: &Call, request: PessimisticLock) -> s
     result
 }
 
-pub async fn read_index(txn: &Txn, call: &Call, mut request: ReadIndexRequest) -> ReadIndexResponse {
-    let options = wire::read_options(request.context.as_deref_mut(), request.start_ts);
+pub async fn read_index(txn: &Txn, call: &Call, request: ReadIndexRequest) -> ReadIndexResponse {
+    let options = wire::read_options(request.context.as_deref(), request.start_ts);
     let mut response = ReadIndexResponse::default();
     match txn.read_index(call, &options, request.ranges).await {
         Ok(index) => response.read_index = index,
@@ -195,7 +195,7 @@ fn region_error(error: &storage::txn::Error) -> Box<errorpb::Error> {
 /// Passes the options through a request context, so that `storage` selects the isolation level.
 pub fn read_options(call: &Call, options: &ReadOptions) -> ReadOptions {
     let list = |timestamps: &BTreeSet<Ts>| timestamps.iter().map(|ts| ts.0).collect();
-    let mut context = kvrpcpb::Context {
+    let context = kvrpcpb::Context {
         stale_read: call.stale,
         isolation_level: match options.isolation {
             Isolation::Snapshot => IsolationLevel::Si,
@@ -207,7 +207,7 @@ pub fn read_options(call: &Call, options: &ReadOptions) -> ReadOptions {
         committed_locks: list(&options.access_locks),
         ..Default::default()
     };
-    wire::read_options(Some(&mut context), options.ts.0)
+    wire::read_options(Some(&context), options.ts.0)
 }
 
 /// Fails at the first locked key, because the client resolves one lock at a time.

@@ -98,20 +98,12 @@ impl Services {
                 start_key: start,
                 end_key: end,
             };
-            return pairs(
-                self.raw
-                    .scan(
-                        call,
-                        CF,
-                        range,
-                        raw::Scan {
-                            limit,
-                            key_only,
-                            reverse,
-                        },
-                    )
-                    .await?,
-            );
+            let scan = raw::Scan {
+                limit,
+                key_only,
+                reverse,
+            };
+            return pairs(self.raw.scan(call, CF, range, scan).await?.decode());
         };
         let scan = read::Scan {
             start,
@@ -121,7 +113,7 @@ impl Services {
             reverse,
             sample_step: 0,
         };
-        pairs(self.txn.scan(call, scan, snapshot).await?)
+        pairs(self.txn.scan(call, scan, snapshot).await?.decode())
     }
 
     async fn write_raw(&self, call: &Call, changes: Vec<RawPair>) -> raw::Result<()> {

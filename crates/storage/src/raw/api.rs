@@ -7,6 +7,8 @@
 //! | V1TTL | user key | user value, then the expiry in seconds (8 bytes, big endian, 0 for never) |
 //! | V2 | memcomparable form of `r`, keyspace (3 bytes), user key; clients send the prefix | user value, optional expiry, flags |
 
+use std::borrow::Cow;
+
 use base::{WallTime, codec};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::Cf;
@@ -91,10 +93,19 @@ pub fn region_key(api: ApiVersion, key: Bytes) -> Result<Bytes, Error> {
 
 /// Converts a region key back to the client's key.
 pub fn user_key(api: ApiVersion, region_key: Bytes) -> Result<Bytes, Error> {
+    Ok(match user_key_of(api, &region_key)? {
+        Cow::Borrowed(key) => region_key.slice_ref(key),
+        Cow::Owned(key) => key.into(),
+    })
+}
+
+/// Like [`user_key`], for a borrowed key.
+#[inline]
+pub(super) fn user_key_of(api: ApiVersion, region_key: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
     match api {
-        ApiVersion::V1 | ApiVersion::V1Ttl => Ok(region_key),
-        ApiVersion::V2 => match codec::decode_bytes(&region_key) {
-            Ok((key, taken)) if taken == region_key.len() => Ok(key.into()),
+        ApiVersion::V1 | ApiVersion::V1Ttl => Ok(Cow::Borrowed(region_key)),
+        ApiVersion::V2 => match codec::decode_bytes(region_key) {
+            Ok((key, taken)) if taken == region_key.len() => Ok(Cow::Owned(key)),
             Ok(_) | Err(_) => Err(Error::Corrupt { what: "key" }),
         },
     }
@@ -163,34 +174,31 @@ pub(crate) fn expiry_from_end(api: ApiVersion) -> u8 {
 
 /// Decodes a stored value without copying it. Returns `None` if it has expired by `now` or is marked as deleted.
 pub fn decode_value(api: ApiVersion, mut stored: Bytes, now: WallTime) -> Result<Option<Value>, Error> {
-    let corrupt = Error::Corrupt { what: "value" };
-    let has_expiry = match api {
-        ApiVersion::V1 => return Ok(Some(Value { user: stored, expiry: 0 })),
-        ApiVersion::V1Ttl => true,
-        ApiVersion::V2 => {
-            let Some((&flags, rest)) = stored.split_last() else {
-                return Err(corrupt);
-            };
-            if flags & !(FLAG_EXPIRY | FLAG_DELETED) != 0 {
-                return Err(corrupt);
-            }
-            stored.truncate(rest.len());
-            if flags & FLAG_DELETED != 0 {
-                return Ok(None);
-            }
-            flags & FLAG_EXPIRY != 0
-        }
+    let Some((user, expiry)) = split_value(api, &stored, now)? else {
+        return Ok(None);
     };
-    let mut expiry = 0;
-    if has_expiry {
-        let Some((rest, bytes)) = stored.split_last_chunk::<8>() else {
-            return Err(corrupt);
-        };
-        expiry = u64::from_be_bytes(*bytes);
-        stored.truncate(rest.len());
-    }
-    let expired = expiry != 0 && expiry <= now.seconds();
-    Ok((!expired).then_some(Value { user: stored, expiry }))
+    let user_len = user.len();
+    stored.truncate(user_len);
+    Ok(Some(Value { user: stored, expiry }))
+}
+
+/// Like [`decode_value`], for a borrowed value. Returns the user's part, which comes first, and the expiry.
+#[inline]
+pub(super) fn split_value(api: ApiVersion, stored: &[u8], now: WallTime) -> Result<Option<(&[u8], u64)>, Error> {
+    let corrupt = || Error::Corrupt { what: "value" };
+    let with_expiry = match api {
+        ApiVersion::V1 => return Ok(Some((stored, 0))),
+        ApiVersion::V1Ttl => stored,
+        ApiVersion::V2 => match stored.split_last().ok_or_else(corrupt)? {
+            (&flags, _) if flags & !(FLAG_EXPIRY | FLAG_DELETED) != 0 => return Err(corrupt()),
+            (&flags, _) if flags & FLAG_DELETED != 0 => return Ok(None),
+            (&flags, user) if flags & FLAG_EXPIRY == 0 => return Ok(Some((user, 0))),
+            (_, rest) => rest,
+        },
+    };
+    let (user, expiry) = with_expiry.split_last_chunk::<8>().ok_or_else(corrupt)?;
+    let expiry = u64::from_be_bytes(*expiry);
+    Ok((expiry == 0 || expiry > now.seconds()).then_some((user, expiry)))
 }
 
 #[cfg(test)]

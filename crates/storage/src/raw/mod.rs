@@ -27,7 +27,7 @@ use crate::stamps::Stamper;
 use crate::throttle::Throttle;
 use latch::Latches;
 
-pub use read::{Checksum, Fetch, Get, Scan};
+pub use read::{Checksum, Scan, SharedGets};
 pub use write::{Swap, Swapped};
 
 /// Why a raw request failed.

@@ -8,40 +8,25 @@ use crc::{CRC_64_XZ, Crc};
 use engine::kv::{self, RegionSnapshot, SnapshotRef};
 use engine::{Cf, Cursor};
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use limits::ResponseQuota;
+use proto::batch::Pairs;
 use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair};
 
 use super::api::{self, Value};
 use super::{Error, Raw, Result, check_key};
-use crate::budget::BudgetError as _;
-use crate::call::{self, Call, OpKind};
-use crate::offload::{self, SliceTimer};
+use crate::call::{Call, OpKind};
+use crate::offload::{self, Attempts, BATCH_BYTES, SliceTimer};
 use crate::{ApiVersion, budget};
 
-/// A scan allocates space for at most this many pairs before it has found them.
-const PAIRS_RESERVED: usize = 128;
+/// What a row counts towards [`BATCH_BYTES`] in addition to its size.
+const ROW_BYTES: usize = 64;
 
-/// The parameters of a get.
-#[derive(Clone, Debug)]
-pub struct Get {
-    pub key: Bytes,
-    pub cf: String,
-}
-
-/// The result of one get of a group. A get that needs the disk must not delay the others.
-pub enum Fetch<T> {
-    Ready(T),
-    Pending(BoxFuture<'static, T>),
-}
-
-impl<T: 'static> Fetch<T> {
-    pub fn map<U>(self, convert: impl FnOnce(T) -> U + Send + 'static) -> Fetch<U> {
-        match self {
-            Fetch::Ready(result) => Fetch::Ready(convert(result)),
-            Fetch::Pending(result) => Fetch::Pending(result.map(convert).boxed()),
-        }
-    }
+/// A snapshot for gets that had all arrived when it was taken.
+pub struct SharedGets {
+    api: ApiVersion,
+    snapshot: SnapshotRef,
+    wall: WallTime,
+    attempts: Attempts,
 }
 
 /// The parameters of a scan. The ranges of a reverse scan are inverted: each starts at its exclusive upper bound and ends at its
@@ -77,37 +62,15 @@ impl Raw {
         budget::run(deadline, get).await
     }
 
-    /// Runs several gets on one snapshot. Each has its own result, as from [`Raw::get`].
-    pub async fn get_each(&self, call: &Call, gets: Vec<Get>) -> impl Iterator<Item = Fetch<Result<Option<Bytes>>>> {
-        let snapshot = call::snapshot(&*self.kv, call, call.now).await;
-        let mut quota = ResponseQuota::of_gets();
-        let (api, wall, deadline) = (self.api, call.wall, call.deadline);
-        let get = move |Get { key, cf }| {
-            let cf = self.check(call, &cf)?;
-            let key = api::region_key(self.api, key)?;
-            let snapshot = snapshot.as_ref().map_err(|source| read_failed(source.clone()))?;
-            let cached = offload::attempt(|| read_value(api, wall, &**snapshot, cf, &key));
-            let is_over_budget = match cached.map(|value| admit(value?, &mut quota)) {
-                Some(Err(error)) if error.is_over_budget() => true,
-                Some(outcome) => return Ok(Fetch::Ready(outcome)),
-                None => false,
-            };
-            let snapshot = snapshot.clone();
-            let get = move |quota: fn() -> ResponseQuota| {
-                let (snapshot, key) = (snapshot.clone(), key.clone());
-                let read = move || admit(read_value(api, wall, &*snapshot, cf, &key)?, &mut quota());
-                offload::blocking(deadline, read).map(|done| done.map_err(read_failed)?)
-            };
-            // Each get alone could count as small, and a group of them would then bypass the budget.
-            Ok(Fetch::Pending(if is_over_budget {
-                budget::run_beyond_budget(deadline, get(ResponseQuota::beyond_budget)).boxed()
-            } else {
-                budget::run(deadline, get).boxed()
-            }))
-        };
-        gets.into_iter()
-            .map(get)
-            .map(|fetch| fetch.unwrap_or_else(|error| Fetch::Ready(Err(error))))
+    /// Takes one snapshot for the gets that arrived with `call`. Returns `None` unless that is possible without a wait.
+    pub fn share_snapshot(&self, call: &Call) -> Option<SharedGets> {
+        api::check_version(self.api, call.version).ok()?;
+        Some(SharedGets {
+            api: self.api,
+            snapshot: self.kv.local_snapshot(&call.ctx, call.now)?,
+            wall: call.wall,
+            attempts: Attempts::default(),
+        })
     }
 
     /// Returns the remaining TTL of `key` in seconds, zero if it never expires, or `None` if it does not exist.
@@ -136,31 +99,32 @@ impl Raw {
             .collect::<Result<Vec<_>>>()?;
         let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
         let (api, wall) = (self.api, call.wall);
-        let read = move |quota| async move {
-            let mut slice_timer = SliceTimer::default();
-            let mut collector = PairCollector {
-                pairs: Vec::new(),
-                quota,
-            };
+        let read = move |mut quota: ResponseQuota| async move {
+            let (mut slice_timer, mut pairs) = (SliceTimer::default(), Vec::new());
             for (key, region_key) in keys.into_iter().zip(region_keys) {
                 slice_timer.row().await;
-                if let Some(value) = read_value(api, wall, &*snapshot, cf, &region_key)? {
-                    collector.push(key, value.user)?;
+                if let Some(Value { user: value, .. }) = read_value(api, wall, &*snapshot, cf, &region_key)? {
+                    quota.take(key.len() + value.len())?;
+                    pairs.push(KvPair {
+                        key,
+                        value,
+                        ..Default::default()
+                    });
                 }
             }
-            Ok(collector.pairs)
+            Ok(pairs)
         };
         self.scans.run(call, read, read_failed).await
     }
 
     /// Returns at most `scan.limit` pairs from the part of the range in the call's region. Clients take fewer pairs to mean that
     /// the region is exhausted and continue in the next one, so a response must not be truncated for any other reason.
-    pub async fn scan(&self, call: &Call, cf: &str, range: KeyRange, scan: Scan) -> Result<Vec<KvPair>> {
+    pub async fn scan(&self, call: &Call, cf: &str, range: KeyRange, scan: Scan) -> Result<Pairs> {
         self.batch_scan(call, cf, vec![range], scan).await
     }
 
     /// Runs [`Raw::scan`] on each of `ranges` in order. An unbounded range ends where the next one starts.
-    pub async fn batch_scan(&self, call: &Call, cf: &str, mut ranges: Vec<KeyRange>, scan: Scan) -> Result<Vec<KvPair>> {
+    pub async fn batch_scan(&self, call: &Call, cf: &str, mut ranges: Vec<KeyRange>, scan: Scan) -> Result<Pairs> {
         let cf = self.check(call, cf)?;
         for next in 1..ranges.len() {
             if ranges[next - 1].end_key.is_empty() {
@@ -175,37 +139,32 @@ impl Raw {
             .collect::<Result<Vec<_>>>()?;
         let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
         let (api, wall) = (self.api, call.wall);
-        let read = move |quota| async move {
-            let mut slice_timer = SliceTimer::default();
-            let mut collector = PairCollector {
-                pairs: Vec::new(),
-                quota,
-            };
+        let read = move |mut quota: ResponseQuota| async move {
+            let (mut slice_timer, mut pairs) = (SliceTimer::default(), Pairs::default());
             for (lower, upper) in bounds {
-                // An empty range costs as much as a row, and there may be many.
-                slice_timer.row().await;
+                // There may be many ranges, and each can end with a full batch.
+                slice_timer.batch().await;
                 // An empty range belongs to no region. The Rust client sends one to the previous region if a scan starts at a
                 // boundary.
                 if lower == upper && !upper.is_empty() {
                     continue;
                 }
                 let mut rows = Rows::new(&*snapshot, cf, lower, upper, scan.reverse)?;
-                let mut left = scan.limit;
-                collector.pairs.reserve(left.min(PAIRS_RESERVED));
-                while left > 0 {
-                    let Some((key, stored)) = rows.next()? else { break };
-                    slice_timer.row().await;
-                    let Some(value) = api::decode_value(api, stored, wall)? else {
-                        continue;
-                    };
-                    collector.push(
-                        api::user_key(api, key)?,
-                        if scan.key_only { Bytes::new() } else { value.user },
-                    )?;
-                    left -= 1;
+                let end = pairs.len().saturating_add(scan.limit);
+                while pairs.len() < end {
+                    let has_more = rows.read_batch(api, wall, |key, value| {
+                        let value: &[u8] = if scan.key_only { &[] } else { value };
+                        quota.take(key.len() + value.len())?;
+                        pairs.push(key, value, 0);
+                        Ok(pairs.len() < end)
+                    })?;
+                    if !has_more {
+                        break;
+                    }
+                    slice_timer.batch().await;
                 }
             }
-            Ok(collector.pairs)
+            Ok(pairs)
         };
         self.scans.run(call, read, read_failed).await
     }
@@ -227,20 +186,19 @@ impl Raw {
             let mut slice_timer = SliceTimer::default();
             let mut sum = Checksum::default();
             for (lower, upper) in bounds {
-                slice_timer.row().await;
+                slice_timer.batch().await;
                 let mut rows = Rows::new(&*snapshot, cf, lower, upper, false)?;
-                while let Some((key, stored)) = rows.next()? {
-                    slice_timer.row().await;
-                    let Some(value) = api::decode_value(api, stored, wall)? else {
-                        continue;
-                    };
-                    let key = api::user_key(api, key)?;
+                let mut add = |key: &[u8], value: &[u8]| -> Result<bool> {
                     let mut digest = CRC.digest();
-                    digest.update(&key);
-                    digest.update(&value.user);
+                    digest.update(key);
+                    digest.update(value);
                     sum.crc64_xor ^= digest.finalize();
                     sum.pairs += 1;
-                    sum.bytes += (key.len() + value.user.len()) as u64;
+                    sum.bytes += (key.len() + value.len()) as u64;
+                    Ok(true)
+                };
+                while rows.read_batch(api, wall, &mut add)? {
+                    slice_timer.batch().await;
                 }
             }
             Ok(sum)
@@ -272,6 +230,16 @@ impl Raw {
     }
 }
 
+impl SharedGets {
+    /// Returns the result of [`Raw::get`], or `None` if that would wait or fail. The get must then run alone.
+    pub fn get(&mut self, cf: &str, key: Bytes) -> Option<Option<Bytes>> {
+        let (api, wall, snapshot) = (self.api, self.wall, &*self.snapshot);
+        let (cf, key) = (api::check_cf(api, cf).ok()?, api::region_key(api, key).ok()?);
+        let value = self.attempts.run(|| read_value(api, wall, snapshot, cf, &key))?.ok()?;
+        admit(value, &mut ResponseQuota::default()).ok()
+    }
+}
+
 fn read_value(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf: Cf, key: &[u8]) -> Result<Option<Value>> {
     check_key(snapshot, OpKind::Read, key)?;
     offload::contained(|| match snapshot.get(cf, key)? {
@@ -291,24 +259,6 @@ pub(super) fn read_failed(source: kv::Error) -> Error {
     Error::Region {
         kind: OpKind::Read,
         source,
-    }
-}
-
-/// The pairs of a response, with a limit on their size.
-struct PairCollector {
-    pairs: Vec<KvPair>,
-    quota: ResponseQuota,
-}
-
-impl PairCollector {
-    fn push(&mut self, key: Bytes, value: Bytes) -> Result<()> {
-        self.quota.take(key.len() + value.len())?;
-        self.pairs.push(KvPair {
-            key,
-            value,
-            ..Default::default()
-        });
-        Ok(())
     }
 }
 
@@ -343,11 +293,26 @@ impl Rows {
         })
     }
 
-    fn next(&mut self) -> Result<Option<(Bytes, Bytes)>> {
-        Ok(if self.reverse {
-            self.cursor.prev()?
-        } else {
-            self.cursor.next()?
-        })
+    /// Lends the user keys and values of the next batch to `visit`, without the expired ones. Returns false if the range has
+    /// ended or `visit` has returned false.
+    fn read_batch(
+        &mut self,
+        api: ApiVersion,
+        now: WallTime,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>,
+    ) -> Result<bool> {
+        let mut read = |key: &[u8], stored: &[u8]| -> Result<bool> {
+            match api::split_value(api, stored, now)? {
+                Some((value, _)) => visit(&api::user_key_of(api, key)?, value),
+                None => Ok(true),
+            }
+        };
+        let (mut bytes, mut needs_more) = (0, Ok(true));
+        self.cursor.walk(!self.reverse, &mut |key, stored| {
+            bytes += ROW_BYTES + key.len() + stored.len();
+            needs_more = read(key, stored);
+            matches!(needs_more, Ok(true)) && bytes < BATCH_BYTES
+        })?;
+        Ok(needs_more? && bytes >= BATCH_BYTES)
     }
 }

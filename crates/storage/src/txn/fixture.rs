@@ -64,6 +64,10 @@ impl Kv for OrderedKv {
         reply(self.ordered(|kv, reply| kv.snapshot(ctx, now, reply)));
     }
 
+    fn local_snapshot(&self, ctx: &Context, now: MonoTime) -> Option<SnapshotRef> {
+        self.kv.lock().local_snapshot(ctx, now)
+    }
+
     fn snapshot_at(&self, ctx: &Context, _index: u64, reply: Reply<SnapshotRef>) {
         self.snapshot(ctx, MonoTime(0), reply);
     }

@@ -22,6 +22,7 @@ mod pairs;
 pub mod ranges;
 pub mod read;
 pub mod replica;
+mod shared_gets;
 mod shell;
 mod ts_validator;
 pub mod wire;
@@ -54,6 +55,7 @@ pub use crate::stamps::Timestamps;
 use crate::throttle::{self, Throttle};
 use crate::trace::{self, Stage};
 use keys::Keys;
+pub use shared_gets::SharedGets;
 use shell::Shell;
 use ts_validator::TsValidator;
 
@@ -192,6 +194,15 @@ impl Txn {
             self.concurrency.raise_max_ts(ts);
         }
         Ok(())
+    }
+
+    /// Like [`Txn::record_read`], but returns false instead of asking PD.
+    fn try_record_read(&self, ts: Ts) -> bool {
+        let is_valid = ts == Ts::MAX || self.ts_validator.try_validate(ts);
+        if is_valid {
+            self.concurrency.raise_max_ts(ts);
+        }
+        is_valid
     }
 
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
@@ -423,7 +434,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn a_scan_of_deleted_keys_ends_at_its_deadline() {
         let memory = Arc::new(MemKv::whole());
-        let deleted = (0..1000u32).map(|name| Modify::Put {
+        let deleted = (0..20_000u32).map(|name| Modify::Put {
             cf: Cf::Write,
             key: Key::from_user(&name.to_be_bytes()).at(Ts(2)),
             value: Write::new(WriteKind::Delete, Ts(1), None).encode(),
@@ -441,8 +452,8 @@ pub(crate) mod tests {
         };
         let late = call(Duration::ZERO);
         let few = txn.scan(&late, scan(10), ReadOptions::snapshot(Ts(5))).await;
-        assert_eq!(few.expect("does not look at the clock"), []);
-        let many = txn.scan(&late, scan(1000), ReadOptions::snapshot(Ts(5))).await;
+        assert!(few.expect("ends in its first slice").is_empty());
+        let many = txn.scan(&late, scan(20_000), ReadOptions::snapshot(Ts(5))).await;
         assert!(
             matches!(
                 many,
@@ -470,7 +481,7 @@ pub(crate) mod tests {
         let pairs = match way {
             0 => txn.get(&call, key, options).await.map(|_| Vec::new()),
             1 => txn.batch_get(&call, vec![key], options, false).await,
-            _ => txn.scan(&call, scan, options).await,
+            _ => txn.scan(&call, scan, options).await.map(proto::batch::Pairs::decode),
         };
         match pairs {
             Ok(pairs) => pairs

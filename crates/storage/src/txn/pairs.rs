@@ -1,19 +1,34 @@
-//! [`PairCollector`]: builds the pairs of a response, with a limit on their size.
+//! Builds the pairs of a batch get ([`PairCollector`]) or a scan ([`ScanCollector`]), with a limit on their size.
 
+use base::codec;
 use bytes::Bytes;
 use limits::ResponseQuota;
+use proto::batch::Pairs;
 use proto::kvrpcpb::{KeyError, KvPair};
 use txn::Error as TxnError;
 use txn::lock::Locked;
-use txn::mvcc::{Found, ReadStats};
+use txn::mvcc::{BatchScanner, Found, ReadStats};
 
 use super::Result;
 use super::wire::key_error;
+use crate::offload::BATCH_BYTES;
 use crate::trace;
 
 pub struct PairCollector {
     pub collected: Collected,
     with_ts: bool,
+    quota: ResponseQuota,
+}
+
+/// Encodes the pairs that a scanner lends to it.
+pub struct ScanCollector {
+    pub pairs: Pairs,
+    pub stats: ReadStats,
+    limit: usize,
+    sample_step: usize,
+    /// The pairs and locked keys so far, including those that sampling has left out.
+    rows: usize,
+    has_ended: bool,
     quota: ResponseQuota,
 }
 
@@ -90,6 +105,68 @@ impl PairCollector {
     pub fn add(&mut self, pair: KvPair) -> Result<()> {
         self.quota.take(pair.key.len() + pair.value.len())?;
         self.collected.pairs.push(pair);
+        Ok(())
+    }
+}
+
+impl ScanCollector {
+    /// Collects every `sample_step`-th pair and all locked keys, up to `limit` in total.
+    pub fn new(limit: usize, sample_step: usize, quota: ResponseQuota) -> ScanCollector {
+        ScanCollector {
+            pairs: Pairs::default(),
+            stats: ReadStats::default(),
+            limit,
+            sample_step,
+            rows: 0,
+            has_ended: false,
+            quota,
+        }
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.has_ended || self.pairs.len() >= self.limit
+    }
+
+    /// Reads a bounded part of the scan. A lock becomes the error of its key, and any other error fails the whole request.
+    pub fn read_batch(&mut self, scanner: &mut BatchScanner) -> Result<()> {
+        let (mut bytes, mut added) = (0, Ok(()));
+        let outcome = scanner.read(&mut |key, value, commit_ts| {
+            bytes += key.len() + value.len();
+            added = self.add(key, value, commit_ts.0);
+            added.is_ok() && !self.is_complete() && bytes < BATCH_BYTES
+        });
+        added?;
+        match outcome {
+            Ok(has_more) => self.has_ended = !has_more,
+            // A reverse scan emits a pair when it meets the next key, and that key is no longer needed.
+            Err(TxnError::WriteConflict { .. }) if self.is_complete() => {}
+            Err(TxnError::Locked(locked)) => self.add_locked(locked)?,
+            Err(fatal) => return Err(fatal.into()),
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn add(&mut self, key: &[u8], value: &[u8], commit_ts: u64) -> Result<()> {
+        if self.sample_step <= 1 || self.rows.is_multiple_of(self.sample_step) {
+            self.quota.take(key.len() + value.len())?;
+            self.pairs.push(key, value, commit_ts);
+            self.stats.keys += 1;
+            self.stats.bytes += (codec::encoded_len(key.len()) + value.len()) as u64;
+        }
+        self.rows += 1;
+        Ok(())
+    }
+
+    fn add_locked(&mut self, locked: Box<Locked>) -> Result<()> {
+        let key = locked.key.user()?;
+        self.quota.take(key.len())?;
+        self.pairs.push_pair(&KvPair {
+            key,
+            error: Some(Box::new(key_error(TxnError::Locked(locked)))),
+            ..KvPair::default()
+        });
+        self.rows += 1;
         Ok(())
     }
 }

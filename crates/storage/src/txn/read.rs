@@ -13,13 +13,14 @@ use base::{Ts, codec};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
 use limits::{LimitExceeded, RESPONSE_BYTES_MAX, ResponseQuota};
+use proto::batch::Pairs;
 use proto::kvrpcpb::{KeyRange, KvPair, LockInfo, MvccInfo};
 use txn::lock::Locked;
-use txn::mvcc::{self, Found, Locks, ReadOptions, ReadStats, Scanner};
+use txn::mvcc::{self, BatchScanner, Found, Locks, ReadOptions, ReadStats};
 use txn::{Error as TxnError, Key, Lock};
 
 use super::keys::encode_boundary;
-use super::pairs::{Blocker, Collected, PairCollector};
+use super::pairs::{Blocker, Collected, PairCollector, ScanCollector};
 use super::{Error, Result, Txn, wire};
 use crate::call::{self, Backoff, Call};
 use crate::offload::{self, SliceTimer};
@@ -73,13 +74,9 @@ impl Txn {
     async fn try_get(&self, call: &Call, key: &Key, options: &mut ReadOptions) -> Result<Option<Found>> {
         self.concurrency.check_key(key, options)?;
         let snapshot = self.read_view(call, options, || vec![range_of(key)]).await?;
-        check_key(&*snapshot, key.encoded())?;
         let get = |quota: fn() -> ResponseQuota| {
             let (snapshot, key, options) = (snapshot.clone(), key.clone(), options.clone());
-            let read = move || {
-                let mut stats = ReadStats::default();
-                offload::contained::<_, Error>(|| Ok((mvcc::get_counted(&*snapshot, &key, &options, &mut stats)?, stats)))
-            };
+            let read = move || read_key(&*snapshot, &key, &options);
             async move {
                 let (found, stats) = offload::point(call.deadline, read).await.map_err(region)??;
                 quota().take(found.as_ref().map_or(0, |found| found.value.len()))?;
@@ -169,14 +166,14 @@ impl Txn {
 
     /// Returns at most `scan.limit` pairs, including locked ones, from the part of the range in the call's region. Fewer pairs
     /// mean that the region is exhausted.
-    pub async fn scan(&self, call: &Call, scan: Scan, mut options: ReadOptions) -> Result<Vec<KvPair>> {
+    pub async fn scan(&self, call: &Call, scan: Scan, mut options: ReadOptions) -> Result<Pairs> {
         let (lower, upper) = if scan.reverse {
             (&scan.end, &scan.start)
         } else {
             (&scan.start, &scan.end)
         };
         let Some((lower, upper)) = self.keys(call)?.scan_range(lower, upper)? else {
-            return Ok(Vec::new());
+            return Ok(Pairs::default());
         };
         self.record_read(options.ts).await?;
         self.wait_for_memory_locks(call, &lower, &upper, &options).await?;
@@ -188,31 +185,21 @@ impl Txn {
         check_overlaps(&*snapshot, &lower, &upper, scan.reverse)?;
         let read = move |quota| async move {
             let mut slice_timer = SliceTimer::default();
-            let mut collector = PairCollector::new(true, quota);
+            let mut collector = ScanCollector::new(scan.limit, scan.sample_step, quota);
             let mode = mvcc::Scan {
                 reverse: scan.reverse,
                 key_only: scan.key_only,
             };
-            let mut scanner = Scanner::new(&*snapshot, &lower, &upper, mode, options)?;
-            let mut rows = 0;
-            while collector.collected.pairs.len() < scan.limit {
-                let Some((key, found)) = scanner.next()? else { break };
-                slice_timer.row().await;
-                let Some(found) = found.transpose() else { continue };
-                let is_sample = rows % scan.sample_step.max(1) == 0;
-                rows += 1;
-                match found {
-                    Ok(found) if is_sample => {
-                        collector.collected.stats += ReadStats::of_value(&key, &found.value);
-                        collector.push(key.user()?, found)?;
-                    }
-                    Ok(_) => {}
-                    Err(error) => collector.fail(key.user()?, error)?,
-                }
+            let mut scanner = BatchScanner::new(snapshot, vec![(lower, upper)], mode, options);
+            while !collector.is_complete() {
+                slice_timer.batch().await;
+                collector.read_batch(&mut scanner)?;
             }
-            Ok(collector.collected)
+            Ok::<_, Error>((collector.pairs, collector.stats))
         };
-        self.scans.run(call, read, region).await.map(Collected::finish)
+        let (pairs, stats) = self.scans.run(call, read, region).await?;
+        trace::record_read(stats);
+        Ok(pairs)
     }
 
     /// Returns the locks in `[start, end)` of the call's region whose transactions began at or before `max_ts`. It returns at
@@ -371,13 +358,21 @@ impl Txn {
 }
 
 /// Returns the range that contains only `key`.
-fn range_of(key: &Key) -> KeyRange {
+pub(super) fn range_of(key: &Key) -> KeyRange {
     let mut end = BytesMut::from(&key.encoded()[..]);
     end.put_u8(0);
     KeyRange {
         start_key: key.encoded().clone(),
         end_key: end.freeze(),
     }
+}
+
+/// Reads one key from a snapshot that has passed the checks of a read.
+pub(super) fn read_key(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> Result<(Option<Found>, ReadStats)> {
+    check_key(snapshot, key.encoded())?;
+    let mut stats = ReadStats::default();
+    let found = offload::contained::<_, Error>(|| Ok(mvcc::get_counted(snapshot, key, options, &mut stats)?))?;
+    Ok((found, stats))
 }
 
 /// Runs a potentially long read on a thread that may block.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId, Ts};
-use engine::kv::{self, SnapshotRef};
+use engine::kv::{self, RegionSnapshot, SnapshotRef};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
@@ -146,18 +146,23 @@ impl Txn {
         options: &mut ReadOptions,
         ranges: impl Fn() -> Vec<KeyRange>,
     ) -> Result<SnapshotRef> {
+        // The rare paths are boxed, so that they do not enlarge every request.
         let view = if call.stale {
-            self.stale_view(call, options, &ranges).await?
+            Box::pin(self.stale_view(call, options, &ranges)).await?
         } else {
             self.current_view(call, options, &ranges).await?
         };
-        txn::flashback::check_read(view.region(), options.ts)?;
-        self.concurrency.check_ranges_safe_point(&ranges, options.ts)?;
+        self.check_view(&*view, options.ts, &ranges)?;
         if self.may_prevent_read(options.ts) {
-            // Boxed, so that this rare path does not enlarge every request.
             Box::pin(breaks::check_read(call, view.clone(), ranges(), options.ts)).await?;
         }
         Ok(view)
+    }
+
+    /// Fails if a flashback or GC prevents a read of `ranges` at `ts`. The caller must also check for breaks.
+    pub(super) fn check_view(&self, view: &dyn RegionSnapshot, ts: Ts, ranges: impl FnOnce() -> Vec<KeyRange>) -> Result<()> {
+        txn::flashback::check_read(view.region(), ts)?;
+        Ok(self.concurrency.check_ranges_safe_point(ranges, ts)?)
     }
 
     async fn current_view(
@@ -170,14 +175,14 @@ impl Txn {
             Err(kv::Error::NotLeader {
                 leader: Some(leader), ..
             }) if call.ctx.replica_read => {
-                let index = self.request_read_index(call, &leader, options, ranges()).await?;
+                let index = Box::pin(self.request_read_index(call, &leader, options, ranges())).await?;
                 runtime::reach("replica_read");
                 let index = if injected_bugs::on(Bug::FollowerReadBeforeApply) {
                     0
                 } else {
                     index
                 };
-                call::snapshot_at(&*self.kv, call, index).await.map_err(region)
+                Box::pin(call::snapshot_at(&*self.kv, call, index)).await.map_err(region)
             }
             Err(kv::Error::NotLeader {
                 region: id,

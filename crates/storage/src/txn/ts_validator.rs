@@ -60,16 +60,23 @@ impl TsValidator {
 
     /// Checks the greatest timestamp of a request. Call it before the request raises `max_ts`.
     pub async fn validate(&self, ts: Ts) -> txn::Result<()> {
-        if ts <= self.concurrency.max_ts_limit() {
-            return Ok(());
-        }
-        let arrived = runtime::now();
-        if self.estimate(arrived).is_some_and(|estimate| ts <= estimate) {
-            self.concurrency.raise_max_ts_limit(ts);
+        if self.try_validate(ts) {
             return Ok(());
         }
         // Boxed, so that this rare path does not enlarge every request.
-        crate::trace::wait(base::stage::Stage::Tso, Box::pin(self.verify(ts, arrived))).await
+        crate::trace::wait(base::stage::Stage::Tso, Box::pin(self.verify(ts, runtime::now()))).await
+    }
+
+    /// Like [`TsValidator::validate`], but returns false instead of asking PD.
+    pub fn try_validate(&self, ts: Ts) -> bool {
+        if ts <= self.concurrency.max_ts_limit() {
+            return true;
+        }
+        let is_expected = self.estimate(runtime::now()).is_some_and(|estimate| ts <= estimate);
+        if is_expected {
+            self.concurrency.raise_max_ts_limit(ts);
+        }
+        is_expected
     }
 
     async fn verify(&self, ts: Ts, arrived: MonoTime) -> txn::Result<()> {

@@ -27,13 +27,13 @@ fn invalid(reason: &'static str) -> Error {
 }
 
 /// Converts a list of transactions. Those beyond the limit are dropped, so their locks block the read like any others.
-fn timestamps(of: Vec<u64>) -> BTreeSet<Ts> {
+fn timestamps(of: &[u64]) -> BTreeSet<Ts> {
     const TIMESTAMPS_MAX: usize = 65_536;
-    of.into_iter().take(TIMESTAMPS_MAX).map(Ts).collect()
+    of.iter().take(TIMESTAMPS_MAX).copied().map(Ts).collect()
 }
 
-/// Returns the options for a read at `version`. It moves the lists of locks out of the request's context.
-pub fn read_options(context: Option<&mut wire::Context>, version: u64) -> ReadOptions {
+/// Returns the options for a read at `version`.
+pub fn read_options(context: Option<&wire::Context>, version: u64) -> ReadOptions {
     let mut options = ReadOptions {
         ts: Ts(version),
         ..ReadOptions::default()
@@ -46,8 +46,8 @@ pub fn read_options(context: Option<&mut wire::Context>, version: u64) -> ReadOp
         IsolationLevel::Rc => Isolation::ReadCommitted,
         IsolationLevel::RcCheckTs => Isolation::ReadCommittedCheckTs,
     };
-    options.bypass_locks = timestamps(std::mem::take(&mut context.resolved_locks));
-    options.access_locks = timestamps(std::mem::take(&mut context.committed_locks));
+    options.bypass_locks = timestamps(&context.resolved_locks);
+    options.access_locks = timestamps(&context.committed_locks);
     options
 }
 

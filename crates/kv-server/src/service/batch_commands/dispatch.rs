@@ -8,22 +8,25 @@ use net::access::Role;
 use net::tenants::Caller;
 use proto::kvrpcpb::{GcResponse, ImportResponse, KeyError, RawCoprocessorResponse};
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
-use proto::tikvpb::batch_commands_response::Response as BatchResponse;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse};
 use storage::error::WireError;
 use tonic::{Code, Status};
 
 use crate::service::Arrival;
+use crate::service::handlers::scans::{Encoded, WithPairs};
 use crate::service::handlers::{Handler, Handlers};
 use crate::service::methods::Reply;
 
 /// The longest delay that an empty command may request.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
+/// The response to a command. It is `None` for an unknown command, and for a write whose outcome is unknown.
+pub type Answer = WithPairs<Option<Response>>;
+
 /// A command in flight. Each kind has its own future type, because a common one would be as large as the largest and expensive
 /// to move.
-pub type Work = BoxFuture<'static, Result<BatchResponse, Status>>;
+pub type Work = BoxFuture<'static, Result<Answer, Status>>;
 
 /// Where a command waits if its first poll does not complete it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,10 +49,12 @@ macro_rules! dispatch {
         keys: $keys:ident, errors: $report:ident $fields:tt $(, details: $units:ident)? $(, batch: $task:ident($command:ident))?
     })*) => {
         impl Dispatcher<'_> {
-            /// Returns the future that runs a command.
-            pub fn start(self, command: Option<Request>) -> (Work, WaitsIn) {
+            fn start_by_row(self, command: Option<Request>) -> (Work, WaitsIn) {
                 let cmd = match command {
-                    $($(Some(Request::$command(request)) => return (self.run(request, Response::$command), WaitsIn::$task),)?)*
+                    $($(Some(Request::$command(request)) => {
+                        let wrap = |response| Answer::from(Some(Response::$command(response)));
+                        return (self.run(request, wrap), WaitsIn::$task);
+                    })?)*
                     Some(Request::Empty(request)) => return (Box::pin(empty(request)), WaitsIn::OwnTask),
                     Some(Request::RawCoprocessor(_)) => Some(Response::RawCoprocessor(RawCoprocessorResponse {
                         error: unsupported("RawCoprocessor"),
@@ -66,7 +71,7 @@ macro_rules! dispatch {
                     // The protocol has no response type for a command that it does not define.
                     None => None,
                 };
-                (ready(cmd), WaitsIn::OwnTask)
+                (ready(Answer::from(cmd)), WaitsIn::OwnTask)
             }
         }
     };
@@ -75,8 +80,18 @@ macro_rules! dispatch {
 net::unary_tikv_rpcs!(dispatch);
 
 impl Dispatcher<'_> {
+    /// Returns the future that runs a command.
+    pub fn start(self, command: Option<Request>) -> (Work, WaitsIn) {
+        let scan = match command {
+            Some(Request::Scan(scan)) => self.run(Encoded(scan), |found| with_command(found, Response::Scan)),
+            Some(Request::RawScan(scan)) => self.run(Encoded(scan), |found| with_command(found, Response::RawScan)),
+            other => return self.start_by_row(other),
+        };
+        (scan, WaitsIn::OwnTask)
+    }
+
     /// Checks the role and writes the audit log, which the listener does only for unary calls.
-    fn run<Q: Handler>(self, request: Q, wrap: impl FnOnce(Q::Response) -> Response + Send + 'static) -> Work {
+    fn run<Q: Handler>(self, request: Q, wrap: impl FnOnce(Q::Response) -> Answer + Send + 'static) -> Work {
         const {
             let is_known = matches!(Q::ROW.role, Role::Client | Role::Admin);
             assert!(is_known, "a stream knows only whether its client is an admin");
@@ -84,13 +99,13 @@ impl Dispatcher<'_> {
         if Q::ROW.role == Role::Admin && !self.is_admin {
             let denial = format!("permission denied: {}", Role::Admin.denial(Q::DESCRIPTION));
             let error = WireError::Text(self.caller.deny(&Q::action(), denial));
-            return ready(Some(wrap(Q::Response::failed(error))));
+            return ready(wrap(Q::Response::failed(error)));
         }
         let (handlers, arrival) = (self.handlers.clone(), self.arrival);
         let respond = |result: Result<Q::Response, Status>| match result {
             // The outcome is unknown. Clients treat a response without a command like a failed call, for this command only.
-            Err(status) if status.code() == Code::Unavailable => Ok(BatchResponse { cmd: None }),
-            result => result.map(wrap).map(|cmd| BatchResponse { cmd: Some(cmd) }),
+            Err(status) if status.code() == Code::Unavailable => Ok(Answer::default()),
+            result => result.map(wrap),
         };
         if const { Q::ROW.is_audited() } {
             let caller = self.caller.clone();
@@ -116,20 +131,25 @@ impl Dispatcher<'_> {
 }
 
 /// A rejection is a response, because a status would end the other commands of the stream.
-fn ready(cmd: Option<Response>) -> Work {
-    Box::pin(std::future::ready(Ok(BatchResponse { cmd })))
+fn ready(answer: Answer) -> Work {
+    Box::pin(std::future::ready(Ok(answer)))
+}
+
+fn with_command<A>(found: WithPairs<A>, command: fn(A) -> Response) -> Answer {
+    Answer {
+        response: Some(command(found.response)),
+        pairs: found.pairs,
+    }
 }
 
 fn unsupported(what: &str) -> String {
     format!("{what} is not supported by Ferrite")
 }
 
-async fn empty(request: BatchCommandsEmptyRequest) -> Result<BatchResponse, Status> {
+async fn empty(request: BatchCommandsEmptyRequest) -> Result<Answer, Status> {
     if request.delay_time != 0 {
         tokio::time::sleep(Duration::from_millis(request.delay_time).min(DELAY_MAX)).await;
     }
     let test_id = request.test_id;
-    Ok(BatchResponse {
-        cmd: Some(Response::Empty(BatchCommandsEmptyResponse { test_id })),
-    })
+    Ok(Answer::from(Some(Response::Empty(BatchCommandsEmptyResponse { test_id }))))
 }

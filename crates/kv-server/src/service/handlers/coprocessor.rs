@@ -102,13 +102,13 @@ impl Handlers {
 
     async fn region_task(
         &self,
-        mut context: Option<Box<Context>>,
+        context: Option<Box<Context>>,
         ranges: Vec<KeyRange>,
         payload: &Payload,
         paging: Paging,
         arrival: Arrival,
     ) -> Result<Response, Status> {
-        let options = wire::read_options(context.as_deref_mut(), payload.start_ts);
+        let options = wire::read_options(context.as_deref(), payload.start_ts);
         let work = |call: Call| async move {
             let bounds: Vec<_> = ranges.iter().map(|range| (&range.start, &range.end)).collect();
             let (call, bounds, options, ranges) = (&call, &bounds, &options, &ranges);

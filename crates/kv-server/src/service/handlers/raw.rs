@@ -1,21 +1,17 @@
 //! Handlers of the raw RPCs.
 
-use std::pin::pin;
-
 use bytes::Bytes;
+use proto::batch::Pairs;
 use proto::kvrpcpb::*;
 use storage::call::Call;
-use storage::error::WireError;
-use storage::raw::{self, Fetch, Get, Scan, Swap};
+use storage::raw::{self, Scan, Swap};
 use tonic::Status;
 
 use super::{Handler, Handlers};
 use crate::service::Arrival;
-use crate::service::envelope::Envelope;
 use crate::service::guard::Use::{Change, Put, Read};
 use crate::service::guard::{Check, Verdict};
-use crate::service::methods::{Reply, Unary};
-use crate::service::metrics::{Timed, count_error};
+use crate::service::methods::Reply;
 
 impl Handler for RawGetRequest {
     fn check(&self, check: &mut Check<'_>) -> Verdict {
@@ -126,40 +122,6 @@ impl Handler for RawBatchDeleteRequest {
     }
 }
 
-impl Handler for RawScanRequest {
-    fn check(&self, check: &mut Check<'_>) -> Verdict {
-        check.scan(&self.start_key, &self.end_key, self.reverse)
-    }
-
-    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<RawScanResponse, Status> {
-        let RawScanRequest {
-            context,
-            start_key,
-            limit,
-            key_only,
-            cf,
-            reverse,
-            end_key,
-        } = self;
-        let range = KeyRange { start_key, end_key };
-        let scan = Scan {
-            limit: limit as usize,
-            key_only,
-            reverse,
-        };
-        let work = |call| async move { handlers.raw.scan(&call, &cf, range, scan).await };
-        handlers
-            .run_raw_range(context, arrival, work, |response: &mut RawScanResponse, pairs| {
-                response.kvs = pairs
-            })
-            .await
-    }
-
-    fn needs_region_error(&self) -> bool {
-        true
-    }
-}
-
 impl Handler for RawBatchScanRequest {
     fn check(&self, check: &mut Check<'_>) -> Verdict {
         // A range without an end ends where the next one starts.
@@ -186,8 +148,8 @@ impl Handler for RawBatchScanRequest {
         };
         let work = |call| async move { handlers.raw.batch_scan(&call, &cf, ranges, scan).await };
         handlers
-            .run_raw_range(context, arrival, work, |response: &mut RawBatchScanResponse, pairs| {
-                response.kvs = pairs
+            .run_raw_range(context, arrival, work, |response: &mut RawBatchScanResponse, pairs: Pairs| {
+                response.kvs = pairs.decode()
             })
             .await
     }
@@ -296,40 +258,8 @@ impl Handler for RawChecksumRequest {
 }
 
 impl Handlers {
-    /// Runs a batch of gets that share an envelope. Returns one response per get, in order.
-    pub async fn raw_gets(
-        &self,
-        envelope: Envelope,
-        gets: Vec<Get>,
-        arrival: Arrival,
-    ) -> Result<Vec<Fetch<RawGetResponse>>, Status> {
-        let count = gets.len();
-        let mut timed = Timed::several(RawGetRequest::METHOD, arrival.now, count);
-        self.check_cluster(&envelope)?;
-        let to_response = |outcome: Result<_, WireError>| match outcome.inspect_err(count_error) {
-            Ok(found) => {
-                let mut response = RawGetResponse::default();
-                fill_get(&mut response, found);
-                response
-            }
-            Err(failure) => RawGetResponse::failed(failure),
-        };
-        let work = |call| async move {
-            let outcomes = self.raw.get_each(&call, gets).await;
-            Ok::<_, WireError>(
-                outcomes
-                    .map(|fetch| fetch.map(move |outcome| to_response(outcome.map_err(Into::into))))
-                    .collect(),
-            )
-        };
-        let responses = timed
-            .follow(envelope.ctx.region, pin!(self.try_run(envelope, arrival, count, work)))
-            .await;
-        Ok(responses.unwrap_or_else(|failure| (0..count).map(|_| Fetch::Ready(to_response(Err(failure.clone())))).collect()))
-    }
-
     /// Like [`Handlers::run`], for raw operations whose client relies on the region's boundaries.
-    async fn run_raw_range<A: Reply, T>(
+    pub(super) async fn run_raw_range<A: Reply, T>(
         &self,
         context: Option<Box<Context>>,
         arrival: Arrival,
@@ -348,7 +278,7 @@ impl Handlers {
     }
 }
 
-fn fill_get(response: &mut RawGetResponse, value: Option<Bytes>) {
+pub(super) fn fill_get(response: &mut RawGetResponse, value: Option<Bytes>) {
     match value {
         Some(value) => response.value = value,
         None => response.not_found = true,

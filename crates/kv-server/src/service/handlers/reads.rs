@@ -7,9 +7,9 @@ use net::tenants::Rights;
 use proto::ferrite_tenant::Access;
 use proto::kvrpcpb::*;
 use storage::error::WireError;
-use storage::txn::read::Scan;
 use storage::txn::{Error, wire};
 use tonic::Status;
+use txn::mvcc::{Found, ReadOptions};
 
 use super::{Confined, Handler, Handlers};
 use crate::service::Arrival;
@@ -23,25 +23,16 @@ impl Handler for GetRequest {
     }
 
     async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<GetResponse, Status> {
+        let options = get_options(&self, self.context.as_deref());
+        let schema_read = SchemaRead::of(handlers.api, &self.key, options.ts);
         let GetRequest {
-            mut context,
+            context,
             key,
-            version,
+            version: _,
             need_commit_ts,
         } = self;
-        let mut options = wire::read_options(context.as_deref_mut(), version);
-        if need_commit_ts {
-            options.require_commit_ts();
-        }
         let work = |call| async move {
-            let (mut response, schema_read) = (GetResponse::default(), SchemaRead::of(handlers.api, &key, Ts(version)));
-            match handlers.txn.get(&call, key, options).await? {
-                Some(found) => {
-                    response.value = found.value;
-                    response.commit_ts = if need_commit_ts { found.commit_ts.0 } else { 0 };
-                }
-                None => response.not_found = true,
-            }
+            let response = get_response(handlers.txn.get(&call, key, options).await?, need_commit_ts);
             if let Some(read) = schema_read {
                 // Boxed, so that this rare path does not enlarge every request.
                 Box::pin(handlers.check_schema_read(&call, read)).await?;
@@ -59,54 +50,18 @@ impl Handler for BatchGetRequest {
 
     async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<BatchGetResponse, Status> {
         let BatchGetRequest {
-            mut context,
+            context,
             keys,
             version,
             need_commit_ts,
         } = self;
-        let mut options = wire::read_options(context.as_deref_mut(), version);
+        let mut options = wire::read_options(context.as_deref(), version);
         if need_commit_ts {
             options.require_commit_ts();
         }
         let work = |call| async move {
             let pairs = handlers.txn.batch_get(&call, keys, options, need_commit_ts).await?;
             Ok::<_, Error>(BatchGetResponse {
-                pairs,
-                ..Default::default()
-            })
-        };
-        handlers.run_txn(context, arrival, work).await
-    }
-}
-
-impl Handler for ScanRequest {
-    fn check(&self, check: &mut Check<'_>) -> Verdict {
-        check.scan(&self.start_key, &self.end_key, self.reverse)
-    }
-
-    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<ScanResponse, Status> {
-        let ScanRequest {
-            mut context,
-            start_key,
-            limit,
-            version,
-            key_only,
-            reverse,
-            end_key,
-            sample_step,
-        } = self;
-        let options = wire::read_options(context.as_deref_mut(), version);
-        let scan = Scan {
-            start: start_key,
-            end: end_key,
-            limit: limit as usize,
-            key_only,
-            reverse,
-            sample_step: sample_step as usize,
-        };
-        let work = |call| async move {
-            let pairs = handlers.txn.scan(&call, scan, options).await?;
-            Ok::<_, Error>(ScanResponse {
                 pairs,
                 ..Default::default()
             })
@@ -250,4 +205,25 @@ impl Handler for MvccGetByStartTsRequest {
             (response.key, response.info) = Default::default();
         }
     }
+}
+
+/// `context` is the get's own, or the one that it shares with other gets.
+pub(super) fn get_options(get: &GetRequest, context: Option<&Context>) -> ReadOptions {
+    let mut options = wire::read_options(context, get.version);
+    if get.need_commit_ts {
+        options.require_commit_ts();
+    }
+    options
+}
+
+pub(super) fn get_response(found: Option<Found>, need_commit_ts: bool) -> GetResponse {
+    let mut response = GetResponse::default();
+    match found {
+        Some(found) => {
+            response.value = found.value;
+            response.commit_ts = if need_commit_ts { found.commit_ts.0 } else { 0 };
+        }
+        None => response.not_found = true,
+    }
+    response
 }

@@ -95,11 +95,11 @@ impl Handler for ReadIndexRequest {
 
     async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<ReadIndexResponse, Status> {
         let ReadIndexRequest {
-            mut context,
+            context,
             start_ts,
             ranges,
         } = self;
-        let options = wire::read_options(context.as_deref_mut(), start_ts);
+        let options = wire::read_options(context.as_deref(), start_ts);
         let work = |call| async move {
             let read_index = match handlers.txn.read_index(&call, &options, ranges).await {
                 Err(Error::Txn(TxnError::Locked(locked))) => {

@@ -56,7 +56,7 @@ async fn ready_responses_share_a_message() {
     let store = Fixture::new(V1);
     let commands = (0..600).map(|id| (id, get("k"))).collect();
     let stream = futures::stream::iter([Ok(message(commands))]);
-    let messages: Vec<_> = BatchCommands::new(store.service.handlers.clone(), stream)
+    let messages: Vec<_> = batch_stream(store.service.handlers.clone(), stream)
         .map(|m| m.expect("ends well"))
         .collect()
         .await;
@@ -71,7 +71,7 @@ async fn large_values_of_batched_gets_are_sent_in_several_messages() {
     store.put("k", &"v".repeat(600 << 10)).await;
     let commands = (0..7).map(|id| (id, get("k"))).collect();
     let stream = futures::stream::iter([Ok(message(commands))]);
-    let ids: Vec<Vec<u64>> = BatchCommands::new(store.service.handlers.clone(), stream)
+    let ids: Vec<Vec<u64>> = batch_stream(store.service.handlers.clone(), stream)
         .map(|m| m.expect("ends well").request_ids)
         .collect()
         .await;
@@ -154,10 +154,7 @@ async fn id_and_command_counts_must_match() {
     let mut broken = message(vec![(1, get("k"))]);
     broken.request_ids.push(2);
     let stream = futures::stream::iter([Ok(broken)]);
-    let ended: Vec<_> = BatchCommands::new(store.service.handlers.clone(), stream)
-        .take(1)
-        .collect()
-        .await;
+    let ended: Vec<_> = batch_stream(store.service.handlers.clone(), stream).take(1).collect().await;
     let status = ended[0].as_ref().expect_err("the stream ends");
     assert_eq!(
         (status.code(), status.message()),
@@ -170,7 +167,7 @@ async fn a_fast_command_overtakes_a_slow_one() {
     let kv = SlowKv::new(false);
     let service = service(kv.clone(), V1);
     let stream = futures::stream::iter([Ok(message(vec![(1, put("k", "v")), (2, get("other"))]))]);
-    let mut answers = BatchCommands::new(service.handlers.clone(), stream);
+    let mut answers = batch_stream(service.handlers.clone(), stream);
     let first = answers.next().await.expect("an answer").expect("ends well");
     assert_eq!(first.request_ids, [2]);
     assert!(futures::poll!(answers.next()).is_pending(), "the put waits for replication");
@@ -198,7 +195,7 @@ async fn a_stream_is_not_read_while_too_many_commands_wait() {
     let kv = SlowKv::new(false);
     let service = service(kv.clone(), V1);
     let read = Arc::new(AtomicUsize::new(0));
-    let mut answers = BatchCommands::new(service.handlers.clone(), Endless { read: read.clone() });
+    let mut answers = batch_stream(service.handlers.clone(), Endless { read: read.clone() });
     for _ in 0..10 {
         // Poll repeatedly. No command completes, so the stream must stop reading at its limit.
         assert!(futures::poll!(answers.next()).is_pending());
@@ -223,7 +220,7 @@ async fn a_dropped_stream_releases_its_latches() {
     let kv = SlowKv::new(false);
     let service = service(kv.clone(), V1);
     let stream = futures::stream::iter([Ok(message(vec![(1, put("k", "v"))]))]);
-    let mut answers = BatchCommands::new(service.handlers.clone(), stream);
+    let mut answers = batch_stream(service.handlers.clone(), stream);
     assert!(futures::poll!(answers.next()).is_pending());
     drop(answers);
     kv.release();

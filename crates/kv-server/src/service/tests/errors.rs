@@ -247,10 +247,7 @@ async fn another_cluster() {
             (tonic::Code::InvalidArgument, "request for cluster 43 reached cluster 42")
         );
         let stream = futures::stream::iter([Ok(message(vec![(1, request)]))]);
-        let ended: Vec<_> = BatchCommands::new(store.service.handlers.clone(), stream)
-            .take(1)
-            .collect()
-            .await;
+        let ended: Vec<_> = batch_stream(store.service.handlers.clone(), stream).take(1).collect().await;
         assert_eq!(
             ended[0].as_ref().expect_err("the stream ends").code(),
             tonic::Code::InvalidArgument

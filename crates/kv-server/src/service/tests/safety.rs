@@ -144,7 +144,7 @@ async fn a_batch_may_have_100_000_short_keys() {
 #[tokio::test]
 async fn health_feedback_is_served_in_a_batch() {
     let commands = message(vec![(1, Request::GetHealthFeedback(Default::default()))]);
-    let mut stream = BatchCommands::new(v1().store.service.handlers, futures::stream::iter([Ok(commands)]));
+    let mut stream = batch_stream(v1().store.service.handlers, futures::stream::iter([Ok(commands)]));
     let response = stream.next().await.unwrap().unwrap();
     assert_eq!(response.health_feedback.unwrap().store_id, STORE);
     assert!(matches!(response.responses[0].cmd, Some(Answer::GetHealthFeedback(_))));

@@ -80,7 +80,7 @@ async fn many_waiters_do_not_block_the_release_of_a_lock() {
     };
     let commands = waiters.chain([(0, Request::PessimisticRollback(release))]).collect();
     let stream = futures::stream::iter([Ok(message(commands))]).chain(futures::stream::pending());
-    let mut answers = BatchCommands::new(client.store.service.handlers.clone(), stream);
+    let mut answers = batch_stream(client.store.service.handlers.clone(), stream);
     let mut is_released = false;
     while !is_released {
         let message = answers.next().await.expect("an answer").expect("ends well");
