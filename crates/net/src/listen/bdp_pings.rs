@@ -9,12 +9,16 @@
 //! # Rule
 //!
 //! The acknowledgement of that ping is sent with the first write after [`HOLD`], or before [`HOLD_BYTES`] would overtake it. An
-//! idle connection sends it with its keepalive ping. Other pings are acknowledged at once.
+//! idle connection sends it with its keepalive ping. Other pings are acknowledged at once. So is this one for [`PAUSE`] after a
+//! write of [`LARGE_WRITE_BYTES`].
 //!
 //! # Why it is safe
 //!
 //! The client has no timeout for this ping. It enlarges its window only if two thirds of it arrive before the acknowledgement.
 //! The smallest window has 64 KiB, so a connection that needs a larger one gets its acknowledgements in time.
+//!
+//! The client also requires a sample with the highest bandwidth so far, and a held acknowledgement inflates its average
+//! round-trip time. One that is held between two large responses would thus keep the window small. [`PAUSE`] prevents that.
 //!
 //! `h2` flushes only after whole frames. So the first write after a flush starts with a frame, and one can be added or removed
 //! there.
@@ -31,6 +35,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const ACK: &[u8] = &[0, 0, 8, 6, 1, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
 const HOLD: Duration = Duration::from_millis(100);
 const HOLD_BYTES: usize = 16 << 10;
+/// Below the smallest frame limit, so that a large response always has such a write.
+const LARGE_WRITE_BYTES: usize = 8 << 10;
+const PAUSE: Duration = Duration::from_secs(60);
 
 /// Wraps the connection below an HTTP server.
 pub struct BdpPings<T> {
@@ -44,6 +51,8 @@ pub struct BdpPings<T> {
     due: MonoTime,
     /// The bytes that have overtaken it.
     sent_bytes: usize,
+    /// No acknowledgement is held before this time.
+    paused_until: MonoTime,
 }
 
 impl<T: AsyncWrite + Unpin> BdpPings<T> {
@@ -55,6 +64,7 @@ impl<T: AsyncWrite + Unpin> BdpPings<T> {
             held: &[],
             due: MonoTime::default(),
             sent_bytes: 0,
+            paused_until: MonoTime::default(),
         }
     }
 
@@ -85,10 +95,15 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BdpPings<T> {
     }
 
     fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        if self.is_between_frames && !self.held.is_empty() {
-            ready!(self.poll_release(cx, bufs.iter().map(|buf| buf.len()).sum()))?;
+        let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
+        if bytes >= LARGE_WRITE_BYTES {
+            self.paused_until = MonoTime::now() + PAUSE;
         }
-        if self.is_between_frames && self.held.is_empty() && matches!(bufs, [only] if **only == *ACK) {
+        if self.is_between_frames && !self.held.is_empty() {
+            ready!(self.poll_release(cx, bytes))?;
+        }
+        let is_ack = self.is_between_frames && matches!(bufs, [only] if **only == *ACK);
+        if is_ack && self.held.is_empty() && MonoTime::now() >= self.paused_until {
             self.held = ACK;
             self.due = MonoTime::now() + HOLD;
             self.sent_bytes = 0;
@@ -152,6 +167,18 @@ mod tests {
             });
             assert!(arrived.await == [&b"first"[..], ACK, next].concat());
         }
+    }
+
+    #[tokio::test]
+    async fn no_acknowledgement_is_held_for_a_while_after_a_large_write() {
+        let large = vec![7; LARGE_WRITE_BYTES];
+        let arrived = received(true, async |connection| {
+            send_frames(connection, &large).await;
+            send_frames(connection, ACK).await;
+            connection.paused_until = MonoTime::now();
+            send_frames(connection, ACK).await;
+        });
+        assert!(arrived.await == [&large[..], ACK].concat());
     }
 
     #[tokio::test]
