@@ -271,8 +271,9 @@ impl Peer {
     /// Returns the idle time before hibernation, in ticks.
     fn idle_ticks_max(&self, is_busy: bool) -> u128 {
         let config = &self.config;
+        // Each time includes a round of heartbeats. Followers learn the commit index from it, and cannot agree without that.
         let configured = config.hibernate_after.0.as_nanos().div_ceil(config.tick.0.as_nanos());
-        // Both include a round of heartbeats, from which a restarted follower learns its leader and the commit index.
+        let configured = configured.max(u128::from(config.heartbeat_ticks));
         let shortened = if self.hibernation.is_unused {
             config.heartbeat_ticks
         } else if is_busy {

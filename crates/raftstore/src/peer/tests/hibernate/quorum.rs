@@ -58,6 +58,30 @@ fn leader_without_third() -> (Peer, MonoTime) {
     (peer, now)
 }
 
+/// Only a heartbeat brings the followers the commit of the last write.
+#[test]
+fn idle_time_includes_a_round_of_heartbeats() {
+    let (mut peer, mut now) = (lead_three_of_seed(1), START);
+    peer.config = Arc::new(Config {
+        hibernate_after: base::Span(tick()),
+        ..Config::default()
+    });
+    for _ in 0..2 {
+        let write = Event::Write {
+            ctx: ctx(),
+            changes: put("k"),
+            deadline: MonoTime(u64::MAX),
+            reply: Box::new(drop),
+        };
+        let fx = peer.step(now, [write]);
+        let _ = settle(&mut peer, now, fx);
+        let (later, requests) = run_until_request(&mut peer, now, &[2, 3]);
+        assert_eq!(requests.len(), 2);
+        assert!(later.since(now) > tick() * peer.config.heartbeat_ticks);
+        now = later;
+    }
+}
+
 #[test]
 fn leader_hibernates_on_a_quorum_and_keeps_the_log() {
     let (mut peer, now) = leader_without_third();
