@@ -281,6 +281,10 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     test.args(["--", "--exact", "--include-ignored", "--nocapture"])
         .args(name.split(' '));
+    if matches!(args.chaos, Chaos::PowerCut { .. }) {
+        // The single store's restarts have a time limit, so the cluster's load must not run beside them.
+        test.arg("--test-threads=1");
+    }
     if let Some((_, mib)) = variables.iter().find(|(name, mib)| *name == PRELOAD && *mib > 0) {
         eprintln!("{mib} MiB are loaded first, which takes a while");
     }
