@@ -92,15 +92,17 @@ pub fn compile_go() -> Option<Command> {
     Some(go)
 }
 
-/// Runs TiKV's Go client against the server that was built last.
+/// Runs TiKV's Go client against the server that was built last, and the tests of the load generator that uses this client.
 pub fn go(report: &mut Report) {
     let name = "TiKV's Go client";
     match install_go() {
-        Ok(go) => output::stage(
-            report,
-            name,
-            in_suite("ecosystem/go", go).args(["test", NO_VET, "-count=1", "-timeout=20m", "-v", "./..."]),
-        ),
+        Ok(go) => {
+            let test = ["test", NO_VET, "-count=1", "-timeout=20m", "-v", "./..."];
+            output::stage(report, name, in_suite("ecosystem/go", &go).args(test));
+            let mut generator = Command::new(&go);
+            generator.args(test).current_dir(workspace::root().join("benches/client-go"));
+            output::stage(report, "the Go load generator", &mut generator);
+        }
         Err(error) => report.stage(name, || Outcome::missing(error)),
     }
 }
