@@ -1,4 +1,4 @@
-//! Named threads. Linux keeps only 15 bytes of a name, so names are short: `raft-0`, `apply-1`, `raft-log`.
+//! Named threads. Linux keeps only 15 bytes of a name, so names are short: `raft-0`, `apply-1`, `raft-tick`.
 
 use std::thread::{Builder, JoinHandle};
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use base::{MonoTime, PeerId, RegionId};
 use crossbeam_channel::{Receiver, Sender};
 use prost::Message as _;
+use proto::metapb;
 
 use super::mailbox::Rejected;
 use super::{RaftStore, Shared, control};

@@ -19,6 +19,8 @@ pub const BLOCK_REMOVAL: u64 = 100;
 pub const BLOCK_WRITES: u64 = 200;
 /// Add this to the store ID in `slow` to block the writes of its engine.
 pub const BLOCK_ENGINE: u64 = 300;
+/// Add this to the store ID in `slow` to block all of the above.
+pub const BLOCK_ALL: u64 = 400;
 /// Limits a hang, so that a failed test still ends.
 const DELAYS_MAX: u32 = 4000;
 
@@ -44,11 +46,11 @@ impl Log {
     }
 }
 
-/// Blocks for as long as `slow` holds `fault`.
-pub fn hang_while(slow: &AtomicU64, fault: u64) {
+/// Blocks for as long as `slow` selects `fault` for `store`.
+pub fn hang_while(slow: &AtomicU64, fault: u64, store: u64) {
     let delays = crossbeam_channel::tick(DELAY);
     for _ in 0..DELAYS_MAX {
-        if slow.load(Ordering::Relaxed) != fault {
+        if ![fault + store, BLOCK_ALL + store].contains(&slow.load(Ordering::Relaxed)) {
             break;
         }
         delays.recv().expect("a tick channel never closes");
@@ -62,7 +64,7 @@ impl RaftLog for Log {
             let regions: BTreeSet<_> = writes.iter().filter(|write| write.sync).map(|write| write.region).collect();
             self.groups.lock().extend(sync.then_some(regions.len()));
         }
-        hang_while(&self.slow, BLOCK_WRITES + self.store);
+        hang_while(&self.slow, BLOCK_WRITES, self.store);
         self.log.write(writes, sync)
     }
 
@@ -83,7 +85,7 @@ impl RaftLog for Log {
     }
 
     fn remove(&self, region: RegionId) -> Result<()> {
-        hang_while(&self.slow, BLOCK_REMOVAL + self.store);
+        hang_while(&self.slow, BLOCK_REMOVAL, self.store);
         self.log.remove(region)
     }
 

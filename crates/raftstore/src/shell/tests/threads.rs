@@ -22,7 +22,7 @@ impl fmt::Debug for BlockingEngine {
 
 impl Engine for BlockingEngine {
     fn write(&self, batch: Batch) -> engine::Result<()> {
-        slow::hang_while(&self.slow, slow::BLOCK_ENGINE + self.store);
+        slow::hang_while(&self.slow, slow::BLOCK_ENGINE, self.store);
         self.engine.write(batch)
     }
 
@@ -105,24 +105,39 @@ fn raft_threads_apply_small_entries_and_apply_threads_large_ones() {
     assert_eq!(must("a large entry", || applier(1 << 20)), "apply-0");
 }
 
-/// The followers learn of the commit only if the leader steps their acknowledgements.
-#[test]
-fn a_leader_replicates_while_its_log_write_blocks() {
-    let (cluster, mut attempts) = (Cluster::new(3, 3), 0_u32..);
-    // An election, which a stalled machine can cause, would commit the entry too.
-    must("a commit without an election", || {
-        let (leader, key) = (small_leader(&cluster), format!("b{}", attempts.next()?));
+/// Replicates one put under each of the leader's `faults`. The followers learn of a commit only if the leader steps their
+/// acknowledgements, and then sends a heartbeat.
+fn must_replicate_despite(faults: &[u64]) {
+    let (cluster, mut puts) = (Cluster::new(3, 3), 0_u32);
+    // An election, which a stalled machine can cause, would commit the entries too.
+    must("commits without an election", || {
+        let leader = small_leader(&cluster);
         let term = || leader.led_in_term(RegionId(1)).map(|(_, term)| term);
         let before = Some(term()?);
-        cluster.net.slow.store(slow::BLOCK_WRITES + 1, Ordering::Relaxed);
-        put(&cluster, &key, 1, Box::new(drop));
-        must("the followers to apply the entry", || {
-            ((cluster.holds(2, &key) && cluster.holds(3, &key)) || term() != before).then_some(())
+        let is_replicated = faults.iter().all(|fault| {
+            puts += 1;
+            let key = format!("b{puts}");
+            cluster.net.slow.store(fault + 1, Ordering::Relaxed);
+            put(&cluster, &key, 1, Box::new(drop));
+            must("the followers to apply the entry", || {
+                ((cluster.holds(2, &key) && cluster.holds(3, &key)) || term() != before).then_some(())
+            });
+            term() == before
         });
-        let after = term();
         cluster.net.slow.store(0, Ordering::Relaxed);
-        (after == before).then_some(())
+        is_replicated.then_some(())
     });
+}
+
+#[test]
+fn a_leader_replicates_while_its_log_write_blocks() {
+    must_replicate_despite(&[slow::BLOCK_WRITES]);
+}
+
+/// The first put blocks one of the three Raft threads in the engine, and the second another in the log.
+#[test]
+fn a_leader_replicates_while_its_engine_and_its_log_block() {
+    must_replicate_despite(&[slow::BLOCK_ENGINE, slow::BLOCK_ALL]);
 }
 
 #[test]
