@@ -556,8 +556,7 @@ impl Applier {
     /// leaves a log for a region that does not exist.
     fn split(&mut self, position: LogPosition, parts: Parts, applied: &mut Applied, outcome: &mut Outcome) -> Result<()> {
         let (registry, me) = (self.registry.clone(), self.me);
-        // A busy engine stalls writers. Wait for that now, not while holding the registry lock, which all peers and messages
-        // need.
+        // A busy engine stalls writers. Wait for that now, not while the registry keeps peers from being created.
         self.write_batch()?;
         self.put_own_state(&parts.region);
         self.applied = position;

@@ -123,9 +123,13 @@ struct Inner {
     clearing: Vec<(Bytes, Bytes)>,
 }
 
-/// Shared by a store and its appliers. Its lock is acquired last and held briefly.
+/// Shared by a store and its appliers.
 #[derive(Default)]
 pub struct Registry {
+    /// Held while a split or merge is written to the engine, and so by every method that must not act on an unwritten one. A Raft
+    /// thread must not call those methods. Lock it before `inner`.
+    transfer: Mutex<()>,
+    /// Acquired last, and never held during I/O, because the Raft threads need it.
     inner: Mutex<Inner>,
     /// The peers in `inner.held`, so that incoming messages need not take its lock. It changes only under that lock.
     peers: RegionMap<PeerId>,
@@ -298,6 +302,7 @@ impl Registry {
 
     /// Registers an uninitialized peer. Returns false if the region is already registered, or if part of the range is taken.
     pub fn try_register(&self, peer: PeerId, range: &Region) -> bool {
+        let _transfer = self.transfer.lock();
         let mut inner = self.inner.lock();
         let id = RegionId(range.id);
         let is_free = !inner.held.contains_key(&id) && !inner.is_taken(range);
@@ -335,6 +340,7 @@ impl Registry {
     /// Marks a peer as destroyed and records its applied position. Returns its tombstone and its last known region, whose range
     /// stays taken until [`free`](Registry::free). Returns `None` if a merge target takes its data.
     pub fn mark_destroyed(&self, id: RegionId, peer: PeerId, applied: LogPosition) -> Option<(Tombstone, Option<Region>)> {
+        let _transfer = self.transfer.lock();
         let inner = &mut *self.inner.lock();
         let held = inner.held.get_mut(&id);
         if held.as_ref().is_some_and(|held| held.is_claimed) {
@@ -402,6 +408,7 @@ impl Registry {
 
     /// Sets or clears a region's prepared merge. Returns true if the target has already aborted it.
     pub fn set_merging(&self, id: RegionId, merging: Option<Merging>) -> bool {
+        let _transfer = self.transfer.lock();
         let mut inner = self.inner.lock();
         let is_merge_aborted_by_target = merging
             .as_ref()
@@ -432,6 +439,7 @@ impl Registry {
 
     /// Returns the state of the source whose prepare entry is at `at`. A ready source stays registered until the merge commits.
     pub fn claim(&self, id: RegionId, at: LogPosition) -> Source {
+        let _transfer = self.transfer.lock();
         let mut inner = self.inner.lock();
         match inner.held.get_mut(&id) {
             None => Source::Gone,
@@ -482,10 +490,11 @@ impl Registry {
         end: &Bytes,
         mut clear: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
+        let transfer = self.transfer.lock();
         let mut inner = self.inner.lock();
         let gaps = gaps_between(&inner.owned(), start, end);
         inner.clearing.clone_from(&gaps);
-        drop(inner);
+        drop((inner, transfer));
         let result = gaps.iter().try_for_each(|(start, end)| clear(start, end));
         self.inner.lock().clearing.clear();
         result
@@ -494,6 +503,7 @@ impl Registry {
     /// Moves the range of a [`Ready`](Source::Ready) source to its target, which becomes `whole`. `write` gets the source's peer
     /// ID and persists the change. No peer is created or destroyed until it returns. Returns `None` if the source is gone.
     pub fn merge<T>(&self, source: RegionId, whole: &Region, write: impl FnOnce(PeerId) -> T) -> Option<T> {
+        let _transfer = self.transfer.lock();
         let mut inner = self.change();
         let gone = inner.held.remove(&source)?;
         self.peers.remove(source);
@@ -509,6 +519,7 @@ impl Registry {
         if let Some(held) = inner.held.get_mut(&RegionId(whole.id)) {
             held.region = Some(whole.clone());
         }
+        drop(inner);
         Some(write(gone.peer))
     }
 
@@ -520,6 +531,7 @@ impl Registry {
     /// Reserves the range for the snapshot at `at`, until it is installed or [released](Registry::release). Returns false if part
     /// of the range is taken.
     pub fn reserve(&self, range: &Region, at: LogPosition) -> bool {
+        let _transfer = self.transfer.lock();
         let mut inner = self.inner.lock();
         if inner.is_taken(range) {
             return false;
@@ -585,6 +597,7 @@ impl Registry {
     /// Registers a split, and returns the peers to create. It omits those that have already been destroyed or replaced. `write`
     /// persists the change. No peer is created or destroyed until it returns.
     pub fn split<T>(&self, parts: &Parts, me: &Peer, write: impl FnOnce(&[NewSplitPeer]) -> T) -> (Vec<NewSplitPeer>, T) {
+        let _transfer = self.transfer.lock();
         let mut inner = self.change();
         if let Some(held) = inner.held.get_mut(&RegionId(parts.region.id)) {
             held.region = Some(parts.region.clone());
@@ -609,6 +622,7 @@ impl Registry {
                 ..RegionEntry::new(PeerId(peer.id), Some(child.clone()))
             };
             inner.held.insert(id, held);
+            self.peers.insert(id, PeerId(peer.id));
             created.push(NewSplitPeer {
                 region: child.clone(),
                 me: *peer,
@@ -619,10 +633,8 @@ impl Registry {
             let has_no_peer = |child: &&Region| created.iter().all(|new| new.region.id != child.id);
             held.split_off.extend(parts.children.iter().filter(has_no_peer).cloned());
         }
+        drop(inner);
         let written = write(&created);
-        for child in &created {
-            self.peers.insert(RegionId(child.region.id), PeerId(child.me.id));
-        }
         (created, written)
     }
 

@@ -169,7 +169,7 @@ impl Applier {
         let registry = self.registry.clone();
         let region = source.region.clone().unwrap_or_default();
         let id = RegionId(region.id);
-        // As in a split, do not hold the registry lock during a write stall.
+        // As in a split, wait for a write stall before the registry keeps peers from being created.
         self.write_batch()?;
         self.put_own_state(merged);
         self.merge_feed_state(id)?;

@@ -1,5 +1,7 @@
 //! Tests of the registry.
 
+use std::time::Duration;
+
 use super::*;
 
 const AT: LogPosition = LogPosition { index: 7, term: 5 };
@@ -206,4 +208,38 @@ fn peers_and_boundaries_follow_splits_merges_and_removals() {
     check(&[1, 2], &["", "f"]);
     registry.free(RegionId(2));
     check(&[1], &["f"]);
+}
+
+/// Makes the calls of message routing and of a step on another thread, and asserts that they return.
+fn must_serve_raft_threads(registry: &Arc<Registry>) {
+    let (registry, (sender, served)) = (registry.clone(), crossbeam_channel::bounded(1));
+    base::thread::spawn("raft-test", move || {
+        registry.buffer_early_message(RaftMessage::default());
+        registry.release(RegionId(1), AT);
+        registry.on_peer_updated(&range(1, "", "", 1));
+        let _gone = sender.send(registry.held(RegionId(1)).is_some());
+    });
+    assert_eq!(served.recv_timeout(Duration::from_secs(30)), Ok(true));
+}
+
+#[test]
+fn raft_threads_do_not_wait_for_the_write_of_a_split_or_merge() {
+    let registry = Arc::new(whole());
+    registry.split(&parts(), &peer(10), |_| must_serve_raft_threads(&registry));
+    let merged = registry.merge(RegionId(3), &range(1, "f", "", 3), |_| must_serve_raft_threads(&registry));
+    assert_eq!(merged, Some(()));
+}
+
+/// The split's batch would otherwise overwrite the tombstone.
+#[test]
+fn new_peer_is_not_destroyed_before_its_split_is_written() {
+    let (registry, (sender, destroyed)) = (Arc::new(whole()), crossbeam_channel::bounded(1));
+    registry.split(&parts(), &peer(10), |_| {
+        let registry = registry.clone();
+        base::thread::spawn("control-test", move || {
+            let _gone = sender.send(registry.mark_destroyed(RegionId(2), PeerId(20), AT).is_some());
+        });
+        assert!(destroyed.recv_timeout(Duration::from_millis(50)).is_err());
+    });
+    assert_eq!(destroyed.recv_timeout(Duration::from_secs(30)), Ok(true));
 }
