@@ -1,4 +1,4 @@
-//! The control thread, which destroys peers, and the tick thread.
+//! The control thread, which destroys peers and deletes unwanted Raft snapshots, and the tick thread.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +24,8 @@ pub(super) enum Control {
     Clear(Vec<RegionId>),
     /// The region was merged into its neighbour on this store.
     Merged { region: RegionId },
+    /// A peer has discarded a received Raft snapshot.
+    DeleteSnapshots,
 }
 
 pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Control>) -> JoinHandle<()> {
@@ -52,6 +54,10 @@ fn execute(shared: &Shared, control: Control) -> Result<()> {
             regions.into_iter().try_for_each(|region| destroy(shared, region))?;
             // A merge target may be waiting for one of them.
             shared.appliers.broadcast(|| ApplyTask::Resume);
+            Ok(())
+        }
+        Control::DeleteSnapshots => {
+            shared.snapshots.delete_discarded();
             Ok(())
         }
         Control::Merged { region } => {

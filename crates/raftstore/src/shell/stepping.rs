@@ -11,7 +11,7 @@ use super::log_queue::Io;
 use super::mailbox::Ready;
 use super::{Shared, background, complete_requests, control};
 use crate::peer::{Effects, Event, Peer};
-use crate::snapshot::{Key, Snapshots};
+use crate::snapshot::Key;
 use crate::{RaftMessage, message, metrics};
 
 /// What the peers of one poll share.
@@ -101,7 +101,9 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
         if fx.snapshot_rejected {
             shared.registry.release(region, position);
         }
-        shared.snapshots.remove(Key { region, position });
+        shared.snapshots.discard(Key { region, position });
+        // The control thread runs for as long as there are senders.
+        drop(shared.control.send(control::Control::DeleteSnapshots));
     }
     for child in fx.campaign.drain(..) {
         // The new region may already have been destroyed.

@@ -1,7 +1,7 @@
 //! A store's Raft snapshots. Received ones are files named `got-<region>-<term>-<index>.snap`. Outgoing ones are never
 //! written to disk: they are read from an engine snapshot at the speed of the network.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufReader, BufWriter, Write};
@@ -31,6 +31,17 @@ pub struct FileSnapshots {
     /// engine.
     made: Mutex<HashMap<RegionId, (Key, Weak<OutgoingSnapshot>)>>,
     space: Arc<Reservations>,
+    discarded: Arc<Discarded>,
+}
+
+/// The received snapshots that count as deleted, although their files still exist.
+#[derive(Debug, Default)]
+struct Discarded {
+    /// Held while a file is deleted or gets its final name, so that a late deletion cannot remove a snapshot that was received
+    /// again. Lock it before `names`.
+    files: Mutex<()>,
+    /// Never held during I/O.
+    names: Mutex<BTreeSet<String>>,
 }
 
 /// The disk space for installing received snapshots. A snapshot's file and its SSTs exist at the same time.
@@ -112,6 +123,7 @@ pub struct Receiving {
     _data_key: crypto::Key,
     checker: Checker,
     space: Arc<Reservations>,
+    discarded: Arc<Discarded>,
     reservation: Option<Reservation>,
     reserve: Reserve,
 }
@@ -143,6 +155,7 @@ impl FileSnapshots {
                 keep_free,
                 held: Mutex::default(),
             }),
+            discarded: Arc::default(),
         })
     }
 
@@ -176,9 +189,31 @@ impl FileSnapshots {
             _data_key: data_key,
             checker: Checker::default(),
             space: self.space.clone(),
+            discarded: self.discarded.clone(),
             reservation: None,
             reserve: Reserve::Keep,
         })
+    }
+
+    /// Makes a received snapshot count as deleted, without I/O. [`FileSnapshots::delete_discarded`] deletes its file.
+    pub fn discard(&self, key: Key) {
+        self.discarded.names.lock().insert(name(key));
+    }
+
+    /// Deletes the files of the discarded snapshots that have not been received again.
+    pub fn delete_discarded(&self) {
+        let _files = self.discarded.files.lock();
+        let names = self.discarded.names.lock().clone();
+        for name in names {
+            self.delete(&name);
+            self.discarded.names.lock().remove(&name);
+        }
+    }
+
+    fn delete(&self, name: &str) {
+        // A file that cannot be deleted now only wastes disk space.
+        drop(fs::remove_file(self.dir.join(name)));
+        self.space.held.lock().remove(name);
     }
 
     fn open_received(&self, key: Key) -> Result<(Region, FileReader)> {
@@ -275,6 +310,8 @@ impl Receiving {
             return Err(super::bad("the stream ended early"));
         }
         let out = self.out.take().expect("finish is called once");
+        let _files = self.discarded.files.lock();
+        self.discarded.names.lock().remove(&name(self.key));
         publish(out, &self.temporary, &self.dir.join(name(self.key)), &self.dir)?;
         let reservation = self.reservation.take().map(|reservation| (name(self.key), reservation));
         self.space.held.lock().extend(reservation);
@@ -317,7 +354,8 @@ impl Snapshots for FileSnapshots {
     }
 
     fn contains(&self, key: Key) -> bool {
-        self.received_path(key).exists()
+        let is_discarded = self.discarded.names.lock().contains(&name(key));
+        !is_discarded && self.received_path(key).exists()
     }
 
     fn received(&self) -> io::Result<Vec<Key>> {
@@ -326,8 +364,6 @@ impl Snapshots for FileSnapshots {
     }
 
     fn remove(&self, key: Key) {
-        // A file that cannot be deleted now only wastes disk space.
-        drop(fs::remove_file(self.received_path(key)));
-        self.space.held.lock().remove(&name(key));
+        self.delete(&name(key));
     }
 }

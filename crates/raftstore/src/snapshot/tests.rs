@@ -83,6 +83,27 @@ fn snapshot_round_trips_through_file() {
 }
 
 #[test]
+fn discarded_snapshot_is_deleted_later_unless_it_is_received_again() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let snapshots = FileSnapshots::open(dir.path()).expect("open");
+    let receive = || {
+        let mut receiving = snapshots.receive(KEY, &region()).expect("receive");
+        write_parts(&*filled(1).snapshot(), &region(), &mut |part| receiving.part(&part)).expect("good parts");
+        receiving.finish().expect("whole");
+    };
+    let state = || (snapshots.contains(KEY), std::fs::read_dir(dir.path()).expect("list").count());
+    receive();
+    snapshots.discard(KEY);
+    assert_eq!(state(), (false, 1));
+    receive();
+    snapshots.delete_discarded();
+    assert_eq!(state(), (true, 1));
+    snapshots.discard(KEY);
+    snapshots.delete_discarded();
+    assert_eq!(state(), (false, 0));
+}
+
+#[test]
 fn restart_keeps_only_complete_snapshots() {
     let dir = tempfile::tempdir().expect("temp dir");
     let source = filled(10);
