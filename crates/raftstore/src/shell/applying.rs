@@ -16,8 +16,8 @@ use tracing::warn;
 use super::mailbox::{Claim, Polled, Ready};
 use super::{Shared, background, control};
 use crate::apply::{Applier, ApplyTask, Committed, Outcome, WriteResult};
+use crate::data::size;
 use crate::peer::Event;
-use crate::snapshot::Snapshots;
 use crate::space::DiskSpace;
 use crate::{Result, metrics};
 
@@ -243,7 +243,9 @@ fn report(shared: &Shared, region: RegionId, outcome: Outcome) -> Result<()> {
         }
     }
     if let Some(job) = outcome.generate {
-        let generated = shared.snapshots.generate(&job)?;
+        // The step that sends the snapshot needs its size, and must not wait for the engine.
+        let stored_bytes = size::stored_bytes(&*shared.engine, &job.region);
+        let generated = shared.snapshots.generate_sized(&job, stored_bytes);
         let _gone = shared.peers.send(region, Event::Generated(Some(generated)));
     }
     Ok(())

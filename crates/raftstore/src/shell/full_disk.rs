@@ -13,7 +13,7 @@ use crate::RaftMessage;
 use crate::data::size;
 use crate::peer::Event;
 use crate::region::{AdminError, AdminReply};
-use crate::snapshot::Receiving;
+use crate::snapshot::{Key, Receiving};
 use crate::space::DiskSpace;
 use crate::store::liveness::admit_snapshot;
 use crate::store::pacer::TURNS_MAX;
@@ -134,10 +134,9 @@ impl Shared {
         self.send_request(region, Event::Read { ctx, at, reply });
     }
 
-    pub(super) fn describe_snapshot(&self, message: &mut RaftMessage) {
-        self.liveness
-            .lock()
-            .describe_snapshot(message, |region| size::stored_bytes(&*self.engine, region));
+    pub(super) fn describe_snapshot(&self, message: &mut RaftMessage, key: Key) {
+        let stored_bytes = self.snapshots.made(key).map_or(0, |made| made.stored_bytes());
+        self.liveness.lock().describe_snapshot(message, |_| stored_bytes);
     }
 
     /// Notes the sender of a request to be removed, if it is a member of a region on this store.

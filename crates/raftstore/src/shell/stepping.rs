@@ -135,12 +135,12 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
 }
 
 fn send_snapshot(shared: &Shared, region: RegionId, mut message: RaftMessage) {
-    shared.describe_snapshot(&mut message);
     let (Some(meta), Some(to)) = (&message.snapshot, &message.to) else {
         return;
     };
     let key = message::snapshot_key(region, meta);
     let (to, peers) = (base::PeerId(to.id), shared.peers.clone());
+    shared.describe_snapshot(&mut message, key);
     let done = Box::new(move |ok| {
         // The region may have been destroyed.
         let _gone = peers.send(region, Event::SnapshotSent { to, ok });

@@ -75,6 +75,7 @@ pub struct OutgoingSnapshot {
     number: u64,
     region: Region,
     data: Arc<dyn Snapshot>,
+    stored_bytes: u64,
     /// The chunks' checksums from the first read.
     checksums: Mutex<Vec<u32>>,
 }
@@ -83,6 +84,11 @@ impl OutgoingSnapshot {
     /// Returns a random ID that distinguishes this snapshot from all others, on any store.
     pub fn number(&self) -> u64 {
         self.number
+    }
+
+    /// Returns the estimated space that the region took on this store when the snapshot was generated, or zero if it is unknown.
+    pub fn stored_bytes(&self) -> u64 {
+        self.stored_bytes
     }
 
     /// Passes the parts to `give`, starting at `first_chunk`. Fails if a chunk differs from an earlier read, because a compaction
@@ -165,6 +171,25 @@ impl FileSnapshots {
 
     fn received_path(&self, key: Key) -> PathBuf {
         self.dir.join(name(key))
+    }
+
+    /// As [`Snapshots::generate`], and records the snapshot's [`stored_bytes`](OutgoingSnapshot::stored_bytes).
+    pub fn generate_sized(&self, job: &Generate, stored_bytes: u64) -> Generated {
+        let data = Arc::new(OutgoingSnapshot {
+            number: RandomState::new().hash_one((job.key.region, job.key.position.index)),
+            region: job.region.clone(),
+            data: job.data.clone(),
+            stored_bytes,
+            checksums: Mutex::default(),
+        });
+        let mut made = self.made.lock();
+        made.retain(|_, (_, made)| made.strong_count() > 0);
+        made.insert(job.key.region, (job.key, Arc::downgrade(&data)));
+        Generated {
+            key: job.key,
+            region: job.region.clone(),
+            data,
+        }
     }
 
     /// Returns an outgoing snapshot, unless it has been dropped.
@@ -328,20 +353,7 @@ impl Drop for Receiving {
 
 impl Snapshots for FileSnapshots {
     fn generate(&self, job: &Generate) -> Result<Generated> {
-        let data = Arc::new(OutgoingSnapshot {
-            number: RandomState::new().hash_one((job.key.region, job.key.position.index)),
-            region: job.region.clone(),
-            data: job.data.clone(),
-            checksums: Mutex::default(),
-        });
-        let mut made = self.made.lock();
-        made.retain(|_, (_, made)| made.strong_count() > 0);
-        made.insert(job.key.region, (job.key, Arc::downgrade(&data)));
-        Ok(Generated {
-            key: job.key,
-            region: job.region.clone(),
-            data,
-        })
+        Ok(self.generate_sized(job, 0))
     }
 
     fn region(&self, key: Key) -> Result<Region> {
