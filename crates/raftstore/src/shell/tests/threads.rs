@@ -159,6 +159,29 @@ fn a_leader_syncs_and_replicates_while_its_engine_write_blocks() {
     must("the leader to catch up", || cluster.holds(1, "e").then_some(()));
 }
 
+#[test]
+fn log_erasure_covers_entries_that_are_applied_but_not_written() {
+    let (cluster, region, mut puts) = (Cluster::new(3, 3), RegionId(1), 0_u32);
+    let (written, end) = must("a put that is applied without an election", || {
+        let leader = small_leader(&cluster);
+        let term = || leader.led_in_term(region).map(|(_, term)| term);
+        let before = Some(term()?);
+        puts += 1;
+        let key = format!("b{puts}");
+        cluster.net.slow.store(slow::BLOCK_WRITES + 1, Ordering::Relaxed);
+        put(&cluster, &key, 1, Box::new(drop));
+        let is_applied = must("the leader to apply the entry", || {
+            let is_applied = cluster.holds(1, &key);
+            (is_applied || term() != before).then_some(is_applied)
+        });
+        let (found, ends) = (leader.raft_log().peek(region), leader.log_ends());
+        cluster.net.slow.store(0, Ordering::Relaxed);
+        let (_, end) = ends.into_iter().find(|(of, _)| *of == region)?;
+        is_applied.then_some((found?.1, end))
+    });
+    assert!(end > written, "the end is {end}, and the log was written up to {written}");
+}
+
 /// A sole voter gets no messages, and no tick comes to its rescue within the timeout.
 #[test]
 fn no_write_waits_for_a_tick() {
