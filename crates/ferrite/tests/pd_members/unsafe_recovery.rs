@@ -191,6 +191,14 @@ async fn offline_recovery_keeps_the_most_up_to_date_replica() {
     must_read_all(&client, &written).await;
     must_have_breaks(&client).await;
     write(&client, &mut written, "whole", 5).await;
+    // Followers apply the last writes late, and `offline compare` skips a region whose applied indexes differ. This comparison
+    // waits until every replica has caught up.
+    let compared = rows(&must(&cluster, &["region", "--compare", "--json"]));
+    let has_all = |row: &Value| row["equal"].as_array().is_some_and(|equal| equal.len() == 5);
+    assert!(
+        compared.len() == REGIONS.len() && compared.iter().all(has_all),
+        "{compared:?}"
+    );
     (1..=5).for_each(|node| cluster.nodes[node].kill());
     for node in 2..=5 {
         must(&cluster, &["offline", "check", &dir(&cluster, node)]);
