@@ -54,11 +54,11 @@ section! { "raft",
         /// Slow writes down to the rate that a follower's compactions sustain. If false, such a follower falls behind and may
         /// need a snapshot. A leader's own store always limits its writes. Fixed at start.
         pub wait_for_slow_followers: bool = true,
-        /// Number of threads that run Raft, up to 64. 0 means one on a small machine, and otherwise one per 6 cores, from 2 to 12.
-        /// Fixed at start.
+        /// Number of threads that run Raft at once, up to 64. 0 means one on a small machine, and otherwise one per 6 cores, from
+        /// 2 to 12. Fixed at start.
         pub raft_threads: u32 = 0,
-        /// Number of threads that apply committed entries, up to 64. 0 means one on a small machine, and otherwise one per 6
-        /// cores, from 2 to 8. Fixed at start.
+        /// Number of threads that apply large entries and admin commands, up to 64. 0 means one on a small machine, and otherwise
+        /// one per 6 cores, from 2 to 8. Fixed at start.
         pub apply_threads: u32 = 0,
         /// Number of requests that a region queues before it rejects new ones. Fixed at start.
         pub mailbox_max: u32 = 4096,
