@@ -162,6 +162,7 @@ fn a_leader_syncs_and_replicates_while_its_engine_write_blocks() {
 #[test]
 fn log_erasure_covers_entries_that_are_applied_but_not_written() {
     let (cluster, region, mut puts) = (Cluster::new(3, 3), RegionId(1), 0_u32);
+    cluster.stores()[0].shared.level.raise(base::ClusterLevel::V0_4);
     let (written, end) = must("a put that is applied without an election", || {
         let leader = small_leader(&cluster);
         let term = || leader.led_in_term(region).map(|(_, term)| term);
