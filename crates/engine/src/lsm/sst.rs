@@ -8,6 +8,7 @@
 mod block;
 mod codec;
 mod corruption;
+mod cursor;
 mod file;
 mod footer;
 mod identity;
@@ -37,12 +38,13 @@ use crate::disk::{CachedFile, Disk};
 use crate::{Cf, Error, Result};
 pub use codec::Codec;
 pub use corruption::CorruptionCounts;
+pub use cursor::{Access, SstCursor};
 use file::{BlockFile, Shared};
 use footer::Footer;
 pub use footer::take;
 pub use identity::Expected;
 pub use output::{Layout, Output};
-pub use reader::{Access, Sst, SstCursor};
+pub use reader::Sst;
 use seal::Seal;
 pub use verify::BlockPosition;
 
