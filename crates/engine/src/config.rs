@@ -28,7 +28,11 @@ section! { "engine",
         /// Compression of the SSTs that compactions write to the bottom level, which holds most of the data. `inherit` follows
         /// `compression`. `zstd` takes less space and more CPU, and release 0.2.0 cannot open its files. RocksDB ignores this.
         pub bottom_compression: BottomCompression = BottomCompression::Inherit,
-        /// Bytes of SSTs per second that are read in the background to detect corruption. `0` disables the scrub. At most 1GiB.
+        /// Values of at least this size are stored in blob files, so that compactions move only their keys. Requires cluster
+        /// level 4. `0` keeps values in the SSTs, which suits data that is mostly read by short scans. RocksDB ignores this.
+        pub blob_threshold: ByteSize = ByteSize::kib(1),
+        /// Bytes of SSTs and blob files per second that are read in the background to detect corruption. `0` disables the scrub.
+        /// At most 1GiB.
         pub scrub_rate: ByteSize = ByteSize::mib(4),
     }
 }

@@ -14,6 +14,8 @@ use crate::{Cf, metrics};
 /// Keys ascend strictly, but any may be missing, because they are in other SSTs. Each pair was the current value of its key when
 /// the compaction began, so a pass may drop one pair because it has seen another. RocksDB does not guarantee this: its passes can
 /// also see pairs that were deleted or overwritten.
+///
+/// In `default` and the raw column families, a pass may see only the [tail](crate::VALUE_TAIL_BYTES) of a value.
 pub type Pass = Box<dyn FnMut(&[u8], &[u8]) -> bool + Send>;
 
 /// Makes a [`Pass`] for each compaction.

@@ -142,6 +142,12 @@ impl Cf {
     /// The column families of raw requests. Transactions never touch them.
     pub const RAW: [Cf; 3] = [Cf::RawDefault, Cf::RawLock, Cf::RawWrite];
 
+    /// Returns true if the default engine may keep this family's large values in blob files. GC and scans read all values of the
+    /// others.
+    pub(crate) fn has_blobs(self) -> bool {
+        self == Cf::Default || self.is_raw()
+    }
+
     pub fn is_raw(self) -> bool {
         Cf::RAW.contains(&self)
     }
@@ -271,6 +277,13 @@ pub const KEY_BYTES_MAX: usize = 65_000;
 
 /// The first byte of the commit records in [`Cf::Write`] that give a key a value. See [`Cursor::find_put`].
 pub const PUT_TAG: u8 = b'P';
+
+/// The *tail* of a value has at least this many of its last bytes, or all of them. It includes the expiry and the flags of a raw
+/// value. An engine that stores a value apart from its key keeps the tail beside the key.
+pub const VALUE_TAIL_BYTES: usize = 9;
+
+/// Receives a key, the length of its value, and the value's [tail](VALUE_TAIL_BYTES). Returns false to stop.
+pub type VisitSize<'a> = dyn FnMut(&[u8], usize, &[u8]) -> bool + 'a;
 
 fn is_put(value: &[u8]) -> bool {
     value.first() == Some(&PUT_TAG)
@@ -410,6 +423,9 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
 
     /// Rewrites the keys of `cf` in `[start, end)` without their tombstones, overwritten values and filtered pairs, and returns
     /// when that is done. Engines also do this automatically. Snapshots keep the old files on disk until they are dropped.
+    ///
+    /// This rewrites the blob files within the range too. If the range has no pairs, it also rewrites those that have its old
+    /// values among others, which can take a compaction of the whole column family.
     fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()>;
 
     /// Replaces the compaction filter of `cf` until the engine is closed. Dropping a pair acts as a delete. Snapshots taken
@@ -453,8 +469,8 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
         usage
     }
 
-    /// Rewrites everything but the SSTs with the current key of the [`Disk`]. [`compact_range`](Engine::compact_range) rewrites
-    /// those. Cheap if there is nothing to do.
+    /// Rewrites everything but the SSTs and blob files with the current key of the [`Disk`].
+    /// [`compact_range`](Engine::compact_range) rewrites those. Cheap if there is nothing to do.
     fn reseal(&self) -> Result<()> {
         Ok(())
     }
@@ -505,6 +521,10 @@ pub trait Cursor: Send {
     /// A hint before the first move: the range is read once, forward, and should not displace other data from the block cache.
     fn bypass_cache(&mut self) {}
 
+    /// A hint before the first move: the caller needs only the [tail](VALUE_TAIL_BYTES) of each value. The engine may then return
+    /// that in place of the value.
+    fn omit_values(&mut self) {}
+
     /// A hint before the first move over [`Cf::Write`]: the caller ignores the keys whose timestamp is at most `ts`. The engine
     /// may then omit such keys, or return them although they were deleted.
     fn skip_versions_up_to(&mut self, _ts: u64) {}
@@ -526,6 +546,12 @@ pub trait Cursor: Send {
             }
         }
         Ok(())
+    }
+
+    /// As a forward [`walk`](Cursor::walk), for a caller that needs only the length and the tail of each value. An engine can do
+    /// this without reading large values.
+    fn walk_sizes(&mut self, visit: &mut VisitSize<'_>) -> Result<()> {
+        self.walk(true, &mut |key, value| visit(key, value.len(), value))
     }
 }
 

@@ -9,7 +9,8 @@
 //! the batch to the WAL. It then inserts the batch into those memtables, concurrently with other writers, and makes it visible
 //! once all earlier batches are. When the memtables together are full, they are sealed and the WAL starts a new segment.
 //! The flush thread waits until their last batch is visible, writes them to SSTs, commits a new manifest and deletes the old
-//! segments. The compaction threads merge SSTs into deeper levels.
+//! segments. The compaction threads merge SSTs into deeper levels. Large values are written to blob files, which are synced
+//! with the SSTs that list them, and mostly stay where they are when those SSTs are merged.
 //!
 //! # Why a crash leaves a prefix of the batches
 //!
@@ -32,6 +33,7 @@
 //! withdrawn only after its SSTs are published.
 
 mod background;
+mod blobs;
 mod boundaries;
 mod burst;
 mod compaction;
@@ -358,7 +360,7 @@ impl Engine for LsmEngine {
 
     fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
         let span = Span::new(start, end);
-        self.core.compact_span(cf, span.clone()).map_err(|e| self.core.fail(e))?;
+        self.core.compact_with_blobs(cf, &span).map_err(|e| self.core.fail(e))?;
         match self.core.corruptions(cf, &span).first() {
             Some(corruption) => Err(sst::corrupt(
                 &corruption.file,

@@ -86,14 +86,42 @@ pub static SST_WRITTEN_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     )
 });
 
+pub static BLOB_WRITTEN_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    counters(
+        "ferrite_engine_blob_written_bytes_total",
+        "Bytes of new blob files from flushes, compactions and ingestions",
+        &["source"],
+    )
+});
+
+pub static BLOB_FILES: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_engine_blob_files", "Blob files that are in use"));
+
+pub static BLOB_BYTES: LazyLock<IntGauge> =
+    LazyLock::new(|| gauge("ferrite_engine_blob_bytes", "Bytes of the blob files that are in use"));
+
+pub static BLOB_GARBAGE_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "ferrite_engine_blob_garbage_bytes",
+        "Bytes of blob files to which no SST refers",
+    )
+});
+
 pub static FILTERED: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_engine_filtered_pairs_total", "Old versions dropped by compactions"));
 
-pub static CORRUPT_BLOCKS: LazyLock<IntCounter> =
-    LazyLock::new(|| counter("ferrite_engine_corrupt_blocks_total", "Corrupt blocks found in SSTs"));
+pub static CORRUPT_BLOCKS: LazyLock<IntCounter> = LazyLock::new(|| {
+    counter(
+        "ferrite_engine_corrupt_blocks_total",
+        "Corrupt blocks found in SSTs and blob files",
+    )
+});
 
-pub static SCRUBBED_BYTES: LazyLock<IntCounter> =
-    LazyLock::new(|| counter("ferrite_engine_scrubbed_bytes_total", "Bytes of SSTs verified by the scrub"));
+pub static SCRUBBED_BYTES: LazyLock<IntCounter> = LazyLock::new(|| {
+    counter(
+        "ferrite_engine_scrubbed_bytes_total",
+        "Bytes of SSTs and blob files verified by the scrub",
+    )
+});
 
 pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge(

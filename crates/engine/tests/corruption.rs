@@ -31,6 +31,8 @@ fn config() -> EngineConfig {
         memtable_size: ByteSize::kib(128),
         // Small enough that most SSTs get partitioned indexes.
         cache_size: ByteSize::kib(32),
+        // Applies only to the test that sets the cluster level.
+        blob_threshold: ByteSize(100),
         ..EngineConfig::default()
     }
 }
@@ -300,12 +302,15 @@ fn a_truncated_file_is_reported_at_startup() {
     }
 }
 
-/// `FERRITE_FLIP_SEEDS` sets the number of seeds.
+/// The second half of each run has blob files. `FERRITE_FLIP_SEEDS` sets the number of seeds.
 #[test]
 fn random_bit_flips_never_cause_a_wrong_read_or_stop_the_engine() {
     let seeds = std::env::var("FERRITE_FLIP_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
     for mut fixture in (0..seeds).flat_map(Fixture::both) {
-        for _ in 0..80 {
+        for step in 0..80 {
+            if step == 40 {
+                fixture.engine.set_cluster_level(base::ClusterLevel::NEWEST);
+            }
             let first = fixture.rng.random_range(0..KEYS);
             match fixture.rng.random_range(0..20) {
                 0..4 => assert!(fixture.engine.flip_bit(&[CF], fixture.rng.random()).unwrap()),

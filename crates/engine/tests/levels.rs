@@ -22,6 +22,8 @@ fn config(memtable_kib: u64) -> EngineConfig {
         memtable_size: ByteSize::kib(memtable_kib),
         // Small enough that later SSTs get partitioned indexes.
         cache_size: ByteSize::kib(128),
+        // Applies only to the tests that set the cluster level.
+        blob_threshold: ByteSize(100),
         ..EngineConfig::default()
     }
 }
@@ -405,7 +407,7 @@ fn assert_same(snapshot: &dyn Snapshot, model: &Model, rng: &mut SmallRng, what:
     }
 }
 
-/// With `threads`, range deletions and ingestions race with parallel compactions.
+/// With `threads`, range deletions and ingestions race with parallel compactions. Without them, blob files begin halfway.
 fn random_operations(seed: u64, threads: bool) {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
@@ -418,6 +420,9 @@ fn random_operations(seed: u64, threads: bool) {
     let (mut engine, mut model, rng) = (open(), Model::new(), &mut SmallRng::seed_from_u64(seed));
     let mut earlier = None;
     for step in 0..1_200 {
+        if step >= 600 {
+            engine.set_cluster_level(base::ClusterLevel::NEWEST);
+        }
         let first = rng.random_range(0..KEYS);
         let numbers = first..first + (1 << rng.random_range(0..11));
         let (start, end) = (key(numbers.start), key(numbers.end));

@@ -70,6 +70,7 @@ const SECTIONS: &[(&str, &[Panel])] = &[
     ("Storage", &[
         ("Free disk space", Gauge, "ferrite_server_disk_free_bytes", "instance", "bytes"),
         ("SST writes", Rate, "ferrite_engine_sst_written_bytes_total", "source", "binBps"),
+        ("Blob file writes", Rate, "ferrite_engine_blob_written_bytes_total", "source", "binBps"),
         ("Time in write stalls", Rate, "ferrite_engine_stall_seconds_sum", "instance", "percentunit"),
         ("Compaction backlog", Gauge, "ferrite_engine_compaction_backlog_bytes", "store", "bytes"),
         ("Cache hits", HitShare, "ferrite_engine_cache_lookups_total", "cache", "percentunit"),

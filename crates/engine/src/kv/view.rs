@@ -9,7 +9,7 @@ use proto::ferrite_raft::ApplyState;
 use proto::metapb::Region;
 
 use super::{Context, Error, FeedState, Modify, RegionSnapshot, region_range};
-use crate::{Cf, Cursor, Result as EngineResult, Snapshot, keys};
+use crate::{Cf, Cursor, Result as EngineResult, Snapshot, VisitSize, keys};
 
 /// Returns true if `region` contains a region key.
 pub fn contains(region: &Region, key: &[u8]) -> bool {
@@ -179,6 +179,10 @@ impl Cursor for RegionCursor {
         self.inner.bypass_cache();
     }
 
+    fn omit_values(&mut self) {
+        self.inner.omit_values();
+    }
+
     fn skip_versions_up_to(&mut self, ts: u64) {
         self.inner.skip_versions_up_to(ts);
     }
@@ -190,5 +194,10 @@ impl Cursor for RegionCursor {
 
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> EngineResult<()> {
         self.inner.walk(forward, &mut |key, value| visit(&key[1..], value))
+    }
+
+    fn walk_sizes(&mut self, visit: &mut VisitSize<'_>) -> EngineResult<()> {
+        self.inner
+            .walk_sizes(&mut |key, value_bytes, tail| visit(&key[1..], value_bytes, tail))
     }
 }

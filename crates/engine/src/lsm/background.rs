@@ -11,6 +11,7 @@ use std::time::Duration;
 use base::MonoTime;
 use parking_lot::{Condvar, Mutex};
 
+use super::blobs::Survey;
 use super::reclaim::{self, Reclaimer};
 use super::schedule::Pick;
 use super::span::Span;
@@ -117,6 +118,7 @@ impl Shortage {
 #[derive(Default)]
 pub struct Ticks {
     reclaimer: Reclaimer,
+    blobs: Survey,
     corruption_finds: u64,
 }
 
@@ -441,6 +443,7 @@ impl Core {
         has_work |= self.background.stalled.load(Ordering::Relaxed) || self.has_suspended_pieces();
         ignore_transient(ticks.reclaimer.tick(self)).map_err(|e| self.fail(e))?;
         has_work |= is_idle && reclaim::count_deleted_bytes(self);
+        has_work |= ticks.blobs.tick(self);
         let levels = &mut *self.levels.lock();
         if has_work {
             self.request_compaction(levels);

@@ -17,6 +17,7 @@
 //! - A new SST that overlaps a running job goes to level 0, above the job's inputs.
 //! - A range that was deleted during the job is removed from its output too.
 //! - Output files are synced before the manifest lists them. Input files stay until no snapshot uses them.
+//! - An output that [carries](Carry) a reference holds its blob file, as the input did.
 //!
 //! **Example.** Level 5 has `a=2`, a tombstone for `b`, and `y=2`. Level 6, the bottom, has `a=1`, `b=1` and `z=1`. A step that
 //! ends at `y` writes only `a=2`, and replaces `[a, y)` in both levels. After a crash at this point, `y` is still in level 5 and
@@ -29,6 +30,7 @@ use base::MonoTime;
 use bytes::Bytes;
 
 use super::Core;
+use super::blobs::Carry;
 use super::job::{Job, Kind};
 use super::levels::{Start, Task};
 use super::live_filter::LiveFilter;
@@ -65,11 +67,13 @@ impl Core {
             entries.add_input(family.run(*position).expect("the job was picked from this version"), span)?;
         }
         let mut filter = filter.map(|pass| LiveFilter::new(pass, job, &memory, &family)).transpose()?;
+        let output = self.output(job.cf, Some(job.target));
+        let carry = Carry::new(self, &family, &output)?;
         // Only the sources may keep the inputs from being deleted.
         drop((family, memory));
         let (mut skipped, mut boundaries) = (task.skipped.iter().peekable(), self.boundaries.cursor(&span.start));
         let mut step = Step {
-            output: self.output(job.cf, Some(job.target)),
+            output,
             start: span.start,
             filtered: false,
         };
@@ -108,7 +112,11 @@ impl Core {
                     self.finish_step(task, &mut step, key)?;
                     self.check_job_space(job, table_bytes)?;
                 }
-                step.output.add(key, value)?;
+                if value.is_some() {
+                    carry.add_value(&mut entries, &mut step.output)?;
+                } else {
+                    step.output.add(key, None)?;
+                }
             }
             entries.advance()?;
         }

@@ -1,4 +1,6 @@
 //! The cursor of a snapshot: a [`Merge`] that skips tombstones, and starts again for a seek or a change of direction.
+//!
+//! A value in a blob file is read only when it is returned, and not for the pairs that a seek passes.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use super::reclaim::Skipped;
 use super::snapshot::ReadState;
 use super::span::{Span, successor};
 use super::sst::Access;
-use crate::{Cf, Cursor, Result, nowait};
+use crate::{Cf, Cursor, Result, VisitSize, nowait};
 
 /// A new merge costs as much as dozens of steps, so a seek first tries this many.
 const SEEK_STEPS: usize = 8;
@@ -32,6 +34,7 @@ pub struct TreeCursor {
     forward_access: Access,
     /// See [`Cursor::skip_versions_up_to`].
     skipped_up_to: Option<u64>,
+    omits_values: bool,
     at: At,
     chunk: BytesMut,
     chunk_bytes: usize,
@@ -52,6 +55,7 @@ impl TreeCursor {
             span,
             forward_access: Access::Forward,
             skipped_up_to: None,
+            omits_values: false,
             at: At::Fresh,
             chunk: BytesMut::new(),
             chunk_bytes: 0,
@@ -123,9 +127,31 @@ impl TreeCursor {
         self.enter(Bound::Included(key), forward)
     }
 
-    fn pair(&mut self) -> Option<Pair> {
+    /// Reads the current value, if it is in a blob file and the caller needs it.
+    #[inline]
+    fn fetch_separated(&mut self) -> Result<Option<Bytes>> {
+        let fetched = match &mut self.at {
+            At::Pair(merge) if !self.omits_values => merge.fetch_separated(),
+            _ => Ok(None),
+        };
+        if fetched.is_err() {
+            self.at = At::Past;
+        }
+        fetched
+    }
+
+    fn pair(&mut self) -> Result<Option<Pair>> {
+        let separated = self.fetch_separated()?;
+        Ok(self.hand_out(separated.as_ref()))
+    }
+
+    fn hand_out(&mut self, separated: Option<&Bytes>) -> Option<Pair> {
         let At::Pair(merge) = &self.at else { return None };
-        let (key, (value, buffer)) = (merge.key()?, merge.value()?);
+        let key = merge.key()?;
+        let (value, buffer) = match separated {
+            Some(value) => (&value[..], value),
+            None => merge.value()?,
+        };
         let is_shared = value.len() >= SHARE_FROM;
         let copied = key.len() + if is_shared { 0 } else { value.len() };
         if self.chunk.capacity() < copied {
@@ -143,23 +169,27 @@ impl TreeCursor {
 
 impl Cursor for TreeCursor {
     fn seek(&mut self, key: &[u8]) -> Result<Option<Pair>> {
-        self.move_to(key, true).map(|()| self.pair())
+        self.move_to(key, true).and_then(|()| self.pair())
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Pair>> {
-        self.move_to(key, false).map(|()| self.pair())
+        self.move_to(key, false).and_then(|()| self.pair())
     }
 
     fn next(&mut self) -> Result<Option<Pair>> {
-        self.step(true).map(|()| self.pair())
+        self.step(true).and_then(|()| self.pair())
     }
 
     fn prev(&mut self) -> Result<Option<Pair>> {
-        self.step(false).map(|()| self.pair())
+        self.step(false).and_then(|()| self.pair())
     }
 
     fn bypass_cache(&mut self) {
         self.forward_access = Access::Uncached;
+    }
+
+    fn omit_values(&mut self) {
+        self.omits_values = true;
     }
 
     fn skip_versions_up_to(&mut self, ts: u64) {
@@ -176,16 +206,32 @@ impl Cursor for TreeCursor {
         let mut is_first = true;
         loop {
             self.step(forward)?;
+            let separated = self.fetch_separated()?;
             let At::Pair(merge) = &mut self.at else { return Ok(()) };
             if !merge
                 .key()
                 .zip(merge.value())
-                .is_some_and(|(key, (value, _))| visit(key, value))
+                .is_some_and(|(key, (value, _))| visit(key, separated.as_deref().unwrap_or(value)))
             {
                 return Ok(());
             }
             // Where the runs interleave, an attempt for each entry would only add a comparison.
             if (std::mem::take(&mut is_first) || merge.is_at_block_start()) && !merge.walk_block(visit) {
+                return Ok(());
+            }
+        }
+    }
+
+    fn walk_sizes(&mut self, visit: &mut VisitSize<'_>) -> Result<()> {
+        loop {
+            self.step(true)?;
+            let At::Pair(merge) = &mut self.at else { return Ok(()) };
+            let separated_bytes = merge.reference().map(|reference| reference.value_bytes);
+            let pair = merge.key().zip(merge.value());
+            if !pair.is_some_and(|(key, (tail, _))| visit(key, separated_bytes.unwrap_or(tail.len()), tail)) {
+                return Ok(());
+            }
+            if merge.is_at_block_start() && !merge.walk_block(&mut |key, value| visit(key, value.len(), value)) {
                 return Ok(());
             }
         }

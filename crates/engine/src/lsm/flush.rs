@@ -69,7 +69,7 @@ impl Core {
         let (version, mut output) = (self.readers.version(), self.output(cf, None));
         for entry in entries {
             // A key that was put and deleted again, as locks are, needs a tombstone only if an SST has an older value.
-            if entry.value.is_some() || !entry.began_by_put || !matches!(version[cf].get(entry.key), Ok(None)) {
+            if entry.value.is_some() || !entry.began_by_put || !matches!(version[cf].has_value(entry.key), Ok(false)) {
                 output.add(entry.key, entry.value)?;
             }
         }

@@ -24,7 +24,8 @@ pub(super) const FORMAT_2: &str = "ferrite engine 2";
 pub(super) const FORMAT_3: &str = "ferrite engine 3";
 /// Adds encryption to format 3. A directory has this format while its keyring has a secret. Older releases quote the name.
 pub(super) const FORMAT_4: &str = "ferrite engine 4 (encrypted)";
-/// Adds SSTs whose checksums depend on the file and the offset to format 3 or 4. It requires cluster level 4, and is permanent.
+/// Adds blob files, and checksums that depend on the file and the offset, to format 3 or 4. It requires cluster level 4, and is
+/// permanent.
 pub(super) const FORMAT_5: &str = "ferrite engine 5";
 pub(super) const FORMAT_5_ENCRYPTED: &str = "ferrite engine 5 (encrypted)";
 

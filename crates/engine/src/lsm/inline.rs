@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::version::BOTTOM;
-use super::{Core, LsmEngine};
+use super::{Core, LsmEngine, blobs};
 use crate::disk::Disk;
 use crate::{Cf, EngineConfig, Error, Resources, Result};
 
@@ -58,11 +58,19 @@ impl LsmEngine {
         paths
     }
 
-    /// Flips one bit in an SST of `cfs`. Returns false if there is none. `choice` selects the file and the bit.
+    /// The blob files that are in use, oldest first.
+    pub fn blob_paths(&self, cf: Cf) -> Vec<PathBuf> {
+        let version = self.core.readers.version();
+        let blobs = blobs::in_use(&version[cf]);
+        blobs.iter().map(|used| used.blob.file.path().to_owned()).collect()
+    }
+
+    /// Flips one bit in an SST or blob file of `cfs`. Returns false if there is none. `choice` selects the file and the bit.
     ///
     /// This also empties the caches. Their evictions are not deterministic, and would decide which reads see the corruption.
     pub fn flip_bit(&self, cfs: &[Cf], choice: u64) -> Result<bool> {
-        let paths: Vec<_> = cfs.iter().flat_map(|cf| self.sst_paths(*cf)).collect();
+        let of_family = |cf: &Cf| [self.sst_paths(*cf), self.blob_paths(*cf)].concat();
+        let paths: Vec<_> = cfs.iter().flat_map(of_family).collect();
         let Some(number) = choice.checked_rem(paths.len() as u64) else {
             return Ok(false);
         };
@@ -73,26 +81,34 @@ impl LsmEngine {
         Ok(true)
     }
 
-    /// Returns true if an SST has corrupt metadata that only its copy in memory makes up for. A restart before the file is
-    /// rewritten loses its data.
+    /// Returns true if a file has corruption that waits for a rewrite: metadata that only its copy in memory makes up for, or a
+    /// block of a blob file. A restart before the rewrite can make that a corrupt range.
     pub fn has_pending_rewrite(&self) -> bool {
         let version = self.core.readers.version();
         let mut extents = Cf::ALL.into_iter().flat_map(|cf| version[cf].extents());
-        extents.any(|extent| extent.sst.needs_rewrite())
+        extents.any(|extent| {
+            let mut blobs = extent.sst.files().skip(1);
+            extent.sst.needs_rewrite() || blobs.any(|file| file.needs_rewrite() || file.has_losses())
+        })
     }
 
     /// Copies an [inline](LsmEngine::open_inline) engine to `dir` as a power cut would leave it. `keep` receives the number of
-    /// unsynced WAL bytes, and returns how many of them survive.
+    /// unsynced WAL bytes, and returns how many of them survive. Other files are empty unless they were synced.
     pub fn copy_as_cut(&self, dir: &Path, keep: impl FnOnce(u64) -> u64) -> Result<()> {
         let unsynced_end = self.core.front.lock().log.unsynced_end()?;
         let io = |e| Error::from_io("copy the engine", dir, e);
         copy(&self.core.dir, dir).map_err(io)?;
+        let copy_of = |path: &Path| dir.join(path.strip_prefix(&self.core.dir).expect("the file is in the directory"));
+        let version = self.core.readers.version();
+        let extents = Cf::ALL.into_iter().flat_map(|cf| version[cf].extents());
+        for file in extents.flat_map(|extent| extent.sst.files()).filter(|file| !file.is_synced()) {
+            File::create(copy_of(file.path())).map_err(io)?;
+        }
         let Some((segment, unsynced)) = unsynced_end else {
             return Ok(());
         };
-        let name = segment.strip_prefix(&self.core.dir).expect("the log is in the directory");
         let length = unsynced.start + keep(unsynced.end - unsynced.start);
-        let file = File::options().write(true).open(dir.join(name));
+        let file = File::options().write(true).open(copy_of(&segment));
         file.and_then(|file| file.set_len(length)).map_err(io)
     }
 }

@@ -4,6 +4,7 @@
 //! by one lock, which readers and writers never take.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::manifest::ManifestWriter;
 use super::memtable::Memory;
@@ -12,7 +13,8 @@ use super::schedule::{Piece, Schedule};
 use super::span::Span;
 use super::sst::{Codec, Layout, Output, Sst};
 use super::version::{BOTTOM, Family, Position, Version};
-use super::{Core, ignore_transient};
+use super::{Core, blobs, ignore_transient};
+use crate::injected_bugs::{self, Bug};
 use crate::{BottomCompression, Cf, Compression, Pass, Result, metrics};
 
 /// Indexes and Bloom filters stay in memory for a column family of up to this many times the cache size. They take 1 to
@@ -57,6 +59,7 @@ impl Core {
         let version = self.readers.version();
         // A manual compaction, which removes zstd again, does not include the small local family.
         let is_bottom = cf != Cf::Local && target.is_some_and(|target| target.level == BOTTOM);
+        let has_blobs = cf.has_blobs() && self.files.binds_blocks() && self.config.blob_threshold.0 > 0;
         let layout = Layout {
             table_bytes: self.picker.table_bytes(&version[cf]),
             partitioned: version[cf].bytes() > PINNED_CACHES * self.config.cache_size.0,
@@ -65,6 +68,7 @@ impl Core {
                 (_, Compression::Lz4) => Codec::Lz4,
                 (_, Compression::None) => Codec::None,
             },
+            blob_threshold: has_blobs.then_some(self.config.blob_threshold.0),
         };
         Output::new(&self.files, cf, layout)
     }
@@ -160,6 +164,11 @@ impl Core {
         let read_bytes = job.apply(family, done, &task.skipped, ssts.iter().cloned().map(Extent::whole));
         for deleted in levels.schedule.deleted_during(&task.piece) {
             family.remove(job.target, &deleted.intersection(done));
+            // The step may have copied deleted values. A manual compaction that erases the range has not seen those copies.
+            let files = ssts.iter().flat_map(|sst| sst.files().skip(1));
+            for file in files.filter(|file| !file.is_listed() && file.span.overlaps(deleted)) {
+                file.is_outdated.store(true, Ordering::Relaxed);
+            }
         }
         family.generation += u64::from(filtered);
         self.commit(levels, version, ssts, "compaction")?;
@@ -181,7 +190,7 @@ impl Core {
         let _timer = metrics::MANIFEST_SECONDS.start_timer();
         version.assert_follows(&self.readers.version());
         let prepared = levels.manifest.prepare(&version, new).map_err(|e| self.fail(e))?;
-        self.files.keep(new);
+        let new_blobs = self.files.keep(new);
         if let Err(error) = levels.manifest.install(prepared) {
             if !error.is_transient() {
                 // Either manifest may be on disk now, so the files of both versions must stay.
@@ -190,10 +199,20 @@ impl Core {
             return Err(self.fail(error));
         }
         let lowered = levels.manifest.lower_format(&version);
+        if injected_bugs::on(Bug::BlobFreedUnderSnapshot) {
+            blobs::delete_dropped_early(&self.readers.version(), &version);
+        }
         self.readers.publish_version(version);
         self.request_compaction(levels);
         for sst in new {
-            metrics::SST_WRITTEN_BYTES.with_label_values(&[source]).inc_by(sst.bytes);
+            metrics::SST_WRITTEN_BYTES
+                .with_label_values(&[source])
+                .inc_by(sst.file_bytes());
+        }
+        for blob in new_blobs {
+            metrics::BLOB_WRITTEN_BYTES
+                .with_label_values(&[source])
+                .inc_by(blob.file_bytes());
         }
         // After a transient error, the next commit tries again.
         ignore_transient(lowered).map_err(|e| self.fail(e))

@@ -23,7 +23,7 @@ use super::dir::{Dir, sync_dir};
 use super::parallel;
 use super::run::{Extent, Run};
 use super::span::Span;
-use super::sst::{Expected, Files, Sst, corrupt, read_error};
+use super::sst::{Blob, Expected, Files, Sst, corrupt, read_error};
 use super::version::{BOTTOM, Position, Version};
 use crate::disk::Disk;
 use crate::{Cf, Error, Result};
@@ -194,8 +194,8 @@ impl Manifest {
     }
 }
 
-/// Opens the SSTs that the manifest lists, and deletes all others. Indexes and Bloom filters stay in memory for the newest
-/// `pinned_bytes` of each column family. Also returns the manifest's base and keys.
+/// Opens the SSTs that the manifest lists and their blob files, and deletes all others. Indexes and Bloom filters stay in memory
+/// for the newest `pinned_bytes` of each column family. Also returns the manifest's base and keys.
 pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Option<Base>, Usage)> {
     let (manifest, base, usage) = Manifest::read(dir, files.disk.keyring())?;
     let mut version = Version::default();
@@ -216,7 +216,8 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Op
     Ok((version, base, usage))
 }
 
-/// Opens the SSTs of one column family, adds them to `version`, and returns their IDs. Changes no file.
+/// Opens the SSTs of one column family, adds them to `version`, and returns their IDs and those of their blob files. Changes no
+/// file.
 pub fn open_family(
     version: &mut Version,
     dir: &Path,
@@ -229,15 +230,10 @@ pub fn open_family(
     let ids = record.runs.iter().flat_map(|run| &run.extents).map(|extent| extent.sst);
     let ids: Vec<_> = ids.filter(|id| listed.insert(*id)).collect();
     let expected = expected_ssts(&record);
-    let threads = ids.len().div_ceil(SSTS_PER_THREAD).min(OPEN_THREADS_MAX);
-    let (mut ssts, mut bytes) = (BTreeMap::new(), 0);
-    for mut sst in parallel::map("engine-open", threads, &ids, |id| open_sst(files, cf, *id, &expected[id]))? {
-        if bytes < pinned_bytes {
-            sst.pin();
-        }
-        bytes += sst.bytes;
-        ssts.insert(sst.id, Extent::whole(Arc::new(sst)));
-    }
+    let mut opened = open_all(&ids, |id| open_sst(files, cf, *id, &expected[id]))?;
+    listed.extend(open_blobs(files, cf, &mut opened, pinned_bytes)?);
+    pin_first(&mut opened, pinned_bytes);
+    let ssts: BTreeMap<_, _> = (opened.into_iter().map(|sst| (sst.id, Extent::whole(Arc::new(sst))))).collect();
     let family = &mut version[cf];
     family.flushed = record.flushed;
     for run in record.runs.into_iter().rev() {
@@ -255,6 +251,46 @@ pub fn open_family(
         family.insert(position, extents);
     }
     Ok(listed)
+}
+
+/// Opens the blob files of `ssts`, and returns their IDs.
+///
+/// The list of an SST with corrupt metadata is unknown, and the operator may yet restore that SST. It therefore keeps all blob
+/// files of the family on disk until its range is deleted.
+fn open_blobs(files: &Files, cf: Cf, ssts: &mut [Sst], pinned_bytes: u64) -> Result<BTreeSet<u64>> {
+    let mut ids = BTreeSet::new();
+    let all = ssts.iter().flat_map(|sst| &sst.blobs.listed);
+    let listed: Vec<_> = all.filter(|listed| ids.insert(listed.id)).copied().collect();
+    let mut opened = open_all(&listed, |listed| files.open_blob(cf, listed))?;
+    pin_first(&mut opened, pinned_bytes);
+    if ssts.iter().any(|sst| !sst.is_readable) {
+        opened.extend(files.hold_other_blobs(cf, &ids)?);
+    }
+    let blobs: BTreeMap<_, _> = opened.into_iter().map(|file| (file.id, Blob::new(file))).collect();
+    for sst in ssts {
+        let held = if sst.is_readable {
+            sst.blobs.listed.iter().map(|listed| blobs[&listed.id].clone()).collect()
+        } else {
+            blobs.values().cloned().collect()
+        };
+        sst.hold_blobs(held);
+    }
+    Ok(blobs.into_keys().collect())
+}
+
+fn open_all<T: Sync>(items: &[T], open: impl Fn(&T) -> Result<Sst> + Sync) -> Result<Vec<Sst>> {
+    let threads = items.len().div_ceil(SSTS_PER_THREAD).min(OPEN_THREADS_MAX);
+    parallel::map("engine-open", threads, items, open)
+}
+
+fn pin_first(ssts: &mut [Sst], pinned_bytes: u64) {
+    let mut bytes = 0;
+    for sst in ssts {
+        if bytes < pinned_bytes {
+            sst.pin();
+        }
+        bytes += sst.bytes;
+    }
 }
 
 fn expected_ssts(family: &FamilyRecord) -> BTreeMap<u64, Expected> {

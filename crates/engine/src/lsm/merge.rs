@@ -8,7 +8,7 @@ use super::memtable::{Entry, Walk};
 use super::prefix;
 use super::run::{Extent, Run};
 use super::span::Span;
-use super::sst::{Access, SstCursor, key_hash};
+use super::sst::{Access, Reference, SstCursor, key_hash};
 use crate::Result;
 
 /// A cursor over the newest entry of each key, including tombstones. It must not be used after an error.
@@ -125,12 +125,32 @@ impl Merge {
         Some(self.source(*self.order.last()?).key())
     }
 
-    /// Returns the current value and the buffer that contains it, or `None` at a tombstone and at the end.
+    /// Returns the current value and the buffer that contains it, or `None` at a tombstone and at the end. Of a value in a
+    /// blob file, it returns only the [tail](crate::VALUE_TAIL_BYTES).
     #[inline]
     pub fn value(&self) -> Option<(&[u8], &Bytes)> {
         match self.source(*self.order.last()?) {
             Source::Memtable(entry, _) => entry.value.as_ref().map(|value| (&**value, value)),
             Source::Run(cursor, _) => cursor.entry.value(),
+        }
+    }
+
+    /// Returns the current entry's reference, if its value is in a blob file.
+    #[inline]
+    pub fn reference(&self) -> Option<Reference<'_>> {
+        match self.source(*self.order.last()?) {
+            Source::Memtable(..) => None,
+            Source::Run(cursor, _) => cursor.reference(),
+        }
+    }
+
+    /// Reads the current value, if it is in a blob file.
+    #[inline]
+    pub fn fetch_separated(&mut self) -> Result<Option<Bytes>> {
+        let Some(&current) = self.order.last() else { return Ok(None) };
+        match &mut self.sources[current] {
+            Some(Source::Run(cursor, _)) => cursor.fetch_separated(),
+            _ => Ok(None),
         }
     }
 

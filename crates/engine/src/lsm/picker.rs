@@ -6,6 +6,8 @@
 //!
 //! That shape rewrites each byte about ten times. During a write burst, level 0 therefore grows instead: its runs are merged
 //! with others of their size (tiering), and go to a deep level in one pass when they are large or the burst ends.
+//!
+//! All sizes include the values that an SST refers to in blob files, so the tree has the same shape with and without those.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -190,10 +192,12 @@ impl Picker {
         self.range(version, cf, &extent.span)
     }
 
-    /// Rewrites an SST of which only a part is in use, whose metadata is corrupt, or whose format is outdated.
+    /// Rewrites an SST of which only a part is in use, whose metadata is corrupt, whose format is outdated, or whose values
+    /// must leave their blob files.
     pub fn narrowed_extent(self, version: &Version, extents: &[Located<'_>]) -> Option<Job> {
         let (cf, target, extent) = extents.iter().copied().find(|(.., extent)| {
-            !extent.is_whole() || extent.sst.needs_rewrite() || extent.sst.is_outdated.load(Ordering::Relaxed)
+            let sst = &extent.sst;
+            !extent.is_whole() || sst.needs_rewrite() || sst.is_outdated.load(Ordering::Relaxed) || sst.blobs.needs_rewrite()
         })?;
         let span = self.target_input(&version[cf], target, &extent.span)?;
         Some(Job {

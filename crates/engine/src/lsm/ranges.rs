@@ -46,9 +46,9 @@ fn delete_if_small(core: &Core, cf: Cf, start: &[u8], end: &[u8]) -> Result<bool
     let (mut batch, mut bytes, mut is_small) = (Batch::new(), 0, true);
     let walked = View::new(&core.readers)
         .cursor(cf, start, end)?
-        .walk(true, &mut |key, value| {
+        .walk_sizes(&mut |key, value_bytes, _| {
             batch.delete(cf, Bytes::copy_from_slice(key));
-            bytes += (key.len() + value.len()) as u64;
+            bytes += (key.len() + value_bytes) as u64;
             is_small = batch.len() <= BATCH_KEYS_MAX && bytes < batch_bytes_max(core);
             is_small
         });

@@ -2,7 +2,7 @@
 //!
 //! Tombstones in the memtables are flushed when the deletes pause, so that the picker sees them without further writes.
 //! Cursors report the tombstones that they skip, and the range is compacted once the skipping has cost about as much as the
-//! compaction will. A few tombstones can delete many bytes, so those in new SSTs are also looked up in the indexes of older ones.
+//! compaction will. A few tombstones can delete many bytes, so those in new SSTs are also looked up in older ones.
 
 use std::sync::atomic::Ordering::Relaxed;
 

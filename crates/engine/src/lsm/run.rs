@@ -19,7 +19,7 @@ const CHUNK_EXTENTS_MAX: usize = 128;
 pub struct Extent {
     pub sst: Arc<Sst>,
     pub span: Span,
-    /// Estimated if the extent is narrower than the file.
+    /// Includes the values in blob files. Estimated if the extent is narrower than the file.
     pub bytes: u64,
 }
 
@@ -45,10 +45,15 @@ impl Extent {
         self.span == self.sst.span
     }
 
-    /// The parts of the extent in which corruption was found.
+    /// The parts of the extent in which corruption was found, each with the SST or blob file that has it.
+    pub fn corruptions(&self) -> impl Iterator<Item = (&Sst, Span)> {
+        let lost = (self.sst.files()).flat_map(|file| file.corrupt_spans().into_iter().map(move |span| (file, span)));
+        let within = lost.map(move |(file, span)| (file, span.intersection(&self.span)));
+        within.filter(|(_, span)| !span.is_empty())
+    }
+
     pub fn corrupt_spans(&self) -> impl Iterator<Item = Span> {
-        let spans = self.sst.corrupt_spans().into_iter().map(|span| span.intersection(&self.span));
-        spans.filter(|span| !span.is_empty())
+        self.corruptions().map(|(_, span)| span)
     }
 
     /// Scales a count over the whole file to this extent.

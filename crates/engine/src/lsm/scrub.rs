@@ -1,4 +1,4 @@
-//! Finds and reports corruption in the SSTs.
+//! Finds and reports corruption in the SSTs and blob files.
 //!
 //! The scrub verifies one file after another, so that corruption in cold data is found while other replicas can still
 //! repair it. It also has each file of an older format rewritten, so the conversion proceeds at the rate of the scrub.
@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use base::MonoTime;
 
-use super::Core;
 use super::span::Span;
 use super::sst::{BlockPosition, Sst};
+use super::{Core, blobs};
 use crate::{Cf, Corruption, Result, Scrubbed, metrics};
 
 /// The scrub thread verifies `scrub-rate` bytes, and then pauses for this long.
@@ -36,6 +36,8 @@ impl Core {
             let version = self.readers.version();
             let extents = Cf::ALL.into_iter().flat_map(|cf| version[cf].extents());
             scrub.remaining = extents.map(|extent| Arc::downgrade(&extent.sst)).collect();
+            let blobs = Cf::ALL.into_iter().flat_map(|cf| blobs::in_use(&version[cf]));
+            scrub.remaining.extend(blobs.map(|used| Arc::downgrade(&used.blob.file)));
         }
         let mut bytes = 0;
         while let Some(sst) = scrub.remaining.last().filter(|_| bytes < bytes_max) {
@@ -98,12 +100,12 @@ impl Core {
         }
         let (version, mut found) = (self.readers.version(), Vec::new());
         for extent in version[cf].overlapping(span) {
-            let overlapping = extent.corrupt_spans().filter(|corrupt| corrupt.overlaps(span));
-            found.extend(overlapping.map(|Span { start, end }| Corruption {
+            let overlapping = extent.corruptions().filter(|(_, corrupt)| corrupt.overlaps(span));
+            found.extend(overlapping.map(|(file, Span { start, end })| Corruption {
                 cf,
                 start,
                 end,
-                file: extent.sst.path().to_owned(),
+                file: file.path().to_owned(),
             }));
         }
         found

@@ -1,10 +1,11 @@
-//! The SST files of an engine: opening and deleting them.
+//! The SSTs and blob files of an engine: opening and deleting them.
 //!
 //! The file format and the Bloom filters are those of the `lsm-tree` crate. Its `table` module is hidden from its
 //! documentation and not covered by semantic versioning, so the workspace pins its exact version, and only this module and
 //! its children call it. The reader and the writer are our own, because the crate's allocate for each entry, cannot tell
 //! whether a read would wait for the disk, and lack zstd.
 
+mod blob;
 mod block;
 mod codec;
 mod corruption;
@@ -36,6 +37,7 @@ use super::dir::sync_dir;
 use super::span::Span;
 use crate::disk::{CachedFile, Disk};
 use crate::{Cf, Error, Result};
+pub use blob::{Blob, Listed, Reference};
 pub use codec::Codec;
 pub use corruption::CorruptionCounts;
 pub use cursor::{Access, SstCursor};
@@ -43,6 +45,8 @@ use file::{BlockFile, Shared};
 use footer::Footer;
 pub use footer::take;
 pub use identity::Expected;
+#[cfg(test)]
+pub use output::BLOBS_MAX;
 pub use output::{Layout, Output};
 pub use reader::Sst;
 use seal::Seal;
@@ -54,9 +58,18 @@ const PREFIX_PROPERTY: &str = "filter_prefixes";
 const SUFFIX_PROPERTY: &str = "suffix#min";
 /// The file's [unique ID](identity).
 const UNIQUE_ID_PROPERTY: &str = "unique_id";
-/// The values of the property `table_version`: that of `lsm-tree`, and ours for checksums that are [bound](identity).
+/// The [blob files](blob) that an SST refers to.
+const BLOB_FILES_PROPERTY: &str = "blob#files";
+/// The uncompressed size of a blob file's keys and values.
+const BLOB_BYTES_PROPERTY: &str = "blob#bytes";
+/// The values of the property `table_version`: that of `lsm-tree`, ours for checksums that are [bound](identity), and ours for
+/// such an SST that also refers to blob files.
 const PLAIN_VERSION: u8 = 3;
 const BOUND_VERSION: u8 = 128;
+const REFERRING_VERSION: u8 = 129;
+
+/// Follows the ID in the name of a blob file. SSTs and blob files share one sequence of IDs.
+const BLOB_SUFFIX: &str = ".blob";
 
 /// The defect of a file that is valid in itself.
 const FOREIGN: &str = "is not the SST that the manifest lists; it may be from another store or from a copy of this one";
@@ -66,7 +79,7 @@ pub fn key_hash(key: &[u8]) -> u64 {
     standard_bloom::Builder::get_hash(key)
 }
 
-/// The SSTs of an engine's directory.
+/// The SSTs and blob files of an engine's directory.
 pub struct Files {
     pub disk: Disk,
     pub corruption: Arc<CorruptionCounts>,
@@ -101,23 +114,38 @@ impl Files {
         self.binds_blocks.load(Ordering::Relaxed)
     }
 
-    /// Opens a file that the manifest lists.
+    /// Opens an SST that the manifest lists.
     pub fn open(&self, cf: Cf, id: u64, expected: &Expected) -> Result<Sst> {
-        self.next_id.fetch_max(id + 1, Ordering::Relaxed);
-        self.load(cf, id, expected).inspect(|sst| self.mark_listed(sst))
+        self.load(self.path(cf, id), id, expected).map(|sst| self.adopt(sst))
     }
 
-    /// Opens a listed file whose metadata is corrupt or that of another SST. Every read in `span` fails. A missing file is an
+    /// Opens a listed SST whose metadata is corrupt or that of another file. Every read in `span` fails. A missing file is an
     /// error, because the operator may be able to restore it. Later manifests keep the listed `unique_id`.
     pub fn open_unreadable(&self, cf: Cf, id: u64, unique_id: u64, span: Span, cause: &Error) -> Result<Sst> {
-        let path = self.path(cf, id);
-        let (file, bytes) = self.open_file(&path)?;
-        let mut file = self.block_file(path, self.disk.cache(file), bytes, Seal::default());
-        file.identity.unique_id = unique_id;
-        let sst = Sst::unreadable(id, file, span);
+        let sst = self.placeholder(self.path(cf, id), id, unique_id, span)?;
         sst.file.corruption.record_lost(sst.span.clone(), cause);
-        self.mark_listed(&sst);
         Ok(sst)
+    }
+
+    /// Opens a blob file that an SST lists. As with [`Files::open_unreadable`], corrupt metadata only makes its reads fail.
+    pub fn open_blob(&self, cf: Cf, listed: &Listed) -> Result<Sst> {
+        let (path, unique_id) = (self.blob_path(cf, listed.id), listed.unique_id);
+        match self.load(path.clone(), listed.id, &Expected { unique_id, span: None }) {
+            Err(cause @ Error::Corrupt { .. }) => {
+                let file = self.placeholder(path, listed.id, unique_id, Span::new(b"", b""))?;
+                file.file.corruption.record_lost(file.span.clone(), &cause);
+                Ok(file)
+            }
+            loaded => loaded.map(|file| self.adopt(file)),
+        }
+    }
+
+    /// Returns placeholders for the family's blob files that are not `known`. They keep those files on disk, and cannot be read.
+    pub fn hold_other_blobs(&self, cf: Cf, known: &BTreeSet<u64>) -> Result<Vec<Sst>> {
+        let mut others = self.list(cf)?;
+        others.retain(|(id, path)| !known.contains(id) && *path == self.blob_path(cf, *id));
+        let hold = |(id, path)| self.placeholder(path, id, 0, Span::new(b"", b""));
+        others.into_iter().map(hold).collect()
     }
 
     /// Returns an SST that has no file.
@@ -134,9 +162,16 @@ impl Files {
         self.shared.clear_cache();
     }
 
-    /// Protects new files from deletion. Call this before a manifest that lists them can become durable.
-    pub fn keep(&self, ssts: &[Arc<Sst>]) {
-        ssts.iter().for_each(|sst| self.mark_listed(sst));
+    /// Protects new SSTs and their blob files from deletion. Call this before a manifest that lists them can become durable.
+    /// Returns the blob files that are new.
+    pub fn keep<'a>(&self, ssts: &'a [Arc<Sst>]) -> Vec<&'a Sst> {
+        let mut new_blobs = Vec::new();
+        for sst in ssts {
+            self.mark_listed(sst);
+            let blobs = sst.blobs.iter().map(|(blob, _)| &*blob.file);
+            new_blobs.extend(blobs.filter(|file| self.mark_listed(file)));
+        }
+        new_blobs
     }
 
     /// Deletes the files that neither the current version nor a snapshot uses. Readers therefore never wait for a deletion.
@@ -155,11 +190,9 @@ impl Files {
             fs::create_dir_all(&dir).map_err(io)?;
             return sync_dir(&self.dir.join(cf.name()));
         }
-        for file in fs::read_dir(&dir).map_err(io)? {
-            let file = file.map_err(io)?;
-            let id = file.file_name().to_str().and_then(|name| name.parse::<u64>().ok());
-            if id.is_some_and(|id| !listed.contains(&id)) {
-                fs::remove_file(file.path()).map_err(io)?;
+        for (id, path) in self.list(cf)? {
+            if !listed.contains(&id) {
+                fs::remove_file(path).map_err(io)?;
             }
         }
         Ok(())
@@ -175,9 +208,49 @@ impl Files {
         self.listed.lock().clone()
     }
 
-    fn mark_listed(&self, sst: &Sst) {
-        sst.file.mark_listed();
-        self.listed.lock().add(sst.file.seal.key_id(), sst.file.bytes);
+    /// Returns true the first time.
+    fn mark_listed(&self, sst: &Sst) -> bool {
+        let is_first = sst.file.mark_listed();
+        if is_first {
+            self.listed.lock().add(sst.key_id(), sst.file.bytes);
+        }
+        is_first
+    }
+
+    /// Accounts for a file that existed at the start.
+    fn adopt(&self, sst: Sst) -> Sst {
+        self.next_id.fetch_max(sst.id + 1, Ordering::Relaxed);
+        self.mark_listed(&sst);
+        sst
+    }
+
+    fn placeholder(&self, path: PathBuf, id: u64, unique_id: u64, span: Span) -> Result<Sst> {
+        let (file, bytes) = self.open_file(&path)?;
+        let mut file = self.block_file(path, self.disk.cache(file), bytes, Seal::default());
+        file.identity.unique_id = unique_id;
+        Ok(self.adopt(Sst::unreadable(id, file, span)))
+    }
+
+    /// The IDs and paths of the family's SSTs and blob files on disk, sorted.
+    fn list(&self, cf: Cf) -> Result<Vec<(u64, PathBuf)>> {
+        let (dir, mut found) = (tables_dir(&self.dir, cf), Vec::new());
+        let io = |e| Error::from_io("list SSTs", &dir, e);
+        for file in fs::read_dir(&dir).map_err(io)? {
+            let file = file.map_err(io)?;
+            let name = file.file_name();
+            let digits = name.to_str().map(|name| name.strip_suffix(BLOB_SUFFIX).unwrap_or(name));
+            found.extend(
+                digits
+                    .and_then(|digits| digits.parse::<u64>().ok())
+                    .map(|id| (id, file.path())),
+            );
+        }
+        found.sort();
+        Ok(found)
+    }
+
+    fn blob_path(&self, cf: Cf, id: u64) -> PathBuf {
+        tables_dir(&self.dir, cf).join(format!("{id}{BLOB_SUFFIX}"))
     }
 
     fn path(&self, cf: Cf, id: u64) -> PathBuf {
@@ -195,8 +268,7 @@ impl Files {
         BlockFile::new(path, descriptor, bytes, seal, self.shared.clone(), self.corruption.clone())
     }
 
-    fn load(&self, cf: Cf, id: u64, expected: &Expected) -> Result<Sst> {
-        let path = self.path(cf, id);
+    fn load(&self, path: PathBuf, id: u64, expected: &Expected) -> Result<Sst> {
         let (file, bytes) = self.open_file(&path)?;
         let (footer, seal) = Footer::read(&file, bytes, &path, |header| Seal::open(self.disk.keyring(), header))?;
         if footer.id != id || !expected.matches(footer.identity, &footer.span) {

@@ -149,11 +149,19 @@ impl Family {
         Ok(None)
     }
 
-    /// Estimates the bytes that a tombstone for `key` deletes in each run after `newer`, or in every run. Reads no data.
+    /// Returns true if [`Family::get`] would find a value. Reads no blob file.
+    pub fn has_value(&self, key: &[u8]) -> Result<bool> {
+        let hash = sst::key_hash(key);
+        let mut extents = self.runs.values().filter_map(|run| run.find(key));
+        let newest = extents.find_map(|extent| extent.sst.has_value(key, hash).transpose());
+        newest.unwrap_or(Ok(false))
+    }
+
+    /// Estimates the bytes that a tombstone for `key` deletes in each run after `newer`, or in every run.
     pub fn deleted_by(&self, key: &[u8], newer: Option<Position>) -> impl Iterator<Item = Result<(&Sst, u64)>> {
         let older = self.runs().filter(move |(position, _)| Some(*position) > newer);
         let extents = older.filter_map(move |(_, run)| run.find(key));
-        extents.map(move |extent| Ok((&*extent.sst, extent.sst.bytes_ending_with(key)?)))
+        extents.map(move |extent| Ok((&*extent.sst, extent.sst.stored_bytes_of(key)?)))
     }
 
     /// Reserves the position above all current runs.

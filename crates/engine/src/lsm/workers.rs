@@ -1,10 +1,13 @@
 //! Hands the pieces that the [`Schedule`](super::schedule::Schedule) starts to compaction threads and manual compactions.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::Core;
 use super::job::Kind;
 use super::levels::{Intact, Levels, Start, Task};
+use super::run::Extent;
 use super::schedule::{Conditions, Pick, Turn};
 use super::span::Span;
 use super::sst::BlockPosition;
@@ -47,6 +50,11 @@ impl Core {
     /// Flushes the memtables if they overlap `span`, and compacts it into the bottom level on the calling thread.
     pub(super) fn compact_span(&self, cf: Cf, span: Span) -> Result<()> {
         self.flush_if_overlapping(cf, &span)?;
+        self.compact_flushed(cf, span)
+    }
+
+    /// As [`Core::compact_span`], but leaves the memtables alone.
+    pub(super) fn compact_flushed(&self, cf: Cf, span: Span) -> Result<()> {
         self.levels.lock().schedule.manual[cf as usize] += 1;
         let outcome = self.compact_pieces(cf, span);
         let levels = &mut *self.levels.lock();
@@ -180,9 +188,10 @@ impl Core {
     /// Verifies the rest of the corrupt files, so that each further corrupt block does not cost another job.
     fn on_corrupt_input(&self, cf: Cf, span: &Span) -> Result<Progress> {
         let version = self.readers.version();
-        for extent in version[cf].overlapping(span) {
-            if extent.corrupt_spans().next().is_some() {
-                extent.sst.verify(BlockPosition::default(), u64::MAX)?;
+        let mut verified = BTreeSet::new();
+        for (file, _) in version[cf].overlapping(span).flat_map(Extent::corruptions) {
+            if verified.insert(file.id) {
+                file.verify(BlockPosition::default(), u64::MAX)?;
             }
         }
         Ok(Progress::Interrupted)

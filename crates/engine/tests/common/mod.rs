@@ -7,16 +7,18 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use base::ByteSize;
+use base::{ByteSize, ClusterLevel};
 use bytes::Bytes;
 use engine::{BottomCompression, Cf, Cursor, Engine, EngineConfig, LsmEngine, MemEngine, Resources, Snapshot};
 use tempfile::TempDir;
 
-/// Memtables so small that a few hundred writes pass through flushes and compactions.
+/// Memtables so small that a few hundred writes pass through flushes and compactions. At cluster level 4, nearly all values go to
+/// blob files.
 pub fn small() -> EngineConfig {
     EngineConfig {
         memtable_size: ByteSize::kib(64),
         cache_size: ByteSize::mib(4),
+        blob_threshold: ByteSize(3),
         ..EngineConfig::default()
     }
 }
@@ -26,13 +28,15 @@ pub fn open(dir: &Path, config: &EngineConfig) -> engine::Result<LsmEngine> {
     LsmEngine::open_on(&keys::disk(dir), dir, config)
 }
 
-/// Opens the engine with the threads and the memtable stripes of a machine with 48 cores.
+/// Opens the engine with the threads and the memtable stripes of a machine with 48 cores, and with the newest formats.
 pub fn open_parallel(dir: &Path, config: &EngineConfig) -> LsmEngine {
     let resources = Resources {
         cores: 48,
         memory_bytes: 64 << 30,
     };
-    LsmEngine::open_sized(&keys::disk(dir), dir, config, resources).unwrap()
+    let engine = LsmEngine::open_sized(&keys::disk(dir), dir, config, resources).unwrap();
+    engine.set_cluster_level(ClusterLevel::NEWEST);
+    engine
 }
 
 pub fn with_zstd(config: EngineConfig) -> EngineConfig {
@@ -46,7 +50,7 @@ pub fn with_zstd(config: EngineConfig) -> EngineConfig {
 pub enum Kind {
     Memory,
     Lsm,
-    /// With many threads, zstd in the bottom level, and encryption.
+    /// With many threads, blob files, zstd in the bottom level, and encryption.
     ParallelLsm,
     #[cfg(feature = "rocksdb")]
     RocksDb,

@@ -14,6 +14,8 @@ const TRAILER_BYTES: usize = 31;
 /// The first byte of an entry.
 const VALUE_TAG: u8 = 0;
 const TOMBSTONE_TAG: u8 = 1;
+/// The key is followed by the number of a [blob file](super::blob), the length of the value there, and its tail.
+const REFERENCE_TAG: u8 = 4;
 const END_TAG: u8 = 255;
 const CACHE_LINE_BYTES: usize = 64;
 const PREFETCHED_ENTRY_BYTES_MAX: usize = 4 * CACHE_LINE_BYTES;
@@ -23,6 +25,13 @@ const PREFETCHED_ENTRY_BYTES_MAX: usize = 4 * CACHE_LINE_BYTES;
 pub struct Handle {
     pub offset: u64,
     pub bytes: usize,
+}
+
+/// A value that is in a blob file.
+#[derive(Clone, Copy)]
+pub struct Separated {
+    pub blob_id: u64,
+    pub value_bytes: usize,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -107,6 +116,7 @@ pub struct BlockCursor {
     base_at: usize,
     key: Vec<u8>,
     value: Option<Range<usize>>,
+    separated: Option<Separated>,
 }
 
 impl BlockCursor {
@@ -122,10 +132,16 @@ impl BlockCursor {
         &self.key
     }
 
-    /// Returns the value and the block that contains it, or `None` for a tombstone.
+    /// Returns the value and the block that contains it, or `None` for a tombstone. Of a separated value, the block has only the
+    /// tail.
     #[inline]
     pub fn value(&self) -> Option<(&[u8], &Bytes)> {
         Some((&self.block[self.value.clone()?], &self.block))
+    }
+
+    #[inline]
+    pub fn separated(&self) -> Option<Separated> {
+        self.separated
     }
 
     /// Returns false, and stays in place, at the last entry.
@@ -147,7 +163,11 @@ impl BlockCursor {
             (self.base_at, self.until_restart) = (rest.start, self.trailer.interval);
         }
         self.key.extend_from_slice(&block[rest]);
-        self.value = (tag == VALUE_TAG).then(|| field(block, at));
+        self.separated = (tag == REFERENCE_TAG).then(|| Separated {
+            blob_id: varint(block, at),
+            value_bytes: varint(block, at) as usize,
+        });
+        self.value = matches!(tag, VALUE_TAG | REFERENCE_TAG).then(|| field(block, at));
         (self.next, self.next_at, self.until_restart) = (self.next + 1, *at, self.until_restart - 1);
         true
     }
@@ -157,7 +177,7 @@ impl BlockCursor {
         self.next == 1
     }
 
-    /// Returns true if another entry follows, and is not a tombstone.
+    /// Returns true if another entry follows, and has its value in this block.
     #[inline]
     pub fn is_next_a_value(&self) -> bool {
         self.next < self.trailer.entries && self.block[self.next_at] == VALUE_TAG
@@ -247,7 +267,21 @@ impl BlockBuilder {
     }
 
     pub fn add(&mut self, key: &[u8], value: Option<&[u8]>) {
-        let is_restart = self.start_entry(if value.is_some() { VALUE_TAG } else { TOMBSTONE_TAG });
+        self.put_key(if value.is_some() { VALUE_TAG } else { TOMBSTONE_TAG }, key);
+        if let Some(value) = value {
+            self.put_field(value);
+        }
+    }
+
+    pub fn add_reference(&mut self, key: &[u8], separated: Separated, tail: &[u8]) {
+        self.put_key(REFERENCE_TAG, key);
+        encode_varint(separated.blob_id, &mut self.block);
+        encode_varint(separated.value_bytes as u64, &mut self.block);
+        self.put_field(tail);
+    }
+
+    fn put_key(&mut self, tag: u8, key: &[u8]) {
+        let is_restart = self.start_entry(tag);
         self.block.push(0);
         if is_restart {
             self.put_field(key);
@@ -260,9 +294,6 @@ impl BlockBuilder {
                 .count();
             encode_varint(shared as u64, &mut self.block);
             self.put_field(&key[shared..]);
-        }
-        if let Some(value) = value {
-            self.put_field(value);
         }
     }
 

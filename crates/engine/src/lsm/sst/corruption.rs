@@ -35,6 +35,7 @@ pub struct FileCorruption {
     counts: Arc<CorruptionCounts>,
     /// The key ranges that cannot be read. Sorted and disjoint.
     lost: Mutex<Vec<Span>>,
+    has_losses: AtomicBool,
     needs_rewrite: AtomicBool,
 }
 
@@ -43,12 +44,21 @@ impl FileCorruption {
         FileCorruption {
             counts,
             lost: Mutex::default(),
+            has_losses: AtomicBool::new(false),
             needs_rewrite: AtomicBool::new(false),
         }
     }
 
     pub fn lost(&self) -> Vec<Span> {
-        self.lost.lock().clone()
+        if self.has_losses() {
+            self.lost.lock().clone()
+        } else {
+            Vec::new()
+        }
+    }
+
+    pub fn has_losses(&self) -> bool {
+        self.has_losses.load(Acquire)
     }
 
     pub fn needs_rewrite(&self) -> bool {
@@ -67,7 +77,7 @@ impl FileCorruption {
         if lost.len() > LOST_SPANS_MAX {
             *lost = vec![lost[0].hull(&lost[LOST_SPANS_MAX])];
         }
-        if known_count == 0 {
+        if !self.has_losses.swap(true, AcqRel) {
             self.counts.files_with_losses.fetch_add(1, AcqRel);
         }
         // A truncated file would otherwise log a line for each block.

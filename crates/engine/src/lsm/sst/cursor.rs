@@ -1,9 +1,10 @@
-//! Cursors in one SST.
+//! Cursors in one SST or blob file.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::blob::{BlobCursors, Reference};
 use super::block::{BlockCursor, Handle, Index};
 use super::codec::Codec;
 use super::file::{BlockFile, Window};
@@ -37,6 +38,7 @@ pub struct SstCursor {
     block_number: usize,
     blocks_passed: usize,
     window: Window,
+    blobs: BlobCursors,
 }
 
 impl SstCursor {
@@ -46,7 +48,17 @@ impl SstCursor {
             Access::Reverse => (*start > sst.span.start).then(|| start.clone()),
             Access::Forward | Access::Uncached => (*end < sst.span.end).then(|| end.clone()),
         };
-        let mut cursor = SstCursor {
+        let mut cursor = SstCursor::new(sst, access, limit);
+        let is_valid = match access {
+            Access::Reverse => (!cursor.seek(end)? || cursor.prev()?) && cursor.rewind_to_newest()?,
+            Access::Forward | Access::Uncached => cursor.seek(start)?,
+        };
+        Ok((is_valid && cursor.is_within_limit()).then_some(cursor))
+    }
+
+    /// Returns a cursor without a position.
+    pub(super) fn new(sst: Arc<Sst>, access: Access, limit: Option<Bytes>) -> SstCursor {
+        SstCursor {
             sst,
             access,
             limit,
@@ -56,12 +68,46 @@ impl SstCursor {
             block_number: 0,
             blocks_passed: 0,
             window: Window::default(),
-        };
-        let is_valid = match access {
-            Access::Reverse => (!cursor.seek(end)? || cursor.prev()?) && cursor.rewind_to_newest()?,
-            Access::Forward | Access::Uncached => cursor.seek(start)?,
-        };
-        Ok((is_valid && cursor.is_within_limit()).then_some(cursor))
+            blobs: BlobCursors::default(),
+        }
+    }
+
+    /// Returns the current entry's reference, if its value is in a blob file.
+    #[inline]
+    pub fn reference(&self) -> Option<Reference<'_>> {
+        self.sst.blobs.reference(&self.entry)
+    }
+
+    /// Reads the current value, if it is in a blob file.
+    #[inline]
+    pub fn fetch_separated(&mut self) -> Result<Option<Bytes>> {
+        match self.sst.blobs.reference(&self.entry) {
+            Some(reference) => self.blobs.fetch(self.entry.key(), &reference, self.access).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Moves to `key`, which must not be behind the cursor. Returns false if the file lacks it.
+    pub(super) fn find(&mut self, key: &[u8]) -> Result<bool> {
+        let has_position = !self.index.is_empty();
+        if has_position && self.access == Access::Reverse {
+            if self.entry.find(key) {
+                return Ok(true);
+            }
+        } else if has_position {
+            while self.entry.key() < key && self.entry.next() {}
+            if self.entry.key() >= key {
+                return Ok(self.entry.key() == key);
+            }
+            self.on_block_passed();
+            let index = Index::new(&self.index);
+            let number = index.find(key);
+            if index.last_key(number) >= key {
+                self.open_block(number)?;
+                return Ok(self.entry.find(key));
+            }
+        }
+        Ok(self.seek(key)? && self.entry.key() == key)
     }
 
     /// Moves to the following key. Returns false at the end.
@@ -119,11 +165,15 @@ impl SstCursor {
         Ok(self.entry.next() || self.next_block()?)
     }
 
-    fn next_block(&mut self) -> Result<bool> {
+    fn on_block_passed(&mut self) {
         self.blocks_passed += 1;
         if self.blocks_passed == SEQUENTIAL_BLOCKS {
             self.window.read_ahead = READ_AHEAD_BYTES;
         }
+    }
+
+    fn next_block(&mut self) -> Result<bool> {
+        self.on_block_passed();
         let next_index = self.index_number + 1;
         if self.block_number < Index::new(&self.index).last() {
             self.open_block(self.block_number + 1)?;

@@ -1,6 +1,7 @@
 //! Reads and verifies the blocks of an SST, through the block cache and the cache of open files.
 
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -106,7 +107,9 @@ pub struct BlockFile {
     shared: Arc<Shared>,
     /// True for a file that this process has written. It is deleted when dropped, unless it `is_listed`.
     pub is_new: bool,
-    /// True if a manifest may list the file.
+    /// False for a new file that a power cut could still lose.
+    pub is_synced: bool,
+    /// True if a manifest may list the file, or an SST that lists it.
     is_listed: AtomicBool,
 }
 
@@ -128,12 +131,29 @@ impl BlockFile {
             descriptor,
             shared,
             is_new: false,
+            is_synced: true,
             is_listed: AtomicBool::new(false),
         }
     }
 
-    pub fn mark_listed(&self) {
-        self.is_listed.store(true, Ordering::Release);
+    /// Returns true the first time.
+    pub fn mark_listed(&self) -> bool {
+        !self.is_listed.swap(true, Ordering::AcqRel)
+    }
+
+    pub fn is_listed(&self) -> bool {
+        self.is_listed.load(Ordering::Acquire)
+    }
+
+    /// `written` is the descriptor through which the file was written.
+    pub fn sync(&mut self, written: &File) -> io::Result<()> {
+        written.sync_all()?;
+        self.is_synced = true;
+        Ok(())
+    }
+
+    pub fn close(&self) {
+        self.descriptor.close();
     }
 
     /// Returns a block from the cache, or reads and caches it.
@@ -183,7 +203,7 @@ impl BlockFile {
 
 impl Drop for BlockFile {
     fn drop(&mut self) {
-        self.descriptor.close();
+        self.close();
         if *self.is_listed.get_mut() {
             let unused = (std::mem::take(&mut self.path), self.seal.key_id(), self.bytes);
             self.shared.unused.lock().push(unused);
@@ -195,7 +215,7 @@ impl Drop for BlockFile {
 
 pub fn delete(path: &Path) {
     if let Err(error) = fs::remove_file(path) {
-        tracing::warn!(path = %path.display(), %error, "cannot delete an obsolete SST before the next start");
+        tracing::warn!(path = %path.display(), %error, "cannot delete an obsolete file before the next start");
     }
 }
 
@@ -203,7 +223,7 @@ pub fn delete(path: &Path) {
 #[cfg(target_os = "linux")]
 fn read_from_page_cache(file: &File, buffer: &mut [u8], offset: u64) -> bool {
     use rustix::io::{ReadWriteFlags, preadv2};
-    Ok(buffer.len()) == preadv2(file, &mut [std::io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT)
+    Ok(buffer.len()) == preadv2(file, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT)
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -10,12 +10,16 @@ use bytes::Bytes;
 use crypto::Header;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::blob::Listed;
 use super::block::{BlockCursor, Handle};
 use super::codec::Codec;
 use super::file::unpack;
 use super::identity::Identity;
 use super::seal::Seal;
-use super::{BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, corrupt, read_error};
+use super::{
+    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY,
+    UNIQUE_ID_PROPERTY, corrupt, read_error,
+};
 use crate::lsm::span::Span;
 use crate::{Error, Result};
 
@@ -35,6 +39,8 @@ pub struct Footer {
     pub highest_seqno: u64,
     pub has_prefixes: bool,
     pub suffix_min: Option<u64>,
+    pub blobs: Vec<Listed>,
+    pub blob_pair_bytes: u64,
     pub data_codec: Codec,
     pub index_codec: Codec,
     pub sections: Sections,
@@ -106,10 +112,11 @@ impl Footer {
         let [id, entries, tombstones, highest_seqno] =
             ["table_id", "item_count", "tombstone_count", "seqno#max"].map(&mut number);
         let suffix_min = number(SUFFIX_PROPERTY);
+        let blob_pair_bytes = number(BLOB_BYTES_PROPERTY).unwrap_or(0);
         let unique_id = number(UNIQUE_ID_PROPERTY).unwrap_or_else(|| Identity::derive_id(metadata));
         let binds_blocks = match get("table_version")?[..] {
             [PLAIN_VERSION] => false,
-            [BOUND_VERSION] => true,
+            [BOUND_VERSION | REFERRING_VERSION] => true,
             _ => return None,
         };
         Some(Footer {
@@ -121,6 +128,8 @@ impl Footer {
             highest_seqno: highest_seqno?,
             has_prefixes: get(PREFIX_PROPERTY).is_some_and(|value| *value == [1]),
             suffix_min,
+            blobs: Listed::decode_all(&get(BLOB_FILES_PROPERTY).unwrap_or_default())?,
+            blob_pair_bytes,
             data_codec: Codec::of_tag(&get("compression#data")?)?,
             index_codec: Codec::of_tag(&get("compression#index")?)?,
             sections,

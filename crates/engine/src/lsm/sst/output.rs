@@ -1,46 +1,66 @@
-//! Writes a sorted sequence of entries to new SSTs of a target size.
+//! Writes a sorted sequence of entries to new SSTs of a target size, and their large values to blob files.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::blob::{Blob, Listed, Reference};
+use super::block::Separated;
 use super::identity::Identity;
-use super::writer::Writer;
+use super::writer::{Role, Writer};
 use super::{Codec, Expected, Files, Sst, tables_dir};
+use crate::injected_bugs::{self, Bug};
 use crate::lsm::dir::Dir;
 use crate::lsm::prefix;
-use crate::{Cf, Error, Result};
+use crate::{Cf, Error, Result, VALUE_TAIL_BYTES};
 
 /// An SST holds at most this many times its target size of uncompressed data, which limits the size of its Bloom filter.
 const COMPRESSION_RATIO_MAX: u64 = 8;
+/// An SST lists at most this many blob files, which limits its metadata and the memory of a cursor.
+pub const BLOBS_MAX: usize = 256;
+/// References count towards the size of an SST in steps of about a block, as the values that it writes do.
+const CARRIED_STEP_BYTES: u64 = 8 << 10;
 
 /// How an [`Output`] writes its files.
 #[derive(Clone, Copy)]
 pub struct Layout {
-    /// The size at which the next file starts.
+    /// The size at which the next SST starts. It includes the values in blob files.
     pub table_bytes: u64,
     /// Split the index and the Bloom filter into blocks that the cache loads on demand.
     pub partitioned: bool,
     pub codec: Codec,
+    /// Values of at least this size go to blob files.
+    pub blob_threshold: Option<u64>,
 }
 
 /// Writes ascending entries to new SSTs. The files are deleted when dropped, unless they are passed to [`Files::keep`].
 pub struct Output<'a> {
     files: &'a Files,
     cf: Cf,
-    layout: Layout,
-    open: Option<OpenFile>,
+    pub layout: Layout,
+    open: Option<OpenSst>,
     finished: Vec<Arc<Sst>>,
+}
+
+struct OpenSst {
+    keys: OpenFile,
+    /// The SST's own blob file.
+    values: Option<OpenFile>,
+    /// The older blob files that it refers to, by ID, with the size of those pairs.
+    carried: BTreeMap<u64, (Arc<Blob>, u64)>,
+    carried_stored_bytes: u64,
+    /// The uncompressed size of all pairs so far.
+    pair_bytes: u64,
 }
 
 struct OpenFile {
     writer: Writer,
     id: u64,
+    role: Role,
     path: DeleteOnDrop,
-    /// The uncompressed size so far.
-    bytes: u64,
 }
 
 struct DeleteOnDrop(PathBuf);
@@ -51,6 +71,12 @@ impl Drop for DeleteOnDrop {
             // If this fails, the next start deletes the file.
             drop(fs::remove_file(&self.0));
         }
+    }
+}
+
+impl Layout {
+    fn separates(self, value_bytes: usize) -> bool {
+        self.blob_threshold.is_some_and(|threshold| value_bytes as u64 >= threshold)
     }
 }
 
@@ -76,15 +102,47 @@ impl<'a> Output<'a> {
 
     /// Adds a value or a tombstone.
     pub fn add(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
-        let open = match &mut self.open {
-            Some(open) => open,
-            none => none.insert(OpenFile::create(self.files, self.cf, self.layout)?),
-        };
-        let is_full = open.add(key, value, self.layout);
-        if is_full.map_err(|e| Error::from_io("write SST", &open.path.0, e))? {
-            self.finish_file()?;
+        let (files, cf, layout) = (self.files, self.cf, self.layout);
+        let open = self.open_sst()?;
+        match value.filter(|value| layout.separates(value.len())) {
+            Some(value) => {
+                let blob = match &mut open.values {
+                    Some(blob) => blob,
+                    none => none.insert(OpenFile::create(files, cf, layout, Role::Blob)?),
+                };
+                blob.write(|writer| writer.add(key, Some(value)))?;
+                let separated = Separated {
+                    blob_id: blob.id,
+                    value_bytes: value.len(),
+                };
+                let tail = &value[value.len().saturating_sub(VALUE_TAIL_BYTES)..];
+                open.keys.write(|writer| writer.add_reference(key, separated, tail))?;
+            }
+            None => open.keys.write(|writer| writer.add(key, value))?,
         }
-        Ok(())
+        open.pair_bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+        self.maybe_finish_file()
+    }
+
+    /// Returns true if the next entry may be this reference. Otherwise its value must be added.
+    pub fn can_carry(&self, reference: &Reference<'_>) -> bool {
+        let has_slot = |open: &OpenSst| open.carried.len() + 1 < BLOBS_MAX || open.carried.contains_key(&reference.blob.file.id);
+        self.layout.separates(reference.value_bytes) && self.open.as_ref().is_none_or(has_slot)
+    }
+
+    /// Adds a value that stays in its blob file.
+    pub fn carry(&mut self, key: &[u8], reference: &Reference<'_>) -> Result<()> {
+        let (open, blob, pair_bytes) = (self.open_sst()?, reference.blob, reference.pair_bytes(key));
+        let separated = Separated {
+            blob_id: blob.file.id,
+            value_bytes: reference.value_bytes,
+        };
+        open.keys
+            .write(|writer| writer.add_reference(key, separated, reference.tail))?;
+        open.carried.entry(blob.file.id).or_insert_with(|| (blob.clone(), 0)).1 += pair_bytes;
+        open.carried_stored_bytes += blob.stored_bytes(pair_bytes);
+        open.pair_bytes += pair_bytes;
+        self.maybe_finish_file()
     }
 
     /// Syncs and returns the files written since the last call, in key order.
@@ -98,59 +156,109 @@ impl<'a> Output<'a> {
 
     /// Returns true unless the open file has a quarter of its target size.
     pub fn is_file_small(&self) -> bool {
-        self.open.as_ref().map_or(0, |open| open.writer.bytes()) < self.layout.table_bytes / 4
+        self.open.as_ref().map_or(0, OpenSst::stored_bytes) < self.layout.table_bytes / 4
     }
 
     /// Makes the next entry start a new file.
     pub fn finish_file(&mut self) -> Result<()> {
-        let Some(OpenFile {
-            writer, id, mut path, ..
-        }) = self.open.take()
-        else {
-            return Ok(());
-        };
-        let _seal = writer.finish().map_err(|e| Error::from_io("write SST", &path.0, e))?;
-        let mut sst = self.files.load(self.cf, id, &Expected::default())?;
-        sst.pin();
-        sst.file.is_new = true;
-        path.0.clear();
-        self.finished.push(Arc::new(sst));
+        if let Some(open) = self.open.take() {
+            self.finished.push(Arc::new(open.finish(self.files)?));
+        }
+        Ok(())
+    }
+
+    fn open_sst(&mut self) -> Result<&mut OpenSst> {
+        Ok(match &mut self.open {
+            Some(open) => open,
+            none => none.insert(OpenSst::create(self.files, self.cf, self.layout)?),
+        })
+    }
+
+    fn maybe_finish_file(&mut self) -> Result<()> {
+        let target = self.layout.table_bytes;
+        let is_full = |open: &OpenSst| open.stored_bytes() >= target || open.pair_bytes >= COMPRESSION_RATIO_MAX * target;
+        if self.open.as_ref().is_some_and(is_full) {
+            self.finish_file()?;
+        }
         Ok(())
     }
 }
 
+impl OpenSst {
+    fn create(files: &Files, cf: Cf, layout: Layout) -> Result<OpenSst> {
+        let role = if cf == prefix::CF { Role::SstWithPrefixes } else { Role::Sst };
+        Ok(OpenSst {
+            keys: OpenFile::create(files, cf, layout, role)?,
+            values: None,
+            carried: BTreeMap::new(),
+            carried_stored_bytes: 0,
+            pair_bytes: 0,
+        })
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        let own = self.keys.writer.bytes() + self.values.as_ref().map_or(0, |blob| blob.writer.bytes());
+        own + self.carried_stored_bytes / CARRIED_STEP_BYTES * CARRIED_STEP_BYTES
+    }
+
+    fn finish(self, files: &Files) -> Result<Sst> {
+        let mut blobs = self.carried;
+        if let Some(values) = self.values {
+            let file = values.finish(files, &[])?;
+            let (id, pair_bytes) = (file.id, file.blob_pair_bytes);
+            blobs.insert(id, (Blob::new(file), pair_bytes));
+        }
+        let listed = blobs.values().map(|(blob, pair_bytes)| Listed {
+            id: blob.file.id,
+            unique_id: blob.file.identity().unique_id,
+            pair_bytes: *pair_bytes,
+        });
+        let listed: Vec<_> = listed.collect();
+        let mut sst = self.keys.finish(files, &listed)?;
+        sst.hold_blobs(blobs.into_values().map(|(blob, _)| blob).collect());
+        Ok(sst)
+    }
+}
+
 impl OpenFile {
-    fn create(files: &Files, cf: Cf, layout: Layout) -> Result<OpenFile> {
+    fn create(files: &Files, cf: Cf, layout: Layout, role: Role) -> Result<OpenFile> {
         let id = files.next_id.fetch_add(1, Ordering::Relaxed);
-        let path = files.path(cf, id);
+        let path = match role {
+            Role::Blob => files.blob_path(cf, id),
+            Role::Sst | Role::SstWithPrefixes => files.path(cf, id),
+        };
         let file = files
             .disk
             .create_new(&path)
             .map_err(|e| Error::from_io("create SST", &path, e))?;
-        let path = DeleteOnDrop(path);
-        let (identity, has_prefixes) = (Identity::for_new_file(files.binds_blocks()), cf == prefix::CF);
-        let writer = Writer::new(
-            &files.disk,
-            file,
-            id,
-            identity,
-            layout.codec,
-            layout.partitioned,
-            has_prefixes,
-        )
-        .map_err(|e| Error::from_io("create SST", &path.0, e))?;
-        Ok(OpenFile {
-            writer,
-            id,
-            path,
-            bytes: 0,
-        })
+        let (path, identity) = (DeleteOnDrop(path), Identity::for_new_file(files.binds_blocks()));
+        let writer = Writer::new(&files.disk, file, id, identity, layout.codec, layout.partitioned, role)
+            .map_err(|e| Error::from_io("create SST", &path.0, e))?;
+        Ok(OpenFile { writer, id, role, path })
     }
 
-    /// Returns true if the file has reached its target size.
-    fn add(&mut self, key: &[u8], value: Option<&[u8]>, layout: Layout) -> io::Result<bool> {
-        self.writer.add(key, value)?;
-        self.bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
-        Ok(self.writer.bytes() >= layout.table_bytes || self.bytes >= COMPRESSION_RATIO_MAX * layout.table_bytes)
+    fn write(&mut self, write: impl FnOnce(&mut Writer) -> io::Result<()>) -> Result<()> {
+        write(&mut self.writer).map_err(|e| Error::from_io("write SST", &self.path.0, e))
+    }
+
+    /// Completes, syncs and opens the file.
+    fn finish(self, files: &Files, blobs: &[Listed]) -> Result<Sst> {
+        let OpenFile {
+            writer,
+            id,
+            role,
+            mut path,
+        } = self;
+        let failed = |e| Error::from_io("write SST", &path.0, e);
+        let (written, _seal) = writer.finish(blobs).map_err(failed)?;
+        let mut sst = files.load(path.0.clone(), id, &Expected::default())?;
+        sst.file.is_synced = false;
+        if !(role == Role::Blob && injected_bugs::on(Bug::SstDurableBeforeBlob)) {
+            sst.file.sync(&written).map_err(failed)?;
+        }
+        sst.pin();
+        sst.file.is_new = true;
+        path.0.clear();
+        Ok(sst)
     }
 }

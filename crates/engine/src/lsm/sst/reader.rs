@@ -1,4 +1,4 @@
-//! Point lookups in one SST.
+//! Point lookups in one SST or blob file.
 //!
 //! An index leads to the data blocks. The index and the Bloom filter are each either one block, or *partitioned* into small
 //! blocks under a top-level index.
@@ -7,18 +7,20 @@
 
 use std::borrow::Cow;
 use std::path::Path;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use crypto::KeyId;
 use lsm_tree::table::filter::standard_bloom::StandardBloomFilterReader;
 
+use super::blob::{Blob, Blobs};
 use super::block::{BlockCursor, Handle, Index};
 use super::codec::Codec;
-use super::corrupt;
 use super::file::{BlockFile, Window};
 use super::footer::Footer;
 use super::identity::Identity;
+use super::{corrupt, key_hash};
 use crate::lsm::puts::PutFreeRanges;
 use crate::lsm::span::Span;
 use crate::{Error, Result};
@@ -26,6 +28,7 @@ use crate::{Error, Result};
 /// An immutable file of sorted entries.
 pub struct Sst {
     pub id: u64,
+    /// The size of the file, plus the stored size of the values that it refers to in blob files.
     pub bytes: u64,
     /// From the first key to the last.
     pub span: Span,
@@ -39,9 +42,12 @@ pub struct Sst {
     pub deleted_bytes: AtomicU64,
     /// This file's tombstones were added to the `deleted_bytes` of older files.
     pub has_counted_deletes: AtomicBool,
-    /// The scrub has asked for a rewrite in the current format.
+    /// The file waits for a rewrite: the scrub has found an old format, or a blob file has values of a deleted range.
     pub is_outdated: AtomicBool,
     pub put_free: PutFreeRanges,
+    pub blobs: Blobs,
+    /// The uncompressed size of the keys and values, if this is a readable blob file. Otherwise 0.
+    pub blob_pair_bytes: u64,
     /// False if the metadata was corrupt when the file was opened.
     pub is_readable: bool,
     pub(super) file: BlockFile,
@@ -96,6 +102,11 @@ impl Sst {
             has_counted_deletes: AtomicBool::new(false),
             is_outdated: AtomicBool::new(false),
             put_free: PutFreeRanges::default(),
+            blobs: Blobs {
+                listed: footer.blobs,
+                ..Blobs::default()
+            },
+            blob_pair_bytes: footer.blob_pair_bytes,
             is_readable: true,
             file,
             index: root(sections.index, index_codec, sections.is_index_partitioned),
@@ -123,6 +134,8 @@ impl Sst {
             has_counted_deletes: AtomicBool::new(false),
             is_outdated: AtomicBool::new(false),
             put_free: PutFreeRanges::default(),
+            blobs: Blobs::default(),
+            blob_pair_bytes: 0,
             is_readable: false,
             file,
             index: Root {
@@ -145,6 +158,36 @@ impl Sst {
         }
     }
 
+    /// Passes the blob files that the SST lists, in their order. Call it once, before any read.
+    pub fn hold_blobs(&mut self, blobs: Vec<Arc<Blob>>) {
+        self.blobs.held = blobs;
+        let stored = self.blobs.iter().map(|(blob, pair_bytes)| blob.stored_bytes(pair_bytes));
+        let stored_bytes: u64 = stored.sum();
+        self.bytes += stored_bytes;
+    }
+
+    /// This file, and the blob files that it lists.
+    pub fn files(&self) -> impl Iterator<Item = &Sst> {
+        std::iter::once(self).chain(self.blobs.iter().map(|(blob, _)| &*blob.file))
+    }
+
+    pub fn file_bytes(&self) -> u64 {
+        self.file.bytes
+    }
+
+    pub fn key_id(&self) -> KeyId {
+        self.file.seal.key_id()
+    }
+
+    /// Returns false for a new file until it is passed to [`Files::keep`](super::Files::keep).
+    pub fn is_listed(&self) -> bool {
+        self.file.is_listed()
+    }
+
+    pub fn is_synced(&self) -> bool {
+        self.file.is_synced
+    }
+
     pub fn identity(&self) -> Identity {
         self.file.identity
     }
@@ -162,6 +205,10 @@ impl Sst {
         self.file.corruption.lost()
     }
 
+    pub fn has_losses(&self) -> bool {
+        self.file.corruption.has_losses()
+    }
+
     /// Returns true if the file has corruption that a compaction can repair.
     pub fn needs_rewrite(&self) -> bool {
         self.file.corruption.needs_rewrite()
@@ -169,19 +216,31 @@ impl Sst {
 
     /// Returns the newest entry for `key`: `Some(None)` is a tombstone. The value shares the memory of its block.
     pub fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Bytes>>> {
-        if !self.passes_filter(key, hash)? {
-            return Ok(None);
-        }
-        let mut cursor = BlockCursor::default();
-        cursor.open(self.child(&self.index_for(key)?, key, self.data_codec)?);
-        let is_found = cursor.find(key);
-        Ok(is_found.then(|| cursor.value().map(|(value, block)| block.slice_ref(value))))
+        let Some(entry) = self.find(key, hash)? else { return Ok(None) };
+        let Some(reference) = self.blobs.reference(&entry) else {
+            return Ok(Some(entry.value().map(|(value, block)| block.slice_ref(value))));
+        };
+        let blob = &reference.blob.file;
+        let value = blob.get(key, hash)?.flatten().ok_or_else(|| blob.on_missing_value(key))?;
+        Ok(Some(Some(value)))
     }
 
-    /// Returns the stored size of the block whose last key is `key`, or zero. Reads no data.
+    /// Returns whether the newest entry for `key`, if there is one, is a value. Reads no blob file.
+    pub fn has_value(&self, key: &[u8], hash: u64) -> Result<Option<bool>> {
+        Ok(self.find(key, hash)?.map(|entry| entry.value().is_some()))
+    }
+
+    /// Returns the stored size of the separated value of `key`, or of the block whose last key it is, or else zero. Reads no
+    /// values.
     ///
     /// Summed over many keys, this estimates their stored size. It is accurate for large values, because each ends its block.
-    pub fn bytes_ending_with(&self, key: &[u8]) -> Result<u64> {
+    pub fn stored_bytes_of(&self, key: &[u8]) -> Result<u64> {
+        if !self.blobs.listed.is_empty()
+            && let Some(entry) = self.find(key, key_hash(key))?
+            && let Some(reference) = self.blobs.reference(&entry)
+        {
+            return Ok(reference.blob.stored_bytes(reference.pair_bytes(key)));
+        }
         let index = self.index_for(key)?;
         let index = Index::new(&index);
         let number = index.find(key);
@@ -195,6 +254,17 @@ impl Sst {
     /// Returns false only if no key at or after `start` has the prefix of `start`, whose hash is `hash`.
     pub fn may_have_prefix(&self, start: &[u8], hash: u64) -> Result<bool> {
         Ok(!self.has_prefixes || self.passes_filter(start, hash)?)
+    }
+
+    #[inline]
+    fn find(&self, key: &[u8], hash: u64) -> Result<Option<BlockCursor>> {
+        if !self.passes_filter(key, hash)? {
+            return Ok(None);
+        }
+        let mut cursor = BlockCursor::default();
+        cursor.open(self.child(&self.index_for(key)?, key, self.data_codec)?);
+        let is_found = cursor.find(key);
+        Ok(is_found.then_some(cursor))
     }
 
     /// A corrupt Bloom filter passes every key.
@@ -260,6 +330,12 @@ impl Sst {
             let previous = number.checked_sub(1).map(|previous| index.last_key(previous));
             Span::inclusive(previous.unwrap_or_else(|| self.key_before_partition(last)), last)
         })
+    }
+
+    #[cold]
+    pub(super) fn on_missing_value(&self, key: &[u8]) -> Error {
+        let error = corrupt(&self.file.path, "lacks a value that an SST refers to");
+        self.on_error(error, || Span::inclusive(key, key))
     }
 
     /// Returns the last key of the index partition before that of `key`, or else the first key of the file.

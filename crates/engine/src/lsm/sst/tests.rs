@@ -106,6 +106,7 @@ fn both_readers_accept_written_files() {
                 table_bytes: 1 << 30,
                 partitioned,
                 codec,
+                blob_threshold: None,
             },
         );
         for (key, value) in &model {

@@ -1,4 +1,4 @@
-//! Encodes one SST: its data blocks, and then the sections for the index, the Bloom filter and the metadata.
+//! Encodes one SST or blob file: its data blocks, and then the sections for the index, the Bloom filter and the metadata.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,12 +8,16 @@ use lsm_tree::table::block::BlockType;
 use lsm_tree::table::filter::standard_bloom;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::block::{BlockBuilder, Handle};
+use super::blob::Listed;
+use super::block::{BlockBuilder, Handle, Separated};
 use super::codec::{Codec, Compressor};
 use super::file::HEADER_BYTES;
 use super::identity::Identity;
 use super::seal::{self, Seal};
-use super::{BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, key_hash};
+use super::{
+    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY,
+    UNIQUE_ID_PROPERTY, key_hash,
+};
 use crate::disk::Disk;
 use crate::lsm::prefix;
 use crate::writeback;
@@ -32,6 +36,15 @@ const FILTER_BITS_PER_KEY: f32 = 10.0;
 const FILTER_KEYS: usize = 3000;
 const BUFFER_BYTES: usize = 256 << 10;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    Sst,
+    /// An SST whose Bloom filter also has the [prefixes](prefix) of its keys.
+    SstWithPrefixes,
+    /// It has no Bloom filter, because it is asked only for keys that it has.
+    Blob,
+}
+
 pub struct Writer {
     disk: Disk,
     file: sfa::Writer<File>,
@@ -44,7 +57,7 @@ pub struct Writer {
     compressor: Compressor,
     seal: Seal,
     is_partitioned: bool,
-    has_prefixes: bool,
+    role: Role,
     data: BlockBuilder,
     index: BlockBuilder,
     hashes: Vec<u64>,
@@ -55,6 +68,7 @@ pub struct Writer {
     blocks: u64,
     entries: u64,
     tombstones: u64,
+    pair_bytes: u64,
     suffix_min: u64,
 }
 
@@ -72,7 +86,7 @@ impl Writer {
         identity: Identity,
         codec: Codec,
         is_partitioned: bool,
-        has_prefixes: bool,
+        role: Role,
     ) -> io::Result<Writer> {
         let mut file = sfa::Writer::from_writer(file);
         file.start("data")?;
@@ -87,7 +101,7 @@ impl Writer {
             compressor: Compressor::new(codec)?,
             seal: Seal::for_new_file(disk.keyring()),
             is_partitioned,
-            has_prefixes,
+            role,
             data: BlockBuilder::new(RESTART_INTERVAL),
             index: BlockBuilder::new(1),
             hashes: Vec::new(),
@@ -98,6 +112,7 @@ impl Writer {
             blocks: 0,
             entries: 0,
             tombstones: 0,
+            pair_bytes: 0,
             suffix_min: u64::MAX,
         })
     }
@@ -109,6 +124,21 @@ impl Writer {
 
     /// Keys must ascend strictly. `None` is a tombstone.
     pub fn add(&mut self, key: &[u8], value: Option<&[u8]>) -> io::Result<()> {
+        self.start_entry(key)?;
+        self.tombstones += u64::from(value.is_none());
+        self.pair_bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+        self.data.add(key, value);
+        Ok(())
+    }
+
+    /// As [`Writer::add`], for a value that is in a blob file.
+    pub fn add_reference(&mut self, key: &[u8], separated: Separated, tail: &[u8]) -> io::Result<()> {
+        self.start_entry(key)?;
+        self.data.add_reference(key, separated, tail);
+        Ok(())
+    }
+
+    fn start_entry(&mut self, key: &[u8]) -> io::Result<()> {
         let block_bytes = match self.codec {
             Codec::Zstd => ZSTD_BLOCK_BYTES,
             _ if self.data.entries() < BLOCK_ENTRIES_MIN => LARGE_BLOCK_BYTES,
@@ -121,7 +151,7 @@ impl Writer {
             self.first_key = key.to_vec();
         }
         // Each partition of the filter has the prefixes of all its keys.
-        if self.has_prefixes
+        if self.role == Role::SstWithPrefixes
             && let Some(prefix) = prefix::of_key(key)
             && (self.hashes.is_empty() || !self.last_key.starts_with(prefix))
         {
@@ -131,23 +161,22 @@ impl Writer {
         }
         key.clone_into(&mut self.last_key);
         self.entries += 1;
-        self.tombstones += u64::from(value.is_none());
-        self.hashes.push(key_hash(key));
-        self.data.add(key, value);
+        if self.role != Role::Blob {
+            self.hashes.push(key_hash(key));
+        }
         Ok(())
     }
 
-    /// Completes and syncs the file, which must have an entry. The caller keeps the seal until it has opened the file.
-    pub fn finish(mut self) -> io::Result<Seal> {
+    /// Completes the file, which must have an entry and must refer to exactly `blobs`. The caller syncs it, and keeps the seal
+    /// until it has opened the file.
+    pub fn finish(mut self, blobs: &[Listed]) -> io::Result<(File, Seal)> {
         self.finish_block(true)?;
-        let metadata = self.metadata();
+        let metadata = self.metadata(blobs);
         let (indexes, filters) = (std::mem::take(&mut self.indexes), std::mem::take(&mut self.filters));
-        if self.is_partitioned {
-            self.partitioned_section("index", "tli", BlockType::Index, &indexes)?;
-            self.partitioned_section("filter", "filter_tli", BlockType::Filter, &filters)?;
-        } else {
-            self.section("tli", BlockType::Index, &indexes[0].block)?;
-            self.section("filter", BlockType::Filter, &filters[0].block)?;
+        self.root_section("index", "tli", BlockType::Index, &indexes)?;
+        if self.role != Role::Blob {
+            let top_name = if self.is_partitioned { "filter_tli" } else { "filter" };
+            self.root_section("filter", top_name, BlockType::Filter, &filters)?;
         }
         // A reader needs the last two blocks to learn the identity.
         self.identity = Identity::default();
@@ -158,7 +187,7 @@ impl Writer {
             self.section("seal", BlockType::Meta, &cipher.header().to_bytes())?;
         }
         match self.file.into_inner() {
-            Ok(file) => file.sync_all().map(|()| seal),
+            Ok(file) => Ok((file, seal)),
             Err(sfa::Error::Io(error)) => Err(error),
             Err(other) => Err(io::Error::other(other)),
         }
@@ -176,7 +205,7 @@ impl Writer {
         if is_last || (self.is_partitioned && self.index.bytes() >= BLOCK_BYTES) {
             self.indexes.push(partition(self.index.finish()));
         }
-        if is_last || (self.is_partitioned && self.hashes.len() >= FILTER_KEYS) {
+        if self.role != Role::Blob && (is_last || (self.is_partitioned && self.hashes.len() >= FILTER_KEYS)) {
             let mut filter = standard_bloom::Builder::with_bpk(self.hashes.len(), FILTER_BITS_PER_KEY);
             self.hashes.drain(..).for_each(|hash| filter.set_with_hash(hash));
             self.filters.push(partition(filter.build()));
@@ -228,7 +257,11 @@ impl Writer {
         self.write_out(1)
     }
 
-    fn partitioned_section(&mut self, name: &str, top_name: &str, kind: BlockType, partitions: &[Partition]) -> io::Result<()> {
+    /// Writes the only partition as the section `top_name`, or else the partitions as `name` and their index as `top_name`.
+    fn root_section(&mut self, name: &str, top_name: &str, kind: BlockType, partitions: &[Partition]) -> io::Result<()> {
+        if !self.is_partitioned {
+            return self.section(top_name, kind, &partitions[0].block);
+        }
         self.file.start(name)?;
         let mut top = BlockBuilder::new(1);
         for partition in partitions {
@@ -239,8 +272,11 @@ impl Writer {
     }
 
     /// The properties that `lsm-tree` requires to open a file, and our own, sorted by name.
-    fn metadata(&self) -> Vec<u8> {
-        let version = if self.identity.binds_blocks {
+    fn metadata(&self, blobs: &[Listed]) -> Vec<u8> {
+        let version = if !blobs.is_empty() {
+            assert!(self.identity.binds_blocks, "blob files require engine format 5");
+            REFERRING_VERSION
+        } else if self.identity.binds_blocks {
             BOUND_VERSION
         } else {
             PLAIN_VERSION
@@ -255,7 +291,7 @@ impl Writer {
             ("created_at", &[0; 16]),
             ("file_size", &self.bytes().to_le_bytes()),
             ("filter_hash_type", &[0]),
-            (PREFIX_PROPERTY, &[self.has_prefixes.into()]),
+            (PREFIX_PROPERTY, &[u8::from(self.role == Role::SstWithPrefixes)]),
             ("item_count", &self.entries.to_le_bytes()),
             ("key#max", &self.last_key),
             ("key#min", &self.first_key),
@@ -271,6 +307,11 @@ impl Writer {
             ("weak_tombstone_reclaimable", &[0; 8]),
         ];
         let mut block = BlockBuilder::new(1);
+        if self.role == Role::Blob {
+            block.add(BLOB_BYTES_PROPERTY.as_bytes(), Some(&self.pair_bytes.to_le_bytes()[..]));
+        } else if !blobs.is_empty() {
+            block.add(BLOB_FILES_PROPERTY.as_bytes(), Some(&Listed::encode_all(blobs)[..]));
+        }
         for (name, value) in properties {
             block.add(name.as_bytes(), Some(value));
         }
