@@ -120,6 +120,7 @@ fn is_unused(snapshot: &dyn RegionSnapshot, span: &Span) -> engine::Result<bool>
 
 fn has_raw_data(snapshot: &dyn RegionSnapshot, cf: Cf, span: &Span, api: ApiVersion, now: WallTime) -> Served<bool> {
     let mut cursor = snapshot.cursor(cf, &span.start, &span.end).map_err(read_error)?;
+    cursor.omit_values();
     while let Some((_, stored)) = cursor.next().map_err(read_error)? {
         if storage::raw::api::decode_value(api, stored, now)?.is_some() {
             return Ok(true);

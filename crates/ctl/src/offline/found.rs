@@ -87,6 +87,7 @@ fn last_keyspace(engine: &dyn Engine) -> anyhow::Result<u32> {
     let (snapshot, mut last) = (engine.snapshot(), 0);
     for (mode, cf) in [(b'r', Cf::RawDefault), (b'x', Cf::Write)] {
         let mut keys = snapshot.cursor(cf, &keys::data_key(&[mode]), &keys::data_key(&[mode + 1]))?;
+        keys.omit_values();
         if let Some((key, _)) = keys.prev()?
             && let Some(&[a, b, c]) = key.get(2..5)
         {

@@ -18,7 +18,7 @@ use base::time::thread_time;
 use base::{MonoTime, RegionId, codec};
 use bytes::Bytes;
 use engine::kv::{Context, Kv, Modify, RegionSnapshot, Reply, SnapshotRef};
-use engine::{Cf, Cursor, Result as EngineResult};
+use engine::{Cf, Cursor, Result as EngineResult, VisitSize};
 use parking_lot::Mutex;
 use proto::metapb::Region;
 use raftstore::region::split::safe_boundary;
@@ -381,6 +381,10 @@ impl Cursor for TrackingCursor {
         self.inner.bypass_cache();
     }
 
+    fn omit_values(&mut self) {
+        self.inner.omit_values();
+    }
+
     fn find_put(&self, key: &[u8], forward: bool) -> EngineResult<Option<Bytes>> {
         self.inner.find_put(key, forward)
     }
@@ -389,6 +393,13 @@ impl Cursor for TrackingCursor {
         self.inner.walk(forward, &mut |key, value| {
             self.loads.record(self.region, key, key.len() + value.len(), true);
             visit(key, value)
+        })
+    }
+
+    fn walk_sizes(&mut self, visit: &mut VisitSize<'_>) -> EngineResult<()> {
+        self.inner.walk_sizes(&mut |key, value_bytes, tail| {
+            self.loads.record(self.region, key, key.len() + tail.len(), true);
+            visit(key, value_bytes, tail)
         })
     }
 }

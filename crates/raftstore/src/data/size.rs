@@ -78,7 +78,7 @@ pub fn stored_bytes(engine: &dyn Engine, region: &Region) -> u64 {
     sizes.map(|bytes| bytes.unwrap_or(0)).sum()
 }
 
-/// Scans a region. This is slow, so call it from a background thread.
+/// Scans the keys of a region, without reading large values. This is slow, so call it from a background thread.
 pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine::Result<Measured> {
     let data = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
     let journal = (journal::CF, journal::engine_range(&region_range(region)));
@@ -94,9 +94,9 @@ pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine:
             let key = journal::region_key(key).unwrap_or_else(|| keys::region_key(&Bytes::copy_from_slice(key)));
             samples.entry(safe_boundary(key)).or_default().add(weight);
         };
-        cursor.walk(true, &mut |key, value| {
+        cursor.walk_sizes(&mut |key, value_bytes, _| {
             let entry = Weight {
-                bytes: (key.len() + value.len()) as u64,
+                bytes: (key.len() + value_bytes) as u64,
                 // Locks are not counted. A transactional value that is stored apart from its commit record counts as another key.
                 keys: u64::from(cf != Cf::Lock),
             };

@@ -175,6 +175,7 @@ impl Gap {
         for cf in self.families {
             let mut cursor = snapshot.cursor(*cf, &self.start, &self.end)?;
             cursor.bypass_cache();
+            cursor.omit_values();
             if cursor.next()?.is_some() {
                 return Ok(true);
             }

@@ -222,10 +222,11 @@ impl Raw {
         let snapshot = self.snapshot(call, runtime::now(), OpKind::Read).await?;
         let (api, wall, view) = (self.api, call.wall, snapshot.clone());
         let read = move || -> Result<Vec<Modify>> {
-            let mut changes = Vec::with_capacity(keys.len());
+            let (mut changes, mut cursor) = (Vec::with_capacity(keys.len()), view.cursor(cf, b"", b"")?);
+            cursor.omit_values();
             for key in keys {
-                if let Some(stored) = view.get(cf, &key)?
-                    && api::decode_value(api, stored, wall)?.is_none()
+                if let Some((_, tail)) = cursor.seek(&key)?.filter(|(found, _)| *found == key)
+                    && api::decode_value(api, tail, wall)?.is_none()
                 {
                     changes.push(Modify::Delete { cf, key });
                 }
@@ -248,14 +249,20 @@ fn read_slice(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf:
     let (lower, upper) = api::raw_range(api);
     let mut cursor = snapshot.cursor(cf, from.max(&lower), &upper)?;
     cursor.bypass_cache();
-    let (mut slice, mut rows, mut bytes) = (Slice::default(), 0, 0);
-    while slice.next.is_none()
-        && let Some((key, stored)) = cursor.next()?
-    {
-        let pair_bytes = key.len() + stored.len();
-        (rows, bytes) = (rows + 1, bytes + pair_bytes);
-        slice.next = (rows == SLICE_ROWS || bytes >= SLICE_BYTES).then(|| successor(&key));
-        match api::decode_value(api, stored, now)? {
+    let (mut slice, mut rows, mut bytes) = (Slice::default(), Vec::new(), 0);
+    cursor.walk_sizes(&mut |key, value_bytes, tail| {
+        let tail = &tail[tail.len().saturating_sub(engine::VALUE_TAIL_BYTES)..];
+        rows.push((
+            Bytes::copy_from_slice(key),
+            key.len() + value_bytes,
+            Bytes::copy_from_slice(tail),
+        ));
+        bytes += key.len() + value_bytes;
+        slice.next = (rows.len() == SLICE_ROWS || bytes >= SLICE_BYTES).then(|| successor(key));
+        slice.next.is_none()
+    })?;
+    for (key, pair_bytes, tail) in rows {
+        match api::decode_value(api, tail, now)? {
             Some(value) => slice.live.add(value.expiry, pair_bytes),
             None => slice.expired.push(key),
         }

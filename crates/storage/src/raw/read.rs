@@ -150,6 +150,9 @@ impl Raw {
                     continue;
                 }
                 let mut rows = Rows::new(&*snapshot, cf, lower, upper, scan.reverse)?;
+                if scan.key_only {
+                    rows.cursor.omit_values();
+                }
                 let end = pairs.len().saturating_add(scan.limit);
                 while pairs.len() < end {
                     let has_more = rows.read_batch(api, wall, |key, value| {

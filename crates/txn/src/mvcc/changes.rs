@@ -6,7 +6,6 @@ use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
 use super::batch::peek;
-use super::scan::SEEK_BOUND;
 use crate::error::{Error, Result};
 use crate::write::{Write, WriteKind};
 
@@ -133,24 +132,13 @@ impl ChangeScan {
     fn emit_long_value(&mut self, version: Version, sink: &mut impl ChangeSink) -> Result<()> {
         version.key.clone_into(&mut self.value_key);
         codec::encode_ts_desc(version.start_ts, &mut self.value_key);
-        let mut emit = |value: &[u8]| {
-            sink.on_change(Version {
-                value: Some(value),
-                ..version
-            })
-        };
-        let (mut steps, mut is_found) = (0, false);
-        self.values.walk(true, &mut |key, value| {
-            (steps, is_found) = (steps + 1, key == self.value_key);
-            if is_found {
-                emit(value);
-            }
-            !is_found && steps < SEEK_BOUND
-        })?;
-        if !is_found {
-            let found = self.values.seek(&self.value_key)?.filter(|(key, _)| *key == self.value_key);
-            emit(&found.ok_or(Error::Corrupt { what: "value" })?.1);
-        }
+        // Unlike a walk, a seek does not read the older values that it passes.
+        let found = self.values.seek(&self.value_key)?.filter(|(key, _)| *key == self.value_key);
+        let (_, value) = found.ok_or(Error::Corrupt { what: "value" })?;
+        sink.on_change(Version {
+            value: Some(&value[..]),
+            ..version
+        });
         Ok(())
     }
 }
