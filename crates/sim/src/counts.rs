@@ -168,6 +168,7 @@ const COMBINED: &[&str] = &[
     "version_collected",
     "txn_data_in_three_levels",
     "raw_data_in_three_levels",
+    "raw_values_in_blob_files",
     "range_compacted",
     "compaction_pieces_overlapped",
     "raw_file_ingested",

@@ -338,6 +338,8 @@ impl Options {
             encrypted: false,
             engine: EngineConfig {
                 memtable_size: MEMTABLE,
+                // Most values go to blob files.
+                blob_threshold: ByteSize(4),
                 ..EngineConfig::default()
             },
             api: ApiVersion::V1,

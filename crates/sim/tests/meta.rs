@@ -165,6 +165,16 @@ fn filter_sees_deleted_pairs_is_caught() {
 }
 
 #[test]
+fn blob_freed_under_snapshot_is_caught() {
+    must_catch("blob-freed-under-snapshot");
+}
+
+#[test]
+fn sst_durable_before_blob_is_caught() {
+    must_catch("sst-durable-before-blob");
+}
+
+#[test]
 fn no_write_conflict_check_is_caught() {
     must_catch("no-write-conflict-check");
 }

@@ -67,6 +67,7 @@ expired-sweep = "3s"
 [engine]
 memtable-size = "1MiB"
 cache-size = "1MiB"
+blob-threshold = "64B"
 [raft]
 log-entries-max = 200
 flush-interval = "1s"

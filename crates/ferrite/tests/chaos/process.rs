@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
+use tempfile::NamedTempFile;
 
 use crate::common::{Cluster, Launch, Part, TIMEOUT};
 
@@ -13,23 +14,32 @@ use crate::common::{Cluster, Launch, Part, TIMEOUT};
 const POLL: Duration = Duration::from_millis(5);
 /// The deadline of a request under load. It is short because a crashed store never responds.
 const DEADLINE: Duration = Duration::from_secs(1);
+/// Puts most values of the load into blob files.
+const CONFIG: &str = "[engine]\nblob-threshold = \"100B\"\n";
 
 /// A running store. Killed when dropped.
 pub struct Store {
     cluster: Cluster,
+    _config: NamedTempFile,
 }
 
 impl Store {
     /// Starts a server on `data_dir`, with fresh ports.
     pub fn start(data_dir: &Path) -> Result<Store> {
-        let launch = Launch {
+        let config = NamedTempFile::new()?;
+        std::fs::write(config.path(), CONFIG)?;
+        let mut launch = Launch {
             has_status_port: |_| false,
             ..Launch::for_tests(&[])
         };
+        launch.config.get_or_insert_with(|| config.path().into());
         let mut cluster = launch.stopped(&[Part::Both])?;
         cluster.nodes[0].set_data_dir(data_dir);
         cluster.nodes[0].try_start()?;
-        Ok(Store { cluster })
+        Ok(Store {
+            cluster,
+            _config: config,
+        })
     }
 
     /// Returns a client with a long deadline, for requests that must succeed even if the machine stalls.

@@ -42,6 +42,8 @@ impl Options {
             cache_size: ByteSize(*rng.pick(&[32 << 10, 1 << 20])),
             // Half of them run while compactions keep up.
             compaction_threads: 6,
+            // Three quarters of the values in the tables go to blob files.
+            blob_threshold: ByteSize(80),
             ..EngineConfig::default()
         };
         let tables = TableOptions {

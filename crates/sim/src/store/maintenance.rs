@@ -84,6 +84,8 @@ impl Store {
             if let Some(keyring) = self.data.keyring() {
                 self.tick_keys(&*engine, &keyring);
             }
+            let has_blobs = !engine.blob_paths(Cf::RawDefault).is_empty();
+            self.counts.add_many("raw_values_in_blob_files", u64::from(has_blobs));
             for (cf, site) in [
                 (Cf::Write, "txn_data_in_three_levels"),
                 (Cf::RawDefault, "raw_data_in_three_levels"),
@@ -118,16 +120,23 @@ impl Store {
         self.counts.add_many("data_key_retired", (before - secrets()) as u64);
     }
 
-    /// Compacts the engine keys `[start, end)` into the bottom level.
+    /// Compacts the engine keys `[start, end)` into the bottom level. A snapshot from before must stay readable.
     pub fn compact_range(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
-        match self.data.engine.compact_range(cf, start, end) {
+        let before = self.data.engine.snapshot();
+        let read_before = |()| -> engine::Result<()> {
+            let mut cursor = before.cursor(cf, start, end)?;
+            cursor.bypass_cache();
+            cursor.walk(true, &mut |_, _| true)
+        };
+        match self.data.engine.compact_range(cf, start, end).and_then(read_before) {
             Ok(()) => self.counts.add("range_compacted"),
             Err(error) if error.is_transient() || self.data.may_be_corrupt && matches!(error, engine::Error::Corrupt { .. }) => {}
             Err(error) => self.stop(&error),
         }
     }
 
-    /// Flips a bit in an SST of user data. The store's own records have no replica from which they could be repaired.
+    /// Flips a bit in an SST or blob file of user data. The store's own records have no replica from which they could be
+    /// repaired.
     pub fn flip_bit(&mut self, choice: u64) {
         let engine = self.data.real_engine().expect("runs with bit flips use the real engine");
         if engine.flip_bit(&Cf::DATA, choice).expect("the engine's files are writable") {

@@ -68,7 +68,8 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     run_with_input(Command::new("cp").arg("-aT").arg(from).arg(to), "")
 }
 
-/// Lists the SSTs of replicated data. The store's own records in `local` have no other copy from which to repair them.
+/// Lists the SSTs and blob files of replicated data. The store's own records in `local` have no other copy from which
+/// to repair them.
 fn ssts(data_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for family in fs::read_dir(data_dir.join("store/engine")).context("list the engine's files")? {
