@@ -8,6 +8,9 @@
 //! with the highest share are marked. The picker compacts each SST that lists a marked file, and no compaction [carries](Carry) a
 //! reference to one: it copies the value.
 //!
+//! Those compactions normally wait until no level needs one. If writes never leave that time, the garbage becomes *overdue*. They
+//! then go first, and the backlog of the levels slows the writes down.
+//!
 //! **Example.** File 7 has 100 values. SST 8 lists 60 of them and SST 9 lists 40. A range deletion removes SST 8, so 60 are
 //! garbage. File 7 is marked, and SST 9 is rewritten with its 40 values in a new blob file. File 7 is deleted with SST 9.
 
@@ -32,8 +35,14 @@ use crate::{Cf, Result, metrics};
 const GARBAGE_PART: u64 = 6;
 const BURST_GARBAGE_PART: u64 = 2;
 const FULL_DISK_GARBAGE_PART: u64 = 32;
-/// The values of an SST are gathered once scans have wasted this many times its size. A rewrite costs several reads.
-const WASTE_PER_GATHERING: u64 = 4;
+/// Garbage is overdue once it exceeds the free space, but within these bounds: a multiple of its column family, and a part of it.
+const OVERDUE_MULTIPLE: u64 = 2;
+const FULL_DISK_OVERDUE_PART: u64 = 4;
+/// The values of an SST are gathered once scans have wasted this many times its size. A rewrite reads and writes them.
+const WASTE_PER_GATHERING: u64 = 2;
+/// A compaction that rewrites the SST anyway gathers them from this part of an SST's target size on. Its output starts without
+/// waste, so under steady writes no SST might reach the other limit.
+const WASTE_PART_IN_PASSING: u64 = 2;
 /// Values are copied for other reasons than garbage only while the free space is at least this part of their column family.
 const SPARE_PART: u64 = 4;
 /// A blob file is small if it has less than this part of an SST's target size.
@@ -63,6 +72,7 @@ pub struct Survey {
 /// Decides for a compaction which values stay in their blob files.
 pub struct Carry {
     small_bytes: u64,
+    wasted_bytes_max: u64,
     /// The files under other keys are rewritten, so that those keys retire.
     required_key: Option<KeyId>,
     requires_zstd: bool,
@@ -137,12 +147,14 @@ impl Survey {
         if !self.has_marks && self.conditions == conditions && self.version.ptr_eq(&Arc::downgrade(&version)) {
             return has_work;
         }
-        let mut all = Vec::new();
+        let (mut all, mut overdue) = (Vec::new(), [false; Cf::ALL.len()]);
         for cf in families() {
             let mut blobs = in_use(&version[cf]);
             has_work |= mark_garbage(&mut blobs, version[cf].bytes(), free_bytes, bursts[cf as usize]);
+            overdue[cf as usize] = is_overdue(&blobs, version[cf].bytes(), free_bytes);
             all.append(&mut blobs);
         }
+        core.levels.lock().schedule.has_overdue_garbage = overdue;
         metrics::BLOB_FILES.set(all.len() as i64);
         metrics::BLOB_BYTES.set(all.iter().map(|used| used.blob.file.bytes).sum::<u64>() as i64);
         metrics::BLOB_GARBAGE_BYTES.set(all.iter().map(InUse::garbage_bytes).sum::<u64>() as i64);
@@ -178,6 +190,11 @@ fn mark_garbage(blobs: &mut [InUse<'_>], family_bytes: u64, free_bytes: u64, is_
     has_added
 }
 
+fn is_overdue(blobs: &[InUse<'_>], family_bytes: u64, free_bytes: u64) -> bool {
+    let limit = free_bytes.clamp(family_bytes / FULL_DISK_OVERDUE_PART, OVERDUE_MULTIPLE * family_bytes);
+    blobs.iter().map(InUse::garbage_bytes).sum::<u64>() > limit
+}
+
 /// Marks the SSTs whose values are worth gathering for scans. Returns true if it has added a mark.
 fn mark_scattered(family: &Family, free_bytes: u64) -> bool {
     let (may_copy, mut has_added) = (has_spare_space(family, free_bytes), false);
@@ -199,8 +216,14 @@ fn has_spare_space(family: &Family, free_bytes: u64) -> bool {
 impl Carry {
     pub(super) fn new(core: &Core, family: &Family, output: &Output<'_>) -> Result<Carry> {
         let may_copy = has_spare_space(family, core.unreserved_bytes()?);
+        let table_bytes = output.layout.table_bytes;
         Ok(Carry {
-            small_bytes: output.layout.table_bytes / SMALL_PART,
+            small_bytes: table_bytes / SMALL_PART,
+            wasted_bytes_max: if may_copy {
+                table_bytes / WASTE_PART_IN_PASSING
+            } else {
+                u64::MAX
+            },
             required_key: may_copy.then(|| core.files.disk.keyring().current().id()),
             requires_zstd: may_copy && output.layout.codec == Codec::Zstd,
         })
@@ -225,6 +248,7 @@ impl Carry {
         let file = &reference.blob.file;
         !reference.blob.is_due()
             && !reference.siblings.is_scattered.load(Relaxed)
+            && reference.siblings.wasted_bytes.load(Relaxed) <= self.wasted_bytes_max
             && file.blob_pair_bytes >= self.small_bytes
             && self.required_key.is_none_or(|key| key == file.key_id())
             && (file.is_zstd() || !self.requires_zstd)

@@ -92,7 +92,7 @@ impl Core {
             }
             let mut value = entries.value().map(|(value, _)| value);
             if let Some(pace) = &mut pace
-                && pace.on_entry(key.len() + value.map_or(0, <[u8]>::len))
+                && pace.on_entry(key.len() + value_bytes(&entries))
                 && self.reads.bursts.active()[job.cf as usize]
                 && !self.background.sleep(pace.pause(MonoTime::now(), &self.pressure()))
             {
@@ -143,6 +143,14 @@ impl Core {
         }
         (step.start, step.filtered) = (done.end, false);
         Ok(())
+    }
+}
+
+/// The length of the current value. One in a blob file counts in full, because the compaction may copy it.
+fn value_bytes(entries: &Merge) -> usize {
+    match entries.reference() {
+        Some(reference) => reference.value_bytes,
+        None => entries.value().map_or(0, |(value, _)| value.len()),
     }
 }
 

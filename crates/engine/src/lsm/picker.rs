@@ -199,7 +199,19 @@ impl Picker {
             let sst = &extent.sst;
             !extent.is_whole() || sst.needs_rewrite() || sst.is_outdated.load(Ordering::Relaxed) || sst.blobs.needs_rewrite()
         })?;
-        let span = self.target_input(&version[cf], target, &extent.span)?;
+        self.rewrite(cf, &version[cf], target, extent)
+    }
+
+    /// Returns jobs that each rewrite an SST of which a blob file is being reclaimed. The oldest runs come first.
+    pub fn blob_garbage(self, cf: Cf, family: &Family) -> impl Iterator<Item = Job> {
+        let runs = family.runs().rev();
+        let extents = runs.flat_map(|(position, run)| run.extents().map(move |extent| (position, extent)));
+        let due = extents.filter(|(_, extent)| extent.sst.blobs.has_reclaimed_file());
+        due.filter_map(move |(position, extent)| self.rewrite(cf, family, position, extent))
+    }
+
+    fn rewrite(self, cf: Cf, family: &Family, target: Position, extent: &Extent) -> Option<Job> {
+        let span = self.target_input(family, target, &extent.span)?;
         Some(Job {
             cf,
             kind: Kind::Reclaim,

@@ -8,9 +8,10 @@
 //!
 //! 1. A merge of new level 0 runs with each other, during a write burst or while other jobs are in progress.
 //! 2. The next piece of the newest pending job.
-//! 3. A job for the level that exceeds its target most. If that must wait for a reservation, less urgent jobs leave its part of
+//! 3. A job that reclaims [overdue garbage](super::blobs) in blob files.
+//! 4. A job for the level that exceeds its target most. If that must wait for a reservation, less urgent jobs leave its part of
 //!    the tree alone, so that they cannot starve it.
-//! 4. A job that frees space, in a column family that has no other jobs.
+//! 5. A job that frees space, in a column family that has no other jobs.
 
 #[cfg(test)]
 mod tests;
@@ -86,6 +87,8 @@ pub struct Schedule {
     pub manual: [u32; Cf::ALL.len()],
     /// Those that wait for their turn. No job for an oversized level starts there meanwhile.
     pub waiting: [u32; Cf::ALL.len()],
+    /// Marks the column families whose blob files are reclaimed before their levels are merged.
+    pub has_overdue_garbage: [bool; Cf::ALL.len()],
     /// The corrupt ranges that the pending jobs skip.
     corrupt: [Vec<Span>; Cf::ALL.len()],
     /// Where the next search for deleted data starts, and how many extents were searched since the last change.
@@ -109,6 +112,7 @@ impl Schedule {
             started: 0,
             manual: Default::default(),
             waiting: Default::default(),
+            has_overdue_garbage: Default::default(),
             corrupt: Default::default(),
             search_from: 0,
             searched: 0,
@@ -214,7 +218,7 @@ impl Schedule {
     fn start_oversized(&mut self, version: &Version, conditions: Conditions) -> Option<Piece> {
         let (picker, Conditions { free_bytes, bursts }) = (self.picker, conditions);
         let is_tiered = |cf: Cf| bursts[cf as usize] && picker.may_grow_level0(&version[cf], free_bytes);
-        let is_busy = self.reservations().next().is_some();
+        let is_busy = self.reservations().next().is_some() || self.has_overdue_garbage.contains(&true);
         let tier = Cf::ALL.into_iter().filter(|cf| is_busy || is_tiered(*cf)).find_map(|cf| {
             let newest: Vec<_> = version[cf].level0().take_while(|run| !self.is_taken(cf, run)).collect();
             picker
@@ -226,6 +230,9 @@ impl Schedule {
         }
         if let Some(piece) = self.continue_job(version, |job| job.kind != Kind::Reclaim) {
             return Some(piece);
+        }
+        if let Some(job) = self.overdue_garbage(version) {
+            return self.start_job(job, version);
         }
         let families = Cf::ALL.into_iter().filter(|cf| self.waiting[*cf as usize] == 0);
         let levels = families.flat_map(|cf| (u8::from(is_tiered(cf))..BOTTOM).map(move |level| (cf, level)));
@@ -244,6 +251,13 @@ impl Schedule {
             free
         })?;
         self.start_job(job, version)
+    }
+
+    fn overdue_garbage(&self, version: &Version) -> Option<Job> {
+        let is_overdue = |cf: &Cf| self.has_overdue_garbage[*cf as usize] && self.manual[*cf as usize] == 0;
+        let families = Cf::ALL.into_iter().filter(is_overdue);
+        let mut jobs = families.flat_map(|cf| self.picker.blob_garbage(cf, &version[cf]));
+        jobs.find(|job| self.is_free(job))
     }
 
     /// The score of a level without the data that jobs are already moving out of it.

@@ -95,7 +95,7 @@ impl Core {
         };
         let (mut task, start) = self.begin_task(&levels, piece, picked, finds);
         let is_awaited = self.is_inline || levels.schedule.manual.iter().any(|count| *count > 0);
-        task.is_paced = pick == Pick::OversizedLevel && !is_awaited;
+        task.is_paced = pick == Pick::OversizedLevel && task.piece.job.kind != Kind::Reclaim && !is_awaited;
         Ok(Next::Piece(task, start))
     }
 

@@ -1,15 +1,18 @@
-//! Rewrites the blob files of a manual compaction, in rounds that fit into the free space.
+//! Copies the values of a manual compaction to new blob files.
+//!
+//! A blob file from a flush can span all keys, and is freed only when all its values have left it. If the disk has space for a
+//! copy of the range, only the values in the range are copied. Otherwise whole files are rewritten, in rounds that fit.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
-use super::{Budget, in_use};
+use super::{Budget, has_spare_space, in_use};
 use crate::lsm::Core;
 use crate::lsm::cursor::TreeCursor;
 use crate::lsm::snapshot::ReadState;
 use crate::lsm::span::Span;
-use crate::lsm::sst::{Access, Blob, SstCursor};
+use crate::lsm::sst::{Access, Blob, Sst, SstCursor};
 use crate::{Cf, Cursor, Result};
 
 /// Blob files that are marked for a rewrite until this is dropped.
@@ -23,9 +26,26 @@ impl Core {
     /// See [`Engine::compact_range`](crate::Engine::compact_range).
     pub(in crate::lsm) fn compact_with_blobs(&self, cf: Cf, span: &Span) -> Result<()> {
         self.flush_if_overlapping(cf, span)?;
-        let (mut remaining, mut first_span) = (self.blobs_to_rewrite(cf, span), Some(span.clone()));
+        let mut files = self.blobs_overlapping(cf, span, |_| true);
+        if files.is_empty() {
+            return self.compact_flushed(cf, span.clone());
+        }
+        if self.has_no_pairs(cf, span) {
+            // Nothing of a deleted keyspace may stay on disk.
+            let first_entry = |file: &Arc<Sst>| SstCursor::open(file.clone(), &span.start, &span.end, Access::Uncached);
+            files = self.blobs_overlapping(cf, span, |file| !matches!(first_entry(file), Ok(None)));
+        } else if self.has_space_for_copy(cf, span)? {
+            let _round = self.start_round(cf, &mut files, u64::MAX);
+            return self.compact_flushed(cf, span.clone());
+        }
+        self.compact_in_rounds(cf, span, files)
+    }
+
+    /// Compacts `span`, and frees the blob files with the IDs `remaining`, even if they also have other keys.
+    fn compact_in_rounds(&self, cf: Cf, span: &Span, mut remaining: BTreeSet<u64>) -> Result<()> {
+        let mut first_span = Some(span.clone());
         while !self.background.is_stopping() {
-            let round = self.start_round(cf, &mut remaining)?;
+            let round = self.start_round(cf, &mut remaining, self.unreserved_bytes()?);
             let spans = first_span.take().into_iter().chain(round.span.clone());
             let Some(span) = spans.reduce(|a, b| a.hull(&b)) else { break };
             self.compact_flushed(cf, span)?;
@@ -33,18 +53,18 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the IDs of the files within `span`. If all pairs of `span` were deleted, this includes the files that have some of
-    /// them, so that nothing of a deleted keyspace stays on disk.
-    fn blobs_to_rewrite(&self, cf: Cf, span: &Span) -> BTreeSet<u64> {
+    fn blobs_overlapping(&self, cf: Cf, span: &Span, is_chosen: impl Fn(&Arc<Sst>) -> bool) -> BTreeSet<u64> {
         let version = self.readers.version();
-        let mut files: Vec<_> = in_use(&version[cf]).into_iter().map(|used| &used.blob.file).collect();
-        files.retain(|file| file.span.overlaps(span));
-        let is_deleted = !files.is_empty() && self.has_no_pairs(cf, span);
-        files.retain(|file| {
-            let first_entry = || SstCursor::open(Arc::clone(file), &span.start, &span.end, Access::Uncached);
-            span.covers(&file.span) || (is_deleted && !matches!(first_entry(), Ok(None)))
-        });
-        files.iter().map(|file| file.id).collect()
+        let mut blobs = in_use(&version[cf]);
+        blobs.retain(|used| used.blob.file.span.overlaps(span) && is_chosen(&used.blob.file));
+        blobs.iter().map(|used| used.blob.file.id).collect()
+    }
+
+    /// Returns true if the values of `span` can be copied without freeing any original.
+    fn has_space_for_copy(&self, cf: Cf, span: &Span) -> Result<bool> {
+        let version = self.readers.version();
+        let bytes: u64 = version[cf].overlapping(span).map(|extent| extent.bytes).sum();
+        Ok(has_spare_space(&version[cf], self.unreserved_bytes()?.saturating_sub(bytes)))
     }
 
     fn has_no_pairs(&self, cf: Cf, span: &Span) -> bool {
@@ -54,8 +74,8 @@ impl Core {
     }
 
     /// Takes the files that start first out of `remaining`.
-    fn start_round(&self, cf: Cf, remaining: &mut BTreeSet<u64>) -> Result<Round> {
-        let (version, mut budget) = (self.readers.version(), Budget::new(self.unreserved_bytes()?));
+    fn start_round(&self, cf: Cf, remaining: &mut BTreeSet<u64>, free_bytes: u64) -> Round {
+        let (version, mut budget) = (self.readers.version(), Budget::new(free_bytes));
         let mut due = in_use(&version[cf]);
         due.retain(|used| remaining.contains(&used.blob.file.id));
         due.sort_by(|a, b| a.blob.file.span.start.cmp(&b.blob.file.span.start));
@@ -65,10 +85,10 @@ impl Core {
             used.blob.manual_rewrites.fetch_add(1, Relaxed);
         }
         let spans = due.iter().map(|used| used.blob.file.span.clone());
-        Ok(Round {
+        Round {
             blobs: due.iter().map(|used| Arc::downgrade(used.blob)).collect(),
             span: spans.reduce(|a, b| a.hull(&b)),
-        })
+        }
     }
 }
 

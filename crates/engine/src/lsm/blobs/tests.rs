@@ -15,8 +15,10 @@ use tempfile::TempDir;
 
 use super::in_use;
 use crate::disk::Disk;
+use crate::lsm::schedule::Pick;
 use crate::lsm::span::Span;
 use crate::lsm::sst::{BLOBS_MAX, tables_dir};
+use crate::lsm::workers::Progress;
 use crate::{Batch, Cf, Engine, EngineConfig, Error, LsmEngine, Result, Snapshot, VALUE_TAIL_BYTES, nowait};
 
 const CF: Cf = Cf::RawDefault;
@@ -91,7 +93,7 @@ impl Fixture {
     }
 
     /// Writes values that do not compress, and flushes them.
-    fn put_shuffled(&mut self, numbers: Range<u32>) {
+    fn put_shuffled(&mut self, numbers: impl Iterator<Item = u32>) {
         let mut numbers: Vec<_> = numbers.collect();
         numbers.shuffle(&mut self.rng);
         for chunk in numbers.chunks(10) {
@@ -238,6 +240,39 @@ fn overwrites_and_deletes_free_their_space() {
     fixture.assert_reads();
 }
 
+/// Without rewrites, each file would stay until its last value is overwritten, which takes about ten rounds.
+#[test]
+fn sustained_overwrites_take_bounded_space() {
+    let (mut fixture, mut numbers) = (Fixture::empty(), Vec::from_iter(0..1000));
+    fixture.put_shuffled(0..1000);
+    for round in 0..20 {
+        numbers.shuffle(&mut fixture.rng);
+        fixture.put_shuffled(numbers[..400].iter().copied());
+        fixture.settle();
+        // Level 0 can hold three quarters as much as the bottom level.
+        assert!(fixture.disk_percent() <= 260, "round {round}: {}", fixture.disk_percent());
+    }
+    fixture.assert_reads();
+}
+
+/// An engine whose levels always need a compaction never gets to the later picks.
+#[test]
+fn only_overdue_garbage_is_reclaimed_before_the_levels_are_merged() {
+    let is_reclaimed_with = |kept_keys: u32| {
+        let mut fixture = Fixture::loaded();
+        fixture.delete_range(&key(kept_keys / 2), &key(KEYS - kept_keys / 2));
+        let core = &fixture.engine.core;
+        core.catch_up().unwrap();
+        let before = core.files.bytes();
+        core.tick(false).unwrap();
+        while core.compact_once(&[Pick::OversizedLevel]).unwrap() == Progress::Finished {}
+        fixture.assert_reads();
+        core.files.bytes() < before * 3 / 4
+    };
+    assert!(!is_reclaimed_with(KEYS / 2));
+    assert!(is_reclaimed_with(KEYS / 10));
+}
+
 #[test]
 fn garbage_is_reclaimed_in_batches_that_fit_on_the_disk() {
     let fixture = Fixture::loaded();
@@ -302,6 +337,23 @@ fn short_scans_get_scattered_values_gathered() {
 }
 
 #[test]
+fn a_compaction_gathers_the_values_that_scans_found_scattered() {
+    let fixture = Fixture::loaded();
+    let compact = || fixture.engine.core.compact_span(CF, Span::new(b"", b"")).unwrap();
+    compact();
+    assert!(fixture.blobs_per_sst_max() > 8);
+    for first in (0..KEYS).step_by(10) {
+        let mut cursor = fixture.engine.snapshot().cursor(CF, &key(first), &key(first + 40)).unwrap();
+        cursor.walk(true, &mut |_, _| true).unwrap();
+    }
+    // No tick has marked an SST.
+    compact();
+    let version = fixture.engine.core.readers.version();
+    let middle = version[CF].extents().find(|extent| extent.span.contains(&key(KEYS / 2)));
+    assert!(middle.unwrap().sst.blobs.listed.len() <= 4);
+}
+
+#[test]
 fn an_sst_lists_a_bounded_number_of_blob_files() {
     let mut fixture = Fixture::at_level(ClusterLevel::V0_4, false, 2048);
     // Each file is too large to be merged for being small, and an SST takes values of all of them.
@@ -330,6 +382,19 @@ fn a_manual_compaction_retires_the_old_key() {
     fixture.engine.compact_range(CF, b"", b"").unwrap();
     assert!(fixture.engine.core.files.key_usage().is_only(keyring.current().id()));
     fixture.reopen().assert_reads();
+}
+
+/// `ferrite ctl compact` takes one step for each region, and no step covers the blob file of a flush.
+#[test]
+fn a_manual_compaction_in_steps_replaces_every_blob_file() {
+    let fixture = Fixture::loaded();
+    let old = fixture.engine.blob_paths(CF);
+    for first in (0..KEYS).step_by(500) {
+        fixture.engine.compact_range(CF, &key(first), &key(first + 500)).unwrap();
+    }
+    assert!(old.iter().all(|path| !path.exists()));
+    assert!(fixture.disk_percent() <= 120, "{}", fixture.disk_percent());
+    fixture.assert_reads();
 }
 
 #[test]

@@ -4,6 +4,9 @@
 //! value, and lists the blob files that it refers to. It keeps them open, so a blob file is deleted with the last SST that lists
 //! it.
 
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
@@ -15,7 +18,7 @@ use super::{Access, Sst, SstCursor, file, take};
 use crate::Result;
 
 /// A scan may read this many blob files of an SST before the rest count as waste.
-const FILES_PER_SCAN: usize = 4;
+const FILES_PER_SCAN: usize = 2;
 /// A cursor keeps only one block of more than this size.
 const KEPT_BLOCK_BYTES_MAX: usize = 32 << 10;
 
@@ -138,6 +141,10 @@ impl Blobs {
     /// Returns true if the SST must be compacted to replace some of its references.
     pub fn needs_rewrite(&self) -> bool {
         self.is_scattered.load(Relaxed) || self.iter().any(|(blob, _)| blob.is_due())
+    }
+
+    pub fn has_reclaimed_file(&self) -> bool {
+        self.iter().any(|(blob, _)| blob.is_reclaimed.load(Relaxed))
     }
 
     /// Returns the reference at `entry`, which must be a position in this SST.
