@@ -180,7 +180,7 @@ pub fn middle(engine: &dyn Engine, region: &Region) -> engine::Result<Option<Byt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use engine::{Batch, MemEngine};
+    use engine::{Batch, EngineConfig, LsmEngine, MemEngine};
 
     fn limits(bytes: u64, bytes_max: u64) -> Limits {
         Limits {
@@ -219,6 +219,23 @@ mod tests {
         assert!((205..=215).contains(&at), "{first}");
         let small = measure(&engine, &region("k0100", "k0200"), &limits(20_000, 30_000)).expect("memory reads");
         assert_eq!((small.bytes, small.cuts.len()), (9_600, 0));
+    }
+
+    #[test]
+    fn a_size_check_reads_no_blob_file() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).expect("opens");
+        engine.set_cluster_level(base::ClusterLevel::NEWEST);
+        let mut batch = Batch::new();
+        (0..10).for_each(|n| batch.put(Cf::Default, keys::data_key(&[n]), vec![0; 4998]));
+        engine.write(batch).expect("writes");
+        engine.compact_range(Cf::Default, b"", b"").expect("compacts");
+        let [blob] = &engine.blob_paths(Cf::Default)[..] else {
+            panic!("expected one blob file")
+        };
+        std::fs::write(blob, "").expect("truncates");
+        let measured = measure(&engine, &region("", ""), &limits(100_000, 150_000)).expect("reads only keys");
+        assert_eq!((measured.bytes, measured.keys), (50_000, 10));
     }
 
     #[test]

@@ -281,6 +281,7 @@ fn successor(key: &[u8]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use engine::kv::{Kv, MemKv, memory};
+    use engine::{Engine, EngineConfig, LsmEngine};
 
     use super::*;
     use crate::raw::api::{Value, encode_value};
@@ -336,6 +337,30 @@ mod tests {
                 0,
                 "{api:?}"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_sweep_reads_no_blob_file() {
+        for api in [V1Ttl, V2] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let engine = Arc::new(LsmEngine::open_inline(dir.path(), &EngineConfig::default()).expect("opens"));
+            engine.set_cluster_level(base::ClusterLevel::NEWEST);
+            let memory = Arc::new(MemKv::new(
+                engine.clone(),
+                base::StoreId(1),
+                vec![memory::region(1, b"", b"")],
+            ));
+            for (n, expiry) in [0, 1, WallTime::now().seconds() + 1000, 1].into_iter().enumerate() {
+                let key = api::region_key(api, vec![b'r', 0, 0, 0, n as u8].into()).expect("a raw key");
+                let user = Bytes::from(vec![0xff; 2000]);
+                store(&memory, Cf::RawDefault, &key, encode_value(api, Value { user, expiry }));
+            }
+            engine.compact_range(Cf::RawDefault, b"", b"").expect("compacts");
+            std::fs::write(&engine.blob_paths(Cf::RawDefault)[0], "").expect("truncates");
+            let raw = Raw::new(memory, api);
+            let removed = round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await;
+            assert_eq!((removed, engine.corruptions().len()), (2, 0), "{api:?}");
         }
     }
 
