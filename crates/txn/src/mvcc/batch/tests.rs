@@ -1,0 +1,160 @@
+//! Checks the scanner against gets.
+
+use std::sync::Arc;
+
+use engine::kv::RegionView;
+use engine::{Batch, Engine, MemEngine, keys};
+use proptest::prelude::*;
+use proto::metapb::Region;
+
+use super::super::{Isolation, get};
+use super::*;
+use crate::lock::LockKind;
+
+/// A user key with its value and commit timestamp, or with `None` if it is locked.
+type Row = (Vec<u8>, Option<(Vec<u8>, Ts)>);
+
+/// Keys of 0 to 21 bytes, so that all paddings of the encoding occur.
+fn key(number: usize) -> Key {
+    Key::from_user(&vec![b'k'; number])
+}
+
+fn snapshot(records: &[(usize, u64, u8, usize)], locks: &[(usize, u64, u8)]) -> SnapshotRef {
+    let mut batch = Batch::new();
+    let mut put = |cf, key: &[u8], value: Bytes| batch.put(cf, keys::data_key(key), value);
+    for &(number, ts, kind, len) in records {
+        let kind = [
+            WriteKind::Put,
+            WriteKind::Put,
+            WriteKind::Delete,
+            WriteKind::Lock,
+            WriteKind::Rollback,
+        ][kind as usize];
+        let value = Bytes::from(vec![ts as u8; len]);
+        let mut write = Write::new(kind, Ts(ts - 1), (kind == WriteKind::Put && len < 300).then(|| value.clone()));
+        write.overlapped_rollback = len % 7 == 0;
+        put(Cf::Default, &key(number).at(Ts(ts - 1)), value);
+        put(Cf::Write, &key(number).at(Ts(ts)), write.encode());
+    }
+    for &(number, ts, kind) in locks {
+        let kind = [LockKind::Put, LockKind::Delete, LockKind::Pessimistic][kind as usize];
+        let mut lock = Lock::new(kind, Bytes::from_static(b"primary"), Ts(ts), 1000);
+        lock.short_value = (kind == LockKind::Put).then(|| Bytes::from_static(b"locked"));
+        put(Cf::Lock, key(number).encoded(), lock.encode());
+    }
+    let engine = MemEngine::new();
+    engine.write(batch).expect("memory");
+    Arc::new(RegionView::new(engine.snapshot(), Arc::new(Region::default()), 0))
+}
+
+/// Returns the rows that gets find in `ranges` before the first conflict, and that conflict. A range is the number of its
+/// first key and its number of keys.
+fn expected(snapshot: &SnapshotRef, ranges: &[(usize, usize)], scan: Scan, options: &ReadOptions) -> (Vec<Row>, Result<()>) {
+    let mut numbers: Vec<_> = ranges.iter().flat_map(|&(start, len)| start..start + len).collect();
+    if scan.reverse {
+        numbers.reverse();
+    }
+    let mut rows = Vec::new();
+    for number in numbers {
+        let user = vec![b'k'; number];
+        match get(&**snapshot, &key(number), options) {
+            Ok(None) => {}
+            Ok(Some(found)) if scan.key_only => rows.push((user, Some((Vec::new(), found.commit_ts)))),
+            Ok(Some(found)) => rows.push((user, Some((found.value.to_vec(), found.commit_ts)))),
+            Err(Error::Locked(_)) => rows.push((user, None)),
+            Err(error) => return (rows, Err(error)),
+        }
+    }
+    (rows, Ok(()))
+}
+
+proptest! {
+    #[test]
+    fn agrees_with_gets(
+        records in prop::collection::vec((0..22usize, 2..30u64, 0..5u8, 0..400usize), 0..60),
+        locks in prop::collection::vec((0..22usize, 10..14u64, 0..3u8), 0..5),
+        ranges in prop::collection::vec((0..22usize, 1..22usize), 0..4),
+        (reverse, key_only, isolation, ts) in (any::<bool>(), any::<bool>(), 0..5usize, 1..34u64),
+        batch_rows in 1..6usize,
+    ) {
+        let snapshot = snapshot(&records, &locks);
+        let bounds = |&(start, len): &(usize, usize)| (key(start).encoded().clone(), key(start + len).encoded().clone());
+        let options = ReadOptions {
+            ts: Ts(ts),
+            isolation: *[Isolation::ReadCommitted, Isolation::ReadCommittedCheckTs].get(isolation).unwrap_or(&Isolation::Snapshot),
+            bypass_locks: [Ts(10)].into(),
+            access_locks: [Ts(11), Ts(12)].into(),
+        };
+        let scan = Scan { reverse, key_only };
+        let (expected_rows, expected_outcome) = expected(&snapshot, &ranges, scan, &options);
+
+        let mut scanner = BatchScanner::new(snapshot, ranges.iter().map(bounds).collect(), scan, options);
+        let mut rows = Vec::new();
+        let outcome = loop {
+            let end = rows.len() + batch_rows;
+            let outcome = scanner.read(&mut |key, value, commit_ts| {
+                rows.push((key.to_vec(), Some((value.to_vec(), commit_ts))));
+                rows.len() < end
+            });
+            prop_assert!(rows.len() <= end, "a pair was emitted after the pause");
+            prop_assert!(!matches!(outcome, Err(Error::Locked(_))) || rows.len() + batch_rows == end);
+            match outcome {
+                Ok(true) => {}
+                Err(Error::Locked(locked)) => rows.push((locked.key.user().expect("encoded").to_vec(), None)),
+                ended => break ended,
+            }
+        };
+        prop_assert_eq!(rows, expected_rows);
+        match (outcome, expected_outcome) {
+            (Ok(_), Ok(())) => {}
+            (Err(Error::WriteConflict { key: found, .. }), Err(Error::WriteConflict { key, .. })) => prop_assert_eq!(found, key),
+            outcomes => prop_assert!(false, "{outcomes:?}"),
+        }
+    }
+}
+
+#[test]
+fn ordinary_records_take_the_path_without_allocation() {
+    for len in 0..=255 {
+        let value = Bytes::from(vec![7; len]);
+        let record = Write::new(WriteKind::Put, Ts(5), Some(value.clone())).encode();
+        assert_eq!(peek(&record), Some((WriteKind::Put, Ts(5), Some(&value[..]))));
+    }
+    for txn_source in [1, 1 << 8, 1 << 16] {
+        let write = Write {
+            txn_source,
+            ..Write::new(WriteKind::Put, Ts(5), Some("v".into()))
+        };
+        assert_eq!(peek(&write.encode()), Some((WriteKind::Put, Ts(5), Some(&b"v"[..]))));
+    }
+    for kind in [WriteKind::Put, WriteKind::Delete] {
+        assert_eq!(peek(&Write::new(kind, Ts(5), None).encode()), Some((kind, Ts(5), None)));
+    }
+}
+
+#[test]
+fn a_long_run_of_deleted_keys_returns_to_the_caller() {
+    let deleted: Vec<_> = (0..STEPS_MAX + 1).map(|number| (number, 5, 2, 1)).collect();
+    let whole = vec![(Bytes::new(), Bytes::new())];
+    let mut scanner = BatchScanner::new(snapshot(&deleted, &[]), whole, Scan::default(), ReadOptions::snapshot(Ts(9)));
+    let mut read = || scanner.read(&mut |_, _, _| panic!("all keys are deleted")).expect("no locks");
+    assert!(read());
+    while read() {}
+    assert!(scanner.records() < STEPS_MAX as u64 / 2, "most keys are skipped");
+}
+
+#[test]
+fn a_scanner_skips_most_keys_that_have_only_a_delete() {
+    let deleted: Vec<_> = (0..1_000).map(|number| (number, 5, 2, 1)).collect();
+    let snapshot = snapshot(&deleted, &[]);
+    for reverse in [false, true] {
+        let scan = Scan {
+            reverse,
+            key_only: false,
+        };
+        let whole = vec![(Bytes::new(), Bytes::new())];
+        let mut scanner = BatchScanner::new(snapshot.clone(), whole, scan, ReadOptions::snapshot(Ts(9)));
+        while scanner.read(&mut |_, _, _| panic!("all keys are deleted")).expect("no locks") {}
+        assert!(scanner.records() < 500, "{} records", scanner.records());
+    }
+}
