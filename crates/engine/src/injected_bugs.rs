@@ -9,5 +9,7 @@ base::injected_bugs! {
         BlobFreedUnderSnapshot = "blob-freed-under-snapshot",
         /// An SST and its manifest are synced, but its blob file is not.
         SstDurableBeforeBlob = "sst-durable-before-blob",
+        /// A write does not cut its key out of a dead range, so scans skip it.
+        DeadRangeSurvivesWrite = "dead-range-survives-write",
     }
 }

@@ -15,6 +15,7 @@
 //! - A `write` does not sync. Opening, `sync`, large range deletions, large ingestions and manual compactions do.
 
 mod config;
+pub mod dead_ranges;
 pub mod disk;
 mod filter;
 pub mod injected_bugs;
@@ -44,6 +45,7 @@ use crypto::{KeyId, Usage};
 #[cfg(feature = "rocksdb")]
 pub use self::rocksdb::RocksEngine;
 pub use config::{BottomCompression, Compression, EngineConfig, Kind};
+use dead_ranges::Stretch;
 use disk::Disk;
 pub use filter::{Filter, Pass};
 pub use lsm::{LsmEngine, is_encrypted};
@@ -275,19 +277,12 @@ pub struct Scrubbed {
 /// The maximum key length in bytes. The empty key is invalid too, because all our keys have a prefix.
 pub const KEY_BYTES_MAX: usize = 65_000;
 
-/// The first byte of the commit records in [`Cf::Write`] that give a key a value. See [`Cursor::find_put`].
-pub const PUT_TAG: u8 = b'P';
-
 /// The *tail* of a value has at least this many of its last bytes, or all of them. It includes the expiry and the flags of a raw
 /// value. An engine that stores a value apart from its key keeps the tail beside the key.
 pub const VALUE_TAIL_BYTES: usize = 9;
 
 /// Receives a key, the length of its value, and the value's [tail](VALUE_TAIL_BYTES). Returns false to stop.
 pub type VisitSize<'a> = dyn FnMut(&[u8], usize, &[u8]) -> bool + 'a;
-
-fn is_put(value: &[u8]) -> bool {
-    value.first() == Some(&PUT_TAG)
-}
 
 fn check_key(key: &[u8]) -> Result<()> {
     if (1..=KEY_BYTES_MAX).contains(&key.len()) {
@@ -424,12 +419,13 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Rewrites the keys of `cf` in `[start, end)` without their tombstones, overwritten values and filtered pairs, and returns
     /// when that is done. Engines also do this automatically. Snapshots keep the old files on disk until they are dropped.
     ///
-    /// This rewrites the blob files within the range too. If the range has no pairs, it also rewrites those that have its old
-    /// values among others, which can take a compaction of the whole column family.
+    /// This copies the range's values to new blob files. If the disk lacks space for that, or if the range has no pairs, it
+    /// rewrites the blob files that it shares with other ranges, which can take a compaction of the whole column family.
     fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()>;
 
     /// Replaces the compaction filter of `cf` until the engine is closed. Dropping a pair acts as a delete. Snapshots taken
-    /// before this call keep the pair, and later ones may lose it at any time.
+    /// before this call keep the pair, and later ones may lose it at any time. In [`Cf::Write`], a filter must keep each key's
+    /// newest version, because [dead ranges](Cursor::pass_dead_ranges) ignore what it drops.
     fn set_filter(&self, cf: Cf, filter: Filter);
 
     /// Returns whether compaction filters see only pairs that are live. Otherwise a filter must decide on each pair alone,
@@ -529,12 +525,18 @@ pub trait Cursor: Send {
     /// may then omit such keys, or return them although they were deleted.
     fn skip_versions_up_to(&mut self, _ts: u64) {}
 
-    /// Searches [`Cf::Write`] from `key` on, in a direction, for a value that starts with [`PUT_TAG`]. Does not move the cursor.
+    /// The records without a result after which a scan should first call [`pass_dead_ranges`](Cursor::pass_dead_ranges).
+    fn dead_range_step(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Reports a stretch of [`Cf::Write`] in which no key has a visible version. Its bounds must not lie between the records of a
+    /// key. Does not move the cursor.
     ///
-    /// Returns `None` if the rest of the range has no such value. Otherwise there is none before the returned key, which need
-    /// not exist: an engine may give up at any point, or return `key` at once.
-    fn find_put(&self, key: &[u8], _forward: bool) -> Result<Option<Bytes>> {
-        Ok(Some(Bytes::copy_from_slice(key)))
+    /// Returns a bound beyond the stretch, if [earlier scans](dead_ranges) have shown that no key up to it has a visible version
+    /// either. That bound may be outside the cursor's range. A cursor skips known runs of tombstones by itself.
+    fn pass_dead_ranges(&self, _stretch: &Stretch<'_>) -> Option<Bytes> {
+        None
     }
 
     /// Repeats `next` or `prev` and lends each pair to `visit`, until it returns false or the range ends. An engine can do this

@@ -57,8 +57,7 @@ mod pace;
 mod parallel;
 mod peek;
 mod picker;
-mod prefix;
-mod puts;
+pub(crate) mod prefix;
 mod ranges;
 mod readers;
 mod reclaim;
@@ -69,7 +68,7 @@ mod run;
 mod schedule;
 mod scrub;
 mod snapshot;
-mod span;
+pub(crate) mod span;
 mod sst;
 mod upgrade;
 mod version;
@@ -87,6 +86,7 @@ use bytes::Bytes;
 use crypto::Usage;
 use parking_lot::{Condvar, Mutex};
 
+use crate::dead_ranges::DeadRanges;
 use crate::disk::Disk;
 use crate::filter::Filters;
 use crate::{
@@ -140,7 +140,7 @@ struct Core {
     /// The writer lock. Taken before the locks of `log` and `background`.
     front: Mutex<Front>,
     log: Log,
-    /// Taken before the locks of `readers` and `background`, and never together with `front`.
+    /// Taken before the locks of `readers`, `reads` and `background`, and never together with `front`.
     levels: Mutex<Levels>,
     /// Wakes manual compactions that wait under `levels`.
     piece_ended: Condvar,
@@ -224,6 +224,7 @@ impl Core {
             rows: Rows::new(row_cache_bytes),
             bursts: Bursts::default(),
             skips: Skips::default(),
+            dead_ranges: DeadRanges::new(config.memtable_size.0, config.cache_size.0),
             _directory_lock: lock,
         });
         let current = Current {

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::dead_ranges::{DeadRanges, Kind, Moment, Stretch};
 use crate::filter::Filters;
+use crate::lsm::span::Span;
 use crate::{Batch, Cf, Cursor, Engine, Error, Filter, Op, Result, Snapshot};
 
 /// Range deletions and ingestions are split into batches of this size, so that a crash can interrupt them.
@@ -140,6 +142,7 @@ struct State {
     /// The undo log: the previous values of unsynced changes in write order, and the number of changes in each batch.
     undo: VecDeque<(Cf, Bytes, Option<Bytes>)>,
     undo_sizes: VecDeque<usize>,
+    dead_ranges: DeadRanges,
     fault: Option<Fault>,
     /// After an injected fault or a crash.
     dead: bool,
@@ -177,6 +180,7 @@ impl State {
         self.seq += 1;
         let before = self.undo.len();
         for op in ops {
+            self.dead_ranges.on_write(std::slice::from_ref(&op));
             match op {
                 Op::Put { cf, key, value } => self.set(cf, key, Some(value)),
                 Op::Delete { cf, key } => self.set(cf, key, None),
@@ -276,6 +280,7 @@ impl State {
         }
         self.undo.clear();
         self.undo_sizes.clear();
+        self.dead_ranges = DeadRanges::default();
         self.fault = None;
         self.dead = false;
     }
@@ -430,9 +435,6 @@ impl Snapshot for MemSnapshot {
     }
 }
 
-/// The pairs that [`Cursor::find_put`] passes at most.
-const PUT_SEARCH_PAIRS: usize = 8;
-
 enum Place {
     Fresh,
     At(Bytes),
@@ -513,26 +515,19 @@ impl Cursor for MemCursor {
         Ok(self.place(found))
     }
 
-    /// Gives up early, so that tests cover both outcomes.
-    fn find_put(&self, key: &[u8], forward: bool) -> Result<Option<Bytes>> {
-        let mut probe = MemCursor {
-            view: self.view.clone(),
-            cf: self.cf,
-            start: self.start.clone(),
-            end: self.end.clone(),
-            place: Place::Fresh,
+    fn dead_range_step(&self) -> usize {
+        self.view.state.lock().dead_ranges.step
+    }
+
+    fn pass_dead_ranges(&self, stretch: &Stretch<'_>) -> Option<Bytes> {
+        assert_eq!(self.cf, Cf::Write, "only the write column family has versions");
+        let (state, seqno) = (self.view.state.lock(), self.view.seq);
+        let is_unchanged = |span: &Span| {
+            let mut pairs = state.families[self.cf as usize].range::<[u8], _>(<(_, _)>::from(span.bounds()));
+            pairs.all(|(_, versions)| versions.seq <= seqno)
         };
-        let mut pair = if forward {
-            probe.seek(key)?
-        } else {
-            probe.seek_for_prev(key)?
-        };
-        for _ in 0..PUT_SEARCH_PAIRS {
-            if pair.as_ref().is_some_and(|(_, value)| !crate::is_put(value)) {
-                pair = if forward { probe.next()? } else { probe.prev()? };
-            }
-        }
-        Ok(pair.map(|(key, _)| key))
+        let moment = Moment { seqno, generation: 0 };
+        state.dead_ranges.pass(Kind::Versions, stretch, moment, is_unchanged)
     }
 }
 

@@ -177,8 +177,10 @@ fn scans_over_tombstones_get_them_compacted() {
     // Too few to trigger a flush by themselves.
     delete(&engine, 0..1_000);
     for _ in 0..501 {
-        let head = engine.snapshot().cursor(CF, b"", b"").unwrap().next().unwrap();
-        assert_eq!(head.unwrap().0, key(1_000));
+        let mut cursor = engine.snapshot().cursor(CF, b"", b"").unwrap();
+        // Other cursors would skip a dead range.
+        cursor.bypass_cache();
+        assert_eq!(cursor.next().unwrap().unwrap().0, key(1_000));
     }
     wait_until_smaller(dir.path(), MIB / 10);
 }

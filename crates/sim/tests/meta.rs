@@ -175,6 +175,11 @@ fn sst_durable_before_blob_is_caught() {
 }
 
 #[test]
+fn dead_range_survives_write_is_caught() {
+    must_catch("dead-range-survives-write");
+}
+
+#[test]
 fn no_write_conflict_check_is_caught() {
     must_catch("no-write-conflict-check");
 }

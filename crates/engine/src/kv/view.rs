@@ -9,6 +9,7 @@ use proto::ferrite_raft::ApplyState;
 use proto::metapb::Region;
 
 use super::{Context, Error, FeedState, Modify, RegionSnapshot, region_range};
+use crate::dead_ranges::Stretch;
 use crate::{Cf, Cursor, Result as EngineResult, Snapshot, VisitSize, keys};
 
 /// Returns true if `region` contains a region key.
@@ -187,9 +188,18 @@ impl Cursor for RegionCursor {
         self.inner.skip_versions_up_to(ts);
     }
 
-    fn find_put(&self, key: &[u8], forward: bool) -> EngineResult<Option<Bytes>> {
-        let found = keys::with_data_key(key, |key| self.inner.find_put(key, forward))?;
-        Ok(found.as_ref().map(keys::region_key))
+    fn dead_range_step(&self) -> usize {
+        self.inner.dead_range_step()
+    }
+
+    fn pass_dead_ranges(&self, stretch: &Stretch<'_>) -> Option<Bytes> {
+        let (from, to) = (stretch.from.map(keys::data_key), keys::data_key(stretch.to));
+        let prefixed = Stretch {
+            from: from.as_deref(),
+            to: &to,
+            ..*stretch
+        };
+        self.inner.pass_dead_ranges(&prefixed).as_ref().map(keys::region_key)
     }
 
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> EngineResult<()> {

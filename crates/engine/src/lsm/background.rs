@@ -437,6 +437,7 @@ impl Core {
     /// Looks for work that no new version announces. `is_idle` permits a search that only frees space.
     pub(super) fn tick(&self, is_idle: bool) -> Result<()> {
         let (ticks, finds) = (&mut *self.ticks.lock(), self.files.corruption.finds());
+        self.reads.dead_ranges.on_tick();
         let mut has_work = self.reads.bursts.on_tick();
         has_work |= std::mem::replace(&mut ticks.corruption_finds, finds) != finds;
         has_work |= self.background.state.lock().compaction_shortage.is_some();

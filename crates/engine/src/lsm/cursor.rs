@@ -1,6 +1,7 @@
 //! The cursor of a snapshot: a [`Merge`] that skips tombstones, and starts again for a seek or a change of direction.
 //!
-//! A value in a blob file is read only when it is returned, and not for the pairs that a seek passes.
+//! A value in a blob file is read only when it is returned, and not for the pairs that a seek passes. A long run of tombstones
+//! becomes a [dead range](crate::dead_ranges).
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use super::reclaim::Skipped;
 use super::snapshot::ReadState;
 use super::span::{Span, successor};
 use super::sst::Access;
+use crate::dead_ranges::{DeadRun, Kind, Stretch};
 use crate::{Cf, Cursor, Result, VisitSize, nowait};
 
 /// A new merge costs as much as dozens of steps, so a seek first tries this many.
@@ -28,16 +30,21 @@ const CHUNK_BYTES_MAX: usize = 4096;
 type Pair = (Bytes, Bytes);
 
 pub struct TreeCursor {
+    scope: Scope,
+    omits_values: bool,
+    at: At,
+    chunk: BytesMut,
+    chunk_bytes: usize,
+}
+
+/// What a cursor reads, and how.
+struct Scope {
     state: Arc<ReadState>,
     cf: Cf,
     span: Span,
     forward_access: Access,
     /// See [`Cursor::skip_versions_up_to`].
     skipped_up_to: Option<u64>,
-    omits_values: bool,
-    at: At,
-    chunk: BytesMut,
-    chunk_bytes: usize,
 }
 
 enum At {
@@ -50,11 +57,13 @@ enum At {
 impl TreeCursor {
     pub fn new(state: Arc<ReadState>, cf: Cf, span: Span) -> TreeCursor {
         TreeCursor {
-            state,
-            cf,
-            span,
-            forward_access: Access::Forward,
-            skipped_up_to: None,
+            scope: Scope {
+                state,
+                cf,
+                span,
+                forward_access: Access::Forward,
+                skipped_up_to: None,
+            },
             omits_values: false,
             at: At::Fresh,
             chunk: BytesMut::new(),
@@ -65,28 +74,12 @@ impl TreeCursor {
     /// Moves to the first pair from `from` on, in a direction.
     fn enter(&mut self, from: Bound<&[u8]>, forward: bool) -> Result<()> {
         self.at = At::Past;
-        let span = self.span_from(from, forward);
-        if !span.is_empty() {
-            let access = if forward { self.forward_access } else { Access::Reverse };
-            let mut merge = self.state.merge(self.cf, &span, access, self.skipped_up_to)?;
-            if skip_tombstones(&mut merge, &self.state, self.cf)? {
-                self.at = At::Pair(merge);
-            }
+        if let Some(mut merge) = self.scope.merge_from(from, forward)?
+            && self.scope.skip_tombstones(&mut merge)?
+        {
+            self.at = At::Pair(merge);
         }
         Ok(())
-    }
-
-    /// The part of the range from `from` on, in a direction.
-    fn span_from(&self, from: Bound<&[u8]>, forward: bool) -> Span {
-        let mut span = self.span.clone();
-        match (from, forward) {
-            (Bound::Unbounded, _) => {}
-            (Bound::Included(key), true) => span.start = span.start.max(Bytes::copy_from_slice(key)),
-            (Bound::Excluded(key), true) => span.start = span.start.max(successor(key)),
-            (Bound::Included(key), false) => span.end = span.end.min(successor(key)),
-            (Bound::Excluded(key), false) => span.end = span.end.min(Bytes::copy_from_slice(key)),
-        }
-        span
     }
 
     /// Moves to the following pair in a direction.
@@ -94,8 +87,7 @@ impl TreeCursor {
     fn step(&mut self, forward: bool) -> Result<()> {
         match &mut self.at {
             At::Pair(merge) if merge.is_forward() == forward => {
-                let found =
-                    (merge.advance()).and_then(|()| Ok(merge.value().is_some() || skip_tombstones(merge, &self.state, self.cf)?));
+                let found = (merge.advance()).and_then(|()| Ok(merge.value().is_some() || self.scope.skip_tombstones(merge)?));
                 if !matches!(found, Ok(true)) {
                     self.at = At::Past;
                 }
@@ -185,7 +177,7 @@ impl Cursor for TreeCursor {
     }
 
     fn bypass_cache(&mut self) {
-        self.forward_access = Access::Uncached;
+        self.scope.forward_access = Access::Uncached;
     }
 
     fn omit_values(&mut self) {
@@ -193,13 +185,17 @@ impl Cursor for TreeCursor {
     }
 
     fn skip_versions_up_to(&mut self, ts: u64) {
-        assert_eq!(self.cf, Cf::Write, "only the write column family records timestamps");
-        self.skipped_up_to = Some(ts);
+        assert_eq!(self.scope.cf, Cf::Write, "only the write column family records timestamps");
+        self.scope.skipped_up_to = Some(ts);
     }
 
-    fn find_put(&self, key: &[u8], forward: bool) -> Result<Option<Bytes>> {
-        assert_eq!(self.cf, Cf::Write, "only the write column family has put records");
-        self.state.find_put(self.span_from(Bound::Included(key), forward), forward)
+    fn dead_range_step(&self) -> usize {
+        self.scope.dead_range_step()
+    }
+
+    fn pass_dead_ranges(&self, stretch: &Stretch<'_>) -> Option<Bytes> {
+        assert_eq!(self.scope.cf, Cf::Write, "only the write column family has versions");
+        self.scope.state.pass_dead_ranges(Kind::Versions, stretch)
     }
 
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<()> {
@@ -238,22 +234,76 @@ impl Cursor for TreeCursor {
     }
 }
 
-/// Advances to the next value, unless the merge is at one. Returns false at the end.
-fn skip_tombstones(merge: &mut Merge, state: &ReadState, cf: Cf) -> Result<bool> {
-    let (mut count, mut first, mut last) = (0, Vec::new(), Vec::new());
-    while let (Some(key), None) = (merge.key(), merge.value()) {
-        count += 1;
-        match count {
-            SKIPS_IGNORED => key.clone_into(&mut first),
-            SKIPS_BLOCKING => nowait::check_may_block()?,
-            SKIPS_REPORTED.. => key.clone_into(&mut last),
-            _ => {}
+impl Scope {
+    /// Starts a merge of the range from `from` on, in a direction. Returns `None` if that part is empty.
+    #[inline]
+    fn merge_from(&self, from: Bound<&[u8]>, forward: bool) -> Result<Option<Merge>> {
+        let mut span = self.span.clone();
+        match (from, forward) {
+            (Bound::Unbounded, _) => {}
+            (Bound::Included(key), true) => span.start = span.start.max(Bytes::copy_from_slice(key)),
+            (Bound::Excluded(key), true) => span.start = span.start.max(successor(key)),
+            (Bound::Included(key), false) => span.end = span.end.min(successor(key)),
+            (Bound::Excluded(key), false) => span.end = span.end.min(Bytes::copy_from_slice(key)),
         }
-        merge.advance()?;
+        if span.is_empty() {
+            return Ok(None);
+        }
+        let access = if forward { self.forward_access } else { Access::Reverse };
+        self.state.merge(self.cf, &span, access, self.skipped_up_to).map(Some)
     }
-    if count >= SKIPS_REPORTED {
-        let span = Span::inclusive((&first).min(&last), (&first).max(&last));
-        state.shared().skips.record(cf, Skipped { span, count });
+
+    /// A cursor that leaves out SSTs cannot tell what is dead, and one that bypasses the cache must not evict ranges.
+    fn dead_range_step(&self) -> usize {
+        if self.skipped_up_to.is_some() || self.forward_access == Access::Uncached {
+            return usize::MAX;
+        }
+        self.state.shared().dead_ranges.step
     }
-    Ok(merge.key().is_some())
+
+    /// Advances to the next value, unless the merge is at one. Returns false at the end.
+    #[inline]
+    fn skip_tombstones(&self, merge: &mut Merge) -> Result<bool> {
+        match merge.key() {
+            Some(_) if merge.value().is_none() => self.pass_tombstones(merge),
+            key => Ok(key.is_some()),
+        }
+    }
+
+    fn pass_tombstones(&self, merge: &mut Merge) -> Result<bool> {
+        let (mut count, mut first, mut last) = (0, Vec::new(), Vec::new());
+        let (mut run, forward) = (DeadRun::new(self.dead_range_step()), merge.is_forward());
+        let pass = |stretch: &Stretch<'_>| self.state.pass_dead_ranges(Kind::Tombstones(self.cf), stretch);
+        let has_value = loop {
+            let (Some(key), None) = (merge.key(), merge.value()) else {
+                break merge.key().is_some();
+            };
+            count += 1;
+            match count {
+                SKIPS_IGNORED => key.clone_into(&mut first),
+                SKIPS_BLOCKING => nowait::check_may_block()?,
+                SKIPS_REPORTED.. => key.clone_into(&mut last),
+                _ => {}
+            }
+            run.on_entry();
+            let Some(target) = run.is_due().then(|| run.end_stretch(key, forward, 0, pass)).flatten() else {
+                merge.advance()?;
+                continue;
+            };
+            let from: Bound<&[u8]> = if forward {
+                Bound::Included(&target[..])
+            } else {
+                Bound::Excluded(&target[..])
+            };
+            match self.merge_from(from, forward)? {
+                Some(rest) => *merge = rest,
+                None => break false,
+            }
+        };
+        if count >= SKIPS_REPORTED {
+            let span = Span::inclusive((&first).min(&last), (&first).max(&last));
+            self.state.shared().skips.record(self.cf, Skipped { span, count });
+        }
+        Ok(has_value)
+    }
 }

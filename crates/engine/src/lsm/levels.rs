@@ -84,7 +84,13 @@ impl Core {
             version[cf].flushed = version[cf].flushed.max(flushed.unwrap_or(0));
         }
         let ssts: Vec<_> = new.iter().flat_map(|(_, ssts)| ssts).cloned().collect();
-        self.commit(levels, version, &ssts, if flushed.is_some() { "flush" } else { "ingest" })
+        if flushed.is_some() {
+            return self.commit(levels, version, &ssts, &[], "flush");
+        }
+        let ingested: Vec<_> = (new.iter())
+            .flat_map(|(cf, ssts)| ssts.iter().map(move |sst| (*cf, &sst.span)))
+            .collect();
+        self.commit(levels, version, &ssts, &ingested, "ingest")
     }
 
     /// Removes `span` from all SSTs by editing the manifest. The memtables are not affected.
@@ -96,7 +102,7 @@ impl Core {
         }
         version[cf].remove_everywhere(span);
         version[cf].generation += 1;
-        self.commit(levels, version, &[], "")?;
+        self.commit(levels, version, &[], &[(cf, span)], "")?;
         levels.schedule.on_range_deleted(cf, span);
         Ok(())
     }
@@ -171,7 +177,7 @@ impl Core {
             }
         }
         family.generation += u64::from(filtered);
-        self.commit(levels, version, ssts, "compaction")?;
+        self.commit(levels, version, ssts, &[], "compaction")?;
         self.gauges.on_compacted(read_bytes);
         Ok(())
     }
@@ -181,11 +187,19 @@ impl Core {
         let (levels, job) = (&mut *self.levels.lock(), &task.piece.job);
         let mut version = Version::clone(&self.readers.version());
         job.apply_move(&mut version[job.cf]);
-        self.commit(levels, version, &[], "")
+        self.commit(levels, version, &[], &[], "")
     }
 
-    /// Makes `version` durable and current. `source` labels the metric of the new SSTs.
-    fn commit(&self, levels: &mut Levels, version: Version, new: &[Arc<Sst>], source: &str) -> Result<()> {
+    /// Makes `version` durable and current. It ingests or deletes pairs in the `replaced` ranges. `source` labels the metric of
+    /// the new SSTs.
+    fn commit(
+        &self,
+        levels: &mut Levels,
+        version: Version,
+        new: &[Arc<Sst>],
+        replaced: &[(Cf, &Span)],
+        source: &str,
+    ) -> Result<()> {
         self.alive()?;
         let _timer = metrics::MANIFEST_SECONDS.start_timer();
         version.assert_follows(&self.readers.version());
@@ -201,6 +215,9 @@ impl Core {
         let lowered = levels.manifest.lower_format(&version);
         if injected_bugs::on(Bug::BlobFreedUnderSnapshot) {
             blobs::delete_dropped_early(&self.readers.version(), &version);
+        }
+        for &(cf, span) in replaced {
+            self.reads.dead_ranges.on_replaced(cf, span, version[cf].generation);
         }
         self.readers.publish_version(version);
         self.request_compaction(levels);

@@ -12,11 +12,11 @@ mod stripe;
 mod tests;
 mod walk;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher};
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -60,10 +60,15 @@ impl Memory {
 
     /// Returns new active memtables, with the current ones as the sealed ones.
     pub fn seal(&self) -> Memory {
-        Memory {
+        let next = Memory {
             sealed: self.active.clone().map(Some),
             ..Memory::new(self.active[0].stripes.len())
+        };
+        for (sealed, active) in self.active.iter().zip(&next.active) {
+            let is_first = sealed.successor.set(Arc::downgrade(active)).is_ok();
+            assert!(is_first, "a memtable is sealed only once");
         }
+        next
     }
 
     pub fn without_sealed(&self) -> Memory {
@@ -80,6 +85,19 @@ impl Memory {
         for cf in Cf::ALL.into_iter().filter(|cf| is_changed[*cf as usize]) {
             self.active[cf as usize].insert(seqno, &body.bytes, Body::changes(ops).filter(|change| change.cf == cf));
         }
+    }
+
+    /// Returns true if no batch from `seqno` on has changed a key of `span`, which must not be empty. This includes the memtables
+    /// that have replaced these. It returns false if one of those is gone.
+    pub fn is_unchanged_since(&self, cf: Cf, span: &Span, seqno: u64) -> bool {
+        let mut next = self.of(cf).next_back().cloned();
+        while let Some(memtable) = next.filter(|memtable| !memtable.has_changed(span, seqno)) {
+            let Some(successor) = memtable.successor.get() else {
+                return true;
+            };
+            next = successor.upgrade();
+        }
+        false
     }
 
     /// Returns the memtables of a column family, newest first.
@@ -105,9 +123,9 @@ pub struct Memtable {
     /// How many slots of each stripe are in `order`. The lock is held while sorting.
     sorted: Mutex<Vec<usize>>,
     order: RwLock<BTreeMap<Bytes, Place>>,
-    /// How many put records of each stripe are in the set, and their keys. Extended on demand.
-    put_order: Mutex<(Vec<usize>, BTreeSet<Bytes>)>,
     stripes: Box<[Aligned]>,
+    /// The memtable that became active when this one was sealed. A snapshot of this one does not keep it alive.
+    successor: OnceLock<Weak<Memtable>>,
 }
 
 #[repr(align(128))]
@@ -138,8 +156,8 @@ impl Memtable {
             sorted_batches: AtomicU64::new(0),
             sorted: Mutex::new(vec![0; stripes]),
             order: RwLock::default(),
-            put_order: Mutex::new((vec![0; stripes], BTreeSet::new())),
             stripes: (0..stripes).map(|_| Aligned::default()).collect(),
+            successor: OnceLock::new(),
         }
     }
 
@@ -160,9 +178,7 @@ impl Memtable {
         if self.walks.load(Ordering::Relaxed) < WALKS_LAZY {
             self.walks.fetch_add(1, Ordering::Relaxed);
         }
-        if self.sorted_batches.load(Ordering::Acquire) < self.lazy_batches.load(Ordering::Acquire) {
-            self.sort();
-        }
+        self.maybe_sort();
         Walk::new(self.clone(), None, bounds, seqno, forward)
     }
 
@@ -172,21 +188,6 @@ impl Memtable {
         let group = self.group(prefix);
         let exists = !self.stripes[group.stripe].0.read().group(group.hash).is_empty();
         exists.then(|| Walk::new(self.clone(), Some(group), bounds, seqno, forward))
-    }
-
-    /// Returns the first key of `span`, in a direction, that has ever had a [put record](crate::PUT_TAG) in this memtable.
-    pub fn find_put(&self, span: &Span, forward: bool) -> Option<Bytes> {
-        if span.is_empty() {
-            return None;
-        }
-        let (sorted, order) = &mut *self.put_order.lock();
-        for (stripe, sorted) in self.stripes.iter().zip(sorted) {
-            let new = stripe.0.read().put_keys_from(*sorted);
-            *sorted += new.len();
-            order.extend(new);
-        }
-        let mut keys = order.range::<[u8], _>(<(_, _)>::from(span.bounds()));
-        if forward { keys.next() } else { keys.next_back() }.cloned()
     }
 
     /// Lends the last state of each key to `visit`, in key order. This blocks writers, so the memtable must be sealed.
@@ -230,6 +231,14 @@ impl Memtable {
             .sum()
     }
 
+    /// Returns true if a batch from `seqno` on has changed a key of `span`.
+    fn has_changed(&self, span: &Span, seqno: u64) -> bool {
+        self.maybe_sort();
+        let order = self.order.read();
+        let mut places = order.range::<[u8], _>(<(_, _)>::from(span.bounds()));
+        places.any(|(_, place)| self.stripes[place.stripe as usize].0.read().newest_seqno(place.slot) >= seqno)
+    }
+
     fn insert(&self, seqno: u64, body: &Bytes, changes: impl Iterator<Item = Change>) {
         let mut locked = None;
         for (count, change) in changes.enumerate() {
@@ -256,6 +265,13 @@ impl Memtable {
         Group {
             stripe: (hash >> 32) as usize & (self.stripes.len() - 1),
             hash: hash as u32,
+        }
+    }
+
+    /// Sorts the keys that their writers have left unsorted.
+    fn maybe_sort(&self) {
+        if self.sorted_batches.load(Ordering::Acquire) < self.lazy_batches.load(Ordering::Acquire) {
+            self.sort();
         }
     }
 

@@ -42,6 +42,7 @@ pub fn peek(disk: &Disk, dir: &Path, cf: Cf) -> Result<Option<Arc<dyn Snapshot>>
         rows: Rows::new(CACHE_BYTES),
         bursts: Default::default(),
         skips: Default::default(),
+        dead_ranges: Default::default(),
         _directory_lock: lock,
     };
     let current = Current {

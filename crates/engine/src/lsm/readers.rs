@@ -15,6 +15,7 @@ use super::memtable::Memory;
 use super::reclaim::Skips;
 use super::rows::Rows;
 use super::version::Version;
+use crate::dead_ranges::DeadRanges;
 use crate::stripe;
 
 /// A writer checks this often whether the previous batch is visible before it sleeps.
@@ -25,6 +26,7 @@ pub struct Shared {
     pub rows: Rows,
     pub bursts: Bursts,
     pub skips: Skips,
+    pub(crate) dead_ranges: DeadRanges,
     pub _directory_lock: File,
 }
 

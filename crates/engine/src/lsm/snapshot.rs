@@ -7,10 +7,11 @@ use bytes::Bytes;
 use super::cursor::TreeCursor;
 use super::memtable::hand_out;
 use super::merge::Merge;
+use super::prefix;
 use super::readers::{Current, Readers, Shared};
 use super::span::Span;
 use super::sst::Access;
-use super::{prefix, puts};
+use crate::dead_ranges::{Kind, Moment, Stretch};
 use crate::metrics::Lookup;
 use crate::{Cf, Cursor, Result, Snapshot};
 
@@ -48,9 +49,14 @@ impl ReadState {
         }))
     }
 
-    /// See [`puts::find`].
-    pub fn find_put(&self, span: Span, forward: bool) -> Result<Option<Bytes>> {
-        puts::find(&self.data.memory, &self.data.version[Cf::Write], span, forward)
+    /// Records a stretch of a scan, and returns the far bound of the [dead ranges](crate::dead_ranges) that follow it.
+    pub(crate) fn pass_dead_ranges(&self, kind: Kind, stretch: &Stretch<'_>) -> Option<Bytes> {
+        let moment = Moment {
+            seqno: self.seqno,
+            generation: self.data.version[kind.cf()].generation,
+        };
+        let is_unchanged = |span: &Span| self.data.memory.is_unchanged_since(kind.cf(), span, self.seqno);
+        self.shared().dead_ranges.pass(kind, stretch, moment, is_unchanged)
     }
 
     /// Starts reading `span`, which must not be empty. SSTs without a timestamp above `skipped_up_to` are left out.

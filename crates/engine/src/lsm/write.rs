@@ -25,6 +25,7 @@ impl Core {
 
         if appended.is_ok() {
             memory.insert(seqno, batch.ops(), &body);
+            self.reads.dead_ranges.on_write(batch.ops());
         }
         // Also after an error, because a flush may be waiting for this sequence number. Releasing the memtables first leaves it
         // to the flush thread to free them.

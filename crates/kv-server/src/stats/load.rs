@@ -17,6 +17,7 @@ use std::time::Duration;
 use base::time::thread_time;
 use base::{MonoTime, RegionId, codec};
 use bytes::Bytes;
+use engine::dead_ranges::Stretch;
 use engine::kv::{Context, Kv, Modify, RegionSnapshot, Reply, SnapshotRef};
 use engine::{Cf, Cursor, Result as EngineResult, VisitSize};
 use parking_lot::Mutex;
@@ -385,8 +386,12 @@ impl Cursor for TrackingCursor {
         self.inner.omit_values();
     }
 
-    fn find_put(&self, key: &[u8], forward: bool) -> EngineResult<Option<Bytes>> {
-        self.inner.find_put(key, forward)
+    fn dead_range_step(&self) -> usize {
+        self.inner.dead_range_step()
+    }
+
+    fn pass_dead_ranges(&self, stretch: &Stretch<'_>) -> Option<Bytes> {
+        self.inner.pass_dead_ranges(stretch)
     }
 
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> EngineResult<()> {

@@ -3,17 +3,21 @@
 //! The scanner walks the write column family with [`Cursor::walk`]. It leaves the walk only to merge a lock, to skip a key with
 //! many versions, or to return. A forward scan meets the newest version of a key first and emits it at once. A reverse scan
 //! meets it last, so it keeps a candidate until the key changes.
+//!
+//! The scanner reports long runs of keys without a value to the engine, and seeks past the [dead ranges](engine::dead_ranges) that
+//! earlier scans have reported. Those say nothing about locks, so the locks of skipped keys are still merged.
 
 #[cfg(test)]
 mod tests;
 
 use base::Ts;
 use bytes::Bytes;
+use engine::dead_ranges::DeadRun;
 use engine::kv::SnapshotRef;
 use engine::{Cf, Cursor};
 
-use super::reader;
-use super::scan::{EMPTY_KEYS_MAX, SEEK_BOUND, skip_keys_without_put};
+use super::reader::{self, Versions};
+use super::scan::SEEK_BOUND;
 use super::values::LongValues;
 use super::visibility::{Entry, Visibility};
 use super::{ReadOptions, Scan};
@@ -26,8 +30,6 @@ use crate::write::{Write, WriteKind};
 const STEPS_MAX: usize = 4096;
 /// The cost of opening a cursor or seeking, in steps.
 const SEEK_STEPS: usize = 16;
-/// The cost of a search for the next put record.
-const SKIP_STEPS: usize = 256;
 
 /// Receives a user key, its value and its commit timestamp. Returns false to pause the scan.
 ///
@@ -57,6 +59,16 @@ enum NextRecord {
     None,
 }
 
+/// How the scan continues after the resolver has seen a record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Walk,
+    /// Seeking past the current key is cheaper than walking on.
+    SkipKey,
+    /// The record was not processed. It follows many without a result, which the engine must see first.
+    PassDeadRanges,
+}
+
 /// Finds the visible version of each key in a sequence of records.
 struct Resolver {
     snapshot: SnapshotRef,
@@ -65,8 +77,8 @@ struct Resolver {
     /// The current key, encoded, and the number of its records so far.
     key: Vec<u8>,
     key_records: usize,
-    /// The keys that were started since the last pair or skip.
-    empty_keys: usize,
+    /// The records since the last pair or lock.
+    dead_run: DeadRun,
     /// The remaining records of the current key do not matter.
     is_resolved: bool,
     /// In a reverse scan, the commit timestamp of the put that is visible so far. Its record is in `candidate_record`.
@@ -92,7 +104,7 @@ impl BatchScanner {
             scan,
             key: Vec::new(),
             key_records: 0,
-            empty_keys: 0,
+            dead_run: DeadRun::new(usize::MAX),
             is_resolved: false,
             candidate: None,
             candidate_record: Vec::new(),
@@ -141,7 +153,6 @@ impl OpenRange {
     fn new(start: &[u8], end: &[u8], resolver: &mut Resolver) -> Result<OpenRange> {
         resolver.spend(SEEK_STEPS);
         resolver.key.clear();
-        resolver.empty_keys = 0;
         resolver.values = LongValues::new(resolver.scan.reverse);
         let open = |cf| resolver.snapshot.cursor(cf, start, end);
         let mut range = OpenRange {
@@ -150,6 +161,7 @@ impl OpenRange {
             lock: None,
             next_record: NextRecord::InCursor,
         };
+        resolver.dead_run = DeadRun::new(range.records.dead_range_step());
         range.step_lock(resolver.scan)?;
         Ok(range)
     }
@@ -166,11 +178,11 @@ impl OpenRange {
             _ if is_lock_next && resolver.candidate.is_some() => resolver.emit_candidate(visit)?,
             _ if is_lock_next => self.merge_lock(resolver, visit)?,
             NextRecord::Pending(versioned, record) => {
-                let has_many_versions = resolver.on_record(versioned, record, visit)?;
-                self.next_record = NextRecord::InCursor;
-                if has_many_versions {
-                    self.skip_key(resolver, visit)?;
+                let step = resolver.on_record(versioned, record, visit)?;
+                if step != Step::PassDeadRanges {
+                    self.next_record = NextRecord::InCursor;
                 }
+                self.take_step(step, resolver, visit)?;
             }
             NextRecord::None => return resolver.emit_candidate(visit).map(|()| false),
         }
@@ -180,47 +192,46 @@ impl OpenRange {
     fn walk(&mut self, resolver: &mut Resolver, visit: &mut Visit) -> Result<()> {
         let (lock, next_record) = (&self.lock, &mut self.next_record);
         *next_record = NextRecord::None;
-        let mut has_many_versions = Ok(false);
+        let mut step = Ok(Step::Walk);
         self.records.walk(!resolver.scan.reverse, &mut |versioned, record| {
             if lock.as_ref().is_some_and(|(lock, _)| reaches(versioned, lock, resolver.scan)) {
                 *next_record = NextRecord::Pending(Bytes::copy_from_slice(versioned), Bytes::copy_from_slice(record));
                 return false;
             }
             match resolver.on_record(versioned, record, visit) {
-                Ok(false) if resolver.steps_left > 0 => return true,
-                outcome => has_many_versions = outcome,
+                Ok(Step::Walk) if resolver.steps_left > 0 => return true,
+                outcome => step = outcome,
             }
-            *next_record = NextRecord::InCursor;
+            *next_record = match step {
+                Ok(Step::PassDeadRanges) => {
+                    NextRecord::Pending(Bytes::copy_from_slice(versioned), Bytes::copy_from_slice(record))
+                }
+                _ => NextRecord::InCursor,
+            };
             false
         })?;
-        if has_many_versions? {
-            self.skip_key(resolver, visit)
-        } else {
-            Ok(())
-        }
+        self.take_step(step?, resolver, visit)
     }
 
-    /// Resolves the current key with a point lookup, and seeks past its records. After many keys without a value, also
-    /// skips the following ones.
-    fn skip_key(&mut self, resolver: &mut Resolver, visit: &mut Visit) -> Result<()> {
-        resolver.spend(SEEK_STEPS);
-        let key = resolver.current_key();
-        if !resolver.is_resolved {
-            (resolver.is_resolved, resolver.candidate) = (true, None);
-            if let Some((commit_ts, write)) = reader::visible_put(&*resolver.snapshot, &key, &resolver.options)? {
-                resolver.emit_put(commit_ts, &write.encode(), visit)?;
+    fn take_step(&mut self, step: Step, resolver: &mut Resolver, visit: &mut Visit) -> Result<()> {
+        let target = match step {
+            Step::Walk => None,
+            Step::SkipKey => {
+                resolver.resolve_by_lookup(visit)?;
+                Some(resolver.end_of_key())
             }
-        }
-        let mut sought = if resolver.scan.reverse {
-            self.records.seek_for_prev(key.encoded())?
-        } else {
-            self.records.seek(&key.versions_end())?
+            Step::PassDeadRanges => {
+                let (to, forward, ts) = (resolver.end_of_key(), !resolver.scan.reverse, resolver.options.ts.0);
+                (resolver.dead_run).end_stretch(&to, forward, ts, |stretch| self.records.pass_dead_ranges(stretch))
+            }
         };
-        if resolver.empty_keys > EMPTY_KEYS_MAX {
-            resolver.empty_keys = 0;
-            resolver.spend(SKIP_STEPS);
-            sought = skip_keys_without_put(&mut *self.records, sought, resolver.scan, &resolver.options)?;
-        }
+        let Some(target) = target else { return Ok(()) };
+        resolver.spend(SEEK_STEPS);
+        let sought = if resolver.scan.reverse {
+            self.records.seek_for_prev(&target)?
+        } else {
+            self.records.seek(&target)?
+        };
         self.next_record = sought.map_or(NextRecord::None, |(versioned, record)| NextRecord::Pending(versioned, record));
         Ok(())
     }
@@ -231,9 +242,8 @@ impl OpenRange {
         resolver.spend(1);
         match resolver.options.visibility(Entry::Lock(&key, &lock)) {
             Ok(Visibility::Hidden) => {}
-            Ok(Visibility::Put | Visibility::Delete) => {
-                resolver.start_key(key.encoded());
-                resolver.is_resolved = true;
+            Ok(Visibility::Put | Visibility::Delete { .. }) => {
+                resolver.resolve_by_lock(&key);
                 if let Some(found) = reader::value_of_lock(&*resolver.snapshot, &key, &lock)? {
                     resolver.emit(&found.value, found.commit_ts, visit)?;
                 }
@@ -243,8 +253,7 @@ impl OpenRange {
                 return Ok(());
             }
             Err(error) => {
-                resolver.start_key(key.encoded());
-                resolver.is_resolved = true;
+                resolver.resolve_by_lock(&key);
                 self.step_lock(resolver.scan)?;
                 return Err(error);
             }
@@ -261,21 +270,28 @@ impl OpenRange {
 }
 
 impl Resolver {
-    /// Processes the next record, and emits at most one pair. Returns true if seeking past the key is cheaper than walking on.
+    /// Processes the next record, and emits at most one pair.
     #[inline(always)]
-    fn on_record(&mut self, versioned: &[u8], record: &[u8], visit: &mut Visit) -> Result<bool> {
+    fn on_record(&mut self, versioned: &[u8], record: &[u8], visit: &mut Visit) -> Result<Step> {
         let Some((key, commit_ts)) = split_ts(versioned) else {
             return Err(Error::Corrupt {
                 what: "version of a key",
             });
         };
-        self.spend(1);
-        self.records += 1;
         if !is_same_key(key, &self.key) {
             self.emit_candidate(visit)?;
+            if self.dead_run.is_due() {
+                return Ok(Step::PassDeadRanges);
+            }
             self.start_key(key);
         }
+        self.spend(1);
+        self.records += 1;
         self.key_records += 1;
+        self.dead_run.on_entry();
+        if commit_ts > self.options.ts {
+            self.dead_run.discard_stretch();
+        }
         if !self.is_resolved && commit_ts <= self.options.seek_ts() {
             let (kind, start_ts) = kind_and_start_ts(record)?;
             let entry = Entry::Record {
@@ -290,26 +306,69 @@ impl Resolver {
                     self.candidate = Some(commit_ts);
                     record.clone_into(&mut self.candidate_record);
                 }
-                Visibility::Delete if self.scan.reverse => self.candidate = None,
                 Visibility::Put => {
                     self.is_resolved = true;
                     self.emit_put(commit_ts, record, visit)?;
                 }
-                Visibility::Delete => self.is_resolved = true,
+                Visibility::Delete { since } => {
+                    (self.is_resolved, self.candidate) = (!self.scan.reverse, None);
+                    self.dead_run.raise_floor(since.0);
+                }
             }
         }
-        Ok(self.key_records > SEEK_BOUND || self.empty_keys > EMPTY_KEYS_MAX)
+        Ok(if self.key_records > SEEK_BOUND {
+            Step::SkipKey
+        } else {
+            Step::Walk
+        })
+    }
+
+    /// Resolves the current key without its remaining records.
+    fn resolve_by_lookup(&mut self, visit: &mut Visit) -> Result<()> {
+        if self.is_resolved {
+            return Ok(());
+        }
+        (self.is_resolved, self.candidate) = (true, None);
+        let key = self.current_key();
+        if let Some((commit_ts, write)) = reader::visible_put(&*self.snapshot, &key, &self.options)? {
+            return self.emit_put(commit_ts, &write.encode(), visit);
+        }
+        self.dead_run.raise_floor(self.options.ts.0);
+        // A reverse scan has not met the newest record.
+        if self.scan.reverse
+            && let Some((newest_ts, _)) = Versions::open(&*self.snapshot, &key, Ts::MAX)?.next()?
+            && newest_ts > self.options.ts
+        {
+            self.dead_run.discard_stretch();
+        }
+        Ok(())
+    }
+
+    /// Starts a key whose records do not matter to this read. They may matter to others.
+    fn resolve_by_lock(&mut self, key: &Key) {
+        self.start_key(key.encoded());
+        self.is_resolved = true;
+        self.dead_run.restart();
     }
 
     #[inline]
     fn start_key(&mut self, key: &[u8]) {
         key.clone_into(&mut self.key);
         (self.key_records, self.is_resolved) = (0, false);
-        self.empty_keys += 1;
     }
 
     fn current_key(&self) -> Key {
         Key::from_encoded(Bytes::copy_from_slice(&self.key))
+    }
+
+    /// Returns a bound between the records of the current key and those that the scan meets next.
+    fn end_of_key(&self) -> Bytes {
+        let key = self.current_key();
+        if self.scan.reverse {
+            key.encoded().clone()
+        } else {
+            key.versions_end()
+        }
     }
 
     #[inline]
@@ -359,7 +418,8 @@ impl Resolver {
         let Some(key) = decode_key(&self.key, &mut self.scratch) else {
             return Err(Error::Corrupt { what: "key" });
         };
-        (self.has_emitted, self.empty_keys) = (true, 0);
+        self.has_emitted = true;
+        self.dead_run.restart();
         if !visit(key, if self.scan.key_only { &[] } else { value }, commit_ts) {
             self.steps_left = 0;
         }

@@ -38,7 +38,7 @@ fn find(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions, stats: 
         match options.visibility(Entry::Lock(key, &lock))? {
             Visibility::Hidden => {}
             Visibility::Put => return reader::value_of_lock(snapshot, key, &lock),
-            Visibility::Delete => return Ok(None),
+            Visibility::Delete { .. } => return Ok(None),
         }
     }
     let mut versions = Versions::open(snapshot, key, options.seek_ts())?.counted(stats);

@@ -52,8 +52,9 @@ pub(super) enum Visibility {
     Hidden,
     /// The read returns the entry's value.
     Put,
-    /// The read finds no value.
-    Delete,
+    /// The read finds no value. For a record, neither does any read at or above `since` to which the newer entries are hidden.
+    /// Scans rely on that to [skip](engine::dead_ranges) the key.
+    Delete { since: Ts },
 }
 
 impl ReadOptions {
@@ -68,7 +69,7 @@ impl ReadOptions {
                 Err(blocked) if !self.access_locks.contains(&lock.start_ts) => Err(blocked),
                 // The transaction is known to have committed, so its lock counts as a commit record.
                 Err(_) if lock.kind == LockKind::Put => Ok(Visibility::Put),
-                Err(_) => Ok(Visibility::Delete),
+                Err(_) => Ok(Visibility::Delete { since: self.ts }),
             },
             Entry::Record {
                 key,
@@ -77,7 +78,7 @@ impl ReadOptions {
                 kind,
             } => match kind {
                 WriteKind::Put if commit_ts <= self.ts => Ok(Visibility::Put),
-                WriteKind::Delete if commit_ts <= self.ts => Ok(Visibility::Delete),
+                WriteKind::Delete if commit_ts <= self.ts => Ok(Visibility::Delete { since: commit_ts }),
                 WriteKind::Put | WriteKind::Delete if self.isolation == Isolation::ReadCommittedCheckTs => {
                     Err(self.newer_version_conflict(key, start_ts, commit_ts))
                 }

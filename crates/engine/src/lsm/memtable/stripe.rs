@@ -7,7 +7,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use hashbrown::HashTable;
 
-use crate::Cf;
 use crate::lsm::prefix;
 use crate::lsm::record::Change;
 use crate::lsm::span::Span;
@@ -32,8 +31,6 @@ pub struct Stripe {
     deleted_slots: Vec<u32>,
     /// The size of the values in this stripe that were deleted again.
     pub deleted_bytes: u64,
-    /// The slots that got a [put record](crate::PUT_TAG).
-    put_slots: Vec<u32>,
     bodies: Vec<Bytes>,
 }
 
@@ -130,9 +127,6 @@ impl Stripe {
                 self.deleted_slots.push(slot);
             }
         }
-        if change.cf == Cf::Write && value.is_some_and(|value| crate::is_put(self.read(value))) {
-            self.put_slots.push(slot);
-        }
         self.versions.push(Version { seqno, value, older });
     }
 
@@ -181,6 +175,11 @@ impl Stripe {
         Some(version.value)
     }
 
+    /// The last batch that has changed the slot's key.
+    pub fn newest_seqno(&self, slot: u32) -> u64 {
+        self.versions[self.slots[slot as usize].newest as usize].seqno
+    }
+
     pub fn key_count(&self) -> usize {
         self.slots.len()
     }
@@ -188,11 +187,6 @@ impl Stripe {
     /// The keys of the slots from `first` on.
     pub fn keys_from(&self, first: usize) -> impl Iterator<Item = Bytes> {
         self.slots[first..].iter().map(|slot| self.share(slot.key))
-    }
-
-    /// The keys of all put records but the first `skipped`.
-    pub fn put_keys_from(&self, skipped: usize) -> Vec<Bytes> {
-        self.put_slots[skipped..].iter().map(|slot| self.share_key(*slot)).collect()
     }
 
     pub fn deleted_keys(&self) -> impl Iterator<Item = Bytes> {

@@ -21,7 +21,6 @@ use super::file::{BlockFile, Window};
 use super::footer::Footer;
 use super::identity::Identity;
 use super::{corrupt, key_hash};
-use crate::lsm::puts::PutFreeRanges;
 use crate::lsm::span::Span;
 use crate::{Error, Result};
 
@@ -44,7 +43,6 @@ pub struct Sst {
     pub has_counted_deletes: AtomicBool,
     /// The file waits for a rewrite: the scrub has found an old format, or a blob file has values of a deleted range.
     pub is_outdated: AtomicBool,
-    pub put_free: PutFreeRanges,
     pub blobs: Blobs,
     /// The uncompressed size of the keys and values, if this is a readable blob file. Otherwise 0.
     pub blob_pair_bytes: u64,
@@ -101,7 +99,6 @@ impl Sst {
             deleted_bytes: AtomicU64::new(0),
             has_counted_deletes: AtomicBool::new(false),
             is_outdated: AtomicBool::new(false),
-            put_free: PutFreeRanges::default(),
             blobs: Blobs {
                 listed: footer.blobs,
                 ..Blobs::default()
@@ -133,7 +130,6 @@ impl Sst {
             deleted_bytes: AtomicU64::new(0),
             has_counted_deletes: AtomicBool::new(false),
             is_outdated: AtomicBool::new(false),
-            put_free: PutFreeRanges::default(),
             blobs: Blobs::default(),
             blob_pair_bytes: 0,
             is_readable: false,

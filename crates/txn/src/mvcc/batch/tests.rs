@@ -1,5 +1,7 @@
 //! Checks the scanner against gets.
 
+mod dead_ranges;
+
 use std::sync::Arc;
 
 use engine::kv::RegionView;
@@ -140,21 +142,4 @@ fn a_long_run_of_deleted_keys_returns_to_the_caller() {
     let mut read = || scanner.read(&mut |_, _, _| panic!("all keys are deleted")).expect("no locks");
     assert!(read());
     while read() {}
-    assert!(scanner.records() < STEPS_MAX as u64 / 2, "most keys are skipped");
-}
-
-#[test]
-fn a_scanner_skips_most_keys_that_have_only_a_delete() {
-    let deleted: Vec<_> = (0..1_000).map(|number| (number, 5, 2, 1)).collect();
-    let snapshot = snapshot(&deleted, &[]);
-    for reverse in [false, true] {
-        let scan = Scan {
-            reverse,
-            key_only: false,
-        };
-        let whole = vec![(Bytes::new(), Bytes::new())];
-        let mut scanner = BatchScanner::new(snapshot.clone(), whole, scan, ReadOptions::snapshot(Ts(9)));
-        while scanner.read(&mut |_, _, _| panic!("all keys are deleted")).expect("no locks") {}
-        assert!(scanner.records() < 500, "{} records", scanner.records());
-    }
 }
