@@ -6,6 +6,7 @@
 //!
 //! It also carries the store's [`Keyring`], with which every user of the disk seals what it writes.
 
+pub mod page_cache;
 mod renew;
 mod sealed;
 

@@ -43,7 +43,7 @@ impl Core {
         while let Some(sst) = scrub.remaining.last().filter(|_| bytes < bytes_max) {
             let (verified, next) = match sst.upgrade() {
                 Some(sst) => {
-                    let (verified, next) = sst.verify(scrub.position, bytes_max - bytes)?;
+                    let (verified, next) = sst.verify(std::mem::take(&mut scrub.position), bytes_max - bytes)?;
                     if next.is_none() {
                         self.maybe_convert(&sst);
                     }
@@ -53,10 +53,10 @@ impl Core {
             };
             bytes += verified;
             metrics::SCRUBBED_BYTES.inc_by(verified);
-            scrub.position = next.unwrap_or_default();
             if next.is_none() {
                 scrub.remaining.pop();
             }
+            scrub.position = next.unwrap_or_default();
         }
         Ok(Scrubbed {
             bytes,

@@ -19,6 +19,7 @@ mod seal;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod window;
 mod writer;
 
 use std::collections::BTreeSet;

@@ -8,19 +8,16 @@ use super::blob::{BlobCursors, Reference};
 use super::block::{BlockCursor, Handle, Index};
 use super::codec::Codec;
 use super::file::{BlockFile, Window};
+use super::key_hash;
 use super::reader::Sst;
-use crate::Result;
-
-/// A cursor reads ahead once it has passed this many blocks.
-const SEQUENTIAL_BLOCKS: usize = 32;
-const READ_AHEAD_BYTES: usize = 64 << 10;
+use crate::{Error, Result, nowait};
 
 /// How a cursor reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     Forward,
     Reverse,
-    /// Forward, and without the block cache.
+    /// Forward, without the block cache, and without leaving more in the page cache.
     Uncached,
 }
 
@@ -36,9 +33,10 @@ pub struct SstCursor {
     /// The current data block and its number in `index`.
     pub entry: BlockCursor,
     block_number: usize,
-    blocks_passed: usize,
     window: Window,
     blobs: BlobCursors,
+    /// The values that were read from blob files.
+    separated_count: usize,
 }
 
 impl SstCursor {
@@ -66,9 +64,9 @@ impl SstCursor {
             index_number: 0,
             entry: BlockCursor::default(),
             block_number: 0,
-            blocks_passed: 0,
-            window: Window::default(),
+            window: Window::of(access),
             blobs: BlobCursors::default(),
+            separated_count: 0,
         }
     }
 
@@ -81,9 +79,32 @@ impl SstCursor {
     /// Reads the current value, if it is in a blob file.
     #[inline]
     pub fn fetch_separated(&mut self) -> Result<Option<Bytes>> {
-        match self.sst.blobs.reference(&self.entry) {
-            Some(reference) => self.blobs.fetch(self.entry.key(), &reference, self.access).map(Some),
-            None => Ok(None),
+        let Some(reference) = self.sst.blobs.reference(&self.entry) else {
+            return Ok(None);
+        };
+        let value = self.blobs.fetch(self.entry.key(), &reference, self.access);
+        if matches!(value, Err(Error::WouldBlock)) {
+            self.name_following_values();
+        }
+        self.separated_count += 1;
+        value.map(Some)
+    }
+
+    /// Adds the next values of the block to the misses, because each may be in another blob file. The end of the scan is unknown,
+    /// so it takes twice as many as it has read. The cursor loses its position.
+    #[cold]
+    fn name_following_values(&mut self) {
+        let step = match self.access {
+            Access::Reverse => BlockCursor::prev,
+            Access::Forward | Access::Uncached => BlockCursor::next,
+        };
+        for _ in 0..nowait::MISSES_MAX.min(2 * self.separated_count) {
+            if !step(&mut self.entry) || !self.is_within_limit() {
+                return;
+            }
+            if let Some(reference) = self.reference() {
+                let _missed = reference.blob.file.get(self.entry.key(), key_hash(self.entry.key()));
+            }
         }
     }
 
@@ -94,12 +115,13 @@ impl SstCursor {
             if self.entry.find(key) {
                 return Ok(true);
             }
+            self.window.on_block_passed();
         } else if has_position {
             while self.entry.key() < key && self.entry.next() {}
             if self.entry.key() >= key {
                 return Ok(self.entry.key() == key);
             }
-            self.on_block_passed();
+            self.window.on_block_passed();
             let index = Index::new(&self.index);
             let number = index.find(key);
             if index.last_key(number) >= key {
@@ -165,15 +187,8 @@ impl SstCursor {
         Ok(self.entry.next() || self.next_block()?)
     }
 
-    fn on_block_passed(&mut self) {
-        self.blocks_passed += 1;
-        if self.blocks_passed == SEQUENTIAL_BLOCKS {
-            self.window.read_ahead = READ_AHEAD_BYTES;
-        }
-    }
-
     fn next_block(&mut self) -> Result<bool> {
-        self.on_block_passed();
+        self.window.on_block_passed();
         let next_index = self.index_number + 1;
         if self.block_number < Index::new(&self.index).last() {
             self.open_block(self.block_number + 1)?;
@@ -188,6 +203,7 @@ impl SstCursor {
         if self.entry.prev() {
             return Ok(true);
         }
+        self.window.on_block_passed();
         // A block before the limit is not read, because it may be corrupt.
         let limit = self.limit.clone().unwrap_or_default();
         let previous =

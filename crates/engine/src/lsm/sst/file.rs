@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,10 +19,13 @@ use super::codec::Codec;
 use super::corruption::{CorruptionCounts, FileCorruption};
 use super::identity::Identity;
 use super::seal::{self, Seal};
+pub use super::window::Window;
 use super::{corrupt, read_error};
+use crate::Result;
 use crate::disk::CachedFile;
+use crate::disk::page_cache::{self, Probe};
 use crate::metrics::Lookup;
-use crate::{Result, nowait};
+use crate::nowait::{self, Miss};
 
 /// Magic (4), block type (1), checksum of the body (16), stored size (4), uncompressed size (4), checksum of the header (4).
 pub const HEADER_BYTES: usize = 33;
@@ -73,29 +76,6 @@ impl Shared {
     }
 }
 
-/// The part of a file that was read last.
-#[derive(Default)]
-pub struct Window {
-    /// The least that a read takes from the file. Sequential readers raise it.
-    pub read_ahead: usize,
-    offset: u64,
-    bytes: Vec<u8>,
-}
-
-impl Window {
-    pub fn reading_ahead(read_ahead: usize) -> Window {
-        Window {
-            read_ahead,
-            ..Window::default()
-        }
-    }
-
-    fn get(&self, handle: Handle) -> Option<&[u8]> {
-        let start = handle.offset.checked_sub(self.offset)? as usize;
-        self.bytes.get(start..start + handle.bytes)
-    }
-}
-
 pub struct BlockFile {
     pub path: PathBuf,
     pub bytes: u64,
@@ -104,6 +84,9 @@ pub struct BlockFile {
     pub identity: Identity,
     /// Its number identifies the file in the block cache. The IDs of format 1 are unique only within a column family.
     descriptor: CachedFile,
+    probe: Probe,
+    /// See [`Miss::fail`].
+    has_failed_fetch: Arc<AtomicBool>,
     shared: Arc<Shared>,
     /// True for a file that this process has written. It is deleted when dropped, unless it `is_listed`.
     pub is_new: bool,
@@ -129,6 +112,8 @@ impl BlockFile {
             seal,
             identity: Identity::default(),
             descriptor,
+            probe: Probe::default(),
+            has_failed_fetch: Arc::default(),
             shared,
             is_new: false,
             is_synced: true,
@@ -169,15 +154,17 @@ impl BlockFile {
         Ok(block)
     }
 
-    /// Reads a block and bypasses the cache. `window` must not be used again after an error.
+    /// Reads a block and bypasses the cache.
     pub fn read(&self, handle: Handle, codec: Codec, window: &mut Window) -> Result<Bytes> {
-        if window.get(handle).is_none() {
-            let ahead = window.read_ahead.min(self.bytes.saturating_sub(handle.offset) as usize);
-            window.offset = handle.offset;
-            window.bytes.resize(handle.bytes.max(ahead), 0);
-            self.read_at(&mut window.bytes, handle.offset)?;
+        let range = handle.offset..handle.offset + handle.bytes as u64;
+        let mut fetched = None;
+        if window.get(&range).is_none() {
+            fetched = nowait::fetched(self.descriptor.number, &range)?;
+            if fetched.is_none() {
+                self.fill(window, &range)?;
+            }
         }
-        let stored = window.get(handle).unwrap_or_default();
+        let stored = fetched.as_deref().or(window.get(&range)).unwrap_or_default();
         let block = unpack(stored, handle.offset, codec, &self.seal, self.identity);
         block.map_err(|defect| corrupt(&self.path, &format!("{defect} in the block at byte {}", handle.offset)))
     }
@@ -191,13 +178,28 @@ impl BlockFile {
         self.descriptor.reopen(&self.path).map_err(|e| read_error(&self.path, e))
     }
 
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<()> {
-        let file = self.open()?;
-        if !nowait::may_block() && read_from_page_cache(&file, buffer, offset) {
+    /// Moves `window` to `block`. Its contents never depend on the page cache, so that the simulator stays deterministic.
+    fn fill(&self, window: &mut Window, block: &Range<u64>) -> Result<()> {
+        let (file, may_block) = (self.open()?, nowait::may_block());
+        let [range, on_disk] = window.ranges(block, self.bytes);
+        window.on_read(&file, &range, self.bytes);
+        let needs_probe = !may_block || on_disk != range;
+        if needs_probe && window.probe(&self.probe, &file, &range) {
             return Ok(());
         }
+        if !may_block && !self.has_failed_fetch.load(Ordering::Relaxed) {
+            return Err(nowait::give_up(Miss {
+                file,
+                file_number: self.descriptor.number,
+                range: on_disk,
+                has_failed: self.has_failed_fetch.clone(),
+            }));
+        }
         nowait::check_may_block()?;
-        file.read_exact_at(buffer, offset).map_err(|e| read_error(&self.path, e))
+        if on_disk != range {
+            page_cache::prefetch(&file, &on_disk);
+        }
+        window.read(&file, &range, block).map_err(|e| read_error(&self.path, e))
     }
 }
 
@@ -217,18 +219,6 @@ pub fn delete(path: &Path) {
     if let Err(error) = fs::remove_file(path) {
         tracing::warn!(path = %path.display(), %error, "cannot delete an obsolete file before the next start");
     }
-}
-
-/// Returns false if a part is not cached, or if the file system cannot tell.
-#[cfg(target_os = "linux")]
-fn read_from_page_cache(file: &File, buffer: &mut [u8], offset: u64) -> bool {
-    use rustix::io::{ReadWriteFlags, preadv2};
-    Ok(buffer.len()) == preadv2(file, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn read_from_page_cache(_: &File, _: &mut [u8], _: u64) -> bool {
-    false
 }
 
 /// Verifies, decrypts and decompresses the block at `offset`. An error describes the defect.

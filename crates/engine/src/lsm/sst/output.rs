@@ -12,6 +12,7 @@ use super::block::Separated;
 use super::identity::Identity;
 use super::writer::{Role, Writer};
 use super::{Codec, Expected, Files, Sst, tables_dir};
+use crate::disk::page_cache;
 use crate::injected_bugs::{self, Bug};
 use crate::lsm::dir::Dir;
 use crate::lsm::prefix;
@@ -54,6 +55,8 @@ struct OpenSst {
     carried_stored_bytes: u64,
     /// The uncompressed size of all pairs so far.
     pair_bytes: u64,
+    /// [`page_cache::cold_bytes`] when the SST was created.
+    cold_bytes_before: u64,
 }
 
 struct OpenFile {
@@ -193,18 +196,24 @@ impl OpenSst {
             carried: BTreeMap::new(),
             carried_stored_bytes: 0,
             pair_bytes: 0,
+            cold_bytes_before: page_cache::cold_bytes(),
         })
     }
 
     fn stored_bytes(&self) -> u64 {
-        let own = self.keys.writer.bytes() + self.values.as_ref().map_or(0, |blob| blob.writer.bytes());
-        own + self.carried_stored_bytes / CARRIED_STEP_BYTES * CARRIED_STEP_BYTES
+        self.written_bytes() + self.carried_stored_bytes / CARRIED_STEP_BYTES * CARRIED_STEP_BYTES
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.keys.writer.bytes() + self.values.as_ref().map_or(0, |blob| blob.writer.bytes())
     }
 
     fn finish(self, files: &Files) -> Result<Sst> {
+        // Data that came mostly from the disk must not take the place of hot data in the page cache.
+        let is_cold = page_cache::cold_bytes().saturating_sub(self.cold_bytes_before) > self.written_bytes() / 2;
         let mut blobs = self.carried;
         if let Some(values) = self.values {
-            let file = values.finish(files, &[])?;
+            let file = values.finish(files, &[], is_cold)?;
             let (id, pair_bytes) = (file.id, file.blob_pair_bytes);
             blobs.insert(id, (Blob::new(file), pair_bytes));
         }
@@ -214,7 +223,7 @@ impl OpenSst {
             pair_bytes: *pair_bytes,
         });
         let listed: Vec<_> = listed.collect();
-        let mut sst = self.keys.finish(files, &listed)?;
+        let mut sst = self.keys.finish(files, &listed, is_cold)?;
         sst.hold_blobs(blobs.into_values().map(|(blob, _)| blob).collect());
         Ok(sst)
     }
@@ -242,7 +251,7 @@ impl OpenFile {
     }
 
     /// Completes, syncs and opens the file.
-    fn finish(self, files: &Files, blobs: &[Listed]) -> Result<Sst> {
+    fn finish(self, files: &Files, blobs: &[Listed], is_cold: bool) -> Result<Sst> {
         let OpenFile {
             writer,
             id,
@@ -255,6 +264,9 @@ impl OpenFile {
         sst.file.is_synced = false;
         if !(role == Role::Blob && injected_bugs::on(Bug::SstDurableBeforeBlob)) {
             sst.file.sync(&written).map_err(failed)?;
+        }
+        if is_cold {
+            page_cache::evict(&written, &(0..sst.file.bytes));
         }
         sst.pin();
         sst.file.is_new = true;

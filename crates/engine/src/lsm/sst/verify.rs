@@ -6,23 +6,23 @@ use super::block::{Handle, Index};
 use super::file::Window;
 use super::footer::Footer;
 use super::{Codec, FOREIGN, Sst, corrupt};
+use crate::disk::page_cache::Trail;
 use crate::{Error, Result};
 
-const READ_AHEAD_BYTES: usize = 256 << 10;
-
 /// The data block at which a verification continues. The default is the start of the file.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Default)]
 pub struct BlockPosition {
     partition: usize,
     block: usize,
+    trail: Option<Box<Trail>>,
 }
 
 impl Sst {
     /// Verifies at least one block and about `bytes_max`, and records any corruption. Returns the bytes that it has read, and
     /// the next position unless the file has ended.
     pub fn verify(&self, from: BlockPosition, bytes_max: u64) -> Result<(u64, Option<BlockPosition>)> {
-        let mut bytes = 0;
-        if from == BlockPosition::default() && self.is_readable {
+        let (mut bytes, first, mut window) = (0, (from.partition, from.block), Window::continuing(from.trail));
+        if first == (0, 0) && self.is_readable {
             match self.verify_metadata(&mut bytes) {
                 Err(error @ Error::Corrupt { .. }) => self.file.corruption.record_recoverable(&error),
                 outcome => outcome?,
@@ -40,20 +40,15 @@ impl Sst {
             let Some(index) = unless_corrupt(self.read_partition(&root, partition))? else {
                 continue;
             };
-            let (index, mut window) = (Index::new(&index), Window::reading_ahead(READ_AHEAD_BYTES));
+            let index = Index::new(&index);
             let first_block = if partition == from.partition { from.block } else { 0 };
             for block in first_block..=index.last() {
-                let position = BlockPosition { partition, block };
-                if bytes >= bytes_max && position != from {
-                    return Ok((bytes, Some(position)));
+                if bytes >= bytes_max && (partition, block) != first {
+                    let trail = window.trail;
+                    return Ok((bytes, Some(BlockPosition { partition, block, trail })));
                 }
                 // The checksum covers the compressed bytes.
-                let mut read = self.file.read(index.handle(block), Codec::None, &mut window);
-                if read.is_err() {
-                    // A bad sector in a later block can fail a read ahead.
-                    window = Window::default();
-                    read = self.file.read(index.handle(block), Codec::None, &mut window);
-                }
+                let read = self.file.read(index.handle(block), Codec::None, &mut window);
                 unless_corrupt(read.map_err(|e| self.on_child_error(e, &index, block)))?;
                 bytes += index.handle(block).bytes as u64;
             }
