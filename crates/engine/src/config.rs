@@ -34,6 +34,9 @@ section! { "engine",
         /// Bytes of SSTs and blob files per second that are read in the background to detect corruption. `0` disables the scrub.
         /// At most 1GiB.
         pub scrub_rate: ByteSize = ByteSize::mib(4),
+        /// Read the blocks that requests miss in memory with io_uring, if the system allows it. Otherwise threads read them,
+        /// which takes more CPU. `false` makes no io_uring system call.
+        pub io_uring: bool = true,
     }
 }
 

@@ -7,7 +7,7 @@
 //! | Modules | Contents |
 //! |---|---|
 //! | [`runtime`], [`trace`], `api_version`, [`injected_bugs`] | Clocks and tasks; where a request spends its time; [`ApiVersion`] |
-//! | [`call`], [`budget`], [`panic`](mod@panic), [`read_pool`], `inbox` | A request's context, memory and threads; events for feeds |
+//! | [`call`], [`budget`], [`panic`](mod@panic), [`read_pool`], [`disk_reads`], `inbox` | A request's resources; feed events |
 //! | [`offload`], [`throttle`], `stamps` | The thread of a read; the delay of a write, and its timestamp for feeds |
 //! | [`raw`], [`txn`] | Raw and transactional requests |
 //! | [`feed`], [`import`] | Change feeds and ingestion, for both kinds of data |
@@ -16,6 +16,7 @@
 mod api_version;
 pub mod budget;
 pub mod call;
+pub mod disk_reads;
 pub mod error;
 pub mod feed;
 pub mod import;

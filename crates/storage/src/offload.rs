@@ -1,11 +1,12 @@
 //! Chooses the thread for a read.
 //!
-//! A read starts on the network thread that received it, and usually ends there. If it needs the disk, it starts again on a
-//! thread that may block; there are many of those, so that the disk gets concurrent requests. If it needs more than one time
-//! slice, it continues in the [`ReadPool`], which limits the CPU that long reads take.
+//! A read starts on the network thread that received it, and usually ends there. If it needs the disk, the [`DiskReader`] fetches
+//! its blocks, and it runs again. Where that does not help, it starts again on a thread that may block. If it needs more than one
+//! time slice, it continues in the [`ReadPool`], which limits the CPU that long reads take.
 //!
 //! A panic in a read fails only its request (`contained`).
 
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -13,12 +14,15 @@ use std::time::Duration;
 
 use base::MonoTime;
 use base::priority::Priority;
-use engine::{kv, nowait};
+use engine::disk::page_cache;
+use engine::kv;
+use engine::nowait::{self, Miss};
 use futures::FutureExt;
 use limits::ResponseQuota;
 
 use crate::budget::{self, BudgetError};
 use crate::call::Call;
+use crate::disk_reads::DiskReader;
 use crate::panic::{self, Panicked};
 use crate::read_pool::{ReadPool, Step, Times};
 use crate::runtime;
@@ -33,11 +37,11 @@ pub(crate) const BATCH_BYTES: usize = 64 << 10;
 
 /// Runs `read` here, unless it needs the disk. The simulator always waits, because the page cache is not deterministic.
 #[inline]
-pub(crate) fn attempt<T>(read: impl FnOnce() -> T) -> Option<T> {
+pub(crate) fn attempt<T>(read: impl FnOnce() -> T) -> Result<T, Vec<Miss>> {
     if runtime::is_simulated() {
-        Some(read())
+        Ok(read())
     } else {
-        nowait::attempt(read)
+        nowait::try_read(read)
     }
 }
 
@@ -51,9 +55,39 @@ impl Attempts {
     /// Like [`attempt`], until one read needs the disk. The others probably do too, and would be attempted twice.
     #[inline]
     pub fn run<T>(&mut self, read: impl FnOnce() -> T) -> Option<T> {
-        let output = if self.has_missed { None } else { attempt(read) };
+        let output = if self.has_missed { None } else { attempt(read).ok() };
         self.has_missed = output.is_none();
         output
+    }
+}
+
+/// Lets the disk reads for the keys of one request overlap.
+#[derive(Default)]
+pub(crate) struct KeysAhead {
+    /// On a thread that may block, the blocks of the keys before this one have been prefetched.
+    end: usize,
+}
+
+impl KeysAhead {
+    /// Returns the result of `read` for the first of `keys`. If that needs the disk, also requests the blocks of the next ones.
+    #[inline]
+    pub fn read<T>(&mut self, keys: Range<usize>, read: impl Fn(usize) -> T) -> T {
+        let (first, end) = (keys.start, keys.end.min(keys.start + nowait::MISSES_MAX));
+        let read_ahead = || {
+            let output = read(first);
+            if nowait::has_given_up() {
+                (first + 1..end).map(&read).for_each(drop);
+            }
+            output
+        };
+        if !nowait::may_block() || first < self.end {
+            return read_ahead();
+        }
+        attempt(read_ahead).unwrap_or_else(|misses| {
+            misses.iter().for_each(|miss| page_cache::prefetch(&miss.file, &miss.range));
+            self.end = end;
+            read(first)
+        })
     }
 }
 
@@ -83,27 +117,54 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 /// Runs a read of a few keys.
-pub(crate) async fn point<T: Send + 'static>(deadline: MonoTime, read: impl Fn() -> T + Send + 'static) -> Result<T, kv::Error> {
+pub(crate) async fn point<T: Send + 'static>(
+    disk: &DiskReader,
+    deadline: MonoTime,
+    read: impl Fn() -> T + Send + 'static,
+) -> Result<T, kv::Error> {
     match attempt(&read) {
-        Some(output) => Ok(output),
-        // Boxed, so that this rare path does not enlarge every request.
-        None => Box::pin(blocking(deadline, read)).await,
+        Ok(output) => Ok(output),
+        // Boxed, so that this path does not enlarge every request.
+        Err(misses) => Box::pin(point_from_disk(disk, deadline, misses, read)).await,
     }
 }
 
-/// Runs reads of many keys. The default has a pool of its own, with default settings.
+async fn point_from_disk<T: Send + 'static>(
+    disk: &DiskReader,
+    deadline: MonoTime,
+    misses: Vec<Miss>,
+    mut read: impl Fn() -> T + Send + 'static,
+) -> Result<T, kv::Error> {
+    if let Some(output) = disk.fetch(misses, deadline).repeat(&mut read).await {
+        return Ok(output);
+    }
+    blocking(deadline, read).await
+}
+
+/// Runs a read of a region's own state, which is nearly always cached.
+pub(crate) async fn state<T: Send + 'static>(deadline: MonoTime, read: impl Fn() -> T + Send + 'static) -> Result<T, kv::Error> {
+    match attempt(&read) {
+        Ok(output) => Ok(output),
+        Err(_) => Box::pin(blocking(deadline, read)).await,
+    }
+}
+
+/// Runs reads of many keys. The default has a pool and a disk reader of its own, with default settings.
 #[derive(Clone)]
-pub struct Scans(Arc<ReadPool>);
+pub struct Scans {
+    pool: Arc<ReadPool>,
+    pub(crate) disk: DiskReader,
+}
 
 impl Default for Scans {
     fn default() -> Scans {
-        Scans::new(Arc::new(ReadPool::new(Default::default())))
+        Scans::new(Arc::new(ReadPool::new(Default::default())), DiskReader::default())
     }
 }
 
 impl Scans {
-    pub fn new(pool: Arc<ReadPool>) -> Scans {
-        Scans(pool)
+    pub fn new(pool: Arc<ReadPool>, disk: DiskReader) -> Scans {
+        Scans { pool, disk }
     }
 
     /// Runs the future of `read`, which may await only a [`SliceTimer`], under the memory [`budget`] of responses.
@@ -138,8 +199,18 @@ impl Scans {
         F: Future<Output = Result<T, E>> + Send + 'static,
     {
         let mut scan = Box::pin(read());
+        let attempted = match attempt(|| run_slice(&mut scan)) {
+            Ok(progress) => Some(progress),
+            Err(misses) => {
+                let start_again = || {
+                    scan.set(read());
+                    run_slice(&mut scan)
+                };
+                Box::pin(self.disk.fetch(misses, deadline).repeat(start_again)).await
+            }
+        };
         let first_slice;
-        (first_slice, scan) = match attempt(|| run_slice(&mut scan)) {
+        (first_slice, scan) = match attempted {
             Some(progress) => (progress, scan),
             None => {
                 scan.set(read());
@@ -149,7 +220,7 @@ impl Scans {
         if let Step::Done(output) = first_slice {
             return Ok(output);
         }
-        let (output, times) = self.0.run(deadline, priority, move |_| run_slice(&mut scan)).await?;
+        let (output, times) = self.pool.run(deadline, priority, move |_| run_slice(&mut scan)).await?;
         trace::record_pool(times);
         Ok(output)
     }
@@ -218,12 +289,12 @@ mod tests {
         let slow = move || nowait::check_may_block().map(|()| shared.wait()).is_ok();
         let scans = Scans::default();
         let (get, scan, cached) = futures::future::join3(
-            point(deadline(), slow.clone()),
+            point(&scans.disk, deadline(), slow.clone()),
             scans.run_in_slices(deadline(), Priority::Medium, move || {
                 let slow = slow.clone();
                 async move { Ok::<_, Panicked>(slow()) }
             }),
-            point(deadline(), || thread::current().id()).inspect(|_| {
+            point(&scans.disk, deadline(), || thread::current().id()).inspect(|_| {
                 disk.wait();
             }),
         )

@@ -122,7 +122,7 @@ impl Feeds {
     async fn read_state(&self, call: &Call) -> Result<(SnapshotRef, FeedState), kv::Error> {
         let snapshot = call::snapshot(&*self.parts.kv, call, runtime::now()).await?;
         let view = snapshot.clone();
-        match offload::point(call.deadline, move || view.feed_state()).await? {
+        match offload::state(call.deadline, move || view.feed_state()).await? {
             Ok(state) => Ok((snapshot, state)),
             Err(error) => {
                 warn!(region_id = call.ctx.region.0, error = %base::log::chain(&error), "failed to read the breaks");

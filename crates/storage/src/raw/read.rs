@@ -1,6 +1,6 @@
 //! Raw reads: get, batch get, time to live, scans, checksum. Each takes one snapshot.
 //!
-//! Reads that need the disk or take long leave the network thread ([`offload`]).
+//! [`offload`] handles the reads that need the disk or take long.
 
 use base::WallTime;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair};
 use super::api::{self, Value};
 use super::{Error, Raw, Result, check_key};
 use crate::call::{Call, OpKind};
-use crate::offload::{self, Attempts, BATCH_BYTES, SliceTimer};
+use crate::offload::{self, Attempts, BATCH_BYTES, KeysAhead, SliceTimer};
 use crate::{ApiVersion, budget};
 
 /// What a row counts towards [`BATCH_BYTES`] in addition to its size.
@@ -57,7 +57,7 @@ impl Raw {
         let get = |quota: fn() -> ResponseQuota| {
             let (snapshot, key) = (snapshot.clone(), key.clone());
             let read = move || read_value(api, wall, &*snapshot, cf, &key);
-            offload::point(deadline, read).map(move |value| admit(value.map_err(read_failed)??, &mut quota()))
+            offload::point(&self.scans.disk, deadline, read).map(move |value| admit(value.map_err(read_failed)??, &mut quota()))
         };
         budget::run(deadline, get).await
     }
@@ -100,10 +100,11 @@ impl Raw {
         let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
         let (api, wall) = (self.api, call.wall);
         let read = move |mut quota: ResponseQuota| async move {
-            let (mut slice_timer, mut pairs) = (SliceTimer::default(), Vec::new());
-            for (key, region_key) in keys.into_iter().zip(region_keys) {
+            let (mut slice_timer, mut ahead, mut pairs) = (SliceTimer::default(), KeysAhead::default(), Vec::new());
+            for (at, key) in keys.into_iter().enumerate() {
                 slice_timer.row().await;
-                if let Some(Value { user: value, .. }) = read_value(api, wall, &*snapshot, cf, &region_key)? {
+                let get = |at: usize| read_value(api, wall, &*snapshot, cf, &region_keys[at]);
+                if let Some(Value { user: value, .. }) = ahead.read(at..region_keys.len(), get)? {
                     quota.take(key.len() + value.len())?;
                     pairs.push(KvPair {
                         key,
@@ -219,7 +220,9 @@ impl Raw {
     pub(super) async fn read(&self, call: &Call, snapshot: SnapshotRef, cf: Cf, key: Bytes) -> Result<Option<Value>> {
         let (api, wall) = (self.api, call.wall);
         let read = move || read_value(api, wall, &*snapshot, cf, &key);
-        offload::point(call.deadline, read).await.map_err(read_failed)?
+        offload::point(&self.scans.disk, call.deadline, read)
+            .await
+            .map_err(read_failed)?
     }
 
     /// Converts a client's range to the region keys `[lower, upper)`.

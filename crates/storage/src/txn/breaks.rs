@@ -66,7 +66,7 @@ pub(super) async fn check_increment(call: &Call, view: SnapshotRef, ranges: Vec<
 }
 
 async fn read_state(call: &Call, view: SnapshotRef) -> Result<FeedState> {
-    let state = offload::point(call.deadline, move || view.feed_state()).await;
+    let state = offload::state(call.deadline, move || view.feed_state()).await;
     Ok(state.map_err(region)?.map_err(TxnError::from)?)
 }
 

@@ -148,6 +148,7 @@ impl Txn {
             parts.timestamps.clone(),
             waits,
             parts.scheduler,
+            parts.scans.disk.clone(),
         );
         let reporter = deadlock::Reporter(Arc::downgrade(&shell));
         runtime::spawn(deadlock::run(deadlocks.clone(), inbox, reporter));

@@ -23,7 +23,7 @@ use super::keys::encode_boundary;
 use super::pairs::{Blocker, Collected, PairCollector, ScanCollector};
 use super::{Error, Result, Txn, wire};
 use crate::call::{self, Backoff, Call};
-use crate::offload::{self, SliceTimer};
+use crate::offload::{self, KeysAhead, SliceTimer};
 use crate::{budget, runtime, trace};
 
 /// The size of a history is known only at its end, so a larger one than this always waits for its turn.
@@ -78,7 +78,9 @@ impl Txn {
             let (snapshot, key, options) = (snapshot.clone(), key.clone(), options.clone());
             let read = move || read_key(&*snapshot, &key, &options);
             async move {
-                let (found, stats) = offload::point(call.deadline, read).await.map_err(region)??;
+                let (found, stats) = offload::point(&self.scans.disk, call.deadline, read)
+                    .await
+                    .map_err(region)??;
                 quota().take(found.as_ref().map_or(0, |found| found.value.len()))?;
                 trace::record_read(stats);
                 Ok(found)
@@ -120,7 +122,7 @@ impl Txn {
         let snapshot = self.read_view(call, options, ranges).await?;
         let options = options.clone();
         let read = move |quota| async move {
-            let mut slice_timer = SliceTimer::default();
+            let (mut slice_timer, mut ahead) = (SliceTimer::default(), KeysAhead::default());
             let mut collector = PairCollector::new(with_ts, quota);
             for (at, (key, region_key)) in keys.iter().enumerate() {
                 slice_timer.row().await;
@@ -129,7 +131,12 @@ impl Txn {
                     collector.block(key.clone(), blocker)?;
                     continue;
                 }
-                match mvcc::get_counted(&*snapshot, region_key, &options, &mut collector.collected.stats) {
+                let (found, stats) = ahead.read(at..keys.len(), |at| {
+                    let mut stats = ReadStats::default();
+                    (mvcc::get_counted(&*snapshot, &keys[at].1, &options, &mut stats), stats)
+                });
+                collector.collected.stats += stats;
+                match found {
                     Ok(None) => {}
                     Ok(Some(found)) => collector.push(key.clone(), found)?,
                     Err(error) => collector.fail(key.clone(), error)?,

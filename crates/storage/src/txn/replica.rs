@@ -272,7 +272,7 @@ impl Txn {
         if options.ts.is_some() {
             self.concurrency.check_ranges_safe_point(|| ranges, options.ts)?;
         }
-        let applied = crate::offload::point(call.deadline, move || view.applied()).await;
+        let applied = crate::offload::state(call.deadline, move || view.applied()).await;
         Ok(applied.map_err(region)?.map_err(TxnError::from)?)
     }
 

@@ -4,7 +4,7 @@
 //! effects after it has released it. So no thread holds two stripes.
 //!
 //! A leader returns a snapshot immediately, so a command runs on one thread from its arrival to its proposal. Short jobs run on
-//! the network threads. Long jobs and those that need the disk run on threads that may block.
+//! the network threads, also after the disk has returned their blocks. Long jobs run on threads that may block.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -15,14 +15,16 @@ use std::time::Duration;
 use base::{MonoTime, RegionId};
 use engine::Cf;
 use engine::kv::{Kv, Modify, WriteTimes};
+use engine::nowait;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use txn::concurrency::ConcurrencyManager;
-use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask, stripe_of};
+use txn::scheduler::{Config, Effects, Event, Job, JobResult, Scheduler, WriteTask, stripe_of};
 
 use super::Timestamps;
 use super::contention::Contention;
 use super::deadlock::DetectSender;
+use crate::disk_reads::DiskReader;
 use crate::offload;
 use crate::runtime::{self, Spawner};
 use crate::stamps::{Stamp, Stamper};
@@ -39,6 +41,7 @@ pub struct Shell {
     waits: DetectSender,
     timer: Arc<Timer>,
     spawner: Spawner,
+    disk: DiskReader,
 }
 
 /// The alignment keeps stripes from sharing a cache line.
@@ -76,6 +79,7 @@ impl Shell {
         timestamps: Timestamps,
         waits: DetectSender,
         config: Config,
+        disk: DiskReader,
     ) -> Arc<Shell> {
         let timer = Arc::<Timer>::default();
         let stripe = |scheduler| Stripe {
@@ -91,6 +95,7 @@ impl Shell {
             waits,
             timer: timer.clone(),
             spawner: Spawner::current(),
+            disk,
         });
         runtime::spawn(tick(Arc::downgrade(&shell), timer));
         shell
@@ -248,10 +253,19 @@ impl Shell {
     }
 
     fn run_short(self: &Arc<Self>, stripe: usize, job: Job) {
-        match offload::attempt(|| job.run()) {
-            Some(job_result) => self.on(stripe, Event::JobDone(job_result)),
-            None => self.run_blocking(stripe, job),
-        }
+        let misses = match offload::attempt(|| run_or_read_ahead(&job)) {
+            Ok(job_result) => return self.on(stripe, Event::JobDone(job_result)),
+            Err(misses) => misses,
+        };
+        // The scheduler expects a result for every job, so there is no deadline.
+        let (shell, fetch) = (self.clone(), self.disk.fetch(misses, MonoTime(u64::MAX)));
+        self.spawner.spawn(async move {
+            let job_result = fetch.repeat(|| run_or_read_ahead(&job)).await;
+            match job_result {
+                Some(job_result) => shell.on(stripe, Event::JobDone(job_result)),
+                None => shell.run_blocking(stripe, job),
+            }
+        });
     }
 
     /// The scheduler's limit on running commands bounds these jobs.
@@ -260,6 +274,15 @@ impl Shell {
         self.spawner
             .spawn_blocking(move || shell.on(stripe, Event::JobDone(job.run())));
     }
+}
+
+/// An action ends at its first miss, so the blocks of its other keys are named separately.
+fn run_or_read_ahead(job: &Job) -> JobResult {
+    let job_result = job.run();
+    if nowait::has_given_up() {
+        job.read_ahead();
+    }
+    job_result
 }
 
 /// The time of the next tick of any stripe. An early tick is harmless.

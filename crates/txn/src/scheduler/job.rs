@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use base::Ts;
 use engine::kv::{SnapshotRef, view};
 
 use super::TaskId;
@@ -13,7 +14,7 @@ use crate::concurrency::ConcurrencyManager;
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
-use crate::mvcc::ReadStats;
+use crate::mvcc::{ReadStats, Reader};
 
 /// A command with all the inputs of its action.
 pub struct Job {
@@ -45,6 +46,28 @@ impl Job {
             task: self.task,
             result: Box::new(self.run_action(&stats)),
             read: stats.get(),
+        }
+    }
+
+    /// Reads what the action is likely to read for each key after the first, and ignores the results. In an attempt that cannot
+    /// wait for the disk, this names the missing blocks of all keys at once.
+    pub fn read_ahead(&self) {
+        let stats = Cell::default();
+        let reader = Reader {
+            snapshot: &*self.snapshot,
+            memory: &self.memory,
+            stats: &stats,
+        };
+        let reads_records = matches!(&*self.command, Command::Prewrite(_) | Command::PessimisticLock(_));
+        let reads_values = matches!(&*self.command, Command::PessimisticLock(lock) if lock.return_values);
+        for key in self.command.keys().skip(1) {
+            let _lock = reader.lock(key);
+            if reads_records
+                && let Ok(Some((commit_ts, write))) = reader.record(key, Ts::MAX)
+                && reads_values
+            {
+                let _value = reader.value(key, commit_ts, write);
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use kv_server::stats::load::LoadTrackingKv;
 use kv_server::store_client::leaders::LeaderStores;
 use kv_server::store_client::lock_resolver::LockResolver;
 use kv_server::tasks::resolved_ts::StoreResolvedTs;
+use storage::disk_reads::DiskReader;
 use storage::offload::Scans;
 use storage::raw::Raw;
 use storage::read_pool::ReadPool;
@@ -19,7 +20,7 @@ use tracing::{info, warn};
 use super::Base;
 use super::adapters::Cluster;
 use super::replication::Replication;
-use crate::config::MemoryBudgets;
+use crate::config::{Config, MemoryBudgets};
 
 pub struct Requests {
     /// The store's regions. Access through it counts as load.
@@ -51,7 +52,8 @@ impl Requests {
         net::limits::set_response_budget(budgets.responses.0 as usize);
         net::request_memory::set_budget(budgets.requests.0 as usize);
         let read_pool = Arc::new(ReadPool::new(budgets.read_pool.clone()));
-        let (scans, throttle) = (Scans::new(read_pool.clone()), Throttle::new(RaftWriteLimits(raft.clone())));
+        let scans = Scans::new(read_pool.clone(), disk_reader(base.config));
+        let throttle = Throttle::new(RaftWriteLimits(raft.clone()));
         let txn = Arc::new(Txn::new(txn::Parts {
             kv: kv.clone(),
             engine: base.disk.engine.clone(),
@@ -79,6 +81,16 @@ impl Requests {
             leaders,
         }
     }
+}
+
+fn disk_reader(config: &Config) -> DiskReader {
+    if !config.engine.io_uring {
+        return DiskReader::default();
+    }
+    DiskReader::with_io_uring(config.grpc_threads()).unwrap_or_else(|error| {
+        info!(%error, "io_uring is not available; threads will read from the disk");
+        DiskReader::default()
+    })
 }
 
 fn log_budgets(budgets: &MemoryBudgets) {
