@@ -7,6 +7,7 @@
 //!
 //! - A read gets its own task, because it may have much work to do. So does a write if no other command is waiting.
 //! - Other writes share one task, because they only wait and tend to complete together.
+//! - So do the commands that wait for the disk, whose reads are submitted [together](storage::disk_reads).
 //!
 //! Responses that are ready at the same time are sent in one message. [`proto::batch`] decodes and encodes the messages.
 //!
@@ -32,6 +33,7 @@ use proto::Framed;
 use proto::batch::{Command, Decoder, Pairs, Responses};
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
+use storage::disk_reads;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
@@ -51,7 +53,7 @@ type Outcome = (u64, Result<Answer, Status>);
 /// The memory of the message that carried a command.
 type Memory = Option<Arc<Reservation>>;
 
-/// A write that waits in the stream's shared task.
+/// A write or a disk read that waits in the stream's shared task.
 type Write = (u64, Work, Memory);
 
 /// A result that waits to be sent, with its share of the response memory. The stream stalls while the client does not read.
@@ -229,6 +231,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
         };
         let (mut work, waits_in) = dispatcher.start(command);
         let is_batched_write = self.waiting > 0 && waits_in == WaitsIn::SharedTask && !is_lock;
+        let reads_before = disk_reads::batch_len();
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
@@ -236,7 +239,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
         self.waiting += 1;
         self.waiting_locks += usize::from(is_lock);
         let memory = self.memory.clone();
-        if is_batched_write {
+        if is_batched_write || (disk_reads::batch_len() > reads_before && !is_lock) {
             // The receiving task ends before the stream only if the runtime shuts down.
             let _sent = self.writes().send((id, work, memory));
         } else {
@@ -278,7 +281,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> Stream for BatchCommands
     type Item = Result<Framed, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let ended = match self.progress(cx) {
+        let ended = match disk_reads::in_batch(|| self.progress(cx)) {
             Poll::Ready(Err(status)) => return Poll::Ready(Some(Err(status))),
             Poll::Ready(Ok(())) => true,
             Poll::Pending => false,
@@ -302,13 +305,13 @@ fn send(sender: &mpsc::Sender<Waiting>, outcome: Outcome, is_lock: bool) {
     });
 }
 
-/// Drives writes until the stream is dropped and all of them have completed.
+/// Drives writes and disk reads until the stream is dropped and all of them have completed.
 fn await_writes(started: mpsc::UnboundedReceiver<Write>, sender: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
     let writes = UnboundedReceiverStream::new(started).map(|(id, work, memory)| work.map(move |done| (id, done, memory)));
-    writes
-        .buffer_unordered(STREAM_COMMANDS_MAX)
-        .for_each(move |(id, done, _memory)| {
-            send(&sender, (id, done), false);
-            std::future::ready(())
-        })
+    let results = writes.buffer_unordered(STREAM_COMMANDS_MAX);
+    let mut all = Box::pin(results.for_each(move |(id, done, _memory)| {
+        send(&sender, (id, done), false);
+        std::future::ready(())
+    }));
+    std::future::poll_fn(move |cx| disk_reads::in_batch(|| all.as_mut().poll(cx)))
 }

@@ -2,6 +2,7 @@
 
 mod batch;
 mod details;
+mod disk;
 mod errors;
 mod gets;
 mod model;

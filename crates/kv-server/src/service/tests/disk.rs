@@ -1,0 +1,116 @@
+//! Requests whose data is only on the disk.
+
+use std::fs::File;
+use std::path::Path;
+
+use base::ByteSize;
+use engine::disk::page_cache;
+use engine::{Cf, EngineConfig, LsmEngine};
+
+use super::txn::Client;
+use super::*;
+
+const KEYS: usize = 1000;
+
+fn name(number: usize) -> String {
+    format!("key{number:04}")
+}
+
+/// Is too long for a commit record, and compresses little.
+fn value(number: usize) -> String {
+    Vec::from_iter((0..200).map(|at| ((number + at) * (at + 7919) % 99_991).to_string())).concat()
+}
+
+fn sample() -> impl Iterator<Item = usize> {
+    (0..KEYS).step_by(40)
+}
+
+async fn loaded(dir: &Path) -> Client {
+    let config = EngineConfig {
+        cache_size: ByteSize::kib(1),
+        ..EngineConfig::default()
+    };
+    let engine: Arc<dyn Engine> = Arc::new(LsmEngine::open_inline(dir, &config).unwrap());
+    let kv = Arc::new(MemKv::new(engine.clone(), StoreId(STORE), vec![memory::region(1, b"", b"")]));
+    let service = service_on(kv.clone(), engine, V1);
+    let client = Client {
+        store: Fixture { api: V1, kv, service },
+        batched: true,
+    };
+    let owned = Vec::from_iter((0..KEYS).map(|number| (name(number), value(number))));
+    let pairs = Vec::from_iter(owned.iter().map(|(name, value)| (&name[..], &value[..])));
+    client.must_put(&pairs, 10, 11).await;
+    client
+}
+
+/// Moves the data to files, and those out of the page cache.
+fn evict(client: &Client, dir: &Path) {
+    for cf in [Cf::Default, Cf::Write] {
+        client.store.kv.engine().compact_range(cf, b"", b"").unwrap();
+        for file in std::fs::read_dir(dir.join(cf.name()).join("tables")).unwrap() {
+            page_cache::evict(&File::open(file.unwrap().path()).unwrap(), &(0..1 << 30));
+        }
+    }
+}
+
+/// Returns the output of `work`, and checks that it has read from the disk in batches.
+async fn in_batches<T>(work: impl Future<Output = T>) -> T {
+    let count = |name: &str| {
+        let metrics = base::metrics::render();
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.map_or(0, |value| value.trim().parse::<u64>().unwrap())
+    };
+    let counts = || ["ferrite_disk_reads_total", "ferrite_disk_read_batches_total"].map(count);
+    let (before, output, after) = (counts(), work.await, counts());
+    let [reads, batches] = [0, 1].map(|at| after[at] - before[at]);
+    if reads == 0 {
+        testkit::skip_unsupported("the temporary directory is in memory");
+    } else {
+        assert!(batches < reads, "{reads} reads in {batches} batches");
+    }
+    output
+}
+
+#[tokio::test]
+async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let client = loaded(dir.path()).await;
+    let keys = Vec::from_iter(sample().map(|number| text(&name(number))));
+    let values = Vec::from_iter(sample().map(|number| text(&value(number))));
+
+    evict(&client, dir.path());
+    let get = |number: usize| GetRequest {
+        context: client.store.context(),
+        ..client.get_of(&name(number), 20)
+    };
+    let gets = sample().map(|number| (number as u64, Request::Get(get(number))));
+    let answers = in_batches(batched(&client.store.service, vec![gets.collect()])).await;
+    assert_eq!(answers.len(), keys.len());
+    for (id, answer) in answers {
+        assert!(
+            matches!(answer, Some(Answer::Get(found)) if found.value == value(id as usize)),
+            "{id}"
+        );
+    }
+
+    evict(&client, dir.path());
+    let batch_get = BatchGetRequest {
+        keys: keys.clone(),
+        version: 20,
+        ..Default::default()
+    };
+    let pairs = in_batches(client.batch_get(batch_get)).await.pairs;
+    assert_eq!(Vec::from_iter(pairs.into_iter().map(|pair| pair.value)), values);
+
+    evict(&client, dir.path());
+    let lock = PessimisticLockRequest {
+        mutations: Vec::from_iter(sample().map(|number| client.mutation(Op::PessimisticLock, &name(number), ""))),
+        primary_lock: keys[0].clone(),
+        start_version: 30,
+        for_update_ts: 30,
+        lock_ttl: 3000,
+        return_values: true,
+        ..Default::default()
+    };
+    assert_eq!(in_batches(client.lock(lock)).await.values, values);
+}
