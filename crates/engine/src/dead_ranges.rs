@@ -10,13 +10,14 @@
 //! **Why it is safe.** No key of a range has changed since that snapshot in a way that could give it a result:
 //!
 //! - A writer inserts its batch, cuts its keys out of the ranges, and only then makes the batch visible.
-//! - A scan records a stretch under the table's lock, and only if the stretch has no change that its snapshot lacks. So either the
-//!   scan finds a concurrent batch, or its writer finds the range.
+//! - A scan first *claims* a stretch. It then checks, without the table's lock, that the stretch has no change that its snapshot
+//!   lacks, and records it if the claim is still there. So either the scan finds a concurrent batch, or its writer finds the claim
+//!   or the range.
 //! - An ingestion or a range deletion cuts its range out before it becomes visible. Older snapshots cannot record afterwards.
 //! - A compaction filter only removes pairs. That cannot end a run of tombstones, and GC's filter keeps each key's newest version.
 //!
 //! **Example.** The keys `a` to `y` were deleted at timestamps up to 40, and `z` has a value. A scan at 50 records most of `[a, z)` with
-//! the floor 40. A scan at 45 seeks to its end, and a scan at 30 ignores it. A commit of `m` leaves the parts before and after `m`.
+//! the floor 40. A scan at 45 seeks to its end, and a scan at 30 ignores it. A put of `m` leaves the parts before and after `m`.
 
 mod table;
 #[cfg(test)]
@@ -35,6 +36,9 @@ use crate::lsm::span::Span;
 use crate::{Cf, Op};
 use table::Table;
 
+/// The first byte of the records in [`Cf::Write`] that delete their key. Writing one leaves the dead ranges as they are.
+pub const DELETE_TAG: u8 = b'D';
+
 /// A scan steps over this many entries before it asks for a dead range, because a seek costs about as much.
 const STEP_ENTRIES: u64 = 32;
 /// Memtables below 1 MiB hold few entries, and get a step of one entry for this many of their bytes.
@@ -46,6 +50,8 @@ const CACHE_PART: u64 = 64;
 const TABLE_BYTES_MAX: u64 = 16 << 20;
 /// Writers pay for each range, so those that no scan has used for this many ticks are dropped.
 const UNUSED_TICKS: u32 = 1800;
+/// Other writers wait for at most this many cuts.
+const CUTS_PER_LOCK: usize = 32;
 
 /// A part of a scan without a result. Its bounds lie between keys: it includes the lower one, and excludes the upper one.
 #[derive(Clone, Copy, Debug)]
@@ -90,7 +96,7 @@ pub(crate) struct Moment {
     pub generation: u64,
 }
 
-/// The dead ranges of an engine. A table's lock is taken before those of the memtables.
+/// The dead ranges of an engine. No other lock is taken under that of a table.
 pub(crate) struct DeadRanges {
     /// The entries of a scan's first stretch.
     pub step: usize,
@@ -194,7 +200,11 @@ impl Kind {
 
     /// Returns true if `op` can give its key a result. Deleting a record can uncover an older one.
     fn is_affected_by(self, op: &Op) -> bool {
-        op.cf() == self.cf() && (self == Kind::Versions || op.value().is_some())
+        op.cf() == self.cf()
+            && match self {
+                Kind::Tombstones(_) => op.value().is_some(),
+                Kind::Versions => op.value().and_then(|record| record.first()) != Some(&DELETE_TAG),
+            }
     }
 
     /// Returns the range to cut out for a change of `span`.
@@ -208,6 +218,22 @@ impl Kind {
             start: start.unwrap_or(span.start),
             end: end.map_or(span.end, Bytes::from),
         }
+    }
+}
+
+impl Guarded {
+    /// Makes writers look for `span`. Returns `None` if the snapshot is too old to record it.
+    fn claim(&self, span: &Span, moment: Moment) -> Option<u64> {
+        let mut table = self.table.write();
+        if moment.generation < table.generation_min {
+            return None;
+        }
+        if table.is_empty() {
+            self.is_active.store(true, Relaxed);
+        }
+        // With the fence in `on_write`: a writer sees the flag, or the caller sees its batch.
+        fence(SeqCst);
+        Some(table.claim(span.clone()))
     }
 }
 
@@ -241,15 +267,19 @@ impl DeadRanges {
         is_unchanged: impl FnOnce(&Span) -> bool,
     ) -> Option<Bytes> {
         let guarded = self.of(kind);
-        if let Some(span) = stretch.span() {
+        if let Some(span) = stretch.span()
+            && let Some(claim) = guarded.claim(&span, moment)
+        {
+            // This may have to sort a memtable, for which writers must not wait.
+            let is_unchanged = is_unchanged(&span);
             let mut table = guarded.table.write();
-            guarded.is_active.store(true, Relaxed);
-            // With the fence in `on_write`: a writer sees the flag, or its batch is seen here.
-            fence(SeqCst);
-            if moment.generation >= table.generation_min && is_unchanged(&span) {
+            if table.release(claim) && is_unchanged {
                 table.record(span, moment, stretch.floor);
                 table.shrink_to(self.table_bytes_max);
             }
+        }
+        if !guarded.is_active.load(Relaxed) {
+            return None;
         }
         guarded.table.read().skip(stretch.to, stretch.forward, moment, stretch.ts)
     }
@@ -268,8 +298,11 @@ impl DeadRanges {
             let table = guarded.table.read();
             let revived: Vec<_> = keys.filter(|key| table.contains(key)).collect();
             drop(table);
-            for key in revived {
-                self.cut(&mut guarded.table.write(), kind, Span::inclusive(key, key));
+            for keys in revived.chunks(CUTS_PER_LOCK) {
+                let spans: Vec<_> = keys.iter().map(|key| kind.widen(Span::inclusive(key, key))).collect();
+                let mut table = guarded.table.write();
+                spans.iter().for_each(|span| table.remove(span));
+                table.shrink_to(self.table_bytes_max);
             }
         }
     }
@@ -279,7 +312,8 @@ impl DeadRanges {
         for (kind, guarded) in self.tables().filter(|(kind, _)| kind.cf() == cf) {
             let mut table = guarded.table.write();
             table.generation_min = generation;
-            self.cut(&mut table, kind, span.clone());
+            table.remove(&kind.widen(span.clone()));
+            table.shrink_to(self.table_bytes_max);
         }
     }
 
@@ -293,11 +327,6 @@ impl DeadRanges {
             table.remove_unused();
             guarded.is_active.store(!table.is_empty(), Relaxed);
         }
-    }
-
-    fn cut(&self, table: &mut Table, kind: Kind, span: Span) {
-        table.remove(&kind.widen(span));
-        table.shrink_to(self.table_bytes_max);
     }
 
     fn of(&self, kind: Kind) -> &Guarded {

@@ -19,15 +19,20 @@ pub const CHAIN_RANGES_MAX: usize = 6;
 /// The memory of a range, in addition to its bounds.
 const RANGE_BYTES: usize = 192;
 
+/// The alignment keeps its lock out of the cache lines that every writer reads.
 #[derive(Default)]
+#[repr(align(128))]
 pub struct Table {
     /// Snapshots of an earlier generation lack a change that no memtable shows, and must not record.
     pub generation_min: u64,
     by_start: BTreeMap<Bytes, Range>,
+    /// The stretches that scans are checking, at most one per thread, and the number of the last one.
+    claims: Vec<(u64, Span)>,
+    last_claim: u64,
     bytes: usize,
     /// The number of stretches so far. It is the clock for the ages of ranges.
     recorded: u64,
-    /// The start of the last range that was considered for eviction.
+    /// The start of the last range that was evicted.
     hand: Bytes,
 }
 
@@ -74,11 +79,25 @@ impl Origin {
 
 impl Table {
     pub fn is_empty(&self) -> bool {
-        self.by_start.is_empty()
+        self.by_start.is_empty() && self.claims.is_empty()
     }
 
+    /// Returns true if a range or a claim has `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.next_to(key, true).is_some()
+        self.next_to(key, true).is_some() || self.claims.iter().any(|(_, span)| span.contains(key))
+    }
+
+    /// Announces a stretch that may be recorded, and returns the number of that claim.
+    pub fn claim(&mut self, span: Span) -> u64 {
+        self.last_claim += 1;
+        self.claims.push((self.last_claim, span));
+        self.last_claim
+    }
+
+    /// Ends a claim. Returns false if a part of its stretch was cut out meanwhile.
+    pub fn release(&mut self, claim: u64) -> bool {
+        let index = self.claims.iter().position(|(number, _)| *number == claim);
+        index.map(|index| self.claims.swap_remove(index)).is_some()
     }
 
     /// Returns the far bound of the ranges that follow `bound` in a direction and hold for a reader.
@@ -113,8 +132,9 @@ impl Table {
         }
     }
 
-    /// Cuts `span` out of the ranges.
+    /// Cuts `span` out of the ranges, and cancels the claims that overlap it.
     pub fn remove(&mut self, span: &Span) {
+        self.claims.retain(|(_, claimed)| !claimed.overlaps(span));
         while let Some((start, range)) = self.by_start.range::<[u8], _>((Unbounded, Excluded(&*span.end))).next_back()
             && range.end > span.start
             && !span.is_empty()
@@ -129,12 +149,11 @@ impl Table {
     /// Evicts ranges by the clock algorithm.
     pub fn shrink_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max {
-            let next = self.by_start.range::<[u8], _>((Excluded(&*self.hand), Unbounded)).next();
-            let (start, range) = next.or(self.by_start.first_key_value()).expect("only ranges count bytes");
-            let (start, is_used) = (start.clone(), range.is_used.swap(false, Relaxed));
-            if !is_used {
-                self.take(&start);
-            }
+            let ahead = self.by_start.range::<[u8], _>((Excluded(&*self.hand), Unbounded));
+            let mut ranges = ahead.chain(self.by_start.iter().cycle());
+            let unused = ranges.find(|(_, range)| !range.is_used.swap(false, Relaxed));
+            let start = unused.expect("only ranges count bytes").0.clone();
+            self.take(&start);
             self.hand = start;
         }
     }

@@ -120,6 +120,32 @@ fn a_scan_sees_each_write_while_another_thread_records() {
 }
 
 #[test]
+fn a_change_during_the_check_of_a_stretch_neither_waits_nor_is_hidden() {
+    let (start, end, moment) = (key(1), key(9), Moment { seqno: 1, generation: 0 });
+    let stretch = |from, to| Stretch {
+        from,
+        to,
+        forward: true,
+        floor: 0,
+        ts: 0,
+    };
+    for (number, is_ingested) in [(5, false), (5, true), (9, false), (9, true)] {
+        let (ranges, key) = (DeadRanges::default(), key(number));
+        ranges.pass(Kind::Tombstones(CF), &stretch(Some(&start[..]), &end[..]), moment, |_| {
+            if is_ingested {
+                ranges.on_replaced(CF, &Span::inclusive(&key, &key), 1);
+            } else {
+                let (key, value) = (key.clone(), Bytes::new());
+                ranges.on_write(&[Op::Put { cf: CF, key, value }]);
+            }
+            true
+        });
+        let target = ranges.pass(Kind::Tombstones(CF), &stretch(None, &start[..]), moment, |_| true);
+        assert_eq!(target, (key == end).then(|| end.clone()));
+    }
+}
+
+#[test]
 fn unused_ranges_expire() {
     let (ranges, moment) = (DeadRanges::default(), Moment { seqno: 1, generation: 0 });
     let stretch = Stretch {

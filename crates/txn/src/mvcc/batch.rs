@@ -20,7 +20,7 @@ use super::reader::{self, Versions};
 use super::scan::SEEK_BOUND;
 use super::values::LongValues;
 use super::visibility::{Entry, Visibility};
-use super::{ReadOptions, Scan};
+use super::{Isolation, ReadOptions, Scan};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
@@ -79,6 +79,8 @@ struct Resolver {
     key_records: usize,
     /// The records since the last pair or lock.
     dead_run: DeadRun,
+    /// The timestamp from which the last delete hides older puts. A key without one is dead at every timestamp.
+    deleted_since: Ts,
     /// The remaining records of the current key do not matter.
     is_resolved: bool,
     /// In a reverse scan, the commit timestamp of the put that is visible so far. Its record is in `candidate_record`.
@@ -105,6 +107,7 @@ impl BatchScanner {
             key: Vec::new(),
             key_records: 0,
             dead_run: DeadRun::new(usize::MAX),
+            deleted_since: Ts(0),
             is_resolved: false,
             candidate: None,
             candidate_record: Vec::new(),
@@ -161,7 +164,10 @@ impl OpenRange {
             lock: None,
             next_record: NextRecord::InCursor,
         };
-        resolver.dead_run = DeadRun::new(range.records.dead_range_step());
+        // A dead range can have newer deletes, which are conflicts at this isolation level.
+        if resolver.options.isolation != Isolation::ReadCommittedCheckTs {
+            resolver.dead_run = DeadRun::new(range.records.dead_range_step());
+        }
         range.step_lock(resolver.scan)?;
         Ok(range)
     }
@@ -289,9 +295,6 @@ impl Resolver {
         self.records += 1;
         self.key_records += 1;
         self.dead_run.on_entry();
-        if commit_ts > self.options.ts {
-            self.dead_run.discard_stretch();
-        }
         if !self.is_resolved && commit_ts <= self.options.seek_ts() {
             let (kind, start_ts) = kind_and_start_ts(record)?;
             let entry = Entry::Record {
@@ -311,10 +314,14 @@ impl Resolver {
                     self.emit_put(commit_ts, record, visit)?;
                 }
                 Visibility::Delete { since } => {
-                    (self.is_resolved, self.candidate) = (!self.scan.reverse, None);
-                    self.dead_run.raise_floor(since.0);
+                    (self.is_resolved, self.deleted_since) = (!self.scan.reverse, since);
+                    if self.candidate.take().is_some() || kind == WriteKind::Put {
+                        self.dead_run.raise_floor(since.0);
+                    }
                 }
             }
+        } else if matches!(record, [b'P', ..]) {
+            self.on_hidden_put(commit_ts);
         }
         Ok(if self.key_records > SEEK_BOUND {
             Step::SkipKey
@@ -323,9 +330,20 @@ impl Resolver {
         })
     }
 
-    /// Resolves the current key without its remaining records.
+    /// Limits the current stretch to the reads that do not see this put either.
+    #[inline]
+    fn on_hidden_put(&mut self, commit_ts: Ts) {
+        if commit_ts > self.options.ts {
+            self.dead_run.discard_stretch();
+        } else {
+            self.dead_run.raise_floor(self.deleted_since.0);
+        }
+    }
+
+    /// Resolves the current key without its remaining records, each of which may be a put.
     fn resolve_by_lookup(&mut self, visit: &mut Visit) -> Result<()> {
         if self.is_resolved {
+            self.dead_run.raise_floor(self.deleted_since.0);
             return Ok(());
         }
         (self.is_resolved, self.candidate) = (true, None);
@@ -333,13 +351,10 @@ impl Resolver {
         if let Some((commit_ts, write)) = reader::visible_put(&*self.snapshot, &key, &self.options)? {
             return self.emit_put(commit_ts, &write.encode(), visit);
         }
-        self.dead_run.raise_floor(self.options.ts.0);
-        // A reverse scan has not met the newest record.
-        if self.scan.reverse
-            && let Some((newest_ts, _)) = Versions::open(&*self.snapshot, &key, Ts::MAX)?.next()?
-            && newest_ts > self.options.ts
-        {
-            self.dead_run.discard_stretch();
+        let newest = Versions::open(&*self.snapshot, &key, Ts::MAX)?.next()?;
+        match newest {
+            Some((newest_ts, _)) if newest_ts <= self.options.ts => self.dead_run.raise_floor(newest_ts.0),
+            _ => self.dead_run.discard_stretch(),
         }
         Ok(())
     }

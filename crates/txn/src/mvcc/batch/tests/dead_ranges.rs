@@ -243,3 +243,24 @@ fn the_heads_of_live_queues_take_few_records() {
         queue.read_head(view(&engine), 3, 0);
     }
 }
+
+#[test]
+fn keys_that_never_had_a_value_are_skipped_at_any_timestamp_and_after_more_deletes() {
+    const HEAD: u64 = 2_000;
+    for queue in [0, 1].map(Queue) {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), 1 << 10);
+        let every_other = |first: u64| (first..HEAD).step_by(2).map(move |number| queue.item(number));
+        commit(&engine, [queue.item(HEAD)], 2, WriteKind::Put);
+        commit(&engine, every_other(0), 10, WriteKind::Delete);
+        queue.read_head(view(&engine), 5, HEAD);
+        commit(&engine, every_other(1), 20, WriteKind::Delete);
+        for ts in [5, 15, 25] {
+            let records = queue.read_head(view(&engine), ts, HEAD);
+            assert!(records < 200, "{records} records at {ts}");
+        }
+        commit(&engine, [queue.item(HEAD / 2)], 30, WriteKind::Put);
+        queue.read_head(view(&engine), 25, HEAD);
+        queue.read_head(view(&engine), 30, HEAD / 2);
+    }
+}
