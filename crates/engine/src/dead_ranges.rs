@@ -1,23 +1,25 @@
 //! Dead ranges: key ranges in which a scan has found nothing, and which later scans skip (RFC 26).
 //!
-//! **Problem.** The consumed items of a queue stay in front of its head, as tombstones or as MVCC records. Every scan for the head
-//! would step over all of them.
+//! **Problem.** The consumed items of a queue stay in front of its head, as tombstones or as MVCC records. Every scan for the
+//! head would step over all of them.
 //!
 //! **Rule.** A scan counts the entries since its last result ([`DeadRun`]). At intervals it reports the [`Stretch`] that it has
-//! passed, and learns whether a known range follows. A range holds for the snapshots that are at least as new as the one in which it
-//! was found. A range of MVCC records also has a *floor*, the lowest timestamp at which a read finds nothing there.
+//! passed, and learns whether a known range follows. A range holds for the snapshots that are at least as new as the one in which
+//! it was found. A range of MVCC records also has a *floor*, the lowest timestamp at which a read finds nothing there.
 //!
 //! **Why it is safe.** No key of a range has changed since that snapshot in a way that could give it a result:
 //!
 //! - A writer inserts its batch, cuts its keys out of the ranges, and only then makes the batch visible.
 //! - A scan first *claims* a stretch. It then checks, without the table's lock, that the stretch has no change that its snapshot
-//!   lacks, and records it if the claim is still there. So either the scan finds a concurrent batch, or its writer finds the claim
-//!   or the range.
+//!   lacks, and records it if the claim is still there. So either the scan finds a concurrent batch, or its writer finds the
+//!   claim or the range.
 //! - An ingestion or a range deletion cuts its range out before it becomes visible. Older snapshots cannot record afterwards.
-//! - A compaction filter only removes pairs. That cannot end a run of tombstones, and GC's filter keeps each key's newest version.
+//! - A compaction filter only removes pairs. That cannot end a run of tombstones, and GC's filter keeps each key's newest
+//!   version.
 //!
-//! **Example.** The keys `a` to `y` were deleted at timestamps up to 40, and `z` has a value. A scan at 50 records most of `[a, z)` with
-//! the floor 40. A scan at 45 seeks to its end, and a scan at 30 ignores it. A put of `m` leaves the parts before and after `m`.
+//! **Example.** The keys `a` to `y` were deleted at timestamps up to 40, and `z` has a value. A scan at 50 records most of `[a,
+//! z)` with the floor 40. A scan at 45 seeks to its end, and a scan at 30 ignores it. A put of `m` leaves the parts before and
+//! after `m`.
 
 mod table;
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! A [`Table`] holds disjoint dead ranges of one kind.
 //!
-//! Ranges that touch form a *chain*. They are not simply joined, because the result would hold only for the newest snapshot and the
-//! highest floor among them. A consumer that is one commit behind another would then step over the whole history of its queue. A
-//! chain instead keeps a few ranges whose ages grow geometrically, so that a reader loses only the part that is about as old as it is.
+//! Ranges that touch form a *chain*. They are not simply joined, because the result would hold only for the newest snapshot and
+//! the highest floor among them. A consumer that is one commit behind another would then step over the whole history of its
+//! queue. A chain instead keeps a few ranges whose ages grow geometrically, so that a reader loses only the part that is about as
+//! old as it is.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};

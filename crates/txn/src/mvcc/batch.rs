@@ -4,8 +4,8 @@
 //! many versions, or to return. A forward scan meets the newest version of a key first and emits it at once. A reverse scan
 //! meets it last, so it keeps a candidate until the key changes.
 //!
-//! The scanner reports long runs of keys without a value to the engine, and seeks past the [dead ranges](engine::dead_ranges) that
-//! earlier scans have reported. Those say nothing about locks, so the locks of skipped keys are still merged.
+//! The scanner reports long runs of keys without a value to the engine, and seeks past the [dead ranges](engine::dead_ranges)
+//! that earlier scans have reported. Those say nothing about locks, so the locks of skipped keys are still merged.
 
 #[cfg(test)]
 mod tests;
