@@ -9,6 +9,7 @@
 pub mod page_cache;
 mod renew;
 mod sealed;
+pub mod seccomp;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -72,6 +73,7 @@ impl Disk {
 
     /// As [`Disk::new`], for files that are encrypted as `keyring` requires.
     pub fn with_keyring(dir: &Path, keyring: Keyring) -> Disk {
+        page_cache::init();
         Disk(Arc::new(Shared {
             dir: dir.to_owned(),
             keyring,

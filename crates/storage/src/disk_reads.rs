@@ -18,6 +18,7 @@ use std::sync::{Arc, LazyLock, Weak};
 
 use base::MonoTime;
 use bytes::Bytes;
+use engine::disk::seccomp;
 use engine::nowait::{self, Fetched, Miss};
 use futures::channel::oneshot;
 use prometheus::IntCounter;
@@ -129,8 +130,14 @@ impl Default for DiskReader {
 impl DiskReader {
     /// Starts rings for `threads` network threads on the current runtime. Fails if the system lacks or forbids io_uring.
     pub fn with_io_uring(threads: usize) -> io::Result<DiskReader> {
-        let rings = (0..threads.clamp(1, RINGS_MAX)).map(|_| Ring::start());
-        rings.collect::<io::Result<_>>().map(DiskReader::of)
+        let calls = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter];
+        if !calls.into_iter().all(seccomp::is_survivable) {
+            return Err(io::Error::other("a seccomp filter may kill the process for using it"));
+        }
+        let mut rings = vec![Ring::start()?];
+        // The limit on locked memory may allow fewer rings.
+        rings.extend((1..threads.min(RINGS_MAX)).map_while(|_| Ring::start().ok()));
+        Ok(DiskReader::of(rings))
     }
 
     /// Starts to fetch the `misses` of a read's first attempt. No round starts after `deadline`.

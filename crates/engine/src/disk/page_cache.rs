@@ -9,10 +9,12 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
+
+use super::seccomp;
 
 /// The most reads that skip the probe after one miss.
 const SKIPS_MAX: u8 = 7;
@@ -22,6 +24,9 @@ const STEP_BYTES: u64 = 2 << 20;
 const KERNEL_READ_AHEAD_BYTES_MAX: u64 = 8 << 20;
 /// A [`Trail`] covers at most this much of a file, which limits its memory.
 const TRAIL_BYTES_MAX: u64 = 512 << 20;
+
+/// systemd's `@system-service` lacks `mincore`, and kills for it by default.
+static MAY_CALL_MINCORE: LazyLock<bool> = LazyLock::new(|| seccomp::is_survivable(libc::SYS_mincore));
 
 thread_local!(static COLD_BYTES: Cell<u64> = const { Cell::new(0) });
 
@@ -40,6 +45,11 @@ pub(crate) struct Trail {
     /// The ranges that were not cached at the start, and were not evicted yet. Sorted.
     holes: VecDeque<Range<u64>>,
     position: u64,
+}
+
+/// Checks the seccomp filter. That may fork, which is cheap only while the process is small.
+pub(super) fn init() {
+    LazyLock::force(&MAY_CALL_MINCORE);
 }
 
 /// Fills `buffer` without waiting for the disk. Returns false if a part is not cached, or if the file system cannot tell.
@@ -132,6 +142,9 @@ fn advise(file: &File, range: &Range<u64>, advice: Advice) {
 
 /// Returns the pages of `range` that are not cached, or none if the kernel does not tell. `range` must start at a page boundary.
 fn holes(file: &File, range: Range<u64>) -> VecDeque<Range<u64>> {
+    if !*MAY_CALL_MINCORE {
+        return VecDeque::new();
+    }
     let (page_bytes, states) = page_states(file, range.start, (range.end - range.start) as usize);
     let (mut holes, mut start) = (VecDeque::new(), range.start);
     for run in states.chunk_by(|a, b| a & 1 == b & 1) {

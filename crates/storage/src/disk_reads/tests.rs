@@ -1,3 +1,5 @@
+mod filters;
+
 use std::fs::File;
 use std::io::Write;
 use std::ops::Range;
@@ -8,8 +10,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use base::{ByteSize, ClusterLevel};
-use engine::disk::page_cache;
+use base::{ByteSize, ClusterLevel, WallTime};
+use crypto::{Keyring, MasterKey, MasterKeys};
+use engine::disk::{Disk, page_cache};
 use engine::{Batch, Cf, Engine, EngineConfig, Error, LsmEngine, Snapshot};
 use futures::FutureExt;
 use futures::future::join_all;
@@ -31,12 +34,18 @@ struct Store {
 
 impl Store {
     fn new() -> Store {
+        Store::of(false)
+    }
+
+    fn of(is_encrypted: bool) -> Store {
         let config = EngineConfig {
             cache_size: ByteSize::kib(1),
             ..EngineConfig::default()
         };
         let dir = tempfile::tempdir().unwrap();
-        let (engine, mut batch) = (LsmEngine::open_inline(dir.path(), &config).unwrap(), Batch::new());
+        let masters = MasterKeys::of(MasterKey::from_bytes(&[1; 32]).unwrap()).encrypting(is_encrypted);
+        let disk = Disk::with_keyring(dir.path(), Keyring::open(dir.path(), &masters, false, WallTime(0)).unwrap());
+        let (engine, mut batch) = (LsmEngine::open_inline_on(&disk, dir.path(), &config).unwrap(), Batch::new());
         engine.set_cluster_level(ClusterLevel::NEWEST);
         (0..KEYS).for_each(|number| batch.put(CF, key(number), value(number)));
         engine.write(batch).unwrap();
@@ -79,6 +88,11 @@ fn both_ways() -> impl Iterator<Item = DiskReader> {
     ring().into_iter().chain([DiskReader::default()])
 }
 
+/// Both ways, with plain and with encrypted files.
+fn all_cases() -> impl Iterator<Item = (DiskReader, bool)> {
+    both_ways().flat_map(|reader| [(reader.clone(), false), (reader, true)])
+}
+
 fn miss(file: &Arc<File>, range: Range<u64>) -> Vec<Miss> {
     vec![Miss {
         file: file.clone(),
@@ -103,8 +117,8 @@ async fn without_blocking<T>(reader: &DiskReader, read: impl Fn() -> T) -> T {
 
 #[tokio::test]
 async fn cold_gets_share_a_batch_and_resume_on_their_thread_without_a_block_cache() {
-    for reader in both_ways() {
-        let store = Store::new();
+    for (reader, is_encrypted) in all_cases() {
+        let store = Store::of(is_encrypted);
         let snapshot = store.cold();
         let get = |number: usize| {
             let snapshot = snapshot.clone();
@@ -128,8 +142,8 @@ async fn cold_gets_share_a_batch_and_resume_on_their_thread_without_a_block_cach
 /// Each of them needs more blocks than a read has rounds.
 #[tokio::test]
 async fn batch_gets_and_scans_need_fewer_rounds_than_blocks() {
-    for reader in both_ways() {
-        let store = Store::new();
+    for (reader, is_encrypted) in all_cases() {
+        let store = Store::of(is_encrypted);
         let snapshot = store.cold();
         let keys = Vec::from_iter((0..KEYS).step_by(20).map(key));
         let batch_get = || {
@@ -165,9 +179,9 @@ async fn batch_gets_and_scans_need_fewer_rounds_than_blocks() {
 #[tokio::test]
 async fn corrupt_and_truncated_files_are_reported_as_on_a_thread() {
     let damages: [fn(&mut Vec<u8>); 2] = [|bytes| bytes[100] ^= 1, |bytes| bytes.truncate(100)];
-    for reader in both_ways() {
+    for (reader, is_encrypted) in all_cases() {
         for damage in damages {
-            let store = Store::new();
+            let store = Store::of(is_encrypted);
             store.for_each_file(|path| {
                 let mut bytes = std::fs::read(path).unwrap();
                 damage(&mut bytes);

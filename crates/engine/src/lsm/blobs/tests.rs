@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use base::{ByteSize, ClusterLevel, WallTime};
@@ -320,6 +321,43 @@ fn an_attempt_reads_only_cached_values_and_a_seek_only_its_own() {
     let mut cursor = fixture.engine.snapshot().cursor(CF, b"", b"").unwrap();
     cursor.next().unwrap();
     assert_eq!(cursor.seek(&key(4)).unwrap().map(|(_, value)| value), fifth);
+}
+
+#[test]
+fn an_attempt_names_scattered_values_together_and_reads_them_from_lent_bytes() {
+    for is_encrypted in [false, true] {
+        let mut fixture = Fixture::at_level(ClusterLevel::V0_4, is_encrypted, 256);
+        fixture.put_shuffled(0..KEYS);
+        fixture.engine.core.compact_span(CF, Span::new(b"", b"")).unwrap();
+        assert!(fixture.blobs_per_sst_max() > 8);
+        // After the truncation, only these copies have the values.
+        let paths = fs::read_dir(tables_dir(fixture.dir.path(), CF)).unwrap();
+        let copy = |path: PathBuf| (fs::metadata(&path).unwrap().ino(), Bytes::from(fs::read(&path).unwrap()));
+        let copies = BTreeMap::from_iter(paths.map(|entry| copy(entry.unwrap().path())));
+        fixture.truncate_blobs();
+        for (first, forward) in [(1000, true), (3000, false)] {
+            let (start, end, mut fetched, mut rounds) = (key(first), key(first + 40), Vec::new(), 0);
+            let scan = || -> Result<Model> {
+                let mut cursor = fixture.engine.snapshot().cursor(CF, &start, &end)?;
+                std::iter::from_fn(|| (if forward { cursor.next() } else { cursor.prev() }).transpose()).collect()
+            };
+            let found = loop {
+                let misses = match nowait::lend(&mut fetched, || nowait::try_read(scan)) {
+                    Ok(found) => break found.unwrap(),
+                    Err(misses) => misses,
+                };
+                rounds += 1;
+                assert!(!misses.is_empty() && rounds < 200);
+                for miss in misses {
+                    let file = &copies[&miss.file.metadata().unwrap().ino()];
+                    let bytes = file.slice(miss.range.start as usize..miss.range.end as usize);
+                    fetched.push(miss.into_fetched(bytes));
+                }
+            };
+            assert!(found.iter().eq(fixture.model.range(start..end)));
+            assert!(rounds < fetched.len(), "{} ranges in {rounds} rounds", fetched.len());
+        }
+    }
 }
 
 #[test]
