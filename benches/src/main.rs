@@ -42,7 +42,7 @@ enum Bench {
     Sustained(sustained::Args),
     /// Measure the latency of one tenant while another sends ten times its rate quota.
     Tenants(tenants::Args),
-    /// Write the results of earlier runs into the benchmark page, and draw its chart.
+    /// Write one build's results of earlier runs into the benchmark page.
     Record(record::Args),
     /// Measure the storage engines: loads, synced batches, gets, seeks, scans, memory and disk use.
     Engine(engine::Args),

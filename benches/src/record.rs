@@ -1,60 +1,67 @@
-//! `ferrite-bench record`: writes result files into the benchmark page, and draws its chart.
+//! `ferrite-bench record`: writes the figures of one build into the benchmark page.
 //!
-//! A generated section of the page lies between `<!-- begin NAME -->` and `<!-- end NAME -->`. A section without results is kept.
+//! That build is the first system of each result file. Baselines and controls are ignored. A generated section of the page is
+//! between `<!-- begin NAME -->` and `<!-- end NAME -->`. A section without results is kept.
 
-mod chart;
+mod sections;
 
 use std::iter::{once, repeat_n};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
+use self::sections::{ENCRYPTION, SECTIONS, Section};
 use crate::compare::results::{Figure, Results, Row};
 use crate::report::Table;
-use crate::spread::{self, Spread};
+use crate::spread;
 
-/// The chart, relative to the page.
-const CHART: &str = "../images/benchmarks.svg";
-const FIGURES: [Figure; 3] = [Figure::Throughput, Figure::P99, Figure::Cpu];
+const SUSTAINED: &str = "sustained";
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Directories with result files. If several have the same workload, the last one counts.
+    /// Directories with result files of one build. If several have the same workload, the last one counts.
     #[arg(default_value = "target/bench")]
     dirs: Vec<PathBuf>,
     #[arg(long, default_value = "docs/reference/benchmarks.md")]
     page: PathBuf,
 }
 
+/// The build and the machine of the first result file. All others must match it.
+#[derive(Default)]
+struct Build(Option<(String, String)>);
+
+/// A workload and the heading under which it appears.
+struct Line {
+    heading: String,
+    row: Row,
+}
+
 pub fn run(args: &Args) -> Result<()> {
-    let (mut sections, mut chart) = (Vec::new(), None);
-    if let Some(results) = merge(args, &["ycsb.json", "sql.json"])? {
-        sections.push(("comparison", comparison(&results)));
-        chart = Some(chart::draw(&results));
+    let (mut texts, mut build) = (Vec::new(), Build::default());
+    for section in &SECTIONS {
+        let lines = collect(args, section, &mut build)?;
+        if !lines.is_empty() {
+            texts.push((section.name, format!("{}\n{}", table(section, &lines), build.caption(&lines))));
+        }
     }
-    if let Some(results) = merge(args, &["cost.json"])? {
-        sections.push(("cost", cost(&results)));
+    if let Some(path) = existing(args, "sustained.md").last() {
+        let text = sustained(&read(path)?, &mut build);
+        texts.push((SUSTAINED, text.with_context(|| path.display().to_string())?));
     }
-    if let Some(path) = existing(args, &["sustained.md"]).last() {
-        sections.push(("sustained", read(path)?));
-    }
-    ensure!(!sections.is_empty(), "no results in {:?}: run a benchmark first", args.dirs);
+    ensure!(!texts.is_empty(), "no results in {:?}: run a benchmark first", args.dirs);
     let mut page = read(&args.page)?;
-    for (name, section) in &sections {
-        let replaced = replace_section(&page, name, section.trim());
+    for (name, text) in &texts {
+        let replaced = replace_section(&page, name, text.trim());
         page = replaced.with_context(|| format!("{} has no markers for {name}", args.page.display()))?;
     }
-    if let Some(chart) = chart {
-        std::fs::write(args.page.with_file_name(CHART), chart).context("write the chart")?;
-    }
     std::fs::write(&args.page, page).context("write the page")?;
-    let names: Vec<_> = sections.iter().map(|(name, _)| *name).collect();
+    let names: Vec<_> = texts.iter().map(|(name, _)| *name).collect();
     println!("recorded {} in {}", names.join(", "), args.page.display());
     Ok(())
 }
 
-fn existing(args: &Args, names: &[&str]) -> Vec<PathBuf> {
-    let paths = names.iter().flat_map(|name| args.dirs.iter().map(move |dir| dir.join(name)));
+fn existing(args: &Args, file: &str) -> Vec<PathBuf> {
+    let paths = args.dirs.iter().map(|dir| dir.join(file));
     paths.filter(|path| path.exists()).collect()
 }
 
@@ -62,146 +69,193 @@ fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
 }
 
-/// Combines result files, which must compare the same two binaries on the same machine.
-fn merge(args: &Args, names: &[&str]) -> Result<Option<Results>> {
-    let mut merged: Option<Results> = None;
-    for path in existing(args, names) {
-        let mut results: Results = serde_json::from_str(&read(&path)?).with_context(|| format!("parse {}", path.display()))?;
-        ensure!(
-            results.baseline() == Some(1),
-            "{} has no baseline: measure with --baseline",
-            path.display()
-        );
-        let rows = std::mem::take(&mut results.rows);
-        let origin = (results.systems[..2].to_vec(), results.machine.clone());
-        let all = merged.get_or_insert(results);
-        ensure!(
-            origin == (all.systems[..2].to_vec(), all.machine.clone()),
-            "{} has other binaries or another machine than the files before it: {origin:?}",
-            path.display()
-        );
-        for row in rows {
-            all.rows.retain(|known| !known.is_same_workload(&row));
-            let last_of_group = all.rows.iter().rposition(|known| known.group == row.group);
-            all.rows.insert(last_of_group.map_or(all.rows.len(), |index| index + 1), row);
+/// Returns the workloads of a section from all directories. Those with the same heading are adjacent.
+fn collect(args: &Args, section: &Section, build: &mut Build) -> Result<Vec<Line>> {
+    let mut lines: Vec<Line> = Vec::new();
+    for path in existing(args, section.file) {
+        let results: Results = serde_json::from_str(&read(&path)?).with_context(|| format!("parse {}", path.display()))?;
+        let (_, version) = results.systems.first().context("a result file has no system")?;
+        let checked = build.check(version, &results.machine);
+        checked.with_context(|| path.display().to_string())?;
+        let method = if results.is_sliced { "; in slices" } else { "" };
+        for row in results.rows {
+            let has_figures = section.figures.iter().any(|figure| !cell(section, &row, *figure).is_empty());
+            if has_figures && (section.selects)(&row) {
+                let heading = format!("*{}{method}*", row.group);
+                lines.retain(|line| !line.row.is_same_workload(&row));
+                let last = lines.iter().rposition(|line| line.heading == heading);
+                lines.insert(last.map_or(lines.len(), |index| index + 1), Line { heading, row });
+            }
         }
     }
-    Ok(merged)
+    Ok(lines)
 }
 
-fn comparison(results: &Results) -> String {
-    let mut table = Table::new(&["Workload", "Throughput", "p99 latency", "Server CPU", "Per second", "CPU µs"]);
-    for rows in results.rows.chunk_by(|a, b| a.group == b.group) {
-        let heading = once(format!("*{}*", rows[0].group));
-        table.row(heading.chain(repeat_n(String::new(), 5)).collect());
-        for row in rows {
-            let ratios = FIGURES.map(|figure| ratio(row, figure));
-            let medians = [Figure::Throughput, Figure::Cpu].map(|figure| median(row, figure));
-            table.row(once(row.name.clone()).chain(ratios).chain(medians).collect());
+fn table(section: &Section, lines: &[Line]) -> String {
+    let is_measured = |figure: &Figure| lines.iter().any(|line| !cell(section, &line.row, *figure).is_empty());
+    let figures: Vec<Figure> = section.figures.iter().copied().filter(is_measured).collect();
+    let columns: Vec<&str> = once("workload").chain(figures.iter().map(|figure| figure.name())).collect();
+    let mut table = Table::new(&columns);
+    for group in lines.chunk_by(|a, b| a.heading == b.heading) {
+        let heading = once(group[0].heading.clone());
+        table.row(heading.chain(repeat_n(String::new(), figures.len())).collect());
+        for line in group {
+            let cells = figures.iter().map(|figure| cell(section, &line.row, *figure));
+            table.row(once(line.row.name.clone()).chain(cells).collect());
         }
     }
-    format!(
-        "{}\n\n![The ratios of the table below]({CHART})\n\n{}",
-        origin(results),
-        table.markdown()
-    )
+    table.markdown()
 }
 
-fn cost(results: &Results) -> String {
-    let counts = [
-        ("Allocations", Figure::Allocations),
-        ("System calls", Figure::SystemCalls),
-        ("Syncs", Figure::Syncs),
-        ("Raft messages", Figure::RaftMessages),
-        ("Thread sleeps", Figure::Sleeps),
-        ("Bytes written", Figure::BytesWritten),
-    ];
-    let mut table = Table::new(&[&["Operation", "Instructions", "Ratio"][..], &counts.map(|(name, _)| name)].concat());
-    for rows in results.rows.chunk_by(|a, b| a.group == b.group) {
-        let heading = once(format!("*{}*", rows[0].group));
-        table.row(heading.chain(repeat_n(String::new(), 2 + counts.len())).collect());
-        for row in rows {
-            let instructions = [median(row, Figure::Instructions), ratio(row, Figure::Instructions)];
-            let others = counts.map(|(_, figure)| median(row, figure));
-            table.row(once(row.name.clone()).chain(instructions).chain(others).collect());
-        }
+/// Returns the build's median. For encryption, returns the ratio to the second system, which is the same build without a key.
+fn cell(section: &Section, row: &Row, figure: Figure) -> String {
+    if section.file == ENCRYPTION {
+        return row.ratio(1, figure).map_or_else(String::new, |ratio| ratio.to_string());
     }
-    format!("{}\n\n{}", origin(results), table.markdown())
-}
-
-fn origin(results: &Results) -> String {
-    let rounds = Spread::of(results.rows.iter().map(|row| row.rounds() as f64));
-    let rounds = match rounds.map_or((0.0, 0.0), |rounds| (rounds.min, rounds.max)) {
-        (min, max) if min == max => min.to_string(),
-        (min, max) => format!("{min} to {max}"),
-    };
-    let (ours, theirs) = (&results.systems[0].1, &results.systems[1].1);
-    format!(
-        "Ratios are {ours} divided by {theirs}, over {rounds} rounds.\nMachine: {}.",
-        results.machine
-    )
-}
-
-fn ratio(row: &Row, figure: Figure) -> String {
-    row.ratio(1, figure).map_or_else(String::new, |ratio| ratio.to_string())
-}
-
-fn median(row: &Row, figure: Figure) -> String {
     spread::cell(row.spread(0, figure).map(|spread| spread.median))
 }
 
-fn replace_section(page: &str, name: &str, section: &str) -> Option<String> {
+/// Removes other builds from the summary of `sustained`, whose first row is the measured build. RocksDB's row stays.
+fn sustained(summary: &str, build: &mut Build) -> Result<String> {
+    let own = summary.lines().nth(2).and_then(|row| row.split('|').nth(1));
+    let machine = summary.lines().last().and_then(|caption| caption.split_once("; "));
+    let (version, (_, machine)) = own.zip(machine).context("expected a table and its caption")?;
+    build.check(version.trim(), machine.trim_end_matches('.'))?;
+    let lines = summary.lines().enumerate();
+    let kept = lines.filter(|(index, line)| *index <= 2 || !line.starts_with("| Ferrite "));
+    Ok(kept.map(|(_, line)| line).collect::<Vec<_>>().join("\n"))
+}
+
+fn replace_section(page: &str, name: &str, text: &str) -> Option<String> {
     let (begin, end) = (format!("<!-- begin {name} -->"), format!("<!-- end {name} -->"));
     let (before, rest) = page.split_once(&begin)?;
-    Some(format!("{before}{begin}\n{section}\n{end}{}", rest.split_once(&end)?.1))
+    Some(format!("{before}{begin}\n{text}\n{end}{}", rest.split_once(&end)?.1))
+}
+
+impl Build {
+    fn check(&mut self, version: &str, machine: &str) -> Result<()> {
+        let found = (version.to_owned(), machine.to_owned());
+        let expected = self.0.get_or_insert_with(|| found.clone());
+        ensure!(
+            found == *expected,
+            "the build and the machine are {found:?}, but other result files have {expected:?}: record one build"
+        );
+        Ok(())
+    }
+
+    /// Each table has its own caption, because the others can remain from an earlier run.
+    fn caption(&self, lines: &[Line]) -> String {
+        let (version, machine) = self.0.as_ref().expect("the lines are from a checked file");
+        let counts = || lines.iter().map(|line| line.row.rounds());
+        let rounds = match (counts().min().unwrap_or(0), counts().max().unwrap_or(0)) {
+            (1, 1) => "one round".to_owned(),
+            (min, max) if min == max => format!("{min} rounds"),
+            (min, max) => format!("{min} to {max} rounds"),
+        };
+        format!("{version}, {rounds}; {machine}.")
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
     use crate::compare::results::tests::results;
 
-    #[test]
-    fn recording_keeps_other_sections_and_rejects_mixed_builds() {
+    const PAGE: &str = include_str!("../../docs/reference/benchmarks.md");
+
+    fn names() -> Vec<&'static str> {
+        SECTIONS.iter().map(|section| section.name).chain([SUSTAINED]).collect()
+    }
+
+    /// Returns two empty directories for results, and a page in which every section says `stale`.
+    fn prepare() -> (TempDir, Args) {
         let root = tempfile::tempdir().unwrap();
-        let [first, second, reference, images] = ["first", "second", "reference", "images"].map(|name| root.path().join(name));
-        for dir in [&first, &second, &reference, &images] {
-            std::fs::create_dir(dir).unwrap();
-        }
         let args = Args {
-            dirs: vec![first.clone(), second.clone()],
-            page: reference.join("page.md"),
+            dirs: vec![root.path().join("first"), root.path().join("second")],
+            page: root.path().join("page.md"),
         };
-        let page = "<!-- begin comparison -->\nstale\n<!-- end comparison -->\n<!-- begin cost -->\nkept\n<!-- end cost -->\n";
+        args.dirs.iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
+        let mut page = String::new();
+        for name in names() {
+            page += &format!("<!-- begin {name} -->\nstale\n<!-- end {name} -->\n");
+        }
         std::fs::write(&args.page, page).unwrap();
-        assert!(run(&args).is_err(), "no results");
+        (root, args)
+    }
 
-        results(false, &[[9.0, 1.0]]).save(&first, "ycsb").unwrap();
-        let mut later = results(false, &[[4.0, 2.0], [6.0, 2.0]]);
-        later.save(&second, "ycsb").unwrap();
-        run(&args).unwrap();
+    fn recorded(args: &Args, name: &str) -> String {
         let page = read(&args.page).unwrap();
-        assert!(
-            page.contains("| A | 2.50 (2.00–3.00) |  | 2.50 (2.00–3.00) | 5.00 | 5.00 |"),
-            "{page}"
-        );
-        assert!(
-            page.contains("kept") && !page.contains("stale") && !page.contains("9.00"),
-            "{page}"
-        );
-        assert!(read(&images.join("benchmarks.svg")).unwrap().contains(">2.50<"));
-
-        later.systems[0].1 = "newer".to_owned();
-        later.save(&second, "ycsb").unwrap();
-        assert!(run(&args).is_err(), "mixed builds");
-        assert_eq!(read(&args.page).unwrap(), page);
+        let (_, rest) = page.split_once(&format!("<!-- begin {name} -->\n")).unwrap();
+        rest.split_once("\n<!-- end").unwrap().0.to_owned()
     }
 
     #[test]
-    fn the_page_has_every_section() {
-        let page = include_str!("../../docs/reference/benchmarks.md");
-        for name in ["comparison", "cost", "sustained"] {
-            assert!(replace_section(page, name, "").is_some(), "{name}");
+    fn the_last_medians_of_one_build_are_recorded() {
+        let (_root, args) = prepare();
+        assert!(run(&args).is_err(), "no results");
+
+        let mut alone = results(false, &[[9.0, 1.0]]);
+        alone.systems.truncate(1);
+        alone.save(&args.dirs[0], "ycsb").unwrap();
+        let mut sliced = results(false, &[[4.0, 2.0], [6.0, 2.0]]);
+        sliced.is_sliced = true;
+        sliced.save(&args.dirs[1], "ycsb").unwrap();
+        run(&args).unwrap();
+        let expected = "| workload | per second | CPU µs |\n|---|---:|---:|\n| *raw; in slices* |  |  |\n| A | 5.00 | 5.00 |\n\n\
+                        new, 2 rounds; a machine.";
+        assert_eq!(recorded(&args, "key-value"), expected);
+        assert_eq!(recorded(&args, "cost"), "stale");
+
+        sliced.systems[0].1 = "newer".to_owned();
+        sliced.save(&args.dirs[1], "sql").unwrap();
+        assert!(run(&args).is_err(), "mixed builds");
+        assert_eq!(recorded(&args, "sql"), "stale");
+    }
+
+    #[test]
+    fn encryption_is_recorded_as_a_ratio() {
+        let (_root, args) = prepare();
+        let measured = results(true, &[[4.0, 2.0], [6.0, 2.0]]);
+        measured.save(&args.dirs[0], "ycsb-encryption").unwrap();
+        run(&args).unwrap();
+        assert!(recorded(&args, "encryption").contains("| A | 2.50 (2.00–3.00) |\n"));
+    }
+
+    #[test]
+    fn sustained_writes_are_recorded_without_the_baseline() {
+        let summary = "| System |\n|---|\n| Ferrite new |\n| Ferrite old |\n| RocksDB 7 |\n\n1GiB of data; 2 cores; Linux.\n";
+        let mut build = Build::default();
+        let text = sustained(summary, &mut build).unwrap();
+        assert_eq!(text, summary.replace("| Ferrite old |\n", "").trim());
+        assert!(build.check("Ferrite new", "2 cores; Linux").is_ok());
+        assert!(sustained(&summary.replace("new", "newer"), &mut build).is_err());
+    }
+
+    #[test]
+    fn each_workload_has_at_most_one_section() {
+        let sections = |group: &str, name: &str| -> Vec<&'static str> {
+            let row = Row::new(group, name, &[]);
+            let of_ycsb = SECTIONS.iter().filter(|section| section.file == "ycsb.json");
+            let selecting = of_ycsb.filter(|section| (section.selects)(&row));
+            selecting.map(|section| section.name).collect()
+        };
+        let small = "Raw, 1MiB of 1KiB values, Zipfian, 1 store";
+        let large = "Raw, 2GiB of 1KiB values, uniform, 1 store";
+        assert_eq!(sections("Raw, 100MiB of 1KiB values, Zipfian, 3 stores", "A"), ["key-value"]);
+        assert_eq!(sections(large, "Load"), ["uniform"]);
+        assert_eq!(sections(large, "Footprint, overwritten"), ["footprint"]);
+        assert_eq!(sections(small, "Footprint"), ["start"]);
+        assert_eq!(sections(small, "Head, compacted"), ["queue"]);
+        assert!(sections(small, "Load").is_empty());
+    }
+
+    #[test]
+    fn every_marker_of_the_page_names_a_section() {
+        for rest in PAGE.split("<!-- begin ").skip(1) {
+            let name = rest.split(' ').next().unwrap();
+            assert!(names().contains(&name) && replace_section(PAGE, name, "").is_some(), "{name}");
         }
     }
 }

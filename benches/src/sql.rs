@@ -79,7 +79,10 @@ pub async fn run(args: &Args) -> Result<()> {
     );
     let mut systems = args.common.systems(Some(&args.external)).await?;
     args.slices.add_control(&mut systems);
-    let mut results = Results::new(args.common.prepare()?, &systems, &args.method);
+    let mut results = Results {
+        is_sliced: args.slices.slice.is_some(),
+        ..Results::new(args.common.prepare()?, &systems, &args.method)
+    };
     let mut subjects = Vec::new();
     for system in &systems {
         eprintln!("starting {} and TiDB", system.name);

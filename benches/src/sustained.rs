@@ -190,12 +190,9 @@ fn save(args: &Args, machine: &str, timelines: &[Timeline]) -> Result<String> {
             spread::cell(timeline.resident),
         ]);
     }
-    let order = if args.concurrent { "at the same time" } else { "in turn" };
+    let order = if args.concurrent { ", systems at the same time" } else { "" };
     let (size, clients) = (args.size, args.clients);
-    let summary = format!(
-        "{}\n{size} of data, {clients} clients, systems {order}; {machine}.\n",
-        table.markdown()
-    );
+    let summary = format!("{}\n{size} of data, {clients} clients{order}; {machine}.\n", table.markdown());
     for (name, text) in [("sustained.csv", &(csv.join("\n") + "\n")), ("sustained.md", &summary)] {
         let path = args.common.out.join(name);
         std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;

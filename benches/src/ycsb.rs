@@ -135,7 +135,10 @@ async fn run_cases(args: &Args) -> Result<()> {
         ("ycsb", args.common.systems(Some(&args.external)).await?)
     };
     args.slices.add_control(&mut systems);
-    let mut results = Results::new(args.common.prepare()?, &systems, &args.method);
+    let mut results = Results {
+        is_sliced: args.slices.slice.is_some(),
+        ..Results::new(args.common.prepare()?, &systems, &args.method)
+    };
     let (mut report, first) = (String::new(), results.baseline().unwrap_or(0));
     for (number, case) in args.cases.iter().enumerate() {
         eprintln!("{case}");

@@ -62,6 +62,9 @@ pub struct Results {
     /// Names and versions.
     pub systems: Vec<(String, String)>,
     pub is_busy: bool,
+    /// The systems alternated in slices. Older result files lack this field.
+    #[serde(default)]
+    pub is_sliced: bool,
     pub rows: Vec<Row>,
 }
 
@@ -154,6 +157,7 @@ impl Results {
             machine,
             systems: names.collect(),
             is_busy: method.busy,
+            is_sliced: false,
             rows: Vec::new(),
         }
     }
@@ -268,6 +272,7 @@ pub mod tests {
             machine: "a machine".to_owned(),
             systems: vec![("this build".into(), "new".into()), (BASELINE.into(), "old".into())],
             is_busy,
+            is_sliced: false,
             rows: Vec::new(),
         };
         for (round, figures) in rounds.iter().enumerate() {

@@ -33,7 +33,7 @@ const fn column(name: &'static str, source: Source) -> Column {
     Column { name, source }
 }
 
-pub const COLUMNS: [Column; 15] = [
+pub const COLUMNS: [Column; 16] = [
     column("engine_write_mib", Source::Counter("engine_write_bytes_total")),
     column("stall_ms", Source::Counter("engine_stall_seconds_sum")),
     column("throttle_ms", Source::Counter("storage_throttle_seconds_sum")),
@@ -44,6 +44,7 @@ pub const COLUMNS: [Column; 15] = [
     column("debt_mib", Source::Gauge("engine_compaction_debt_bytes")),
     column("compactions", Source::Gauge("engine_running_compactions")),
     column("sst_write_mib", Source::Counter("engine_sst_written_bytes_total")),
+    column("blob_write_mib", Source::Counter("engine_blob_written_bytes_total")),
     column("server_cpu_ms", Source::Kernel(|snapshot| snapshot.server_cpu)),
     column("steal_ms", Source::Kernel(|snapshot| snapshot.steal)),
     column("iowait_ms", Source::Kernel(|snapshot| snapshot.iowait)),

@@ -1,0 +1,100 @@
+//! The tables of the benchmark page: which workloads and figures each one shows.
+
+use crate::compare::results::Figure::{
+    Allocations, BytesWritten, Cpu, DiskPerLiveByte, EnginePerLiveByte, Instructions, Memory, P99, RaftMessages, Resident,
+    Sleeps, Start, Syncs, SystemCalls, Throughput, WriteAmplification, WrittenPerLoadedByte,
+};
+use crate::compare::results::{Figure, Row};
+
+const YCSB: &str = "ycsb.json";
+/// Its sections show ratios instead of medians.
+pub const ENCRYPTION: &str = "ycsb-encryption.json";
+
+pub struct Section {
+    /// The name in the page's markers.
+    pub name: &'static str,
+    pub file: &'static str,
+    pub selects: fn(&Row) -> bool,
+    /// The columns. One without any value is left out.
+    pub figures: &'static [Figure],
+}
+
+pub static SECTIONS: [Section; 8] = [
+    Section {
+        name: "key-value",
+        file: YCSB,
+        selects: |row| is_workload(row) && !is_uniform(row),
+        figures: &[Throughput, P99, Cpu, Sleeps, Resident],
+    },
+    Section {
+        name: "uniform",
+        file: YCSB,
+        selects: |row| is_workload(row) && is_uniform(row),
+        figures: &[Throughput, P99, Cpu, WrittenPerLoadedByte, Sleeps, Resident],
+    },
+    Section {
+        name: "queue",
+        file: YCSB,
+        selects: is_queue,
+        figures: &[Throughput, P99, Cpu],
+    },
+    Section {
+        name: "footprint",
+        file: YCSB,
+        selects: |row| is_footprint(row) && !is_almost_empty(row),
+        figures: &[DiskPerLiveByte, EnginePerLiveByte, WriteAmplification, Memory, Start],
+    },
+    Section {
+        name: "start",
+        file: YCSB,
+        selects: |row| is_footprint(row) && is_almost_empty(row),
+        figures: &[Start, Memory],
+    },
+    Section {
+        name: "encryption",
+        file: ENCRYPTION,
+        selects: is_workload,
+        figures: &[Throughput, P99, Cpu],
+    },
+    Section {
+        name: "sql",
+        file: "sql.json",
+        selects: |_| true,
+        figures: &[Throughput, P99, Cpu, Resident],
+    },
+    Section {
+        name: "cost",
+        file: "cost.json",
+        selects: |_| true,
+        figures: &[
+            Instructions,
+            Allocations,
+            SystemCalls,
+            Syncs,
+            RaftMessages,
+            Sleeps,
+            BytesWritten,
+        ],
+    },
+];
+
+fn is_workload(row: &Row) -> bool {
+    !is_queue(row) && !is_footprint(row) && !is_almost_empty(row)
+}
+
+fn is_queue(row: &Row) -> bool {
+    row.name.starts_with("Head")
+}
+
+fn is_footprint(row: &Row) -> bool {
+    row.name.starts_with("Footprint")
+}
+
+fn is_uniform(row: &Row) -> bool {
+    row.group.contains(", uniform,")
+}
+
+/// A case with `size=1MiB` loads data only because every case does. Its load and its disk use mean nothing.
+fn is_almost_empty(row: &Row) -> bool {
+    row.group.contains(", 1MiB of ")
+}
