@@ -295,6 +295,9 @@ impl Applier {
                 let mut entries = entries.into_iter();
                 while let Some(entry) = entries.next() {
                     outcome.waits = self.must_wait(&entry)?;
+                    if outcome.waits.as_ref().is_some_and(|wait| wait.is_gone) {
+                        outcome.wakes = self.registry.set_paused(self.region_id(), true).or(outcome.wakes);
+                    }
                     let blocked = match outcome.waits {
                         Some(_) => Some(entry),
                         None => self.apply(entry, &mut applied, &mut outcome)?,

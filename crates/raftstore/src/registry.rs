@@ -52,7 +52,7 @@ struct RegionEntry {
     is_destroying: bool,
     /// A split has initialized the region, but its peer has not been notified. A snapshot must not be accepted in between.
     is_initializing: bool,
-    /// Its applier waits at an ingest entry.
+    /// Its applier waits at an ingest entry, or at a merge whose source is gone. It may never continue without a Raft snapshot.
     is_paused: bool,
     /// The merge target that waits for its applier.
     awaited_by: Option<RegionId>,
@@ -460,7 +460,7 @@ impl Registry {
         }
     }
 
-    /// Records whether a region's applier waits at an ingest entry. Returns the merge target that may wait for that applier.
+    /// Records whether a region's applier is paused. Returns the merge target that may wait for that applier.
     pub fn set_paused(&self, id: RegionId, is_paused: bool) -> Option<RegionId> {
         let mut inner = self.inner.lock();
         let held = inner.held.get_mut(&id)?;

@@ -84,7 +84,10 @@ impl Applier {
         let (id, at) = (RegionId(region.id), position(source));
         self.registry.await_source(id, self.region_id());
         let is_gone = match self.registry.claim(id, at) {
-            Source::Ready => return Ok(None),
+            Source::Ready => {
+                self.registry.set_paused(self.region_id(), false);
+                return Ok(None);
+            }
             Source::Lags => false,
             Source::Gone => true,
         };
