@@ -95,7 +95,10 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let status_port = status_port.transpose()?;
     let ports = tokio::select! {
         ports = key_service::wait(config, &status, ports) => ports?,
-        () = stop_signal.wait() => return Ok(()),
+        () = stop_signal.wait() => {
+            info!("stopped");
+            return Ok(());
+        }
     };
     let data = DataDir::open(&config.server.data_dir, config.server.disk_reserve)?;
     info!(version = crate::VERSION, commit = crate::COMMIT, data_dir = %data.path().display(), grpc_threads = config.grpc_threads(), "start");
