@@ -156,7 +156,7 @@ async fn memory_of_unread_responses_is_bounded() {
     assert_eq!(served.kvs.len(), SCANNED);
     must_hold(&cluster, 0..=0).await;
 
-    // All gets of one message are executed before any response is sent. Small responses also count against the budget.
+    // A stream that is not read runs only the gets of its next few messages. Small responses also count against the budget.
     client.put("middling", vec![0; 60 << 10]).await.expect("put");
     let large: fn(usize) -> String = |number| format!("large{:02}", number % SCANNED);
     for (key, streams) in [(large, 12), (|_| "middling".into(), 200)] {
@@ -164,7 +164,7 @@ async fn memory_of_unread_responses_is_bounded() {
         for _ in 0..streams {
             unread.push(batched.batch_commands(gets(&scan, key)).await.expect("its headers come"));
         }
-        must_hold(&cluster, RESPONSE_BUDGET_BYTES * 3 / 4..=RESPONSE_BUDGET_BYTES * 3 / 2).await;
+        must_hold(&cluster, streams * MIB * 3 / 4..=streams * 4 * MIB).await;
         drop(unread);
         must_hold(&cluster, 0..=0).await;
     }
