@@ -35,6 +35,7 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub fn new() -> (Inbox, Receiver<RaftMessage>) {
+        // Bounded by the limit on `bytes` in `push`.
         let ((sender, receiver), bytes) = (crossbeam_channel::unbounded(), AtomicUsize::new(0));
         (Inbox { sender, bytes }, receiver)
     }
