@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use rustix::process::{Pid, Signal, kill_process};
 
 /// Shut down without flushing the journal (linux/ext4.h).
 const GOING_FLAGS_NOLOGFLUSH: u32 = 2;
@@ -56,10 +57,16 @@ impl Disk {
         Ok(())
     }
 
-    /// Cuts the power. Every call on the file system fails until it is remounted.
+    /// Cuts the power of the disk and of `processes`. Every call on the file system fails until it is remounted.
+    ///
+    /// A sync that is in progress when ext4 shuts down can report success for data that is lost. The processes get SIGKILL first, so
+    /// that they cannot act on that result. The cut does not wait for them to exit, and so still interrupts their syncs.
     #[allow(unsafe_code)] // the one system call that rustix does not wrap
-    pub fn cut(&self) -> Result<()> {
+    pub fn cut(&self, processes: &[Pid]) -> Result<()> {
         let root = File::open(&self.mount).context("open the mount point")?;
+        for process in processes {
+            kill_process(*process, Signal::KILL).context("kill a process on the disk")?;
+        }
         // SAFETY: the call reads one u32 through the pointer, which `Setter` keeps alive; it writes nothing to our memory.
         let done = unsafe {
             rustix::ioctl::ioctl(
@@ -115,7 +122,7 @@ fn power_cut_loses_only_unsynced_data() {
         .sync_all()
         .expect("sync the directory");
     std::fs::write(&unsynced, b"lost").expect("write");
-    disk.cut().expect("cut");
+    disk.cut(&[]).expect("cut");
     assert!(
         file.write_all(b"more").and_then(|()| file.sync_all()).is_err(),
         "the disk still works after the cut"

@@ -53,7 +53,7 @@ async fn survive(disk: &mut Disk, cuts: u64, random: &mut StdRng) -> Result<()> 
         // This sleep is not waiting for a condition: it randomizes the moment of the fault.
         tokio::time::sleep(Duration::from_millis(random.random_range(HANG_MS))).await;
 
-        disk.cut()?;
+        disk.cut(&Vec::from_iter(cluster.nodes.iter().map(|node| node.pid())))?;
         cluster.nodes.iter_mut().for_each(|node| node.kill());
         delays.set(&[])?;
         disk.unmount()?;

@@ -91,14 +91,13 @@ impl Fault for PowerCut {
         self.disk.path().join("data")
     }
 
-    /// Cuts the disk before killing the process, so that it cannot write more than it could in a real power failure.
     fn inject(&mut self, mut store: Store) -> Result<()> {
         self.cuts += 1;
         if self.cuts.is_multiple_of(2) {
             // The kernel may write back the Raft log's sync marker at any time, including just before the power fails.
             File::open(self.data_dir().join("store/raft-log/SYNCED"))?.sync_data()?;
         }
-        self.disk.cut()?;
+        self.disk.cut(&[store.pid()])?;
         store.kill();
         drop(store);
         self.disk.unmount()?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
+use rustix::process::Pid;
 use tempfile::NamedTempFile;
 
 use crate::common::{Cluster, Launch, Part, TIMEOUT};
@@ -83,6 +84,10 @@ impl Store {
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.cluster.nodes[0].kill();
+    }
+
+    pub fn pid(&self) -> Pid {
+        self.cluster.nodes[0].pid()
     }
 
     /// Calls `meanwhile` repeatedly for `span`, and fails if the process exits.
