@@ -10,8 +10,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 
 use crate::stage::{self, Outcome, Report};
-use crate::workspace::{self, Profile};
-use crate::{bench, tools};
+use crate::{bench, tools, workspace};
 
 const INSTRUMENTED: &str = "instrumented";
 const OPTIMIZED: &str = "optimized";
@@ -70,7 +69,9 @@ pub fn build(report: &mut Report) -> Result<PathBuf> {
     step(report, "instrumented server", || {
         // The commit is left out, so that one that does not change the server repeats neither this build nor the training.
         let mut cargo = toolchain.cargo(INSTRUMENTED, "-Cprofile-generate");
-        stage::must(cargo.env("FERRITE_COMMIT", INSTRUMENTED))
+        cargo.env("FERRITE_COMMIT", INSTRUMENTED);
+        // The libraries have their counters before LTO, which is a third of the build and need not optimize much.
+        stage::must(cargo.args(["--", "-Copt-level=1"]))
     });
     for training in &mut trainings {
         let name = format!("{} training", training.workload.name);
@@ -158,7 +159,8 @@ impl Toolchain {
     fn cargo(&self, name: &str, flag: &str) -> Command {
         let inherited = env::var("RUSTFLAGS").unwrap_or_default();
         let flags: Vec<&str> = inherited.split_whitespace().chain([flag]).collect();
-        let mut cargo = workspace::build(Profile::Release, &["ferrite-server"]);
+        let mut cargo = workspace::cargo(&["rustc", "--locked", "--release"]);
+        cargo.args(["--package", "ferrite-server", "--bin", "ferrite"]);
         // Naming the target keeps the flags away from build scripts and macros. The encoded form allows spaces in a path.
         cargo.args(["--target", &self.host]).env("CARGO_TARGET_DIR", dir(name));
         cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
