@@ -3,6 +3,9 @@
 //! Counts depend little on the machine's other work, so they show changes that timing cannot. One client sends one operation at
 //! a time, and its keys are the same in every run. The counts cover all servers, less what they use when idle for the same time.
 //! Each round starts new clusters. Batching and the work of flushes and compactions are not measured.
+//!
+//! Some background work comes in bursts that cannot be subtracted. A round of the dashboard, for example, costs as much as 300
+//! gets, and less in an idle cluster. A case is therefore counted in short slices, and the costliest third of them is left out.
 
 mod baseline;
 mod case;
@@ -30,12 +33,13 @@ const ATTEMPTS: usize = 3;
 const WARM_UP_SCANS: u64 = 100;
 const WARM_UP_SEED: u64 = 1000;
 const SEED: u64 = 2000;
+const SLICES: u64 = 12;
 
 #[derive(clap::Args)]
 #[command(mut_arg("rounds", |rounds| rounds.default_value("1").default_value_if("update", "true", "3")))]
 pub struct Args {
-    /// Number of operations per case. Batches run a tenth of it, snapshot gets twice as many, and raw gets four times as many.
-    #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(10..=100_000))]
+    /// Number of operations per case. Gets and raw puts run a multiple of it, and batches a part.
+    #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(30..=100_000))]
     operations: u64,
     /// Comma-separated cases or groups of cases to measure [default: all].
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(case::selectors()))]
@@ -49,7 +53,7 @@ pub struct Args {
     /// The baseline file of --check and --update.
     #[arg(long, default_value = "benches/cost-baseline.json")]
     baseline_file: PathBuf,
-    /// Keep callgrind's output, as callgrind/SYSTEM/CASE.STORE.out in the directory of --out.
+    /// Keep callgrind's output for the last slice of each case, as callgrind/SYSTEM/CASE.STORE.out in the directory of --out.
     #[arg(long)]
     keep_profiles: bool,
     #[command(flatten)]
@@ -178,7 +182,7 @@ impl Subject {
                     .await?;
             }
         }
-        let idle = idle_rates(&mut meter, if tool == Tool::Callgrind { 5 } else { 3 }).await?;
+        let idle = idle_rates(&mut meter).await?;
         Ok(Subject { generators, meter, idle })
     }
 
@@ -189,15 +193,21 @@ impl Subject {
         generator
             .run(counted(case.request, operations.div_ceil(30), WARM_UP_SEED))
             .await?;
-        self.meter.reset().await?;
-        let reply = generator.run(counted(case.request, operations, SEED)).await?;
-        let (mut counts, seconds) = self.meter.read().await?;
-        for (figure, count) in &mut counts {
-            let per_operation = (*count - self.idle[figure] * seconds).max(0.0) / reply.operations as f64;
-            // Smaller amounts are noise, and their ratios would mislead.
-            *count = (per_operation * 100.0).round() / 100.0;
+        let mut slices = Vec::new();
+        for slice in 0..SLICES {
+            // The lengths of scans depend on the seed, and must be the same in every slice.
+            let seed = if case.is_scan() { SEED } else { SEED + slice };
+            self.meter.reset().await?;
+            let reply = generator.run(counted(case.request, operations / SLICES, seed)).await?;
+            let (mut counts, seconds) = self.meter.read().await?;
+            for (figure, count) in &mut counts {
+                *count = (*count - self.idle[figure] * seconds) / reply.operations as f64;
+            }
+            slices.push(counts);
         }
-        Ok(counts)
+        // Smaller amounts are noise, and their ratios would mislead.
+        let round = |(figure, count): (Figure, f64)| (figure, (count.max(0.0) * 100.0).round() / 100.0);
+        Ok(without_bursts(&slices).into_iter().map(round).collect())
     }
 }
 
@@ -209,19 +219,31 @@ fn counted(request: Request, operations: u64, seed: u64) -> Request {
     }
 }
 
-/// Returns the median counts of some idle seconds. The first ones can include the work that follows a start.
-async fn idle_rates(meter: &mut Meter, seconds: usize) -> Result<Sample> {
-    let mut rates = BTreeMap::<Figure, Vec<f64>>::new();
-    for _ in 0..seconds {
+/// Returns the counts per second without requests.
+async fn idle_rates(meter: &mut Meter) -> Result<Sample> {
+    let mut slices = Vec::new();
+    for _ in 0..SLICES {
         meter.reset().await?;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let (counts, elapsed) = meter.read().await?;
-        for (figure, count) in counts {
-            rates.entry(figure).or_default().push(count / elapsed);
-        }
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        let (mut counts, seconds) = meter.read().await?;
+        counts.values_mut().for_each(|count| *count /= seconds);
+        slices.push(counts);
     }
-    let median = |(figure, rates): (Figure, Vec<f64>)| Some((figure, Spread::of(rates)?.median));
-    Ok(rates.into_iter().filter_map(median).collect())
+    Ok(without_bursts(&slices))
+}
+
+/// Returns, for each figure, the mean of the lowest two thirds of its counts.
+fn without_bursts(slices: &[Sample]) -> Sample {
+    let mut counts = BTreeMap::<Figure, Vec<f64>>::new();
+    for (figure, count) in slices.iter().flatten() {
+        counts.entry(*figure).or_default().push(*count);
+    }
+    let mean = |(figure, mut counts): (Figure, Vec<f64>)| {
+        counts.sort_by(f64::total_cmp);
+        counts.truncate(counts.len() - counts.len() / 3);
+        (figure, counts.iter().sum::<f64>() / counts.len() as f64)
+    };
+    counts.into_iter().map(mean).collect()
 }
 
 #[cfg(test)]
@@ -234,6 +256,12 @@ mod tests {
     struct Command {
         #[command(flatten)]
         args: Args,
+    }
+
+    #[test]
+    fn bursts_in_a_third_of_the_slices_do_not_count() {
+        let slices = [9.0, 500.0, 11.0, 10.0, 70.0, 10.0].map(|count| Sample::from([(Figure::Instructions, count)]));
+        assert_eq!(without_bursts(&slices), Sample::from([(Figure::Instructions, 10.0)]));
     }
 
     #[test]

@@ -124,11 +124,16 @@ impl Case {
     /// Scales `--operations`, so that the background work of a server is a small part of every case.
     pub fn operations(&self, usual: u64) -> u64 {
         match (self.request.workload, self.data.set().is_txn) {
-            ("batch", _) => usual / 10,
-            ("c", false) => usual * 4,
-            ("c", true) => usual * 2,
+            ("batch", _) => usual * 2 / 5,
+            ("c", false) => usual * 10,
+            ("c", true) => usual * 4,
+            ("put", false) => usual * 2,
             _ => usual,
         }
+    }
+
+    pub fn is_scan(&self) -> bool {
+        self.request.workload == SCAN.workload
     }
 
     pub fn targets(&self) -> Targets {

@@ -86,6 +86,8 @@ impl Meter {
     }
 
     pub async fn reset(&mut self) -> Result<()> {
+        // A command takes a while to reach callgrind. So does that of `read`, so both are timed when they are sent.
+        self.reset_at = MonoTime::now();
         match self.tool {
             Tool::Callgrind => self.send_to_callgrind("zero").await?,
             // Serving the metrics writes bytes and wakes threads, so they are read first here and last in `read`.
@@ -95,7 +97,6 @@ impl Meter {
             }
             Tool::Strace => drop(File::create(self.dir.path().join("out")).context("truncate strace's log")?),
         }
-        self.reset_at = MonoTime::now();
         Ok(())
     }
 
