@@ -17,11 +17,7 @@ impl BackupService {
     pub(super) async fn has_data(&self, target: RegionSpan) -> Served<bool> {
         let (slot, api) = (self.slot().await?, self.parts.api);
         let (call, span, snapshot) = self.snapshot(target).await?;
-        slot.run(move || match raw_cf(span.family()) {
-            Some(cf) => has_raw_data(&*snapshot, cf, &span, api, call.wall),
-            None => has_txn_data(&*snapshot, &span).map_err(read_error),
-        })
-        .await
+        slot.run(move || has_data(&*snapshot, &span, api, call.wall)).await
     }
 
     pub(super) async fn delete_all(&self, target: RegionSpan) -> Served<()> {
@@ -111,18 +107,36 @@ impl BackupService {
 /// Returns true if the span holds nothing, not even deletes or expired values.
 fn is_unused(snapshot: &dyn RegionSnapshot, span: &Span) -> engine::Result<bool> {
     for cf in raw_cf(span.family()).map_or(Cf::TXN.to_vec(), |cf| vec![cf]) {
-        if snapshot.cursor(cf, &span.start, &span.end)?.next()?.is_some() {
-            return Ok(false);
+        match snapshot
+            .cursor(cf, &span.start, &span.end)
+            .and_then(|mut cursor| cursor.next())
+        {
+            Ok(None) => {}
+            Ok(Some(_)) | Err(engine::Error::Corrupt { .. }) => return Ok(false),
+            Err(error) => return Err(error),
         }
     }
     Ok(true)
 }
 
-fn has_raw_data(snapshot: &dyn RegionSnapshot, cf: Cf, span: &Span, api: ApiVersion, now: WallTime) -> Served<bool> {
-    let mut cursor = snapshot.cursor(cf, &span.start, &span.end).map_err(read_error)?;
+/// Corrupt data counts, because a restore is how a single store replaces it.
+fn has_data(snapshot: &dyn RegionSnapshot, span: &Span, api: ApiVersion, now: WallTime) -> Served<bool> {
+    let found = match raw_cf(span.family()) {
+        Some(cf) => has_raw_data(snapshot, cf, span, api, now).map_err(txn::Error::from),
+        None => has_txn_data(snapshot, span),
+    };
+    match found {
+        Err(txn::Error::Corrupt { .. } | txn::Error::Engine(engine::Error::Corrupt { .. })) => Ok(true),
+        found => found.map_err(read_error),
+    }
+}
+
+fn has_raw_data(snapshot: &dyn RegionSnapshot, cf: Cf, span: &Span, api: ApiVersion, now: WallTime) -> engine::Result<bool> {
+    let mut cursor = snapshot.cursor(cf, &span.start, &span.end)?;
     cursor.omit_values();
-    while let Some((_, stored)) = cursor.next().map_err(read_error)? {
-        if storage::raw::api::decode_value(api, stored, now)?.is_some() {
+    while let Some((_, stored)) = cursor.next()? {
+        // Only a value that is known to be deleted or expired does not count.
+        if !matches!(storage::raw::api::decode_value(api, stored, now), Ok(None)) {
             return Ok(true);
         }
     }
@@ -146,4 +160,55 @@ fn has_txn_data(snapshot: &dyn RegionSnapshot, span: &Span) -> txn::Result<bool>
     let mut found = Found(snapshot.cursor(Cf::Lock, &span.start, &span.end)?.next()?.is_some());
     mvcc::scan_changes(snapshot, (&span.start, &span.end), (Ts(0), Ts::MAX), &mut found)?;
     Ok(found.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use engine::{Cursor, Error, Result};
+    use proto::ferrite_backup::Family;
+
+    use super::*;
+
+    /// Every read fails with this error.
+    struct Unreadable(fn() -> Error);
+
+    impl RegionSnapshot for Unreadable {
+        fn region(&self) -> &proto::metapb::Region {
+            unreachable!("a probe only opens cursors")
+        }
+
+        fn term(&self) -> u64 {
+            0
+        }
+
+        fn applied(&self) -> Result<u64> {
+            Err(self.0())
+        }
+
+        fn feed_state(&self) -> Result<engine::kv::FeedState> {
+            Err(self.0())
+        }
+
+        fn get(&self, _: Cf, _: &[u8]) -> Result<Option<Bytes>> {
+            Err(self.0())
+        }
+
+        fn cursor(&self, _: Cf, _: &[u8], _: &[u8]) -> Result<Box<dyn Cursor>> {
+            Err(self.0())
+        }
+    }
+
+    #[test]
+    fn a_corrupt_span_has_data_to_delete() {
+        let corrupt = Unreadable(|| Error::Corrupt { what: "a block".into() });
+        let stopped = Unreadable(|| Error::Poisoned);
+        for family in [Family::Txn, Family::RawDefault] {
+            let mut span = Span::default();
+            span.set_family(family);
+            let probe = |snapshot| has_data(snapshot, &span, ApiVersion::V1, WallTime(0)).ok();
+            assert_eq!((probe(&corrupt), is_unused(&corrupt, &span).ok()), (Some(true), Some(false)));
+            assert_eq!((probe(&stopped), is_unused(&stopped, &span).ok()), (None, None));
+        }
+    }
 }
