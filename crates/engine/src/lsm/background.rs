@@ -30,7 +30,7 @@ pub const RUNS_MAX: usize = 36;
 pub const RUNS_END: usize = 200;
 
 /// The free space that new SSTs leave for the logs and other writers.
-const SPARE_BYTES: u64 = 4 << 20;
+pub(super) const SPARE_BYTES: u64 = 4 << 20;
 
 /// The interval at which the first compaction thread looks for deleted data.
 const TICK: Duration = Duration::from_secs(1);

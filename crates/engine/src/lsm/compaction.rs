@@ -108,9 +108,9 @@ impl Core {
                 step.output.finish_file()?;
             }
             if value.is_some() || older.may_contain(key) {
-                if step.output.is_between_files() && self.check_job_space(job, table_bytes).is_err() {
+                if step.output.is_between_files() && self.check_task_space(task, table_bytes).is_err() {
                     self.finish_step(task, &mut step, key)?;
-                    self.check_job_space(job, table_bytes)?;
+                    self.check_task_space(task, table_bytes)?;
                 }
                 if value.is_some() {
                     carry.add_value(&mut entries, &mut step.output)?;
@@ -126,9 +126,11 @@ impl Core {
 
     /// Fails unless the next file of each running piece fits. Only a job whose purpose is to free space may use the space
     /// that reservations, the WAL and the next flush need.
-    fn check_job_space(&self, job: &Job, table_bytes: u64) -> Result<()> {
-        let bytes = table_bytes * self.gauges.running();
-        match job.kind {
+    ///
+    /// A manual compaction may free nothing. It stops one file earlier, so that such jobs can still start after it has failed.
+    fn check_task_space(&self, task: &Task, table_bytes: u64) -> Result<()> {
+        let bytes = table_bytes * (self.gauges.running() + u64::from(task.is_manual));
+        match task.piece.job.kind {
             Kind::Reclaim => self.check_space(self.free_bytes()?, bytes),
             Kind::Merge | Kind::Move => self.check_space(self.unreserved_bytes()?, bytes + 2 * self.config.memtable_size.0),
         }

@@ -41,6 +41,7 @@ pub struct Task {
     pub skipped: Vec<Span>,
     /// True if nothing waits for the piece, so that it may [pause](super::pace) during a write burst.
     pub is_paced: bool,
+    pub is_manual: bool,
 }
 
 /// The state of a piece's column family at the moment when the piece started.
@@ -130,12 +131,12 @@ impl Core {
             corruption_finds,
         };
         let skipped = std::mem::take(&mut picked.corrupt[cf as usize]);
-        let is_paced = false;
         (
             Task {
                 piece,
                 skipped,
-                is_paced,
+                is_paced: false,
+                is_manual: false,
             },
             start,
         )

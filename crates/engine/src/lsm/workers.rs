@@ -127,7 +127,8 @@ impl Core {
             match levels.schedule.start_manual(&picked.version, cf, span) {
                 Turn::Done => break,
                 Turn::Own(piece, next) => {
-                    let (task, start) = self.begin_task(&levels, piece, picked, finds);
+                    let (mut task, start) = self.begin_task(&levels, piece, picked, finds);
+                    task.is_manual = true;
                     return Ok(Some((task, start, next)));
                 }
                 Turn::Help(piece) => {

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 
 use super::{Budget, has_spare_space, in_use};
 use crate::lsm::Core;
+use crate::lsm::background::SPARE_BYTES;
 use crate::lsm::cursor::TreeCursor;
 use crate::lsm::snapshot::ReadState;
 use crate::lsm::span::Span;
@@ -45,7 +46,7 @@ impl Core {
     fn compact_in_rounds(&self, cf: Cf, span: &Span, mut remaining: BTreeSet<u64>) -> Result<()> {
         let mut first_span = Some(span.clone());
         while !self.background.is_stopping() {
-            let round = self.start_round(cf, &mut remaining, self.unreserved_bytes()?);
+            let round = self.start_round(cf, &mut remaining, self.bytes_for_copies(cf)?);
             let spans = first_span.take().into_iter().chain(round.span.clone());
             let Some(span) = spans.reduce(|a, b| a.hull(&b)) else { break };
             self.compact_flushed(cf, span)?;
@@ -64,7 +65,16 @@ impl Core {
     fn has_space_for_copy(&self, cf: Cf, span: &Span) -> Result<bool> {
         let version = self.readers.version();
         let bytes: u64 = version[cf].overlapping(span).map(|extent| extent.bytes).sum();
-        Ok(has_spare_space(&version[cf], self.unreserved_bytes()?.saturating_sub(bytes)))
+        Ok(has_spare_space(
+            &version[cf],
+            self.bytes_for_copies(cf)?.saturating_sub(bytes),
+        ))
+    }
+
+    /// The free space, less that at which a manual compaction stops.
+    fn bytes_for_copies(&self, cf: Cf) -> Result<u64> {
+        let table_bytes = self.picker.table_bytes(&self.readers.version()[cf]);
+        Ok(self.unreserved_bytes()?.saturating_sub(2 * table_bytes + SPARE_BYTES))
     }
 
     fn has_no_pairs(&self, cf: Cf, span: &Span) -> bool {

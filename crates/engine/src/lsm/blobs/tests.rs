@@ -16,6 +16,7 @@ use tempfile::TempDir;
 
 use super::in_use;
 use crate::disk::Disk;
+use crate::lsm::background::SPARE_BYTES;
 use crate::lsm::schedule::Pick;
 use crate::lsm::span::Span;
 use crate::lsm::sst::{BLOBS_MAX, tables_dir};
@@ -507,6 +508,20 @@ fn a_full_disk_leaves_no_partial_blob_file() {
     });
     assert!(matches!(fixture.engine.ingest(CF, &mut pairs), Err(Error::DiskFull { .. })));
     assert!(fixture.files().is_empty());
+}
+
+#[test]
+fn a_failed_manual_compaction_leaves_space_for_those_that_free_some() {
+    let fixture = Fixture::loaded();
+    fixture.settle();
+    let (core, table_bytes) = (&fixture.engine.core, fixture.config.memtable_size.0 / 2);
+    fixture.disk.inject_free_bytes(Some(SPARE_BYTES + 5 * table_bytes));
+    assert!(matches!(
+        fixture.engine.compact_range(CF, b"", b""),
+        Err(Error::DiskFull { .. })
+    ));
+    core.check_space(core.free_bytes().unwrap(), table_bytes).unwrap();
+    fixture.assert_reads();
 }
 
 fn snapshot_survives_a_compaction() -> bool {
