@@ -147,10 +147,15 @@ async fn load(args: &Args, workload: Workload, subjects: &mut [Subject]) -> Resu
 /// Returns the number of slices in a round, and their limit. All systems get the work that the slowest has done in that time.
 async fn warm_up(args: &Args, workload: Workload, subjects: &mut [Subject]) -> Result<(usize, Limit)> {
     let duration = (args.duration.0 / 4).max(Duration::from_secs(1));
+    // go-tpc panics if its time ends while it prepares its statements, which is slow at first.
+    let limit = match workload {
+        Workload::Tpcc => Limit::Operations(args.threads * 4),
+        _ => Limit::Time(duration),
+    };
     let (mut answers, mut slowest) = (Vec::new(), f64::INFINITY);
     for subject in subjects {
         subject.account = Account::default();
-        subject.slice(args, workload, Limit::Time(duration)).await?;
+        subject.slice(args, workload, limit).await?;
         let outcome = std::mem::take(&mut subject.total);
         // Discards the charges of the warm-up.
         subject.account.take(1.0);
