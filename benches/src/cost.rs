@@ -4,8 +4,9 @@
 //! a time, and its keys are the same in every run. The counts cover all servers, less what they use when idle for the same time.
 //! Each round starts new clusters. Batching and the work of flushes and compactions are not measured.
 //!
-//! Some background work comes in bursts that cannot be subtracted. A round of the dashboard, for example, costs as much as 300
-//! gets, and less in an idle cluster. A case is therefore counted in short slices, and the costliest third of them is left out.
+//! Background work comes in bursts. Most of it runs once a second, so callgrind counts whole seconds. Rarer bursts cannot be
+//! subtracted: a round of the dashboard costs as much as 300 gets, and less in an idle cluster. A case is therefore counted in
+//! short slices of equal work, and only those without such a burst apply.
 
 mod baseline;
 mod case;
@@ -33,7 +34,7 @@ const ATTEMPTS: usize = 3;
 const WARM_UP_SCANS: u64 = 100;
 const WARM_UP_SEED: u64 = 1000;
 const SEED: u64 = 2000;
-const SLICES: u64 = 12;
+const SLICES: u64 = 18;
 
 #[derive(clap::Args)]
 #[command(mut_arg("rounds", |rounds| rounds.default_value("1").default_value_if("update", "true", "3")))]
@@ -198,7 +199,7 @@ impl Subject {
             // The lengths of scans depend on the seed, and must be the same in every slice.
             let seed = if case.is_scan() { SEED } else { SEED + slice };
             self.meter.reset().await?;
-            let reply = generator.run(counted(case.request, operations / SLICES, seed)).await?;
+            let reply = generator.run(counted(case.request, operations.div_ceil(SLICES), seed)).await?;
             let (mut counts, seconds) = self.meter.read().await?;
             for (figure, count) in &mut counts {
                 *count = (*count - self.idle[figure] * seconds) / reply.operations as f64;
@@ -224,7 +225,7 @@ async fn idle_rates(meter: &mut Meter) -> Result<Sample> {
     let mut slices = Vec::new();
     for _ in 0..SLICES {
         meter.reset().await?;
-        tokio::time::sleep(Duration::from_millis(600)).await;
+        tokio::time::sleep(Duration::from_millis(900)).await;
         let (mut counts, seconds) = meter.read().await?;
         counts.values_mut().for_each(|count| *count /= seconds);
         slices.push(counts);
@@ -232,7 +233,8 @@ async fn idle_rates(meter: &mut Meter) -> Result<Sample> {
     Ok(without_bursts(&slices))
 }
 
-/// Returns, for each figure, the mean of the lowest two thirds of its counts.
+/// Returns the mean of each figure without the highest half of its counts, and without the lowest sixth, in which a late
+/// command to callgrind may have missed the work of a second.
 fn without_bursts(slices: &[Sample]) -> Sample {
     let mut counts = BTreeMap::<Figure, Vec<f64>>::new();
     for (figure, count) in slices.iter().flatten() {
@@ -240,8 +242,8 @@ fn without_bursts(slices: &[Sample]) -> Sample {
     }
     let mean = |(figure, mut counts): (Figure, Vec<f64>)| {
         counts.sort_by(f64::total_cmp);
-        counts.truncate(counts.len() - counts.len() / 3);
-        (figure, counts.iter().sum::<f64>() / counts.len() as f64)
+        let kept = &counts[counts.len() / 6..counts.len().div_ceil(2)];
+        (figure, kept.iter().sum::<f64>() / kept.len() as f64)
     };
     counts.into_iter().map(mean).collect()
 }
@@ -259,8 +261,8 @@ mod tests {
     }
 
     #[test]
-    fn bursts_in_a_third_of_the_slices_do_not_count() {
-        let slices = [9.0, 500.0, 11.0, 10.0, 70.0, 10.0].map(|count| Sample::from([(Figure::Instructions, count)]));
+    fn bursts_in_half_of_the_slices_do_not_count() {
+        let slices = [9.0, 500.0, 11.0, 2.0, 70.0, 40.0].map(|count| Sample::from([(Figure::Instructions, count)]));
         assert_eq!(without_bursts(&slices), Sample::from([(Figure::Instructions, 10.0)]));
     }
 

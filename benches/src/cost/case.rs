@@ -124,7 +124,7 @@ impl Case {
     /// Scales `--operations`, so that the background work of a server is a small part of every case.
     pub fn operations(&self, usual: u64) -> u64 {
         match (self.request.workload, self.data.set().is_txn) {
-            ("batch", _) => usual * 2 / 5,
+            ("batch", _) => usual / 4,
             ("c", false) => usual * 10,
             ("c", true) => usual * 4,
             ("put", false) => usual * 2,

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::MonoTime;
@@ -100,8 +101,12 @@ impl Meter {
         Ok(())
     }
 
-    /// Returns the counts of all servers and the seconds since the last reset.
+    /// Returns the counts of all servers and the seconds since the last reset. Under callgrind, it waits for a whole number.
     pub async fn read(&mut self) -> Result<(Sample, f64)> {
+        if self.tool == Tool::Callgrind {
+            let begun = MonoTime::now().since(self.reset_at).subsec_nanos();
+            tokio::time::sleep(Duration::from_secs(1) - Duration::new(0, begun)).await;
+        }
         let seconds = MonoTime::now().since(self.reset_at).as_secs_f64();
         self.cluster.check_alive()?;
         let mut counts = Sample::new();
