@@ -199,7 +199,9 @@ impl Subject {
             // The lengths of scans depend on the seed, and must be the same in every slice.
             let seed = if case.is_scan() { SEED } else { SEED + slice };
             self.meter.reset().await?;
-            let reply = generator.run(counted(case.request, operations.div_ceil(SLICES), seed)).await?;
+            let reply = generator
+                .run(counted(case.request, operations.div_ceil(SLICES), seed))
+                .await?;
             let (mut counts, seconds) = self.meter.read().await?;
             for (figure, count) in &mut counts {
                 *count = (*count - self.idle[figure] * seconds) / reply.operations as f64;
@@ -234,7 +236,7 @@ async fn idle_rates(meter: &mut Meter) -> Result<Sample> {
 }
 
 /// Returns the mean of each figure without the highest half of its counts, and without the lowest sixth, in which a late
-/// command to callgrind may have missed the work of a second.
+/// command to callgrind may have missed the work of a second. All bytes written count, because the WAL is written in bursts.
 fn without_bursts(slices: &[Sample]) -> Sample {
     let mut counts = BTreeMap::<Figure, Vec<f64>>::new();
     for (figure, count) in slices.iter().flatten() {
@@ -242,7 +244,10 @@ fn without_bursts(slices: &[Sample]) -> Sample {
     }
     let mean = |(figure, mut counts): (Figure, Vec<f64>)| {
         counts.sort_by(f64::total_cmp);
-        let kept = &counts[counts.len() / 6..counts.len().div_ceil(2)];
+        let kept = match figure {
+            Figure::BytesWritten => &counts[..],
+            _ => &counts[counts.len() / 6..counts.len().div_ceil(2)],
+        };
         (figure, kept.iter().sum::<f64>() / kept.len() as f64)
     };
     counts.into_iter().map(mean).collect()

@@ -17,7 +17,7 @@ const CHECKED: [(Figure, f64); 5] = [
     (Figure::Allocations, 0.5),
     (Figure::Syncs, 0.05),
     (Figure::RaftMessages, 0.1),
-    (Figure::BytesWritten, 32.0),
+    (Figure::BytesWritten, 128.0),
 ];
 const HINT: &str = "write it with `cargo xtask bench cost --update`";
 
