@@ -6,7 +6,7 @@
 //!
 //! Background work comes in bursts. Most of it runs once a second, so callgrind counts whole seconds. Rarer bursts cannot be
 //! subtracted: a round of the dashboard costs as much as 300 gets, and less in an idle cluster. A case is therefore counted in
-//! short slices of equal work, and only those without such a burst apply.
+//! short slices of equal work, and the costlier half of them is dropped.
 
 mod baseline;
 mod case;
