@@ -1,22 +1,22 @@
 //! `ferrite-bench cost`: the instructions, allocations, syncs, messages and other counts of fixed operations.
 //!
 //! Counts depend little on the machine's other work, so they show changes that timing cannot. One client sends one operation at
-//! a time, and its keys are the same in every run. The counts cover all servers, less what they use when idle for the same time.
-//! Each round starts new clusters. Batching and the work of flushes and compactions are not measured.
+//! a time, and its keys are the same in every run. The counts cover all servers. Each round starts new clusters. Batching and the
+//! work of flushes and compactions are not measured.
 //!
-//! Background work comes in bursts. Most of it runs once a second, so callgrind counts whole seconds. Rarer bursts cannot be
-//! subtracted: a round of the dashboard costs as much as 300 gets, and less in an idle cluster. A case is therefore counted in
-//! short slices of equal work, and the costlier half of them is dropped.
+//! Under callgrind, a server's timers cost as much as the client's requests, and an idle cluster does not show how much: a round
+//! of the dashboard costs three times as much under load. A case is therefore counted in many short slices of equal work, and
+//! each function counts with its cheapest slice. Every timer misses some slice, so only the work of the requests remains.
 
 mod baseline;
 mod case;
 mod meter;
+mod profile;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 
 use self::baseline::Baseline;
@@ -34,12 +34,14 @@ const ATTEMPTS: usize = 3;
 const WARM_UP_SCANS: u64 = 100;
 const WARM_UP_SEED: u64 = 1000;
 const SEED: u64 = 2000;
-const SLICES: u64 = 18;
+const SLICES: u64 = 75;
+/// Without callgrind, a case runs this many times as long, which evens out the bursts of the WAL.
+const KERNEL_FACTOR: u64 = 4;
 
 #[derive(clap::Args)]
 #[command(mut_arg("rounds", |rounds| rounds.default_value("1").default_value_if("update", "true", "3")))]
 pub struct Args {
-    /// Number of operations per case. Gets and raw puts run a multiple of it, and batches a part.
+    /// Number of operations per case. Gets run twice as many, and batches a quarter.
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(30..=100_000))]
     operations: u64,
     /// Comma-separated cases or groups of cases to measure [default: all].
@@ -69,8 +71,6 @@ pub struct Args {
 struct Subject {
     generators: BTreeMap<Data, Generator>,
     meter: Meter,
-    /// The counts per second without requests.
-    idle: Sample,
 }
 
 /// Returns false if `--check` has failed.
@@ -135,7 +135,8 @@ async fn measure_round(args: &Args, systems: &[System], cases: &[&Case], round: 
                 let system = &systems[index];
                 let mut subject = Subject::start(args, tool, cases[0].layout, system).await?;
                 for case in cases {
-                    let sample = subject.measure(case, case.operations(args.operations)).await;
+                    let factor = if tool == Tool::Kernel { KERNEL_FACTOR } else { 1 };
+                    let sample = subject.measure(case, case.operations(args.operations) * factor).await;
                     let sample = sample.with_context(|| format!("{}: {}", case.id, system.name))?;
                     results.add(row(case), index, round, sample);
                     if args.keep_profiles && tool == Tool::Callgrind {
@@ -163,7 +164,7 @@ fn counts(results: &Results, case: &Case) -> impl Fn(Figure) -> Option<Spread> {
 impl Subject {
     /// Loads the data of all cases of the layout, so that it does not depend on which are selected.
     async fn start(args: &Args, tool: Tool, layout: Layout, system: &System) -> Result<Subject> {
-        let mut meter = Meter::start(tool, layout.stores(), system, &args.common.dir).await?;
+        let meter = Meter::start(tool, layout.stores(), system, &args.common.dir).await?;
         let all_data: BTreeSet<Data> = CASES
             .iter()
             .filter(|case| case.layout == layout)
@@ -183,8 +184,7 @@ impl Subject {
                     .await?;
             }
         }
-        let idle = idle_rates(&mut meter).await?;
-        Ok(Subject { generators, meter, idle })
+        Ok(Subject { generators, meter })
     }
 
     /// A warm-up opens connections, wakes the region and fills the allocator's caches.
@@ -194,23 +194,22 @@ impl Subject {
         generator
             .run(counted(case.request, operations.div_ceil(30), WARM_UP_SEED))
             .await?;
-        let mut slices = Vec::new();
+        let per_slice = operations.div_ceil(SLICES);
         for slice in 0..SLICES {
             // The lengths of scans depend on the seed, and must be the same in every slice.
             let seed = if case.is_scan() { SEED } else { SEED + slice };
-            self.meter.reset().await?;
-            let reply = generator
-                .run(counted(case.request, operations.div_ceil(SLICES), seed))
-                .await?;
-            let (mut counts, seconds) = self.meter.read().await?;
-            for (figure, count) in &mut counts {
-                *count = (*count - self.idle[figure] * seconds) / reply.operations as f64;
-            }
-            slices.push(counts);
+            self.meter.begin_slice()?;
+            let reply = generator.run(counted(case.request, per_slice, seed)).await?;
+            ensure!(
+                reply.operations == per_slice,
+                "a slice had {} of {per_slice} operations",
+                reply.operations
+            );
+            self.meter.end_slice().await?;
         }
         // Smaller amounts are noise, and their ratios would mislead.
-        let round = |(figure, count): (Figure, f64)| (figure, (count.max(0.0) * 100.0).round() / 100.0);
-        Ok(without_bursts(&slices).into_iter().map(round).collect())
+        let per_operation = |(figure, count): (Figure, f64)| (figure, (count / per_slice as f64 * 100.0).round() / 100.0);
+        Ok(self.meter.finish()?.into_iter().map(per_operation).collect())
     }
 }
 
@@ -220,37 +219,6 @@ fn counted(request: Request, operations: u64, seed: u64) -> Request {
         seed,
         ..request
     }
-}
-
-/// Returns the counts per second without requests.
-async fn idle_rates(meter: &mut Meter) -> Result<Sample> {
-    let mut slices = Vec::new();
-    for _ in 0..SLICES {
-        meter.reset().await?;
-        tokio::time::sleep(Duration::from_millis(900)).await;
-        let (mut counts, seconds) = meter.read().await?;
-        counts.values_mut().for_each(|count| *count /= seconds);
-        slices.push(counts);
-    }
-    Ok(without_bursts(&slices))
-}
-
-/// Returns the mean of each figure without the highest half of its counts, and without the lowest sixth, in which a late
-/// command to callgrind may have missed the work of a second. All bytes written count, because the WAL is written in bursts.
-fn without_bursts(slices: &[Sample]) -> Sample {
-    let mut counts = BTreeMap::<Figure, Vec<f64>>::new();
-    for (figure, count) in slices.iter().flatten() {
-        counts.entry(*figure).or_default().push(*count);
-    }
-    let mean = |(figure, mut counts): (Figure, Vec<f64>)| {
-        counts.sort_by(f64::total_cmp);
-        let kept = match figure {
-            Figure::BytesWritten => &counts[..],
-            _ => &counts[counts.len() / 6..counts.len().div_ceil(2)],
-        };
-        (figure, kept.iter().sum::<f64>() / kept.len() as f64)
-    };
-    counts.into_iter().map(mean).collect()
 }
 
 #[cfg(test)]
@@ -263,12 +231,6 @@ mod tests {
     struct Command {
         #[command(flatten)]
         args: Args,
-    }
-
-    #[test]
-    fn bursts_in_half_of_the_slices_do_not_count() {
-        let slices = [9.0, 500.0, 11.0, 2.0, 70.0, 40.0].map(|count| Sample::from([(Figure::Instructions, count)]));
-        assert_eq!(without_bursts(&slices), Sample::from([(Figure::Instructions, 10.0)]));
     }
 
     #[test]

@@ -121,13 +121,11 @@ impl Data {
 }
 
 impl Case {
-    /// Scales `--operations`, so that the background work of a server is a small part of every case.
+    /// Scales `--operations`, so that the slices of all cases take a similar time.
     pub fn operations(&self, usual: u64) -> u64 {
-        match (self.request.workload, self.data.set().is_txn) {
-            ("batch", _) => usual / 4,
-            ("c", false) => usual * 10,
-            ("c", true) => usual * 4,
-            ("put", false) => usual * 2,
+        match self.request.workload {
+            "batch" => usual / 4,
+            "c" => usual * 2,
             _ => usual,
         }
     }

@@ -1,30 +1,18 @@
 //! Runs a cluster under a tool that counts, and reads the counts while it runs.
 
-use std::collections::HashMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use base::MonoTime;
+use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use super::profile::Profile;
 use crate::compare::cluster::{Cluster, Setup, Sleeps};
 use crate::compare::results::{Figure, Sample};
 use crate::compare::{self, System};
-
-/// The entry points of jemalloc that Rust's global allocator calls.
-const ALLOCATORS: [&str; 5] = [
-    "_rjem_malloc",
-    "_rjem_mallocx",
-    "_rjem_calloc",
-    "_rjem_realloc",
-    "_rjem_rallocx",
-];
-/// The functions of the C library through which the engine and the Raft log sync.
-const SYNCS: [&str; 2] = ["fsync", "fdatasync"];
+use crate::spread::Spread;
 
 /// Each needs its own run. Valgrind serializes threads and turns clock reads into system calls, and strace makes threads sleep.
 #[derive(Clone, Copy, PartialEq)]
@@ -44,8 +32,9 @@ pub struct Meter {
     /// Holds the tool's files.
     dir: TempDir,
     dumps: usize,
-    reset_at: MonoTime,
-    /// The counters of [`Tool::Kernel`] at the last reset. Raft messages are counted only between several stores.
+    /// The counts of the slices since the last [`Meter::finish`]. Callgrind's are in its dumps.
+    slices: Vec<Sample>,
+    /// The counters of [`Tool::Kernel`] at the start of the slice. Raft messages are counted only between several stores.
     sleeps: Sleeps,
     bytes: u64,
     messages: Option<f64>,
@@ -60,6 +49,7 @@ impl Meter {
                 "valgrind".to_owned(),
                 "--tool=callgrind".to_owned(),
                 "--dump-line=no".to_owned(),
+                "--separate-recs=1".to_owned(),
                 format!("--callgrind-out-file={out}.%p"),
                 format!("--vgdb-prefix={out}"),
             ],
@@ -79,19 +69,18 @@ impl Meter {
             cluster: system.start(&setup, parent).await?,
             dir,
             dumps: 0,
-            reset_at: MonoTime::now(),
+            slices: Vec::new(),
             sleeps: Sleeps::default(),
             bytes: 0,
             messages: None,
         })
     }
 
-    pub async fn reset(&mut self) -> Result<()> {
-        // A command takes a while to reach callgrind. So does that of `read`, so both are timed when they are sent.
-        self.reset_at = MonoTime::now();
+    pub fn begin_slice(&mut self) -> Result<()> {
         match self.tool {
-            Tool::Callgrind => self.send_to_callgrind("zero").await?,
-            // Serving the metrics writes bytes and wakes threads, so they are read first here and last in `read`.
+            // Each dump resets the counts, and does so faster than the command `zero`.
+            Tool::Callgrind => {}
+            // Serving the metrics writes bytes and wakes threads, so they are read first here and last in `end_slice`.
             Tool::Kernel => {
                 self.messages = self.cluster.status.map(|_| self.cluster.raft_messages()).transpose()?;
                 (self.sleeps, self.bytes) = (self.cluster.sleeps(), self.cluster.write_call_bytes()?);
@@ -101,25 +90,11 @@ impl Meter {
         Ok(())
     }
 
-    /// Returns the counts of all servers and the seconds since the last reset. Under callgrind, it waits for a whole number.
-    pub async fn read(&mut self) -> Result<(Sample, f64)> {
-        if self.tool == Tool::Callgrind {
-            let begun = MonoTime::now().since(self.reset_at).subsec_nanos();
-            tokio::time::sleep(Duration::from_secs(1) - Duration::new(0, begun)).await;
-        }
-        let seconds = MonoTime::now().since(self.reset_at).as_secs_f64();
+    pub async fn end_slice(&mut self) -> Result<()> {
         self.cluster.check_alive()?;
         let mut counts = Sample::new();
         match self.tool {
-            Tool::Callgrind => {
-                self.send_to_callgrind("dump").await?;
-                self.dumps += 1;
-                for path in self.last_dumps() {
-                    for (figure, count) in parse_callgrind(&fs::read_to_string(path).context("read callgrind's dump")?)? {
-                        *counts.entry(figure).or_default() += count;
-                    }
-                }
-            }
+            Tool::Callgrind => self.dump().await?,
             Tool::Kernel => {
                 counts.insert(Figure::Sleeps, self.cluster.sleeps().since(&self.sleeps) as f64);
                 counts.insert(Figure::BytesWritten, (self.cluster.write_call_bytes()? - self.bytes) as f64);
@@ -132,30 +107,47 @@ impl Meter {
                 counts.insert(Figure::SystemCalls, count_system_calls(&log) as f64);
             }
         }
-        Ok((counts, seconds))
+        self.slices.push(counts);
+        Ok(())
     }
 
-    /// Copies callgrind's output of the last [`Meter::read`] to `NAME.STORE.out`. Store 1 also runs PD.
+    /// Returns the counts of all servers for one slice without background work. The slices must have had equal work.
+    pub fn finish(&mut self) -> Result<Sample> {
+        let slices = std::mem::take(&mut self.slices);
+        if self.tool != Tool::Callgrind {
+            return Ok(typical(&slices));
+        }
+        let mut counts = Sample::new();
+        for pid in self.cluster.pids() {
+            let read = |dump| Profile::parse(&fs::read_to_string(self.dump_path(pid, dump)).context("read callgrind's dump")?);
+            let mut least = read(self.dumps)?;
+            for dump in self.dumps + 1 - slices.len()..self.dumps {
+                least.keep_least(&read(dump)?);
+            }
+            least.add_to(&mut counts);
+        }
+        Ok(counts)
+    }
+
+    /// Copies callgrind's output for the last slice to `NAME.STORE.out`. Store 1 also runs PD.
     pub fn save_profiles(&self, dir: &Path, name: &str) -> Result<()> {
-        for (dump, store) in self.last_dumps().zip(1..) {
+        for (pid, store) in self.cluster.pids().zip(1..) {
             let path = dir.join(format!("{name}.{store}.out"));
-            fs::copy(dump, &path).with_context(|| format!("write {}", path.display()))?;
+            fs::copy(self.dump_path(pid, self.dumps), &path).with_context(|| format!("write {}", path.display()))?;
         }
         Ok(())
     }
 
-    fn last_dumps(&self) -> impl Iterator<Item = PathBuf> {
-        self.cluster
-            .pids()
-            .map(|pid| self.dir.path().join(format!("out.{pid}.{}", self.dumps)))
+    fn dump_path(&self, pid: u32, dump: usize) -> PathBuf {
+        self.dir.path().join(format!("out.{pid}.{dump}"))
     }
 
-    async fn send_to_callgrind(&mut self, command: &str) -> Result<()> {
-        self.cluster.check_alive()?;
+    async fn dump(&mut self) -> Result<()> {
+        self.dumps += 1;
         let prefix = format!("--vgdb-prefix={}", self.dir.path().join("out").display());
         let vgdb = |pid: u32| {
             let mut vgdb = Command::new("vgdb");
-            vgdb.arg(&prefix).arg(format!("--pid={pid}")).arg(command);
+            vgdb.args([&prefix, &format!("--pid={pid}"), "--max-invoke-ms=5", "dump"]);
             vgdb
         };
         let mut commands: Vec<_> = self.cluster.pids().map(vgdb).collect();
@@ -163,30 +155,16 @@ impl Meter {
     }
 }
 
-/// A dump names each function once, as `(ID) name`, and later only as `(ID)`. A `calls=` line follows the `cfn=` of its callee.
-fn parse_callgrind(dump: &str) -> Result<Sample> {
-    let (mut counted, mut callee) = (HashMap::<&str, Figure>::new(), "");
-    let mut counts = Sample::from([(Figure::Allocations, 0.0), (Figure::Syncs, 0.0)]);
-    for line in dump.lines() {
-        if let Some(function) = line.strip_prefix("cfn=").or_else(|| line.strip_prefix("fn=")) {
-            let (id, name) = function.split_once(' ').unwrap_or((function, ""));
-            counted.extend(ALLOCATORS.contains(&name).then_some((id, Figure::Allocations)));
-            counted.extend(SYNCS.contains(&name).then_some((id, Figure::Syncs)));
-            callee = id;
-        } else if let Some(calls) = line.strip_prefix("calls=")
-            && let Some(figure) = counted.get(callee)
-        {
-            *counts.entry(*figure).or_default() += calls.split(' ').next().unwrap_or_default().parse::<f64>()?;
-        } else if let Some(total) = line.strip_prefix("totals: ") {
-            counts.insert(Figure::Instructions, total.parse()?);
+/// Returns the median of each figure. For the bytes written it returns the mean, because the WAL is written in bursts.
+fn typical(slices: &[Sample]) -> Sample {
+    let typical = |figure: &Figure| {
+        let counts = slices.iter().map(|slice| slice[figure]);
+        match figure {
+            Figure::BytesWritten => Some((*figure, counts.sum::<f64>() / slices.len() as f64)),
+            _ => Some((*figure, Spread::of(counts)?.median)),
         }
-    }
-    ensure!(counts.contains_key(&Figure::Instructions), "callgrind's dump has no totals");
-    ensure!(
-        counted.values().any(|figure| *figure == Figure::Allocations),
-        "callgrind saw no call of jemalloc: measure a binary that has its symbols"
-    );
-    Ok(counts)
+    };
+    slices.iter().take(1).flat_map(Sample::keys).filter_map(typical).collect()
 }
 
 /// Each call appears once as `name(`. Lines cannot be counted, because the logs of several servers interleave within them.
@@ -201,15 +179,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allocations_and_syncs_are_the_calls_of_their_functions() {
-        let dump = "fn=(1) _rjem_malloc\n0 5\ncfn=(2) refill\ncalls=9 0\n0 1\n\nfn=(3) put\ncfn=(1)\ncalls=3 0\n0 6\n\
-                    cfn=(4) _rjem_realloc\ncalls=2 0\n0 4\ncfn=(5) fdatasync\ncalls=7 0\n0 9\n\ntotals: 77\n";
-        let expected = Sample::from([(Figure::Instructions, 77.0), (Figure::Allocations, 5.0), (Figure::Syncs, 7.0)]);
-        assert_eq!(parse_callgrind(dump).unwrap(), expected);
-        assert!(
-            parse_callgrind("fn=(1) 0x1234\n0 5\ntotals: 5\n").is_err(),
-            "a stripped binary"
-        );
+    fn a_burst_counts_only_for_the_bytes_written() {
+        let sample = |sleeps, bytes| Sample::from([(Figure::Sleeps, sleeps), (Figure::BytesWritten, bytes)]);
+        let slices = [sample(9.0, 0.0), sample(500.0, 300.0), sample(10.0, 0.0)];
+        assert_eq!(typical(&slices), sample(10.0, 100.0));
     }
 
     #[test]
