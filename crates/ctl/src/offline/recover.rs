@@ -369,3 +369,6 @@ pub fn create(form: Form, args: &CreateArgs, open: impl Fn(&Path) -> anyhow::Res
     );
     Ok(true)
 }
+
+#[cfg(test)]
+mod tests;
