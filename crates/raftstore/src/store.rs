@@ -21,8 +21,10 @@ use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
 use crate::apply::Applier;
 use crate::config::Config;
-pub use crate::data::records::{raise_level, read_ident, read_level, write_ident, write_quarantine, write_regions};
-use crate::data::records::{read, read_quarantine, read_region_states};
+pub use crate::data::records::{
+    raise_level, read_ident, read_level, read_quarantine, write_ident, write_quarantine, write_regions,
+};
+use crate::data::records::{read, read_region_states};
 use crate::log::{INITIAL, LogPosition, RaftLog, initial_log};
 use crate::peer::log_cache::LogCache;
 use crate::peer::quarantine::removal_request;

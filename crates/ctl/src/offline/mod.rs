@@ -6,6 +6,7 @@ mod keys;
 mod member;
 pub(super) mod recover;
 mod report;
+mod rollback;
 mod show;
 
 use std::io::Write;

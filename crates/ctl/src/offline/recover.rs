@@ -1,7 +1,7 @@
 //! `offline unsafe-recover`: regions that have lost a majority of their voters continue from one surviving replica. Also the
 //! manual repairs for regions that this cannot recover.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -15,6 +15,7 @@ use raftstore::unsafe_recovery::{Choice, Plan, Quarantines, Step, UnsafeRecovery
 use serde_json::json;
 
 use super::report::{Report, reported};
+use super::rollback::Rollback;
 use super::{Disk, boundary};
 use crate::output::{Field, Output};
 use crate::text::Form;
@@ -112,6 +113,7 @@ pub struct CreateArgs {
 struct Survivors {
     here: Vec<Disk>,
     elsewhere: Vec<(StoreId, Vec<Facts>)>,
+    rollbacks: BTreeMap<StoreId, Rollback>,
 }
 
 impl Survivors {
@@ -125,7 +127,10 @@ impl Survivors {
         if here.iter().any(|disk| disk.cluster != cluster) {
             bail!("the stores belong to different clusters");
         }
-        let mut elsewhere = Vec::new();
+        let (mut elsewhere, mut rollbacks) = (Vec::new(), BTreeMap::<StoreId, Rollback>::new());
+        for disk in &here {
+            rollbacks.extend(Rollback::read(disk)?.map(|rollback| (disk.id, rollback)));
+        }
         for path in &args.reports {
             let report = Report::read(path)?;
             if report.cluster != cluster.0 {
@@ -133,14 +138,21 @@ impl Survivors {
             }
             let (store, facts) = (StoreId(report.store), report.facts()?);
             match here.iter().find(|disk| disk.id == store) {
-                Some(disk) if reported(disk.facts()?) != facts => {
+                Some(disk) if reported(disk.facts()?) != facts || rollbacks.get(&store) != report.rollback.as_ref() => {
                     bail!("the report of store {store} is out of date: regenerate it, and repeat this command on every machine");
                 }
                 Some(_) => {}
-                None => elsewhere.push((store, facts)),
+                None => {
+                    elsewhere.push((store, facts));
+                    rollbacks.extend(report.rollback.map(|rollback| (store, rollback)));
+                }
             }
         }
-        Ok(Survivors { here, elsewhere })
+        Ok(Survivors {
+            here,
+            elsewhere,
+            rollbacks,
+        })
     }
 
     fn plan(&self, args: &RecoverArgs) -> anyhow::Result<Plan> {
@@ -148,7 +160,16 @@ impl Survivors {
         for disk in &self.here {
             stores.push((disk.id, disk.facts()?));
         }
-        args.loss.plan(&stores, &Quarantines::new())
+        let quarantines = self.rollbacks.iter().map(|(store, rollback)| (*store, rollback.quarantine()));
+        let mut plan = args.loss.plan(&stores, &quarantines.collect())?;
+        let listed: BTreeSet<StoreId> = stores.iter().map(|(store, _)| *store).chain(args.loss.stores()).collect();
+        for step in &mut plan.steps {
+            let rollback = self.rollbacks.get(&step.best.store);
+            if let Some(reason) = rollback.and_then(|rollback| rollback.rejection(&step.best, &listed)) {
+                step.choice = Choice::Rejected(reason);
+            }
+        }
+        Ok(plan)
     }
 }
 

@@ -12,6 +12,7 @@ use raftstore::region::merge::Merging;
 use serde::{Deserialize, Serialize};
 
 use super::Disk;
+use super::rollback::Rollback;
 use crate::text::Form;
 
 /// The version of the file format. Other versions are rejected.
@@ -26,6 +27,9 @@ pub struct Report {
     format: u32,
     pub cluster: u64,
     pub store: u64,
+    /// Release 0.3.0, which would ignore the quarantine, rejects a report that has this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<Rollback>,
     /// Tombstones and peers without data are left out.
     regions: Vec<RegionReport>,
 }
@@ -175,6 +179,7 @@ impl Report {
             format: FORMAT,
             cluster: disk.cluster.0,
             store: disk.id.0,
+            rollback: Rollback::read(disk)?,
             regions: reported(disk.facts()?).iter().map(RegionReport::of).collect(),
         })
     }

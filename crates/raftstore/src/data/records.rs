@@ -70,7 +70,8 @@ fn put_ident(engine: &dyn Engine, ident: StoreIdent) -> Result<()> {
         })
 }
 
-pub(crate) fn read_quarantine(engine: &dyn Engine) -> Result<Quarantine> {
+/// Reads the store's quarantine, which is zero unless it has noticed a rollback of its disk.
+pub fn read_quarantine(engine: &dyn Engine) -> Result<Quarantine> {
     let state: QuarantineState = read(engine, keys::QUARANTINE, "quarantine")?.unwrap_or_default();
     Ok(Quarantine(state.first_trusted_id))
 }
