@@ -63,6 +63,40 @@ fn range_has_one_owner() {
     assert!(registry.is_taken(&range(9, "e", "g", 1)));
 }
 
+/// The applier has split the region, and the peer has not learned of it yet. The second part gets no peer from the split.
+#[test]
+fn no_snapshot_replaces_a_range_that_the_parent_of_a_split_may_still_read() {
+    let (registry, parts) = (whole(), parts());
+    registry.hold(RegionId(3), PeerId(35), None);
+    registry.split(&parts, &peer(10), |_| ());
+    registry.on_region_changed(&parts.region);
+    assert!(parts.children.iter().all(|child| !registry.reserve(child, AT)));
+    assert!(!registry.is_taken(&parts.region), "a peer knows of its own snapshot");
+    registry.on_peer_updated(&parts.region);
+    assert!(parts.children.iter().all(|child| registry.reserve(child, AT)));
+}
+
+#[test]
+fn a_destroyed_parent_reads_nothing() {
+    let registry = whole();
+    registry.split(&parts(), &peer(10), |_| ());
+    registry.mark_destroyed(RegionId(1), PeerId(10), AT);
+    registry.free(RegionId(1));
+    assert!(registry.reserve(&range(2, "", "f", 2), AT));
+}
+
+#[test]
+fn no_snapshot_replaces_a_range_that_the_source_of_a_merge_may_still_read() {
+    let (registry, merged) = (Registry::default(), range(1, "", "", 3));
+    registry.hold(RegionId(1), PeerId(10), Some(range(1, "", "m", 1)));
+    registry.hold(RegionId(2), PeerId(20), Some(range(2, "m", "", 1)));
+    registry.set_merging(RegionId(2), Some(Merging::default()));
+    assert_eq!(registry.merge(RegionId(2), &merged, |_| ()), Some(()));
+    assert!(!registry.reserve(&merged, AT));
+    registry.on_peer_updated(&range(2, "m", "", 2));
+    assert!(registry.reserve(&merged, AT));
+}
+
 /// A snapshot can move the target past the merge, and past a later split that separates it from the source's range.
 #[test]
 fn merged_source_stays_while_target_needs_it() {

@@ -8,6 +8,7 @@ use proto::metapb::{Peer, RegionEpoch};
 
 use super::*;
 use crate::log::{INITIAL, MemLog};
+use crate::region::merge::Merging;
 use crate::region::split::Parts;
 use crate::registry::Tombstone;
 use crate::snapshot::{FileSnapshots, Generate, Key, MemSnapshots, Snapshots};
@@ -27,6 +28,21 @@ fn region(id: u64, start: &'static str, end: &'static str) -> Region {
         end_key: end.into(),
         peers: vec![peer],
         ..Region::default()
+    }
+}
+
+/// Returns the region as a split or merge leaves it.
+fn changed(region: Region) -> Region {
+    Region {
+        region_epoch: Some(RegionEpoch { conf_ver: 0, version: 1 }),
+        ..region
+    }
+}
+
+fn parts() -> Parts {
+    Parts {
+        region: changed(region(1, "m", "")),
+        children: vec![changed(region(2, "", "m"))],
     }
 }
 
@@ -129,14 +145,7 @@ fn the_sweep_spares_a_range_that_is_taken_during_its_pass() {
 #[test]
 fn the_sweep_spares_a_range_that_a_follower_may_still_read() {
     let ((store, _), mut sweep) = (start(&[region(1, "", "")]), Sweep::default());
-    let after_split = |region| Region {
-        region_epoch: Some(RegionEpoch { conf_ver: 0, version: 1 }),
-        ..region
-    };
-    let parts = Parts {
-        region: after_split(region(1, "m", "")),
-        children: vec![after_split(region(2, "", "m"))],
-    };
+    let parts = parts();
     let removed = Tombstone {
         peer: PeerId(20),
         ..Tombstone::default()
@@ -150,6 +159,31 @@ fn the_sweep_spares_a_range_that_a_follower_may_still_read() {
     assert_eq!(must_sweep(&mut sweep, &store), "agmt");
     store.registry.on_peer_updated(&parts.region);
     assert_eq!(must_sweep(&mut sweep, &store), "mt");
+}
+
+#[test]
+fn a_destroyed_child_leaves_its_data_while_the_parent_may_read_it() {
+    let ((store, _), mut sweep) = (start(&[region(1, "", "")]), Sweep::default());
+    let parts = parts();
+    store.registry.split(&parts, &parts.region.peers[0], |_| ());
+    write_regions(&*store.engine, &*store.log, StoreId(1), std::slice::from_ref(&parts.region)).expect("memory writes");
+    store.destroy(&parts.children[0], PeerId(20)).expect("memory writes");
+    assert_eq!(must_sweep(&mut sweep, &store), "agmt");
+    store.registry.on_peer_updated(&parts.region);
+    assert_eq!(must_sweep(&mut sweep, &store), "mt");
+}
+
+/// The source's peer never learns of its prepare entry.
+#[test]
+fn a_destroyed_merge_target_leaves_the_data_that_the_source_may_read() {
+    let ((store, _), mut sweep) = (start(&[region(1, "", "m"), region(2, "m", "")]), Sweep::default());
+    let (source, merged) = (RegionId(2), changed(region(1, "", "")));
+    store.registry.set_merging(source, Some(Merging::default()));
+    assert_eq!(store.registry.merge(source, &merged, |_| ()), Some(()));
+    store.destroy(&merged, PeerId(10)).expect("memory writes");
+    assert_eq!(must_sweep(&mut sweep, &store), "mt");
+    store.end_merged(source).expect("memory writes");
+    assert_eq!(must_sweep(&mut sweep, &store), "");
 }
 
 #[test]
