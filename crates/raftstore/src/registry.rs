@@ -2,6 +2,10 @@
 //! a peer or replace data.
 //!
 //! Invariant: the ranges of different regions never overlap, including ranges that are reserved for incoming snapshots.
+//!
+//! A peer learns of a split or a prepared merge later than its applier, and serves reads of its old range until then. That range
+//! stays taken meanwhile, even for its new owner. The owner can write to it, but gets no snapshot, and leaves its data to the
+//! sweep if it is destroyed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,8 +38,6 @@ struct RegionEntry {
     region: Option<Region>,
     /// The range that an uninitialized peer was created for. Its snapshot may be about to reserve that range.
     expected: Option<Box<Region>>,
-    /// The parts of splits that got no peer on this store. This peer serves reads of them until it learns of the split.
-    split_off: Vec<Region>,
     /// The region of an incoming Raft snapshot.
     incoming: Option<Region>,
     /// The log position of that snapshot.
@@ -65,7 +67,6 @@ impl RegionEntry {
             since: region.as_ref().map(region::epoch).unwrap_or_default(),
             region,
             expected: None,
-            split_off: Vec::new(),
             incoming: None,
             incoming_at: LogPosition::default(),
             merging: None,
@@ -121,6 +122,8 @@ struct Inner {
     early: VecDeque<RaftMessage>,
     /// Ranges of engine keys that belong to no region and are being deleted.
     clearing: Vec<(Bytes, Bytes)>,
+    /// Regions as they were before a split or a prepared merge. Each stays until its peer has a higher version or is gone.
+    still_read: Vec<Region>,
 }
 
 /// Shared by a store and its appliers.
@@ -176,16 +179,23 @@ impl Inner {
     fn owned(&self) -> Vec<Region> {
         let ranges = self.held.values().flat_map(|held| {
             let own = held.region.as_ref().or(held.expected.as_deref());
-            own.into_iter().chain(&held.incoming).chain(&held.split_off)
+            own.into_iter().chain(&held.incoming)
         });
-        ranges.cloned().collect()
+        ranges.chain(&self.still_read).cloned().collect()
     }
 
-    /// Returns true if another region holds or has reserved part of the range.
+    /// Keeps the region's current range taken for its peer's reads. Call it before the region gets its next version.
+    fn keep_readable(&mut self, id: RegionId) {
+        self.still_read
+            .extend(self.held.get(&id).and_then(|held| held.region.clone()));
+    }
+
+    /// Returns true if another region holds, has reserved or may still read part of the range.
     fn is_taken(&self, range: &Region) -> bool {
         let others = self.held.iter().filter(|(id, _)| id.0 != range.id);
         others
             .flat_map(|(_, held)| held.region.iter().chain(&held.incoming))
+            .chain(self.still_read.iter().filter(|old| old.id != range.id))
             .any(|other| region::overlap(other, range))
             || self.clearing.iter().any(|(start, end)| has_engine_keys(range, start, end))
     }
@@ -371,7 +381,16 @@ impl Registry {
     pub fn free(&self, id: RegionId) {
         let mut inner = self.change();
         inner.held.remove(&id);
+        inner.still_read.retain(|old| old.id != id.0);
         self.peers.remove(id);
+    }
+
+    /// Records that the peer of a [merged](Registry::merge) source is gone, and so serves no reads.
+    pub fn on_source_removed(&self, id: RegionId) {
+        let is_read = self.inner.lock().still_read.iter().any(|old| old.id == id.0);
+        if is_read {
+            self.change().still_read.retain(|old| old.id != id.0);
+        }
     }
 
     /// Records another store's report that the region was merged into `merged_into`, which then had `version`.
@@ -413,6 +432,9 @@ impl Registry {
         let is_merge_aborted_by_target = merging
             .as_ref()
             .is_some_and(|merging| inner.is_merge_aborted_by_target(merging));
+        if merging.is_some() {
+            inner.keep_readable(id);
+        }
         if let Some(held) = inner.held.get_mut(&id) {
             held.merging = merging;
         }
@@ -523,7 +545,7 @@ impl Registry {
         Some(write(gone.peer))
     }
 
-    /// Returns true if another region holds or has reserved part of the range.
+    /// Returns true if another region holds, has reserved or may still read part of the range.
     pub fn is_taken(&self, range: &Region) -> bool {
         self.inner.lock().is_taken(range)
     }
@@ -588,10 +610,9 @@ impl Registry {
     /// As [`Registry::on_region_changed`], once the peer itself has `region` and so serves no reads of an older range.
     pub fn on_peer_updated(&self, region: &Region) {
         self.on_region_changed(region);
-        if let Some(held) = self.change().held.get_mut(&RegionId(region.id)) {
-            let version = region::epoch(region).version;
-            held.split_off.retain(|part| region::epoch(part).version > version);
-        }
+        let version = region::epoch(region).version;
+        let is_still_read = |old: &Region| old.id != region.id || region::epoch(old).version >= version;
+        self.change().still_read.retain(is_still_read);
     }
 
     /// Registers a split, and returns the peers to create. It omits those that have already been destroyed or replaced. `write`
@@ -599,6 +620,7 @@ impl Registry {
     pub fn split<T>(&self, parts: &Parts, me: &Peer, write: impl FnOnce(&[NewSplitPeer]) -> T) -> (Vec<NewSplitPeer>, T) {
         let _transfer = self.transfer.lock();
         let mut inner = self.change();
+        inner.keep_readable(RegionId(parts.region.id));
         if let Some(held) = inner.held.get_mut(&RegionId(parts.region.id)) {
             held.region = Some(parts.region.clone());
         }
@@ -628,10 +650,6 @@ impl Registry {
                 me: *peer,
                 was_waiting,
             });
-        }
-        if let Some(held) = inner.held.get_mut(&RegionId(parts.region.id)) {
-            let has_no_peer = |child: &&Region| created.iter().all(|new| new.region.id != child.id);
-            held.split_off.extend(parts.children.iter().filter(has_no_peer).cloned());
         }
         drop(inner);
         let written = write(&created);

@@ -594,8 +594,9 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes the log of a merge source. The target's applier has already written the tombstone.
+    /// Deletes the log of a merge source whose peer is gone. The target's applier has already written the tombstone.
     pub fn end_merged(&self, id: RegionId) -> Result<()> {
+        self.registry.on_source_removed(id);
         match self.registry.tombstone(id) {
             Some(tombstone) => self.delete_remains(&cleared_region(id, &tombstone), &tombstone),
             None => Ok(()),
@@ -649,6 +650,7 @@ impl Store {
             .map_err(|source| Error::Engine { act: "write", source })
     }
 
+    /// Deletes a region's data, unless another region needs part of the range. The [`sweep`] then deletes what has no owner.
     fn erase(&self, region: &Region) -> Result<()> {
         if !region.peers.is_empty() && !self.registry.is_taken(region) {
             let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));

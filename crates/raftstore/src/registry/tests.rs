@@ -49,6 +49,7 @@ fn range_has_one_owner() {
     let (created, ()) = registry.split(&parts(), &peer(10), |_| ());
     let made: Vec<_> = created.iter().map(|b| (b.region.id, b.me.id, b.was_waiting)).collect();
     assert_eq!(made, [(2, 20, true), (3, 30, false)]);
+    registry.on_peer_updated(&parts().region);
     registry.on_region_changed(&range(1, "", "", 1));
     assert!(
         !registry.reserve(&range(2, "", "f", 2), AT),
@@ -127,6 +128,7 @@ fn region_created_by_split_is_not_registered_twice() {
     );
     let (created, ()) = registry.split(&parts(), &peer(10), |_| ());
     assert!(created.iter().all(|created| !created.was_waiting));
+    registry.on_peer_updated(&parts().region);
     assert!(!registry.is_taken(&asked), "its range is its own");
     assert!(!registry.try_register(PeerId(20), &asked));
     assert_eq!(registry.held(RegionId(2)), Some((PeerId(20), Some(asked))));
