@@ -203,6 +203,20 @@ mod tests {
     }
 
     #[test]
+    fn a_value_that_overflows_is_reported_as_too_large() {
+        for text in ["99999999999TiB", "8388608TiB", "99999999999.5TiB", "99999999999999999999"] {
+            let expected = format!("`{text}` is too large: expected at most 8388607TiB");
+            assert_eq!(text.parse::<ByteSize>(), Err(expected));
+        }
+        for text in ["99999999999h", "106752d", "100000d100000d", "99999999999h1s"] {
+            let expected = format!("`{text}` is too long: expected at most 106751d");
+            assert_eq!(text.parse::<Span>(), Err(expected));
+        }
+        assert_eq!("8388607TiB".parse(), Ok(ByteSize(8_388_607 << 40)));
+        assert_eq!("106751d".parse(), Ok(Span::secs(106_751 * 86_400)));
+    }
+
+    #[test]
     fn invalid_text_is_rejected() {
         for text in [
             "",

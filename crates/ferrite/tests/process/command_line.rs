@@ -94,6 +94,28 @@ fn print_config_merges_flags_and_file() {
 }
 
 #[test]
+fn check_config_warns_of_sizes_beyond_the_memory_limit() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let path = file.path().to_str().expect("a plain path");
+    for (size, role, warns) in [
+        ("engine.cache-size = '2GiB'", "all", true),
+        ("read-pool.memory = '2GiB'", "all", true),
+        ("engine.cache-size = '256MiB'", "all", false),
+        ("engine.cache-size = '2GiB'", "pd", false),
+    ] {
+        std::fs::write(&file, format!("server.memory-limit = '1GiB'\n{size}\n")).expect("write the file");
+        let output = run(&["server", "--check-config", "--config", path, "--role", role]);
+        let reported = stderr(&output);
+        assert_eq!(output.status.code(), Some(0), "{reported}");
+        assert_eq!(
+            reported.contains("the memory limit (1GiB)"),
+            warns,
+            "{size}, {role}: {reported}"
+        );
+    }
+}
+
+#[test]
 fn check_config_reports_validity_by_exit_code() {
     assert_eq!(run(&["server", "--check-config"]).status.code(), Some(0));
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
