@@ -55,6 +55,8 @@ const SPAN_UNITS: [(&str, u64); 6] = [
 ];
 /// Accepted but never printed, because Go and release 0.1.0 cannot parse days.
 const SPAN_INPUT_UNITS: [(&str, u64); 2] = [("d", 86_400_000_000_000), ("µs", 1_000)];
+/// Parsed bytes and nanoseconds are below this, so that the sum of two does not overflow.
+const VALUE_LIMIT: u64 = u64::MAX / 2;
 
 /// Splits `"1.5GiB"` into its number and unit.
 fn split_unit(text: &str) -> (&str, &str) {
@@ -63,12 +65,10 @@ fn split_unit(text: &str) -> (&str, &str) {
     (&text[..at], text[at..].trim())
 }
 
-fn scale(text: &str, number: &str, factor: u64) -> Result<u64, String> {
-    let whole = number.parse::<u64>().ok().and_then(|n| n.checked_mul(factor));
-    let value = whole.or_else(|| number.parse::<f64>().ok().map(|n| (n * factor as f64) as u64));
-    value
-        .filter(|&v| v < u64::MAX / 2)
-        .ok_or_else(|| format!("`{text}` is not a number with a unit"))
+/// Returns `number` times `factor`, or `None` if it is not a number. The product saturates.
+fn scale(number: &str, factor: u64) -> Option<u64> {
+    let whole = number.parse::<u64>().ok().map(|n| n.saturating_mul(factor));
+    whole.or_else(|| number.parse::<f64>().ok().map(|n| (n * factor as f64) as u64))
 }
 
 impl FromStr for ByteSize {
@@ -85,7 +85,11 @@ impl FromStr for ByteSize {
         };
         let factor = SIZE_UNITS.iter().find(|(name, _)| *name == canonical);
         let (_, factor) = factor.ok_or_else(|| format!("`{text}`: expected a size such as 512, 4KiB, 64MiB or 1GiB"))?;
-        scale(text, number, *factor).map(ByteSize)
+        let bytes = scale(number, *factor).ok_or_else(|| format!("`{text}` is not a number with a unit"))?;
+        if bytes >= VALUE_LIMIT {
+            return Err(format!("`{text}` is too large: expected at most {}TiB", VALUE_LIMIT >> 40));
+        }
+        Ok(ByteSize(bytes))
     }
 }
 
@@ -93,13 +97,17 @@ impl FromStr for Span {
     type Err = String;
     fn from_str(text: &str) -> Result<Span, String> {
         let nanos = parse_nanos(text).ok_or_else(|| format!("`{text}`: expected a duration such as 100ms, 1.5s, 1h30m or 7d"))?;
+        if nanos >= VALUE_LIMIT {
+            let days = Duration::from_nanos(VALUE_LIMIT).as_secs() / 86_400;
+            return Err(format!("`{text}` is too long: expected at most {days}d"));
+        }
         Ok(Span(Duration::from_nanos(nanos)))
     }
 }
 
-/// Sums one or more terms, such as those of `1h30m`. Only zero needs no unit.
+/// Sums one or more terms, such as those of `1h30m`. Only zero needs no unit. The sum saturates.
 fn parse_nanos(text: &str) -> Option<u64> {
-    let (mut rest, mut total) = (text.trim(), 0);
+    let (mut rest, mut total) = (text.trim(), 0_u64);
     if rest == "0" {
         return Some(0);
     }
@@ -107,7 +115,7 @@ fn parse_nanos(text: &str) -> Option<u64> {
         let (number, tail) = split_unit(rest);
         let (unit, tail) = tail.split_at(tail.find(|c: char| !c.is_alphabetic()).unwrap_or(tail.len()));
         let (_, factor) = SPAN_UNITS.iter().chain(&SPAN_INPUT_UNITS).find(|(name, _)| *name == unit)?;
-        total = Some(total + scale(text, number, *factor).ok()?).filter(|total| *total < u64::MAX / 2)?;
+        total = total.saturating_add(scale(number, *factor)?);
         if tail.is_empty() {
             return Some(total);
         }
