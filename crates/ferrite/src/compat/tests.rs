@@ -46,6 +46,7 @@ fn tikv_settings_are_applied_or_listed_in_one_warning() {
         rocksdb = { max-open-files = 1000, titan.enabled = true }
         security = { ca-path = "", encryption.data-encryption-method = "plaintext" }
         ferrite.engine.memtable-size = "8MiB"
+        ferrite.server.memory-limit = "8GiB"
     "#;
     let line = "tikv -A 127.0.0.1:2 --pd=http://a:1,b:2 --capacity 1TB";
     let config = translate(line, text).unwrap();

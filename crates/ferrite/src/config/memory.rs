@@ -49,7 +49,7 @@ impl MemoryBudgets {
     }
 
     /// Returns false if the budgets leave less than a quarter of the limit, which explicit settings can cause.
-    pub fn fits(&self) -> bool {
+    fn fits(&self) -> bool {
         self.total().0 <= self.limit.0 / 4 * 3
     }
 }
@@ -65,6 +65,18 @@ impl Config {
         let of_sixteenths = |sixteenths: u64| self.divide(resources, resources.memory_bytes / 16 * sixteenths);
         let largest = (5..=16).rev().map(of_sixteenths).find(MemoryBudgets::fits);
         largest.unwrap_or_else(|| of_sixteenths(4))
+    }
+
+    /// Returns a warning if the budgets with which the store would start do not fit its memory limit.
+    pub(super) fn memory_warning(&self) -> Option<String> {
+        let budgets = self.sized().memory_budgets();
+        let [total, limit] = [budgets.total(), budgets.limit].map(|size| ByteSize::mib(size.0 >> 20));
+        (!budgets.fits()).then(|| {
+            format!(
+                "the caches and budgets take {total}, over three quarters of the memory limit ({limit}): \
+                 the store may run out of memory; lower the sizes in [engine] and [read-pool]"
+            )
+        })
     }
 
     /// Applies `server.memory-limit`.

@@ -503,6 +503,7 @@ impl Config {
         }
         if self.server.role.has_store() {
             warnings.extend(self.rocksdb_warning());
+            warnings.extend(self.memory_warning());
         }
         let is_small = raft.region_max_size.0 < merges::WHOLE_BYTES_MAX || raft.region_max_keys < merges::WHOLE_KEYS_MAX;
         if is_small && !pd.merge_after.0.is_zero() {

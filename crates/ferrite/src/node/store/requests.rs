@@ -15,7 +15,7 @@ use storage::raw::Raw;
 use storage::read_pool::ReadPool;
 use storage::throttle::Throttle;
 use storage::txn::{self, Txn};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::Base;
 use super::adapters::Cluster;
@@ -96,7 +96,4 @@ fn disk_reader(config: &Config) -> DiskReader {
 fn log_budgets(budgets: &MemoryBudgets) {
     let (limit, total) = (budgets.limit, budgets.total());
     info!(%limit, %total, responses = %budgets.responses, read_pool = %budgets.read_pool.memory, "divided the memory");
-    if !budgets.fits() {
-        warn!(%limit, %total, "the store may run out of memory; lower the sizes in [engine] and [read-pool]");
-    }
 }
