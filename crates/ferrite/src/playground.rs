@@ -1,5 +1,7 @@
 //! `ferrite playground`: PD members and stores in one process, for experiments and tests.
 
+mod throwaway;
+
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -18,7 +20,7 @@ use crate::cli::LogArgs;
 use crate::config::{ApiVersion, Config, SecurityConfig};
 use crate::encryption::Encryption;
 use crate::failure::Failure;
-use crate::node::{self, PD, PdLocation, PdNode, PdPorts, PreparedPd, PreparedStore, STORE, StopSignal, StoreNode};
+use crate::node::{self, EntryPort, PD, PdLocation, PdNode, PdPorts, PreparedPd, PreparedStore, STORE, StopSignal, StoreNode};
 use crate::status::Status;
 
 const EXAMPLES: &str = "\
@@ -28,6 +30,7 @@ Examples:
   ferrite playground --pds 3                      three PD members
   ferrite playground --tls                        TLS everywhere, with a temporary CA
   ferrite playground --free-ports --json          for scripts: where it listens, as one line of JSON
+  ferrite playground --throwaway --json           for tests: one store that skips syncs and exits with its parent
 
 Uses the default ports if they are free. Ctrl-C stops it.";
 
@@ -39,7 +42,7 @@ const PDS_MAX: usize = 7;
 #[command(after_help = EXAMPLES)]
 pub struct PlaygroundArgs {
     /// Number of stores.
-    #[arg(long, default_value_t = 3, value_name = "N")]
+    #[arg(long, default_value_t = 3, default_value_if("throwaway", "true", "1"), value_name = "N")]
     stores: usize,
     /// Number of PD members.
     #[arg(long, default_value_t = 1, value_name = "N")]
@@ -59,6 +62,12 @@ pub struct PlaygroundArgs {
     /// Use random free ports instead of the default ones.
     #[arg(long)]
     free_ports: bool,
+    /// For tests: skip syncs, and exit when the parent process does. Implies --free-ports, and one store by default.
+    #[arg(long, conflicts_with_all = ["data_dir", "keep"])]
+    throwaway: bool,
+    /// Also listen on an entry port, which serves the whole cluster through a port forward.
+    #[arg(long, value_name = "IP:PORT")]
+    entry_addr: Option<String>,
     /// Print the addresses as one line of JSON.
     #[arg(long)]
     json: bool,
@@ -81,6 +90,9 @@ pub struct Endpoints {
     /// The addresses of all PD members, including `pd`.
     pub pds: Vec<String>,
     pub stores: Vec<String>,
+    /// The address of the entry port, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entry: Option<String>,
     pub status: String,
     /// The client's TLS files, if TLS is enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -95,6 +107,7 @@ pub struct Playground {
     pub endpoints: Endpoints,
     pds: Vec<PdNode>,
     stores: Vec<StoreNode>,
+    entry: Option<EntryPort>,
     status: std::sync::Arc<Status>,
     status_port: Listener,
     data: Option<DataDir>,
@@ -102,12 +115,21 @@ pub struct Playground {
 }
 
 /// Runs a playground until the process receives a stop signal.
-pub fn run(args: PlaygroundArgs) -> anyhow::Result<()> {
+pub fn run(mut args: PlaygroundArgs) -> anyhow::Result<()> {
+    let parent = throwaway::Parent::current();
     let mut config = Config::default();
     // Keep the log quiet, so that the printed instructions stay visible.
     config.log.level = "warn".into();
+    if args.throwaway {
+        args.free_ports = true;
+        throwaway::configure(&mut config);
+        if let Err(error) = throwaway::skip_syncs() {
+            eprintln!("ferrite: syncs are not skipped, because a seccomp filter cannot be installed: {error}");
+        }
+    }
     args.log.clone().apply(&mut config);
     config.server.api_version = args.api_version.unwrap_or_default();
+    config.server.entry_addr = args.entry_addr.clone().unwrap_or_default();
     let mut errors = config.validate();
     if !(1..=STORES_MAX).contains(&args.stores) {
         errors.push(format!("--stores {}: expected 1 to {STORES_MAX}", args.stores));
@@ -124,13 +146,17 @@ pub fn run(args: PlaygroundArgs) -> anyhow::Result<()> {
         let mut stop_signal = StopSignal::new()?;
         let mut hangup = signal(SignalKind::hangup()).context("listen for signals")?;
         let playground = Playground::start(&config, &args).await?;
-        print(&playground.endpoints, args.json)?;
-        // A playground has nothing to reload, so SIGHUP means that its terminal has closed.
-        tokio::select! {
-            () = stop_signal.wait() => {}
-            _ = hangup.recv() => {}
+        // If the parent reads the output, this also fails if it died before `Parent::current`.
+        let printed = print(&playground.endpoints, args.json);
+        if printed.is_ok() {
+            // A playground has nothing to reload, so SIGHUP means that its terminal has closed.
+            tokio::select! {
+                () = stop_signal.wait() => {}
+                _ = hangup.recv() => {}
+                () = parent.exited(), if args.throwaway => {}
+            }
         }
-        playground.stop(&config, args.keep).await
+        playground.stop(&config, args.keep).await.and(printed)
     })
 }
 
@@ -180,10 +206,17 @@ impl Playground {
             };
             stores.push(StoreNode::start(config, &security, store, at, &status).await?);
         }
+        let mut entry = None;
+        if !config.server.entry_addr.is_empty() {
+            let addr = crate::config::listen_addr(&config.server.entry_addr).expect("the configuration was validated");
+            let (port, parts) = (listen::bind(addr, "--entry-addr")?, (pds.first(), stores.first()));
+            entry = Some(EntryPort::start(config, &security, port, addresses.clone(), parts, &status)?);
+        }
         let endpoints = Endpoints {
             pd: addresses[0].clone(),
             pds: addresses,
             stores: stores.iter().map(|store| store.address.clone()).collect(),
+            entry: entry.as_ref().map(|entry| entry.address().to_string()),
             status: format!("{}://{}/", security.dialer.scheme(), status_port.address),
             tls,
             data_dir: dir,
@@ -193,6 +226,7 @@ impl Playground {
             endpoints,
             pds,
             stores,
+            entry,
             status,
             status_port,
             data: Some(data),
@@ -203,6 +237,9 @@ impl Playground {
     async fn stop(mut self, config: &Config, keep: bool) -> anyhow::Result<()> {
         let drain = config.server.drain.0;
         self.status.stopping().await;
+        if let Some(entry) = self.entry {
+            entry.stop(drain).await;
+        }
         for store in self.stores {
             store.stop(drain).await?;
         }
@@ -304,6 +341,7 @@ fn describe(endpoints: &Endpoints) -> String {
         tls,
         data_dir,
         temporary,
+        ..
     } = endpoints;
     let tls_flags = tls.as_ref().map_or_else(String::new, |ClientFiles { ca, cert, key }| {
         format!(
