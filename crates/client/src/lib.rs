@@ -32,6 +32,7 @@ mod retry;
 mod route;
 mod scan;
 mod store;
+pub mod testing;
 mod tso;
 mod txn;
 mod watch;

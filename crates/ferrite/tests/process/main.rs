@@ -18,6 +18,7 @@ mod startup_errors;
 mod supervisors;
 mod support_bundle;
 mod tenants;
+mod throwaway;
 mod tls;
 
 use std::fs::File;

@@ -1,0 +1,32 @@
+"""Tests the pytest fixture. FERRITE_BIN names the server."""
+
+import socket
+
+import pytest
+from ferrite_client import RawClient
+from ferrite_client.testing import ThrowawayServer
+
+
+def write_to_empty_database(server: ThrowawayServer) -> RawClient:
+    client = RawClient.connect(server.endpoint, deadline=30.0).wait()
+    assert client.get(b"greeting").wait() is None
+    client.put(b"greeting", b"hello").wait()
+    return client
+
+
+def test_servers_are_separate_and_stop_while_clients_are_connected(ferrite: ThrowawayServer) -> None:
+    write_to_empty_database(ferrite)
+    with ThrowawayServer() as other:
+        client = write_to_empty_database(other)
+    host, port = other.endpoint.split(":")
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((host, int(port)))
+    client.close()
+
+
+def test_a_failed_start_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(RuntimeError, match="reported no address"):
+        ThrowawayServer("--keep")
+    monkeypatch.setenv("FERRITE_BIN", "/no/such/ferrite")
+    with pytest.raises(RuntimeError, match="set FERRITE_BIN"):
+        ThrowawayServer()
