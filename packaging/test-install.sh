@@ -60,7 +60,7 @@ check_files() {
 test_archives() {
   cargo xtask dist ${dev:+--dev}
   mkdir -p "$work/tar" "$work/deb/var/lib/dpkg"
-  tar -xzf "$CARGO_TARGET_DIR"/dist/*.tar.gz --strip-components=1 -C "$work/tar"
+  tar -xzf "$CARGO_TARGET_DIR"/dist/ferrite-[0-9]*.tar.gz --strip-components=1 -C "$work/tar"
   check_files "$work/tar"
   check_installation tarball "$work/tar/bin" "$work/tar/share/ferrite/config"
 

@@ -3,9 +3,13 @@
 //! The environment variable of that name takes precedence. Otherwise a release build asks git. A debug build reports
 //! `debug`, so that a commit does not recompile the binary and its tests.
 
+#[path = "../../packaging/link_flags.rs"]
+mod link_flags;
+
 use std::process::Command;
 
 fn main() {
+    link_flags::apply();
     println!("cargo::rerun-if-env-changed=FERRITE_COMMIT");
     println!("cargo::rerun-if-changed=build.rs");
     let commit = match std::env::var("FERRITE_COMMIT") {

@@ -1,4 +1,6 @@
-//! `dist`: builds the release tarball and the Debian package from the files in `packaging/`.
+//! `dist`: builds the release packages. Those that contain the server all have the same binary.
+
+mod server_packages;
 
 use std::fs;
 use std::path::Path;
@@ -6,15 +8,19 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::bindings::{self, Language};
 use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
-use crate::{needs, pgo, system};
+use crate::{glibc, needs, pgo, system};
 
-/// Build a tarball and a Debian package in target/dist.
+/// Build the release packages in target/dist.
 ///
-/// Both contain `ferrite` and the three services, systemd units, shell completions, example
+/// The tarball and the Debian package contain `ferrite` and the three services, systemd units, shell completions, example
 /// configurations, the manual, alert rules, a Grafana dashboard and the Helm chart. The package requires
 /// dpkg-dev. packaging/test-install.sh tests both.
+///
+/// A wheel and an npm package contain only `ferrite`. They and the clients' packages are tested in empty directories. `ferrite`
+/// and the clients are linked for glibc 2.28, which requires micromamba.
 ///
 /// The server is built with profile-guided optimization (PGO), trained on key-value workloads, and on SQL through the tidb-server
 /// binary that TIDB_SERVER names. Without TIDB_SERVER the SQL training is skipped, and SQL may be slower than with --no-pgo. If
@@ -30,6 +36,7 @@ pub struct Args {
 }
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const SYMBOL_VERSIONS: &str = "symbol versions of glibc";
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/ferrite"),
     ("fish", "share/fish/vendor_completions.d/ferrite.fish"),
@@ -55,15 +62,28 @@ pub fn run(args: &Args) -> Result<bool> {
     system::ensure_with(needs::CODECS)?;
     let profile = if args.dev { Profile::Dev } else { Profile::Release };
     let mut report = Report::new("dist");
+    let link_flags = match glibc::link_flags() {
+        Ok(file) => Some(file),
+        Err(error) => {
+            eprintln!("warning: the packages will require this machine's glibc: {error:#}");
+            report.stage(SYMBOL_VERSIONS, || Outcome::missing(error));
+            None
+        }
+    };
     let mut packages = workspace::SERVICES.to_vec();
     let server = if args.dev || args.no_pgo {
         packages.push("ferrite-server");
         workspace::binary(profile, "ferrite")
     } else {
-        pgo::build(&mut report)?
+        pgo::build(&mut report, link_flags.as_deref())?
     };
     if !report.has_failed() {
-        report.command("build", &mut workspace::build(profile, &packages));
+        report.stage("build", || {
+            bindings::build_libraries(profile, &packages, link_flags.as_deref()).map(|()| Outcome::Passed)
+        });
+    }
+    if !report.has_failed() && link_flags.is_some() {
+        report.stage(SYMBOL_VERSIONS, || check_symbols(&server, profile));
     }
     if report.has_failed() {
         return Ok(report.finish());
@@ -83,8 +103,30 @@ pub fn run(args: &Args) -> Result<bool> {
     );
     report.stage("Debian package", || debian(&prefix, &staging, &out));
     fs::remove_dir_all(staging)?;
+    // C and C++ share an archive.
+    for language in [Language::C, Language::Python, Language::Java, Language::Node] {
+        let name = format!("packages for {}", language.name());
+        report.stage(&name, || language_packages(language, &server, profile, &out));
+    }
     report.notes.push(format!("output directory: {}", out.display()));
     Ok(report.finish())
+}
+
+fn check_symbols(server: &Path, profile: Profile) -> Result<Outcome> {
+    glibc::check(server)?;
+    for library in bindings::libraries(profile) {
+        glibc::check(&library)?;
+    }
+    Ok(Outcome::Passed)
+}
+
+fn language_packages(language: Language, server: &Path, profile: Profile, out: &Path) -> Result<Outcome> {
+    if let Err(error) = Language::require_all(&[language]) {
+        return Outcome::missing(error);
+    }
+    let client = bindings::package::make_and_try(profile, language, server, out)?;
+    server_packages::make_and_try(language, server, client, out)?;
+    Ok(Outcome::Passed)
 }
 
 fn install(server: &Path, profile: Profile, prefix: &Path) -> Result<()> {

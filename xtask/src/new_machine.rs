@@ -1,12 +1,14 @@
 //! `new-machine`: the README's commands in a minimal Debian.
 
+mod wheels;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::stage::{self, Outcome, Report};
+use crate::stage::{self, Report};
 use crate::test::docs;
 use crate::{system, workspace};
 
@@ -29,6 +31,10 @@ pub struct Args {
     /// Run only this part.
     #[arg(long, value_parser = ["install", "test"])]
     only: Option<String>,
+    /// Instead, try the wheels in target/dist in a system that has only Python: run the README's first commands, a
+    /// transaction, and a test with the fixture. This takes a few minutes, and does not use the host's ports.
+    #[arg(long, conflicts_with = "only")]
+    wheels: bool,
     /// The Debian release.
     #[arg(long, default_value = "bookworm")]
     release: String,
@@ -37,39 +43,58 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(system::is_root(), "debootstrap requires root");
     system::ensure_with(&[("debootstrap", "debootstrap"), ("unshare", "util-linux"), crate::needs::GIT])?;
-    let install = install_script(&fs::read_to_string(workspace::root().join("README.md"))?)?;
     let root = workspace::cache().join("new-machine");
     let mut report = Report::new("new-machine");
-    report.stage("create the system", || create(&root, &args.release));
-    if report.has_failed() {
-        return Ok(report.finish());
-    }
-    let is_selected = |part: &str| args.only.as_deref().is_none_or(|only| only == part);
-    // The installation comes first, because the tests install more packages than the README requires for it.
-    if is_selected("install") {
-        report.command("install and run", &mut enter(&root, &install)?);
-        // The tests' time and disk space must be those of a cold run.
-        stage::must(&mut enter(&root, "rm -rf target ferrite-data ~/.cargo")?)?;
-    }
-    if is_selected("test") {
-        report.command(TEST_COMMAND, &mut enter(&root, TEST_COMMAND)?);
-        let mut du = Command::new("du");
-        du.args(["--summarize", "--si", "--total", "ferrite/target", "root", "usr"]);
-        report.notes.push(stage::output(du.current_dir(&root))?);
-    }
-    if report.has_failed() {
-        report.notes.push(format!("the system remains in {}", root.display()));
+    if args.wheels {
+        wheels::run(&mut report, &root, &args.release)?;
     } else {
+        from_source(&mut report, &root, args)?;
+    }
+    if !report.has_failed() {
         fs::remove_dir_all(&root)?;
+    } else if root.exists() {
+        report.notes.push(format!("the system remains in {}", root.display()));
     }
     Ok(report.finish())
 }
 
-fn create(root: &Path, release: &str) -> Result<Outcome> {
+fn from_source(report: &mut Report, root: &Path, args: &Args) -> Result<()> {
+    let install = install_script(&fs::read_to_string(workspace::root().join("README.md"))?)?;
+    let toolchain = PathBuf::from(stage::output(Command::new("rustc").arg("--print=sysroot"))?.trim());
+    let shell = |script: &str| enter(root, Some(&toolchain), script);
+    report.stage("create the system", || {
+        create(root, &args.release)?;
+        stage::run(&mut shell("update-ca-certificates"))
+    });
+    if report.has_failed() {
+        return Ok(());
+    }
+    let is_selected = |part: &str| args.only.as_deref().is_none_or(|only| only == part);
+    // The installation comes first, because the tests install more packages than the README requires for it.
+    if is_selected("install") {
+        report.command("install and run", &mut shell(&install));
+        // The tests' time and disk space must be those of a cold run.
+        stage::must(&mut shell("rm -rf target ferrite-data ~/.cargo"))?;
+    }
+    if is_selected("test") {
+        report.command(TEST_COMMAND, &mut shell(TEST_COMMAND));
+        let mut du = Command::new("du");
+        du.args(["--summarize", "--si", "--total", "ferrite/target", "root", "usr"]);
+        report.notes.push(stage::output(du.current_dir(root))?);
+    }
+    Ok(())
+}
+
+/// Creates a minimal system with `packages`, which are separated by commas.
+fn bootstrap(root: &Path, packages: &str, release: &str) -> Result<()> {
     workspace::empty_dir(root.to_owned())?;
     let mut debootstrap = Command::new("debootstrap");
-    debootstrap.args(["--variant=minbase", &format!("--include={PACKAGES}"), release]);
-    stage::output(debootstrap.arg(root))?;
+    debootstrap.args(["--variant=minbase", &format!("--include={packages}"), release]);
+    stage::output(debootstrap.arg(root)).map(drop)
+}
+
+fn create(root: &Path, release: &str) -> Result<()> {
+    bootstrap(root, PACKAGES, release)?;
     for path in NETWORK_FILES.into_iter().filter(|path| Path::new(path).exists()) {
         stage::must(
             Command::new("cp")
@@ -82,20 +107,20 @@ fn create(root: &Path, release: &str) -> Result<Outcome> {
             .args(["clone", "--quiet", "--no-hardlinks"])
             .arg(workspace::root())
             .arg(root.join("ferrite")),
-    )?;
-    stage::run(&mut enter(root, "update-ca-certificates")?)
+    )
 }
 
-/// Returns a command that runs `script` in the system's checkout.
-fn enter(root: &Path, script: &str) -> Result<Command> {
-    let toolchain = PathBuf::from(stage::output(Command::new("rustc").arg("--print=sysroot"))?.trim());
+/// Returns a command that runs `script` in the system's `/ferrite`. Without a Rust toolchain, its only network is loopback.
+fn enter(root: &Path, toolchain: Option<&Path>, script: &str) -> Command {
     let mut command = Command::new("unshare");
+    command.args(toolchain.is_none().then_some("--net"));
     command.args(["--mount", "--pid", "--kill-child", "bash"]);
     command.arg(workspace::root().join("xtask/src/new_machine.sh"));
-    command.arg(root).arg(toolchain).arg(script).stdin(Stdio::null());
+    command.arg(root).arg(toolchain.unwrap_or(Path::new(""))).arg(script);
+    command.stdin(Stdio::null());
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.envs(std::env::vars().filter(|(name, _)| NETWORK_VARIABLES.contains(&name.to_lowercase().as_str())));
-    Ok(command)
+    command
 }
 
 /// Returns the commands that precede the tests in the README's first section, with checks of their output.

@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# ROOT TOOLCHAIN SCRIPT: runs SCRIPT in the checkout of the system in ROOT.
+# ROOT TOOLCHAIN SCRIPT: runs SCRIPT in /ferrite of the system in ROOT. An empty TOOLCHAIN means no Rust, and a new network
+# namespace.
 # It runs in its own mount and PID namespaces, so no mount or process remains afterwards.
 set -euo pipefail
 root=$1 toolchain=$2 script=$3
@@ -10,7 +11,11 @@ chmod +x "$root/usr/sbin/policy-rc.d"
 
 mkdir -p "$root/opt/rust" "$root/host"
 mount --bind "$root" "$root"
-mount --bind --read-only "$toolchain" "$root/opt/rust"
+if [[ $toolchain ]]; then
+  mount --bind --read-only "$toolchain" "$root/opt/rust"
+else
+  ip link set lo up
+fi
 mount --rbind /dev "$root/dev"
 mount --rbind /sys "$root/sys"
 mount --types proc proc "$root/proc"

@@ -10,7 +10,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 
 use crate::stage::{self, Outcome, Report};
-use crate::{bench, tools, workspace};
+use crate::{bench, glibc, tools, workspace};
 
 const INSTRUMENTED: &str = "instrumented";
 const OPTIMIZED: &str = "optimized";
@@ -52,7 +52,8 @@ struct Toolchain {
 }
 
 /// Adds the stages to `report`, and returns the path of the optimized server, which is current unless a stage has failed.
-pub fn build(report: &mut Report) -> Result<PathBuf> {
+/// It is linked with `link_flags`, from [`glibc::link_flags`].
+pub fn build(report: &mut Report, link_flags: Option<&Path>) -> Result<PathBuf> {
     // The tools are installed first, so that a missing one does not waste a build.
     let tidb = workspace::file_from_env("TIDB_SERVER")?;
     let toolchain = Toolchain::find()?;
@@ -83,7 +84,8 @@ pub fn build(report: &mut Report) -> Result<PathBuf> {
         let merged = dir("merged");
         tools::fill_once(&merged, &checksums(&profiles)?, |dir| toolchain.merge(&profiles, dir))?;
         let flag = format!("-Cprofile-use={}", merged.join(PROFILE).display());
-        stage::must(&mut toolchain.cargo(OPTIMIZED, &flag))
+        let mut cargo = toolchain.cargo(OPTIMIZED, &flag);
+        stage::must(cargo.envs(link_flags.map(|file| (glibc::LINK_FLAGS, file))))
     });
     Ok(toolchain.server(OPTIMIZED))
 }

@@ -1,4 +1,4 @@
-//! Installs development tools from conda-forge, crates.io, PyPI, npm and Go modules into the cache directory.
+//! Installs development tools from conda-forge, crates.io, PyPI, npm, Maven and Go modules into the cache directory.
 //!
 //! Versions are pinned, so that a new release of a tool cannot fail an old commit.
 
@@ -12,9 +12,10 @@ use crate::{needs, stage, system, workspace};
 
 /// The version that our `go.mod` files require.
 const GO_VERSION: &str = "1.26.8";
-pub const MATURIN: &str = "maturin>=1.9.4,<2";
 pub const MYPY: &str = "mypy==2.4.1";
+pub const PYTEST: &str = "pytest==9.2.0";
 pub const RUFF: &str = "ruff==0.17.5";
+pub const WHEEL: &str = "wheel==0.48.0";
 
 /// Returns the cache directory `name`. Runs `install` on it first, unless it holds a complete installation of `version`.
 pub fn cached(name: &str, version: &str, install: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
@@ -40,7 +41,12 @@ pub fn fill_once(dir: &Path, version: &str, fill: impl FnOnce(&Path) -> Result<(
 
 /// Returns `program` from the conda-forge package `spec`.
 pub fn conda(program: &str, spec: &str) -> Result<PathBuf> {
-    let dir = cached(program, spec, |dir| {
+    Ok(conda_prefix(program, spec)?.join("bin").join(program))
+}
+
+/// Returns the cache directory `name`, in which the conda-forge package `spec` is installed.
+pub fn conda_prefix(name: &str, spec: &str) -> Result<PathBuf> {
+    cached(name, spec, |dir| {
         ensure!(system::has("micromamba"), "micromamba is not installed");
         let mut create = Command::new("micromamba");
         create.args([
@@ -52,8 +58,7 @@ pub fn conda(program: &str, spec: &str) -> Result<PathBuf> {
             "conda-forge",
         ]);
         stage::must(create.arg("--prefix").arg(dir).arg(spec))
-    })?;
-    Ok(dir.join("bin").join(program))
+    })
 }
 
 /// Returns the `bin` directory of a virtual environment with `requirements`, given in the format of `requirements.txt`.
@@ -80,6 +85,24 @@ pub fn npm(name: &str, packages: &[&str]) -> Result<PathBuf> {
         npm.args(["install", "--no-audit", "--no-fund", "--loglevel", "error", "--prefix"]);
         stage::must(npm.arg(dir).args(packages))
     })
+}
+
+/// Returns a jar with JUnit 5 and its console launcher.
+pub fn junit() -> Result<PathBuf> {
+    let artifact = "org.junit.platform:junit-platform-console-standalone:1.14.5";
+    let dir = cached("junit", artifact, |dir| {
+        fs::create_dir_all(dir)?;
+        let mut mvn = Command::new("mvn");
+        mvn.args([
+            "-B",
+            "-ntp",
+            "-q",
+            "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy",
+        ]);
+        mvn.arg(format!("-Dartifact={artifact}")).arg("-Dmdep.stripVersion=true");
+        stage::must(mvn.arg(format!("-DoutputDirectory={}", dir.display())).current_dir(dir))
+    })?;
+    Ok(dir.join("junit-platform-console-standalone.jar"))
 }
 
 /// Returns a cargo subcommand's program in exactly `version`: the user's, a prebuilt one, or one built from source with `flags`.

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 use crate::needs::{self, Need};
 use crate::workspace::{self, Profile};
-use crate::{stage, system};
+use crate::{glibc, stage, system, tools};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Language {
@@ -48,7 +48,11 @@ impl Language {
             Language::C => &[],
             Language::Cpp => &[("g++", "g++")],
             Language::Python => &[("python3", "python3")],
-            Language::Java => &[("javac", "default-jdk-headless"), ("jar", "default-jdk-headless")],
+            Language::Java => &[
+                ("javac", "default-jdk-headless"),
+                ("jar", "default-jdk-headless"),
+                ("mvn", "maven"),
+            ],
             Language::Node => &[("node", "nodejs")],
         }
     }
@@ -63,10 +67,14 @@ impl Language {
         }
     }
 
-    /// Ensures that the system packages for building and running `languages` are installed.
+    /// Ensures that the packages for building and running `languages` are installed.
     pub fn require(languages: &[Language]) -> Result<()> {
         let needs: Vec<Need> = languages.iter().flat_map(|language| language.needs()).copied().collect();
-        system::ensure_with(&needs)
+        system::ensure_with(&needs)?;
+        if languages.contains(&Language::Java) {
+            tools::junit()?;
+        }
+        Ok(())
     }
 
     /// Like [`Language::require`], plus the packages for type checks and packaging.
@@ -122,21 +130,33 @@ pub fn build(profile: Profile, languages: &[Language]) -> Result<()> {
 /// always the same, because a different one would resolve features differently and recompile dependencies.
 pub fn native(profile: Profile) -> Result<()> {
     let mut packages = vec!["ferrite-server", "ferrite-conformance"];
+    packages.extend((profile == Profile::Release).then_some("ferrite-bench"));
+    build_libraries(profile, &packages, None)
+}
+
+/// Builds every native library together with `packages`. `link_flags` is the file of [`glibc::link_flags`].
+pub fn build_libraries(profile: Profile, packages: &[&str], link_flags: Option<&Path>) -> Result<()> {
+    let variable = link_flags.map(|file| (glibc::LINK_FLAGS, file));
+    let mut packages = packages.to_vec();
     packages.extend(["ferrite-client-python", "ferrite-client-java", "ferrite-client-node"]);
     match profile {
         Profile::Dev => {
             packages.push("ferrite-client-c");
-            stage::must(&mut workspace::build(profile, &packages))
+            stage::must(workspace::build(profile, &packages).envs(variable))
         }
         Profile::Release => {
-            packages.push("ferrite-bench");
-            stage::must(&mut workspace::build(profile, &packages))?;
+            stage::must(workspace::build(profile, &packages).envs(variable))?;
             // Omit the rlib, which only the crate's test needs. It would require different code for all dependencies, and prevent
             // whole-program optimization.
-            let library = ["rustc", "--locked", "--release", "--package", "ferrite-client-c", "--lib"];
-            stage::must(workspace::cargo(&library).args(["--crate-type", "cdylib,staticlib"]))
+            let mut cargo = workspace::cargo(&["rustc", "--locked", "--release", "--package", "ferrite-client-c", "--lib"]);
+            stage::must(cargo.args(["--crate-type", "cdylib,staticlib"]).envs(variable))
         }
     }
+}
+
+/// Returns the shared libraries of all clients.
+pub fn libraries(profile: Profile) -> [PathBuf; 4] {
+    ["ferrite_client", "_native", "ferrite_client_java", "ferrite_client_node"].map(|name| library(profile, name))
 }
 
 /// Returns the path of a shared library that cargo built.
@@ -176,13 +196,18 @@ pub fn compile(profile: Profile, language: Language, source: &Path, program: &Pa
     stage::must(command.arg(format!("-Wl,--disable-new-dtags,-rpath,{libraries}")))
 }
 
-/// Assembles the Python package with its extension.
+/// Assembles the Python package with its extension and tests.
 fn python(profile: Profile) -> Result<()> {
-    let (from, to) = (workspace::root().join("bindings/python"), fresh(profile, "python")?);
+    let to = fresh(profile, "python")?;
+    python_package(profile, &to)?;
+    copy_folder(&workspace::root().join("bindings/python/tests"), &to)
+}
+
+/// Assembles the Python package in a subdirectory of `to`.
+pub fn python_package(profile: Profile, to: &Path) -> Result<()> {
     let package = to.join("ferrite_client");
-    copy_folder(&from.join("ferrite_client"), &package)?;
-    copy_library(profile, "_native", &package.join("_native.abi3.so"))?;
-    copy_folder(&from.join("tests"), &to)
+    copy_folder(&workspace::root().join("bindings/python/ferrite_client"), &package)?;
+    copy_library(profile, "_native", &package.join("_native.abi3.so"))
 }
 
 /// Builds the jar, which contains the native library, and compiles the test programs.
@@ -190,7 +215,8 @@ fn java(profile: Profile) -> Result<()> {
     let to = fresh(profile, "java")?;
     jar(profile, &to)?;
     let tests = workspace::root().join("bindings/java/src/test/java/io/ferrite/client");
-    javac(&[&tests], &to.join("ferrite-client.jar"), &to.join("tests"))
+    let class_path = std::env::join_paths([to.join("ferrite-client.jar"), tools::junit()?])?;
+    javac(&[&tests], Path::new(&class_path), &to.join("tests"))
 }
 
 /// The jar's Maven coordinates, so that `mvn install:install-file` needs no further arguments.
@@ -205,7 +231,7 @@ const POM: &str = concat!(
 pub fn jar(profile: Profile, to: &Path) -> Result<()> {
     let classes = to.join("classes");
     let sources = workspace::root().join("bindings/java/src/main/java/io/ferrite/client");
-    javac(&[&sources], &classes, &classes)?;
+    javac(&[&sources], &tools::junit()?, &classes)?;
     let native = classes.join(format!("native/linux-{}", std::env::consts::ARCH));
     std::fs::create_dir_all(&native)?;
     copy_library(profile, "ferrite_client_java", &native.join("libferrite_client_java.so"))?;
@@ -244,7 +270,14 @@ fn node(profile: Profile) -> Result<()> {
 pub fn node_package(profile: Profile, to: &Path) -> Result<()> {
     let from = workspace::root().join("bindings/node");
     copy_folder(&from.join("lib"), &to.join("lib"))?;
-    for file in ["package.json", "index.js", "index.d.ts", "README.md"] {
+    for file in [
+        "package.json",
+        "index.js",
+        "index.d.ts",
+        "testing.js",
+        "testing.d.ts",
+        "README.md",
+    ] {
         copy(&from.join(file), &to.join(file))?;
     }
     copy_library(profile, "ferrite_client_node", &to.join("ferrite.node"))

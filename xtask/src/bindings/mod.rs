@@ -2,14 +2,15 @@
 
 mod database;
 mod examples;
+pub mod fixtures;
 mod languages;
-mod package;
+pub mod package;
 mod types;
 
 use anyhow::{Context, Result};
 
 use self::database::Database;
-pub use self::languages::Language;
+pub use self::languages::{Language, build_libraries, libraries};
 use crate::stage::{self, Outcome, Report};
 use crate::tools;
 use crate::workspace::{self, Profile};
@@ -137,9 +138,12 @@ pub fn run(args: &Args) -> Result<bool> {
         Verb::Package { which, dev } => {
             let profile = if *dev { Profile::Dev } else { Profile::Release };
             Language::require_all(which.languages())?;
+            languages::native(profile)?;
             for language in which.languages() {
                 report.stage(&format!("package of {}", language.name()), || {
-                    package::make_and_try(profile, *language)
+                    let to = workspace::empty_dir(workspace::target().join("bindings/packages").join(language.name()))?;
+                    package::make_and_try(profile, *language, &workspace::binary(profile, "ferrite"), &to)?;
+                    Ok(Outcome::Passed)
                 });
             }
         }
@@ -204,6 +208,10 @@ fn test(report: &mut Report, profile: Profile, languages: &[Language], case: Opt
     // The C client's own test is in its crate.
     for language in languages.iter().filter(|language| **language != Language::C) {
         report.stage(&format!("idiom of {}", language.name()), || idiom(profile, *language));
+    }
+    for language in languages.iter().filter(|language| fixtures::LANGUAGES.contains(language)) {
+        let name = format!("fixture of {}", language.name());
+        report.stage(&name, || fixtures::test(profile, *language));
     }
     if languages.contains(&Language::Python) {
         report.stage("python under gevent", || gevent(profile));

@@ -4,34 +4,42 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use testkit::Playground;
 
-use super::database::Database;
 use super::examples;
 use super::languages::{self, Language};
-use crate::stage::{self, Outcome};
-use crate::tools;
+use crate::wheel::{self, Wheel};
 use crate::workspace::{self, Profile};
+use crate::{npm, stage};
 
-/// Builds and tests a language's package in `target/bindings/packages`.
-pub fn make_and_try(profile: Profile, language: Language) -> Result<Outcome> {
-    languages::native(profile)?;
-    let packages = workspace::target().join("bindings/packages");
-    let to = workspace::empty_dir(packages.join(language.name()))?;
+/// `pyproject.toml` says the same, for an installation from source.
+const WHEEL: Wheel = Wheel {
+    name: "ferrite_client",
+    metadata: "Summary: Client for Ferrite and TiKV: raw key-value operations and transactions\nRequires-Python: >=3.10\n",
+    python: "cp310-abi3",
+    entry_points: "[pytest11]\nferrite = ferrite_client.pytest_plugin\n",
+};
+
+/// A package, and the command that runs the minimal example with an installation of it.
+type Installed = (PathBuf, Command);
+
+/// Packages the library that was built last in the directory `to`, tests it against the binary `server`, and returns the package.
+pub fn make_and_try(profile: Profile, language: Language, server: &Path, to: &Path) -> Result<PathBuf> {
     let sandbox = workspace::empty_dir(workspace::target().join("bindings/tried").join(language.name()))?;
-    let mut first = match language {
-        Language::C => c(profile, &to, &sandbox)?,
-        Language::Cpp => cpp(profile, &to, &sandbox)?,
-        Language::Python => python(profile, &to, &sandbox)?,
-        Language::Java => java(profile, &to, &sandbox)?,
-        Language::Node => node(profile, &to, &sandbox)?,
+    let (package, mut first) = match language {
+        Language::C => c(profile, to, &sandbox)?,
+        Language::Cpp => cpp(profile, to, &sandbox)?,
+        Language::Python => python(profile, to, &sandbox)?,
+        Language::Java => java(profile, to, &sandbox)?,
+        Language::Node => node(profile, to, &sandbox)?,
     };
-    let database = Database::start(profile)?;
+    let database = Playground::start(server, &[])?;
     // Cargo adds the target directory to this path, which would hide a library that the package lacks.
     first.env_remove("LD_LIBRARY_PATH");
-    let output = stage::output(first.current_dir(&sandbox).arg(&database.endpoint))?;
+    let output = stage::output(first.current_dir(&sandbox).arg(database.pd()))?;
     ensure!(output.contains("hello"), "the example did not read back its value: {output}");
-    eprintln!("the package is in {}", to.display());
-    Ok(Outcome::Passed)
+    eprintln!("the package is {}", package.display());
+    Ok(package)
 }
 
 /// Returns the minimal example, which the language's manual page shows.
@@ -39,8 +47,9 @@ fn first(language: Language) -> PathBuf {
     examples::folder(language).join("first").with_extension(language.extension())
 }
 
-/// Builds the relocatable archive for C and C++, with headers, libraries and the CMake package. Returns it unpacked in `sandbox`.
-fn archive(profile: Profile, to: &Path, sandbox: &Path) -> Result<PathBuf> {
+/// Builds the relocatable archive for C and C++, with headers, libraries and the CMake package. Returns it, and the directory in
+/// `sandbox` to which it was unpacked.
+fn archive(profile: Profile, to: &Path, sandbox: &Path) -> Result<(PathBuf, PathBuf)> {
     let name = format!(
         "ferrite-client-{}-linux-{}",
         env!("CARGO_PKG_VERSION"),
@@ -67,12 +76,12 @@ fn archive(profile: Profile, to: &Path, sandbox: &Path) -> Result<PathBuf> {
             .arg(&name),
     )?;
     stage::must(Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(sandbox))?;
-    Ok(sandbox.join(name))
+    Ok((archive, sandbox.join(name)))
 }
 
 /// Links the static library, without CMake.
-fn c(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
-    let unpacked = archive(profile, to, sandbox)?;
+fn c(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
+    let (package, unpacked) = archive(profile, to, sandbox)?;
     let program = sandbox.join("first");
     let mut compile = Command::new("cc");
     compile.arg("-I").arg(unpacked.join("include"));
@@ -81,12 +90,12 @@ fn c(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
         .arg(unpacked.join("lib/libferrite_client.a"))
         .args(["-lpthread", "-lm", "-ldl"]);
     stage::must(&mut compile)?;
-    Ok(Command::new(program))
+    Ok((package, Command::new(program)))
 }
 
 /// Uses the package through `find_package`.
-fn cpp(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
-    let unpacked = archive(profile, to, sandbox)?;
+fn cpp(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
+    let (package, unpacked) = archive(profile, to, sandbox)?;
     languages::copy(&first(Language::Cpp), &sandbox.join("first.cpp"))?;
     std::fs::write(sandbox.join("CMakeLists.txt"), CMAKE)?;
     let mut configure = Command::new("cmake");
@@ -95,71 +104,59 @@ fn cpp(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
         .arg(format!("-DCMAKE_PREFIX_PATH={}", unpacked.display()));
     stage::must(configure.current_dir(sandbox))?;
     stage::must(Command::new("cmake").args(["--build", "build"]).current_dir(sandbox))?;
-    Ok(Command::new(sandbox.join("build/first")))
+    Ok((package, Command::new(sandbox.join("build/first"))))
 }
 
 /// A user's minimal CMake project.
 const CMAKE: &str = "cmake_minimum_required(VERSION 3.20)\nproject(first LANGUAGES CXX)\nfind_package(ferrite-client REQUIRED)\n\
                      add_executable(first first.cpp)\ntarget_link_libraries(first ferrite::client)\n";
 
-/// Builds the wheel with maturin, and installs it in a new virtual environment.
-fn python(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
-    let mut maturin = Command::new(tools::python("maturin", tools::MATURIN)?.join("maturin"));
-    maturin.args(["build", "--locked", "--out"]).arg(to);
-    if profile == Profile::Release {
-        maturin.arg("--release");
-    }
-    workspace::configure(&mut maturin);
-    stage::must(maturin.current_dir(workspace::root().join("bindings/python")))?;
-    let environment = sandbox.join("venv");
-    stage::must(Command::new("python3").args(["-m", "venv"]).arg(&environment))?;
-    let mut install = Command::new(environment.join("bin/pip"));
-    install.args(["install", "--quiet", "--no-index", "--disable-pip-version-check"]);
-    stage::must(install.arg(only_file(to)?))?;
-    let mut command = Command::new(environment.join("bin/python"));
+/// Builds the wheel, and installs it in a new virtual environment.
+fn python(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
+    let built = workspace::empty_dir(sandbox.join("build"))?;
+    languages::python_package(profile, &built)?;
+    let package = WHEEL.pack(&built, &languages::library(profile, "_native"), to)?;
+    let bin = wheel::install(std::slice::from_ref(&package), &sandbox.join("venv"))?;
+    let mut command = Command::new(bin.join("python"));
     command.arg(first(Language::Python));
-    Ok(command)
+    Ok((package, command))
 }
 
 /// Builds the jar, which contains the native library.
-fn java(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
+fn java(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
     let built = workspace::empty_dir(sandbox.join("build"))?;
     languages::jar(profile, &built)?;
     let jar = to.join("ferrite-client.jar");
     languages::copy(&built.join("ferrite-client.jar"), &jar)?;
     let mut command = Command::new("java");
     command.arg("-cp").arg(&jar).arg(first(Language::Java));
-    Ok(command)
+    Ok((jar, command))
 }
 
 /// Builds the npm archive, and installs it in a new project.
-fn node(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
+fn node(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
     let built = workspace::empty_dir(sandbox.join("build"))?;
     languages::node_package(profile, &built)?;
-    stage::must(
-        Command::new("npm")
-            .args(["pack", "--silent", "--pack-destination"])
-            .arg(to)
-            .current_dir(&built),
-    )?;
+    let package = npm::pack(&built, to)?;
     let project = workspace::empty_dir(sandbox.join("project"))?;
-    std::fs::write(project.join("package.json"), "{ \"private\": true }\n")?;
-    let mut install = Command::new("npm");
-    install.args(["install", "--offline", "--no-audit", "--no-fund", "--loglevel", "error"]);
-    stage::must(install.arg(only_file(to)?).current_dir(&project))?;
+    npm::install(std::slice::from_ref(&package), &project)?;
     languages::copy(&first(Language::Node), &project.join("first.js"))?;
     let mut command = Command::new("node");
     command.arg(project.join("first.js"));
-    Ok(command)
+    Ok((package, command))
 }
 
-fn only_file(folder: &Path) -> Result<PathBuf> {
-    let files: Vec<_> = std::fs::read_dir(folder)?.collect::<std::io::Result<_>>()?;
-    ensure!(
-        files.len() == 1,
-        "{} files in {}, expected one",
-        files.len(),
-        folder.display()
-    );
-    Ok(files[0].path())
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wheel_agrees_with_pyproject() {
+        let project = std::fs::read_to_string(workspace::root().join("bindings/python/pyproject.toml")).unwrap();
+        let fields = WHEEL.metadata.lines().filter_map(|line| line.split_once(": "));
+        let plugins = WHEEL.entry_points.lines().filter_map(|line| line.split_once(" = "));
+        for (_, value) in fields.chain(plugins) {
+            assert!(project.contains(&format!(" = \"{value}\"\n")), "{value}");
+        }
+    }
 }

@@ -56,6 +56,16 @@ pub fn run(report: &mut Report) {
     }
 }
 
+/// Returns the contents of the first code block that follows `text` in `page`.
+pub fn block_after(page: &str, text: &str) -> Result<String> {
+    let markdown = read(page)?;
+    let block = || {
+        let fenced = markdown.split_once(text)?.1.split("```").nth(1)?;
+        Some(fenced.split_once('\n')?.1.to_owned())
+    };
+    block().with_context(|| format!("{page} has no code block after {text:?}"))
+}
+
 fn all_pages() -> Result<Vec<String>> {
     let mut pages = vec!["README.md".to_owned()];
     for entry in fs::read_dir(workspace::root().join("docs/tutorial"))? {

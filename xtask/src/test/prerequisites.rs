@@ -75,6 +75,8 @@ pub fn install_all(report: &mut Report) -> Result<Available> {
             optional(system::ensure_with(&all))?;
             optional(dashboard::install())?;
             optional(bindings::install_gevent())?;
+            optional(bindings::fixtures::install_pytest())?;
+            optional(tools::junit())?;
             optional(clients::install_go())?;
             optional(tools::s3_server())?;
             nextest.join().expect("installing does not panic")?;

@@ -1,0 +1,66 @@
+//! `new-machine --wheels`: a new user's first steps with the wheels, in a system without Rust, a compiler or a network.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{bootstrap, enter, install_script};
+use crate::bindings::{Language, fixtures};
+use crate::stage::{self, Outcome, Report};
+use crate::test::docs;
+use crate::{needs, system, tools, workspace};
+
+pub fn run(report: &mut Report, root: &Path, release: &str) -> Result<()> {
+    system::ensure_with(&[needs::VENV, ("ip", "iproute2")])?;
+    let script = script()?;
+    report.stage("create the system", || create(root, release));
+    if !report.has_failed() {
+        report.command("install, run and test", &mut enter(root, None, &script));
+    }
+    Ok(())
+}
+
+fn create(root: &Path, release: &str) -> Result<Outcome> {
+    let dist = workspace::target().join("dist");
+    let mut wheels = Vec::from_iter(fs::read_dir(&dist).into_iter().flatten().flatten().map(|file| file.path()));
+    wheels.retain(|path| path.extension().is_some_and(|extension| extension == "whl"));
+    ensure!(!wheels.is_empty(), "{} has no wheels; run `cargo xtask dist`", dist.display());
+    bootstrap(root, "python3-venv", release)?;
+
+    let home = root.join("ferrite");
+    let to = workspace::empty_dir(home.join("target/dist"))?;
+    stage::must(Command::new("cp").args(wheels).arg(to))?;
+    let mut pip = Command::new(fixtures::install_pytest()?);
+    pip.args(["-m", "pip", "download", "--quiet", "--disable-pip-version-check"]);
+    stage::must(pip.arg(tools::PYTEST).arg("--dest").arg(home.join("downloads")))?;
+    let transaction = docs::block_after("docs/tutorial/quick-start.md", "## Run a transaction from Python")?;
+    fs::write(home.join("transaction.py"), transaction)?;
+    fixtures::write_example(Language::Python, &home)?;
+    Ok(Outcome::Passed)
+}
+
+/// Returns the README's first commands with the wheels in place of `cargo install`, and then runs the files of [`create`].
+fn script() -> Result<String> {
+    let install = docs::block_after("README.md", "without Rust")?;
+    let with_cargo = install_script(&fs::read_to_string(workspace::root().join("README.md"))?)?;
+    let (_, commands) = with_cargo.split_once('\n').context("the README has no commands")?;
+    Ok(format!(
+        "{install}{commands}test \"$(python transaction.py)\" = 70\n\
+         pip install --quiet --no-index --find-links downloads pytest\n\
+         pytest test_greeting.py\n"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wheels_replace_cargo_in_the_readme() {
+        let script = script().unwrap();
+        assert!(script.contains("pip install target/dist/*.whl"), "{script}");
+        assert!(script.contains("ferrite server &") && !script.contains("cargo"), "{script}");
+    }
+}

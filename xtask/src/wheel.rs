@@ -1,0 +1,60 @@
+//! Packs files that cargo has built into a Python wheel.
+
+use std::env::consts::ARCH;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::{glibc, stage, tools, workspace};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+pub struct Wheel {
+    /// With underscores, as in file names.
+    pub name: &'static str,
+    /// Lines of `METADATA` besides the name, the version and the license.
+    pub metadata: &'static str,
+    /// The Python and ABI tags.
+    pub python: &'static str,
+    /// The contents of `entry_points.txt`.
+    pub entry_points: &'static str,
+}
+
+impl Wheel {
+    /// Returns the directory in `tree` whose files pip installs as programs.
+    pub fn scripts(&self, tree: &Path) -> PathBuf {
+        tree.join(format!("{}-{VERSION}.data/scripts", self.name))
+    }
+
+    /// Packs `tree` into the directory `to`, and returns the wheel. Its platform is the oldest on which `binary` runs.
+    pub fn pack(&self, tree: &Path, binary: &Path, to: &Path) -> Result<PathBuf> {
+        let Wheel { name, metadata, .. } = self;
+        let tag = format!("{}-manylinux_2_{}_{ARCH}", self.python, glibc::required_minor(binary)?);
+        let info = workspace::empty_dir(tree.join(format!("{name}-{VERSION}.dist-info")))?;
+        let project = name.replace('_', "-");
+        fs::write(
+            info.join("METADATA"),
+            format!("Metadata-Version: 2.1\nName: {project}\nVersion: {VERSION}\nLicense: Apache-2.0\n{metadata}"),
+        )?;
+        fs::write(
+            info.join("WHEEL"),
+            format!("Wheel-Version: 1.0\nGenerator: xtask\nRoot-Is-Purelib: false\nTag: {tag}\n"),
+        )?;
+        fs::write(info.join("entry_points.txt"), self.entry_points)?;
+        fs::copy(workspace::root().join("LICENSE"), info.join("LICENSE"))?;
+        let mut wheel = Command::new(tools::python("wheel", tools::WHEEL)?.join("wheel"));
+        stage::must(wheel.arg("pack").arg(tree).arg("--dest-dir").arg(to))?;
+        Ok(to.join(format!("{name}-{VERSION}-{tag}.whl")))
+    }
+}
+
+/// Creates a virtual environment in `dir` with only `wheels`, and returns its `bin` directory.
+pub fn install(wheels: &[PathBuf], dir: &Path) -> Result<PathBuf> {
+    stage::must(Command::new("python3").args(["-m", "venv"]).arg(dir))?;
+    let mut pip = Command::new(dir.join("bin/pip"));
+    pip.args(["install", "--quiet", "--no-index", "--disable-pip-version-check"]);
+    stage::must(pip.args(wheels))?;
+    Ok(dir.join("bin"))
+}
