@@ -114,6 +114,9 @@ pub struct ServerArgs {
     /// PD address that clients and other nodes use [default: --pd-addr].
     #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses")]
     advertise_pd_addr: Option<String>,
+    /// Listen address of an entry port, which serves the whole cluster through a port forward or a load balancer.
+    #[arg(long, value_name = "IP:PORT", help_heading = "Addresses")]
+    entry_addr: Option<String>,
     /// Listen address for status, metrics and profiles; "" disables it [default: 127.0.0.1:20180].
     #[arg(long, value_name = "IP:PORT", help_heading = "Addresses")]
     status_addr: Option<String>,
@@ -205,6 +208,7 @@ impl ServerArgs {
         set(&mut server.labels, self.labels);
         set(&mut server.addr, self.addr);
         set(&mut server.advertise_addr, self.advertise_addr);
+        set(&mut server.entry_addr, self.entry_addr);
         set(&mut server.status_addr, self.status_addr);
         set(&mut pd.addr, self.pd_addr);
         set(&mut pd.advertise_addr, self.advertise_pd_addr);

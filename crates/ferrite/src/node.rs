@@ -8,6 +8,7 @@
 //! runs on what they found. Only [`PdNode::start`] and [`StoreNode::start`] create, upgrade or recover a directory.
 
 mod combined;
+mod entry_port;
 mod key_service;
 mod pd;
 mod reload;
@@ -30,6 +31,7 @@ use net::security::Security;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
+pub use self::entry_port::EntryPort;
 pub use self::pd::{PdNode, PdPorts, PreparedPd};
 pub use self::reload::LoadConfig;
 pub use self::store::{PdLocation, PreparedStore, StoreNode};
@@ -117,7 +119,7 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     // Set first, because the node recovers its data and becomes ready before `Node::start` returns.
     crash_marker.set();
     let started = tokio::select! {
-        node = Node::start(config, &security, &data, ports.pd, ports.store, &status) => node.map(Some),
+        node = Node::start(config, &security, &data, ports, &status) => node.map(Some),
         () = stop_signal.wait() => Ok(None),
     };
     if !matches!(started, Ok(Some(_))) {
@@ -144,8 +146,9 @@ fn awaited(role: Role) -> Vec<&'static str> {
     parts.into_iter().filter(|(runs, _)| *runs).map(|(_, name)| name).collect()
 }
 
-/// The PD member and the store of a process.
+/// The PD member, the store and the entry port of a process.
 struct Node {
+    entry: Option<EntryPort>,
     pd: Option<PdNode>,
     store: Option<StoreNode>,
 }
@@ -155,18 +158,17 @@ impl Node {
         config: &Config,
         security: &Security,
         data: &DataDir,
-        pd_ports: Option<PdPorts>,
-        store_port: Option<std::net::TcpListener>,
+        ports: Ports,
         status: &Arc<Status>,
     ) -> anyhow::Result<Node> {
-        let (encryption, has_pd) = (&status.encryption, pd_ports.is_some());
+        let (encryption, has_pd) = (&status.encryption, ports.pd.is_some());
         let mut store = None;
-        if let Some(port) = store_port {
+        if let Some(port) = ports.store {
             let prepared = PreparedStore::new(config, &data.path().join("store"), port, encryption).await;
             store = Some(prepared.map_err(|error| with_advice(error, has_pd))?);
         }
         let mut pd = None;
-        if let Some(ports) = pd_ports {
+        if let Some(ports) = ports.pd {
             let prepared = PreparedPd::new(config, security, &data.path().join("pd"), ports, encryption).await?;
             if let Some(store) = &mut store {
                 let checked = combined::prepare_store(config, security, &prepared, store).await;
@@ -179,7 +181,8 @@ impl Node {
         let given = config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned());
         // Connect over the network even if a member runs in this process, because another member may lead and this one may be
         // removed.
-        let at = PdLocation::Remote(pd.iter().map(|pd| pd.address.clone()).chain(members).chain(given).collect());
+        let members: Vec<String> = pd.iter().map(|pd| pd.address.clone()).chain(members).chain(given).collect();
+        let at = PdLocation::Remote(members.clone());
         let has_member = pd.as_ref().is_some_and(|pd| !pd.handle().status().removed);
         let store = match store {
             Some(store) => match StoreNode::start(config, security, store, at, status).await {
@@ -192,11 +195,20 @@ impl Node {
             },
             None => None,
         };
-        Ok(Node { pd, store })
+        let entry = ports.entry.map(|port| {
+            let parts = (pd.as_ref(), store.as_ref());
+            EntryPort::start(config, security, port, members, parts, status)
+        });
+        let entry = entry.transpose()?;
+        Ok(Node { entry, pd, store })
     }
 
     /// Stops the store and then PD, because the store sends its last heartbeat to PD. Each transfers its leadership first.
+    /// The entry port closes before both, so that its clients move to another one while their requests can still finish.
     async fn stop(self, drain: Duration) -> anyhow::Result<()> {
+        if let Some(entry) = self.entry {
+            entry.stop(drain).await;
+        }
         if let Some(store) = self.store {
             store.transfer_leadership().await;
             store.stop(drain).await?;
@@ -243,6 +255,7 @@ pub fn serve_status(
 struct Ports {
     pd: Option<PdPorts>,
     store: Option<std::net::TcpListener>,
+    entry: Option<std::net::TcpListener>,
     status: Option<std::net::TcpListener>,
 }
 
@@ -263,6 +276,7 @@ impl Ports {
         Ok(Ports {
             pd: pd_port.map(|port| PdPorts::bind(config, port)).transpose()?,
             store: bind(server.role.has_store(), &server.addr, "--addr")?,
+            entry: bind(!server.entry_addr.is_empty(), &server.entry_addr, "--entry-addr")?,
             status: None,
         })
     }

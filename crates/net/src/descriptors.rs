@@ -7,7 +7,7 @@
 use std::sync::{Arc, LazyLock};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
 /// A higher limit is treated as this one.
@@ -75,6 +75,11 @@ impl Pools {
     /// Returns the pools of the status port, which stays reachable when clients exhaust the others.
     pub fn status() -> Arc<Pools> {
         STATUS.clone()
+    }
+
+    /// Takes one of the clients' descriptors for a connection that an entry port opens on a client's behalf.
+    pub fn try_relay(&self) -> Option<OwnedSemaphorePermit> {
+        self.clients.clone().try_acquire_owned().ok()
     }
 }
 

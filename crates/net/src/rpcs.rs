@@ -30,7 +30,41 @@ pub struct Rpc {
     /// Some messages of its stream require the admin role, so the listener marks other callers with
     /// [`NOT_ADMIN`](crate::listen::NOT_ADMIN).
     pub checks_admin: bool,
+    /// `None` selects the rule that [`relay`] derives from the other columns.
+    relay: Option<Relay>,
 }
+
+/// Where an entry port sends a call. If the client names a node, that replaces every rule but the first three.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Relay {
+    /// Nowhere, because only nodes make it. This is the default for the peer role.
+    Never,
+    /// To the store in its context, which is its first field. `error_field` is the region error of its response. This is the
+    /// default in the `Tikv` service.
+    Context { error_field: u32 },
+    /// Each command goes to the store in its context.
+    Batch,
+    /// To PD's leader. This is the default in PD's services.
+    Pd,
+    /// Only to a node that the client names. This is the default in a store's other services.
+    Named,
+    /// The entry node serves it.
+    Own,
+    /// Each subscription goes to the leader of its region.
+    Feed,
+    /// Each repetition of a request goes to another store, because its client repeats it for every store.
+    InTurn,
+    /// To all stores, which must all succeed.
+    All,
+    /// To all stores. The response is the one with the lowest number in its first field.
+    Lowest,
+    /// To all replicas of the region in the `SSTMeta` of its first message. The fields are those of that `SSTMeta`, and of the
+    /// error in its response.
+    Replicas { meta_field: u32, error_field: u32 },
+}
+
+/// The rule of a request whose response starts with its region error.
+const BY_CONTEXT: Relay = Relay::Context { error_field: 1 };
 
 /// How the [audit log](crate::audit) records a call, with the functions that describe its request and its response. Denials are
 /// always recorded.
@@ -56,6 +90,7 @@ const fn rpc(method: &'static str, role: Role, tenants: TenantRule, audit: Audit
         audit,
         is_endless: false,
         checks_admin: false,
+        relay: None,
     }
 }
 
@@ -73,12 +108,41 @@ impl Rpc {
         self.checks_admin = true;
         self
     }
+
+    const fn relay(mut self, relay: Relay) -> Rpc {
+        self.relay = Some(relay);
+        self
+    }
 }
 
 /// Returns the row of the RPC at `/package.Service/Method`.
 pub fn find(path: &str) -> Option<&'static Rpc> {
     static BY_PATH: LazyLock<HashMap<String, &Rpc>> = LazyLock::new(|| rows().collect());
     BY_PATH.get(path).copied()
+}
+
+/// Returns the entry port's rule for the RPC at `/package.Service/Method`.
+pub fn relay(path: &str) -> Option<Relay> {
+    static BY_PATH: LazyLock<HashMap<String, Relay>> = LazyLock::new(|| {
+        let with_rule = |(path, rpc): (String, &Rpc)| {
+            let relay = rpc.relay.unwrap_or_else(|| default_relay(&path, rpc));
+            (path, relay)
+        };
+        rows().map(with_rule).collect()
+    });
+    BY_PATH.get(path).copied()
+}
+
+fn default_relay(path: &str, rpc: &Rpc) -> Relay {
+    let is_in = |service: &str| path.split('/').nth(1) == Some(service);
+    match rpc.tenants {
+        _ if rpc.role == Role::Peer => Relay::Never,
+        _ if pd::SERVICES.iter().any(|(service, _)| is_in(service)) => Relay::Pd,
+        _ if !is_in(tikv::SERVICE) => Relay::Named,
+        // Any store responds that it does not serve it.
+        TenantRule::Unserved => Relay::InTurn,
+        _ => BY_CONTEXT,
+    }
 }
 
 /// Returns every row with its path.

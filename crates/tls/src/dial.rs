@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,6 +25,10 @@ use crate::{ClientOptions, Connector, Error};
 
 /// The user agent by which a listener recognizes the connections of stores and PD members.
 pub const PEER_USER_AGENT: &str = "ferrite-peer";
+
+/// Starts the user agent of a dialer that uses an entry port. The address of the node that a request is for follows it, or
+/// nothing for PD's leader. The user agent is the only header that a channel can add to all its requests.
+pub const ENTRY_USER_AGENT: &str = "ferrite-entry/";
 
 /// Longer than the system's own limits for resolving a name and connecting.
 const RESOLVE_AND_CONNECT_MAX: Duration = Duration::from_secs(600);
@@ -51,6 +56,8 @@ fn own_listener(address: &str) -> Option<SocketAddr> {
 pub struct Dialer {
     connector: Option<Connector>,
     is_peer: bool,
+    /// The `host:port` of the entry port through which new channels go.
+    entry: Arc<RwLock<Option<String>>>,
 }
 
 impl Dialer {
@@ -64,7 +71,7 @@ impl Dialer {
         let connector = options.map(|options| Connector::new(options, &["h2"])).transpose()?;
         Ok(Dialer {
             connector,
-            is_peer: false,
+            ..Dialer::default()
         })
     }
 
@@ -72,6 +79,27 @@ impl Dialer {
     #[must_use]
     pub fn for_peer(self) -> Dialer {
         Dialer { is_peer: true, ..self }
+    }
+
+    /// Returns a dialer whose channels reach every node through the entry port at `entry`, or directly without one. It shares
+    /// that choice with its own clones, but not with `self`.
+    #[must_use]
+    pub fn with_entry(&self, entry: Option<&str>) -> Dialer {
+        let dialer = Dialer {
+            entry: Arc::default(),
+            ..self.clone()
+        };
+        dialer.set_entry(entry);
+        dialer
+    }
+
+    /// Changes the entry port of later channels, also for this dialer's clones.
+    pub fn set_entry(&self, entry: Option<&str>) {
+        *self.entry.write() = entry.map(|entry| without_scheme(entry).to_owned());
+    }
+
+    pub fn has_entry(&self) -> bool {
+        self.entry.read().is_some()
     }
 
     /// Loads the certificate files now, if there are any. An error changes nothing.
@@ -98,6 +126,16 @@ impl Dialer {
 
     /// Returns an endpoint that the caller can configure. `address` is as in [`Dialer::url`]. Fails if the address is invalid.
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
+        let Some(entry) = self.entry.read().clone() else {
+            return self.direct_endpoint(address);
+        };
+        let node = Some(without_scheme(address))
+            .filter(|node| *node != entry)
+            .unwrap_or_default();
+        self.direct_endpoint(&entry)?.user_agent(format!("{ENTRY_USER_AGENT}{node}"))
+    }
+
+    fn direct_endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
         // The endpoint always has the scheme `http`, so that tonic does not add its own TLS. The origin sets the scheme that the
         // server sees.
         let mut endpoint = Endpoint::from_shared(format!("http://{}", without_scheme(address)))?;
@@ -262,5 +300,15 @@ mod tests {
             assert_eq!(plain.endpoint(address).expect("an address").uri().to_string(), "http://a:1/");
         }
         assert!(plain.endpoint("a b:1").is_err());
+    }
+
+    #[test]
+    fn clones_share_an_entry_port() {
+        let dialled = |dialer: &Dialer| dialer.endpoint("store:1").expect("an address").uri().to_string();
+        let direct = Dialer::plain();
+        let through = direct.with_entry(Some("http://entry:2"));
+        assert_eq!([dialled(&direct), dialled(&through)], ["http://store:1/", "http://entry:2/"]);
+        through.clone().set_entry(None);
+        assert_eq!(dialled(&through), "http://store:1/");
     }
 }

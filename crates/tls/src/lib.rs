@@ -28,7 +28,7 @@ mod socket;
 
 pub use accept::{Acceptor, ClientAuth, ServerOptions};
 pub use connect::{ClientOptions, Connector, Identity};
-pub use dial::{Dialer, PEER_USER_AGENT, Stream, register_own_listener};
+pub use dial::{Dialer, ENTRY_USER_AGENT, PEER_USER_AGENT, Stream, register_own_listener};
 pub use error::Error;
 pub use explain::explain_error;
 pub use inspect::NodeCertificate;

@@ -72,6 +72,9 @@ section! { "server",
         pub addr: String = "127.0.0.1:20160".into(),
         /// The store's `host:port` as others reach it. Defaults to `addr`; required if that is 0.0.0.0.
         pub advertise_addr: String = String::new(),
+        /// Listen address of an entry port, which serves the whole cluster to clients that reach only this port, under any name.
+        /// Empty disables it.
+        pub entry_addr: String = String::new(),
         /// Listen address for status, metrics and profiles. Uses TLS if `[security]` is set. Empty disables it.
         pub status_addr: String = "127.0.0.1:20180".into(),
         /// The status port's `host:port` as others reach it. Defaults to `status-addr`.
@@ -377,6 +380,9 @@ impl Config {
             errors
                 .0
                 .extend(pd.initial_settings().err().map(|error| format!("pd: {error}")));
+        }
+        if !server.entry_addr.is_empty() {
+            errors.listener("server.entry-addr", &server.entry_addr, is_safe);
         }
         if !server.advertise_status_addr.is_empty() {
             errors.dial_address("server.advertise-status-addr", &server.advertise_status_addr);

@@ -42,6 +42,13 @@ fn all_invalid_values_are_reported_together() {
 }
 
 #[test]
+fn an_entry_port_needs_no_advertised_address_but_the_same_protection() {
+    let reported = errors(|c| c.server.entry_addr = "0.0.0.0:2370".into());
+    assert!(matches!(&reported[..], [fault] if fault.starts_with("server.entry-addr") && fault.contains("loopback")));
+    assert_eq!(errors(|c| c.server.entry_addr = "127.0.0.1:2370".into()), [""; 0]);
+}
+
+#[test]
 fn non_loopback_addresses_require_allow_insecure() {
     let open = |c: &mut Config| {
         c.server.addr = "0.0.0.0:20160".into();

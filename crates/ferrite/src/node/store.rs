@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use base::{ClusterLevel, StoreId};
+use base::{ClusterId, ClusterLevel, StoreId};
 use engine::Resources;
 use kv_server::disk::data_dir::free_bytes;
 use kv_server::disk::disk_space::SpaceGuard;
@@ -62,6 +62,9 @@ pub struct StoreNode {
     pub id: StoreId,
     /// The `host:port` that clients and other stores connect to.
     pub address: String,
+    pub cluster: ClusterId,
+    /// Its services, for an entry port of the same process.
+    pub local: entry::LocalStore,
     running: RunningStore,
     network: Network,
     feeds: Arc<Feeds>,
@@ -126,12 +129,14 @@ impl StoreNode {
         let feeds = feeds::new(&base, &replication, &requests);
         base.clock.attach(&feeds);
         let backups = Backups::new(&base, &replication, &requests, prepared.port.local_addr()?);
-        let listener = services::serve(&base, &replication, &requests, &enforcer, &feeds, &backups, prepared.port)?;
+        let (listener, local) = services::serve(&base, &replication, &requests, &enforcer, &feeds, &backups, prepared.port)?;
         let tasks = Tasks::spawn(&base, &replication, &requests, enforcer, &feeds, backups);
         base.report_started(&replication, &requests, &feeds);
         Ok(StoreNode {
             id: base.registration.id,
+            cluster: base.pd.link.cluster(),
             address: base.address,
+            local,
             running,
             network: replication.network,
             feeds,
@@ -151,6 +156,7 @@ impl StoreNode {
     /// Drains the requests in flight, and then makes all data durable.
     pub async fn stop(self, drain: Duration) -> anyhow::Result<()> {
         self.feeds.stop();
+        drop(self.local);
         self.listener.stop(drain).await;
         self.tasks.abort();
         self.network.stop();

@@ -3,10 +3,21 @@
 use proto::{debugpb, ferrite_backup, ferrite_feed, ferrite_rescue, import_sstpb};
 
 use super::Audit::{Rare, Routine, Unlogged};
-use super::{Service, rpc};
+use super::Relay::{self, All, InTurn, Own};
+use super::{BY_CONTEXT, Service, rpc};
 use crate::access::Role::{Admin, Client, Peer};
 use crate::access::TenantRule::{Allowed, Denied, Feed};
 use crate::audit::redact::{message, opaque};
+
+/// The entry port's rules for the RPCs that stage a file on one replica.
+const WRITE: Relay = Relay::Replicas {
+    meta_field: 1,
+    error_field: 1,
+};
+const DOWNLOAD: Relay = Relay::Replicas {
+    meta_field: 2,
+    error_field: 3,
+};
 
 /// Columns: method, role, rule for tenants, audit.
 #[rustfmt::skip]
@@ -35,41 +46,43 @@ pub(super) const SERVICES: &[Service] = &[
     ]),
     // Backups, downloads and staged files name an object store and its credentials, so their requests are opaque.
     ("import_sstpb.ImportSST", &[
-        rpc("SwitchMode",                Admin,  Denied,   Routine(message::<import_sstpb::SwitchModeRequest>, opaque)),
-        rpc("GetMode",                   Admin,  Denied,   Unlogged),
+        rpc("SwitchMode",                Admin,  Denied,   Routine(message::<import_sstpb::SwitchModeRequest>, opaque))
+            .relay(InTurn),
+        rpc("GetMode",                   Admin,  Denied,   Unlogged).relay(InTurn),
         // Uploaded and written files have no effect until they are ingested.
-        rpc("Upload",                    Admin,  Denied,   Unlogged),
+        rpc("Upload",                    Admin,  Denied,   Unlogged).relay(InTurn),
         rpc("Ingest",                    Admin,  Denied,   Routine(
             message::<import_sstpb::IngestRequest>, message::<import_sstpb::IngestResponse>,
-        )),
-        rpc("Compact",                   Admin,  Denied,   Routine(opaque, opaque)),
+        )).relay(BY_CONTEXT),
+        rpc("Compact",                   Admin,  Denied,   Routine(opaque, opaque)).relay(InTurn),
         rpc("SetDownloadSpeedLimit",     Admin,  Denied,   Routine(
             message::<import_sstpb::SetDownloadSpeedLimitRequest>, opaque,
-        )),
-        rpc("Write",                     Admin,  Denied,   Unlogged),
-        rpc("RawWrite",                  Admin,  Denied,   Unlogged),
+        )).relay(All),
+        rpc("Write",                     Admin,  Denied,   Unlogged).relay(WRITE),
+        rpc("RawWrite",                  Admin,  Denied,   Unlogged).relay(WRITE),
         rpc("MultiIngest",               Admin,  Denied,   Routine(
             message::<import_sstpb::MultiIngestRequest>, message::<import_sstpb::IngestResponse>,
-        )),
-        rpc("DuplicateDetect",           Admin,  Denied,   Unlogged),
-        rpc("SuspendImportRPC",          Admin,  Denied,   Routine(message::<import_sstpb::SuspendImportRpcRequest>, opaque)),
-        rpc("AddForcePartitionRange",    Admin,  Denied,   Routine(opaque, opaque)),
-        rpc("RemoveForcePartitionRange", Admin,  Denied,   Routine(opaque, opaque)),
-        rpc("Download",                  Admin,  Denied,   Routine(opaque, opaque)),
+        )).relay(BY_CONTEXT),
+        rpc("DuplicateDetect",           Admin,  Denied,   Unlogged).relay(BY_CONTEXT),
+        rpc("SuspendImportRPC",          Admin,  Denied,   Routine(message::<import_sstpb::SuspendImportRpcRequest>, opaque))
+            .relay(InTurn),
+        rpc("AddForcePartitionRange",    Admin,  Denied,   Routine(opaque, opaque)).relay(InTurn),
+        rpc("RemoveForcePartitionRange", Admin,  Denied,   Routine(opaque, opaque)).relay(InTurn),
+        rpc("Download",                  Admin,  Denied,   Routine(opaque, opaque)).relay(DOWNLOAD),
     ]),
     ("cdcpb.ChangeData", &[
-        rpc("EventFeed",   Client, Feed,     Unlogged).checks_admin(),
-        rpc("EventFeedV2", Client, Feed,     Unlogged).checks_admin(),
+        rpc("EventFeed",   Client, Feed,     Unlogged).checks_admin().relay(Relay::Feed),
+        rpc("EventFeedV2", Client, Feed,     Unlogged).checks_admin().relay(Relay::Feed),
     ]),
     ("ferrite_feed.Feeds", &[
         rpc("List",         Client, Denied,   Unlogged),
-        rpc("GetRawFeed",   Client, Denied,   Unlogged),
-        rpc("SetRawFeed",   Admin,  Denied,   Routine(message::<ferrite_feed::SetRawFeedRequest>, opaque)),
-        rpc("ListBreaks",   Client, Denied,   Unlogged),
-        rpc("UpdateBreaks", Admin,  Denied,   Routine(message::<ferrite_feed::UpdateBreaksRequest>, opaque)),
+        rpc("GetRawFeed",   Client, Denied,   Unlogged).relay(BY_CONTEXT),
+        rpc("SetRawFeed",   Admin,  Denied,   Routine(message::<ferrite_feed::SetRawFeedRequest>, opaque)).relay(BY_CONTEXT),
+        rpc("ListBreaks",   Client, Denied,   Unlogged).relay(BY_CONTEXT),
+        rpc("UpdateBreaks", Admin,  Denied,   Routine(message::<ferrite_feed::UpdateBreaksRequest>, opaque)).relay(BY_CONTEXT),
     ]),
     ("backup.Backup", &[
-        rpc("backup", Admin,  Denied,   Routine(opaque, opaque)),
+        rpc("backup", Admin,  Denied,   Routine(opaque, opaque)).relay(InTurn),
     ]),
     ("ferrite_backup.BackupStore", &[
         rpc("CheckFile",      Admin,  Denied,   Unlogged),
@@ -108,8 +121,8 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("server_info", Admin,  Denied,   Unlogged),
     ]),
     ("grpc.health.v1.Health", &[
-        rpc("Check", Client, Allowed,  Unlogged),
-        rpc("Watch", Client, Allowed,  Unlogged),
+        rpc("Check", Client, Allowed,  Unlogged).relay(Own),
+        rpc("Watch", Client, Allowed,  Unlogged).relay(Own),
     ]),
     ("ferrite_tenant.TenantNode", &[
         rpc("Confirm", Peer,   Denied,   Unlogged),

@@ -14,7 +14,7 @@
 use proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse, UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse};
 
 use super::Audit::{Rare, Routine, Unlogged};
-use super::{Rpc, rpc};
+use super::{Relay, Rpc, rpc};
 use crate::access::Role::{Admin, Client, Peer};
 use crate::access::TenantRule::{Allowed, Denied, Keys, Unserved};
 use crate::audit::redact::{message, opaque};
@@ -63,7 +63,7 @@ macro_rules! unary_tikv_rpcs {
             { keys: txn, errors: either(region_error, errors), details: Plain, batch: OwnTask(Flush) }
         rpc("KvBufferBatchGet", Client, Keys, Unlogged) => kv_buffer_batch_get(BufferBatchGetRequest) -> BufferBatchGetResponse
             { keys: txn, errors: either(region_error, error), details: BatchGet, batch: OwnTask(BufferBatchGet) }
-        rpc("BroadcastTxnStatus", Client, Keys, Unlogged)
+        rpc("BroadcastTxnStatus", Client, Keys, Unlogged).relay(Relay::InTurn)
             => broadcast_txn_status(BroadcastTxnStatusRequest) -> BroadcastTxnStatusResponse
             { keys: none, errors: never(), batch: OwnTask(BroadcastTxnStatus) }
         rpc("KvCommit", Client, Keys, Unlogged) => kv_commit(CommitRequest) -> CommitResponse
@@ -99,12 +99,14 @@ macro_rules! unary_tikv_rpcs {
             { keys: txn, errors: either(region_error, error), batch: OwnTask(FlashbackToVersion) }
         // TiDB frees the space of dropped tables with it, also as a tenant.
         rpc("UnsafeDestroyRange", Admin, Keys, Rare(message::<UnsafeDestroyRangeRequest>, message::<UnsafeDestroyRangeResponse>))
+            .relay(Relay::All)
             => unsafe_destroy_range(UnsafeDestroyRangeRequest) -> UnsafeDestroyRangeResponse
             { keys: txn, errors: either(region_error, error) }
-        rpc("PhysicalScanLock", Client, Denied, Unlogged)
+        rpc("PhysicalScanLock", Client, Denied, Unlogged).relay(Relay::Named)
             => physical_scan_lock(PhysicalScanLockRequest) -> PhysicalScanLockResponse
             { keys: none, errors: own_only(error) }
-        rpc("GetLockWaitInfo", Client, Keys, Unlogged) => get_lock_wait_info(GetLockWaitInfoRequest) -> GetLockWaitInfoResponse
+        rpc("GetLockWaitInfo", Client, Keys, Unlogged).relay(Relay::InTurn)
+            => get_lock_wait_info(GetLockWaitInfoRequest) -> GetLockWaitInfoResponse
             { keys: txn, errors: either(region_error, error) }
         rpc("MvccGetByKey", Client, Keys, Unlogged) => mvcc_get_by_key(MvccGetByKeyRequest) -> MvccGetByKeyResponse
             { keys: txn, errors: either(region_error, error) }
@@ -112,17 +114,19 @@ macro_rules! unary_tikv_rpcs {
             => mvcc_get_by_start_ts(MvccGetByStartTsRequest) -> MvccGetByStartTsResponse
             { keys: txn, errors: either(region_error, error) }
 
-        rpc("Coprocessor", Client, Keys, Unlogged) => coprocessor(proto::coprocessor::Request) -> proto::coprocessor::Response
+        rpc("Coprocessor", Client, Keys, Unlogged).relay(Relay::Context { error_field: 2 })
+            => coprocessor(proto::coprocessor::Request) -> proto::coprocessor::Response
             { keys: txn, errors: coprocessor(region_error, locked, other_error), details: Plain, batch: OwnTask(Coprocessor) }
         rpc("SplitRegion", Client, Keys, Routine(message::<SplitRegionRequest>, message::<SplitRegionResponse>))
             => split_region(SplitRegionRequest) -> SplitRegionResponse
             { keys: txn, errors: both(region_error, errors) }
         rpc("ReadIndex", Client, Denied, Unlogged) => read_index(ReadIndexRequest) -> ReadIndexResponse
             { keys: txn, errors: region_only(region_error) }
-        rpc("GetHealthFeedback", Client, Allowed, Unlogged)
+        rpc("GetHealthFeedback", Client, Allowed, Unlogged).relay(Relay::InTurn)
             => get_health_feedback(GetHealthFeedbackRequest) -> GetHealthFeedbackResponse
             { keys: none, errors: never(), batch: OwnTask(GetHealthFeedback) }
-        rpc("GetStoreSafeTS", Client, Allowed, Unlogged) => get_store_safe_ts(StoreSafeTsRequest) -> StoreSafeTsResponse
+        rpc("GetStoreSafeTS", Client, Allowed, Unlogged).relay(Relay::Lowest)
+            => get_store_safe_ts(StoreSafeTsRequest) -> StoreSafeTsResponse
             { keys: none, errors: never() }
     } };
 }
@@ -131,16 +135,16 @@ macro_rules! unary_tikv_rpcs {
 #[rustfmt::skip]
 pub(super) const OTHERS: &[Rpc] = &[
     // The store applies the row of each command.
-    rpc("BatchCommands",        Client, Keys,     Unlogged).endless().checks_admin(),
+    rpc("BatchCommands",        Client, Keys,     Unlogged).endless().checks_admin().relay(Relay::Batch),
     rpc("KvGC",                 Client, Unserved, Unlogged),
     rpc("RegisterLockObserver", Client, Unserved, Unlogged),
     rpc("CheckLockObserver",    Client, Unserved, Unlogged),
     rpc("RemoveLockObserver",   Client, Unserved, Unlogged),
     rpc("CoprocessorStream",    Client, Unserved, Unlogged),
     rpc("RawCoprocessor",       Client, Unserved, Unlogged),
-    rpc("IsAlive",              Client, Allowed,  Unlogged),
+    rpc("IsAlive",              Client, Allowed,  Unlogged).relay(Relay::InTurn),
     rpc("GetLockWaitHistory",   Client, Unserved, Unlogged),
-    rpc("KvImport",             Admin,  Denied,   Routine(opaque, opaque)),
+    rpc("KvImport",             Admin,  Denied,   Routine(opaque, opaque)).relay(Relay::InTurn),
     rpc("CheckLeader",          Peer,   Denied,   Unlogged),
 ];
 

@@ -2,7 +2,8 @@
 //!
 //! A client that can reach only a follower names the leader in `pd-forwarded-host`. The header only enables forwarding: the
 //! request goes to the leader that this member knows, never to an address from the client. HTTP and etcd requests are forwarded
-//! without it, because their clients expect any member to serve them. A request is forwarded at most once.
+//! without it, because their clients expect any member to serve them. A member removes the header, so a request passes at
+//! most one member. One that an entry port has relayed is forwarded only with the header.
 //! The leader checks it against the grants of its original caller.
 
 use std::sync::Arc;
@@ -69,8 +70,9 @@ async fn maybe_forward(State(forwarder): State<Forwarder>, request: Request, nex
     let is_for_member = path == "/pd/api/v1/admin/log" && request.headers().contains_key("pd-allow-follower-handle");
     let is_page = path.starts_with("/pd/") && !LOCAL_PATHS.contains(&path) && !is_for_member && !path.starts_with(PROFILES);
     let is_etcd = ETCD.iter().any(|service| path.starts_with(service));
-    let should_forward = is_etcd || is_page || request.headers().contains_key(FORWARD_HOST_HEADER);
-    if !should_forward || is_forwarded(request.headers()) {
+    let is_requested = request.headers().contains_key(FORWARD_HOST_HEADER);
+    let should_forward = is_requested || ((is_etcd || is_page) && !is_forwarded(request.headers()));
+    if !should_forward {
         return next.run(request).await;
     }
     if is_etcd {
@@ -135,7 +137,7 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
     }
 }
 
-/// Returns true if another member has forwarded the request.
+/// Returns true if another member or an entry port has forwarded the request.
 fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(&FORWARDED)
 }

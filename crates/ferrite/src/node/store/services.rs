@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use anyhow::Context;
+use entry::LocalStore;
 use kv_server::adapters::flashback::StoreFlashbackHost;
 use kv_server::service::debug::DebugService;
 use kv_server::service::unsafe_recovery::UnsafeRecoveryService;
@@ -26,7 +27,7 @@ pub(super) fn serve(
     feeds: &Arc<Feeds>,
     backups: &Backups,
     port: TcpListener,
-) -> anyhow::Result<Listener> {
+) -> anyhow::Result<(Listener, LocalStore)> {
     let Base {
         config,
         security,
@@ -57,13 +58,20 @@ pub(super) fn serve(
         .merge(base.disk.encrypted.register(&base.address, status))
         .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
         .fallback(listen::unknown_route);
+    let local = LocalStore {
+        id: base.registration.id,
+        tikv: tikv.into_server(),
+        // This builds the router's services once, and not for each request.
+        routes: routes.with_state(()),
+    };
     let served = listen::Served {
-        routes,
-        tikv: Some(tikv.into_server()),
+        routes: local.routes.clone(),
+        tikv: Some(local.tikv.clone()),
         extra_protocol: Some(receiver.clone().into_protocol(raft.poller().clone())),
         policy: config.access_policy(security),
     };
-    listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve the store")
+    let listener = listen::serve(port, served, config.server.connections_max, security.acceptor.clone());
+    Ok((listener.context("serve the store")?, local))
 }
 
 fn tikv_service(base: &Base<'_>, replication: &Replication, requests: &Requests, enforcer: &Enforcer) -> TikvService {
