@@ -8,6 +8,9 @@ use bytes::Bytes;
 const NOT_PD: &str = "the server is not a placement driver (PD): this may be a store's port or a status port; \
                       use PD's client address, which has port 2379 by default";
 
+const USE_ENTRY_PORT: &str = "if this client can reach PD but not the addresses that the stores advertise, \
+                              connect it to an entry port (--entry-addr)";
+
 /// What to do after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hint {
@@ -257,6 +260,18 @@ pub(crate) fn is_rejection(status: &tonic::Status) -> bool {
 #[derive(Debug, thiserror::Error)]
 #[error("the request was not sent")]
 pub(crate) struct NeverSent(#[source] pub tonic::Status);
+
+/// Points to the entry port if `status` is a failure to connect to a store, or the timeout of a store that has never responded.
+pub(crate) fn with_entry_advice(status: tonic::Status, has_responded: bool) -> tonic::Status {
+    let mut causes = std::iter::successors(std::error::Error::source(&status), |&error| error.source());
+    let is_unreachable = !has_responded && status.code() == tonic::Code::DeadlineExceeded;
+    if !is_unreachable && !causes.any(|error| error.is::<tonic::ConnectError>()) {
+        return status;
+    }
+    let mut advised = tonic::Status::new(status.code(), format!("{}; {USE_ENTRY_PORT}", describe(&status)));
+    advised.set_source(std::sync::Arc::new(status));
+    advised
+}
 
 /// Returns true if the request was certainly not sent: connecting failed, or the stream ended while it was queued.
 pub(crate) fn was_not_sent(status: &tonic::Status) -> bool {

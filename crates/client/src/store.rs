@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 
 use crate::batch::{BATCH_BYTES_MAX, BatchStream};
 use crate::call::Call;
-use crate::error::PdError;
+use crate::error::{PdError, with_entry_advice};
 use crate::pd::Pd;
 use crate::request::{Effect, Request};
 use crate::{ClientOptions, Error, net};
@@ -30,6 +30,8 @@ pub(crate) struct Store {
     /// The round-robin counters for reads and for writes; see [`Store::connection`].
     turns: [AtomicUsize; 2],
     batched: bool,
+    /// True unless the connections go through an entry port.
+    is_direct: bool,
     made: MonoTime,
     /// The time of the last response, as a [`MonoTime`].
     answered: AtomicU64,
@@ -65,6 +67,7 @@ impl Store {
             connections,
             turns: Default::default(),
             batched: options.batch_commands,
+            is_direct: !dialer.has_entry(),
             made: MonoTime::now(),
             answered: AtomicU64::new(0),
         })
@@ -78,6 +81,14 @@ impl Store {
     /// be reloaded.
     pub fn is_unresponsive(&self, since: MonoTime) -> bool {
         self.answered.load(Ordering::Relaxed) <= since.0 && MonoTime::now().since(self.made) >= CONNECTS_WITHIN
+    }
+
+    /// Wraps the failure of a call to this store.
+    pub fn error(&self, mut status: Status) -> Error {
+        if self.is_direct {
+            status = with_entry_advice(status, self.answered.load(Ordering::Relaxed) != 0);
+        }
+        Error::rpc(&self.address, status)
     }
 
     /// Picks a connection round-robin. Consecutive batched writes stay on one connection for [`TURN_BYTES`], so that they share a

@@ -9,6 +9,7 @@ mod compact;
 mod compare;
 mod data;
 mod encryption;
+mod entry;
 mod feed;
 mod flashback;
 mod gc;
@@ -85,7 +86,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// PD addresses, as comma-separated `host:port`.
+    /// PD addresses or an entry port, as comma-separated `host:port`.
     #[arg(
         long,
         value_name = "ADDR",

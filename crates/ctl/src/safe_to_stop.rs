@@ -9,7 +9,6 @@ mod quorum;
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::Context;
 use base::{MonoTime, Span};
 use bytes::Bytes;
 use client::RawClient;
@@ -19,7 +18,6 @@ use net::addr::strip_scheme;
 use proto::ferrite_pd::CheckRulesRequest;
 use proto::metapb::StoreState;
 use serde_json::json;
-use tls::Dialer;
 
 use self::quorum::{Check, Node, Part};
 use super::Args;
@@ -50,7 +48,7 @@ pub struct SafeToStopArgs {
 
 /// Returns true if it is safe.
 pub async fn run(args: &Args, out: &mut Output<impl Write>, stop: &SafeToStopArgs) -> anyhow::Result<bool> {
-    let dialer = Dialer::new(super::options(args).tls.as_ref()).context("check --ca-path, --cert-path and --key-path")?;
+    let dialer = super::entry::dialer(args).await?;
     let (probes, deadline) = (
         Client::new(dialer),
         MonoTime::now() + stop.wait.map_or(Duration::ZERO, |wait| wait.0),

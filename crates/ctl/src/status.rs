@@ -7,7 +7,6 @@ use anyhow::Context;
 use base::MonoTime;
 use dashboard::{Client, Severity, Summary, Verdict};
 use serde_json::json;
-use tls::Dialer;
 
 use super::Args;
 use super::output::Output;
@@ -54,7 +53,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
 
 /// Waits until the timeout for a cluster that is still starting.
 pub async fn fetch(args: &Args) -> anyhow::Result<(Client, Summary)> {
-    let dialer = Dialer::new(super::options(args).tls.as_ref()).context("check --ca-path, --cert-path and --key-path")?;
+    let dialer = super::entry::dialer(args).await?;
     let addresses: Vec<String> = super::endpoints(args).into_iter().map(str::to_owned).collect();
     let (client, deadline) = (Client::new(dialer), MonoTime::now() + args.timeout.0);
     loop {

@@ -12,11 +12,10 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use dashboard::{Client, Summary};
 use futures::StreamExt;
 use serde_json::{Value, json};
-use tls::Dialer;
 
 use self::archive::Archive;
 use super::Args;
@@ -88,7 +87,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, bundle: &BundleArgs)
     let now = jiff::Timestamp::now();
     let name = format!("ferrite-support-{}", now.strftime("%Y%m%d-%H%M%S"));
     let path = bundle.to.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
-    let dialer = Dialer::new(super::options(args).tls.as_ref()).context("check --ca-path, --cert-path and --key-path")?;
+    let dialer = super::entry::dialer(args).await?;
     let collector = Collector {
         client: Client::new(dialer),
         timeout: args.timeout.0,

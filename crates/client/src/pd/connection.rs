@@ -39,7 +39,10 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The state shared by all clones of a [`Pd`](super::Pd).
 pub(crate) struct Shared {
     seeds: Vec<String>,
+    /// Goes through the entry port of `link`, if that is one.
     pub dialer: Dialer,
+    /// For the search for the leader, which asks the endpoints themselves.
+    direct: Dialer,
     pub(super) deadline: Duration,
     pub(super) cluster_id: u64,
     link: RwLock<Arc<Link>>,
@@ -54,9 +57,17 @@ pub(crate) struct Link {
     pub client: PdClient<Channel>,
     /// True if the member serves timestamps over plain frames in addition to gRPC.
     pub has_tso_frames: bool,
+    /// True if `url` is an entry port, which stands for the leader and relays the requests to stores.
+    is_entry: bool,
     pub(super) clock: ClockClient<Channel>,
     pub(super) keyspaces: KeyspaceClient<Channel>,
     members: Vec<String>,
+}
+
+impl Link {
+    fn entry(&self) -> Option<&str> {
+        self.is_entry.then_some(self.url.as_str())
+    }
 }
 
 impl Shared {
@@ -91,13 +102,13 @@ impl Shared {
                 return Err(error);
             }
         }
-        let link = RwLock::new(Arc::new(link));
         Ok(Shared {
             seeds,
-            dialer,
+            dialer: dialer.with_entry(link.entry()),
+            direct: dialer,
             deadline,
             cluster_id,
-            link,
+            link: RwLock::new(Arc::new(link)),
             looking: Default::default(),
             jitter,
         })
@@ -105,6 +116,11 @@ impl Shared {
 
     pub fn link(&self) -> Arc<Link> {
         self.link.read().clone()
+    }
+
+    fn switch_to(&self, link: Link) {
+        self.dialer.set_entry(link.entry());
+        *self.link.write() = Arc::new(link);
     }
 
     pub fn header(&self) -> pdpb::RequestHeader {
@@ -205,7 +221,7 @@ impl Shared {
         let mut responses: FuturesUnordered<_> = candidates
             .iter()
             .map(|address| async move {
-                let reply = fetch_members(&self.dialer, address, self.cluster_id, MEMBERS_MAX).await;
+                let reply = fetch_members(&self.direct, address, self.cluster_id, MEMBERS_MAX).await;
                 (address, reply)
             })
             .collect();
@@ -216,9 +232,9 @@ impl Shared {
         {
             match reply {
                 Ok(reply) if leader_urls(&reply).is_some_and(|urls| !urls.contains(&asked.url)) => {
-                    match connect_to_leader(&self.dialer, address, reply).await {
+                    match connect_to_leader(&self.direct, address, reply).await {
                         Ok((link, _)) if link.url != asked.url => {
-                            *self.link.write() = Arc::new(link);
+                            self.switch_to(link);
                             return true;
                         }
                         _ => without_news += 1,
@@ -239,8 +255,8 @@ impl Shared {
             if !Arc::ptr_eq(failed, &self.link()) {
                 return;
             }
-            match find_leader(&self.dialer, self.candidates(failed).into_iter(), self.cluster_id, left).await {
-                Ok((link, _)) => *self.link.write() = Arc::new(link),
+            match find_leader(&self.direct, self.candidates(failed).into_iter(), self.cluster_id, left).await {
+                Ok((link, _)) => self.switch_to(link),
                 Err(error) => tracing::debug!(error = %base::log::chain(&error), "find the placement driver's leader"),
             }
         };
@@ -319,9 +335,11 @@ async fn connect_to_leader(dialer: &Dialer, address: &str, reply: pdpb::GetMembe
         message: "PD has no leader: a majority of its members must be up and connected".into(),
     })?;
     let url = reachable_url(dialer, urls, address).await;
-    let channel = net::to_pd(dialer, &url)?;
+    let is_entry = reply.leader.as_ref().is_some_and(|leader| leader.ferrite_is_entry);
+    let channel = net::to_pd(&dialer.with_entry(is_entry.then_some(url.as_str())), &url)?;
     let link = Link {
         url,
+        is_entry,
         client: PdClient::new(channel.clone()),
         has_tso_frames: reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
         clock: ClockClient::new(channel.clone()),

@@ -246,7 +246,7 @@ impl Router {
                     if effect != Effect::Read {
                         call.on_undetermined();
                     }
-                    Err(call.deadline_error(Some(Error::rpc(&store.address, late()))))
+                    Err(call.deadline_error(Some(store.error(late()))))
                 }
             }
         })
@@ -282,7 +282,7 @@ impl Router {
             self.stores.mark_stale(id, store);
         }
         call.on_broken();
-        call.again(Error::rpc(&store.address, status)).await
+        call.again(store.error(status)).await
     }
 
     /// Adds the attempt's routing fields to the caller's context.
@@ -338,7 +338,7 @@ impl Router {
         call.on_broken();
         let not_sent = was_not_sent(&status);
         let is_rejected = is_rejection(&status);
-        let last = Error::rpc(&store.address, status);
+        let last = store.error(status);
         if is_rejected {
             return Err(call.failed(last));
         }

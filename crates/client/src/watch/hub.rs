@@ -324,7 +324,7 @@ impl Hub {
                 self.source.router().on_feed_broken(id, &store, regions);
             }
             for span in spans {
-                state.on_failure(span, Error::rpc(&store.address, status.clone()));
+                state.on_failure(span, store.error(status.clone()));
             }
         });
     }

@@ -3,6 +3,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod entry;
 mod feed;
 mod ferrite_client;
 mod forward;
