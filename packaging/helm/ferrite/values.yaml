@@ -30,6 +30,12 @@ allowInsecure: false
 # Use "[::]" in an IPv6 cluster.
 listenAddress: 0.0.0.0
 
+# The Service NAME-entry, whose port 2370 serves the whole database. See docs/how-to/entry-port.md.
+entry:
+  # LoadBalancer or NodePort make it reachable from outside. The certificate must cover the name that clients use.
+  type: ClusterIP
+  annotations: {}
+
 storage:
   size: 100Gi
   # Empty selects the cluster's default class.

@@ -30,7 +30,7 @@ fn the_image_listens_on_all_addresses_only_with_permission() {
         command.env("FERRITE_ALLOW_INSECURE", allow_insecure).output().unwrap()
     };
     let rejected = check("0");
-    assert_eq!(stderr(&rejected).matches("FERRITE_ALLOW_INSECURE").count(), 3, "{rejected:?}");
+    assert_eq!(stderr(&rejected).matches("FERRITE_ALLOW_INSECURE").count(), 4, "{rejected:?}");
     assert!(check("1").status.success());
 }
 

@@ -56,6 +56,7 @@ spec:
             - { name: USE_ZONES, value: {{ quote .Values.placement.zones }} }
             {{- include "ferrite.env" . | nindent 12 }}
           ports:
+            - { name: entry, containerPort: 2370 }
             - { name: pd, containerPort: 2379 }
             - { name: store, containerPort: 20160 }
             - { name: status, containerPort: 20180 }
