@@ -11,6 +11,7 @@ mod copr;
 mod cost;
 mod demo;
 mod engine;
+mod entry;
 mod feed;
 mod idle;
 mod load;
@@ -53,6 +54,8 @@ enum Bench {
     Copr(copr::Args),
     /// Measure timestamp throughput with one and three PD members.
     Tso(tso::Args),
+    /// Measure the server CPU that an entry port adds to gets, puts and transactions.
+    Entry(entry::Args),
     /// Measure the CPU, memory and restart time of thousands of idle regions.
     Idle(idle::Args),
     /// Measure the latency of watches, and what feeds cost writers, an idle cluster and a registration.
@@ -86,6 +89,7 @@ fn main() -> ExitCode {
         Bench::YcsbSuite(suite) => suite.run(),
         Bench::Copr(args) => copr::run(&args).map(|()| true),
         Bench::Tso(args) => tso::run(&args),
+        Bench::Entry(args) => entry::run(&args).map(|()| true),
         Bench::Idle(args) => idle::run(&args),
         Bench::Feed(args) => feed::run(&args),
         Bench::Clients(args) => clients::run(&args),

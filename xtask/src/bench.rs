@@ -22,6 +22,7 @@ use crate::{dpdk, needs, system, tools};
 ///   engine       the storage engines; --rocksdb includes RocksDB
 ///   copr         pushed-down queries, compared with DuckDB, and with unistore if TIDB_SERVER is set
 ///   tso          timestamp throughput
+///   entry        the server CPU that an entry port adds to a request
 ///   idle         the cost of hibernated regions, also when one of three stores fails or restarts
 ///   feed         a watch's latency, and the cost of feeds to writers, of idle watches and of a registration
 ///   backup       backup and restore, compared with zstd and batch puts

@@ -1,5 +1,7 @@
 //! `cluster`: chaos on real processes, real files and networks, real power cuts and full disks.
 
+mod entry;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -158,6 +160,14 @@ enum Chaos {
     ///
     /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
     Upgrade,
+    /// Run the clients' suites and TiDB through entry ports, from a network namespace that reaches no node's own address.
+    ///
+    /// The suites kill stores and PD members, each of which is an entry node. Requires root. See docs/design/testing.md.
+    Entry {
+        /// Run only these suites.
+        #[arg(long, value_enum, value_delimiter = ',')]
+        only: Vec<entry::Suite>,
+    },
     /// Inject partitions, packet loss, delays, throttling, pauses and kills into five stores and three PD members.
     ///
     /// Each process runs in its own network namespace. Requires root, iproute2 and nftables.
@@ -202,6 +212,10 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     let (name, dev, variables) = match &args.chaos {
         Chaos::Upgrade => return upgrade(args),
+        Chaos::Entry { only } => {
+            ensure!(!args.rocksdb, "the entry port's test does not support --rocksdb");
+            return entry::run(only);
+        }
         Chaos::Kill9 { kills: n, common } => ("kill9", common.dev, common.variables("FERRITE_CHAOS_KILLS", *n, SERVED_MIB)),
         Chaos::PowerCut { cuts: n, common } => (
             "power_cut leader_cut::power_cut",

@@ -3,6 +3,7 @@ package ecosystem
 import (
 	"context"
 	"math"
+	"os"
 	"testing"
 
 	"github.com/pingcap/kvproto/pkg/keyspacepb"
@@ -29,7 +30,12 @@ func startsOf(regions ...*router.Region) (keys []string) {
 func TestPlacementDriver(t *testing.T) {
 	c := start(t, 3)
 	client := c.pd()
-	require.Len(t, must(client.GetAllMembers(ctx)), 3)
+	members := 3
+	// Under `cargo xtask cluster entry`, the client sees an entry port as the only member.
+	if os.Getenv("FERRITE_ENTRY_CONTROL") != "" {
+		members = 1
+	}
+	require.Len(t, must(client.GetAllMembers(ctx)), members)
 	require.EqualValues(t, 100, must(client.SplitRegions(ctx, bs("b", "c", "d"))).FinishedPercentage)
 	c.settle()
 

@@ -58,13 +58,15 @@ pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
 
 /// Runs the Java suite with its output in the directory `name`.
 fn maven(name: &str, arguments: &[&str]) -> Result<Outcome> {
+    stage::run(&mut maven_command(name, arguments)?)
+}
+
+pub fn maven_command(name: &str, arguments: &[&str]) -> Result<Command> {
     system::ensure_with(&[("mvn", "maven"), ("javac", "default-jdk-headless")])?;
     let out = format!("-Dout={}", workspace::target().join("ecosystem").join(name).display());
-    stage::run(
-        in_suite("ecosystem/java", "mvn")
-            .args(["-B", "-ntp", &out, "test"])
-            .args(arguments),
-    )
+    let mut maven = in_suite("ecosystem/java", "mvn");
+    maven.args(["-B", "-ntp", &out, "test"]).args(arguments);
+    Ok(maven)
 }
 
 /// Runs job queues and locks through two cache proxies, while proxies and a store are killed.
@@ -109,17 +111,23 @@ pub fn go(report: &mut Report) {
 
 /// Runs the tests in `tests/tidb` that match `filter`, a pytest `-k` expression.
 pub fn tidb(report: &mut Report, filter: &str, rounds: &Rounds) -> Result<()> {
+    let mut pytest = tidb_command(filter)?;
+    // This also prints the output of the tests that passed, such as the seeds that they covered.
+    pytest.args(rounds.seconds.map(|_| "-rP")).envs(rounds.variables());
+    report.command("TiDB", &mut pytest);
+    Ok(())
+}
+
+/// Builds the server, and returns the command that runs the tests in `tests/tidb` that match `filter`.
+pub fn tidb_command(filter: &str) -> Result<Command> {
     let path = std::env::var_os("TIDB_SERVER").context("set TIDB_SERVER to the path of a tidb-server binary")?;
     let server = std::fs::canonicalize(&path).with_context(|| format!("find TIDB_SERVER at {}", path.display()))?;
     build_server()?;
     system::ensure_with(&[("sysbench", "sysbench"), needs::ROCKSDB])?;
     let mut pytest = python("tidb")?;
-    pytest.env("GO_TPC", tools::go_tpc()?);
+    pytest.env("GO_TPC", tools::go_tpc()?).env("TIDB_SERVER", server);
     pytest.args(["-m", "pytest", "-v", "-p", "no:cacheprovider", "-k", filter]);
-    // This also prints the output of the tests that passed, such as the seeds that they covered.
-    pytest.args(rounds.seconds.map(|_| "-rP")).envs(rounds.variables());
-    report.command("TiDB", pytest.env("TIDB_SERVER", server));
-    Ok(())
+    Ok(pytest)
 }
 
 /// Calls every function of the coprocessor with boundary values.
@@ -155,7 +163,7 @@ fn suite_dir(suite: &str) -> PathBuf {
     workspace::root().join("tests").join(suite)
 }
 
-fn in_suite(suite: &str, program: impl AsRef<OsStr>) -> Command {
+pub fn in_suite(suite: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.current_dir(suite_dir(suite));
     command.env("FERRITE", workspace::binary(Profile::Dev, "ferrite"));
@@ -163,7 +171,7 @@ fn in_suite(suite: &str, program: impl AsRef<OsStr>) -> Command {
 }
 
 /// Returns an interpreter that has the packages in the suite's `requirements.txt`.
-fn python(suite: &str) -> Result<Command> {
+pub fn python(suite: &str) -> Result<Command> {
     let path = suite_dir(suite).join("requirements.txt");
     let requirements = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     Ok(in_suite(suite, tools::python(suite, &requirements)?.join("python")))

@@ -1,6 +1,6 @@
 //! `test`: the whole test suite, or a part of it.
 
-mod clients;
+pub mod clients;
 mod dashboard;
 pub mod docs;
 mod helm;
