@@ -25,6 +25,7 @@ use crate::directory::Directory;
 use crate::links::Links;
 use crate::node::{Failure, LocalStore, Node};
 use crate::responses::{self, Budget, Relayed};
+use crate::uploads::Uploads;
 
 /// With this header, a PD follower passes a request on to the leader.
 pub const PD_FORWARDED_HOST: &str = "pd-forwarded-host";
@@ -50,6 +51,7 @@ pub struct Shared {
     pub dialer: Dialer,
     pub own_routes: Router,
     pub budget: Budget,
+    pub uploads: Uploads,
     pub stop: CancellationToken,
 }
 

@@ -10,7 +10,8 @@
 //! client ─> net ─> route ─> unary ───> the store in the request's context
 //!                      ├─> batch ────> one stream per store
 //!                      ├─> feed ─────> the leader of each region
-//!                      └─> fan_out ──> all stores, or all replicas of a region
+//!                      ├─> uploads ──> all replicas of a region
+//!                      └─> fan_out ──> all stores
 //! ```
 //!
 //! Invariants:
@@ -34,6 +35,7 @@ mod route;
 #[cfg(test)]
 mod tests;
 mod unary;
+mod uploads;
 mod wire;
 
 use std::sync::Arc;
@@ -48,6 +50,7 @@ use self::call::Shared;
 use self::directory::Directory;
 pub use self::node::LocalStore;
 use self::responses::Budget;
+use self::uploads::Uploads;
 
 /// What an entry port is built from.
 pub struct Options {
@@ -78,6 +81,7 @@ impl Entry {
             dialer: options.dialer,
             own_routes: options.own_routes,
             budget: Budget::new(options.memory_bytes),
+            uploads: Uploads::default(),
             stop,
         });
         Entry { shared }

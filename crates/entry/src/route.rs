@@ -10,7 +10,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::call::{Call, Shared};
-use crate::{batch, fan_out, feed, pd, unary};
+use crate::{batch, fan_out, feed, pd, unary, uploads};
 
 /// TiDB's `BACKUP` and `RESTORE` read this page from the status address of every store.
 const CONFIG_PATH: &str = "/config";
@@ -50,7 +50,7 @@ async fn relay_rpc(call: Call, relay: Relay, body: Body) -> Result<Response<Body
         Relay::InTurn => Box::pin(unary::in_turn(call, body)).await,
         Relay::All => Box::pin(fan_out::to_all(call, body)).await,
         Relay::Lowest => Box::pin(fan_out::lowest(call, body)).await,
-        Relay::Replicas { meta_field, error_field } => Box::pin(fan_out::to_replicas(call, body, meta_field, error_field)).await,
+        Relay::Replicas { meta_field, error_field } => Box::pin(uploads::relay(call, body, meta_field, error_field)).await,
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests the entry port between a real PD and stores that echo, hang or are dead.
 
+mod import;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -8,6 +10,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::channel::mpsc;
 use net::listen::{self, Listener};
+use proto::import_sstpb::import_sst_server::ImportSstServer;
 use proto::kvrpcpb::{
     Context, GetHealthFeedbackRequest, GetHealthFeedbackResponse, HealthFeedback, PhysicalScanLockRequest, RawGetRequest,
     RawGetResponse, StoreSafeTsRequest, StoreSafeTsResponse, UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse,
@@ -23,6 +26,7 @@ use proto::{coprocessor, errorpb, metapb};
 use test_pd::{TestPd, header};
 use tokio::sync::Notify;
 use tonic::codegen::BoxStream;
+use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -43,6 +47,10 @@ struct Echo {
     id: u64,
     hangs: Arc<Notify>,
     destroyed: Arc<AtomicUsize>,
+    /// The batches of `Write` streams that all stores have received.
+    batches: Arc<AtomicUsize>,
+    /// The store and the content of each file that was staged.
+    staged: Arc<parking_lot::Mutex<Vec<(u64, String)>>>,
 }
 
 struct Rig {
@@ -139,10 +147,14 @@ impl Rig {
             id: 0,
             hangs: Arc::default(),
             destroyed: Arc::default(),
+            batches: Arc::default(),
+            staged: Arc::default(),
         };
         let server = |id| TikvServer::new(Echo { id, ..echo.clone() });
+        let routes = |id| Routes::new(ImportSstServer::new(Echo { id, ..echo.clone() })).into_axum_router();
         let stores = Vec::from([REMOTE, OTHER].map(|id| {
             serve(Served {
+                routes: routes(id),
                 tikv: Some(server(id)),
                 ..Served::default()
             })
@@ -157,7 +169,7 @@ impl Rig {
             local: Some(LocalStore {
                 id: base::StoreId(LOCAL),
                 tikv: server(LOCAL),
-                routes: Router::new(),
+                routes: routes(LOCAL),
             }),
             own_routes: Router::new(),
             memory_bytes: 1 << 20,
@@ -239,7 +251,10 @@ async fn start_pd(addresses: &[String]) -> TestPd {
     let request = BootstrapRequest {
         header: header(),
         store: stores.next(),
-        region: Some(test_pd::region(REGION, b"", b"", 1)),
+        region: Some(metapb::Region {
+            peers: Vec::from([LOCAL, REMOTE, OTHER].map(|store| test_pd::peer(100 + store, store))),
+            ..test_pd::region(REGION, b"", b"", 1)
+        }),
         ferrite_regions: Vec::new(),
     };
     test_pd::must_be_ok(client.bootstrap(request).await.unwrap().into_inner().header);
