@@ -91,22 +91,18 @@ impl Connections {
     }
 
     fn channel(&self, address: &str) -> Result<Channel> {
-        let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(address) {
-            return Ok(channel.clone());
-        }
         let dialer = self.pd().dialer();
         let endpoint = dialer.endpoint(address).map_err(|_| client::Error::BadAddress {
             address: address.to_owned(),
         })?;
+        // The client may have moved to another entry port, which the endpoint then names.
+        let key = format!("{address} {}", endpoint.uri());
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(CALL_TIMEOUT)
             .http2_keep_alive_interval(PING_INTERVAL);
-        Ok(channels
-            .entry(address.to_owned())
-            .or_insert(dialer.connect_lazy(endpoint))
-            .clone())
+        let mut channels = self.channels.lock();
+        Ok(channels.entry(key).or_insert_with(|| dialer.connect_lazy(endpoint)).clone())
     }
 }
 
