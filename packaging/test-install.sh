@@ -4,7 +4,7 @@
 # Usage: packaging/test-install.sh [--dev] [archives] [git] [clients]
 #   archives  the tarball and the Debian package
 #   git       `cargo install --git` from a local clone of HEAD
-#   clients   the wheel, the npm package, the jar and the C and C++ archive
+#   clients   the wheel, the npm package, the jar, the C and C++ archive, and `pip install ./bindings/python`
 #   --dev     use debug builds and reuse the target directory
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -93,7 +93,7 @@ for part in "$@"; do
   case $part in
   archives) test_archives ;;
   git) test_git ;;
-  clients) cargo xtask bindings package ${dev:+--dev} ;;
+  clients) cargo xtask bindings package --pip ${dev:+--dev} ;;
   *)
     echo "unknown argument '$part': expected archives, git or clients" >&2
     exit 2

@@ -69,6 +69,9 @@ enum Verb {
         /// Use the debug build.
         #[arg(long)]
         dev: bool,
+        /// Also test `pip install ./bindings/python`, which compiles the Python client again.
+        #[arg(long)]
+        pip: bool,
     },
     /// Run all clients under load while stores restart, and check for wrong results, hangs and leaks.
     Soak {
@@ -135,15 +138,21 @@ pub fn run(args: &Args) -> Result<bool> {
                 report.stage("atomicity", || atomicity(Profile::Dev, which.languages(), *seed, *seconds));
             }
         }
-        Verb::Package { which, dev } => {
+        Verb::Package { which, dev, pip } => {
             let profile = if *dev { Profile::Dev } else { Profile::Release };
             Language::require_all(which.languages())?;
             languages::native(profile)?;
+            let server = workspace::binary(profile, "ferrite");
             for language in which.languages() {
                 report.stage(&format!("package of {}", language.name()), || {
                     let to = workspace::empty_dir(workspace::target().join("bindings/packages").join(language.name()))?;
-                    package::make_and_try(profile, *language, &workspace::binary(profile, "ferrite"), &to)?;
+                    package::make_and_try(profile, *language, &server, &to)?;
                     Ok(Outcome::Passed)
+                });
+            }
+            if *pip {
+                report.stage("pip install from source", || {
+                    package::try_pip_install(profile, &server).map(|()| Outcome::Passed)
                 });
             }
         }

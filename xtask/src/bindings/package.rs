@@ -6,11 +6,11 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use testkit::Playground;
 
-use super::examples;
 use super::languages::{self, Language};
+use super::{examples, fixtures};
 use crate::wheel::{self, Wheel};
 use crate::workspace::{self, Profile};
-use crate::{npm, stage};
+use crate::{npm, stage, tools};
 
 /// `pyproject.toml` says the same, for an installation from source.
 const WHEEL: Wheel = Wheel {
@@ -40,6 +40,27 @@ pub fn make_and_try(profile: Profile, language: Language, server: &Path, to: &Pa
     ensure!(output.contains("hello"), "the example did not read back its value: {output}");
     eprintln!("the package is {}", package.display());
     Ok(package)
+}
+
+/// Tests `pip install ./bindings/python`, which compiles the client with maturin, against the binary `server`.
+pub fn try_pip_install(profile: Profile, server: &Path) -> Result<()> {
+    let sandbox = workspace::empty_dir(workspace::target().join("bindings/tried/pip"))?;
+    stage::must(Command::new("python3").args(["-m", "venv"]).arg(sandbox.join("venv")))?;
+    let mut pip = Command::new(sandbox.join("venv/bin/pip"));
+    workspace::configure(&mut pip);
+    let flags = match profile {
+        Profile::Dev => "--locked --profile dev",
+        Profile::Release => "--locked",
+    };
+    pip.args(["install", "--quiet", "--disable-pip-version-check"]);
+    stage::must(
+        pip.args(["./bindings/python", tools::PYTEST])
+            .env("MATURIN_PEP517_ARGS", flags),
+    )?;
+    // The page's test needs the extension, the fixture and its entry point.
+    let mut pytest = Command::new(sandbox.join("venv/bin/pytest"));
+    pytest.arg(fixtures::write_example(Language::Python, &sandbox)?);
+    stage::must(pytest.current_dir(&sandbox).env("FERRITE_BIN", server))
 }
 
 /// Returns the minimal example, which the language's manual page shows.
