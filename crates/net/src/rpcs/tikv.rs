@@ -59,6 +59,8 @@ macro_rules! unary_tikv_rpcs {
             { keys: txn, errors: with_pair(region_error, error, pairs), batch: OwnTask(Scan) }
         rpc("KvPrewrite", Client, Keys, Unlogged) => kv_prewrite(PrewriteRequest) -> PrewriteResponse
             { keys: txn, errors: either(region_error, errors), details: Plain, batch: SharedTask(Prewrite) }
+        rpc("KvApply", Client, Keys, Unlogged) => kv_apply(ApplyRequest) -> ApplyResponse
+            { keys: txn, errors: either(region_error, error), details: Plain, batch: SharedTask(Apply) }
         rpc("KvFlush", Client, Keys, Unlogged) => kv_flush(FlushRequest) -> FlushResponse
             { keys: txn, errors: either(region_error, errors), details: Plain, batch: OwnTask(Flush) }
         rpc("KvBufferBatchGet", Client, Keys, Unlogged) => kv_buffer_batch_get(BufferBatchGetRequest) -> BufferBatchGetResponse
