@@ -10,7 +10,7 @@ const READ_WORDS: [&str; 5] = ["get", "scan", "checksum", "coprocessor", "read_i
 /// RPCs that access no data.
 const CONTROL_WORDS: [&str; 4] = ["safe_ts", "health", "lock_wait_info", "broadcast"];
 /// RPCs that commit one write, and do not wait for another transaction.
-const PLAIN_WRITES: [&str; 7] = [
+const PLAIN_WRITES: [&str; 8] = [
     "raw_put",
     "raw_batch_put",
     "raw_delete",
@@ -18,6 +18,7 @@ const PLAIN_WRITES: [&str; 7] = [
     "raw_compare_and_swap",
     "kv_prewrite",
     "kv_commit",
+    "kv_apply",
 ];
 
 /// Events per bucket of [`base::metrics::latency_buckets`], followed by the slower ones.

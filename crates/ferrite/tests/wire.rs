@@ -49,6 +49,7 @@ fn serve() -> SocketAddr {
         kv: kv.clone(),
         engine: kv.engine().clone(),
         api: ApiVersion::V1,
+        timestamp_ranges: Arc::new(|_, _| Box::pin(std::future::ready(None))),
         timestamps: Arc::new(move |_| Box::pin(std::future::ready(Some(Ts(clock.fetch_add(1, Ordering::SeqCst)))))),
         detectors: Arc::new(LocalDetector),
         leaders: Arc::new(txn::replica::NoLeaders),

@@ -31,6 +31,7 @@ use remote::Remote;
 mod remote;
 #[cfg(test)]
 mod tests;
+mod tso_stream;
 mod unsupported;
 
 /// Why a PD request failed.
@@ -108,7 +109,12 @@ pub trait PdLink: Send + Sync + 'static {
     async fn leader_of(&self, key: Bytes, deadline: MonoTime) -> Result<Option<StoreId>, Error>;
 
     /// Returns a timestamp that is allocated after this call starts.
-    async fn timestamp(&self, deadline: MonoTime) -> Result<Ts, Error>;
+    async fn timestamp(&self, deadline: MonoTime) -> Result<Ts, Error> {
+        self.timestamp_range(1, deadline).await
+    }
+
+    /// Returns the last of `count` consecutive timestamps that are allocated after this call starts.
+    async fn timestamp_range(&self, count: u32, deadline: MonoTime) -> Result<Ts, Error>;
 
     /// Returns the jumps of the TSO, which cover the timestamps issued before the call. TiKV's PD and release 0.3.0 have none.
     async fn clock_map(&self, deadline: MonoTime) -> Result<Option<ClockMap>, Error>;
@@ -319,8 +325,8 @@ impl PdLink for StorePd {
         }
     }
 
-    async fn timestamp(&self, deadline: MonoTime) -> Result<Ts, Error> {
-        match self.request_pd(Request::Tso { count: 1 }, deadline).await? {
+    async fn timestamp_range(&self, count: u32, deadline: MonoTime) -> Result<Ts, Error> {
+        match self.request_pd(Request::Tso { count }, deadline).await? {
             Reply::Timestamps { last, .. } => Ok(last),
             other => mismatch(other),
         }

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter};
 use tokio::sync::oneshot;
 use txn::Command;
+use txn::apply::UpdateOp;
 
 use crate::call::Call;
 use crate::runtime;
@@ -108,6 +109,14 @@ pub(crate) fn put_cost(key: &[u8], value: &[u8]) -> u64 {
 
 /// Returns the cost of a command. A prewrite also pays for its commit, which removes each lock and adds a commit record.
 pub(crate) fn command_cost(command: &Command) -> u64 {
+    if let Command::Apply(apply) = command {
+        let puts = apply.updates().map(|update| match &update.op {
+            UpdateOp::Put(value) => put_cost(update.key.encoded(), value),
+            UpdateOp::Counter(_) => put_cost(update.key.encoded(), b""),
+            UpdateOp::Delete => 0,
+        });
+        return puts.sum();
+    }
     let Command::Prewrite(prewrite) = command else { return 0 };
     let puts = prewrite.mutations.iter().filter_map(|mutation| {
         let key = mutation.key.encoded();

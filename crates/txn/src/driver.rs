@@ -19,7 +19,7 @@ use crate::deadlock::Detector;
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::mvcc::{self, ReadOptions};
-use crate::scheduler::{Config, Detect, Effects, Event, Scheduler, TaskId, WriteTask};
+use crate::scheduler::{CommitTimestampRequest, CommitTimestamps, Config, Detect, Effects, Event, Scheduler, TaskId, WriteTask};
 
 /// The timeout of each command.
 pub const DEADLINE: Duration = Duration::from_secs(20);
@@ -38,6 +38,8 @@ pub struct Driver {
     /// The response to timestamp requests. If `None`, the requests wait in `tso_requests`.
     pub tso: Option<Ts>,
     pub tso_requests: Vec<TaskId>,
+    /// Wait for [`Driver::issue`].
+    pub commit_timestamps: VecDeque<CommitTimestampRequest>,
     pub hold_writes: bool,
     pub held: VecDeque<WriteTask>,
     pub detector: Detector,
@@ -62,6 +64,7 @@ impl Driver {
             term: 6,
             tso: Some(Ts(1)),
             tso_requests: Vec::new(),
+            commit_timestamps: VecDeque::new(),
             hold_writes: false,
             held: VecDeque::new(),
             detector: Detector::default(),
@@ -155,6 +158,7 @@ impl Driver {
                 None => self.tso_requests.push(task),
             }
         }
+        self.commit_timestamps.extend(effects.commit_timestamps);
         for detect in effects.detect {
             self.detector_messages.push(detect.clone());
             match detect {
@@ -189,6 +193,18 @@ impl Driver {
             result,
             stages: Default::default(),
         }
+    }
+
+    /// Gives the oldest waiting group of atomic batches the timestamps from `first` on, and returns their number.
+    pub fn issue(&mut self, first: u64) -> u32 {
+        let request = self.commit_timestamps.pop_front().expect("a group waits for timestamps");
+        let issued = Some(CommitTimestamps {
+            first: Ts(first),
+            checks_breaks: false,
+        });
+        let task = request.task;
+        self.step(Event::CommitTimestamps { task, issued });
+        request.count
     }
 
     /// Applies the oldest delayed write.
@@ -283,6 +299,7 @@ pub fn prewrite(start_ts: u64, users: &[&str]) -> Prewrite {
         assertion: Assertion::None,
         check: PessimisticCheck::Skip,
         expected_for_update_ts: None,
+        ttl: Default::default(),
     };
     Prewrite {
         mutations: users.iter().map(mutation).collect(),

@@ -2,9 +2,10 @@
 
 use std::sync::LazyLock;
 
-use base::metrics::{counter, counters, gauge, latencies, latency};
+use base::metrics::{counter, counters, gauge, histogram, latencies, latency};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge};
 
+use crate::apply::Verdict;
 use crate::command::Output;
 use crate::error::{Error, Result};
 
@@ -31,6 +32,11 @@ pub(crate) static LATCH_WAIT: LazyLock<Histogram> = LazyLock::new(|| {
 });
 pub(crate) static WRITE: LazyLock<Histogram> =
     LazyLock::new(|| latency("ferrite_txn_write_seconds", "Time to replicate a command's write"));
+pub(crate) static GROUP_BATCHES: LazyLock<Histogram> = LazyLock::new(|| {
+    let buckets = (0..=10).map(|power| f64::from(1u32 << power)).collect();
+    let help = "Atomic batches that were evaluated together and share one Raft entry";
+    histogram("ferrite_txn_group_batches", help, buckets)
+});
 pub(crate) static LOCK_WAITERS: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge(
         "ferrite_txn_lock_waiters",
@@ -97,6 +103,8 @@ fn commit_protocol(result: &Result<Output>) -> Option<&'static str> {
 
 fn outcome(result: &Result<Output>) -> &'static str {
     match result {
+        Ok(Output::Applied(Verdict::Failed { error: None, .. })) => "check_failed",
+        Ok(Output::Applied(Verdict::Failed { .. } | Verdict::RolledBack | Verdict::Unknown { .. })) => "refused",
         Ok(_) => "ok",
         Err(Error::Locked(_)) => "locked",
         Err(Error::WriteConflict { .. }) => "conflict",

@@ -11,7 +11,8 @@
 //!
 //! The job runs the command's action outside of the scheduler's lock. A pessimistic lock request that meets another transaction's
 //! lock gives up its latches and its admission quota, waits in the key's queue, and starts again when the lock is released. A
-//! command that sweeps a region repeats the stages for each batch of keys.
+//! command that sweeps a region repeats the stages for each batch of keys. Atomic batches that wait for one latch share the
+//! remaining stages (`group`).
 //!
 //! Latches are held until replication responds, even if the client has gone, because no other command may read the keys while a
 //! write is in flight. A write from a term that has ended is eventually reported with an unknown outcome. That is safe because
@@ -20,6 +21,7 @@
 
 mod admission;
 mod flow;
+mod group;
 mod invariants;
 mod job;
 mod latch;
@@ -52,6 +54,7 @@ use crate::metrics;
 use crate::mvcc::ReadStats;
 use crate::recent::Recent;
 
+pub use group::{CommitTimestampRequest, CommitTimestamps};
 pub use job::{Job, JobResult};
 use latch::Latches;
 use map::FastMap;
@@ -112,6 +115,8 @@ pub enum Event {
     /// The response to [`Effects::timestamps`]: a timestamp that the TSO issued after the request, or `None` if it did not
     /// respond.
     Timestamp { task: TaskId, ts: Option<Ts> },
+    /// The response to [`Effects::commit_timestamps`], or `None` if the TSO did not respond.
+    CommitTimestamps { task: TaskId, issued: Option<CommitTimestamps> },
     /// The response to [`Effects::detect`] if the wait would close a cycle. It names no region, so every stripe gets it.
     Deadlock(Deadlock),
     /// From [`Effects::messages`]: a queued command was given its quota.
@@ -136,6 +141,8 @@ pub struct Effects {
     /// Requests for a TSO timestamp, which `max_ts` must reach before this leader's first async commit. Each must produce exactly
     /// one event.
     pub timestamps: Vec<TaskId>,
+    /// Requests for the commit timestamps of atomic batches. Each must produce exactly one event.
+    pub commit_timestamps: Vec<CommitTimestampRequest>,
     /// Messages for the deadlock detector. They may be lost.
     pub detect: Vec<Detect>,
     /// Responses to deliver with [`Response::send`], outside of any lock.
@@ -317,6 +324,7 @@ impl Scheduler {
             Event::JobDone(job_result) => self.on_job_done(now, job_result, &mut fx),
             Event::Written { task, result, stages } => self.on_written(now, task, result, stages, &mut fx),
             Event::Timestamp { task, ts } => self.on_timestamp(now, task, ts, &mut fx),
+            Event::CommitTimestamps { task, issued } => self.on_commit_timestamps(now, task, issued, &mut fx),
             Event::Deadlock(deadlock) => self.on_deadlock(now, deadlock, &mut fx),
             Event::Admitted { task, bytes } => self.on_admitted(now, task, bytes, &mut fx),
             Event::RangeChanged(region) => self.on_range_changed(now, &region, &mut fx),

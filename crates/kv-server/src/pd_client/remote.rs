@@ -23,6 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::tso_stream::TsoStream;
 use super::{BACKOFF_MAX, BACKOFF_MIN, Error, Failure, PdEvent, PdEventHandler, retry, unsupported};
 
 /// The timeout of one attempt. The caller's deadline limits all attempts together.
@@ -57,6 +58,8 @@ struct Leader {
     endpoints: Vec<String>,
     /// `None` after a failure, until the leader is found again.
     client: Option<Channel>,
+    /// An idle stream. A request takes it, so a response cannot reach another request.
+    tso: Option<TsoStream>,
 }
 
 /// The latest unsent heartbeat of each region.
@@ -105,6 +108,7 @@ impl Remote {
         let leader = Mutex::new(Leader {
             endpoints: found.endpoints,
             client: Some(found.client),
+            tso: None,
         });
         let heartbeats = Arc::<Heartbeats>::default();
         let remote = Arc::new(Remote {
@@ -137,9 +141,33 @@ impl Remote {
         if matches!(request, Request::Cluster(ClusterRequest::StoreHeartbeat(_))) {
             self.refresh_members(PdClient::new(client.clone())).await;
         }
-        let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, call(client, self.header(), request)).await;
+        let attempt = async {
+            match request {
+                Request::Tso { count } => self.timestamps(client, count).await,
+                other => call(client, self.header(), other).await,
+            }
+        };
+        let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await;
         let outcome = outcome.unwrap_or_else(|_| Err(CallError::Status(Status::deadline_exceeded("the request timed out"))));
         outcome.map_err(|error| self.on_call_error(error))
+    }
+
+    /// Keeps one stream open, because atomic batches request timestamps all the time.
+    async fn timestamps(&self, channel: Channel, count: u32) -> Result<Reply, CallError> {
+        let request = TsoRequest {
+            header: Some(self.header()),
+            count,
+            ..TsoRequest::default()
+        };
+        let idle = self.leader.lock().tso.take();
+        let (stream, response) = TsoStream::request(idle, channel, request).await?;
+        check(response.header)?;
+        self.leader.lock().tso = Some(stream);
+        let timestamp = response.timestamp.unwrap_or_default();
+        Ok(Reply::Timestamps {
+            last: Ts(((timestamp.physical as u64) << Ts::LOGICAL_BITS) + timestamp.logical as u64),
+            count: response.count,
+        })
     }
 
     /// Refreshes the member list. Membership can change without a leader change, until none of the known members is left.
@@ -189,6 +217,7 @@ impl Remote {
         *self.leader.lock() = Leader {
             endpoints: found.endpoints,
             client: Some(found.client.clone()),
+            tso: None,
         };
         Ok(found.client)
     }
@@ -336,23 +365,6 @@ async fn call(channel: Channel, header: RequestHeader, request: Request) -> Resu
                 found.push(response.region.map(info).map(Arc::new));
             }
             Ok(Reply::Regions(found))
-        }
-        Request::Tso { count } => {
-            let request = TsoRequest {
-                header,
-                count,
-                ..TsoRequest::default()
-            };
-            // Stores need timestamps rarely, or share one request among many callers, so they keep no stream open.
-            let mut responses = client.tso(tokio_stream::once(request)).await?.into_inner();
-            let response = responses.message().await?;
-            let response = response.ok_or_else(|| Status::unavailable("the timestamp stream ended"))?;
-            check(response.header)?;
-            let timestamp = response.timestamp.unwrap_or_default();
-            Ok(Reply::Timestamps {
-                last: Ts(((timestamp.physical as u64) << Ts::LOGICAL_BITS) + timestamp.logical as u64),
-                count: response.count,
-            })
         }
         Request::ClockMap => match ClockClient::new(channel).get_jumps(GetJumpsRequest { header }).await {
             Ok(response) => {

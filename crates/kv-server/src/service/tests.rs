@@ -1,5 +1,6 @@
 //! Tests of the service on in-memory regions, for every RPC and API version, both unary and batched.
 
+mod apply;
 mod batch;
 mod details;
 mod disk;
@@ -200,6 +201,7 @@ fn transactions(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Ar
         }
     }
     let clock = Arc::new(AtomicU64::new(TSO));
+    let ranges = clock.clone();
     Arc::new(Txn::new(Parts {
         safe_point: Default::default(),
         scans: Default::default(),
@@ -207,6 +209,10 @@ fn transactions(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Ar
         kv,
         engine,
         api,
+        timestamp_ranges: Arc::new(move |count, _| {
+            let first = ranges.fetch_add(count.into(), Ordering::SeqCst);
+            Box::pin(std::future::ready(Some(Ts(first + u64::from(count) - 1))))
+        }),
         timestamps: Arc::new(move |_| Box::pin(std::future::ready(Some(Ts(clock.fetch_add(1, Ordering::SeqCst)))))),
         detectors: Arc::new(LocalDetector),
         leaders: Arc::new(storage::txn::replica::NoLeaders),
@@ -269,6 +275,7 @@ async fn unary_with_details(service: &TikvService, request: Request) -> Result<A
         Get kv_get,
         Scan kv_scan,
         Prewrite kv_prewrite,
+        Apply kv_apply,
         Flush kv_flush,
         BufferBatchGet kv_buffer_batch_get,
         Commit kv_commit,

@@ -12,16 +12,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, Ts};
 use engine::Cf;
 use engine::kv::{Kv, Modify, WriteTimes};
 use engine::nowait;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use txn::concurrency::ConcurrencyManager;
-use txn::scheduler::{Config, Effects, Event, Job, JobResult, Scheduler, WriteTask, stripe_of};
+use txn::scheduler::{
+    CommitTimestampRequest, CommitTimestamps, Config, Effects, Event, Job, JobResult, Scheduler, WriteTask, stripe_of,
+};
 
 use super::Timestamps;
+use super::commit_timestamps::{CommitTimestampQueue, TimestampRanges};
 use super::contention::Contention;
 use super::deadlock::DetectSender;
 use crate::disk_reads::DiskReader;
@@ -38,6 +41,7 @@ pub struct Shell {
     stripes: Vec<Stripe>,
     kv: Arc<dyn Kv>,
     timestamps: Timestamps,
+    commit_timestamps: Arc<CommitTimestampQueue>,
     waits: DetectSender,
     timer: Arc<Timer>,
     spawner: Spawner,
@@ -77,6 +81,7 @@ impl Shell {
         kv: Arc<dyn Kv>,
         concurrency: Arc<ConcurrencyManager>,
         timestamps: Timestamps,
+        timestamp_ranges: TimestampRanges,
         waits: DetectSender,
         config: Config,
         disk: DiskReader,
@@ -92,6 +97,7 @@ impl Shell {
             stamper: OnceLock::new(),
             kv,
             timestamps,
+            commit_timestamps: CommitTimestampQueue::new(timestamp_ranges),
             waits,
             timer: timer.clone(),
             spawner: Spawner::current(),
@@ -163,6 +169,7 @@ impl Shell {
             jobs,
             writes,
             timestamps,
+            commit_timestamps,
             detect,
             responses,
             messages,
@@ -201,6 +208,9 @@ impl Shell {
                 shell.on(stripe, Event::Timestamp { task, ts });
             });
         }
+        for request in commit_timestamps {
+            self.request_commit_timestamps(stripe, request);
+        }
         for detect in detect {
             self.waits.send(detect);
         }
@@ -210,6 +220,23 @@ impl Shell {
         if let Some(at) = wake_at {
             self.timer.set(at);
         }
+    }
+
+    fn request_commit_timestamps(self: &Arc<Self>, stripe: usize, request: CommitTimestampRequest) {
+        let (shell, CommitTimestampRequest { task, count, start_ts }) = (self.clone(), request);
+        if count > 1 {
+            runtime::reach("batches_grouped");
+        }
+        let reply = move |first: Option<Ts>| {
+            // The group has its snapshot, so the store knows every break that has changed it.
+            let checks_breaks = shell
+                .stamper
+                .get()
+                .is_some_and(|stamper| stamper.tap.may_prevent_read(start_ts));
+            let issued = first.map(|first| CommitTimestamps { first, checks_breaks });
+            shell.on(stripe, Event::CommitTimestamps { task, issued });
+        };
+        self.commit_timestamps.request(&self.spawner, count, Box::new(reply));
     }
 
     fn write(self: &Arc<Self>, stripe: usize, mut write: WriteTask) {

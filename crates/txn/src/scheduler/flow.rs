@@ -5,6 +5,7 @@ use engine::Cf;
 use engine::kv::{self, Modify, SnapshotRef, WriteStages};
 
 use super::admission::Applicant;
+use super::group::release_group;
 use super::latch::LatchRequest;
 use super::task::{State, Task, Writing};
 use super::{Effects, Event, Job, JobResult, Response, Scheduler, TaskId, TermAndEpoch, WriteTask};
@@ -104,7 +105,11 @@ impl Scheduler {
 
     fn take_snapshot(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         self.set_state(now, id, State::Snapshot);
-        fx.snapshots.push((id, self.task(id).ctx.clone()));
+        let task = self.task(id);
+        fx.snapshots.push((id, task.ctx.clone()));
+        if matches!(&*task.command, Command::Apply(_)) && task.group.is_none() {
+            self.form_group(now, id);
+        }
     }
 
     pub(super) fn on_snapshot(&mut self, now: MonoTime, id: TaskId, result: KvResult<SnapshotRef>, fx: &mut Effects) {
@@ -117,6 +122,9 @@ impl Scheduler {
         self.observe_range(term_epoch, snapshot.region(), fx);
         let task = self.task(id);
         task.term_epoch = term_epoch;
+        if task.group.is_some() {
+            return self.request_commit_timestamps(now, id, snapshot, fx);
+        }
         if !task.needs_max_ts() || self.is_synced(term_epoch) {
             return self.run(now, id, snapshot, fx);
         }
@@ -156,7 +164,7 @@ impl Scheduler {
         }
     }
 
-    fn run(&mut self, now: MonoTime, id: TaskId, snapshot: SnapshotRef, fx: &mut Effects) {
+    pub(super) fn run(&mut self, now: MonoTime, id: TaskId, snapshot: SnapshotRef, fx: &mut Effects) {
         let task = &self.tasks[&id];
         if let Err(error) = self.shared.rollbacks.check(task.ctx.region, &task.command) {
             return self.fail(now, id, error, fx);
@@ -201,7 +209,8 @@ impl Scheduler {
         match *result {
             Ok(outcome) => self.on_outcome(now, id, outcome, fx),
             Err(Error::Locked(locked)) => self.on_locked(now, id, locked, fx),
-            Err(error) => self.fail(now, id, error, fx),
+            Err(Error::Region { proposed, source }) => self.pause_or_fail(now, id, proposed, source, fx),
+            Err(error) => self.fail_group(now, id, error, fx),
         }
     }
 
@@ -211,6 +220,7 @@ impl Scheduler {
             memory,
             guard,
             output,
+            followers,
             released,
             joined,
             next,
@@ -225,6 +235,7 @@ impl Scheduler {
         let writing = Box::new(Writing {
             notified: self.notify_of_commits(now, &released, fx),
             output,
+            followers,
             acquired: self.acquired(&changes, &memory),
             memory,
             released,
@@ -247,7 +258,7 @@ impl Scheduler {
                 ..task.ctx.clone()
             },
             changes,
-            deadline: task.deadline,
+            deadline: task.group.as_ref().map_or(task.deadline, |group| group.deadline),
         });
     }
 
@@ -304,6 +315,7 @@ impl Scheduler {
     fn on_done(&mut self, now: MonoTime, id: TaskId, writing: Box<Writing>, fx: &mut Effects) {
         let Writing {
             output,
+            followers,
             memory,
             released,
             notified,
@@ -330,6 +342,7 @@ impl Scheduler {
             Some(command) if !self.has_responded(id) => self.run_next(now, id, command, fx),
             _ => {
                 self.respond(now, id, output, fx);
+                self.respond_to_followers(now, id, followers, fx);
                 self.end(now, id, fx);
             }
         }
@@ -346,7 +359,7 @@ impl Scheduler {
 
     /// Schedules a retry if a lower layer is busy, and otherwise fails the command. A busy layer has proposed nothing, and the
     /// client could only retry too.
-    fn pause_or_fail(&mut self, now: MonoTime, id: TaskId, proposed: bool, error: kv::Error, fx: &mut Effects) {
+    pub(super) fn pause_or_fail(&mut self, now: MonoTime, id: TaskId, proposed: bool, error: kv::Error, fx: &mut Effects) {
         let busy_wait = self.config.busy_wait;
         let until = match error {
             kv::Error::Busy { .. } => self.task(id).pause(now, busy_wait),
@@ -354,7 +367,7 @@ impl Scheduler {
         };
         match until {
             Some(until) => self.set_state(now, id, State::Paused { until }),
-            None => self.fail(now, id, Error::Region { proposed, source: error }, fx),
+            None => self.fail_group(now, id, Error::Region { proposed, source: error }, fx),
         }
     }
 
@@ -384,8 +397,10 @@ impl Scheduler {
             State::Paused { .. } if !is_late => self.take_snapshot(now, id, fx),
             State::Paused { .. } | State::Latching => self.fail(now, id, late(false), fx),
             // Respond now, but keep the task until its outstanding request completes.
-            State::Snapshot | State::Syncing(_) | State::Running => self.respond(now, id, Err(late(false)), fx),
-            State::Writing(_) => self.respond(now, id, Err(late(true)), fx),
+            State::Snapshot | State::Syncing(_) | State::Stamping(_) | State::Running => {
+                self.respond(now, id, Err(late(false)), fx)
+            }
+            State::Writing(_) | State::Following => self.respond(now, id, Err(late(true)), fx),
         }
     }
 
@@ -395,7 +410,7 @@ impl Scheduler {
     }
 
     /// Responds to the client, unless the task has already responded.
-    fn respond(&mut self, now: MonoTime, id: TaskId, result: Result<Output>, fx: &mut Effects) {
+    pub(super) fn respond(&mut self, now: MonoTime, id: TaskId, result: Result<Output>, fx: &mut Effects) {
         let task = self.tasks.get_mut(&id).expect("the task exists");
         if let Some(reply) = task.reply.take() {
             self.metrics
@@ -424,13 +439,15 @@ impl Scheduler {
     }
 
     /// Removes a task that has responded and has no outstanding request.
-    fn end(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
+    pub(super) fn end(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         self.remove_wait_edges(id, fx);
-        let task = self.tasks.remove(&id).expect("the task exists");
+        let mut task = self.tasks.remove(&id).expect("the task exists");
+        let followers = release_group(&mut task, fx);
         assert!(task.reply.is_none(), "{id:?} ends without a response");
         assert!(!task.lock_wait.is_some_and(|wait| wait.is_queued()), "{id:?} ends in a queue");
         assert!(task.timer.is_none(), "{id:?} ends with a timer set");
         self.release_resources(now, id, task.admitted.then_some(task.bytes), fx);
+        self.resume(now, followers, fx);
     }
 
     /// Returns the task of an event. The shell responds to each request exactly once, and the task exists until then.
@@ -438,7 +455,7 @@ impl Scheduler {
         self.tasks.get_mut(&id).expect("the task exists")
     }
 
-    fn has_responded(&self, id: TaskId) -> bool {
+    pub(super) fn has_responded(&self, id: TaskId) -> bool {
         self.tasks[&id].reply.is_none()
     }
 

@@ -54,6 +54,10 @@ impl Scheduler {
             assert!(matches!(state(id), State::Running), "{id:?} does not await its job");
             assert!(!self.latches.is_blocked(id), "{id:?} runs before it has its latches");
         }
+        for id in fx.commit_timestamps.iter().map(|request| request.task) {
+            assert!(matches!(state(id), State::Stamping(_)), "{id:?} does not await timestamps");
+            assert!(self.latches.holds_all(id), "{id:?} gets timestamps without its latches");
+        }
         for write in &fx.writes {
             let (id, task) = (write.task, &self.tasks[&write.task]);
             assert!(matches!(task.state, State::Writing(_)), "{id:?} does not await its write");

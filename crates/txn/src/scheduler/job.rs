@@ -30,10 +30,17 @@ pub struct Job {
 /// A job counts as long if it has more keys, or more bytes of keys and values, than these limits.
 const KEYS_MAX: usize = 256;
 const BYTES_MAX: u64 = 256 << 10;
+/// An atomic batch searches the records since its start, of which a hot key has many after this time.
+const BATCH_AGE_MS_MAX: u64 = 100;
 
 impl Job {
     /// Returns true if the job may take milliseconds instead of microseconds, because it scans a range or is large.
     pub fn is_long(&self) -> bool {
+        if let Command::Apply(apply) = &*self.command
+            && apply.first_commit_ts.physical_ms() > apply.oldest_start_ts().physical_ms() + BATCH_AGE_MS_MAX
+        {
+            return true;
+        }
         let mut keys = self.command.keys();
         keys.next().is_none() || keys.nth(KEYS_MAX - 1).is_some() || self.command.bytes() > BYTES_MAX
     }
@@ -58,7 +65,10 @@ impl Job {
             memory: &self.memory,
             stats: &stats,
         };
-        let reads_records = matches!(&*self.command, Command::Prewrite(_) | Command::PessimisticLock(_));
+        let reads_records = matches!(
+            &*self.command,
+            Command::Prewrite(_) | Command::PessimisticLock(_) | Command::Apply(_)
+        );
         let reads_values = matches!(&*self.command, Command::PessimisticLock(lock) if lock.return_values);
         for key in self.command.keys().skip(1) {
             let _lock = reader.lock(key);

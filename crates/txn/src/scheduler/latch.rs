@@ -16,7 +16,7 @@
 //! and reads them again.
 //!
 //! Each latch has a FIFO queue, but a command that was woken from a lock wait goes to the front. Otherwise new commands could
-//! take the lock first every time.
+//! take the lock first every time. A holder can also [absorb](Latches::absorb) waiting commands, and then runs them with its own.
 //!
 //! # Why it is safe
 //!
@@ -95,11 +95,13 @@ impl LatchRequest {
     }
 }
 
-/// The latch of one region or key. It only counts its holders, because their requests record what they hold.
+/// The latch of one region or key. The requests of its holders record what they hold.
 #[derive(Debug, Default)]
 struct Latch {
     holders: usize,
     exclusive: bool,
+    /// The task that took it last.
+    holder: Option<TaskId>,
     /// The waiting tasks, each with whether it needs exclusive access.
     waiting: VecDeque<(TaskId, bool)>,
 }
@@ -109,10 +111,10 @@ impl Latch {
         self.holders == 0 || !(self.exclusive || exclusive)
     }
 
-    fn take(&mut self, exclusive: bool) {
+    fn take(&mut self, task: TaskId, exclusive: bool) {
         assert!(self.fits(exclusive), "an exclusive latch would have two holders");
         self.holders += 1;
-        self.exclusive = exclusive;
+        (self.exclusive, self.holder) = (exclusive, Some(task));
     }
 
     /// Grants the latch to the compatible tasks at the front of the queue, and adds them to `granted`.
@@ -121,7 +123,7 @@ impl Latch {
             && self.fits(exclusive)
         {
             self.waiting.pop_front();
-            self.take(exclusive);
+            self.take(task, exclusive);
             granted.push(task);
         }
     }
@@ -174,6 +176,29 @@ impl Latches {
         granted
     }
 
+    /// Gives `leader`, which holds all its latches, those of the tasks that wait for them, and returns these tasks. It takes a task
+    /// only if its remaining latches are free or the leader's, and then only if `accept` does. `accept` must require the
+    /// leader's region.
+    pub fn absorb(&mut self, leader: TaskId, mut accept: impl FnMut(TaskId) -> bool) -> Vec<TaskId> {
+        let mut absorbed = Vec::new();
+        // The first latch is the region's. The list grows while it is read.
+        let mut at = 1;
+        while let Some(latch_id) = self.requests[&leader].latch_ids.get(at).cloned() {
+            at += 1;
+            let mut waiting = std::mem::take(&mut self.latch(&latch_id).waiting);
+            waiting.retain(|&(task, _)| {
+                let is_absorbed = self.waits_only_for(task, leader) && accept(task);
+                if is_absorbed {
+                    self.transfer(task, leader);
+                    absorbed.push(task);
+                }
+                !is_absorbed
+            });
+            self.latch(&latch_id).waiting = waiting;
+        }
+        absorbed
+    }
+
     /// Returns the tasks that wait for the latch of `key`, in queue order.
     pub fn waiting(&self, key: &Key) -> impl Iterator<Item = TaskId> {
         let latch = self.latches.get(&LatchId::Key(key.clone()));
@@ -195,6 +220,33 @@ impl Latches {
         self.requests.get(&task).is_some_and(|request| request.next().is_some())
     }
 
+    fn latch(&mut self, latch_id: &LatchId) -> &mut Latch {
+        self.latches.get_mut(latch_id).expect("a held latch exists")
+    }
+
+    fn waits_only_for(&self, task: TaskId, leader: TaskId) -> bool {
+        let request = &self.requests[&task];
+        let mut taken = request.latch_ids[request.held..].iter().filter_map(|id| self.latches.get(id));
+        taken.all(|latch| latch.holder == Some(leader))
+    }
+
+    /// Makes `leader` the holder of all key latches of `task`, which has left its queue.
+    fn transfer(&mut self, task: TaskId, leader: TaskId) {
+        let request = self.requests.remove(&task).expect("a waiting task has a latch request");
+        for latch_id in request.latch_ids {
+            let latch = self.latches.get_or_default(latch_id.clone());
+            if matches!(latch_id, LatchId::Region(_)) {
+                // The leader shares it.
+                latch.holders -= 1;
+            } else if latch.holder != Some(leader) {
+                (latch.holders, latch.exclusive, latch.holder) = (1, true, Some(leader));
+                let own = self.requests.get_mut(&leader).expect("the leader has a latch request");
+                own.latch_ids.push(latch_id);
+                own.held += 1;
+            }
+        }
+    }
+
     /// Acquires the task's remaining latches until one is taken. Returns true if it holds all of them.
     fn advance(&mut self, task: TaskId) -> bool {
         let request = self.requests.get_mut(&task).expect("the task has a latch request");
@@ -209,7 +261,7 @@ impl Latches {
                 }
                 return false;
             }
-            latch.take(exclusive);
+            latch.take(task, exclusive);
             request.held += 1;
         }
         true
@@ -277,6 +329,25 @@ mod tests {
         assert_eq!(latches.release(TaskId(2)), tasks(&[3]));
         assert_eq!(latches.release(TaskId(1)), tasks(&[]));
         assert_eq!(latches.release(TaskId(9)), tasks(&[]), "the task never requested latches");
+    }
+
+    #[test]
+    fn a_holder_absorbs_the_waiters_that_need_no_other_holder() {
+        let mut latches = Latches::default();
+        assert!(latches.acquire(TaskId(1), keys(&["b"])));
+        assert!(latches.acquire(TaskId(2), keys(&["z"])));
+        let waiters: [&[&str]; 5] = [&["a", "b", "c"], &["a"], &["b", "z"], &["b"], &["b"]];
+        for (id, names) in (3..).zip(waiters) {
+            assert!(!latches.acquire(TaskId(id), keys(names)));
+        }
+        assert_eq!(latches.absorb(TaskId(1), |task| task != TaskId(6)), tasks(&[3, 7, 4]));
+        assert!(latches.holds_all(TaskId(1)));
+        assert!(!latches.acquire(TaskId(8), keys(&["c"])), "1 took it for 3");
+        assert_eq!(latches.release(TaskId(1)), tasks(&[8]), "5 has b, and waits for z");
+        assert_eq!(latches.release(TaskId(2)), tasks(&[5]));
+        assert_eq!(latches.release(TaskId(5)), tasks(&[6]));
+        assert!(latches.release(TaskId(6)).is_empty() && latches.release(TaskId(8)).is_empty());
+        assert!(latches.latches.is_empty() && latches.requests.is_empty());
     }
 
     #[test]

@@ -9,6 +9,7 @@ use base::{MonoTime, Ts};
 use engine::kv::{self, SnapshotRef};
 
 use super::admission::Ticket;
+use super::group::Group;
 use super::lock_wait::LockWait;
 use super::{CommandDetails, MemoryLockSnapshot, Reply, TermAndEpoch};
 use crate::action::Released;
@@ -31,6 +32,10 @@ pub enum State {
     Snapshot,
     /// Has a snapshot, and waits until `max_ts` is synchronized with the TSO.
     Syncing(SnapshotRef),
+    /// Leads a group of atomic batches. Has a snapshot, and waits for the commit timestamps.
+    Stamping(SnapshotRef),
+    /// Is an atomic batch in another task's group, which holds its latches.
+    Following,
     /// Waits for its job.
     Running,
     /// Waits for its write.
@@ -44,6 +49,8 @@ pub enum State {
 /// The work that remains after a write has finished.
 pub struct Writing {
     pub output: Result<Output>,
+    /// The outputs of the group's other batches.
+    pub followers: Vec<Result<Output>>,
     pub memory: Vec<(Key, Option<Lock>)>,
     pub released: Vec<Released>,
     /// The released keys whose first waiter was notified when the write began.
@@ -81,6 +88,10 @@ pub struct Task {
     /// The next backoff and the time at which retries stop. Set after the first busy rejection.
     pub backoff: Option<(Duration, MonoTime)>,
     pub lock_wait: Option<LockWait>,
+    /// Set while an atomic batch holds its latches.
+    pub group: Option<Box<Group>>,
+    /// The task is an atomic batch whose group has failed, and neither leads others nor follows.
+    pub runs_alone: bool,
     /// The time of its entry in the scheduler's `timers`.
     pub timer: Option<MonoTime>,
     pub submitted: MonoTime,
@@ -105,6 +116,8 @@ impl Task {
             memory: MemoryLockSnapshot::default(),
             backoff: None,
             lock_wait: None,
+            group: None,
+            runs_alone: false,
             timer: None,
             stage: (Some(Stage::Latch), now),
             details: CommandDetails::default(),
@@ -124,9 +137,9 @@ impl Task {
             State::Queued { .. } | State::Paused { .. } => Some(Stage::Queue),
             State::Latching => Some(Stage::Latch),
             State::Snapshot => Some(Stage::Snapshot),
-            State::Syncing(_) => Some(Stage::Tso),
+            State::Syncing(_) | State::Stamping(_) => Some(Stage::Tso),
             State::Running => None,
-            State::Writing(_) => Some(Stage::Replicate),
+            State::Writing(_) | State::Following => Some(Stage::Replicate),
             State::Waiting => Some(Stage::LockWait),
         };
         (self.state, self.since) = (state, now);

@@ -1,6 +1,8 @@
 //! Tests of the scheduler on an in-memory store, driven step by step.
 
+mod apply;
 mod flow;
+mod groups;
 mod late;
 mod shared;
 mod stripes;

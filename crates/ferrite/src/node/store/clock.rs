@@ -28,7 +28,7 @@ use kv_server::pd_client::{PdLink, deadline};
 use parking_lot::Mutex;
 use proto::ferrite_raft::Cause;
 use storage::feed::Feeds;
-use storage::txn::Timestamps;
+use storage::txn::{TimestampRanges, Timestamps};
 use tracing::{debug, info, warn};
 use txn::gc::SafePoint;
 
@@ -100,11 +100,17 @@ impl ClockFollower {
 
     /// Returns a source of PD timestamps, for callers that must know that the TSO has passed a given point.
     pub fn timestamps(self: &Arc<Self>) -> Timestamps {
+        let ranges = self.timestamp_ranges();
+        Arc::new(move |deadline| ranges(1, deadline))
+    }
+
+    /// Returns a source of consecutive PD timestamps.
+    pub fn timestamp_ranges(self: &Arc<Self>) -> TimestampRanges {
         let follower = self.clone();
-        Arc::new(move |deadline| {
+        Arc::new(move |count, deadline| {
             let follower = follower.clone();
             async move {
-                let asked = follower.timestamp(deadline).await;
+                let asked = follower.timestamp_range(count, deadline).await;
                 asked
                     .inspect_err(|error| warn!(error = format!("{error:#}"), "get a timestamp"))
                     .ok()
@@ -125,8 +131,8 @@ impl ClockFollower {
         }
     }
 
-    async fn timestamp(&self, deadline: MonoTime) -> anyhow::Result<Ts> {
-        let ts = self.link.timestamp(deadline).await?;
+    async fn timestamp_range(&self, count: u32, deadline: MonoTime) -> anyhow::Result<Ts> {
+        let ts = self.link.timestamp_range(count, deadline).await?;
         if ts.physical_ms() < self.covered_ms.load(SeqCst) + LARGE_JUMP_MS {
             self.covered_ms.fetch_max(ts.physical_ms(), SeqCst);
         } else {

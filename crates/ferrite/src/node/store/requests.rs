@@ -59,6 +59,7 @@ impl Requests {
             engine: base.disk.engine.clone(),
             api,
             timestamps: base.clock.timestamps(),
+            timestamp_ranges: base.clock.timestamp_ranges(),
             detectors: cluster.clone(),
             leaders: leaders.clone(),
             scheduler: scheduler::Config {

@@ -156,6 +156,10 @@ fn transactional(caller: &Owner, owner: &Owner, context: &Context) -> Vec<Probe>
         Denied "KvPrewrite" PrewriteRequest {
             context, mutations: mine.clone(), primary_lock: own.clone(), secondaries: keys.clone(), use_async_commit: true, start_version: ts,
         };
+        Denied "KvApply" ApplyRequest { context, mutations: vec![message!(ApplyMutation { key })] };
+        Denied "KvApply" ApplyRequest {
+            context, mutations: vec![message!(ApplyMutation { key: own.clone() })], checks: vec![message!(ApplyCheck { key })],
+        };
         Denied "KvFlush" FlushRequest { context, mutations: theirs.clone(), primary_key: own.clone(), start_ts: ts };
         Denied "KvFlush" FlushRequest { context, mutations: mine.clone(), primary_key: key.clone(), start_ts: ts };
         Denied "KvPessimisticLock" PessimisticLockRequest { context, mutations: theirs, primary_lock: own.clone(), wait_timeout: -1 };

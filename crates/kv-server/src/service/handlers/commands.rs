@@ -17,7 +17,7 @@ use txn::{Command, Error as TxnError, Output};
 
 use super::{Confined, Handler, Handlers};
 use crate::service::Arrival;
-use crate::service::guard::Use::{Change, Finish, Resolve};
+use crate::service::guard::Use::{Change, Finish, Put, Read, Resolve};
 use crate::service::guard::{Check, Verdict, may_read};
 use crate::service::methods::{Reply, Unary};
 use crate::service::metrics::Timed;
@@ -39,6 +39,22 @@ impl Handler for PrewriteRequest {
 
     fn needs_region_error(&self) -> bool {
         self.context.as_ref().is_some_and(|context| context.is_retry_request)
+    }
+}
+
+impl Handler for ApplyRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        for mutation in &self.mutations {
+            let is_delete = mutation.kind() == apply_mutation::Kind::Delete;
+            check.key(if is_delete { Change } else { Put }, &mutation.key)?;
+        }
+        check.keys(Read, self.checks.iter().map(|checked| &checked.key))
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<ApplyResponse, Status> {
+        let context = self.context.clone();
+        let work = |call: Call| async move { handlers.txn.apply(&call, self).await };
+        handlers.run_on_leader(context, arrival, work).await
     }
 }
 

@@ -28,6 +28,7 @@ fn take(answer: &mut Answer) -> Option<Box<ExecDetailsV2>> {
         BufferBatchGet,
         ScanLock,
         Prewrite,
+        Apply,
         Flush,
         Commit,
         BatchRollback,

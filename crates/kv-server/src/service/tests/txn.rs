@@ -53,6 +53,7 @@ rpcs! {
     get Get(GetRequest) -> GetResponse;
     scan Scan(ScanRequest) -> ScanResponse;
     prewrite Prewrite(PrewriteRequest) -> PrewriteResponse;
+    apply Apply(ApplyRequest) -> ApplyResponse;
     flush Flush(FlushRequest) -> FlushResponse;
     flushed BufferBatchGet(BufferBatchGetRequest) -> BufferBatchGetResponse;
     commit Commit(CommitRequest) -> CommitResponse;

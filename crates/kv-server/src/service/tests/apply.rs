@@ -1,0 +1,104 @@
+//! Atomic batches on the wire.
+
+use base::{ClusterLevel, SharedLevel};
+use proto::kvrpcpb::apply_mutation::Kind::{Add, Delete, Max, Min, Put};
+
+use super::txn::{Client, clients};
+use super::*;
+
+fn upgraded_clients() -> Vec<Client> {
+    let (clients, level) = (clients(), SharedLevel::default());
+    level.raise(ClusterLevel::V0_4);
+    for client in &clients {
+        client.store.service.handlers.txn.set_level(level.clone());
+    }
+    clients
+}
+
+/// The number is the operand, and its digits are the value.
+fn batch_of(client: &Client, start_ts: u64, mutations: &[(apply_mutation::Kind, &str, i64)]) -> ApplyRequest {
+    let mutation = |&(kind, name, operand): &(apply_mutation::Kind, &str, i64)| ApplyMutation {
+        kind: kind.into(),
+        key: client.key(name),
+        value: operand.to_string().into(),
+        operand,
+        ..Default::default()
+    };
+    ApplyRequest {
+        start_ts,
+        mutations: mutations.iter().map(mutation).collect(),
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn a_batch_returns_its_counters_or_the_failed_check() {
+    for client in upgraded_clients() {
+        client.must_put(&[("low", "5"), ("high", "5"), ("old", "")], 5, 6).await;
+        let mutations = [
+            (Put, "p", 1),
+            (Add, "n", -2),
+            (Min, "low", 3),
+            (Max, "high", 3),
+            (Delete, "old", 0),
+        ];
+        let request = batch_of(&client, 10, &mutations);
+        let first = client.apply(request.clone()).await;
+        assert_eq!(first.counters, [-2, 3, 5], "{first:?}");
+        assert_eq!(client.apply(request).await, first);
+        assert_eq!(client.must_get("p", first.commit_ts - 1).await, None);
+        assert_eq!(client.must_get("p", first.commit_ts).await.as_deref(), Some("1"));
+        assert_eq!(client.must_get("old", first.commit_ts).await, None);
+
+        let mut request = batch_of(&client, 11, &[(Add, "n", 1)]);
+        request.checks.push(ApplyCheck {
+            kind: apply_check::Kind::CommitTs.into(),
+            key: client.key("low"),
+            commit_ts: 6,
+            ..Default::default()
+        });
+        let failure = client.apply(request).await.failure.expect("the check fails");
+        assert_eq!((failure.reason(), failure.index), (apply_failure::Reason::Check, 0));
+        let current = failure.current.expect("the key exists");
+        assert_eq!((current.value, current.commit_ts), (text("3"), first.commit_ts));
+    }
+}
+
+#[tokio::test]
+async fn concurrent_adds_each_get_their_own_count_and_timestamp() {
+    for client in upgraded_clients() {
+        let adds = (10..42).map(|start_ts| client.apply(batch_of(&client, start_ts, &[(Add, "n", 1)])));
+        let responses = futures::future::join_all(adds).await.into_iter();
+        let mut results: Vec<_> = responses.map(|response| (response.commit_ts, response.counters[0])).collect();
+        results.sort_unstable();
+        results.dedup_by_key(|(commit_ts, _)| *commit_ts);
+        assert!(results.iter().map(|(_, counter)| *counter).eq(1..=32), "{results:?}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_batches_and_batches_below_level_4_are_rejected() {
+    let abort = async |client: &Client, request: ApplyRequest| client.apply(request).await.error.expect("it is rejected").abort;
+    for client in clients() {
+        let message = abort(&client, batch_of(&client, 10, &[(Add, "n", 1)])).await;
+        assert!(message.contains("requires cluster level 4"), "{message}");
+    }
+    for client in upgraded_clients() {
+        let (mut unknown, mut expiring) = (
+            batch_of(&client, 10, &[(Put, "n", 1)]),
+            batch_of(&client, 10, &[(Delete, "n", 1)]),
+        );
+        (unknown.mutations[0].kind, expiring.mutations[0].ttl_ms) = (99, 1000);
+        let cases = [
+            (batch_of(&client, 10, &[]), "at least one mutation"),
+            (batch_of(&client, 10, &[(Add, "n", 1), (Put, "n", 1)]), "two mutations"),
+            (batch_of(&client, 0, &[(Add, "n", 1)]), "placement driver"),
+            (unknown, "unknown kind"),
+            (expiring, "cannot have a TTL"),
+        ];
+        for (request, expected) in cases {
+            let message = abort(&client, request).await;
+            assert!(message.contains(expected), "{message}");
+        }
+    }
+}

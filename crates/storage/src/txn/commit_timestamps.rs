@@ -1,0 +1,115 @@
+//! [`CommitTimestampQueue`]: gets the commit timestamps of atomic batches from PD, with one request in flight per store.
+//!
+//! A caller never shares a request that was already sent, because its timestamps must be issued after it has published its locks.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{MonoTime, Ts};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use crate::runtime::{self, Spawner};
+
+/// The in-memory locks of a batch block readers while it waits, so it gives up sooner than other requests to PD.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The callers that share a request. With their largest counts, it stays within the 2^18 timestamps that PD issues at once.
+const CALLERS_MAX: usize = 255;
+
+/// Returns the last of the given number of consecutive timestamps, which the TSO issued after the call. Returns `None` if it does
+/// not respond by the given deadline.
+pub type TimestampRanges = Arc<dyn Fn(u32, MonoTime) -> BoxFuture<'static, Option<Ts>> + Send + Sync>;
+
+/// Gets the first timestamp of a caller's range.
+type Reply = Box<dyn FnOnce(Option<Ts>) + Send>;
+
+pub(super) struct CommitTimestampQueue {
+    ranges: TimestampRanges,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The scheduler's limit on running commands bounds them.
+    waiting: VecDeque<(u32, Reply)>,
+    /// A task is sending the requests.
+    is_serving: bool,
+}
+
+impl CommitTimestampQueue {
+    pub fn new(ranges: TimestampRanges) -> Arc<CommitTimestampQueue> {
+        let state = Mutex::default();
+        Arc::new(CommitTimestampQueue { ranges, state })
+    }
+
+    /// Requests up to 1,024 timestamps. It may be called on any thread, and `reply` runs on a task of `spawner`.
+    pub fn request(self: &Arc<Self>, spawner: &Spawner, count: u32, reply: Reply) {
+        let mut state = self.state.lock();
+        state.waiting.push_back((count, reply));
+        let was_serving = std::mem::replace(&mut state.is_serving, true);
+        drop(state);
+        if !was_serving {
+            spawner.spawn(self.clone().serve());
+        }
+    }
+
+    async fn serve(self: Arc<Self>) {
+        while let Some(callers) = self.next_callers() {
+            let total: u32 = callers.iter().map(|(count, _)| count).sum();
+            // The first one stays unused, because an async commit or 1PC has often computed just that timestamp.
+            let last = (self.ranges)(total + 1, runtime::now() + TIMEOUT).await;
+            let mut unused = last.map(|last| last.0 - u64::from(total));
+            // The replies run their batches, which must not delay the next request.
+            runtime::spawn(async move {
+                for (count, reply) in callers {
+                    reply(unused.map(|unused| Ts(unused + 1)));
+                    unused = unused.map(|unused| unused + u64::from(count));
+                }
+            });
+        }
+    }
+
+    fn next_callers(&self) -> Option<Vec<(u32, Reply)>> {
+        let mut state = self.state.lock();
+        let callers = state.waiting.len().min(CALLERS_MAX);
+        state.is_serving = callers > 0;
+        (callers > 0).then(|| state.waiting.drain(..callers).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::sync::{mpsc, oneshot};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn callers_share_the_next_request_but_never_one_in_flight() {
+        let (sender, mut requests) = mpsc::unbounded_channel();
+        let queue = CommitTimestampQueue::new(Arc::new(move |count, _| {
+            let (respond, response) = oneshot::channel::<Ts>();
+            sender.send((count, respond)).unwrap();
+            response.map(Result::ok).boxed()
+        }));
+        let request = |count| {
+            let (reply, first) = oneshot::channel();
+            queue.request(&Spawner::current(), count, Box::new(move |ts| reply.send(ts).unwrap()));
+            first
+        };
+        let a = request(1);
+        let (count, respond) = requests.recv().await.unwrap();
+        let (b, c) = (request(3), request(2));
+        respond.send(Ts(10)).unwrap();
+        assert_eq!((count, a.await.unwrap()), (2, Some(Ts(10))));
+
+        let (count, respond) = requests.recv().await.unwrap();
+        respond.send(Ts(25)).unwrap();
+        assert_eq!((count, b.await.unwrap(), c.await.unwrap()), (6, Some(Ts(21)), Some(Ts(24))));
+
+        let d = request(1);
+        drop(requests.recv().await);
+        assert_eq!(d.await.unwrap(), None);
+    }
+}
