@@ -13,7 +13,7 @@ pub struct TsoStream {
 }
 
 impl TsoStream {
-    /// Sends `request` on the `idle` stream. Opens a new one on `channel` if there is none, or if it has ended since its last use.
+    /// Sends `request` on the `idle` stream. Opens a new one on `channel` if there is none, or if it has ended meanwhile.
     /// Returns the stream only with its response, so a cancelled call leaves no response for a later one.
     pub async fn request(
         idle: Option<TsoStream>,

@@ -1,6 +1,7 @@
 //! Runs actions and reads sequentially on an in-memory store.
 
 mod commits;
+mod expiry;
 mod late;
 mod model;
 mod pairs;
@@ -48,6 +49,7 @@ fn mutation(user: &str, op: Op) -> Mutation {
         assertion: Assertion::None,
         check: PessimisticCheck::Skip,
         expected_for_update_ts: None,
+        ttl: Default::default(),
     }
 }
 

@@ -7,7 +7,7 @@
 //!
 //! # Rule
 //!
-//! A batch that has all its latches becomes a *leader*. The batches that wait for those latches *follow* it, and hand it their own.
+//! A batch that has all its latches becomes a *leader*. The batches that wait for them *follow* it, and hand it their own.
 //!
 //! 1. The leader takes a snapshot, which confirms the term.
 //! 2. It publishes in-memory locks for all updates, and then asks PD for one timestamp per batch.

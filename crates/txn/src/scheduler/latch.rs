@@ -176,8 +176,8 @@ impl Latches {
         granted
     }
 
-    /// Gives `leader`, which holds all its latches, those of the tasks that wait for them, and returns these tasks. It takes a task
-    /// only if its remaining latches are free or the leader's, and then only if `accept` does. `accept` must require the
+    /// Gives `leader`, which holds all its latches, those of the tasks that wait for them, and returns these tasks. It takes
+    /// a task only if its remaining latches are free or the leader's, and then only if `accept` does. `accept` must require the
     /// leader's region.
     pub fn absorb(&mut self, leader: TaskId, mut accept: impl FnMut(TaskId) -> bool) -> Vec<TaskId> {
         let mut absorbed = Vec::new();

@@ -1,4 +1,5 @@
-//! Keeps a store's copy of PD's [`ClockMap`], and records the jumps that are breaks in history.
+//! Keeps a store's copy of PD's [`ClockMap`], records the jumps that are breaks in history, and passes them to the store's
+//! [expiry clock](base::expiry).
 //!
 //! # Rule
 //!
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use base::clock_map::{Jump, JumpCause, LARGE_JUMP_MS};
+use base::expiry::SharedExpiryClock;
 use base::{ClockMap, MonoTime, Ts};
 use engine::{Batch, Engine, kv};
 use futures::FutureExt;
@@ -48,6 +50,7 @@ pub struct ClockFollower {
     /// The physical part of an issued timestamp, below which every break is recorded.
     covered_ms: AtomicU64,
     feeds: OnceLock<Weak<Feeds>>,
+    expiry_clock: OnceLock<SharedExpiryClock>,
 }
 
 impl ClockFollower {
@@ -72,6 +75,7 @@ impl ClockFollower {
             saved: tokio::sync::Mutex::new(known),
             covered_ms: AtomicU64::new(now.physical_ms()),
             feeds: OnceLock::new(),
+            expiry_clock: OnceLock::new(),
         });
         let (map, breaks) = follower.fetch(now, deadline()).await?;
         for (cause, mut span) in breaks {
@@ -83,7 +87,7 @@ impl ClockFollower {
             log_break(cause, &span);
         }
         let mut saved = follower.saved.lock().await;
-        follower.adopt(map, &mut saved).await;
+        follower.adopt(map, now, &mut saved).await;
         drop(saved);
         Ok(follower)
     }
@@ -91,6 +95,13 @@ impl ClockFollower {
     /// Call it before the store serves requests.
     pub fn attach(&self, feeds: &Arc<Feeds>) {
         assert!(self.feeds.set(Arc::downgrade(feeds)).is_ok(), "a store is started once");
+    }
+
+    /// Call it before the store serves requests.
+    pub fn attach_expiry_clock(&self, clock: SharedExpiryClock) {
+        let map = self.map.lock();
+        clock.follow(&map);
+        assert!(self.expiry_clock.set(clock).is_ok(), "a store is started once");
     }
 
     /// The current map.
@@ -153,8 +164,7 @@ impl ClockFollower {
             recorded.context("record a break in history")?;
             log_break(cause, &span);
         }
-        self.covered_ms.fetch_max(now.physical_ms(), SeqCst);
-        self.adopt(map, &mut saved).await;
+        self.adopt(map, now, &mut saved).await;
         Ok(())
     }
 
@@ -168,8 +178,16 @@ impl ClockFollower {
     }
 
     /// Call it once the breaks of `map` are recorded. A failure to save it only delays that until the next refresh.
-    async fn adopt(&self, map: ClockMap, saved: &mut ClockMap) {
-        self.map.lock().clone_from(&map);
+    async fn adopt(&self, map: ClockMap, now: Ts, saved: &mut ClockMap) {
+        {
+            let mut current = self.map.lock();
+            current.clone_from(&map);
+            if let Some(clock) = self.expiry_clock.get() {
+                clock.follow(&map);
+            }
+        }
+        // Only now may callers get timestamps beyond a new break.
+        self.covered_ms.fetch_max(now.physical_ms(), SeqCst);
         if map == *saved {
             return;
         }

@@ -71,6 +71,7 @@ impl Requests {
             scans: scans.clone(),
             throttle: throttle.clone(),
         }));
+        base.clock.attach_expiry_clock(txn.expiry_clock().clone());
         Requests {
             raw: Arc::new(Raw::with_limits(kv.clone(), api, scans, throttle)),
             resolved_ts: StoreResolvedTs::new(raft.clone(), txn.clone(), base.clock.timestamps(), leaders.clone()),
