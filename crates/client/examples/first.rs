@@ -1,6 +1,6 @@
 //! The first program of docs/clients/rust.md: `cargo run -p ferrite-client --example first [ENDPOINTS]`.
 
-use client::{ClientOptions, Error, RawClient, ScanOptions, TxnClient, TxnOptions};
+use client::{ClientOptions, Error, RawClient, ScanOptions, TxnClient};
 use futures::TryStreamExt;
 
 #[tokio::main]
@@ -17,10 +17,11 @@ async fn main() -> Result<(), Error> {
     }
 
     let txns = TxnClient::connect(&endpoints, ClientOptions::default()).await?;
-    let mut txn = txns.begin(TxnOptions::pessimistic());
-    let visits = txn.get_for_update("visits").await?.map_or(0, |value| value.len());
-    txn.put("visits", vec![b'|'; visits + 1]).await?;
-    txn.commit().await?;
-    println!("visit {}", visits + 1);
+    let visit = txns.run(async |txn| {
+        let visits = txn.get("visits").await?.map_or(0, |value| value.len()) + 1;
+        txn.put("visits", vec![b'|'; visits]).await?;
+        Ok::<_, Error>(visits)
+    });
+    println!("visit {}", visit.await?);
     Ok(())
 }

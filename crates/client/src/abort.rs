@@ -26,11 +26,15 @@ pub enum AbortKind {
     BrokenHistory,
     /// The keys belong to a standby that has not been promoted, or the writer is a follower that has been replaced.
     Fenced,
+    /// A batch's add, min or max met a value that is not a counter.
+    NotNumeric,
+    /// A batch's add would overflow its counter.
+    Overflow,
     /// Any other error, usually an invalid request.
     Other,
 }
 
-const MARKERS: [(&str, AbortKind); 10] = [
+const MARKERS: [(&str, AbortKind); 12] = [
     ("PessimisticLock", AbortKind::LockLost),
     ("LockTypeNotMatch", AbortKind::LockLost),
     ("changed their history", AbortKind::BrokenHistory),
@@ -41,6 +45,8 @@ const MARKERS: [(&str, AbortKind); 10] = [
     ("is damaged", AbortKind::StoreFailure),
     ("holds data of API", AbortKind::ApiVersionMismatch),
     ("does not support transactions", AbortKind::NoTransactions),
+    ("that is not a counter", AbortKind::NotNumeric),
+    ("would overflow its counter", AbortKind::Overflow),
 ];
 
 impl AbortKind {
@@ -54,6 +60,9 @@ impl AbortKind {
 impl Error {
     /// Returns why a store rejected or aborted the request, or `None` if this error has another cause.
     pub fn abort_kind(&self) -> Option<AbortKind> {
+        if let Some(unsettled) = self.unsettled() {
+            return unsettled.last.as_ref()?.abort_kind();
+        }
         match self {
             Error::Refused { message } | Error::Aborted { message, .. } => Some(AbortKind::decode(message)),
             Error::DeadlineExceeded { last, .. } | Error::Undetermined { last } => last.as_ref()?.abort_kind(),

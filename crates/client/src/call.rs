@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::MonoTime;
 use futures::future::BoxFuture;
 
 use crate::Error;
 use crate::metrics::Counters;
 use crate::retry::{Cause, Retry};
+use crate::runtime;
 
 /// The minimum time that must remain after a backoff for another attempt.
 const TRY_MIN: Duration = Duration::from_millis(2);
@@ -52,7 +52,7 @@ impl Call {
     /// Starts a call whose deadline is `given` from now.
     pub fn begin(given: Duration, seeds: &Seeds) -> Call {
         Call {
-            retry: Retry::new(MonoTime::now() + given, seeds.next()),
+            retry: Retry::new(runtime::now() + given, seeds.next()),
             counters: seeds.counters.clone(),
             given,
             undetermined: false,
@@ -125,19 +125,19 @@ impl Call {
 
     /// Returns the time until the deadline.
     pub fn left(&self) -> Duration {
-        self.retry.deadline.since(MonoTime::now())
+        self.retry.deadline.since(runtime::now())
     }
 
     /// Retries immediately after a hint. Fails with `last` as the cause if the deadline has passed.
     pub fn again(&mut self, last: Error) -> BoxFuture<'_, Result<(), Error>> {
-        let wait = self.retry.again(MonoTime::now());
+        let wait = self.retry.again(runtime::now());
         self.counters.on_hint();
         Box::pin(self.sleep(wait, last))
     }
 
     /// Backs off before the next attempt. Fails with `last` as the cause if the deadline would pass.
     pub fn pause(&mut self, cause: Cause, millis_min: u64, last: Error) -> BoxFuture<'_, Result<(), Error>> {
-        let wait = self.retry.pause(MonoTime::now(), cause, millis_min);
+        let wait = self.retry.pause(runtime::now(), cause, millis_min);
         self.counters.on_retry(cause);
         Box::pin(self.sleep(wait, last))
     }
@@ -148,7 +148,7 @@ impl Call {
         };
         tracing::debug!(?wait, attempts = self.retry.attempts, last = %base::log::chain(&last), "try again");
         if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
+            runtime::sleep(wait).await;
             // An attempt that has no time for a response would only hide the cause.
             if self.left() < TRY_MIN {
                 return Err(self.deadline_error(Some(last)));

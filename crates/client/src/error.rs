@@ -1,9 +1,12 @@
 //! The client's errors, and hints on how to handle them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
+
+use crate::CommitToken;
 
 const NOT_PD: &str = "the server is not a placement driver (PD): this may be a store's port or a status port; \
                       use PD's client address, which has port 2379 by default";
@@ -80,7 +83,7 @@ pub enum Error {
         #[source]
         last: Option<Box<Error>>,
     },
-    /// It is unknown whether a write took effect.
+    /// It is unknown whether a write took effect. If it was a transaction's commit, [`Error::token`] can settle that.
     #[error("it is unknown whether the write was applied: read before writing again")]
     Undetermined {
         #[source]
@@ -160,6 +163,38 @@ impl Error {
             *known = Some(Box::new(last()));
         }
         self
+    }
+
+    /// Returns the token for [`TxnClient::outcome`](crate::TxnClient::outcome), if this is the [`Error::Undetermined`] of a
+    /// transaction's commit.
+    pub fn token(&self) -> Option<&CommitToken> {
+        self.unsettled().map(|unsettled| &unsettled.token)
+    }
+
+    /// Adds a token to an [`Error::Undetermined`]. Callers match the fields of that variant, so it cannot get another one. Its
+    /// cause instead becomes an [`Error::Rpc`] with the same text, whose status has the token and the original cause as its
+    /// source.
+    pub(crate) fn with_token(self, token: CommitToken) -> Error {
+        let Error::Undetermined { last } = self else { return self };
+        let (address, mut status) = match last.as_deref() {
+            Some(Error::Rpc { address, status }) => (address.as_str(), tonic::Status::new(status.code(), status.message())),
+            Some(cause) => ("the cluster", tonic::Status::unknown(base::log::chain(cause).to_string())),
+            None => ("the cluster", tonic::Status::deadline_exceeded("the commit timed out")),
+        };
+        let address = address.to_owned();
+        status.set_source(Arc::new(Unsettled { token, last }));
+        let status = Box::new(status);
+        Error::Undetermined {
+            last: Some(Box::new(Error::Rpc { address, status })),
+        }
+    }
+
+    pub(crate) fn unsettled(&self) -> Option<&Unsettled> {
+        let Error::Undetermined { last: Some(last) } = self else {
+            return None;
+        };
+        let Error::Rpc { status, .. } = &**last else { return None };
+        std::error::Error::source(&**status)?.downcast_ref()
     }
 
     /// Returns how the caller should handle this error.
@@ -254,6 +289,15 @@ pub(crate) fn is_rejection(status: &tonic::Status) -> bool {
         ResourceExhausted | PermissionDenied => std::error::Error::source(status).is_none(),
         Ok | Cancelled | Unknown | DeadlineExceeded | Aborted | Internal | Unavailable => false,
     }
+}
+
+/// The token and the cause of a commit with an unknown outcome; see [`Error::with_token`].
+#[derive(Debug, thiserror::Error)]
+#[error("the commit of transaction {} is not settled", .token.start_ts())]
+pub(crate) struct Unsettled {
+    token: CommitToken,
+    #[source]
+    pub last: Option<Box<Error>>,
 }
 
 /// Marks the failure of a request that waited for a stream which ended before it was sent.

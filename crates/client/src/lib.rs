@@ -14,13 +14,16 @@
 //! # Internals
 //!
 //! `route` looks up a key's region in `cache`, or asks `pd` on a miss. It sends the request through `store`, alone or in a
-//! `batch`, and retries as `retry` directs. `cache`, `keys` and `retry` perform no I/O.
+//! `batch`, and retries as `retry` directs. `cache`, `keys` and `retry` perform no I/O. `runtime` lets the simulator run
+//! transactions under virtual time.
 
 mod abort;
 mod batch;
 mod cache;
 mod call;
 mod error;
+#[doc(hidden)]
+pub mod injected_bugs;
 mod keys;
 mod metrics;
 mod net;
@@ -30,6 +33,8 @@ mod raw;
 mod request;
 mod retry;
 mod route;
+#[doc(hidden)]
+pub mod runtime;
 mod scan;
 mod store;
 pub mod testing;
@@ -52,7 +57,10 @@ pub use pd::Pd;
 pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::{Pair, ScanOptions};
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
-pub use txn::{GcPolicy, LockWait, ReadFrom, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions};
+pub use txn::{
+    Applied, Check, CommitToken, Entry, GcPolicy, LockWait, Mutation, Outcome, ReadFrom, Run, RunOptions, RunStep, Savepoint,
+    Snapshot, Transaction, TxnClient, TxnOptions,
+};
 #[doc(hidden)]
 pub use watch::Break;
 pub use watch::{Change, ChangeBatch, ChangeKind, Watch, WatchError, WatchOptions};

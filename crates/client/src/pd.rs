@@ -8,7 +8,7 @@ mod response;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{RegionId, StoreId, Ts};
+use base::{ClusterLevel, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use proto::{keyspacepb, metapb, pdpb};
 use tls::{ClientOptions as TlsOptions, Dialer};
@@ -19,6 +19,7 @@ use crate::call::Call;
 use crate::error::PdError;
 use crate::metrics::{Command, Counters, Metrics, RequestOutcome};
 use crate::retry::Cause;
+use crate::runtime;
 use crate::tso::Tso;
 
 /// A client of the placement driver (PD). Clones share the connection.
@@ -76,7 +77,7 @@ impl Pd {
 
     /// Returns the URL of the member that currently receives requests.
     pub fn leader_url(&self) -> String {
-        self.shared.link().url.clone()
+        self.shared.leader_url()
     }
 
     fn begin(&self) -> Call {
@@ -92,6 +93,24 @@ impl Pd {
                 async move { client.get_members(pdpb::GetMembersRequest { header: Some(header) }).await }
             })
             .await
+    }
+
+    /// Returns the cluster level, which determines the formats and messages that the stores support. That of TiKV is the lowest.
+    #[doc(hidden)]
+    pub async fn cluster_level(&self) -> Result<ClusterLevel, Error> {
+        self.cluster_level_within(&mut self.begin()).await
+    }
+
+    pub(crate) async fn cluster_level_within(&self, call: &mut Call) -> Result<ClusterLevel, Error> {
+        if runtime::simulator().is_some() {
+            return Ok(ClusterLevel::NEWEST);
+        }
+        let response = self.shared.ask(call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::IsBootstrappedRequest { header: Some(header) };
+            async move { client.is_bootstrapped(request).await }
+        });
+        Ok(response.await?.ferrite_cluster_level.into())
     }
 
     /// Returns the stores in ID order, optionally without removed ones. After a cluster has moved to new addresses, a store's
@@ -159,6 +178,10 @@ impl Pd {
         boundary: &Bytes,
         previous: bool,
     ) -> Result<Option<pdpb::Region>, Error> {
+        if let Some(simulator) = runtime::simulator().filter(|_| !previous) {
+            let region = runtime::timeout(call.left(), simulator.region(boundary.clone())).await;
+            return region.map_err(|_| call.deadline_error(None));
+        }
         let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::GetRegionRequest {
@@ -275,7 +298,7 @@ impl Pd {
         loop {
             call.on_try();
             let counted = self.shared.jitter.counters.begin(Command::TSO);
-            let response = tokio::time::timeout(call.left(), self.tso.timestamp()).await;
+            let response = runtime::timeout(call.left(), self.tso.timestamp()).await;
             counted.end(match &response {
                 Ok(Ok(_)) => RequestOutcome::Ok,
                 Ok(Err(_)) => RequestOutcome::Failed,

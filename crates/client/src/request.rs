@@ -180,6 +180,7 @@ requests! {
     CheckSecondaryLocksRequest -> CheckSecondaryLocksResponse, read, kv_check_secondary_locks, command CheckSecondaryLocks;
     ScanLockRequest -> ScanLockResponse, read, kv_scan_lock, command ScanLock;
     ResolveLockRequest -> ResolveLockResponse, read, kv_resolve_lock, command ResolveLock;
+    ApplyRequest -> ApplyResponse, commit, kv_apply, command Apply;
 }
 
 response!(RawGetResponse);
@@ -202,6 +203,7 @@ response!(TxnHeartBeatResponse, region error only);
 response!(CheckTxnStatusResponse, region error only);
 response!(ScanLockResponse, region error only);
 response!(ResolveLockResponse, region error only);
+response!(ApplyResponse, region error only);
 
 // For clients that check no other field of these responses, Ferrite repeats a rejection as a region error. A retry would not
 // help.

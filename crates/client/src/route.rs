@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use base::MonoTime;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -24,7 +23,7 @@ use crate::retry::Cause;
 use crate::scan::Pair;
 use crate::store::{PD_REFRESH_TIMEOUT, Stores};
 use crate::watch::HubSlot;
-use crate::{Api, ClientOptions, Error, Keyspace};
+use crate::{Api, ClientOptions, Error, Keyspace, runtime};
 
 /// The number of regions in one request when the cache is warmed up.
 const REGIONS_AT_ONCE: usize = 1024;
@@ -56,7 +55,7 @@ impl Router {
         let options = Arc::new(options);
         let stores = Stores::new(pd.clone(), options.clone());
         Ok(Router {
-            jitter: Seeds::new(MonoTime::now().0, pd.counters()),
+            jitter: Seeds::new(runtime::now().0, pd.counters()),
             pd,
             form,
             options,
@@ -100,7 +99,7 @@ impl Router {
             return known;
         }
         let timeout = PD_REFRESH_TIMEOUT.min(call.left() / 2);
-        let reply = tokio::time::timeout(timeout, Box::pin(self.pd.region_within(call, known.start().clone(), false))).await;
+        let reply = runtime::timeout(timeout, Box::pin(self.pd.region_within(call, known.start().clone(), false))).await;
         match reply.map(|reply| reply.and_then(|reply| self.learn(reply))) {
             Ok(Ok(region)) => region,
             Ok(Err(_)) | Err(_) => {

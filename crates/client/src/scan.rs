@@ -6,14 +6,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use proto::kvrpcpb;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use crate::cache::Region;
 use crate::call::Call;
 use crate::keys::{KeyRange, min_end};
 use crate::request::Request;
 use crate::route::Router;
-use crate::{Error, Hint};
+use crate::{Error, Hint, runtime};
 
 /// A key and its value.
 pub type Pair = (Bytes, Bytes);
@@ -40,24 +40,23 @@ impl Default for ScanOptions {
 }
 
 /// A source of scan pages.
-pub(crate) trait Pages: Send + Sync + 'static {
+pub(crate) trait Pages<T = Pair>: Send + Sync + 'static {
     /// Reads the page at the cursor and advances the cursor.
-    fn next_page(&self, cursor: &mut Cursor) -> impl Future<Output = Result<Vec<Pair>, Error>> + Send;
+    fn next_page(&self, cursor: &mut Cursor) -> impl Future<Output = Result<Vec<T>, Error>> + Send;
 }
 
 /// Streams a scan, and reads each page on demand. A separate task reads the page, so a consumer that stops polling neither blocks
 /// other callers nor makes the page miss its deadline.
 ///
 /// A retryable error does not end the stream. The next poll retries the same page.
-pub(crate) fn pairs(pages: impl Pages, cursor: Cursor) -> BoxStream<'static, Result<Pair, Error>> {
+pub(crate) fn pairs<T: Send + 'static>(pages: impl Pages<T>, cursor: Cursor) -> BoxStream<'static, Result<T, Error>> {
     let read = stream::unfold((Arc::new(pages), cursor), |(pages, cursor)| async move {
         if cursor.is_done() {
             return None;
         }
         let (reader, mut ahead) = (pages.clone(), cursor.clone());
-        let mut reading = JoinSet::new(); // ends it when dropped
-        reading.spawn(async move { read_page(&*reader, &mut ahead).await.map(|page| (page, ahead)) });
-        match reading.join_next().await.expect("a task was spawned") {
+        let read = async move { read_page(&*reader, &mut ahead).await.map(|page| (page, ahead)) };
+        match run_as_task(read).await {
             Ok(Ok((page, ahead))) => Some((Ok(stream::iter(page.into_iter().map(Ok))), (pages, ahead))),
             Ok(Err(error)) => {
                 let done = cursor.done || error.hint() != Hint::Retry;
@@ -73,8 +72,18 @@ pub(crate) fn pairs(pages: impl Pages, cursor: Cursor) -> BoxStream<'static, Res
     read.try_flatten().boxed()
 }
 
+/// Runs `work` in a task that ends when the future is dropped. The simulator has no such tasks, and always keeps polling.
+async fn run_as_task<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Result<T, JoinError> {
+    if runtime::simulator().is_some() {
+        return Ok(Box::pin(work).await);
+    }
+    let mut tasks = JoinSet::new();
+    tasks.spawn(work);
+    tasks.join_next().await.expect("a task was spawned")
+}
+
 /// Reads a page, and retries with fewer pairs if the response may have exceeded the store's size limit.
-async fn read_page(pages: &impl Pages, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
+async fn read_page<T>(pages: &impl Pages<T>, cursor: &mut Cursor) -> Result<Vec<T>, Error> {
     loop {
         match pages.next_page(cursor).await {
             Err(error) if may_be_too_large(&error) && cursor.shrink() => {}

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base::{MonoTime, StoreId};
-use futures::future::Either;
+use futures::future::{BoxFuture, Either};
 use parking_lot::Mutex;
 use proto::metapb;
 use proto::tikvpb::tikv_client::TikvClient;
@@ -20,10 +20,11 @@ use crate::call::Call;
 use crate::error::{PdError, with_entry_advice};
 use crate::pd::Pd;
 use crate::request::{Effect, Request};
-use crate::{ClientOptions, Error, net};
+use crate::{ClientOptions, Error, net, runtime};
 
 /// The connections to one store, at the address reported by PD.
 pub(crate) struct Store {
+    id: StoreId,
     pub address: String,
     pub is_ferrite: bool,
     connections: Vec<Connection>,
@@ -62,25 +63,40 @@ impl Store {
             .map(connection)
             .collect::<Result<_, Error>>()?;
         Ok(Store {
+            id: StoreId(meta.id),
             address,
             is_ferrite: meta.labels.iter().any(|label| label.key == proto::API_LABEL),
             connections,
             turns: Default::default(),
             batched: options.batch_commands,
             is_direct: !dialer.has_entry(),
-            made: MonoTime::now(),
+            made: runtime::now(),
             answered: AtomicU64::new(0),
         })
     }
 
+    /// Creates a store of the simulator, which needs no connections.
+    fn simulated(id: StoreId) -> Store {
+        Store {
+            id,
+            address: format!("store {id}"),
+            is_ferrite: true,
+            connections: Vec::new(),
+            turns: Default::default(),
+            batched: true,
+            made: runtime::now(),
+            answered: AtomicU64::new(0),
+        }
+    }
+
     pub fn on_response(&self) {
-        self.answered.store(MonoTime::now().0, Ordering::Relaxed);
+        self.answered.store(runtime::now().0, Ordering::Relaxed);
     }
 
     /// Returns true if the store has sent no response after `since`, although there was time to connect. Its address should then
     /// be reloaded.
     pub fn is_unresponsive(&self, since: MonoTime) -> bool {
-        self.answered.load(Ordering::Relaxed) <= since.0 && MonoTime::now().since(self.made) >= CONNECTS_WITHIN
+        self.answered.load(Ordering::Relaxed) <= since.0 && runtime::now().since(self.made) >= CONNECTS_WITHIN
     }
 
     /// Wraps the failure of a call to this store.
@@ -108,37 +124,53 @@ impl Store {
     /// A large request uses a unary RPC. So does one with `alone` set: it may have ended a batch stream, and then receives its
     /// own error.
     pub fn send<R: Request>(&self, request: R, alone: bool) -> impl Future<Output = Result<R::Response, Status>> + Send + use<R> {
-        let bytes = request.encoded_len();
-        let connection = self.connection(request.effect(), bytes);
-        let command = if self.batched && !alone && bytes <= BATCH_BYTES_MAX {
-            request.into_command()
-        } else {
-            Err(request)
-        };
         // Rare paths are boxed here and in `route`, because a future is as large as its largest branch and is moved often.
-        let response = match command {
-            Ok(command) => Either::Left(connection.batch().call(command, bytes)),
-            Err(unary) => {
-                let client = match unary.effect() {
-                    Effect::Read => connection.client.clone(),
-                    // The write is already applied when its response arrives, so accept a response of any size.
-                    _ => connection.client.clone().max_decoding_message_size(usize::MAX),
-                };
-                Either::Right(Box::pin(unary.send(client)))
+        let response = if let Some(simulator) = runtime::simulator() {
+            Either::Right(send_simulated(&*simulator, self.id, request))
+        } else {
+            let bytes = request.encoded_len();
+            let connection = self.connection(request.effect(), bytes);
+            let command = if self.batched && !alone && bytes <= BATCH_BYTES_MAX {
+                request.into_command()
+            } else {
+                Err(request)
+            };
+            match command {
+                Ok(command) => Either::Left(connection.batch().call(command, bytes)),
+                Err(unary) => Either::Right(connection.send_unary(unary)),
             }
         };
         async move {
             match response {
-                Either::Left(response) => {
-                    R::from_command(response.await?).ok_or_else(|| Status::internal("an unexpected response type"))
-                }
+                Either::Left(response) => response_of::<R>(response.await?),
                 Either::Right(response) => response.await,
             }
         }
     }
 }
 
+type Sending<T> = BoxFuture<'static, Result<T, Status>>;
+
+fn send_simulated<R: Request>(simulator: &dyn runtime::Simulator, store: StoreId, request: R) -> Sending<R::Response> {
+    let command = request.into_command().ok();
+    let response = simulator.send(store, command.expect("the simulator runs only requests that can be batched"));
+    Box::pin(async move { response_of::<R>(response.await?) })
+}
+
+fn response_of<R: Request>(response: runtime::StoreResponse) -> Result<R::Response, Status> {
+    R::from_command(response).ok_or_else(|| Status::internal("an unexpected response type"))
+}
+
 impl Connection {
+    fn send_unary<R: Request>(&self, request: R) -> Sending<R::Response> {
+        let client = match request.effect() {
+            Effect::Read => self.client.clone(),
+            // The write is already applied when its response arrives, so accept a response of any size.
+            _ => self.client.clone().max_decoding_message_size(usize::MAX),
+        };
+        Box::pin(request.send(client))
+    }
+
     fn batch(&self) -> Arc<BatchStream> {
         let mut held = self.batch.lock();
         match &*held {
@@ -208,7 +240,7 @@ impl Stores {
             return Ok(store.map(|store| self.known.lock().entry(id).or_insert(store.into()).store.clone()));
         };
         let timeout = PD_REFRESH_TIMEOUT.min(call.left() / 2);
-        let reply = tokio::time::timeout(timeout, Box::pin(self.look_up(call, id))).await;
+        let reply = runtime::timeout(timeout, Box::pin(self.look_up(call, id))).await;
         let mut known = self.known.lock();
         match reply {
             Ok(Ok(Some(store))) => {
@@ -229,6 +261,9 @@ impl Stores {
     }
 
     async fn look_up(&self, call: &mut Call, id: StoreId) -> Result<Option<Arc<Store>>, Error> {
+        if runtime::simulator().is_some() {
+            return Ok(Some(Arc::new(Store::simulated(id))));
+        }
         let (meta, _) = self.pd.store_within(call, id).await?;
         if meta.state() == metapb::StoreState::Tombstone {
             return Err(Error::Pd {

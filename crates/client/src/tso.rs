@@ -14,6 +14,7 @@ use self::line::TsoTransport;
 use crate::Error;
 use crate::batch::let_others_run;
 use crate::pd::{Link, Shared};
+use crate::runtime::{self, Spawner};
 
 /// The capacity of the queue. Further callers wait for a slot.
 const WAITING_MAX: usize = 4096;
@@ -31,12 +32,16 @@ pub(crate) struct Tso(mpsc::Sender<Waiter>);
 impl Tso {
     pub fn new(pd: Arc<Shared>) -> Tso {
         let (sender, waiters) = mpsc::channel(WAITING_MAX);
-        tokio::spawn(serve(pd, waiters));
+        Spawner::current().spawn(serve(pd, waiters));
         Tso(sender)
     }
 
     /// Requests a timestamp once. Fails if the stream breaks.
     pub async fn timestamp(&self) -> Result<Ts, Error> {
+        if let Some(simulator) = runtime::simulator() {
+            let ts = simulator.timestamp().await;
+            return ts.map_err(|status| Error::rpc("placement driver", status));
+        }
         let gone = || Error::rpc("placement driver", Status::unavailable("the runtime is shutting down"));
         let (waiter, response) = oneshot::channel();
         self.0.send(waiter).await.map_err(|_| gone())?;

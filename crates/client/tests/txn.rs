@@ -1,5 +1,7 @@
 //! Tests transactions against the fake cluster: the commit protocols, lock resolution and failures.
 
+#[path = "txn/apply.rs"]
+mod apply;
 #[path = "txn/batched_commit.rs"]
 mod batched_commit;
 #[path = "txn/connect.rs"]
@@ -13,6 +15,8 @@ mod heartbeat;
 mod locked;
 #[path = "txn/lost_writes.rs"]
 mod lost_writes;
+#[path = "txn/run.rs"]
+mod run;
 #[path = "txn/watch.rs"]
 mod watch;
 

@@ -24,7 +24,7 @@ use crate::call::{Call, Seeds};
 use crate::error::{PdError, is_rejection};
 use crate::metrics::{Command, RequestOutcome};
 use crate::retry::Cause;
-use crate::{Error, Hint, net};
+use crate::{Error, Hint, net, runtime};
 
 /// The timeout of a `GetMembers` request.
 const MEMBERS_MAX: Duration = Duration::from_secs(2);
@@ -45,7 +45,8 @@ pub(crate) struct Shared {
     direct: Dialer,
     pub(super) deadline: Duration,
     pub(super) cluster_id: u64,
-    link: RwLock<Arc<Link>>,
+    /// `None` in the simulator.
+    link: RwLock<Option<Arc<Link>>>,
     /// The time of the last leader check. The lock is held during discovery, so that only one caller performs it.
     looking: tokio::sync::Mutex<MonoTime>,
     pub(super) jitter: Seeds,
@@ -72,6 +73,9 @@ impl Link {
 
 impl Shared {
     pub(super) async fn connect(dialer: Dialer, endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Shared, Error> {
+        if runtime::simulator().is_some() {
+            return Ok(Shared::simulated(dialer, deadline));
+        }
         let seeds: Vec<String> = endpoints
             .iter()
             .map(|endpoint| net::url(&dialer, endpoint.as_ref()))
@@ -108,19 +112,37 @@ impl Shared {
             direct: dialer,
             deadline,
             cluster_id,
-            link: RwLock::new(Arc::new(link)),
+            link: RwLock::new(Some(Arc::new(link))),
             looking: Default::default(),
             jitter,
         })
     }
 
+    fn simulated(dialer: Dialer, deadline: Duration) -> Shared {
+        Shared {
+            seeds: Vec::new(),
+            dialer: dialer.clone(),
+            direct: dialer,
+            deadline,
+            cluster_id: 0,
+            link: RwLock::new(None),
+            looking: Default::default(),
+            jitter: Seeds::new(runtime::now().0, Arc::default()),
+        }
+    }
+
     pub fn link(&self) -> Arc<Link> {
-        self.link.read().clone()
+        let link = self.link.read().clone();
+        link.expect("the simulator runs only the calls that `runtime::Simulator` serves")
+    }
+
+    pub fn leader_url(&self) -> String {
+        self.link.read().as_ref().map(|link| link.url.clone()).unwrap_or_default()
     }
 
     fn switch_to(&self, link: Link) {
         self.dialer.set_entry(link.entry());
-        *self.link.write() = Arc::new(link);
+        *self.link.write() = Some(Arc::new(link));
     }
 
     pub fn header(&self) -> pdpb::RequestHeader {

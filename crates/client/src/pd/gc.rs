@@ -9,6 +9,8 @@ use proto::pdpb;
 use super::Pd;
 use crate::Error;
 use crate::call::Call;
+use crate::keys::KeyForm;
+use crate::runtime;
 
 impl Pd {
     /// Returns the GC safe point. Versions that are visible only to older snapshots may have been deleted.
@@ -73,8 +75,19 @@ impl Pd {
         Ok(Ts(response.await?.min_safe_point))
     }
 
+    /// Returns the GC safe point that applies to the keys of `form`.
+    pub(crate) async fn safe_point_of(&self, form: &KeyForm) -> Result<Ts, Error> {
+        if let Some(simulator) = runtime::simulator() {
+            return Ok(simulator.safe_point());
+        }
+        match form {
+            KeyForm::V2 { .. } if self.is_ferrite() => self.keyspace_safe_point(form.keyspace_id()).await,
+            _ => self.gc_safe_point().await,
+        }
+    }
+
     /// Returns the GC safe point of one keyspace.
-    pub(crate) async fn keyspace_safe_point(&self, keyspace_id: u32) -> Result<Ts, Error> {
+    async fn keyspace_safe_point(&self, keyspace_id: u32) -> Result<Ts, Error> {
         let mut call = self.begin();
         let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.client.clone();

@@ -55,6 +55,7 @@ macro_rules! responses {
 }
 responses!(
     pdpb::GetMembersResponse,
+    pdpb::IsBootstrappedResponse,
     pdpb::GetAllStoresResponse,
     pdpb::UpdateServiceGcSafePointResponse,
     pdpb::UpdateServiceSafePointV2Response,

@@ -23,6 +23,7 @@ use crate::error::{is_rejection, was_not_sent};
 use crate::metrics::{Command, RequestOutcome};
 use crate::request::{Effect, Request, Response};
 use crate::retry::Cause;
+use crate::runtime;
 use crate::store::{Store, is_removed};
 
 /// A request that is pending for this long checks whether the region has a new leader. It is less than an election timeout.
@@ -99,7 +100,7 @@ impl Router {
         let counted = self.jitter.counters.begin(R::COMMAND);
         let span = attempt.span(R::COMMAND, region);
         let mut sent = pin!(attempt.store.send(request, call.take_broken()).instrument(span));
-        let response = match tokio::time::timeout(attempt.initial_timeout(), &mut sent).await {
+        let response = match runtime::timeout(attempt.initial_timeout(), &mut sent).await {
             Ok(response) => response.map_err(Failure::Rpc),
             Err(_elapsed) => tokio::select! {
                 biased;
@@ -176,7 +177,7 @@ impl Router {
             store,
             effect,
             is_replica_read,
-            began: MonoTime::now(),
+            began: runtime::now(),
             // A hung follower must leave time for a retry on the leader.
             timeout: if is_replica_read { left / 2 } else { left },
         }))
@@ -189,12 +190,12 @@ impl Router {
         let moved = async {
             let mut seen = self.reload_region(asked).await;
             while seen.store() == asked.store() {
-                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+                runtime::sleep(LEADER_CHECK_INTERVAL).await;
                 seen = self.reload_region(&seen).await;
             }
         };
         Box::pin(async move {
-            if !rest.is_zero() && tokio::time::timeout(rest, moved).await.is_ok() {
+            if !rest.is_zero() && runtime::timeout(rest, moved).await.is_ok() {
                 Failure::Rpc(Status::unavailable("the region's leader changed"))
             } else {
                 Failure::Late

@@ -7,8 +7,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::runtime::{self, Spawner};
 
 /// The maximum number of background jobs. Beyond it, the caller runs the job itself.
 const AT_ONCE: u32 = 1024;
@@ -33,16 +34,16 @@ impl Background {
     pub async fn run(&self, work: BoxFuture<'static, ()>, timeout: Duration) {
         if let Err(work) = self.try_run(work) {
             // Other clients resolve the locks that remain.
-            let _in_time = tokio::time::timeout(timeout, work).await;
+            let _in_time = runtime::timeout(timeout, work).await;
         }
     }
 
     /// Starts `work` without waiting, or returns it if no slot is free.
     pub fn try_run(&self, work: BoxFuture<'static, ()>) -> Result<(), BoxFuture<'static, ()>> {
-        let (Ok(runtime), Some(slot)) = (Handle::try_current(), self.slot()) else {
+        let (Some(spawner), Some(slot)) = (Spawner::try_current(), self.slot()) else {
             return Err(work);
         };
-        runtime.spawn(async move {
+        spawner.spawn(async move {
             work.await;
             drop(slot);
         });
@@ -66,7 +67,7 @@ impl Background {
 pub(crate) struct SpawnOnDrop<F: Future<Output: Send> + Send + 'static> {
     /// `None` once it has ended.
     work: Option<Pin<Box<F>>>,
-    runtime: Handle,
+    spawner: Spawner,
 }
 
 impl<F: Future<Output: Send> + Send + 'static> SpawnOnDrop<F> {
@@ -74,7 +75,7 @@ impl<F: Future<Output: Send> + Send + 'static> SpawnOnDrop<F> {
     pub fn new(work: F) -> SpawnOnDrop<F> {
         SpawnOnDrop {
             work: Some(Box::pin(work)),
-            runtime: Handle::current(),
+            spawner: Spawner::current(),
         }
     }
 }
@@ -93,7 +94,7 @@ impl<F: Future<Output: Send> + Send + 'static> Future for SpawnOnDrop<F> {
 impl<F: Future<Output: Send> + Send + 'static> Drop for SpawnOnDrop<F> {
     fn drop(&mut self) {
         if let Some(rest) = self.work.take() {
-            self.runtime.spawn(rest);
+            self.spawner.spawn(rest);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::expiry::Ttl;
 use bytes::Bytes;
 use proto::kvrpcpb;
 
@@ -26,6 +27,8 @@ pub(crate) struct Buffer {
     ops: BTreeMap<Bytes, Op>,
     /// Keys that stay locked regardless of later operations on them.
     locked: BTreeSet<Bytes>,
+    /// The puts that expire.
+    ttls: BTreeMap<Bytes, Ttl>,
 }
 
 impl Buffer {
@@ -34,7 +37,21 @@ impl Buffer {
             Some(Op::Insert(_) | Op::CheckNotExists) => Op::Insert(value),
             _ => Op::Put(value),
         };
+        self.ttls.remove(&key);
         self.ops.insert(key, op);
+    }
+
+    /// Sets the TTL of the key's buffered put, until its next put or delete.
+    pub fn set_ttl(&mut self, key: Bytes, ttl: Ttl) {
+        self.ttls.insert(key, ttl);
+    }
+
+    /// Returns the expiry of a buffered put, unless the store will compute it.
+    pub fn expires_at(&self, key: &Bytes) -> Option<u64> {
+        match self.ttls.get(key)? {
+            Ttl::Until(seconds) => Some(*seconds),
+            Ttl::Never | Ttl::For(_) => None,
+        }
     }
 
     /// Fails if this transaction has already written the key. The commit detects other transactions' writes.
@@ -53,6 +70,7 @@ impl Buffer {
             Some(Op::Insert(_) | Op::CheckNotExists) => Op::CheckNotExists,
             _ => Op::Delete,
         };
+        self.ttls.remove(&key);
         self.ops.insert(key, op);
     }
 
@@ -89,7 +107,9 @@ impl Buffer {
     }
 
     pub fn mutations(self) -> impl Iterator<Item = kvrpcpb::Mutation> {
-        self.ops.into_iter().map(|(key, op)| {
+        let Buffer { ops, ttls, .. } = self;
+        ops.into_iter().map(move |(key, op)| {
+            let (ferrite_ttl_ms, ferrite_expires_at) = ttl_fields(ttls.get(&key).copied().unwrap_or_default());
             let (op, value) = match op {
                 Op::Put(value) => (kvrpcpb::Op::Put, value),
                 Op::Insert(value) => (kvrpcpb::Op::Insert, value),
@@ -101,13 +121,28 @@ impl Buffer {
                 op: op.into(),
                 key,
                 value,
+                ferrite_ttl_ms,
+                ferrite_expires_at,
                 ..Default::default()
             }
         })
     }
 
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.ops.keys()
+    }
+
     pub fn len(&self) -> usize {
         self.ops.len()
+    }
+}
+
+/// Returns the wire form of a TTL: its duration and its expiry, of which at most one is not zero.
+pub(super) fn ttl_fields(ttl: Ttl) -> (u64, u64) {
+    match ttl {
+        Ttl::Never => (0, 0),
+        Ttl::For(millis) => (millis, 0),
+        Ttl::Until(seconds) => (0, seconds),
     }
 }
 
@@ -157,6 +192,19 @@ mod tests {
         for (steps, expected) in cases {
             assert_eq!(after(steps), expected, "{steps:?}");
         }
+    }
+
+    #[test]
+    fn a_later_write_replaces_the_ttl() {
+        let mut buffer = Buffer::default();
+        for key in ["a", "b", "c"] {
+            buffer.put(key.into(), "1".into());
+            buffer.set_ttl(key.into(), Ttl::For(5));
+        }
+        buffer.lock("a".into());
+        buffer.put("b".into(), "2".into());
+        buffer.delete("c".into());
+        assert!(buffer.mutations().map(|mutation| mutation.ferrite_ttl_ms).eq([5, 0, 0]));
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //!
 //! A store may decline 1PC or async commit, and the client then falls back ([`Plan::next`]). The remaining locks are committed in
 //! the background. After a failure, the client rolls back only if the commit point was certainly not reached. Otherwise it
-//! returns [`Error::Undetermined`] and leaves the locks to `resolve`.
+//! returns [`Error::Undetermined`] and leaves the locks to `outcome` or `resolve`.
 //!
 //! **Why it is safe.** In 2PC, a commit and a rollback both need the primary's lock, so only one succeeds. In async commit, the
 //! primary's lock lists all secondaries. A resolver that finds them all locked computes the same commit timestamp. If a key is
@@ -31,21 +31,62 @@ use base::{MonoTime, Ts};
 use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
-use super::Core;
 use super::background::CLEAN_UP;
 use super::heartbeat::{CommitHeartbeat, LockTtl};
 use super::key_error::{KeyFailure, check, locked};
 use super::plan::{Next, Plan, Step};
 use super::resolve::Purpose;
 use super::txn_status::TxnOutcome;
+use super::{CommitToken, Core};
 use crate::Error;
 use crate::call::Call;
 use crate::retry::Cause;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 
+/// The failure of a commit.
+pub(crate) struct Failed {
+    pub error: Error,
+    /// Set if a request that could commit got no response. That can precede a definite error, which is wrong if a break in
+    /// history has erased the commit in between.
+    pub doubt: Option<Box<Doubt>>,
+}
+
+/// A transaction that may be committed.
+pub(crate) struct Doubt {
+    pub token: CommitToken,
+    /// The keys that it may have locked.
+    pub keys: Vec<Bytes>,
+}
+
+impl From<Error> for Failed {
+    fn from(error: Error) -> Failed {
+        Failed { error, doubt: None }
+    }
+}
+
+impl Failed {
+    pub fn into_error(self) -> Error {
+        match self.doubt {
+            Some(doubt) => self.error.with_token(doubt.token),
+            None => self.error,
+        }
+    }
+}
+
+impl Doubt {
+    /// Returns what the commit's `error` means now that the transaction is rolled back.
+    pub fn after_rollback(&self, error: Error) -> Error {
+        let start_ts = self.token.start_ts();
+        match error {
+            Error::Undetermined { .. } => Error::RolledBack { start_ts },
+            definite => definite,
+        }
+    }
+}
+
 /// Executes `plan` and returns the commit timestamp. After an error other than [`Error::Undetermined`], the transaction never
 /// commits.
-pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut call: Call) -> Result<Ts, Error> {
+pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut call: Call) -> Result<Ts, Failed> {
     plan.assert_invariants();
     let (heartbeat, ttl) = (CommitHeartbeat::new(), LockTtl::new(begun, plan.parts()));
     let mut winner = None;
@@ -73,14 +114,20 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
                 Error::WriteConflict { .. } | Error::AlreadyExists { .. } | Error::RolledBack { .. } => error,
                 error => call.failed(error),
             };
-            if !matches!(error, Error::Undetermined { .. }) {
-                Box::pin(core.roll_back_later(plan, call.left())).await;
+            let is_undetermined = matches!(error, Error::Undetermined { .. });
+            let keys: Vec<Bytes> = plan.keys().cloned().collect();
+            let doubt = (is_undetermined || call.is_undetermined()).then(|| {
+                let (token, keys) = (core.token(plan.start_ts, plan.primary.clone()), keys.clone());
+                Box::new(Doubt { token, keys })
+            });
+            if !is_undetermined {
+                Box::pin(core.roll_back_later(plan.start_ts, keys, call.left())).await;
             }
             // An immediate retry of the transaction would hit the same lock.
             if let Some(winner) = winner {
                 Box::pin(core.await_lock(&mut call, winner)).await;
             }
-            Err(error)
+            Err(Failed { error, doubt })
         }
     }
 }
@@ -90,7 +137,7 @@ impl Core {
     ///
     /// Stores do not detect deadlocks between prewrites, so a cycle would last until a lock expires. An optimistic transaction
     /// that holds locks therefore waits only for younger optimistic ones (wait-die: Rosenkrantz, Stearns and Lewis, TODS 1978).
-    /// It aborts if it meets an older one, or a pessimistic one, which never yields, and stores that lock in `winner`. This costs
+    /// It aborts if it meets an older one, or a pessimistic one, which may wait, and stores that lock in `winner`. This costs
     /// little, because the other transaction's commit would conflict anyway. Other clients may not follow this rule, so heartbeats
     /// pause during a wait, which lets the locks expire.
     async fn prewrite(
@@ -230,7 +277,7 @@ impl Core {
     }
 
     /// Commits the remaining keys of a committed transaction in the background.
-    async fn commit_later(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: Vec<Bytes>, timeout: Duration) {
+    pub(super) async fn commit_later(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: Vec<Bytes>, timeout: Duration) {
         if keys.is_empty() {
             return;
         }
@@ -261,24 +308,24 @@ impl Core {
         self.background.run(Box::pin(work), timeout).await;
     }
 
-    async fn roll_back_later(self: &Arc<Self>, plan: Plan, timeout: Duration) {
+    /// Rolls back the keys of a transaction that can no longer commit, in the background.
+    pub(super) async fn roll_back_later(self: &Arc<Self>, start_ts: Ts, keys: Vec<Bytes>, timeout: Duration) {
         let core = self.clone();
         let work = async move {
             let make = |keys: &[Bytes]| kvrpcpb::BatchRollbackRequest {
-                start_version: plan.start_ts.0,
+                start_version: start_ts.0,
                 keys: keys.to_vec(),
                 ..Default::default()
             };
             let mut call = Call::begin(CLEAN_UP, &core.router.jitter);
-            let keys = plan.keys().cloned().collect();
             match core.router.many(&mut call, keys, |key| (key, key.len()), make).await {
                 Ok(responses) => {
                     for failure in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
-                        tracing::warn!(start_ts = %plan.start_ts, ?failure, "roll back a failed transaction");
+                        tracing::warn!(%start_ts, ?failure, "roll back a failed transaction");
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(start_ts = %plan.start_ts, error = %base::log::chain(&error), "roll back in the background")
+                    tracing::debug!(%start_ts, error = %base::log::chain(&error), "roll back in the background")
                 }
             }
         };

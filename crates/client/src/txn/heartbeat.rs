@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use base::{MonoTime, Ts};
 use bytes::Bytes;
+use futures::future::{AbortHandle, abortable};
 use proto::kvrpcpb;
-use tokio::task::JoinHandle;
 
 use super::Core;
 use super::key_error::check;
 use crate::call::Call;
 use crate::route::PARTS_AT_ONCE;
+use crate::runtime::{self, Spawner};
 
 /// Other clients may roll a transaction back after this long without a heartbeat. Readers wait at most this long, so it is below
 /// the default deadline.
@@ -40,22 +41,24 @@ impl LockTtl {
 
     /// Returns the TTL of a lock taken now, in milliseconds since the start of the transaction.
     pub fn ttl_ms(self) -> u64 {
-        (MonoTime::now().since(self.begun) + self.grace).as_millis() as u64
+        (runtime::now().since(self.begun) + self.grace).as_millis() as u64
     }
 }
 
 /// A task that sends heartbeats between a transaction's calls, until it is dropped.
-pub(crate) struct TtlManager(JoinHandle<()>);
+pub(crate) struct TtlManager(AbortHandle);
 
 impl TtlManager {
     pub fn start(core: Arc<Core>, primary: Bytes, start_ts: Ts, ttl: LockTtl) -> TtlManager {
-        TtlManager(tokio::spawn(async move {
+        let (beats, handle) = abortable(async move {
             loop {
-                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+                runtime::sleep(HEARTBEAT_INTERVAL).await;
                 // Boxed: most transactions end before the first beat.
                 Box::pin(core.beat(&primary, start_ts, ttl)).await;
             }
-        }))
+        });
+        Spawner::current().spawn(beats);
+        TtlManager(handle)
     }
 }
 
@@ -75,7 +78,7 @@ impl CommitHeartbeat {
     /// Sends heartbeats until the future is dropped.
     pub async fn beat(&self, core: &Core, primary: &Bytes, start_ts: Ts, ttl: LockTtl) -> Infallible {
         loop {
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            runtime::sleep(HEARTBEAT_INTERVAL).await;
             if self.0.load(Ordering::Relaxed) {
                 Box::pin(core.beat(primary, start_ts, ttl)).await;
             }

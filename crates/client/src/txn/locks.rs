@@ -19,6 +19,7 @@ use super::{Core, LockWait};
 use crate::Error;
 use crate::call::Call;
 use crate::retry::Cause;
+use crate::runtime;
 
 /// The maximum time that one request waits for a lock in a store.
 const WAIT_AT_ONCE: Duration = Duration::from_secs(1);
@@ -110,7 +111,7 @@ impl Attempt<'_> {
             LockWait::No => Duration::ZERO,
             LockWait::For(time) => time.min(call.left()),
         };
-        let now = MonoTime::now();
+        let now = runtime::now();
         // On stores of release 0.2.0, a fair lock that meets a newer commit skips the check for existence.
         self.is_fair = keys.len() <= FAIR_KEYS_MAX
             && !self.options.must_not_exist
@@ -138,19 +139,19 @@ impl Attempt<'_> {
         give_up: MonoTime,
     ) -> Result<Values, Error> {
         let mut values = Values::new();
-        let (mut unlocked, begun) = (all.clone(), MonoTime::now());
+        let (mut unlocked, begun) = (all.clone(), runtime::now());
         let (mut stale, mut primary_waits) = (!self.is_fresh, false);
         loop {
             if stale {
                 locks.for_update_ts = locks.for_update_ts.max(self.core.router.pd.timestamp_within(call).await?);
             }
-            let wait_until = give_up.min(MonoTime::now() + call.left().saturating_sub(RESPONSE_TIME_MAX));
+            let wait_until = give_up.min(runtime::now() + call.left().saturating_sub(RESPONSE_TIME_MAX));
             let make = |keys: &[Bytes]| self.request(primary, locks, keys, wait_until);
             let parts = self.core.router.many(call, unlocked, |key| (key, key.len()), make).await?;
             let failures;
             (unlocked, failures) = self.process_responses(parts, locks, &mut values)?;
             if unlocked.is_empty() {
-                let is_late = MonoTime::now().since(begun) > TTL / 2;
+                let is_late = runtime::now().since(begun) > TTL / 2;
                 if !(is_late && primary_waits) {
                     return Ok(values);
                 }
@@ -190,7 +191,7 @@ impl Attempt<'_> {
             if !response.errors.is_empty() {
                 failures.extend(response.errors.into_iter().map(KeyFailure::of));
                 if keys.len() <= FAIR_KEYS_MAX {
-                    keys.iter().for_each(|key| self.core.contention.record(key, MonoTime::now()));
+                    keys.iter().for_each(|key| self.core.contention.record(key, runtime::now()));
                 }
                 unlocked.extend(keys);
             } else if let ([key], [result]) = (&keys[..], &response.results[..]) {
@@ -198,7 +199,7 @@ impl Attempt<'_> {
                     return Err(self.protocol_error("a lock request failed without an error"));
                 }
                 if result.locked_with_conflict_ts > 0 {
-                    self.core.contention.record(key, MonoTime::now());
+                    self.core.contention.record(key, runtime::now());
                 }
                 locks.for_update_ts = locks.for_update_ts.max(Ts(result.locked_with_conflict_ts));
                 locks.fair.insert(key.clone(), locks.for_update_ts);
@@ -227,7 +228,7 @@ impl Attempt<'_> {
     async fn wait_for(&self, call: &mut Call, blocking: Vec<LockInfo>, give_up: MonoTime) -> Result<(), Error> {
         let last = locked(&blocking[0], &self.core.router.form);
         // With `LockWait::Deadline`, the backoff reports the timeout instead.
-        let is_given_up = || !matches!(self.options.wait, LockWait::Deadline) && MonoTime::now() >= give_up;
+        let is_given_up = || !matches!(self.options.wait, LockWait::Deadline) && runtime::now() >= give_up;
         match self.core.resolve(call, blocking, Purpose::Write).await?.waiting {
             Some(lock) if is_given_up() => Err(locked(&lock, &self.core.router.form)),
             Some(lock) => call.pause(Cause::Locked, 0, locked(&lock, &self.core.router.form)).await,
@@ -247,7 +248,7 @@ impl Attempt<'_> {
             assertion: assertion.into(),
             ..Default::default()
         };
-        let wait = wait_until.since(MonoTime::now()).min(WAIT_AT_ONCE);
+        let wait = wait_until.since(runtime::now()).min(WAIT_AT_ONCE);
         kvrpcpb::PessimisticLockRequest {
             mutations: keys.iter().map(mutation).collect(),
             primary_lock: primary.clone(),

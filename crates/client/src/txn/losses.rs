@@ -16,11 +16,12 @@
 //! destructor, even if it was never polled.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use crate::{Error, Hint, Pair};
+use crate::{Error, Hint, KeyRange, Pair};
 
 /// Identifies a write by its effect. Keys are in wire form.
 #[derive(Clone, PartialEq, Eq)]
@@ -29,6 +30,8 @@ pub(super) enum Write {
     BatchPut(Vec<Pair>),
     Insert(Bytes, Bytes),
     Delete(Bytes),
+    /// In user form.
+    DeleteRange(KeyRange),
     Lock(BTreeSet<Bytes>),
 }
 
@@ -43,14 +46,28 @@ pub(super) struct Losses {
 
 /// The error that ended a transaction. Clones share it, because reads and scans can end a transaction too.
 #[derive(Clone, Default)]
-pub(super) struct End(Arc<OnceLock<String>>);
+pub(super) struct End(Arc<Errors>);
+
+#[derive(Default)]
+struct Errors {
+    ended: OnceLock<String>,
+    /// True if a call has timed out or met a temporary failure. That does not end the transaction.
+    had_temporary: AtomicBool,
+}
 
 impl End {
     /// Ends the transaction if `error` tells the caller to run it again.
     pub fn on_error(&self, error: &Error) {
         if error.hint() == Hint::RetryTransaction {
-            self.0.get_or_init(|| base::log::chain(error).to_string());
+            self.0.ended.get_or_init(|| base::log::chain(error).to_string());
+        } else if error.hint() == Hint::Retry {
+            self.0.had_temporary.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Returns true if a new transaction may avoid an error that this one had.
+    pub fn had_retryable_error(&self) -> bool {
+        self.0.ended.get().is_some() || self.0.had_temporary.load(Ordering::Relaxed)
     }
 }
 
@@ -80,7 +97,7 @@ impl Losses {
 
     /// Returns the reason that the transaction must not commit, if there is one.
     pub fn obstacle(&self) -> Option<String> {
-        if let Some(error) = self.end.0.get() {
+        if let Some(error) = self.end.0.ended.get() {
             return Some(format!("an earlier error ended it: {error}"));
         }
         self.lost.first().map(|(_, error)| match error {

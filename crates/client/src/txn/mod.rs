@@ -3,41 +3,53 @@
 //! A [`Transaction`] reads through its [`Snapshot`], keeps writes in `buffer` and, if pessimistic, takes `locks`. At commit it
 //! becomes a `plan`, which `commit` executes. `resolve` handles other transactions' locks according to their `txn_status`.
 //! `losses` prevents the commit after a lost write. `buffer`, `losses`, `plan`, `key_error` and `txn_status` perform no I/O.
+//! `run` repeats a transaction until it commits, and settles an unknown commit with `outcome`. `apply` runs conditional batches.
 //!
 //! Invariants:
 //!
 //! - A commit has every write that was started, unless it was rejected or undone.
 //! - In 2PC, no key is committed before the primary.
 //! - A transaction is rolled back only if it is certainly not committed.
+//! - `run` starts an attempt only when no earlier one can commit.
 //! - Secondary commits and rollbacks continue after the caller stops waiting.
 
+mod apply;
 mod background;
 mod buffer;
 mod commit;
 mod contention;
+mod entry;
 mod gc;
 mod heartbeat;
 mod key_error;
+mod level;
 mod locks;
 mod losses;
 mod merge;
 mod options;
 mod outbox;
+mod outcome;
 mod plan;
 mod resolve;
+mod run;
 mod snapshot;
 mod start;
 mod transaction;
 mod txn_status;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
 
+pub use apply::{Applied, Check, Mutation};
+pub use entry::Entry;
 pub use gc::GcPolicy;
 pub use options::{LockWait, ReadFrom, TxnOptions};
+pub use outcome::{CommitToken, Outcome};
+pub use run::{Run, RunOptions, RunStep};
 pub use snapshot::Snapshot;
 pub use transaction::{Savepoint, Transaction};
 
@@ -68,6 +80,7 @@ pub(crate) struct Core {
     background: background::Background,
     outbox: outbox::Outbox,
     contention: contention::Contention,
+    has_newest_level: AtomicBool,
 }
 
 impl TxnClient {
@@ -82,6 +95,7 @@ impl TxnClient {
                 background: Default::default(),
                 outbox: Default::default(),
                 contention: Default::default(),
+                has_newest_level: AtomicBool::new(false),
             }),
         })
     }

@@ -11,12 +11,12 @@ use base::Ts;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proto::kvrpcpb::{ResolveLockRequest, TxnInfo};
-use tokio::runtime::Handle;
 
 use super::Core;
 use super::background::{CLEAN_UP, Slot};
 use super::key_error::check;
 use crate::call::Call;
+use crate::runtime::Spawner;
 
 /// A transaction with more keys gains little from batching, and would delay the others.
 const KEYS_MAX: usize = 16;
@@ -41,7 +41,7 @@ impl Core {
             return false;
         }
         let regions: Option<Vec<u64>> = keys.iter().map(|key| self.router.region_on_ferrite(key)).collect();
-        let (Some(regions), Some(slot), Ok(runtime)) = (regions, self.background.slot(), Handle::try_current()) else {
+        let (Some(regions), Some(slot), Some(spawner)) = (regions, self.background.slot(), Spawner::try_current()) else {
             return false;
         };
         let slot = Arc::new(slot);
@@ -60,7 +60,7 @@ impl Core {
                 Entry::Vacant(none) => none.insert(vec![pending]),
             };
             let (core, region) = (self.clone(), Some(region));
-            runtime.spawn(RegionSender { core, region }.run());
+            spawner.spawn(RegionSender { core, region }.run());
         }
         true
     }

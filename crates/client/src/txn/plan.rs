@@ -169,10 +169,15 @@ impl Plan {
         self.steps.iter().cloned().partition(|step| step.mutation.key == self.primary)
     }
 
-    /// Returns true if the transaction must abort rather than wait for `holder`. `holds` is true if it already has locks.
+    /// Returns true if the transaction must abort rather than wait for `holder`. `holds` is true if it has prewritten keys.
     pub fn must_yield_to(&self, holder: &kvrpcpb::LockInfo, holds: bool) -> bool {
-        let optimistic = !self.for_update_ts.is_some();
-        optimistic && holds && (holder.lock_version < self.start_ts.0 || holder.lock_for_update_ts != 0)
+        // Locks that were taken in advance do not cover every key, so such a transaction can wait in a prewrite too.
+        let is_all_locked = self
+            .steps
+            .iter()
+            .all(|step| step.check == PessimisticAction::DoPessimisticCheck);
+        let holds = holds || self.for_update_ts.is_some();
+        !is_all_locked && holds && (holder.lock_version < self.start_ts.0 || holder.lock_for_update_ts != 0)
     }
 
     /// Returns true if the keys are few and short enough for async commit. A resolver decides from the locks alone, so existence
@@ -314,6 +319,17 @@ mod tests {
             [check, PessimisticAction::DoPessimisticCheck.into(), check]
         );
         assert_eq!((request.for_update_ts, request.min_commit_ts), (20, 21));
+    }
+
+    #[test]
+    fn only_a_transaction_that_has_locked_all_keys_never_yields() {
+        let older = kvrpcpb::LockInfo {
+            lock_version: 5,
+            ..Default::default()
+        };
+        assert!(!plan(0, &[]).must_yield_to(&older, false) && plan(0, &[]).must_yield_to(&older, true));
+        assert!(plan(20, &["b"]).must_yield_to(&older, false));
+        assert!(!plan(20, &["a", "b", "c"]).must_yield_to(&older, true));
     }
 
     #[test]

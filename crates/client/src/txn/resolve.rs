@@ -150,7 +150,7 @@ impl Core {
         }
     }
 
-    async fn check_primary(
+    pub(super) async fn check_primary(
         &self,
         call: &mut Call,
         lock: &LockInfo,
@@ -183,7 +183,7 @@ impl Core {
         }
     }
 
-    async fn check_secondaries(&self, call: &mut Call, primary: &LockInfo) -> Result<Option<TxnOutcome>, Error> {
+    pub(super) async fn check_secondaries(&self, call: &mut Call, primary: &LockInfo) -> Result<Option<TxnOutcome>, Error> {
         let make = |keys: &[Bytes]| kvrpcpb::CheckSecondaryLocksRequest {
             keys: keys.to_vec(),
             start_version: primary.lock_version,

@@ -18,6 +18,7 @@ use crate::Error;
 use crate::call::Call;
 use crate::keys::KeyRange;
 use crate::retry::Cause;
+use crate::route::Router;
 use crate::scan::{self, Cursor, Page, Pages, Pair, ScanOptions};
 
 /// A read-only view of the data committed at or before a timestamp. Clones share cached lock status.
@@ -30,6 +31,8 @@ pub struct Snapshot {
     ts: Ts,
     deadline: Duration,
     from: ReadFrom,
+    /// Whether batch gets and scans ask for commit timestamps.
+    needs_commit_ts: bool,
     /// Transactions whose locks reads bypass, because they will commit later. At [`Ts::MAX`], this holds for one call only.
     passed: Arc<Mutex<BTreeSet<u64>>>,
 }
@@ -44,6 +47,7 @@ impl Snapshot {
             ts,
             deadline,
             from: ReadFrom::Leader,
+            needs_commit_ts: false,
             passed: Arc::default(),
         }
     }
@@ -99,7 +103,7 @@ impl Snapshot {
                 context: Some(self.context().into()),
                 keys: keys.to_vec(),
                 version: self.ts.0,
-                ..Default::default()
+                need_commit_ts: self.needs_commit_ts,
             };
             let asked = keys.into_iter().collect();
             let responses = self.core.router.many(call, asked, |key| (key, key.len()), make).await?;
@@ -146,7 +150,18 @@ impl Snapshot {
         scan::pairs(self.clone(), cursor)
     }
 
-    fn begin(&self) -> Call {
+    pub(super) fn with_commit_ts(&self) -> Snapshot {
+        Snapshot {
+            needs_commit_ts: true,
+            ..self.clone()
+        }
+    }
+
+    pub(super) fn router(&self) -> &Router {
+        &self.core.router
+    }
+
+    pub(super) fn begin(&self) -> Call {
         // A transaction that an earlier call bypassed may have committed since, and is then visible at `Ts::MAX`.
         if self.ts == Ts::MAX {
             self.passed.lock().clear();
@@ -195,6 +210,11 @@ impl Pages for Snapshot {
 impl Snapshot {
     /// Reads the page at the cursor and advances the cursor.
     pub(crate) async fn page(&self, call: &mut Call, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
+        let pairs = self.page_wire(call, cursor).await?;
+        self.core.router.user_pairs(pairs)
+    }
+
+    pub(super) async fn page_wire(&self, call: &mut Call, cursor: &mut Cursor) -> Result<Vec<KvPair>, Error> {
         let router = &self.core.router;
         loop {
             let make = |page: Page| kvrpcpb::ScanRequest {
@@ -205,6 +225,7 @@ impl Snapshot {
                 version: self.ts.0,
                 key_only: page.options.keys_only,
                 reverse: page.options.reverse,
+                ferrite_need_commit_ts: self.needs_commit_ts,
                 ..Default::default()
             };
             let Some((part, mut response)) = cursor.ask(router, call, make).await? else {
@@ -215,13 +236,13 @@ impl Snapshot {
             errors.extend(response.pairs.split_off(readable).into_iter().filter_map(|pair| pair.error));
             if errors.is_empty() {
                 cursor.advance(part, &response.pairs, true);
-                return router.user_pairs(response.pairs);
+                return Ok(response.pairs);
             }
             let locks: Result<Vec<_>, _> = errors.into_iter().map(|error| self.lock(*error)).collect();
             self.on_locks(call, locks?).await?;
             if !response.pairs.is_empty() {
                 cursor.advance(part, &response.pairs, false);
-                return router.user_pairs(response.pairs);
+                return Ok(response.pairs);
             }
         }
     }

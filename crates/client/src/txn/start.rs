@@ -3,11 +3,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, Ts};
 
 use super::{Core, Snapshot};
 use crate::Error;
 use crate::call::Call;
+use crate::runtime;
 use crate::scan::{Cursor, Pages, Pair};
 
 /// The start timestamp, which the first read, lock or commit takes. Clones share it.
@@ -20,6 +21,8 @@ pub(crate) struct Start {
 
 /// The state of a transaction that has a start timestamp.
 pub(crate) struct Begun {
+    pub start_ts: Ts,
+    /// At `start_ts`, except after [`Start::reading_at`].
     pub snapshot: Snapshot,
     /// The time of the timestamp request. Lock TTLs count from it.
     pub at: MonoTime,
@@ -39,15 +42,26 @@ impl Start {
         self.begun.get()
     }
 
+    /// Returns the same start with a snapshot at the later timestamp `ts`.
+    pub fn reading_at(&self, ts: Ts) -> Start {
+        let Begun { start_ts, at, .. } = *self.begun().expect("the transaction has a start timestamp");
+        let snapshot = Snapshot::new(self.core.clone(), ts, self.deadline);
+        Start {
+            begun: Arc::new(OnceLock::from(Begun { start_ts, snapshot, at })),
+            ..self.clone()
+        }
+    }
+
     /// Takes the start timestamp if there is none yet.
     pub async fn take(&self, call: &mut Call) -> Result<&Begun, Error> {
         if let Some(begun) = self.begun.get() {
             return Ok(begun);
         }
         // Hold no lock across the await, because a caller that stops polling would block the others. The first response wins.
-        let at = MonoTime::now();
+        let at = runtime::now();
         let ts = self.core.router.pd.timestamp_within(call).await?;
         Ok(self.begun.get_or_init(|| Begun {
+            start_ts: ts,
             snapshot: Snapshot::new(self.core.clone(), ts, self.deadline),
             at,
         }))

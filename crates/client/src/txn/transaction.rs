@@ -1,25 +1,26 @@
 //! The transaction API.
 
+mod finish;
+mod retry;
+pub(super) mod writes;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::Ts;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use proto::kvrpcpb::KvPair;
 
-use super::background::SpawnOnDrop;
 use super::buffer::Buffer;
-use super::commit::commit;
 use super::heartbeat::LockTtl;
-use super::locks::{Attempt, FAIR_KEYS_MAX, LockOptions, Locks, Values};
+use super::locks::{Attempt, LockOptions, Locks, Values};
 use super::losses::{Losses, Write};
 use super::merge::{Merge, Own};
-use super::plan::Plan;
-use super::start::Start;
-use super::{Core, LockWait, Snapshot, TxnOptions};
+use super::start::{Begun, Start};
+use super::{Core, Entry, Snapshot, TxnOptions};
 use crate::Error;
 use crate::call::Call;
 use crate::keys::{KeyForm, KeyRange};
@@ -74,7 +75,19 @@ impl Transaction {
 
     /// Returns the start timestamp, and takes one now if the transaction has none yet.
     pub async fn start_ts(&self) -> Result<Ts, Error> {
-        Ok(self.start.take(&mut self.begin()).await?.snapshot.ts())
+        Ok(self.begun().await?.start_ts)
+    }
+
+    /// Returns the timestamp of the transaction's snapshot. It is the start timestamp, unless
+    /// [`TxnClient::run`](crate::TxnClient::run) has locked keys in advance.
+    pub async fn read_ts(&self) -> Result<Ts, Error> {
+        Ok(self.begun().await?.snapshot.ts())
+    }
+
+    async fn begun(&self) -> Result<&Begun, Error> {
+        let mut call = self.begin();
+        let begun = self.start.take(&mut call).await;
+        begun.inspect_err(|error| self.losses.end.on_error(error))
     }
 
     /// Returns the time limit for each call.
@@ -98,15 +111,36 @@ impl Transaction {
             Some(own) => Ok(own),
             None => {
                 let mut call = self.begin();
-                let begun = self.start.take(&mut call).await?;
-                let value = if self.locks.keys.contains(&key) {
-                    self.under_locks().get_wire(&mut call, key).await
-                } else {
-                    begun.snapshot.get_wire(&mut call, key).await
+                let value = match self.start.take(&mut call).await {
+                    Ok(_) if self.locks.keys.contains(&key) => self.under_locks().get_wire(&mut call, key).await,
+                    Ok(begun) => begun.snapshot.get_wire(&mut call, key).await,
+                    Err(error) => Err(error),
                 };
                 value.inspect_err(|error| self.losses.end.on_error(error))
             }
         }
+    }
+
+    /// Like [`Transaction::get`], with the commit timestamp and the expiry. The transaction's own write has a zero commit
+    /// timestamp, and an expiry only after [`Transaction::put_until`].
+    pub async fn get_entry(&self, key: impl Into<Bytes>) -> Result<Option<Entry>, Error> {
+        let key: Bytes = key.into();
+        let wire = self.wire(key.clone());
+        if let Some(own) = self.buffer.get(&wire) {
+            return Ok(own.map(|value| Entry {
+                key,
+                value,
+                commit_ts: Ts(0),
+                expires_at: self.buffer.expires_at(&wire),
+            }));
+        }
+        let mut call = self.begin();
+        let entries = match self.start.take(&mut call).await {
+            Ok(_) if self.locks.keys.contains(&wire) => self.under_locks().entries_wire(&mut call, [wire].into()).await,
+            Ok(begun) => begun.snapshot.entries_wire(&mut call, [wire].into()).await,
+            Err(error) => Err(error),
+        };
+        Ok(entries.inspect_err(|error| self.losses.end.on_error(error))?.pop())
     }
 
     /// Whether `key` has a value.
@@ -294,109 +328,6 @@ impl Transaction {
         self.commit_ts_limit = limit;
     }
 
-    /// Commits and returns the commit timestamp, or `None` if there was nothing to commit. The commit continues if the
-    /// future is dropped.
-    ///
-    /// # Errors
-    /// After [`Error::Undetermined`], the transaction may or may not be committed. After any other error, it never commits.
-    /// If a write was lost, the transaction is rolled back with [`Error::Aborted`].
-    pub async fn commit(self) -> Result<Option<Ts>, Error> {
-        if let Some(message) = self.losses.obstacle() {
-            let start_ts = self.start.begun().map_or(Ts(0), |begun| begun.snapshot.ts());
-            return Err(Error::Aborted { start_ts, message });
-        }
-        if self.buffer.len() == 0 && self.start.begun().is_none() {
-            return Ok(None);
-        }
-        SpawnOnDrop::new(self.run_commit()).await
-    }
-
-    async fn run_commit(mut self) -> Result<Option<Ts>, Error> {
-        let mut call = self.begin();
-        // A start timestamp taken now is above all earlier commits, so `commit_ts_min` needs no second timestamp.
-        let is_fresh = self.start.begun().is_none();
-        let begun = self.start.take(&mut call).await?;
-        let unproven = if self.options.pessimistic {
-            BTreeSet::new()
-        } else {
-            self.buffer.prefer_locks_to_checks()
-        };
-        // Check these keys in the snapshot. The prewrite then detects any later write.
-        if !unproven.is_empty()
-            && let Some(there) = Box::pin(begun.snapshot.batch_get_wire(&mut call, unproven)).await?.pop()
-        {
-            let key = self.form().user(&there.key).unwrap_or(there.key);
-            return Err(Error::AlreadyExists { key });
-        }
-        let (start_ts, begun) = (begun.snapshot.ts(), begun.at);
-        let mut locks = std::mem::take(&mut self.locks);
-        if !locks.asked.is_empty() {
-            // The lock requests for these keys were cancelled.
-            let asked = std::mem::take(&mut locks.asked).into_iter().collect();
-            self.core.try_release(asked, start_ts);
-        }
-        let mutations = std::mem::take(&mut self.buffer).mutations().collect();
-        let plan = Plan::new(start_ts, locks.for_update_ts, locks.primary.clone(), mutations, &locks.keys);
-        let Some(mut plan) = plan else { return Ok(None) };
-        plan.fair_locks = std::mem::take(&mut locks.fair);
-        plan.async_commit = self.options.async_commit && plan.may_commit_async();
-        plan.one_phase = self.options.one_phase;
-        plan.allow_almost_full = self.allow_almost_full;
-        if (plan.async_commit || plan.one_phase) && !is_fresh && !self.options.causal {
-            match self.core.router.pd.timestamp_within(&mut call).await {
-                Ok(now) => plan.commit_ts_min = Ts(now.0 + 1),
-                Err(error) => {
-                    self.locks = locks;
-                    return Err(error);
-                }
-            }
-        }
-        let age = MonoTime::now().since(begun);
-        let bound = self.options.commit_ts_max.unwrap_or_else(|| plan.default_commit_ts_max(age));
-        plan.limit_commit_ts(bound, self.commit_ts_limit);
-        // `locks` stays alive, so its heartbeats overlap with those of the commit.
-        commit(self.core.clone(), plan, begun, call).await.map(Some)
-    }
-
-    /// Applies `changes` and commits.
-    pub(super) async fn write(mut self, changes: &[(Bytes, Option<Bytes>)]) -> Result<Option<Ts>, Error> {
-        let is_small = changes.len() <= FAIR_KEYS_MAX;
-        let keys: BTreeSet<Bytes> = changes
-            .iter()
-            .take_while(|_| is_small)
-            .map(|(key, _)| self.wire(key.clone()))
-            .collect();
-        let (core, now) = (self.core.clone(), MonoTime::now());
-        // Among optimistic writers, only one wins each round. The others write a rollback and back off.
-        if !self.options.pessimistic && keys.iter().any(|key| core.contention.contains(key, now)) {
-            (self.options.pessimistic, self.options.lock_wait) = (true, LockWait::Deadline);
-            self.lock_to_write(keys.clone(), false).await?;
-        }
-        for (key, value) in changes {
-            match value {
-                Some(value) => self.put(key.clone(), value.clone()).await?,
-                None => self.delete(key.clone()).await?,
-            }
-        }
-        let outcome = self.commit().await;
-        if matches!(outcome, Err(Error::WriteConflict { .. })) {
-            keys.iter().for_each(|key| core.contention.record(key, MonoTime::now()));
-        }
-        outcome
-    }
-
-    /// Discards the writes and releases the locks. The rollback continues if the future is dropped.
-    pub async fn rollback(mut self) -> Result<(), Error> {
-        let Some(start_ts) = self.start.begun().map(|begun| begun.snapshot.ts()) else {
-            return Ok(());
-        };
-        let (core, mut call) = (self.core.clone(), self.begin());
-        let locks = std::mem::take(&mut self.locks);
-        let keys = locks.keys.into_iter().chain(locks.asked).collect();
-        let release = async move { core.pessimistic_rollback(&mut call, keys, start_ts, Ts::MAX).await };
-        SpawnOnDrop::new(release).await
-    }
-
     async fn run_insert(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
         let must_not_exist = self.buffer.get(&key).is_none();
         let is_there = if must_not_exist && self.locks.keys.contains(&key) {
@@ -450,7 +381,7 @@ impl Transaction {
         let mut call = self.begin();
         let is_fresh = self.start.begun().is_none();
         let begun = self.start.take(&mut call).await?;
-        let start_ts = begun.snapshot.ts();
+        let start_ts = begun.start_ts;
         if is_fresh {
             self.locks.for_update_ts = start_ts;
         }
@@ -493,7 +424,7 @@ impl Drop for Transaction {
         if let Some(begun) = self.start.begun()
             && !keys.is_empty()
         {
-            self.core.try_release(keys, begun.snapshot.ts());
+            self.core.try_release(keys, begun.start_ts);
         }
     }
 }

@@ -50,7 +50,8 @@ pub struct Change {
     pub commit_ts: Ts,
     /// Identifies the transaction. Equals `commit_ts` for raw keys, ranges and snapshots.
     pub start_ts: Ts,
-    /// When a raw value expires, in seconds since the Unix epoch. The expiry itself is not reported as a change.
+    /// When the value expires, in seconds since the Unix epoch. The expiry of a transactional key is reported as a delete, within
+    /// a minute. That of a raw key is not reported.
     pub expires_at: Option<u64>,
 }
 

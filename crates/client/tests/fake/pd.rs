@@ -71,6 +71,18 @@ impl Pd for FakePd {
         }))
     }
 
+    /// Like TiKV's PD, it reports no cluster level.
+    async fn is_bootstrapped(
+        &self,
+        _: Request<pdpb::IsBootstrappedRequest>,
+    ) -> Result<Response<pdpb::IsBootstrappedResponse>, Status> {
+        Ok(Response::new(pdpb::IsBootstrappedResponse {
+            header: self.fake.header(),
+            bootstrapped: true,
+            ..Default::default()
+        }))
+    }
+
     async fn get_region(&self, request: Request<pdpb::GetRegionRequest>) -> Result<Response<pdpb::GetRegionResponse>, Status> {
         self.maybe_hang().await;
         self.check(&request, |request| request.header.as_ref())?;

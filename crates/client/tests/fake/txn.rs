@@ -37,6 +37,8 @@ pub struct Mvcc {
     pub commits: Vec<(Vec<Bytes>, bool)>,
     /// Makes every async commit and 1PC fall back to 2PC.
     pub falls_back: bool,
+    /// Makes every batch get fail, as after a break in history.
+    pub has_break: bool,
     /// Simulates a reader that pushes the next commit's `min_commit_ts` to this value. Zero disables it.
     pub push_next_commit: u64,
 }

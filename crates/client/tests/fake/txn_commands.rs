@@ -136,8 +136,13 @@ impl FakeStore {
                 let read = state.mvcc.get(key, request.version, &passed).transpose()?;
                 Some(pair(key.clone(), read))
             });
+            let broken = || kvrpcpb::KeyError {
+                abort: "a restore has changed their history: begin anew".into(),
+                ..Default::default()
+            };
             kvrpcpb::BatchGetResponse {
                 pairs: read.collect(),
+                error: state.mvcc.has_break.then(|| Box::new(broken())),
                 ..Default::default()
             }
         })

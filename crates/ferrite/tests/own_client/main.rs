@@ -1,6 +1,7 @@
 //! Tests the Rust client, and `ferrite ctl` on top of it, against a single-node database.
 
 mod api;
+mod applications;
 mod breaks;
 #[path = "../common/mod.rs"]
 mod common;

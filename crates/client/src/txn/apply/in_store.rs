@@ -1,0 +1,211 @@
+//! Sends a batch to the store that has all its keys.
+//!
+//! A start timestamp identifies the batch, and the store answers a repeated request with the first result. The client therefore
+//! keeps that timestamp after a lost response. It abandons the timestamp only if no request that has it can still apply: each one
+//! was answered, or `outcome` has rolled it back. The primary key is that of the first mutation.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use base::Ts;
+use base::apply::{Condition, CounterError, CounterOp, decode_counter};
+use bytes::Bytes;
+use proto::kvrpcpb::apply_failure::Reason;
+use proto::kvrpcpb::{ApplyCheck, ApplyFailure, ApplyMutation, ApplyRequest, ApplyResponse, apply_check, apply_mutation};
+
+use super::batch::{Batch, Check, Mutation, Op};
+use super::{Applied, counter_error};
+use crate::cache::Region;
+use crate::call::Call;
+use crate::keys::KeyForm;
+use crate::retry::Cause;
+use crate::txn::buffer::ttl_fields;
+use crate::txn::key_error::{KeyFailure, locked};
+use crate::txn::outcome::unsettled;
+use crate::txn::resolve::Purpose;
+use crate::txn::{CommitToken, Core, Entry, Outcome, Snapshot};
+use crate::{Error, Hint, runtime};
+
+/// After this many backoffs for a lock, a batch queues for it in a transaction. They add up to a quarter of a second. With much
+/// less, the transactions of waiting batches would keep a hot key locked, and no batch would return to the fast way.
+const LOCK_WAITS_MAX: u32 = 8;
+
+impl Core {
+    /// Returns `None` if the batch has not applied and needs a transaction.
+    pub(super) async fn apply_in_store(self: &Arc<Self>, call: &mut Call, batch: &Batch) -> Result<Option<Applied>, Error> {
+        let form = &self.router.form;
+        let mut request = ApplyRequest {
+            checks: batch.checks.iter().map(|check| wire_check(form, check)).collect(),
+            mutations: batch.mutations.iter().map(|mutation| wire_mutation(form, mutation)).collect(),
+            ..Default::default()
+        };
+        let bounds = bounds(form, batch);
+        while self.region_of(call, &bounds).await?.is_some() {
+            let start_ts = self.router.pd.timestamp_within(call).await?;
+            request.start_ts = start_ts.0;
+            // It remembers only whether a request with this timestamp is unanswered.
+            let mut attempts = call.part(&self.router.jitter);
+            let mut error = match self.send_batch(&mut attempts, &request, &bounds).await {
+                Ok(Some(response)) if response.rolled_back => {
+                    call.again(Error::RolledBack { start_ts }).await?;
+                    continue;
+                }
+                Ok(Some(response)) => return self.applied(batch, response).map(Some),
+                Ok(None) => None,
+                Err(error) => Some(error),
+            };
+            if attempts.is_undetermined() {
+                let token = self.token(start_ts, request.mutations[0].key.clone());
+                match Box::pin(self.settle_batch(call, batch, &token)).await {
+                    Ok(Some(applied)) => return Ok(Some(applied)),
+                    Ok(None) => error = error.map(|_| Error::RolledBack { start_ts }),
+                    Err(cause) => return Err(unsettled(error.filter(|_| call.left().is_zero()).unwrap_or(cause), token)),
+                }
+            }
+            match error {
+                None => break,
+                Some(error) if error.hint() == Hint::RetryTransaction => call.pause(Cause::Stale, 0, error).await?,
+                Some(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Repeats the request until its response is final. Returns `None` if a split or a lock prevents that.
+    async fn send_batch(
+        &self,
+        call: &mut Call,
+        request: &ApplyRequest,
+        bounds: &[Bytes; 2],
+    ) -> Result<Option<ApplyResponse>, Error> {
+        let (form, mut lock_waits) = (&self.router.form, 0);
+        while lock_waits < LOCK_WAITS_MAX
+            && let Some(region) = self.region_of(call, bounds).await?
+        {
+            let Some(mut response) = self.router.one_try(call, &region, request.clone()).await? else {
+                continue;
+            };
+            let lock = match response.error.take().map(|error| KeyFailure::of(*error)) {
+                None => return Ok(Some(response)),
+                Some(KeyFailure::Locked(lock)) => *lock,
+                Some(failure) => return Err(failure.into_error(Ts(request.start_ts), form)),
+            };
+            let last = locked(&lock, form);
+            let resolved = Box::pin(self.resolve(call, vec![lock], Purpose::Write)).await?;
+            if resolved.waiting.is_some() {
+                lock_waits += 1;
+                call.pause(Cause::Locked, 0, last).await?;
+            } else {
+                call.again(last).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the region that contains both boundaries, if one does.
+    async fn region_of(&self, call: &mut Call, [first, last]: &[Bytes; 2]) -> Result<Option<Arc<Region>>, Error> {
+        let region = self.router.region(call, first).await?;
+        Ok(region.contains(last).then_some(region))
+    }
+
+    /// Returns the result of a batch that has applied, or `None` if it never will. An error leaves that unknown to the caller.
+    async fn settle_batch(
+        self: &Arc<Self>,
+        call: &mut Call,
+        batch: &Batch,
+        token: &CommitToken,
+    ) -> Result<Option<Applied>, Error> {
+        runtime::reach("batch_settled");
+        let commit_ts = match self.settle(call, token, &[]).await? {
+            Outcome::Committed(commit_ts) => commit_ts,
+            Outcome::RolledBack => return Ok(None),
+            Outcome::TooOld => return Err(token.too_old()),
+        };
+        let keys = batch.counter_keys();
+        let wire_keys = keys.iter().map(|key| self.router.form.wire((*key).clone())).collect();
+        let snapshot = Snapshot::new(self.clone(), commit_ts, call.left());
+        let pairs = snapshot.batch_get_wire(call, wire_keys).await?;
+        let values: BTreeMap<Bytes, Bytes> = self.router.user_pairs(pairs)?.into_iter().collect();
+        let counters: Option<Vec<i64>> = keys.iter().map(|key| decode_counter(values.get(*key)?).ok()).collect();
+        let counters = counters.ok_or_else(|| Error::Refused {
+            message: format!("the batch was committed at {commit_ts}, but one of its counters had already expired"),
+        })?;
+        Ok(Some(Applied::Committed { commit_ts, counters }))
+    }
+
+    /// Converts a response that has a commit timestamp or a failure.
+    fn applied(&self, batch: &Batch, response: ApplyResponse) -> Result<Applied, Error> {
+        let protocol = || Error::Protocol {
+            address: self.router.pd.leader_url(),
+            what: "the response to a batch does not match its checks and mutations".into(),
+        };
+        let Some(failure) = response.failure else {
+            let (commit_ts, counters) = (Ts(response.commit_ts), response.counters);
+            let is_valid = commit_ts > Ts(0) && counters.len() == batch.counter_keys().len();
+            return is_valid
+                .then_some(Applied::Committed { commit_ts, counters })
+                .ok_or_else(protocol);
+        };
+        let (reason, index) = (failure.reason(), failure.index as usize);
+        match reason {
+            Reason::Check => Ok(check_failed(batch.checks.get(index).ok_or_else(protocol)?, failure)),
+            Reason::NotNumeric => Err(counter_error(index, CounterError::NotNumeric)),
+            Reason::Overflow => Err(counter_error(index, CounterError::Overflow)),
+        }
+    }
+}
+
+fn check_failed(check: &Check, failure: ApplyFailure) -> Applied {
+    Applied::CheckFailed {
+        index: failure.index as usize,
+        current: failure.current.map(|current| Entry {
+            key: check.key.clone(),
+            value: current.value,
+            commit_ts: Ts(current.commit_ts),
+            expires_at: (current.expires_at > 0).then_some(current.expires_at),
+        }),
+    }
+}
+
+/// Returns the lowest and the highest key as region boundaries.
+fn bounds(form: &KeyForm, batch: &Batch) -> [Bytes; 2] {
+    let keys = batch.keys();
+    [keys.iter().min(), keys.iter().max()].map(|key| {
+        let key: &Bytes = key.expect("the batch has a mutation");
+        form.boundary(&form.wire(key.clone()))
+    })
+}
+
+fn wire_check(form: &KeyForm, check: &Check) -> ApplyCheck {
+    let (kind, value, commit_ts) = match &check.condition {
+        Condition::Exists => (apply_check::Kind::Exists, Bytes::new(), 0),
+        Condition::Absent => (apply_check::Kind::Absent, Bytes::new(), 0),
+        Condition::Value(value) => (apply_check::Kind::Value, value.clone(), 0),
+        Condition::CommitTs(commit_ts) => (apply_check::Kind::CommitTs, Bytes::new(), commit_ts.0),
+    };
+    ApplyCheck {
+        kind: kind.into(),
+        key: form.wire(check.key.clone()),
+        value,
+        commit_ts,
+    }
+}
+
+fn wire_mutation(form: &KeyForm, mutation: &Mutation) -> ApplyMutation {
+    let (kind, value, operand) = match &mutation.op {
+        Op::Put(value) => (apply_mutation::Kind::Put, value.clone(), 0),
+        Op::Delete => (apply_mutation::Kind::Delete, Bytes::new(), 0),
+        Op::Counter(CounterOp::Add(operand)) => (apply_mutation::Kind::Add, Bytes::new(), *operand),
+        Op::Counter(CounterOp::Min(operand)) => (apply_mutation::Kind::Min, Bytes::new(), *operand),
+        Op::Counter(CounterOp::Max(operand)) => (apply_mutation::Kind::Max, Bytes::new(), *operand),
+    };
+    let (ttl_ms, expires_at) = ttl_fields(mutation.ttl);
+    ApplyMutation {
+        kind: kind.into(),
+        key: form.wire(mutation.key.clone()),
+        value,
+        operand,
+        ttl_ms,
+        expires_at,
+    }
+}

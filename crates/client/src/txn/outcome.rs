@@ -1,0 +1,269 @@
+//! Settles a commit whose outcome is unknown.
+//!
+//! **Problem.** The response to the request that commits a transaction can be lost. Running the transaction again may then apply
+//! it twice, and giving up may lose it.
+//!
+//! **Rule.** The stores keep the outcome, so the client asks them as a lock resolver does (`resolve`). It treats the locks as
+//! expired, because their owner has given up:
+//!
+//! | The primary key has | Outcome |
+//! |---|---|
+//! | A commit record | Committed |
+//! | The lock of an async commit | Committed if every secondary is prewritten. Otherwise one of them gets a rollback record |
+//! | Another lock, or nothing | It gets a rollback record |
+//!
+//! **Why it is safe.** The rollback record is replicated before the store responds, and rejects any request that is still in
+//! flight. But a missing commit record proves nothing if GC or a break in history may have removed it. So the client checks
+//! *afterwards* that PD's safe point has not passed `start_ts`, and that the keys can still be read at `start_ts`. Safe points
+//! only rise and a break is stored before it removes data, so the records were complete when the store looked for them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use base::Ts;
+use bytes::Bytes;
+use proto::kvrpcpb::LockInfo;
+
+use super::key_error::locked;
+use super::resolve::Purpose;
+use super::txn_status::{PrimaryStatus, TxnOutcome};
+use super::{Core, Snapshot, TxnClient};
+use crate::call::Call;
+use crate::retry::Cause;
+use crate::{AbortKind, Error, runtime};
+
+/// Identifies a transaction whose commit has an unknown outcome. [`Error::token`] returns it.
+///
+/// Its text form can be stored, and parsed by any client of the same cluster and keyspace. It contains one of the transaction's
+/// keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommitToken {
+    cluster_id: u64,
+    start_ts: Ts,
+    /// In wire form.
+    primary: Bytes,
+}
+
+/// The outcome of a transaction. It never changes, except that it becomes [`Outcome::TooOld`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Outcome {
+    /// It was committed at this timestamp.
+    Committed(Ts),
+    /// It was not committed, and never will be.
+    RolledBack,
+    /// It may have been committed, but GC or a break in history may have removed the record of that.
+    TooOld,
+}
+
+/// The version of the text form.
+const TOKEN_PREFIX: &str = "t1";
+
+impl CommitToken {
+    /// Returns the transaction's start timestamp.
+    pub fn start_ts(&self) -> Ts {
+        self.start_ts
+    }
+
+    /// Returns the cause of an error after [`Outcome::TooOld`].
+    pub(super) fn too_old(&self) -> Error {
+        let start_ts = self.start_ts;
+        let message = format!("GC or a break in history may have removed the outcome of transaction {start_ts}");
+        Error::Refused { message }
+    }
+
+    fn parse(text: &str) -> Option<CommitToken> {
+        let fields: Vec<&str> = text.splitn(5, '-').collect();
+        let [TOKEN_PREFIX, cluster_id, start_ts, primary, checksum] = fields[..] else {
+            return None;
+        };
+        let byte = |at: usize| u8::from_str_radix(primary.get(at..at + 2)?, 16).ok();
+        let primary: Option<Vec<u8>> = (0..primary.len()).step_by(2).map(byte).collect();
+        let token = CommitToken {
+            cluster_id: cluster_id.parse().ok()?,
+            start_ts: Ts(start_ts.parse().ok()?),
+            primary: primary?.into(),
+        };
+        (checksum == hex(&token.checksum())).then_some(token)
+    }
+
+    /// A damaged token would name a transaction that never existed, which counts as rolled back.
+    fn checksum(&self) -> [u8; 4] {
+        let fields: [&[u8]; 3] = [&self.cluster_id.to_be_bytes(), &self.start_ts.0.to_be_bytes(), &self.primary];
+        let digest = ring::digest::digest(&ring::digest::SHA256, &fields.concat());
+        std::array::from_fn(|at| digest.as_ref()[at])
+    }
+}
+
+/// Returns the error for a commit that `cause` has kept from being settled.
+pub(super) fn unsettled(cause: Error, token: CommitToken) -> Error {
+    let last = match cause {
+        Error::Undetermined { last } => last,
+        cause => Some(Box::new(cause)),
+    };
+    Error::Undetermined { last }.with_token(token)
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+impl fmt::Display for CommitToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (primary, checksum) = (hex(&self.primary), hex(&self.checksum()));
+        write!(
+            f,
+            "{TOKEN_PREFIX}-{}-{}-{primary}-{checksum}",
+            self.cluster_id, self.start_ts.0
+        )
+    }
+}
+
+impl FromStr for CommitToken {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<CommitToken, Error> {
+        CommitToken::parse(text).ok_or_else(|| Error::Refused {
+            message: "the commit token is malformed: pass the whole token of an undetermined error".into(),
+        })
+    }
+}
+
+impl TxnClient {
+    /// Settles a commit that returned [`Error::Undetermined`]. Unless the transaction is already committed, this rolls it back
+    /// permanently. It is safe to repeat after any error.
+    pub async fn outcome(&self, token: &CommitToken) -> Result<Outcome, Error> {
+        let router = &self.core.router;
+        if token.cluster_id != router.pd.cluster_id() {
+            return Err(Error::WrongCluster {
+                address: router.pd.leader_url(),
+                expected: token.cluster_id,
+                actual: router.pd.cluster_id(),
+            });
+        }
+        if router.form.user(&token.primary).is_none() {
+            let message = "the commit token belongs to another keyspace: use a client of that keyspace".into();
+            return Err(Error::Refused { message });
+        }
+        self.core.settle(&mut self.call(), token, &[]).await
+    }
+}
+
+impl Core {
+    pub(super) fn token(&self, start_ts: Ts, primary: Bytes) -> CommitToken {
+        CommitToken {
+            cluster_id: self.router.pd.cluster_id(),
+            start_ts,
+            primary,
+        }
+    }
+
+    /// Decides the outcome, and releases the transaction's locks in the background. `keys` are those that the caller knows.
+    pub(super) async fn settle(self: &Arc<Self>, call: &mut Call, token: &CommitToken, keys: &[Bytes]) -> Result<Outcome, Error> {
+        let start_ts = token.start_ts;
+        let (outcome, deciding) = self.decide(call, token).await?;
+        let all: BTreeSet<&Bytes> = keys.iter().chain(&deciding).collect();
+        let all: Vec<Bytes> = all.into_iter().cloned().collect();
+        if let TxnOutcome::Committed(commit_ts) = outcome {
+            runtime::reach("settled_as_committed");
+            self.commit_later(start_ts, commit_ts, all, call.left()).await;
+            return Ok(Outcome::Committed(commit_ts));
+        }
+        if !self.has_history(call, start_ts, deciding).await? {
+            runtime::reach("settled_as_too_old");
+            return Ok(Outcome::TooOld);
+        }
+        runtime::reach("settled_as_rolled_back");
+        self.roll_back_later(start_ts, all, call.left()).await;
+        Ok(Outcome::RolledBack)
+    }
+
+    /// Returns what the stores' records say, and the keys whose records decided it.
+    async fn decide(&self, call: &mut Call, token: &CommitToken) -> Result<(TxnOutcome, BTreeSet<Bytes>), Error> {
+        let lock = LockInfo {
+            key: token.primary.clone(),
+            primary_lock: token.primary.clone(),
+            lock_version: token.start_ts.0,
+            ..Default::default()
+        };
+        let (mut keys, mut force_sync) = (BTreeSet::from([token.primary.clone()]), false);
+        loop {
+            match self.check_primary(call, &lock, Purpose::Collect, force_sync).await? {
+                PrimaryStatus::Ended(outcome) => return Ok((outcome, keys)),
+                PrimaryStatus::CheckSecondaries(primary) => {
+                    runtime::reach("settled_by_secondaries");
+                    keys.extend(primary.secondaries.iter().cloned());
+                    match self.check_secondaries(call, &primary).await? {
+                        Some(outcome) => return Ok((outcome, keys)),
+                        None => force_sync = true,
+                    }
+                }
+                // A caller that may only read the key must wait until the lock expires.
+                PrimaryStatus::Alive { .. } | PrimaryStatus::Release => {
+                    call.pause(Cause::Locked, 0, locked(&lock, &self.router.form)).await?;
+                }
+            }
+        }
+    }
+
+    /// Returns true if `keys` still have all their records above `ts`.
+    async fn has_history(self: &Arc<Self>, call: &mut Call, ts: Ts, keys: BTreeSet<Bytes>) -> Result<bool, Error> {
+        // A new leader may not know yet how far its predecessor has collected, so the read alone is not enough.
+        let safe_point = runtime::timeout(call.left(), Box::pin(self.router.pd.safe_point_of(&self.router.form))).await;
+        if ts < safe_point.map_err(|_| call.deadline_error(None))?? {
+            return Ok(false);
+        }
+        let snapshot = Snapshot::new(self.clone(), ts, call.left());
+        match snapshot.batch_get_wire(call, keys).await {
+            Ok(_) => Ok(true),
+            Err(error) => match error.abort_kind() {
+                Some(AbortKind::BelowSafePoint | AbortKind::BrokenHistory) => Ok(false),
+                _ => Err(error),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(primary: &'static [u8]) -> CommitToken {
+        CommitToken {
+            cluster_id: 7,
+            start_ts: Ts(450),
+            primary: Bytes::from_static(primary),
+        }
+    }
+
+    #[test]
+    fn a_token_survives_its_text_form() {
+        assert!(token(b"k\xff").to_string().starts_with("t1-7-450-6bff-"));
+        for token in [token(b"k\xff"), token(b"")] {
+            assert_eq!(token.to_string().parse::<CommitToken>().expect("well-formed"), token);
+        }
+    }
+
+    #[test]
+    fn a_damaged_token_is_rejected() {
+        let text = token(b"key").to_string();
+        let cut = (0..text.len()).map(|len| text[..len].to_owned());
+        let changed = [("450", "451"), ("6b", "6c"), ("6b", "é"), ("t1", "t2")].map(|(old, new)| text.replacen(old, new, 1));
+        for bad in cut.chain(changed) {
+            assert!(bad.parse::<CommitToken>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn an_error_keeps_its_cause_beside_the_token() {
+        let message = "the keys belong to a standby: run `ferrite ctl promote`".to_owned();
+        let last = Some(Box::new(Error::Refused { message }));
+        assert_eq!(Error::Undetermined { last: None }.token(), None);
+        let error = Error::Undetermined { last }.with_token(token(b"key"));
+        assert_eq!(error.token(), Some(&token(b"key")));
+        assert_eq!(error.abort_kind(), Some(AbortKind::Fenced));
+        assert!(base::log::chain(&error).to_string().contains("standby"));
+    }
+}

@@ -1,0 +1,267 @@
+//! Runs a function in a transaction until it commits, at most once.
+//!
+//! [`Run`] has all decisions, and its caller only calls the function. [`TxnClient::run`] and the clients of other languages are
+//! the same short loop around it.
+//!
+//! An attempt is followed by another one only if it can never commit: it did not start its commit, the commit failed with a
+//! definite error, or `outcome` has made its rollback durable.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::Ts;
+use bytes::Bytes;
+
+use super::commit::{Doubt, Failed};
+use super::locks::FAIR_KEYS_MAX;
+use super::outcome::unsettled;
+use super::{Outcome, Transaction, TxnClient, TxnOptions};
+use crate::call::Call;
+use crate::injected_bugs::{self, Bug};
+use crate::retry::Cause;
+use crate::{Error, Hint, runtime};
+
+/// After a conflict in a larger transaction, later attempts lock only the key of that conflict in advance.
+const SMALL_KEYS_MAX: usize = 64;
+/// The most keys that an attempt locks in advance.
+const CONTENDED_KEYS_MAX: usize = 256;
+
+/// The settings of [`TxnClient::run_with`].
+#[derive(Clone, Debug)]
+pub struct RunOptions {
+    /// The settings of each attempt.
+    pub txn: TxnOptions,
+    /// No attempt starts after this time. The last one can end later, because each of its calls has its own deadline, which is at
+    /// most this long too. Default 30 s.
+    pub deadline: Duration,
+    /// After this many conflicts, optimistic attempts first lock the keys of the earlier ones, and so queue instead of failing.
+    /// [`u32::MAX`] means never. Default 3.
+    pub lock_after: u32,
+}
+
+impl Default for RunOptions {
+    fn default() -> RunOptions {
+        RunOptions {
+            txn: TxnOptions::default(),
+            deadline: Duration::from_secs(30),
+            lock_after: 3,
+        }
+    }
+}
+
+/// The attempts of one function, for callers that cannot pass it to [`TxnClient::run`].
+///
+/// ```no_run
+/// # async fn example(client: client::TxnClient) -> Result<(), client::Error> {
+/// let mut run = client.start_run(client::RunOptions::default());
+/// loop {
+///     let mut txn = run.begin().await?;
+///     match txn.put("key", "value").await {
+///         Ok(()) => match run.commit(txn).await? {
+///             client::RunStep::Committed(_) => return Ok(()),
+///             client::RunStep::Retry => {}
+///         },
+///         Err(error) => {
+///             if !run.abort(txn).await {
+///                 return Err(error);
+///             }
+///         }
+///     }
+/// }
+/// # }
+/// ```
+pub struct Run {
+    /// Has the deadline of each call within an attempt.
+    client: TxnClient,
+    options: RunOptions,
+    /// The deadline and the backoff of the whole run.
+    call: Call,
+    /// True if no earlier attempt can commit, and there is time for another.
+    may_begin: bool,
+    conflicts: u32,
+    /// The wire keys that attempts lock in advance.
+    contended: BTreeSet<Bytes>,
+}
+
+/// What follows an attempt's commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum RunStep {
+    /// The run is complete. There is no commit timestamp if there was nothing to commit.
+    Committed(Option<Ts>),
+    /// The attempt never commits, and the backoff has passed. Call [`Run::begin`] again.
+    Retry,
+}
+
+impl TxnClient {
+    /// Calls `function` in a transaction, commits it, and returns the function's result. After a conflict or a temporary failure,
+    /// it calls the function again in a new transaction. At most one of them commits, so the function's effects on the cluster
+    /// happen once. It should have no other effects.
+    ///
+    /// # Errors
+    /// An error of the function rolls the transaction back, and is returned unless one of the transaction's calls had a retryable
+    /// error. [`Error::Undetermined`] means that a commit could not be settled, and has a token for [`TxnClient::outcome`]. After
+    /// any other error, no attempt commits.
+    pub async fn run<T, E: From<Error>>(&self, function: impl AsyncFnMut(&mut Transaction) -> Result<T, E>) -> Result<T, E> {
+        Ok(self.run_with(RunOptions::default(), function).await?.0)
+    }
+
+    /// Like [`TxnClient::run`], with options. Also returns the commit timestamp, or `None` if there was nothing to commit.
+    pub async fn run_with<T, E: From<Error>>(
+        &self,
+        options: RunOptions,
+        mut function: impl AsyncFnMut(&mut Transaction) -> Result<T, E>,
+    ) -> Result<(T, Option<Ts>), E> {
+        let mut run = self.start_run(options);
+        loop {
+            let mut txn = run.begin().await?;
+            match function(&mut txn).await {
+                Ok(result) => {
+                    if let RunStep::Committed(commit_ts) = run.commit(txn).await? {
+                        return Ok((result, commit_ts));
+                    }
+                }
+                Err(error) => {
+                    if !run.abort(txn).await {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Starts the deadline of a [`Run`], without contacting the cluster.
+    pub fn start_run(&self, mut options: RunOptions) -> Run {
+        let deadline = options.txn.deadline.take().unwrap_or(self.deadline).min(options.deadline);
+        Run {
+            client: TxnClient {
+                deadline,
+                ..self.clone()
+            },
+            call: Call::begin(options.deadline, &self.core.router.jitter),
+            options,
+            may_begin: true,
+            conflicts: 0,
+            contended: BTreeSet::new(),
+        }
+    }
+}
+
+impl Run {
+    /// Returns the transaction of the next attempt. Pass it to [`Run::commit`] or [`Run::abort`], or drop it to give up.
+    ///
+    /// # Errors
+    /// The run has ended. [`Error::Refused`] means that the previous attempt did not ask for a retry.
+    pub async fn begin(&mut self) -> Result<Transaction, Error> {
+        if !std::mem::take(&mut self.may_begin) {
+            let message = "the run has ended, or its previous attempt may still commit: start a new run".into();
+            return Err(Error::Refused { message });
+        }
+        loop {
+            self.call.on_try();
+            let mut txn = self.client.begin(self.options.txn.clone());
+            if self.contended.is_empty() {
+                return Ok(txn);
+            }
+            runtime::reach("run_locked_in_advance");
+            // This selects fair locking, which queues for the locks.
+            for key in self.contended.iter().take(FAIR_KEYS_MAX) {
+                self.client.core.contention.record(key, runtime::now());
+            }
+            let Err(error) = Box::pin(txn.lock_in_advance(self.contended.clone())).await else {
+                return Ok(txn);
+            };
+            drop(txn);
+            self.back_off(error).await?;
+        }
+    }
+
+    /// Commits an attempt whose function has succeeded, and settles the commit if its outcome is unknown. The commit continues if
+    /// the future is dropped.
+    ///
+    /// # Errors
+    /// The run has ended. Only after [`Error::Undetermined`] may it be committed.
+    pub async fn commit(&mut self, txn: Transaction) -> Result<RunStep, Error> {
+        let locks_next = !self.options.txn.pessimistic && self.conflicts.saturating_add(1) >= self.options.lock_after;
+        let keys = if locks_next && txn.len() <= SMALL_KEYS_MAX {
+            txn.wire_keys()
+        } else {
+            Vec::new()
+        };
+        let Failed { mut error, doubt } = match txn.try_commit().await {
+            Ok(commit_ts) => return Ok(RunStep::Committed(commit_ts)),
+            Err(failed) => failed,
+        };
+        if let Some(doubt) = doubt {
+            match Box::pin(self.settle(&doubt)).await {
+                Ok(Outcome::Committed(commit_ts)) => return Ok(RunStep::Committed(Some(commit_ts))),
+                Ok(Outcome::RolledBack) => error = doubt.after_rollback(error),
+                Ok(Outcome::TooOld) => return Err(unsettled(doubt.token.too_old(), doubt.token)),
+                Err(cause) => return Err(unsettled(cause, doubt.token)),
+            }
+        }
+        if error.hint() == Hint::RetryTransaction {
+            self.conflicts = self.conflicts.saturating_add(1);
+            if locks_next {
+                self.note_contended(&error, keys);
+            }
+        }
+        self.retry_after(error).await?;
+        Ok(RunStep::Retry)
+    }
+
+    /// Rolls back an attempt whose function has failed. Returns true, after a backoff, if one of the transaction's calls had a
+    /// retryable error and there is time for another attempt. Otherwise the run has ended, and the caller reports the function's
+    /// error.
+    pub async fn abort(&mut self, txn: Transaction) -> bool {
+        let is_retryable = txn.had_retryable_error();
+        if let Err(error) = txn.rollback().await {
+            tracing::debug!(error = %base::log::chain(&error), "release the locks of a failed attempt, which now expire");
+        }
+        // The caller reports its own error instead of this one.
+        let cause = Error::RolledBack { start_ts: Ts(0) };
+        is_retryable && self.retry_after(cause).await.is_ok()
+    }
+
+    /// Allows another attempt after one that has failed with `error`, and can never commit.
+    pub(super) async fn retry_after(&mut self, error: Error) -> Result<(), Error> {
+        self.back_off(error).await?;
+        self.may_begin = true;
+        Ok(())
+    }
+
+    /// Tries until the deadline of the run, and at least once. The commit has usually used up its own deadline.
+    async fn settle(&mut self, doubt: &Doubt) -> Result<Outcome, Error> {
+        if injected_bugs::on(Bug::UnknownCommitRetried) {
+            return Ok(Outcome::RolledBack);
+        }
+        loop {
+            let mut call = self.client.call();
+            match self.client.core.settle(&mut call, &doubt.token, &doubt.keys).await {
+                Err(error) if error.hint() == Hint::Retry => self.call.pause(Cause::Unreachable, 0, error).await?,
+                settled => return settled,
+            }
+        }
+    }
+
+    /// Waits before the next attempt. Fails if `error` is final or the deadline comes first.
+    async fn back_off(&mut self, error: Error) -> Result<(), Error> {
+        match error.hint() {
+            Hint::RetryTransaction => self.call.pause(Cause::Locked, 0, error).await,
+            Hint::Retry => self.call.pause(Cause::Unreachable, 0, error).await,
+            Hint::Undetermined | Hint::Configuration | Hint::Refused => Err(error),
+        }
+    }
+
+    fn note_contended(&mut self, error: &Error, keys: Vec<Bytes>) {
+        let conflict = match error {
+            Error::WriteConflict { key, .. } => Some(self.client.core.router.form.wire(key.clone())),
+            _ => None,
+        };
+        for key in conflict.into_iter().chain(keys) {
+            if self.contended.len() < CONTENDED_KEYS_MAX {
+                self.contended.insert(key);
+            }
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! What `run` and `apply` need from a transaction, above all the locks that it takes in advance.
+//!
+//! **Problem.** Optimistic transactions on a hot key mostly fail, and one of them can starve. Running the same function in a
+//! pessimistic transaction would change its meaning: `get` reads the snapshot, `put` then locks the key over newer commits, and
+//! an update is lost.
+//!
+//! **Rule.** The transaction locks the contended keys first, and takes its snapshot *afterwards*. It then behaves like an
+//! optimistic one.
+//!
+//! **Why it is safe.** A locked key cannot change between the snapshot and the commit. For any other written key, the prewrite
+//! fails if it has changed since `start_ts`, which is before the snapshot. The snapshot's timestamp is also the `for_update_ts`,
+//! so the commit timestamp is above it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::Transaction;
+use crate::Error;
+
+impl Transaction {
+    /// Locks wire keys as the first step of an optimistic transaction.
+    pub(in crate::txn) async fn lock_in_advance(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
+        assert!(self.start.begun().is_none(), "the transaction has not read anything");
+        self.lock(keys, false, false).await?;
+        let now = self.core.router.pd.timestamp_within(&mut self.begin()).await?;
+        self.locks.for_update_ts = self.locks.for_update_ts.max(now);
+        self.start = self.start.reading_at(self.locks.for_update_ts);
+        Ok(())
+    }
+
+    /// Returns the keys that are written or locked.
+    pub(in crate::txn) fn wire_keys(&self) -> Vec<Bytes> {
+        self.buffer.keys().cloned().collect()
+    }
+
+    /// Returns true if a call has failed in a way that a new transaction may avoid.
+    pub(in crate::txn) fn had_retryable_error(&self) -> bool {
+        self.losses.end.had_retryable_error()
+    }
+}
