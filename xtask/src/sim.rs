@@ -16,6 +16,7 @@ use crate::workspace::{self, Profile};
 ///   cargo xtask sim elastic --seeds 5000     region splits, merges and moves
 ///   cargo xtask sim combined --seconds 1200  all storage features on the real engine
 ///   cargo xtask sim feeds --seeds 1000       change feeds under the faults of the other workloads
+///   cargo xtask sim apps --seeds 1000        the Rust client's retries, batches and TTLs under those faults
 ///   cargo xtask sim append --seed 51f2       replay one seed of one workload
 ///   cargo xtask sim --inject                check that every injected bug is caught
 ///

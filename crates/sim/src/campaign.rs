@@ -152,9 +152,13 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
         );
     }
     // The speed goal applies only to optimized builds. Test builds are so close to the limit that machine load would decide the
-    // result. `combined` and `feeds` are exempt because they spend much time in the engine's file operations, and `overload`
-    // because it has many more regions.
-    if !cfg!(debug_assertions) && !matches!(plan.workload, Workload::Combined | Workload::Feeds | Workload::Overload) {
+    // result. `combined` and `feeds` are exempt because they spend much time in the engine's file operations, as does `apps`, and
+    // `overload` because it has many more regions.
+    let is_exempt = matches!(
+        plan.workload,
+        Workload::Combined | Workload::Feeds | Workload::Apps | Workload::Overload
+    );
+    if !cfg!(debug_assertions) && !is_exempt {
         let speed = summary.speed();
         goals.add("speed_x_per_core", &format!("{speed:.0}"), ">= 100", speed >= 100.0);
     }

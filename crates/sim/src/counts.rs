@@ -31,6 +31,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
         Workload::Feeds => FEEDS.to_vec(),
+        Workload::Apps => APPS.to_vec(),
         Workload::Flashback => FLASHBACK.to_vec(),
         _ if workload.is_transactional() => all.copied().collect(),
         _ => all.chain(&OPERATIONS).copied().collect(),
@@ -50,6 +51,25 @@ const FEEDS: [&str; 12] = [
     "feed_congested",
     "feed_pushed_transaction",
     "feed_resolved_hibernated_region",
+];
+
+/// The paths of the real client, and of the stores' batches.
+const APPS: &[&str] = &[
+    "app_request_unanswered",
+    "app_crashed",
+    "app_batch_committed",
+    "app_check_failed",
+    "app_value_with_ttl",
+    "expired_key_swept",
+    "run_retried",
+    "run_locked_in_advance",
+    "settled_as_committed",
+    "settled_as_rolled_back",
+    "settled_as_too_old",
+    "settled_by_secondaries",
+    "batch_in_transaction",
+    "batch_settled",
+    "batches_grouped",
 ];
 
 const FLASHBACK: [&str; 4] = [

@@ -37,6 +37,7 @@ pub enum Bug {
     Txn(txn::injected_bugs::Bug),
     Storage(storage::injected_bugs::Bug),
     Feed(feed::injected_bugs::Bug),
+    Client(client::injected_bugs::Bug),
     /// The simulator's own transactional clients commit secondary keys before the primary.
     SecondaryBeforePrimary,
 }
@@ -53,6 +54,7 @@ impl Bug {
             .chain(storage)
             .chain(pd)
             .chain(feed::injected_bugs::Bug::ALL.iter().copied().map(Bug::Feed))
+            .chain(client::injected_bugs::Bug::ALL.iter().copied().map(Bug::Client))
             .chain([Bug::SecondaryBeforePrimary])
             .collect()
     }
@@ -65,6 +67,7 @@ impl Bug {
             Bug::Txn(bug) => bug.name(),
             Bug::Storage(bug) => bug.name(),
             Bug::Feed(bug) => bug.name(),
+            Bug::Client(bug) => bug.name(),
             Bug::SecondaryBeforePrimary => "secondary-before-primary",
         }
     }
@@ -87,6 +90,12 @@ impl Bug {
             | Bug::Txn(txn::injected_bugs::Bug::ReadDuringFlashback) => Workload::Flashback,
             Bug::Raft(_) => Workload::All,
             Bug::Feed(_) => Workload::Feeds,
+            Bug::Client(_)
+            | Bug::Txn(
+                txn::injected_bugs::Bug::BatchAppliedTwice
+                | txn::injected_bugs::Bug::FailedBatchForgotten
+                | txn::injected_bugs::Bug::ExpiryUncoversOlderValue,
+            ) => Workload::Apps,
             Bug::Engine(_) => Workload::Combined,
             Bug::Pd(pd::injected_bugs::Bug::TsoBoundNotPersisted) => Workload::Txn,
             Bug::Pd(_) => Workload::Members,

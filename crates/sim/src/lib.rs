@@ -1,9 +1,9 @@
 //! A deterministic simulator. It runs a whole cluster (stores, PD and clients) on one thread under virtual time, and injects
 //! network, disk and clock faults.
 //!
-//! [`world::World`] drives the production state machines (`raftstore`'s peers and appliers, `pd`'s machine) and the `storage`
-//! crate from one event queue. [`run`] takes a seed through fault injection, healing and checking, and [`campaign`] runs many
-//! seeds. The checkers in [`history::check`] see only the history of the clients' operations.
+//! [`world::World`] drives the production state machines (`raftstore`'s peers and appliers, `pd`'s machine), the `storage`
+//! crate and the Rust client from one event queue. [`run`] takes a seed through fault injection, healing and checking, and
+//! [`campaign`] runs many seeds. The checkers in [`history::check`] see only the history of the clients' operations.
 //!
 //! Invariants:
 //!
@@ -12,6 +12,7 @@
 //! - An outcome that a client cannot know is recorded as unknown.
 //! - Production code uses nothing from this crate.
 
+pub mod app_client;
 pub mod campaign;
 pub mod client;
 pub mod counts;

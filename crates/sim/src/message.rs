@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use base::{PeerId, RegionId, Ts};
 use bytes::Bytes;
+use client::runtime::{StoreRequest, StoreResponse};
 use engine::kv::{Context, Error};
 use pd::Operator;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse};
@@ -45,6 +46,16 @@ pub enum Message {
     /// A request of a table client to a store.
     TableRequest(Box<TableRequest>),
     TableResponse(TableResponse),
+    /// A request of the real client to a store.
+    WireRequest {
+        id: u64,
+        request: Box<StoreRequest>,
+    },
+    /// `None` if the store does not know whether the request took effect.
+    WireResponse {
+        id: u64,
+        response: Option<Box<StoreResponse>>,
+    },
     /// A follower asks the leader which index a read must wait for.
     AskReadIndex {
         id: u64,
@@ -134,6 +145,11 @@ pub enum Message {
     AskTimestamp {
         id: u64,
     },
+    /// A store asks for consecutive timestamps. The response has the last.
+    AskTimestamps {
+        id: u64,
+        count: u32,
+    },
     Timestamp {
         id: u64,
         ts: Ts,
@@ -160,6 +176,8 @@ impl Message {
             Message::TxnResponse(_) => "txn-response",
             Message::TableRequest(_) => "table-request",
             Message::TableResponse(_) => "table-response",
+            Message::WireRequest { .. } => "wire-request",
+            Message::WireResponse { .. } => "wire-response",
             Message::AskReadIndex { .. } => "ask-read-index",
             Message::ReadIndex { .. } => "read-index",
             Message::AskSafeTs { .. } => "ask-safe-ts",
@@ -184,6 +202,7 @@ impl Message {
             Message::Locate { .. } => "locate",
             Message::Located { .. } => "located",
             Message::AskTimestamp { .. } => "ask-timestamp",
+            Message::AskTimestamps { .. } => "ask-timestamps",
             Message::Timestamp { .. } => "timestamp",
             Message::SafePoint(_) => "safe-point",
         }

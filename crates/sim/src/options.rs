@@ -3,6 +3,7 @@
 //!
 //! Some bugs show only when another fault or feature is absent, so each seed uses its own mix instead of enabling everything.
 
+mod apps;
 mod combined;
 
 use std::fmt;
@@ -57,6 +58,8 @@ pub enum Workload {
     Overload,
     /// Each seed runs `txn`, `all`, `elastic`, `flashback` or `combined`, while consumers check the change feeds of all keys.
     Feeds,
+    /// The real Rust client uses `run`, `apply` and TTLs, beside the clients and the faults of a transactional workload.
+    Apps,
 }
 
 impl Workload {
@@ -78,6 +81,7 @@ impl Workload {
             Workload::Combined => "combined",
             Workload::Overload => "overload",
             Workload::Feeds => "feeds",
+            Workload::Apps => "apps",
         }
     }
 
@@ -87,6 +91,7 @@ impl Workload {
             Workload::Elastic => [Workload::Register, Workload::Append, Workload::Bank][(seed % 3) as usize],
             Workload::Overload => Workload::Register,
             Workload::Feeds => Workload::under_feeds(seed).of_seed(seed),
+            Workload::Apps => Workload::under_apps(seed).of_seed(seed),
             one => one,
         }
     }
@@ -216,6 +221,8 @@ pub struct Options {
     /// Voters of each region at bootstrap.
     pub replicas: u64,
     pub clients: u64,
+    /// The number of [applications](crate::app_client). They need `feeds` and a transactional workload.
+    pub apps: u64,
     /// Mean pause between a client's operations. Each client picks its own value near this one.
     pub think: Duration,
     /// Share of clients that keep using a leader that does not respond.
@@ -323,6 +330,7 @@ impl Options {
             regions: 1,
             replicas: 3,
             clients: 1,
+            apps: 0,
             think: Duration::from_millis(5),
             sticky_clients: 0.0,
             reads: 0.5,
@@ -404,6 +412,7 @@ impl Options {
                 feeds: true,
                 ..Options::swarm_of(seed, Workload::under_feeds(seed))
             },
+            Workload::Apps => Options::swarm_apps(seed),
             Workload::Elastic => Options::swarm_elastic(seed),
             Workload::Combined => Options::swarm_combined(seed),
             Workload::Overload => Options::swarm_overload(seed),
@@ -737,7 +746,7 @@ impl fmt::Display for Options {
         write!(f, " pipelined={} shared_locks={}", txn.pipelined, txn.shared_locks)?;
         write!(f, " replays={} value_padding={}", txn.replays, txn.value_padding)?;
         write!(f, " members={} executes_operators={}", self.members, self.executes_operators)?;
-        write!(f, " ingests={}", self.ingests)?;
+        write!(f, " ingests={} apps={}", self.ingests, self.apps)?;
         write!(f, " merge_after={:?} split_keys={}", self.merge_after, self.region_split_keys)
     }
 }

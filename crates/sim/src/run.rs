@@ -14,6 +14,9 @@ use crate::options::{Options, Workload};
 use crate::workload::txn::ACCOUNTS;
 use crate::world::{Failure, World};
 
+/// The time within which the sweep must delete an expired key.
+const SWEEP_BOUND: Duration = Duration::from_secs(60);
+
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Task {
@@ -150,6 +153,7 @@ pub fn finish(world: &mut World) -> Result<(), Failure> {
     }
     let done = world.run_until(bound, |world| world.corrupt_store().is_none())?;
     require(done, bound, || "a corrupt store was not repaired".into())?;
+    wait_for_sweep(world)?;
     if world.options.feeds {
         let goal = world.feed_goal();
         let done = world.run_until(bound, |world| world.feeds_resolved() >= goal)?;
@@ -166,7 +170,20 @@ pub fn finish(world: &mut World) -> Result<(), Failure> {
     PROGRESS.set((world.step_number(), world.elapsed()));
     world.check_replicas()?;
     world.check_records()?;
+    world.check_apps()?;
     check_history(world)
+}
+
+/// Polls rarely, because each poll reads all versions.
+fn wait_for_sweep(world: &mut World) -> Result<(), Failure> {
+    let end = world.elapsed() + SWEEP_BOUND;
+    while let Some(key) = world.unswept_key() {
+        require(world.elapsed() < end, SWEEP_BOUND, || {
+            format!("the expired key {key} was not deleted")
+        })?;
+        world.run_for(Duration::from_secs(1))?;
+    }
+    Ok(())
 }
 
 /// Runs the simulation and polls `done` until it holds. Returns whether that happened within `bound`.

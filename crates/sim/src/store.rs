@@ -22,6 +22,7 @@ mod service;
 mod space;
 mod tables;
 mod tasks;
+mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -44,6 +45,7 @@ use raftstore::{Config, RaftMessage};
 use storage::ApiVersion;
 
 pub use self::data::Data;
+pub use self::executor::Executor;
 pub use self::feed::FeedStream;
 use self::host::{Host, LOCATE_ID};
 use self::maintenance::Integrity;
@@ -141,6 +143,8 @@ pub struct StoreOptions {
     /// Whether some raw writes are ingested as files.
     pub ingests: bool,
     pub feeds: bool,
+    /// Whether the store deletes expired transactional keys. That needs `feeds`.
+    pub sweeps: bool,
     pub api: ApiVersion,
     pub fail_points: Arc<FailPoints>,
 }
@@ -335,6 +339,7 @@ impl Store {
             Message::Request(request) => self.service.on_raw_request(now, from, request),
             Message::TxnRequest(request) => self.service.on_txn_request(now, from, request),
             Message::TableRequest(request) => self.service.on_table_request(now, from, *request),
+            Message::WireRequest { id, request } => self.service.on_wire_request(now, from, id, *request),
             Message::Timestamp { id, .. }
             | Message::ReadIndex { id, .. }
             | Message::SafeTs { id, .. }

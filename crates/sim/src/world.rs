@@ -3,6 +3,7 @@
 //! All events are handled in sequence from one queue, and all randomness comes from the seed. The seed therefore determines the
 //! run, and [`World::trace_hash`] shows whether two runs were identical.
 
+mod apps;
 mod clients;
 mod disks;
 mod faults;
@@ -32,6 +33,7 @@ use self::clients::ClientSlot;
 pub use self::faults::{Fault, one};
 pub use self::inspect::Replica;
 use self::txns::TxnSlot;
+use crate::app_client;
 use crate::counts::Counts;
 use crate::disk::Disk;
 use crate::fail::FailPoints;
@@ -131,6 +133,8 @@ pub enum Failure {
     Feed { what: String },
     #[error("table {table}: {what}")]
     Table { table: char, what: String },
+    #[error("applications: {what}")]
+    Apps { what: String },
 }
 
 pub struct World {
@@ -151,6 +155,7 @@ pub struct World {
     txn_generator: TxnGenerator,
     /// By ID. Their IDs follow those of the other clients.
     table_clients: BTreeMap<u64, TableClient>,
+    apps: apps::Apps,
     consumers: Vec<feeds::Consumer>,
     pins: Pins,
     pub history: History,
@@ -270,6 +275,7 @@ impl World {
             generator: Generator::new(workload, options.reads, options.value_bytes, options.key_operations),
             txn_clients: Vec::new(),
             table_clients: BTreeMap::new(),
+            apps: apps::Apps::default(),
             consumers: Vec::new(),
             pins: Pins::default(),
             txn_generator: TxnGenerator::new(
@@ -300,6 +306,7 @@ impl World {
             world.add_clients()
         }
         world.add_table_clients();
+        world.add_apps();
         world.add_feed_consumers();
         world
     }
@@ -393,12 +400,14 @@ impl World {
                 self.links.on_timer(now, node, &mut out);
                 self.apply_link_effects(node, out);
             }
+            Event::ClientWake { client, .. } if self.is_app(client) => self.step_app(client, app_client::Input::Timer),
             Event::ClientWake { client, number } if self.is_table_client(client) => self.wake_table_client(client, number)?,
             Event::ClientWake { client, number } if self.is_transactional() => self.wake_txn_client(client, number)?,
             Event::ClientWake { client, number } => self.wake_client(client, number),
             Event::ClientNext { client } if self.queue.now() < self.idle_until => {
                 self.queue.push(self.idle_until, Event::ClientNext { client });
             }
+            Event::ClientNext { client } if self.is_app(client) => self.begin_job(client),
             Event::ClientNext { client } if self.is_transactional() => self.begin_transaction(client)?,
             Event::ClientNext { client } => self.begin_operation(client),
             Event::PollFeed { consumer } => self.poll_feed(consumer)?,
@@ -420,10 +429,14 @@ impl World {
                 self.apply_link_effects(to, out);
             }
             (Node::Store(store), message) => {
+                if let Message::SafePoint(safe_point) = &message {
+                    self.before_safe_point(*safe_point);
+                }
                 if self.stores.contains_key(&store) {
                     self.store_input(store, Input::Message(from, message))?;
                 }
             }
+            (Node::Client(client), message) if self.is_app(client) => self.step_app(client, app_client::Input::Message(message)),
             (Node::Client(client), message) if self.is_table_client(client) => self.table_client_message(client, message)?,
             (Node::Client(client), message) if self.is_transactional() => self.txn_client_message(client, message)?,
             (Node::Client(client), message) => self.client_message(client, message),
@@ -536,6 +549,7 @@ impl World {
             executes_operators: self.options.executes_operators,
             ingests: self.options.ingests,
             feeds: self.options.feeds,
+            sweeps: self.options.apps > 0,
             api: self.options.api,
             apply_mean: self.options.apply_mean,
             batch_max: self.options.batch_max,
@@ -638,6 +652,8 @@ impl std::fmt::Display for Short<'_> {
             Message::TableResponse(response) => {
                 write!(f, "response {} {:?}", response.id, response.result.as_ref().map(Vec::len))
             }
+            Message::WireRequest { id, .. } => write!(f, "request {id}"),
+            Message::WireResponse { id, .. } => write!(f, "response {id}"),
             Message::Timestamp { id, ts } => write!(f, "timestamp {id} {ts}"),
             Message::RegionHeartbeat(report) => write!(
                 f,

@@ -25,6 +25,7 @@ fn must_be_deterministic(workload: Workload) {
         Workload::Combined => 4,
         Workload::Flashback => 10,
         Workload::Feeds => 7,
+        Workload::Apps => 5,
         _ => 20,
     };
     let summary = campaign(
@@ -72,6 +73,11 @@ fn combined_seeds_are_deterministic() {
 #[test]
 fn feeds_seeds_are_deterministic() {
     must_be_deterministic(Workload::Feeds);
+}
+
+#[test]
+fn apps_seeds_are_deterministic() {
+    must_be_deterministic(Workload::Apps);
 }
 
 #[test]
@@ -367,4 +373,24 @@ fn feed_scan_skips_versions_is_caught() {
 #[test]
 fn feed_resolves_past_locks_is_caught() {
     must_catch("feed-resolves-past-locks");
+}
+
+#[test]
+fn unknown_commit_retried_is_caught() {
+    must_catch("unknown-commit-retried");
+}
+
+#[test]
+fn batch_applied_twice_is_caught() {
+    must_catch("batch-applied-twice");
+}
+
+#[test]
+fn failed_batch_forgotten_is_caught() {
+    must_catch("failed-batch-forgotten");
+}
+
+#[test]
+fn expiry_uncovers_older_value_is_caught() {
+    must_catch("expiry-uncovers-older-value");
 }

@@ -17,13 +17,14 @@ use crate::stage::{self, Report};
 use crate::workspace::{self, Profile};
 use crate::{bindings, codegen, dpdk, needs, sim, system};
 
-/// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds` would need 100 for that.
-const SIMULATIONS: [(&str, &[&str], &str); 6] = [
+/// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds` and `apps` would need 100 for that.
+const SIMULATIONS: [(&str, &[&str], &str); 7] = [
     ("simulation: raw operations", &[], "200"),
     ("simulation: transactions", &["txn"], "1000"),
     ("simulation: splits, merges and moves", &["elastic"], "300"),
     ("simulation: combined features", &["combined"], "16"),
     ("simulation: change feeds", &["feeds"], "28"),
+    ("simulation: the Rust client", &["apps"], "15"),
     ("simulation: overload", &["overload"], "16"),
 ];
 const QUICK_SEEDS: &str = "4";

@@ -270,6 +270,7 @@ fn request(message: &Message) -> Request {
         Message::AskMembership(question) => ClusterRequest::Regions(vec![Lookup::Id(RegionId(question.region_id))]).into(),
         Message::AskAllStores(_) => ClusterRequest::AllStores.into(),
         Message::AskTimestamp { .. } => Request::Tso { count: 1 },
+        Message::AskTimestamps { count, .. } => Request::Tso { count: *count },
         Message::AskIds { count, .. } => Request::AllocIds { count: *count },
         Message::StoreHeartbeat(stats) => ClusterRequest::StoreHeartbeat((**stats).clone()).into(),
         other => unreachable!("{} is not for the placement driver", other.name()),
@@ -299,7 +300,9 @@ fn answer(sent: Message, reply: Reply) -> Option<Message> {
             let stores = views.iter().map(|view| StoreId(view.store.id));
             Some(Message::MembershipQueries(store::membership_queries_to(&question, stores)))
         }
-        (Message::AskTimestamp { id }, Reply::Timestamps { last, .. }) => Some(Message::Timestamp { id, ts: last }),
+        (Message::AskTimestamp { id } | Message::AskTimestamps { id, .. }, Reply::Timestamps { last, .. }) => {
+            Some(Message::Timestamp { id, ts: last })
+        }
         (Message::AskIds { id, .. }, Reply::Ids { first, .. }) => Some(Message::Ids { id, first }),
         _ => None,
     }

@@ -1,4 +1,4 @@
-//! [`Executor`]: runs the futures of one store under virtual time, in an order that the seed determines.
+//! [`Executor`]: runs the futures of one store or application under virtual time, in an order that the seed determines.
 //!
 //! It takes the place of tokio for the `storage` crate ([`storage::runtime`]). Time does not advance while it runs.
 
@@ -70,6 +70,11 @@ impl Executor {
         runtime::enter(self.handle.clone())
     }
 
+    /// Returns the clock, the timers and the spawner of this executor.
+    pub fn runtime(&self) -> Arc<dyn Simulator> {
+        self.handle.clone()
+    }
+
     /// Adds a task that starts in the next [`Executor::run`].
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         let (id, ready) = (self.next_task, self.ready.clone());
@@ -115,8 +120,14 @@ impl Executor {
 impl Drop for Executor {
     fn drop(&mut self) {
         // These tasks may hold the handle that holds them. Their timers lock the state when dropped.
-        let spawned = std::mem::take(&mut self.handle.0.lock().spawned);
-        drop(spawned);
+        // A dropped task can spawn another one, such as the rest of a client's commit.
+        self.tasks.clear();
+        loop {
+            let spawned = std::mem::take(&mut self.handle.0.lock().spawned);
+            if spawned.is_empty() {
+                return;
+            }
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId, Ts};
+use client::runtime::StoreRequest;
 use engine::Cf;
 use engine::kv::{self, Context, Tap};
 use futures::FutureExt;
@@ -20,7 +21,7 @@ use super::feed::FeedService;
 use super::host::{Action, Host};
 use super::ingest::{self, Content};
 use super::tables::{self, Services};
-use super::{Data, Out, Store, StoreOptions, Timer, requests};
+use super::{Data, Out, Store, StoreOptions, Timer, requests, wire};
 use crate::message::{Message, RawAction, ReadMode, Request, Response, TxnRequest, TxnResponse};
 use crate::network::Node;
 use crate::placement::true_wall;
@@ -31,6 +32,8 @@ use crate::table_client::message::{TableRequest, TableResponse};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an operator waits for in-memory pessimistic locks to be written.
 const STORE_LOCKS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Much shorter than in a real store, so that sweeps meet the faults and the writers of a run.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(700);
 
 pub struct Service {
     pub host: Host,
@@ -59,12 +62,13 @@ impl Service {
     ) -> Service {
         let mut executor = Executor::new(now, rng);
         let _entered = executor.enter(now);
-        let (shared, tso) = (Arc::new(host.clone()), host.clone());
+        let (shared, tso, ranges) = (Arc::new(host.clone()), host.clone(), host.clone());
         let txn = Arc::new(Txn::new(Parts {
             kv: shared.clone(),
             engine: data.engine.clone(),
             api: options.api,
             timestamps: Arc::new(move |deadline| tso.clone().timestamp(deadline).boxed()),
+            timestamp_ranges: Arc::new(move |count, deadline| wire::timestamps(ranges.clone(), count, deadline).boxed()),
             detectors: shared.clone(),
             leaders: shared.clone(),
             scheduler: scheduler::Config {
@@ -81,6 +85,9 @@ impl Service {
         let feeds = feeds.map(|raw| FeedService::new(&host, data, options, tap.clone(), (raw, txn.clone())));
         if let Some(service) = &feeds {
             executor.spawn(service.feeds.clone().run());
+            if options.sweeps {
+                executor.spawn(service.feeds.sweep().run(shared.clone(), SWEEP_INTERVAL));
+            }
         }
         let importer = raw.clone().filter(|_| options.ingests).map(|raw| {
             Arc::new(Importer::new(import::Parts {
@@ -187,6 +194,14 @@ impl Service {
         self.respond(from, async move {
             let result = requests::transactional(&host, &txn, &call, action).await;
             Message::TxnResponse(TxnResponse { id, result })
+        });
+    }
+
+    pub fn on_wire_request(&mut self, now: MonoTime, from: Node, id: u64, request: StoreRequest) {
+        let (txn, call) = (self.txn.clone(), call(self.api, now, Context::default()));
+        self.respond(from, async move {
+            let response = wire::serve(&txn, call, request).await.map(Box::new);
+            Message::WireResponse { id, response }
         });
     }
 

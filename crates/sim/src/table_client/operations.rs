@@ -147,6 +147,7 @@ impl Operations {
             assertion: Assertion::None,
             check: PessimisticCheck::Skip,
             expected_for_update_ts: None,
+            ttl: base::expiry::Ttl::Never,
         };
         let prewrite = |rows: &Range<usize>| prewrite(rows.clone().map(mutation).collect(), primary.clone(), start_ts);
         self.session.write(rows.clone(), prewrite).await;

@@ -65,6 +65,14 @@ impl Pins {
         })
     }
 
+    /// Protects a timestamp like that of a transaction that ends at `end`.
+    pub fn hold_until(&self, ts: Ts, end: MonoTime) {
+        let mut pinned = self.0.borrow_mut();
+        pinned.next += 1;
+        let number = pinned.next;
+        pinned.held.insert(number, (ts, Some(end)));
+    }
+
     /// Keeps the safe point at or below `checkpoint`, as a consumer's service safe point does.
     pub fn hold_for_feeds(&self, checkpoint: Ts) {
         self.0.borrow_mut().feeds = Some(checkpoint);

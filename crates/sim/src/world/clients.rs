@@ -258,6 +258,7 @@ impl World {
     /// Resets the clients' progress.
     pub fn expect_progress(&mut self) {
         self.forget_txn_progress();
+        self.forget_app_progress();
         self.table_clients.values().for_each(TableClient::reset_progress);
         self.clients.iter_mut().for_each(|slot| slot.progress = 0);
     }
@@ -275,7 +276,8 @@ impl World {
         if self.is_transactional() {
             let tables = self.table_clients.values().filter(|client| !client.has_progressed());
             let tables = tables.map(|client| format!("table {}", client.table.name));
-            return self.without_txn_progress().into_iter().chain(tables).collect();
+            let others = tables.chain(self.apps_without_progress());
+            return self.without_txn_progress().into_iter().chain(others).collect();
         }
         let named = self.clients.iter().enumerate().map(|(id, slot)| (id, missing(slot)));
         named
@@ -317,6 +319,7 @@ impl World {
     pub fn resume_clients(&mut self) {
         self.set_txn_goals(true);
         self.set_table_goals(table_client::Goal::Work);
+        self.set_app_goals(table_client::Goal::Work);
         for id in 0..self.clients.len() {
             if matches!(self.clients[id].goal, Goal::Stop) {
                 self.clients[id].goal = Goal::Work;
@@ -329,12 +332,14 @@ impl World {
     pub fn stop_clients(&mut self) {
         self.set_txn_goals(false);
         self.set_table_goals(table_client::Goal::Stop);
+        self.set_app_goals(table_client::Goal::Stop);
         self.clients.iter_mut().for_each(|slot| slot.goal = Goal::Stop);
     }
 
     /// Distributes reads of all keys ever used among the clients.
     pub fn read_all(&mut self) {
         self.set_table_goals(table_client::Goal::Verify);
+        self.set_app_goals(table_client::Goal::Verify);
         if self.is_transactional() {
             return self.read_all_in_transactions();
         }
@@ -352,6 +357,7 @@ impl World {
     /// Whether all clients have finished their current and remaining work.
     pub fn clients_are_done(&self) -> bool {
         self.txn_clients_are_done()
+            && self.apps_are_done()
             && self.table_clients.values().all(TableClient::has_stopped)
             && self.clients.iter().all(|slot| {
                 slot.client.is_idle()

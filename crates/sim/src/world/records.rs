@@ -37,6 +37,16 @@ impl World {
         transactions
             .iter()
             .try_for_each(|(start_ts, records)| check_atomicity(*start_ts, records))?;
+        let is_committed = |start_ts: &&Ts| {
+            transactions
+                .get(*start_ts)
+                .is_some_and(|records| !records.committed.is_empty())
+        };
+        if let Some(start_ts) = self.apps.abandoned.iter().find(is_committed) {
+            return Err(violation(format!(
+                "transaction {start_ts} is committed, but `run` has repeated it"
+            )));
+        }
         for operation in self.history.all_operations()? {
             if let Op::Txn(txn) = &operation.op
                 && let Some(start_ts) = txn.start_ts

@@ -153,6 +153,7 @@ impl Transaction {
                 PessimisticCheck::Skip
             },
             expected_for_update_ts: self.fair_locks.get(key).copied(),
+            ttl: base::expiry::Ttl::Never,
         };
         let others = || {
             self.mutations

@@ -17,7 +17,7 @@ impl Transaction {
                 Op::Insert(value) => (*first, *last) = (Op::Insert(provisional.clone()), Op::Put(value.clone())),
                 Op::Put(_) if self.session.draw(|rng| rng.chance(0.3)) => *first = Op::Delete,
                 Op::Put(_) | Op::Delete => *first = Op::Put(provisional.clone()),
-                Op::Lock | Op::CheckNotExists => {}
+                Op::Lock | Op::CheckNotExists | Op::Expire(_) => {}
             }
         }
         self.generation = 1;

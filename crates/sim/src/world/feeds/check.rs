@@ -111,6 +111,12 @@ impl Replay {
                     "{key:?} has the versions {its:?} up to {resolved}, but the feed sent {own:?}"
                 ));
             }
+            if let Some(row) = own.last().map(|ts| &received[*ts]).filter(|_| !self.is_raw) {
+                let expires_at = leader.get(key, Ts(row.commit_ts)).map_or(0, |found| found.expires_at);
+                if row.expire_ts_unix_secs != expires_at {
+                    return Err(format!("the expiry of {row:?} should be {expires_at}"));
+                }
+            }
             for row in own.into_iter().map(|ts| &received[ts]).filter(|_| !self.is_raw) {
                 let sent = row.has_old_value.then_some(&row.old_value);
                 if let Some(before) = self
@@ -159,12 +165,7 @@ impl Replay {
                 .expect("well-formed")
                 .map(|value| value.user);
         }
-        let options = ReadOptions {
-            isolation: Isolation::ReadCommitted,
-            ..ReadOptions::snapshot(ts)
-        };
-        let found = mvcc::get(&leader.view, &Key::from_encoded(key.clone()), &options);
-        found.expect("reads do not fail").map(|found| found.value)
+        leader.get(key, ts).map(|found| found.value)
     }
 
     fn region_key(&self, key: &Bytes) -> Bytes {
@@ -177,6 +178,15 @@ impl Replay {
 }
 
 impl LeaderSnapshot {
+    /// Reads a transactional key. As in a feed, an expired value stays until the sweep deletes it.
+    fn get(&self, key: &Bytes, ts: Ts) -> Option<mvcc::Found> {
+        let options = ReadOptions {
+            isolation: Isolation::ReadCommitted,
+            ..ReadOptions::snapshot(ts)
+        };
+        mvcc::get(&self.view, &Key::from_encoded(key.clone()), &options).expect("reads do not fail")
+    }
+
     fn timestamps(&self, range: &Range, is_raw: bool) -> Timestamps {
         let (start, end) = journal::engine_range(range);
         let cursor = if is_raw {
