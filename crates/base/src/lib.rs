@@ -7,8 +7,10 @@
 //! - Each kind of id has its own newtype.
 //! - Only [`codec`] encodes and decodes memcomparable keys.
 
+pub mod apply;
 pub mod clock_map;
 pub mod codec;
+pub mod expiry;
 pub mod ids;
 pub mod injected_bugs;
 mod key_range;

@@ -3,6 +3,7 @@
 //! The caller holds the latches of the command's keys from before the snapshot until the changes are applied. So what an action
 //! reads about its keys stays true until then.
 
+mod apply;
 mod commit;
 mod gc;
 mod lock;
@@ -18,7 +19,7 @@ mod tests;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use base::Ts;
+use base::{Ts, WallTime};
 use bytes::Bytes;
 use engine::Cf;
 use engine::kv::{Modify, RegionSnapshot};
@@ -70,6 +71,8 @@ pub struct Outcome {
     pub guard: Option<Guard>,
     /// An error only for a failure that must be stored before it is reported.
     pub output: Result<Output>,
+    /// For a group of atomic batches: the outputs of all but the first.
+    pub followers: Vec<Result<Output>>,
     pub released: Vec<Released>,
     /// The shared locks that the command joins, as they were before.
     pub joined: Vec<Locked>,
@@ -90,6 +93,7 @@ pub fn run(command: &Command, input: &Input) -> Result<Outcome> {
         memory: action.memory,
         guard: action.guard,
         output,
+        followers: action.followers,
         released: action.released,
         joined: action.joined,
         next: action.next,
@@ -105,6 +109,7 @@ struct Action<'a> {
     /// The timestamp of the newest record, or zero, for each key whose records this action has read.
     newest_record_ts: BTreeMap<Key, Ts>,
     guard: Option<Guard>,
+    followers: Vec<Result<Output>>,
     released: Vec<Released>,
     /// The shared locks that this action has read or created.
     shared: BTreeMap<Key, shared::Holders>,
@@ -128,6 +133,7 @@ impl<'a> Action<'a> {
             memory: Vec::new(),
             newest_record_ts: BTreeMap::new(),
             guard: None,
+            followers: Vec::new(),
             released: Vec::new(),
             shared: BTreeMap::new(),
             joined: Vec::new(),
@@ -140,6 +146,7 @@ impl<'a> Action<'a> {
         match command {
             Command::Prewrite(prewrite) => self.prewrite(prewrite),
             Command::Commit(commit) => self.commit(commit),
+            Command::Apply(apply) => self.apply(apply),
             Command::Cleanup {
                 key,
                 start_ts,
@@ -258,6 +265,16 @@ impl<'a> Action<'a> {
         None
     }
 
+    /// Returns the time that expiries are compared with at `ts`.
+    fn time_of(&self, ts: Ts) -> WallTime {
+        self.input.concurrency.expiry_clock().time_of(ts)
+    }
+
+    /// Returns true if `version` is a put that has not expired at `ts`.
+    fn exists(&self, version: Option<&(Ts, Write)>, ts: Ts) -> bool {
+        version.is_some_and(|(_, write)| write.is_live(self.time_of(ts)))
+    }
+
     /// Returns the newest put or delete, given the newest record of any kind.
     fn newest_version(&self, key: &Key, newest: Option<&(Ts, Write)>) -> Result<Option<(Ts, Write)>> {
         match newest {
@@ -300,9 +317,4 @@ impl<'a> Action<'a> {
 fn records_last_version(key: &Key, commit_ts: Ts) -> bool {
     let hash = key.fingerprint() ^ commit_ts.0;
     cfg!(test) || hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60 == 0
-}
-
-/// Returns true if `version` is a put.
-fn exists(version: Option<&(Ts, Write)>) -> bool {
-    version.is_some_and(|(_, write)| write.kind == WriteKind::Put)
 }

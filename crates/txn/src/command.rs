@@ -3,8 +3,10 @@
 //! Every command is idempotent, because a client sends it again when the response is lost.
 
 use base::Ts;
+use base::expiry::Ttl;
 use bytes::Bytes;
 
+use crate::apply::{Apply, Verdict};
 use crate::gc::SafePoints;
 use crate::key::Key;
 use crate::lock::Locked;
@@ -14,6 +16,7 @@ use crate::lock::Locked;
 pub enum Command {
     Prewrite(Prewrite),
     Commit(Commit),
+    Apply(Apply),
     /// Rolls back one key. If `current_ts` is not zero, the lock must have expired by then.
     Cleanup {
         key: Key,
@@ -79,8 +82,10 @@ impl Command {
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let (mut mutations, mut locks): (&[Mutation], &[LockKey]) = (&[], &[]);
         let (mut found, mut keys): (&[(Key, Ts)], &[Key]) = (&[], &[]);
+        let mut applied = None;
         match self {
             Command::Prewrite(prewrite) => mutations = &prewrite.mutations,
+            Command::Apply(apply) => applied = Some(apply),
             Command::PessimisticLock(lock) => locks = &lock.keys,
             Command::Commit(Commit { keys: all, .. })
             | Command::Rollback { keys: all, .. }
@@ -98,7 +103,8 @@ impl Command {
         // At most one of the lists has keys. Chaining them gives one iterator type without an allocation.
         let mutations = mutations.iter().map(|mutation| &mutation.key);
         let (locks, found) = (locks.iter().map(|lock| &lock.key), found.iter().map(|(key, _)| key));
-        mutations.chain(locks).chain(found).chain(keys)
+        let applied = applied.into_iter().flat_map(Apply::keys);
+        mutations.chain(locks).chain(found).chain(keys).chain(applied)
     }
 
     /// Whether the command can store new values or take locks for them. Only such commands are rejected on an almost full disk:
@@ -106,6 +112,7 @@ impl Command {
     pub fn adds_data(&self) -> bool {
         match self {
             Command::Prewrite(prewrite) => prewrite.mutations.iter().any(|mutation| mutation.op.value().is_some()),
+            Command::Apply(apply) => apply.adds_data(),
             Command::PessimisticLock(_) => true,
             _ => false,
         }
@@ -116,7 +123,7 @@ impl Command {
     pub fn starts_work(&self) -> bool {
         matches!(
             self,
-            Command::Prewrite(_) | Command::PessimisticLock(_) | Command::DeleteRange { .. }
+            Command::Prewrite(_) | Command::Apply(_) | Command::PessimisticLock(_) | Command::DeleteRange { .. }
         )
     }
 
@@ -126,6 +133,7 @@ impl Command {
         let given = |ts: Ts| if ts == Ts::MAX { Ts::default() } else { ts };
         match self {
             Command::Prewrite(prewrite) => prewrite.start_ts.max(prewrite.for_update_ts).max(prewrite.min_commit_ts),
+            Command::Apply(apply) => apply.start_timestamps().max().unwrap_or_default(),
             Command::PessimisticLock(lock) => lock.start_ts.max(lock.for_update_ts).max(lock.min_commit_ts),
             Command::Commit(Commit { start_ts, commit_ts, .. })
             | Command::ResolveLock(ResolveLock::Lite { start_ts, commit_ts, .. }) => *start_ts.max(commit_ts),
@@ -158,6 +166,7 @@ impl Command {
                     .map(|mutation| mutation.op.value().map_or(0, Bytes::len));
                 secondaries.chain(values).sum()
             }
+            Command::Apply(apply) => apply.value_bytes(),
             _ => 0,
         };
         (keys + values) as u64
@@ -168,6 +177,7 @@ impl Command {
         match self {
             Command::Prewrite(_) => "prewrite",
             Command::Commit(_) => "commit",
+            Command::Apply(_) => "apply",
             Command::Cleanup { .. } => "cleanup",
             Command::Rollback { .. } => "rollback",
             Command::PessimisticLock(_) => "pessimistic_lock",
@@ -230,6 +240,9 @@ pub enum Op {
     Insert(Bytes),
     /// Fails if the key exists; leaves no lock.
     CheckNotExists,
+    /// The sweep's delete of the put with this commit timestamp. It does nothing unless that put has expired, is still the newest
+    /// version, and has no lock or conflicting record above it. So it never fails a prewrite.
+    Expire(Ts),
 }
 
 impl Op {
@@ -237,7 +250,7 @@ impl Op {
     pub fn value(&self) -> Option<&Bytes> {
         match self {
             Op::Put(value) | Op::Insert(value) => Some(value),
-            Op::Delete | Op::Lock | Op::CheckNotExists => None,
+            Op::Delete | Op::Lock | Op::CheckNotExists | Op::Expire(_) => None,
         }
     }
 
@@ -250,6 +263,8 @@ impl Op {
 pub struct Mutation {
     pub key: Key,
     pub op: Op,
+    /// Only a put or an insert has one, and only from cluster level 4 on.
+    pub ttl: Ttl,
     pub assertion: Assertion,
     pub check: PessimisticCheck,
     /// The pessimistic lock must have exactly this `for_update_ts`.
@@ -376,6 +391,7 @@ pub enum Output {
         commit_ts: Ts,
     },
     Prewritten(Prewritten),
+    Applied(Verdict),
     /// In the order of the request's keys.
     PessimisticLocked(Vec<LockResult>),
     /// The lock's TTL in milliseconds, counted from the physical part of `start_ts`.

@@ -43,6 +43,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use base::Ts;
+use base::expiry::SharedExpiryClock;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use proto::kvrpcpb::KeyRange;
@@ -86,6 +87,7 @@ struct Table {
     /// Reads raise `max_ts` no further than this. Zero: no cap.
     max_ts_limit: AtomicU64,
     safe_point: SafePoint,
+    expiry_clock: SharedExpiryClock,
     stripes: [Stripe; STRIPES],
 }
 
@@ -144,6 +146,11 @@ impl ConcurrencyManager {
     /// Once a store uses this, it must call it for every issued timestamp before a request reads at it.
     pub fn raise_max_ts_limit(&self, ts: Ts) {
         self.table.max_ts_limit.fetch_max(ts.0, SeqCst);
+    }
+
+    /// The clock by which the store's reads and commands decide what has expired.
+    pub fn expiry_clock(&self) -> &SharedExpiryClock {
+        &self.table.expiry_clock
     }
 
     /// The store's GC safe points.

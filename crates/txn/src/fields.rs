@@ -15,8 +15,13 @@ pub fn put_number(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
+/// Appends eight bytes, most significant first.
+pub fn put_u64(out: &mut Vec<u8>, number: u64) {
+    out.put_u64(number);
+}
+
 pub fn put_ts(out: &mut Vec<u8>, ts: Ts) {
-    out.put_u64(ts.0);
+    put_u64(out, ts.0);
 }
 
 /// Appends length-prefixed bytes.
@@ -61,8 +66,12 @@ impl Fields {
         Ok(Some(tag))
     }
 
+    pub fn u64(&mut self) -> Result<u64> {
+        self.rest.try_get_u64().map_err(|_| self.corrupt())
+    }
+
     pub fn ts(&mut self) -> Result<Ts> {
-        self.rest.try_get_u64().map(Ts).map_err(|_| self.corrupt())
+        self.u64().map(Ts)
     }
 
     pub fn number(&mut self) -> Result<u64> {

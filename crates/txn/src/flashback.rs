@@ -9,6 +9,8 @@
 //! 2. When all regions are prepared, the coordinator takes a `commit_ts` and stores it. **Revert** writes a version at
 //!    `commit_ts` for each key of a region whose value differs from the one at `to_ts`, and then reopens the region.
 //!
+//! A value returns with its expiry, so a key that has expired since `to_ts` stays absent.
+//!
 //! Either step can be repeated after a failure, because it continues from what the region shows.
 //!
 //! # Why it is safe
@@ -121,7 +123,9 @@ impl Flashback {
         let Some(current) = current.filter(is_changed) else {
             return Ok(Vec::new());
         };
-        let value_of = |(ts, write)| value_of_write(snapshot, key, ts, write).map(|found| found.map(|found| found.value));
+        let value_of = |(ts, write)| -> Result<Option<(Bytes, u64)>> {
+            Ok(value_of_write(snapshot, key, ts, write)?.map(|found| (found.value, found.expires_at)))
+        };
         let old = records.version(key, self.to_ts)?.map(value_of).transpose()?.flatten();
         let is_equal = match old {
             Some(_) => value_of(current)? == old,
@@ -130,14 +134,21 @@ impl Flashback {
         Ok(if is_equal { Vec::new() } else { self.write(key, old) })
     }
 
-    /// Returns the changes that a 1PC transaction would make to set `key` to `value`.
-    fn write(&self, key: &Key, value: Option<Bytes>) -> Vec<Modify> {
+    /// Returns the changes that a 1PC transaction would make to give `key` a value and an expiry, or to delete it.
+    fn write(&self, key: &Key, state: Option<(Bytes, u64)>) -> Vec<Modify> {
+        let (value, expires_at) = state.unzip();
         let put = |cf, ts, value| Modify::Put {
             cf,
             key: key.at(ts),
             value,
         };
-        let record = |kind, value| put(Cf::Write, self.commit_ts, Write::new(kind, self.start_ts, value).encode());
+        let record = |kind, value| {
+            let write = Write {
+                expires_at: expires_at.unwrap_or(0),
+                ..Write::new(kind, self.start_ts, value)
+            };
+            put(Cf::Write, self.commit_ts, write.encode())
+        };
         match value {
             None => vec![record(WriteKind::Delete, None)],
             Some(value) if value.len() <= SHORT_VALUE_MAX => vec![record(WriteKind::Put, Some(value))],

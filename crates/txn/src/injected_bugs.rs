@@ -37,5 +37,11 @@ base::injected_bugs! {
         ExpiredLockAwaited = "expired-lock-awaited",
         /// A region that is closed for a flashback serves every read.
         ReadDuringFlashback = "read-during-flashback",
+        /// A read passes over an expired put, and returns the value before it.
+        ExpiryUncoversOlderValue = "expiry-uncovers-older-value",
+        /// An atomic batch does not look for the record of an earlier attempt.
+        BatchAppliedTwice = "batch-applied-twice",
+        /// An atomic batch that fails leaves no record.
+        FailedBatchForgotten = "failed-batch-forgotten",
     }
 }

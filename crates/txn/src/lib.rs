@@ -47,6 +47,7 @@
 //! - The `min_commit_ts` of an async commit is above every earlier read, on this leader or a previous one.
 
 pub mod action;
+pub mod apply;
 pub mod command;
 pub mod concurrency;
 pub mod deadlock;

@@ -31,6 +31,8 @@ pub struct Lock {
     pub ttl_ms: u64,
     /// The value of a put, if it is short.
     pub short_value: Option<Bytes>,
+    /// When the value of a put [expires](base::expiry), or zero. The commit record inherits it.
+    pub expires_at: u64,
     /// Zero in optimistic transactions.
     pub for_update_ts: Ts,
     /// The number of keys in the transaction, as reported by the client. Other clients choose how to resolve the lock by it.
@@ -61,6 +63,7 @@ impl Lock {
             start_ts,
             ttl_ms,
             short_value: None,
+            expires_at: 0,
             for_update_ts: Ts(0),
             txn_size: 0,
             min_commit_ts: Ts(0),
@@ -118,6 +121,10 @@ impl Lock {
             fields::put_number(&mut out, self.secondaries.len() as u64);
             self.secondaries.iter().for_each(|key| fields::put_bytes(&mut out, key));
         }
+        if self.expires_at > 0 {
+            out.push(EXPIRES_AT);
+            fields::put_u64(&mut out, self.expires_at);
+        }
         if self.for_update_ts.is_some() {
             out.push(FOR_UPDATE_TS);
             fields::put_ts(&mut out, self.for_update_ts);
@@ -173,6 +180,7 @@ impl Lock {
                     lock.use_async_commit = true;
                     lock.secondaries = fields.list(Fields::bytes)?;
                 }
+                EXPIRES_AT => lock.expires_at = fields.u64()?,
                 FOR_UPDATE_TS => lock.for_update_ts = fields.ts()?,
                 GENERATION => lock.generation = fields.number()?,
                 MIN_COMMIT_TS => lock.min_commit_ts = fields.ts()?,
@@ -189,6 +197,7 @@ impl Lock {
 }
 
 const ASYNC_COMMIT: u8 = b'a';
+const EXPIRES_AT: u8 = b'e';
 const FOR_UPDATE_TS: u8 = b'f';
 const GENERATION: u8 = b'g';
 const MIN_COMMIT_TS: u8 = b'm';
@@ -282,6 +291,10 @@ mod tests {
             Lock {
                 txn_size: 1,
                 txn_source: 256,
+                ..put()
+            },
+            Lock {
+                expires_at: 1 << 31,
                 ..put()
             },
         ];

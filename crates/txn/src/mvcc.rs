@@ -4,12 +4,15 @@
 //! column family holds the values that are too long for a record.
 //!
 //! A read sees the newest put or delete that was committed at or before its timestamp. A lock blocks the read if its transaction
-//! may also commit at or before that timestamp. `ReadOptions::visibility` is the only implementation of these rules.
+//! may also commit at or before that timestamp. An expired put counts as a delete. `ReadOptions::visibility` is the only
+//! implementation of these rules.
 
 mod batch;
 mod changes;
+mod expired;
 mod get;
 mod inspect;
+mod peek;
 mod reader;
 mod scan;
 mod stats;
@@ -18,11 +21,12 @@ mod visibility;
 
 use std::collections::BTreeSet;
 
-use base::Ts;
+use base::{Ts, WallTime};
 use bytes::Bytes;
 
-pub use batch::{BatchScanner, Visit};
+pub use batch::{BatchScanner, Times, Visit};
 pub use changes::{ChangeSink, Version, scan_changes};
+pub use expired::ExpiredSlice;
 pub use get::{get, get_counted, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
 pub(crate) use reader::{Reader, TxnCommitRecord, Versions, value_of_write};
@@ -53,6 +57,15 @@ pub struct ReadOptions {
     pub bypass_locks: BTreeSet<Ts>,
     /// Transactions that have committed at or before `ts`. The read treats their locks as commit records.
     pub access_locks: BTreeSet<Ts>,
+    pub cutoff: Cutoff,
+}
+
+/// Decides which puts have [expired](base::expiry) for a read. By default none has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cutoff {
+    pub time: WallTime,
+    /// No read at or above this timestamp has an earlier time. [`Ts::MAX`] if no such timestamp is known.
+    pub since: Ts,
 }
 
 impl ReadOptions {
@@ -78,4 +91,6 @@ pub struct Found {
     pub value: Bytes,
     /// Zero for a value that was read from a lock in `access_locks`, which has no commit record yet.
     pub commit_ts: Ts,
+    /// In Unix seconds. Zero means never.
+    pub expires_at: u64,
 }

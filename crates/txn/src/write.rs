@@ -1,7 +1,8 @@
 //! [`Write`]: a commit or rollback record. It is stored in the write column family, at `commit_ts` for a commit and at `start_ts`
 //! for a rollback.
 
-use base::Ts;
+use base::expiry::is_expired;
+use base::{Ts, WallTime};
 use bytes::Bytes;
 
 use crate::error::Result;
@@ -35,6 +36,8 @@ pub struct Write {
     pub protected: bool,
     /// See [`Prewrite::txn_source`](crate::command::Prewrite::txn_source). Zero in a rollback record.
     pub txn_source: u64,
+    /// When a put [expires](base::expiry), or zero. It must be zero below cluster level 4.
+    pub expires_at: u64,
 }
 
 impl Write {
@@ -47,6 +50,7 @@ impl Write {
             overlapped_rollback: false,
             protected: false,
             txn_source: 0,
+            expires_at: 0,
         }
     }
 
@@ -62,6 +66,11 @@ impl Write {
         matches!(self.kind, WriteKind::Put | WriteKind::Delete)
     }
 
+    /// Returns true for a put that has not expired at `now`.
+    pub fn is_live(&self, now: WallTime) -> bool {
+        self.kind == WriteKind::Put && !is_expired(self.expires_at, now)
+    }
+
     pub fn is_rollback(&self) -> bool {
         self.kind == WriteKind::Rollback
     }
@@ -73,9 +82,14 @@ impl Write {
 
     /// Encodes the record for storage.
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(13 + self.short_value.as_ref().map_or(0, Bytes::len));
+        let expiry_bytes = if self.expires_at > 0 { 9 } else { 0 };
+        let mut out = Vec::with_capacity(13 + expiry_bytes + self.short_value.as_ref().map_or(0, Bytes::len));
         out.push(self.kind.byte());
         fields::put_ts(&mut out, self.start_ts);
+        if self.expires_at > 0 {
+            out.push(EXPIRES_AT);
+            fields::put_u64(&mut out, self.expires_at);
+        }
         if let Some(ts) = self.last_version {
             out.push(LAST_VERSION);
             fields::put_ts(&mut out, ts);
@@ -104,6 +118,7 @@ impl Write {
         let mut write = Write::new(kind, fields.ts()?, None);
         while let Some(tag) = fields.tag()? {
             match tag {
+                EXPIRES_AT => write.expires_at = fields.u64()?,
                 LAST_VERSION => write.last_version = Some(fields.ts()?),
                 OVERLAPPED_ROLLBACK => write.overlapped_rollback = true,
                 PROTECTED => write.protected = true,
@@ -116,6 +131,8 @@ impl Write {
     }
 }
 
+/// It must stay the lowest tag, because [`engine::kv::expiries`] reads it at a fixed offset.
+const EXPIRES_AT: u8 = b'e';
 const LAST_VERSION: u8 = b'l';
 const OVERLAPPED_ROLLBACK: u8 = b'o';
 const PROTECTED: u8 = b'p';
@@ -159,6 +176,10 @@ mod tests {
             last_version: Some(Ts(3)),
             ..Write::new(WriteKind::Lock, Ts(5), None)
         };
+        let expiring = Write {
+            expires_at: 1 << 31,
+            ..with_source.clone()
+        };
         let records = [
             far,
             put,
@@ -170,6 +191,7 @@ mod tests {
             Write::rollback(Ts(5), false),
             Write::rollback(Ts(5), true),
             with_source,
+            expiring,
         ];
         let golden = crate::golden::lines(include_str!("../golden/records.hex"));
         assert_eq!(golden, records.each_ref().map(Write::encode));
@@ -178,6 +200,9 @@ mod tests {
             .map(|bytes| Write::decode(bytes).expect("once written"))
             .collect();
         assert_eq!(read, records);
+        for (bytes, record) in golden.iter().zip(&records) {
+            assert_eq!(engine::kv::expiries::of_record(bytes).unwrap_or(0), record.expires_at);
+        }
     }
 
     #[test]

@@ -64,6 +64,7 @@ impl Action<'_> {
         }
         let write = Write {
             txn_source: lock.txn_source,
+            expires_at: lock.expires_at,
             ..Write::new(record_kind(lock.kind), start_ts, lock.short_value)
         };
         self.put_commit(key, commit_ts, write, lock.use_async_commit)?;

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use engine::Cf;
 use engine::kv::Modify;
 
+use super::Action;
 use super::shared::{HOLDERS_MAX, NO_UPGRADE};
-use super::{Action, exists};
 use crate::command::{Command, LockKey, LockResult, Output, PessimisticLock};
 use crate::error::{ConflictReason, Error, Result};
 use crate::injected_bugs::{self, Bug};
@@ -46,7 +46,7 @@ impl Action<'_> {
         } else {
             None
         };
-        let exists = exists(version.as_ref());
+        let exists = self.exists(version.as_ref(), request.for_update_ts.max(conflict_ts));
         let is_duplicate = *should_not_exist && exists;
         let takes_lock = held.is_some() || exists || !request.lock_only_if_exists;
         if is_duplicate && !conflict_ts.is_some() {
@@ -62,7 +62,7 @@ impl Action<'_> {
             self.grant(request, target, held, conflict_ts);
         }
         let value = match version {
-            Some((commit_ts, write)) if needs_value => self.reader.value(key, commit_ts, write)?,
+            Some((commit_ts, write)) if needs_value && exists => self.reader.value(key, commit_ts, write)?,
             _ => None,
         };
         Ok(LockResult {

@@ -23,12 +23,13 @@
 //! ```
 
 use base::Ts;
+use base::expiry::is_expired;
 
+use super::Action;
 use super::commit::record_kind;
 use super::lock::already_exists;
 use super::rollback::Protect;
 use super::shared::NO_UPGRADE;
-use super::{Action, exists};
 use crate::command::{Assertion, AssertionLevel, Mutation, Op, Output, PessimisticCheck, Prewrite, Prewritten};
 use crate::error::{ConflictReason, Error, Result};
 use crate::injected_bugs::{self, Bug};
@@ -70,7 +71,7 @@ impl<'a> Planned<'a> {
     fn new(prewrite: &Prewrite, mutation: &'a Mutation, held: Option<Lock>) -> Planned<'a> {
         let kind = match mutation.op {
             Op::Put(_) | Op::Insert(_) => LockKind::Put,
-            Op::Delete => LockKind::Delete,
+            Op::Delete | Op::Expire(_) => LockKind::Delete,
             Op::Lock | Op::CheckNotExists => LockKind::Lock,
         };
         let mut lock = Lock::new(kind, prewrite.primary.clone(), prewrite.start_ts, prewrite.ttl_ms);
@@ -94,6 +95,11 @@ impl Prewrite {
     /// Returns true if the store computes the `commit_ts`, so that this request can commit the transaction.
     pub(crate) fn may_commit(&self) -> bool {
         self.secondaries.is_some() || self.one_phase
+    }
+
+    /// Returns the timestamp of the transaction's latest read.
+    fn read_ts(&self) -> Ts {
+        self.start_ts.max(self.for_update_ts)
     }
 
     /// Returns true if the client has waived the checks for conflicts and existence. A computed `commit_ts` must be above the
@@ -247,6 +253,9 @@ impl Action<'_> {
     fn check_mutation(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Step> {
         let start_ts = prewrite.start_ts;
         let key = &mutation.key;
+        if let Op::Expire(commit_ts) = mutation.op {
+            return self.check_expired(key, commit_ts, start_ts);
+        }
         if mutation.op.must_not_exist() {
             // The existence check is a read, so later async commits must go above it.
             self.input.concurrency.raise_max_ts(start_ts);
@@ -287,24 +296,36 @@ impl Action<'_> {
         Ok(Step::Lock(held))
     }
 
+    /// Plans the delete of the put at `commit_ts`. The key is left to a later sweep if an ordinary delete would fail.
+    fn check_expired(&self, key: &Key, commit_ts: Ts, start_ts: Ts) -> Result<Step> {
+        let newest = self.reader.record(key, Ts::MAX)?;
+        if self.reader.lock(key)?.is_some() || newest.as_ref().is_some_and(|(ts, _)| *ts >= start_ts) {
+            return Ok(Step::Nothing);
+        }
+        Ok(match self.newest_version(key, newest.as_ref())? {
+            Some((ts, write)) if ts == commit_ts && is_expired(write.expires_at, self.time_of(start_ts)) => Step::Lock(None),
+            _ => Step::Nothing,
+        })
+    }
+
     /// Plans a key that an earlier flush has locked with `flushed`. No other transaction can have written the key since.
     /// Assertions describe the state before the transaction, so that flush has checked them. An insert checks the transaction's
     /// own write.
     fn check_reflush(&self, mutation: &Mutation, flushed: Lock) -> Result<Step> {
         let key_exists = || match flushed.kind {
-            LockKind::Put => Ok(true),
+            LockKind::Put => Ok(!is_expired(flushed.expires_at, self.time_of(flushed.start_ts))),
             LockKind::Delete => Ok(false),
             LockKind::Lock | LockKind::Pessimistic => self
                 .reader
                 .version(&mutation.key, Ts::MAX)
-                .map(|found| exists(found.as_ref())),
+                .map(|found| self.exists(found.as_ref(), flushed.start_ts)),
         };
         if mutation.op.must_not_exist() && key_exists()? {
             return Err(already_exists(&mutation.key));
         }
         Ok(match mutation.op {
             // The key is already locked, and the earlier write must stay.
-            Op::Lock | Op::CheckNotExists => Step::Nothing,
+            Op::Lock | Op::CheckNotExists | Op::Expire(_) => Step::Nothing,
             Op::Put(_) | Op::Insert(_) | Op::Delete => Step::Replace(flushed),
         })
     }
@@ -378,7 +399,7 @@ impl Action<'_> {
             .insert(key.clone(), newest_record_ts.unwrap_or_default());
         if mutation.op.must_not_exist() && !prewrite.skips_constraints() {
             let version = self.newest_version(key, newest.as_ref())?;
-            if exists(version.as_ref()) {
+            if self.exists(version.as_ref(), prewrite.read_ts()) {
                 return Err(already_exists(key));
             }
         }
@@ -404,7 +425,9 @@ impl Action<'_> {
             Some(newest) => self.newest_version(&mutation.key, newest.as_ref())?,
             None => self.reader.version(&mutation.key, Ts::MAX)?,
         };
-        if exists(version.as_ref()) == must_exist {
+        // The client may have read the key at any of its timestamps, and the key may have expired in between.
+        let read_ts = if must_exist { prewrite.start_ts } else { prewrite.read_ts() };
+        if self.exists(version.as_ref(), read_ts) == must_exist {
             return Ok(());
         }
         // A failed assertion means corruption. A concurrent write means only that the lock which protected this key may be lost.
@@ -434,6 +457,10 @@ impl Action<'_> {
     fn write_locks(&mut self, prewrite: &Prewrite, mut plan: Plan) -> Result<Prewritten> {
         for (key, flushed) in &plan.replaced {
             self.drop_value(key, flushed);
+        }
+        let start = self.time_of(prewrite.start_ts);
+        for Planned { mutation, lock, .. } in &mut plan.locks {
+            lock.expires_at = mutation.ttl.expires_at(start);
         }
         let one_phase = prewrite.one_phase && plan.done.is_empty();
         // If an earlier request prewrote keys for 2PC, the transaction stays with 2PC.
@@ -466,7 +493,7 @@ impl Action<'_> {
         if !plan.locks.is_empty() || plan.done.is_empty() {
             // A key that skips the conflict check may have a record above the transaction's timestamps.
             let newest = self.newest_record_ts.values().copied().max().unwrap_or_default();
-            let own = prewrite.start_ts.max(prewrite.for_update_ts).max(newest);
+            let own = prewrite.read_ts().max(newest);
             let requested = plan.locks.iter().map(|planned| planned.lock.min_commit_ts).max();
             let lower_bound = Ts(own.0.saturating_add(1))
                 .max(done)
@@ -501,6 +528,7 @@ impl Action<'_> {
             let value = self.write_value(mutation, lock.start_ts);
             let write = Write {
                 txn_source: lock.txn_source,
+                expires_at: lock.expires_at,
                 ..Write::new(record_kind(lock.kind), lock.start_ts, value)
             };
             self.put_commit(&mutation.key, commit_ts, write, true)?;
@@ -512,9 +540,6 @@ impl Action<'_> {
     }
 
     fn write_value(&mut self, mutation: &Mutation, start_ts: Ts) -> Option<bytes::Bytes> {
-        match &mutation.op {
-            Op::Put(value) | Op::Insert(value) => self.put_value(&mutation.key, start_ts, value),
-            Op::Delete | Op::Lock | Op::CheckNotExists => None,
-        }
+        self.put_value(&mutation.key, start_ts, mutation.op.value()?)
     }
 }

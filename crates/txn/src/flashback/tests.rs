@@ -147,3 +147,21 @@ fn a_closed_region_is_readable_and_resolved_up_to_the_start_ts() {
     let resolved = ResolvedTs::of(&view(&MemEngine::new()), Ts(500), &MinCommitTsCache::default());
     assert_eq!(resolved.expect("memory").safe_ts, START_TS);
 }
+
+#[test]
+fn a_value_returns_with_its_expiry() {
+    let engine = MemEngine::new();
+    let put = |ts: u64, expires_at| Modify::Put {
+        cf: Cf::Write,
+        key: key(0).at(Ts(ts)),
+        value: Write {
+            expires_at,
+            ..Write::new(WriteKind::Put, Ts(ts - 1), Some("same".into()))
+        }
+        .encode(),
+    };
+    apply(&engine, vec![put(10, 7), put(30, 0)]);
+    revert_all(&engine, flashback(20));
+    let found = mvcc::get(&view(&engine), &key(0), &ReadOptions::snapshot(COMMIT_TS)).expect("no locks");
+    assert_eq!(found.map(|found| (found.commit_ts, found.expires_at)), Some((COMMIT_TS, 7)));
+}

@@ -16,25 +16,33 @@ use engine::dead_ranges::DeadRun;
 use engine::kv::SnapshotRef;
 use engine::{Cf, Cursor};
 
+use super::peek::{Peeked, decode, header, peek};
 use super::reader::{self, Versions};
 use super::scan::SEEK_BOUND;
 use super::values::LongValues;
 use super::visibility::{Entry, Visibility};
-use super::{Isolation, ReadOptions, Scan};
+use super::{Found, Isolation, ReadOptions, Scan};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
-use crate::write::{Write, WriteKind};
+use crate::write::WriteKind;
 
 /// Records and locks that one call of [`BatchScanner::read`] examines at most, so that deleted keys cannot make it long.
 const STEPS_MAX: usize = 4096;
 /// The cost of opening a cursor or seeking, in steps.
 const SEEK_STEPS: usize = 16;
 
-/// Receives a user key, its value and its commit timestamp. Returns false to pause the scan.
-///
-/// The timestamp is zero for a value that was read from a lock of [`ReadOptions::access_locks`].
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8], Ts) -> bool + 'a;
+/// Receives a user key, its value and its times. Returns false to pause the scan.
+pub type Visit<'a> = dyn FnMut(&[u8], &[u8], Times) -> bool + 'a;
+
+/// When a value was committed, and when it expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Times {
+    /// Zero for a value that was read from a lock of [`ReadOptions::access_locks`].
+    pub commit_ts: Ts,
+    /// In Unix seconds. Zero means never.
+    pub expires_at: u64,
+}
 
 /// Scans ranges at one timestamp. It owns its snapshot, so it can move between threads.
 pub struct BatchScanner {
@@ -248,10 +256,16 @@ impl OpenRange {
         resolver.spend(1);
         match resolver.options.visibility(Entry::Lock(&key, &lock)) {
             Ok(Visibility::Hidden) => {}
-            Ok(Visibility::Put | Visibility::Delete { .. }) => {
+            Ok(Visibility::Delete { .. }) => resolver.resolve_by_lock(&key),
+            Ok(Visibility::Put) => {
                 resolver.resolve_by_lock(&key);
                 if let Some(found) = reader::value_of_lock(&*resolver.snapshot, &key, &lock)? {
-                    resolver.emit(&found.value, found.commit_ts, visit)?;
+                    let Found {
+                        value,
+                        commit_ts,
+                        expires_at,
+                    } = found;
+                    resolver.emit(&value, Times { commit_ts, expires_at }, visit)?;
                 }
             }
             Err(_) if resolver.has_emitted => {
@@ -296,12 +310,13 @@ impl Resolver {
         self.key_records += 1;
         self.dead_run.on_entry();
         if !self.is_resolved && commit_ts <= self.options.seek_ts() {
-            let (kind, start_ts) = kind_and_start_ts(record)?;
+            let (kind, start_ts, expires_at) = header(record)?;
             let entry = Entry::Record {
                 key,
                 commit_ts,
                 start_ts,
                 kind,
+                expires_at,
             };
             match self.options.visibility(entry)? {
                 Visibility::Hidden => {}
@@ -316,7 +331,7 @@ impl Resolver {
                 Visibility::Delete { since } => {
                     (self.is_resolved, self.deleted_since) = (!self.scan.reverse, since);
                     if self.candidate.take().is_some() || kind == WriteKind::Put {
-                        self.dead_run.raise_floor(since.0);
+                        self.raise_floor(since);
                     }
                 }
             }
@@ -330,26 +345,39 @@ impl Resolver {
         })
     }
 
+    /// Limits the current stretch to the reads at or above the `since` of a [`Visibility::Delete`].
+    #[inline]
+    fn raise_floor(&mut self, since: Ts) {
+        if since == Ts::MAX {
+            self.dead_run.discard_stretch();
+        } else {
+            self.dead_run.raise_floor(since.0);
+        }
+    }
+
     /// Limits the current stretch to the reads that do not see this put either.
     #[inline]
     fn on_hidden_put(&mut self, commit_ts: Ts) {
         if commit_ts > self.options.ts {
             self.dead_run.discard_stretch();
         } else {
-            self.dead_run.raise_floor(self.deleted_since.0);
+            self.raise_floor(self.deleted_since);
         }
     }
 
     /// Resolves the current key without its remaining records, each of which may be a put.
     fn resolve_by_lookup(&mut self, visit: &mut Visit) -> Result<()> {
         if self.is_resolved {
-            self.dead_run.raise_floor(self.deleted_since.0);
+            self.raise_floor(self.deleted_since);
             return Ok(());
         }
         (self.is_resolved, self.candidate) = (true, None);
         let key = self.current_key();
-        if let Some((commit_ts, write)) = reader::visible_put(&*self.snapshot, &key, &self.options)? {
-            return self.emit_put(commit_ts, &write.encode(), visit);
+        let visible = Versions::open(&*self.snapshot, &key, self.options.seek_ts())?.visible(&key, &self.options)?;
+        match visible {
+            Some((Visibility::Put, commit_ts, write)) => return self.emit_put(commit_ts, &write.encode(), visit),
+            Some((Visibility::Delete { since }, ..)) => self.raise_floor(since),
+            Some((Visibility::Hidden, ..)) | None => {}
         }
         let newest = Versions::open(&*self.snapshot, &key, Ts::MAX)?.next()?;
         match newest {
@@ -411,31 +439,33 @@ impl Resolver {
     #[inline(always)]
     fn emit_put(&mut self, commit_ts: Ts, record: &[u8], visit: &mut Visit) -> Result<()> {
         let decoded;
-        let (start_ts, short_value) = match peek(record) {
-            Some((_, start_ts, short_value)) => (start_ts, short_value),
+        let put = match peek(record) {
+            Some(put) => put,
             None => {
                 decoded = decode(record)?;
-                (decoded.start_ts, decoded.short_value.as_deref())
+                Peeked::of(&decoded)
             }
         };
-        match short_value {
-            Some(value) => self.emit(value, commit_ts, visit),
-            None if self.scan.key_only => self.emit(&[], commit_ts, visit),
+        let expires_at = put.expires_at;
+        let times = Times { commit_ts, expires_at };
+        match put.short_value {
+            Some(value) => self.emit(value, times, visit),
+            None if self.scan.key_only => self.emit(&[], times, visit),
             None => {
-                let value = self.values.get(&*self.snapshot, &self.key, start_ts)?;
-                self.emit(&value, commit_ts, visit)
+                let value = self.values.get(&*self.snapshot, &self.key, put.start_ts)?;
+                self.emit(&value, times, visit)
             }
         }
     }
 
     #[inline(always)]
-    fn emit(&mut self, value: &[u8], commit_ts: Ts, visit: &mut Visit) -> Result<()> {
+    fn emit(&mut self, value: &[u8], times: Times, visit: &mut Visit) -> Result<()> {
         let Some(key) = decode_key(&self.key, &mut self.scratch) else {
             return Err(Error::Corrupt { what: "key" });
         };
         self.has_emitted = true;
         self.dead_run.restart();
-        if !visit(key, if self.scan.key_only { &[] } else { value }, commit_ts) {
+        if !visit(key, if self.scan.key_only { &[] } else { value }, times) {
             self.steps_left = 0;
         }
         Ok(())
@@ -447,43 +477,6 @@ impl Resolver {
 fn reaches(versioned: &[u8], lock_key: &[u8], scan: Scan) -> bool {
     let key = &versioned[..versioned.len().saturating_sub(size_of::<Ts>())];
     if scan.reverse { key <= lock_key } else { key >= lock_key }
-}
-
-/// Reads a put or a delete whose only optional fields are a source of up to three bytes and a short value, which nearly all are.
-/// The format is [`Write::encode`]'s.
-#[inline]
-pub(super) fn peek(record: &[u8]) -> Option<(WriteKind, Ts, Option<&[u8]>)> {
-    let (kind, rest) = match record {
-        [b'P', rest @ ..] => (WriteKind::Put, rest),
-        [b'D', rest @ ..] => (WriteKind::Delete, rest),
-        _ => return None,
-    };
-    let (start_ts, fields) = rest.split_first_chunk()?;
-    let fields = match fields {
-        [b't', 0..0x80, rest @ ..]
-        | [b't', 0x80..=0xFF, 1..0x80, rest @ ..]
-        | [b't', 0x80..=0xFF, 0x80..=0xFF, 1..0x80, rest @ ..] => rest,
-        _ => fields,
-    };
-    let short_value = match fields {
-        [] => None,
-        [b'v', len @ 0..0x80, value @ ..] if value.len() == usize::from(*len) => Some(value),
-        [b'v', low @ 0x80..=0xFF, 1, value @ ..] if value.len() == usize::from(*low) => Some(value),
-        _ => return None,
-    };
-    Some((kind, Ts(u64::from_be_bytes(*start_ts)), short_value))
-}
-
-#[inline]
-fn kind_and_start_ts(record: &[u8]) -> Result<(WriteKind, Ts)> {
-    match peek(record) {
-        Some((kind, start_ts, _)) => Ok((kind, start_ts)),
-        None => decode(record).map(|write| (write.kind, write.start_ts)),
-    }
-}
-
-fn decode(record: &[u8]) -> Result<Write> {
-    Write::decode(&Bytes::copy_from_slice(record))
 }
 
 /// Does what [`base::codec::decode_ts_desc`] does, without a call.

@@ -1,13 +1,15 @@
 //! [`scan_changes`]: the difference between two snapshots of a range, with timestamps and deletes. Backups are made of it.
+//!
+//! It reports puts with their expiry, even if that has passed. A key changes only when the sweep commits its delete.
 
 use base::{Ts, codec};
 use bytes::Bytes;
 use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
-use super::batch::peek;
+use super::peek::{Peeked, decode, peek};
 use crate::error::{Error, Result};
-use crate::write::{Write, WriteKind};
+use crate::write::WriteKind;
 
 /// A committed put or delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +20,8 @@ pub struct Version<'a> {
     pub value: Option<&'a [u8]>,
     pub start_ts: Ts,
     pub commit_ts: Ts,
+    /// When a transactional put expires, in Unix seconds. Zero means never.
+    pub expires_at: u64,
 }
 
 /// Receives the results of [`scan_changes`].
@@ -100,28 +104,29 @@ impl ChangeScan {
             return Ok(true);
         }
         let decoded;
-        let (kind, start_ts, value) = match peek(record) {
-            Some(parts) => parts,
+        let write = match peek(record) {
+            Some(write) => write,
             None => {
-                decoded = Write::decode(&Bytes::copy_from_slice(record))?;
+                decoded = decode(record)?;
                 if !decoded.is_version() {
                     return Ok(true);
                 }
-                (decoded.kind, decoded.start_ts, decoded.short_value.as_deref())
+                Peeked::of(&decoded)
             }
         };
-        let (is_put, is_change, has_base) = (kind == WriteKind::Put, commit_ts > self.base_ts, self.base_ts != Ts(0));
+        let (is_put, is_change, has_base) = (write.kind == WriteKind::Put, commit_ts > self.base_ts, self.base_ts != Ts(0));
         if is_put {
             sink.on_visible(versioned, self.visible_up_to == Some(self.ts), !is_change);
         }
         self.visible_up_to = (is_change && has_base).then_some(self.base_ts);
         let version = Version {
             key,
-            value,
-            start_ts,
+            value: write.short_value,
+            start_ts: write.start_ts,
             commit_ts,
+            expires_at: write.expires_at,
         };
-        if is_change && is_put && value.is_none() {
+        if is_change && is_put && version.value.is_none() {
             self.emit_long_value(version, sink)?;
         } else if is_change && (is_put || has_base) {
             sink.on_change(version);

@@ -42,7 +42,7 @@ fn find(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions, stats: 
         }
     }
     let mut versions = Versions::open(snapshot, key, options.seek_ts())?.counted(stats);
-    let Some((commit_ts, write)) = versions.visible_put(key, options)? else {
+    let Some((Visibility::Put, commit_ts, write)) = versions.visible(key, options)? else {
         return Ok(None);
     };
     reader::value_of_write(snapshot, key, commit_ts, write)

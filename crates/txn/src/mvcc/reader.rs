@@ -59,13 +59,15 @@ impl<'a> Versions<'a> {
         Ok(None)
     }
 
-    /// Returns the put among the remaining records of `key` that is visible under `options`.
-    pub(super) fn visible_put(&mut self, key: &Key, options: &ReadOptions) -> Result<Option<(Ts, Write)>> {
-        let Some((commit_ts, write)) = self.version(key)? else {
-            return Ok(None);
-        };
-        let visibility = options.visibility(Entry::record(key, commit_ts, &write))?;
-        Ok((visibility == Visibility::Put).then_some((commit_ts, write)))
+    /// Returns the first of the remaining records of `key` that is not hidden under `options`, and what it means.
+    pub(super) fn visible(&mut self, key: &Key, options: &ReadOptions) -> Result<Option<(Visibility, Ts, Write)>> {
+        while let Some((commit_ts, write)) = self.version(key)? {
+            match options.visibility(Entry::record(key, commit_ts, &write))? {
+                Visibility::Hidden => {}
+                visibility => return Ok(Some((visibility, commit_ts, write))),
+            }
+        }
+        Ok(None)
     }
 
     fn decode(&self, pair: Option<(Bytes, Bytes)>) -> Result<Option<(Ts, Write)>> {
@@ -84,12 +86,7 @@ fn count(stats: &Cell<ReadStats>, read: ReadStats) {
     stats.set(total);
 }
 
-/// Returns the put record of `key` that is visible under `options`, with a cursor of its own. The caller checks the key's lock.
-pub fn visible_put(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> Result<Option<(Ts, Write)>> {
-    Versions::open(snapshot, key, options.seek_ts())?.visible_put(key, options)
-}
-
-/// Returns the value of a put record, or `None` for any other record.
+/// Returns the value of a put record, even an expired one, or `None` for any other record.
 pub fn value_of_write(snapshot: &dyn RegionSnapshot, key: &Key, commit_ts: Ts, write: Write) -> Result<Option<Found>> {
     if write.kind != WriteKind::Put {
         return Ok(None);
@@ -98,7 +95,11 @@ pub fn value_of_write(snapshot: &dyn RegionSnapshot, key: &Key, commit_ts: Ts, w
         Some(value) => value,
         None => long_value(snapshot, key, write.start_ts)?,
     };
-    Ok(Some(Found { value, commit_ts }))
+    Ok(Some(Found {
+        value,
+        commit_ts,
+        expires_at: write.expires_at,
+    }))
 }
 
 /// Returns the value of a put lock, or `None` for any other lock.
@@ -110,8 +111,11 @@ pub fn value_of_lock(snapshot: &dyn RegionSnapshot, key: &Key, lock: &Lock) -> R
         Some(value) => value.clone(),
         None => long_value(snapshot, key, lock.start_ts)?,
     };
-    let commit_ts = Ts::default();
-    Ok(Some(Found { value, commit_ts }))
+    Ok(Some(Found {
+        value,
+        commit_ts: Ts::default(),
+        expires_at: lock.expires_at,
+    }))
 }
 
 fn long_value(snapshot: &dyn RegionSnapshot, key: &Key, start_ts: Ts) -> Result<Bytes> {
@@ -217,7 +221,8 @@ impl<'a> Reader<'a> {
                 let older = Some((ts, write));
                 return Ok(TxnCommitRecord::NotFound { overlapped, older });
             }
-            if ts == start_ts && write.rolls_back() {
+            // An atomic batch that has failed has its rollback record above `start_ts`.
+            if (ts == start_ts && write.rolls_back()) || (write.start_ts == start_ts && write.is_rollback()) {
                 return Ok(TxnCommitRecord::RolledBack);
             }
             if ts == start_ts {

@@ -10,8 +10,11 @@
 //! rollback at 28       hidden: changes no value
 //! put at 25            the result
 //! ```
+//!
+//! A put that has expired is the result too, and counts as a delete. So it hides the older values until GC has removed them.
 
 use base::Ts;
+use base::expiry::is_expired;
 use bytes::Bytes;
 
 use super::{Isolation, ReadOptions};
@@ -31,6 +34,7 @@ pub(super) enum Entry<'a> {
         commit_ts: Ts,
         start_ts: Ts,
         kind: WriteKind,
+        expires_at: u64,
     },
 }
 
@@ -41,6 +45,7 @@ impl<'a> Entry<'a> {
             commit_ts,
             start_ts: write.start_ts,
             kind: write.kind,
+            expires_at: write.expires_at,
         }
     }
 }
@@ -53,7 +58,7 @@ pub(super) enum Visibility {
     /// The read returns the entry's value.
     Put,
     /// The read finds no value. For a record, neither does any read at or above `since` to which the newer entries are hidden.
-    /// Scans rely on that to [skip](engine::dead_ranges) the key.
+    /// Scans rely on that to [skip](engine::dead_ranges) the key. [`Ts::MAX`] promises nothing.
     Delete { since: Ts },
 }
 
@@ -68,7 +73,7 @@ impl ReadOptions {
                 Ok(()) => Ok(Visibility::Hidden),
                 Err(blocked) if !self.access_locks.contains(&lock.start_ts) => Err(blocked),
                 // The transaction is known to have committed, so its lock counts as a commit record.
-                Err(_) if lock.kind == LockKind::Put => Ok(Visibility::Put),
+                Err(_) if lock.kind == LockKind::Put => Ok(self.visibility_of_put(self.ts, lock.expires_at)),
                 Err(_) => Ok(Visibility::Delete { since: self.ts }),
             },
             Entry::Record {
@@ -76,14 +81,28 @@ impl ReadOptions {
                 commit_ts,
                 start_ts,
                 kind,
+                expires_at,
             } => match kind {
-                WriteKind::Put if commit_ts <= self.ts => Ok(Visibility::Put),
+                WriteKind::Put if commit_ts <= self.ts => Ok(self.visibility_of_put(commit_ts, expires_at)),
                 WriteKind::Delete if commit_ts <= self.ts => Ok(Visibility::Delete { since: commit_ts }),
                 WriteKind::Put | WriteKind::Delete if self.isolation == Isolation::ReadCommittedCheckTs => {
                     Err(self.newer_version_conflict(key, start_ts, commit_ts))
                 }
                 WriteKind::Put | WriteKind::Delete | WriteKind::Lock | WriteKind::Rollback => Ok(Visibility::Hidden),
             },
+        }
+    }
+
+    /// Decides what a put means that is committed at or before `ts`.
+    #[inline(always)]
+    fn visibility_of_put(&self, commit_ts: Ts, expires_at: u64) -> Visibility {
+        if !is_expired(expires_at, self.cutoff.time) {
+            Visibility::Put
+        } else if injected_bugs::on(injected_bugs::Bug::ExpiryUncoversOlderValue) {
+            Visibility::Hidden
+        } else {
+            let since = commit_ts.max(self.cutoff.since);
+            Visibility::Delete { since }
         }
     }
 

@@ -4,17 +4,27 @@ mod dead_ranges;
 
 use std::sync::Arc;
 
+use base::WallTime;
 use engine::kv::RegionView;
 use engine::{Batch, Engine, MemEngine, keys};
 use proptest::prelude::*;
 use proto::metapb::Region;
 
-use super::super::{Isolation, get};
+use super::super::{Cutoff, Isolation, get};
 use super::*;
 use crate::lock::LockKind;
+use crate::write::Write;
 
-/// A user key with its value and commit timestamp, or with `None` if it is locked.
-type Row = (Vec<u8>, Option<(Vec<u8>, Ts)>);
+/// A user key with its value and times, or with `None` if it is locked.
+type Row = (Vec<u8>, Option<(Vec<u8>, Times)>);
+
+/// The cutoff of a read in these tests, where each timestamp is a second.
+fn cutoff(ts: u64) -> Cutoff {
+    Cutoff {
+        time: WallTime(ts.min(1_000) * 1000),
+        since: Ts(ts),
+    }
+}
 
 /// Keys of 0 to 21 bytes, so that all paddings of the encoding occur.
 fn key(number: usize) -> Key {
@@ -35,6 +45,7 @@ fn snapshot(records: &[(usize, u64, u8, usize)], locks: &[(usize, u64, u8)]) -> 
         let value = Bytes::from(vec![ts as u8; len]);
         let mut write = Write::new(kind, Ts(ts - 1), (kind == WriteKind::Put && len < 300).then(|| value.clone()));
         write.overlapped_rollback = len % 7 == 0;
+        write.expires_at = u64::from(kind == WriteKind::Put && len % 3 == 0) * (len as u64 % 37);
         put(Cf::Default, &key(number).at(Ts(ts - 1)), value);
         put(Cf::Write, &key(number).at(Ts(ts)), write.encode());
     }
@@ -42,6 +53,7 @@ fn snapshot(records: &[(usize, u64, u8, usize)], locks: &[(usize, u64, u8)]) -> 
         let kind = [LockKind::Put, LockKind::Delete, LockKind::Pessimistic][kind as usize];
         let mut lock = Lock::new(kind, Bytes::from_static(b"primary"), Ts(ts), 1000);
         lock.short_value = (kind == LockKind::Put).then(|| Bytes::from_static(b"locked"));
+        lock.expires_at = u64::from(kind == LockKind::Put) * number as u64;
         put(Cf::Lock, key(number).encoded(), lock.encode());
     }
     let engine = MemEngine::new();
@@ -61,8 +73,11 @@ fn expected(snapshot: &SnapshotRef, ranges: &[(usize, usize)], scan: Scan, optio
         let user = vec![b'k'; number];
         match get(&**snapshot, &key(number), options) {
             Ok(None) => {}
-            Ok(Some(found)) if scan.key_only => rows.push((user, Some((Vec::new(), found.commit_ts)))),
-            Ok(Some(found)) => rows.push((user, Some((found.value.to_vec(), found.commit_ts)))),
+            Ok(Some(found)) => {
+                let (commit_ts, expires_at) = (found.commit_ts, found.expires_at);
+                let value = if scan.key_only { Vec::new() } else { found.value.to_vec() };
+                rows.push((user, Some((value, Times { commit_ts, expires_at }))));
+            }
             Err(Error::Locked(_)) => rows.push((user, None)),
             Err(error) => return (rows, Err(error)),
         }
@@ -86,6 +101,7 @@ proptest! {
             isolation: *[Isolation::ReadCommitted, Isolation::ReadCommittedCheckTs].get(isolation).unwrap_or(&Isolation::Snapshot),
             bypass_locks: [Ts(10)].into(),
             access_locks: [Ts(11), Ts(12)].into(),
+            cutoff: cutoff(ts),
         };
         let scan = Scan { reverse, key_only };
         let (expected_rows, expected_outcome) = expected(&snapshot, &ranges, scan, &options);
@@ -94,8 +110,8 @@ proptest! {
         let mut rows = Vec::new();
         let outcome = loop {
             let end = rows.len() + batch_rows;
-            let outcome = scanner.read(&mut |key, value, commit_ts| {
-                rows.push((key.to_vec(), Some((value.to_vec(), commit_ts))));
+            let outcome = scanner.read(&mut |key, value, times| {
+                rows.push((key.to_vec(), Some((value.to_vec(), times))));
                 rows.len() < end
             });
             prop_assert!(rows.len() <= end, "a pair was emitted after the pause");
@@ -112,25 +128,6 @@ proptest! {
             (Err(Error::WriteConflict { key: found, .. }), Err(Error::WriteConflict { key, .. })) => prop_assert_eq!(found, key),
             outcomes => prop_assert!(false, "{outcomes:?}"),
         }
-    }
-}
-
-#[test]
-fn ordinary_records_take_the_path_without_allocation() {
-    for len in 0..=255 {
-        let value = Bytes::from(vec![7; len]);
-        let record = Write::new(WriteKind::Put, Ts(5), Some(value.clone())).encode();
-        assert_eq!(peek(&record), Some((WriteKind::Put, Ts(5), Some(&value[..]))));
-    }
-    for txn_source in [1, 1 << 8, 1 << 16] {
-        let write = Write {
-            txn_source,
-            ..Write::new(WriteKind::Put, Ts(5), Some("v".into()))
-        };
-        assert_eq!(peek(&write.encode()), Some((WriteKind::Put, Ts(5), Some(&b"v"[..]))));
-    }
-    for kind in [WriteKind::Put, WriteKind::Delete] {
-        assert_eq!(peek(&Write::new(kind, Ts(5), None).encode()), Some((kind, Ts(5), None)));
     }
 }
 

@@ -11,7 +11,7 @@ use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, MemEngine, keys};
 use proptest::prelude::*;
 use proto::metapb::Region;
 
-use super::{expected, key};
+use super::{cutoff, expected, key};
 use crate::error::Error;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
@@ -25,6 +25,8 @@ const TS_END: u64 = 24;
 #[derive(Clone, Debug)]
 enum Event {
     Commit(Range<usize>, u64, WriteKind),
+    /// Commits puts at the first timestamp, which expire at the second.
+    CommitExpiring(Range<usize>, u64, u64),
     Ingest(Range<usize>, u64),
     /// Removes the records of a key from a timestamp up, which can uncover a put.
     Uncover(usize, u64),
@@ -62,6 +64,18 @@ fn commit(engine: &dyn Engine, keys: impl IntoIterator<Item = Key>, ts: u64, kin
     engine.write(batch).unwrap();
 }
 
+fn commit_expiring(engine: &dyn Engine, keys: impl IntoIterator<Item = Key>, ts: u64, expires_at: u64) {
+    let write = Write {
+        expires_at,
+        ..Write::new(WriteKind::Put, Ts(ts - 1), Some("v".into()))
+    };
+    let mut batch = Batch::new();
+    for key in keys {
+        batch.put(Cf::Write, keys::data_key(&key.at(Ts(ts))), write.encode());
+    }
+    engine.write(batch).unwrap();
+}
+
 fn event() -> impl Strategy<Value = Event> {
     let range = |len_max: usize| (0..KEYS, 1..=len_max).prop_map(|(start, len)| start..start + len);
     let kind = prop::sample::select(vec![WriteKind::Put, WriteKind::Put, WriteKind::Lock, WriteKind::Rollback]);
@@ -76,6 +90,7 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         8 => (range(KEYS), TS_END / 2..TS_END).prop_map(|(keys, ts)| Event::Commit(keys, ts, WriteKind::Delete)),
         10 => (range(2), 2..TS_END, kind).prop_map(|(keys, ts, kind)| Event::Commit(keys, ts, kind)),
+        6 => (range(KEYS), 2..TS_END, 1..TS_END).prop_map(|(keys, ts, expiry)| Event::CommitExpiring(keys, ts, expiry)),
         2 => (range(16), 2..TS_END).prop_map(|(keys, ts)| Event::Ingest(keys, ts)),
         3 => (0..KEYS, 2..TS_END).prop_map(|(key, ts)| Event::Uncover(key, ts)),
         1 => range(16).prop_map(Event::DeleteRange),
@@ -92,6 +107,7 @@ fn run(engine: &dyn Engine, events: Vec<Event>) {
     for event in events {
         match event {
             Event::Commit(numbers, ts, kind) => commit(engine, numbers.map(key), ts, kind),
+            Event::CommitExpiring(numbers, ts, expires_at) => commit_expiring(engine, numbers.map(key), ts, expires_at),
             Event::Ingest(numbers, ts) => {
                 let mut records = numbers.map(|number| record(&key(number), ts, WriteKind::Put));
                 engine.ingest(Cf::Write, &mut records).unwrap();
@@ -124,6 +140,7 @@ fn run(engine: &dyn Engine, events: Vec<Event>) {
                     isolation,
                     bypass_locks: [Ts(10)].into(),
                     access_locks: [Ts(11)].into(),
+                    cutoff: cutoff(ts),
                 };
                 let snapshot = snapshots.get(kept).cloned().unwrap_or_else(|| view(engine));
                 assert_agrees_with_gets(snapshot, numbers, reverse, options);
@@ -141,8 +158,8 @@ fn assert_agrees_with_gets(snapshot: SnapshotRef, numbers: Range<usize>, reverse
     let bounds = (key(numbers.start).encoded().clone(), key(numbers.end).encoded().clone());
     let (mut scanner, mut rows) = (BatchScanner::new(snapshot, vec![bounds], scan, options), Vec::new());
     let outcome = loop {
-        let outcome = scanner.read(&mut |key, value, commit_ts| {
-            rows.push((key.to_vec(), Some((value.to_vec(), commit_ts))));
+        let outcome = scanner.read(&mut |key, value, times| {
+            rows.push((key.to_vec(), Some((value.to_vec(), times))));
             true
         });
         match outcome {
@@ -195,7 +212,11 @@ impl Queue {
             key_only: true,
         };
         let (ranges, mut head) = (vec![(bound(self.0), bound(self.0 + 1))], None);
-        let mut scanner = BatchScanner::new(snapshot, ranges, scan, ReadOptions::snapshot(Ts(ts)));
+        let options = ReadOptions {
+            cutoff: cutoff(ts),
+            ..ReadOptions::snapshot(Ts(ts))
+        };
+        let mut scanner = BatchScanner::new(snapshot, ranges, scan, options);
         while head.is_none() {
             let has_more = scanner.read(&mut |key, _, _| {
                 head = Some(Key::from_user(key));
@@ -262,5 +283,20 @@ fn keys_that_never_had_a_value_are_skipped_at_any_timestamp_and_after_more_delet
         commit(&engine, [queue.item(HEAD / 2)], 30, WriteKind::Put);
         queue.read_head(view(&engine), 25, HEAD);
         queue.read_head(view(&engine), 30, HEAD / 2);
+    }
+}
+
+#[test]
+fn expired_keys_are_skipped_only_from_their_expiry_on() {
+    const HEAD: u64 = 2_000;
+    for queue in [0, 1].map(Queue) {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), 1 << 10);
+        commit_expiring(&engine, (0..HEAD).map(|number| queue.item(number)), 2, 10);
+        commit(&engine, [queue.item(HEAD)], 2, WriteKind::Put);
+        queue.read_head(view(&engine), 10, HEAD);
+        let records = queue.read_head(view(&engine), 11, HEAD);
+        assert!(records < HEAD / 2, "{records} records");
+        queue.read_head(view(&engine), 9, 0);
     }
 }
