@@ -6,6 +6,7 @@
 
 pub mod breaks;
 pub mod claims;
+pub mod expiries;
 pub mod feed_state;
 pub mod journal;
 pub mod memory;

@@ -226,6 +226,8 @@ pub struct Applier {
     /// What the region's observer must learn with the next batch.
     range_events: Vec<RangeEvent>,
     is_feed_reset: bool,
+    /// The earliest expiry that the sweep must learn of after the next batch.
+    expires_at: Option<u64>,
     /// The changes that the injected bug `ApplyTwiceAfterSnapshot` repeats.
     replay: Vec<Modify>,
 }
@@ -264,6 +266,7 @@ impl Applier {
             feed_state: Arc::default(),
             range_events: Vec::new(),
             is_feed_reset: false,
+            expires_at: None,
             replay: Vec::new(),
         }
     }
@@ -511,6 +514,11 @@ impl Applier {
             Modify::Put { cf, key, value } => {
                 self.put_bytes += (key.len() + value.len() + 1) as u64;
                 self.put_keys += u64::from(cf != Cf::Lock);
+                if cf == Cf::Write
+                    && let Some(expires_at) = engine::kv::expiries::of_record(&value)
+                {
+                    self.note_expiry(expires_at);
+                }
                 self.batch.put(cf, data_keys.split_to(key.len() + 1), value);
             }
             Modify::Delete { cf, key } => self.batch.delete(cf, data_keys.split_to(key.len() + 1)),
@@ -629,6 +637,7 @@ impl Applier {
         let batch = std::mem::take(&mut self.batch);
         let written = self.space.retry(Need::Bulk, || self.engine.write(batch.clone()));
         written.map_err(|source| Error::Engine { act: "write", source })?;
+        self.notify_sweep();
         self.notify_observer(batch);
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! [`FeedState`]: what a region stores about its history besides its pairs.
 //!
 //! It lists the raw ranges that are [journaled](super::journal), the [`breaks`] in its history, and the [`claims`] of jobs. A
-//! region without any stores nothing. [`STORE`] has the breaks that were recorded without Raft.
+//! region without any stores nothing, unless its keys have [expiries](super::expiries). [`STORE`] has the breaks that were
+//! recorded without Raft.
 
 use base::{RegionId, Ts};
 use bytes::Bytes;
@@ -71,7 +72,22 @@ impl FeedState {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.journaled.is_empty() && self.0.events.is_empty() && self.0.restores.is_empty() && self.0.fences.is_empty()
+        self.0.journaled.is_empty() && self.0.events.is_empty() && self.claim_count() == 0 && !self.0.has_expiries
+    }
+
+    /// Returns true if the region, or one that it came from, has ever had a transactional put with an expiry.
+    pub fn has_expiries(&self) -> bool {
+        self.0.has_expiries
+    }
+
+    pub fn set_has_expiries(&mut self) {
+        self.0.has_expiries = true;
+    }
+
+    /// Returns the parts of a range of transactional keys that have no fence and no unfinished restore, in order.
+    pub fn unclaimed(&self, range: &Range) -> Vec<Range> {
+        let of_txn = self.0.restores.iter().chain(&self.0.fences).filter(|claim| !claim.raw);
+        claims::uncovered(range, of_txn.map(claims::range_of))
     }
 
     /// Returns the journaled ranges, in order.
@@ -238,6 +254,7 @@ impl FeedState {
             events: self.0.events.iter().filter_map(|event| breaks::clip(event, range)).collect(),
             restores: clip(&self.0.restores),
             fences: clip(&self.0.fences),
+            has_expiries: self.0.has_expiries,
         })
     }
 
@@ -247,6 +264,7 @@ impl FeedState {
         self.0.events.extend(other.0.events);
         self.0.restores.extend(other.0.restores);
         self.0.fences.extend(other.0.fences);
+        self.0.has_expiries |= other.0.has_expiries;
         self.normalize();
     }
 

@@ -12,6 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use proto::ferrite_raft::{Claim, RangeEvent};
 
 use super::claims::{self, Target};
+use super::expiries::Expiries;
 use super::{Context, Error, FeedState, feed_state};
 use crate::{Batch, Engine, Snapshot};
 
@@ -52,6 +53,7 @@ pub struct Tap {
     collected: AtomicU64,
     /// Held while the store's own state changes.
     store_state: Mutex<()>,
+    expiries: Expiries,
 }
 
 /// The states of some regions, each as of its applied index.
@@ -92,6 +94,13 @@ impl Tap {
         self.journals.set(region, (!state.journaled().is_empty()).then_some(state));
         self.fences.set(region, (!state.fences().is_empty()).then_some(state));
         self.readable_from.fetch_max(state.readable_from().0, Ordering::SeqCst);
+        if !state.has_expiries() {
+            self.expiries.remove(region);
+        }
+    }
+
+    pub fn expiries(&self) -> &Expiries {
+        &self.expiries
     }
 
     pub fn has_journals(&self) -> bool {

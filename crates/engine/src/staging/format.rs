@@ -9,7 +9,7 @@ use std::io::{self, SeekFrom};
 use bytes::{Buf, BufMut, Bytes};
 
 use super::{Pin, Source, Staged, Staging, dir};
-use crate::kv::{Range, journal};
+use crate::kv::{Range, expiries, journal};
 use crate::{Batch, Cf, Engine, Error, KEY_BYTES_MAX, keys};
 
 const MAGIC: &[u8; 8] = b"FRINGS01";
@@ -144,6 +144,8 @@ pub struct Loaded {
     pub bytes: u64,
     /// From the first to the last key of its raw puts and deletes that feeds report.
     pub raw_range: Option<Range>,
+    /// The earliest expiry of its transactional puts.
+    pub expires_at: Option<u64>,
 }
 
 /// Why a pinned file was not loaded, or only in part.
@@ -202,6 +204,9 @@ pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engi
             let mut pairs = chunks.fuse().flatten().inspect(|(key, value)| {
                 loaded.keys += 1;
                 loaded.bytes += (key.len() + value.len()) as u64;
+                if cf == Cf::Write {
+                    loaded.expires_at = expiries::earliest(loaded.expires_at, expiries::of_record(value));
+                }
             });
             engine.ingest(cf, &mut pairs)?;
         } else {

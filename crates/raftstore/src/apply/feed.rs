@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use base::{RegionId, Ts};
 use bytes::Bytes;
-use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, breaks, claims, journal, region_range};
+use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, breaks, claims, expiries, journal, region_range};
 use engine::staging::Loaded;
 use engine::{Batch, Cf};
 use proto::ferrite_raft::{BreakUpdate, Cause, Command, RangeEvent, SetJournal, Stamp};
@@ -32,7 +32,31 @@ impl Applier {
     pub(crate) fn load_feed_state(&mut self) -> Result<()> {
         self.feed_state = Arc::new(self.read_feed_state(self.region_id())?);
         self.registry.tap().publish(self.region_id(), &self.feed_state);
+        self.forget_expiries();
+        self.notify_sweep();
         Ok(())
+    }
+
+    /// Records in the batch that the region has a put with this expiry.
+    pub(super) fn note_expiry(&mut self, expires_at: u64) {
+        if !self.feed_state.has_expiries() {
+            self.change_feed_state(FeedState::set_has_expiries);
+        }
+        self.expires_at = expiries::earliest(self.expires_at, Some(expires_at));
+    }
+
+    /// Makes the sweep search the region after the next batch, if it can have expired keys.
+    fn forget_expiries(&mut self) {
+        if self.feed_state.has_expiries() {
+            self.expires_at = Some(expiries::UNKNOWN);
+        }
+    }
+
+    /// Publishes the expiries of the batch that has just been written.
+    pub(super) fn notify_sweep(&mut self) {
+        if let Some(expires_at) = self.expires_at.take() {
+            self.registry.tap().expiries().note(self.region_id(), expires_at);
+        }
     }
 
     /// Fails if the fences have changed since the leader checked the entry's writes against them.
@@ -167,6 +191,8 @@ impl Applier {
         let mut changed = Vec::new();
         self.change_feed_state(|state| changed = state.update(update, ts));
         self.range_events.extend(changed);
+        // The sweep has ignored the keys of a claim that ends here.
+        self.forget_expiries();
         Ok(())
     }
 
@@ -193,6 +219,7 @@ impl Applier {
             FeedState::default().write(source, &mut self.batch);
             self.registry.tap().publish(source, &Arc::default());
             self.change_feed_state(|state| state.absorb(absorbed));
+            self.forget_expiries();
         }
         Ok(())
     }

@@ -227,3 +227,37 @@ fn the_observer_learns_when_a_restore_opens_and_ends_and_gc_drops_it() {
     let state = FeedState::read(&*fixture.engine.snapshot(), REGION).expect("memory");
     assert_eq!((state.breaks().count(), state.fences().len()), (0, 1));
 }
+
+#[test]
+fn the_sweep_learns_of_expiries_and_searches_again_after_a_restart_or_a_promotion() {
+    let mut fixture = Fixture::new();
+    let registry = fixture.applier.registry.clone();
+    let is_due = |seconds: u64| {
+        registry
+            .tap()
+            .expiries()
+            .due(base::WallTime(seconds * 1000))
+            .contains(&REGION)
+    };
+    let commit = |fixture: &mut Fixture, fields: &[u8]| {
+        let put = Modify::Put {
+            cf: Cf::Write,
+            key: "key".into(),
+            value: [&b"P\0\0\0\0\0\0\0\x05"[..], fields].concat().into(),
+        };
+        fixture.applier.add_changes(vec![put]).expect("memory");
+        fixture.applier.write_batch().expect("memory");
+    };
+    commit(&mut fixture, b"v\x01e");
+    fixture.applier.load_feed_state().expect("memory");
+    assert!(!is_due(1000), "a region without expiries is never searched");
+
+    commit(&mut fixture, b"e\0\0\0\0\0\0\0\x09");
+    assert_eq!([8, 9].map(is_due), [false, true]);
+    registry.tap().expiries().remove(REGION);
+    fixture.applier.load_feed_state().expect("memory");
+    assert!(is_due(1));
+    registry.tap().expiries().remove(REGION);
+    fixture.update_breaks(Action::Unfence, 20, 21);
+    assert!(is_due(1));
+}
