@@ -39,13 +39,15 @@ pub fn of_commit(snapshot: &dyn RegionSnapshot, key: &Key, commit_ts: Ts, write:
     Ok(Row {
         start_ts: write.start_ts.0,
         txn_source: write.txn_source,
+        expire_ts_unix_secs: write.expires_at,
         key: key.user()?,
         value: Bytes::copy_from_slice(&value),
         ..committed(if is_put { OpType::Put } else { OpType::Delete }, commit_ts)
     })
 }
 
-/// Adds the value that the row's key had before its commit.
+/// Adds the value that the row's key had before its commit, even an expired one, because a feed reports an expiry only with
+/// the sweep's delete.
 pub fn with_old_value(snapshot: &dyn RegionSnapshot, key: &Key, row: Row) -> Result<Row, Error> {
     let before = ReadOptions {
         isolation: Isolation::ReadCommitted,

@@ -184,6 +184,7 @@ fn transactions() {
                 key: bytes("k"),
                 value: bytes("v"),
                 assertion: kvrpcpb::Assertion::NotExist.into(),
+                ..Default::default()
             }],
             primary_lock: bytes("k"),
             start_version: 400_000_000_000_000_001,

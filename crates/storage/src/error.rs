@@ -115,6 +115,7 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         | E::Flashback(_)
         | E::BrokenHistory { .. }
         | E::BrokenIncrement { .. }
+        | E::Level(_)
         | E::Panicked(_)
         | E::LimitExceeded(_)
         | E::InvertedRange => WireError::Text(error.to_string()),

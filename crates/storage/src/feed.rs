@@ -31,6 +31,7 @@ use crate::inbox::Inbox;
 use crate::raw::{Raw, api};
 use crate::stamps::Stamper;
 use crate::txn::Txn;
+use crate::txn::sweep::Sweep;
 use crate::{ApiVersion, runtime};
 
 /// The pause after a step that had events. It lets a busy store handle many batches per wake-up and per message.
@@ -87,6 +88,22 @@ pub struct Feeds {
 impl Feeds {
     pub fn api(&self) -> ApiVersion {
         self.parts.api
+    }
+
+    /// Returns the store's sweep of expired keys, which shares the feeds' tap and their way to resolve locks.
+    pub fn sweep(&self) -> Sweep {
+        let replicas = self.parts.replicas.clone();
+        let resolve_lock = move |lock: LockInfo, ts: Ts| -> BoxFuture<'static, ()> {
+            let replicas = replicas.clone();
+            Box::pin(async move {
+                replicas.push_lock(lock, ts).await;
+            })
+        };
+        Sweep {
+            txn: self.parts.txn.clone(),
+            tap: self.parts.tap.clone(),
+            resolve_lock: Arc::new(resolve_lock),
+        }
     }
 
     /// From this call on, the store timestamps its range deletions, ingestions and journaled writes. Call it before the store

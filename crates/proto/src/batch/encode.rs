@@ -55,15 +55,15 @@ impl Pairs {
         self.chunks.iter().map(Vec::len).sum()
     }
 
-    /// Appends a `KvPair` without an error. A `commit_ts` of zero is absent.
+    /// Appends a `KvPair` without an error. A `commit_ts` or an `expires_at` of zero is absent.
     #[inline]
-    pub fn push(&mut self, key: &[u8], value: &[u8], commit_ts: u64) {
+    pub fn push(&mut self, key: &[u8], value: &[u8], commit_ts: u64, expires_at: u64) {
         let bytes_len = |tag, bytes: &[u8]| if bytes.is_empty() { 0 } else { field_len(tag, bytes.len()) };
-        let ts_len = match commit_ts {
+        let number_len = |tag, number: u64| match number {
             0 => 0,
-            ts => key_len(4) + encoded_len_varint(ts),
+            _ => key_len(tag) + encoded_len_varint(number),
         };
-        let length = bytes_len(2, key) + bytes_len(3, value) + ts_len;
+        let length = bytes_len(2, key) + bytes_len(3, value) + number_len(4, commit_ts) + number_len(1000, expires_at);
         let chunk = self.chunk_for_pair(field_len(PAIRS, length));
         begin_field(PAIRS, length, chunk);
         for (tag, bytes) in [(2, key), (3, value)] {
@@ -72,9 +72,11 @@ impl Pairs {
                 chunk.extend_from_slice(bytes);
             }
         }
-        if commit_ts != 0 {
-            encode_key(4, WireType::Varint, chunk);
-            encode_varint(commit_ts, chunk);
+        for (tag, number) in [(4, commit_ts), (1000, expires_at)] {
+            if number != 0 {
+                encode_key(tag, WireType::Varint, chunk);
+                encode_varint(number, chunk);
+            }
         }
     }
 

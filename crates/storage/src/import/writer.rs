@@ -65,8 +65,19 @@ impl Writer {
 
     /// Adds a committed version of a transactional key. `None` is a delete. The versions of one key go from new to old.
     pub fn put_txn(&mut self, key: &[u8], value: Option<&[u8]>, start_ts: Ts, commit_ts: Ts) -> Result<()> {
+        self.put_txn_until(key, value, (start_ts, commit_ts), 0)
+    }
+
+    /// Like [`Writer::put_txn`], with an expiry unless that is zero. The caller must have checked the cluster level.
+    pub fn put_txn_until(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        (start_ts, commit_ts): (Ts, Ts),
+        expires_at: u64,
+    ) -> Result<()> {
         self.admit_version(key, start_ts, commit_ts)?;
-        let record = match value {
+        let mut record = match value {
             None => Write::new(WriteKind::Delete, start_ts, None),
             Some(value) if value.len() <= SHORT_VALUE_MAX => {
                 Write::new(WriteKind::Put, start_ts, Some(Bytes::copy_from_slice(value)))
@@ -76,6 +87,7 @@ impl Writer {
                 Write::new(WriteKind::Put, start_ts, None)
             }
         };
+        record.expires_at = value.map_or(0, |_| expires_at);
         self.count(key, value);
         self.add_version(Cf::Write, key, commit_ts, &record.encode())
     }

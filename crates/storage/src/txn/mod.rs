@@ -3,16 +3,20 @@
 //! Requests arrive from `kv_server::service` with the client's keys, which [`keys`] checks and encodes. Commands go through the
 //! [`Scheduler`] of their region, which `shell` drives. Reads bypass it ([`read`]), and [`ConcurrencyManager`] keeps the two
 //! consistent. `contention` lets requests for a hot key wait briefly instead of failing. Lock waits are sent to the deadlock
-//! detector, which may be on another store ([`deadlock`]). [`gc`] collects old versions.
+//! detector, which may be on another store ([`deadlock`]). [`gc`] collects old versions, and [`sweep`] deletes
+//! expired keys.
 //!
 //! The logic of the commands is in `txn`, and the conversion to wire errors is in [`crate::error`].
 
 mod admin;
+mod apply;
 mod backup;
 mod breaks;
 mod commit;
+mod commit_timestamps;
 mod contention;
 pub mod deadlock;
+mod expiry;
 #[cfg(test)]
 mod fixture;
 pub mod flashback;
@@ -24,11 +28,13 @@ pub mod read;
 pub mod replica;
 mod shared_gets;
 mod shell;
+pub mod sweep;
 mod ts_validator;
 pub mod wire;
 
 use std::sync::{Arc, OnceLock};
 
+use base::expiry::Ttl;
 use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts};
 use engine::Engine;
 use engine::kv::{self, Kv};
@@ -54,6 +60,7 @@ use crate::stamps::Stamper;
 pub use crate::stamps::Timestamps;
 use crate::throttle::{self, Throttle};
 use crate::trace::{self, Stage};
+pub use commit_timestamps::TimestampRanges;
 use keys::Keys;
 pub use shared_gets::SharedGets;
 use shell::Shell;
@@ -74,6 +81,8 @@ pub enum Error {
     LimitExceeded(#[from] LimitExceeded),
     #[error(transparent)]
     Panicked(#[from] crate::panic::Panicked),
+    #[error(transparent)]
+    Level(#[from] base::level::LevelError),
     #[error("range ends before it starts")]
     InvertedRange,
     #[error("cannot flash back the region: {0}")]
@@ -107,6 +116,7 @@ pub struct Parts {
     /// The same on all stores of a cluster. It never changes.
     pub api: ApiVersion,
     pub timestamps: Timestamps,
+    pub timestamp_ranges: TimestampRanges,
     pub detectors: Arc<dyn deadlock::DetectorLocator>,
     pub leaders: Arc<dyn replica::Leaders>,
     pub scheduler: Config,
@@ -130,7 +140,7 @@ pub struct Txn {
     leaders: Arc<dyn replica::Leaders>,
     resolved_ts_cache: replica::ResolvedTsCache,
     min_commit_ts_cache: Arc<MinCommitTsCache>,
-    /// Set if the store serves change feeds, which are the only readers of a transaction's source.
+    /// Counts as the lowest level until it is set.
     level: OnceLock<SharedLevel>,
 }
 
@@ -146,6 +156,7 @@ impl Txn {
             parts.kv.clone(),
             concurrency.clone(),
             parts.timestamps.clone(),
+            parts.timestamp_ranges,
             waits,
             parts.scheduler,
             parts.scans.disk.clone(),
@@ -208,12 +219,14 @@ impl Txn {
 
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
     pub async fn run(&self, call: &Call, mut command: Command) -> Result<Output> {
-        // Release 0.3.0 cannot read a lock or a record that has a source.
-        if let Command::Prewrite(prewrite) = &mut command
-            && prewrite.txn_source > 0
-            && self.level.get().is_none_or(|level| level.get() < ClusterLevel::V0_4)
-        {
-            prewrite.txn_source = 0;
+        // Release 0.3.0 cannot read a lock or a record that has a source or an expiry.
+        if let Command::Prewrite(prewrite) = &mut command {
+            if prewrite.txn_source > 0 && self.cluster_level() < ClusterLevel::V0_4 {
+                prewrite.txn_source = 0;
+            }
+            if prewrite.mutations.iter().any(|mutation| mutation.ttl != Ttl::Never) {
+                self.check_ttl_level()?;
+            }
         }
         self.ts_validator.validate(command.max_ts()).await?;
         if let Some(targets) = self.fenced_lock_keys(call, &command) {
@@ -329,8 +342,13 @@ impl Txn {
         assert!(self.shell.stamper.set(stamper).is_ok(), "a store has one stamper");
     }
 
-    pub(crate) fn set_level(&self, level: SharedLevel) {
+    /// Panics if it is already set, which a store's change feeds do.
+    pub fn set_level(&self, level: SharedLevel) {
         assert!(self.level.set(level).is_ok(), "a store has one level");
+    }
+
+    fn cluster_level(&self) -> ClusterLevel {
+        self.level.get().map(SharedLevel::get).unwrap_or_default()
     }
 
     /// Returns the stamper, if the store serves change feeds.
@@ -382,7 +400,7 @@ pub(crate) mod tests {
         Txn { throttle, ..over(kv) }
     }
 
-    fn timed(kv: Arc<MemKv>, timestamps: Timestamps) -> Txn {
+    pub fn timed(kv: Arc<MemKv>, timestamps: Timestamps) -> Txn {
         configured(kv.engine().clone(), kv, timestamps, Config::default())
     }
 
@@ -395,6 +413,7 @@ pub(crate) mod tests {
             kv,
             api: ApiVersion::V1,
             timestamps,
+            timestamp_ranges: Arc::new(|_, _| ready(None).boxed()),
             detectors: Arc::new(NoDetector),
             leaders: Arc::new(replica::NoLeaders),
             scheduler,

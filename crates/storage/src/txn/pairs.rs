@@ -7,7 +7,7 @@ use proto::batch::Pairs;
 use proto::kvrpcpb::{KeyError, KvPair};
 use txn::Error as TxnError;
 use txn::lock::Locked;
-use txn::mvcc::{BatchScanner, Found, ReadStats};
+use txn::mvcc::{BatchScanner, Found, ReadStats, Times};
 
 use super::Result;
 use super::wire::key_error;
@@ -81,6 +81,7 @@ impl PairCollector {
             key,
             value: found.value,
             commit_ts: if self.with_ts { found.commit_ts.0 } else { 0 },
+            ferrite_expires_at: found.expires_at,
             error: None,
         })
     }
@@ -130,9 +131,9 @@ impl ScanCollector {
     /// Reads a bounded part of the scan. A lock becomes the error of its key, and any other error fails the whole request.
     pub fn read_batch(&mut self, scanner: &mut BatchScanner) -> Result<()> {
         let (mut bytes, mut added) = (0, Ok(()));
-        let outcome = scanner.read(&mut |key, value, commit_ts| {
+        let outcome = scanner.read(&mut |key, value, times| {
             bytes += key.len() + value.len();
-            added = self.add(key, value, commit_ts.0);
+            added = self.add(key, value, times);
             added.is_ok() && !self.is_complete() && bytes < BATCH_BYTES
         });
         added?;
@@ -147,10 +148,10 @@ impl ScanCollector {
     }
 
     #[inline]
-    fn add(&mut self, key: &[u8], value: &[u8], commit_ts: u64) -> Result<()> {
+    fn add(&mut self, key: &[u8], value: &[u8], times: Times) -> Result<()> {
         if self.sample_step <= 1 || self.rows.is_multiple_of(self.sample_step) {
             self.quota.take(key.len() + value.len())?;
-            self.pairs.push(key, value, commit_ts);
+            self.pairs.push(key, value, times.commit_ts.0, times.expires_at);
             self.stats.keys += 1;
             self.stats.bytes += (codec::encoded_len(key.len()) + value.len()) as u64;
         }

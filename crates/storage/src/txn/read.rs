@@ -19,6 +19,7 @@ use txn::lock::Locked;
 use txn::mvcc::{self, BatchScanner, Found, Locks, ReadOptions, ReadStats};
 use txn::{Error as TxnError, Key, Lock};
 
+use super::expiry::may_have_expired;
 use super::keys::encode_boundary;
 use super::pairs::{Blocker, Collected, PairCollector, ScanCollector};
 use super::{Error, Result, Txn, wire};
@@ -72,6 +73,20 @@ impl Txn {
     }
 
     async fn try_get(&self, call: &Call, key: &Key, options: &mut ReadOptions) -> Result<Option<Found>> {
+        let found = self.get_once(call, key, options).await?;
+        if !may_have_expired(found.as_ref(), options) {
+            return Ok(found);
+        }
+        // Boxed, so that this rare path does not enlarge every request.
+        Box::pin(async {
+            self.ts_validator.query(call.now).await;
+            let now = runtime::now();
+            self.get_once(&Call { now, ..call.clone() }, key, options).await
+        })
+        .await
+    }
+
+    async fn get_once(&self, call: &Call, key: &Key, options: &mut ReadOptions) -> Result<Option<Found>> {
         self.concurrency.check_key(key, options)?;
         let snapshot = self.read_view(call, options, || vec![range_of(key)]).await?;
         let get = |quota: fn() -> ResponseQuota| {

@@ -139,13 +139,14 @@ impl ResolvedTsCache {
 
 impl Txn {
     /// Returns a snapshot for a leader, replica or stale read of the encoded `ranges`. The caller must have checked them for
-    /// in-memory locks. If a stale read falls back to a leader read, `options` is changed to respect locks.
+    /// in-memory locks. `options` gets its cutoff, and is changed to respect locks if a stale read falls back to a leader read.
     pub(super) async fn read_view(
         &self,
         call: &Call,
         options: &mut ReadOptions,
         ranges: impl Fn() -> Vec<KeyRange>,
     ) -> Result<SnapshotRef> {
+        options.cutoff = self.cutoff(options.ts, call.now);
         // The rare paths are boxed, so that they do not enlarge every request.
         let view = if call.stale {
             Box::pin(self.stale_view(call, options, &ranges)).await?

@@ -38,6 +38,7 @@ use txn::Key;
 use txn::mvcc::{Found, ReadOptions, ReadStats};
 
 use super::Txn;
+use super::expiry::may_have_expired;
 use super::read::{range_of, read_key};
 use crate::call::Call;
 use crate::offload::Attempts;
@@ -56,9 +57,10 @@ impl Txn {
     /// Takes one snapshot for `gets`, each given by its key and options. Returns `None` unless that is possible without a wait.
     pub fn share_snapshot<'k>(&self, call: &Call, gets: impl Iterator<Item = (&'k [u8], ReadOptions)>) -> Option<SharedGets<'_>> {
         let keys = self.keys(call).ok().filter(|_| !call.stale)?;
-        let check = |(key, options): (&'k [u8], ReadOptions)| {
+        let check = |(key, mut options): (&'k [u8], ReadOptions)| {
             let key = keys.key(key).ok()?;
             let may_read = self.try_record_read(options.ts) && self.concurrency.check_key(&key, &options).is_ok();
+            options.cutoff = self.cutoff(options.ts, call.now);
             may_read.then_some((key, options))
         };
         let gets = gets.map(check).collect();
@@ -81,6 +83,9 @@ impl SharedGets<'_> {
             return None;
         }
         let (found, stats) = self.attempts.run(|| read_key(snapshot, key, options))?.ok()?;
+        if may_have_expired(found.as_ref(), options) {
+            return None;
+        }
         let bytes = found.as_ref().map_or(0, |found| found.value.len());
         ResponseQuota::default().take(bytes).ok()?;
         Some((found, stats))

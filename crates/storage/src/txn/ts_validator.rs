@@ -9,9 +9,11 @@
 //!   repeatable in any case, because 2PC can still commit below it.
 //! - Otherwise the request is rejected.
 
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
 use base::{MonoTime, Ts};
 use engine::kv;
 use parking_lot::Mutex;
@@ -32,6 +34,8 @@ pub(super) struct TsValidator {
     concurrency: Arc<ConcurrencyManager>,
     timestamps: Timestamps,
     sample: Mutex<Option<Sample>>,
+    /// The physical part of the latest sample, less [`slowest_ms`] at its arrival. It wraps, and is zero before the first sample.
+    origin_ms: AtomicU64,
     /// The time and result of the latest query of PD. Held during a query, so that concurrent requests share the next one.
     query: tokio::sync::Mutex<(MonoTime, Option<Ts>)>,
 }
@@ -52,6 +56,7 @@ impl TsValidator {
             concurrency,
             timestamps,
             sample: Mutex::default(),
+            origin_ms: AtomicU64::new(0),
             query: tokio::sync::Mutex::default(),
         });
         runtime::spawn(sample_periodically(Arc::downgrade(&ts_validator)));
@@ -79,6 +84,18 @@ impl TsValidator {
         is_expected
     }
 
+    /// A timestamp that the TSO has reached at `now`, even at its slowest rate, if PD is running.
+    pub fn reached(&self, now: MonoTime) -> Ts {
+        match self.origin_ms.load(Relaxed) {
+            0 => Ts(0),
+            origin_ms => {
+                // A sample that has arrived after `now` can make the sum negative.
+                let ms = origin_ms.wrapping_add(slowest_ms(now));
+                Ts::compose(if i64::try_from(ms).is_ok() { ms } else { 0 }, 0)
+            }
+        }
+    }
+
     async fn verify(&self, ts: Ts, arrived: MonoTime) -> txn::Result<()> {
         if let Some(issued) = self.query(arrived).await {
             let limit = later(issued, DRIFT_MAX);
@@ -104,14 +121,16 @@ impl TsValidator {
         sample.map(|sample| later(sample.ts, now.since(sample.requested_at) + SLACK))
     }
 
-    /// A timestamp that PD issued after `since`.
-    async fn query(&self, since: MonoTime) -> Option<Ts> {
+    /// A timestamp that PD issued after `since`. It becomes the latest sample.
+    pub async fn query(&self, since: MonoTime) -> Option<Ts> {
         let mut latest = self.query.lock().await;
         if latest.0 <= since {
             let requested_at = runtime::now();
             let issued = (self.timestamps)(requested_at + SAMPLE_TIMEOUT).await;
             if let Some(ts) = issued {
                 *self.sample.lock() = Some(Sample { ts, requested_at });
+                let origin_ms = ts.physical_ms().wrapping_sub(slowest_ms(runtime::now()));
+                self.origin_ms.store(origin_ms, Relaxed);
                 // Stores compute commit timestamps a few logical ticks above issued ones, and clients may read at those.
                 self.concurrency.raise_max_ts_limit(later(ts, Duration::from_millis(1)));
             }
@@ -119,6 +138,11 @@ impl TsValidator {
         }
         latest.1
     }
+}
+
+/// How far a TSO that is ahead of its clock advances from the origin of the monotonic clock until `now`.
+fn slowest_ms(now: MonoTime) -> u64 {
+    now.0 / 1_000_000 * STEP_TS_MS / STEP_CLOCK_MS
 }
 
 fn later(ts: Ts, by: Duration) -> Ts {

@@ -5,6 +5,7 @@ mod key_error;
 use std::collections::BTreeSet;
 
 use base::Ts;
+use base::expiry::Ttl;
 use bytes::Bytes;
 use proto::deadlock::WaitForEntry;
 use proto::kvrpcpb::prewrite_request::PessimisticAction;
@@ -138,6 +139,11 @@ fn pessimistic_check(action: i32) -> Result<PessimisticCheck> {
     }
 }
 
+/// Converts the two fields with which a put can expire.
+pub fn ttl_of(ttl_ms: u64, expires_at: u64) -> Result<Ttl> {
+    Ttl::from_wire(ttl_ms, expires_at).ok_or_else(|| invalid("a put may have a TTL or an expiry, of at most 2^36 seconds"))
+}
+
 fn mutation_of(mutation: wire::Mutation, keys: Keys, check: PessimisticCheck) -> Result<Mutation> {
     let assertion = match mutation.assertion() {
         wire::Assertion::None => Assertion::None,
@@ -155,9 +161,14 @@ fn mutation_of(mutation: wire::Mutation, keys: Keys, check: PessimisticCheck) ->
             return Err(invalid("unsupported mutation type in a prewrite"));
         }
     };
+    let ttl = ttl_of(mutation.ferrite_ttl_ms, mutation.ferrite_expires_at)?;
+    if ttl != Ttl::Never && op.value().is_none() {
+        return Err(invalid("only a put or an insert can have a TTL"));
+    }
     Ok(Mutation {
         key: keys.key(&mutation.key)?,
         op,
+        ttl,
         assertion,
         check,
         expected_for_update_ts: None,

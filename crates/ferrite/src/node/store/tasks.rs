@@ -14,6 +14,7 @@ use kv_server::tasks::tenants::Enforcer;
 use storage::feed::Feeds;
 use storage::raw::expiry;
 use storage::txn::gc::{self, Source as _};
+use storage::txn::sweep;
 use tokio::task::JoinHandle;
 
 use super::Base;
@@ -57,6 +58,7 @@ impl Tasks {
             tokio::spawn(probes::watch_store(base.status.readiness.clone(), link.clone())),
             tokio::spawn(gc::run(requests.txn.clone(), requests.cluster.clone())),
             sweep_expired(base, requests),
+            tokio::spawn(feeds.sweep().run(requests.cluster.clone(), sweep::INTERVAL)),
             split_hot_regions(base, replication),
             watch_disk_space(base, replication),
             tokio::spawn(base.registration.marks.clone().run()),

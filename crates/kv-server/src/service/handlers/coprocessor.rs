@@ -199,11 +199,11 @@ impl copr::Scan for Source {
     type Error = txn::Error;
 
     fn read(&mut self, visit: &mut dyn FnMut(copr::Pair<'_>) -> bool) -> txn::Result<bool> {
-        self.0.read(&mut |key, value, commit_ts| {
+        self.0.read(&mut |key, value, times| {
             visit(copr::Pair {
                 key,
                 value,
-                commit_ts: commit_ts.0,
+                commit_ts: times.commit_ts.0,
             })
         })
     }

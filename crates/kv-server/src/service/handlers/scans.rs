@@ -84,8 +84,12 @@ impl Handler for Encoded<ScanRequest> {
             reverse,
             end_key,
             sample_step,
+            ferrite_need_commit_ts,
         } = self.0;
-        let options = wire::read_options(context.as_deref(), version);
+        let mut options = wire::read_options(context.as_deref(), version);
+        if ferrite_need_commit_ts {
+            options.require_commit_ts();
+        }
         let scan = storage::txn::read::Scan {
             start: start_key,
             end: end_key,

@@ -1,0 +1,170 @@
+//! Deletes the expired keys of the regions that this store leads. Reads already ignore them. The deletes let watches see the
+//! expiry, and let GC free the space.
+//!
+//! Each round searches the regions that [`expiries`] reports, one slice at a time. The expired keys of a slice are deleted by an
+//! ordinary 1PC transaction of [`Op::Expire`], which checks each key again under its latch. So a key that was written meanwhile
+//! stays. So does a locked one, unless its lock is abandoned and can be resolved.
+//! The next round searches the region again if this one found an expired key or failed.
+//!
+//! The keys of a standby or of an unfinished restore are left alone. A standby gets its deletes from its source, and a restore
+//! compares its keys with the backup.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use base::Ts;
+use base::expiry::Ttl;
+use bytes::Bytes;
+use engine::kv::{self, Tap, expiries};
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use proto::kvrpcpb::LockInfo;
+use tracing::debug;
+use txn::command::{Assertion, AssertionLevel, Mutation, Op, PessimisticCheck, Prewrite};
+use txn::lock::Locked;
+use txn::mvcc::ExpiredSlice;
+use txn::{Command, Key};
+
+use super::gc::Source;
+use super::read::{region, run_blocking_read};
+use super::wire::lock_info;
+use super::{Result, Txn};
+use crate::call::{Call, internal_call};
+use crate::runtime;
+use crate::stamps::NO_TIMESTAMP;
+
+static FOUND: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
+    base::metrics::counter(
+        "ferrite_txn_expired_keys_total",
+        "Expired transactional keys that the sweep has found. It counts a key again if it could not delete it.",
+    )
+});
+
+/// The time between the starts of two rounds of a real store.
+pub const INTERVAL: Duration = Duration::from_secs(15);
+/// The regions that are swept at once. Each has one read or one write in flight.
+const CONCURRENCY: usize = 4;
+const SLICE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A slice resolves at most this many locks, for at most this long. The others wait for the next round.
+const LOCKS_MAX: usize = 128;
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Releases a lock if its transaction has ended or has expired at the timestamp.
+pub type ResolveLock = Arc<dyn Fn(LockInfo, Ts) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// The sweep of one store.
+pub struct Sweep {
+    pub txn: Arc<Txn>,
+    pub tap: Arc<Tap>,
+    pub resolve_lock: ResolveLock,
+}
+
+impl Sweep {
+    /// Sweeps until aborted.
+    pub async fn run(self, source: Arc<dyn Source>, interval: Duration) {
+        let mut next_round = runtime::now() + interval;
+        loop {
+            runtime::sleep(next_round.since(runtime::now())).await;
+            next_round = runtime::now() + interval;
+            let due = self.tap.expiries().due(self.txn.expiry_time(runtime::now()));
+            if !due.is_empty() {
+                let led = source.regions().into_iter().map(|led| led.ctx);
+                let regions = Vec::from_iter(led.filter(|ctx| due.contains(&ctx.region)));
+                self.round(regions).await;
+            }
+        }
+    }
+
+    async fn round(&self, regions: Vec<kv::Context>) {
+        let queue = Mutex::new(regions);
+        let workers = Vec::from_iter((0..CONCURRENCY).map(|_| self.drain(&queue)));
+        join_all(workers).await;
+    }
+
+    async fn drain(&self, queue: &Mutex<Vec<kv::Context>>) {
+        loop {
+            let Some(ctx) = queue.lock().pop() else { return };
+            self.tap.expiries().remove(ctx.region);
+            let earliest = self.sweep_region(&ctx).await.unwrap_or_else(|error| {
+                debug!(region_id = ctx.region.0, error = %base::log::chain(&error), "sweep of expired keys failed");
+                Some(expiries::UNKNOWN)
+            });
+            if let Some(expires_at) = earliest {
+                self.tap.expiries().note(ctx.region, expires_at);
+            }
+        }
+    }
+
+    /// Returns the earliest expiry that it has seen, including those of the deleted keys.
+    async fn sweep_region(&self, ctx: &kv::Context) -> Result<Option<u64>> {
+        let (mut earliest, mut next) = (None, Some(Bytes::new()));
+        while let Some(from) = next {
+            let call = internal_call(ctx.clone(), runtime::now() + SLICE_TIMEOUT);
+            let snapshot = self.txn.snapshot(&call).await?;
+            let now = self.txn.expiry_time(call.now);
+            let slice = run_blocking_read(move || Ok(ExpiredSlice::read(&*snapshot, from, now)?)).await?;
+            if !slice.expired.is_empty() {
+                FOUND.inc_by(slice.expired.len() as u64);
+                let start_ts = (self.txn.timestamps)(call.deadline).await;
+                let start_ts = start_ts.ok_or_else(|| region(NO_TIMESTAMP))?;
+                self.resolve_abandoned_locks(&call, &slice.expired, start_ts).await?;
+                self.delete(&call, slice.expired, start_ts).await?;
+            }
+            (earliest, next) = (expiries::earliest(earliest, slice.earliest), slice.next);
+        }
+        Ok(earliest)
+    }
+
+    /// Resolves the expired locks on the sorted `keys`. No client may ever read those keys again.
+    async fn resolve_abandoned_locks(&self, call: &Call, keys: &[(Key, Ts)], now: Ts) -> Result<()> {
+        let (first, keys) = (
+            keys[0].0.encoded().clone(),
+            BTreeSet::from_iter(keys.iter().map(|(key, _)| key.clone())),
+        );
+        let is_abandoned = move |locked: &Locked| locked.lock.is_expired(now) && keys.contains(&locked.key);
+        let locks = self.txn.find_locks(call, first, LOCKS_MAX, Arc::new(is_abandoned)).await?;
+        let mut resolving = Vec::new();
+        for locked in &locks {
+            resolving.push((self.resolve_lock)(lock_info(locked)?, now));
+        }
+        let _is_late = runtime::timeout_at(runtime::now() + RESOLVE_TIMEOUT, join_all(resolving)).await;
+        Ok(())
+    }
+
+    /// `expired` must not be empty.
+    async fn delete(&self, call: &Call, expired: Vec<(Key, Ts)>, start_ts: Ts) -> Result<()> {
+        let mutation = |(key, commit_ts)| Mutation {
+            key,
+            op: Op::Expire(commit_ts),
+            ttl: Ttl::Never,
+            assertion: Assertion::None,
+            check: PessimisticCheck::Skip,
+            expected_for_update_ts: None,
+        };
+        let prewrite = Prewrite {
+            primary: expired[0].0.user()?,
+            txn_size: expired.len() as u64,
+            mutations: expired.into_iter().map(mutation).collect(),
+            start_ts,
+            // Without a `max_commit_ts`, a 1PC never falls back to locks.
+            one_phase: true,
+            max_commit_ts: Ts(0),
+            ttl_ms: SLICE_TIMEOUT.as_millis() as u64,
+            for_update_ts: Ts(0),
+            min_commit_ts: Ts(0),
+            secondaries: None,
+            skip_constraint_check: false,
+            assertion_level: AssertionLevel::Off,
+            is_retry: false,
+            generation: 0,
+            txn_source: 0,
+        };
+        self.txn.run(call, Command::Prewrite(prewrite)).await?;
+        runtime::reach("expired_key_swept");
+        Ok(())
+    }
+}

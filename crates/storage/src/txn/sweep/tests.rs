@@ -1,0 +1,222 @@
+//! Writes, reads and sweeps keys with a TTL, on a store whose TSO the tests set.
+
+use std::future::ready;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use base::clock_map::{Jump, JumpCause};
+use base::{ClockMap, ClusterLevel, RegionId, SharedLevel, WallTime};
+use engine::Batch;
+use engine::kv::{FeedState, MemKv, memory};
+use futures::FutureExt;
+use proto::ferrite_raft::BreakUpdate;
+use proto::ferrite_raft::break_update::Action;
+use txn::mvcc::ReadOptions;
+
+use super::*;
+use crate::txn::{Error, fixture, read, tests};
+
+const REGION: RegionId = RegionId(1);
+
+struct Store {
+    txn: Arc<Txn>,
+    kv: Arc<MemKv>,
+    level: SharedLevel,
+    tso: Arc<AtomicU64>,
+    sweep: Sweep,
+}
+
+fn call() -> Call {
+    tests::call(Duration::from_secs(20))
+}
+
+impl Store {
+    /// Starts at the lowest level, and at second 1,000.
+    async fn start() -> Store {
+        let (kv, tso) = (Arc::new(MemKv::whole()), Arc::new(AtomicU64::new(0)));
+        let source = tso.clone();
+        let txn = tests::timed(
+            kv.clone(),
+            Arc::new(move |_| ready(Some(Ts(source.fetch_add(4, SeqCst)))).boxed()),
+        );
+        let level = SharedLevel::default();
+        txn.set_level(level.clone());
+        let txn = Arc::new(txn);
+        let resolver = txn.clone();
+        let roll_back = move |lock: LockInfo, _: Ts| {
+            let (txn, keys, start_ts) = (resolver.clone(), vec![Key::from_user(&lock.key)], Ts(lock.lock_version));
+            async move { drop(txn.run(&call(), Command::Rollback { keys, start_ts }).await.unwrap()) }.boxed()
+        };
+        let sweep = Sweep {
+            txn: txn.clone(),
+            tap: Arc::default(),
+            resolve_lock: Arc::new(roll_back),
+        };
+        let store = Store {
+            txn,
+            kv,
+            level,
+            tso,
+            sweep,
+        };
+        store.advance_to(1_000).await;
+        store
+    }
+
+    async fn upgraded() -> Store {
+        let store = Store::start().await;
+        store.level.raise(ClusterLevel::V0_4);
+        store
+    }
+
+    /// Also lets the store sample the TSO.
+    async fn advance_to(&self, second: u64) {
+        self.tso.store(Ts::compose(second * 1000, 0).0, SeqCst);
+        self.txn.ts_validator.query(runtime::now()).await;
+    }
+
+    fn timestamp(&self) -> Ts {
+        Ts(self.tso.fetch_add(4, SeqCst))
+    }
+
+    async fn put(&self, key: &'static str, ttl: Ttl) -> Result<()> {
+        let mut prewrite = fixture::put(key, "v", self.timestamp());
+        (prewrite.one_phase, prewrite.mutations[0].ttl) = (true, ttl);
+        self.txn.run(&call(), Command::Prewrite(prewrite)).await.map(drop)
+    }
+
+    /// Returns the expiry of `key` if it exists at `ts`.
+    async fn get(&self, key: &'static str, ts: Ts) -> Option<u64> {
+        let found = self.txn.get(&call(), key.into(), ReadOptions::snapshot(ts)).await;
+        found.expect("no locks").map(|found| found.expires_at)
+    }
+
+    async fn records(&self, key: &'static str) -> usize {
+        self.txn.history(&call(), key.into()).await.expect("memory").writes.len()
+    }
+
+    /// Runs a round, and returns whether the region is due again at `second`.
+    async fn sweep(&self, second: u64) -> bool {
+        self.sweep.round(vec![memory::context(1)]).await;
+        self.sweep.tap.expiries().due(WallTime(second * 1000)).contains(&REGION)
+    }
+}
+
+#[tokio::test]
+async fn a_ttl_waits_for_the_cluster_level() {
+    let store = Store::start().await;
+    let rejected = store.put("k", Ttl::For(1)).await;
+    assert!(matches!(rejected, Err(Error::Level(_))), "{rejected:?}");
+    assert_eq!(store.records("k").await, 0);
+}
+
+#[tokio::test]
+async fn every_read_reports_the_expiry_and_obeys_it() {
+    let store = Store::upgraded().await;
+    store.put("k", Ttl::For(100_000)).await.unwrap();
+    let before = store.timestamp();
+    store.advance_to(1_100).await;
+    for (ts, expected) in [(before, Some(1_100)), (store.timestamp(), None), (Ts::MAX, None)] {
+        let options = || ReadOptions::snapshot(ts);
+        assert_eq!(store.get("k", ts).await, expected);
+        let mut shared = store
+            .txn
+            .share_snapshot(&call(), [(&b"k"[..], options())].into_iter())
+            .unwrap();
+        assert_eq!(shared.get(0).unwrap().0.map(|found| found.expires_at), expected);
+        let scan = read::Scan {
+            start: "a".into(),
+            end: "z".into(),
+            limit: 9,
+            key_only: true,
+            reverse: false,
+            sample_step: 0,
+        };
+        let scanned = store.txn.scan(&call(), scan, options()).await.unwrap().decode();
+        let got = store
+            .txn
+            .batch_get(&call(), vec!["k".into()], options(), false)
+            .await
+            .unwrap();
+        for pairs in [scanned, got] {
+            assert_eq!(pairs.first().map(|pair| pair.ferrite_expires_at), expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_get_of_the_latest_version_asks_pd_close_to_the_expiry() {
+    let store = Store::upgraded().await;
+    store.put("k", Ttl::Until(1_009)).await.unwrap();
+    store.tso.store(Ts::compose(1_009_000, 0).0, SeqCst);
+    assert_eq!(store.get("k", Ts::MAX).await, None);
+}
+
+#[tokio::test]
+async fn a_recovery_of_pd_expires_nothing_early() {
+    let store = Store::upgraded().await;
+    store.put("old", Ttl::For(600_000)).await.unwrap();
+    store.txn.expiry_clock().follow(&ClockMap::new([Jump {
+        from_ms: 1_010_000,
+        to_ms: 4_610_000,
+        time: WallTime(1_010_000),
+        cause: JumpCause::Recovery,
+    }]));
+    store.advance_to(4_610).await;
+    store.put("new", Ttl::For(600_000)).await.unwrap();
+    assert!(!store.sweep(1_599).await);
+    assert_eq!(store.get("old", store.timestamp()).await, Some(1_600));
+    assert_eq!(store.get("new", Ts::MAX).await, Some(1_610));
+}
+
+#[tokio::test]
+async fn a_round_deletes_the_expired_keys_once_and_learns_the_next_expiry() {
+    let store = Store::upgraded().await;
+    for (key, ttl) in [("a", Ttl::Until(1_050)), ("b", Ttl::Until(2_000)), ("c", Ttl::Never)] {
+        store.put(key, ttl).await.unwrap();
+    }
+    store.advance_to(1_100).await;
+    store.kv.fail_next([kv::Error::StaleCommand]);
+    assert!(store.sweep(1).await, "a failed sweep is repeated");
+    assert!(store.sweep(1_100).await, "a key may have been locked");
+    assert!(!store.sweep(1_999).await);
+    assert!(store.sweep(2_000).await);
+    let records = [store.records("a").await, store.records("b").await, store.records("c").await];
+    assert_eq!(records, [2, 1, 1]);
+}
+
+#[tokio::test]
+async fn the_keys_of_a_standby_or_a_restore_are_not_swept() {
+    for action in [Action::Fence, Action::OpenRestore] {
+        let store = Store::upgraded().await;
+        for key in ["a", "m", "z"] {
+            store.put(key, Ttl::Until(1)).await.unwrap();
+        }
+        let claim = BreakUpdate {
+            action: action.into(),
+            start: Key::from_user(b"b").encoded().clone(),
+            end: Key::from_user(b"y").encoded().clone(),
+            owner: 5,
+            ..BreakUpdate::default()
+        };
+        let (mut state, mut batch) = (FeedState::default(), Batch::new());
+        state.update(&claim, Ts(6));
+        state.write(REGION, &mut batch);
+        store.kv.engine().write(batch).unwrap();
+        store.sweep(1).await;
+        let records = [store.records("a").await, store.records("m").await, store.records("z").await];
+        assert_eq!(records, [2, 1, 2], "{action:?}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_live_lock_keeps_an_expired_key() {
+    let store = Store::upgraded().await;
+    store.put("k", Ttl::Until(1)).await.unwrap();
+    let prewrite = fixture::put("k", "never committed", store.timestamp());
+    store.txn.run(&call(), Command::Prewrite(prewrite)).await.unwrap();
+    assert!(store.sweep(1).await);
+    assert_eq!(store.records("k").await, 1);
+    store.advance_to(1_100).await;
+    store.sweep(1).await;
+    assert!(!store.sweep(1).await, "the key is deleted");
+}
