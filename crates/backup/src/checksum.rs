@@ -1,14 +1,15 @@
 //! Arithmetic on [`Checksum`]s, with which a restore compares its target with the backup.
 
 use proto::ferrite_backup::Checksum;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Adds a region key and its stored value.
+/// Adds a region key, its stored value, and the expiry of a transactional pair.
 #[inline]
-pub fn add_pair(sum: &mut Checksum, key: &[u8], value: &[u8]) {
+pub fn add_pair(sum: &mut Checksum, key: &[u8], value: &[u8], expires_at: u64) {
     // Hashing both hashes binds the value to its key, so that swapped values change the sum.
     let hashes = u128::from(xxh3_64(key)) << 64 | u128::from(xxh3_64(value));
-    let hash = xxh3_64(&hashes.to_le_bytes());
+    // The seed zero gives the unseeded hash, which release 0.3.0 computes.
+    let hash = xxh3_64_with_seed(&hashes.to_le_bytes(), expires_at);
     add(sum, Checksum { pairs: 1, hash });
 }
 
@@ -25,7 +26,7 @@ mod tests {
     fn of(pairs: &[(&str, &str)]) -> Checksum {
         let mut sum = Checksum::default();
         for (key, value) in pairs {
-            add_pair(&mut sum, key.as_bytes(), value.as_bytes());
+            add_pair(&mut sum, key.as_bytes(), value.as_bytes(), 0);
         }
         sum
     }
@@ -36,5 +37,8 @@ mod tests {
         assert_eq!(sum, of(&[("b", "2"), ("a", "1")]));
         assert_ne!(sum, of(&[("a", "2"), ("b", "1")]));
         assert_ne!(sum, of(&[("a1", ""), ("b", "2")]));
+        let mut expiring = of(&[("a", "1")]);
+        add_pair(&mut expiring, b"b", b"2", 9);
+        assert_ne!(sum, expiring);
     }
 }

@@ -13,6 +13,8 @@ use crate::error::Defect;
 const BLOCK_BYTES: usize = 248 << 10;
 /// Above the size of any value that a store accepts.
 const BLOCK_BYTES_MAX: usize = 128 << 20;
+/// Precedes the expiry of a record that has one. It is no possible length of a shared prefix, so release 0.3.0 rejects the file.
+const EXPIRY_MARK: u64 = 0xFFFF_FFFF;
 const ZSTD_LEVEL: i32 = 1;
 
 /// The name and size of each stored file that `file` stands for, in either format.
@@ -34,6 +36,7 @@ pub struct Encoder {
     last_commit_ts: Ts,
     pairs: u64,
     bytes: u64,
+    has_expiries: bool,
 }
 
 impl Encoder {
@@ -50,6 +53,7 @@ impl Encoder {
             last_commit_ts: Ts(0),
             pairs: 0,
             bytes: 0,
+            has_expiries: false,
         }
     }
 
@@ -66,10 +70,16 @@ impl Encoder {
             value,
             start_ts,
             commit_ts,
+            expires_at,
         }: Version,
     ) {
         let shared = key.iter().zip(&self.last_key).take_while(|(a, b)| a == b).count();
         let block = &mut self.block;
+        if expires_at > 0 {
+            put_varint(block, EXPIRY_MARK);
+            put_varint(block, expires_at);
+            self.has_expiries = true;
+        }
         put_varint(block, shared as u64);
         put_varint(block, (key.len() - shared) as u64);
         put_varint(block, value.map_or(0, |value| value.len() as u64 + 1));
@@ -101,6 +111,7 @@ impl Encoder {
             checksum,
             pairs: self.pairs,
             bytes: self.bytes,
+            has_expiries: self.has_expiries,
             ..DataFile::default()
         };
         (self.pairs > 0).then(|| (file, self.file.into()))
@@ -180,7 +191,11 @@ impl<'a> Decoder<'a> {
     #[inline]
     fn read_record(&mut self) -> Option<Version<'_>> {
         let rest = &mut &self.block[self.position..];
-        let (shared, suffix_len, value_len) = (take_len(rest)?, take_len(rest)?, take_len(rest)?.checked_sub(1));
+        let (expires_at, shared) = match take_varint(rest)? {
+            EXPIRY_MARK => (take_varint(rest)?, take_len(rest)?),
+            shared => (0, usize::try_from(shared).ok()?),
+        };
+        let (suffix_len, value_len) = (take_len(rest)?, take_len(rest)?.checked_sub(1));
         let mut start_ts = Ts(0);
         if self.family == Family::Txn {
             self.commit_ts.0 ^= take_varint(rest)?;
@@ -203,6 +218,7 @@ impl<'a> Decoder<'a> {
             value,
             start_ts,
             commit_ts: self.commit_ts,
+            expires_at,
         })
     }
 }
@@ -244,6 +260,7 @@ mod tests {
             value,
             start_ts: Ts(ts / 2),
             commit_ts: Ts(ts),
+            expires_at: 0,
         }
     }
 
@@ -270,6 +287,11 @@ mod tests {
             version(b"a", Some(&large), u64::MAX),
             version(b"ab", None, 300),
             version(b"b", Some(&large), 300),
+            Version {
+                expires_at: 1 << 31,
+                ..version(b"ba", Some(b"expires"), 300)
+            },
+            version(b"bb", Some(b"stays"), 300),
         ];
         let body = encode(&versions);
         let mut decoder = Decoder::new(&body, Family::Txn).unwrap();

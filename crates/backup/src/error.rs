@@ -134,6 +134,11 @@ pub enum Error {
     Feed(#[from] client::WatchError),
     #[error("{0} is not supported")]
     Unsupported(&'static str),
+    #[error(
+        "TiKV's format cannot store the TTLs of transactional keys; select other keys, or use `ferrite ctl backup create` with \
+         its default format"
+    )]
+    TtlInTikvFormat,
     #[error("{peer}: {message}")]
     Rpc { peer: String, code: Code, message: String },
     #[error("region {region} is unavailable: {reason}")]

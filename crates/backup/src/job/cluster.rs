@@ -90,6 +90,7 @@ impl Cluster {
             region_id: route.region.id,
             epoch: route.region.region_epoch,
             span: Some(route.span.clone()),
+            ..RegionSpan::default()
         }
     }
 

@@ -180,6 +180,7 @@ impl<'a> Job<'a> {
                 return Err(Error::Unsupported("an incremental backup in TiKV's format"));
             }
             spans = kind::narrow(cluster, spans, options.kind).await?;
+            kind::check_no_expiries(cluster, &spans, now).await?;
         }
         let (mut base, mut link) = (None, None);
         if let Some(location) = &options.base {

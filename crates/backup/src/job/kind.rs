@@ -1,12 +1,14 @@
-//! [`Kind`]: a backup in TiKV's format holds either raw or transactional data.
+//! [`Kind`]: a backup in TiKV's format holds either raw or transactional data, and the latter without TTLs.
 
 use std::collections::BTreeSet;
 
+use base::{ClusterLevel, Ts};
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
-use proto::ferrite_backup::{Family, Span};
+use proto::ferrite_backup::{Family, RegionSpan, Span};
 
 use super::Cluster;
+use super::connections::retry;
 use crate::{Coverage, Error, Result};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +34,29 @@ pub async fn narrow(cluster: &Cluster, mut spans: Vec<Span>, requested: Option<K
         return Err(Error::Selection(format!("API {} has no transactions", cluster.api.name())));
     }
     Ok(spans)
+}
+
+/// Fails if a transactional key has an expiry at `ts`. The stores reject one that is written later when they meet it.
+pub async fn check_no_expiries(cluster: &Cluster, spans: &[Span], ts: Ts) -> Result<()> {
+    // No key has one below this level, and a store of release 0.3.0 would report any data.
+    let is_raw = spans.iter().all(|span| Kind::of(span) == Kind::Raw);
+    if is_raw || retry(async || Ok(cluster.pd().cluster_level().await?)).await? < ClusterLevel::V0_4 {
+        return Ok(());
+    }
+    let probed = cluster.for_each_region(spans, async |route| {
+        let probe = async |channel| {
+            let request = RegionSpan {
+                expiring_at_ts: ts.0,
+                ..cluster.region_span(route)
+            };
+            BackupStoreClient::new(channel).probe(request).await
+        };
+        if cluster.call_store(route.leader.store_id, probe).await?.has_data {
+            return Err(Error::TtlInTikvFormat);
+        }
+        Ok(())
+    });
+    probed.await
 }
 
 async fn detect(cluster: &Cluster, spans: &[Span]) -> Result<Kind> {

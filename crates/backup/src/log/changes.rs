@@ -18,6 +18,8 @@ pub struct Change {
     pub value: Option<Bytes>,
     pub start_ts: Ts,
     pub commit_ts: Ts,
+    /// Of a transactional put. A raw value includes its own.
+    pub expires_at: u64,
 }
 
 impl Change {
@@ -31,6 +33,7 @@ impl Change {
             value: self.value.as_deref(),
             start_ts: self.start_ts,
             commit_ts: self.commit_ts,
+            expires_at: self.expires_at,
         }
     }
 }
@@ -53,6 +56,7 @@ pub fn decode(body: &[u8], mut keep: impl FnMut(&Version) -> bool) -> Result<Vec
                 value: version.value.map(Bytes::copy_from_slice),
                 start_ts: version.start_ts,
                 commit_ts: version.commit_ts,
+                expires_at: version.expires_at,
             });
         }
     }
@@ -67,6 +71,7 @@ impl Change {
             value: value.map(|value| value.to_owned().into()),
             start_ts: Ts(ts - 1),
             commit_ts: Ts(ts),
+            expires_at: value.map_or(0, |_| ts % 2 * ts),
         }
     }
 }
@@ -81,7 +86,7 @@ mod tests {
         let [b5, a6, b7, b8] = [("b", Some("1"), 5), ("", Some(""), 6), ("b", None, 7), ("b", Some("2"), 8)]
             .map(|(key, value, ts)| Change::for_test(key, value, ts));
         let (file, content) = encode(vec![b5.clone(), a6.clone(), b7.clone(), b8.clone()], String::new()).unwrap();
-        assert_eq!(file.pairs, 4);
+        assert_eq!((file.pairs, file.has_expiries), (4, true));
         assert_eq!(
             decode(envelope::open(&content).unwrap().0, |_| true),
             Ok(vec![a6, b5, b7, b8])

@@ -152,6 +152,7 @@ impl BackupService {
                     region_id: region.id,
                     epoch: region.region_epoch,
                     span: Some(span::clip(&span, &region.start_key, &region.end_key)?),
+                    ..RegionSpan::default()
                 })
             }));
         }

@@ -91,13 +91,13 @@ impl Sum {
     }
 
     #[inline]
-    fn add(&mut self, key: &[u8], value: &[u8]) {
+    fn add(&mut self, key: &[u8], value: &[u8], expires_at: u64) {
         let expires_by = |cutoff| {
             let trailer = &value[value.len().saturating_sub(RAW_TRAILER_BYTES_MAX)..];
             matches!(api::decode_value(self.api, Bytes::copy_from_slice(trailer), cutoff), Ok(None))
         };
         if !self.cutoff.is_some_and(expires_by) {
-            checksum::add_pair(&mut self.checksum, key, value);
+            checksum::add_pair(&mut self.checksum, key, value, expires_at);
         }
     }
 
@@ -106,7 +106,7 @@ impl Sum {
         let mut cursor = snapshot.cursor(raw_cf(span.family()).unwrap_or(Cf::Lock), &span.start, &span.end)?;
         cursor.bypass_cache();
         cursor.walk(true, &mut |key, value| {
-            self.add(key, value);
+            self.add(key, value, 0);
             true
         })?;
         if span.family() == Family::Txn {
@@ -124,7 +124,7 @@ impl ChangeSink for Sum {
     #[inline]
     fn on_change(&mut self, version: Version) {
         if let Some(value) = version.value {
-            self.add(version.key, value);
+            self.add(version.key, value, version.expires_at);
         }
     }
 }
@@ -146,7 +146,7 @@ mod tests {
             let mut sum = Sum::new(api, &span, cutoff);
             for expiry in [0, 100, 101] {
                 let user = "a value that is longer than the trailer".into();
-                sum.add(b"key", &api::encode_value(api, api::Value { user, expiry }));
+                sum.add(b"key", &api::encode_value(api, api::Value { user, expiry }), 0);
             }
             assert_eq!(sum.checksum.pairs, expected, "{api:?}");
         }

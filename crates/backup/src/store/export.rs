@@ -19,6 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::pace::Pacer;
 use super::{BackupService, Served, Slot, check_within, raw_cf, read_error, region_error};
+use crate::Error;
 use crate::data_file::{self, stored_files};
 use crate::tikv::{self, EncryptionKey};
 
@@ -53,6 +54,7 @@ struct FileSink {
     scanned_bytes: u64,
     paid_bytes: u64,
     deadline: MonoTime,
+    has_expiries: bool,
 }
 
 impl BackupService {
@@ -88,13 +90,14 @@ impl BackupService {
             scanned_bytes: 0,
             paid_bytes: 0,
             deadline: MonoTime::now() + FILE_TIME,
+            has_expiries: false,
         };
         let scan = slot.run(move || {
             // On Linux, this affects only the calling thread.
             let _best_effort = rustix::process::nice(NICENESS);
             sink.fill(&*snapshot, span, &options, base_ts, &stem)
         });
-        let (exported, contents) = scan.await.map_err(read_error)?;
+        let (exported, contents) = scan.await?;
         if let Exported::Piece(Piece { file: Some(file), .. }) = &exported {
             for ((name, size), content) in stored_files(file).into_iter().zip(contents) {
                 let directory = self.open(slot, request.storage.clone(), name).await?;
@@ -155,16 +158,19 @@ impl FileSink {
         options: &ReadOptions,
         base_ts: Ts,
         stem: &str,
-    ) -> txn::Result<(Exported, Vec<Bytes>)> {
+    ) -> Served<(Exported, Vec<Bytes>)> {
         let stopped_at = if let Some(cf) = raw_cf(span.family()) {
-            self.scan_raw(snapshot, cf, &span)?
+            self.scan_raw(snapshot, cf, &span).map_err(read_error)?
         } else {
-            let locks = blocking_locks(snapshot, &span, options)?;
+            let locks = blocking_locks(snapshot, &span, options).map_err(read_error)?;
             if !locks.is_empty() {
                 return Ok((Exported::Locked(locks), Vec::new()));
             }
-            mvcc::scan_changes(snapshot, (&span.start, &span.end), (base_ts, options.ts), &mut self)?
+            mvcc::scan_changes(snapshot, (&span.start, &span.end), (base_ts, options.ts), &mut self).map_err(read_error)?
         };
+        if self.has_expiries && matches!(self.encoder, Encoder::Tikv(_)) {
+            return Err(Error::TtlInTikvFormat.into());
+        }
         self.pay();
         let (file, contents) = self.encoder.finish(stem).unzip();
         let span = Some(Span {
@@ -194,6 +200,7 @@ impl FileSink {
                 value: Some(value),
                 start_ts: Ts(0),
                 commit_ts: Ts(0),
+                expires_at: 0,
             });
             true
         })?;
@@ -224,6 +231,7 @@ impl ChangeSink for FileSink {
 
     #[inline]
     fn on_change(&mut self, version: Version) {
+        self.has_expiries |= version.expires_at > 0;
         self.encoder.push(version);
     }
 

@@ -1,5 +1,6 @@
 //! Probes and clears the target of a restore, and stages data files for ingestion.
 
+use base::expiry::is_expired;
 use base::{Ts, WallTime};
 use engine::Cf;
 use engine::kv::{RegionSnapshot, SnapshotRef};
@@ -16,8 +17,16 @@ use crate::checksum;
 impl BackupService {
     pub(super) async fn has_data(&self, target: RegionSpan) -> Served<bool> {
         let (slot, api) = (self.slot().await?, self.parts.api);
+        let expiring_at = Ts(target.expiring_at_ts);
         let (call, span, snapshot) = self.snapshot(target).await?;
-        slot.run(move || has_data(&*snapshot, &span, api, call.wall)).await
+        let now = self.parts.txn.expiry_time(call.now);
+        slot.run(move || match raw_cf(span.family()) {
+            Some(_) if expiring_at.is_some() => Ok(false),
+            Some(_) => has_data(&*snapshot, &span, api, call.wall),
+            None if expiring_at.is_some() => has_expiries(&*snapshot, &span, expiring_at).map_err(read_error),
+            None => has_data(&*snapshot, &span, api, now),
+        })
+        .await
     }
 
     pub(super) async fn delete_all(&self, target: RegionSpan) -> Served<()> {
@@ -65,6 +74,7 @@ impl BackupService {
         let slot = self.slot().await?;
         let source = self.load(&slot, stored, request.keep_file).await?;
         let (importer, cf) = (self.parts.importer.clone(), raw_cf(span.family()));
+        let txn = self.parts.txn.clone();
         let filter = Filter {
             api: self.parts.api,
             span,
@@ -73,9 +83,12 @@ impl BackupService {
         slot.run(move || {
             let (mut writer, mut sum) = (importer.writer(&meta).map_err(import_error)?, Checksum::default());
             filter.for_each(&source, |version| {
-                let Version { key, value, .. } = version;
+                let (key, value, expires_at) = (version.key, version.value, version.expires_at);
                 if let Some(value) = value {
-                    checksum::add_pair(&mut sum, key, value);
+                    checksum::add_pair(&mut sum, key, value, expires_at);
+                }
+                if expires_at > 0 {
+                    txn.check_ttl_level()?;
                 }
                 let written = match (cf, value) {
                     (Some(cf), Some(value)) => writer.put_stored(cf, key, value),
@@ -84,7 +97,10 @@ impl BackupService {
                         writer.put_raw(key, None, 0)
                     }
                     (Some(_), None) => Err(storage::import::Error::Invalid("only the default family has raw deletes")),
-                    (None, _) => writer.put_txn(&source.user_key(key)?, value, version.start_ts, version.commit_ts),
+                    (None, _) => {
+                        let timestamps = (version.start_ts, version.commit_ts);
+                        writer.put_txn_until(&source.user_key(key)?, value, timestamps, expires_at)
+                    }
                 };
                 written.map_err(import_error)
             })?;
@@ -123,7 +139,7 @@ fn is_unused(snapshot: &dyn RegionSnapshot, span: &Span) -> engine::Result<bool>
 fn has_data(snapshot: &dyn RegionSnapshot, span: &Span, api: ApiVersion, now: WallTime) -> Served<bool> {
     let found = match raw_cf(span.family()) {
         Some(cf) => has_raw_data(snapshot, cf, span, api, now).map_err(txn::Error::from),
-        None => has_txn_data(snapshot, span),
+        None => has_txn_data(snapshot, span, now),
     };
     match found {
         Err(txn::Error::Corrupt { .. } | txn::Error::Engine(engine::Error::Corrupt { .. })) => Ok(true),
@@ -144,22 +160,37 @@ fn has_raw_data(snapshot: &dyn RegionSnapshot, cf: Cf, span: &Span, api: ApiVers
 }
 
 /// A lock counts, because its transaction may be committed.
-fn has_txn_data(snapshot: &dyn RegionSnapshot, span: &Span) -> txn::Result<bool> {
-    struct Found(bool);
+fn has_txn_data(snapshot: &dyn RegionSnapshot, span: &Span, now: WallTime) -> txn::Result<bool> {
+    let is_locked = snapshot.cursor(Cf::Lock, &span.start, &span.end)?.next()?.is_some();
+    Ok(is_locked || has_put(snapshot, span, Ts::MAX, |expires_at| !is_expired(expires_at, now))?)
+}
 
-    impl ChangeSink for Found {
+/// Returns true if a backup at `ts` would have a put with an expiry. Only a region that has had one is scanned.
+fn has_expiries(snapshot: &dyn RegionSnapshot, span: &Span, ts: Ts) -> txn::Result<bool> {
+    Ok(snapshot.feed_state()?.has_expiries() && has_put(snapshot, span, ts, |expires_at| expires_at > 0)?)
+}
+
+/// Returns true if the version of any key at `ts` is a put whose expiry `matches`.
+fn has_put(snapshot: &dyn RegionSnapshot, span: &Span, ts: Ts, matches: impl Fn(u64) -> bool) -> txn::Result<bool> {
+    struct Search<F> {
+        matches: F,
+        is_found: bool,
+    }
+
+    impl<F: Fn(u64) -> bool> ChangeSink for Search<F> {
         fn proceed(&mut self, _: usize) -> bool {
-            !self.0
+            !self.is_found
         }
 
-        fn on_change(&mut self, _: Version) {
-            self.0 = true;
+        fn on_change(&mut self, version: Version) {
+            self.is_found |= (self.matches)(version.expires_at);
         }
     }
 
-    let mut found = Found(snapshot.cursor(Cf::Lock, &span.start, &span.end)?.next()?.is_some());
-    mvcc::scan_changes(snapshot, (&span.start, &span.end), (Ts(0), Ts::MAX), &mut found)?;
-    Ok(found.0)
+    let is_found = false;
+    let mut search = Search { matches, is_found };
+    mvcc::scan_changes(snapshot, (&span.start, &span.end), (Ts(0), ts), &mut search)?;
+    Ok(search.is_found)
 }
 
 #[cfg(test)]

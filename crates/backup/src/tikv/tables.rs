@@ -76,6 +76,7 @@ impl Tables {
                     value: Some(stored),
                     start_ts: Ts(0),
                     commit_ts: Ts(0),
+                    expires_at: 0,
                 }),
                 Ok(None) => Ok(()),
                 Err(_) => Err(table.corrupt("a value does not have the form of its API version").into()),
@@ -104,6 +105,7 @@ impl Tables {
                 value,
                 start_ts: commit.start_ts,
                 commit_ts: commit.commit_ts,
+                expires_at: 0,
             })
         })
     }

@@ -70,6 +70,7 @@ fn a_pair_counts_towards_the_table_that_holds_its_value() {
             value,
             start_ts: Ts(1),
             commit_ts: Ts(2),
+            expires_at: 0,
         });
     }
     let (file, contents) = encoder.finish("stem").unwrap();

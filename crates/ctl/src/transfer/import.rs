@@ -62,9 +62,6 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
     options.encoding = options.encoding.or(global.hex.then_some(Encoding::Hex));
     let mut input = Input::open(&args.file, options).map_err(|error| anyhow!("cannot read {}: {error}", args.file.display()))?;
     input.checks.is_txn = args.txn;
-    input.checks.ttl_error = args
-        .txn
-        .then_some("transactional keys cannot have a TTL: remove it, or omit --txn");
     let mut totals = Totals::default();
     if args.dry_run {
         input.checks.entry_max = args.entry_max.or(Some(raftstore::Config::default().entry_max));
@@ -77,12 +74,14 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
         };
         input.checks.is_encoded = cluster.keyspace_id.is_some();
         input.checks.has_expiry = cluster.supports_ttl().await? != Some(false);
-        if !input.checks.has_expiry {
-            input
-                .checks
-                .ttl_error
-                .get_or_insert("API V1 does not support TTL: remove it, or create the cluster with --api-version v1ttl or v2");
-        }
+        input.checks.ttl_error = if args.txn {
+            let error = "a TTL on a transactional key requires cluster level 4: remove it, or run `ferrite ctl upgrade finish`";
+            (!cluster.supports_txn_ttl().await?).then_some(error)
+        } else {
+            let error = "API V1 does not support TTL on raw keys: remove it, pass --txn, or create the cluster with \
+                         --api-version v1ttl or v2";
+            (!input.checks.has_expiry).then_some(error)
+        };
         if input.extent.is_some() {
             input.checks.fenced = fenced_ranges(&cluster).await;
             input

@@ -130,6 +130,16 @@ impl MigrateArgs {
             !source.reads_ttl || to.supports_ttl().await? != Some(false),
             "the source supports TTLs, but the target does not: create it with --api-version v1ttl or v2, or pass `--ttl drop`"
         );
+        if to.is_txn() && source.cluster.supports_txn_ttl().await? && !to.supports_txn_ttl().await? {
+            let mut records = source.scan(range.clone());
+            while let Some(record) = records.try_next().await.context("read the source")? {
+                ensure!(
+                    record.expires_at.is_none(),
+                    "key {} has a TTL, which requires cluster level 4 in the target: run `ferrite ctl upgrade finish` there",
+                    excerpt(&record.key)
+                );
+            }
+        }
         if source
             .scan(range.clone())
             .try_next()
@@ -142,7 +152,7 @@ impl MigrateArgs {
             bail!("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty");
         }
         let mut existing = Source::new(to, Some(TtlPolicy::Drop)).await?.scan(range.clone());
-        if let Some((key, _)) = existing.try_next().await.context("read the target")?
+        if let Some(Record { key, .. }) = existing.try_next().await.context("read the target")?
             && !self.yes
         {
             let effect = if self.follow { "overwrite or delete" } else { "overwrite" };

@@ -17,9 +17,10 @@ mod verify;
 
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::expiry::ExpiryClock;
+use base::{ClusterLevel, MonoTime, Ts};
 use bytes::Bytes;
-use client::{Api, ClientOptions, KeyRange, Keyspace, Pd, RawClient, TxnClient};
+use client::{Api, ClientOptions, Entry, KeyRange, Keyspace, Pd, RawClient, TxnClient};
 
 use crate::output::Field;
 use crate::text::Form;
@@ -35,9 +36,30 @@ struct Record {
     value: Bytes,
     /// The remaining time to live, which is never zero.
     ttl: Option<Duration>,
+    /// The expiry of a transactional key that comes from a cluster, in Unix seconds. A copy gets this one instead of `ttl`.
+    expires_at: Option<u64>,
+}
+
+impl From<Entry> for Record {
+    fn from(entry: Entry) -> Record {
+        Record {
+            expires_at: entry.expires_at,
+            ..Record::new(entry.key, entry.value)
+        }
+    }
 }
 
 impl Record {
+    /// Creates a record that never expires.
+    fn new(key: Bytes, value: Bytes) -> Record {
+        Record {
+            key,
+            value,
+            ttl: None,
+            expires_at: None,
+        }
+    }
+
     fn size(&self) -> usize {
         self.key.len() + self.value.len()
     }
@@ -196,7 +218,16 @@ impl Cluster {
         }
     }
 
-    /// Returns whether keys can have a TTL, or `None` if that is unknown.
+    async fn expiry_clock(&self) -> Result<ExpiryClock, client::Error> {
+        Ok(ExpiryClock::new(&self.pd().clock_map().await?))
+    }
+
+    /// Returns whether transactional keys can have a TTL.
+    async fn supports_txn_ttl(&self) -> Result<bool, client::Error> {
+        Ok(self.pd().cluster_level().await? >= ClusterLevel::V0_4)
+    }
+
+    /// Returns whether this is raw data that can have a TTL, or `None` if that is unknown.
     async fn supports_ttl(&self) -> anyhow::Result<Option<bool>> {
         Ok(match (&self.client, self.keyspace_id) {
             (Client::Txn(_), _) => Some(false),

@@ -1,22 +1,25 @@
 //! Reads a key range of a cluster in chunks.
 
+use std::time::Duration;
+
 use anyhow::bail;
-use base::Ts;
+use base::{Ts, WallTime};
 use bytes::Bytes;
-use client::{AbortKind, KeyRange, Pair, ScanOptions, Ttl};
+use client::{AbortKind, KeyRange, ScanOptions, Ttl};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 
 use super::{Chunk, Client, Cluster, Record, Totals, TtlPolicy};
 use crate::progress::Progress;
 
-/// Scans do not return TTLs, so each key takes one more request.
+/// Raw scans do not return TTLs, so each key takes one more request.
 const TTL_REQUESTS_IN_FLIGHT: usize = 256;
 
 pub(super) struct Source<'a> {
     pub cluster: &'a Cluster,
     /// The snapshot of transactional data. Raw reads ignore it.
     pub ts: Ts,
+    /// Whether to request the TTLs of raw keys. Transactional keys always come with their expiry.
     pub reads_ttl: bool,
 }
 
@@ -30,14 +33,27 @@ impl Source<'_> {
         })
     }
 
-    pub fn scan(&self, range: KeyRange) -> BoxStream<'static, Result<Pair, client::Error>> {
+    /// The records have no `ttl`.
+    pub fn scan(&self, range: KeyRange) -> BoxStream<'static, Result<Record, client::Error>> {
+        let options = ScanOptions::default();
         match &self.cluster.client {
-            Client::Raw(client) => client.scan(range, ScanOptions::default()),
-            Client::Txn(client) => client.snapshot(self.ts).scan(range, ScanOptions::default()),
+            Client::Raw(client) => {
+                let pairs = client.scan(range, options);
+                pairs.map_ok(|(key, value)| Record::new(key, value)).boxed()
+            }
+            Client::Txn(client) => {
+                let entries = client.snapshot(self.ts).scan_entries(range, options);
+                entries.map_ok(Record::from).boxed()
+            }
         }
     }
 
-    /// Returns the TTL of a key that a scan returned, or `None` if the key has disappeared since.
+    /// Returns the time by which the snapshot's transactional keys have expired.
+    pub async fn time(&self) -> Result<WallTime, client::Error> {
+        Ok(self.cluster.expiry_clock().await?.time_of(self.ts))
+    }
+
+    /// Returns the TTL of a raw key that a scan returned, or `None` if the key has disappeared since.
     pub async fn ttl(&self, key: &Bytes) -> Result<Option<Ttl>, client::Error> {
         match &self.cluster.client {
             Client::Raw(client) if self.reads_ttl => client.ttl(key.clone()).await,
@@ -75,13 +91,21 @@ impl Source<'_> {
     }
 
     /// Returns an empty chunk only at the end of the scan.
-    async fn read_chunk(&self, pairs: &mut (impl Stream<Item = Result<Pair, client::Error>> + Unpin)) -> anyhow::Result<Chunk> {
+    async fn read_chunk(&self, pairs: &mut (impl Stream<Item = Result<Record, client::Error>> + Unpin)) -> anyhow::Result<Chunk> {
         loop {
             let mut chunk = Chunk::default();
             while !chunk.is_full()
-                && let Some((key, value)) = pairs.try_next().await?
+                && let Some(record) = pairs.try_next().await?
             {
-                chunk.push(Record { key, value, ttl: None });
+                chunk.push(record);
+            }
+            if chunk.records.iter().any(|record| record.expires_at.is_some()) {
+                let now = self.time().await?.seconds();
+                let left = |expires_at: u64| Duration::from_secs(expires_at.saturating_sub(now).max(1));
+                chunk
+                    .records
+                    .iter_mut()
+                    .for_each(|record| record.ttl = record.expires_at.map(left));
             }
             if !self.reads_ttl || chunk.records.is_empty() {
                 return Ok(chunk);

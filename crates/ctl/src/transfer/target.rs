@@ -7,11 +7,11 @@ use backup::job::lease::Lease;
 use base::Ts;
 use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
 use bytes::Bytes;
-use client::{Hint, RawClient, TxnOptions};
+use client::{Hint, RawClient, RunOptions, Transaction, TxnClient, TxnOptions};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::timeout;
 
-use super::{Client, Cluster, Record};
+use super::{Client, Cluster, DEADLINE_MIN, Record};
 use crate::output::size;
 use crate::text::excerpt;
 
@@ -39,12 +39,7 @@ pub(super) async fn write_fenced(
     puts: &[Record],
     deletes: Vec<Bytes>,
 ) -> anyhow::Result<()> {
-    let record = |key| Record {
-        key,
-        value: Bytes::new(),
-        ttl: None,
-    };
-    let deletes = Vec::from_iter(deletes.into_iter().map(record));
+    let deletes = Vec::from_iter(deletes.into_iter().map(|key| Record::new(key, Bytes::new())));
     let put = apply(cluster, puts, async |batch| {
         write_fenced_batch(&cluster.client, lease, Operation::Put, batch).await
     });
@@ -102,6 +97,9 @@ async fn put_batch(client: &Client, batch: &[&Record]) -> Result<(), client::Err
         Client::Raw(client) => return write_raw(client, Operation::Put, batch).await,
         Client::Txn(client) => client,
     };
+    if batch.iter().any(|record| record.ttl.is_some() || record.expires_at.is_some()) {
+        return put_expiring_batch(client, batch).await;
+    }
     let mut retries = 0;
     loop {
         let changes = batch.iter().map(|record| (record.key.clone(), Some(record.value.clone())));
@@ -110,6 +108,20 @@ async fn put_batch(client: &Client, batch: &[&Record]) -> Result<(), client::Err
             outcome => return outcome.map(drop),
         }
     }
+}
+
+async fn put_expiring_batch(client: &TxnClient, batch: &[&Record]) -> Result<(), client::Error> {
+    let options = RunOptions {
+        deadline: DEADLINE_MIN,
+        ..RunOptions::default()
+    };
+    let put_all = async |txn: &mut Transaction| {
+        for record in batch {
+            put_record(txn, record).await?;
+        }
+        Ok::<_, client::Error>(())
+    };
+    client.run_with(options, put_all).await.map(drop)
 }
 
 /// Limits each attempt to the time for which the lease is known to be valid.
@@ -126,10 +138,10 @@ async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Opera
                 // In this order, a pause between the two calls only lowers the limit.
                 let (start_ts, left) = (txn.start_ts().await?, lease.time_left().await?);
                 txn.limit_commit_ts(earliest_ts_after(start_ts, left));
-                for Record { key, value, .. } in batch {
+                for record in batch {
                     match operation {
-                        Operation::Put => txn.put(key.clone(), value.clone()).await?,
-                        Operation::Delete => txn.delete(key.clone()).await?,
+                        Operation::Put => put_record(&mut txn, record).await?,
+                        Operation::Delete => txn.delete(record.key.clone()).await?,
                     }
                 }
                 match txn.commit().await {
@@ -142,6 +154,15 @@ async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Opera
             return Err(error);
         }
         retries += 1;
+    }
+}
+
+async fn put_record(txn: &mut Transaction, record: &Record) -> Result<(), client::Error> {
+    let (key, value) = (record.key.clone(), record.value.clone());
+    match (record.expires_at, record.ttl) {
+        (Some(expires_at), _) => txn.put_until(key, value, expires_at).await,
+        (None, Some(ttl)) => txn.put_with_ttl(key, value, ttl).await,
+        (None, None) => txn.put(key, value).await,
     }
 }
 
@@ -172,11 +193,8 @@ mod tests {
 
     #[test]
     fn batches_keep_the_last_value_and_isolate_large_ones() {
-        let records = [("d", 1), ("a", 1), ("c", BATCH_BYTES_MAX), ("a", 2), ("b", 1)].map(|(key, length)| Record {
-            key: key.into(),
-            value: vec![0; length].into(),
-            ttl: None,
-        });
+        let records = [("d", 1), ("a", 1), ("c", BATCH_BYTES_MAX), ("a", 2), ("b", 1)]
+            .map(|(key, length)| Record::new(key.into(), vec![0; length].into()));
         let [d, _, c, a, b] = &records;
         assert!(batches(&records) == [vec![a, b], vec![c], vec![d]]);
     }

@@ -6,16 +6,19 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
+use base::WallTime;
+use base::expiry::is_expired;
 use bytes::Bytes;
-use client::{KeyRange, Pair, Ttl};
+use client::{KeyRange, Ttl};
 use crc::{CRC_64_XZ, Crc, Table};
 use futures::TryStreamExt;
 
+use super::Record;
 use super::source::{RangeProgress, Source};
 use crate::output::Field;
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
-/// How long a key may outlive its copy, because TTLs are rounded to seconds.
+/// How long a raw key may outlive its copy, because TTLs are rounded to seconds.
 const SOURCE_EXPIRY_SLACK: Duration = Duration::from_secs(2);
 /// How long a copy may outlive its key, because time passes between reading a TTL and writing it.
 const TARGET_EXPIRY_SLACK: Duration = Duration::from_secs(60);
@@ -39,7 +42,7 @@ pub(super) struct Digest {
 }
 
 impl Digest {
-    fn add(&mut self, (key, value): &Pair) {
+    fn add(&mut self, Record { key, value, .. }: &Record) {
         let mut crc = CRC.digest();
         crc.update(key);
         crc.update(value);
@@ -61,13 +64,14 @@ impl Comparison {
     }
 
     /// Records the pair of one key on each side.
-    fn add(&mut self, source: Option<&Pair>, target: Option<&Pair>) {
+    fn add(&mut self, source: Option<&Record>, target: Option<&Record>) {
         source.into_iter().for_each(|pair| self.source.add(pair));
         target.into_iter().for_each(|pair| self.target.add(pair));
         let (key, difference) = match (source, target) {
-            (Some((key, _)), None) => (key, "is missing in the target"),
-            (None, Some((key, _))) => (key, "exists only in the target"),
-            (Some((key, value)), Some((_, copy))) if value != copy => (key, "has another value in the target"),
+            (Some(pair), None) => (&pair.key, "is missing in the target"),
+            (None, Some(copy)) => (&copy.key, "exists only in the target"),
+            (Some(pair), Some(copy)) if pair.value != copy.value => (&pair.key, "has another value in the target"),
+            (Some(pair), Some(copy)) if pair.expires_at != copy.expires_at => (&pair.key, "has another expiry in the target"),
             _ => return,
         };
         self.differences += 1;
@@ -80,22 +84,26 @@ pub(super) async fn compare(source: &Source<'_>, target: &Source<'_>, range: &Ke
     let (mut source_pairs, mut target_pairs) = (source.scan(range.clone()), target.scan(range.clone()));
     let (mut source_head, mut target_head) = futures::try_join!(source_pairs.try_next(), target_pairs.try_next())?;
     let (mut comparison, mut unreported_bytes) = (Comparison::default(), 0);
+    let (mut source_time, mut target_time) = (None, None);
     loop {
-        let (order, (key, value)) = match (&source_head, &target_head) {
+        let (order, record) = match (&source_head, &target_head) {
             (None, None) => break,
             (Some(pair), None) => (Ordering::Less, pair),
             (None, Some(copy)) => (Ordering::Greater, copy),
-            (Some(pair), Some(copy)) if copy.0 < pair.0 => (Ordering::Greater, copy),
-            (Some(pair), Some(copy)) => (pair.0.cmp(&copy.0), pair),
+            (Some(pair), Some(copy)) if copy.key < pair.key => (Ordering::Greater, copy),
+            (Some(pair), Some(copy)) => (pair.key.cmp(&copy.key), pair),
         };
+        let key = &record.key;
         match order {
+            Ordering::Less if has_expired_on(target, &mut target_time, record).await? => comparison.expired += 1,
+            Ordering::Greater if has_expired_on(source, &mut source_time, record).await? => comparison.expired += 1,
             Ordering::Less if expires_within(source, key, SOURCE_EXPIRY_SLACK).await? => comparison.expired += 1,
             Ordering::Greater if expires_within(target, key, TARGET_EXPIRY_SLACK).await? => comparison.expired += 1,
             Ordering::Less => comparison.add(source_head.as_ref(), None),
             Ordering::Greater => comparison.add(None, target_head.as_ref()),
             Ordering::Equal => comparison.add(source_head.as_ref(), target_head.as_ref()),
         }
-        unreported_bytes += key.len() + value.len();
+        unreported_bytes += record.size();
         if unreported_bytes >= PROGRESS_STEP_BYTES {
             progress.advance(key, std::mem::take(&mut unreported_bytes));
         }
@@ -107,6 +115,18 @@ pub(super) async fn compare(source: &Source<'_>, target: &Source<'_>, range: &Ke
     }
     progress.finish();
     Ok(comparison)
+}
+
+/// Returns true if a transactional key has expired by the snapshot of `side`, whose time is cached in `time`.
+async fn has_expired_on(side: &Source<'_>, time: &mut Option<WallTime>, record: &Record) -> anyhow::Result<bool> {
+    let Some(expires_at) = record.expires_at else {
+        return Ok(false);
+    };
+    let now = match *time {
+        Some(now) => now,
+        None => *time.insert(side.time().await?),
+    };
+    Ok(is_expired(expires_at, now))
 }
 
 async fn expires_within(side: &Source<'_>, key: &Bytes, slack: Duration) -> anyhow::Result<bool> {

@@ -7,6 +7,7 @@ mod clock;
 mod common;
 mod contents;
 mod daily;
+mod expiry;
 mod failover;
 mod fixture;
 mod flashback;

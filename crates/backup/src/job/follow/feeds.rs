@@ -148,6 +148,7 @@ pub(super) fn stored_change(api: ApiVersion, family: Family, change: client::Cha
         value,
         start_ts: change.start_ts,
         commit_ts: change.commit_ts,
+        expires_at: if family == Family::Txn { expiry } else { 0 },
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::ByteSize;
+use base::{ByteSize, ClusterLevel};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -55,6 +55,11 @@ pub async fn make(
     resumed_files: Option<usize>,
 ) -> Result<(Plan, Metadata)> {
     let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
+    if work.parts.iter().any(|part| part.file.has_expiries) {
+        let level = retry(async || Ok(cluster.pd().cluster_level().await?)).await?;
+        let supported = level.require(ClusterLevel::V0_4, "a TTL on a transactional key");
+        supported.map_err(|error| Error::Incompatible(error.to_string()))?;
+    }
     let limits = reachable_stores(cluster, &stores).await?;
     let (down_stores, replicas) = (down(&stores, &limits), check_quorums(cluster, &work.spans, &limits).await?);
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use backup::job::lease::Lease;
 use base::Ts;
+use base::expiry::is_expired;
 use bytes::Bytes;
 use client::{Change, ChangeKind, KeyRange, TxnClient, Watch, WatchOptions};
 use futures::StreamExt;
@@ -23,6 +24,7 @@ const KEYS_PER_READ: usize = 256;
 pub(super) async fn run(target: &Cluster, range: &KeyRange, ts: Ts, lease: &Lease<'_>) -> Result<u64> {
     let Client::Txn(client) = &target.client else { return Ok(0) };
     let (mut writes, mut undone) = (Writes::new(target, lease), 0);
+    let clock = target.expiry_clock().await?;
     for _ in 0..PASSES_MAX {
         let (now, undone_before) = (client.timestamp().await?, undone);
         let mut feed = watch(target, range, watch_options(Some(ts), Duration::ZERO)).await?;
@@ -32,15 +34,15 @@ pub(super) async fn run(target: &Cluster, range: &KeyRange, ts: Ts, lease: &Leas
                 writes.flush().await?;
                 let latest = client.timestamp().await?;
                 let (mut old, current) = futures::try_join!(read(client, keys, ts), read(client, keys, latest))?;
+                old.retain(|_, record| !is_expired(record.expires_at.unwrap_or(0), clock.time_of(latest)));
                 for key in keys {
-                    let value = old.remove(key);
-                    if value.as_ref() == current.get(key) {
+                    let record = old.remove(key);
+                    if record.as_ref() == current.get(key) {
                         continue;
                     }
-                    let key = key.clone();
-                    match value {
-                        Some(value) => writes.put(Record { key, value, ttl: None }).await?,
-                        None => writes.delete(key).await?,
+                    match record {
+                        Some(record) => writes.put(record).await?,
+                        None => writes.delete(key.clone()).await?,
                     }
                     undone += 1;
                 }
@@ -54,7 +56,7 @@ pub(super) async fn run(target: &Cluster, range: &KeyRange, ts: Ts, lease: &Leas
     bail!("clients keep writing to the standby; stop them, and repeat the command")
 }
 
-/// Returns the number of keys that [`run`] would change now.
+/// Returns the number of keys that [`run`] would change now. It does not consider expiries, which old values lack.
 ///
 /// Each change makes its key differ from the snapshot, makes it equal again, or does neither. So the sum needs no set of keys.
 pub(super) async fn count(target: &Cluster, range: &KeyRange, ts: Ts) -> Result<u64> {
@@ -68,7 +70,7 @@ pub(super) async fn count(target: &Cluster, range: &KeyRange, ts: Ts) -> Result<
         for changes in next_changes(&mut feed).await?.chunks(KEYS_PER_READ) {
             let old = read(client, &keys_of(changes), ts).await?;
             for change in changes {
-                let differs = |value: Option<&Bytes>| u64::from(value != old.get(&change.key));
+                let differs = |value: Option<&Bytes>| u64::from(value != old.get(&change.key).map(|old| &old.value));
                 let value = (change.kind == ChangeKind::Put).then_some(&change.value);
                 count = (count + differs(value)).saturating_sub(differs(change.old_value.as_ref()));
             }
@@ -93,6 +95,7 @@ fn keys_of(changes: &[Change]) -> Vec<Bytes> {
     Vec::from_iter(BTreeSet::from_iter(changes.iter().map(|change| change.key.clone())))
 }
 
-async fn read(client: &TxnClient, keys: &[Bytes], ts: Ts) -> Result<BTreeMap<Bytes, Bytes>> {
-    Ok(BTreeMap::from_iter(client.snapshot(ts).batch_get(keys.to_vec()).await?))
+async fn read(client: &TxnClient, keys: &[Bytes], ts: Ts) -> Result<BTreeMap<Bytes, Record>> {
+    let entries = client.snapshot(ts).batch_get_entries(keys.to_vec()).await?;
+    Ok(entries.into_iter().map(|entry| (entry.key.clone(), entry.into())).collect())
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use backup::job::lease::Lease;
 use bytes::Bytes;
-use client::{KeyRange, Pair};
+use client::KeyRange;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 
@@ -23,8 +23,8 @@ pub struct Writes<'a> {
 
 /// The target's pairs in a range, with one pair of lookahead.
 struct Existing {
-    pairs: BoxStream<'static, Result<Pair, client::Error>>,
-    head: Option<Pair>,
+    pairs: BoxStream<'static, Result<Record, client::Error>>,
+    head: Option<Record>,
 }
 
 impl<'a> Writes<'a> {
@@ -83,14 +83,15 @@ impl<'a> Writes<'a> {
     ) -> Result<()> {
         self.flush().await?;
         let mut existing = Existing::scan(self.to, range.clone()).await?;
-        // A scan does not show TTLs, so equal values prove nothing if there can be any.
+        // A raw scan does not show TTLs, so equal values prove nothing if there can be any.
         let compares = !source.reads_ttl;
         let write = async |records: &[Record]| {
             check().await?;
             for record in records {
                 self.delete_before(&mut existing, Some(&record.key)).await?;
                 let old = existing.next_if(|key| *key == record.key).await?;
-                if !(compares && old.is_some_and(|(_, value)| value == record.value)) {
+                let is_equal = |old: Record| old.value == record.value && old.expires_at == record.expires_at;
+                if !(compares && old.is_some_and(is_equal)) {
                     self.put(record.clone()).await?;
                 }
             }
@@ -107,7 +108,7 @@ impl<'a> Writes<'a> {
     }
 
     async fn delete_before(&mut self, existing: &mut Existing, end: Option<&Bytes>) -> Result<()> {
-        while let Some((key, _)) = existing.next_if(|key| end.is_none_or(|end| key < end)).await? {
+        while let Some(Record { key, .. }) = existing.next_if(|key| end.is_none_or(|end| key < end)).await? {
             self.delete(key).await?;
         }
         Ok(())
@@ -135,8 +136,8 @@ impl Existing {
         Ok(Existing { pairs, head })
     }
 
-    async fn next_if(&mut self, accept: impl Fn(&Bytes) -> bool) -> Result<Option<Pair>> {
-        let taken = self.head.take_if(|(key, _)| accept(key));
+    async fn next_if(&mut self, accept: impl Fn(&Bytes) -> bool) -> Result<Option<Record>> {
+        let taken = self.head.take_if(|record| accept(&record.key));
         if taken.is_some() {
             self.head = self.pairs.try_next().await?;
         }

@@ -152,8 +152,16 @@ impl Replay<'_> {
         }
         let expiry = change.expires_at.filter(|_| self.follower.state.borrow().keeps_ttl);
         let ttl = expiry.map(|expiry| Duration::from_secs(expiry.saturating_sub(WallTime::now().seconds())));
+        // A transactional key keeps its exact expiry, even one that has passed, and the source's sweep deletes it.
+        let expires_at = change.expires_at.filter(|_| self.follower.route.to.is_txn());
         if change.kind == ChangeKind::Put && ttl != Some(Duration::ZERO) {
-            self.writes.put(Record { key, value, ttl }).await
+            let record = Record {
+                key,
+                value,
+                ttl,
+                expires_at,
+            };
+            self.writes.put(record).await
         } else {
             self.writes.delete(key).await
         }
