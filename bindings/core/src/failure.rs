@@ -58,6 +58,8 @@ pub struct Failure {
     pub key: Option<Bytes>,
     /// Set if a transaction's write was rejected; see [`Failure::acknowledge`].
     pub receipt: Option<Receipt>,
+    /// Identifies an undetermined commit or batch, for [`crate::Txns::outcome`].
+    pub token: Option<String>,
 }
 
 impl Class {
@@ -112,6 +114,7 @@ impl Failure {
             retryable: false,
             key: None,
             receipt: None,
+            token: None,
         }
     }
 
@@ -162,6 +165,18 @@ impl Failure {
         }
     }
 
+    pub(crate) fn ended_in_run() -> Failure {
+        let message = "the function of a run tried to commit or roll back its transaction";
+        let hint = "return from the function to commit, or fail it to roll back";
+        Failure::new(Class::Configuration, message, hint)
+    }
+
+    /// Ends a run whose function has failed, in a language where the function has no error of its own.
+    pub fn function_failed() -> Failure {
+        let message = "the transaction was rolled back, because the function of its run failed";
+        Failure::new(Class::Aborted, message, "handle the error that the function met")
+    }
+
     pub(crate) fn cancelled() -> Failure {
         let hint = "an in-flight write may or may not have been applied: read before writing again";
         Failure::new(Class::Cancelled, "the call was cancelled", hint)
@@ -200,7 +215,8 @@ impl Failure {
         Failure::new(Class::Configuration, message, "connect again in the forked process")
     }
 
-    pub(crate) fn blocked_library_thread() -> Failure {
+    /// Reports a blocking call on a library thread.
+    pub fn blocked_library_thread() -> Failure {
         let message = "a callback or coroutine tried to block the library's own thread, which would stop all calls";
         let hint = "use a callback or co_await, or block on another thread; the call continues, and a write may be applied";
         Failure::new(Class::Internal, message, hint)
@@ -228,6 +244,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let (class, hint) = (class(&error), error.hint());
         let message = base::log::chain(&error).to_string();
+        let token = error.token().map(ToString::to_string);
         Failure {
             class,
             message,
@@ -241,6 +258,7 @@ impl From<Error> for Failure {
                 _ => None,
             },
             receipt: None,
+            token,
         }
     }
 }

@@ -7,6 +7,7 @@
 //! A call's callback runs exactly once, even if the call is cancelled or panics. No panic escapes [`start`]. A handle may be used
 //! from any thread, and may be freed while its calls are in flight. In a forked process, inherited handles fail at once.
 
+mod batch;
 mod call;
 mod executor;
 mod failure;
@@ -19,12 +20,13 @@ mod scan;
 mod txn;
 mod watch;
 
+pub use batch::{Expiry, check, mutation};
 pub use bytes::Bytes;
 pub use call::{
     Attended, Call, is_library_thread, poll_once, prepare, spawn, start, start_attended, start_together, wait, wait_for,
     wake_for_completions,
 };
-pub use client::{Change, ChangeBatch, ChangeKind, ReadFrom};
+pub use client::{Applied, Change, ChangeBatch, ChangeKind, Check, Entry, Mutation, Outcome as CommitOutcome, ReadFrom};
 pub use failure::{Class, Failure};
 pub use raw::Raw;
 pub use reply::{Outcome, Reply, ttl_seconds};

@@ -4,7 +4,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use base::{Span, Ts};
-use client::{Api, ClientOptions, KeyRange, Keyspace, LockWait, ReadFrom, ScanOptions, TlsOptions, TxnOptions, WatchOptions};
+use client::{
+    Api, ClientOptions, KeyRange, Keyspace, LockWait, ReadFrom, RunOptions, ScanOptions, TlsOptions, TxnOptions, WatchOptions,
+};
 
 use crate::Failure;
 
@@ -42,28 +44,46 @@ pub fn client(text: &str) -> Result<ClientOptions, Failure> {
 pub fn txn(text: &str) -> Result<TxnOptions, Failure> {
     let mut options = TxnOptions::default();
     for (name, value) in pairs(text)? {
+        set_txn_option(&mut options, name, value, "")?;
+    }
+    Ok(options)
+}
+
+/// Parses [`RunOptions`]: `lock-after` and the options of [`txn`]. Here `deadline` is that of the whole run.
+pub fn run(text: &str) -> Result<RunOptions, Failure> {
+    let mut options = RunOptions::default();
+    for (name, value) in pairs(text)? {
         match name {
-            "pessimistic" => options.pessimistic = flag(name, value)?,
-            "async-commit" => options.async_commit = flag(name, value)?,
-            "one-phase" => options.one_phase = flag(name, value)?,
-            "causal" => options.causal = flag(name, value)?,
-            "deadline" => options.deadline = Some(time(name, value)?),
-            "lock-wait" => {
-                options.lock_wait = match value {
-                    "deadline" => LockWait::Deadline,
-                    "no" => LockWait::No,
-                    _ => LockWait::For(time(name, value)?),
-                }
-            }
-            _ => {
-                return Err(unknown(
-                    name,
-                    "pessimistic, async-commit, one-phase, causal, deadline, lock-wait",
-                ));
-            }
+            "deadline" => options.deadline = time(name, value)?,
+            "lock-after" if value == "never" => options.lock_after = u32::MAX,
+            "lock-after" => options.lock_after = parse(name, value, "a number of conflicts, or never")?,
+            _ => set_txn_option(&mut options.txn, name, value, ", lock-after")?,
         }
     }
     Ok(options)
+}
+
+/// `other_names` ends the list of valid names in an error.
+fn set_txn_option(options: &mut TxnOptions, name: &str, value: &str, other_names: &str) -> Result<(), Failure> {
+    match name {
+        "pessimistic" => options.pessimistic = flag(name, value)?,
+        "async-commit" => options.async_commit = flag(name, value)?,
+        "one-phase" => options.one_phase = flag(name, value)?,
+        "causal" => options.causal = flag(name, value)?,
+        "deadline" => options.deadline = Some(time(name, value)?),
+        "lock-wait" => {
+            options.lock_wait = match value {
+                "deadline" => LockWait::Deadline,
+                "no" => LockWait::No,
+                _ => LockWait::For(time(name, value)?),
+            }
+        }
+        _ => {
+            let known = format!("pessimistic, async-commit, one-phase, causal, deadline, lock-wait{other_names}");
+            return Err(unknown(name, &known));
+        }
+    }
+    Ok(())
 }
 
 /// Parses [`WatchOptions`], such as `snapshot,progress-interval=1s`, and returns them with the range to watch. With `match=prefix`
@@ -200,6 +220,16 @@ mod tests {
         assert!(options.pessimistic && !options.one_phase && options.async_commit);
         assert_eq!(options.lock_wait, LockWait::For(Duration::from_millis(50)));
         assert_eq!(txn("lock-wait=no").expect("good").lock_wait, LockWait::No);
+    }
+
+    #[test]
+    fn deadline_of_a_run_covers_all_attempts() {
+        let options = run("pessimistic,deadline=2s,lock-after=1").expect("valid");
+        assert_eq!((options.deadline, options.txn.deadline), (Duration::from_secs(2), None));
+        assert_eq!((options.txn.pessimistic, options.lock_after), (true, 1));
+        assert_eq!(run("lock-after=never").expect("valid").lock_after, u32::MAX);
+        assert!(run("attempts=3").expect_err("unknown").message.contains("lock-after"));
+        assert!(txn("lock-after=1").is_err());
     }
 
     #[test]

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use client::{ChangeBatch, Checksum, Pair, Swap, Ttl};
+use client::{Applied, ChangeBatch, Checksum, Entry, Pair, Swap, Ttl};
 
-use crate::{Failure, Raw, Txn, Txns, Watch};
+use crate::{CommitOutcome, Failure, Raw, Txn, Txns, Watch};
 
 pub type Outcome = Result<Reply, Failure>;
 
@@ -19,6 +19,11 @@ pub enum Reply {
     Pairs(Vec<Pair>),
     /// The next pairs of a scan. An empty page ends the scan.
     Page(Vec<Pair>),
+    /// Entries in key order, or the next entries of a scan. An empty page ends the scan.
+    Entries(Vec<Entry>),
+    Applied(Applied),
+    /// The outcome of a commit that was undetermined.
+    Settled(CommitOutcome),
     Swap(Swap),
     /// The remaining TTL, if the key exists.
     Ttl(Option<Ttl>),

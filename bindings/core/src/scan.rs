@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use client::{Error, Hint, KeyRange, Pair, ScanOptions};
+use client::{Entry, Error, Hint, KeyRange, Pair, ScanOptions};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use crate::local::Local;
 use crate::{Failure, Outcome, Reply, options};
 
-type Pairs = BoxStream<'static, Result<Pair, Error>>;
+type Items<T> = BoxStream<'static, Result<T, Error>>;
 
 /// The approximate size of a page.
 const PAGE_BYTES: usize = 1 << 20;
@@ -45,16 +45,23 @@ struct Shared {
     /// Opens the stream at the first read, because the transaction may be busy when the scan is created. Each read tries until
     /// one succeeds, so that a cancelled read does not keep its place among the transaction's calls.
     open: Option<Open>,
-    state: OnceLock<Mutex<State>>,
+    state: OnceLock<Mutex<Pages>>,
 }
 
-type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Pairs, Failure>> + Send + Sync>;
+type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Pages, Failure>> + Send + Sync>;
 
-struct State {
+/// An open scan, by the type of its items.
+pub(crate) enum Pages {
+    Pairs(State<Pair>),
+    Entries(State<Entry>),
+}
+
+pub(crate) struct State<T> {
     /// `None` after the end.
-    pairs: Option<Pairs>,
-    /// Pairs that were read but not returned, for example because the call was cancelled.
-    kept: Vec<Pair>,
+    items: Option<Items<T>>,
+    size_of: fn(&T) -> usize,
+    /// Items that were read but not returned, for example because the call was cancelled.
+    kept: Vec<T>,
     /// A failure that followed `kept`, and is reported after it. The scan then resumes at that position.
     failed: Option<Failure>,
     /// The last item, if it was a permanent failure. If the stream ends there, every later read fails instead of ending normally.
@@ -62,12 +69,12 @@ struct State {
 }
 
 impl Scan {
-    pub(crate) fn ready(pairs: Pairs) -> Scan {
-        let state = State::new(pairs).into();
+    pub(crate) fn ready(pairs: Items<Pair>) -> Scan {
+        let state = Mutex::new(Pages::pairs(pairs)).into();
         Scan::of(Ok(Shared { open: None, state }))
     }
 
-    pub(crate) fn unopened(open: impl Fn() -> BoxFuture<'static, Result<Pairs, Failure>> + Send + Sync + 'static) -> Scan {
+    pub(crate) fn unopened(open: impl Fn() -> BoxFuture<'static, Result<Pages, Failure>> + Send + Sync + 'static) -> Scan {
         Scan::of(Ok(Shared {
             open: Some(Box::new(open)),
             state: OnceLock::new(),
@@ -90,7 +97,7 @@ impl Scan {
     }
 
     /// Returns a [`Reply::Page`] of up to `pairs_max` pairs, or about 1 MiB if that is 0. The page is empty at the end. After a
-    /// failure or cancellation, the next call resumes at the same position.
+    /// failure or cancellation, the next call resumes at the same position. A scan of entries returns [`Reply::Entries`].
     pub fn next(&self, pairs_max: usize) -> impl Future<Output = Outcome> + Send + use<> {
         let (shared, owner) = (self.shared.clone(), self.owner.as_ref().and_then(Weak::upgrade));
         // Call `open` now, so that the read is ordered with the transaction's other calls.
@@ -99,50 +106,65 @@ impl Scan {
         async move {
             let (shared, _owner) = (shared.get()?, owner);
             if let Some(opening) = opening {
-                let pairs = opening.await?;
-                shared.state.get_or_init(|| State::new(pairs));
+                let pages = opening.await?;
+                shared.state.get_or_init(|| Mutex::new(pages));
             }
-            let mut state = shared.state.get().expect("the scan is open").lock().await;
-            state.next(if pairs_max == 0 { usize::MAX } else { pairs_max }).await
+            let items_max = if pairs_max == 0 { usize::MAX } else { pairs_max };
+            let mut pages = shared.state.get().expect("the scan is open").lock().await;
+            match &mut *pages {
+                Pages::Pairs(state) => state.next(items_max).await.map(Reply::Page),
+                Pages::Entries(state) => state.next(items_max).await.map(Reply::Entries),
+            }
         }
     }
 }
 
-impl State {
-    fn new(pairs: Pairs) -> Mutex<State> {
-        Mutex::new(State {
-            pairs: Some(pairs),
+impl Pages {
+    pub fn pairs(pairs: Items<Pair>) -> Pages {
+        Pages::Pairs(State::new(pairs, |pair: &Pair| pair.0.len() + pair.1.len()))
+    }
+
+    pub fn entries(entries: Items<Entry>) -> Pages {
+        Pages::Entries(State::new(entries, |entry: &Entry| entry.key.len() + entry.value.len()))
+    }
+}
+
+impl<T> State<T> {
+    fn new(items: Items<T>, size_of: fn(&T) -> usize) -> State<T> {
+        State {
+            items: Some(items),
+            size_of,
             kept: Vec::new(),
             failed: None,
             fatal: None,
-        })
+        }
     }
 
-    async fn next(&mut self, pairs_max: usize) -> Outcome {
+    async fn next(&mut self, items_max: usize) -> Result<Vec<T>, Failure> {
         if self.kept.is_empty() && self.failed.is_none() {
-            self.fill(pairs_max).await;
+            self.fill(items_max).await;
         }
         match self.failed.take_if(|_| self.kept.is_empty()) {
             Some(failure) => Err(failure),
             None => {
-                let rest = self.kept.split_off(pairs_max.min(self.kept.len()));
-                Ok(Reply::Page(std::mem::replace(&mut self.kept, rest)))
+                let rest = self.kept.split_off(items_max.min(self.kept.len()));
+                Ok(std::mem::replace(&mut self.kept, rest))
             }
         }
     }
 
-    /// Waits for one pair, and adds those that are available without waiting.
-    async fn fill(&mut self, pairs_max: usize) {
-        let Some(pairs) = &mut self.pairs else {
+    /// Waits for one item, and adds those that are available without waiting.
+    async fn fill(&mut self, items_max: usize) {
+        let Some(items) = &mut self.items else {
             return self.failed.clone_from(&self.fatal);
         };
         let mut bytes = 0;
-        let mut next = pairs.next().await;
+        let mut next = items.next().await;
         loop {
             match next {
-                Some(Ok(pair)) => {
-                    bytes += pair.0.len() + pair.1.len();
-                    self.kept.push(pair);
+                Some(Ok(item)) => {
+                    bytes += (self.size_of)(&item);
+                    self.kept.push(item);
                     self.fatal = None;
                 }
                 Some(Err(error)) => {
@@ -152,14 +174,14 @@ impl State {
                     return;
                 }
                 None => {
-                    self.pairs = None;
+                    self.items = None;
                     return self.failed.clone_from(&self.fatal);
                 }
             }
-            if self.kept.len() >= pairs_max || bytes >= PAGE_BYTES {
+            if self.kept.len() >= items_max || bytes >= PAGE_BYTES {
                 return;
             }
-            next = match pairs.next().now_or_never() {
+            next = match items.next().now_or_never() {
                 Some(next) => next,
                 None => return,
             };

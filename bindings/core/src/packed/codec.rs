@@ -5,14 +5,14 @@
 //!
 //! A frame starts with the `length: u32` of the rest, `id: u64` and `status: u8`. Status 0 is followed by `kind: u8` and the
 //! fields that [`Writer::reply`] lists. Any other status is a failure class, and is followed by `message: text, hint: text,
-//! retryable: u8, key: optional bytes, receipt: u64` (0 for none).
+//! retryable: u8, key: optional bytes, receipt: u64` (0 for none) and `token: optional text`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{ChangeBatch, ChangeKind, KeyRange, Pair};
+use client::{Applied, ChangeBatch, ChangeKind, Check, Entry, KeyRange, Mutation, Pair};
 
-use crate::{Failure, Receipt, Reply, ScanRequest};
+use crate::{CommitOutcome, Expiry, Failure, Receipt, Reply, ScanRequest};
 
 /// Reads arguments.
 pub(crate) struct Reader<'a>(&'a [u8]);
@@ -86,6 +86,33 @@ impl<'a> Reader<'a> {
         self.u64().map(Duration::from_millis)
     }
 
+    /// Reads `kind: u8` (0 never, 1 a TTL in milliseconds, 2 Unix seconds) and `number: u64`.
+    pub fn expiry(&mut self) -> Result<Expiry, Failure> {
+        match (self.u8()?, self.u64()?) {
+            (0, _) => Ok(Expiry::Never),
+            (1, ttl_ms) => Ok(Expiry::After(Duration::from_millis(ttl_ms))),
+            (2, expires_at) => Ok(Expiry::At(expires_at)),
+            _ => Err(malformed()),
+        }
+    }
+
+    /// Reads a list of `kind: u8, key, value, commit_ts: u64`; see [`crate::check`].
+    pub fn checks(&mut self) -> Result<Vec<Check>, Failure> {
+        (0..self.u32()?)
+            .map(|_| crate::check(self.u8()?.into(), self.bytes()?, self.bytes()?, self.u64()?))
+            .collect()
+    }
+
+    /// Reads a list of `kind: u8, key, value, operand: i64, expiry`; see [`crate::mutation`].
+    pub fn mutations(&mut self) -> Result<Vec<Mutation>, Failure> {
+        (0..self.u32()?).map(|_| self.mutation()).collect()
+    }
+
+    fn mutation(&mut self) -> Result<Mutation, Failure> {
+        let (kind, key, value) = (self.u8()?, self.bytes()?, self.bytes()?);
+        crate::mutation(kind.into(), key, value, i64::from_le_bytes(self.array()?), self.expiry()?)
+    }
+
     /// Reads the handle, operation number, call ID and arguments of one operation in a batch.
     pub fn operation(&mut self) -> Result<(u64, u8, u64, &'a [u8]), Failure> {
         Ok((self.u64()?, self.u8()?, self.u64()?, self.slice()?))
@@ -143,8 +170,13 @@ impl<'a> Writer<'a> {
         self.frames.extend_from_slice(&value.to_le_bytes());
     }
 
+    /// Writes a length, a count or an index as a `u32`.
+    fn count(&mut self, count: usize) {
+        self.frames.extend_from_slice(&(count as u32).to_le_bytes());
+    }
+
     fn bytes(&mut self, bytes: &[u8]) {
-        self.frames.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+        self.count(bytes.len());
         self.frames.extend_from_slice(bytes);
     }
 
@@ -156,10 +188,21 @@ impl<'a> Writer<'a> {
     }
 
     fn pairs(&mut self, pairs: &[Pair]) {
-        self.frames.extend_from_slice(&(pairs.len() as u32).to_le_bytes());
+        self.count(pairs.len());
         for (key, value) in pairs {
             self.bytes(key);
             self.bytes(value);
+        }
+    }
+
+    /// Writes a list of `key, value, commit_ts: u64, expires_at: u64` (0 for none).
+    fn entries(&mut self, entries: &[Entry]) {
+        self.count(entries.len());
+        for entry in entries {
+            self.bytes(&entry.key);
+            self.bytes(&entry.value);
+            self.u64(entry.commit_ts.0);
+            self.u64(entry.expires_at.unwrap_or(0));
         }
     }
 
@@ -187,6 +230,9 @@ impl<'a> Writer<'a> {
     /// - 5: `crc: u64, pairs: u64, bytes: u64`
     /// - 6: `is_present: u8, number: u64`
     /// - 9: the fields that [`Writer::batch`] lists
+    /// - 10: `entries`
+    /// - 11: the fields that [`Writer::applied`] lists
+    /// - 12: `state: u8` (0 committed, 1 rolled back, 2 too old), `commit_ts: u64` (0 unless committed)
     pub fn reply(&mut self, reply: Reply) {
         self.u8(0);
         match reply {
@@ -223,6 +269,12 @@ impl<'a> Writer<'a> {
             Reply::Ts(number) => self.number(number),
             Reply::Count(number) => self.number(Some(number)),
             Reply::Batch(batch) => self.batch(&batch),
+            Reply::Entries(entries) => {
+                self.u8(10);
+                self.entries(&entries);
+            }
+            Reply::Applied(applied) => self.applied(&applied),
+            Reply::Settled(outcome) => self.settled(outcome),
             Reply::Raw(_) | Reply::Txns(_) | Reply::Txn(_) | Reply::Watch(_) => unreachable!("handles are kept by the hub"),
         }
     }
@@ -233,7 +285,7 @@ impl<'a> Writer<'a> {
         self.u8(9);
         self.u64(batch.checkpoint.0);
         self.u8(u8::from(batch.snapshot));
-        self.frames.extend_from_slice(&(batch.changes.len() as u32).to_le_bytes());
+        self.count(batch.changes.len());
         for change in &batch.changes {
             self.u8(match change.kind {
                 ChangeKind::Put => 0,
@@ -251,6 +303,36 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Writes `is_committed: u8`. Then follow `commit_ts: u64` and a list of counters as `i64`, or else the failed check's
+    /// `index: u32` and at most one of `entries`.
+    fn applied(&mut self, applied: &Applied) {
+        self.u8(11);
+        match applied {
+            Applied::Committed { commit_ts, counters } => {
+                self.u8(1);
+                self.u64(commit_ts.0);
+                self.count(counters.len());
+                self.frames.extend(counters.iter().flat_map(|counter| counter.to_le_bytes()));
+            }
+            Applied::CheckFailed { index, current } => {
+                self.u8(0);
+                self.count(*index);
+                self.entries(current.as_slice());
+            }
+        }
+    }
+
+    fn settled(&mut self, outcome: CommitOutcome) {
+        let (state, commit_ts) = match outcome {
+            CommitOutcome::Committed(commit_ts) => (0, commit_ts.0),
+            CommitOutcome::RolledBack => (1, 0),
+            CommitOutcome::TooOld => (2, 0),
+        };
+        self.u8(12);
+        self.u8(state);
+        self.u64(commit_ts);
+    }
+
     fn number(&mut self, number: Option<u64>) {
         self.u8(6);
         self.u8(u8::from(number.is_some()));
@@ -264,5 +346,6 @@ impl<'a> Writer<'a> {
         self.u8(u8::from(failure.retryable));
         self.optional_bytes(failure.key.as_deref());
         self.u64(failure.receipt.as_ref().map_or(0, Receipt::number));
+        self.optional_bytes(failure.token.as_deref().map(str::as_bytes));
     }
 }

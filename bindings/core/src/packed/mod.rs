@@ -333,6 +333,7 @@ impl Hub {
             (op::BATCH_PUT, Some(Handle::Txn(txn))) => txn.batch_put(read.pairs()?).boxed(),
             (op::BATCH_DELETE, Some(Handle::Raw(raw))) => raw.batch_delete(read.keys()?).boxed(),
             (op::DELETE_RANGE, Some(Handle::Raw(raw))) => raw.delete_range(read.range()?).boxed(),
+            (op::DELETE_RANGE, Some(Handle::Txn(txn))) => txn.delete_range(read.range()?).boxed(),
             (op::COMPARE_AND_SWAP, Some(Handle::Raw(raw))) => {
                 let (key, expected, new) = (read.bytes()?, read.optional_bytes()?, read.optional_bytes()?);
                 raw.compare_and_swap(key, expected, new).boxed()
@@ -364,6 +365,16 @@ impl Hub {
             (op::ROLLBACK_TO, Some(Handle::Txn(txn))) => txn.rollback_to(read.u64()?).boxed(),
             (op::COMMIT, Some(Handle::Txn(txn))) => txn.commit().boxed(),
             (op::ROLLBACK, Some(Handle::Txn(txn))) => txn.rollback().boxed(),
+            (op::RUN, Some(Handle::Txns(txns))) => txns.run(read.text()?).boxed(),
+            (op::COMMIT_ATTEMPT, Some(Handle::Txn(txn))) => txn.commit_attempt().boxed(),
+            (op::ABORT_ATTEMPT, Some(Handle::Txn(txn))) => txn.abort_attempt().boxed(),
+            (op::OUTCOME, Some(Handle::Txns(txns))) => txns.outcome(read.text()?).boxed(),
+            (op::APPLY, Some(Handle::Txns(txns))) => txns.apply(read.checks()?, read.mutations()?).boxed(),
+            (op::PUT_EXPIRING, Some(Handle::Txn(txn))) => txn.put_expiring(read.bytes()?, read.bytes()?, read.expiry()?).boxed(),
+            (op::GET_ENTRY, Some(Handle::Snap(snap))) => snap.get_entry(read.bytes()?).boxed(),
+            (op::GET_ENTRY, Some(Handle::Txn(txn))) => txn.get_entry(read.bytes()?).boxed(),
+            (op::BATCH_GET_ENTRIES, Some(Handle::Snap(snap))) => snap.batch_get_entries(read.keys()?).boxed(),
+            (op::SCAN_ENTRIES, Some(Handle::Snap(snap))) => self.keep_scan(snap.scan_entries(read.request()?)),
             (op::METRICS, Some(Handle::Raw(raw))) => text(raw.metrics()?),
             (op::METRICS, Some(Handle::Txns(txns))) => text(txns.metrics()?),
             (op::CLOSE, Some(Handle::Raw(raw))) => done(|| raw.close()),
@@ -396,7 +407,7 @@ fn is_quick(handle: &Handle, operation: u8) -> bool {
             matches!(handle, Handle::Txn(_))
         }
         op::BEGIN | op::SCAN | op::SNAPSHOT | op::WITH_DEADLINE | op::WITH_REPLICA_READS | op::METRICS => true,
-        op::CLOSE | op::ACKNOWLEDGE | op::ABANDON => true,
+        op::CLOSE | op::ACKNOWLEDGE | op::ABANDON | op::RUN | op::PUT_EXPIRING | op::SCAN_ENTRIES => true,
         _ => false,
     }
 }
@@ -413,108 +424,4 @@ fn text(text: String) -> BoxFuture<'static, Outcome> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Class;
-
-    fn hub() -> &'static Hub {
-        Box::leak(Box::new(Hub::awaited()))
-    }
-
-    /// Returns the call ID and status of each frame.
-    fn frames(mut bytes: &[u8]) -> Vec<(u64, u8)> {
-        let mut frames = Vec::new();
-        while !bytes.is_empty() {
-            let mut reader = Reader::new(bytes);
-            let length = reader.u32().expect("length") as usize;
-            frames.push((reader.u64().expect("id"), reader.u8().expect("status")));
-            bytes = &bytes[4 + length..];
-        }
-        frames
-    }
-
-    fn text(text: &str) -> Vec<u8> {
-        [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat()
-    }
-
-    #[test]
-    fn every_call_produces_one_frame() {
-        let hub = hub();
-        let connect = [text("nonsense"), text("")].concat();
-        let mut completions = Vec::new();
-        for id in 0..100 {
-            assert!(hub.submit(0, op::RAW_CONNECT, id, &connect).is_none());
-            hub.cancel(id);
-        }
-        while completions.len() < 100 {
-            completions.extend(frames(&hub.wait()));
-        }
-        completions.sort();
-        assert!(completions.iter().map(|(id, _)| *id).eq(0..100), "{completions:?}");
-        let classes = [Class::Configuration as u8, Class::Cancelled as u8];
-        assert!(
-            completions.iter().all(|(_, status)| classes.contains(status)),
-            "{completions:?}"
-        );
-        assert!(hub.take().is_empty() && hub.calls.lock().expect("no panic").is_empty());
-    }
-
-    #[test]
-    fn oversized_completions_are_delivered_separately() {
-        let hub = hub();
-        let sizes = [10, 5000, 20];
-        for (id, size) in (0..).zip(sizes) {
-            hub.end(id, Ok(Reply::Value(Some(vec![0; size].into()))));
-        }
-        let deliver = |capacity| hub.wait_and_deliver(|bytes| if bytes.len() <= capacity { Ok(frames(bytes)) } else { Err(()) });
-        assert_eq!(deliver(0), Err(()));
-        assert_eq!(deliver(1000), Ok(vec![(0, 0)]), "nothing was lost");
-        assert_eq!(
-            deliver(1000),
-            Ok(vec![(1, Class::Internal as u8)]),
-            "in place of what is too large"
-        );
-        assert_eq!(deliver(1000), Ok(vec![(2, 0)]));
-        assert!(hub.take().is_empty());
-    }
-
-    #[test]
-    fn batch_submits_every_complete_operation() {
-        let hub = hub();
-        let connect = [text("nonsense"), text("")].concat();
-        let mut operations = Vec::new();
-        for id in 0..50u64 {
-            operations.extend(0u64.to_le_bytes());
-            operations.push(op::RAW_CONNECT);
-            operations.extend(id.to_le_bytes());
-            operations.extend((connect.len() as u32).to_le_bytes());
-            operations.extend(&connect);
-        }
-        // The last one is cut off.
-        hub.submit_all(&operations[..operations.len() - 1]);
-        let mut completions = Vec::new();
-        while completions.len() < 49 {
-            completions.extend(frames(&hub.wait()));
-        }
-        completions.sort();
-        assert!(completions.iter().map(|(id, _)| *id).eq(0..49), "{completions:?}");
-        assert!(
-            completions.iter().all(|(_, status)| *status == Class::Configuration as u8),
-            "{completions:?}"
-        );
-        assert_eq!(hub.in_flight.load(Ordering::Relaxed), 0);
-    }
-
-    #[test]
-    fn malformed_arguments_fail_the_call() {
-        let hub = hub();
-        let status = |handle, operation, arguments: &[u8]| frames(&hub.call(handle, operation, arguments, || false))[0].1;
-        let cut = &text("127.0.0.1:1")[..7];
-        for arguments in [cut, &[0xff; 4][..], &[]] {
-            assert_eq!(status(0, op::RAW_CONNECT, arguments), Class::Configuration as u8);
-        }
-        let more = [text("nonsense"), text(""), vec![1]].concat();
-        assert_eq!(status(0, op::RAW_CONNECT, &more), Class::Configuration as u8);
-        assert_eq!(status(7, op::GET, &text("k")), Class::Closed as u8);
-    }
-}
+mod tests;

@@ -18,7 +18,7 @@ pub const BATCH_GET: u8 = 7;
 pub const BATCH_PUT: u8 = 8;
 /// `keys`.
 pub const BATCH_DELETE: u8 = 9;
-/// `start, end`.
+/// `start, end`, on a raw client or transaction. A transaction returns the number of keys.
 pub const DELETE_RANGE: u8 = 10;
 /// `key, expected: optional, new: optional`.
 pub const COMPARE_AND_SWAP: u8 = 11;
@@ -74,3 +74,21 @@ pub const ACKNOWLEDGE: u8 = 35;
 /// `operation: u8` and that operation's arguments, on a transaction. Cancels the operation before it starts, so that a write counts
 /// as lost.
 pub const ABANDON: u8 = 36;
+/// `options: text`, on a transactional client. Returns the handle of a run's first attempt, which is a transaction.
+pub const RUN: u8 = 37;
+/// No arguments, on an attempt. Returns what [`COMMIT`] does, or the handle of the next attempt.
+pub const COMMIT_ATTEMPT: u8 = 38;
+/// No arguments, on an attempt. Returns the handle of the next attempt, or no result if the run has ended.
+pub const ABORT_ATTEMPT: u8 = 39;
+/// `token: text`, on a transactional client.
+pub const OUTCOME: u8 = 40;
+/// `checks, mutations`, on a transactional client.
+pub const APPLY: u8 = 41;
+/// `key, value, expiry`, on a transaction.
+pub const PUT_EXPIRING: u8 = 42;
+/// `key`, on a snapshot or transaction. Returns at most one entry.
+pub const GET_ENTRY: u8 = 43;
+/// `keys`, on a snapshot.
+pub const BATCH_GET_ENTRIES: u8 = 44;
+/// Like [`SCAN`], on a snapshot. Its pages are entries.
+pub const SCAN_ENTRIES: u8 = 45;

@@ -1,5 +1,7 @@
-//! The transactional client and its snapshots as handles. `transaction` has the transactions, and `queue` orders their calls.
+//! The transactional client and its snapshots as handles. `transaction` has the transactions, `queue` orders their calls, and
+//! `attempt` retries them.
 
+mod attempt;
 mod queue;
 mod transaction;
 
@@ -8,12 +10,13 @@ use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
-use client::{KeyRange, ReadFrom, Snapshot, TxnClient};
+use client::{Check, CommitToken, KeyRange, Mutation, ReadFrom, Snapshot, TxnClient};
 use futures::FutureExt;
 
 pub use self::queue::Receipt;
 pub use self::transaction::Txn;
 use crate::local::{Client, Local};
+use crate::scan::Pages;
 use crate::{Failure, Outcome, Reply, Scan, ScanRequest, Watch, options};
 
 /// A client for transactions. Cheap to clone.
@@ -46,7 +49,38 @@ impl Txns {
     /// Returns [`Reply::Txn`] immediately. A transaction first contacts the cluster when it reads, locks or commits.
     pub fn begin(&self, options: String) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.get();
-        async move { Ok(Reply::Txn(Txn::new(client?.begin(options::txn(&options)?)))) }
+        async move { Ok(Reply::Txn(Txn::new(client?.begin(options::txn(&options)?), None))) }
+    }
+
+    /// Starts a run with the text form of [`options::run`], and immediately returns its first attempt as [`Reply::Txn`]. The
+    /// binding calls the program's function with it, and then [`Txn::commit_attempt`] or [`Txn::abort_attempt`].
+    pub fn run(&self, options: String) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move {
+            let run = Box::new(client?.start_run(options::run(&options)?));
+            attempt::begin(run).await
+        }
+    }
+
+    /// Commits all `mutations` if all `checks` hold. Returns [`Reply::Applied`].
+    pub fn apply(&self, checks: Vec<Check>, mutations: Vec<Mutation>) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move {
+            let applied = client?.apply(checks, mutations).await?;
+            transaction::start_background_work().await;
+            Ok(Reply::Applied(applied))
+        }
+    }
+
+    /// Settles the commit that [`Failure::token`] identifies. Returns [`Reply::Settled`].
+    pub fn outcome(&self, token: String) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move {
+            let token: CommitToken = token.parse()?;
+            let outcome = client?.outcome(&token).await?;
+            transaction::start_background_work().await;
+            Ok(Reply::Settled(outcome))
+        }
     }
 
     /// Returns a [`Reply::Ts`] that is greater than all earlier ones.
@@ -129,11 +163,35 @@ impl Snap {
         async move { Ok(Reply::Pairs(snap.taken().await?.batch_get(keys).await?)) }
     }
 
+    /// Returns [`Reply::Entries`] with at most one entry.
+    pub fn get_entry(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.batch_get_entries(vec![key])
+    }
+
+    /// Returns [`Reply::Entries`].
+    pub fn batch_get_entries(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
+        let snap = self.clone();
+        async move { Ok(Reply::Entries(snap.taken().await?.batch_get_entries(keys).await?)) }
+    }
+
     pub fn scan(&self, request: ScanRequest) -> Scan {
+        self.scan_with(request, |snapshot, request| {
+            Pages::pairs(snapshot.scan(request.range, request.options))
+        })
+    }
+
+    /// Creates a scan whose pages are [`Reply::Entries`].
+    pub fn scan_entries(&self, request: ScanRequest) -> Scan {
+        self.scan_with(request, |snapshot, request| {
+            Pages::entries(snapshot.scan_entries(request.range, request.options))
+        })
+    }
+
+    fn scan_with(&self, request: ScanRequest, open: fn(&Snapshot, ScanRequest) -> Pages) -> Scan {
         let snap = self.clone();
         Scan::unopened(move || {
             let (snap, request) = (snap.clone(), request.clone());
-            async move { Ok(snap.taken().await?.scan(request.range, request.options)) }.boxed()
+            async move { Ok(open(snap.taken().await?, request)) }.boxed()
         })
     }
 }

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Error, Pair, Savepoint, Transaction};
+use client::{Error, KeyRange, Pair, Run, Savepoint, Transaction};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
 use super::queue::{Access, Obstacle, Queue, Receipt, Turn, Write};
 use crate::local::Local;
-use crate::{Failure, Outcome, Reply, Scan, ScanRequest};
+use crate::scan::Pages;
+use crate::{Expiry, Failure, Outcome, Reply, Scan, ScanRequest};
 
 /// A transaction, shared by its clones. Dropping the last one rolls it back if it is unfinished.
 ///
@@ -26,6 +27,8 @@ struct Shared {
     /// The queue decides which calls may run, so this lock is not contended.
     state: RwLock<State>,
     deadline: Duration,
+    /// True if it belongs to a run, which alone may end it.
+    is_attempt: bool,
 }
 
 struct State {
@@ -33,6 +36,16 @@ struct State {
     transaction: Option<Transaction>,
     /// Each savepoint, and the number of the turn that created it.
     savepoints: Vec<(Savepoint, u64)>,
+    /// The run of an attempt, until the attempt ends.
+    run: Option<Box<Run>>,
+}
+
+/// What a transaction's last call takes from its handle.
+pub(super) struct Ended {
+    pub transaction: Transaction,
+    pub run: Option<Box<Run>>,
+    /// Why it must not commit.
+    pub obstacle: Option<Failure>,
 }
 
 impl Drop for State {
@@ -45,13 +58,15 @@ impl Drop for State {
 }
 
 impl Txn {
-    pub(super) fn new(transaction: Transaction) -> Txn {
+    pub(super) fn new(transaction: Transaction, run: Option<Box<Run>>) -> Txn {
         Txn(Local::new(Ok(Shared {
             queue: Queue::default(),
             deadline: transaction.deadline(),
+            is_attempt: run.is_some(),
             state: RwLock::new(State {
                 transaction: Some(transaction),
                 savepoints: Vec::new(),
+                run,
             }),
         })))
     }
@@ -64,6 +79,15 @@ impl Txn {
     /// Returns [`Reply::Value`].
     pub fn get(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
         self.read(|txn| txn.get(key).map_ok(Reply::Value).boxed())
+    }
+
+    /// Returns [`Reply::Entries`] with at most one entry.
+    pub fn get_entry(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.read(|txn| {
+            txn.get_entry(key)
+                .map_ok(|entry| Reply::Entries(Vec::from_iter(entry)))
+                .boxed()
+        })
     }
 
     /// Returns [`Reply::Pairs`].
@@ -82,7 +106,9 @@ impl Txn {
         let scan = Scan::unopened(move || {
             let request = request.clone();
             let txn = shared.upgrade().map(Txn).ok_or_else(Failure::closed);
-            let opened = txn.map(|txn| txn.read(move |txn| async move { Ok(txn.scan(request.range, request.options)) }.boxed()));
+            let opened = txn.map(|txn| {
+                txn.read(move |txn| async move { Ok(Pages::pairs(txn.scan(request.range, request.options))) }.boxed())
+            });
             async move { opened?.await }.boxed()
         });
         scan.owned_by(owner)
@@ -104,6 +130,15 @@ impl Txn {
     }
 
     /// Returns [`Reply::Done`].
+    pub fn put_expiring(&self, key: Bytes, value: Bytes, expiry: Expiry) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(move |txn| match expiry {
+            Expiry::Never => txn.put(key, value).map_ok(|()| Reply::Done).boxed(),
+            Expiry::After(ttl) => txn.put_with_ttl(key, value, ttl).map_ok(|()| Reply::Done).boxed(),
+            Expiry::At(time) => txn.put_until(key, value, time).map_ok(|()| Reply::Done).boxed(),
+        }))
+    }
+
+    /// Returns [`Reply::Done`].
     pub fn batch_put(&self, pairs: Vec<Pair>) -> impl Future<Output = Outcome> + Send + use<> {
         self.write(Box::new(|txn| txn.batch_put(pairs).map_ok(|()| Reply::Done).boxed()))
     }
@@ -116,6 +151,13 @@ impl Txn {
     /// Returns [`Reply::Done`].
     pub fn delete(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
         self.write(Box::new(|txn| txn.delete(key).map_ok(|()| Reply::Done).boxed()))
+    }
+
+    /// Deletes the keys that the transaction sees in a range. Returns their number as [`Reply::Count`].
+    pub fn delete_range(&self, range: KeyRange) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| {
+            txn.delete_range(range).map_ok(|count| Reply::Count(count as u64)).boxed()
+        }))
     }
 
     /// Returns [`Reply::Done`].
@@ -143,7 +185,9 @@ impl Txn {
         async move {
             let (shared, mut turn) = (txn.0.get()?, turn?);
             let mut state = shared.enter(&mut turn).await;
-            let State { transaction, savepoints } = &mut *state;
+            let State {
+                transaction, savepoints, ..
+            } = &mut *state;
             let transaction = transaction.as_mut().ok_or_else(Failure::closed)?;
             let Some((savepoint, created)) = usize::try_from(number).ok().and_then(|number| savepoints.get(number)) else {
                 return Err(turn.reject(Failure::configuration(format!("savepoint {number} does not exist"))));
@@ -157,19 +201,24 @@ impl Txn {
 
     /// Waits for the earlier calls and commits, unless one of their writes was lost. Returns [`Reply::Ts`].
     pub fn commit(&self) -> impl Future<Output = Outcome> + Send + use<> {
-        let ended = self.end(Access::Commit);
+        let ended = self.end(Access::Commit, false);
         async move {
-            let committed = ended.await?.commit().await?;
-            // Let the background commit start, because no thread may drive the runtime for a while after this call.
-            tokio::task::yield_now().await;
+            let Ended {
+                transaction, obstacle, ..
+            } = ended.await?;
+            if let Some(obstacle) = obstacle {
+                return Err(obstacle);
+            }
+            let committed = transaction.commit().await?;
+            start_background_work().await;
             Ok(Reply::Ts(committed.map(|ts| ts.0)))
         }
     }
 
     /// Returns [`Reply::Done`].
     pub fn rollback(&self) -> impl Future<Output = Outcome> + Send + use<> {
-        let ended = self.end(Access::Exclusive);
-        async move { Ok(ended.await?.rollback().await.map(|()| Reply::Done)?) }
+        let ended = self.end(Access::Exclusive, false);
+        async move { Ok(ended.await?.transaction.rollback().await.map(|()| Reply::Done)?) }
     }
 
     /// Announces a write that the binding will start later. A commit fails unless the receipt was acknowledged by then. Returns
@@ -229,22 +278,45 @@ impl Txn {
         }
     }
 
-    /// Waits for the earlier calls, and takes the transaction. For a commit that meets an obstacle, it rolls back and fails.
-    fn end(&self, access: Access) -> impl Future<Output = Result<Transaction, Failure>> + Send + use<> {
-        let (txn, turn) = (self.clone(), self.join(access, None));
+    /// Waits for the earlier calls, and takes the transaction. `by_run` must be true for an attempt, and only for one.
+    pub(super) fn end(&self, access: Access, by_run: bool) -> impl Future<Output = Result<Ended, Failure>> + Send + use<> {
+        let (txn, turn) = (
+            self.clone(),
+            self.0.get().and_then(|shared| shared.join_to_end(access, by_run)),
+        );
         async move {
             let mut turn = turn?;
-            let transaction = txn.0.get()?.enter(&mut turn).await.transaction.take();
-            let transaction = transaction.ok_or_else(Failure::closed)?;
-            if access == Access::Commit {
-                turn.check_obstacles()?;
-            }
-            Ok(transaction)
+            let mut state = txn.0.get()?.enter(&mut turn).await;
+            Ok(Ended {
+                transaction: state.transaction.take().ok_or_else(Failure::closed)?,
+                run: state.run.take(),
+                obstacle: turn.check_obstacles().err(),
+            })
         }
     }
 }
 
+/// Lets a call's background tasks start, such as the rest of a commit. No thread may drive the runtime for a while after the call.
+pub(super) async fn start_background_work() {
+    tokio::task::yield_now().await;
+}
+
 impl Shared {
+    fn join_to_end(&self, access: Access, by_run: bool) -> Result<Turn, Failure> {
+        match (self.is_attempt, by_run) {
+            (true, false) => {
+                // The run must not commit what its function meant to roll back, even if the function ignores this failure.
+                let obstacle = Obstacle::Rejected(Box::new(Failure::ended_in_run()));
+                self.queue.join(Access::Read, None).obstruct(obstacle);
+                Err(Failure::ended_in_run())
+            }
+            (false, true) => Err(Failure::configuration(
+                "the transaction is not an attempt of a run: commit it or roll it back".into(),
+            )),
+            _ => Ok(self.queue.join(access, None)),
+        }
+    }
+
     /// Waits for an exclusive turn, and reports the writes that were dropped before it to the client.
     async fn enter(&self, turn: &mut Turn) -> RwLockWriteGuard<'_, State> {
         turn.wait().await;
