@@ -19,7 +19,9 @@ const LOCK_TTL_MS: u64 = 3000;
 /// Batches that are evaluated in order and written as one entry. A client's command has one, and the scheduler adds the others.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Apply {
-    pub(crate) batches: Vec<Arc<Batch>>,
+    batches: Vec<Arc<Batch>>,
+    /// The keys of `batches`, in their order. A nested iterator over them would enlarge `Command::keys` for every command.
+    keys: Vec<Key>,
     /// The commit timestamp of the first batch. The others have the following ones. Zero until PD has issued them.
     pub(crate) first_commit_ts: Ts,
     /// Whether the store has a break in history that is newer than one of the batches.
@@ -99,6 +101,7 @@ impl Apply {
             "the timestamp of an atomic batch must come from the placement driver"
         } else {
             return Ok(Apply {
+                keys: batch.keys().cloned().collect(),
                 batches: vec![Arc::new(batch)],
                 first_commit_ts: Ts::default(),
                 checks_breaks: false,
@@ -108,8 +111,24 @@ impl Apply {
     }
 
     /// Returns the keys of all updates and checks. A key can occur several times.
-    pub fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.batches.iter().flat_map(|batch| batch.keys())
+    pub fn keys(&self) -> &[Key] {
+        &self.keys
+    }
+
+    pub(crate) fn batches(&self) -> &[Arc<Batch>] {
+        &self.batches
+    }
+
+    /// Appends the batches of another command.
+    pub(crate) fn append(&mut self, other: &Apply) {
+        self.batches.extend_from_slice(&other.batches);
+        self.keys.extend_from_slice(&other.keys);
+    }
+
+    /// Removes the appended batches.
+    pub(crate) fn keep_first(&mut self) {
+        self.batches.truncate(1);
+        self.keys.truncate(self.batches[0].keys().count());
     }
 
     pub fn updates(&self) -> impl Iterator<Item = &Update> {

@@ -82,10 +82,9 @@ impl Command {
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let (mut mutations, mut locks): (&[Mutation], &[LockKey]) = (&[], &[]);
         let (mut found, mut keys): (&[(Key, Ts)], &[Key]) = (&[], &[]);
-        let mut applied = None;
         match self {
             Command::Prewrite(prewrite) => mutations = &prewrite.mutations,
-            Command::Apply(apply) => applied = Some(apply),
+            Command::Apply(apply) => keys = apply.keys(),
             Command::PessimisticLock(lock) => locks = &lock.keys,
             Command::Commit(Commit { keys: all, .. })
             | Command::Rollback { keys: all, .. }
@@ -103,8 +102,7 @@ impl Command {
         // At most one of the lists has keys. Chaining them gives one iterator type without an allocation.
         let mutations = mutations.iter().map(|mutation| &mutation.key);
         let (locks, found) = (locks.iter().map(|lock| &lock.key), found.iter().map(|(key, _)| key));
-        let applied = applied.into_iter().flat_map(Apply::keys);
-        mutations.chain(locks).chain(found).chain(keys).chain(applied)
+        mutations.chain(locks).chain(found).chain(keys)
     }
 
     /// Whether the command can store new values or take locks for them. Only such commands are rejected on an almost full disk:

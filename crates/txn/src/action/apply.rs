@@ -78,8 +78,8 @@ impl Action<'_> {
     /// Returns the output of the first batch, and stores those of the others.
     pub(super) fn apply(&mut self, apply: &Apply) -> Result<Output> {
         let mut group = self.load_group(apply)?;
-        let mut outputs = Vec::with_capacity(apply.batches.len());
-        for (commit_ts, batch) in (apply.first_commit_ts.0..).map(Ts).zip(&apply.batches) {
+        let mut outputs = Vec::with_capacity(apply.batches().len());
+        for (commit_ts, batch) in (apply.first_commit_ts.0..).map(Ts).zip(apply.batches()) {
             outputs.push(match self.apply_batch(&mut group, batch, commit_ts) {
                 Ok(verdict) => Ok(Output::Applied(verdict)),
                 // These concern only this batch, and occur before it changes anything.
@@ -104,7 +104,7 @@ impl Action<'_> {
             }
         }
         let mut candidates: BTreeMap<&Key, BTreeSet<Ts>> = BTreeMap::new();
-        for batch in apply.batches.iter().filter(|_| !injected_bugs::on(Bug::BatchAppliedTwice)) {
+        for batch in apply.batches().iter().filter(|_| !injected_bugs::on(Bug::BatchAppliedTwice)) {
             if group.keys[batch.primary()].newest_record_ts >= batch.start_ts {
                 candidates.entry(batch.primary()).or_default().insert(batch.start_ts);
             }

@@ -101,8 +101,8 @@ impl Scheduler {
             let task = self.task(follower);
             metrics::LATCH_WAIT.observe(now.since(task.since).as_secs_f64());
             deadline = deadline.max(task.deadline);
-            let batch = apply_of(&task.command).batches[0].clone();
-            apply_mut(self.task(id)).batches.push(batch);
+            let command = task.command.clone();
+            apply_mut(self.task(id)).append(apply_of(&command));
             self.set_state(now, follower, State::Following);
         }
         metrics::GROUP_BATCHES.observe(batches as f64);
@@ -126,7 +126,7 @@ impl Scheduler {
         self.set_state(now, id, State::Stamping(snapshot));
         fx.commit_timestamps.push(CommitTimestampRequest {
             task: id,
-            count: apply.batches.len() as u32,
+            count: apply.batches().len() as u32,
             start_ts: apply.oldest_start_ts(),
         });
     }
@@ -148,7 +148,7 @@ impl Scheduler {
         }
         let apply = apply_mut(self.task(id));
         (apply.first_commit_ts, apply.checks_breaks) = (first, checks_breaks);
-        let last = Ts(first.0 + apply.batches.len() as u64 - 1);
+        let last = Ts(first.0 + apply.batches().len() as u64 - 1);
         self.concurrency.raise_max_ts_by_tso(last);
         self.run(now, id, snapshot, fx);
     }
@@ -183,7 +183,7 @@ impl Scheduler {
         }
         let task = self.task(id);
         let followers = release_group(task, fx);
-        apply_mut(task).batches.truncate(1);
+        apply_mut(task).keep_first();
         self.release_resources(now, id, None, fx);
         let members: Vec<TaskId> = std::iter::once(id).chain(followers).collect();
         members.iter().for_each(|member| self.task(*member).runs_alone = true);
