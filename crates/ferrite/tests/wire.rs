@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{ClusterId, RegionId, StoreId, Ts};
+use base::{ClusterId, ClusterLevel, RegionId, SharedLevel, StoreId, Ts};
 use bytes::Bytes;
 use engine::kv::MemKv;
 use futures::future::BoxFuture;
@@ -55,6 +55,9 @@ fn serve() -> SocketAddr {
         leaders: Arc::new(txn::replica::NoLeaders),
         scheduler: Default::default(),
     });
+    let level = SharedLevel::default();
+    level.raise(ClusterLevel::NEWEST);
+    txn.set_level(level);
     let service = TikvService::new(kv, Arc::new(txn), identity, ApiVersion::V1).into_server();
     let served = listen::Served {
         tikv: Some(service),
@@ -147,7 +150,7 @@ async fn send_plain(channel: &Channel, rpc: &str, message: Bytes) -> Result<Byte
     plain::send(channel, &format!("/tikvpb.Tikv/{rpc}"), message).await
 }
 
-const RPCS: [&str; 34] = [
+const RPCS: [&str; 35] = [
     "RawGet",
     "RawBatchGet",
     "RawPut",
@@ -165,6 +168,7 @@ const RPCS: [&str; 34] = [
     "KvScan",
     "Coprocessor",
     "KvPrewrite",
+    "KvApply",
     "KvCommit",
     "KvCleanup",
     "KvBatchRollback",

@@ -93,7 +93,8 @@ section! { "server",
         /// automatic `engine.memtable-size`, up to 1% of the disk.
         pub disk_reserve: ByteSize = ByteSize::mib(256),
         /// The longest time between two sweeps of a region for expired raw values. A region is also swept once a quarter of it
-        /// has expired. At least 1s, or 0 for never.
+        /// has expired. At least 1s, or 0 for never. Expired transactional keys are always swept: every 15 s, or this often if
+        /// that is shorter.
         pub expired_sweep: Span = Span::secs(3_600),
         /// Keys read or written per second above which a region is hot. A region that is hot for 10 s is split where that halves
         /// its load. 0 disables this criterion.

@@ -75,6 +75,33 @@ async fn backlog_and_large_transaction_pass_through_a_small_buffer() {
 }
 
 #[tokio::test]
+async fn an_expiry_arrives_as_a_delete_also_after_a_split_and_a_restart() {
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(config.path(), "[server]\nexpired-sweep = \"1s\"\n").expect("write");
+    let mut cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
+    let client = connect(&cluster, Api::V1).await;
+    let options = WatchOptions {
+        old_values: true,
+        ..Default::default()
+    };
+    let mut watch = client.watch(.., options).await.expect("watch");
+    for (key, ttl_ms, restarts) in [("a", 1, false), ("z", 2_000, true)] {
+        let put = client.run(async |txn| txn.put_with_ttl(key, "v", Duration::from_millis(ttl_ms)).await);
+        put.await.expect("put");
+        if restarts {
+            client.pd().split_regions(vec![client.border("m")]).await.expect("split");
+            cluster.restart_with(0, &[]);
+        }
+        let changes = read(&mut watch, 2).await;
+        let [put, delete] = &changes[..] else { panic!("{changes:?}") };
+        assert_eq!((put.kind, delete.kind), (ChangeKind::Put, ChangeKind::Delete));
+        assert!(delete.key == key && delete.old_value == Some("v".into()), "{delete:?}");
+        let expires_at = put.expires_at.expect("the put has an expiry");
+        assert!(delete.commit_ts.physical_ms() >= expires_at * 1000, "{changes:?}");
+    }
+}
+
+#[tokio::test]
 async fn keyspaces_are_watched_apart_or_together_until_gc_passes() {
     let cluster = Cluster::one(&["--api-version", "v2"]);
     cluster.ctl_json(&["keyspace", "create", "other"]);

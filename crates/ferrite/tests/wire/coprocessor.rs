@@ -19,15 +19,18 @@ fn text(id: u8) -> Vec<u8> {
     vec![id; 2 * usize::from(id)]
 }
 
-/// Prewrites rows of format 2 that have a text in column 2.
-async fn prewrite_rows(client: &mut TikvClient<Channel>, ids: std::ops::Range<u8>, start_version: u64) {
-    let row = |id: u8| Mutation {
+/// Puts a row of format 2 that has a text in column 2.
+fn row(id: u8) -> Mutation {
+    Mutation {
         key: row_key(id),
         value: [&[128, 0, 1, 0, 0, 0, 2][..], &(2 * u16::from(id)).to_le_bytes(), &text(id)]
             .concat()
             .into(),
         ..Default::default()
-    };
+    }
+}
+
+async fn prewrite_rows(client: &mut TikvClient<Channel>, ids: std::ops::Range<u8>, start_version: u64) {
     let request = PrewriteRequest {
         primary_lock: row_key(ids.start),
         mutations: ids.map(row).collect(),
@@ -233,6 +236,34 @@ async fn batched_tasks_succeed_or_fail_by_themselves() {
                 .as_ref()
                 .is_some_and(|error| error.region_not_found.is_some())
     );
+}
+
+#[tokio::test]
+async fn a_row_is_absent_from_its_expiry_on_and_its_older_value_does_not_return() {
+    let (mut client, expiry) = (filled_table().await, Ts::compose(1000, 0).0);
+    let expiring = [5, 150].map(|id| Mutation {
+        ferrite_expires_at: 1,
+        ..row(id)
+    });
+    let request = PrewriteRequest {
+        primary_lock: row_key(5),
+        mutations: expiring.into(),
+        try_one_pc: true,
+        ..prewrite("", "", 20)
+    };
+    let response = client.kv_prewrite(request).await.expect("a response").into_inner();
+    assert!((1..expiry).contains(&response.one_pc_commit_ts), "{response:?}");
+    for (start_ts, expected) in [(expiry, vec![4, 6, 151]), (expiry - 1, vec![4, 5, 6, 150, 151])] {
+        for desc in [false, true] {
+            let request = Request {
+                start_ts,
+                ..select(vec![range(4, 7), range(150, 152)], desc, 9)
+            };
+            let mut found = ids(&send(&mut client, request).await.data);
+            found.sort_unstable();
+            assert_eq!(found, expected, "at {start_ts}");
+        }
+    }
 }
 
 #[tokio::test]

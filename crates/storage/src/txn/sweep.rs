@@ -44,8 +44,8 @@ static FOUND: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
     )
 });
 
-/// The time between the starts of two rounds of a real store.
-pub const INTERVAL: Duration = Duration::from_secs(15);
+/// The longest time between the starts of two rounds. It leaves time for a failed round within the minute that a delete may take.
+pub const INTERVAL_MAX: Duration = Duration::from_secs(15);
 /// The regions that are swept at once. Each has one read or one write in flight.
 const CONCURRENCY: usize = 4;
 const SLICE_TIMEOUT: Duration = Duration::from_secs(10);

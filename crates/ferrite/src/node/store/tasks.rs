@@ -58,7 +58,7 @@ impl Tasks {
             tokio::spawn(probes::watch_store(base.status.readiness.clone(), link.clone())),
             tokio::spawn(gc::run(requests.txn.clone(), requests.cluster.clone())),
             sweep_expired(base, requests),
-            tokio::spawn(feeds.sweep().run(requests.cluster.clone(), sweep::INTERVAL)),
+            sweep_expired_txn_keys(base, requests, feeds),
             split_hot_regions(base, replication),
             watch_disk_space(base, replication),
             tokio::spawn(base.registration.marks.clone().run()),
@@ -119,6 +119,13 @@ fn sweep_expired(base: &Base<'_>, requests: &Requests) -> JoinHandle<()> {
     let cluster = requests.cluster.clone();
     let led = move || cluster.regions().into_iter().map(|led| led.ctx).collect();
     tokio::spawn(expiry::run(requests.raw.clone(), led, base.config.server.expired_sweep.0))
+}
+
+/// Watches depend on these deletes, so the configuration can only make them more frequent.
+fn sweep_expired_txn_keys(base: &Base<'_>, requests: &Requests, feeds: &Feeds) -> JoinHandle<()> {
+    let configured = Some(base.config.server.expired_sweep.0).filter(|interval| !interval.is_zero());
+    let interval = configured.unwrap_or(Duration::MAX).min(sweep::INTERVAL_MAX);
+    tokio::spawn(feeds.sweep().run(requests.cluster.clone(), interval))
 }
 
 fn split_hot_regions(base: &Base<'_>, replication: &Replication) -> JoinHandle<()> {
