@@ -98,6 +98,9 @@ impl TxnClient {
     /// it calls the function again in a new transaction. At most one of them commits, so the function's effects on the cluster
     /// happen once. It should have no other effects.
     ///
+    /// The compiler cannot prove that this future is `Send` if `function` captures a reference. In a spawned task, pass an
+    /// `async move` closure that owns its captures, or write the loop of [`Run`].
+    ///
     /// # Errors
     /// An error of the function rolls the transaction back, and is returned unless one of the transaction's calls had a retryable
     /// error. [`Error::Undetermined`] means that a commit could not be settled, and has a token for [`TxnClient::outcome`]. After

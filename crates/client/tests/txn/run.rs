@@ -128,8 +128,10 @@ async fn run_repeats_the_function_after_a_timeout_until_its_deadline() {
 #[tokio::test]
 async fn run_works_in_a_spawned_task() {
     let (_fake, client) = start_v1().await;
-    let task = tokio::spawn(async move { client.run(async move |txn| increment(txn, "a").await).await });
-    assert_eq!(task.await.expect("no panic").expect("run"), 1);
+    let (key, other) = (String::from("a"), client.clone());
+    let task = tokio::spawn(async move { other.run(async move |txn| txn.put(key.clone(), "v").await).await });
+    task.await.expect("no panic").expect("run");
+    assert_eq!(must_get(&client, "a").await, Some("v".into()));
 }
 
 #[tokio::test]
