@@ -35,12 +35,8 @@ public final class Inventory {
 
     /** Resets the stock, and deletes the sales of an earlier run. */
     private static void fill(TxnClient txns, int stock) throws Exception {
-        txns.transaction(Options.none(), txn -> {
-            try (Scan sold = txn.scan(SOLD)) {
-                while (sold.hasNext()) {
-                    txn.delete(sold.next().key());
-                }
-            }
+        txns.run(txn -> {
+            txn.deleteRange(SOLD.start(), SOLD.end());
             for (byte[] item : ITEMS) {
                 txn.put(item, bytes(Integer.toString(stock)));
             }
@@ -48,19 +44,7 @@ public final class Inventory {
         });
     }
 
-    /** Buys one of each item, or nothing. Retries after conflicts with other buyers. */
-    private static boolean buy(TxnClient txns, int buyer) throws Exception {
-        while (true) {
-            try {
-                return txns.transaction(Options.pessimistic(), txn -> buy(txn, buyer));
-            } catch (FerriteException error) {
-                if (!error.isRetryable()) {
-                    throw error;
-                }
-            }
-        }
-    }
-
+    /** Buys one of each item, or nothing. */
     private static boolean buy(Transaction txn, int buyer) throws FerriteException {
         List<Integer> stock = new ArrayList<>();
         // All buyers lock the items in the same order, which prevents deadlocks.
@@ -103,7 +87,7 @@ public final class Inventory {
             List<Future<Boolean>> bought = new ArrayList<>();
             for (int at = 0; at < buyers; at++) {
                 int buyer = at;
-                bought.add(threads.submit(() -> buy(txns, buyer)));
+                bought.add(threads.submit(() -> txns.run(Options.pessimistic(), txn -> buy(txn, buyer))));
             }
             int served = 0;
             for (Future<Boolean> one : bought) {

@@ -42,19 +42,14 @@ public final class TaskQueue {
 
     /** Selects the keys that start with a prefix. */
     private static ScanOptions under(String prefix) {
-        int last = prefix.length() - 1;
-        return ScanOptions.range(bytes(prefix), bytes(prefix.substring(0, last) + (char) (prefix.charAt(last) + 1)));
+        return ScanOptions.prefix(bytes(prefix));
     }
 
     /** Adds all tasks in one transaction, and deletes those of an earlier run. */
     private static void add(TxnClient txns, int tasks) throws Exception {
-        txns.transaction(Options.none(), txn -> {
-            for (String prefix : List.of(TODO, DONE)) {
-                try (Scan old = txn.scan(under(prefix))) {
-                    while (old.hasNext()) {
-                        txn.delete(old.next().key());
-                    }
-                }
+        txns.run(txn -> {
+            for (ScanOptions old : List.of(under(TODO), under(DONE))) {
+                txn.deleteRange(old.start(), old.end());
             }
             List<Pair> pairs = new ArrayList<>();
             for (int task = 0; task < tasks; task++) {
@@ -99,13 +94,7 @@ public final class TaskQueue {
     private static Void work(TxnClient txns, int worker) throws Exception {
         boolean isLeft = true;
         while (isLeft) {
-            try {
-                isLeft = txns.transaction(TAKING, txn -> takeOne(txn, worker));
-            } catch (FerriteException error) {
-                if (!error.isRetryable()) {
-                    throw error;
-                }
-            }
+            isLeft = txns.run(TAKING, txn -> takeOne(txn, worker));
         }
         return null;
     }

@@ -4,6 +4,7 @@ import java.nio.ByteBuffer;
 import java.nio.ByteOrder;
 import java.nio.charset.StandardCharsets;
 import java.util.Collection;
+import java.util.List;
 
 /**
  * The encoded arguments of a call. Each thread has one direct buffer, which the library reads without a copy on the heap. A
@@ -56,8 +57,12 @@ final class Args {
     }
 
     Args flag(boolean flag) {
+        return u8(flag ? 1 : 0);
+    }
+
+    Args u8(int number) {
         room(1);
-        buffer.put((byte) (flag ? 1 : 0));
+        buffer.put((byte) number);
         return this;
     }
 
@@ -91,6 +96,21 @@ final class Args {
             bytes(pair.key()).bytes(pair.value());
         }
         return this;
+    }
+
+    /** Encodes the checks and mutations of {@code apply} as the first arguments, like {@link #keys}. */
+    Args batch(List<Check> checks, List<Mutation> mutations) {
+        List<Check> allChecks = List.copyOf(checks);
+        List<Mutation> allMutations = List.copyOf(mutations);
+        clear().u32(allChecks.size());
+        allChecks.forEach(check -> check.encode(this));
+        u32(allMutations.size());
+        allMutations.forEach(mutation -> mutation.encode(this));
+        return this;
+    }
+
+    Args expiry(Expiry expiry) {
+        return u8(expiry.unit().ordinal()).u64(expiry.number());
     }
 
     /** Encodes a range. A null start or end is unbounded. */

@@ -10,7 +10,7 @@ import java.time.Instant;
  * @param value the new value of a put
  * @param oldValue the previous value if the watch requested it and the key existed, or else null
  * @param startTs identifies the transaction
- * @param expiresAt when a raw value expires, or null
+ * @param expiresAt when the value expires, or null
  */
 public record Change(Kind kind, byte[] key, byte[] endKey, byte[] value, byte[] oldValue, long commitTs, long startTs, Instant expiresAt) {
     /** The kind of a change. */

@@ -13,7 +13,7 @@ import java.util.function.Function;
  * A scan in progress: iterate over its items, or read pages with futures. After an error, a timeout, an interrupt or a
  * cancellation, the next read resumes at the same position. Close it unless it was read to the end.
  */
-public abstract sealed class Cursor<T> extends Held implements Iterator<T> permits Scan {
+public abstract sealed class Cursor<T> extends Held implements Iterator<T> permits Scan, EntryScan {
     /** Keeps the source reachable, because the garbage collector rolls back an unreachable transaction. */
     private final Held source;
     private final Function<Object, List<T>> shape;

@@ -8,18 +8,20 @@ public final class FerriteException extends Exception {
     private final String hint;
     private final boolean retryable;
     private final transient byte[] key;
+    private final String token;
     /** Identifies a rejected write within its transaction, and is otherwise 0. */
     private final transient long receipt;
     /** The handle of that transaction, until the program has seen this exception. */
     private transient volatile long transaction;
 
-    FerriteException(Kind kind, String message, String hint, boolean retryable, byte[] key, long receipt) {
+    FerriteException(Kind kind, String message, String hint, boolean retryable, byte[] key, long receipt, String token) {
         super(message + " (hint: " + hint + ")");
         this.kind = kind;
         this.hint = hint;
         this.retryable = retryable;
         this.key = key;
         this.receipt = receipt;
+        this.token = token;
     }
 
     /** Names the handle whose call failed. */
@@ -57,5 +59,13 @@ public final class FerriteException extends Exception {
     public byte[] key() {
         acknowledge();
         return key == null ? null : key.clone();
+    }
+
+    /**
+     * The argument for {@link TxnClient#outcome} if a commit, {@code run} or {@code apply} ended as {@link Kind#UNDETERMINED}, or
+     * else null. It contains one of the transaction's keys.
+     */
+    public String token() {
+        return token;
     }
 }

@@ -33,14 +33,17 @@ final class Frame {
         bytes.position(end);
     }
 
-    /** Decodes the current frame as a record of this package, a value, a list of pairs, a number or null. */
+    /** Decodes the current frame as a record of this package, a value, a list, a number or null. */
     Object reply() throws FerriteException {
         int status = bytes.get();
         if (status != 0) {
             String message = text();
             String hint = text();
             boolean retryable = bytes.get() != 0;
-            throw new FerriteException(Kind.of(status), message, hint, retryable, optional(), bytes.getLong());
+            byte[] key = optional();
+            long receipt = bytes.getLong();
+            String token = bytes.get() == 0 ? null : text();
+            throw new FerriteException(Kind.of(status), message, hint, retryable, key, receipt, token);
         }
         int kind = bytes.get();
         switch (kind) {
@@ -76,6 +79,12 @@ final class Frame {
                 return new Watching(bytes.getLong(), bytes.getLong());
             case 9:
                 return batch();
+            case 10:
+                return entries();
+            case 11:
+                return applied();
+            case 12:
+                return new Outcome(Outcome.State.values()[bytes.get()], bytes.getLong());
             default:
                 throw new IllegalStateException("unknown response type: check that the native library and the jar have the same version");
         }
@@ -91,6 +100,28 @@ final class Frame {
             changes.add(new Change(kinds[bytes.get()], take(), take(), take(), optional(), bytes.getLong(), bytes.getLong(), expiry()));
         }
         return new ChangeBatch(changes, checkpoint, snapshot);
+    }
+
+    private List<Entry> entries() {
+        int count = bytes.getInt();
+        List<Entry> entries = new ArrayList<>(count);
+        for (int at = 0; at < count; at++) {
+            entries.add(new Entry(take(), take(), bytes.getLong(), expiry()));
+        }
+        return entries;
+    }
+
+    private Applied applied() {
+        if (bytes.get() == 0) {
+            return new Applied.CheckFailed(bytes.getInt(), Shape.ENTRY.apply(entries()));
+        }
+        long commitTs = bytes.getLong();
+        int count = bytes.getInt();
+        List<Long> counters = new ArrayList<>(count);
+        for (int at = 0; at < count; at++) {
+            counters.add(bytes.getLong());
+        }
+        return new Applied.Committed(commitTs, counters);
     }
 
     private Instant expiry() {

@@ -37,6 +37,15 @@ final class Op {
     static final int NEXT_BATCH = 33;
     static final int CLOSE = 34;
     static final int ACKNOWLEDGE = 35;
+    static final int RUN = 37;
+    static final int COMMIT_ATTEMPT = 38;
+    static final int ABORT_ATTEMPT = 39;
+    static final int OUTCOME = 40;
+    static final int APPLY = 41;
+    static final int PUT_EXPIRING = 42;
+    static final int GET_ENTRY = 43;
+    static final int BATCH_GET_ENTRIES = 44;
+    static final int SCAN_ENTRIES = 45;
 
     private Op() {}
 }

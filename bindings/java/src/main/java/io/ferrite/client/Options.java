@@ -11,7 +11,8 @@ import java.util.stream.Collectors;
  * <p>Client options: {@code deadline} (per call, default 5 s), {@code keyspace}, {@code keyspace-id}, {@code batch-commands},
  * {@code connections}, {@code retry-undetermined}, {@code answer-bytes-max}; for TLS {@code ca}, {@code cert} and {@code key},
  * each the path of a PEM file or PEM text. Transaction options: {@code pessimistic}, {@code lock-wait}, {@code async-commit},
- * {@code one-phase}, {@code causal}, {@code deadline}.
+ * {@code one-phase}, {@code causal}, {@code deadline}. {@link TxnClient#run} also takes {@code lock-after}, and its
+ * {@code deadline} (default 30 s) applies to all attempts together.
  */
 public final class Options {
     private final Map<String, String> named = new LinkedHashMap<>();
@@ -49,6 +50,14 @@ public final class Options {
     /** How long a pessimistic transaction waits for a lock. Zero fails immediately. */
     public Options lockWait(Duration wait) {
         return wait.isZero() ? with("lock-wait", "no") : with("lock-wait", wait);
+    }
+
+    /**
+     * For {@link TxnClient#run}: after this many conflicts, an optimistic attempt first locks the keys of the earlier ones. The
+     * default is 3, and {@code with("lock-after", "never")} disables it.
+     */
+    public Options lockAfter(int conflicts) {
+        return with("lock-after", conflicts);
     }
 
     String text() {

@@ -14,9 +14,16 @@ final class Shape {
     static final Function<Object, Long> NUMBER = reply -> ((OptionalLong) reply).getAsLong();
     static final Function<Object, Swap> SWAP = reply -> (Swap) reply;
     static final Function<Object, Checksum> CHECKSUM = reply -> (Checksum) reply;
+    static final Function<Object, Transaction> TRANSACTION = reply -> new Transaction((Frame.Opened) reply);
+    static final Function<Object, Applied> APPLIED = reply -> (Applied) reply;
+    static final Function<Object, Outcome> OUTCOME = reply -> (Outcome) reply;
+    static final Function<Object, Entry> ENTRY = reply -> ((List<?>) reply).isEmpty() ? null : (Entry) ((List<?>) reply).get(0);
 
-    @SuppressWarnings("unchecked") // frames contain only lists of pairs
+    @SuppressWarnings("unchecked") // the operation determines the type of the items
     static final Function<Object, List<Pair>> PAIRS = reply -> (List<Pair>) reply;
+
+    @SuppressWarnings("unchecked") // the operation determines the type of the items
+    static final Function<Object, List<Entry>> ENTRIES = reply -> (List<Entry>) reply;
 
     private Shape() {}
 

@@ -1,5 +1,7 @@
 package io.ferrite.client;
 
+import java.time.Duration;
+import java.time.Instant;
 import java.util.Collection;
 import java.util.List;
 import java.util.OptionalLong;
@@ -24,7 +26,7 @@ public final class Transaction extends Reader {
     @Override
     boolean isQuick(int operation) {
         return switch (operation) {
-            case Op.PUT, Op.DELETE, Op.BATCH_PUT, Op.INSERT, Op.LOCK_KEYS, Op.SAVEPOINT, Op.ROLLBACK_TO -> true;
+            case Op.PUT, Op.PUT_EXPIRING, Op.DELETE, Op.BATCH_PUT, Op.INSERT, Op.LOCK_KEYS, Op.SAVEPOINT, Op.ROLLBACK_TO -> true;
             default -> false;
         };
     }
@@ -32,7 +34,8 @@ public final class Transaction extends Reader {
     @Override
     boolean isWrite(int operation) {
         return switch (operation) {
-            case Op.PUT, Op.DELETE, Op.BATCH_PUT, Op.INSERT, Op.LOCK_KEYS, Op.GET_FOR_UPDATE, Op.BATCH_GET_FOR_UPDATE -> true;
+            case Op.PUT, Op.PUT_EXPIRING, Op.DELETE, Op.DELETE_RANGE, Op.BATCH_PUT, Op.INSERT -> true;
+            case Op.LOCK_KEYS, Op.GET_FOR_UPDATE, Op.BATCH_GET_FOR_UPDATE -> true;
             default -> false;
         };
     }
@@ -45,6 +48,16 @@ public final class Transaction extends Reader {
     /** Returns the start timestamp. Gets it from PD if nothing was read or locked yet. */
     public CompletableFuture<Long> startTsAsync() {
         return start(Op.START_TS, Args.begin(), Shape.NUMBER);
+    }
+
+    /** Like {@link #get}, with the commit timestamp and the expiry. An own write has an expiry only after {@link #putUntil}. */
+    public Entry getEntry(byte[] key) throws FerriteException {
+        return run(Op.GET_ENTRY, Args.begin().bytes(key), Shape.ENTRY);
+    }
+
+    /** Like {@link #get}, with the commit timestamp and the expiry. An own write has an expiry only after {@link #putUntil}. */
+    public CompletableFuture<Entry> getEntryAsync(byte[] key) {
+        return start(Op.GET_ENTRY, Args.begin().bytes(key), Shape.ENTRY);
     }
 
     /** Locks a key and reads it. A pessimistic transaction reads the latest value. */
@@ -77,6 +90,26 @@ public final class Transaction extends Reader {
         return start(Op.PUT, Args.begin().bytes(key).bytes(value), Shape.NOTHING);
     }
 
+    /** Sets a key with a TTL, which counts from the start of the transaction. The expiry is rounded up to a whole second. */
+    public void put(byte[] key, byte[] value, Duration ttl) throws FerriteException {
+        run(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.after(ttl)), Shape.NOTHING);
+    }
+
+    /** Sets a key with a TTL, which counts from the start of the transaction. The expiry is rounded up to a whole second. */
+    public CompletableFuture<Void> putAsync(byte[] key, byte[] value, Duration ttl) {
+        return start(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.after(ttl)), Shape.NOTHING);
+    }
+
+    /** Sets a key with an expiry (null: never). Pass {@link Entry#expiresAt} to change a value and keep its expiry. */
+    public void putUntil(byte[] key, byte[] value, Instant expiresAt) throws FerriteException {
+        run(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.at(expiresAt)), Shape.NOTHING);
+    }
+
+    /** Sets a key with an expiry (null: never). Pass {@link Entry#expiresAt} to change a value and keep its expiry. */
+    public CompletableFuture<Void> putUntilAsync(byte[] key, byte[] value, Instant expiresAt) {
+        return start(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.at(expiresAt)), Shape.NOTHING);
+    }
+
     /** Sets all pairs. */
     public void batchPut(Collection<Pair> pairs) throws FerriteException {
         run(Op.BATCH_PUT, Args.begin().pairs(pairs), Shape.NOTHING);
@@ -105,6 +138,22 @@ public final class Transaction extends Reader {
     /** Deletes a key if it exists. */
     public CompletableFuture<Void> deleteAsync(byte[] key) {
         return start(Op.DELETE, Args.begin().bytes(key), Shape.NOTHING);
+    }
+
+    /**
+     * Deletes the keys that the transaction sees from {@code start} inclusive to {@code end} exclusive (null: no bound), and
+     * returns their number. The client holds them all in memory.
+     */
+    public long deleteRange(byte[] start, byte[] end) throws FerriteException {
+        return run(Op.DELETE_RANGE, Args.begin().range(start, end), Shape.NUMBER);
+    }
+
+    /**
+     * Deletes the keys that the transaction sees from {@code start} inclusive to {@code end} exclusive (null: no bound), and
+     * returns their number. The client holds them all in memory.
+     */
+    public CompletableFuture<Long> deleteRangeAsync(byte[] start, byte[] end) {
+        return start(Op.DELETE_RANGE, Args.begin().range(start, end), Shape.NUMBER);
     }
 
     /** Locks keys against writes by other transactions, without changing them. */

@@ -1,10 +1,10 @@
 package io.ferrite.client;
 
 import java.time.Duration;
+import java.util.List;
 import java.util.Locale;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
-import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 
 /** A client for transactions; may be used from any thread. */
@@ -20,7 +20,7 @@ public final class TxnClient extends Held {
 
     @Override
     boolean isQuick(int operation) {
-        return operation == Op.BEGIN;
+        return operation == Op.BEGIN || operation == Op.RUN;
     }
 
     /** Connects through any of the comma-separated PD endpoints, each {@code host:port}. */
@@ -79,33 +79,80 @@ public final class TxnClient extends Held {
         return run(Op.SNAPSHOT, args, reply -> new Snapshot(Shape.NUMBER.apply(reply)));
     }
 
+    /** Like {@link #run(Options, Work)}, with the default options. */
+    public <T> T run(Work<T> work) throws Exception {
+        return run(Options.none(), work);
+    }
+
     /**
-     * Runs {@code work} in a transaction. Commits if it returns without having ended the transaction, and rolls back if it throws or
-     * the thread is interrupted. If it returns a {@link Future} or a {@link CompletionStage}, this first waits for that, and rolls back
-     * and throws its exception if it fails.
+     * Calls {@code work} in a transaction, commits it, and returns the function's result. After a conflict or a temporary
+     * failure, it calls the function again in a new transaction, until the deadline. At most one of them commits, so the function
+     * should have no effects outside the cluster. It must not commit or roll back. If it returns a {@link Future} or a
+     * {@link CompletionStage}, this first waits for that.
+     *
+     * <p>An exception of the function rolls the transaction back. It is rethrown, unless one of the transaction's calls had a
+     * retryable error and there is time for another attempt. The outcome is unknown only after an interrupt during the commit, or
+     * after {@link Kind#UNDETERMINED}, which has a {@link FerriteException#token}.
+     */
+    public <T> T run(Options options, Work<T> work) throws Exception {
+        return Attempts.run(run(Op.RUN, Args.begin().text(options.text()), Shape.TRANSACTION), work);
+    }
+
+    /** Like {@link #runAsync(Options, Work)}, with the default options. */
+    public <T> CompletableFuture<T> runAsync(Work<? extends CompletionStage<T>> work) {
+        return runAsync(Options.none(), work);
+    }
+
+    /**
+     * Like {@link #run(Options, Work)}, for a function that returns a future. The function must not block, because retries call
+     * it on the completion thread. Cancelling the returned future, or {@code orTimeout} on it, rolls back the current attempt and
+     * starts no other. A started commit continues.
+     */
+    public <T> CompletableFuture<T> runAsync(Options options, Work<? extends CompletionStage<T>> work) {
+        return Attempts.start(start(Op.RUN, Args.begin().text(options.text()), Shape.TRANSACTION), work);
+    }
+
+    /**
+     * Commits all mutations if all checks hold, atomically and at most once. A key can have only one mutation. A counter that
+     * overflows or is not a number fails the batch with {@link Kind#REFUSED}.
+     */
+    public Applied apply(List<Check> checks, List<Mutation> mutations) throws FerriteException {
+        return run(Op.APPLY, Args.begin().batch(checks, mutations), Shape.APPLIED);
+    }
+
+    /**
+     * Commits all mutations if all checks hold, atomically and at most once. A key can have only one mutation. A counter that
+     * overflows or is not a number fails the batch with {@link Kind#REFUSED}.
+     */
+    public CompletableFuture<Applied> applyAsync(List<Check> checks, List<Mutation> mutations) {
+        return start(Op.APPLY, Args.begin().batch(checks, mutations), Shape.APPLIED);
+    }
+
+    /** Settles the commit of a {@link FerriteException#token}. It rolls the transaction back unless it is already committed. */
+    public Outcome outcome(String token) throws FerriteException {
+        return run(Op.OUTCOME, Args.begin().text(token), Shape.OUTCOME);
+    }
+
+    /** Settles the commit of a {@link FerriteException#token}. It rolls the transaction back unless it is already committed. */
+    public CompletableFuture<Outcome> outcomeAsync(String token) {
+        return start(Op.OUTCOME, Args.begin().text(token), Shape.OUTCOME);
+    }
+
+    /**
+     * Runs {@code work} in one transaction, without retries. Commits if it returns without having ended the transaction, and
+     * rolls back if it throws or the thread is interrupted. If it returns a {@link Future} or a {@link CompletionStage}, this
+     * first waits for that, and rolls back and throws its exception if it fails.
      */
     public <T> T transaction(Options options, Work<T> work) throws Exception {
         try (Transaction txn = begin(options)) {
             T done = work.apply(txn);
             if (!txn.isEnded()) {
-                awaitIfFuture(done);
+                Attempts.awaitIfFuture(done);
             }
             if (!txn.isEnded()) {
                 txn.commit();
             }
             return done;
-        }
-    }
-
-    private static void awaitIfFuture(Object done) throws Exception {
-        Object result = done instanceof CompletionStage<?> stage ? stage.toCompletableFuture() : done;
-        if (result instanceof Future<?> future) {
-            Calls.checkMayWait(future);
-            try {
-                future.get();
-            } catch (ExecutionException error) {
-                throw error.getCause() instanceof Exception cause ? cause : error;
-            }
         }
     }
 
@@ -116,12 +163,12 @@ public final class TxnClient extends Held {
 
     /** Creates a transaction. It begins with its first read, lock or commit. */
     public Transaction begin(Options options) throws FerriteException {
-        return run(Op.BEGIN, Args.begin().text(options.text()), reply -> new Transaction((Frame.Opened) reply));
+        return run(Op.BEGIN, Args.begin().text(options.text()), Shape.TRANSACTION);
     }
 
     /** Creates a transaction. It begins with its first read, lock or commit. */
     public CompletableFuture<Transaction> beginAsync(Options options) {
-        return start(Op.BEGIN, Args.begin().text(options.text()), reply -> new Transaction((Frame.Opened) reply));
+        return start(Op.BEGIN, Args.begin().text(options.text()), Shape.TRANSACTION);
     }
 
     /** Gets a timestamp from PD that is greater than all earlier ones. */

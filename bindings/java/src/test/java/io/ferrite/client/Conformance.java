@@ -4,6 +4,7 @@ import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HexFormat;
@@ -17,6 +18,7 @@ import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
@@ -25,7 +27,7 @@ public final class Conformance {
     private static final HexFormat HEX = HexFormat.of();
     private static final Map<String, Held> HANDLES = new ConcurrentHashMap<>();
     private static final Map<String, CompletableFuture<?>> CALLS = new ConcurrentHashMap<>();
-    private static final ExecutorService SCANS = Executors.newCachedThreadPool(work -> {
+    private static final ExecutorService BLOCKING = Executors.newCachedThreadPool(work -> {
         Thread thread = new Thread(work);
         thread.setDaemon(true);
         return thread;
@@ -82,7 +84,7 @@ public final class Conformance {
         }
         if (cause instanceof FerriteException failure) {
             return "class=" + failure.kind().name().toLowerCase() + " retryable=" + failure.isRetryable() + " hint=" + hex(failure.hint())
-                    + " message=" + hex(failure.getMessage());
+                    + " message=" + hex(failure.getMessage()) + (failure.token() == null ? "" : " token=" + failure.token());
         }
         return "class=case retryable=false message=" + hex(cause.toString());
     }
@@ -103,6 +105,17 @@ public final class Conformance {
             return "number=" + batch.checkpoint() + " snapshot=" + batch.snapshot() + " changes="
                     + batch.changes().stream().map(Conformance::describe).collect(Collectors.joining(","));
         }
+        if (answer instanceof Applied.Committed committed) {
+            return "number=" + committed.commitTs() + " counters="
+                    + committed.counters().stream().map(Object::toString).collect(Collectors.joining(","));
+        }
+        if (answer instanceof Applied.CheckFailed failed) {
+            return "failed=" + failed.index() + " " + entryText(failed.current());
+        }
+        if (answer instanceof Outcome outcome) {
+            return "outcome=" + outcome.state().name().toLowerCase(Locale.ROOT)
+                    + (outcome.state() == Outcome.State.COMMITTED ? " number=" + outcome.commitTs() : "");
+        }
         if (answer instanceof Swap swap) {
             return "swapped=" + swap.done() + (swap.previous() == null ? "" : " value=" + HEX.formatHex(swap.previous()));
         }
@@ -122,7 +135,87 @@ public final class Conformance {
         return String.join(":", change.kind().name().toLowerCase(Locale.ROOT), HEX.formatHex(change.key()), HEX.formatHex(change.endKey()),
                 HEX.formatHex(change.value()), change.oldValue() == null ? "-" : HEX.formatHex(change.oldValue()),
                 Long.toString(change.commitTs()), Long.toString(change.startTs()),
-                Long.toString(change.expiresAt() == null ? 0 : change.expiresAt().getEpochSecond()));
+                seconds(change.expiresAt()));
+    }
+
+    private static String seconds(Instant expiresAt) {
+        return Long.toString(expiresAt == null ? 0 : expiresAt.getEpochSecond());
+    }
+
+    private static String entryText(Entry entry) {
+        return entriesText(entry == null ? List.of() : List.of(entry));
+    }
+
+    private static String entriesText(List<Entry> entries) {
+        return "entries=" + entries.stream().map(Conformance::describeEntry).collect(Collectors.joining(","));
+    }
+
+    private static String describeEntry(Entry entry) {
+        return String.join(":", HEX.formatHex(entry.key()), HEX.formatHex(entry.value()), Long.toString(entry.commitTs()),
+                seconds(entry.expiresAt()));
+    }
+
+    private static Check check(String text) {
+        String[] parts = text.split(":", -1);
+        byte[] key = bytes(parts[1]);
+        return switch (parts[0]) {
+            case "exists" -> Check.exists(key);
+            case "absent" -> Check.absent(key);
+            case "value" -> Check.value(key, bytes(parts[2]));
+            case "commit_ts" -> Check.commitTs(key, Long.parseUnsignedLong(parts[3]));
+            default -> throw new IllegalArgumentException("the runner does not know the check " + text);
+        };
+    }
+
+    private static Mutation mutation(String text) {
+        String[] parts = text.split(":", -1);
+        byte[] key = bytes(parts[1]);
+        Mutation mutation = switch (parts[0]) {
+            case "put" -> Mutation.put(key, bytes(parts[2]));
+            case "delete" -> Mutation.delete(key);
+            case "add" -> Mutation.add(key, Long.parseLong(parts[3]));
+            case "min" -> Mutation.min(key, Long.parseLong(parts[3]));
+            case "max" -> Mutation.max(key, Long.parseLong(parts[3]));
+            default -> throw new IllegalArgumentException("the runner does not know the mutation " + text);
+        };
+        long ttlMs = Long.parseLong(parts[4]);
+        long expiresAt = Long.parseLong(parts[5]);
+        if (ttlMs != 0) {
+            return mutation.withTtl(Duration.ofMillis(ttlMs));
+        }
+        return expiresAt == 0 ? mutation : mutation.until(Instant.ofEpochSecond(expiresAt));
+    }
+
+    /** Increments a counter with {@code run}. */
+    private static String increment(TxnClient txns, byte[] key, Map<String, String> line) {
+        int conflicts = Integer.parseInt(line.getOrDefault("conflicts", "0"));
+        Exception own = new Exception("the function failed");
+        AtomicInteger calls = new AtomicInteger();
+        try {
+            byte[] result = txns.run(options(line.get("options")), txn -> {
+                calls.incrementAndGet();
+                byte[] old = txn.getForUpdate(key);
+                if (calls.get() <= conflicts) {
+                    txns.apply(List.of(), List.of(Mutation.add(key, 100)));
+                }
+                long number = old == null ? 0 : Long.parseLong(new String(old, StandardCharsets.UTF_8));
+                byte[] value = bytesOf(Long.toString(number + 1));
+                txn.put(key, value);
+                if ("fail".equals(line.get("then"))) {
+                    throw own;
+                }
+                if ("commit".equals(line.get("then"))) {
+                    txn.commit();
+                }
+                return value;
+            });
+            return "number=" + calls.get() + " value=" + HEX.formatHex(result);
+        } catch (Exception error) {
+            if (error != own) {
+                throw new CompletionException(error);
+            }
+            return "number=" + calls.get();
+        }
     }
 
     private static CompletableFuture<Long> watch(Held on, Map<String, String> line, byte[] start, byte[] end) {
@@ -186,13 +279,22 @@ public final class Conformance {
             return watch.nextAsync();
         }
         if (operation.endsWith(".scan")) {
-            return CompletableFuture.supplyAsync(() -> scan(on, line, start, end), SCANS);
+            return CompletableFuture.supplyAsync(() -> scan(on, line, start, end), BLOCKING);
         }
         if (on instanceof Reader reader && operation.endsWith(".get")) {
             return reader.getAsync(key);
         }
         if (on instanceof Reader reader && operation.endsWith(".batch_get")) {
             return reader.batchGetAsync(keys);
+        }
+        if (on instanceof Snapshot snapshot) {
+            switch (operation) {
+                case "snapshot.get_entry": return snapshot.getEntryAsync(key).thenApply(Conformance::entryText);
+                case "snapshot.batch_get_entries": return snapshot.batchGetEntriesAsync(keys).thenApply(Conformance::entriesText);
+                case "snapshot.scan_entries":
+                    return CompletableFuture.supplyAsync(() -> scanEntries(snapshot, scanOptions(line, start, end)), BLOCKING);
+                default:
+            }
         }
         if (on instanceof RawClient raw) {
             switch (operation) {
@@ -216,6 +318,11 @@ public final class Conformance {
         if (on instanceof TxnClient txns) {
             switch (operation) {
                 case "txns.begin": return txns.beginAsync(options(line.get("options"))).thenApply(keep(line));
+                case "txns.run": return CompletableFuture.supplyAsync(() -> increment(txns, key, line), BLOCKING);
+                case "txns.apply":
+                    return txns.applyAsync(list(line.get("checks")).map(Conformance::check).toList(),
+                            list(line.get("mutations")).map(Conformance::mutation).toList());
+                case "txns.outcome": return txns.outcomeAsync(line.getOrDefault("token", ""));
                 case "txns.metrics": return CompletableFuture.completedFuture(bytesOf(txns.metrics()));
                 case "txns.timestamp": return txns.timestampAsync();
                 case "txns.with_deadline": return CompletableFuture.completedFuture(txns.withDeadline(deadline)).thenApply(keep(line));
@@ -231,7 +338,13 @@ public final class Conformance {
             switch (operation) {
                 case "txn.get_for_update": return txn.getForUpdateAsync(key);
                 case "txn.batch_get_for_update": return txn.batchGetForUpdateAsync(keys);
-                case "txn.put": return txn.putAsync(key, value);
+                case "txn.get_entry": return txn.getEntryAsync(key).thenApply(Conformance::entryText);
+                case "txn.put":
+                    if (line.containsKey("expires_at")) {
+                        return txn.putUntilAsync(key, value, Instant.ofEpochSecond(Long.parseLong(line.get("expires_at"))));
+                    }
+                    return ttl == null ? txn.putAsync(key, value) : txn.putAsync(key, value, ttl);
+                case "txn.delete_range": return txn.deleteRangeAsync(start, end);
                 case "txn.batch_put": return txn.batchPutAsync(pairs);
                 case "txn.insert": return txn.insertAsync(key, value);
                 case "txn.delete": return txn.deleteAsync(key);
@@ -254,12 +367,25 @@ public final class Conformance {
         };
     }
 
-    private static List<Pair> scan(Held on, Map<String, String> line, byte[] start, byte[] end) {
+    private static ScanOptions scanOptions(Map<String, String> line, byte[] start, byte[] end) {
         ScanOptions range = line.containsKey("prefix") ? ScanOptions.prefix(bytes(line.get("prefix"))) : ScanOptions.range(start, end);
-        ScanOptions options = new ScanOptions(range.start(), range.end(), Long.parseLong(line.getOrDefault("limit", "0")),
+        return new ScanOptions(range.start(), range.end(), Long.parseLong(line.getOrDefault("limit", "0")),
                 "true".equals(line.get("reverse")), "true".equals(line.get("keys_only")));
+    }
+
+    private static String scanEntries(Snapshot snapshot, ScanOptions options) {
+        try (EntryScan scan = snapshot.scanEntries(options)) {
+            List<Entry> found = new ArrayList<>();
+            scan.forEachRemaining(found::add);
+            return entriesText(found);
+        } catch (FerriteException error) {
+            throw new CompletionException(error);
+        }
+    }
+
+    private static List<Pair> scan(Held on, Map<String, String> line, byte[] start, byte[] end) {
         long stop = Long.parseLong(line.getOrDefault("stop", "0"));
-        try (Scan scan = ((Reader) on).scan(options)) {
+        try (Scan scan = ((Reader) on).scan(scanOptions(line, start, end))) {
             List<Pair> found = new ArrayList<>();
             while (scan.hasNext()) {
                 found.add(scan.next());

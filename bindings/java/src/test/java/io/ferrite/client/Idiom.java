@@ -2,6 +2,7 @@ package io.ferrite.client;
 
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -9,6 +10,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** Tests behavior that is specific to Java: futures, timeouts and interrupts. The argument is the endpoint of a cluster. */
 public final class Idiom {
@@ -24,6 +26,11 @@ public final class Idiom {
         rejectionMustBeSeen();
         interruptedTransactionDoesNotCommit();
         callbackKeepsTheOrder();
+        asyncRunRetries();
+        asyncRunReportsTheFunctionsError();
+        cancelledRunRollsBack();
+        interruptEndsARun();
+        expiriesAreRoundedUp();
         stoppedScanLosesNothing();
         stoppedWatchLosesNothing();
     }
@@ -114,6 +121,96 @@ public final class Idiom {
             });
             holder.rollback();
             check(read.get() != null, "a write does not overtake a read");
+        }
+    }
+
+    /** The third attempt locks the key in advance. Retries run on the completion thread. */
+    private static void asyncRunRetries() throws Exception {
+        byte[] key = key("counter");
+        AtomicInteger calls = new AtomicInteger();
+        CompletableFuture<String> run = txns.runAsync(Options.none().lockAfter(2), txn -> txn.getAsync(key).thenCompose(old -> {
+            List<Mutation> rival = calls.incrementAndGet() <= 2 ? List.of(Mutation.add(key, 1)) : List.of();
+            String seen = old == null ? "" : new String(old, StandardCharsets.UTF_8);
+            return txns.applyAsync(List.of(), rival).thenCompose(applied -> txn.deleteAsync(key)).thenApply(done -> seen);
+        }));
+        check(run.get().equals("2") && calls.get() == 3 && !exists("counter"), "the last attempt commits, and gives the result");
+    }
+
+    private static void asyncRunReportsTheFunctionsError() throws Exception {
+        Exception own = new Exception("the function failed");
+        TxnClient.Work<CompletableFuture<Void>> throwing = txn -> {
+            txn.putAsync(key("failed"), key(""));
+            throw own;
+        };
+        TxnClient.Work<CompletableFuture<Void>> failing =
+                txn -> txn.putAsync(key("failed"), key("")).thenCompose(done -> CompletableFuture.failedFuture(own));
+        check(causeOf(txns.runAsync(throwing)) == own && causeOf(txns.runAsync(failing)) == own, "the exception is passed on");
+        check(!exists("failed"), "a failed function is rolled back");
+        Throwable invalid = causeOf(txns.runAsync(Options.none().lockAfter(-1), failing));
+        check(invalid instanceof FerriteException error && error.kind() == Kind.CONFIGURATION, "options are validated");
+    }
+
+    private static Throwable causeOf(CompletableFuture<?> future) throws InterruptedException {
+        try {
+            future.get();
+            return null;
+        } catch (ExecutionException error) {
+            return error.getCause();
+        }
+    }
+
+    private static void cancelledRunRollsBack() throws Exception {
+        CompletableFuture<Void> locked = new CompletableFuture<>();
+        CompletableFuture<Void> gate = new CompletableFuture<>();
+        byte[] key = key("cancelled");
+        CompletableFuture<Void> run = txns.runAsync(PESSIMISTIC, txn -> txn.putAsync(key, key("")).thenCompose(done -> {
+            locked.complete(null);
+            return gate;
+        }));
+        locked.get(20, TimeUnit.SECONDS);
+        run.cancel(true);
+        txns.transaction(PESSIMISTIC, txn -> txn.getForUpdate(key));
+        gate.complete(null);
+        check(!exists("cancelled"), "a cancelled run releases its locks, and does not commit");
+    }
+
+    /** The function's timeout would be retried, but the interrupt takes precedence, whether it is thrown or only flagged. */
+    private static void interruptEndsARun() throws Exception {
+        try (Transaction holder = txns.begin(PESSIMISTIC); TxnClient hasty = txns.withDeadline(Duration.ofMillis(100))) {
+            holder.lockKeys(List.of(key("busy")));
+            for (Exception own : List.of(new InterruptedException(), new Exception())) {
+                boolean isFlagged = !(own instanceof InterruptedException);
+                AtomicInteger calls = new AtomicInteger();
+                Exception thrown = null;
+                try {
+                    hasty.run(PESSIMISTIC, txn -> {
+                        calls.incrementAndGet();
+                        check(causeOf(txn.putAsync(key("busy"), key(""))) != null, "the lock wait times out");
+                        if (isFlagged) {
+                            Thread.currentThread().interrupt();
+                        }
+                        throw own;
+                    });
+                } catch (Exception error) {
+                    thrown = error;
+                }
+                check(Thread.interrupted() == isFlagged && thrown == own && calls.get() == 1, "the run is not retried");
+            }
+        }
+    }
+
+    private static void expiriesAreRoundedUp() throws Exception {
+        Instant second = Instant.ofEpochSecond(Instant.now().getEpochSecond() + 3600);
+        try (Transaction txn = txns.begin(Options.none())) {
+            txn.put(key("expiring"), key(""), Duration.ofNanos(1));
+            txn.putUntil(key("expiring"), key(""), second.minusMillis(1));
+            check(second.equals(txn.getEntry(key("expiring")).expiresAt()), "an expiry is rounded up to a second");
+            txn.putUntil(key("expiring"), key(""), null);
+            check(txn.getEntry(key("expiring")).expiresAt() == null, "null means never");
+            for (Duration ttl : List.of(Duration.ZERO, Duration.ofSeconds(-1), Duration.ofSeconds(Long.MAX_VALUE))) {
+                Throwable cause = causeOf(txn.putAsync(key("expiring"), key(""), ttl));
+                check(cause instanceof FerriteException error && error.kind() == Kind.REFUSED, ttl + " is rejected");
+            }
         }
     }
 

@@ -1,0 +1,34 @@
+package io.ferrite.client;
+
+import java.time.Duration;
+import java.time.Instant;
+
+/** When a transactional value expires. The library rejects a number that is zero or too large. */
+record Expiry(Unit unit, long number) {
+    static final Expiry NEVER = new Expiry(Unit.NONE, 0);
+
+    private static final Duration TTL_MAX = Duration.ofMillis(Long.MAX_VALUE);
+
+    /** The order gives the numbers of the encoding. */
+    enum Unit {
+        NONE,
+        TTL_MILLISECONDS,
+        UNIX_SECONDS
+    }
+
+    /** Rounds up to milliseconds. */
+    static Expiry after(Duration ttl) {
+        if (ttl.isNegative()) {
+            return new Expiry(Unit.TTL_MILLISECONDS, 0);
+        }
+        return new Expiry(Unit.TTL_MILLISECONDS, ttl.compareTo(TTL_MAX) > 0 ? Long.MAX_VALUE : ttl.plusNanos(999_999).toMillis());
+    }
+
+    /** Rounds up to seconds. Null means never. */
+    static Expiry at(Instant time) {
+        if (time == null) {
+            return NEVER;
+        }
+        return new Expiry(Unit.UNIX_SECONDS, Math.max(0, time.getEpochSecond() + (time.getNano() > 0 ? 1 : 0)));
+    }
+}
