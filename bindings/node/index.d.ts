@@ -20,6 +20,8 @@ export class FerriteError extends Error {
   readonly retryable: boolean
   /** The key that caused the error, if any. */
   readonly key?: Buffer
+  /** The argument for `outcome` if a commit, `run` or `apply` ended as `undetermined`. It contains a key. */
+  readonly token?: string
 }
 
 export interface CallOptions {
@@ -80,6 +82,24 @@ export interface TransactionOptions extends CallOptions {
   deadline?: number
 }
 
+export interface RunOptions extends TransactionOptions {
+  /** No attempt starts after this many milliseconds; 30000 if not given. Each call has the client's deadline. */
+  deadline?: number
+  /**
+   * After this many conflicts, an optimistic attempt first locks the keys of the earlier ones; 3 if not given. Infinity means
+   * never.
+   */
+  lockAfter?: number
+}
+
+/** When a transactional value expires. Give at most one; by default, the value is permanent. */
+export interface Expiry {
+  /** Milliseconds from the start of the transaction. The expiry is rounded up to a whole second. */
+  ttl?: number
+  /** Whole seconds since the Unix epoch. Pass an entry's `expiresAt` to change its value and keep its expiry. */
+  expiresAt?: number
+}
+
 export interface SnapshotOptions extends CallOptions {
   /**
    * Selects the replicas that serve reads. `leader` is the default. `replica` (follower read) is as fresh, but adds a round trip
@@ -127,7 +147,7 @@ export interface Change {
   commitTs: bigint
   /** Identifies the transaction. */
   startTs: bigint
-  /** When a raw value expires, in seconds since the Unix epoch. */
+  /** When the value expires, in seconds since the Unix epoch. */
   expiresAt?: number
 }
 
@@ -139,6 +159,66 @@ export interface ChangeBatch {
   /** Whether these are initial values. The checkpoint is 0 in all such batches but the last. */
   snapshot: boolean
 }
+
+/** A transactional key with its value, commit timestamp and expiry. */
+export interface Entry {
+  key: Buffer
+  value: Buffer
+  /** When the value was committed, or 0 for a transaction's own write. */
+  commitTs: bigint
+  /** When the value expires, in seconds since the Unix epoch. */
+  expiresAt?: number
+}
+
+/** A condition on one key, for `apply`. It sees the state before the mutations. An expired key is absent. */
+export class Check {
+  private constructor()
+  private readonly check: unknown
+  static exists(key: Bytes): Check
+  static absent(key: Bytes): Check
+  static value(key: Bytes, value: Bytes): Check
+  /** The key exists, and has not been written since the entry with this commit timestamp. */
+  static commitTs(key: Bytes, commitTs: bigint): Check
+}
+
+/**
+ * A change of one key, for `apply`. A counter is a signed 64-bit integer in decimal digits. If its key is absent, `add`, `min`
+ * and `max` store their operand, and only then does the counter take the expiry.
+ */
+export class Mutation {
+  private constructor()
+  private readonly mutation: unknown
+  static put(key: Bytes, value: Bytes, expiry?: Expiry): Mutation
+  static delete(key: Bytes): Mutation
+  /** Adds `amount`, which may be negative, to a counter. */
+  static add(key: Bytes, amount: number | bigint, expiry?: Expiry): Mutation
+  /** Lowers a counter to `limit` if it is greater. */
+  static min(key: Bytes, limit: number | bigint, expiry?: Expiry): Mutation
+  /** Raises a counter to `limit` if it is less. */
+  static max(key: Bytes, limit: number | bigint, expiry?: Expiry): Mutation
+}
+
+/** All checks held, and all mutations are committed. */
+export interface Committed {
+  committed: true
+  commitTs: bigint
+  /** The new value for each add, min and max, in order. */
+  counters: bigint[]
+}
+
+/** A check failed, and no mutation is ever applied. */
+export interface CheckFailed {
+  committed: false
+  /** The index of the first check that failed. */
+  failedCheck: number
+  /** The entry of that check's key, if it exists. */
+  current?: Entry
+}
+
+export type Applied = Committed | CheckFailed
+
+/** With `too_old`, the outcome stays unknown, because GC or a break in history may have removed its record. */
+export type Outcome = { state: 'committed'; commitTs: bigint } | { state: 'rolled_back' | 'too_old' }
 
 export interface Swap {
   done: boolean
@@ -216,6 +296,12 @@ export class RawClient extends Reader {
 /** A read-only view of the data committed at or before a timestamp. */
 export class Snapshot extends Reader {
   private constructor()
+  /** Like `get`, with the commit timestamp and the expiry. */
+  getEntry(key: Bytes, options?: CallOptions): Promise<Entry | undefined>
+  /** Like `batchGet`, with commit timestamps and expiries. */
+  batchGetEntries(keys: Iterable<Bytes>, options?: CallOptions): Promise<Entry[]>
+  /** Like `scan`, with commit timestamps and expiries. */
+  scanEntries(options?: ScanOptions): AsyncGenerator<Entry, void, void>
 }
 
 /** A transaction. Closing an unfinished transaction rolls it back. */
@@ -228,14 +314,21 @@ export class Transaction extends Reader {
    * write. Until the key is locked, this returns its value at the start timestamp, and a newer value causes no conflict.
    */
   get(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
+  /** Like `get`, with the commit timestamp and the expiry. An own write has an expiry only if it was given as `expiresAt`. */
+  getEntry(key: Bytes, options?: CallOptions): Promise<Entry | undefined>
   /** Locks a key and reads it. A pessimistic transaction reads the latest value. */
   getForUpdate(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
   batchGetForUpdate(keys: Iterable<Bytes>, options?: CallOptions): Promise<Pair[]>
-  put(key: Bytes, value: Bytes, options?: CallOptions): Promise<void>
+  put(key: Bytes, value: Bytes, options?: CallOptions & Expiry): Promise<void>
   batchPut(pairs: Iterable<[Bytes, Bytes]>, options?: CallOptions): Promise<void>
   /** Sets a key that must not exist. Otherwise this call or the commit fails with the kind `exists`. */
   insert(key: Bytes, value: Bytes, options?: CallOptions): Promise<void>
   delete(key: Bytes, options?: CallOptions): Promise<void>
+  /**
+   * Deletes the keys that the transaction sees from `start` inclusive to `end` exclusive (empty: no bound), and returns their
+   * number. The client holds them all in memory.
+   */
+  deleteRange(start: Bytes, end: Bytes, options?: CallOptions): Promise<bigint>
   /** Locks keys against writes by other transactions, without changing them. */
   lockKeys(keys: Iterable<Bytes>, options?: CallOptions): Promise<void>
   /** Creates a savepoint. */
@@ -259,7 +352,24 @@ export class TxnClient extends Held {
   /** Returns the client's metrics in the Prometheus text format. */
   metrics(): Promise<string>
   begin(options?: TransactionOptions): Promise<Transaction>
-  /** Runs `work` in a transaction, which is committed when it is done and rolled back if it throws. */
+  /**
+   * Calls `work` in a transaction, commits it, and returns the function's result. After a conflict or a temporary failure, it
+   * calls the function again in a new transaction, until the deadline. At most one of them commits, so the function should have
+   * no effects outside the cluster. It must not commit or roll back.
+   *
+   * An error of the function rolls the transaction back. It is rethrown, unless one of the transaction's calls had a retryable
+   * error and there is time for another attempt. The outcome is unknown only if the signal is aborted during the commit, or after
+   * the kind `undetermined`, which has a `token`.
+   */
+  run<T>(work: (txn: Transaction) => T | Promise<T>, options?: RunOptions): Promise<T>
+  /**
+   * Commits all mutations if all checks hold, atomically and at most once. A key can have only one mutation. A counter that
+   * overflows or is not a number fails the batch with the kind `refused`.
+   */
+  apply(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Applied>
+  /** Settles the commit of an error's `token`. It rolls the transaction back unless it is already committed. */
+  outcome(token: string, options?: CallOptions): Promise<Outcome>
+  /** Runs `work` in one transaction, without retries. It commits when `work` is done, and rolls back if it throws. */
   transaction<T>(work: (txn: Transaction) => Promise<T>, options?: TransactionOptions): Promise<T>
   /** Gets a timestamp from PD that is greater than all earlier ones. */
   timestamp(options?: CallOptions): Promise<bigint>

@@ -2,8 +2,9 @@
 
 const { op, Arguments } = require('./lib/wire')
 const { start, quick, now, Held } = require('./lib/calls')
+const { Check, Mutation, batchOf } = require('./lib/batch')
 const { FerriteError } = require('./lib/errors')
-const { optionsOf, known, signalOf, text } = require('./lib/options')
+const { optionsOf, known, signalOf, expiryOf, text, EXPIRY } = require('./lib/options')
 const { ReadPromise } = require('./lib/reads')
 const { Scan } = require('./lib/scan')
 const { write } = require('./lib/writes')
@@ -30,6 +31,36 @@ function connect(operation, endpoints, rest) {
 
 /** Returns a client's metrics in the Prometheus text format. */
 const metrics = async (client, rest) => (await quick(client.handle, op.metrics, none, signalOf(rest))).toString()
+
+/** Reads one entry from a snapshot or a transaction. */
+const getEntry = (reader, k, rest) => start(reader.handle, op.getEntry, key(k), signalOf(rest)).then(([entry]) => entry)
+
+/** Returns the arguments of `begin` or `run`. */
+function transactionArguments(options) {
+  const given = { ...options }
+  if (options.lockWait === 0) given.lockWait = 'no'
+  if (options.lockAfter === Infinity) given.lockAfter = 'never'
+  return new Arguments().bytes(text(given))
+}
+
+/**
+ * Runs one attempt of `run`. Returns `{ result }` if it has committed, or `{ next }` with the handle of the next attempt. The
+ * library decides which.
+ */
+async function attempt(txn, work, signal) {
+  let result
+  try {
+    signal?.throwIfAborted()
+    result = await work(txn)
+  } catch (error) {
+    // This fails only if the signal was aborted or the function has closed the transaction.
+    const next = await start(txn.handle, op.abortAttempt, none, signal).catch(() => signal?.throwIfAborted())
+    if (next === undefined) throw error
+    return { next }
+  }
+  const reply = await start(txn.handle, op.commitAttempt, none, signal)
+  return reply?.handle === undefined ? { result } : { next: reply }
+}
 
 /** Ends the watches of a client, unless it is already closed. */
 function endWatches(client) {
@@ -111,7 +142,7 @@ class Reader extends Held {
   }
 
   scan(...rest) {
-    return new Scan(this, rest)
+    return new Scan(this, op.scan, rest)
   }
 }
 
@@ -177,7 +208,19 @@ class RawClient extends Reader {
   }
 }
 
-class Snapshot extends Reader {}
+class Snapshot extends Reader {
+  getEntry(k, ...rest) {
+    return getEntry(this, k, rest)
+  }
+
+  batchGetEntries(keys, ...rest) {
+    return start(this.handle, op.batchGetEntries, keysOf(keys), signalOf(rest))
+  }
+
+  scanEntries(...rest) {
+    return new Scan(this, op.scanEntries, rest)
+  }
+}
 
 class Transaction extends Reader {
   constructor({ handle }) {
@@ -189,6 +232,10 @@ class Transaction extends Reader {
     return start(this.handle, op.startTs, none, signalOf(rest))
   }
 
+  getEntry(k, ...rest) {
+    return getEntry(this, k, rest)
+  }
+
   getForUpdate(k, ...rest) {
     return write(start, this.handle, op.getForUpdate, key(k), signalOf(rest))
   }
@@ -198,7 +245,11 @@ class Transaction extends Reader {
   }
 
   put(k, value, ...rest) {
-    return write(quick, this.handle, op.put, key(k).bytes(value), signalOf(rest))
+    const options = known(rest, EXPIRY)
+    const expiry = expiryOf(options)
+    const args = key(k).bytes(value)
+    if (expiry === undefined) return write(quick, this.handle, op.put, args, options.signal)
+    return write(quick, this.handle, op.putExpiring, args.expiry(expiry), options.signal)
   }
 
   batchPut(pairs, ...rest) {
@@ -211,6 +262,11 @@ class Transaction extends Reader {
 
   delete(k, ...rest) {
     return write(quick, this.handle, op.delete, key(k), signalOf(rest))
+  }
+
+  deleteRange(from, end, ...rest) {
+    // A bound that is missing by mistake must not stand for all keys.
+    return write(start, this.handle, op.deleteRange, key(from).bytes(end), signalOf(rest))
   }
 
   lockKeys(keys, ...rest) {
@@ -257,8 +313,26 @@ class TxnClient extends Held {
 
   async begin(...rest) {
     const options = optionsOf(rest)
-    const given = options.lockWait === 0 ? { ...options, lockWait: 'no' } : options
-    return new Transaction(await quick(this.handle, op.begin, new Arguments().bytes(text(given)), options.signal))
+    return new Transaction(await quick(this.handle, op.begin, transactionArguments(options), options.signal))
+  }
+
+  async run(work, ...rest) {
+    const options = optionsOf(rest)
+    let step = { next: await quick(this.handle, op.run, transactionArguments(options), options.signal) }
+    while (step.next !== undefined) {
+      // A later attempt may already hold locks, so it must be closed even if the signal was aborted meanwhile.
+      const txn = new Transaction(step.next)
+      step = await attempt(txn, work, options.signal).finally(() => txn.close())
+    }
+    return step.result
+  }
+
+  apply(checks, mutations, ...rest) {
+    return start(this.handle, op.apply, batchOf(checks, mutations), signalOf(rest))
+  }
+
+  outcome(token, ...rest) {
+    return start(this.handle, op.outcome, new Arguments().bytes(token), signalOf(rest))
   }
 
   async transaction(work, ...rest) {
@@ -299,4 +373,4 @@ class TxnClient extends Held {
   }
 }
 
-module.exports = { RawClient, TxnClient, Transaction, Snapshot, Watch, FerriteError, LATEST }
+module.exports = { RawClient, TxnClient, Transaction, Snapshot, Watch, Check, Mutation, FerriteError, LATEST }

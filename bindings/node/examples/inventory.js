@@ -10,29 +10,23 @@ const SOLD = { start: 'inventory/sold/', end: 'inventory/sold0' }
 
 /** Resets the stock, and deletes the sales of an earlier run. */
 function fill(txns, stock) {
-  return txns.transaction(async (txn) => {
-    for await (const [key] of txn.scan({ ...SOLD, keysOnly: true })) await txn.delete(key)
+  return txns.run(async (txn) => {
+    await txn.deleteRange(SOLD.start, SOLD.end)
     await txn.batchPut(ITEMS.map((item) => [item, String(stock)]))
   })
 }
 
-/** Buys one of each item, or nothing. Retries after conflicts with other buyers. */
-async function buy(txns, buyer) {
-  for (;;) {
-    try {
-      return await txns.transaction(async (txn) => {
-        const stock = []
-        // All buyers lock the items in the same order, which prevents deadlocks.
-        for (const item of ITEMS) stock.push(Number((await txn.getForUpdate(item)) ?? 0))
-        if (Math.min(...stock) === 0) return false
-        for (const [at, item] of ITEMS.entries()) await txn.put(item, String(stock[at] - 1))
-        await txn.insert(SOLD.start + String(buyer).padStart(6, '0'), 'one of each')
-        return true
-      }, { pessimistic: true })
-    } catch (error) {
-      if (!error.retryable) throw error
-    }
-  }
+/** Buys one of each item, or nothing. */
+function buy(txns, buyer) {
+  return txns.run(async (txn) => {
+    const stock = []
+    // All buyers lock the items in the same order, which prevents deadlocks.
+    for (const item of ITEMS) stock.push(Number((await txn.getForUpdate(item)) ?? 0))
+    if (Math.min(...stock) === 0) return false
+    for (const [at, item] of ITEMS.entries()) await txn.put(item, String(stock[at] - 1))
+    await txn.insert(SOLD.start + String(buyer).padStart(6, '0'), 'one of each')
+    return true
+  }, { pessimistic: true })
 }
 
 async function main({ pd = '127.0.0.1:2379', ca, cert, key, stock = '20', buyers = '32' }) {

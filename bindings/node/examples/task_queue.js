@@ -13,8 +13,8 @@ const DONE = { start: 'queue/done/', end: 'queue/done0' }
 
 /** Adds all tasks in one transaction, and deletes those of an earlier run. */
 function add(txns, tasks) {
-  return txns.transaction(async (txn) => {
-    for (const range of [TODO, DONE]) for await (const [key] of txn.scan({ ...range, keysOnly: true })) await txn.delete(key)
+  return txns.run(async (txn) => {
+    for (const { start, end } of [TODO, DONE]) await txn.deleteRange(start, end)
     await txn.batchPut(Array.from({ length: tasks }, (_, task) => [TODO.start + String(task).padStart(6, '0'), String(task)]))
   })
 }
@@ -43,13 +43,8 @@ async function takeOne(txn, worker) {
 }
 
 async function work(txns, worker) {
-  for (let isLeft = true; isLeft; ) {
-    try {
-      isLeft = await txns.transaction((txn) => takeOne(txn, worker), { pessimistic: true, lockWait: 0 })
-    } catch (error) {
-      if (!error.retryable) throw error
-    }
-  }
+  let isLeft = true
+  while (isLeft) isLeft = await txns.run((txn) => takeOne(txn, worker), { pessimistic: true, lockWait: 0 })
 }
 
 async function main({ pd = '127.0.0.1:2379', ca, cert, key, tasks = '100', workers = '8' }) {

@@ -2,7 +2,7 @@
 
 /** A call failed. `kind` is the same in every language, and `hint` is advice on how to handle the error. */
 class FerriteError extends Error {
-  constructor(kind, message, hint, retryable, key) {
+  constructor(kind, message, hint, retryable, key, token) {
     super(`${message} (hint: ${hint})`)
     this.name = 'FerriteError'
     this.kind = kind
@@ -10,6 +10,7 @@ class FerriteError extends Error {
     this.hint = hint
     this.retryable = retryable
     this.key = key
+    this.token = token
   }
 }
 
@@ -27,8 +28,10 @@ function failure(status, frame, handle) {
   const message = frame.text()
   const hint = frame.text()
   const retryable = frame.byte() === 1
-  const error = new FerriteError(kinds[status] ?? 'internal', message, hint, retryable, frame.optional())
+  const key = frame.optional()
   const number = frame.u64()
+  const token = frame.optional()?.toString()
+  const error = new FerriteError(kinds[status] ?? 'internal', message, hint, retryable, key, token)
   if (number !== 0n) receipts.set(error, { handle, number })
   return error
 }

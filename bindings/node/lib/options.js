@@ -3,6 +3,7 @@
 
 const NONE = Object.freeze({})
 const DURATIONS = ['deadline', 'lockWait', 'progressInterval']
+const EXPIRY = ['ttl', 'expiresAt']
 
 /** Returns the options among a call's remaining arguments. Throws if they are not an object, or if more arguments follow. */
 function optionsOf(rest) {
@@ -30,6 +31,15 @@ function known(rest, names = []) {
 /** Returns the signal of a call that has no other option. */
 const signalOf = (rest) => (rest.length === 0 ? undefined : known(rest).signal)
 
+/** Returns `{ ttl }` in whole milliseconds or `{ expiresAt }` for a transactional value, or undefined if it does not expire. */
+function expiryOf(options) {
+  const ttl = options.ttl ?? undefined
+  const expiresAt = options.expiresAt ?? undefined
+  if (ttl === undefined) return expiresAt === undefined ? undefined : { expiresAt }
+  if (expiresAt !== undefined) throw new TypeError('expected either `ttl` or `expiresAt`')
+  return { ttl: typeof ttl === 'number' ? Math.ceil(ttl) : ttl }
+}
+
 /** Encodes options as text. The library validates their names and values. */
 function text(options) {
   const dashed = (name) => name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
@@ -45,4 +55,4 @@ function text(options) {
     .join(',')
 }
 
-module.exports = { optionsOf, known, signalOf, text }
+module.exports = { optionsOf, known, signalOf, expiryOf, text, EXPIRY }

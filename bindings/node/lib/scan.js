@@ -17,11 +17,12 @@ function prefixEnd(prefix) {
 }
 
 /**
- * The pairs of a range. It behaves like an async generator, except that an error does not end it: a generator would then report a
- * normal end, with pairs missing. The next read resumes at the same position instead.
+ * The pairs or entries of a range. It behaves like an async generator, except that an error does not end it: a generator would
+ * then report a normal end, with pairs missing. The next read resumes at the same position instead.
  */
 class Scan {
   #source
+  #operation
   #args
   #signal
   #held
@@ -33,13 +34,14 @@ class Scan {
   #last
   #isEnded = false
 
-  constructor(source, rest) {
+  constructor(source, operation, rest) {
     const options = known(rest, ['prefix', 'start', 'end', 'limit', 'reverse', 'keysOnly'])
     const { prefix, start, end, limit = 0, reverse = false, keysOnly = false } = options
     if (prefix !== undefined && (start ?? end) !== undefined) throw new TypeError('expected either a range or a prefix')
     const range = prefix === undefined ? [start, end] : [prefix, prefixEnd(bytes(prefix))]
     this.#args = new Arguments().range(...range).u64(limit).byte(reverse ? 1 : 0).byte(keysOnly ? 1 : 0)
     this.#source = source
+    this.#operation = operation
     this.#signal = options.signal
   }
 
@@ -75,7 +77,7 @@ class Scan {
 
   async #read() {
     // Neither call is batched, so the first read keeps its place among the calls of a transaction.
-    this.#held ??= new Held(Number(now(this.#source.handle, op.scan, this.#args)))
+    this.#held ??= new Held(Number(now(this.#source.handle, this.#operation, this.#args)))
     const page = await quick(this.#held.handle, op.next, new Arguments().u32(0), this.#signal)
     if (page.length === 0) this.#end()
     this.#page = page

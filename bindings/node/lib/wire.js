@@ -5,10 +5,13 @@ const op = {
   rawConnect: 1, txnsConnect: 2, withDeadline: 3, get: 4, put: 5, delete: 6, batchGet: 7, batchPut: 8, batchDelete: 9, deleteRange: 10,
   compareAndSwap: 11, ttl: 12, checksum: 13, scan: 14, next: 15, begin: 16, timestamp: 17, snapshot: 18, gc: 19, resolveLocks: 20,
   getForUpdate: 21, batchGetForUpdate: 22, insert: 23, lockKeys: 24, savepoint: 25, rollbackTo: 26, commit: 27, rollback: 28, metrics: 29,
-  withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33, close: 34, acknowledge: 35, abandon: 36,
+  withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33, close: 34, acknowledge: 35, abandon: 36, run: 37,
+  commitAttempt: 38, abortAttempt: 39, outcome: 40, apply: 41, putExpiring: 42, getEntry: 43, batchGetEntries: 44,
+  scanEntries: 45,
 }
 
 const changeKinds = ['put', 'delete', 'delete_range', 'ingest']
+const outcomeStates = ['committed', 'rolled_back', 'too_old']
 
 const HIGH = 2 ** 32
 
@@ -49,7 +52,7 @@ class Arguments {
   }
 
   append(other) {
-    this.parts = this.parts.concat(other.parts)
+    for (const part of other.parts) this.parts.push(part)
     this.size += other.size
     return this
   }
@@ -71,6 +74,18 @@ class Arguments {
     if (typeof value === 'bigint' && BigInt.asUintN(64, value) === value) return this.add(value, 8)
     if (Number.isSafeInteger(value) && value >= 0) return this.add({ u64: value }, 8)
     throw new RangeError(`expected an exact integer from 0 to 2^53 - 1, or a BigInt below 2^64, not ${value}`)
+  }
+
+  i64(value) {
+    const number = Number.isSafeInteger(value) ? BigInt(value) : value
+    if (typeof number === 'bigint' && BigInt.asIntN(64, number) === number) return this.add(BigInt.asUintN(64, number), 8)
+    throw new RangeError(`expected an exact integer, or a BigInt from -2^63 to 2^63 - 1, not ${value}`)
+  }
+
+  /** Adds a result of `expiryOf`. */
+  expiry(expiry) {
+    if (expiry === undefined) return this.byte(0).u64(0)
+    return expiry.ttl === undefined ? this.byte(2).u64(expiry.expiresAt) : this.byte(1).u64(expiry.ttl)
   }
 
   /** Adds a 32-bit number, such as a count of items. */
@@ -147,6 +162,10 @@ class Frame {
     return this.buffer.readBigUInt64LE(this.at - 8)
   }
 
+  i64() {
+    return BigInt.asIntN(64, this.u64())
+  }
+
   /** Returns a copy, because a view would keep the whole buffer alive and change when the buffer is reused. */
   bytes() {
     const length = this.u32()
@@ -166,7 +185,30 @@ class Frame {
 
   change() {
     const change = { kind: changeKinds[this.byte()], key: this.bytes(), endKey: this.bytes(), value: this.bytes(), oldValue: this.optional() }
-    return { ...change, commitTs: this.u64(), startTs: this.u64(), expiresAt: Number(this.u64()) || undefined }
+    return { ...change, commitTs: this.u64(), startTs: this.u64(), expiresAt: this.expiry() }
+  }
+
+  expiry() {
+    return Number(this.u64()) || undefined
+  }
+
+  list(item) {
+    return Array.from({ length: this.u32() }, item)
+  }
+
+  entries() {
+    return this.list(() => ({ key: this.bytes(), value: this.bytes(), commitTs: this.u64(), expiresAt: this.expiry() }))
+  }
+
+  applied() {
+    if (this.byte() === 0) return { committed: false, failedCheck: this.u32(), current: this.entries()[0] }
+    return { committed: true, commitTs: this.u64(), counters: this.list(() => this.i64()) }
+  }
+
+  outcome() {
+    const state = outcomeStates[this.byte()]
+    const commitTs = this.u64()
+    return state === 'committed' ? { state, commitTs } : { state }
   }
 
   /** Decodes the result of a successful call. */
@@ -200,11 +242,17 @@ class Frame {
       case 8:
         return { handle: Number(this.u64()), checkpoint: this.u64() }
       case 9:
-        return { checkpoint: this.u64(), snapshot: this.byte() === 1, changes: Array.from({ length: this.u32() }, () => this.change()) }
+        return { checkpoint: this.u64(), snapshot: this.byte() === 1, changes: this.list(() => this.change()) }
+      case 10:
+        return this.entries()
+      case 11:
+        return this.applied()
+      case 12:
+        return this.outcome()
       default:
         throw new Error('unknown response type: check that the extension and the package have the same version')
     }
   }
 }
 
-module.exports = { op, bytes, Arguments, Frame, readNumber, writeNumber }
+module.exports = { op, bytes, several, Arguments, Frame, readNumber, writeNumber }

@@ -2,7 +2,7 @@
 // The conformance runner. It reads operations from standard input; see bindings/conformance/src/protocol.rs.
 
 const readline = require('node:readline')
-const { RawClient, TxnClient, FerriteError } = require('..')
+const { RawClient, TxnClient, Check, Mutation, FerriteError } = require('..')
 
 const handles = new Map()
 const aborts = new Map()
@@ -18,6 +18,45 @@ function batchText({ changes, checkpoint, snapshot }) {
   const text = ({ kind, key, endKey, value, oldValue, commitTs, startTs, expiresAt }) =>
     [kind, ...[key, endKey, value, oldValue].map((data) => data?.toString('hex') ?? '-'), commitTs, startTs, expiresAt ?? 0].join(':')
   return `number=${checkpoint} snapshot=${snapshot} changes=${changes.map(text).join(',')}`
+}
+
+function entriesText(entries) {
+  const text = ({ key, value, commitTs, expiresAt }) =>
+    [key.toString('hex'), value.toString('hex'), commitTs, expiresAt ?? 0].join(':')
+  return `entries=${entries.filter(Boolean).map(text).join(',')}`
+}
+
+function check(text) {
+  const [kind, key, value, commitTs] = text.split(':')
+  if (kind === 'commit_ts') return Check.commitTs(bytes(key), BigInt(commitTs))
+  return kind === 'value' ? Check.value(bytes(key), bytes(value)) : Check[kind](bytes(key))
+}
+
+function mutation(text) {
+  const [kind, key, value, operand, ttl, expiresAt] = text.split(':')
+  const expiry = { ttl: Number(ttl) || undefined, expiresAt: Number(expiresAt) || undefined }
+  if (kind === 'delete') return Mutation.delete(bytes(key), expiry)
+  return Mutation[kind](bytes(key), kind === 'put' ? bytes(value) : BigInt(operand), expiry)
+}
+
+/** Increments a counter with `run`. */
+async function increment(txns, line, signal) {
+  const key = bytes(line.key)
+  const own = new Error('the function failed')
+  let calls = 0
+  const work = async (txn) => {
+    calls++
+    const value = Buffer.from(String(BigInt(String((await txn.getForUpdate(key)) ?? 0)) + 1n))
+    if (calls <= Number(line.conflicts ?? 0)) await txns.apply([], [Mutation.add(key, 100)])
+    await txn.put(key, value)
+    if (line.then === 'fail') throw own
+    if (line.then === 'commit') await txn.commit()
+    return value
+  }
+  const result = await txns.run(work, options(line.options, signal)).catch((error) => {
+    if (error !== own) throw error
+  })
+  return `number=${calls} ${valueText(result)}`
 }
 
 /** Converts the options of a case to an object. */
@@ -52,6 +91,7 @@ async function operate(operation, line, signal) {
   const keys = list(line.keys).map(bytes)
   const pairs = list(line.pairs).map((pair) => pair.split(':').map(bytes))
   if (line.ttl_ms !== undefined) given.ttl = Number(line.ttl_ms)
+  if (line.expires_at !== undefined) given.expiresAt = Number(line.expires_at)
   switch (verb) {
     case 'get':
       return valueText(await on.get(bytes(line.key), given))
@@ -61,6 +101,10 @@ async function operate(operation, line, signal) {
       return pairsText(await on.batchGet(keys, given))
     case 'batch_get_for_update':
       return pairsText(await on.batchGetForUpdate(keys, given))
+    case 'get_entry':
+      return entriesText([await on.getEntry(bytes(line.key), given)])
+    case 'batch_get_entries':
+      return entriesText(await on.batchGetEntries(keys, given))
     case 'put':
       await on.put(bytes(line.key), bytes(line.value), given)
       return ''
@@ -80,8 +124,7 @@ async function operate(operation, line, signal) {
       await on.lockKeys(keys, given)
       return ''
     case 'delete_range':
-      await on.deleteRange(bytes(line.start), bytes(line.end), given)
-      return ''
+      return numberText(await on.deleteRange(bytes(line.start), bytes(line.end), given))
     case 'checksum':
       return numberText((await on.checksum(bytes(line.start), bytes(line.end), given)).pairs)
     case 'compare_and_swap': {
@@ -93,9 +136,10 @@ async function operate(operation, line, signal) {
       const left = await on.ttl(bytes(line.key), given)
       return `ttl=${left === undefined ? 'missing' : left === Infinity ? 'forever' : left}`
     }
-    case 'scan': {
+    case 'scan':
+    case 'scan_entries': {
       const range = line.prefix === undefined ? { start: bytes(line.start), end: bytes(line.end) } : { prefix: bytes(line.prefix) }
-      const scan = on.scan({
+      const scan = on[verb === 'scan' ? 'scan' : 'scanEntries']({
         ...range, limit: Number(line.limit ?? 0), reverse: line.reverse === 'true',
         keysOnly: line.keys_only === 'true', signal,
       })
@@ -104,7 +148,7 @@ async function operate(operation, line, signal) {
         found.push(pair)
         if (found.length === Number(line.stop ?? 0)) break
       }
-      return pairsText(found)
+      return verb === 'scan' ? pairsText(found) : entriesText(found)
     }
     case 'watch': {
       const range = line.match === 'range' ? { start: bytes(line.start), end: bytes(line.end) } : { [line.match]: bytes(line.start) }
@@ -117,6 +161,17 @@ async function operate(operation, line, signal) {
     case 'begin':
       handles.set(line.as, await on.begin(options(line.options, signal)))
       return ''
+    case 'run':
+      return increment(on, line, signal)
+    case 'apply': {
+      const applied = await on.apply(list(line.checks).map(check), list(line.mutations).map(mutation), given)
+      if (applied.committed) return `number=${applied.commitTs} counters=${applied.counters}`
+      return `failed=${applied.failedCheck} ${entriesText([applied.current])}`
+    }
+    case 'outcome': {
+      const { state, commitTs } = await on.outcome(line.token ?? '', given)
+      return `outcome=${state} ${numberText(commitTs)}`
+    }
     case 'timestamp':
       return numberText(await on.timestamp(given))
     case 'snapshot':
@@ -158,9 +213,11 @@ async function serve(id, operation, line) {
   try {
     say(`${id} ok ${await operate(operation, line, abort.signal)}`)
   } catch (error) {
+    const token = error.token === undefined ? '' : `token=${error.token}`
+    const details = () => `hint=${hex(error.hint)} message=${hex(error.message)} ${token}`
     if (error === abort.signal.reason) say(`${id} error class=cancelled retryable=false`)
     else if (error instanceof FerriteError)
-      say(`${id} error class=${error.kind} retryable=${error.retryable} hint=${hex(error.hint)} message=${hex(error.message)}`)
+      say(`${id} error class=${error.kind} retryable=${error.retryable} ${details()}`)
     else say(`${id} error class=case retryable=false message=${hex(String(error.stack))}`)
   } finally {
     aborts.delete(id)

@@ -5,7 +5,7 @@
 const assert = require('node:assert/strict')
 const { once } = require('node:events')
 const { Worker, isMainThread, parentPort, workerData } = require('node:worker_threads')
-const { RawClient, TxnClient } = require('..')
+const { RawClient, TxnClient, Check, Mutation } = require('..')
 
 async function mistaken(endpoint) {
   const client = await RawClient.connect(endpoint)
@@ -33,6 +33,62 @@ async function mistaken(endpoint) {
   assert.equal(String(await client.get('a')), 'stays')
   await client.batchDelete(new Set(['a']))
   assert.equal(await client.get('a'), undefined)
+}
+
+async function mistakenBatches(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const txn = await txns.begin()
+  const mistakes = [
+    () => txns.apply([Mutation.delete('a')], [Check.exists('a')]),
+    () => txns.apply([Mutation.delete('a')]),
+    () => txns.apply([], Mutation.delete('a')),
+    () => Check.value('a'),
+    () => Check.absent('a', 'b'),
+    () => Mutation.delete('a', 'b'),
+    () => Mutation.put('a', 'b', 1000),
+    () => Mutation.add('a', 1, { ttlMs: 1000 }),
+    () => txn.put('a', 'b', { ttl: 1000, expiresAt: 1 }),
+    () => txn.deleteRange('a'),
+  ]
+  for (const mistake of mistakes) await assert.rejects(async () => mistake(), TypeError, String(mistake))
+  for (const amount of [1.5, 2 ** 53, 2n ** 63n, '1', undefined]) assert.throws(() => Mutation.add('a', amount), RangeError)
+  // The last one is in milliseconds.
+  for (const expiry of [{ ttl: 0 }, { expiresAt: 0 }, { expiresAt: Date.now() }]) {
+    await assert.rejects(txn.put('a', 'b', expiry), { kind: 'refused' })
+  }
+  await txn.put('a', 'b', { ttl: 0.5 })
+  await txn.rollback()
+}
+
+/** An aborted run releases its locks, does not commit and starts no other attempt. */
+async function abortedRuns(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  for (const fails of [false, true]) {
+    const controller = new AbortController()
+    let calls = 0
+    const work = async (txn) => {
+      calls++
+      await txn.put('idiom/aborted', 'half')
+      controller.abort()
+      if (fails) throw new Error('the function failed')
+    }
+    await assert.rejects(txns.run(work, { pessimistic: true, signal: controller.signal }), { name: 'AbortError' })
+    assert.equal(calls, 1)
+    assert.equal(await txns.run((txn) => txn.getForUpdate('idiom/aborted'), { pessimistic: true }), undefined)
+  }
+}
+
+/** A run waits for writes that its function has not awaited, and fails if one of them was rejected. */
+async function unawaitedInRun(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const key = 'idiom/unawaited'
+  await txns.run((txn) => void txn.put(key, 'first'), { pessimistic: true, lockAfter: Infinity })
+  const work = async (txn) => {
+    await txn.put(key, 'half')
+    await Promise.race(['timeout', txn.insert(key, 'again')])
+  }
+  await assert.rejects(txns.run(work), { kind: 'exists' })
+  assert.equal(String(await (await txns.snapshot()).get(key)), 'first')
 }
 
 /** The calls of a transaction wait for each other, but their deadlines do not add up. */
@@ -192,7 +248,10 @@ async function workers(endpoint) {
 }
 
 async function main(endpoint) {
-  for (const test of [mistaken, inLine, inOrder, failedScans, combined, unhandled, raced, workers]) await test(endpoint)
+  const tests = [
+    mistaken, mistakenBatches, abortedRuns, unawaitedInRun, inLine, inOrder, failedScans, combined, unhandled, raced, workers,
+  ]
+  for (const test of tests) await test(endpoint)
 }
 
 if (isMainThread) main(process.argv[2])

@@ -1,5 +1,5 @@
 // Compiled only: the types are those that users need.
-import { FerriteError, LATEST, RawClient, TxnClient, type Kind } from '../index.js'
+import { Check, FerriteError, LATEST, Mutation, RawClient, TxnClient, type Entry, type Kind } from '../index.js'
 
 export async function use(): Promise<number> {
   const raw = await RawClient.connect(['127.0.0.1:2379'], { deadline: 500 })
@@ -18,6 +18,16 @@ export async function use(): Promise<number> {
     await txn.insert('a', swap.previous ?? '')
     return (await txn.getForUpdate('b'))?.length ?? 0
   }, { pessimistic: true, lockWait: 0 })
+  const deleted: bigint = await txns.run(async (txn) => {
+    const entry: Entry | undefined = await txn.getEntry('a')
+    await txn.put('a', 'b', { expiresAt: entry?.expiresAt })
+    return txn.deleteRange('b', 'c')
+  }, { deadline: 1000, lockAfter: 1 })
+  const applied = await txns.apply([Check.commitTs('a', 1n)], [Mutation.add('n', deleted), Mutation.put('a', 'b', { ttl: 1000 })])
+  const number: bigint | undefined = applied.committed ? applied.counters[0] : applied.current?.commitTs
+  // @ts-expect-error: checks come first
+  await txns.apply([Mutation.delete('a')], [])
+  for await (const entry of (await txns.snapshot(number)).scanEntries({ prefix: 'a' })) pairs += entry.value.length
   const snapshot = await txns.snapshot(LATEST, { readFrom: 'replica' })
   try {
     await snapshot.batchGet(['a', Buffer.from('b')])
@@ -25,6 +35,8 @@ export async function use(): Promise<number> {
     if (!(error instanceof FerriteError)) throw error
     const kind: Kind = error.kind
     console.log(kind, error.hint, error.retryable, error.key)
+    const outcome = await txns.outcome(error.token ?? '')
+    if (outcome.state === 'committed') console.log(outcome.commitTs + 1n)
   }
   for await (const batch of await txns.watch({ prefix: 'a', after: 1n, oldValues: true })) {
     const checkpoint: bigint = batch.checkpoint
