@@ -215,8 +215,7 @@ impl Failure {
         Failure::new(Class::Configuration, message, "connect again in the forked process")
     }
 
-    /// Reports a blocking call on a library thread.
-    pub fn blocked_library_thread() -> Failure {
+    pub(crate) fn blocked_library_thread() -> Failure {
         let message = "a callback or coroutine tried to block the library's own thread, which would stop all calls";
         let hint = "use a callback or co_await, or block on another thread; the call continues, and a write may be applied";
         Failure::new(Class::Internal, message, hint)

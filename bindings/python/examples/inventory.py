@@ -8,44 +8,40 @@ from __future__ import annotations
 import argparse
 from concurrent.futures import ThreadPoolExecutor
 
-from ferrite_client import FerriteError, TxnClient
+from ferrite_client import Transaction, TxnClient
 
 ITEMS = (b"inventory/apples", b"inventory/pears")
 SOLD, AFTER_SOLD = b"inventory/sold/", b"inventory/sold0"
 
 
-def fill(txns: TxnClient, stock: int) -> None:
+def fill(txn: Transaction, stock: int) -> None:
     """What an earlier run sold is forgotten."""
-    with txns.begin() as txn:
-        for key, _ in txn.scan(SOLD, AFTER_SOLD, keys_only=True):
-            txn.delete(key).wait()
-        for item in ITEMS:
-            txn.put(item, b"%d" % stock).wait()
+    txn.delete_range(prefix=SOLD).wait()
+    for item in ITEMS:
+        txn.put(item, b"%d" % stock).wait()
 
 
 def buy(txns: TxnClient, buyer: int) -> bool:
     """One of each item, or none; tried again when others were in the way."""
-    while True:
-        try:
-            with txns.begin(pessimistic=True) as txn:
-                stock = {}
-                # In one order, so that buyers do not wait for each other in a circle.
-                for item in ITEMS:
-                    stock[item] = int(txn.get_for_update(item).wait() or b"0")
-                if min(stock.values()) == 0:
-                    return False
-                for item, count in stock.items():
-                    txn.put(item, b"%d" % (count - 1)).wait()
-                txn.insert(SOLD + b"%06d" % buyer, b"one of each").wait()
-            return True
-        except FerriteError as error:
-            if not error.retryable:
-                raise
+
+    def attempt(txn: Transaction) -> bool:
+        stock = {}
+        # In one order, so that buyers do not wait for each other in a circle.
+        for item in ITEMS:
+            stock[item] = int(txn.get_for_update(item).wait() or b"0")
+        if min(stock.values()) == 0:
+            return False
+        for item, count in stock.items():
+            txn.put(item, b"%d" % (count - 1)).wait()
+        txn.insert(SOLD + b"%06d" % buyer, b"one of each").wait()
+        return True
+
+    return txns.run(attempt, pessimistic=True).wait()
 
 
 def main(flags: argparse.Namespace) -> None:
     txns = TxnClient.connect(flags.pd, deadline=20.0, ca=flags.ca, cert=flags.cert, key=flags.key).wait()
-    fill(txns, flags.stock)
+    txns.run(lambda txn: fill(txn, flags.stock)).wait()
     with ThreadPoolExecutor(8) as threads:
         served = sum(threads.map(lambda buyer: buy(txns, buyer), range(flags.buyers)))
     snapshot = txns.snapshot()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 
-from ferrite_client import FerriteError, TxnClient
+from ferrite_client import LockedError, Transaction, TxnClient
 
 TODO, DONE = b"queue/todo/", b"queue/done/"
 
@@ -20,49 +20,39 @@ def after(prefix: bytes) -> bytes:
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
-async def add(txns: TxnClient, tasks: int) -> None:
+async def add(txn: Transaction, tasks: int) -> None:
     """Tasks are added all at once; what an earlier run left is forgotten."""
-    async with txns.begin() as txn:
-        for prefix in (TODO, DONE):
-            async for key, _ in txn.scan(prefix, after(prefix), keys_only=True):
-                await txn.delete(key)
-        await txn.batch_put((TODO + b"%06d" % number, b"%d" % number) for number in range(tasks))
+    for prefix in (TODO, DONE):
+        await txn.delete_range(prefix=prefix)
+    await txn.batch_put((TODO + b"%06d" % number, b"%d" % number) for number in range(tasks))
 
 
-async def take_one(txns: TxnClient, worker: int) -> bool:
+async def take_one(txn: Transaction, worker: int) -> bool:
     """Does the first task that nobody else holds; False if none is left."""
-    async with txns.begin(pessimistic=True, lock_wait=0) as txn:
-        is_empty = True
-        async for key, _ in txn.scan(TODO, after(TODO), limit=32):
-            is_empty = False
-            try:
-                task = await txn.get_for_update(key)
-            except FerriteError as error:
-                # Somebody else is at it.
-                if error.kind not in ("locked", "conflict"):
-                    raise
-                continue
-            if task is None:
-                continue
-            await txn.put(DONE + key.removeprefix(TODO), b"%d by worker %d" % (int(task) ** 2, worker))
-            await txn.delete(key)
-            return True
-        return not is_empty
+    is_empty = True
+    async for key, _ in txn.scan(TODO, after(TODO), limit=32):
+        is_empty = False
+        try:
+            task = await txn.get_for_update(key)
+        except LockedError:
+            # Somebody else is at it.
+            continue
+        if task is None:
+            continue
+        await txn.put(DONE + key.removeprefix(TODO), b"%d by worker %d" % (int(task) ** 2, worker))
+        await txn.delete(key)
+        return True
+    return not is_empty
 
 
 async def work(txns: TxnClient, worker: int) -> None:
-    while True:
-        try:
-            if not await take_one(txns, worker):
-                return
-        except FerriteError as error:
-            if not error.retryable:
-                raise
+    while await txns.run(lambda txn: take_one(txn, worker), pessimistic=True, lock_wait=0):
+        pass
 
 
 async def main(flags: argparse.Namespace) -> None:
     txns = await TxnClient.connect(flags.pd, deadline=20.0, ca=flags.ca, cert=flags.cert, key=flags.key)
-    await add(txns, flags.tasks)
+    await txns.run(lambda txn: add(txn, flags.tasks))
     await asyncio.gather(*(work(txns, worker) for worker in range(flags.workers)))
     snapshot = txns.snapshot()
     done = [pair async for pair in snapshot.scan(DONE, after(DONE))]

@@ -3,16 +3,14 @@
 import asyncio
 import sys
 
-from ferrite_client import TxnClient
+from ferrite_client import Mutation, TxnClient
 
 
 async def main(endpoints: str) -> None:
     txns = await TxnClient.connect(endpoints, deadline=20.0)
     with await txns.watch(prefix=b"settings/", snapshot=True) as watch:
-        txn = await txns.begin()
-        await txn.put(b"settings/color", b"blue")
-        await txn.delete(b"settings/size")
-        commit_ts = await txn.commit() or 0
+        applied = await txns.apply([], [Mutation.put(b"settings/color", b"blue"), Mutation.delete(b"settings/size")])
+        commit_ts = applied.commit_ts or 0
 
         async for batch in watch:
             for change in batch.changes:

@@ -7,11 +7,11 @@ it is awaited, and cancelling the task cancels the request.
     await client.put(b"greeting", b"hello")
 
     txns = await TxnClient.connect("127.0.0.1:2379")
-    async with txns.begin() as txn:
-        await txn.put(b"a", b"1")
+    await txns.run(lambda txn: txn.put(b"a", b"1"))
 """
 
-from .calls import Call, Scan
+from .batches import Applied, Check, Entry, Mutation
+from .calls import Call, EntryScan, Scan
 from .clients import (
     LATEST,
     Checksum,
@@ -40,14 +40,17 @@ from .errors import (
     TooOldError,
     UndeterminedError,
 )
+from .runs import Outcome, RunOptions
 from .watch import Change, ChangeBatch, Watch
 
 __all__ = [
     "LATEST",
     "AbortedError",
+    "Applied",
     "Call",
     "Change",
     "ChangeBatch",
+    "Check",
     "Checksum",
     "ClientOptions",
     "ClosedError",
@@ -55,14 +58,19 @@ __all__ = [
     "ConflictError",
     "DeadlineError",
     "DeadlockError",
+    "Entry",
+    "EntryScan",
     "ExistsError",
     "FerriteError",
     "LockedError",
+    "Mutation",
     "NotFoundError",
+    "Outcome",
     "RawClient",
     "ReadFrom",
     "RefusedError",
     "RetryableError",
+    "RunOptions",
     "Scan",
     "Snapshot",
     "Swap",

@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary
 from . import greenlets
 from ._native import Hub, Operation, Started
 from ._native import Scan as NativeScan
+from .batches import Entry
 
 T = TypeVar("T")
 
@@ -46,7 +47,7 @@ class Call(Generic[T]):
 
     __slots__ = ("_operation", "_shape")
 
-    def __init__(self, operation: Operation | _Reading, shape: Callable[[Any], T] | None = None) -> None:
+    def __init__(self, operation: Operation | _Reading[Any], shape: Callable[[Any], T] | None = None) -> None:
         self._operation = operation
         self._shape = shape
 
@@ -75,27 +76,26 @@ class Call(Generic[T]):
         return answer if self._shape is None else self._shape(answer)
 
 
-class Scan:
-    """Pairs of a range, page by page: ``async for key, value in scan``, or ``for`` in a blocking program. Left and read on, also after a failure or
-    a time-out, it goes on there."""
+class _Pages(Generic[T]):
+    """The items of a scan, page by page."""
 
     def __init__(self, native: NativeScan, source: object) -> None:
         self._native = native
         #: A transaction that is forgotten ends.
         self._source = source
         #: Read, but not given yet.
-        self._pairs: deque[tuple[bytes, bytes]] = deque()
+        self._pairs: deque[T] = deque()
 
-    async def __aiter__(self) -> AsyncIterator[tuple[bytes, bytes]]:
+    async def __aiter__(self) -> AsyncIterator[T]:
         while self._pairs or await self._more():
             for pair in self._taken():
                 yield pair
 
-    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+    def __iter__(self) -> Iterator[T]:
         while self._pairs or self._more().wait():
             yield from self._taken()
 
-    def page(self, pairs_max: int = 0) -> Call[list[tuple[bytes, bytes]]]:
+    def page(self, pairs_max: int = 0) -> Call[list[T]]:
         """Reads up to ``pairs_max`` pairs, or about 1 MiB if it is 0. The page is empty at the end."""
         return Call(_Reading(self, pairs_max))
 
@@ -103,36 +103,45 @@ class Scan:
         """Reads on; whether there was more."""
         return Call(_Reading(self, 0), self._keep)
 
-    def _keep(self, page: list[tuple[bytes, bytes]]) -> bool:
+    def _keep(self, page: list[T]) -> bool:
         self._pairs.extend(page)
         return bool(page)
 
-    def _taken(self) -> Iterator[tuple[bytes, bytes]]:
+    def _taken(self) -> Iterator[T]:
         """Takes out what was read. Others may do so at the same time."""
         with suppress(IndexError):
             while True:
                 yield self._pairs.popleft()
 
 
-class _Reading:
+class Scan(_Pages[tuple[bytes, bytes]]):
+    """Pairs of a range, page by page: ``async for key, value in scan``, or ``for`` in a blocking program. Left and read on, also after a failure or
+    a time-out, it goes on there."""
+
+
+class EntryScan(_Pages[Entry]):
+    """Like :class:`Scan`, for entries."""
+
+
+class _Reading(Generic[T]):
     """The operation that gives the next pairs: those that a scan has, or else a page. For the hub it is the future as well, and for the call what
     it can cancel: the page of a reader who was cancelled goes to the scan nevertheless, for the next one."""
 
     __slots__ = ("_page", "_pairs_max", "_reader", "_scan", "_started")
 
-    _reader: asyncio.Future[list[tuple[bytes, bytes]]]
+    _reader: asyncio.Future[list[T]]
     _started: Started
 
-    def __init__(self, scan: Scan, pairs_max: int) -> None:
+    def __init__(self, scan: _Pages[T], pairs_max: int) -> None:
         self._scan = scan
         self._pairs_max = pairs_max
         #: What the reader was given, but may not have taken.
-        self._page: list[tuple[bytes, bytes]] = []
+        self._page: list[T] = []
 
     def now(self) -> Any:
         return self._there() or ...
 
-    def start(self, hub: Hub, reader: asyncio.Future[list[tuple[bytes, bytes]]]) -> _Reading:
+    def start(self, hub: Hub, reader: asyncio.Future[list[T]]) -> _Reading[T]:
         self._reader = reader
         self._started = self._scan._native.next(self._pairs_max).start(hub, self)
         return self
@@ -145,13 +154,13 @@ class _Reading:
         self._reader.cancel()
         self._scan._pairs.extendleft(reversed(self._page))
 
-    def _there(self) -> list[tuple[bytes, bytes]]:
+    def _there(self) -> list[T]:
         return list(islice(self._scan._taken(), self._pairs_max or None))
 
     def done(self) -> bool:
         return False
 
-    def set_result(self, page: list[tuple[bytes, bytes]]) -> None:
+    def set_result(self, page: list[T]) -> None:
         if self._reader.done() or self._scan._pairs:
             # Behind what came before it.
             self._scan._keep(page)

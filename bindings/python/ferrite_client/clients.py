@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Generator, Iterable
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict, TypeVar, overload
 
 from . import _native as extension
-from .calls import Call, Scan
+from .batches import Applied, Check, Entry, Mutation
+from .calls import Call, EntryScan, Scan
 from .errors import ClosedError, FerriteError
+from .runs import Outcome, Run, RunOptions
 from .watch import Watch
 from .writes import Commit, Rejections, Write
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
+T = TypeVar("T")
 Pair = tuple[bytes, bytes]
 
 #: For :meth:`TxnClient.snapshot`: reads the latest version of each key, which is not consistent across keys.
@@ -88,6 +91,27 @@ def _client_options(options: ClientOptions) -> str:
     return _options(given)
 
 
+def _txn_options(options: Mapping[str, Any]) -> str:
+    given = dict(options)
+    if (deadline := given.get("deadline")) is not None:
+        given["deadline"] = float(deadline)
+    if (lock_wait := given.get("lock_wait")) is not None:
+        given["lock_wait"] = float(lock_wait) if lock_wait > 0 else "no"
+    return _options(given)
+
+
+def _bounds(method: str, start: bytes, end: bytes, prefix: bytes | None) -> tuple[bytes, bytes]:
+    if prefix is None:
+        return start, end
+    if start or end:
+        raise TypeError(f"{method}() takes either a range or a prefix")
+    return prefix, extension.prefix_end(prefix)
+
+
+def _first(entries: list[Entry]) -> Entry | None:
+    return entries[0] if entries else None
+
+
 def _endpoints(endpoints: str | Iterable[str]) -> str:
     return endpoints if isinstance(endpoints, str) else ",".join(endpoints)
 
@@ -117,10 +141,7 @@ class _Reader:
     ) -> Scan:
         """Scans the pairs with a ``prefix``, or from ``start`` inclusive to ``end`` exclusive (empty: no bound). It returns at
         most ``limit`` pairs (0: all)."""
-        if prefix is not None:
-            if start or end:
-                raise TypeError("scan() takes either a range or a prefix")
-            start, end = prefix, extension.prefix_end(prefix)
+        start, end = _bounds("scan", start, end, prefix)
         return Scan(self._native.scan(start, end, limit, reverse, keys_only), self)
 
 
@@ -193,9 +214,32 @@ class Snapshot(_Reader):
     def __init__(self, native: extension.Snapshot) -> None:
         self._native = native
 
+    def get_entry(self, key: bytes) -> Call[Entry | None]:
+        """Like :meth:`get`, with the commit timestamp and the expiry."""
+        return Call(self._native.get_entry(key), _first)
+
+    def batch_get_entries(self, keys: Iterable[bytes]) -> Call[list[Entry]]:
+        """Like :meth:`batch_get`, with commit timestamps and expiries."""
+        return Call(self._native.batch_get_entries(list(keys)))
+
+    def scan_entries(
+        self,
+        start: bytes = b"",
+        end: bytes = b"",
+        *,
+        prefix: bytes | None = None,
+        limit: int = 0,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> EntryScan:
+        """Like :meth:`scan`, with commit timestamps and expiries."""
+        start, end = _bounds("scan_entries", start, end, prefix)
+        return EntryScan(self._native.scan_entries(start, end, limit, reverse, keys_only), self)
+
 
 class Transaction(_Reader):
-    """A transaction: see :meth:`TxnClient.begin`. An unfinished transaction is rolled back when it is garbage collected.
+    """A transaction: see :meth:`TxnClient.run` and :meth:`TxnClient.begin`. An unfinished transaction is rolled back when
+    it is garbage collected.
 
     In a pessimistic transaction, use :meth:`get_for_update` to read keys that you will write. Until the key is locked,
     :meth:`get` returns its value at the start timestamp, and a newer value causes no conflict.
@@ -212,6 +256,10 @@ class Transaction(_Reader):
         """Returns the start timestamp. Gets it from PD if nothing was read or locked yet."""
         return Call(self._native.start_ts())
 
+    def get_entry(self, key: bytes) -> Call[Entry | None]:
+        """Like :meth:`get`, with the commit timestamp and the expiry."""
+        return Call(self._native.get_entry(key), _first)
+
     def get_for_update(self, key: bytes) -> Call[bytes | None]:
         """Locks ``key`` and reads it. A pessimistic transaction reads the latest value."""
         return Write(self._native.get_for_update(key), self._rejections)
@@ -220,9 +268,12 @@ class Transaction(_Reader):
         """Locks keys and returns the pairs that exist."""
         return Write(self._native.batch_get_for_update(list(keys)), self._rejections)
 
-    def put(self, key: bytes, value: bytes) -> Call[None]:
-        """Sets ``key``. A pessimistic transaction locks it now, as with all writes."""
-        return Write(self._native.put(key, value), self._rejections)
+    def put(self, key: bytes, value: bytes, *, ttl: float | None = None, expires_at: int | None = None) -> Call[None]:
+        """Sets ``key``. A pessimistic transaction locks it now, as with all writes.
+
+        The value expires ``ttl`` seconds after the transaction's start, or at ``expires_at`` in seconds since the Unix epoch.
+        Without either, the key becomes permanent."""
+        return Write(self._native.put(key, value, ttl, expires_at), self._rejections)
 
     def batch_put(self, pairs: Iterable[Pair]) -> Call[None]:
         """Sets all pairs."""
@@ -235,6 +286,13 @@ class Transaction(_Reader):
     def delete(self, key: bytes) -> Call[None]:
         """Deletes ``key`` if it exists."""
         return Write(self._native.delete(key), self._rejections)
+
+    def delete_range(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> Call[int]:
+        """Deletes the keys that the transaction sees with a ``prefix``, or from ``start`` inclusive to ``end`` exclusive (empty:
+        no bound). Returns their number. They are ordinary deletes, so older snapshots keep the values."""
+        if prefix is None and (start is None or end is None):
+            raise TypeError("delete_range() needs a start and an end, or a prefix")
+        return Write(self._native.delete_range(*_bounds("delete_range", start or b"", end or b"", prefix)), self._rejections)
 
     def lock_keys(self, keys: Iterable[bytes]) -> Call[None]:
         """Locks ``keys`` against writes by other transactions, without changing them."""
@@ -254,7 +312,7 @@ class Transaction(_Reader):
 
         It fails if a write or lock was cancelled, timed out, was never awaited, or failed in a task whose exception was not
         retrieved."""
-        return Commit(self._native, self._rejections)
+        return Commit(self._native.commit(), self._native, self._rejections)
 
     def rollback(self) -> Call[None]:
         """Discards the writes and releases the locks."""
@@ -356,11 +414,41 @@ class TxnClient(_Watchable):
             "async_commit": async_commit,
             "one_phase": one_phase,
             "causal": causal,
-            "deadline": None if deadline is None else float(deadline),
+            "deadline": deadline,
+            "lock_wait": lock_wait,
         }
-        if lock_wait is not None:
-            options["lock_wait"] = float(lock_wait) if lock_wait > 0 else "no"
-        return TransactionStart(self._native.begin(_options(options)))
+        return TransactionStart(self._native.begin(_txn_options(options)))
+
+    @overload
+    def run(self, function: Callable[[Transaction], Awaitable[T]], **options: Unpack[RunOptions]) -> Call[T]: ...
+
+    @overload
+    def run(self, function: Callable[[Transaction], T], **options: Unpack[RunOptions]) -> Call[T]: ...
+
+    def run(self, function: Callable[[Transaction], Any], **options: Unpack[RunOptions]) -> Call[Any]:
+        """Calls ``function`` in a transaction, commits it, and returns the function's result. Await the run of an async
+        function, and wait for that of a blocking one.
+
+        After a conflict or a temporary failure, it calls the function again in a new transaction. At most one of them commits.
+        The function should have no other effects, and must not commit or roll back. Its exception rolls the transaction back,
+        and is raised unless one of the transaction's calls had a retryable error. Only after UndeterminedError or a
+        cancellation may the run have committed."""
+        unknown = options.keys() - RunOptions.__annotations__.keys()
+        if unknown:
+            raise TypeError(f"run() got an unexpected keyword argument {min(unknown)!r}")
+        return Run(self._native.run(_txn_options(options)), function, Transaction)
+
+    def apply(self, checks: Iterable[Check], mutations: Iterable[Mutation]) -> Call[Applied]:
+        """Commits all ``mutations`` if all ``checks`` hold, atomically and at most once. The checks see the state before the
+        mutations. A key can have one mutation. A failed check is a result, and a counter that overflows or is not numeric
+        raises RefusedError."""
+        operation = self._native.apply([check._fields for check in checks], [mutation._fields for mutation in mutations])
+        return Call(operation, Applied._make)
+
+    def outcome(self, token: str) -> Call[Outcome]:
+        """Settles a commit or batch by the ``token`` of its UndeterminedError. Unless it is already committed, this rolls it
+        back permanently. It is safe to repeat."""
+        return Call(self._native.outcome(token), Outcome._make)
 
     def timestamp(self) -> Call[int]:
         """Gets a timestamp from PD that is greater than all earlier ones."""

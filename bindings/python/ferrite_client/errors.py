@@ -11,6 +11,8 @@ class FerriteError(Exception):
     kind: str = "internal"
     #: Set if a write of a transaction was rejected.
     _receipt: Receipt | None = None
+    #: Identifies an undetermined commit or batch, for :meth:`TxnClient.outcome`.
+    token: str | None = None
 
     def __init__(self, message: str, hint: str, retryable: bool, key: bytes | None) -> None:
         super().__init__(message)
@@ -20,9 +22,9 @@ class FerriteError(Exception):
         #: The key that caused the error, if any.
         self.key = key
 
-    def __reduce__(self) -> tuple[type[FerriteError], tuple[str, str, bool, bytes | None]]:
+    def __reduce__(self) -> tuple[type[FerriteError], tuple[str, str, bool, bytes | None], dict[str, str | None]]:
         """Processes send each other what was raised."""
-        return type(self), (self.args[0], self.hint, self.retryable, self.key)
+        return type(self), (self.args[0], self.hint, self.retryable, self.key), {"token": self.token}
 
     def __str__(self) -> str:
         return f"{super().__str__()} (hint: {self.hint})"
@@ -71,7 +73,7 @@ class ExistsError(FerriteError):
 
 
 class UndeterminedError(FerriteError):
-    """It is unknown whether a write was applied."""
+    """It is unknown whether a write was applied. For a commit or a batch, pass ``token`` to :meth:`TxnClient.outcome`."""
 
     kind = "undetermined"
 
@@ -133,8 +135,11 @@ _KINDS: dict[str, type[FerriteError]] = {
 }
 
 
-def _make(kind: str, message: str, hint: str, retryable: bool, key: bytes | None, receipt: Receipt | None) -> FerriteError:
+def _make(
+    kind: str, message: str, hint: str, retryable: bool, key: bytes | None, receipt: Receipt | None, token: str | None
+) -> FerriteError:
     """The error of a kind; called by the extension."""
     error = _KINDS.get(kind, FerriteError)(message, hint, retryable, key)
     error._receipt = receipt
+    error.token = token
     return error

@@ -29,7 +29,7 @@ class Change(NamedTuple):
     commit_ts: int
     #: Identifies the transaction.
     start_ts: int
-    #: When a raw value expires, in seconds since the Unix epoch.
+    #: When the value expires, in seconds since the Unix epoch.
     expires_at: int | None
 
 

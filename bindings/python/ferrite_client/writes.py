@@ -76,17 +76,17 @@ class Write(Call[T]):
             raise
 
 
-class Commit(Call["int | None"]):
+class Commit(Call[T]):
     """A commit. It first starts the writes whose tasks are already scheduled."""
 
     __slots__ = ("_native", "_rejections")
 
-    def __init__(self, native: Txn, rejections: Rejections) -> None:
-        super().__init__(native.commit())
+    def __init__(self, operation: Operation, native: Txn, rejections: Rejections) -> None:
+        super().__init__(operation)
         self._native = native
         self._rejections = rejections
 
-    def __await__(self) -> Generator[Any, None, int | None]:
+    def __await__(self) -> Generator[Any, None, T]:
         for _ in range(_TURNS_MAX):
             if not self._native.has_unstarted():
                 break
@@ -94,7 +94,7 @@ class Commit(Call["int | None"]):
         self._acknowledge()
         return (yield from super().__await__())
 
-    def wait(self) -> int | None:
+    def wait(self) -> T:
         if self._native.has_unstarted() and (waiters := greenlets.current()) is not None:
             waiters.pause()
         self._acknowledge()

@@ -2,13 +2,18 @@
 
 use std::time::Duration;
 
-use binding::{Bytes, Outcome, Receipt, ScanRequest};
+use binding::{Bytes, Expiry, Outcome, Receipt, ScanRequest};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::operation::Operation;
 use crate::values::{self, Blob};
+
+/// The arguments of [`binding::check`].
+type CheckFields = (u32, Blob, Blob, u64);
+/// The arguments of [`binding::mutation`], which end with a TTL in seconds and an expiry time.
+type MutationFields = (u32, Blob, Blob, i64, Option<f64>, Option<u64>);
 
 #[pyfunction]
 pub fn connect_raw(endpoints: String, options: String) -> Operation {
@@ -125,6 +130,27 @@ impl Txns {
         Operation::new(self.0.begin(options)).quick()
     }
 
+    fn run(&self, options: String) -> Operation {
+        Operation::new(self.0.run(options)).quick()
+    }
+
+    fn apply(&self, py: Python<'_>, checks: Vec<CheckFields>, mutations: Vec<MutationFields>) -> PyResult<Operation> {
+        let check = |(kind, key, value, commit_ts): CheckFields| {
+            binding::check(kind, key.0, value.0, commit_ts).map_err(|failure| values::error(py, failure))
+        };
+        let mutation = |(kind, key, value, operand, ttl, expires_at): MutationFields| {
+            let expiry = expiry(py, ttl, expires_at)?;
+            binding::mutation(kind, key.0, value.0, operand, expiry).map_err(|failure| values::error(py, failure))
+        };
+        let checks: PyResult<Vec<_>> = checks.into_iter().map(check).collect();
+        let mutations: PyResult<Vec<_>> = mutations.into_iter().map(mutation).collect();
+        Ok(Operation::new(self.0.apply(checks?, mutations?)))
+    }
+
+    fn outcome(&self, token: String) -> Operation {
+        Operation::new(self.0.outcome(token))
+    }
+
     fn timestamp(&self) -> Operation {
         Operation::new(self.0.timestamp())
     }
@@ -185,6 +211,10 @@ impl Txn {
         self.call(|txn| txn.get(key.0))
     }
 
+    fn get_entry(&self, key: Blob) -> Operation {
+        self.call(|txn| txn.get_entry(key.0))
+    }
+
     fn batch_get(&self, keys: Vec<Blob>) -> Operation {
         self.call(|txn| txn.batch_get(bytes(keys)))
     }
@@ -197,8 +227,10 @@ impl Txn {
         self.write(|txn| txn.batch_get_for_update(bytes(keys)))
     }
 
-    fn put(&self, key: Blob, value: Blob) -> Operation {
-        self.write(|txn| txn.put(key.0, value.0)).quick()
+    #[pyo3(signature = (key, value, ttl, expires_at))]
+    fn put(&self, py: Python<'_>, key: Blob, value: Blob, ttl: Option<f64>, expires_at: Option<u64>) -> PyResult<Operation> {
+        let expiry = expiry(py, ttl, expires_at)?;
+        Ok(self.write(move |txn| txn.put_expiring(key.0, value.0, expiry)).quick())
     }
 
     fn batch_put(&self, pairs: Vec<(Blob, Blob)>) -> Operation {
@@ -211,6 +243,10 @@ impl Txn {
 
     fn delete(&self, key: Blob) -> Operation {
         self.write(|txn| txn.delete(key.0)).quick()
+    }
+
+    fn delete_range(&self, start: Blob, end: Blob) -> Operation {
+        self.write(|txn| txn.delete_range(binding::range(start.0, end.0)))
     }
 
     fn lock_keys(&self, keys: Vec<Blob>) -> Operation {
@@ -231,6 +267,18 @@ impl Txn {
 
     fn rollback(&self) -> Operation {
         self.call(|txn| txn.rollback())
+    }
+
+    fn commit_attempt(&self) -> Operation {
+        self.call(|txn| txn.commit_attempt())
+    }
+
+    fn abort_attempt(&self) -> Operation {
+        self.call(|txn| txn.abort_attempt())
+    }
+
+    fn end_run(&self) -> Operation {
+        self.call(|txn| txn.end_run())
     }
 
     fn has_unstarted(&self) -> bool {
@@ -258,6 +306,21 @@ impl Snapshot {
 
     fn scan(&self, start: Blob, end: Blob, limit: u64, reverse: bool, keys_only: bool) -> Scan {
         Scan(self.0.scan(ScanRequest::new(start.0, end.0, limit, reverse, keys_only)))
+    }
+
+    fn get_entry(&self, key: Blob) -> Operation {
+        Operation::new(self.0.get_entry(key.0))
+    }
+
+    fn batch_get_entries(&self, keys: Vec<Blob>) -> Operation {
+        Operation::new(self.0.batch_get_entries(bytes(keys)))
+    }
+
+    fn scan_entries(&self, start: Blob, end: Blob, limit: u64, reverse: bool, keys_only: bool) -> Scan {
+        Scan(
+            self.0
+                .scan_entries(ScanRequest::new(start.0, end.0, limit, reverse, keys_only)),
+        )
     }
 }
 
@@ -297,6 +360,10 @@ fn bytes(keys: Vec<Blob>) -> Vec<Bytes> {
 
 fn byte_pairs(pairs: Vec<(Blob, Blob)>) -> Vec<(Bytes, Bytes)> {
     pairs.into_iter().map(|(key, value)| (key.0, value.0)).collect()
+}
+
+fn expiry(py: Python<'_>, ttl: Option<f64>, expires_at: Option<u64>) -> PyResult<Expiry> {
+    Expiry::new(ttl.map(time).transpose()?, expires_at).map_err(|failure| values::error(py, failure))
 }
 
 fn time(seconds: f64) -> PyResult<Duration> {

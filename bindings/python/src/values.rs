@@ -1,6 +1,6 @@
 //! Conversions between Rust and Python values.
 
-use binding::{Bytes, Change, Failure, Outcome, Reply};
+use binding::{Applied, Bytes, Change, CommitOutcome, Entry, Failure, Outcome, Reply};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::sync::PyOnceLock;
@@ -59,6 +59,7 @@ pub fn error(py: Python<'_>, failure: Failure) -> PyErr {
         failure.retryable,
         key,
         receipt,
+        failure.token,
     );
     make.and_then(|make| make.bind(py).call1(arguments))
         .map_or_else(|error| error, PyErr::from_value)
@@ -74,6 +75,19 @@ fn from_reply(py: Python<'_>, reply: Reply) -> PyResult<Py<PyAny>> {
                 .map(|(key, value)| (PyBytes::new(py, key), PyBytes::new(py, value)));
             let pairs: Vec<_> = pairs.collect();
             PyList::new(py, pairs)?.into_any().unbind()
+        }
+        Reply::Entries(entries) => {
+            let entries: PyResult<Vec<_>> = entries.iter().map(|entry| from_entry(py, entry)).collect();
+            PyList::new(py, entries?)?.into_any().unbind()
+        }
+        Reply::Applied(applied) => from_applied(py, applied)?.into_any().unbind(),
+        Reply::Settled(outcome) => {
+            let fields = match outcome {
+                CommitOutcome::Committed(commit_ts) => ("committed", Some(commit_ts.0)),
+                CommitOutcome::RolledBack => ("rolled_back", None),
+                CommitOutcome::TooOld => ("too_old", None),
+            };
+            fields.into_pyobject(py)?.into_any().unbind()
         }
         Reply::Swap(swap) => {
             let done = swap.done.into_pyobject(py)?.to_owned().into_any().unbind();
@@ -98,6 +112,28 @@ fn from_reply(py: Python<'_>, reply: Reply) -> PyResult<Py<PyAny>> {
         }
     };
     Ok(value)
+}
+
+/// Creates a `ferrite_client.Entry`.
+fn from_entry<'py>(py: Python<'py>, entry: &Entry) -> PyResult<Bound<'py, PyAny>> {
+    static CLASS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+    let class = CLASS.get_or_try_init(py, || {
+        py.import("ferrite_client.batches")?.getattr("Entry").map(Bound::unbind)
+    })?;
+    let (key, value) = (PyBytes::new(py, &entry.key), PyBytes::new(py, &entry.value));
+    class.bind(py).call1((key, value, entry.commit_ts.0, entry.expires_at))
+}
+
+/// Returns the fields of `ferrite_client.Applied`.
+fn from_applied(py: Python<'_>, applied: Applied) -> PyResult<Bound<'_, PyTuple>> {
+    let fields = match applied {
+        Applied::Committed { commit_ts, counters } => (true, Some(commit_ts.0), counters, None, None),
+        Applied::CheckFailed { index, current } => {
+            let current = current.map(|entry| from_entry(py, &entry)).transpose()?;
+            (false, None, Vec::new(), Some(index), current)
+        }
+    };
+    fields.into_pyobject(py)
 }
 
 /// Returns the fields of `ferrite_client.Change`.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 import ferrite_client as ferrite
@@ -28,6 +29,66 @@ def number_text(number: int | None) -> str:
 
 def value_text(value: bytes | None) -> str:
     return "" if value is None else f"value={value.hex()}"
+
+
+def entries_text(entries: Iterable[ferrite.Entry | None]) -> str:
+    texts = (f"{entry.key.hex()}:{entry.value.hex()}:{entry.commit_ts}:{entry.expires_at or 0}" for entry in entries if entry)
+    return "entries=" + ",".join(texts)
+
+
+class FunctionError(Exception):
+    """The exception of a run's function."""
+
+
+async def ran(line: dict[str, str], txns: ferrite.TxnClient) -> str:
+    key, calls = bytes.fromhex(line["key"]), 0
+
+    async def increment(txn: ferrite.Transaction) -> bytes:
+        nonlocal calls
+        calls += 1
+        value = b"%d" % (int(await txn.get_for_update(key) or b"0") + 1)
+        if calls <= int(line.get("conflicts", "0")):
+            await txns.apply([], [ferrite.Mutation.add(key, 100)])
+        await txn.put(key, value)
+        if line.get("then") == "fail":
+            raise FunctionError
+        if line.get("then") == "commit":
+            await txn.commit()
+        return value
+
+    try:
+        value = await txns.run(increment, **options(line.get("options", "")))
+    except FunctionError:
+        return number_text(calls)
+    return f"{number_text(calls)} {value_text(value)}"
+
+
+def check_of(text: str) -> ferrite.Check:
+    kind, key, value, commit_ts = text.split(":")
+    operands: dict[str, list[object]] = {"value": [bytes.fromhex(value)], "commit_ts": [int(commit_ts)]}
+    check: ferrite.Check = getattr(ferrite.Check, kind)(bytes.fromhex(key), *operands.get(kind, []))
+    return check
+
+
+def mutation_of(text: str) -> ferrite.Mutation:
+    kind, key, value, operand, ttl_ms, expires_at = text.split(":")
+    if kind == "delete":
+        return ferrite.Mutation.delete(bytes.fromhex(key))
+    mutation: ferrite.Mutation = getattr(ferrite.Mutation, kind)(
+        bytes.fromhex(key),
+        bytes.fromhex(value) if kind == "put" else int(operand),
+        ttl=int(ttl_ms) / 1000 or None,
+        expires_at=int(expires_at) or None,
+    )
+    return mutation
+
+
+async def applied(line: dict[str, str], txns: ferrite.TxnClient) -> str:
+    checks, mutations = (filter(None, line.get(name, "").split(",")) for name in ("checks", "mutations"))
+    result = await txns.apply(map(check_of, checks), map(mutation_of, mutations))
+    if result:
+        return f"{number_text(result.commit_ts)} counters={','.join(map(str, result.counters))}"
+    return f"failed={result.failed_check} {entries_text([result.current])}"
 
 
 async def scanned(line: dict[str, str], on: Any) -> str:
@@ -76,7 +137,7 @@ def options(text: str) -> dict[str, Any]:
         name = name.replace("-", "_")
         if name == "keyspace":
             found[name] = value
-        elif name in ("after", "buffer_bytes_max"):
+        elif name in ("after", "buffer_bytes_max", "lock_after"):
             found[name] = int(value)
         elif name in ("deadline", "progress_interval"):
             found[name] = seconds(value)
@@ -114,6 +175,8 @@ async def operate(operation: str, line: dict[str, str]) -> str:
     pairs = [pair.split(":") for pair in filter(None, line.get("pairs", "").split(","))]
     byte_pairs = [(bytes.fromhex(key), bytes.fromhex(value)) for key, value in pairs]
     ttl = {"ttl": int(line["ttl_ms"]) / 1000} if "ttl_ms" in line else {}
+    if "expires_at" in line:
+        ttl["expires_at"] = int(line["expires_at"])
     if verb in ("get", "get_for_update"):
         return value_text(await getattr(on, verb)(key))
     if verb in ("batch_get", "batch_get_for_update"):
@@ -127,7 +190,22 @@ async def operate(operation: str, line: dict[str, str]) -> str:
     elif verb == "batch_put":
         await on.batch_put(byte_pairs, **ttl)
     elif verb == "delete_range":
-        await on.delete_range(bytes.fromhex(line["start"]), bytes.fromhex(line["end"]))
+        return number_text(await on.delete_range(bytes.fromhex(line["start"]), bytes.fromhex(line["end"])))
+    elif verb == "get_entry":
+        return entries_text([await on.get_entry(key)])
+    elif verb == "batch_get_entries":
+        return entries_text(await on.batch_get_entries(keys))
+    elif verb == "scan_entries":
+        start, end = bytes.fromhex(line["start"]), bytes.fromhex(line["end"])
+        scan = on.scan_entries(start, end, limit=int(line.get("limit", "0")), reverse=line.get("reverse") == "true")
+        return entries_text([entry async for entry in scan])
+    elif verb == "run":
+        return await ran(line, on)
+    elif verb == "apply":
+        return await applied(line, on)
+    elif verb == "outcome":
+        outcome = await on.outcome(line["token"])
+        return f"outcome={outcome.state} {number_text(outcome.commit_ts)}"
     elif verb == "checksum":
         return number_text((await on.checksum(bytes.fromhex(line["start"]), bytes.fromhex(line["end"]))).pairs)
     elif verb == "compare_and_swap":
@@ -184,6 +262,8 @@ async def serve(number: str, operation: str, line: dict[str, str]) -> None:
         say(f"{number} error class=cancelled retryable=false")
     except ferrite.FerriteError as error:
         told = f"class={error.kind} retryable={str(error.retryable).lower()}"
+        if error.token is not None:
+            told += f" token={error.token}"
         say(f"{number} error {told} hint={error.hint.encode().hex()} message={str(error).encode().hex()}")
     except Exception as error:
         say(f"{number} error class=case retryable=false message={repr(error).encode().hex()}")

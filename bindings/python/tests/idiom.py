@@ -10,6 +10,7 @@ import sys
 import warnings
 from collections.abc import Awaitable, Callable
 
+import runs
 from ferrite_client import AbortedError, ClosedError, ConfigurationError, ExistsError, RawClient, Scan, TxnClient
 
 
@@ -212,6 +213,7 @@ def wrapped(endpoint: str) -> None:
     asyncio.run(run())
 
 
+runs.check(sys.argv[1])
 wrapped(sys.argv[1])
 unseen(sys.argv[1])
 inherited(sys.argv[1])

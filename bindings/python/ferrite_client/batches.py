@@ -1,0 +1,99 @@
+"""The checks, mutations and results of atomic batches, and entries."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+
+class Entry(NamedTuple):
+    """A key with its value and the value's metadata."""
+
+    key: bytes
+    value: bytes
+    #: When the value was committed. It is 0 for a transaction's own write.
+    commit_ts: int
+    #: When the value expires, in seconds since the Unix epoch.
+    expires_at: int | None
+
+
+@dataclass(frozen=True)
+class Check:
+    """A condition on one key, for :meth:`TxnClient.apply`. An expired key is absent."""
+
+    #: The kind, the key, the value and the commit timestamp.
+    _fields: tuple[int, bytes, bytes, int]
+
+    @staticmethod
+    def exists(key: bytes) -> Check:
+        """The key has a value."""
+        return Check((0, key, b"", 0))
+
+    @staticmethod
+    def absent(key: bytes) -> Check:
+        """The key has no value."""
+        return Check((1, key, b"", 0))
+
+    @staticmethod
+    def value(key: bytes, value: bytes) -> Check:
+        """The key has this value."""
+        return Check((2, key, value, 0))
+
+    @staticmethod
+    def commit_ts(key: bytes, commit_ts: int) -> Check:
+        """The key exists, and has not been written since the :class:`Entry` with this commit timestamp."""
+        return Check((3, key, b"", commit_ts))
+
+
+@dataclass(frozen=True)
+class Mutation:
+    """A change of one key, for :meth:`TxnClient.apply`.
+
+    A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and max store their operand.
+    ``ttl`` and ``expires_at`` are those of :meth:`Transaction.put`. A counter takes them only when it is created.
+    """
+
+    #: The kind, the key, the value, the operand, the TTL and the expiry time.
+    _fields: tuple[int, bytes, bytes, int, float | None, int | None]
+
+    @staticmethod
+    def put(key: bytes, value: bytes, *, ttl: float | None = None, expires_at: int | None = None) -> Mutation:
+        """Sets the key."""
+        return Mutation((0, key, value, 0, ttl, expires_at))
+
+    @staticmethod
+    def delete(key: bytes) -> Mutation:
+        """Deletes the key if it exists."""
+        return Mutation((1, key, b"", 0, None, None))
+
+    @staticmethod
+    def add(key: bytes, amount: int, *, ttl: float | None = None, expires_at: int | None = None) -> Mutation:
+        """Adds ``amount``, which may be negative, to a counter."""
+        return Mutation((2, key, b"", amount, ttl, expires_at))
+
+    @staticmethod
+    def min(key: bytes, limit: int, *, ttl: float | None = None, expires_at: int | None = None) -> Mutation:
+        """Lowers a counter to ``limit`` if it is greater."""
+        return Mutation((3, key, b"", limit, ttl, expires_at))
+
+    @staticmethod
+    def max(key: bytes, limit: int, *, ttl: float | None = None, expires_at: int | None = None) -> Mutation:
+        """Raises a counter to ``limit`` if it is less."""
+        return Mutation((4, key, b"", limit, ttl, expires_at))
+
+
+class Applied(NamedTuple):
+    """The result of :meth:`TxnClient.apply`. It is true if the batch was committed."""
+
+    committed: bool
+    #: None if a check failed. Without mutations, it is the timestamp at which the checks held.
+    commit_ts: int | None
+    #: The new value for each add, min and max, in the order of the mutations.
+    counters: list[int]
+    #: The position of the first check that failed.
+    failed_check: int | None
+    #: What the key of that check held instead, or None if it was absent.
+    current: Entry | None
+
+    def __bool__(self) -> bool:
+        return self.committed
