@@ -1,22 +1,61 @@
-//! `get`, `put`, `del`, `del-range`, `cas`, `scan`: raw keys.
+//! `get`, `put`, `del`, `del-range`, `cas`, `scan`: their arguments, and their work on raw keys. `txn_data` serves `--txn`.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use base::{ByteSize, Span};
 use bytes::Bytes;
 use client::{KeyRange, RawClient, ScanOptions};
-use futures::TryStreamExt;
+use futures::{Stream, TryStreamExt};
 
-use super::output::Output;
+use super::output::{Field, Output};
 use super::text::Form;
 
 /// More than this is never read from a file. The store's limit on the size of a write also applies.
 const VALUE_BYTES_MAX: ByteSize = ByteSize::mib(64);
 
-/// Delete all raw keys in a range.
+/// Print the value of a key; exit code 1 if there is none.
+#[derive(Debug, clap::Args)]
+pub struct GetArgs {
+    pub key: String,
+    /// Read a transactional key [default: a raw key].
+    #[arg(long)]
+    pub txn: bool,
+    /// Also print the commit timestamp, and the expiry in Unix seconds. JSON always has them with --txn.
+    #[arg(long, requires = "txn")]
+    pub meta: bool,
+}
+
+/// Write a key.
+#[derive(Debug, clap::Args)]
+pub struct PutArgs {
+    pub key: String,
+    #[arg(required_unless_present = "value_file")]
+    value: Option<String>,
+    /// Read the value from this file, or from standard input for `-`. The bytes are stored as they are.
+    #[arg(long, value_name = "FILE", conflicts_with = "value")]
+    value_file: Option<PathBuf>,
+    /// Time to live in whole seconds, such as 90s or 1h. For a raw key, it requires API V1TTL or V2.
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
+    ttl: Option<Span>,
+    /// Write a transactional key [default: a raw key].
+    #[arg(long)]
+    pub txn: bool,
+}
+
+/// Delete a key if it exists.
+#[derive(Debug, clap::Args)]
+pub struct DelArgs {
+    pub key: String,
+    /// Delete a transactional key [default: a raw key].
+    #[arg(long)]
+    pub txn: bool,
+}
+
+/// Delete all keys in a range.
 #[derive(Debug, clap::Args)]
 pub struct DelRangeArgs {
     /// First key; '' for unbounded.
@@ -28,12 +67,16 @@ pub struct DelRangeArgs {
     /// Delete the keys with this prefix.
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
+    /// Delete transactional keys [default: raw keys]. They are deleted in one transaction, which a flashback can undo. It holds
+    /// all the keys in memory, and must commit within --timeout.
+    #[arg(long)]
+    pub txn: bool,
     /// Confirm the deletion.
     #[arg(long)]
-    yes: bool,
+    pub yes: bool,
 }
 
-/// Compare and swap: change a key only if it has the expected value; exit code 1 if not, with the current value.
+/// Compare and swap: change a raw key only if it has the expected value; exit code 1 if not, with the current value.
 #[derive(Debug, clap::Args)]
 pub struct CasArgs {
     key: String,
@@ -70,10 +113,78 @@ pub struct ScanArgs {
     /// Omit the values.
     #[arg(long)]
     keys_only: bool,
+    /// List a snapshot of the transactional keys [default: raw keys].
+    #[arg(long)]
+    pub txn: bool,
+    /// Also print the commit timestamps, and the expiries in Unix seconds. JSON always has them with --txn.
+    #[arg(long, requires = "txn")]
+    pub meta: bool,
 }
 
-pub async fn get(client: &RawClient, out: &mut Output<impl Write>, key: &str) -> anyhow::Result<bool> {
-    let key = out.form.parse(key)?;
+impl PutArgs {
+    pub fn value(&self, form: Form) -> anyhow::Result<Bytes> {
+        match &self.value_file {
+            Some(path) => read_value(path),
+            None => form.parse(self.value.as_deref().unwrap_or_default()),
+        }
+    }
+
+    pub fn ttl(&self) -> anyhow::Result<Option<Duration>> {
+        let ttl = self.ttl.map(|ttl| ttl.0);
+        ensure!(
+            ttl != Some(Duration::ZERO),
+            "--ttl of zero: use `ferrite ctl del` to remove a key"
+        );
+        Ok(ttl)
+    }
+}
+
+impl DelRangeArgs {
+    pub fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
+        ordered(key_range(form, &self.start, &self.end, &self.prefix)?)
+    }
+}
+
+impl ScanArgs {
+    pub fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
+        key_range(form, &self.start, &self.end, &self.prefix)
+    }
+
+    pub fn options(&self) -> ScanOptions {
+        ScanOptions {
+            limit: if self.limit == 0 { usize::MAX } else { self.limit },
+            reverse: self.reverse,
+            keys_only: self.keys_only,
+        }
+    }
+
+    pub fn row(&self, form: Form, key: &[u8], value: &[u8]) -> Vec<Field> {
+        let mut row = vec![("key", form.value(key))];
+        if !self.keys_only {
+            row.push(("value", form.value(value)));
+        }
+        row
+    }
+
+    pub async fn print(
+        &self,
+        out: &mut Output<impl Write>,
+        mut rows: impl Stream<Item = Result<Vec<Field>, client::Error>> + Unpin,
+    ) -> anyhow::Result<bool> {
+        let mut count = 0;
+        while let Some(row) = rows.try_next().await? {
+            out.row(row)?;
+            count += 1;
+        }
+        if count == self.options().limit {
+            eprintln!("stopped after {count} pairs; --limit 0 prints all");
+        }
+        Ok(true)
+    }
+}
+
+pub async fn get(client: &RawClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
+    let key = out.form.parse(&args.key)?;
     let Some(value) = client.get(key).await? else {
         eprintln!("not found");
         return Ok(false);
@@ -82,29 +193,22 @@ pub async fn get(client: &RawClient, out: &mut Output<impl Write>, key: &str) ->
     Ok(true)
 }
 
-pub async fn put(
-    client: &RawClient,
-    out: &Output<impl Write>,
-    key: &str,
-    value: Bytes,
-    ttl: Option<Span>,
-) -> anyhow::Result<bool> {
-    let key = out.form.parse(key)?;
-    match ttl {
+pub async fn put(client: &RawClient, out: &Output<impl Write>, args: &PutArgs) -> anyhow::Result<bool> {
+    let (key, value) = (out.form.parse(&args.key)?, args.value(out.form)?);
+    match args.ttl()? {
         None => client.put(key, value).await?,
-        Some(ttl) if ttl.0.is_zero() => bail!("--ttl of zero: use `ferrite ctl del` to remove a key"),
-        Some(ttl) => client.put_with_ttl(key, value, ttl.0).await?,
+        Some(ttl) => client.put_with_ttl(key, value, ttl).await?,
     }
     Ok(true)
 }
 
-pub async fn del(client: &RawClient, out: &Output<impl Write>, key: &str) -> anyhow::Result<bool> {
-    client.delete(out.form.parse(key)?).await?;
+pub async fn del(client: &RawClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
+    client.delete(out.form.parse(&args.key)?).await?;
     Ok(true)
 }
 
 /// Reads a whole file, or standard input for `-`.
-pub fn read_value(path: &Path) -> anyhow::Result<Bytes> {
+fn read_value(path: &Path) -> anyhow::Result<Bytes> {
     let mut value = Vec::new();
     let mut read = |input: &mut dyn Read| input.take(VALUE_BYTES_MAX.0 + 1).read_to_end(&mut value);
     let outcome = if path == Path::new("-") {
@@ -124,11 +228,7 @@ pub fn read_value(path: &Path) -> anyhow::Result<Bytes> {
 }
 
 pub async fn del_range(client: &RawClient, out: &Output<impl Write>, args: &DelRangeArgs) -> anyhow::Result<bool> {
-    let range = key_range(out.form, &args.start, &args.end, &args.prefix)?;
-    ensure!(
-        range.end.is_empty() || range.start < range.end,
-        "the end key must be greater than the start key"
-    );
+    let range = args.range(out.form)?;
     ensure!(
         args.yes,
         "this permanently deletes every raw key in the range: pass --yes to confirm"
@@ -165,28 +265,18 @@ pub fn key_range(form: Form, start: &Option<String>, end: &Option<String>, prefi
     })
 }
 
-pub async fn scan(client: &RawClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
-    let range = key_range(out.form, &args.start, &args.end, &args.prefix)?;
-    let limit = if args.limit == 0 { usize::MAX } else { args.limit };
-    let mut pairs = client.scan(
-        range,
-        ScanOptions {
-            limit,
-            reverse: args.reverse,
-            keys_only: args.keys_only,
-        },
+/// Rejects a range that is empty because its bounds are swapped or equal.
+pub fn ordered(range: KeyRange) -> anyhow::Result<KeyRange> {
+    ensure!(
+        range.end.is_empty() || range.start < range.end,
+        "the end key must be greater than the start key"
     );
-    let mut count = 0;
-    while let Some((key, value)) = pairs.try_next().await? {
-        let mut row = vec![("key", out.form.value(&key))];
-        if !args.keys_only {
-            row.push(("value", out.form.value(&value)));
-        }
-        out.row(row)?;
-        count += 1;
-    }
-    if count == limit {
-        eprintln!("stopped after {limit} pairs; --limit 0 prints all");
-    }
-    Ok(true)
+    Ok(range)
+}
+
+pub async fn scan(client: &RawClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
+    let form = out.form;
+    let pairs = client.scan(args.range(form)?, args.options());
+    args.print(out, pairs.map_ok(|(key, value)| args.row(form, &key, &value)))
+        .await
 }

@@ -2,6 +2,7 @@
 //!
 //! Results go to standard output, as text or (`--json`) as one object per line. Diagnostics go to standard error.
 
+mod apply;
 mod backup_key;
 mod backups;
 mod certificates;
@@ -34,6 +35,7 @@ mod text;
 mod tikv;
 mod transfer;
 mod txn;
+mod txn_data;
 mod unsafe_recovery;
 mod upgrade;
 mod watch;
@@ -60,6 +62,8 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN work in input and output
   ferrite ctl get greeting                   exit code 1 if not found
   ferrite ctl scan --prefix user: --limit 10 --json
+  ferrite ctl put --txn login ada --ttl 1h   --txn selects transactional keys, which are separate
+  ferrite ctl apply add visits 1             checks, writes and counters in one atomic step
   ferrite ctl import users.csv               load CSV or JSON Lines; see also export and migrate
   ferrite ctl status                         the cluster's health
   ferrite ctl safe-to-stop db-2              whether a node can stop without an outage
@@ -133,29 +137,14 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Print the value of a key; exit code 1 if there is none.
-    Get {
-        key: String,
-    },
-    /// Write a key.
-    Put {
-        key: String,
-        #[arg(required_unless_present = "value_file")]
-        value: Option<String>,
-        /// Read the value from this file, or from standard input for `-`. The bytes are stored as they are.
-        #[arg(long, value_name = "FILE", conflicts_with = "value")]
-        value_file: Option<PathBuf>,
-        /// Time to live in whole seconds, such as 90s or 1h. Requires API V1TTL or V2.
-        #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
-        ttl: Option<Span>,
-    },
-    /// Delete a key if it exists.
-    Del {
-        key: String,
-    },
+    Get(data::GetArgs),
+    Put(data::PutArgs),
+    Del(data::DelArgs),
     DelRange(data::DelRangeArgs),
     Cas(data::CasArgs),
     Scan(data::ScanArgs),
+    Apply(apply::ApplyArgs),
+    Outcome(txn_data::OutcomeArgs),
     Watch(watch::WatchArgs),
     Import(transfer::import::ImportArgs),
     Export(transfer::export::ExportArgs),
@@ -208,6 +197,19 @@ impl Command {
             Command::Backup(backup) => backup.is_prune(),
             Command::Gc(gc) => gc.is_release(),
             Command::UnsafeRecover(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns true if [`execute_on_txn_keys`] runs the command.
+    fn is_on_txn_keys(&self) -> bool {
+        match self {
+            Command::Get(get) => get.txn,
+            Command::Put(put) => put.txn,
+            Command::Del(del) => del.txn,
+            Command::DelRange(range) => range.txn,
+            Command::Scan(scan) => scan.txn,
+            Command::Apply(_) | Command::Outcome(_) | Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) => true,
             _ => false,
         }
     }
@@ -268,14 +270,8 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Watch(watch) => return finish(watch::run(&args, &mut out, watch).boxed_local().await, out),
         _ => {}
     }
-    if let Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) = args.command {
-        let client = connect_txn(&args).await.map_err(advise)?;
-        let done = match &args.command {
-            Command::Mvcc { key } => locks::mvcc(&client, &mut out, key).await,
-            Command::Locks(locks) => locks::locks(&client, &mut out, locks).await,
-            _ => txn::run(&client, &mut out).await,
-        };
-        return finish(done, out);
+    if args.command.is_on_txn_keys() {
+        return finish(execute_on_txn_keys(&args, &mut out).boxed_local().await, out);
     }
     let (client, time) = (connect(&args).await.map_err(advise)?, args.timeout.0);
     let txn = if args.command.names_txn_keys() {
@@ -288,23 +284,12 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         None => client.border(key),
     };
     let done = match args.command {
-        Command::Get { key } => data::get(&client, &mut out, &key).await,
-        Command::Put {
-            key,
-            value,
-            value_file,
-            ttl,
-        } => {
-            let value = match value_file {
-                Some(path) => data::read_value(&path)?,
-                None => out.form.parse(&value.unwrap_or_default())?,
-            };
-            data::put(&client, &out, &key, value, ttl).await
-        }
+        Command::Get(get) => data::get(&client, &mut out, &get).await,
+        Command::Put(put) => data::put(&client, &out, &put).await,
         Command::DelRange(range) => data::del_range(&client, &out, &range).await,
         Command::Cas(swap) => data::cas(&client, &mut out, &swap).await,
         Command::Compact(compact) => compact::run(&client, &mut out, &compact).await,
-        Command::Del { key } => data::del(&client, &out, &key).await,
+        Command::Del(del) => data::del(&client, &out, &del).await,
         Command::Scan(scan) => data::scan(&client, &mut out, &scan).await,
         Command::Import(_)
         | Command::Export(_)
@@ -340,6 +325,8 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Status | Command::SafeToStop(_) | Command::Encryption(_) => unreachable!("served above, without a client"),
         Command::Tso => inspect::tso(&client, &mut out).await,
         Command::Txn(_)
+        | Command::Apply(_)
+        | Command::Outcome(_)
         | Command::Mvcc { .. }
         | Command::Locks(_)
         | Command::Watch(_)
@@ -351,6 +338,27 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         }
     };
     finish(done, out)
+}
+
+async fn execute_on_txn_keys(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
+    let (client, timeout) = (connect_txn(args).await?, args.timeout.0);
+    let done = match &args.command {
+        Command::Get(get) => txn_data::get(&client, out, get).await,
+        Command::Put(put) => txn_data::put(&client, out, put).await,
+        Command::Del(del) => txn_data::del(&client, out, del).await,
+        Command::DelRange(range) => txn_data::del_range(&client, out, range, timeout).await,
+        Command::Scan(scan) => txn_data::scan(&client, out, scan).await,
+        Command::Apply(batch) => apply::run(&client, out, batch).await,
+        Command::Outcome(outcome) => txn_data::outcome(&client, out, outcome).await,
+        Command::Txn(script) if script.retry => txn::run_with_retries(&client, out, timeout).await,
+        Command::Txn(_) => txn::run(&client, out).await,
+        Command::Mvcc { key } => locks::mvcc(&client, out, key).await,
+        Command::Locks(locks) => locks::locks(&client, out, locks).await,
+        _ => unreachable!("the command is on transactional keys"),
+    };
+    // The client removes locks in the background, also after a failed commit. Exiting now would leave them behind.
+    client.settled().await;
+    done
 }
 
 /// Flushes the output and returns the exit code. A closed pipe (`| head`) is not an error.
@@ -423,6 +431,10 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
     let Some(failed) = error.downcast_ref::<client::Error>() else {
         return error;
     };
+    if let Some(token) = failed.token() {
+        let advice = format!("run `ferrite ctl outcome {token}` before you repeat the transaction");
+        return error.context(advice);
+    }
     match (failed, failed.hint()) {
         (client::Error::PdUnreachable { last: Some(last), .. }, _) if may_require_tls(last) => {
             error.context("no valid response without TLS; if the cluster uses TLS, pass --ca-path, --cert-path and --key-path")

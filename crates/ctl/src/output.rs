@@ -113,6 +113,11 @@ impl<W: Write> Output<W> {
             .try_for_each(|(name, value)| writeln!(self.to, "{name:width$}  {}", cell(value)))
     }
 
+    /// Prints the text that a [redirected](Output::redirect) output has collected.
+    pub fn append(&mut self, text: &[u8]) -> io::Result<()> {
+        self.to.write_all(text)
+    }
+
     /// Writes all buffered output.
     pub fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
@@ -152,7 +157,8 @@ fn quote_ids(name: &str, value: &mut Value) {
         Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| quote_ids(name, value)),
         Value::Number(number) => {
             let is_id = ID_FIELDS.contains(&name) || name.ends_with("_id") || name.ends_with("_ts");
-            if is_id || number.as_u64() > Some(SAFE_INTEGER_MAX) {
+            let magnitude = number.as_u64().or(number.as_i64().map(i64::unsigned_abs));
+            if is_id || magnitude > Some(SAFE_INTEGER_MAX) {
                 *value = number.to_string().into();
             }
         }

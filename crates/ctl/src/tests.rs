@@ -65,6 +65,7 @@ fn plain_json_keeps_text_and_quotes_ids() {
             ("key", out.form.value("é\\\n".as_bytes())),
             ("value", out.form.value(b"\xff")),
             ("voters", json!([1, 4])),
+            ("counters", json!([-1, i64::MIN])),
             ("lock", json!({"start_ts": 5, "count": 3, "ttl_ms": u64::MAX})),
         ])
     });
@@ -72,6 +73,7 @@ fn plain_json_keeps_text_and_quotes_ids() {
         "key": "é\\\n",
         "value": {"hex": "ff"},
         "voters": ["1", "4"],
+        "counters": [-1, "-9223372036854775808"],
         "lock": {"start_ts": "5", "count": 3, "ttl_ms": "18446744073709551615"},
     });
     assert_eq!(line, format!("{expected}\n"));
@@ -114,6 +116,15 @@ fn command_lines() {
         "safe-to-stop db-1 --wait 10m",
         "tso",
         "txn --keyspace 7 --hex",
+        "txn --retry",
+        "get k --txn --meta",
+        "put k v --txn --ttl 90s",
+        "del k --txn",
+        "del-range --txn --prefix p --yes",
+        "scan --txn --meta --keys-only",
+        "apply if-exists k add k -1 --json",
+        "apply -- put k -v",
+        "outcome t1-7-450-6b-00000000",
     ] {
         assert!(parse(good).is_ok(), "{good}: {}", parse(good).expect_err("bad"));
     }
@@ -131,6 +142,10 @@ fn command_lines() {
         "store x",
         "safe-to-stop",
         "tso --timeout 5",
+        "get k --meta",
+        "scan --meta",
+        "apply",
+        "outcome",
     ] {
         assert!(parse(bad).is_err(), "{bad}");
     }

@@ -1,25 +1,29 @@
 //! `txn`: runs transactions one command at a time, interactively or from a script.
 
 use std::io::{self, BufRead, IsTerminal, Write};
+use std::time::Duration;
 
-use anyhow::{Context, bail};
-use base::Ts;
+use anyhow::{Context, bail, ensure};
+use base::Span;
 use bytes::Bytes;
 use client::{KeyRange, ScanOptions, Transaction, TxnClient, TxnOptions};
 use futures::TryStreamExt;
-use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::advise;
+use super::data::ordered;
 use super::output::Output;
+use super::txn_data::{commit_ts_field, meta_fields, run_options};
 
 const HELP: &str = r#"begin [pessimistic]        start a transaction; a pessimistic one locks keys as it writes them
 get KEY                    read a key from the transaction's snapshot, including its own writes
+entry KEY                  like get, with the commit timestamp and the expiry
 scan [START [END]] [N]     read up to N pairs (100) in order; a missing or '' bound is unbounded
 rscan [START [END]] [N]    scan in reverse order
-put KEY VALUE              write a key
+put KEY VALUE [ttl SPAN]   write a key, which expires after a span such as 90s
 insert KEY VALUE           write a key that must not exist
 delete KEY                 delete a key
+delete-range START END     delete the keys that a scan would read, and print their number
 lock KEY...                lock keys and print their values (the latest ones, if pessimistic)
 commit                     apply all writes atomically
 rollback                   discard all writes
@@ -31,17 +35,25 @@ An unquoted number at the end of a scan is N, so quote numeric bounds: scan '202
 /// Run transactions interactively, or from a script on standard input.
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("Commands, one per line:\n{HELP}"))]
-pub struct TxnArgs {}
+pub struct TxnArgs {
+    /// Run the whole input as one transaction, without begin and commit. It is repeated after conflicts until --timeout, and
+    /// commits at most once. Only the results of the attempt that commits are printed.
+    #[arg(long)]
+    pub retry: bool,
+}
 
 /// One line of input.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Line {
     Begin { pessimistic: bool },
     Get(Bytes),
+    Entry(Bytes),
     Scan { range: KeyRange, limit: usize, reverse: bool },
     Put(Bytes, Bytes),
+    PutWithTtl(Bytes, Bytes, Duration),
     Insert(Bytes, Bytes),
     Delete(Bytes),
+    DeleteRange(KeyRange),
     Lock(Vec<Bytes>),
     Commit,
     Rollback,
@@ -51,6 +63,8 @@ enum Line {
 }
 
 const SCAN_LIMIT: usize = 100;
+/// The limit of a script that is kept in memory for retries.
+const SCRIPT_BYTES_MAX: usize = 64 << 20;
 
 /// Runs commands from standard input. An error ends a script, but not an interactive session. Returns false if the input ends
 /// within a transaction.
@@ -63,11 +77,54 @@ pub async fn run(client: &TxnClient, out: &mut Output<impl Write>) -> anyhow::Re
         eprintln!("not committed: rolled back");
         rolled_back = txn.rollback().await;
     }
-    // The client removes locks in the background, also after a failed commit. Exiting now would leave them behind.
-    client.settled().await;
     outcome?;
     rolled_back?;
     Ok(is_finished)
+}
+
+/// Runs all of standard input as one transaction, until it commits or `timeout` has passed.
+pub async fn run_with_retries(client: &TxnClient, out: &mut Output<impl Write>, timeout: Duration) -> anyhow::Result<bool> {
+    let script = read_script(out).await?;
+    let attempt = async |txn: &mut Transaction| {
+        let mut results = Vec::<u8>::new();
+        for (number, line) in &script {
+            let served = serve_within(txn, line.clone(), &mut out.redirect(&mut results)).await;
+            served.with_context(|| format!("line {number}"))?;
+        }
+        anyhow::Ok(results)
+    };
+    let (results, commit_ts) = client.run_with(run_options(timeout), attempt).await?;
+    out.append(&results)?;
+    out.row(vec![commit_ts_field(commit_ts)])?;
+    Ok(true)
+}
+
+pub fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
+    let Span(ttl) = text.parse::<Span>().map_err(anyhow::Error::msg)?;
+    ensure!(!ttl.is_zero(), "a TTL of zero is invalid: delete the key instead");
+    Ok(ttl)
+}
+
+/// Returns the commands of one transaction, with their line numbers.
+async fn read_script(out: &Output<impl Write>) -> anyhow::Result<Vec<(usize, Line)>> {
+    let (mut lines, mut script, mut bytes) = (read_lines()?, Vec::new(), 0);
+    for number in 1.. {
+        let Some(line) = lines.recv().await else { break };
+        let line = line.context("read standard input")?;
+        bytes += line.len() + 1;
+        ensure!(bytes <= SCRIPT_BYTES_MAX, "the script exceeds 64 MiB: omit --retry");
+        match parse(&line, out).with_context(|| format!("line {number}: {line}"))? {
+            Line::Nothing => {}
+            Line::Begin { .. } | Line::Commit | Line::Rollback | Line::Help | Line::Quit => {
+                bail!(
+                    "line {number}: remove `{}`, because --retry begins and ends the transaction",
+                    line.trim()
+                )
+            }
+            command => script.push((number, command)),
+        }
+    }
+    Ok(script)
 }
 
 async fn serve_input(session: &mut Session<'_>, out: &mut Output<impl Write>) -> anyhow::Result<()> {
@@ -131,7 +188,7 @@ impl Session<'_> {
             Line::Commit => {
                 let committed = self.take()?.commit().await?;
                 self.client.settled().await;
-                out.row(vec![("commit_ts", committed.map_or(Value::Null, |ts: Ts| ts.0.into()))])?;
+                out.row(vec![commit_ts_field(committed)])?;
             }
             Line::Rollback => {
                 self.take()?.rollback().await?;
@@ -160,6 +217,13 @@ async fn serve_within(txn: &mut Transaction, line: Line, out: &mut Output<impl W
             Some(value) => out.row(vec![("value", out.form.value(&value))])?,
             None => eprintln!("not found"),
         },
+        Line::Entry(key) => match txn.get_entry(key).await? {
+            Some(entry) => {
+                let [commit_ts, expires_at] = meta_fields(Some(&entry));
+                out.row(vec![("value", out.form.value(&entry.value)), commit_ts, expires_at])?;
+            }
+            None => eprintln!("not found"),
+        },
         Line::Scan { range, limit, reverse } => {
             let options = ScanOptions {
                 limit,
@@ -172,8 +236,13 @@ async fn serve_within(txn: &mut Transaction, line: Line, out: &mut Output<impl W
             }
         }
         Line::Put(key, value) => txn.put(key, value).await?,
+        Line::PutWithTtl(key, value, ttl) => txn.put_with_ttl(key, value, ttl).await?,
         Line::Insert(key, value) => txn.insert(key, value).await?,
         Line::Delete(key) => txn.delete(key).await?,
+        Line::DeleteRange(range) => {
+            let deleted = txn.delete_range(range).await?;
+            out.row(vec![("deleted", deleted.into())])?;
+        }
         Line::Lock(keys) => {
             for (key, value) in txn.batch_get_for_update(keys).await? {
                 print_pair(out, &key, &value)?;
@@ -199,6 +268,7 @@ fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
         ("begin", [kind]) if kind == "optimistic" => Line::Begin { pessimistic: false },
         ("begin", [kind]) if kind == "pessimistic" => Line::Begin { pessimistic: true },
         ("get", [key]) => Line::Get(bytes(key)?),
+        ("entry", [key]) => Line::Entry(bytes(key)?),
         ("scan" | "rscan", [bounds @ .., limit])
             if bounds.len() <= 2 && (bounds.len() == 2 || !is_last_quoted) && limit.parse::<usize>().is_ok() =>
         {
@@ -206,8 +276,10 @@ fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
         }
         ("scan" | "rscan", bounds) if bounds.len() <= 2 => scan(verb, bounds, SCAN_LIMIT, bytes)?,
         ("put", [key, value]) => Line::Put(bytes(key)?, bytes(value)?),
+        ("put", [key, value, word, ttl]) if word == "ttl" => Line::PutWithTtl(bytes(key)?, bytes(value)?, parse_ttl(ttl)?),
         ("insert", [key, value]) => Line::Insert(bytes(key)?, bytes(value)?),
         ("delete" | "del", [key]) => Line::Delete(bytes(key)?),
+        ("delete-range" | "del-range", [start, end]) => Line::DeleteRange(ordered((bytes(start)?..bytes(end)?).into())?),
         ("lock", [_, ..]) => Line::Lock(rest.iter().map(bytes).collect::<Result<_, _>>()?),
         ("commit", []) => Line::Commit,
         ("rollback", []) => Line::Rollback,
@@ -275,6 +347,12 @@ mod tests {
             ("scan '2024' 3", scan(("2024"..).into(), 3, false)),
             ("scan 2024 2026 '3'", scan(("2024".."2026").into(), 3, false)),
             ("del a", Line::Delete("a".into())),
+            ("entry a", Line::Entry("a".into())),
+            (
+                "put a b ttl 2s",
+                Line::PutWithTtl("a".into(), "b".into(), Duration::from_secs(2)),
+            ),
+            ("delete-range a ''", Line::DeleteRange(("a"..).into())),
         ];
         for (line, wanted) in cases {
             assert_eq!(read(line).expect(line), wanted, "{line}");
@@ -284,6 +362,10 @@ mod tests {
             "get",
             "put a",
             "put a 'b",
+            "put a b 2s",
+            "put a b ttl 0",
+            "delete-range a",
+            "delete-range b a",
             "scan a b 5 6",
             "lock",
             "commit a",

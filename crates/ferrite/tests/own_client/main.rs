@@ -6,6 +6,7 @@ mod breaks;
 #[path = "../common/mod.rs"]
 mod common;
 mod ctl_basics;
+mod ctl_txn;
 mod fence;
 mod hot_keys;
 mod transfer;

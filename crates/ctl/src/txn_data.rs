@@ -1,0 +1,121 @@
+//! `get`, `put`, `del`, `del-range` and `scan` with `--txn`, and `outcome`. Each command is one transaction.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use base::Ts;
+use client::{CommitToken, Entry, Mutation, Outcome, RunOptions, TxnClient};
+use futures::TryStreamExt;
+use serde_json::Value;
+
+use super::data::{DelArgs, DelRangeArgs, GetArgs, PutArgs, ScanArgs};
+use super::output::{Field, Output};
+
+/// Settle a commit whose outcome is unknown; exit code 1 if it is not committed.
+///
+/// Unless the transaction is already committed, this rolls it back permanently. The outcome is known until GC or a break in
+/// history passes the transaction. After that, the exit code is 2.
+#[derive(Debug, clap::Args)]
+pub struct OutcomeArgs {
+    /// The token of the error, from this program or from a client. Pass the --keyspace of the transaction too.
+    token: String,
+}
+
+pub async fn get(client: &TxnClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
+    let Some(entry) = client.get_entry(out.form.parse(&args.key)?).await? else {
+        eprintln!("not found");
+        return Ok(false);
+    };
+    let mut row = vec![("value", out.form.value(&entry.value))];
+    if args.meta || out.is_json() {
+        row.extend(meta_fields(Some(&entry)));
+    }
+    out.row(row)?;
+    Ok(true)
+}
+
+pub async fn put(client: &TxnClient, out: &Output<impl Write>, args: &PutArgs) -> anyhow::Result<bool> {
+    let mut put = Mutation::put(out.form.parse(&args.key)?, args.value(out.form)?);
+    if let Some(ttl) = args.ttl()? {
+        put = put.with_ttl(ttl);
+    }
+    write(client, put).await
+}
+
+pub async fn del(client: &TxnClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
+    write(client, Mutation::delete(out.form.parse(&args.key)?)).await
+}
+
+pub async fn del_range(
+    client: &TxnClient,
+    out: &mut Output<impl Write>,
+    args: &DelRangeArgs,
+    timeout: Duration,
+) -> anyhow::Result<bool> {
+    let range = args.range(out.form)?;
+    ensure!(
+        args.yes,
+        "this deletes every transactional key in the range: pass --yes to confirm"
+    );
+    let run = client.run_with(run_options(timeout), async |txn| txn.delete_range(range.clone()).await);
+    let (deleted, commit_ts) = run.await?;
+    out.card(vec![("deleted", deleted.into()), commit_ts_field(commit_ts)])?;
+    Ok(true)
+}
+
+pub async fn scan(client: &TxnClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
+    let (form, shows_meta) = (out.form, args.meta || out.is_json());
+    let range = args.range(form)?;
+    let entries = client.snapshot(client.timestamp().await?).scan_entries(range, args.options());
+    let rows = entries.map_ok(|entry| {
+        let mut row = args.row(form, &entry.key, &entry.value);
+        if shows_meta {
+            row.extend(meta_fields(Some(&entry)));
+        }
+        row
+    });
+    args.print(out, rows).await
+}
+
+pub async fn outcome(client: &TxnClient, out: &mut Output<impl Write>, args: &OutcomeArgs) -> anyhow::Result<bool> {
+    let token: CommitToken = args.token.parse()?;
+    let (name, commit_ts) = match client.outcome(&token).await? {
+        Outcome::Committed(commit_ts) => ("committed", Some(commit_ts)),
+        Outcome::RolledBack => ("rolled_back", None),
+        Outcome::TooOld => bail!(
+            "GC or a break in history may have removed the outcome of transaction {}: read its keys instead",
+            token.start_ts()
+        ),
+    };
+    out.card(vec![("outcome", name.into()), commit_ts_field(commit_ts)])?;
+    Ok(commit_ts.is_some())
+}
+
+/// Retries a transaction for as long as `--timeout` allows.
+pub fn run_options(timeout: Duration) -> RunOptions {
+    RunOptions {
+        deadline: timeout,
+        ..RunOptions::default()
+    }
+}
+
+pub fn commit_ts_field(commit_ts: Option<Ts>) -> Field {
+    ("commit_ts", commit_ts.map_or(Value::Null, |ts| ts.0.into()))
+}
+
+/// Returns the commit timestamp and the expiry. An absent key has neither.
+pub fn meta_fields(entry: Option<&Entry>) -> [Field; 2] {
+    let commit_ts = entry.map(|entry| entry.commit_ts).filter(|ts| *ts != Ts(0));
+    let expires_at = entry.and_then(|entry| entry.expires_at);
+    [
+        commit_ts_field(commit_ts),
+        ("expires_at", expires_at.map_or(Value::Null, Value::from)),
+    ]
+}
+
+/// Uses a batch, which does not conflict with other writers of the key.
+async fn write(client: &TxnClient, mutation: Mutation) -> anyhow::Result<bool> {
+    let _committed = client.apply(Vec::new(), vec![mutation]).await?;
+    Ok(true)
+}
