@@ -1,19 +1,24 @@
 //! All features at once, on real processes, checked against a model.
 //!
 //! [`workloads`] run transactions, raw writes, imports, backups and restores, while GC, compactions, splits, merges and moves
-//! rearrange the data. [`faults`] injects the overlapping faults of a seeded [`plan`]. Each read must match the model, no process
-//! may exit, and [`probes`] must find the [`availability`] that Ferrite promises. In the end the cluster must be healthy, with
-//! equal replicas and no corrupt file. On API V2, the nodes are encrypted and rotate their data keys every few seconds.
+//! rearrange the data. [`counters`] and [`leases`] use `run`, `apply` and TTLs.
+//!
+//! [`faults`] injects the overlapping faults of a seeded [`plan`]. Each read must match the model, no process may exit, and
+//! [`probes`] must find the [`availability`] that Ferrite promises. In the end the cluster must be healthy, with equal replicas
+//! and no corrupt file. On API V2, the nodes are encrypted and rotate their data keys every few seconds.
 //!
 //! To cover a new feature, implement [`Workload`] for it on a key prefix of its own, and start it in [`start_workloads`].
 
 mod availability;
 mod continuous_backup;
+mod counters;
 mod damage;
 mod faults;
 mod go_client;
+mod leases;
 mod plan;
 mod probes;
+mod settle;
 pub mod sync_delays;
 mod table;
 mod testbed;
@@ -42,8 +47,10 @@ use crate::watch::Mirrors;
 use crate::{count, namespaces, runtime};
 use availability::Availability;
 use continuous_backup::ContinuousBackup;
+use counters::Counters;
 use faults::Faults;
 use go_client::GoClient;
+use leases::Leases;
 use plan::Shape;
 use probes::Probes;
 use table::Table;
@@ -87,9 +94,13 @@ data-key-rotation-period = "5s"
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// A run continues until each of these events has happened, so that even a short one covers them.
-const REQUIRED_EVENTS: [&str; 9] = [
+const REQUIRED_EVENTS: [&str; 13] = [
     "raw write",
     "transaction",
+    "run",
+    "batch",
+    "failed check",
+    "expiry",
     "import",
     "backup",
     "restore",
@@ -357,11 +368,13 @@ fn start_workloads(run: &Arc<Run>, seed: u64) -> JoinSet<Result<()>> {
         &mut tasks,
         run,
         seed,
-        Maintenance(["account-", "follow-", "import-", "restore-", "write-"]),
+        Maintenance(["account-", "count-", "follow-", "import-", "lease-", "restore-", "write-"]),
     );
     if run.api != Api::V1 {
         start(&mut tasks, run, seed, Expiry::new("ttl-"));
     }
+    start(&mut tasks, run, seed, Counters::new("count-"));
+    start(&mut tasks, run, seed, Leases::new("lease-"));
     tasks
 }
 

@@ -22,6 +22,7 @@ mod shrink;
 mod site;
 mod step;
 mod term;
+mod update;
 mod world;
 mod writer;
 

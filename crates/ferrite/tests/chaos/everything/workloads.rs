@@ -220,7 +220,7 @@ impl Workload for Expiry {
 }
 
 /// Splits regions within these key prefixes, moves replicas and leaders, and compacts stores. PD merges the regions again.
-pub struct Maintenance(pub [&'static str; 5]);
+pub struct Maintenance(pub [&'static str; 7]);
 
 impl Workload for Maintenance {
     const PAUSE: Duration = Duration::from_secs(2);

@@ -12,6 +12,7 @@ use futures::StreamExt;
 
 use super::site::named;
 use super::term::Term;
+use super::update::EXPIRED;
 use super::{RETRY_INTERVAL, TIMEOUT, pause, wait};
 use crate::model::Kind;
 use crate::model::timeline::{Consistency, State, View, Window};
@@ -111,8 +112,9 @@ impl Mirror {
     }
 
     fn apply(&mut self, term: &Term, change: &Change) -> Result<()> {
-        let (key, value) = named(&change.key, &change.value);
+        let (key, value) = named(&change.key, &change.value, change.expires_at);
         match change.kind {
+            ChangeKind::Put if change.expires_at == Some(EXPIRED) => _ = self.copy.remove(&key),
             ChangeKind::Put => _ = self.copy.insert(key, value),
             ChangeKind::Delete => _ = self.copy.remove(&key),
             ChangeKind::DeleteRange | ChangeKind::Ingest => {

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use backup::job::{Connections, lease};
+use base::apply::decode_counter;
 use base::{Ts, codec};
 use bytes::Bytes;
-use client::{ClientOptions, KeyRange, Pair, RawClient, ScanOptions, TxnClient, TxnOptions};
+use client::{ClientOptions, Entry, KeyRange, Pair, RawClient, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use proto::jobs::Jobs;
 use proto::kvrpcpb::{self, DeleteRangeRequest, UnsafeDestroyRangeRequest};
@@ -17,6 +18,7 @@ use proto::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
 
 use super::command::{Call, Follower, Outcome};
+use super::step::COUNTER;
 use super::{TIMEOUT, retry, wait};
 use crate::common::{Cluster, Launch, Node, Part};
 use crate::model::Kind;
@@ -32,9 +34,9 @@ tick = "50ms"
 lease = "400ms"
 "#;
 /// Transactions and selections span regions, and the quiet zone is inside a region that has other data.
-const SPLIT_KEYS: [&str; 2] = ["a3", "c3"];
+pub const SPLIT_KEYS: [&str; 2] = ["a3", "c3"];
 /// Longer than a restart, so that a client rarely gives up on a write that is still in flight.
-const DEADLINE: Duration = Duration::from_secs(15);
+pub const DEADLINE: Duration = Duration::from_secs(15);
 
 /// New values by key. `None` deletes the key.
 pub type Values = BTreeMap<String, Option<Bytes>>;
@@ -75,12 +77,14 @@ impl Clients {
 
     /// Reads transactional keys at `ts`, and raw keys as they are now.
     pub fn scan(&self, kind: Kind, range: KeyRange, ts: Ts) -> Result<State> {
-        let scan = match kind {
-            Kind::Raw => self.raw.scan(range, ScanOptions::default()),
-            Kind::Txn => self.txn.snapshot(ts).scan(range, ScanOptions::default()),
-        };
-        let pairs = wait(scan.try_collect::<Vec<Pair>>())?;
-        Ok(pairs.iter().map(|(key, value)| named(key, value)).collect())
+        let options = ScanOptions::default();
+        if kind == Kind::Raw {
+            let pairs: Vec<Pair> = wait(self.raw.scan(range, options).try_collect())?;
+            return Ok(pairs.iter().map(|(key, value)| named(key, value, None)).collect());
+        }
+        let entries: Vec<Entry> = wait(self.txn.snapshot(ts).scan_entries(range, options).try_collect())?;
+        let name = |entry: &Entry| named(&entry.key, &entry.value, entry.expires_at);
+        Ok(entries.iter().map(name).collect())
     }
 
     pub fn write(&self, kind: Kind, values: &Values, options: &TxnOptions) -> Result<(), client::Error> {
@@ -241,9 +245,13 @@ impl Site {
     }
 }
 
-/// Returns a pair as the model names it.
-pub fn named(key: &Bytes, value: &Bytes) -> (String, String) {
+/// Returns a pair as the model names it. The name of a value includes its expiry.
+pub fn named(key: &[u8], value: &Bytes, expires_at: Option<u64>) -> (String, String) {
     let key = String::from_utf8_lossy(key).into_owned();
-    let name = value::name_of(&key, Some(value)).unwrap_or_default();
+    let mut name = match decode_counter(value) {
+        Ok(count) if key == COUNTER => format!("count {count}"),
+        _ => value::name_of(&key, Some(value)).unwrap_or_default(),
+    };
+    name.extend(expires_at.map(|seconds| format!(" until {seconds}")));
     (key, name)
 }

@@ -13,6 +13,10 @@ use rand::seq::IndexedRandom;
 /// The prefixes of the keys. The writer leaves [`QUIET_ZONE`] alone, so it is often empty.
 pub const ZONES: [&str; 3] = ["a", "b", "c"];
 pub const QUIET_ZONE: &str = "b";
+/// Only this zone gets values that have already expired.
+pub const EXPIRED_ZONE: &str = "c";
+/// The transactional key that holds a counter. Imports skip it, because its number is odd.
+pub const COUNTER: &str = "a5";
 const KEYS_PER_ZONE: u32 = 6;
 
 /// A random world starts with these, so that most actions meet a log, a backup and a standby.
@@ -52,6 +56,7 @@ pub enum Variant {
     FlashbackTs,
     FlashbackClock,
     DeleteRaw,
+    DeleteAtomic,
     DeleteTxn,
     DestroyTxn,
     ImportRaw,
@@ -79,7 +84,7 @@ pub enum Variant {
 type Row = (Variant, &'static str, Action, usize);
 
 /// The rows of an action are adjacent, and the first is its plain form.
-static VARIANTS: [Row; 35] = [
+static VARIANTS: [Row; 36] = [
     (Variant::BackupFull, "backup", Action::Backup, 1),
     (Variant::BackupIncremental, "backup-incremental", Action::Backup, 1),
     (Variant::BackupStandby, "backup-standby", Action::Backup, 1),
@@ -94,6 +99,7 @@ static VARIANTS: [Row; 35] = [
     (Variant::FlashbackTs, "flashback-ts", Action::Flashback, 1),
     (Variant::FlashbackClock, "flashback-clock", Action::Flashback, 1),
     (Variant::DeleteRaw, "delete-raw", Action::DeleteRange, 1),
+    (Variant::DeleteAtomic, "delete-atomic", Action::DeleteRange, 1),
     (Variant::DeleteTxn, "delete-txn", Action::DeleteRange, 1),
     (Variant::DestroyTxn, "destroy-txn", Action::DeleteRange, 1),
     (Variant::ImportRaw, "import-raw", Action::Import, 1),

@@ -230,7 +230,7 @@ impl Origin {
 }
 
 impl Change {
-    fn to_write(&self, kind: Kind, changes: impl Iterator<Item = (String, Option<String>)>) -> Write {
+    pub fn to_write(&self, kind: Kind, changes: impl Iterator<Item = (String, Option<String>)>) -> Write {
         Write {
             author: self.author,
             kind,

@@ -8,7 +8,7 @@ use super::archive::Listing;
 use super::execute::{Expect, On, timestamp};
 use crate::model::timeline::{Visibility, Window};
 use crate::recovery::KINDS;
-use crate::recovery::step::{Step, Variant};
+use crate::recovery::step::{EXPIRED_ZONE, Step, Variant};
 use crate::recovery::term::{Change, Origin};
 
 /// Covers the precision of a backup's time.
@@ -129,8 +129,9 @@ impl World {
             window,
         };
         let pairs = self.term().adopt(&KINDS, &change, origin)?;
+        // A backup has expired pairs until the sweep deletes them, and no read shows those.
         ensure!(
-            pairs > 0 || allows_empty,
+            pairs > 0 || allows_empty || EXPIRED_ZONE.starts_with(prefix),
             "a restore of no pairs has exited 0 without --allow-empty"
         );
         self.on_break(prefix, Window::up_to(window.to));

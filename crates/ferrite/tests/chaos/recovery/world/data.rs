@@ -38,14 +38,18 @@ impl World {
     }
 
     pub(super) fn delete_range(&mut self, step: Step) -> Result<()> {
-        let (kind, window) = if step.variant == Variant::DeleteRaw {
-            let line = format!("del-range --prefix={} --yes", step.prefix);
-            (Kind::Raw, self.change_surely(step.prefix, &line)?)
-        } else {
-            (Kind::Txn, self.delete_txn_range(step)?)
+        let line = format!("del-range --prefix={} --yes", step.prefix);
+        let (kind, visibility, window) = match step.variant {
+            Variant::DeleteRaw => (Kind::Raw, Visibility::PerKey, self.change_surely(step.prefix, &line)?),
+            // This is no break, so earlier snapshots must stay readable.
+            Variant::DeleteAtomic => {
+                let window = self.change_surely(step.prefix, &format!("{line} --txn"))?;
+                (Kind::Txn, Visibility::Atomic, window)
+            }
+            _ => (Kind::Txn, Visibility::PerKey, self.delete_txn_range(step)?),
         };
         let values = Values::from_iter(step::keys(step.prefix).into_iter().map(|key| (key, None)));
-        self.record_per_key("a range deletion", kind, &values, window);
+        self.record("a range deletion", kind, &values, visibility, window);
         Ok(())
     }
 
@@ -85,7 +89,7 @@ impl World {
             _ => (Kind::Raw, ""),
         };
         let window = self.change_surely(step.prefix, &format!("import {file}{flag}"))?;
-        self.record_per_key("an import", kind, &values, window);
+        self.record("an import", kind, &values, Visibility::PerKey, window);
         Ok(())
     }
 
@@ -97,11 +101,11 @@ impl World {
         Ok(window)
     }
 
-    fn record_per_key(&self, author: &'static str, kind: Kind, values: &Values, window: Window) {
+    fn record(&self, author: &'static str, kind: Kind, values: &Values, visibility: Visibility, window: Window) {
         let change = Change {
             author,
             prefix: "",
-            visibility: Visibility::PerKey,
+            visibility,
             window,
         };
         self.term().record(kind, values, &change);
