@@ -2,6 +2,7 @@
 //!
 //! Each ends with one line per goal. The exit code is 1 if a required goal is missed, and 2 if the measurement failed.
 
+mod apply;
 mod backup;
 mod cache_proxy;
 mod clients;
@@ -60,6 +61,8 @@ enum Bench {
     Idle(idle::Args),
     /// Measure the latency of watches, and what feeds cost writers, an idle cluster and a registration.
     Feed(feed::Args),
+    /// Measure a hot counter and conditional puts as atomic batches, compared with transactions.
+    Apply(apply::Args),
     /// Measure each binding's overhead, and compare the Rust client with tikv-client.
     Clients(clients::Args),
     /// Measure the cache proxy's latency and throughput, compared with nutcracker.
@@ -92,6 +95,7 @@ fn main() -> ExitCode {
         Bench::Entry(args) => entry::run(&args).map(|()| true),
         Bench::Idle(args) => idle::run(&args),
         Bench::Feed(args) => feed::run(&args),
+        Bench::Apply(args) => apply::run(&args),
         Bench::Clients(args) => clients::run(&args),
         Bench::CacheProxy(args) => cache_proxy::run(&args).map(|()| true),
         Bench::CacheProxyDpdk(args) => cache_proxy::dpdk::run(&args).map(|()| true),

@@ -25,6 +25,7 @@ use crate::{dpdk, needs, system, tools};
 ///   entry        the server CPU that an entry port adds to a request
 ///   idle         the cost of hibernated regions, also when one of three stores fails or restarts
 ///   feed         a watch's latency, and the cost of feeds to writers, of idle watches and of a registration
+///   apply        a hot counter and conditional puts as atomic batches, compared with transactions
 ///   backup       backup and restore, compared with zstd and batch puts
 ///   placement    PD scheduling for 100 simulated stores and 1,000,000 regions
 ///   clients      each binding's overhead, and the Rust client compared with tikv-client
