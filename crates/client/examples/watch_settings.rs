@@ -1,6 +1,6 @@
 //! Prints the settings, changes them, and prints the changes as the watch reports them: `watch_settings [ENDPOINT]`.
 
-use client::{ChangeKind, ClientOptions, KeyRange, TxnClient, TxnOptions, WatchOptions};
+use client::{ChangeKind, ClientOptions, KeyRange, RunOptions, TxnClient, WatchOptions};
 use futures::TryStreamExt;
 
 #[tokio::main]
@@ -13,10 +13,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let mut watch = txns.watch(KeyRange::prefix("settings/"), options).await?;
 
-    let mut txn = txns.begin(TxnOptions::default());
-    txn.put("settings/color", "blue").await?;
-    txn.delete("settings/size").await?;
-    let commit_ts = txn.commit().await?;
+    let change = txns.run_with(RunOptions::default(), async |txn| {
+        txn.put("settings/color", "blue").await?;
+        txn.delete("settings/size").await
+    });
+    let ((), commit_ts) = change.await?;
 
     while let Some(batch) = watch.try_next().await? {
         for change in &batch.changes {
