@@ -15,12 +15,17 @@ static long stock = 20, buyers = 32;
 static ferrite_txns *txns;
 static atomic_long next_buyer, served;
 
-enum outcome { BOUGHT, SOLD_OUT, AGAIN };
+struct purchase {
+    long buyer;
+    bool is_bought;
+};
 
-/* Buys one of each item, or nothing. */
-static enum outcome try_to_buy(ferrite_txn *txn, long buyer) {
+/* Buys one of each item, or nothing. Returns false after an error, and is then called again. */
+static bool try_to_buy(void *user, const ferrite_txn *txn) {
+    struct purchase *purchase = user;
     long left[ITEMS];
     char value[24], record[64];
+    purchase->is_bought = false;
     /* All buyers lock the items in the same order, which prevents deadlocks. */
     for (int at = 0; at < ITEMS; at++) {
         ferrite_result *result = CALL(ferrite_txn_get_for_update, txn, text(items[at]));
@@ -28,40 +33,25 @@ static enum outcome try_to_buy(ferrite_txn *txn, long buyer) {
         ferrite_bytes found;
         left[at] = is_read && ferrite_result_value(result, &found) ? number(found) : 0;
         ferrite_result_free(result);
-        if (!is_read) {
-            return AGAIN;
-        }
         if (left[at] == 0) {
-            return SOLD_OUT;
+            return is_read;
         }
     }
     for (int at = 0; at < ITEMS; at++) {
         snprintf(value, sizeof value, "%ld", left[at] - 1);
         if (!done(CALL(ferrite_txn_put, txn, text(items[at]), text(value)))) {
-            return AGAIN;
-        }
-    }
-    snprintf(record, sizeof record, "%s%06ld", sold, buyer);
-    return done(CALL(ferrite_txn_insert, txn, text(record), text("one of each"))) ? BOUGHT : AGAIN;
-}
-
-/* Retries a purchase after conflicts with other buyers. */
-static bool buy(long buyer) {
-    for (;;) {
-        ferrite_txn *txn = begin(txns, "pessimistic");
-        enum outcome outcome = try_to_buy(txn, buyer);
-        if (outcome == BOUGHT) {
-            if (commit(txn)) {
-                return true;
-            }
-            continue;
-        }
-        /* Freeing an unfinished transaction rolls it back. */
-        ferrite_txn_free(txn);
-        if (outcome == SOLD_OUT) {
             return false;
         }
     }
+    purchase->is_bought = true;
+    snprintf(record, sizeof record, "%s%06ld", sold, purchase->buyer);
+    return done(CALL(ferrite_txn_insert, txn, text(record), text("one of each")));
+}
+
+static bool buy(long buyer) {
+    struct purchase purchase = {.buyer = buyer};
+    must_do(ferrite_txns_run(txns, "pessimistic", try_to_buy, &purchase));
+    return purchase.is_bought;
 }
 
 static void *serve(void *unused) {
@@ -72,17 +62,15 @@ static void *serve(void *unused) {
 }
 
 /* Resets the stock, and deletes the sales of an earlier run. */
-static void fill(void) {
+static bool fill(void *unused, const ferrite_txn *txn) {
+    (void)unused;
     char value[24];
-    ferrite_txn *txn = begin(txns, NULL);
-    ferrite_range old = range(sold, after_sold);
-    for_each(ferrite_txn_scan(txn, &old), delete_pair, txn);
     snprintf(value, sizeof value, "%ld", stock);
-    for (int at = 0; at < ITEMS; at++) {
-        must_do(CALL(ferrite_txn_put, txn, text(items[at]), text(value)));
+    bool is_written = done(CALL(ferrite_txn_delete_range, txn, text(sold), text(after_sold)));
+    for (int at = 0; is_written && at < ITEMS; at++) {
+        is_written = done(CALL(ferrite_txn_put, txn, text(items[at]), text(value)));
     }
-    must_do(CALL(ferrite_txn_commit, txn));
-    ferrite_txn_free(txn);
+    return is_written;
 }
 
 static long left_of(const ferrite_snapshot *snapshot, const char *item) {
@@ -96,7 +84,7 @@ static long left_of(const ferrite_snapshot *snapshot, const char *item) {
 int main(int count, char *arguments[]) {
     read_flags(count, arguments, (const struct flag[]){{"--stock", NULL, &stock}, {"--buyers", NULL, &buyers}, {0}});
     txns = connect_txns();
-    fill();
+    must_do(ferrite_txns_run(txns, NULL, fill, NULL));
     pthread_t threads[THREADS];
     for (int at = 0; at < THREADS; at++) {
         pthread_create(&threads[at], NULL, serve, NULL);

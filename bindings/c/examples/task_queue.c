@@ -22,10 +22,12 @@ enum outcome { TOOK_ONE, NONE_FREE, NONE_LEFT, AGAIN };
 struct worker {
     pthread_t thread;
     long number, done;
+    /* The outcome of its last attempt. */
+    enum outcome outcome;
 };
 
 /* Runs a task whose key the transaction has locked. */
-static enum outcome do_task(ferrite_txn *txn, ferrite_bytes task, long input, long worker) {
+static enum outcome do_task(const ferrite_txn *txn, ferrite_bytes task, long input, long worker) {
     char record[64], value[64];
     size_t prefix = strlen(todo);
     snprintf(record, sizeof record, "%s%.*s", finished, (int)(task.len - prefix), (const char *)task.data + prefix);
@@ -35,14 +37,14 @@ static enum outcome do_task(ferrite_txn *txn, ferrite_bytes task, long input, lo
 }
 
 /* Runs the first task that no other worker has locked. */
-static enum outcome take_one(ferrite_txn *txn, const ferrite_pair *pairs, size_t count, long worker) {
+static enum outcome take_one(const ferrite_txn *txn, const ferrite_pair *pairs, size_t count, long worker) {
     for (size_t at = 0; at < count; at++) {
         ferrite_result *result = CALL(ferrite_txn_get_for_update, txn, pairs[at].key);
         ferrite_class class = ferrite_result_class(result);
         ferrite_bytes task;
         bool is_there = ferrite_result_value(result, &task);
         long input = is_there ? number(task) : 0;
-        bool is_taken = class == FERRITE_CLASS_LOCKED || class == FERRITE_CLASS_CONFLICT;
+        bool is_taken = class == FERRITE_CLASS_LOCKED;
         bool is_read = is_taken || is_done(result);
         ferrite_result_free(result);
         if (!is_read) {
@@ -56,53 +58,49 @@ static enum outcome take_one(ferrite_txn *txn, const ferrite_pair *pairs, size_t
     return count == 0 ? NONE_LEFT : NONE_FREE;
 }
 
-static void *work(void *user) {
+/* Returns false after an error, and is then called again. */
+static bool try_to_work(void *user, const ferrite_txn *txn) {
     struct worker *worker = user;
     ferrite_range look = range(todo, after_todo);
     look.limit = LOOK_AT;
-    for (;;) {
-        ferrite_txn *txn = begin(txns, "pessimistic,lock-wait=no");
-        ferrite_scan *scan = ferrite_txn_scan(txn, &look);
-        ferrite_result *page = CALL(ferrite_scan_next, scan, LOOK_AT);
-        size_t count;
-        const ferrite_pair *pairs = ferrite_result_pairs(page, &count);
-        enum outcome outcome = is_done(page) ? take_one(txn, pairs, count, worker->number) : AGAIN;
-        ferrite_result_free(page);
-        ferrite_scan_free(scan);
-        if (outcome == TOOK_ONE) {
-            worker->done += commit(txn);
-        } else {
-            /* Freeing an unfinished transaction rolls it back. */
-            ferrite_txn_free(txn);
-        }
-        if (outcome == NONE_LEFT) {
-            return NULL;
-        }
-    }
+    ferrite_scan *scan = ferrite_txn_scan(txn, &look);
+    ferrite_result *page = CALL(ferrite_scan_next, scan, LOOK_AT);
+    size_t count;
+    const ferrite_pair *pairs = ferrite_result_pairs(page, &count);
+    worker->outcome = is_done(page) ? take_one(txn, pairs, count, worker->number) : AGAIN;
+    ferrite_result_free(page);
+    ferrite_scan_free(scan);
+    return worker->outcome != AGAIN;
 }
 
-/* Adds all tasks in one transaction, and deletes those of an earlier run. */
-static void add(void) {
+static void *work(void *user) {
+    struct worker *worker = user;
+    do {
+        must_do(ferrite_txns_run(txns, "pessimistic,lock-wait=no", try_to_work, worker));
+        worker->done += worker->outcome == TOOK_ONE;
+    } while (worker->outcome != NONE_LEFT);
+    return NULL;
+}
+
+/* Adds all tasks, and deletes those of an earlier run. */
+static bool add(void *unused, const ferrite_txn *txn) {
+    (void)unused;
     char name[64], input[24];
-    ferrite_txn *txn = begin(txns, NULL);
-    ferrite_range old[] = {range(todo, after_todo), range(finished, after_finished)};
-    for (int at = 0; at < 2; at++) {
-        for_each(ferrite_txn_scan(txn, &old[at]), delete_pair, txn);
-    }
-    for (long task = 0; task < tasks; task++) {
+    bool is_written = done(CALL(ferrite_txn_delete_range, txn, text(todo), text(after_todo)));
+    is_written = is_written && done(CALL(ferrite_txn_delete_range, txn, text(finished), text(after_finished)));
+    for (long task = 0; is_written && task < tasks; task++) {
         snprintf(name, sizeof name, "%s%06ld", todo, task);
         snprintf(input, sizeof input, "%ld", task);
-        must_do(CALL(ferrite_txn_put, txn, text(name), text(input)));
+        is_written = done(CALL(ferrite_txn_put, txn, text(name), text(input)));
     }
-    must_do(CALL(ferrite_txn_commit, txn));
-    ferrite_txn_free(txn);
+    return is_written;
 }
 
 int main(int count, char *arguments[]) {
     read_flags(count, arguments, (const struct flag[]){{"--tasks", NULL, &tasks}, {"--workers", NULL, &workers}, {0}});
     workers = workers < WORKERS_MAX ? workers : WORKERS_MAX;
     txns = connect_txns();
-    add();
+    must_do(ferrite_txns_run(txns, NULL, add, NULL));
     struct worker all[WORKERS_MAX] = {0};
     for (long at = 0; at < workers; at++) {
         all[at].number = at;

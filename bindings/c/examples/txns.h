@@ -11,20 +11,6 @@ static inline ferrite_txns *connect_txns(void) {
     return txns;
 }
 
-static inline ferrite_txn *begin(const ferrite_txns *txns, const char *options) {
-    ferrite_result *result = must(CALL(ferrite_txns_begin, txns, options));
-    ferrite_txn *txn = ferrite_result_take_txn(result);
-    ferrite_result_free(result);
-    return txn;
-}
-
-/* Commits and frees a transaction. Returns false if it must be retried from its start. */
-static inline bool commit(ferrite_txn *txn) {
-    bool committed = done(CALL(ferrite_txn_commit, txn));
-    ferrite_txn_free(txn);
-    return committed;
-}
-
 /* Calls `take` with each pair of a scan, and frees the scan. */
 static inline void for_each(ferrite_scan *scan, void (*take)(void *user, const ferrite_pair *pair), void *user) {
     size_t count;
@@ -48,10 +34,6 @@ static inline long number(ferrite_bytes value) {
     char digits[24] = "";
     memcpy(digits, value.data, value.len < sizeof digits - 1 ? value.len : sizeof digits - 1);
     return strtol(digits, NULL, 10);
-}
-
-static inline void delete_pair(void *txn, const ferrite_pair *pair) {
-    must_do(CALL(ferrite_txn_delete, txn, pair->key));
 }
 
 static inline void count_pair(void *count, const ferrite_pair *pair) {

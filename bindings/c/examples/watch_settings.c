@@ -14,18 +14,18 @@ static void print_changes(const ferrite_result *batch) {
     }
 }
 
+static bool write_settings(void *unused, const ferrite_txn *txn) {
+    (void)unused;
+    return done(CALL(ferrite_txn_put, txn, text("settings/color"), text("blue"))) &&
+           done(CALL(ferrite_txn_delete, txn, text("settings/size")));
+}
+
 /* Returns the commit timestamp. */
 static uint64_t change_settings(const ferrite_txns *txns) {
-    ferrite_result *result = must(CALL(ferrite_txns_begin, txns, NULL));
-    ferrite_txn *txn = ferrite_result_take_txn(result);
-    ferrite_result_free(result);
-    must_do(CALL(ferrite_txn_put, txn, text("settings/color"), text("blue")));
-    must_do(CALL(ferrite_txn_delete, txn, text("settings/size")));
     uint64_t commit_ts = 0;
-    result = must(CALL(ferrite_txn_commit, txn));
+    ferrite_result *result = must(ferrite_txns_run(txns, NULL, write_settings, NULL));
     ferrite_result_number(result, &commit_ts);
     ferrite_result_free(result);
-    ferrite_txn_free(txn);
     return commit_ts;
 }
 

@@ -3,8 +3,9 @@
 use std::ffi::{CString, c_char};
 use std::ptr::{null, null_mut};
 
-use binding::{Class, Failure, Outcome, Reply};
+use binding::{Applied, Class, CommitOutcome, Failure, Outcome, Reply};
 
+use crate::entry::EntryParts;
 use crate::handle::{boxed, free};
 use crate::raw::RawHandle;
 use crate::txn::{TxnHandle, TxnsHandle};
@@ -14,11 +15,13 @@ use crate::watch::{ChangeParts, WatchHandle};
 /// The result of a call. Data read from it is valid until it is freed.
 pub struct ResultHandle {
     outcome: Outcome,
-    /// Both point into `outcome`.
+    /// These three point into `outcome`.
     pairs: Vec<Pair>,
+    entries: Vec<EntryParts>,
     changes: Vec<ChangeParts>,
     message: Option<CString>,
     hint: Option<CString>,
+    token: Option<CString>,
 }
 
 /// The kind of an error, or `FERRITE_CLASS_OK` for success.
@@ -117,20 +120,31 @@ impl ResultHandle {
                 .collect(),
             _ => Vec::new(),
         };
+        let entries = match &outcome {
+            Ok(Reply::Entries(entries)) => entries.iter().map(EntryParts::of).collect(),
+            Ok(Reply::Applied(Applied::CheckFailed { current, .. })) => current.iter().map(EntryParts::of).collect(),
+            _ => Vec::new(),
+        };
         let changes = match &outcome {
             Ok(Reply::Batch(batch)) => batch.changes.iter().map(ChangeParts::of).collect(),
             _ => Vec::new(),
         };
-        let (message, hint) = match &outcome {
-            Ok(_) => (None, None),
-            Err(failure) => (Some(text(&failure.message)), Some(text(failure.hint))),
+        let (message, hint, token) = match &outcome {
+            Ok(_) => (None, None, None),
+            Err(failure) => (
+                Some(text(&failure.message)),
+                Some(text(failure.hint)),
+                failure.token.as_deref().map(text),
+            ),
         };
         boxed(ResultHandle {
             outcome,
             pairs,
+            entries,
             changes,
             message,
             hint,
+            token,
         })
     }
 
@@ -151,7 +165,7 @@ fn text(text: &str) -> CString {
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
-unsafe fn reply<'a>(result: *const ResultHandle) -> Option<&'a Reply> {
+pub(crate) unsafe fn reply<'a>(result: *const ResultHandle) -> Option<&'a Reply> {
     // SAFETY: guaranteed by the caller.
     unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().ok())
 }
@@ -170,7 +184,7 @@ unsafe fn seen_failure<'a>(result: *const ResultHandle) -> Option<&'a Failure> {
 ///
 /// # Safety
 /// `to` must be NULL or writable.
-unsafe fn write_output<T>(to: *mut T, value: Option<T>) -> bool {
+pub(crate) unsafe fn write_output<T>(to: *mut T, value: Option<T>) -> bool {
     let Some(value) = value else { return false };
     if !to.is_null() {
         // SAFETY: the caller guarantees that a non-null `to` is writable.
@@ -214,6 +228,17 @@ pub unsafe extern "C" fn ferrite_result_hint(result: *const ResultHandle) -> *co
     // SAFETY: guaranteed by the caller.
     let hint = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.hint.as_ref());
     hint.map_or(null(), |hint| hint.as_ptr())
+}
+
+/// Returns the token of an undetermined commit or batch, for `ferrite_txns_outcome`; NULL if there is none.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_token(result: *const ResultHandle) -> *const c_char {
+    // SAFETY: guaranteed by the caller.
+    let token = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.token.as_ref());
+    token.map_or(null(), |token| token.as_ptr())
 }
 
 /// Returns true if the failed call can be retried. A transaction must be retried from its beginning.
@@ -278,6 +303,19 @@ pub unsafe extern "C" fn ferrite_result_pairs(result: *const ResultHandle, count
     pairs.as_ptr()
 }
 
+/// Returns the entries of a read or scan page and stores their number in `count`. An absent key has none.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet; `count` NULL or writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_entries(result: *const ResultHandle, count: *mut usize) -> *const EntryParts {
+    // SAFETY: guaranteed by the caller.
+    let entries = unsafe { result.as_ref() }.map_or(&[][..], |result| &result.entries);
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(count, Some(entries.len())) };
+    entries.as_ptr()
+}
+
 /// Returns the changes of a watch's batch and stores their number in `count`.
 ///
 /// # Safety
@@ -331,6 +369,9 @@ pub unsafe extern "C" fn ferrite_result_number(result: *const ResultHandle, numb
     // SAFETY: guaranteed by the caller.
     let found = match unsafe { reply(result) } {
         Some(Reply::Ts(ts)) => *ts,
+        Some(Reply::Applied(Applied::Committed { commit_ts, .. }) | Reply::Settled(CommitOutcome::Committed(commit_ts))) => {
+            Some(commit_ts.0)
+        }
         Some(Reply::Count(count)) => Some(*count),
         Some(Reply::Batch(batch)) => Some(batch.checkpoint.0),
         _ => None,
@@ -386,8 +427,8 @@ pub unsafe extern "C" fn ferrite_result_take_txns(result: *mut ResultHandle) -> 
     }
 }
 
-/// Takes the transaction from a result of `ferrite_txns_begin`. Returns NULL on later calls and for other results. Free it with
-/// `ferrite_txn_free`.
+/// Takes the transaction from a result of `ferrite_txns_begin`, or the next attempt of a run. Returns NULL on later calls and for
+/// other results. Free it with `ferrite_txn_free`.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.

@@ -440,6 +440,28 @@ pub unsafe extern "C" fn ferrite_txn_delete(
     unsafe { launch(done, user, call, || write(get(txn), |txn| txn.delete(key.copy()))) }
 }
 
+/// Deletes the keys that the transaction sees in [`start`, `end`), where an empty `end` is no bound. `ferrite_result_number` returns
+/// their number. They are ordinary deletes, so older snapshots keep the values.
+///
+/// # Safety
+/// The rules at the top of this header apply.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_txn_delete_range(
+    txn: *const TxnHandle,
+    start: Slice,
+    end: Slice,
+    done: Done,
+    user: *mut c_void,
+    call: *mut *mut CallHandle,
+) {
+    // SAFETY: the caller follows the rules at the top of the header.
+    unsafe {
+        launch(done, user, call, || {
+            write(get(txn), |txn| txn.delete_range(range(start.copy(), end.copy())))
+        })
+    }
+}
+
 /// Locks keys against writes by other transactions, without changing them.
 ///
 /// # Safety
@@ -522,7 +544,7 @@ pub unsafe extern "C" fn ferrite_txn_rollback(txn: *const TxnHandle, done: Done,
 }
 
 /// Starts a write. If `start` unwinds because an argument is NULL, the write is lost and the commit fails.
-fn write<F>(txn: &TxnHandle, start: impl FnOnce(&Txn) -> F) -> F {
+pub(crate) fn write<F>(txn: &TxnHandle, start: impl FnOnce(&Txn) -> F) -> F {
     let announced = txn.0.announce();
     let work = start(&txn.0);
     announced.inspect(Receipt::acknowledge);

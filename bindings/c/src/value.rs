@@ -150,7 +150,7 @@ pub(crate) unsafe fn copy_text(text: *const c_char) -> Result<String, Failure> {
 
 /// # Safety
 /// `items` must point to `count` items.
-unsafe fn array<'a, T>(items: *const T, count: usize) -> &'a [T] {
+pub(crate) unsafe fn array<'a, T>(items: *const T, count: usize) -> &'a [T] {
     if count == 0 {
         return &[];
     }

@@ -42,7 +42,7 @@ pub struct ChangeParts {
     pub commit_ts: u64,
     /// Identifies the transaction.
     pub start_ts: u64,
-    /// When a raw value expires, in seconds since the Unix epoch; 0 for never.
+    /// When the value expires, in seconds since the Unix epoch; 0 for never.
     pub expires_at: u64,
 }
 

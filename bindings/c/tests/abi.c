@@ -1,4 +1,4 @@
-/* Tests every function of the header against the PD at argv[1]. Exits at the first unexpected result. */
+/* Tests the header's functions against the PD at argv[1]. Exits at the first unexpected result. */
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -297,7 +297,7 @@ static void faults(const char *endpoint) {
     ferrite_call_cancel(NULL);
     CHECK(strcmp(ferrite_class_name(FERRITE_CLASS_CONFLICT), "conflict") == 0);
     CHECK(strcmp(ferrite_class_name(99), "unknown") == 0);
-    CHECK(ferrite_abi_version() == 6);
+    CHECK(ferrite_abi_version() == 7);
 }
 
 /* A commit succeeds without a rejected write only if the program has looked at its error. */
@@ -315,6 +315,54 @@ static void rejections(ferrite_txns *txns) {
     uint8_t end[2];
     CHECK(equal(ferrite_prefix_range(text("a\xff"), end).end, "b") && ferrite_prefix_range(text("\xff\xff"), end).end.len == 0);
     CHECK(!ferrite_is_library_thread());
+}
+
+struct attempts {
+    ferrite_txns *txns;
+    int calls;
+    bool succeeds;
+};
+
+/* Its first call conflicts with a batch. */
+static bool write_after_conflict(void *user, const ferrite_txn *txn) {
+    struct attempts *attempts = user;
+    done(RUN(ferrite_txn_get_entry, txn, text("run")));
+    if (attempts->calls++ == 0) {
+        ferrite_mutation put = {.kind = FERRITE_MUTATION_KIND_PUT, .key = text("run"), .value = text("batch")};
+        done(RUN(ferrite_txns_apply, attempts->txns, NULL, 0, &put, 1));
+    }
+    done(RUN(ferrite_txn_put_with_ttl, txn, text("run"), text("function"), 0));
+    return attempts->succeeds;
+}
+
+static void runs(ferrite_txns *txns) {
+    struct attempts failing = {txns, 0, false}, retried = {txns, 0, true};
+    ferrite_result *result = ferrite_txns_run(txns, NULL, write_after_conflict, &failing);
+    CHECK(failing.calls == 1 && !ferrite_result_retryable(result) && ferrite_result_token(result) == NULL);
+    fails(result, FERRITE_CLASS_ABORTED);
+    uint64_t committed = number(ferrite_txns_run(txns, "lock-after=1", write_after_conflict, &retried));
+    CHECK(retried.calls >= 2);
+
+    ferrite_check check = {.kind = FERRITE_CHECK_KIND_COMMIT_TS, .key = text("run"), .commit_ts = committed - 1};
+    size_t index, count;
+    result = RUN(ferrite_txns_apply, txns, &check, 1, NULL, 0);
+    const ferrite_entry *current = ferrite_result_entries(result, &count);
+    CHECK(ferrite_result_failed_check(result, &index) && index == 0 && !ferrite_result_number(result, NULL));
+    CHECK(count == 1 && equal(current->value, "function") && current->commit_ts == committed && current->expires_at == 0);
+    done(result);
+
+    ferrite_mutation invalid[] = {{.kind = FERRITE_MUTATION_KIND_MAX + 1}, {.key = text("run"), .ttl_ms = 1, .expires_at = 1}};
+    fails(RUN(ferrite_txns_apply, txns, NULL, 0, &invalid[0], 1), FERRITE_CLASS_CONFIGURATION);
+    fails(RUN(ferrite_txns_apply, txns, NULL, 0, &invalid[1], 1), FERRITE_CLASS_CONFIGURATION);
+    fails(ferrite_txns_run(txns, NULL, NULL, NULL), FERRITE_CLASS_CONFIGURATION);
+    fails(ferrite_txns_run(NULL, NULL, write_after_conflict, NULL), FERRITE_CLASS_INTERNAL);
+    fails(RUN(ferrite_txns_outcome, txns, NULL), FERRITE_CLASS_REFUSED);
+    CHECK(ferrite_result_outcome(NULL) == FERRITE_OUTCOME_MISSING);
+
+    ferrite_txn *txn = begin(txns, NULL);
+    fails(RUN(ferrite_txn_commit_attempt, txn), FERRITE_CLASS_CONFIGURATION);
+    done(RUN(ferrite_txn_rollback, txn));
+    ferrite_txn_free(txn);
 }
 
 int main(int argc, char **argv) {
@@ -343,6 +391,7 @@ int main(int argc, char **argv) {
     ferrite_txns *same = ferrite_txns_with_deadline(txns, 10000);
     transactions(same);
     rejections(same);
+    runs(same);
     ferrite_txns_close(same);
     fails(RUN(ferrite_txns_timestamp, same), FERRITE_CLASS_CLOSED);
     ferrite_txns_free(same);

@@ -36,7 +36,7 @@ struct operation {
     ferrite_call *call;
     /* The name for the handle that it returns. */
     char *as;
-    bool is_swap, is_ttl, is_batch;
+    bool is_swap, is_ttl, is_batch, is_apply, has_entries;
     /* For a scan: the number of pairs after which it stops, and the pairs read so far. */
     ferrite_scan *scan;
     size_t stop, found;
@@ -211,6 +211,9 @@ static void tell_failure(struct operation *operation, ferrite_result *result) {
     hex(stdout, (ferrite_bytes){(const uint8_t *)hint, strlen(hint)});
     printf(" message=");
     hex(stdout, (ferrite_bytes){(const uint8_t *)message, strlen(message)});
+    if (ferrite_result_token(result) != NULL) {
+        printf(" token=%s", ferrite_result_token(result));
+    }
     printf("\n");
     fflush(stdout);
 }
@@ -222,6 +225,31 @@ static void tell_pairs(FILE *to, const ferrite_pair *pairs, size_t count, size_t
         hex(to, pairs[at].key);
         fputs(":", to);
         hex(to, pairs[at].value);
+    }
+}
+
+/* Prints a result's entries, and returns their number. `before` is the number of entries that were already printed. */
+static size_t print_entries(FILE *to, const ferrite_result *result, size_t before) {
+    size_t count;
+    const ferrite_entry *entries = ferrite_result_entries(result, &count);
+    for (size_t at = 0; at < count; at++) {
+        tell_pairs(to, &(ferrite_pair){entries[at].key, entries[at].value}, 1, before + at);
+        fprintf(to, ":%llu:%llu", (unsigned long long)entries[at].commit_ts, (unsigned long long)entries[at].expires_at);
+    }
+    return count;
+}
+
+static void print_applied(const ferrite_result *result) {
+    size_t index, count;
+    if (ferrite_result_failed_check(result, &index)) {
+        printf(" failed=%zu entries=", index);
+        print_entries(stdout, result, 0);
+        return;
+    }
+    const int64_t *counters = ferrite_result_counters(result, &count);
+    printf(" counters=");
+    for (size_t at = 0; at < count; at++) {
+        printf("%s%lld", at == 0 ? "" : ",", (long long)counters[at]);
     }
 }
 
@@ -250,6 +278,17 @@ static void tell(struct operation *operation, ferrite_result *result) {
     printf("%s ok", operation->id);
     if (operation->is_batch) {
         print_changes(result);
+    }
+    if (operation->is_apply) {
+        print_applied(result);
+    }
+    if (operation->has_entries) {
+        printf(" entries=");
+        print_entries(stdout, result, 0);
+    }
+    if (ferrite_result_outcome(result) != FERRITE_OUTCOME_MISSING) {
+        static const char *const outcomes[] = {"", "committed", "rolled_back", "too_old"};
+        printf(" outcome=%s", outcomes[ferrite_result_outcome(result)]);
     }
     if (operation->is_swap) {
         printf(" swapped=%s", ferrite_result_swapped(result) ? "true" : "false");
@@ -291,7 +330,12 @@ static bool add_page(struct operation *operation, ferrite_result *result) {
         is_end = true;
     }
     FILE *page = must(open_memstream(&text, &len));
-    tell_pairs(page, pairs, count, operation->found);
+    if (operation->has_entries) {
+        count = print_entries(page, result, operation->found);
+        is_end = count == 0;
+    } else {
+        tell_pairs(page, pairs, count, operation->found);
+    }
     fclose(page);
     operation->pairs = must(realloc(operation->pairs, operation->pairs_len + len + 1));
     memcpy(operation->pairs + operation->pairs_len, text, len + 1);
@@ -311,7 +355,7 @@ static void done(void *user, ferrite_result *result) {
     } else if (operation->scan != NULL) {
         has_ended = add_page(operation, result);
         if (has_ended) {
-            say(operation->id, "ok pairs=%s", operation->pairs);
+            say(operation->id, "ok %s=%s", operation->has_entries ? "entries" : "pairs", operation->pairs);
         } else {
             ferrite_call_free(operation->call);
             ferrite_scan_next(operation->scan, 0, done, operation, &operation->call);
@@ -397,6 +441,10 @@ static bool start_snapshot(struct operation *o, const ferrite_snapshot *snapshot
         ferrite_snapshot_get(snapshot, with->key, done, o, &o->call);
     } else if (strcmp(verb, "batch_get") == 0) {
         ferrite_snapshot_batch_get(snapshot, with->keys, with->key_count, done, o, &o->call);
+    } else if (strcmp(verb, "get_entry") == 0) {
+        ferrite_snapshot_get_entry(snapshot, with->key, done, o, &o->call);
+    } else if (strcmp(verb, "batch_get_entries") == 0) {
+        ferrite_snapshot_batch_get_entries(snapshot, with->keys, with->key_count, done, o, &o->call);
     } else {
         return false;
     }
@@ -412,6 +460,14 @@ static bool start_txn(struct operation *o, const ferrite_txn *txn, const char *v
         ferrite_txn_get_for_update(txn, with->key, done, o, &o->call);
     } else if (strcmp(verb, "batch_get_for_update") == 0) {
         ferrite_txn_batch_get_for_update(txn, with->keys, with->key_count, done, o, &o->call);
+    } else if (strcmp(verb, "get_entry") == 0) {
+        ferrite_txn_get_entry(txn, with->key, done, o, &o->call);
+    } else if (strcmp(verb, "delete_range") == 0) {
+        ferrite_txn_delete_range(txn, with->start, with->end, done, o, &o->call);
+    } else if (strcmp(verb, "put") == 0 && get(line, "ttl_ms") != NULL) {
+        ferrite_txn_put_with_ttl(txn, with->key, with->value, number(line, "ttl_ms"), done, o, &o->call);
+    } else if (strcmp(verb, "put") == 0 && get(line, "expires_at") != NULL) {
+        ferrite_txn_put_until(txn, with->key, with->value, number(line, "expires_at"), done, o, &o->call);
     } else if (strcmp(verb, "put") == 0) {
         ferrite_txn_put(txn, with->key, with->value, done, o, &o->call);
     } else if (strcmp(verb, "batch_put") == 0) {
@@ -455,9 +511,10 @@ static void start_scan(struct operation *operation, const struct held *on, const
         range.start = bytes(line, "prefix");
         range.end = ferrite_prefix_range(range.start, must(malloc(range.start.len + 1))).end;
     }
-    operation->scan = on->raw        ? ferrite_raw_scan(on->raw, &range)
-                      : on->snapshot ? ferrite_snapshot_scan(on->snapshot, &range)
-                                     : ferrite_txn_scan(on->txn, &range);
+    operation->scan = operation->has_entries ? ferrite_snapshot_scan_entries(on->snapshot, &range)
+                      : on->raw              ? ferrite_raw_scan(on->raw, &range)
+                      : on->snapshot         ? ferrite_snapshot_scan(on->snapshot, &range)
+                                             : ferrite_txn_scan(on->txn, &range);
     operation->stop = number(line, "stop");
     ferrite_scan_next(operation->scan, 0, done, operation, &operation->call);
     drop(range.start), drop(range.end);
@@ -476,6 +533,165 @@ static void start_watch(struct operation *operation, const struct held *on, cons
     drop(start), drop(end);
 }
 
+/* Each `next_` function decodes the field of a check or mutation at `*text`, and advances to the following one. */
+static size_t skip_field(const char **text) {
+    size_t len = strcspn(*text, ":,");
+    *text += len + ((*text)[len] != '\0');
+    return len;
+}
+
+static uint32_t next_kind(const char **text, const char *const names[]) {
+    const char *field = *text;
+    size_t len = skip_field(text);
+    uint32_t kind = 0;
+    while (names[kind] != NULL && strncmp(names[kind], field, len) != 0) {
+        kind++;
+    }
+    return kind;
+}
+
+static ferrite_bytes next_bytes(const char **text) {
+    const char *field = *text;
+    return unhex(field, skip_field(text));
+}
+
+/* A negative number wraps around, so that a cast restores it. */
+static uint64_t next_number(const char **text) {
+    uint64_t number = strtoull(*text, NULL, 10);
+    skip_field(text);
+    return number;
+}
+
+static void start_apply(struct operation *operation, const ferrite_txns *txns, const struct line *line) {
+    static const char *const check_kinds[] = {"exists", "absent", "value", "commit_ts", NULL};
+    static const char *const mutation_kinds[] = {"put", "delete", "add", "min", "max", NULL};
+    const char *check_text = get(line, "checks"), *mutation_text = get(line, "mutations");
+    size_t check_count = items(check_text), mutation_count = items(mutation_text);
+    ferrite_check *checks = must(calloc(check_count + 1, sizeof *checks));
+    ferrite_mutation *mutations = must(calloc(mutation_count + 1, sizeof *mutations));
+    for (size_t at = 0; at < check_count; at++) {
+        checks[at].kind = next_kind(&check_text, check_kinds);
+        checks[at].key = next_bytes(&check_text);
+        checks[at].value = next_bytes(&check_text);
+        checks[at].commit_ts = next_number(&check_text);
+    }
+    for (size_t at = 0; at < mutation_count; at++) {
+        mutations[at].kind = next_kind(&mutation_text, mutation_kinds);
+        mutations[at].key = next_bytes(&mutation_text);
+        mutations[at].value = next_bytes(&mutation_text);
+        mutations[at].operand = (int64_t)next_number(&mutation_text);
+        mutations[at].ttl_ms = next_number(&mutation_text);
+        mutations[at].expires_at = next_number(&mutation_text);
+    }
+    operation->is_apply = true;
+    ferrite_txns_apply(txns, checks, check_count, mutations, mutation_count, done, operation, &operation->call);
+    for (size_t at = 0; at < check_count; at++) {
+        drop(checks[at].key), drop(checks[at].value);
+    }
+    for (size_t at = 0; at < mutation_count; at++) {
+        drop(mutations[at].key), drop(mutations[at].value);
+    }
+    free(checks), free(mutations);
+}
+
+/* A run. It blocks, so it has its own thread. */
+struct run {
+    struct operation *operation;
+    const ferrite_txns *txns;
+    ferrite_bytes key;
+    char options[128], value[24];
+    uint64_t conflicts, calls;
+    bool then_fails, then_commits;
+    /* The error of the function's last call. */
+    ferrite_result *error;
+    ferrite_call *call;
+};
+
+/* Waits for the run's call, and keeps its result if it is an error. Parses its value into `number`, unless that is NULL. */
+static bool succeeded(struct run *run, long long *number) {
+    ferrite_result *result = ferrite_call_wait(run->call);
+    ferrite_call_free(run->call);
+    if (ferrite_result_class(result) != FERRITE_CLASS_OK) {
+        run->error = result;
+        return false;
+    }
+    ferrite_bytes value;
+    if (number != NULL && ferrite_result_value(result, &value)) {
+        for (size_t at = 0; at < value.len; at++) {
+            *number = *number * 10 + (value.data[at] - '0');
+        }
+    }
+    ferrite_result_free(result);
+    return true;
+}
+
+static bool increment(void *user, const ferrite_txn *txn) {
+    struct run *run = user;
+    long long number = 0;
+    ferrite_result_free(run->error);
+    run->error = NULL;
+    run->calls++;
+    ferrite_txn_get_for_update(txn, run->key, NULL, NULL, &run->call);
+    if (!succeeded(run, &number)) {
+        return false;
+    }
+    if (run->calls <= run->conflicts) {
+        ferrite_mutation add = {.kind = FERRITE_MUTATION_KIND_ADD, .key = run->key, .operand = 100};
+        ferrite_txns_apply(run->txns, NULL, 0, &add, 1, NULL, NULL, &run->call);
+        if (!succeeded(run, NULL)) {
+            return false;
+        }
+    }
+    snprintf(run->value, sizeof run->value, "%lld", number + 1);
+    ferrite_txn_put(txn, run->key, (ferrite_bytes){(const uint8_t *)run->value, strlen(run->value)}, NULL, NULL, &run->call);
+    if (!succeeded(run, NULL) || run->then_fails) {
+        return false;
+    }
+    if (run->then_commits) {
+        ferrite_txn_commit(txn, NULL, NULL, &run->call);
+        return succeeded(run, NULL);
+    }
+    return true;
+}
+
+static void *serve_run(void *user) {
+    struct run *run = user;
+    ferrite_result *result = ferrite_txns_run(run->txns, run->options, increment, run);
+    pthread_mutex_lock(&guard);
+    if (ferrite_result_class(result) == FERRITE_CLASS_OK) {
+        printf("%s ok number=%llu value=", run->operation->id, (unsigned long long)run->calls);
+        hex(stdout, (ferrite_bytes){(const uint8_t *)run->value, strlen(run->value)});
+        printf("\n");
+        fflush(stdout);
+    } else if (run->error == NULL && run->then_fails) {
+        say(run->operation->id, "ok number=%llu", (unsigned long long)run->calls);
+    } else {
+        tell_failure(run->operation, run->error != NULL ? run->error : result);
+    }
+    ferrite_result_free(result);
+    ferrite_result_free(run->error);
+    drop(run->key);
+    end(run->operation);
+    free(run);
+    pthread_mutex_unlock(&guard);
+    return NULL;
+}
+
+/* The case keeps the client until the run has responded. */
+static bool start_run(struct operation *operation, const ferrite_txns *txns, const struct line *line) {
+    const char *options = get(line, "options"), *then = get(line, "then");
+    struct run *run = must(calloc(1, sizeof *run));
+    run->operation = operation;
+    run->txns = txns;
+    run->key = bytes(line, "key");
+    run->conflicts = number(line, "conflicts");
+    run->then_fails = then != NULL && strcmp(then, "fail") == 0;
+    run->then_commits = then != NULL && strcmp(then, "commit") == 0;
+    snprintf(run->options, sizeof run->options, "%s", options == NULL ? "" : options);
+    pthread_t thread;
+    return pthread_create(&thread, NULL, serve_run, run) == 0 && pthread_detach(thread) == 0;
+}
+
 /* Starts the requested operation. Returns false if it is unknown. The caller holds the lock. */
 static bool start(struct operation *operation, const struct line *line) {
     const char *as = get(line, "as"), *dot = strchr(line->operation, '.');
@@ -486,13 +702,14 @@ static bool start(struct operation *operation, const struct line *line) {
     if (as != NULL) {
         operation->as = must(strdup(as));
     }
+    operation->has_entries = strstr(dot, "_entr") != NULL;
     if (strcmp(line->operation, "raw.connect") == 0) {
         ferrite_raw_connect(get(line, "endpoints"), get(line, "options"), done, operation, &operation->call);
     } else if (strcmp(line->operation, "txns.connect") == 0) {
         ferrite_txns_connect(get(line, "endpoints"), get(line, "options"), done, operation, &operation->call);
     } else if (on == NULL) {
         return false;
-    } else if (strcmp(dot, ".scan") == 0) {
+    } else if (strcmp(dot, ".scan") == 0 || strcmp(dot, ".scan_entries") == 0) {
         start_scan(operation, on, line);
     } else if (strcmp(dot, ".watch") == 0) {
         start_watch(operation, on, line);
@@ -503,6 +720,12 @@ static bool start(struct operation *operation, const struct line *line) {
         return start_on(operation, on, dot + 1, line);
     } else if (strcmp(dot, ".begin") == 0) {
         ferrite_txns_begin(on->txns, get(line, "options"), done, operation, &operation->call);
+    } else if (strcmp(dot, ".run") == 0) {
+        return start_run(operation, on->txns, line);
+    } else if (strcmp(dot, ".apply") == 0) {
+        start_apply(operation, on->txns, line);
+    } else if (strcmp(dot, ".outcome") == 0) {
+        ferrite_txns_outcome(on->txns, get(line, "token"), done, operation, &operation->call);
     } else if (strcmp(dot, ".timestamp") == 0) {
         ferrite_txns_timestamp(on->txns, done, operation, &operation->call);
     } else if (strcmp(dot, ".gc") == 0) {

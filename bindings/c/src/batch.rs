@@ -1,0 +1,154 @@
+//! Atomic batches: checks, mutations and their results.
+
+use std::ffi::c_void;
+use std::time::Duration;
+
+use binding::{Applied, Check, Expiry, Failure, Mutation, Reply};
+
+use crate::call::{CallHandle, Done, launch};
+use crate::handle::get;
+use crate::result::{ResultHandle, reply, write_output};
+use crate::txn::TxnsHandle;
+use crate::value::{Slice, array};
+
+/// What a check requires of its key. An expired key is absent.
+#[repr(C)]
+#[derive(Clone, Copy)]
+#[allow(dead_code)] // only C names the variants; `binding::check` decodes the numbers
+pub enum CheckKindCode {
+    Exists = 0,
+    Absent = 1,
+    /// The key has `value`.
+    Value = 2,
+    /// The key exists, and has not been written since the entry with `commit_ts`.
+    CommitTs = 3,
+}
+
+/// A condition on one key.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct CheckParts {
+    /// A `ferrite_check_kind`.
+    pub kind: u32,
+    pub key: Slice,
+    pub value: Slice,
+    pub commit_ts: u64,
+}
+
+/// What a mutation does to its key. A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and max
+/// store their operand.
+#[repr(C)]
+#[derive(Clone, Copy)]
+#[allow(dead_code)] // only C names the variants; `binding::mutation` decodes the numbers
+pub enum MutationKindCode {
+    Put = 0,
+    Delete = 1,
+    /// Adds `operand`, which may be negative, to a counter.
+    Add = 2,
+    /// Lowers a counter to `operand` if it is greater.
+    Min = 3,
+    /// Raises a counter to `operand` if it is less.
+    Max = 4,
+}
+
+/// A change of one key.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct MutationParts {
+    /// A `ferrite_mutation_kind`.
+    pub kind: u32,
+    pub key: Slice,
+    /// The value of a put.
+    pub value: Slice,
+    pub operand: i64,
+    /// The time to live; 0 for none. A counter takes it only when it is created.
+    pub ttl_ms: u64,
+    /// Instead of `ttl_ms`, the expiry in seconds since the Unix epoch; 0 for none.
+    pub expires_at: u64,
+}
+
+impl CheckParts {
+    /// # Safety
+    /// [`Slice::copy`] must be able to read the key and the value.
+    unsafe fn copy(&self) -> Result<Check, Failure> {
+        // SAFETY: guaranteed by the caller.
+        let (key, value) = unsafe { (self.key.copy(), self.value.copy()) };
+        binding::check(self.kind, key, value, self.commit_ts)
+    }
+}
+
+impl MutationParts {
+    /// # Safety
+    /// [`Slice::copy`] must be able to read the key and the value.
+    unsafe fn copy(&self) -> Result<Mutation, Failure> {
+        // SAFETY: guaranteed by the caller.
+        let (key, value) = unsafe { (self.key.copy(), self.value.copy()) };
+        let ttl = (self.ttl_ms > 0).then_some(Duration::from_millis(self.ttl_ms));
+        let expiry = Expiry::new(ttl, (self.expires_at > 0).then_some(self.expires_at))?;
+        binding::mutation(self.kind, key, value, self.operand, expiry)
+    }
+}
+
+/// Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations. A key can
+/// have one mutation.
+///
+/// A failed check is not an error: test `ferrite_result_failed_check`. Otherwise `ferrite_result_number` returns the commit
+/// timestamp, and `ferrite_result_counters` the new counters. A counter that overflows or is not numeric fails the call with
+/// `FERRITE_CLASS_REFUSED`.
+///
+/// # Safety
+/// The rules at the top of this header apply.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_txns_apply(
+    txns: *const TxnsHandle,
+    checks: *const CheckParts,
+    check_count: usize,
+    mutations: *const MutationParts,
+    mutation_count: usize,
+    done: Done,
+    user: *mut c_void,
+    call: *mut *mut CallHandle,
+) {
+    // SAFETY: the caller follows the rules at the top of the header.
+    unsafe {
+        launch(done, user, call, || {
+            let txns = get(txns).0.clone();
+            let (checks, mutations) = (array(checks, check_count), array(mutations, mutation_count));
+            let checks: Result<Vec<Check>, Failure> = checks.iter().map(|check| check.copy()).collect();
+            let mutations: Result<Vec<Mutation>, Failure> = mutations.iter().map(|mutation| mutation.copy()).collect();
+            async move { txns.apply(checks?, mutations?).await }
+        })
+    }
+}
+
+/// Returns true if a check of a batch failed, and stores its position in `index`. `ferrite_result_entries` then returns what its
+/// key held instead, unless it was absent.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet; `index` NULL or writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_failed_check(result: *const ResultHandle, index: *mut usize) -> bool {
+    // SAFETY: guaranteed by the caller.
+    let found = match unsafe { reply(result) } {
+        Some(Reply::Applied(Applied::CheckFailed { index, .. })) => Some(*index),
+        _ => None,
+    };
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(index, found) }
+}
+
+/// Returns the new value for each add, min and max of a committed batch, and stores their number in `count`.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet; `count` NULL or writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_counters(result: *const ResultHandle, count: *mut usize) -> *const i64 {
+    // SAFETY: guaranteed by the caller.
+    let counters: &[i64] = match unsafe { reply(result) } {
+        Some(Reply::Applied(Applied::Committed { counters, .. })) => counters,
+        _ => &[],
+    };
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(count, Some(counters.len())) };
+    counters.as_ptr()
+}
