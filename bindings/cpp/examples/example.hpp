@@ -73,16 +73,6 @@ inline std::string digits(long number, std::size_t width) {
     return std::string(width - std::min(width, digits.size()), '0') + digits;
 }
 
-/// Deletes the keys of a range in a transaction.
-inline void remove_all(ferrite::transaction& txn, const ferrite::range& range) {
-    txn.scan(range)
-        .for_each([&](ferrite::pair_view pair) {
-            txn.remove(pair.key).get().value();
-            return true;
-        })
-        .value();
-}
-
 inline void expect(bool is_so, const std::string& what) {
     if (!is_so) {
         std::cerr << "not so: " << what << "\n";

@@ -15,8 +15,7 @@ constexpr std::array<const char*, 2> items = {"inventory/apples", "inventory/pea
 const ferrite::range sold = {.start = "inventory/sold/", .end = "inventory/sold0"};
 
 /// Buys one of each item, or nothing.
-bool try_to_buy(ferrite::txn_client& txns, long buyer) {
-    ferrite::transaction txn = txns.begin("pessimistic").get().value();
+bool buy(ferrite::transaction& txn, long buyer) {
     std::array<long, items.size()> stock{};
     // All buyers lock the items in the same order, which prevents deadlocks.
     for (std::size_t at = 0; at < items.size(); at++) {
@@ -24,38 +23,21 @@ bool try_to_buy(ferrite::txn_client& txns, long buyer) {
         stock[at] = found ? example::number(*found) : 0;
     }
     if (*std::min_element(stock.begin(), stock.end()) == 0) {
-        // Destroying an unfinished transaction rolls it back.
         return false;
     }
     for (std::size_t at = 0; at < items.size(); at++) {
         txn.put(items[at], std::to_string(stock[at] - 1)).get().value();
     }
     txn.insert(sold.start.str() + example::digits(buyer, 6), "one of each").get().value();
-    txn.commit().get().value();
     return true;
 }
 
-/// Retries a purchase after conflicts with other buyers.
-bool buy(ferrite::txn_client& txns, long buyer) {
-    for (;;) {
-        try {
-            return try_to_buy(txns, buyer);
-        } catch (const ferrite::failed& failed) {
-            if (!failed.error().retryable) {
-                throw;
-            }
-        }
-    }
-}
-
 /// Resets the stock, and deletes the sales of an earlier run.
-void fill(ferrite::txn_client& txns, long stock) {
-    ferrite::transaction txn = txns.begin().get().value();
-    example::remove_all(txn, sold);
+void fill(ferrite::transaction& txn, long stock) {
+    txn.remove_range(sold.start, sold.end).get().value();
     for (const char* item : items) {
         txn.put(item, std::to_string(stock)).get().value();
     }
-    txn.commit().get().value();
 }
 
 }  // namespace
@@ -64,7 +46,7 @@ int main(int count, char* arguments[]) {
     example::flags flags(count, arguments, {{"--stock", 20}, {"--buyers", 32}});
     long stock = flags.number("--stock"), buyers = flags.number("--buyers");
     auto txns = ferrite::txn_client::connect(flags.pd(), flags.options()).get().value();
-    fill(txns, stock);
+    txns.run([&](ferrite::transaction& txn) { fill(txn, stock); }).value();
 
     std::atomic<long> next = 0, served = 0;
     {
@@ -72,7 +54,7 @@ int main(int count, char* arguments[]) {
         for (int at = 0; at < 8; at++) {
             threads.emplace_back([&] {
                 for (long buyer = next++; buyer < buyers; buyer = next++) {
-                    served += buy(txns, buyer);
+                    served += txns.run([&](ferrite::transaction& txn) { return buy(txn, buyer); }, "pessimistic").value();
                 }
             });
         }

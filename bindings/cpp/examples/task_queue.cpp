@@ -16,13 +16,12 @@ const ferrite::range todo = {.start = "queue/todo/", .end = "queue/todo0"};
 const ferrite::range finished = {.start = "queue/done/", .end = "queue/done0"};
 
 /// Runs the first task that no other worker has locked. Returns false if the queue is empty.
-ferrite::task<bool> take_one(ferrite::txn_client& txns, long worker) {
-    auto txn = (co_await txns.begin("pessimistic,lock-wait=no")).value();
+ferrite::task<bool> take_one(ferrite::transaction& txn, long worker) {
     auto scan = txn.scan({.start = todo.start, .end = todo.end, .limit = 32});
     auto page = (co_await scan.next()).value();
     for (ferrite::pair_view pair : page) {
         auto locked = co_await txn.get_for_update(pair.key);
-        if (!locked && (locked.error().kind == ferrite::kind::locked || locked.error().kind == ferrite::kind::conflict)) {
+        if (!locked && locked.error().kind == ferrite::kind::locked) {
             // Another worker has locked this task.
             continue;
         }
@@ -34,7 +33,6 @@ ferrite::task<bool> take_one(ferrite::txn_client& txns, long worker) {
         std::string record = finished.start.str() + std::string(pair.key.text().substr(todo.start.size()));
         (co_await txn.put(record, std::to_string(input * input) + " by worker " + std::to_string(worker))).value();
         (co_await txn.remove(pair.key)).value();
-        (co_await txn.commit()).value();
         co_return true;
     }
     co_return !page.empty();
@@ -42,26 +40,19 @@ ferrite::task<bool> take_one(ferrite::txn_client& txns, long worker) {
 
 ferrite::task<ferrite::done> work(ferrite::txn_client& txns, long worker) {
     for (bool is_left = true; is_left;) {
-        try {
-            is_left = co_await take_one(txns, worker);
-        } catch (const ferrite::failed& failed) {
-            if (!failed.error().retryable) {
-                throw;
-            }
-        }
+        auto run = txns.run([worker](ferrite::transaction& txn) { return take_one(txn, worker); }, "pessimistic,lock-wait=no");
+        is_left = (co_await run).value();
     }
     co_return {};
 }
 
-/// Adds all tasks in one transaction, and deletes those of an earlier run.
-void add(ferrite::txn_client& txns, long tasks) {
-    auto txn = txns.begin().get().value();
-    example::remove_all(txn, todo);
-    example::remove_all(txn, finished);
+/// Adds all tasks, and deletes those of an earlier run.
+void add(ferrite::transaction& txn, long tasks) {
+    txn.remove_range(todo.start, todo.end).get().value();
+    txn.remove_range(finished.start, finished.end).get().value();
     for (long task = 0; task < tasks; task++) {
         txn.put(todo.start.str() + example::digits(task, 6), std::to_string(task)).get().value();
     }
-    txn.commit().get().value();
 }
 
 }  // namespace
@@ -69,7 +60,7 @@ void add(ferrite::txn_client& txns, long tasks) {
 int main(int count, char* arguments[]) {
     example::flags flags(count, arguments, {{"--tasks", 100}, {"--workers", 8}});
     auto txns = ferrite::txn_client::connect(flags.pd(), flags.options()).get().value();
-    add(txns, flags.number("--tasks"));
+    txns.run([&](ferrite::transaction& txn) { add(txn, flags.number("--tasks")); }).value();
     std::vector<ferrite::task<ferrite::done>> workers;
     for (long worker = 0; worker < flags.number("--workers"); worker++) {
         workers.push_back(work(txns, worker));

@@ -6,10 +6,8 @@ int main(int count, char* arguments[]) {
     auto txns = ferrite::txn_client::connect(count > 1 ? arguments[1] : "127.0.0.1:2379", "deadline=20s").get().value();
     auto watch = txns.watch_prefix("settings/", "snapshot").get().value();
 
-    auto txn = txns.begin().get().value();
-    txn.put("settings/color", "blue").get().value();
-    txn.remove("settings/size").get().value();
-    std::uint64_t commit_ts = txn.commit().get().value().value();
+    std::vector mutations = {ferrite::mutation::put("settings/color", "blue"), ferrite::mutation::remove("settings/size")};
+    std::uint64_t commit_ts = txns.apply({}, mutations).get().value().commit_ts;
 
     watch
         .for_each([&](const ferrite::change_batch& batch) {

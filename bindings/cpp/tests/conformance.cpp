@@ -54,10 +54,10 @@ std::string unhex(const std::string& text) {
     return bytes;
 }
 
-std::vector<std::string> list(const std::string& text) {
+std::vector<std::string> list(const std::string& text, char separator = ',') {
     std::vector<std::string> items;
     std::istringstream stream(text);
-    for (std::string item; std::getline(stream, item, ',');) {
+    for (std::string item; std::getline(stream, item, separator);) {
         items.push_back(item);
     }
     return items;
@@ -132,6 +132,37 @@ std::string told(const ferrite::pairs& pairs) {
     return " pairs=" + text;
 }
 
+void add(std::string& text, const ferrite::entry& entry) {
+    auto expires_at = entry.expires_at.value_or(std::chrono::sys_seconds{}).time_since_epoch().count();
+    add(text, ferrite::pair_view{entry.key, entry.value});
+    text.append(":").append(std::to_string(entry.commit_ts)).append(":").append(std::to_string(expires_at));
+}
+std::string told(const std::vector<ferrite::entry>& entries) {
+    std::string text;
+    for (const ferrite::entry& entry : entries) {
+        add(text, entry);
+    }
+    return " entries=" + text;
+}
+std::string told(const std::optional<ferrite::entry>& entry) {
+    return entry ? told(std::vector<ferrite::entry>(1, *entry)) : " entries=";
+}
+std::string told(const ferrite::applied& applied) {
+    if (!applied.committed) {
+        return " failed=" + std::to_string(applied.failed_check) + told(applied.current);
+    }
+    std::string text;
+    for (std::int64_t counter : applied.counters) {
+        text += text.empty() ? "" : ",";
+        text += std::to_string(counter);
+    }
+    return told(applied.commit_ts) + " counters=" + text;
+}
+std::string told(const ferrite::outcome& outcome) {
+    static const char* const states[] = {"", "committed", "rolled_back", "too_old"};
+    return std::string(" outcome=") + states[static_cast<int>(outcome.state)] + told(outcome.commit_ts);
+}
+
 std::string told(const ferrite::change_batch& batch) {
     static const char* const kinds[] = {"put", "delete", "delete_range", "ingest"};
     std::string text;
@@ -146,7 +177,7 @@ std::string told(const ferrite::change_batch& batch) {
 
 std::string told(const ferrite::error& error) {
     return " error class=" + std::string(error.name()) + " retryable=" + (error.retryable ? "true" : "false") + " hint=" +
-           hex(error.hint) + " message=" + hex(error.message);
+           hex(error.hint) + " message=" + hex(error.message) + (error.token ? " token=" + *error.token : "");
 }
 
 // A detached coroutine, whose result is not awaited.
@@ -245,6 +276,86 @@ std::string left(ferrite::scan scan, std::size_t leave) {
         }
     }
     return " ok pairs=" + text;
+}
+
+std::string all_entries(ferrite::entry_scan scan) {
+    std::vector<ferrite::entry> entries;
+    auto read = scan.for_each([&](const ferrite::entry& entry) { return entries.push_back(entry), true; });
+    return read ? " ok" + told(entries) : told(read.error());
+}
+
+std::chrono::sys_seconds time_of(const std::string& text) { return std::chrono::sys_seconds(std::chrono::seconds(std::stoll(text))); }
+
+ferrite::check check_of(const std::vector<std::string>& fields) {
+    std::string kind = fields.at(0), key = unhex(fields.at(1));
+    if (kind == "exists") return ferrite::check::exists(key);
+    if (kind == "absent") return ferrite::check::absent(key);
+    if (kind == "value") return ferrite::check::value(key, unhex(fields.at(2)));
+    return ferrite::check::commit_ts(key, std::stoull(fields.at(3)));
+}
+
+ferrite::mutation mutation_of(const std::vector<std::string>& fields) {
+    std::string kind = fields.at(0), key = unhex(fields.at(1));
+    std::int64_t operand = std::stoll(fields.at(3));
+    ferrite::mutation mutation = kind == "put"      ? ferrite::mutation::put(key, unhex(fields.at(2)))
+                                 : kind == "delete" ? ferrite::mutation::remove(key)
+                                 : kind == "add"    ? ferrite::mutation::add(key, operand)
+                                 : kind == "min"    ? ferrite::mutation::min(key, operand)
+                                                    : ferrite::mutation::max(key, operand);
+    if (fields.at(4) != "0") return std::move(mutation).with_ttl(std::chrono::milliseconds(std::stoll(fields.at(4))));
+    if (fields.at(5) != "0") return std::move(mutation).until(time_of(fields.at(5)));
+    return mutation;
+}
+
+ferrite::call<ferrite::applied> start_apply(const ferrite::txn_client& client, const line& line) {
+    std::vector<ferrite::check> checks;
+    std::vector<ferrite::mutation> mutations;
+    for (const std::string& text : list(get(line, "checks"))) {
+        checks.push_back(check_of(list(text, ':')));
+    }
+    for (const std::string& text : list(get(line, "mutations"))) {
+        mutations.push_back(mutation_of(list(text, ':')));
+    }
+    return client.apply(checks, mutations);
+}
+
+// The state of a run, and the exception of its function.
+struct run_state {
+    std::shared_ptr<ferrite::txn_client> client;
+    std::string key, then, options;
+    std::uint64_t conflicts = 0, calls = 0;
+};
+struct function_error {};
+
+ferrite::task<std::string> increment(ferrite::transaction& txn, run_state& run) {
+    run.calls++;
+    auto found = (co_await txn.get_for_update(run.key)).value();
+    std::string value = std::to_string(1 + (found ? std::stoll(found->str()) : 0));
+    if (run.calls <= run.conflicts) {
+        auto conflict = run.client->apply({}, {ferrite::mutation::add(run.key, 100)});
+        (co_await conflict).value();
+    }
+    (co_await txn.put(run.key, value)).value();
+    if (run.then == "fail") {
+        throw function_error();
+    }
+    if (run.then == "commit") {
+        (co_await txn.commit()).value();
+    }
+    co_return value;
+}
+
+detached answer_run(std::string id, run_state run) {
+    begun();
+    std::string text;
+    try {
+        auto running = run.client->run([&run](ferrite::transaction& txn) { return increment(txn, run); }, run.options);
+        ferrite::result<std::string> result = co_await running;
+        text = result ? " ok" + told(run.calls) + " value=" + hex(*result) : told(result.error());
+    } catch (const function_error&) {
+        text = " ok" + told(run.calls);
+    }
+    ended(id, text);
 }
 
 // A coroutine that is destroyed while it waits must not be resumed.
@@ -371,6 +482,12 @@ bool operate(const std::string& id, const std::string& operation, const line& li
         auto& client = **txns;
         if (verb == "metrics") return say(id + " ok value=" + hex(client.metrics())), true;
         if (verb == "close") return client.close(), say(id + " ok"), true;
+        if (verb == "apply") return answer(id, start_apply(client, line)), true;
+        if (verb == "outcome") return answer(id, client.outcome(get(line, "token"))), true;
+        if (verb == "run") {
+            std::uint64_t conflicts = line.contains("conflicts") ? std::stoull(get(line, "conflicts")) : 0;
+            return answer_run(id, {*txns, with.key, get(line, "then"), get(line, "options"), conflicts, 0}), true;
+        }
         if (verb == "timestamp") return answer(id, client.timestamp()), true;
         if (verb == "gc") return answer(id, client.gc(with.ts.value_or(0))), true;
         if (verb == "resolve_locks") return answer(id, client.resolve_locks(with.start, with.end, with.ts.value_or(0))), true;
@@ -393,13 +510,25 @@ bool operate(const std::string& id, const std::string& operation, const line& li
     } else if (auto* snapshot = std::get_if<std::shared_ptr<ferrite::snapshot>>(&on)) {
         if (verb == "get") return answer(id, (*snapshot)->get(with.key)), true;
         if (verb == "batch_get") return answer(id, (*snapshot)->batch_get(with.keys)), true;
+        if (verb == "get_entry") return answer(id, (*snapshot)->get_entry(with.key)), true;
+        if (verb == "batch_get_entries") return answer(id, (*snapshot)->batch_get_entries(with.keys)), true;
+        if (verb == "scan_entries") {
+            std::uint64_t limit = line.contains("limit") ? std::stoull(get(line, "limit")) : 0;
+            ferrite::range range{with.start, with.end, limit, get(line, "reverse") == "true", false};
+            return say(id + all_entries((*snapshot)->scan_entries(range))), true;
+        }
     } else if (auto* open = std::get_if<std::shared_ptr<ferrite::transaction>>(&on)) {
         auto& txn = **open;
         if (verb == "get") return answer(id, txn.get(with.key)), true;
         if (verb == "get_for_update") return answer(id, txn.get_for_update(with.key)), true;
         if (verb == "batch_get") return answer(id, txn.batch_get(with.keys)), true;
         if (verb == "batch_get_for_update") return answer(id, txn.batch_get_for_update(with.keys)), true;
-        if (verb == "put") return answer(id, txn.put(with.key, with.value)), true;
+        if (verb == "get_entry") return answer(id, txn.get_entry(with.key)), true;
+        if (verb == "put" && line.contains("expires_at")) {
+            return answer(id, txn.put_until(with.key, with.value, time_of(get(line, "expires_at")))), true;
+        }
+        if (verb == "put") return answer(id, txn.put(with.key, with.value, with.ttl)), true;
+        if (verb == "delete_range") return answer(id, txn.remove_range(with.start, with.end)), true;
         if (verb == "batch_put") return answer(id, txn.batch_put(with.pairs)), true;
         if (verb == "insert") return answer(id, txn.insert(with.key, with.value)), true;
         if (verb == "delete") return answer(id, txn.remove(with.key)), true;

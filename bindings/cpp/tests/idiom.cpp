@@ -1,5 +1,5 @@
-// Tests behavior that is specific to C++: blocking in a coroutine, and reads that are destroyed. The argument is the endpoint of a
-// cluster.
+// Tests behavior that is specific to C++: blocking in a coroutine, reads that are destroyed, and the functions of a blocking run.
+// The argument is the endpoint of a cluster.
 #include <ferrite/client.hpp>
 
 #include <cstdlib>
@@ -69,12 +69,41 @@ void destroyed_reads_lose_nothing(const ferrite::txn_client& txns) {
     }
 }
 
+void blocking_run_commits_only_a_function_that_succeeds(const ferrite::txn_client& txns) {
+    int calls = 0;
+    txns.run([&](ferrite::transaction& txn) {
+        txn.get("idiom/run").get().value();
+        if (calls++ == 0) {
+            txns.apply({}, {ferrite::mutation::put("idiom/run", "batch")}).get().value();
+        }
+        txn.put("idiom/run", "function").get().value();
+    }).value();
+    check(calls >= 2, "a conflict is retried");
+
+    ferrite::result<ferrite::done> returned = txns.run([](ferrite::transaction& txn) {
+        txn.put("idiom/run", "returned").get().value();
+        return txn.insert("idiom/run", "").get();
+    });
+    check(!returned && returned.error().kind == ferrite::kind::exists, "a returned error fails the run");
+    try {
+        txns.run([](ferrite::transaction& txn) -> int {
+            txn.put("idiom/run", "thrown").get().value();
+            throw std::out_of_range("own");
+        }).value();
+        check(false, "the function's exception is rethrown");
+    } catch (const std::out_of_range&) {
+    }
+    auto read = [](ferrite::transaction& txn) { return txn.get("idiom/run").get().value().value().str(); };
+    check(txns.run(read).value() == "function", "a function that fails commits nothing");
+}
+
 }  // namespace
 
 int main(int count, char* arguments[]) {
     auto txns = ferrite::txn_client::connect(arguments[count - 1], "deadline=20s").get().value();
     blocking_on_library_thread_fails(txns);
     destroyed_reads_lose_nothing(txns);
+    blocking_run_commits_only_a_function_that_succeeds(txns);
     txns.close();
     check(txns.timestamp().get().error().kind == ferrite::kind::closed, "a closed client rejects calls");
 }

@@ -81,6 +81,8 @@ struct error {
     bool retryable = false;
     /// The key that caused the error, if any.
     std::optional<std::string> key;
+    /// Identifies an undetermined commit or batch, for txn_client::outcome().
+    std::optional<std::string> token;
 
     std::string_view name() const { return ferrite_class_name(static_cast<std::uint32_t>(kind)); }
 };
@@ -158,6 +160,9 @@ inline ferrite::error error_of(const ferrite_result* result) {
     error.retryable = ferrite_result_retryable(result);
     if (ferrite_bytes key; ferrite_result_key(result, &key)) {
         error.key = bytes_view(key).str();
+    }
+    if (const char* token = ferrite_result_token(result)) {
+        error.token = token;
     }
     return error;
 }

@@ -2,13 +2,16 @@
 //
 // Each request starts immediately and returns a call<T>. get() blocks for its result<T>, and co_await suspends for it. A
 // coroutine is resumed on a thread of the library and must not block there: get() fails instead. Arguments are copied before
-// the function returns, so they need not outlive the call. Results stay in the library's memory and are accessed through views,
-// without copying.
+// the function returns, so they need not outlive the call. Values, pairs and changes stay in the library's memory and are
+// accessed through views, without copying.
 #ifndef FERRITE_CLIENT_HPP
 #define FERRITE_CLIENT_HPP
 
+#include <ferrite/batch.hpp>
 #include <ferrite/call.hpp>
 #include <ferrite/values.hpp>
+
+#include <type_traits>
 
 namespace ferrite {
 
@@ -116,9 +119,29 @@ public:
         return ferrite::scan(ferrite_snapshot_scan(handle_.get(), &raw));
     }
 
+    /// These three are like get(), batch_get() and scan(), with commit timestamps and expiries.
+    call<std::optional<entry>> get_entry(bytes_view key) const {
+        return call<std::optional<entry>>::begin(detail::optional_entry,
+                                                 [&](auto... to) { ferrite_snapshot_get_entry(handle_.get(), key.raw(), to...); });
+    }
+    call<std::vector<entry>> batch_get_entries(std::span<const bytes_view> keys) const {
+        auto raw = detail::raw(keys);
+        return call<std::vector<entry>>::begin(detail::all_entries, [&](auto... to) {
+            ferrite_snapshot_batch_get_entries(handle_.get(), raw.data(), raw.size(), to...);
+        });
+    }
+    entry_scan scan_entries(const range& range) const {
+        ferrite_range raw = range.raw();
+        return entry_scan(ferrite_snapshot_scan_entries(handle_.get(), &raw));
+    }
+
 private:
     detail::unique<ferrite_snapshot, ferrite_snapshot_free> handle_;
 };
+
+namespace detail {
+struct attempts;
+}
 
 /// A transaction. Destroying an unfinished transaction rolls it back. Its calls take effect in the order in which they were started.
 class transaction : public detail::scannable<transaction> {
@@ -133,12 +156,24 @@ public:
     /// In a pessimistic transaction, use get_for_update() to read keys that you will write. Until the key is locked, this returns
     /// its value at the start timestamp, and a newer value causes no conflict.
     call<std::optional<value>> get(bytes_view key) const { return read(ferrite_txn_get, key); }
+    /// Like get(), with the commit timestamp and the expiry.
+    call<std::optional<entry>> get_entry(bytes_view key) const {
+        return call<std::optional<entry>>::begin(detail::optional_entry,
+                                                 [&](auto... to) { ferrite_txn_get_entry(handle_.get(), key.raw(), to...); });
+    }
     /// Locks a key and reads it. A pessimistic transaction reads the latest value.
     call<std::optional<value>> get_for_update(bytes_view key) { return read(ferrite_txn_get_for_update, key); }
     call<pairs> batch_get(std::span<const bytes_view> keys) const { return read(ferrite_txn_batch_get, keys); }
     call<pairs> batch_get_for_update(std::span<const bytes_view> keys) { return read(ferrite_txn_batch_get_for_update, keys); }
-    /// Sets a key. A pessimistic transaction locks it now, as with all writes.
-    call<done> put(bytes_view key, bytes_view value) { return write(ferrite_txn_put, key.raw(), value.raw()); }
+    /// Sets a key. A pessimistic transaction locks it now, as with all writes. The value expires `ttl` after the transaction's
+    /// start, rounded up to a whole second of the clock. Without it, the key becomes permanent.
+    call<done> put(bytes_view key, bytes_view value, std::optional<std::chrono::milliseconds> ttl = {}) {
+        return write(ferrite_txn_put_with_ttl, key.raw(), value.raw(), detail::life(ttl));
+    }
+    /// Like put(), with a time. Pass entry::expires_at to change a value and keep its expiry.
+    call<done> put_until(bytes_view key, bytes_view value, std::optional<std::chrono::sys_seconds> expires_at) {
+        return write(ferrite_txn_put_until, key.raw(), value.raw(), detail::unix_seconds(expires_at));
+    }
     call<done> batch_put(std::span<const pair_view> pairs) {
         auto raw = detail::raw(pairs);
         return write(ferrite_txn_batch_put, raw.data(), raw.size());
@@ -146,6 +181,12 @@ public:
     /// Sets a key that must not exist. Otherwise this call or the commit fails with kind::exists.
     call<done> insert(bytes_view key, bytes_view value) { return write(ferrite_txn_insert, key.raw(), value.raw()); }
     call<done> remove(bytes_view key) { return write(ferrite_txn_delete, key.raw()); }
+    /// Deletes the keys that the transaction sees from `start` inclusive to `end` exclusive (empty: no bound), and returns their
+    /// number. They are ordinary deletes, so older snapshots keep the values.
+    call<std::uint64_t> remove_range(bytes_view start, bytes_view end) {
+        return call<std::uint64_t>::begin(
+            detail::number, [&](auto... to) { ferrite_txn_delete_range(handle_.get(), start.raw(), end.raw(), to...); });
+    }
     /// Locks keys against writes by other transactions, without changing them.
     call<done> lock_keys(std::span<const bytes_view> keys) {
         auto raw = detail::raw(keys);
@@ -172,6 +213,8 @@ public:
     call<done> rollback() { return write(ferrite_txn_rollback); }
 
 private:
+    friend struct detail::attempts;
+
     template <class F>
     call<std::optional<value>> read(F function, bytes_view key) const {
         return call<std::optional<value>>::begin(detail::optional_value,
@@ -189,6 +232,141 @@ private:
     }
 
     detail::unique<ferrite_txn, ferrite_txn_free> handle_;
+};
+
+namespace detail {
+
+/// The result of a run whose function returns T.
+template <class T>
+struct run_result {
+    using type = result<T>;
+};
+template <class T>
+struct run_result<result<T>> {
+    using type = result<T>;
+};
+template <>
+struct run_result<void> {
+    using type = result<done>;
+};
+
+/// How the function of a run has ended. R is the result of the run.
+template <class R>
+struct returned {
+    /// Set unless the function has thrown an exception other than `failed`.
+    std::optional<R> value;
+    std::exception_ptr thrown;
+
+    /// Must be called in a catch block.
+    void on_exception() {
+        try {
+            throw;
+        } catch (const failed& failure) {
+            value.emplace(failure.error());
+        } catch (...) {
+            thrown = std::current_exception();
+        }
+    }
+
+    bool is_success() const { return value.has_value() && value->has_value(); }
+
+    /// Returns the result of a run that has no further attempt. `ended` is the result of the last attempt's end.
+    R finish(const result<std::optional<transaction>>& ended) {
+        if (thrown) {
+            std::rethrow_exception(thrown);
+        }
+        if (is_success() && !ended) {
+            return ended.error();
+        }
+        return std::move(*value);
+    }
+};
+
+/// The loops of txn_client::run(). The library decides when to retry.
+struct attempts {
+    /// Commits an attempt or rolls it back. The call returns the next attempt, if there is a retry.
+    static call<std::optional<transaction>> end(transaction& txn, bool is_success) {
+        auto* function = is_success ? &ferrite_txn_commit_attempt : &ferrite_txn_abort_attempt;
+        return call<std::optional<transaction>>::begin(next, [&](auto... to) { function(txn.handle_.get(), to...); });
+    }
+
+    static std::optional<transaction> next(result_ptr ended) {
+        if (ferrite_txn* handle = ferrite_result_take_txn(ended.get())) {
+            return transaction(handle);
+        }
+        return std::nullopt;
+    }
+
+    /// T is what the function returns. The last parameter selects the overload.
+    template <class F, class T, class R = typename run_result<T>::type>
+    static R run(call<transaction> first, F function, std::type_identity<T>) {
+        result<transaction> begun = first.get();
+        if (!begun) {
+            return begun.error();
+        }
+        for (transaction txn = *std::move(begun);;) {
+            returned<R> attempt;
+            try {
+                if constexpr (std::is_void_v<T>) {
+                    function(txn);
+                    attempt.value.emplace(done{});
+                } else {
+                    attempt.value.emplace(function(txn));
+                }
+            } catch (...) {
+                attempt.on_exception();
+            }
+            result<std::optional<transaction>> ended = end(txn, attempt.is_success()).get();
+            if (!ended || !ended->has_value()) {
+                return attempt.finish(ended);
+            }
+            txn = std::move(**ended);
+        }
+    }
+
+    /// `function` is stored in the coroutine's frame, so its captures outlive each attempt.
+    template <class F, class T, class R = typename run_result<T>::type>
+    static task<R> run(call<transaction> first, F function, std::type_identity<task<T>>) {
+        result<transaction> begun = co_await first;
+        if (!begun) {
+            co_return begun.error();
+        }
+        transaction txn = *std::move(begun);
+        for (;;) {
+            returned<R> attempt;
+            try {
+                task<T> running = function(txn);
+                T value = co_await running;
+                attempt.value.emplace(std::move(value));
+            } catch (...) {
+                attempt.on_exception();
+            }
+            call<std::optional<transaction>> ending = end(txn, attempt.is_success());
+            result<std::optional<transaction>> ended = co_await ending;
+            if (!ended || !ended->has_value()) {
+                co_return attempt.finish(ended);
+            }
+            txn = std::move(**ended);
+        }
+    }
+};
+
+}  // namespace detail
+
+/// What happened to a commit that was undetermined.
+enum class commit_state : std::uint8_t {
+    committed = FERRITE_OUTCOME_COMMITTED,
+    /// It was not committed, and never will be.
+    rolled_back = FERRITE_OUTCOME_ROLLED_BACK,
+    /// It may have been committed, but GC or a break in history may have removed the record of that.
+    too_old = FERRITE_OUTCOME_TOO_OLD,
+};
+
+/// The result of txn_client::outcome().
+struct outcome {
+    commit_state state;
+    /// Set if it was committed.
+    std::optional<std::uint64_t> commit_ts;
 };
 
 /// Selects the replicas that serve a snapshot's reads. A read that fails on a follower is retried on the leader.
@@ -231,6 +409,42 @@ public:
         return call<transaction>::begin(
             [](detail::result_ptr result) { return transaction(ferrite_result_take_txn(result.get())); },
             [&](auto... to) { ferrite_txns_begin(handle_.get(), options.c_str(), to...); });
+    }
+    /// Calls `function(transaction&)`, commits, and returns the function's value in a result<T>. After a conflict or a temporary
+    /// failure, it calls the function again in a new transaction. At most one of them commits. The function should have no other
+    /// effects, and must not commit or roll back. Options are those of ferrite_txns_run().
+    ///
+    /// This blocks, unless the function is a coroutine that returns task<T>. Then it returns task<result<T>>.
+    ///
+    /// The function fails by throwing, or by returning a result<T> with an error. That rolls the transaction back, and ends the
+    /// run unless one of the transaction's calls had a retryable error. The error of `failed` is returned, and any other
+    /// exception is rethrown. Only after kind::undetermined is the outcome unknown.
+    template <class F>
+    auto run(F function, const std::string& options = {}) const {
+        auto first = call<transaction>::begin(
+            [](detail::result_ptr result) { return transaction(ferrite_result_take_txn(result.get())); },
+            [&](auto... to) { ferrite_txns_begin_run(handle_.get(), options.c_str(), to...); });
+        using returns = std::decay_t<std::invoke_result_t<F&, transaction&>>;
+        return detail::attempts::run(std::move(first), std::move(function), std::type_identity<returns>{});
+    }
+    /// Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations. A
+    /// key can have one mutation. A failed check is not an error. A counter that overflows or is not numeric is kind::refused.
+    call<applied> apply(const std::vector<check>& checks, const std::vector<mutation>& mutations) const {
+        std::vector<ferrite_check> conditions = detail::raw_items(checks);
+        std::vector<ferrite_mutation> changes = detail::raw_items(mutations);
+        return call<applied>::begin(detail::applied_of, [&](auto... to) {
+            ferrite_txns_apply(handle_.get(), conditions.data(), conditions.size(), changes.data(), changes.size(), to...);
+        });
+    }
+    /// Settles a commit or batch by its error::token. Unless it is already committed, this rolls it back permanently. It is safe
+    /// to repeat.
+    call<ferrite::outcome> outcome(const std::string& token) const {
+        return call<ferrite::outcome>::begin(
+            [](detail::result_ptr result) {
+                auto state = static_cast<commit_state>(ferrite_result_outcome(result.get()));
+                return ferrite::outcome{state, detail::optional_number(std::move(result))};
+            },
+            [&](auto... to) { ferrite_txns_outcome(handle_.get(), token.c_str(), to...); });
     }
     /// Gets a timestamp from PD that is greater than all earlier ones.
     call<std::uint64_t> timestamp() const {

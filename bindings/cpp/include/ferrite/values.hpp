@@ -61,6 +61,22 @@ private:
     std::span<const ferrite_pair> pairs_;
 };
 
+/// A copy of a key, its value and the value's metadata.
+struct entry {
+    std::string key;
+    std::string value;
+    /// When the value was committed; 0 for a transaction's own write.
+    std::uint64_t commit_ts;
+    std::optional<std::chrono::sys_seconds> expires_at;
+
+    explicit entry(const ferrite_entry& raw)
+        : key(bytes_view(raw.key).str()), value(bytes_view(raw.value).str()), commit_ts(raw.commit_ts) {
+        if (raw.expires_at != 0) {
+            expires_at = std::chrono::sys_seconds(std::chrono::seconds(raw.expires_at));
+        }
+    }
+};
+
 /// The outcome of a compare-and-swap.
 struct swapped {
     bool done;
@@ -96,6 +112,21 @@ inline std::string text(ferrite_result* result) {
 
 inline pairs all_pairs(result_ptr result) { return pairs(std::move(result)); }
 
+inline std::vector<entry> all_entries(result_ptr result) {
+    std::size_t count = 0;
+    const ferrite_entry* first = ferrite_result_entries(result.get(), &count);
+    return std::vector<entry>(first, first + count);
+}
+
+inline std::optional<entry> optional_entry(result_ptr result) {
+    std::size_t count = 0;
+    const ferrite_entry* first = ferrite_result_entries(result.get(), &count);
+    if (count == 0) {
+        return std::nullopt;
+    }
+    return entry(*first);
+}
+
 inline swapped swap(result_ptr result) {
     bool done = ferrite_result_swapped(result.get());
     return {done, optional_value(std::move(result))};
@@ -116,6 +147,11 @@ inline lifetime ttl(result_ptr result) {
 /// Converts a TTL for the C interface. There, 0 disables expiry, so a TTL that is not positive becomes 1 ms.
 constexpr std::uint64_t life(std::optional<std::chrono::milliseconds> ttl) {
     return ttl ? static_cast<std::uint64_t>(std::max<std::chrono::milliseconds::rep>(1, ttl->count())) : 0;
+}
+
+/// Likewise converts an expiry.
+constexpr std::uint64_t unix_seconds(std::optional<std::chrono::sys_seconds> time) {
+    return time ? static_cast<std::uint64_t>(std::max<std::chrono::seconds::rep>(1, time->time_since_epoch().count())) : 0;
 }
 
 inline ferrite_checksum checksum(result_ptr result) {
@@ -174,16 +210,16 @@ struct scan_options {
 };
 
 /// A scan in progress, read page by page.
-class scan {
+template <class Page, Page (*PageOf)(detail::result_ptr)>
+class basic_scan {
 public:
-    explicit scan(ferrite_scan* handle) : handle_(handle) {}
+    explicit basic_scan(ferrite_scan* handle) : handle_(handle) {}
 
     /// Reads up to `pairs_max` pairs, or about 1 MiB if it is 0. The page is empty at the end. After an error or cancellation,
     /// the next call resumes at the same position. After an interrupted for_each(), it skips the rest of that page. If a call is
     /// destroyed before its result is retrieved, the next call gets its page, whatever its own `pairs_max`.
-    call<pairs> next(std::size_t pairs_max = 0) {
-        return call<pairs>::resume(orphans_, detail::all_pairs,
-                                   [&](auto... to) { ferrite_scan_next(handle_.get(), pairs_max, to...); });
+    call<Page> next(std::size_t pairs_max = 0) {
+        return call<Page>::resume(orphans_, PageOf, [&](auto... to) { ferrite_scan_next(handle_.get(), pairs_max, to...); });
     }
 
     /// Blocks and passes each pair to `take` until it returns false. Another call resumes the scan, also after an error or
@@ -196,7 +232,7 @@ public:
                     return done{};
                 }
             }
-            result<pairs> page = next().get();
+            result<Page> page = next().get();
             if (!page) {
                 return page.error();
             }
@@ -212,9 +248,18 @@ private:
     detail::unique<ferrite_scan, ferrite_scan_free> handle_;
     std::shared_ptr<detail::orphans> orphans_ = std::make_shared<detail::orphans>();
     /// The last page that for_each() read, and the number of its pairs that were delivered.
-    pairs page_{nullptr};
+    Page page_ = PageOf(nullptr);
     std::size_t taken_ = 0;
 };
+
+/// A scan of pairs.
+class scan : public basic_scan<pairs, detail::all_pairs> {
+public:
+    using basic_scan::basic_scan;
+};
+
+/// A scan of entries.
+using entry_scan = basic_scan<std::vector<entry>, detail::all_entries>;
 
 /// The kind of a change.
 enum class change_kind : std::uint8_t {
@@ -239,7 +284,7 @@ struct change_view {
     std::uint64_t commit_ts;
     /// Identifies the transaction.
     std::uint64_t start_ts;
-    /// When a raw value expires.
+    /// When the value expires.
     std::optional<std::chrono::sys_seconds> expires_at;
 
     explicit change_view(const ferrite_change& change)
