@@ -71,7 +71,24 @@ pub struct Step {
     pub read_from: Option<String>,
     /// Watches or scans this prefix instead of a range.
     pub prefix: Option<String>,
+    /// In seconds since the Unix epoch.
+    pub expires_at: Option<u64>,
+    /// Each is `exists a`, `absent a`, `value a=1` or `commit_ts a=NUMBER`, with a number as in `ts`.
+    pub checks: Option<Vec<String>>,
+    /// Each is `put a=1`, `delete a`, `add a=1`, `min a=1` or `max a=1`, and may end with `ttl_ms=N` or `expires_at=N`.
+    pub mutations: Option<Vec<String>>,
+    pub conflicts: Option<u64>,
+    pub then: Option<String>,
+    /// The name of a saved token, or else its text.
+    pub token: Option<String>,
 
+    /// Each is `a=1`, and may continue with `commit_ts=NUMBER`, and with `expires_at=N` or the approximate `ttl_ms=N`.
+    pub gives_entries: Option<Vec<String>>,
+    pub gives_counters: Option<Vec<i64>>,
+    /// The index of the check that must fail. Without it, a batch must commit.
+    pub fails_check: Option<u64>,
+    /// The name of a saved outcome. If that was a rollback, the step expects no value instead of `gives`.
+    pub if_committed: Option<String>,
     /// The changes that a watch must deliver next, in the form of [`crate::changes`]. The step reads as many batches as needed.
     pub gives_changes: Option<Vec<String>>,
     /// The expected value or pairs, or `false` for no value.
@@ -85,7 +102,7 @@ pub struct Step {
     pub retryable: Option<bool>,
     pub swapped: Option<bool>,
     pub ttl: Option<Lifetime>,
-    /// Saves the returned number under this name.
+    /// Saves the returned number, outcome or token under this name.
     pub save: Option<String>,
     /// The timeout for the response.
     pub within: Option<Span>,

@@ -25,7 +25,14 @@
 //! | `txns.snapshot` | `on as [ts] [read_from]`, with `replica` or `stale`; without `ts` it gets a new timestamp |
 //! | `snapshot.get`, `snapshot.batch_get`, `txn.get`, `txn.batch_get` | `on key`, `on keys` |
 //! | `txn.get_for_update`, `txn.batch_get_for_update`, `txn.delete`, `txn.lock_keys` | `on key`, `on keys` |
-//! | `txn.put`, `txn.insert` | `on key value` |
+//! | `txn.put` | `on key value [ttl_ms] [expires_at]` |
+//! | `txn.insert` | `on key value` |
+//! | `txn.delete_range` | `on start end`; returns the number of keys |
+//! | `snapshot.get_entry`, `txn.get_entry`, `snapshot.batch_get_entries` | `on key`, `on keys`; returns `entries` |
+//! | `snapshot.scan_entries` | `on start end [limit] [reverse]`; returns `entries` |
+//! | `txns.run` | `on key [options] [conflicts] [then]`; returns the function's value, and the number of its calls |
+//! | `txns.apply` | `on [checks] [mutations]`; returns the commit timestamp and `counters`, or the `failed` index and `entries` |
+//! | `txns.outcome` | `on token`; returns `outcome` (`committed`, `rolled_back` or `too_old`), and any commit timestamp |
 //! | `txn.batch_put` | `on pairs` |
 //! | `txn.start_ts`, `txn.savepoint` | `on`; returns a number |
 //! | `txn.rollback_to` | `on savepoint` |
@@ -41,7 +48,14 @@
 //!
 //! A response can have `value` (omitted for an absent key), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds) and
 //! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at`, with `-` for no old value and 0 for no
-//! expiry.
+//! expiry. An undetermined error can have a `token`, which is text.
+//!
+//! An entry is `key:value:commit_ts:expires_at`, a check is `kind:key:value:commit_ts`, and a mutation is
+//! `kind:key:value:operand:ttl_ms:expires_at`. Unused fields are empty or 0.
+//!
+//! The function of `txns.run` reads the counter at `key` for update, and writes and returns the next number. In its first
+//! `conflicts` calls, it also adds 100 to the key with a batch in between. With `then=fail` it finally fails with an error of its
+//! own, to which the runner responds `ok` without a value. With `then=commit` it tries to commit the transaction itself.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -132,7 +146,8 @@ impl std::fmt::Display for Line {
     }
 }
 
-fn list(text: &str) -> impl Iterator<Item = &str> {
+/// Splits a comma-separated list.
+pub fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').filter(|item| !item.is_empty())
 }
 

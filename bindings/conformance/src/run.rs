@@ -1,5 +1,7 @@
 //! Executes every case in all runners, one step at a time.
 
+mod applications;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -34,6 +36,7 @@ struct Participant {
     /// The prefix of all its keys in this case.
     prefix: String,
     saved: BTreeMap<String, u64>,
+    tokens: BTreeMap<String, String>,
     started: BTreeMap<String, (u64, MonoTime)>,
     /// The checkpoint of each watch.
     checkpoints: BTreeMap<String, u64>,
@@ -63,6 +66,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
             runner: Runner::start(language, command)?,
             prefix: String::new(),
             saved: BTreeMap::new(),
+            tokens: BTreeMap::new(),
             started: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
             fault: None,
@@ -111,6 +115,7 @@ fn run_case(
     for participant in participants.iter_mut() {
         participant.prefix = prefix(case, &participant.runner.language);
         participant.saved.clear();
+        participant.tokens.clear();
         participant.started.clear();
         participant.fault = None;
     }
@@ -316,7 +321,7 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
         set("start", Some(key(start)?));
         set("end", Some(step.end_key.as_ref().map(key).transpose()?.unwrap_or_default()));
     }
-    if [".scan", "_range", ".checksum", ".resolve_locks"]
+    if [".scan", ".scan_entries", "_range", ".checksum", ".resolve_locks"]
         .iter()
         .any(|about| operation.ends_with(about))
     {
@@ -328,7 +333,7 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
         };
         set("end", Some(hex(&end)));
     }
-    Ok(line)
+    applications::with_arguments(line, participant, step)
 }
 
 /// Returns a value of `bytes` bytes, in hexadecimal.
@@ -385,10 +390,16 @@ fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()
                 "expected retryable={retryable}: {answer}"
             );
         }
-        return Ok(());
+        return applications::save_token(participant, step, answer);
     }
+    if step.token.is_some() {
+        return applications::save_outcome(participant, step, answer);
+    }
+    applications::check(participant, step, answer)?;
+    let commit_ts = step.if_committed.as_ref().map(|name| participant.number(name)).transpose()?;
     match &step.gives {
         None => {}
+        Some(_) if commit_ts == Some(0) => ensure!(!answer.parts.contains_key("value"), "it was rolled back: {answer}"),
         Some(ExpectedValue::Nothing(_)) => ensure!(!answer.parts.contains_key("value"), "expected no value: {answer}"),
         Some(ExpectedValue::Value(value)) => {
             let value = hex(&bytes(value)?);

@@ -1,5 +1,7 @@
 //! The Rust runner, which uses `client` without a binding.
 
+mod applications;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -107,7 +109,7 @@ fn respond(line: &Line) {
 fn error_line(id: u64, failure: Failure) -> Line {
     let line = Line::new(id, "error");
     match failure {
-        Failure::Client(error) => line
+        Failure::Client(error) => applications::with_token(line, &error)
             .with("class", class(&error))
             .with(
                 "retryable",
@@ -224,6 +226,9 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
                     savepoints: Vec::new(),
                 })))))
             }
+            (Handle::Txns(client), "run") => applications::run(client, line).await,
+            (Handle::Txns(client), "apply") => applications::apply(&client, line).await,
+            (Handle::Txns(client), "outcome") => applications::outcome(&client, line).await,
             (Handle::Txns(client), "metrics") => Ok(value(line, Some(client.metrics().to_string().into()))),
             (Handle::Txns(client), "with_deadline") => keep(Handle::Txns(client.with_deadline(deadline(line)?))),
             (Handle::Txns(client), "gc") => Ok(number(line, client.gc(Ts(line.number("ts")?)).await?.0)),
@@ -294,7 +299,7 @@ async fn read_snapshot(snapshot: &Snapshot, verb: &str, line: &Line) -> Result<L
         "get" => Ok(value(line, snapshot.get(line.bytes("key")?).await?)),
         "batch_get" => Ok(pairs(line, snapshot.batch_get(line.keys("keys")?).await?)),
         "scan" => read(line, snapshot.scan(scanned_range(line)?, scan_options(line)?)).await,
-        _ => Err(wrong(line)),
+        _ => applications::read_entries(snapshot, verb, line).await,
     }
 }
 
@@ -319,7 +324,9 @@ async fn transact(open: &tokio::sync::Mutex<Option<Open>>, verb: &str, line: &Li
         "batch_get" => return Ok(pairs(line, transaction.batch_get(line.keys("keys")?).await?)),
         "get_for_update" => return Ok(value(line, transaction.get_for_update(line.bytes("key")?).await?)),
         "batch_get_for_update" => return Ok(pairs(line, transaction.batch_get_for_update(line.keys("keys")?).await?)),
-        "put" => transaction.put(line.bytes("key")?, line.bytes("value")?).await?,
+        "get_entry" => return Ok(applications::entries(line, transaction.get_entry(line.bytes("key")?).await?)),
+        "put" => applications::put(transaction, line).await?,
+        "delete_range" => return Ok(number(line, transaction.delete_range(range(line)?).await? as u64)),
         "batch_put" => transaction.batch_put(line.pairs("pairs")?).await?,
         "insert" => transaction.insert(line.bytes("key")?, line.bytes("value")?).await?,
         "delete" => transaction.delete(line.bytes("key")?).await?,
