@@ -35,8 +35,8 @@ pub struct CheckParts {
     pub commit_ts: u64,
 }
 
-/// What a mutation does to its key. A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and max
-/// store their operand.
+/// What a mutation does to its key. A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and
+/// max store their operand.
 #[repr(C)]
 #[derive(Clone, Copy)]
 #[allow(dead_code)] // only C names the variants; `binding::mutation` decodes the numbers
@@ -89,8 +89,8 @@ impl MutationParts {
     }
 }
 
-/// Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations. A key can
-/// have one mutation.
+/// Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations. A key
+/// can have one mutation.
 ///
 /// A failed check is not an error: test `ferrite_result_failed_check`. Otherwise `ferrite_result_number` returns the commit
 /// timestamp, and `ferrite_result_counters` the new counters. A counter that overflows or is not numeric fails the call with

@@ -28,16 +28,16 @@ pub enum OutcomeCode {
     TooOld = 3,
 }
 
-/// Calls `function` in a transaction on this thread, and commits it. After a conflict or a temporary failure, it calls the function
-/// again in a new transaction. At most one of them commits, so the function should have no other effects. This blocks, and
-/// therefore fails on a library thread.
+/// Calls `function` in a transaction on this thread, and commits it. After a conflict or a temporary failure, it calls the
+/// function again in a new transaction. At most one of them commits, so the function should have no other effects. This blocks,
+/// and therefore fails on a library thread.
 ///
 /// `options` are those of `ferrite_txns_begin`, and `lock-after` (a number of conflicts, or `never`; default 3). Here `deadline`
 /// (default 30s) is the time after which no attempt starts.
 ///
 /// Returns the result of the commit, which the caller must free. Only after `FERRITE_CLASS_UNDETERMINED` is the outcome unknown.
-/// If the function returns false, it is retried only if one of the transaction's calls had a retryable error. Otherwise the result
-/// is `FERRITE_CLASS_ABORTED`, and is not retryable.
+/// If the function returns false, it is retried only if one of the transaction's calls had a retryable error. Otherwise the
+/// result is `FERRITE_CLASS_ABORTED`, and is not retryable.
 ///
 /// # Safety
 /// The rules at the top of this header apply. `function` must be sound to call with `user`.
@@ -101,8 +101,8 @@ pub unsafe extern "C" fn ferrite_txn_commit_attempt(
     unsafe { launch(done, user, call, || get(txn).0.commit_attempt()) }
 }
 
-/// Rolls back an attempt. `ferrite_result_take_txn` returns the next one, if one of this attempt's calls had a retryable error and
-/// there is time left. Otherwise the run has ended.
+/// Rolls back an attempt. `ferrite_result_take_txn` returns the next one, if one of this attempt's calls had a retryable error
+/// and there is time left. Otherwise the run has ended.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -117,8 +117,8 @@ pub unsafe extern "C" fn ferrite_txn_abort_attempt(
     unsafe { launch(done, user, call, || get(txn).0.abort_attempt()) }
 }
 
-/// Settles the commit or batch that a token from `ferrite_result_token` identifies: `ferrite_result_outcome`. Unless it is already
-/// committed, this rolls it back permanently. It is safe to repeat.
+/// Settles the commit or batch that a token from `ferrite_result_token` identifies: `ferrite_result_outcome`. Unless it is
+/// already committed, this rolls it back permanently. It is safe to repeat.
 ///
 /// # Safety
 /// The rules at the top of this header apply.

@@ -440,8 +440,8 @@ pub unsafe extern "C" fn ferrite_txn_delete(
     unsafe { launch(done, user, call, || write(get(txn), |txn| txn.delete(key.copy()))) }
 }
 
-/// Deletes the keys that the transaction sees in [`start`, `end`), where an empty `end` is no bound. `ferrite_result_number` returns
-/// their number. They are ordinary deletes, so older snapshots keep the values.
+/// Deletes the keys that the transaction sees in [`start`, `end`), where an empty `end` is no bound. `ferrite_result_number`
+/// returns their number. They are ordinary deletes, so older snapshots keep the values.
 ///
 /// # Safety
 /// The rules at the top of this header apply.

@@ -43,8 +43,8 @@
 //! | `drop` | `on`; frees the handle |
 //! | `cancel` | `call`, the ID of an operation in flight; responds immediately |
 //!
-//! A scan with a `prefix` ignores `start` and `end`. It reads to the end, or until it has `stop` pairs. Languages that can continue
-//! a scan in a second loop, such as C++ and Python, break out of the first one after `leave` pairs.
+//! A scan with a `prefix` ignores `start` and `end`. It reads to the end, or until it has `stop` pairs. Languages that can
+//! continue a scan in a second loop, such as C++ and Python, break out of the first one after `leave` pairs.
 //!
 //! A response can have `value` (omitted for an absent key), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds) and
 //! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at`, with `-` for no old value and 0 for no

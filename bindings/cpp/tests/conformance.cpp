@@ -284,7 +284,9 @@ std::string all_entries(ferrite::entry_scan scan) {
     return read ? " ok" + told(entries) : told(read.error());
 }
 
-std::chrono::sys_seconds time_of(const std::string& text) { return std::chrono::sys_seconds(std::chrono::seconds(std::stoll(text))); }
+std::chrono::sys_seconds time_of(const std::string& text) {
+    return std::chrono::sys_seconds(std::chrono::seconds(std::stoll(text)));
+}
 
 ferrite::check check_of(const std::vector<std::string>& fields) {
     std::string kind = fields.at(0), key = unhex(fields.at(1));

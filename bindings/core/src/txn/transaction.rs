@@ -296,7 +296,8 @@ impl Txn {
     }
 }
 
-/// Lets a call's background tasks start, such as the rest of a commit. No thread may drive the runtime for a while after the call.
+/// Lets a call's background tasks start, such as the rest of a commit. No thread may drive the runtime for a while after the
+/// call.
 pub(super) async fn start_background_work() {
     tokio::task::yield_now().await;
 }

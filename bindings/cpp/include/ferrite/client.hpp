@@ -121,8 +121,8 @@ public:
 
     /// These three are like get(), batch_get() and scan(), with commit timestamps and expiries.
     call<std::optional<entry>> get_entry(bytes_view key) const {
-        return call<std::optional<entry>>::begin(detail::optional_entry,
-                                                 [&](auto... to) { ferrite_snapshot_get_entry(handle_.get(), key.raw(), to...); });
+        return call<std::optional<entry>>::begin(
+            detail::optional_entry, [&](auto... to) { ferrite_snapshot_get_entry(handle_.get(), key.raw(), to...); });
     }
     call<std::vector<entry>> batch_get_entries(std::span<const bytes_view> keys) const {
         auto raw = detail::raw(keys);
