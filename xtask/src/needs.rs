@@ -104,7 +104,7 @@ pub fn of_optional_tests(package: &str) -> Vec<Need> {
 
 /// What the commands in the README and the tutorials require.
 pub fn of_docs() -> Vec<Need> {
-    [CODECS, NETWORK, CACHE_SERVERS, &[CCACHE, CURL]].concat()
+    [CODECS, NETWORK, CACHE_SERVERS, &[CCACHE, CURL, PYTHON]].concat()
 }
 
 /// What a benchmark and the systems that it compares with require.

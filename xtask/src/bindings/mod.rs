@@ -182,6 +182,11 @@ pub fn build(report: &mut Report, profile: Profile, languages: &[Language]) -> R
     Ok(build_wrappers(report, profile, languages))
 }
 
+/// Returns the directory that has the Python package of the debug build.
+pub fn python_path() -> std::path::PathBuf {
+    languages::out(Profile::Dev).join(Language::Python.name())
+}
+
 /// Builds the parts that cargo does not. Returns true on success.
 fn build_wrappers(report: &mut Report, profile: Profile, languages: &[Language]) -> bool {
     let mut is_built = false;

@@ -6,6 +6,7 @@
 //! - In a `console` block, commands start with `$ `. Every other line except `...` must appear in the command's output.
 //! - Servers run in the background. Starting a new database stops the previous one.
 //! - `cargo run` and `target/release` use the debug binaries. Other cargo commands are validated but not run.
+//! - Python imports `ferrite_client` from the debug build.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,6 +15,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 
+use crate::bindings::{self, Language};
 use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{Cli, needs, packages, system};
@@ -40,6 +42,9 @@ pub fn build_and_run(report: &mut Report, pages: &[String]) -> Result<()> {
             build.args(["-p", "ferrite-raftstore", "-p", "ferrite-client", "--examples"]);
         }
         stage::must(&mut build)?;
+        if script.contains("ferrite_client import") && !bindings::build(report, Profile::Dev, &[Language::Python])? {
+            continue;
+        }
         report.stage(&page, || run_page(&page));
     }
     Ok(())
@@ -99,6 +104,7 @@ fn run_page(page: &str) -> Result<Outcome> {
         .args(NAMESPACES)
         .args(["bash", "page.sh"]);
     bash.env_clear().env("PATH", path).env("HOME", &dir).env("TMPDIR", &dir);
+    bash.env("PYTHONPATH", bindings::python_path());
     stage::run(bash.current_dir(&dir).stdin(Stdio::null()))
 }
 
