@@ -10,7 +10,7 @@ use smoltcp::socket::tcp::{CongestionControl, RecvError, Socket, SocketBuffer, S
 use smoltcp::wire::TcpSeqNumber;
 use tokio::io::ReadBuf;
 
-use crate::ip::{Ip, Key, to_ticks};
+use crate::ip::{Ip, Key, to_ticks, window_of, with_window};
 
 /// The size of the receive buffer and of the send buffer. It is the largest window that needs no scaling. With scaling, smoltcp
 /// overestimates the window that it announced in the handshake.
@@ -51,6 +51,8 @@ pub struct Flow {
     error: ErrorKind,
     /// The end of the sequence numbers sent so far, which identifies retransmissions.
     sent_end: Option<TcpSeqNumber>,
+    /// The last window that the socket received was zero, so it has sent only probes since.
+    is_window_closed: bool,
 }
 
 impl Flow {
@@ -82,7 +84,8 @@ impl Flow {
     }
 
     pub fn on_packet(&mut self, now: MonoTime, packet: &[u8], ip: &mut Ip) {
-        ip.receive(now, packet, &mut self.sockets);
+        let changed = self.keep_window_open(packet);
+        ip.receive(now, changed.as_deref().unwrap_or(packet), &mut self.sockets);
         if self.is_established() {
             self.error = ErrorKind::ConnectionReset;
         }
@@ -208,6 +211,7 @@ impl Flow {
             writer: None,
             error: ErrorKind::ConnectionRefused,
             sent_end: None,
+            is_window_closed: false,
         }
     }
 
@@ -217,6 +221,18 @@ impl Flow {
 
     fn socket_mut(&mut self) -> &mut Socket<'static> {
         self.sockets.get_mut(self.handle)
+    }
+
+    /// Returns a copy of `packet` with the smallest open window, if it withdraws the window from segments that are in flight.
+    ///
+    /// Linux does that when it drops a segment for lack of memory, and sends no update afterwards. At a zero window, smoltcp
+    /// stops its retransmission timer, and does not start it again. With this one it keeps retransmitting, which also probes the
+    /// window.
+    fn keep_window_open(&mut self, packet: &[u8]) -> Option<Vec<u8>> {
+        let (acknowledged, window) = window_of(packet)?;
+        let is_withdrawn = window == 0 && !self.is_window_closed && self.sent_end.is_some_and(|end| acknowledged < end);
+        self.is_window_closed = window == 0 && !is_withdrawn;
+        is_withdrawn.then(|| with_window(packet, 1))
     }
 
     fn send_segments(&mut self, now: MonoTime, ip: &mut Ip) {

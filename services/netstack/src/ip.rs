@@ -115,6 +115,19 @@ pub fn check(packet: &[u8], local: Ipv4Addr) -> Result<Content, DropReason> {
     })
 }
 
+/// Returns the acknowledgement number and the unscaled window of a checked TCP packet, if it has them.
+pub fn window_of(packet: &[u8]) -> Option<(TcpSeqNumber, u16)> {
+    let tcp = TcpPacket::new_unchecked(Ipv4Packet::new_unchecked(packet).payload());
+    tcp.ack().then(|| (tcp.ack_number(), tcp.window_len()))
+}
+
+/// Returns a checked TCP packet with another window. Its checksum is stale, which [`Ip::receive`] ignores.
+pub fn with_window(packet: &[u8], window: u16) -> Vec<u8> {
+    let mut ip = Ipv4Packet::new_unchecked(packet.to_vec());
+    TcpPacket::new_unchecked(ip.payload_mut()).set_window_len(window);
+    ip.into_inner()
+}
+
 /// Converts a real duration to smoltcp's clock.
 pub fn to_ticks(duration: Duration) -> smoltcp::time::Duration {
     smoltcp::time::Duration::from_micros(duration.as_micros() as u64 * CLOCK_SPEED)

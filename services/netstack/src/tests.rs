@@ -272,6 +272,38 @@ fn a_lost_segment_is_retransmitted_after_200_ms() {
 }
 
 #[test]
+fn a_segment_that_the_peer_drops_while_it_withdraws_its_window_is_retransmitted() {
+    for lost in 0..2 {
+        let (mut network, listener) = Network::pair();
+        let (client, server) = network.open(&listener);
+        network.pass(Duration::from_millis(50));
+        let mut sent = [0; 2];
+        network.set_fault(move |host, frame| {
+            if !is_ip(frame) {
+                return true;
+            }
+            let number = sent[host];
+            sent[host] += 1;
+            if host == CLIENT && number == 0 {
+                let mut ip = Ipv4Packet::new_unchecked(&mut frame[ETHERNET_HEADER_LEN..]);
+                let (source, destination) = (ip.src_addr().into(), ip.dst_addr().into());
+                let mut tcp = TcpPacket::new_unchecked(ip.payload_mut());
+                tcp.set_window_len(0);
+                tcp.fill_checksum(&source, &destination);
+            }
+            host == CLIENT || number != lost
+        });
+        let start = network.now;
+        for part in [b"first", b"other"] {
+            server.try_write(part).unwrap();
+            network.step(STEP);
+        }
+        assert_eq!(network.run(read(&client, 10)).unwrap(), b"firstother");
+        assert!(network.now.since(start) < Duration::from_secs(2), "segment {lost}");
+    }
+}
+
+#[test]
 fn a_reply_carries_the_acknowledgement_of_its_request() {
     let (mut network, listener) = Network::pair();
     let (client, server) = network.open(&listener);
