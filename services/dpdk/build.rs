@@ -25,7 +25,7 @@ fn build() -> Result<(), pkg_config::Error> {
         println!("cargo::rustc-link-search=native={}", path.display());
     }
     // DPDK loads its drivers at run time.
-    for library in ["rte_ethdev", "rte_mbuf", "rte_mempool", "rte_eal"] {
+    for library in ["rte_ethdev", "rte_mbuf", "rte_mempool", "rte_timer", "rte_eal"] {
         println!("cargo::rustc-link-lib={library}");
     }
     Ok(())

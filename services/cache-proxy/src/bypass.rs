@@ -16,6 +16,7 @@ use dpdk::{Attachment, Port};
 use netstack::{Driver, DropReason, Stack, Stats, TcpStream};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _};
+use tokio::sync::Notify;
 
 use crate::clock;
 use crate::config::DpdkConfig;
@@ -24,6 +25,7 @@ use crate::metrics::head;
 static STACK: OnceLock<Stack> = OnceLock::new();
 /// Holds the driver from [`start`] until the worker thread takes it.
 static DRIVER: Mutex<Option<Driver<Port>>> = Mutex::new(None);
+static DEVICE_FAILED: Notify = Notify::const_new();
 
 type Metric = (&'static str, &'static str, &'static str, fn(&Stats) -> u64);
 
@@ -35,11 +37,12 @@ const METRICS: &[Metric] = &[
     ("dpdk_connections", "gauge", "TCP connections, including half-open and closing ones.", |stats| stats.connections),
     ("dpdk_rejected_connections_total", "counter", "Clients reset at dpdk.connections-max.", |stats| stats.connections_rejected),
     ("dpdk_handshake_timeouts_total", "counter", "Half-open connections that timed out.", |stats| stats.handshake_timeouts),
+    ("dpdk_link_up", "gauge", "1 if the device's link is up.", |stats| stats.device.is_link_up.into()),
     ("dpdk_buffers", "gauge", "The size of the pool of packet buffers.", |stats| stats.device.buffers),
     ("dpdk_free_buffers", "gauge", "Packet buffers that are in the pool.", |stats| stats.device.buffers_free),
 ];
 
-/// Opens the device and creates the stack, if the validated `config` names a device.
+/// Opens the device, waits for its link and creates the stack, if the validated `config` names a device.
 pub fn start(config: &DpdkConfig) -> anyhow::Result<()> {
     if !config.is_enabled() {
         return Ok(());
@@ -50,7 +53,9 @@ pub fn start(config: &DpdkConfig) -> anyhow::Result<()> {
     } else {
         Attachment::Pci(&config.device)
     };
-    let port = Port::open(attachment, &config.eal_arguments).with_context(|| format!("open dpdk.device {:?}", config.device))?;
+    tracing::info!(device = config.device, "opening the device and waiting for its link");
+    let port = Port::open(attachment, &config.eal_arguments, || DEVICE_FAILED.notify_one());
+    let port = port.with_context(|| format!("open dpdk.device {:?}", config.device))?;
     let stack = STACK.get_or_init(|| {
         Stack::new(&netstack::Config {
             mac: port.mac(),
@@ -73,6 +78,14 @@ pub fn start(config: &DpdkConfig) -> anyhow::Result<()> {
 /// Returns the stack, if the proxy uses DPDK.
 pub fn stack() -> Option<&'static Stack> {
     STACK.get()
+}
+
+/// Runs `work`, but fails as soon as the device is reset or removed. Only a new process can use it again.
+pub async fn unless_device_fails(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    tokio::select! {
+        outcome = work => outcome,
+        () = DEVICE_FAILED.notified() => Err(dpdk::Error::Reset.into()),
+    }
 }
 
 /// Prepares the worker thread's event loop for [`drive`].

@@ -1,9 +1,13 @@
 /* The calls into DPDK. Many of them are inline functions, and its structures change between releases, so both stay in C.
- * `port.rs` declares these functions. Those that return `int` return 0 or a negative errno. */
+ * `port.rs` declares these functions. Those that return `int` return 0 or a negative errno.
+ *
+ * One thread at a time receives and sends. All other calls can block, and belong to the thread that has initialized DPDK. */
 
 #define _GNU_SOURCE
 #include <errno.h>
 #include <sched.h>
+#include <stdatomic.h>
+#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -13,6 +17,7 @@
 #include <rte_ethdev.h>
 #include <rte_mbuf.h>
 #include <rte_mbuf_pool_ops.h>
+#include <rte_timer.h>
 
 /* Must equal BURST in port.rs. */
 #define BURST 64
@@ -24,10 +29,11 @@ struct frame {
     size_t len;
 };
 
-struct counters {
+struct status {
     uint64_t buffers;
     uint64_t buffers_free;
     uint64_t dropped;
+    bool is_link_up;
 };
 
 struct port {
@@ -37,6 +43,9 @@ struct port {
     struct rte_mbuf *received[BURST];
     uint16_t received_count;
 };
+
+/* Set by a driver, on any thread. A process has one port. */
+static atomic_bool needs_reset;
 
 /* Initializes DPDK with one logical core, and leaves the calling thread's CPU affinity as it was.
  * `argv` has `argc` arguments and a spare slot. DPDK may reorder it and keep pointers into it. */
@@ -51,6 +60,11 @@ int ferrite_dpdk_init(int argc, char **argv) {
     argv[argc] = lcores;
     if (rte_eal_init(argc + 1, argv) < 0) {
         return rte_errno > 0 ? -rte_errno : -EINVAL;
+    }
+    /* A driver may have done this already. */
+    int error = rte_timer_subsystem_init();
+    if (error < 0 && error != -EALREADY) {
+        return error;
     }
     return sched_setaffinity(0, sizeof allowed, &allowed) == 0 ? 0 : -errno;
 }
@@ -78,6 +92,15 @@ static struct rte_mempool *create_paged_pool(uint32_t buffers) {
     return NULL;
 }
 
+static int on_reset(uint16_t id, enum rte_eth_event_type event, void *argument, void *result) {
+    (void)id;
+    (void)event;
+    (void)argument;
+    (void)result;
+    atomic_store(&needs_reset, true);
+    return 0;
+}
+
 static int start(struct port *port, uint32_t buffers, uint8_t mac[6]) {
     struct rte_eth_conf conf = {0};
     struct rte_ether_addr address;
@@ -90,7 +113,9 @@ static int start(struct port *port, uint32_t buffers, uint8_t mac[6]) {
     if (port->pool == NULL) {
         return rte_errno > 0 ? -rte_errno : -ENOMEM;
     }
-    if ((error = rte_eth_dev_configure(port->id, 1, 1, &conf)) < 0 ||
+    if ((error = rte_eth_dev_callback_register(port->id, RTE_ETH_EVENT_INTR_RESET, on_reset, NULL)) < 0 ||
+        (error = rte_eth_dev_callback_register(port->id, RTE_ETH_EVENT_RECOVERY_FAILED, on_reset, NULL)) < 0 ||
+        (error = rte_eth_dev_configure(port->id, 1, 1, &conf)) < 0 ||
         (error = rte_eth_dev_adjust_nb_rx_tx_desc(port->id, &rx, &tx)) < 0 ||
         (error = rte_eth_rx_queue_setup(port->id, 0, rx, socket, NULL, port->pool)) < 0 ||
         (error = rte_eth_tx_queue_setup(port->id, 0, tx, socket, NULL)) < 0 ||
@@ -161,15 +186,23 @@ size_t ferrite_dpdk_send(struct port *port, const struct frame *frames, size_t c
     return sent;
 }
 
-void ferrite_dpdk_counters(struct port *port, struct counters *counters) {
+/* Runs the driver's timers, such as ENA's watchdog, and updates `status`. Returns false if the device was reset or removed.
+ * A virtual function asks its host for the counters and the link, which can take seconds. A failed read changes nothing. */
+bool ferrite_dpdk_inspect(const struct port *port, struct status *status) {
     struct rte_eth_stats stats = {0};
-    free_received(port);
-    /* Drivers free sent buffers lazily. Those that cannot be asked to do so usually do it with the next burst. */
-    if (rte_eth_tx_done_cleanup(port->id, 0, 0) == -ENOTSUP) {
-        rte_eth_tx_burst(port->id, 0, port->received, 0);
+    struct rte_eth_link link = {0};
+    rte_timer_manage();
+    if (atomic_load(&needs_reset) || rte_eth_dev_is_removed(port->id)) {
+        return false;
     }
-    rte_eth_stats_get(port->id, &stats);
-    counters->buffers = port->pool->size;
-    counters->buffers_free = rte_mempool_avail_count(port->pool);
-    counters->dropped = stats.imissed + stats.ierrors + stats.oerrors;
+    if (rte_eth_stats_get(port->id, &stats) == 0) {
+        status->dropped = stats.imissed + stats.ierrors + stats.oerrors;
+    }
+    int error = rte_eth_link_get_nowait(port->id, &link);
+    if (error == 0 || error == -ENOTSUP) {
+        status->is_link_up = error != 0 || link.link_status == RTE_ETH_LINK_UP;
+    }
+    status->buffers = port->pool->size;
+    status->buffers_free = rte_mempool_avail_count(port->pool);
+    return true;
 }

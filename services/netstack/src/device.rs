@@ -14,7 +14,7 @@ pub trait Device {
     /// Sends a prefix of `frames`, and returns its length. 0 means that the device is full.
     fn send<'a>(&mut self, frames: impl Iterator<Item = &'a [u8]>) -> usize;
 
-    /// Reads the device's counters. This may be slow.
+    /// Returns a recent sample of the device's counters. The polling thread calls it, so it must not wait for the device.
     fn stats(&mut self) -> DeviceStats;
 }
 
@@ -26,6 +26,7 @@ pub struct DeviceStats {
     pub buffers_free: u64,
     /// Frames that the device reports as lost, in either direction.
     pub dropped: u64,
+    pub is_link_up: bool,
 }
 
 /// A queue of frames in one allocation.

@@ -2,6 +2,7 @@
 //!
 //! Each test runs on a private network of its own. The scenarios share one proxy, so that the last ones see what the others left.
 
+mod card;
 #[allow(dead_code)] // the other test binary uses the rest
 #[path = "../cache_proxy/harness.rs"]
 mod harness;
@@ -9,6 +10,7 @@ mod rig;
 
 use std::io::ErrorKind;
 use std::net::{Shutdown, TcpStream};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use base::MonoTime;
@@ -19,8 +21,8 @@ use self::harness::{Client, eventually};
 use self::rig::{CONNECTIONS_MAX, HOST, MEMCACHED_POOL, REDIS_POOL, Rig, run, with_loss};
 
 const MIB: usize = 1 << 20;
-/// The empty buffers that the `af_xdp` driver keeps in its receive ring.
-const XDP_RING: u64 = 2048;
+/// The `af_xdp` driver keeps 2,048 empty buffers in its receive ring, and frees the sent ones only with a later burst.
+const XDP_HELD: RangeInclusive<u64> = 2048..=2048 + 256;
 const REDIS_CLIENTS: &str = "clients{pool=\"redis\"}";
 
 /// A scenario and its name.
@@ -29,14 +31,14 @@ type Step = (&'static str, fn(&mut Rig));
 #[test]
 fn af_packet_serves_linux_clients() {
     if rig::enter_private_network() && rig::supports(AddressFamily::PACKET) {
-        scenarios("net_af_packet0,iface=dpdk0,framecnt=4096", 0);
+        scenarios("net_af_packet0,iface=dpdk0,framecnt=4096", 0..=0);
     }
 }
 
 #[test]
 fn af_xdp_serves_linux_clients() {
     if rig::enter_private_network() && rig::supports(AddressFamily::XDP) {
-        scenarios("net_af_xdp0,iface=dpdk0,busy_budget=0", XDP_RING);
+        scenarios("net_af_xdp0,iface=dpdk0,busy_budget=0", XDP_HELD);
     }
 }
 
@@ -44,7 +46,9 @@ fn af_xdp_serves_linux_clients() {
 fn af_xdp_rejects_a_second_proxy_and_the_first_keeps_serving() {
     if rig::enter_private_network() && rig::supports(AddressFamily::XDP) {
         let rig = Rig::start("net_af_xdp0,iface=dpdk0,busy_budget=0");
-        let second = rig::proxy_command(rig.dir.path().join("proxy.toml")).output().expect("runs");
+        let second = rig::proxy_command(rig.dir.path().join("proxy.toml"), &[])
+            .output()
+            .expect("runs");
         assert!(String::from_utf8_lossy(&second.stderr).contains("cannot start the port"));
         assert_eq!(connect(REDIS_POOL).ask("SET key value"), "OK");
     }
@@ -55,7 +59,7 @@ fn af_packet_without_its_interface_fails_at_start() {
     if rig::enter_private_network() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, rig::config("net_af_packet0,iface=absent0")).expect("writes");
-        let output = rig::proxy_command(file.path().into()).output().expect("runs");
+        let output = rig::proxy_command(file.path().into(), &[]).output().expect("runs");
         let message = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{message}");
         assert!(
@@ -65,8 +69,8 @@ fn af_packet_without_its_interface_fails_at_start() {
     }
 }
 
-/// `in_ring` is the number of packet buffers that the driver holds at all times.
-fn scenarios(device: &str, in_ring: u64) {
+/// `held` is the number of packet buffers that an idle driver holds.
+fn scenarios(device: &str, held: RangeInclusive<u64>) {
     let mut limit = rustix::process::getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     rustix::process::setrlimit(Resource::Nofile, limit).expect("the soft limit can be raised");
@@ -93,7 +97,7 @@ fn scenarios(device: &str, in_ring: u64) {
     // Only the pools' connections to their servers remain, and those of probes for a moment.
     eventually("the clients' connections are gone", || rig.metric("dpdk_connections") <= 4);
     eventually("all packet buffers are back", || {
-        rig.metric("dpdk_free_buffers") + in_ring == rig.metric("dpdk_buffers")
+        held.contains(&(rig.metric("dpdk_buffers") - rig.metric("dpdk_free_buffers")))
     });
     for reason in ["checksum", "malformed"] {
         assert_eq!(rig.metric(&format!("dpdk_dropped_packets_total{{reason=\"{reason}\"}}")), 0);

@@ -93,10 +93,11 @@ pub fn with_loss(expression: &str, during: impl FnOnce()) {
     run(&["nft", "delete table bridge loss"], b"");
 }
 
-/// Returns the command that runs the proxy in its namespace.
-pub fn proxy_command(config: PathBuf) -> Command {
+/// Returns the command that runs the proxy in its namespace. Each of the `variables` is `NAME=VALUE`.
+pub fn proxy_command(config: PathBuf, variables: &[String]) -> Command {
     let mut command = Command::new("nsenter");
-    command.args(["--net=/run/netns/proxy", env!("CARGO_BIN_EXE_ferrite-cache-proxy")]);
+    command.args(["--net=/run/netns/proxy", "env"]).args(variables);
+    command.arg(env!("CARGO_BIN_EXE_ferrite-cache-proxy"));
     command.args(["serve", "--config"]).arg(config);
     command
 }
@@ -125,6 +126,13 @@ pub fn start_redis() -> Process {
 
 impl Rig {
     pub fn start(device: &str) -> Rig {
+        let mut rig = Rig::spawn(device, &[]);
+        rig.wait_until_ready();
+        rig
+    }
+
+    /// Starts the servers and the proxy, which gets these environment variables.
+    pub fn spawn(device: &str, variables: &[String]) -> Rig {
         let mut memcached = Command::new(program("memcached", "memcached"));
         memcached.args(["-u", "nobody", "-t", "1", "-l", "192.0.2.1", "-I", "8m"]);
         let (redis, memcached) = (start_redis(), start_server(&mut memcached, MEMCACHED));
@@ -134,22 +142,28 @@ impl Rig {
             File::create(dir.path().join("log")).expect("a log"),
         );
         std::fs::write(&file, &config).expect("writes");
-        let proxy = proxy_command(file)
+        let proxy = proxy_command(file, variables)
             .stdout(log.try_clone().expect("clones"))
             .stderr(log)
             .spawn();
-        let mut rig = Rig {
+        Rig {
             proxy: Process(proxy.expect("starts")),
             redis,
             dir,
             config,
             _memcached: memcached,
-        };
+        }
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.log().lines().any(|line| line == "ready")
+    }
+
+    pub fn wait_until_ready(&mut self) {
         eventually("the proxy is ready", || {
-            assert!(rig.proxy.0.try_wait().expect("has a status").is_none(), "the proxy exited");
-            rig.log().lines().any(|line| line == "ready")
+            assert!(self.proxy.0.try_wait().expect("has a status").is_none(), "the proxy exited");
+            self.is_ready()
         });
-        rig
     }
 
     pub fn log(&self) -> String {
