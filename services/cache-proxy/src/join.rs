@@ -22,7 +22,7 @@ pub enum JoinKind {
     Sum,
     /// The first part, unless any part is an error. For RESP replies and binary memcached packets.
     First,
-    /// Like `First`, but each integer in a list is the minimum over all parts.
+    /// Like `First`, but each integer in a list is the minimum over all parts. Failed parts are ignored unless all failed.
     Least,
     /// Memcached: items of all parts, one `END`. A part that fails with `SERVER_ERROR` counts as misses.
     Items,
@@ -76,8 +76,9 @@ impl Join {
 
     /// Writes the combined reply. Returns true if it is an error.
     pub fn finish(&mut self, out: &mut OutBuffer) -> bool {
-        if matches!(self.kind, JoinKind::Stats(_) | JoinKind::StatsLists) {
-            // Statistics matter most while a server is down, so ignore failed parts unless all failed.
+        if matches!(self.kind, JoinKind::Stats(_) | JoinKind::StatsLists | JoinKind::Least) {
+            // Statistics matter most while a server is down, and scripts must still run on the others. A server that has missed a
+            // script answers `NOSCRIPT`, and clients then load it again.
             let parts = std::mem::take(&mut self.parts).into_iter();
             let (failed, succeeded): (Vec<_>, Vec<_>) = parts.partition(|part| self.is_error(part));
             self.parts = if succeeded.is_empty() { failed } else { succeeded };
@@ -252,6 +253,8 @@ mod tests {
             b"*2\r\n:1\r\n:0\r\n"
         );
         assert_eq!(joined(JoinKind::Least, &[b"$2\r\nab\r\n", b"$2\r\nab\r\n"]), b"$2\r\nab\r\n");
+        assert_eq!(joined(JoinKind::Least, &[b"-ERR x\r\n", b"*1\r\n:1\r\n"]), b"*1\r\n:1\r\n");
+        assert_eq!(joined(JoinKind::Least, &[b"-ERR x\r\n", b"-ERR y\r\n"]), b"-ERR x\r\n");
         assert_eq!(joined(JoinKind::Ok, &[b"+OK\r\n", b"-ERR x\r\n"]), b"-ERR x\r\n");
         assert_eq!(
             joined(JoinKind::Concat, &[b"*1\r\n$1\r\na\r\n", b"*0\r\n", b"*1\r\n:1\r\n"]),

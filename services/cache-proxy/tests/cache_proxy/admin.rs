@@ -72,6 +72,18 @@ fn admin_commands_reach_every_redis() {
 }
 
 #[test]
+fn scripts_are_loaded_and_found_while_a_shard_is_down() {
+    let (up, mut down) = (redis(), redis());
+    let proxy = Proxy::start(&pool(&[&down, &up], ""));
+    down.process.kill();
+    let mut client = proxy.client();
+    let exists = format!("SCRIPT EXISTS {}", client.ask("SCRIPT LOAD return(7)"));
+    assert_eq!(client.ask(&exists), "[1]");
+    assert_eq!(Client::connect(&up.addr).ask(&exists), "[1]");
+    assert!(client.ask("SCRIPT LOAD (").starts_with('!'));
+}
+
+#[test]
 fn script_debug_is_rejected() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "admin = true"));
