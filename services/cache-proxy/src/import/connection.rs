@@ -57,6 +57,8 @@ pub struct Connection {
     link: Option<Link>,
     /// False once the server has turned out to be older than Redis 7.
     pub has_expire_time: bool,
+    /// How far the clock by which the pool's keys expire is ahead of this machine's.
+    pub clock_offset_ms: i64,
 }
 
 struct Link {
@@ -198,6 +200,7 @@ impl Connection {
             db: 0,
             link: None,
             has_expire_time: true,
+            clock_offset_ms: 0,
         }
     }
 
@@ -267,6 +270,20 @@ impl Connection {
             .and_then(|version| version.split('.').next()?.parse::<u32>().ok());
         self.has_expire_time = major.is_some_and(|major| major >= 7);
         Ok(fields)
+    }
+
+    /// Returns how far the server's clock is ahead of this machine's, unless it does not offer `TIME`.
+    pub async fn measure_clock(&mut self) -> Result<Option<i64>> {
+        let reply = self.try_pipeline(vec![request([b"TIME"])]).await?.remove(0);
+        let parts: Vec<i64> = reply.list().iter().filter_map(Value::integer).collect();
+        let [seconds, micros] = parts[..] else { return Ok(None) };
+        let time_ms = seconds.saturating_mul(1000).saturating_add(micros / 1000);
+        Ok(Some(time_ms.saturating_sub(base::WallTime::now().0 as i64)))
+    }
+
+    /// Returns the pool's time in Unix milliseconds.
+    pub fn now_ms(&self) -> i64 {
+        (base::WallTime::now().0 as i64).saturating_add(self.clock_offset_ms)
     }
 
     /// Returns how many databases can be selected, up to the number that a Ferrite pool can have.

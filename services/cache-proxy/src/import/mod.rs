@@ -3,8 +3,12 @@
 //! The import needs only read commands at the source, so it works with managed servers and replicas. It makes *passes*. A pass
 //! reads every key on both sides, writes those that differ, and deletes those that the source does not have. The copy is verified
 //! once a whole pass finds no difference. A pass can be repeated at any time, so an interrupted import is simply run again.
+//!
+//! A source that has restarted may have lost its data, which leaves the pool with the only copy. The import therefore checks the
+//! source's identity between reading it and changing the pool.
 
 mod connection;
+mod source;
 mod stream;
 mod value;
 
@@ -16,6 +20,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use self::connection::{Address, Connection, Request, request};
+use self::source::Identity;
 use self::value::Data;
 use crate::resp::reply::Value;
 
@@ -26,6 +31,8 @@ const GROUP_BYTES_MAX: i64 = 64 << 20;
 /// How often a page is tried while either side is failing.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// With a larger difference between the clocks of the two sides, keys would expire noticeably earlier or later.
+const SKEW_MS_MAX: u64 = 60_000;
 /// The most keys that a report names.
 const NAMED_KEYS_MAX: usize = 10;
 
@@ -70,6 +77,8 @@ struct Tally {
 struct Import {
     source: Connection,
     target: Connection,
+    /// That of the source when the import began.
+    identity: Identity,
 }
 
 /// Runs the import. The exit code is 1 if the copy differs from the source.
@@ -84,12 +93,14 @@ pub fn run(args: &Args) -> Result<ExitCode> {
     let mut import = Import {
         source: Connection::new(from),
         target: Connection::new(to),
+        identity: Identity::default(),
     };
     runtime.block_on(import.run(args))
 }
 
 impl Import {
     async fn run(&mut self, args: &Args) -> Result<ExitCode> {
+        self.identity = Identity::of(&self.source.info().await?);
         let databases = self.plan().await?;
         for (_, db) in &databases {
             self.target.select(*db);
@@ -99,6 +110,7 @@ impl Import {
                 self.target
             );
         }
+        self.compare_clocks().await?;
         for pass in 1..=args.passes {
             let mut tally = Tally::default();
             for (from, to) in &databases {
@@ -114,28 +126,49 @@ impl Import {
                 "pass {pass}: compared {keys} keys, wrote {written}, deleted {deleted}\n"
             ))?;
             if written + deleted == 0 {
-                return self.report(&tally);
+                return self.report(&tally).await;
             }
         }
         eprintln!("not verified: the data changed during every pass. Stop all writers, and run the import again with --yes");
         Ok(ExitCode::from(1))
     }
 
-    fn report(&self, tally: &Tally) -> Result<ExitCode> {
-        if tally.unsupported == 0 {
+    async fn report(&mut self, tally: &Tally) -> Result<ExitCode> {
+        let mut left_out = source::extras(&mut self.source).await?;
+        // The source may have gained a database or a kind of expiry that the passes have not read.
+        self.plan().await?;
+        self.identity.check(&mut self.source).await?;
+        if tally.unsupported > 0 {
+            let (count, names) = (tally.unsupported, tally.unsupported_names.join(", "));
+            left_out.push(format!("{count} keys of other types, such as {names}"));
+        }
+        if left_out.is_empty() {
             return chassis::cli::print(&format!(
                 "verified: {} has the {} keys of {}\n",
                 self.target, tally.keys, self.source
             ));
         }
-        let (count, names) = (tally.unsupported, tally.unsupported_names.join(", "));
-        eprintln!(
-            "incomplete: {count} keys have types that a Ferrite pool does not support, such as {names}. All others are verified"
-        );
+        let left_out = left_out.join(", and ");
+        eprintln!("incomplete: a Ferrite pool cannot hold the source's {left_out}. All other keys are equal");
         Ok(ExitCode::from(1))
     }
 
-    /// Checks both servers before anything is written. Returns each database to copy, with the one that receives it.
+    /// Adopts the pool's clock. Fails if the source reports expiry times by a clock that differs much.
+    async fn compare_clocks(&mut self) -> Result<()> {
+        let offset_ms = self.target.measure_clock().await?.unwrap_or(0);
+        (self.source.clock_offset_ms, self.target.clock_offset_ms) = (offset_ms, offset_ms);
+        let source_ms = self.source.measure_clock().await?.filter(|_| self.source.has_expire_time);
+        let skew_ms = source_ms.map_or(0, |source_ms| source_ms.abs_diff(offset_ms));
+        ensure!(
+            skew_ms <= SKEW_MS_MAX,
+            "the clocks of {} and of the cluster differ by {} s, which would change when keys expire: correct the wrong one",
+            self.source,
+            skew_ms / 1000
+        );
+        Ok(())
+    }
+
+    /// Checks both servers. Returns each database to copy, with the one that receives it.
     async fn plan(&mut self) -> Result<Vec<(u32, u32)>> {
         let (source, target) = (self.source.info().await?, self.target.info().await?);
         ensure!(
@@ -192,12 +225,9 @@ impl Import {
                 Ok(next) if next == b"0" => return Ok(()),
                 Ok(next) => (cursor, attempts) = (next, 0),
                 Err(error) if attempts < ATTEMPTS_MAX && connection::is_transient(&error) => {
+                    self.identity.check_reconnect(&self.source)?;
                     eprintln!("retrying: {error:#}");
                     tokio::time::sleep(RETRY_PAUSE).await;
-                    // A cursor means nothing to a server that has restarted.
-                    if side == Side::Source && !self.source.is_connected() {
-                        cursor = b"0".to_vec();
-                    }
                 }
                 Err(error) => return Err(error),
             }
@@ -248,7 +278,7 @@ impl Import {
     async fn copy(&mut self, keys: &[Vec<u8>], tally: &mut Tally) -> Result<()> {
         let (sources, targets) = tokio::join!(value::read(&mut self.source, keys), value::read(&mut self.target, keys));
         let (sources, targets) = (sources?, targets?);
-        let now = base::WallTime::now().0 as i64;
+        let now = self.target.now_ms();
         let mut writes: Vec<Request> = Vec::new();
         // Each written key with the range of its requests.
         let mut written = Vec::new();
@@ -270,6 +300,9 @@ impl Import {
                 written.push((key, first..writes.len()));
             }
         }
+        if !writes.is_empty() {
+            self.identity.check(&mut self.source).await?;
+        }
         let replies = self.target.try_pipeline(writes).await?;
         written.into_iter().try_for_each(|(key, range)| {
             let context = || format!("write \"{:.200}\" to {}", key.escape_ascii().to_string(), self.target);
@@ -284,10 +317,11 @@ impl Import {
             .pipeline(keys.iter().map(|key| request([b"EXISTS", key])).collect())
             .await?;
         let extra = keys.iter().zip(exist).filter(|(_, exists)| *exists == Value::Integer(0));
-        let deleted = self
-            .target
-            .pipeline(extra.map(|(key, _)| request([b"DEL", key])).collect())
-            .await?;
+        let deletes: Vec<Request> = extra.map(|(key, _)| request([b"DEL", key])).collect();
+        if !deletes.is_empty() {
+            self.identity.check(&mut self.source).await?;
+        }
+        let deleted = self.target.pipeline(deletes).await?;
         tally.deleted += deleted.iter().filter(|count| **count == Value::Integer(1)).count() as u64;
         Ok(())
     }

@@ -43,7 +43,7 @@ pub async fn read(connection: &mut Connection, keys: &[Vec<u8>]) -> Result<Vec<O
     let expiry: &[u8] = if is_expiry_exact { b"PEXPIRETIME" } else { b"PTTL" };
     let requests = keys.iter().flat_map(|key| [request([b"TYPE", key]), request([expiry, key])]);
     let heads = connection.pipeline(requests.collect()).await?;
-    let origin = if is_expiry_exact { 0 } else { base::WallTime::now().0 as i64 };
+    let origin = if is_expiry_exact { 0 } else { connection.now_ms() };
     let mut values = Vec::new();
     // The index and the next request of each key that has more to read.
     let mut unfinished = Vec::new();
@@ -61,7 +61,7 @@ pub async fn read(connection: &mut Connection, keys: &[Vec<u8>]) -> Result<Vec<O
         let expiry = expiry.integer().context("expected an expiry")?;
         let value = data.filter(|_| expiry != -2).map(|data| Value {
             data,
-            expires: (expiry >= 0).then_some(origin + expiry),
+            expires: (expiry >= 0).then_some(expiry.saturating_add(origin)),
             is_expiry_exact,
         });
         let first = value.as_ref().and_then(|value| value.data.chunk_request(key, b"0"));

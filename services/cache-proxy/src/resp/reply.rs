@@ -224,7 +224,8 @@ fn read(rest: &mut &[u8], depth: usize) -> Option<Value> {
     Some(match whole.first()? {
         b'+' | b',' | b'#' | b'(' => Value::Text(line.to_vec()),
         b'-' => Value::Error(String::from_utf8_lossy(line).into_owned()),
-        b':' => Value::Integer(number(line)?),
+        // `number` stops at 18 digits, and an expiry can have 19.
+        b':' => Value::Integer(std::str::from_utf8(line).ok()?.parse().ok()?),
         b'_' => Value::Null,
         b'$' if line == b"-1" => Value::Null,
         b'$' => Value::Text(whole.get(line_end + 1..whole.len() - 2)?.to_vec()),

@@ -34,7 +34,8 @@ fn every_type_is_copied_and_verified() {
                 redis.call('hset','hash',i,i)redis.call('zadd','zset',i/7,i)redis.call('xadd','log',i,'n',i)end 0";
     let writes = format!(
         "AUTH {PASSWORD}; {fill}; ZADD zset inf top -inf bottom; SET empty ; PEXPIREAT hash 4000000000000; \
-         SET session x PXAT 4000000000001; XGROUP CREATE log workers 0; XREADGROUP GROUP workers ann COUNT 5 STREAMS log >; \
+         SET session x PXAT 9223372036854775807; XGROUP CREATE log workers 0; \
+         XREADGROUP GROUP workers ann COUNT 5 STREAMS log >; \
          XGROUP CREATECONSUMER log workers idle; XACK log workers 5; XCLAIM log workers bob 0 4; XTRIM log MINID 2; XDEL log 3 1100; \
          XADD drained 7 a b; XDEL drained 7; SELECT 5; SET other 5; SELECT 0"
     );
@@ -77,6 +78,16 @@ fn every_type_is_copied_and_verified() {
         assert!(code == 2 && output.contains(error), "{output}");
     }
 
+    assert_eq!(
+        source.ask("FUNCTION LOAD #!lua\tname=lib\nredis.register_function('f',function()end)"),
+        "lib"
+    );
+    let (code, output) = import(&format!("{from}/5"), &format!("{to}/6"), &["--yes"]);
+    assert!(
+        code == 1 && output.contains("1 function libraries") && !output.contains("verified"),
+        "{output}"
+    );
+
     let oversized = "EVAL return(redis.call('rpush','huge',('x'):rep(8e6))) 0";
     assert_eq!(pipeline(&mut source, &["SELECT 5", oversized]), ["OK", "1"]);
     let (code, output) = import(&format!("{from}/5"), to, &["--yes"]);
@@ -112,4 +123,35 @@ fn a_source_that_keeps_changing_is_not_verified() {
             "{output}"
         );
     });
+}
+
+#[test]
+fn a_source_that_restarts_empty_leaves_the_copy_alone() {
+    let (rig, full, empty) = (Rig::start(), redis(), redis());
+    let proxy = rig.proxy();
+    assert_eq!(Client::connect(&full.addr).ask("MSET a 1 b 2"), "OK");
+    let relay = std::net::TcpListener::bind("127.0.0.1:0").expect("binds");
+    let (from, is_done) = (relay.local_addr().expect("is bound").to_string(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        // The relay drops its connection, and changes servers, when the import asks which of the copied keys still exist.
+        scope.spawn(|| {
+            let mut server = &full;
+            for stream in relay.incoming().take_while(|_| !is_done.load(Ordering::SeqCst)) {
+                let (mut importer, mut source) = (Client::over(stream.expect("accepts")), Client::connect(&server.addr));
+                while let Some(request) = importer.reply() {
+                    if server.addr == full.addr && String::from_utf8_lossy(&request).contains("EXISTS") {
+                        server = &empty;
+                        break;
+                    }
+                    source.send(&request);
+                    importer.send(&source.reply().expect("a reply"));
+                }
+            }
+        });
+        let (code, output) = import(&format!("{from}/0"), &proxy.addrs[0], &[]);
+        is_done.store(true, Ordering::SeqCst);
+        drop(Client::connect(&from));
+        assert!(code == 2 && output.contains("has restarted"), "{output}");
+    });
+    assert_eq!(proxy.client().ask("MGET a b"), "[1 2]");
 }

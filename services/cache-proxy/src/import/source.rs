@@ -1,0 +1,65 @@
+//! What the import must know about the source as a whole: whether it is still the same server, and what it has besides keys.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+
+use super::connection::{Connection, request};
+
+/// The fields of `INFO` that change when a server restarts, fails over or copies another primary.
+const IDENTITY_FIELDS: [&str; 2] = ["run_id", "master_replid"];
+
+/// Identifies the data that a server has. It is empty if the server reports none of the fields.
+#[derive(Default, PartialEq, Eq)]
+pub struct Identity(Vec<String>);
+
+impl Identity {
+    pub fn of(info: &BTreeMap<String, String>) -> Identity {
+        Identity(IDENTITY_FIELDS.iter().filter_map(|name| info.get(*name).cloned()).collect())
+    }
+
+    /// Fails unless everything that was read so far came from this identity. Call it after the reads, and before acting on them.
+    pub async fn check(&self, source: &mut Connection) -> Result<()> {
+        let is_same = Identity::of(&source.info().await?) == *self;
+        ensure!(
+            is_same,
+            "{}",
+            changed(source, "has restarted, failed over or changed its primary")
+        );
+        Ok(())
+    }
+
+    /// Fails if the source has lost its connection, and a restart could not be noticed.
+    pub fn check_reconnect(&self, source: &Connection) -> Result<()> {
+        let is_safe = source.is_connected() || !self.0.is_empty();
+        ensure!(
+            is_safe,
+            "{}",
+            changed(source, "has lost its connection, and may have restarted")
+        );
+        Ok(())
+    }
+}
+
+/// Describes what the source has besides keys. A pool can hold none of it.
+pub async fn extras(source: &mut Connection) -> Result<Vec<String>> {
+    let info = source.info().await?;
+    // A server that lacks one of these commands answers with an error, which is an empty list here.
+    let lists = vec![request([b"FUNCTION", b"LIST"]), request([b"FT._LIST"])];
+    let lists = source.try_pipeline(lists).await?;
+    // The user may not be allowed to run `FUNCTION`.
+    let reported = info.get("number_of_libraries").and_then(|count| count.parse::<usize>().ok());
+    let counts = [
+        (lists[0].list().len().max(reported.unwrap_or(0)), "function libraries"),
+        (lists[1].list().len(), "search indexes"),
+    ];
+    let present = counts.into_iter().filter(|(count, _)| *count > 0);
+    Ok(present.map(|(count, what)| format!("{count} {what}")).collect())
+}
+
+fn changed(source: &Connection, event: &str) -> String {
+    format!(
+        "{source} {event}, so the import has stopped. The pool keeps what was copied, which may be the only copy: check that the \
+         source has its data before you import again with --yes"
+    )
+}
