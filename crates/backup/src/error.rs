@@ -69,6 +69,11 @@ pub enum Error {
     NotEmpty(Coverage),
     #[error("found no data in {0}; check --keyspace and the key range, or pass --allow-empty")]
     NoData(Coverage),
+    #[error(
+        "the Redis pool with the prefix \"{0}\" has converted raw records during the backup, which could therefore lack their \
+         keys; convert the rest with `ferrite-cache-proxy migrate`, or stop the pool's writers, and repeat the command"
+    )]
+    PoolMoved(String),
     #[error("the restore cannot finish, so nothing was changed: {0}")]
     Infeasible(String),
     #[error(

@@ -15,6 +15,7 @@ mod kind;
 mod layout;
 pub mod lease;
 mod metadata;
+mod pools;
 mod restore;
 mod rules;
 mod selection;

@@ -27,7 +27,7 @@ const REGIONS_PER_PAGE: usize = 1024;
 
 /// The cluster that a job works on.
 pub struct Cluster {
-    client: TxnClient,
+    pub(super) client: TxnClient,
     /// Resolves the locks of all keyspaces.
     keyspace_client: TxnClient,
     pub(super) api: ApiVersion,

@@ -17,7 +17,7 @@ use super::cluster::Route;
 use super::kind::{self, Kind};
 use super::lease::Lease;
 use super::metadata::Metadata;
-use super::{Cluster, Outcome, Selection, export, history};
+use super::{Cluster, Outcome, Selection, export, history, pools};
 use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary, pruning_marker};
 use crate::data_file::stored_files;
 use crate::directory::Directory;
@@ -148,7 +148,8 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
     };
     if let Err(error) = written {
         // There is nothing to resume in these cases.
-        if matches!(error, Error::Base { .. } | Error::NoData(_)) || (!is_resumed && job.files_written() == 0) {
+        let is_final = matches!(error, Error::Base { .. } | Error::NoData(_) | Error::PoolMoved(_));
+        if is_final || (!is_resumed && job.files_written() == 0) {
             job.abandon().await;
             barrier.release().await;
         }
@@ -276,8 +277,15 @@ impl<'a> Job<'a> {
         let gaps = span::arrange(&self.header.spans, &mut self.pieces.lock());
         let saved = self.pieces.lock().len();
         let finished = Notify::new();
-        let export = async { self.export_all(gaps, report).await.map(|()| finished.notify_one()) };
+        let (spans, snapshot_ts) = (&self.header.spans, Ts(self.header.snapshot_ts));
+        let export = async {
+            tokio::select! {
+                exported = self.export_all(gaps, report) => exported.map(|()| finished.notify_one()),
+                error = Box::pin(pools::watch_backup(self.cluster, spans, snapshot_ts)) => Err(error),
+            }
+        };
         tokio::try_join!(export, self.save_checkpoints(saved, &finished))?;
+        Box::pin(pools::check_backup(self.cluster, spans, snapshot_ts)).await?;
         self.commit().await
     }
 
