@@ -3,6 +3,7 @@
 Producers and workers use both proxies. A job counts as acknowledged once its library has returned from enqueueing it.
 """
 
+import contextlib
 import itertools
 import json
 import subprocess
@@ -22,8 +23,10 @@ from kombu.exceptions import OperationalError
 HERE = Path(__file__).parent
 # The jobs that must finish between two faults.
 PROGRESS = 20
+SHORT_PROGRESS = 3
 # Producers pause while this many jobs are unfinished, so that slow workers do not prolong the test.
 BACKLOG_MAX = 60
+SHORT_BACKLOG_MAX = 20
 
 
 class JobQueue:
@@ -31,7 +34,8 @@ class JobQueue:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.file = cluster.directory / "done"
+        self.name = type(self).__name__.lower()
+        self.file = cluster.directory / f"{self.name}-done"
         self.file.touch()
         self.acknowledged: set[int] = set()
         # Each producer holds its lock while it enqueues.
@@ -74,7 +78,7 @@ class BullMq(JobQueue):
         return ["node", str(HERE / "bullmq.cjs"), role, str(port), str(self.file)]
 
     def start_worker(self, port: int) -> Process:
-        return self.cluster.spawn(f"worker{port}", self.node("work", port))
+        return self.cluster.spawn(f"{self.name}{port}", self.node("work", port))
 
     def enqueue(self, proxy: int, number: int) -> bool:
         producer = self.producers[proxy]
@@ -94,7 +98,7 @@ class Rq(JobQueue):
 
     def start_worker(self, port: int) -> Process:
         args = [str(Path(sys.executable).with_name("rq")), "worker", "--url", f"redis://127.0.0.1:{port}", "--path", str(HERE)]
-        return self.cluster.spawn(f"worker{port}", [*args, "--worker-class", "rq.worker.SimpleWorker"])
+        return self.cluster.spawn(f"{self.name}{port}", [*args, "--worker-class", "rq.worker.SimpleWorker"])
 
     def enqueue(self, proxy: int, number: int) -> bool:
         try:
@@ -126,7 +130,7 @@ class Celery(JobQueue):
 
     def start_worker(self, port: int) -> Process:
         args = [sys.executable, "-m", "celery", "--app", "jobs", "worker", "--concurrency", "2", "--hostname", f"worker{port}"]
-        return self.cluster.spawn(f"worker{port}", args, {"PROXY_PORT": str(port), "PYTHONPATH": str(HERE)})
+        return self.cluster.spawn(f"{self.name}{port}", args, {"PROXY_PORT": str(port), "PYTHONPATH": str(HERE)})
 
     def enqueue(self, proxy: int, number: int) -> bool:
         try:
@@ -186,29 +190,63 @@ def inject_faults(cluster: Cluster, progress: Callable[[], int], kill_proxy: Cal
     wait_for_progress()
 
 
-@pytest.mark.parametrize("library", [BullMq, Rq, Celery])
-def test_no_acknowledged_job_is_lost(cluster: Cluster, library: type[JobQueue]) -> None:
-    queue = library(cluster)
+@contextlib.contextmanager
+def producing(queue: JobQueue, backlog_max: int) -> Iterator[None]:
+    """Enqueues jobs through each proxy in the background."""
     numbers, stopped = itertools.count(), threading.Event()
 
     def produce(proxy: int) -> None:
         while not stopped.wait(0.1):
-            if len(queue.acknowledged - queue.finished()) >= BACKLOG_MAX:
+            if len(queue.acknowledged - queue.finished()) >= backlog_max:
                 continue
             with queue.gates[proxy]:
                 number = next(numbers)
                 if queue.enqueue(proxy, number):
                     queue.acknowledged.add(number)
 
-    producers = [threading.Thread(target=produce, args=(proxy,), daemon=True) for proxy in range(len(cluster.ports))]
+    producers = [threading.Thread(target=produce, args=(proxy,), daemon=True) for proxy in range(len(queue.gates))]
     for producer in producers:
         producer.start()
     try:
-        inject_faults(cluster, lambda: len(queue.done()), queue.kill_proxy)
+        yield
     finally:
         stopped.set()
     for producer in producers:
         producer.join()
+
+
+def test_all_queues_share_one_round_of_kills(cluster: Cluster) -> None:
+    """The short run for CI: all libraries at once, with one kill of a proxy and one of the leading store."""
+    bullmq, celery = BullMq(cluster), Celery(cluster)
+    queues = [bullmq, Rq(cluster), celery]
+
+    def wait_for_progress() -> None:
+        targets = [len(queue.done()) + SHORT_PROGRESS for queue in queues]
+        wait_until("each library does more work", lambda: all(len(q.done()) >= n for q, n in zip(queues, targets, strict=True)))
+
+    with contextlib.ExitStack() as stack:
+        for queue in queues:
+            stack.enter_context(producing(queue, SHORT_BACKLOG_MAX))
+        wait_for_progress()
+        # Celery can take minutes to repeat an interrupted task, so it is idle at this kill.
+        with celery.gates[0], celery.gates[1]:
+            wait_until("Celery has run its tasks", lambda: celery.acknowledged <= celery.done())
+            cluster.proxies[0].kill()
+        wait_for_progress()
+        cluster.proxies[0].start()
+        cluster.leader().kill()
+        wait_for_progress()
+    for queue in queues:
+        queue.recover()
+    wait_until("every acknowledged job has run", lambda: all(queue.acknowledged <= queue.done() for queue in queues))
+    assert bullmq.result() == -1
+
+
+@pytest.mark.parametrize("library", [BullMq, Rq, Celery])
+def test_no_acknowledged_job_is_lost(cluster: Cluster, library: type[JobQueue]) -> None:
+    queue = library(cluster)
+    with producing(queue, BACKLOG_MAX):
+        inject_faults(cluster, lambda: len(queue.done()), queue.kill_proxy)
     queue.recover()
     wait_until("every acknowledged job has run", lambda: queue.acknowledged <= queue.done())
     assert queue.result() == -1

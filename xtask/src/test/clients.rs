@@ -51,7 +51,8 @@ pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
         });
     }
     if is_selected("redis") {
-        report.stage("Redis libraries", redis_libraries);
+        stage::must(&mut workspace::build(Profile::Dev, &["ferrite-cache-proxy"]))?;
+        report.stage("Redis libraries", || stage::run(&mut redis_libraries()?));
     }
     Ok(())
 }
@@ -69,15 +70,23 @@ pub fn maven_command(name: &str, arguments: &[&str]) -> Result<Command> {
     Ok(maven)
 }
 
-/// Runs job queues and locks through two cache proxies, while proxies and a store are killed.
-fn redis_libraries() -> Result<Outcome> {
-    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-cache-proxy"]))?;
+/// Runs the short test of the Redis libraries against the server and the proxy that were built last.
+pub fn redis_short(report: &mut Report) {
+    report.stage("Redis libraries under kills", || match redis_libraries() {
+        Ok(mut pytest) => stage::run(pytest.arg("test_libraries.py::test_all_queues_share_one_round_of_kills")),
+        Err(error) => Outcome::missing(error),
+    });
+}
+
+/// Installs job queues and locks. Returns the command that runs them through two cache proxies, and kills proxies and a store.
+pub fn redis_libraries() -> Result<Command> {
     let modules = tools::npm("bullmq", &["bullmq@6.9.0", "ioredis@6.2.0"])?.join("node_modules");
     let mut pytest = python("ecosystem/redis")?;
     pytest
         .args(["-m", "pytest", "-v", "-p", "no:cacheprovider"])
         .env("NODE_PATH", modules);
-    stage::run(pytest.env("CACHE_PROXY", workspace::binary(Profile::Dev, "ferrite-cache-proxy")))
+    pytest.env("CACHE_PROXY", workspace::binary(Profile::Dev, "ferrite-cache-proxy"));
+    Ok(pytest)
 }
 
 /// Installs Go and downloads TiKV's Go client. Returns the path of `go`.

@@ -32,7 +32,7 @@ const QUICK_SEEDS: &str = "4";
 /// Run the tests.
 ///
 /// Without arguments, runs what CI runs: all Rust tests, the simulator, the client bindings,
-/// TiKV's Go client, the dashboard, and the commands in the README and the tutorials.
+/// TiKV's Go client, Redis libraries, the dashboard, and the commands in the README and the tutorials.
 ///
 ///   cargo xtask test --quick                  changed crates and a few simulator seeds
 ///   cargo xtask test -p ferrite-engine crash  passes the arguments to `cargo test`
@@ -139,6 +139,7 @@ fn everything(report: &mut Report) -> Result<()> {
         report.command("doctests", doctests.args(available.workspace()));
         bindings::short_test(report);
         clients::go(report);
+        clients::redis_short(report);
         dashboard::run(report);
         if available.builds_everything() {
             report.stage("command-line reference", codegen::check_cli);

@@ -78,6 +78,7 @@ pub fn install_all(report: &mut Report) -> Result<Available> {
             optional(bindings::fixtures::install_pytest())?;
             optional(tools::junit())?;
             optional(clients::install_go())?;
+            optional(clients::redis_libraries())?;
             optional(tools::s3_server())?;
             nextest.join().expect("installing does not panic")?;
             Ok(Outcome::Passed)
