@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use chassis::Configuration as _;
 use chassis::cli::{ConfigFlags, print, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
+use redis_model::Migration;
 
 use crate::config::{Backend, Config};
 use crate::control::Control;
@@ -33,7 +34,8 @@ Examples:
   ferrite-cache-proxy import --from redis://10.0.0.1:6379 --to redis://127.0.0.1:6380
       Copy a Redis server into a Ferrite pool, and verify the copy.
 
-Exit codes: 0 for success, 1 if --check-config finds errors or an import is not verified, 2 for any other error.
+Exit codes: 0 for success, 1 if --check-config finds errors, an import is not verified or a migration leaves keys, 2 for
+any other error.
 Documentation: docs/services/cache-proxy.md";
 
 /// A sharding proxy for Redis and memcached.
@@ -55,7 +57,8 @@ enum Command {
     },
     /// Copy all keys of a running Redis server into a Ferrite pool, and verify the copy.
     Import(crate::import::Args),
-    /// Convert the strings that release 0.1 or 0.2 stored in a Ferrite pool. This is optional, and makes reads faster.
+    /// Convert the strings that release 0.1 or 0.2 stored in a Ferrite pool. Until then, reads are slower, and backups
+    /// and flashbacks of the pool can fail.
     ///
     /// Proxies can keep serving the pool, unless they are of those releases or have ferrite-layout = "raw".
     Migrate {
@@ -65,6 +68,9 @@ enum Command {
         /// The name of the pool.
         #[arg(long, value_name = "NAME")]
         pool: String,
+        /// Also convert the records that another pool with an overlapping prefix may own. That pool loses them.
+        #[arg(long)]
+        take_ambiguous: bool,
     },
     /// Read a password from standard input and print its hash, for `password` in the configuration.
     HashPassword,
@@ -114,12 +120,16 @@ pub fn main() -> ExitCode {
             print(&converted)
         }
         Command::Import(args) => crate::import::run(args),
-        Command::Migrate { config, pool } => migrate(config, pool),
+        Command::Migrate {
+            config,
+            pool,
+            take_ambiguous,
+        } => migrate(config, pool, *take_ambiguous),
         Command::HashPassword => hash_password(),
     })
 }
 
-fn migrate(path: &Path, name: &str) -> anyhow::Result<ExitCode> {
+fn migrate(path: &Path, name: &str, takes_ambiguous: bool) -> anyhow::Result<ExitCode> {
     let config = Config::load(path).map_err(anyhow::Error::msg)?;
     let errors = config.validate();
     anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
@@ -129,9 +139,18 @@ fn migrate(path: &Path, name: &str) -> anyhow::Result<ExitCode> {
         .find(|pool| pool.name == name && pool.backend == Backend::Ferrite);
     let pool = pool.with_context(|| format!("{} has no Ferrite pool named {name:?}", path.display()))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let backend = crate::ferrite::Backend::of(pool, None);
-    let moved = runtime.block_on(async { anyhow::Ok(backend.database().await?.migrate().await?) })?;
-    print(&format!("converted {moved} keys\n"))
+    let known: &[_] = if takes_ambiguous { &[] } else { &config.pools };
+    let backend = crate::ferrite::Backend::of(pool, known, None);
+    let Migration { moved, ambiguous } = runtime.block_on(async { anyhow::Ok(backend.database().await?.migrate().await?) })?;
+    let code = print(&format!("converted {moved} keys\n"))?;
+    if ambiguous == 0 {
+        return Ok(code);
+    }
+    eprintln!(
+        "left {ambiguous} records that another pool may own, because one ferrite-prefix starts with the other. Migrate the pool \
+         that owns them with --take-ambiguous, and then the other one"
+    );
+    Ok(ExitCode::from(1))
 }
 
 fn hash_password() -> anyhow::Result<ExitCode> {
@@ -181,7 +200,10 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
         }
         Arc::clone(&control).run().await?;
         println!("ready");
-        shutdown_signal().await?;
+        let stop = shutdown_signal();
+        #[cfg(feature = "dpdk")]
+        let stop = crate::bypass::unless_device_fails(stop);
+        stop.await?;
         tracing::info!("stopping");
         anyhow::Ok(workers)
     })?;

@@ -193,6 +193,12 @@ fn databases(page: &mut String, plans: &[Arc<PoolPlan>]) {
             let _ = writeln!(page, "ferrite_cache_proxy_{name}{{pool=\"{pool}\"}} {}", of(stats));
         }
     }
+    let name = "clock_skew_seconds";
+    head(page, name, "gauge", "How far this machine's clock is ahead of the cluster's.");
+    for (pool, stats) in &rows {
+        let seconds = stats.clock_skew_ms as f64 / 1000.0;
+        let _ = writeln!(page, "ferrite_cache_proxy_{name}{{pool=\"{pool}\"}} {seconds}");
+    }
 }
 
 type NodeMetric = (&'static str, &'static str, &'static str, fn(&NodeStats) -> u64);

@@ -15,6 +15,7 @@ use crate::command::Command;
 use crate::context::{Abort, Context, Failure, Outcome, RawRecords, Watch};
 use crate::executor::{Access, Executor, JobKey};
 use crate::layout::Layout;
+use crate::pubsub::keyspace::{Refresher, Setting};
 use crate::script::{self, Scripts};
 use crate::storage::Storage;
 use crate::storage::cluster::{Clients, Cluster};
@@ -32,6 +33,9 @@ pub struct Options {
     pub client: client::ClientOptions,
     /// The start of every record's key. Databases with the same prefix share their data.
     pub prefix: Bytes,
+    /// The prefixes of other pools that start with `prefix`, or with which it starts. Raw records under both have no clear owner,
+    /// so they are not migrated, swept or flushed.
+    pub overlapping_prefixes: Vec<Bytes>,
     /// The most data in the reply to one command, script or `EXEC`. Default 512 MiB.
     pub reply_bytes_max: usize,
     pub scripts: script::Limits,
@@ -43,6 +47,7 @@ impl Default for Options {
             endpoints: Vec::new(),
             client: client::ClientOptions::default(),
             prefix: Bytes::new(),
+            overlapping_prefixes: Vec::new(),
             reply_bytes_max: 512 << 20,
             scripts: script::Limits::default(),
         }
@@ -64,6 +69,16 @@ pub struct Stats {
     pub reclaimed_records: u64,
     /// Blocking commands that are waiting now.
     pub blocked: u64,
+    /// How far this machine's clock is ahead of the cluster's.
+    pub clock_skew_ms: i64,
+}
+
+/// The result of [`Database::migrate`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Migration {
+    pub moved: u64,
+    /// The strings that were left, because a pool in [`Options::overlapping_prefixes`] may own them.
+    pub ambiguous: u64,
 }
 
 #[derive(Default)]
@@ -86,6 +101,7 @@ pub(crate) struct Shared {
     /// The deadline of each request to the cluster.
     pub timeout: Duration,
     pub counters: Counters,
+    pub keyspace_events: Setting,
 }
 
 /// The Redis data under one prefix of a cluster. It connects on first use. Its threads stop when the last clone is dropped.
@@ -97,6 +113,7 @@ struct Owner {
     /// `None` if the data is in memory.
     cluster: Option<(Vec<String>, client::ClientOptions)>,
     sweeper: Sweeper,
+    refresher: Refresher,
 }
 
 /// One thread's access to a [`Database`]. It has its own connections, on the runtime that first uses it, so that a simple read
@@ -109,6 +126,7 @@ pub struct Handle {
 impl Drop for Owner {
     fn drop(&mut self) {
         self.sweeper.stop();
+        self.refresher.stop();
         self.shared.executor.close();
     }
 }
@@ -133,15 +151,17 @@ impl Database {
         let shared = Arc::new(Shared {
             layout: Layout::new(options.prefix),
             storage,
-            raw: RawRecords::new(options.client.api == client::Api::V1),
+            raw: RawRecords::new(options.client.api == client::Api::V1, options.overlapping_prefixes),
             executor: Executor::new(options.client.deadline),
             scripts: Arc::new(Scripts::new(options.scripts)),
             reply_bytes_max: options.reply_bytes_max,
             timeout: options.client.deadline,
             counters: Counters::default(),
+            keyspace_events: Setting::default(),
         });
         let owner = Owner {
             sweeper: Sweeper::start(Arc::clone(&shared)),
+            refresher: Refresher::start(Arc::clone(&shared)),
             shared,
             cluster,
         };
@@ -160,9 +180,9 @@ impl Database {
         }
     }
 
-    /// Moves every string that is in a raw record to the current format, and returns their number. Reads are faster afterwards.
+    /// Moves every string that is in a raw record to the current format. Reads are faster afterwards.
     /// No proxy that uses raw records may serve the prefix any more, because it would not find the strings.
-    pub async fn migrate(&self) -> Result<u64, Error> {
+    pub async fn migrate(&self) -> Result<Migration, Error> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let shared = Arc::clone(&self.0.shared);
         base::thread::spawn("redis-migrate", move || drop(sender.send(crate::sweeper::migrate(&shared))));
@@ -179,7 +199,13 @@ impl Database {
             expired_keys: read(&counters.expired_keys),
             reclaimed_records: read(&counters.reclaimed_records),
             blocked: self.shared().executor.blocked() as u64,
+            clock_skew_ms: self.shared().storage.clock().skew_ms(),
         }
+    }
+
+    /// Returns the Unix milliseconds by which keys expire. Until the cluster has been reached, they are this machine's.
+    pub fn now_ms(&self) -> u64 {
+        self.shared().now_ms()
     }
 
     pub(crate) fn shared(&self) -> &Shared {
@@ -189,10 +215,16 @@ impl Database {
     #[cfg(test)]
     pub(crate) fn stop_sweeper(&self) {
         self.0.sweeper.stop();
+        self.0.refresher.stop();
     }
 }
 
 impl Shared {
+    /// Returns the cluster's time in Unix milliseconds.
+    pub fn now_ms(&self) -> u64 {
+        self.storage.clock().now_ms()
+    }
+
     pub fn job_key(&self, db: u8, name: &Bytes, access: Access) -> JobKey {
         JobKey {
             head: self.layout.head(db, name),
@@ -205,6 +237,15 @@ impl Shared {
 impl Handle {
     pub fn database(&self) -> &Database {
         &self.database
+    }
+
+    /// Like [`Database::now_ms`], but reaches the cluster first if that has not happened yet.
+    pub async fn now_ms(&self) -> Result<u64, Error> {
+        let shared = self.shared();
+        if shared.storage.clock().is_set() {
+            return Ok(shared.now_ms());
+        }
+        shared.executor.call(Vec::new(), |cx| Ok(cx.now_ms())).await
     }
 
     /// Runs `steps` in order and in one transaction, and returns a reply for each. Blocking commands do not block.
@@ -287,7 +328,7 @@ impl Handle {
         read: impl FnOnce(&mut Context<'_>) -> Outcome<T>,
     ) -> Result<Option<T>, Error> {
         let shared = self.shared();
-        let (Some(clients), Some(has_raw)) = (&self.clients, shared.raw.exist()) else {
+        let (Some(clients), Some(has_raw), true) = (&self.clients, shared.raw.exist(), shared.storage.clock().is_set()) else {
             return Ok(None);
         };
         // The raw record comes first, because adoption deletes it last.

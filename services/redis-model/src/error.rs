@@ -19,13 +19,15 @@ pub enum Error {
     Undetermined,
     #[error("TRYAGAIN timed out behind other writes to the key: the command was not applied")]
     Contended,
+    #[error("ERR a flashback, a restore or an outage has ended the subscriptions, so messages may be missing: subscribe again")]
+    SubscriptionsLost,
 }
 
 impl Error {
     /// Returns true if the failure is due to the state of the cluster and not to the request.
     pub fn is_transient(&self) -> bool {
         match self {
-            Error::ReplyTooLarge(_) | Error::Rejected(_) | Error::NoTransactions => false,
+            Error::ReplyTooLarge(_) | Error::Rejected(_) | Error::NoTransactions | Error::SubscriptionsLost => false,
             Error::Unavailable(_) | Error::Undetermined | Error::Contended => true,
         }
     }

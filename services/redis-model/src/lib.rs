@@ -14,9 +14,11 @@
 //! | `collection`, `chunks` | The elements of a value, in its head or in records of their own |
 //! | `records`, `storage` | A cache with the transaction's writes, over the cluster or over memory |
 //!
-//! `layout` and `value` define the stored format, and `sweeper` deletes what has expired or was dropped.
+//! `layout` and `value` define the stored format, and `sweeper` deletes what has expired by `clock` or was dropped. `moves`
+//! protects backups and flashbacks while raw records are converted.
 
 mod chunks;
+mod clock;
 mod codec;
 mod collection;
 mod command;
@@ -30,6 +32,7 @@ mod glob;
 mod invariants;
 mod item;
 mod layout;
+mod moves;
 pub mod pubsub;
 mod records;
 mod reply;
@@ -43,7 +46,7 @@ mod value;
 pub use command::{Command, DATABASES, SYSTEM_DB, Spec, commands, lookup};
 pub use commands::parse_integer;
 pub use context::Watch;
-pub use database::{Database, Handle, Options, Stats, Step};
+pub use database::{Database, Handle, Migration, Options, Stats, Step};
 pub use error::Error;
 pub use glob::glob_matches;
 pub use item::{Change, Item};

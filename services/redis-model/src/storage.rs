@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::clock::Clock;
 use crate::error::Abort;
 use crate::layout::{Direction, Span};
 
@@ -20,7 +21,13 @@ pub(crate) type RecordMap = BTreeMap<Bytes, Option<Bytes>>;
 /// Transactional records, and the raw records of release 0.2.0.
 pub(crate) trait Storage: Send + Sync {
     /// Begins a transaction. It is optimistic if `locks` is empty. Otherwise it waits for those keys and locks them.
+    /// The clock is set afterwards.
     fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort>;
+
+    fn clock(&self) -> &Clock;
+
+    /// Compares the clock with the cluster's, and corrects it.
+    fn set_clock(&self) -> Result<(), Abort>;
 
     /// Reads the latest version of each record that exists. The records need not be consistent with each other.
     fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;

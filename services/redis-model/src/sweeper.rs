@@ -10,14 +10,14 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use base::WallTime;
+use base::MonoTime;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use self::cursor::Cursor;
 use crate::context::{Abort, Context};
-use crate::database::Shared;
+use crate::database::{Migration, Shared};
 use crate::executor::{Access, JobKey};
 use crate::layout::{Direction, Index, Span, successor};
 use crate::storage::{Pair, RecordMap};
@@ -28,6 +28,10 @@ use crate::{Error, Item};
 const PAUSE_MS: std::ops::Range<u64> = 1000..3000;
 /// The pause between passes while there is a backlog.
 const BUSY_PAUSE: Duration = Duration::from_millis(1);
+/// The clock is checked at most this often.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
+/// A larger difference between the proxy's clock and the cluster's is logged.
+const SKEW_MS_MAX: u64 = 1000;
 /// The keys or records that one transaction deletes.
 const PAGE_RECORDS: usize = 1024;
 /// The dropped collections that one pass works on.
@@ -48,6 +52,8 @@ pub(crate) struct Position {
     page_keys: usize,
     garbage: Cursor,
     raw: Bytes,
+    clock_checked_at: Option<MonoTime>,
+    is_skew_logged: bool,
 }
 
 impl Sweeper {
@@ -78,7 +84,8 @@ impl Sweeper {
 impl Position {
     /// Deletes a page of each kind of garbage. Returns true if more is due.
     pub fn sweep(&mut self, shared: &Shared) -> Result<bool, Abort> {
-        let now_ms = WallTime::now().0;
+        self.check_clock(shared)?;
+        let now_ms = shared.now_ms();
         let sweep = |span: &mut Span| sweep_expired(shared, span, &mut self.page_keys);
         let has_expired = self
             .expiry
@@ -95,13 +102,33 @@ impl Position {
         Ok(has_expired? | has_dropped? | has_raw?)
     }
 
+    fn check_clock(&mut self, shared: &Shared) -> Result<(), Abort> {
+        let now = MonoTime::now();
+        if self.clock_checked_at.is_some_and(|at| now.since(at) < CLOCK_INTERVAL) {
+            return Ok(());
+        }
+        shared.storage.set_clock()?;
+        self.clock_checked_at = Some(now);
+        let ahead_ms = shared.storage.clock().skew_ms();
+        let is_skewed = ahead_ms.unsigned_abs() >= SKEW_MS_MAX;
+        if is_skewed && !self.is_skew_logged {
+            tracing::warn!(
+                ahead_ms,
+                "this machine's clock differs from the cluster's, by which keys expire; check both"
+            );
+        }
+        self.is_skew_logged = is_skewed;
+        Ok(())
+    }
+
     /// Deletes the expired raw records of one page. They have no index, so the sweeper walks through all of them slowly.
     fn sweep_raw(&mut self, shared: &Shared, now_ms: u64) -> Result<bool, Abort> {
         // Without a prefix, a record that looks like an expired item can belong to another application.
         if !shared.probe_raw()? || shared.layout.prefix().is_empty() {
             return Ok(false);
         }
-        let (expired, next) = raw_page(shared, self.raw.clone(), |item| !item.is_live(now_ms))?;
+        let is_due = |key: &Bytes, item: &Item| !item.is_live(now_ms) && !shared.raw.is_ambiguous(key);
+        let (expired, next) = raw_page(shared, self.raw.clone(), is_due)?;
         if !expired.is_empty() {
             let deleted = shared.adopt(&expired)?;
             shared.counters.expired_keys.fetch_add(deleted as u64, Ordering::Relaxed);
@@ -173,33 +200,43 @@ fn next_key(page: &[Pair], is_complete: bool) -> Option<Bytes> {
     page.last().filter(|_| !is_complete).map(|(last, _)| successor(last))
 }
 
-/// Adopts every raw record, and returns their number.
-pub(crate) fn migrate(shared: &Shared) -> Result<u64, Error> {
+/// Adopts every raw record that no other pool may own.
+pub(crate) fn migrate(shared: &Shared) -> Result<Migration, Error> {
     const ATTEMPTS_MAX: usize = 100;
     if shared.layout.prefix().is_empty() {
         let reason = "without ferrite-prefix, the pool's raw records cannot be distinguished from those of other applications";
         return Err(Error::Rejected(reason.into()));
     }
-    let (mut moved, mut start) = (0, shared.probe_raw().map_err(Abort::into_error)?.then(Bytes::new));
+    let mut migration = Migration::default();
+    let mut start = shared.probe_raw().map_err(Abort::into_error)?.then(Bytes::new);
     while let Some(from) = start {
-        let (names, next) = raw_page(shared, from, |_| true).map_err(Abort::into_error)?;
+        let is_own = |key: &Bytes, _: &Item| {
+            let is_ambiguous = shared.raw.is_ambiguous(key);
+            migration.ambiguous += u64::from(is_ambiguous);
+            !is_ambiguous
+        };
+        let (names, next) = raw_page(shared, from, is_own).map_err(Abort::into_error)?;
         let mut attempts = (0..ATTEMPTS_MAX).map(|_| shared.adopt(&names));
         let adopted = attempts.find(|outcome| !matches!(outcome, Err(Abort::Conflict(_))));
-        moved += adopted.ok_or(Error::Contended)?.map_err(Abort::into_error)? as u64;
+        migration.moved += adopted.ok_or(Error::Contended)?.map_err(Abort::into_error)? as u64;
         start = next;
     }
     shared.probe_raw().map_err(Abort::into_error)?;
-    Ok(moved)
+    Ok(migration)
 }
 
 /// Reads a page of raw records from the name `start` on. Returns the names of the selected items, and the start of the next page.
-fn raw_page(shared: &Shared, start: Bytes, select: impl Fn(&Item) -> bool) -> Result<(Vec<Bytes>, Option<Bytes>), Abort> {
+fn raw_page(
+    shared: &Shared,
+    start: Bytes,
+    mut select: impl FnMut(&Bytes, &Item) -> bool,
+) -> Result<(Vec<Bytes>, Option<Bytes>), Abort> {
     let prefix = shared.layout.prefix();
     let (records, is_complete) = shared.storage.raw_scan(prefix, shared.layout.raw(&start), PAGE_RECORDS)?;
     let name = |(key, _): &Pair| Bytes::copy_from_slice(&key[prefix.len()..]);
     let selected = records
         .iter()
-        .filter(|(_, record)| Item::decode(record).is_some_and(|item| select(&item)));
+        .filter(|(key, record)| Item::decode(record).is_some_and(|item| select(key, &item)));
     let next = next_key(&records, is_complete).map(|next| next.slice(prefix.len()..));
     Ok((selected.map(name).collect(), next))
 }

@@ -1,8 +1,11 @@
 //! Tests of whole databases over storage in memory. Two databases on one [`Memory`] stand for two proxies.
 
 mod blocking;
+mod keyspace;
 mod manual;
+mod ranks;
 mod raw_records;
+mod rollbacks;
 mod space;
 mod sweeping;
 mod transactions;

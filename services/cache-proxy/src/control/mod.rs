@@ -86,8 +86,8 @@ impl Control {
     /// Applies a validated configuration, either completely or not at all.
     fn apply_config(self: &Arc<Control>, config: Config) -> anyhow::Result<()> {
         let mut state = self.state.lock();
-        let plans = config.pools.iter().map(|pool| make_plan(pool, state.pools.get(&pool.name)));
-        let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
+        let plan = |pool: &PoolConfig| make_plan(pool, &config.pools, state.pools.get(&pool.name));
+        let plans = config.pools.iter().map(plan).collect::<anyhow::Result<Vec<_>>>()?;
         let listeners = make_listeners(&config.pools, &state.pools)?;
         state.config = config;
         let pools = plans.into_iter().zip(listeners).map(|(plan, listener)| {
@@ -236,8 +236,8 @@ fn make_listeners(pools: &[PoolConfig], old: &BTreeMap<String, PoolState>) -> an
     Ok(listeners)
 }
 
-/// Builds the plan of a pool, and carries over state from `old`.
-fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<Arc<PoolPlan>> {
+/// Builds the plan of one of the `pools`, and carries over state from `old`.
+fn make_plan(pool: &PoolConfig, pools: &[PoolConfig], old: Option<&PoolState>) -> anyhow::Result<Arc<PoolPlan>> {
     let table = match old {
         Some(old) if pool.learn_commands => Arc::clone(&old.plan.table),
         _ => Arc::new(Table::redis()),
@@ -268,7 +268,7 @@ fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<Arc<P
         stale: Arc::new(Notify::new()),
         health: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.health)),
         ferrite: (pool.backend == Backend::Ferrite)
-            .then(|| crate::ferrite::Backend::of(pool, old.and_then(|old| old.plan.ferrite.as_ref()))),
+            .then(|| crate::ferrite::Backend::of(pool, pools, old.and_then(|old| old.plan.ferrite.as_ref()))),
     };
     Ok(Arc::new(plan))
 }

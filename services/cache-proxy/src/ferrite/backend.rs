@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use base::ByteSize;
+use base::{ByteSize, WallTime};
 use bytes::Bytes;
 use client::{AbortKind, Api, ClientOptions, Keyspace, RawClient};
 use redis_model::pubsub::Hub;
@@ -25,6 +25,7 @@ pub(super) struct Settings {
     tls: Option<client::TlsOptions>,
     keyspace: String,
     pub prefix: Bytes,
+    overlapping_prefixes: Vec<Bytes>,
     layout: Layout,
     pub timeout: Duration,
     pub reply_max: ByteSize,
@@ -46,12 +47,13 @@ pub(super) enum Connection {
 }
 
 impl Settings {
-    fn of(config: &PoolConfig) -> Settings {
+    fn of(config: &PoolConfig, pools: &[PoolConfig]) -> Settings {
         Settings {
             endpoints: config.server_names().into_iter().map(|name| name.addr).collect(),
             tls: crate::tls::client_options(config),
             keyspace: config.ferrite_keyspace.clone(),
             prefix: config.ferrite_prefix.clone().into(),
+            overlapping_prefixes: overlapping_prefixes(config, pools),
             layout: config.ferrite_layout,
             timeout: config.timeout_request.0,
             reply_max: config.reply_max,
@@ -76,9 +78,9 @@ impl Settings {
 }
 
 impl Backend {
-    /// Returns the backend of a Ferrite pool, which is `old` if its settings are the same.
-    pub fn of(config: &PoolConfig, old: Option<&Arc<Backend>>) -> Arc<Backend> {
-        let settings = Settings::of(config);
+    /// Returns the backend of a Ferrite pool, which is `old` if its settings are the same. `pools` are all known pools.
+    pub fn of(config: &PoolConfig, pools: &[PoolConfig], old: Option<&Arc<Backend>>) -> Arc<Backend> {
+        let settings = Settings::of(config, pools);
         match old {
             Some(old) if old.settings == settings => Arc::clone(old),
             _ => Arc::new(Backend {
@@ -119,6 +121,14 @@ impl Backend {
         }
     }
 
+    /// Returns the Unix milliseconds by which the pool's keys expire, as far as that is known without a request.
+    pub fn now_ms(&self) -> u64 {
+        match self.connection.get() {
+            Some(Connection::Database(database, _)) => database.now_ms(),
+            Some(Connection::Raw) | None => WallTime::now().0,
+        }
+    }
+
     /// Returns true if the pool is known to store raw records.
     pub fn is_raw(&self) -> bool {
         matches!(self.connection.get(), Some(Connection::Raw))
@@ -144,6 +154,7 @@ impl Backend {
             endpoints: settings.endpoints.clone(),
             client: settings.client_options(api),
             prefix: settings.prefix.clone(),
+            overlapping_prefixes: settings.overlapping_prefixes.clone(),
             reply_bytes_max: settings.reply_max.as_usize(),
             scripts: settings.scripts.clone(),
         });
@@ -179,5 +190,45 @@ impl Backend {
             Err(error) if error.abort_kind() == Some(AbortKind::NoTransactions) => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+/// Returns the prefixes of the other pools in the same cluster whose raw records can have the same keys as those of `own`.
+fn overlapping_prefixes(own: &PoolConfig, pools: &[PoolConfig]) -> Vec<Bytes> {
+    let (prefix, servers) = (&own.ferrite_prefix, own.server_names());
+    let overlaps = |other: &&PoolConfig| {
+        let theirs = &other.ferrite_prefix;
+        let is_shared = |addr: &str| servers.iter().any(|name| name.addr == addr);
+        other.backend == crate::config::Backend::Ferrite
+            && theirs != prefix
+            && (theirs.starts_with(prefix.as_str()) || prefix.starts_with(theirs.as_str()))
+            && other.server_names().iter().any(|name| is_shared(&name.addr))
+    };
+    let others = pools.iter().filter(overlaps);
+    others.map(|other| other.ferrite_prefix.clone().into()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nested_prefixes_in_one_cluster_overlap() {
+        let pools = [
+            ("app", "a:1"),
+            ("app", "a:1"),
+            ("app2", "a:1"),
+            ("web", "a:1"),
+            ("app3", "b:1"),
+        ];
+        let pools = pools.map(|(prefix, server)| PoolConfig {
+            backend: crate::config::Backend::Ferrite,
+            servers: vec![server.into()],
+            ferrite_prefix: prefix.into(),
+            ..PoolConfig::default()
+        });
+        assert_eq!(overlapping_prefixes(&pools[0], &pools), ["app2"]);
+        assert_eq!(overlapping_prefixes(&pools[2], &pools), ["app", "app"]);
+        assert!(overlapping_prefixes(&pools[4], &pools).is_empty());
     }
 }

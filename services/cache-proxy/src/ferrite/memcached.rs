@@ -320,7 +320,7 @@ impl Session {
 
 pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Error> {
     let mut out = Vec::new();
-    let now = base::WallTime::now().0;
+    let now = store.now_ms().await?;
     match (&call.operation, call.keys.as_slice()) {
         (Operation::Get, keys) => return Ok(call.read_reply(&store.read(keys).await?, now)),
         (Operation::Clear, _) => {

@@ -39,6 +39,14 @@ impl Store {
         }))
     }
 
+    /// Returns the Unix milliseconds by which items expire.
+    pub(super) async fn now_ms(&self) -> Result<u64, Error> {
+        match self.layout().await? {
+            Layout::Database(handle, _) => Ok(handle.now_ms().await?),
+            Layout::Raw(_) => Ok(base::WallTime::now().0),
+        }
+    }
+
     pub(super) fn reply_max(&self) -> ByteSize {
         self.backend.settings.reply_max
     }

@@ -3,13 +3,16 @@
 //! Reads use a raw record in place. Before a transaction that writes can depend on one, it is *adopted*: a transaction copies it to
 //! a head, and then the raw record is deleted. A crash in between leaves two equal copies. A raw record takes precedence over a
 //! head, because it is either such a copy, or a later write by a proxy that still uses raw records.
+//!
+//! The key of a raw record is the prefix and the name, so `app` + `2x` is also `app2` + `x`. A command that names such a key
+//! takes it for the pool's own. Migration, sweeping and flushing do not.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use bytes::Bytes;
 
-use super::{Abort, Context, Failure};
+use super::{Abort, Context, Failure, Outcome};
 use crate::database::Shared;
 use crate::storage::Pair;
 
@@ -21,6 +24,9 @@ pub(crate) struct RawRecords {
     /// False in API V2, which release 0.2.0 did not support.
     is_possible: bool,
     state: AtomicU8,
+    overlapping_prefixes: Vec<Bytes>,
+    /// True once the cluster has rejected the pool's entry in the directory of pools.
+    pub is_unlisted: AtomicBool,
 }
 
 const UNKNOWN: u8 = 0;
@@ -28,11 +34,18 @@ const ABSENT: u8 = 1;
 const PRESENT: u8 = 2;
 
 impl RawRecords {
-    pub fn new(is_possible: bool) -> RawRecords {
+    pub fn new(is_possible: bool, overlapping_prefixes: Vec<Bytes>) -> RawRecords {
         RawRecords {
             is_possible,
             state: AtomicU8::new(if is_possible { UNKNOWN } else { ABSENT }),
+            overlapping_prefixes,
+            is_unlisted: AtomicBool::new(false),
         }
+    }
+
+    /// Returns true if another pool may own the raw record with this key.
+    pub fn is_ambiguous(&self, key: &[u8]) -> bool {
+        self.overlapping_prefixes.iter().any(|other| key.starts_with(other))
     }
 
     /// Returns the result of the last probe.
@@ -61,17 +74,44 @@ impl Shared {
         (db == 0 && (1..=RAW_KEY_BYTES_MAX).contains(&len)).then(|| self.layout.raw(name))
     }
 
+    /// Fails if the prefix has a raw record that another pool may own.
+    pub fn check_raw_is_unshared(&self) -> Outcome<()> {
+        for other in self.raw.overlapping_prefixes.iter().filter(|_| self.raw.is_possible) {
+            // One starts with the other, so this is the longer one.
+            let shared = other.max(self.layout.prefix());
+            if !self.storage.raw_scan(shared, shared.clone(), 1)?.0.is_empty() {
+                return Err(format!(
+                    "ERR flushing would delete raw records that the pool with the prefix \"{}\" may own: convert them with \
+                     `ferrite-cache-proxy migrate` first",
+                    other.escape_ascii()
+                )
+                .into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes all raw records of the prefix.
+    pub fn clear_raw(&self) -> Result<(), Abort> {
+        let mut cx = Context::new(self, Some(self.storage.begin(&Default::default())?));
+        self.record_move(&mut cx)?;
+        cx.commit()?;
+        self.storage.raw_clear(self.layout.prefix())
+    }
+
     /// Adopts those of `names` that have raw records, and returns their number. Expired ones are only deleted.
     pub fn adopt(&self, names: &[Bytes]) -> Result<usize, Abort> {
         let mut cx = Context::new(self, Some(self.storage.begin(&Default::default())?));
         cx.prefetch(names).map_err(Failure::into_abort)?;
-        let mut records: Vec<Pair> = Vec::new();
+        let (mut records, mut is_move) = (Vec::<Pair>::new(), false);
         for index in 0..cx.slots.len() {
             let slot = &mut cx.slots[index];
             let (Some(raw), Some(value)) = (slot.raw.take(), slot.value.clone()) else {
                 continue;
             };
             let name = slot.name.clone();
+            // No snapshot needs an expired record, unless it hides a head.
+            is_move |= !value.is_expired(cx.now_ms) || slot.stored.is_some();
             records.push((self.layout.raw(&name), raw));
             cx.job = Default::default();
             let copied = if value.is_expired(cx.now_ms) {
@@ -82,9 +122,12 @@ impl Shared {
             copied.map_err(Failure::into_abort)?;
         }
         let count = records.len();
+        let move_record = is_move.then(|| self.record_move(&mut cx)).transpose()?;
         match cx.commit().and_then(|_| self.storage.raw_remove(records)) {
             // Adoption changes nothing that a client can see, so it is safe to repeat.
             Err(Abort::Failed(crate::Error::Undetermined)) => Err(Abort::Conflict(None)),
+            // The next attempt must not lock the move record, which its own adoption would then wait for.
+            Err(Abort::Conflict(key)) if key == move_record => Err(Abort::Conflict(None)),
             outcome => outcome.map(|()| count),
         }
     }

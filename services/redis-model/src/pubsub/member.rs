@@ -1,15 +1,21 @@
 //! The keys of one member in the cluster: registering its subscriptions, reading its inbox, and cleaning up.
+//!
+//! A flashback or a restore can put back an earlier inbox with earlier subscriptions, and publishers then skip the member. The
+//! member notices that because its last marker is gone.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::{Rng as _, SeedableRng as _};
+use tokio::time::Instant;
 
 use super::{Id, MEMBERS_KEY, Topic, command, concat, inbox_key, strings, topics_key};
 use crate::{Command, Error, Handle, Reply, Step};
 
 /// How long an inbox exists after its last renewal.
 pub const LEASE: Duration = Duration::from_secs(20);
+/// The time between two searches for the last marker, and the longest wait for a message.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most messages in one read.
 const READ_MESSAGES_MAX: usize = 256;
 /// The most topics of a dead member that one transaction removes.
@@ -29,6 +35,8 @@ pub struct Member<'a> {
     pub has_joined: bool,
     /// The ID of the last entry that was read.
     cursor: Bytes,
+    /// The ID of the last marker, and when it was last seen in the inbox.
+    marker: Option<(Bytes, Instant)>,
 }
 
 impl<'a> Member<'a> {
@@ -38,20 +46,24 @@ impl<'a> Member<'a> {
             id: rand::rngs::StdRng::from_os_rng().random(),
             has_joined: false,
             cursor: "0-0".into(),
+            marker: None,
         }
     }
 
     /// Stores the numbers of subscribers of some topics, renews the lease, and trims the inbox. It is safe to repeat.
     ///
     /// Returns the ID of a marker in the inbox: the messages before it were published before this update. Returns `None` if the
-    /// lease has expired, so that messages may have been lost.
+    /// lease has expired, so that messages may have been lost. Fails if the previous update was undone.
     pub async fn update(&mut self, counts: &[(Topic, usize)]) -> Result<Option<Bytes>, Error> {
         let inbox = inbox_key(&self.id);
         let must_exist = self.has_joined.then(|| "NOMKSTREAM".into());
         let marker = ["*".into(), Bytes::new(), Bytes::new()];
+        let previous = self.marker.as_ref().map_or_else(|| "0-0".into(), |(id, _)| id.clone());
         let mut commands = vec![
             command("xadd", [inbox.clone()].into_iter().chain(must_exist).chain(marker)),
-            command("xtrim", [inbox.clone(), "MINID".into(), self.cursor.clone()]),
+            command("xrange", [inbox.clone(), previous.clone(), previous.clone()]),
+            // The previous marker stays, so that a repetition finds it too.
+            command("xtrim", [inbox.clone(), "MINID".into(), previous]),
             command("pexpire", [inbox, LEASE.as_millis().to_string().into()]),
         ];
         if !counts.is_empty() {
@@ -60,15 +72,21 @@ impl<'a> Member<'a> {
         for (topic, count) in counts {
             commands.extend(set_count(&self.id, topic, *count));
         }
-        let Some(Reply::Bulk(marker)) = self.run(commands).await?.into_iter().next() else {
+        let mut replies = self.run(commands).await?.into_iter();
+        let Some(Reply::Bulk(marker)) = replies.next() else {
             return Ok(None);
         };
+        if self.marker.is_some() {
+            check_found(replies.next())?;
+        }
         self.has_joined = true;
+        self.marker = Some((Bytes::copy_from_slice(&marker), Instant::now()));
         Ok(Some(marker))
     }
 
-    /// Returns the next entries up to `marker`. Without a marker, it waits for any entry. It is cancel-safe.
+    /// Returns the next entries up to `marker`. Without a marker, it waits briefly for any entry. It is cancel-safe.
     pub async fn read(&mut self, marker: Option<&Bytes>) -> Result<Vec<Entry>, Error> {
+        self.maybe_check_marker().await?;
         let reply = match self.request(marker, READ_MESSAGES_MAX).await {
             // Together, the messages may exceed the limit of a reply.
             Ok(Reply::Error(_)) | Err(Error::ReplyTooLarge(_)) => self.request(marker, 1).await?,
@@ -85,6 +103,16 @@ impl<'a> Member<'a> {
         Ok(entries)
     }
 
+    async fn maybe_check_marker(&mut self) -> Result<(), Error> {
+        if let Some((id, _)) = self.marker.clone().filter(|(_, seen)| seen.elapsed() >= CHECK_INTERVAL) {
+            let find = command("xrange", [inbox_key(&self.id), id.clone(), id.clone()]);
+            let asked = Instant::now();
+            check_found(self.run(vec![find]).await?.pop())?;
+            self.marker = Some((id, asked));
+        }
+        Ok(())
+    }
+
     async fn request(&self, marker: Option<&Bytes>, count: usize) -> Result<Reply, Error> {
         let (inbox, count) = (inbox_key(&self.id), ["COUNT".into(), count.to_string().into()]);
         if let Some(marker) = marker {
@@ -92,7 +120,8 @@ impl<'a> Member<'a> {
             let step = Step::Command(command("xrange", range.into_iter().chain(count)));
             return Ok(self.handle.execute(vec![step]).await?.remove(0));
         }
-        let rest = ["BLOCK".into(), "0".into(), "STREAMS".into(), inbox, self.cursor.clone()];
+        let timeout = CHECK_INTERVAL.as_millis().to_string();
+        let rest = ["BLOCK".into(), timeout.into(), "STREAMS".into(), inbox, self.cursor.clone()];
         let command = command("xread", count.into_iter().chain(rest));
         let reply = self.handle.execute_blocking(command, std::future::pending()).await?;
         // The reply is a list of one stream, which is a name and its entries.
@@ -152,6 +181,14 @@ fn set_count(member: &Id, topic: &Topic, count: usize) -> [Command; 2] {
     }
     let args = counter.into_iter().chain([count.to_string().into()]);
     [command("hset", args), command("sadd", listed)]
+}
+
+/// Fails unless the reply to `XRANGE` has an entry.
+fn check_found(reply: Option<Reply>) -> Result<(), Error> {
+    match reply {
+        Some(Reply::Array(entries)) if !entries.is_empty() => Ok(()),
+        _ => Err(Error::SubscriptionsLost),
+    }
 }
 
 fn rejected(text: &[u8]) -> Error {

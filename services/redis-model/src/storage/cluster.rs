@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use base::Ts;
+use base::{MonoTime, Ts, WallTime};
 use bytes::Bytes;
 use client::{AbortKind, ClientOptions, Hint, KeyRange, RawClient, ScanOptions, Snapshot, TxnClient, TxnOptions};
 use futures::stream::{self, BoxStream};
@@ -13,6 +13,7 @@ use tokio::sync::OnceCell;
 
 use super::gather::Gatherer;
 use super::{Pair, RecordMap, Storage, Transaction};
+use crate::clock::{Clock, Reading};
 use crate::error::{Abort, Error};
 use crate::layout::{Direction, Span};
 
@@ -33,6 +34,7 @@ pub(crate) struct Clients {
 /// Clients with a runtime of their own, so that threads can block on them.
 pub(crate) struct Cluster {
     clients: Clients,
+    clock: Clock,
     handle: Handle,
     /// `None` only while the cluster is dropped.
     runtime: Option<Runtime>,
@@ -102,6 +104,7 @@ impl Cluster {
         let runtime = builder.worker_threads(1).thread_name("redis-io").enable_all().build()?;
         Ok(Cluster {
             clients,
+            clock: Clock::default(),
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
         })
@@ -123,6 +126,9 @@ impl Drop for Cluster {
 
 impl Storage for Cluster {
     fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort> {
+        if !self.clock.is_set() {
+            self.set_clock()?;
+        }
         self.run(async {
             let client = self.clients.txn().await?.clone();
             let mut inner = client.begin(TxnOptions {
@@ -148,6 +154,29 @@ impl Storage for Cluster {
                 record_bytes: 0,
             }) as Box<dyn Transaction>)
         })
+    }
+
+    fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    fn set_clock(&self) -> Result<(), Abort> {
+        let reading = self.run(async {
+            let pd = self.clients.txn().await?.pd();
+            let asked = MonoTime::now();
+            let ts = pd.timestamp().await?;
+            let (answered, local) = (MonoTime::now(), WallTime::now());
+            // Only a later map has all the jumps before the timestamp.
+            let time = pd.clock_map().await?.time_of(ts);
+            Ok(Reading {
+                time,
+                asked,
+                answered,
+                local,
+            })
+        })?;
+        self.clock.set(reading);
+        Ok(())
     }
 
     fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
@@ -363,6 +392,9 @@ impl From<client::Error> for Abort {
             (_, Hint::Undetermined) => Error::Undetermined.into(),
             _ if error.abort_kind() == Some(AbortKind::NoTransactions) => Error::NoTransactions.into(),
             _ if error.abort_kind() == Some(AbortKind::StoreFailure) => Error::Unavailable(text()).into(),
+            (client::Error::Aborted { message, .. }, _) if message.contains("permission denied") => {
+                Error::Rejected(text()).into()
+            }
             (client::Error::WriteConflict { key, .. } | client::Error::Deadlock { key, .. }, _) => {
                 Abort::Conflict(Some(key.clone()))
             }

@@ -3,16 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use base::{MonoTime, WallTime};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Pair, RecordMap, Storage, Transaction};
+use crate::clock::{Clock, Reading};
 use crate::error::{Abort, Error};
 use crate::layout::{Direction, Span};
 
 /// A cluster in memory. Clones share the data.
 #[derive(Clone, Default)]
-pub(crate) struct Memory(Arc<(Mutex<State>, Condvar)>);
+pub(crate) struct Memory(Arc<(Mutex<State>, Condvar, Clock)>);
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -24,6 +26,8 @@ pub(crate) struct State {
     /// The number of records and tombstones that reads have passed.
     pub records_visited: u64,
     pub records_written: u64,
+    /// The number of requests that have read records by key.
+    pub gets: u64,
     /// The next commit with writes returns this error. It is applied first if the error is [`Error::Undetermined`].
     pub commit_error: Option<Error>,
     /// A read times out if it passes more records and tombstones than this, or returns more bytes.
@@ -31,6 +35,8 @@ pub(crate) struct State {
     pub read_bytes_max: Option<usize>,
     /// Rejects the commits that put a record, unless they are allowed on an almost full disk.
     pub is_almost_full: bool,
+    /// How far the cluster's clock is behind this machine's.
+    pub behind_ms: u64,
 }
 
 struct MemoryTransaction {
@@ -48,6 +54,7 @@ impl Memory {
 
 impl State {
     fn get(&mut self, keys: Vec<Bytes>, ts: u64) -> Vec<Pair> {
+        self.gets += 1;
         self.records_visited += keys.len() as u64;
         let found = |key: Bytes| visible(self.records.get(&key)?, ts).map(|value| (key, value));
         keys.into_iter().filter_map(found).collect()
@@ -68,6 +75,9 @@ fn visible(versions: &[(u64, Option<Bytes>)], ts: u64) -> Option<Bytes> {
 
 impl Storage for Memory {
     fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort> {
+        if !self.clock().is_set() {
+            self.set_clock()?;
+        }
         let mut state = self.state();
         self.0.1.wait_while(&mut state, |state| !state.locked.is_disjoint(locks));
         state.locked.extend(locks.iter().cloned());
@@ -78,6 +88,22 @@ impl Storage for Memory {
             locks: locks.clone(),
             allow_almost_full: false,
         }))
+    }
+
+    fn clock(&self) -> &Clock {
+        &self.0.2
+    }
+
+    fn set_clock(&self) -> Result<(), Abort> {
+        let (behind_ms, asked) = (self.state().behind_ms, MonoTime::now());
+        let local = WallTime::now();
+        self.clock().set(Reading {
+            time: WallTime(local.0 - behind_ms),
+            asked,
+            answered: MonoTime::now(),
+            local,
+        });
+        Ok(())
     }
 
     fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {

@@ -1,7 +1,7 @@
 //! The strings that release 0.2.0 stored.
 
 use super::*;
-use crate::{Change, Item};
+use crate::{Change, Item, Migration};
 
 /// Records as that release wrote them: a string that expires in 2096, a counter, an expired string, and a memcached item.
 const RELEASED: [(&str, &[u8]); 4] = [
@@ -77,6 +77,8 @@ async fn a_later_write_of_an_old_proxy_wins() {
 async fn an_interrupted_move_is_repeated_without_repeating_the_command() {
     let memory = released();
     memory.state().raw.remove(&b"p:stale"[..]);
+    let listed = vec![(0, Some(Bytes::from_static(&[1])))];
+    memory.state().records.insert("\0pp:".into(), listed);
     memory.state().commit_error = Some(Error::Undetermined);
     assert_eq!(open(&memory).pipeline(&["incr counter", "get counter"]).await, ["42", "42"]);
 }
@@ -90,7 +92,7 @@ async fn sweeping_and_migration_touch_only_the_pools_items() {
         raw_keys(&memory),
         ["p:counter", "p:foreign", "p:item", "p:session", "q:other"]
     );
-    assert_eq!(proxy.database().migrate().await, Ok(3));
+    assert_eq!(proxy.database().migrate().await, Ok(Migration { moved: 3, ambiguous: 0 }));
     assert_eq!(raw_keys(&memory), ["p:foreign", "q:other"]);
     assert_eq!(
         proxy.pipeline(&["keys *", "pexpiretime session"]).await,
@@ -110,4 +112,39 @@ async fn a_flush_deletes_released_strings_unless_there_is_no_prefix() {
     let proxy = open(&memory);
     assert_eq!([proxy.run("flushdb").await, proxy.run("dbsize").await], ["OK", "0"]);
     assert_eq!(raw_keys(&memory), ["q:other"]);
+}
+
+#[tokio::test]
+async fn records_that_another_pool_may_own_are_not_swept_migrated_or_flushed() {
+    for (other, migration, left) in [
+        ("p:s", Migration { moved: 2, ambiguous: 2 }, 4),
+        ("p", Migration { moved: 0, ambiguous: 4 }, 6),
+    ] {
+        let memory = released();
+        let options = Options {
+            overlapping_prefixes: vec![other.into()],
+            ..Options::default()
+        };
+        let proxy = open_with(&memory, options);
+        proxy.sweep().await;
+        assert_eq!(proxy.database().migrate().await, Ok(migration));
+        assert!(proxy.run("flushdb").await.contains("may own"));
+        assert_eq!(raw_keys(&memory).len(), left);
+        assert_eq!(proxy.run("get session").await, "alice");
+    }
+}
+
+#[tokio::test]
+async fn only_the_removal_of_a_live_record_is_recorded_as_a_move() {
+    for write in ["incr counter", "del counter", "flushdb"] {
+        let memory = released();
+        let proxy = open_quiet(&memory);
+        proxy.sweep().await;
+        proxy.pipeline(&["get counter", "dbsize"]).await;
+        proxy.run("set new 1").await;
+        assert!(!memory.tags().contains('m'));
+        proxy.run(write).await;
+        assert!(memory.tags().contains('m'), "{write}");
+        assert!(memory.state().records.contains_key(&b"\0pp:"[..]));
+    }
 }

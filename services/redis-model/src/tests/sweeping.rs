@@ -61,3 +61,19 @@ async fn data_can_be_removed_while_the_disk_is_almost_full() {
     }
     sweep_until(&memory, &proxy, "s").await;
 }
+
+#[tokio::test]
+async fn keys_expire_by_the_clusters_clock() {
+    let memory = Memory::default();
+    memory.state().behind_ms = 2 * HOUR_MS;
+    let proxy = open_quiet(&memory);
+    proxy
+        .run(&format!("set session x pxat {}", WallTime::now().0 - HOUR_MS))
+        .await;
+    proxy.sweep().await;
+    assert_eq!(proxy.run("get session").await, "x");
+    assert!(proxy.database().stats().clock_skew_ms > HOUR_MS as i64);
+
+    memory.state().behind_ms = 0;
+    sweep_until(&memory, &proxy, "").await;
+}

@@ -92,3 +92,47 @@ fn raw_records_stay_readable_after_a_switch_of_the_layout() {
     assert_eq!(["a", "b", "z"].map(raw_record), [None, None, None]);
     assert_eq!(pipeline(&mut client, &reads), ["[1 3 3]", "4000000000000"]);
 }
+
+#[test]
+fn a_backup_or_flashback_that_would_lose_converted_keys_is_rejected() {
+    let (cluster, pd) = cluster("v1");
+    let proxy = Proxy::start(&rig::pool(&pd, rig::RAW));
+    let mut client = ready_client(&proxy);
+    let value = |number: u64| String::from_iter((1..=500).map(|part| format!("{:x}", (number * 500 + part).pow(3) % 65_521)));
+    let sets = Vec::from_iter((0..50).map(|number| format!("SET key{number} {}", value(number))));
+    pipeline(&mut client, &sets);
+    proxy.reload(&rig::pool(&pd, ""));
+    eventually("the pool has lists", || client.ask("LLEN l") == "0");
+
+    let ctl = |words: &[&str]| {
+        let output = cluster.ctl(&[&["--timeout", "60s"], words].concat());
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        (output.status.success(), text)
+    };
+    let now = || cluster.ctl_json(&["tso"])[0]["ts"].to_string();
+    let before = now();
+    assert_eq!(client.ask("DEL key0"), "1");
+    let after = now();
+    assert_eq!(client.ask("SET new 1"), "OK");
+    for keys in [&["--prefix", rig::PREFIX][..], &["--prefix", &rig::PREFIX[..1]], &[]] {
+        let (is_done, text) = ctl(&[&["flashback", "--yes", "--to-time", &before], keys].concat());
+        assert!(!is_done && text.contains("converted from raw records"), "{text}");
+    }
+    let (is_done, text) = ctl(&["flashback", "--yes", "--to-time", &after, "--prefix", rig::PREFIX]);
+    assert!(is_done, "{text}");
+    assert_eq!(client.ask("EXISTS key0 key1 new"), "1");
+
+    // The rate limit keeps the backup running for some seconds, in which a key moves.
+    let dir = tempfile::tempdir().expect("a directory");
+    let to = dir.path().to_str().expect("is text");
+    let (is_done, text) = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            eventually("the backup has its snapshot", || dir.path().join("STARTED").exists());
+            assert_eq!(client.ask("EXPIRE key1 1000"), "1");
+        });
+        ctl(&["backup", "create", "--to", to, "--rate-limit", "20KiB"])
+    });
+    assert!(!is_done && text.contains("ferrite-cache-proxy migrate"), "{text}");
+    let (is_done, text) = ctl(&["backup", "create", "--to", &format!("{to}/quiet")]);
+    assert!(is_done, "{text}");
+}
