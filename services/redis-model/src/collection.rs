@@ -3,6 +3,8 @@
 //! A small map is part of its head, so it costs one read and one write. It *spills* into element records when it grows. Callers
 //! see no difference. They change a [`Value`] through these methods, keep its `len`, and then pass it to [`Context::save`].
 
+pub(crate) mod ranks;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -28,6 +30,7 @@ const REMOVALS_PER_GAP: u64 = 128;
 const REBUILD_RATIO: u64 = 16;
 const REBUILD_REMOVALS_MIN: u64 = 1024;
 const REBUILD_ELEMENTS_MAX: usize = 8192;
+const REBUILD_LEN_MAX: u64 = REBUILD_ELEMENTS_MAX as u64 / 2;
 const REBUILD_BYTES_MAX: usize = 4 << 20;
 
 /// Returns the range of all subkeys. Each starts with a letter.
@@ -229,7 +232,8 @@ impl Value {
         let mut copy = self.clone();
         if self.external_id().is_some() {
             let id = copy.spill(cx, Vec::new())?;
-            self.visit(cx, &everything(), Direction::Forward, usize::MAX, |cx, (subkey, value)| {
+            let content = self.content_span();
+            self.visit(cx, &content, Direction::Forward, usize::MAX, |cx, (subkey, value)| {
                 put_record(cx, id, &subkey, value).map(|()| true)
             })?;
         }
@@ -239,6 +243,7 @@ impl Value {
     /// Replaces the body with `pairs`, stored as element records under a new ID.
     pub fn spill(&mut self, cx: &mut Context<'_>, pairs: Vec<Pair>) -> Outcome<Stamp> {
         let id = cx.create_collection()?;
+        self.forget_ranks();
         self.body = Body::External(External {
             id,
             ..External::default()
@@ -265,21 +270,40 @@ impl Value {
         Ok(())
     }
 
+    /// Returns true if tombstones outnumber the elements, and the collection is too large to be rewritten without them.
+    pub fn is_sparse(&self) -> bool {
+        matches!(&self.body, Body::External(external) if self.len > REBUILD_LEN_MAX && external.removed > self.len)
+    }
+
+    /// Returns the parts of `span` that can contain elements, in ascending order.
+    pub fn occupied(&self, span: &Span) -> Vec<Span> {
+        match &self.body {
+            Body::External(external) => external.gaps.subtract_from(span),
+            Body::Bytes(_) | Body::Inline(_) => vec![span.clone()],
+        }
+    }
+
     /// Rewrites a small collection that consists mostly of tombstones. Gaps cannot cover those if they are scattered.
     fn rebuild(&mut self, cx: &mut Context<'_>) -> Outcome<bool> {
         let Body::External(External { removed, .. }) = self.body else {
             return Ok(false);
         };
-        if self.len > REBUILD_ELEMENTS_MAX as u64 / 2 || removed < REBUILD_REMOVALS_MIN.max(self.len * REBUILD_RATIO) {
+        if self.len > REBUILD_LEN_MAX || removed < REBUILD_REMOVALS_MIN.max(self.len * REBUILD_RATIO) {
             return Ok(false);
         }
         let (mut pairs, mut bytes, mut fits) = (Vec::new(), 0, true);
-        self.visit(cx, &everything(), Direction::Forward, REBUILD_ELEMENTS_MAX, |_, pair| {
-            bytes += size(&pair);
-            pairs.push(pair);
-            fits = pairs.len() <= REBUILD_ELEMENTS_MAX && bytes <= REBUILD_BYTES_MAX;
-            Ok(fits)
-        })?;
+        self.visit(
+            cx,
+            &self.content_span(),
+            Direction::Forward,
+            REBUILD_ELEMENTS_MAX,
+            |_, pair| {
+                bytes += size(&pair);
+                pairs.push(pair);
+                fits = pairs.len() <= REBUILD_ELEMENTS_MAX && bytes <= REBUILD_BYTES_MAX;
+                Ok(fits)
+            },
+        )?;
         if !fits {
             // Try again after as many removals.
             if let Body::External(external) = &mut self.body {
@@ -287,6 +311,7 @@ impl Value {
             }
         } else if pairs.len() <= INLINE_ELEMENTS_MAX / 2 && bytes <= INLINE_BYTES_MAX / 2 {
             self.body = Body::Inline(Arc::new(pairs));
+            self.forget_ranks();
         } else {
             self.spill(cx, pairs)?;
         }

@@ -13,6 +13,8 @@ mod list;
 mod long_double;
 mod members;
 mod misc;
+mod object;
+mod rdb;
 mod scan;
 mod set;
 mod sort;
@@ -53,7 +55,7 @@ impl Prefetch {
             "hget" | "hmget" | "hdel" | "hexists" => (Kind::Hash, 2, 1),
             "sadd" | "srem" | "sismember" | "smismember" => (Kind::Set, 2, 1),
             "zadd" | "zincrby" => (Kind::SortedSet, 3 + args.len() % 2, 2),
-            "zrem" | "zscore" | "zmscore" => (Kind::SortedSet, 2, 1),
+            "zrem" | "zscore" | "zmscore" | "zrank" | "zrevrank" => (Kind::SortedSet, 2, 1),
             "lpop" | "rpop" | "blpop" | "brpop" | "rpoplpush" | "brpoplpush" | "lmove" | "blmove" => (Kind::List, 0, 0),
             _ => return,
         };
@@ -63,6 +65,9 @@ impl Prefetch {
         let Some(id) = value.external_id().filter(|_| value.kind == kind) else {
             return;
         };
+        if !name.ends_with("score") {
+            self.records.extend(value.record_keys(cx, value.rank_root()));
+        }
         if kind != Kind::List {
             let members = args.iter().skip(start).step_by(step);
             return self

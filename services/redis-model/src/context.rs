@@ -5,24 +5,26 @@
 //! the heads of missing keys. That makes transactions serializable, where the cluster alone gives snapshot isolation.
 
 mod commit;
+mod events;
 mod listing;
 mod raw;
+mod scripts;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 
-use base::WallTime;
 use bytes::Bytes;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
 pub(crate) use self::raw::RawRecords;
 pub use self::watch::Watch;
+use crate::collection::ranks::RankChanges;
 use crate::command::Command;
 use crate::database::Shared;
 pub(crate) use crate::error::{Abort, Failure, Outcome};
 use crate::layout::{Layout, Stamp};
+use crate::pubsub::keyspace::{Classes, Event, Notice};
 use crate::records::Records;
 use crate::storage::Transaction;
 use crate::value::{Head, Kind, Value};
@@ -81,8 +83,16 @@ pub(crate) struct Context<'a> {
     pub records: Records,
     /// Set by a blocking command that found nothing: the arguments with which to try again.
     pub blocked: Option<Vec<Bytes>>,
+    /// What the commit must apply to the rank index of each sorted set.
+    pub rank_changes: BTreeMap<Stamp, RankChanges>,
     shared: &'a Shared,
     now_ms: u64,
+    /// The name of the running command, or nothing.
+    command: &'static str,
+    /// The value of `notify-keyspace-events`, once a write has needed it.
+    event_classes: Option<Classes>,
+    /// The keyspace events that are not published yet.
+    notices: Vec<Notice>,
     slots: Vec<Slot>,
     /// The index in `slots` of each head.
     heads: HashMap<Bytes, usize>,
@@ -118,8 +128,12 @@ impl<'a> Context<'a> {
             protocol: Protocol::Resp2,
             records: Records::new(transaction),
             blocked: None,
+            rank_changes: BTreeMap::new(),
             shared,
-            now_ms: WallTime::now().0,
+            now_ms: shared.now_ms(),
+            command: "",
+            event_classes: None,
+            notices: Vec::new(),
             slots: Vec::new(),
             heads: HashMap::new(),
             sorted_heads: BTreeMap::new(),
@@ -153,7 +167,7 @@ impl<'a> Context<'a> {
 
     /// Starts a command, a script or an `EXEC`.
     pub fn begin_step(&mut self) {
-        self.now_ms = self.now_ms.max(WallTime::now().0);
+        self.now_ms = self.now_ms.max(self.shared.now_ms());
         (self.has_written, self.reply_bytes, self.blocked) = (false, 0, None);
     }
 
@@ -171,12 +185,13 @@ impl<'a> Context<'a> {
     /// Runs a command, which never blocks. Its error reply is returned as `Ok`.
     pub fn call(&mut self, command: &Command) -> Outcome {
         let protocol = std::mem::replace(&mut self.protocol, command.protocol);
+        let outer = std::mem::replace(&mut self.command, command.spec().name);
         self.db = command.db;
         let outcome = match &self.fatal {
             None => (command.spec().run)(self, command.args()),
             Some(fatal) => Err(fatal.clone()),
         };
-        self.protocol = protocol;
+        (self.protocol, self.command) = (protocol, outer);
         match self.fatal.clone().map_or(outcome, Err) {
             Ok(reply) => Ok(reply),
             Err(Failure::Reply(text)) => Ok(Reply::Error(text)),
@@ -233,27 +248,45 @@ impl<'a> Context<'a> {
     }
 
     /// Stores the value of a key. A value that has expired deletes the key, and so does an empty collection other than a stream.
-    pub fn save(&mut self, name: &Bytes, mut value: Value) -> Outcome<()> {
+    pub fn save(&mut self, name: &Bytes, value: Value) -> Outcome<()> {
+        self.save_as(name, value, Event::of_command(self.command))
+    }
+
+    /// Like [`Context::save`], with another keyspace event than that of the running command.
+    pub fn save_as(&mut self, name: &Bytes, mut value: Value, event: Option<Event>) -> Outcome<()> {
         let is_drained = value.len == 0 && matches!(value.kind, Kind::Hash | Kind::Set | Kind::List | Kind::SortedSet);
-        if is_drained {
+        if is_drained && !value.has_rank_nodes() {
             self.drained.extend(value.external_id());
         }
-        if is_drained || value.is_expired(self.now_ms) {
-            return self.delete(name).map(drop);
-        }
-        value.split_if_long(self)?;
-        value.stamp = self.new_stamp()?;
-        let slot = self.slot(name)?;
-        self.replace(slot, Some(value))
+        let events = if is_drained || value.is_expired(self.now_ms) {
+            if !self.remove(name)? {
+                return Ok(());
+            }
+            [event.filter(|event| is_drained && !event.is_store()), Some(Event::DEL)]
+        } else {
+            value.split_if_long(self)?;
+            value.restamp(self.new_stamp()?);
+            let slot = self.slot(name)?;
+            let is_new = !self.exists(slot);
+            self.replace(slot, Some(value))?;
+            [is_new.then_some(Event::NEW), event]
+        };
+        events.into_iter().flatten().try_for_each(|event| self.notify(event, name))
     }
 
     /// Deletes a key in constant time, and returns true if it existed.
     pub fn delete(&mut self, name: &Bytes) -> Outcome<bool> {
+        let existed = self.remove(name)?;
+        if existed {
+            self.notify(Event::DEL, name)?;
+        }
+        Ok(existed)
+    }
+
+    /// Like [`Context::delete`], without a keyspace event.
+    pub fn remove(&mut self, name: &Bytes) -> Outcome<bool> {
         let slot = self.slot(name)?;
-        let exists = self.slots[slot]
-            .value
-            .as_ref()
-            .is_some_and(|value| value.is_visible(self.now_ms));
+        let exists = self.exists(slot);
         if exists {
             self.replace(slot, None)?;
         }
@@ -324,6 +357,12 @@ impl<'a> Context<'a> {
         self.slots[*self.heads.get(head)?].value.as_ref()
     }
 
+    /// Returns the size of the content in a key's head, or `None` if the head has not been read.
+    pub fn loaded_len(&self, name: &[u8]) -> Option<usize> {
+        let slot = &self.slots[*self.heads.get(&self.layout().head(self.db, name))?];
+        Some(slot.value.as_ref().map_or(0, Value::inline_len))
+    }
+
     /// Fails if a reply with `bytes` of data would be too large. That undoes the step's writes, so a popped item is not lost.
     pub fn check_reply_size(&self, bytes: usize) -> Outcome<()> {
         let limit = self.shared.reply_bytes_max;
@@ -382,30 +421,9 @@ impl<'a> Context<'a> {
             return Ok(false);
         }
         (slot.indexed, slot.is_dirty) = (0, true);
-        Ok(slot.value.take_if(|value| value.is_expired(self.now_ms)).is_some())
-    }
-
-    pub fn scripts(&self) -> Arc<crate::script::Scripts> {
-        Arc::clone(&self.shared.scripts)
-    }
-
-    /// Returns the source of a script that any proxy has stored.
-    pub fn script_get(&mut self, sha: &[u8]) -> Outcome<Option<Bytes>> {
-        let name = Bytes::copy_from_slice(sha);
-        Ok(self.unchecked(SCRIPT_DB, |cx| cx.item(&name))?.map(|item| item.data))
-    }
-
-    pub fn script_put(&mut self, sha: &[u8], source: Bytes) -> Outcome<()> {
-        if self.script_get(sha)?.is_some() {
-            return Ok(());
-        }
-        self.in_db(SCRIPT_DB, |cx| {
-            cx.save(&Bytes::copy_from_slice(sha), Value::from_string(source))
-        })
-    }
-
-    pub fn script_flush(&mut self) -> Outcome<()> {
-        self.in_db(SCRIPT_DB, Context::flush)
+        self.notify_if_expired(index)?;
+        let value = &mut self.slots[index].value;
+        Ok(value.take_if(|value| value.is_expired(self.now_ms)).is_some())
     }
 
     /// Returns the index of a key's slot, and records the read.
@@ -441,7 +459,13 @@ impl<'a> Context<'a> {
         Ok(self.heads[&head])
     }
 
+    fn exists(&self, index: usize) -> bool {
+        let value = self.slots[index].value.as_ref();
+        value.is_some_and(|value| value.is_visible(self.now_ms))
+    }
+
     fn replace(&mut self, index: usize, value: Option<Value>) -> Outcome<()> {
+        self.notify_if_expired(index)?;
         let head_bytes = |value: &Option<Value>| value.as_ref().map_or(0, Value::inline_len);
         let slot = &mut self.slots[index];
         let (bytes, records) = match (slot.is_dirty, head_bytes(&value)) {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::context::Context;
 use crate::error::Outcome;
+use crate::pubsub::keyspace::Event;
 use crate::value::{Body, Kind, Value};
 
 const RAW_VERSION: u8 = 1;
@@ -93,7 +94,7 @@ impl Context<'_> {
     pub fn change_item(&mut self, name: &Bytes, change: Change) -> Outcome<()> {
         match change {
             Change::None => Ok(()),
-            Change::Put(item) => self.save(name, item.into_value()),
+            Change::Put(item) => self.save_as(name, item.into_value(), Some(Event::SET)),
             Change::Delete => self.delete(name).map(drop),
         }
     }

@@ -9,12 +9,14 @@
 //! | `i` and an ID | stream | The member's *inbox*. It expires unless the member renews it |
 //! | `t` and an ID | set | The member's topics, with which another member cleans up after it |
 //! | `m` | set | The IDs of the members |
+//! | `n` | string | The setting of keyspace notifications (`keyspace`), which all members share |
 //!
 //! `PUBLISH` appends its message to the inbox of each member that has a subscriber for it. That is part of the command's
 //! transaction, so a message from a script or an `EXEC` is sent if and only if its writes commit. A [`Hub`] reads the inbox of its
 //! process and passes the messages on.
 
 mod hub;
+pub(crate) mod keyspace;
 mod member;
 #[cfg(test)]
 mod tests;
@@ -150,13 +152,23 @@ pub(crate) fn publish(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
         kind: if is_sharded { Kind::Sharded } else { Kind::Channel },
         name: channel.clone(),
     };
-    let mut found = counters(cx, topic.encode())?;
-    if !is_sharded {
-        let patterns = counters(cx, PATTERNS_KEY.into())?;
-        found.extend(patterns.into_iter().filter(|counter| glob_matches(&counter.pattern, channel)));
-    }
+    // The events of earlier writes come first.
+    cx.publish_events()?;
+    let patterns = if is_sharded {
+        Vec::new()
+    } else {
+        counters(cx, PATTERNS_KEY.into())?
+    };
+    send(cx, &topic, &patterns, message).map(Reply::Integer)
+}
+
+/// Appends a message to the inboxes of the members that subscribe to its channel or to a matching one of `patterns`. Returns the
+/// number of subscribers.
+fn send(cx: &mut Context<'_>, topic: &Topic, patterns: &[Counter], message: &Bytes) -> Outcome<i64> {
+    let direct = counters(cx, topic.encode())?;
+    let matching = patterns.iter().filter(|counter| glob_matches(&counter.pattern, &topic.name));
     let mut members = BTreeMap::<Id, i64>::new();
-    for counter in found {
+    for counter in direct.iter().chain(matching) {
         *members.entry(counter.member).or_default() += counter.subscribers;
     }
     let mut receivers = 0;
@@ -175,7 +187,7 @@ pub(crate) fn publish(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
             _ => {}
         }
     }
-    Ok(Reply::Integer(receivers))
+    Ok(receivers)
 }
 
 /// Runs `PUBSUB`, which reports the subscribers of all proxies.

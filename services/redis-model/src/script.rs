@@ -5,7 +5,8 @@
 //! none.
 //!
 //! Scripts are stored in the cluster, so `EVALSHA` works on every proxy. Each thread has one interpreter (`vm`), which caches the
-//! compiled functions. `sandbox.lua` decides what a script can reach, and `guard` enforces the limits.
+//! compiled functions. `sandbox.lua` decides what a script can reach, and `guard` enforces the limits. `read_ahead`
+//! predicts undeclared keys.
 
 mod api;
 mod bit;
@@ -16,6 +17,7 @@ mod guard;
 mod library;
 mod pattern;
 mod random;
+mod read_ahead;
 mod strings;
 mod structs;
 #[cfg(test)]
@@ -154,8 +156,10 @@ pub(crate) fn eval(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     let mut host = api::Host {
         is_read_only: is_read_only || script.declares_no_writes == Some(true),
         may_flush: limits.may_flush,
+        read_ahead: Default::default(),
         cx,
     };
+    argv.iter().for_each(|arg| host.read_ahead.remember(arg));
     // `SELECT` lasts until the end of the script.
     let db = host.cx.db;
     let outcome = vm::run(&script, keys, argv, &limits, &mut host);

@@ -9,6 +9,7 @@ use super::args::{NO_SUCH_KEY, SYNTAX, integer, is, text, within};
 use super::string::{TimeUnit, invalid_expiry};
 use crate::context::{Context, Outcome};
 use crate::glob::{glob_matches, literal_prefix};
+use crate::pubsub::keyspace::Event;
 use crate::value::{Kind, Value};
 use crate::{DATABASES, Reply};
 
@@ -87,8 +88,10 @@ pub fn rename(cx: &mut Context<'_>, args: &[Bytes], if_missing: bool) -> Outcome
     let value = cx.get(&args[1])?.ok_or(NO_SUCH_KEY)?;
     let moves = args[1] != args[2] && !(if_missing && cx.get(&args[2])?.is_some());
     if moves {
-        cx.delete(&args[1])?;
+        cx.remove(&args[1])?;
         cx.save(&args[2], value)?;
+        cx.notify(Event::generic("rename_from"), &args[1])?;
+        cx.notify(Event::generic("rename_to"), &args[2])?;
     }
     Ok(if if_missing { Reply::count(moves) } else { Reply::OK })
 }
@@ -101,8 +104,11 @@ pub fn move_key(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     let (Some(value), None) = (cx.get(&args[1])?, cx.in_db(db, |cx| cx.get(&args[1]))?) else {
         return Ok(Reply::Integer(0));
     };
-    cx.delete(&args[1])?;
-    cx.in_db(db, |cx| cx.save(&args[1], value)).map(|()| Reply::Integer(1))
+    cx.remove(&args[1])?;
+    cx.in_db(db, |cx| cx.save(&args[1], value))?;
+    cx.notify(Event::generic("move_from"), &args[1])?;
+    cx.in_db(db, |cx| cx.notify(Event::generic("move_to"), &args[1]))?;
+    Ok(Reply::Integer(1))
 }
 
 pub fn copy(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {

@@ -12,6 +12,7 @@ use crate::Reply;
 use crate::context::{Context, Failure, Outcome};
 use crate::layout::Direction::{self, Backward, Forward};
 use crate::layout::Span;
+use crate::pubsub::keyspace::Event;
 use crate::value::{Kind, Value};
 
 const ENDS: [&str; 2] = ["left", "right"];
@@ -28,6 +29,15 @@ fn subkey(list: &Value, position: u64) -> Bytes {
 /// Returns the subkey of the item at `position`, counted from the end at which `direction` starts.
 pub fn subkey_from(list: &Value, direction: Direction, position: u64) -> Bytes {
     subkey(list, from_left(list, direction, position..position + 1).start)
+}
+
+/// Returns the subkeys of the items at `positions`, counted from the left.
+pub fn span(list: &Value, positions: Range<u64>) -> Span {
+    Span::new(subkey(list, positions.start), subkey(list, positions.end))
+}
+
+fn pop_event(direction: Direction) -> Event {
+    Event::list(if direction == Forward { "lpop" } else { "rpop" })
 }
 
 fn from_left(list: &Value, direction: Direction, positions: Range<u64>) -> Range<u64> {
@@ -47,8 +57,7 @@ pub fn items(cx: &mut Context<'_>, list: &Value, direction: Direction, positions
             .filter_map(|subkey| list.get(cx, &subkey).transpose())
             .collect::<Outcome<_>>()?
     } else {
-        let range = from_left(list, direction, positions);
-        let span = Span::new(subkey(list, range.start), subkey(list, range.end));
+        let span = span(list, from_left(list, direction, positions));
         list.slice(cx, &span, direction, 0, count as usize)?
             .into_iter()
             .map(|(_, item)| item)
@@ -100,7 +109,7 @@ fn find(
     mut found: impl FnMut(u64) -> bool,
 ) -> Outcome<()> {
     let range = from_left(list, direction, 0..limit.min(list.len));
-    let (span, mut position) = (Span::new(subkey(list, range.start), subkey(list, range.end)), 0);
+    let (span, mut position) = (span(list, range), 0);
     list.visit(cx, &span, direction, 64, |_, (_, other)| {
         position += 1;
         Ok(other != item || found(position - 1))
@@ -116,7 +125,7 @@ fn pop_items(cx: &mut Context<'_>, name: &Bytes, direction: Direction, count: u6
     let popped = items(cx, &list, direction, 0..count)?;
     if count > 0 {
         drop_items(cx, &mut list, direction, count)?;
-        cx.save(name, list)?;
+        cx.save_as(name, list, Some(pop_event(direction)))?;
     }
     Ok(Some(popped))
 }
@@ -190,13 +199,15 @@ pub fn lmove(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     let mut destination = cx.open_or_new(&args[2], Kind::List)?;
     let item = items(cx, &source, from, 0..1)?.remove(0);
     drop_items(cx, &mut source, from, 1)?;
+    let (pushed, popped) = (Event::list(if to == Forward { "lpush" } else { "rpush" }), pop_event(from));
     if args[1] == args[2] {
-        destination = source;
+        push_item(cx, &mut source, to, item.clone())?;
+        cx.notify(pushed, &args[2])?;
     } else {
-        cx.save(&args[1], source)?;
+        push_item(cx, &mut destination, to, item.clone())?;
+        cx.save_as(&args[2], destination, Some(pushed))?;
     }
-    push_item(cx, &mut destination, to, item.clone())?;
-    cx.save(&args[2], destination).map(|()| Reply::Bulk(item))
+    cx.save_as(&args[1], source, Some(popped)).map(|()| Reply::Bulk(item))
 }
 
 pub fn lrange(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {

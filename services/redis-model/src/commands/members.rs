@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use rand::Rng as _;
+use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use super::args::{SYNTAX, is, within};
@@ -97,13 +98,49 @@ impl Value {
         if count >= self.len {
             return self.members(cx);
         }
-        let (mut random, Span { start, end }) = (cx.random(), span());
-        let pivot = Bytes::from([&b"m"[..], &random.random::<[u8; 4]>()].concat());
-        let size = SAMPLE_MIN.max(count as usize);
-        let mut pairs = self.slice(cx, &Span::new(pivot.clone(), end), Direction::Forward, 0, size)?;
-        pairs.extend(self.slice(cx, &Span::new(start, pivot), Direction::Forward, 0, size - pairs.len())?);
+        let mut random = cx.random();
+        let mut pairs = self.members_from(cx, self.random_hash(&mut random), SAMPLE_MIN.max(count as usize))?;
         pairs.shuffle(&mut random);
         Ok(pairs.into_iter().take(count as usize).map(named).collect())
+    }
+
+    /// Returns the names of up to `count` members of a set, which the caller removes before it saves the set.
+    ///
+    /// Random removals scatter tombstones, and each later choice would pass more of them. A set that has too many is therefore
+    /// emptied in the order of its hashes, so that the new tombstones stay behind and form one gap.
+    pub fn choose_for_removal(&mut self, cx: &mut Context<'_>, count: u64) -> Outcome<Vec<Bytes>> {
+        if count >= self.len || !self.is_sparse() {
+            return Ok(self.sample(cx, count)?.into_iter().map(|(member, _)| member).collect());
+        }
+        let mut pairs = self.members_from(cx, self.numbers[0] as u32, count as usize + 1)?;
+        self.numbers[0] = pairs.pop().map_or(0, |(next, _)| hash_at(&next));
+        Ok(pairs.into_iter().map(|pair| named(pair).0).collect())
+    }
+
+    /// Returns up to `count` elements in the order of their hashes. They start at `hash`, and wrap around.
+    fn members_from(&self, cx: &mut Context<'_>, hash: u32, count: usize) -> Outcome<Vec<Pair>> {
+        let (pivot, Span { start, end }) = (Bytes::from([&b"m"[..], &hash.to_be_bytes()].concat()), span());
+        let mut pairs = self.slice(cx, &Span::new(pivot.clone(), end), Direction::Forward, 0, count)?;
+        pairs.extend(self.slice(cx, &Span::new(start, pivot), Direction::Forward, 0, count - pairs.len())?);
+        Ok(pairs)
+    }
+
+    /// Returns a random hash outside the gaps. All hashes inside a gap would lead to the same members.
+    fn random_hash(&self, random: &mut SmallRng) -> u32 {
+        let parts = self.occupied(&span());
+        let width = |part: &Span| hash_at(&part.end).saturating_sub(hash_at(&part.start)) + 1;
+        let Ok(part) = parts.choose_weighted(random, width) else {
+            return 0;
+        };
+        (hash_at(&part.start) + random.random_range(0..width(part))) as u32
+    }
+}
+
+/// Returns the hash at a subkey or at a bound within [`span`]. That of its end is the highest.
+fn hash_at(bound: &[u8]) -> u64 {
+    match bound {
+        [b'm', hash @ ..] => u32::from_be_bytes(std::array::from_fn(|at| hash.get(at).copied().unwrap_or(0))).into(),
+        _ => u32::MAX.into(),
     }
 }
 

@@ -8,6 +8,7 @@ use super::args::{SYNTAX, at_least, is, non_negative, parse_integer};
 use super::members;
 use crate::Reply;
 use crate::context::{Context, Outcome};
+use crate::pubsub::keyspace::Event;
 use crate::value::{Kind, Value};
 
 /// Redis keeps a set of up to this many integers in numeric order.
@@ -38,7 +39,7 @@ pub fn smove(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     let is_member = source.member(cx, &args[3])?.is_some();
     if is_member && args[1] != args[2] {
         source.remove_member(cx, &args[3])?;
-        cx.save(&args[1], source)?;
+        cx.save_as(&args[1], source, Some(Event::set("srem")))?;
         add(cx, &args[2], &args[3..])?;
     }
     Ok(Reply::count(is_member))
@@ -50,13 +51,9 @@ pub fn spop(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     }
     let count = args.get(2).map(|count| non_negative(count)).transpose()?;
     let mut set = cx.open_or_new(&args[1], Kind::Set)?;
-    let mut popped: Vec<Bytes> = set
-        .sample(cx, count.unwrap_or(1))?
-        .into_iter()
-        .map(|(member, _)| member)
-        .collect();
+    let mut popped = set.choose_for_removal(cx, count.unwrap_or(1))?;
     if popped.len() as u64 == set.len {
-        cx.delete(&args[1])?;
+        cx.save(&args[1], Value::new(Kind::Set))?;
     } else if !popped.is_empty() {
         for member in &popped {
             set.remove_member(cx, member)?;
@@ -111,7 +108,7 @@ fn add(cx: &mut Context<'_>, name: &Bytes, members: &[Bytes]) -> Outcome<u64> {
     }
     let added = set.len - len;
     if added > 0 {
-        cx.save(name, set)?;
+        cx.save_as(name, set, Some(Event::set("sadd")))?;
     }
     Ok(added)
 }

@@ -4,8 +4,9 @@
 //! ID and the number of entries ever added. `group` describes the elements of consumer groups.
 
 pub mod claim;
+pub mod dump;
 pub mod group;
-mod id;
+pub mod id;
 pub mod info;
 pub mod read;
 
@@ -19,6 +20,8 @@ use crate::Reply;
 use crate::codec::{Decoder, put_bytes};
 use crate::context::{Context, Failure, Outcome};
 use crate::layout::Direction::{self, Backward, Forward};
+use crate::layout::Span;
+use crate::pubsub::keyspace::Event;
 use crate::storage::Pair;
 use crate::value::{Kind, Value};
 
@@ -84,10 +87,24 @@ impl Value {
     }
 }
 
+/// Returns the subkeys of all entries.
+pub fn entry_span() -> Span {
+    StreamId::span(ENTRIES, StreamId::MIN, StreamId::MAX)
+}
+
+fn encode_fields(fields: &[Bytes]) -> Bytes {
+    let mut encoded = Vec::new();
+    fields.iter().for_each(|field| put_bytes(&mut encoded, field));
+    encoded.into()
+}
+
+fn decode_fields(encoded: Bytes) -> Outcome<Vec<Bytes>> {
+    let fields = Decoder(encoded).all(Decoder::bytes);
+    fields.ok_or_else(|| Failure::corrupt("stream entry"))
+}
+
 fn entry_reply((subkey, fields): Pair) -> Outcome {
-    let fields = Decoder(fields)
-        .all(Decoder::bytes)
-        .ok_or_else(|| Failure::corrupt("stream entry"))?;
+    let fields = decode_fields(fields)?;
     Ok(Reply::Array(vec![StreamId::of(&subkey).into(), Reply::bulks(fields)]))
 }
 
@@ -173,7 +190,7 @@ impl Options {
         if let (true, limit @ 1..) = (self.is_approximate, self.limit.unwrap_or(TRIM_LIMIT_DEFAULT)) {
             count = whole_runs(count.min(limit));
         }
-        let mut span = StreamId::span(ENTRIES, StreamId::MIN, StreamId::MAX);
+        let mut span = entry_span();
         if let Some(id) = below {
             span.end = id.subkey(ENTRIES);
         }
@@ -214,14 +231,18 @@ pub fn xadd(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     if id < next {
         return Err("ERR The ID specified in XADD is equal or smaller than the target stream top item".into());
     }
-    let mut encoded = Vec::new();
-    fields.iter().for_each(|field| put_bytes(&mut encoded, field));
-    stream.put(cx, id.subkey(ENTRIES), encoded.into())?;
+    stream.put(cx, id.subkey(ENTRIES), encode_fields(fields))?;
     stream.set_last_id(id);
     stream.len += 1;
     stream.numbers[4] += 1;
+    let len = stream.len;
     options.trim(cx, &mut stream)?;
-    cx.save(&args[1], stream).map(|()| id.into())
+    let is_trimmed = stream.len < len;
+    cx.save(&args[1], stream)?;
+    if is_trimmed {
+        cx.notify(Event::stream("xtrim"), &args[1])?;
+    }
+    Ok(id.into())
 }
 
 pub fn xtrim(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {

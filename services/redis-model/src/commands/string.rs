@@ -7,6 +7,7 @@ use super::long_double::LongDouble;
 use crate::Reply;
 use crate::chunks::STRING_BYTES_MAX;
 use crate::context::{Context, Failure, Outcome};
+use crate::pubsub::keyspace::Event;
 use crate::value::{Kind, Value};
 
 pub const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity";
@@ -99,6 +100,9 @@ impl<'a> SetOptions<'a> {
             ..Value::from_string(data.clone())
         };
         cx.save(&args[1], value)?;
+        if matches!(self.expiry, Expiry::Time(..)) && expires > cx.now_ms() {
+            cx.notify(Event::EXPIRE, &args[1])?;
+        }
         Ok(old_reply.unwrap_or(Reply::OK))
     }
 }
@@ -143,7 +147,12 @@ pub fn getex(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     let expires = expiry.resolve(cx, &args[0])?;
     let data = value.string(cx)?;
     if expires != 0 || (expiry == Expiry::Keyword && value.expires != 0) {
-        cx.save(&args[1], Value { expires, ..value })?;
+        let event = if expires == 0 {
+            Event::generic("persist")
+        } else {
+            Event::EXPIRE
+        };
+        cx.save_as(&args[1], Value { expires, ..value }, Some(event))?;
     }
     Ok(Reply::Bulk(data))
 }

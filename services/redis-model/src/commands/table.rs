@@ -8,7 +8,7 @@ use super::stream::{claim, group, info, read};
 use super::string::TimeUnit::{Millis, Seconds, UnixMillis, UnixSeconds};
 use super::zset::combine::{Output, combine};
 use super::zset::range::{self, By};
-use super::{bitfield, bits, hash, keys, lcs, list, members, misc, scan, set, sort, stream, string, zset};
+use super::{bitfield, bits, hash, keys, lcs, list, members, misc, object, scan, set, sort, stream, string, zset};
 use crate::command::Keys::{self, At, BeforeTimeout, Channel, Counted, From, Pairs, Script, StoreCounted, Streams, Two};
 use crate::command::Spec;
 use crate::context::{Context, Outcome};
@@ -70,11 +70,14 @@ pub static GROUPS: &[(&str, &[Spec])] = &[
     ("Keys", &[
         spec("copy", -3, WRITE, Two, keys::copy),
         spec("del", -2, WRITE, From(1), keys::del),
+        spec("dump", 2, READ, At(1), object::dump),
         spec("exists", -2, READ, From(1), keys::exists),
         spec("expire", -3, WRITE, At(1), |cx, args| keys::expire(cx, args, Seconds)),
         spec("expireat", -3, WRITE, At(1), |cx, args| keys::expire(cx, args, UnixSeconds)),
         spec("expiretime", 2, READ, At(1), |cx, args| keys::ttl(cx, args, UnixSeconds)),
+        spec("memory", -2, READ, At(2), object::memory),
         spec("move", 3, WRITE, At(1), keys::move_key),
+        spec("object", -2, READ, At(2), object::object),
         spec("persist", 2, WRITE, At(1), keys::persist),
         spec("pexpire", -3, WRITE, At(1), |cx, args| keys::expire(cx, args, Millis)),
         spec("pexpireat", -3, WRITE, At(1), |cx, args| keys::expire(cx, args, UnixMillis)),
@@ -82,6 +85,7 @@ pub static GROUPS: &[(&str, &[Spec])] = &[
         spec("pttl", 2, READ, At(1), |cx, args| keys::ttl(cx, args, Millis)),
         spec("rename", 3, WRITE, Two, |cx, args| keys::rename(cx, args, false)),
         spec("renamenx", 3, WRITE, Two, |cx, args| keys::rename(cx, args, true)),
+        spec("restore", -4, WRITE, At(1), object::restore),
         spec("sort", -2, WRITE, At(1), |cx, args| sort::sort(cx, args, false)),
         spec("sort_ro", -2, READ, At(1), |cx, args| sort::sort(cx, args, true)),
         spec("touch", -2, READ, From(1), keys::exists),
@@ -242,12 +246,19 @@ pub const OUT_OF_SCOPE: &[(&str, &str)] = &[
     ("HyperLogLog", "pfadd pfcount pfdebug pfmerge pfselftest"),
     ("functions", "fcall fcall_ro function"),
     ("modules", "module"),
-    ("RDB encoding", "dump migrate object restore"),
+    ("connections to other servers", "migrate"),
     ("swapping of databases", "swapdb"),
 ];
 
-/// The subcommands of streams: the command, the subcommand, its arity and its arguments.
+/// The commands with subcommands: the command, the subcommand, its arity and its arguments.
 const SUBCOMMANDS: &[(&str, &str, i32, &str)] = &[
+    ("memory", "usage", -3, "<key> [SAMPLES <count>]"),
+    ("memory", "help", 2, ""),
+    ("object", "encoding", 3, "<key>"),
+    ("object", "freq", 3, "<key>"),
+    ("object", "idletime", 3, "<key>"),
+    ("object", "refcount", 3, "<key>"),
+    ("object", "help", 2, ""),
     (
         "xgroup",
         "create",
@@ -267,7 +278,7 @@ const SUBCOMMANDS: &[(&str, &str, i32, &str)] = &[
 
 /// Returns the arity of the subcommand that `args` name, or else that of the command. Returns `None` for an unknown subcommand.
 pub fn arity(spec: &Spec, args: &[Bytes]) -> Option<i32> {
-    let ("xgroup" | "xinfo", Some(subcommand)) = (spec.name, args.get(1)) else {
+    let ("memory" | "object" | "xgroup" | "xinfo", Some(subcommand)) = (spec.name, args.get(1)) else {
         return Some(spec.arity);
     };
     let found = SUBCOMMANDS

@@ -1,7 +1,7 @@
 //! Commands on sorted sets.
 //!
 //! Each member has two elements: the member with its score as the value, and an entry in the *score index*, whose subkey is `s`,
-//! the score and the name. Ranks are not stored, so finding one counts the entries before it.
+//! the score and the name. A large set also has a tree of counts, from which ranks follow (`collection::ranks`).
 
 pub mod combine;
 pub mod range;
@@ -10,9 +10,11 @@ use bytes::Bytes;
 
 use super::args::{MultiPop, SYNTAX, float, is, non_negative, timeout_ms};
 use super::members;
+use crate::collection::ranks::index_span;
 use crate::collection::{after, at};
 use crate::context::{Context, Outcome};
-use crate::layout::{Direction, Span};
+use crate::layout::Direction;
+use crate::pubsub::keyspace::Event;
 use crate::storage::Pair;
 use crate::value::{Kind, Value};
 use crate::{Protocol, Reply};
@@ -43,17 +45,18 @@ fn index_subkey(score: f64, member: &[u8]) -> Bytes {
     [b"s", &encode_score(score)[..], member].concat().into()
 }
 
-fn index_span() -> Span {
-    Span::new("s", "t")
-}
-
 fn parse_index((subkey, _): Pair) -> Scored {
     (subkey.slice(NAME_OFFSET.min(subkey.len())..), decode_score(&subkey[1..]))
 }
 
+/// Returns all members in order.
+pub fn scored_members(cx: &mut Context<'_>, zset: &Value) -> Outcome<Vec<Scored>> {
+    Ok(zset.range(cx, &index_span())?.into_iter().map(parse_index).collect())
+}
+
 /// Returns all members in order, each with its encoded score.
 pub fn members_by_score(cx: &mut Context<'_>, zset: &Value) -> Outcome<Vec<Pair>> {
-    let scored = zset.range(cx, &index_span())?.into_iter().map(parse_index);
+    let scored = scored_members(cx, zset)?.into_iter();
     Ok(scored
         .map(|(member, score)| (member, encode_score(score).to_vec().into()))
         .collect())
@@ -65,24 +68,37 @@ fn score(cx: &mut Context<'_>, zset: &Value, member: &[u8]) -> Outcome<Option<f6
 
 fn set_score(cx: &mut Context<'_>, zset: &mut Value, member: &[u8], score: f64) -> Outcome<()> {
     if let Some(old) = zset.put_member(cx, member, encode_score(score).to_vec().into())? {
-        zset.remove(cx, &index_subkey(decode_score(&old), member))?;
+        remove_from_index(cx, zset, &index_subkey(decode_score(&old), member))?;
     }
-    zset.put(cx, index_subkey(score, member), Bytes::new())
+    let subkey = index_subkey(score, member);
+    zset.note_rank_change(cx, &subkey, 1);
+    zset.put(cx, subkey, Bytes::new())
+}
+
+fn remove_from_index(cx: &mut Context<'_>, zset: &mut Value, subkey: &[u8]) -> Outcome<()> {
+    zset.note_rank_change(cx, subkey, -1);
+    zset.remove(cx, subkey)
 }
 
 /// Removes a member that exists.
 fn remove(cx: &mut Context<'_>, zset: &mut Value, (member, score): &Scored) -> Outcome<()> {
     zset.len -= 1;
     zset.remove_unscanned(cx, &members::subkey(member))?;
-    zset.remove(cx, &index_subkey(*score, member))
+    remove_from_index(cx, zset, &index_subkey(*score, member))
 }
 
-/// Replaces a key with a sorted set, and replies with its size.
-fn store(cx: &mut Context<'_>, name: &Bytes, members: Vec<Scored>) -> Outcome {
+/// Returns a new sorted set, which the caller saves.
+pub fn build(cx: &mut Context<'_>, members: Vec<Scored>) -> Outcome<Value> {
     let mut zset = Value::new(Kind::SortedSet);
     for (member, score) in members {
         set_score(cx, &mut zset, &member, score)?;
     }
+    Ok(zset)
+}
+
+/// Replaces a key with a sorted set, and replies with its size.
+fn store(cx: &mut Context<'_>, name: &Bytes, members: Vec<Scored>) -> Outcome {
+    let zset = build(cx, members)?;
     members::store(cx, name, zset)
 }
 
@@ -144,7 +160,7 @@ pub fn zadd(cx: &mut Context<'_>, args: &[Bytes], is_zincrby: bool) -> Outcome {
     }
     let added = zset.len - len;
     if changed > 0 {
-        cx.save(&args[1], zset)?;
+        cx.save_as(&args[1], zset, Some(Event::zset(if incr { "zincr" } else { "zadd" })))?;
     }
     Ok(if incr {
         result
@@ -190,7 +206,7 @@ pub fn zrank(cx: &mut Context<'_>, args: &[Bytes], direction: Direction) -> Outc
         Direction::Forward => before.end = at(&subkey),
         Direction::Backward => before.start = after(&subkey),
     }
-    zset.count(cx, &before).map(Reply::count)
+    zset.count_scores(cx, &before).map(Reply::count)
 }
 
 /// `ZPOPMIN` and `ZPOPMAX`.
@@ -247,7 +263,12 @@ fn pop_members(cx: &mut Context<'_>, name: &Bytes, direction: Direction, count: 
     let popped: Vec<Scored> = entries.into_iter().map(parse_index).collect();
     if !popped.is_empty() {
         popped.iter().try_for_each(|member| remove(cx, &mut zset, member))?;
-        cx.save(name, zset)?;
+        let event = if direction == Direction::Forward {
+            "zpopmin"
+        } else {
+            "zpopmax"
+        };
+        cx.save_as(name, zset, Some(Event::zset(event)))?;
     }
     Ok(popped)
 }

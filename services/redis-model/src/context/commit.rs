@@ -23,7 +23,9 @@ impl Context<'_> {
         if !raw.is_empty() {
             return Err(Abort::Adopt(raw));
         }
+        self.finish_events()?;
         self.tidy_collections().map_err(Failure::into_abort)?;
+        self.update_ranks().map_err(Failure::into_abort)?;
         let layout = self.layout();
         let (mut stamps, mut reads, mut writes) = (Vec::new(), Vec::new(), Vec::new());
         for id in self.dropped_collections() {
@@ -83,6 +85,25 @@ impl Context<'_> {
                 self.job = JobState::default();
                 value.avoid_tombstones(self, removed)?;
                 self.slots[index].value = Some(value);
+            }
+        }
+        Ok(())
+    }
+
+    fn update_ranks(&mut self) -> Result<(), Failure> {
+        for index in 0..self.slots.len() {
+            let slot = &self.slots[index];
+            if let Some(mut zset) = slot
+                .value
+                .as_ref()
+                .filter(|value| slot.is_dirty && value.needs_ranks())
+                .cloned()
+                && let Some(id) = zset.external_id()
+            {
+                self.job = JobState::default();
+                let (changes, is_new) = (self.rank_changes.remove(&id).unwrap_or_default(), self.created.contains(&id));
+                zset.update_ranks(self, changes, is_new)?;
+                self.slots[index].value = Some(zset);
             }
         }
         Ok(())

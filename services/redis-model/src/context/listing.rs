@@ -106,6 +106,9 @@ impl Context<'_> {
                 "ERR flushing would delete every key in the cluster: set ferrite-prefix in the pool's configuration".into(),
             );
         }
+        if self.db == 0 {
+            self.shared.check_raw_is_unshared()?;
+        }
         Ok(())
     }
 
@@ -113,7 +116,7 @@ impl Context<'_> {
     pub fn flush_raw(&self) -> Outcome<()> {
         self.check_flush()?;
         if self.db == 0 && !self.layout().prefix().is_empty() && self.shared.probe_raw()? {
-            self.shared.storage.raw_clear(self.layout().prefix())?;
+            self.shared.clear_raw()?;
         }
         Ok(())
     }
@@ -130,7 +133,7 @@ impl Context<'_> {
     fn delete_listed(&mut self, page: Vec<Listed>) -> Outcome<()> {
         let names: Vec<Bytes> = page.into_iter().map(|listed| listed.name).collect();
         self.prefetch(&names)?;
-        names.iter().try_for_each(|name| self.delete(name).map(drop))
+        names.iter().try_for_each(|name| self.remove(name).map(drop))
     }
 
     /// Adds up to `limit` raw records to `keys`, and ends `examined` after the last one if more can follow.

@@ -44,6 +44,9 @@ pub(super) async fn submit(shared: &Shared, steps: Vec<Step>) -> Result<Vec<Repl
         }
     }
     commands().for_each(|command| declare(shared, command, access, &mut keys));
+    if is_write && shared.keyspace_events.is_on() {
+        keys.push(publisher_key(shared));
+    }
     let bytes = commands().flat_map(Command::args).map(Bytes::len).sum();
     shared
         .counters
@@ -74,12 +77,16 @@ pub(super) fn declare(shared: &Shared, command: &Command, access: Access, keys: 
         }
         Keys::Script => hidden(SCRIPT_DB, hex::encode(Sha1::digest(first)).into_bytes(), Access::Prefetch),
         Keys::Channel => {
-            // All publishers write the same few streams, so they must share a batch. The table of patterns stands for those.
-            hidden(SYSTEM_DB, b"p".to_vec(), Access::Read);
             hidden(SYSTEM_DB, [b"c", &first[..]].concat(), Access::Prefetch);
+            keys.push(publisher_key(shared));
         }
         _ => {}
     }
+}
+
+/// All publishers write the same few streams, so they must share a batch. The table of patterns stands for those.
+fn publisher_key(shared: &Shared) -> JobKey {
+    shared.job_key(SYSTEM_DB, &Bytes::from_static(b"p"), Access::Read)
 }
 
 impl Step {

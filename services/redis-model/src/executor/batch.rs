@@ -121,6 +121,7 @@ impl Group<'_> {
                 self.jobs.remove(blocked.len()).work.finish(Ok(()));
             }
         }
+        cx.finish_events()?;
         self.checked = cx.checked_heads().cloned().collect();
         let stamps = cx.commit()?;
         self.shared

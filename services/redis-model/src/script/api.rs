@@ -6,10 +6,11 @@ use bytes::Bytes;
 use mlua::{Lua, MultiValue, Result, Value};
 
 use super::library::{Call, Library, State, as_number};
+use super::read_ahead::ReadAhead;
 use super::{convert, sha1_hex};
 use crate::command::accepts;
 use crate::commands::table::arity;
-use crate::context::{Context, Failure};
+use crate::context::{Context, Failure, Outcome};
 use crate::{Command, Protocol, Reply, format_double, lookup};
 
 const CONSTANTS: [(&str, i32); 10] = [
@@ -35,6 +36,7 @@ pub struct Host<'a, 'cx> {
     pub cx: &'a mut Context<'cx>,
     pub is_read_only: bool,
     pub may_flush: bool,
+    pub read_ahead: ReadAhead,
 }
 
 impl Host<'_, '_> {
@@ -43,7 +45,7 @@ impl Host<'_, '_> {
         state.guard.check()?;
         let protocol = state.settings.get().protocol;
         let command = to_words(state, args)?.and_then(|words| self.parse(words, protocol));
-        let reply = match command.map(|command| self.cx.call(&command)) {
+        let reply = match command.map(|command| self.run(&command)) {
             Ok(Ok(reply)) | Err(reply) => reply,
             Ok(Err(Failure::Reply(text))) => Reply::Error(text),
             Ok(Err(failure)) => return Err(state.guard.stop(failure)),
@@ -52,6 +54,13 @@ impl Host<'_, '_> {
             Reply::Error(text) if raises => Err(mlua::Error::external(CommandError(text))),
             reply => convert::to_lua(lua, &reply, protocol),
         }
+    }
+
+    fn run(&mut self, command: &Command) -> Outcome {
+        self.read_ahead.prepare(self.cx, command)?;
+        let reply = self.cx.call(command)?;
+        self.read_ahead.remember_items(&reply);
+        Ok(reply)
     }
 
     fn parse(&self, words: Vec<Bytes>, protocol: Protocol) -> std::result::Result<Command, Reply> {

@@ -60,6 +60,8 @@ async fn expired_keys_go_away_without_being_read() {
 async fn extending_an_expiry_writes_only_the_head() {
     let memory = Memory::default();
     let proxy = open_quiet(&memory);
+    // The first write also reads `notify-keyspace-events`.
+    proxy.run("set first x").await;
     assert_eq!(cost(&memory, &proxy, "set session x ex 1000").await, (1, 2));
     assert_eq!(cost(&memory, &proxy, "expire session 2000").await, (1, 1));
 }
@@ -124,6 +126,87 @@ async fn a_set_that_stays_small_sheds_its_tombstones() {
     assert!(visited < 4000, "passed {visited} records");
     proxy.sweep().await;
     assert_eq!(memory.tags().len(), 201);
+}
+
+#[tokio::test]
+async fn pops_from_a_large_set_do_not_slow_down() {
+    let memory = Memory::default();
+    let proxy = open_quiet(&memory);
+    proxy.run(&format!("sadd s {}", words(0..30_000, |n| n.to_string()))).await;
+    // These leave scattered tombstones.
+    proxy.run(&format!("srem s {}", words(0..15_001, |n| n.to_string()))).await;
+    let mut popped = BTreeSet::new();
+    for _ in 0..100 {
+        let replies = proxy.pipeline(&["spop s 10"; 10]).await;
+        let members = replies.iter().flat_map(|reply| reply.trim_matches(['[', ']']).split(' '));
+        popped.extend(members.map(str::to_owned));
+    }
+    assert_eq!((popped.len(), proxy.run("scard s").await), (10_000, "4999".into()));
+    let mut visited = 0;
+    for _ in 0..20 {
+        visited += cost(&memory, &proxy, "spop s").await.0;
+    }
+    assert!(visited < 500, "20 pops passed {visited} records");
+    let chosen: BTreeSet<String> = proxy.pipeline(&["srandmember s"; 200]).await.into_iter().collect();
+    assert!(chosen.len() > 150, "200 choices found {} members", chosen.len());
+}
+
+#[tokio::test]
+async fn a_script_reads_ahead_the_keys_of_its_loop() {
+    let memory = Memory::default();
+    let scripts = crate::script::Limits {
+        time_max: Duration::from_secs(600),
+        ..Default::default()
+    };
+    let proxy = open_with(
+        &memory,
+        Options {
+            scripts,
+            ..Options::default()
+        },
+    );
+    proxy.database().stop_sweeper();
+    let id = |n: usize| format!("{:x}", n.wrapping_mul(2_654_435_761) % (1 << 32));
+    proxy.run(&format!("rpush list {}", words(0..2000, id))).await;
+    proxy
+        .run(&format!("zadd zset {}", words(0..2000, |n| format!("{n} {}", id(n)))))
+        .await;
+    for (ids, range, key) in [
+        ("'lrange', 'list', 0, -1", "1, #ids", "ids[n]"),
+        ("'lrange', 'list', 0, -1", "#ids, 1, -1", "ids[n]"),
+        ("'zrange', 'zset', 0, -1, 'withscores'", "1, #ids, 2", "ids[n]"),
+        ("'ping'", "0, 1999", "n"),
+    ] {
+        let name = |n: usize| if key == "n" { n.to_string() } else { id(n) };
+        proxy
+            .run(&format!("mset {}", words(0..2000, |n| format!("q1:{} x", name(n)))))
+            .await;
+        let script = format!(
+            "local ids, sum = redis.call({ids}), 0 \
+             for n = {range} do sum = sum + redis.call('del', 'q1:' .. {key}, 'q1:' .. {key} .. ':logs') end return sum"
+        );
+        let before = memory.state().gets;
+        assert_eq!(proxy.run(&format!("eval {} 0", script.replace(' ', "\t"))).await, "2000");
+        let gets = memory.state().gets - before;
+        assert!(gets < 30, "{gets} requests for {script}");
+    }
+}
+
+#[tokio::test]
+async fn the_memory_usage_of_a_key_follows_its_size() {
+    let proxy = open(&Memory::default());
+    let members = words(0..500, |n| format!("{n:0200}"));
+    for create in [
+        format!("rpush k {members}"),
+        format!("sadd k {members}"),
+        format!("set k {}", "x".repeat(100_000)),
+    ] {
+        let usage = proxy.pipeline(&["del k", create.as_str(), "memory usage k"]).await.remove(2);
+        assert!(
+            (100_000..150_000).contains(&usage.parse::<u64>().expect("is a number")),
+            "{usage}"
+        );
+    }
 }
 
 #[tokio::test]

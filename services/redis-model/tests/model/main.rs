@@ -1,6 +1,7 @@
 //! Compares a database in memory with real Redis. The cache proxy's tests run the same comparison against a cluster.
 
 mod differential;
+mod dump;
 mod session;
 
 use differential::{Connection, RedisServer};

@@ -6,6 +6,8 @@
 //! | `c`, the group's digest, consumer | When the consumer was last seen, and its number of pending entries |
 //! | `p`, the group's digest, ID | A pending entry: when and how often it was delivered, and to whom |
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
@@ -15,6 +17,7 @@ use crate::codec::{Decoder, put_number};
 use crate::commands::args::{SYNTAX, integer, is, text};
 use crate::context::{Context, Failure, Outcome};
 use crate::layout::{Direction, Span};
+use crate::pubsub::keyspace::Event;
 use crate::storage::Pair;
 use crate::value::{Kind, Value};
 
@@ -30,6 +33,8 @@ pub struct Group {
     pub entries_read: Option<u64>,
     pub pending: u64,
     digest: [u8; DIGEST_BYTES],
+    /// True if a consumer was created, which is a keyspace event.
+    has_new_consumer: Cell<bool>,
 }
 
 pub struct Consumer {
@@ -81,13 +86,14 @@ impl Consumer {
 }
 
 impl Group {
-    fn new(name: Bytes, last_id: StreamId, entries_read: Option<u64>) -> Group {
+    pub fn new(name: Bytes, last_id: StreamId, entries_read: Option<u64>) -> Group {
         Group {
             digest: *Sha256::digest(&name).first_chunk().expect("a digest has 32 bytes"),
             name,
             last_id,
             entries_read,
             pending: 0,
+            has_new_consumer: Cell::new(false),
         }
     }
 
@@ -127,14 +133,20 @@ impl Group {
 
     /// Stores the group and its stream.
     pub fn save(&self, cx: &mut Context<'_>, key: &Bytes, mut stream: Value) -> Outcome<()> {
+        self.put(cx, &mut stream)?;
+        let event = self.has_new_consumer.take().then_some(Event::stream("xgroup-createconsumer"));
+        cx.save_as(key, stream, event)
+    }
+
+    /// Stores the group in a stream that the caller saves.
+    pub fn put(&self, cx: &mut Context<'_>, stream: &mut Value) -> Outcome<()> {
         let numbers = [
             self.last_id.ms,
             self.last_id.seq,
             self.entries_read.map_or(0, |read| read + 1),
             self.pending,
         ];
-        stream.put(cx, [b"g", &self.name[..]].concat().into(), encode(numbers, &[]))?;
-        cx.save(key, stream)
+        stream.put(cx, [b"g", &self.name[..]].concat().into(), encode(numbers, &[]))
     }
 
     pub fn consumer(&self, cx: &mut Context<'_>, stream: &Value, name: &Bytes) -> Outcome<Option<Consumer>> {
@@ -252,14 +264,17 @@ impl Group {
         Ok(())
     }
 
-    fn update_consumer(
+    /// Changes a consumer, and creates it if necessary.
+    pub fn update_consumer(
         &self,
         cx: &mut Context<'_>,
         stream: &mut Value,
         name: &Bytes,
         update: impl FnOnce(&mut Consumer),
     ) -> Outcome<()> {
-        let mut consumer = self.consumer(cx, stream, name)?.unwrap_or_else(|| Consumer {
+        let existing = self.consumer(cx, stream, name)?;
+        self.has_new_consumer.set(self.has_new_consumer.get() || existing.is_none());
+        let mut consumer = existing.unwrap_or_else(|| Consumer {
             name: name.clone(),
             seen_ms: cx.now_ms(),
             pending: 0,
@@ -351,7 +366,8 @@ pub fn xgroup(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     if is(subcommand, "destroy") {
         let Some(group) = existing else { return Ok(Reply::Integer(0)) };
         group.destroy(cx, &mut stream)?;
-        return cx.save(key, stream).map(|()| Reply::Integer(1));
+        cx.save_as(key, stream, Some(Event::stream("xgroup-destroy")))?;
+        return Ok(Reply::Integer(1));
     }
     let operand = rest.first().ok_or(SYNTAX)?;
     if is_create {
@@ -366,9 +382,8 @@ pub fn xgroup(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
         if existing.is_some() {
             return Err("BUSYGROUP Consumer Group name already exists".into());
         }
-        return Group::new(name.clone(), id, entries_read)
-            .save(cx, key, stream)
-            .map(|()| Reply::OK);
+        Group::new(name.clone(), id, entries_read).save(cx, key, stream)?;
+        return cx.notify(Event::stream("xgroup-create"), key).map(|()| Reply::OK);
     }
     let mut group = existing.ok_or_else(|| no_such_group(key, name))?;
     let reply = if is_setid {
@@ -381,13 +396,16 @@ pub fn xgroup(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
             StreamId::parse_bound(operand, 0)?
         };
         group.entries_read = entries_read;
+        cx.notify(Event::stream("xgroup-setid"), key)?;
         Reply::OK
     } else {
         match (group.consumer(cx, &stream, operand)?, is(subcommand, "createconsumer")) {
             (None, true) => group.touch_consumer(cx, &mut stream, operand).map(Reply::count)?,
-            (Some(consumer), false) => group
-                .remove_consumer(cx, &mut stream, &consumer)
-                .map(|()| Reply::count(consumer.pending))?,
+            (Some(consumer), false) => {
+                group.remove_consumer(cx, &mut stream, &consumer)?;
+                cx.notify(Event::stream("xgroup-delconsumer"), key)?;
+                Reply::count(consumer.pending)
+            }
             _ => return Ok(Reply::Integer(0)),
         }
     };

@@ -75,16 +75,16 @@ impl Range {
                     (zset.len - ranks.end) as usize,
                 );
                 if before <= behind {
-                    zset.slice(cx, &span, direction, before, count)?
+                    zset.slice_scores(cx, &span, direction, before, count)?
                 } else {
-                    zset.slice(cx, &span, direction.reversed(), behind, count)?
+                    zset.slice_scores(cx, &span, direction.reversed(), behind, count)?
                         .into_iter()
                         .rev()
                         .collect()
                 }
             }
             _ if offset < 0 => Vec::new(),
-            _ => zset.slice(
+            _ => zset.slice_scores(
                 cx,
                 &span,
                 direction,
@@ -133,7 +133,7 @@ pub fn zcount(cx: &mut Context<'_>, args: &[Bytes], by: By) -> Outcome {
     let zset = cx.open_or_new(&args[1], Kind::SortedSet)?;
     let span = range.span(cx, &zset)?;
     let is_whole = span.start <= index_subkey(f64::NEG_INFINITY, &[]) && span.end >= score_bound(b"inf", true)?;
-    Ok(Reply::count(if is_whole { zset.len } else { zset.count(cx, &span)? }))
+    Ok(Reply::count(if is_whole { zset.len } else { zset.count_scores(cx, &span)? }))
 }
 
 /// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`.
@@ -142,7 +142,7 @@ pub fn zremrange(cx: &mut Context<'_>, args: &[Bytes], by: By) -> Outcome {
     let mut zset = cx.open_or_new(&args[1], Kind::SortedSet)?;
     let (len, removed) = (zset.len, range.members(cx, &zset, Forward, 0, -1)?);
     if removed.len() as u64 == len {
-        return cx.delete(&args[1]).map(|_| Reply::count(len));
+        return cx.save(&args[1], Value::new(Kind::SortedSet)).map(|()| Reply::count(len));
     }
     removed.iter().try_for_each(|member| remove(cx, &mut zset, member))?;
     save_removal(cx, &args[1], zset, len)

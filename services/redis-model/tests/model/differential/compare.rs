@@ -49,6 +49,8 @@ fn normalized(command: &str, mut frame: Frame) -> Frame {
                 text.clear();
             }
         }),
+        // These depend on how a value is stored. The payloads have a test of their own.
+        ("object" | "memory" | "dump", Frame::Scalar('$' | ':', text)) => text.clear(),
         ("xinfo" | "xpending", _) => visit(&mut frame, &mut mask_times),
         _ => {}
     }

@@ -172,6 +172,8 @@ impl Generator {
             "IDLE" => self.pick("0|0|0|1000000000000"),
             "DB" => self.pick("0|0|0|0|1|16"),
             "PATTERN" => self.pick("*|k:s*|k:?ash[01]|m1*|*1|[^m]*|k:list\\0|k:set0"),
+            // The string `10`, as Redis dumps it.
+            "PAYLOAD" => return b"\0\xc0\n\n\0n\x9fWE\x0e\xaec\xbb".to_vec(),
             "GROUP" => self.pick("g|g|g|h"),
             "CONSUMER" => self.pick("alice|bob|carol"),
             "NEW" => {

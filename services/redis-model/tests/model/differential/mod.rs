@@ -9,7 +9,9 @@ mod templates;
 
 use std::ops::Range;
 
+pub use self::compare::is_equivalent;
 use self::generate::Generator;
+pub use self::generate::words;
 pub use self::resp::{Connection, Frame, RedisServer};
 
 /// A request.

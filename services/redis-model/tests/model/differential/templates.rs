@@ -68,6 +68,10 @@ const KEYS: &str = "del KEY [KEY]
     renamenx KEY KEY
     copy KEY KEY [db,DB] [replace]
     move KEY DB
+    object encoding|refcount|idletime|freq KEY
+    memory usage HASH|LIST|ZSET [samples,INDEX]
+    dump KEY
+    !restore KEY 0|0|-1|x|4000000000000 PAYLOAD|PAYLOAD|MEMBER [replace] [absttl] [idletime,INDEX] [freq,INDEX|256]
     keys PATTERN
     dbsize
     randomkey
