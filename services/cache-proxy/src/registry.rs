@@ -1,5 +1,8 @@
 //! The observability state that all threads share: statistics, the slow log and the client list. It is locked for a new
-//! connection, a query or a slow request, but never for an ordinary request.
+//! connection, a query, a slow request or a redirected invalidation, but never for an ordinary request.
+
+mod invalidations;
+mod wait;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,6 +12,8 @@ use base::{MonoTime, WallTime};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _};
 
+pub use self::invalidations::{Invalidation, Invalidations};
+pub use self::wait::{Blocked, Wait};
 use crate::hot::Sketch;
 use crate::meter::{HOT_SAMPLE, NodeStats, PoolStats};
 
@@ -46,6 +51,8 @@ pub struct ClientInfo {
     /// The attributes that the client can change.
     pub attributes: Mutex<ClientAttributes>,
     pub is_killed: AtomicBool,
+    pub blocked: Blocked,
+    pub invalidations: Invalidations,
 }
 
 /// A client's name, library, user, database and protocol version.
@@ -136,6 +143,8 @@ impl Registry {
             since: WallTime::now(),
             attributes: Mutex::default(),
             is_killed: AtomicBool::new(false),
+            blocked: Blocked::default(),
+            invalidations: Invalidations::default(),
         });
         self.clients.lock().insert(id, Arc::clone(&client_info));
         client_info
@@ -154,6 +163,15 @@ impl Registry {
             .filter(|client_info| client_info.pool == pool)
             .cloned()
             .collect()
+    }
+
+    /// Returns the client with this id, if it is connected to the pool.
+    pub fn client(&self, pool: &str, id: u64) -> Option<Arc<ClientInfo>> {
+        self.clients
+            .lock()
+            .get(&id)
+            .filter(|client_info| client_info.pool == pool)
+            .cloned()
     }
 
     /// Marks clients to be closed, and wakes the threads.

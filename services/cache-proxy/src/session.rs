@@ -146,6 +146,8 @@ pub async fn run(stream: Stream, pool: &Rc<Pool>, client_info: &Arc<ClientInfo>,
         idle_timer: None,
         deadline: None,
     };
+    let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+    client_info.invalidations.register(waker);
     let ended = poll_fn(|cx| client.poll(pool, mailbox, cx)).await;
     if let Err(error) = ended {
         tracing::debug!(client = client_info.id, %error, "client connection closed");

@@ -45,6 +45,8 @@ pub struct Options {
     pub prefixes: Vec<Vec<u8>>,
     /// The client's own writes send it no invalidation.
     pub is_noloop: bool,
+    /// The id of the client that gets the invalidations instead. Only a Ferrite pool supports it.
+    pub redirect: Option<u64>,
 }
 
 impl Options {
@@ -218,7 +220,11 @@ impl Tracker {
 
     /// Follows a change of the pool.
     pub fn on_new_view(&self, old: &View, view: &View) {
-        if view.store.is_some() && self.options.mode == Mode::Broadcast {
+        let is_unsupported = match view.store {
+            Some(_) => self.options.mode == Mode::Broadcast,
+            None => self.options.redirect.is_some(),
+        };
+        if is_unsupported {
             return self.client.abort();
         }
         // A server that hangs or is cut off closes no connection, but other clients may still write to it.

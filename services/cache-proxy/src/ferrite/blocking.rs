@@ -1,44 +1,43 @@
 //! Blocking commands. A client that disconnects stops waiting. If its pop was already being committed, the element is put back.
 
-use std::rc::Rc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use redis_model::{Command, Handle, Protocol, Reply, Step, format_double, parse_integer};
-use tokio::sync::Notify;
 
 use crate::mailbox::Mailbox;
+use crate::registry::Wait;
 
 /// How often an element is offered to a cluster that does not respond.
 const RESTORE_ATTEMPTS: usize = 30;
 const RESTORE_PAUSE: Duration = Duration::from_millis(500);
 
 /// Ends the wait of a blocking command when it is dropped. The command then replies as after a timeout.
-#[derive(Default)]
-pub(crate) struct Cancel(Rc<Notify>);
+pub(crate) struct Cancel(Weak<Wait>);
 
 impl Cancel {
-    pub fn signal(&self) -> Rc<Notify> {
-        Rc::clone(&self.0)
+    pub fn of(wait: &Arc<Wait>) -> Cancel {
+        Cancel(Arc::downgrade(wait))
     }
 }
 
 impl Drop for Cancel {
     fn drop(&mut self) {
-        self.0.notify_one();
+        if let Some(wait) = self.0.upgrade() {
+            wait.end(false);
+        }
     }
 }
 
-pub(super) async fn run(
-    handle: &Handle,
-    command: &Command,
-    cancel: &Notify,
-    mailbox: &Mailbox,
-) -> Result<Reply, redis_model::Error> {
+pub(super) async fn run(handle: &Handle, command: &Command, wait: &Wait, mailbox: &Mailbox) -> Result<Reply, redis_model::Error> {
     if mailbox.is_closed() {
         return Ok(Reply::NullArray);
     }
-    let reply = handle.execute_blocking(command.clone(), cancel.notified()).await?;
+    let reply = handle.execute_blocking(command.clone(), wait.ended()).await?;
+    if reply == Reply::NullArray && wait.is_error() {
+        return Ok(Reply::error("UNBLOCKED client unblocked via CLIENT UNBLOCK"));
+    }
     if (mailbox.is_closed() || mailbox.is_aborted())
         && let Some(push) = inverse(command, &reply)
     {
@@ -94,6 +93,8 @@ fn flatten(reply: &Reply, words: &mut Vec<Bytes>) {
 
 #[cfg(test)]
 mod tests {
+    use std::rc::Rc;
+
     use redis_model::{Database, Options};
 
     use super::*;
@@ -125,7 +126,7 @@ mod tests {
             "BZPOPMAX z 0",
             "BZMPOP 0 1 z MIN COUNT 2",
         ] {
-            let reply = run(&handle, &command(pop), &Notify::new(), &mailbox).await;
+            let reply = run(&handle, &command(pop), &Wait::default(), &mailbox).await;
             assert!(matches!(reply, Ok(Reply::Array(_))), "{pop}: {reply:?}");
             assert_eq!(execute(&state).await, before, "{pop}");
         }

@@ -14,12 +14,15 @@ use std::time::Duration;
 use base::WallTime;
 use bytes::Bytes;
 use redis_model::{Command, Handle, Protocol, Reply, Step};
-use tokio::sync::Notify;
 
 use super::store::Layout;
 use super::{Error, Item, Store, SubscriptionRequest, Subscriptions, Watches, blocking, memcached, raw};
 use crate::mailbox::Mailbox;
 use crate::memcached::scan::Expected;
+use crate::registry::Wait;
+
+/// The name of the setting for keyspace notifications.
+pub(crate) const KEYSPACE_EVENTS: &str = "notify-keyspace-events";
 
 /// The requests in one transaction, and the bytes of their arguments. A larger request runs alone.
 const BATCH_STEPS_MAX: usize = 1024;
@@ -44,11 +47,17 @@ pub(crate) enum Work {
         keys: Vec<Bytes>,
         into: Rc<Watches>,
     },
-    /// A command that waits until it finds something or `cancel` is notified.
+    /// A command that waits until it finds something or `wait` is ended.
     Block {
         command: Command,
-        cancel: Rc<Notify>,
+        wait: Arc<Wait>,
     },
+    /// `CONFIG GET` of [`KEYSPACE_EVENTS`], with the other settings that it matches.
+    GetKeyspaceEvents {
+        others: Vec<(Reply, Reply)>,
+        protocol: Protocol,
+    },
+    SetKeyspaceEvents(Bytes),
     Subscribe(Rc<Subscriptions>, SubscriptionRequest),
     /// What a [`Work::Command`] becomes if the pool stores raw records.
     Raw(Arc<raw::Call>),
@@ -334,6 +343,18 @@ async fn run_alone(job: &Job, layout: &Layout, mailbox: &Rc<Mailbox>) -> Result<
         }
         (Work::Exec { .. } | Work::Watch { .. }, Layout::Raw(_)) => return Err(raw::unsupported("a transaction")),
         (Work::Subscribe(..), Layout::Raw(_)) => return Err(raw::unsupported("pub/sub")),
+        (Work::SetKeyspaceEvents(_), Layout::Raw(_)) => return Err(raw::unsupported(KEYSPACE_EVENTS)),
+        (Work::SetKeyspaceEvents(text), Layout::Database(handle, _)) => {
+            (handle.set_keyspace_events(text).await?, Protocol::Resp2)
+        }
+        (Work::GetKeyspaceEvents { others, protocol }, _) => {
+            let value = match layout {
+                Layout::Database(handle, _) => handle.keyspace_events().await?,
+                Layout::Raw(_) => Reply::bulk(""),
+            };
+            let settings = others.iter().cloned().chain([(Reply::bulk(KEYSPACE_EVENTS), value)]);
+            (Reply::Map(settings.collect()), *protocol)
+        }
         (Work::Subscribe(subscriptions, request), Layout::Database(_, hub)) => {
             return subscriptions.change(hub, request, mailbox, job.slot.number).map(|()| None);
         }
@@ -341,8 +362,8 @@ async fn run_alone(job: &Job, layout: &Layout, mailbox: &Rc<Mailbox>) -> Result<
             let reply = handle.execute(vec![Step::Command(command.clone())]).await?.remove(0);
             (reply, command.protocol)
         }
-        (Work::Block { command, cancel }, Layout::Database(handle, _)) => {
-            (blocking::run(handle, command, cancel, mailbox).await?, command.protocol)
+        (Work::Block { command, wait }, Layout::Database(handle, _)) => {
+            (blocking::run(handle, command, wait, mailbox).await?, command.protocol)
         }
         (Work::Watch { db, keys, into }, Layout::Database(handle, _)) => {
             into.confirm(&job.store, handle.watch(*db, keys.clone()).await?);

@@ -23,7 +23,7 @@ use redis_model::{Change, Item};
 
 pub use self::backend::Backend;
 pub(crate) use self::blocking::Cancel;
-pub(crate) use self::lane::{Job, Slot, Work};
+pub(crate) use self::lane::{Job, KEYSPACE_EVENTS, Slot, Work};
 pub use self::lane::{Lane, drained};
 pub use self::raw::serves as serves_raw;
 pub use self::store::Store;

@@ -392,7 +392,7 @@ impl Session {
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
         pending.is_blocking = true;
         conn.send(request.bytes, pending);
-        self.blocking = Some(conn);
+        (self.blocking, self.wait) = (Some(conn), Some(self.client_info.blocked.begin()));
         Flow::Done
     }
 
@@ -408,6 +408,7 @@ impl Session {
 
     /// Releases the dedicated connection after its reply has arrived, and mirrors a committed transaction.
     pub(super) fn end_blocking(&mut self) {
+        self.wait = None;
         if let Some(conn) = self.blocking.take() {
             self.release_dedicated(conn);
         }
@@ -432,7 +433,7 @@ impl Session {
         let txn = std::mem::take(&mut self.txn);
         let conns = [txn.conn().cloned(), self.blocking.take()];
         conns.iter().flatten().for_each(|conn| conn.abandon());
-        (self.subscriber, self.tracker) = (None, None);
+        (self.subscriber, self.tracker, self.wait) = (None, None, None);
         self.ferrite.reset();
     }
 }

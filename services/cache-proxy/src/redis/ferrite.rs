@@ -11,6 +11,7 @@ use redis_model::{Protocol, Reply};
 use super::{Flow, Request, Session};
 use crate::command::{Command, Handling};
 use crate::ferrite::{Cancel, Job, Lane, Slot, Store, SubscriptionRequest, Subscriptions, Watches, Work};
+use crate::mailbox::Suppression;
 use crate::memcached::scan::{Expected, Form};
 use crate::meter::RequestRecord;
 use crate::pool::View;
@@ -18,16 +19,6 @@ use crate::resp::write::{self, Version};
 
 /// What an argument of a queued command or a watched key counts towards `request-max`, in addition to its bytes.
 const ARG_OVERHEAD: usize = 64;
-
-/// The reply to `CONFIG GET`: the settings that libraries check, with the values that describe a Ferrite pool.
-const CONFIG: [(&str, &str); 6] = [
-    ("appendfsync", "always"),
-    ("appendonly", "yes"),
-    ("maxmemory", "0"),
-    ("maxmemory-policy", "noeviction"),
-    ("notify-keyspace-events", ""),
-    ("save", ""),
-];
 
 /// What a client of a Ferrite pool has in addition to the state of any Redis client.
 #[derive(Default)]
@@ -118,14 +109,23 @@ impl Session {
                 let subscriptions = Rc::clone(self.ferrite.subscriptions.get_or_insert_default());
                 let change = SubscriptionRequest::new(name, copy_each(request), self.version);
                 self.ferrite.barrier = Some(Barrier::Subscription);
-                self.enqueue(store, Work::Subscribe(subscriptions, change), record)
+                // As in Redis, `CLIENT REPLY` does not suppress the confirmations.
+                let suppression = self.mailbox.suppression();
+                self.mailbox.suppress(Suppression::None);
+                self.enqueue(store, Work::Subscribe(subscriptions, change), record);
+                if suppression == Suppression::All {
+                    self.mailbox.suppress(suppression);
+                }
+                Flow::Done
             }
             _ if !view.config.admin && matches!(name, "flushdb" | "flushall" | "swapdb") => {
                 self.fail_txn();
                 self.reject_without_admin(command)
             }
-            Handling::FanFirst | Handling::Reject if !is_in_multi && matches!(name, "config|get" | "role" | "wait") => {
-                self.describe_server(view, request, name, record)
+            Handling::FanFirst | Handling::Reject
+                if !is_in_multi && matches!(name, "config|get" | "config|set" | "role" | "wait") =>
+            {
+                self.server_command(store, request, name, record)
             }
             _ => self.data_command(store, request, command, record),
         }
@@ -150,13 +150,11 @@ impl Session {
             return self.queue_in_multi(parsed, request, record);
         }
         let work = if parsed.may_block() {
-            let cancel = Cancel::default();
-            let signal = cancel.signal();
-            self.ferrite.barrier = Some(Barrier::Blocking { _cancel: cancel });
-            Work::Block {
-                command: parsed,
-                cancel: signal,
-            }
+            let wait = self.client_info.blocked.begin();
+            self.ferrite.barrier = Some(Barrier::Blocking {
+                _cancel: Cancel::of(&wait),
+            });
+            Work::Block { command: parsed, wait }
         } else {
             Work::Command(parsed)
         };
@@ -248,15 +246,11 @@ impl Session {
             protocol: self.protocol(),
         };
         self.enqueue(store, work, record);
-        // The transaction may have read keys that the client now caches.
-        self.tracker
-            .iter()
-            .filter(|tracker| tracker.is_read_cached())
-            .for_each(|tracker| tracker.flush());
+        self.invalidate_transaction();
         Flow::Done
     }
 
-    fn enqueue(&self, store: &Rc<Store>, work: Work, record: RequestRecord) -> Flow {
+    pub(super) fn enqueue(&self, store: &Rc<Store>, work: Work, record: RequestRecord) -> Flow {
         let form = if matches!(work, Work::Exec { .. }) {
             Form::Exec
         } else {
@@ -304,34 +298,7 @@ impl Session {
         }
     }
 
-    /// Answers `CONFIG GET`, `ROLE` and `WAIT` like a primary without replicas.
-    fn describe_server(&self, view: &View, request: Request<'_>, name: &str, record: RequestRecord) -> Flow {
-        let reply = match name {
-            "role" => Reply::Array(vec![Reply::bulk("master"), Reply::Integer(0), Reply::Array(Vec::new())]),
-            "wait" if (1..3).all(|at| redis_model::parse_integer(request.arg(at)).is_some()) => Reply::Integer(0),
-            "wait" => Reply::error("ERR value is not an integer or out of range"),
-            _ => {
-                let own = [
-                    ("databases", self.databases().to_string()),
-                    ("timeout", view.config.timeout_client.0.as_secs().to_string()),
-                ];
-                let settings = CONFIG.map(|(name, value)| (name, value.to_owned())).into_iter().chain(own);
-                let patterns: Vec<_> = (2..request.args.len())
-                    .map(|at| request.arg(at).to_ascii_lowercase())
-                    .collect();
-                let is_asked = |name: &str| {
-                    patterns
-                        .iter()
-                        .any(|pattern| redis_model::glob_matches(pattern, name.as_bytes()))
-                };
-                let asked = settings.filter(|(name, _)| is_asked(name));
-                Reply::Map(asked.map(|(name, value)| (Reply::bulk(name), Reply::bulk(value))).collect())
-            }
-        };
-        self.reply_now(record, |out| reply.encode(self.protocol(), out))
-    }
-
-    fn protocol(&self) -> Protocol {
+    pub(super) fn protocol(&self) -> Protocol {
         match self.version {
             Version::Resp2 => Protocol::Resp2,
             Version::Resp3 => Protocol::Resp3,

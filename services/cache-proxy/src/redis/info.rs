@@ -95,11 +95,13 @@ impl Session {
             .collect();
         let sum = |of: fn(&crate::meter::PoolStats) -> u64| thread_stats.iter().map(|(_, stats)| of(stats)).sum::<u64>();
         if is_requested("clients") {
+            let clients = registry.clients(&view.config.name);
             let _ = write!(
                 text,
-                "# Clients\r\nconnected_clients:{}\r\nmaxclients:{}\r\nprivate_connections:{}\r\n\r\n",
+                "# Clients\r\nconnected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\nprivate_connections:{}\r\n\r\n",
                 sum(|stats| stats.clients.get()),
                 view.config.clients_max,
+                clients.iter().filter(|client| client.blocked.is_waiting()).count(),
                 sum(|stats| stats.dedicated.get())
             );
         }

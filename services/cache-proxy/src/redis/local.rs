@@ -20,10 +20,6 @@ use crate::topology::NodeInfo;
 /// The longest name of a client or library.
 const NAME_MAX: usize = 128;
 
-/// The most filters in a `CLIENT KILL`, one for each kind. Every filter is checked against every client, so their number must be
-/// bounded.
-const FILTERS_MAX: usize = 5;
-
 impl Session {
     pub(super) fn local(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         let name = command.name.as_str();
@@ -49,7 +45,7 @@ impl Session {
             "hello" => self.hello(view, request, record),
             "client" => self.client(request, name, record),
             "command" => self.command(view, request, name, record),
-            "time" => self.time(record),
+            "time" => self.time(view, record),
             "readonly" | "readwrite" | "asking" => self.reply_now(record, |out| write::simple(out, "OK")),
             "lolwut" => self.reply_now(record, |out| write::bulk(out, b"Ferrite cache proxy\n")),
             "cluster" => self.cluster(view, request, name, record),
@@ -283,15 +279,9 @@ impl Session {
                 let line = super::info::client_line(&self.client_info);
                 self.reply_now(record, |out| write::bulk(out, line.as_bytes()))
             }
-            "client|list" => {
-                let clients = self.pool.meter.registry.clients(&self.view.config.name);
-                let lines: String = clients
-                    .iter()
-                    .map(|client_info| super::info::client_line(client_info))
-                    .collect();
-                self.reply_now(record, |out| write::bulk(out, lines.as_bytes()))
-            }
+            "client|list" => self.list_clients(request, record),
             "client|kill" => self.kill(request, record),
+            "client|unblock" if self.view.store.is_some() => self.unblock(request, record),
             "client|no-evict" | "client|no-touch" => self.reply_now(record, |out| write::simple(out, "OK")),
             "client|getredir" => self.reply_now(record, |out| write::integer(out, self.tracking_redirect())),
             "client|reply" => self.reply_mode(request, record),
@@ -337,41 +327,9 @@ impl Session {
         self.reply_now(record, |out| write::simple(out, "OK"))
     }
 
-    /// `CLIENT KILL ADDR` and `CLIENT KILL [ID n] [ADDR a] [USER u] [LADDR a] [SKIPME yes|no]`.
-    fn kill(&self, request: Request<'_>, record: RequestRecord) -> Flow {
-        if request.args.len() > 2 + 2 * FILTERS_MAX {
-            return self.error(&format!("ERR CLIENT KILL takes at most {FILTERS_MAX} filters"));
-        }
-        let all = self.pool.meter.registry.clients(&self.view.config.name);
-        let text = |at| String::from_utf8_lossy(request.arg(at)).into_owned();
-        if request.args.len() == 3 {
-            let found: Vec<_> = all.into_iter().filter(|client_info| client_info.addr == text(2)).collect();
-            if found.is_empty() {
-                return self.error("ERR No such client");
-            }
-            self.pool.meter.registry.kill(&found);
-            return self.reply_now(record, |out| write::simple(out, "OK"));
-        }
-        let mut found = all;
-        let mut skips_me = true;
-        for at in (2..request.args.len()).step_by(2) {
-            let value = text(at + 1);
-            match () {
-                () if request.is(at, "id") => found.retain(|client_info| client_info.id.to_string() == value),
-                () if request.is(at, "addr") => found.retain(|client_info| client_info.addr == value),
-                () if request.is(at, "laddr") => found.retain(|client_info| client_info.local == value),
-                () if request.is(at, "user") => found.retain(|client_info| client_info.attributes.lock().user == value),
-                () if request.is(at, "skipme") => skips_me = value.eq_ignore_ascii_case("yes"),
-                () => return self.error("ERR syntax error"),
-            }
-        }
-        found.retain(|client_info| !skips_me || client_info.id != self.client_info.id);
-        self.pool.meter.registry.kill(&found);
-        self.reply_now(record, |out| write::integer(out, found.len() as i64))
-    }
-
-    fn time(&self, record: RequestRecord) -> Flow {
-        let now = base::WallTime::now();
+    fn time(&self, view: &View, record: RequestRecord) -> Flow {
+        let backend = view.plan.ferrite.as_ref();
+        let now = backend.map_or_else(base::WallTime::now, |backend| base::WallTime(backend.now_ms()));
         self.reply_now(record, |out| {
             write::array(out, 2);
             write::bulk(out, now.seconds().to_string().as_bytes());
@@ -389,6 +347,7 @@ impl Session {
                 all().for_each(|command| write_command_info(out, table, command));
             }),
             "command|count" => self.reply_now(record, |out| write::integer(out, all().count() as i64)),
+            "command|list" if request.args.len() > 2 => self.error("ERR COMMAND LIST takes no filter through the proxy"),
             "command|list" => self.reply_now(record, |out| {
                 write::array(out, all().count());
                 all().for_each(|command| write::bulk(out, command.name.as_bytes()));

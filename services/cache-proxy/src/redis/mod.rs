@@ -1,13 +1,16 @@
 //! The session of a Redis client: its user, its state, and the routing of its requests.
 
 mod admin;
+mod clients;
 mod dedicated;
 pub(crate) mod fast;
 mod ferrite;
 mod info;
+mod invalidation;
 mod local;
 mod pubsub;
 pub mod retry;
+mod settings;
 pub mod split;
 mod tracking;
 
@@ -24,7 +27,7 @@ use crate::mailbox::Mailbox;
 use crate::meter::RequestRecord;
 use crate::net::Step;
 use crate::pool::{Pool, View};
-use crate::registry::ClientInfo;
+use crate::registry::{ClientInfo, Wait};
 use crate::resp::request::{Arg, Found, Limits, RequestParser};
 use crate::resp::write::{self, Version};
 use crate::resp::{Malformed, inline};
@@ -84,6 +87,8 @@ pub struct Session {
     is_settling: bool,
     /// The connection of a blocking request in flight.
     blocking: Option<Rc<Conn>>,
+    /// Held while that request is a blocking command, so that `INFO` counts it.
+    wait: Option<Arc<Wait>>,
     /// The requests of a transaction whose `EXEC` is in flight, kept for the mirror pool.
     committing: Vec<u8>,
     /// The client's subscriptions or `MONITOR`.
@@ -133,6 +138,7 @@ impl Session {
             txn: Txn::None,
             is_settling: false,
             blocking: None,
+            wait: None,
             committing: Vec::new(),
             subscriber: None,
             tracker: None,
@@ -188,6 +194,9 @@ impl Session {
         if self.mailbox.is_finishing() {
             // The command may be committing a pop, so the client must still get its reply.
             self.ferrite.cancel_blocking();
+        }
+        if self.client_info.invalidations.is_pending() {
+            self.write_redirected();
         }
         self.is_fast = self.has_fast_path();
     }

@@ -3,16 +3,17 @@
 use std::rc::Rc;
 
 use super::{Flow, Request, Session};
-use crate::command::Command;
 use crate::conn::{Conn, Pending};
 use crate::join::{Join, JoinKind};
 use crate::meter::RequestRecord;
+use crate::resp::number;
 use crate::resp::write::{self, Version};
 use crate::tracker::{Mode, Options, Tracker};
 
 /// The most prefixes of a client, and their total size. Servers compare every written key with every prefix.
 const PREFIXES_MAX: usize = 1024;
 const PREFIX_BYTES_MAX: usize = 64 * 1024;
+const NO_SUCH_TARGET: &str = "ERR The client ID you want redirect to does not exist";
 
 impl Session {
     /// Handles `CLIENT TRACKING`.
@@ -61,8 +62,19 @@ impl Session {
     /// Returns the options, or an error if this client cannot use them.
     fn check_tracking(&self, options: Option<Options>) -> Result<Option<Options>, String> {
         let Some(options) = options else { return Ok(None) };
-        if self.version != Version::Resp3 {
-            return Err("ERR CLIENT TRACKING through the proxy requires RESP3: send HELLO 3 first".into());
+        match options.redirect {
+            Some(_) if self.view.store.is_none() => {
+                return Err(
+                    "ERR CLIENT TRACKING REDIRECT is not supported on a pool of Redis servers: send HELLO 3, and read the \
+                     invalidations on the same connection"
+                        .into(),
+                );
+            }
+            Some(id) if self.find_client(id).is_none() => return Err(NO_SUCH_TARGET.into()),
+            None if self.version != Version::Resp3 => {
+                return Err("ERR CLIENT TRACKING through the proxy requires RESP3: send HELLO 3 first".into());
+            }
+            _ => {}
         }
         if options.mode == Mode::Broadcast && self.view.store.is_some() {
             return Err("ERR CLIENT TRACKING BCAST is not supported on a Ferrite pool".into());
@@ -117,6 +129,8 @@ impl Session {
             flags.extend(mode);
             flags.extend(caching.filter(|_| tracker.is_caching_set()));
             flags.extend(tracker.options.is_noloop.then_some("noloop"));
+            let is_broken = tracker.options.redirect.is_some_and(|id| self.find_client(id).is_none());
+            flags.extend(is_broken.then_some("broken_redirect"));
             prefixes = tracker.options.prefixes.as_slice();
         }
         self.reply_now(record, |out| {
@@ -132,9 +146,10 @@ impl Session {
         })
     }
 
-    /// Returns the reply to `CLIENT GETREDIR`: -1 without tracking, and 0 for tracking without redirection.
+    /// Returns the reply to `CLIENT GETREDIR`: -1 without tracking, 0 for tracking without redirection, or a client id.
     pub(super) fn tracking_redirect(&self) -> i64 {
-        if self.tracker.is_some() { 0 } else { -1 }
+        let redirect = |tracker: &Rc<Tracker>| tracker.options.redirect.unwrap_or(0) as i64;
+        self.tracker.as_ref().map_or(-1, redirect)
     }
 
     /// Returns the tracker if the client's requests use its connections.
@@ -156,22 +171,6 @@ impl Session {
             tracker.set_caching(false);
         }
     }
-
-    /// Invalidates the keys of a read right after its reply. A Ferrite pool does not report writes, so nothing may stay cached.
-    pub(super) fn invalidate_read(&self, request: Request<'_>, command: &Command) {
-        if !command.is_readonly() || self.keys.is_empty() || self.tracker.as_ref().is_none_or(|tracker| !tracker.is_read_cached())
-        {
-            return;
-        }
-        let mut push = Vec::new();
-        write::push(&mut push, Version::Resp3, 2);
-        write::bulk(&mut push, b"invalidate");
-        write::array(&mut push, self.keys.len());
-        self.keys
-            .iter()
-            .for_each(|at| write::bulk(&mut push, request.arg(*at as usize)));
-        self.mailbox.invalidate_after_replies(&push);
-    }
 }
 
 /// Parses `CLIENT TRACKING` with the rules of Redis, and adds the prefixes of the `current` options. Returns `None` for `OFF`.
@@ -186,12 +185,12 @@ fn parse(request: Request<'_>, current: Option<&Options>) -> Result<Option<Optio
             () if request.is(at, "optout") => is_opt_out = true,
             () if request.is(at, "noloop") => options.is_noloop = true,
             () if request.is(at, "prefix") && rest.next().is_some() => add_prefix(&mut options.prefixes, request.arg(at + 1))?,
-            () if request.is(at, "redirect") => {
-                return Err(
-                    "ERR CLIENT TRACKING REDIRECT is not supported by the proxy: send HELLO 3, and read the \
-                            invalidations on the same connection"
-                        .into(),
-                );
+            () if request.is(at, "redirect") && rest.next().is_some() => {
+                if options.redirect.is_some() {
+                    return Err("ERR A client can only redirect to a single other client".into());
+                }
+                let id = number(request.arg(at + 1)).ok_or("ERR value is not an integer or out of range")?;
+                options.redirect = Some(u64::try_from(id).map_err(|_negative| NO_SUCH_TARGET)?);
             }
             () => return Err("ERR syntax error".into()),
         }

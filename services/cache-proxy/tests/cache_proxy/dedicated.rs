@@ -67,6 +67,9 @@ fn clients_never_see_the_state_of_another_client() {
             .contains("blocked_clients:1")
     };
     eventually("it waits", || blocked(&server));
+    eventually("the proxy counts it", || {
+        other.ask("INFO clients").contains("blocked_clients:1\r")
+    });
     drop(leaver);
     eventually("the blocking command is cancelled", || !blocked(&server));
 }
