@@ -26,6 +26,8 @@ pub enum Workload {
     Set,
     Hset,
     Zadd,
+    /// All connections increment one key.
+    OneCounter,
     /// Each connection has its own list.
     OwnList,
     /// All connections share one list.
@@ -76,6 +78,7 @@ impl Cell {
             Workload::Set => ("set", "SET"),
             Workload::Hset => ("hset", "HSET"),
             Workload::Zadd => ("zadd", "ZADD"),
+            Workload::OneCounter => ("one_counter", "INCR, one key"),
             Workload::OwnList => ("distinct_lists", "LPUSH and RPOP, distinct lists"),
             Workload::OneList => ("one_list", "LPUSH and RPOP, one list"),
         }
@@ -127,6 +130,7 @@ impl Client {
             Workload::Set => self.add(&["SET", &format!("string:{key}"), &value()], b'+'),
             Workload::Hset => self.add(&["HSET", &format!("hash:{key}"), &element, &value()], b':'),
             Workload::Zadd => self.add(&["ZADD", &format!("zset:{key}"), &number.to_string(), &element], b':'),
+            Workload::OneCounter => self.add(&["INCR", "counter"], b':'),
             Workload::OwnList | Workload::OneList => {
                 let list = self.list.clone();
                 if self.pops_next {

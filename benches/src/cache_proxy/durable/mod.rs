@@ -38,7 +38,8 @@ pub struct Results(BTreeMap<(Cell, Target), Vec<Sample>>);
 
 /// Returns the cells whose names are selected.
 pub fn cells(is_selected: impl Fn(&str) -> bool) -> Vec<Cell> {
-    let single = [&[Workload::Get][..], &WRITES, &[Workload::OwnList, Workload::OneList]].concat();
+    let others = [Workload::OneCounter, Workload::OwnList, Workload::OneList];
+    let single = [&[Workload::Get][..], &WRITES, &others].concat();
     let cells = single.into_iter().map(Cell::single).chain(WRITES.map(Cell::pipelined));
     cells.filter(|cell| is_selected(&cell.name())).collect()
 }
@@ -92,6 +93,8 @@ impl Results {
         }
         let [get, one_list, own_lists] = [Workload::Get, Workload::OneList, Workload::OwnList].map(Cell::single);
         compare(one_list, "distinct_lists", own_lists, Target::Ferrite, 0.5);
+        let [counter, set] = [Workload::OneCounter, Workload::Set].map(Cell::single);
+        compare(counter, "set", set, Target::Ferrite, 1.0);
         compare(get, "baseline", get, Target::Baseline, 1.0);
         goals
     }
