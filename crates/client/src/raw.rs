@@ -272,7 +272,24 @@ impl RawClient {
         expected: Option<Bytes>,
         new: Option<Bytes>,
     ) -> Result<Swap, Error> {
-        let key = self.router.form.wire(key.into());
+        self.swap_seconds(key.into(), expected, new, 0).await
+    }
+
+    /// Like [`RawClient::compare_and_swap`], and gives the new value a TTL, rounded up to whole seconds. Requires API V1TTL or
+    /// V2.
+    pub async fn compare_and_swap_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Bytes>,
+        new: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<Swap, Error> {
+        self.swap_seconds(key.into(), expected, Some(new.into()), whole_seconds(ttl))
+            .await
+    }
+
+    async fn swap_seconds(&self, key: Bytes, expected: Option<Bytes>, new: Option<Bytes>, ttl: u64) -> Result<Swap, Error> {
+        let key = self.router.form.wire(key);
         let mut call = self.begin();
         // TiKV ignores `delete`, and would store an empty value.
         call.for_ferrite = new.is_none();
@@ -282,6 +299,7 @@ impl RawClient {
             value: new.unwrap_or_default(),
             previous_not_exist: expected.is_none(),
             previous_value: expected.unwrap_or_default(),
+            ttl,
             ..Default::default()
         };
         let response = self.router.single(&mut call, &key, request).await?;
