@@ -18,7 +18,7 @@ pub use self::download::Download;
 use crate::config::Config;
 use crate::error::Error;
 use crate::metrics;
-use crate::tier::{Fetched, Id, OwnedId, Tiers};
+use crate::tier::{Conflict, Fetched, Id, OwnedId, Purge, Tiers};
 
 /// Bytes buffered before a blocking thread hashes and compresses them. A whole frame keeps thread switches rare.
 const BATCH: usize = FRAME;
@@ -244,14 +244,15 @@ impl Cache {
         blocking(move || store.settle()).await
     }
 
-    /// Removes a blob locally and from the tiers. Returns true if it was stored locally.
+    /// Removes a blob locally and from the tiers. Returns true if it was stored locally. After an error, a tier may still
+    /// have it.
     pub async fn remove(&self, id: Id<'_>) -> Result<bool, Error> {
         let remove_local = || {
             let (store, key) = (self.store.clone(), id.key);
             blocking(move || store.remove(&key))
         };
         let was_local = remove_local().await?;
-        self.tiers.remove(id).await;
+        self.tiers.purge(Purge::Blob(id)).await?;
         // A concurrent read may have fetched it from a tier again.
         Ok(remove_local().await? || was_local)
     }
@@ -485,7 +486,12 @@ impl Incoming {
         // Use a separate task, so that the blob reaches the tiers even if the client disconnects.
         let finish = async move {
             let len = self.publish().await?;
-            self.cache.tiers.stored(self.params.id.as_id()).await;
+            let conflict = if self.params.is_write_once {
+                Conflict::Yield
+            } else {
+                Conflict::Replace
+            };
+            self.cache.tiers.stored(self.params.id.as_id(), conflict).await;
             Ok(len)
         };
         tokio::spawn(finish).await.expect("a panic ends the process")

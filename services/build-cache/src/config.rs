@@ -186,8 +186,7 @@ ferrite_section! {
         pub parallel: usize = 16,
         /// Maximum number of blobs queued for sending; further blobs are not sent. 1 to 1000000. Fixed at start.
         pub queue_max: usize = 10_000,
-        /// Request timeout, extended by the same amount for each 8 MiB of a blob. A timeout counts as a miss. 100ms to 5m.
-        /// Fixed at start.
+        /// Timeout of each request, which transfers up to 1 MiB. A timeout counts as a miss. 100ms to 5m. Fixed at start.
         pub timeout: Span = Span::secs(5),
     }
 }

@@ -37,6 +37,9 @@ pub enum Error {
     /// The limit on concurrent uploads is reached.
     #[error("too many concurrent uploads; retry later or raise server.uploads-max")]
     Busy,
+    /// A tier did not confirm a purge. The cause has been logged.
+    #[error("the shared tier `{tier}` did not confirm the purge; repeat it (the server log has the cause)")]
+    Purge { tier: &'static str },
     /// An offset is outside the blob or the upload.
     #[error("{0}")]
     OutOfRange(&'static str),
@@ -62,7 +65,7 @@ impl Error {
             Error::NotFound => StatusCode::NOT_FOUND,
             Error::OutOfRange(_) => StatusCode::RANGE_NOT_SATISFIABLE,
             Error::Slow => StatusCode::REQUEST_TIMEOUT,
-            Error::Busy => StatusCode::SERVICE_UNAVAILABLE,
+            Error::Busy | Error::Purge { .. } => StatusCode::SERVICE_UNAVAILABLE,
             Error::Store(store) => match store {
                 Store::Full | Store::Undeclared { .. } => StatusCode::INSUFFICIENT_STORAGE,
                 Store::Io { .. } if store.is_full() => StatusCode::INSUFFICIENT_STORAGE,
@@ -87,7 +90,7 @@ impl Error {
             Error::NotFound => Code::NotFound,
             Error::OutOfRange(_) => Code::OutOfRange,
             Error::Slow => Code::DeadlineExceeded,
-            Error::Busy => Code::Unavailable,
+            Error::Busy | Error::Purge { .. } => Code::Unavailable,
             Error::Body(_) => Code::Cancelled,
             Error::Store(store) => match store {
                 Store::Full | Store::Undeclared { .. } => Code::ResourceExhausted,
@@ -118,7 +121,11 @@ impl Error {
     /// Logs the error if it needs an operator's attention.
     pub fn log(&self) {
         use blob_store::Error as Store;
-        if self.status().is_server_error() && !matches!(self, Error::Busy | Error::Store(Store::Full | Store::Undeclared { .. }))
+        if self.status().is_server_error()
+            && !matches!(
+                self,
+                Error::Busy | Error::Purge { .. } | Error::Store(Store::Full | Store::Undeclared { .. })
+            )
         {
             tracing::error!(error = %base::log::chain(self), "request failed");
         }

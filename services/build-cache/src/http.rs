@@ -3,7 +3,7 @@
 mod dav;
 pub(crate) mod headers;
 mod rejection;
-mod turbo;
+pub(crate) mod turbo;
 mod upload;
 
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 pub use self::rejection::reject;
 use self::rejection::reject_for;
+use self::turbo::Artifact;
 use crate::access::Caller;
 use crate::action;
 use crate::body::{self, Body, BoxError};
@@ -126,17 +127,16 @@ impl Service {
             response.headers_mut().insert(header::CONTENT_LENGTH, 0.into());
             return Ok(response);
         }
-        let headers = match call.target.protocol {
-            Protocol::Turbo => Box::pin(self.turbo_headers(call.target, id.key)).await?,
-            _ => Some(HeaderMap::new()),
+        let found = match call.target.protocol {
+            Protocol::Turbo => Box::pin(turbo::open(&self.cache, id)).await?,
+            _ => self.cache.open(id).await?.map(|blob| Artifact::whole(blob, HeaderMap::new())),
         };
-        let blob = self.cache.open(id).await?;
-        let Some((blob, headers)) = blob.zip(headers) else {
+        let Some(Artifact { blob, offset, headers }) = found else {
             call.meter.misses.inc();
             return Err(Error::NotFound);
         };
         call.meter.hits.inc();
-        let mut response = send(blob, call);
+        let mut response = send(blob, offset, call);
         response.headers_mut().extend(headers);
         Ok(response)
     }
@@ -150,7 +150,7 @@ impl Service {
         };
         if blob.content_len() > action::RESULT_MAX {
             call.meter.hits.inc();
-            return Ok(send(blob, call));
+            return Ok(send(blob, 0, call));
         }
         let value = blob.read_whole().await?.ok_or(Error::NotFound)?;
         let scope = action::Scope {
@@ -181,11 +181,11 @@ impl Service {
     }
 }
 
-/// Responds with the requested range or the whole blob. The whole blob is sent as zstd if it is stored so and the client accepts
-/// it.
-fn send<B>(download: Download, call: &Call<'_, B>) -> Response<Body> {
+/// Responds with the content from `offset` on, or with the requested range of that. A whole blob is sent as zstd if it is stored
+/// so and the client accepts it.
+fn send<B>(download: Download, offset: u64, call: &Call<'_, B>) -> Response<Body> {
     let headers = call.request.headers();
-    let whole = download.content_len();
+    let whole = download.content_len() - offset;
     let range = headers
         .get(header::RANGE)
         .and_then(|value| headers::range(value.as_bytes(), whole));
@@ -215,8 +215,9 @@ fn send<B>(download: Download, call: &Call<'_, B>) -> Response<Body> {
         None => (0, whole),
     };
     let (meter, mut len) = (call.meter.clone(), end - start);
+    let (start, end) = (start + offset, end + offset);
     let body = match download {
-        Download::Stored(blob) if range.is_none() && wants_zstd && blob.form() == Form::Zstd => {
+        Download::Stored(blob) if range.is_none() && offset == 0 && wants_zstd && blob.form() == Form::Zstd => {
             fields.insert(header::CONTENT_ENCODING, HeaderValue::from_static("zstd"));
             len = blob.zstd_len();
             meter.bytes_saved.inc_by(whole.saturating_sub(len));

@@ -13,7 +13,8 @@ use crate::cache::{self, Cache};
 use crate::error::Error;
 use crate::http;
 use crate::metrics::{self, Meters};
-use crate::name::{self, TargetKind};
+use crate::name::{self, Protocol, Target, TargetKind};
+use crate::tier::Purge;
 
 const PAGE: &str = include_str!("status.html");
 
@@ -110,6 +111,23 @@ impl Pages {
         rows.collect()
     }
 
+    /// Removes an entry locally and from the tiers. Returns true if it was stored locally.
+    async fn purge_entry(&self, target: &Target) -> Result<bool, Error> {
+        let (keys, content) = match target.what {
+            TargetKind::Blob { key, content, .. } if target.protocol == Protocol::Turbo => {
+                (http::turbo::stored_keys(key).to_vec(), content)
+            }
+            TargetKind::Blob { key, content, .. } => (vec![key], content),
+            TargetKind::Action(key) => (vec![key], Content::Named),
+            _ => return Err(Error::NotFound),
+        };
+        let mut was_local = false;
+        for key in keys {
+            was_local |= self.cache.remove(target.id(key, content)).await?;
+        }
+        Ok(was_local)
+    }
+
     /// Removes an instance's local blobs. Also clears the shared space, which instances use when space IDs run out.
     async fn purge_instance(&self, name: &str) -> Result<u64, Error> {
         let store = self.cache.store.clone();
@@ -138,21 +156,17 @@ impl Pages {
     /// removed.
     ///
     /// The tiers are purged too. For an instance, they lose only its named entries, because content under digests is shared.
+    /// The purge fails if a tier does not confirm it.
     pub async fn purge(&self, what: &str, query: &str) -> Result<Response<Body>, Error> {
         let (kind, name) = what.split_once('/').ok_or(Error::NotFound)?;
         let purged = match kind {
             "key" => {
                 let target = name::parse(&format!("/{name}"), query)?;
-                let id = match target.what {
-                    TargetKind::Blob { key, content, .. } => target.id(key, content),
-                    TargetKind::Action(key) => target.id(key, Content::Named),
-                    _ => return Err(Error::NotFound),
-                };
-                u64::from(self.cache.remove(id).await?)
+                u64::from(self.purge_entry(&target).await?)
             }
             "instance" => {
                 let purged = self.purge_instance(name).await?;
-                self.cache.tiers.remove_instance(name).await;
+                self.cache.tiers.purge(Purge::Instance(name)).await?;
                 // A concurrent read may have fetched some from a tier again.
                 purged + self.purge_instance(name).await?
             }

@@ -23,6 +23,8 @@ mod reapi_spec;
 mod rejections;
 #[path = "server/sendfile.rs"]
 mod sendfile;
+#[path = "server/turbo.rs"]
+mod turbo;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

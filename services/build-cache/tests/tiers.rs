@@ -2,6 +2,10 @@
 //! hits.
 
 mod common;
+#[path = "tiers/removal.rs"]
+mod removal;
+#[path = "tiers/slow.rs"]
+mod slow;
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};

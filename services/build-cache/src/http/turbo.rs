@@ -1,4 +1,8 @@
-//! Turborepo's status, event and query endpoints, and the headers that are stored with its artifacts.
+//! Turborepo's status, event and query endpoints, and the format in which its artifacts are stored.
+//!
+//! An artifact is useless without the signature in its headers, and fails verification with that of another upload. Both are
+//! therefore one blob: the length of the headers (4 bytes, little-endian), the headers as JSON, and the artifact. Releases up to
+//! 0.3.0 stored two blobs under other keys, which are still read.
 
 use ::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use blob_store::{Content, Key};
@@ -8,9 +12,10 @@ use serde_json::{Map, Value, json};
 
 use super::{Call, Service, json as json_response, status};
 use crate::body::Body;
-use crate::cache::Coding;
+use crate::cache::{Cache, Download};
 use crate::error::Error;
 use crate::name::{Target, TargetKind, team, turbo_key};
+use crate::tier::Id;
 
 /// The headers that are returned with an artifact: its signature, task duration, commit and hash of uncommitted changes.
 const STORED_HEADERS: [HeaderName; 4] = [
@@ -21,8 +26,29 @@ const STORED_HEADERS: [HeaderName; 4] = [
 ];
 /// The maximum body size of a query or an event report.
 const BODY_MAX: usize = 1 << 20;
-/// The maximum total size of the stored headers.
-const STORED_HEADERS_MAX: u64 = 16 << 10;
+/// The maximum size of the stored headers. The router's limit on a request's headers keeps them below it.
+const STORED_HEADERS_MAX: usize = 64 << 10;
+/// The size of the field that holds the length of the headers.
+const LEN: usize = 4;
+
+/// An open entry, with the headers to return.
+pub(super) struct Artifact {
+    pub blob: Download,
+    /// Where the client's bytes start in the blob.
+    pub offset: u64,
+    pub headers: HeaderMap,
+}
+
+impl Artifact {
+    /// Returns an entry whose blob holds only the client's bytes.
+    pub(super) fn whole(blob: Download, headers: HeaderMap) -> Artifact {
+        Artifact {
+            blob,
+            offset: 0,
+            headers,
+        }
+    }
+}
 
 impl Service {
     pub(super) async fn turbo<B>(&self, call: Call<'_, B>) -> Result<Response<Body>, Error>
@@ -66,47 +92,79 @@ impl Service {
         for hash in hashes {
             let hash = hash.as_str().ok_or(INVALID_QUERY)?;
             let key = turbo_key(&target.instance, team, hash);
-            let id = target.id(key, Content::Named);
-            let len = self.cache.renew(&[id]).await?.into_iter().next().flatten();
-            let info = match (len, self.turbo_headers(target, key).await?) {
-                (Some(len), Some(headers)) => info(len, &headers),
-                _ => Value::Null,
-            };
+            let artifact = open(&self.cache, target.id(key, Content::Named)).await?;
+            let info = artifact.map_or(Value::Null, |found| {
+                info(found.blob.content_len() - found.offset, &found.headers)
+            });
             found.insert(hash.to_owned(), info);
         }
         Ok(json_response(StatusCode::OK, &Value::Object(found)))
     }
+}
 
-    /// Stores the headers of an artifact as a separate blob.
-    pub(super) async fn store_turbo_headers(&self, artifact: Key, target: &Target, headers: &HeaderMap) -> Result<(), Error> {
-        let mut stored = Map::new();
-        for name in &STORED_HEADERS {
-            if let Some(value) = headers.get(name).and_then(|value| value.to_str().ok()) {
-                stored.insert(name.to_string(), value.into());
-            }
-        }
-        let bytes = Bytes::from(Value::Object(stored).to_string());
-        let id = target.id(headers_key(&artifact), Content::Named);
-        self.cache.put(id, bytes, Coding::Identity).await.map(drop)
-    }
+/// Returns the key under which an artifact is stored together with its headers.
+pub(super) fn bundle_key(artifact: Key) -> Key {
+    Key::named(&["turbo-bundle", &artifact.to_string()])
+}
 
-    /// Returns the stored headers of an artifact. `None` means that they are gone, which makes the artifact unusable because they
-    /// include its signature.
-    pub(super) async fn turbo_headers(&self, target: &Target, artifact: Key) -> Result<Option<HeaderMap>, Error> {
-        let id = target.id(headers_key(&artifact), Content::Named);
-        let Some(bytes) = self.cache.read(id, STORED_HEADERS_MAX).await? else {
-            return Ok(None);
-        };
-        let stored: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
-        let mut headers = HeaderMap::new();
-        for name in &STORED_HEADERS {
-            let value = stored.get(name.as_str()).and_then(Value::as_str);
-            if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
-                headers.insert(name.clone(), value);
-            }
+/// Returns all keys that may hold a part of an artifact.
+pub(crate) fn stored_keys(artifact: Key) -> [Key; 3] {
+    [bundle_key(artifact), artifact, headers_key(artifact)]
+}
+
+/// Returns the bytes that precede an artifact that is uploaded with these headers.
+pub(super) fn prefix(headers: &HeaderMap) -> Vec<u8> {
+    let mut stored = Map::new();
+    for name in &STORED_HEADERS {
+        if let Some(value) = headers.get(name).and_then(|value| value.to_str().ok()) {
+            stored.insert(name.to_string(), value.into());
         }
-        Ok(Some(headers))
     }
+    let text = Value::Object(stored).to_string();
+    [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat()
+}
+
+/// Opens the artifact whose path gives `id`.
+pub(super) async fn open(cache: &Cache, id: Id<'_>) -> Result<Option<Artifact>, Error> {
+    let key = bundle_key(id.key);
+    let Some(mut blob) = cache.open(Id { key, ..id }).await? else {
+        return open_separate(cache, id).await;
+    };
+    let start = blob.read_start(LEN).await?;
+    let len = start.first_chunk::<LEN>().map(|len| u32::from_le_bytes(*len) as usize);
+    let Some(len) = len.filter(|len| *len <= STORED_HEADERS_MAX) else {
+        return Ok(None);
+    };
+    let start = blob.read_start(LEN + len).await?;
+    Ok(start.get(LEN..LEN + len).map(|stored| Artifact {
+        blob,
+        offset: (LEN + len) as u64,
+        headers: decode_headers(stored),
+    }))
+}
+
+/// Opens an artifact whose headers are a blob of their own. It is a miss if either is gone.
+async fn open_separate(cache: &Cache, id: Id<'_>) -> Result<Option<Artifact>, Error> {
+    let key = headers_key(id.key);
+    let Some(stored) = cache.read(Id { key, ..id }, STORED_HEADERS_MAX as u64).await? else {
+        return Ok(None);
+    };
+    Ok(cache
+        .open(id)
+        .await?
+        .map(|blob| Artifact::whole(blob, decode_headers(&stored))))
+}
+
+fn decode_headers(bytes: &[u8]) -> HeaderMap {
+    let stored: Map<String, Value> = serde_json::from_slice(bytes).unwrap_or_default();
+    let mut headers = HeaderMap::new();
+    for name in &STORED_HEADERS {
+        let value = stored.get(name.as_str()).and_then(Value::as_str);
+        if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
+            headers.insert(name.clone(), value);
+        }
+    }
+    headers
 }
 
 /// The response to `--preflight`. Turborepo sends its token only if `Authorization` is listed. There is no
@@ -125,7 +183,7 @@ pub(super) fn preflight() -> Response<Body> {
     response
 }
 
-fn headers_key(artifact: &Key) -> Key {
+fn headers_key(artifact: Key) -> Key {
     Key::named(&["turbo-headers", &artifact.to_string()])
 }
 

@@ -6,7 +6,7 @@ use blob_store::{Content, Key};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 
-use super::{Call, Service, json, status};
+use super::{Call, Service, json, status, turbo};
 use crate::access::Caller;
 use crate::body::{Body, BoxError};
 use crate::cache::{Coding, Incoming, Pace};
@@ -34,8 +34,9 @@ impl Service {
         let mut bytes_read = 0;
         let stored = match self.begin(call.caller, target, &headers, target.id(key, content)).await {
             Ok(mut incoming) => {
+                let prefix_len = incoming.received();
                 let received = self.receive(&mut call, &mut incoming).await;
-                bytes_read = incoming.received();
+                bytes_read = incoming.received() - prefix_len;
                 call.meter.bytes_in.inc_by(bytes_read);
                 match received {
                     Ok(()) => incoming.finish().await,
@@ -50,9 +51,6 @@ impl Service {
             let max = call.caller.check_read().map_or(DRAIN_MAX_UNAUTHORIZED, |()| DRAIN_MAX);
             drain(self.cache.pace, call.start, bytes_read, max, call.request.into_body()).await;
             return Err(error);
-        }
-        if target.protocol == Protocol::Turbo {
-            self.store_turbo_headers(key, target, &headers).await?;
         }
         call.meter.stored.inc();
         Ok(match target.protocol {
@@ -77,8 +75,23 @@ impl Service {
         let len = declared.filter(|_| coding == Coding::Identity);
         match target.protocol {
             Protocol::Nx => self.cache.upload_once(id, len, coding).await,
+            Protocol::Turbo => self.begin_artifact(id, len, coding, turbo::prefix(headers)).await,
             _ => self.cache.upload(id, len, coding),
         }
+    }
+
+    /// Starts the upload of a Turborepo artifact, and writes the `prefix` that holds its headers.
+    async fn begin_artifact(&self, id: Id<'_>, len: Option<u64>, coding: Coding, prefix: Vec<u8>) -> Result<Incoming, Error> {
+        let key = turbo::bundle_key(id.key);
+        let len = len.map(|len| len.saturating_add(prefix.len() as u64));
+        let mut incoming = self.cache.upload(Id { key, ..id }, len, coding)?;
+        let prefix = match coding {
+            Coding::Identity => prefix,
+            // A zstd stream may have several frames.
+            Coding::Zstd => zstd::bulk::compress(&prefix, 1).map_err(|_| Error::Compression)?,
+        };
+        incoming.write(prefix.into()).await?;
+        Ok(incoming)
     }
 
     /// Streams the request body into `incoming`, and checks that it may be published.

@@ -20,6 +20,7 @@ use crate::proto::bytestream::byte_stream_server::ByteStream;
 use crate::proto::bytestream::{
     QueryWriteStatusRequest, QueryWriteStatusResponse, ReadRequest, ReadResponse, WriteRequest, WriteResponse,
 };
+use crate::tier::Conflict;
 
 /// A zstd frame without content.
 const EMPTY_FRAME: &[u8] = &[0x28, 0xB5, 0x2F, 0xFD, 0x20, 0x00, 0x01, 0x00, 0x00];
@@ -134,7 +135,7 @@ impl Reapi {
         self.cache.settle().await?;
         // Use a separate task, as in `Incoming::finish`.
         let (tiers, id) = (self.cache.tiers.clone(), resource.id().to_owned());
-        let sent = tokio::spawn(async move { tiers.stored(id.as_id()).await });
+        let sent = tokio::spawn(async move { tiers.stored(id.as_id(), Conflict::Replace).await });
         sent.await.expect("a panic ends the process");
         // The client may stop sending. For a compressed upload, the size on the wire is unknown.
         self.meter(&resource.instance).stored.inc();

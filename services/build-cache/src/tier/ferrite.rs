@@ -5,33 +5,36 @@
 //! - `BASE i/<32-byte key>`: the record. It is a [`Head`], followed either by 0 and the body, or by 1, a 16-byte upload ID and
 //!   the chunk count (4 bytes, big-endian).
 //! - `BASE d/<upload ID><chunk number, 4 bytes, big-endian>`: a chunk of [`CHUNK`] bytes. The last one may be shorter.
+//! - `PREFIX purged/key/<32-byte key>` and `PREFIX purged/instance/<hash of the instance>`: the time of the latest purge, in Unix
+//!   milliseconds (8 bytes, big-endian).
 //!
-//! Chunks are written before their record and removed after it. `sweep` removes the chunks that a crash leaves in between.
+//! Chunks are written before their record (`send`) and removed after it. `sweep` removes the chunks that a crash leaves in
+//! between.
 
+mod send;
 mod sweep;
+
+use std::collections::BTreeMap;
 
 use base::WallTime;
 use blob_store::{Content, Key};
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use chassis::cluster::Cluster;
 use client::{KeyRange, RawClient};
-use futures::{StreamExt as _, TryStreamExt as _};
-use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use futures::StreamExt as _;
+use parking_lot::Mutex;
 
-use super::{Body, Error, Found, Head, Id, Tier, Ttl};
+use super::{Body, Error, Found, Head, Id, Purge, Terms, Tier, Ttl};
 use crate::config::FerriteConfig;
 
 /// The size of a chunk.
 const CHUNK: usize = 1 << 20;
-/// Bodies up to this size are stored in the record. Larger ones would slow down every lookup.
-const INLINE_MAX: u64 = 16 << 10;
 /// The number of chunks that are read concurrently.
 const READ_AHEAD: usize = 2;
 /// The number of records in one batch read.
 const LOOKUPS: usize = 256;
-/// Attempts to write a record that other servers change concurrently.
-const CAS_ATTEMPTS_MAX: u32 = 4;
+/// The requests of a send, apart from those for its chunks, if no other server interferes.
+const SEND_REQUESTS: u64 = 8;
 
 const INLINE: u8 = 0;
 const CHUNKED: u8 = 1;
@@ -42,6 +45,8 @@ pub struct Ferrite {
     prefix: String,
     ttl: Ttl,
     blob_max: u64,
+    /// The uploads whose last attempt failed, by the blob's key.
+    unfinished: Mutex<BTreeMap<Key, send::Upload>>,
 }
 
 /// The location of a record's body.
@@ -58,6 +63,7 @@ impl Ferrite {
             prefix: config.prefix.clone(),
             ttl: Ttl(config.ttl.0),
             blob_max: config.blob_max.0,
+            unfinished: Mutex::default(),
         }
     }
 
@@ -70,7 +76,7 @@ impl Ferrite {
         match content {
             Content::Sha256 => format!("{prefix}cas/"),
             Content::Blake3 => format!("{prefix}cas-blake3/"),
-            Content::Named => format!("{prefix}named/{}/", &Key::sha256(instance.as_bytes()).to_string()[..16]),
+            Content::Named => format!("{prefix}named/{}/", instance_hash(instance)),
         }
     }
 
@@ -79,6 +85,14 @@ impl Ferrite {
         key.extend(b"i/");
         key.extend(id.key.0);
         key.into()
+    }
+
+    fn purge_key(&self, what: Purge<'_>) -> Bytes {
+        let prefix = &self.prefix;
+        match what {
+            Purge::Blob(id) => [prefix.as_bytes(), b"purged/key/", &id.key.0].concat().into(),
+            Purge::Instance(instance) => format!("{prefix}purged/instance/{}", instance_hash(instance)).into(),
+        }
     }
 
     fn chunk_keys(&self, id: Id<'_>, upload: [u8; 16], count: u32) -> impl Iterator<Item = Bytes> + Send + use<> {
@@ -102,79 +116,11 @@ impl Ferrite {
         Ok(())
     }
 
-    /// Writes the chunks of a body under the ID `upload`, and returns their number.
-    async fn put_chunks(&self, id: Id<'_>, upload: [u8; 16], head: Head, mut body: Body) -> Result<u32, Error> {
-        let count = u32::try_from(head.stored.div_ceil(CHUNK as u64)).map_err(|_| Error::TooLarge)?;
-        let mut keys = self.chunk_keys(id, upload, count);
-        let mut pending = BytesMut::with_capacity(CHUNK);
-        while let Some(bytes) = body.try_next().await? {
-            let mut bytes = &bytes[..];
-            while !bytes.is_empty() {
-                let (now, later) = bytes.split_at(bytes.len().min(CHUNK - pending.len()));
-                pending.put_slice(now);
-                bytes = later;
-                if pending.len() == CHUNK {
-                    let key = keys
-                        .next()
-                        .ok_or(Error::Corrupt("the body is longer than its header states"))?;
-                    self.set(key, pending.split().freeze()).await?;
-                    pending.reserve(CHUNK);
-                }
-            }
-        }
-        if !pending.is_empty() {
-            let key = keys
-                .next()
-                .ok_or(Error::Corrupt("the body is longer than its header states"))?;
-            self.set(key, pending.freeze()).await?;
-        }
-        match keys.next() {
-            None => Ok(count),
-            Some(_) => Err(Error::Corrupt("the body is shorter than its header states")),
-        }
-    }
-
     async fn remove_chunks(&self, id: Id<'_>, record: &[u8]) -> Result<(), Error> {
         if let Ok((_, BodyLocation::Chunks { upload, count })) = decode(&Bytes::copy_from_slice(record)) {
             self.client().await?.batch_delete(self.chunk_keys(id, upload, count)).await?;
         }
         Ok(())
-    }
-
-    /// Replaces the current record and removes its chunks. Returns false if `record` was not written, for example because another
-    /// server stored the same content first.
-    ///
-    /// With a TTL, old chunks of the same content are left to expire, because they may still be read. Without one,
-    /// compare-and-swap orders concurrent writers, so that no chunks leak.
-    async fn replace(&self, id: Id<'_>, current: Option<Bytes>, record: Bytes) -> Result<bool, Error> {
-        let key = self.record_key(id);
-        if !self.ttl.0.is_zero() {
-            // Unreferenced chunks expire.
-            self.set(key, record).await?;
-            if let (Content::Named, Some(old)) = (id.content, current) {
-                self.remove_chunks(id, &old).await?;
-            }
-            return Ok(true);
-        }
-        let mut expected = current;
-        for _ in 0..CAS_ATTEMPTS_MAX {
-            let swap = self
-                .client()
-                .await?
-                .compare_and_swap(key.clone(), expected.clone(), Some(record.clone()))
-                .await?;
-            if swap.done {
-                if let Some(old) = expected {
-                    self.remove_chunks(id, &old).await?;
-                }
-                return Ok(true);
-            }
-            if id.content != Content::Named && swap.previous.is_some() {
-                return Ok(false);
-            }
-            expected = swap.previous;
-        }
-        Ok(false)
     }
 }
 
@@ -224,7 +170,7 @@ impl Tier for Ferrite {
         let mut found = Vec::with_capacity(ids.len());
         for part in ids.chunks(LOOKUPS) {
             let keys: Vec<Bytes> = part.iter().map(|id| self.record_key(*id)).collect();
-            let pairs: std::collections::BTreeMap<Bytes, Bytes> = client
+            let pairs: BTreeMap<Bytes, Bytes> = client
                 .batch_get(keys.clone())
                 .await?
                 .into_iter()
@@ -238,47 +184,22 @@ impl Tier for Ferrite {
         Ok(found)
     }
 
-    async fn put(&self, id: Id<'_>, head: Head, mut body: Body) -> Result<(), Error> {
-        if head.stored > self.blob_max {
-            return Err(Error::TooLarge);
-        }
-        let current = self.client().await?.get(self.record_key(id)).await?;
-        let is_stored = current.as_ref().is_some_and(|record| {
-            let existing = decode(record).map(|(head, _)| head);
-            existing.is_ok_and(|existing| existing.len == head.len && existing.check == head.check && !self.ttl.is_old(&existing))
-        });
-        if is_stored {
-            return Ok(());
-        }
-        let mut record = BytesMut::from(&head.encode()[..]);
-        if head.stored <= INLINE_MAX {
-            record.put_u8(INLINE);
-            while let Some(bytes) = body.try_next().await? {
-                record.put_slice(&bytes);
-            }
-            if record.len() as u64 != Head::LEN as u64 + 1 + head.stored {
-                return Err(Error::Corrupt("the body length differs from its header"));
-            }
-            self.replace(id, current, record.freeze()).await?;
-            return Ok(());
-        }
-        let upload = sweep::upload_id(&id.key, WallTime::now().seconds(), SmallRng::from_os_rng().random());
-        let written = self.put_chunks(id, upload, head, body).await;
-        let replaced = match &written {
-            Ok(count) => {
-                record.put_u8(CHUNKED);
-                record.put_slice(&upload);
-                record.put_u32(*count);
-                self.replace(id, current, record.freeze()).await
-            }
-            Err(_) => Ok(false),
-        };
-        if !matches!(replaced, Ok(true) | Err(Error::Ferrite(client::Error::Undetermined { .. }))) {
-            let count = u32::try_from(head.stored.div_ceil(CHUNK as u64)).unwrap_or(u32::MAX);
-            let _best_effort = self.client().await?.batch_delete(self.chunk_keys(id, upload, count)).await;
-        }
-        written?;
-        replaced.map(drop)
+    async fn put(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error> {
+        self.send(id, terms, head, body).await
+    }
+
+    /// Each request has its own deadline, so a send continues for as long as the cluster accepts its chunks.
+    fn extra_timeouts(&self, bytes: u64) -> u64 {
+        SEND_REQUESTS + bytes / CHUNK as u64
+    }
+
+    async fn abandon(&self, id: Id<'_>) -> Result<(), Error> {
+        self.attempt(id).discard().await
+    }
+
+    async fn record_purge(&self, what: Purge<'_>) -> Result<(), Error> {
+        let now = Bytes::copy_from_slice(&WallTime::now().0.to_be_bytes());
+        self.set(self.purge_key(what), now).await
     }
 
     async fn remove(&self, id: Id<'_>) -> Result<(), Error> {
@@ -292,16 +213,7 @@ impl Tier for Ferrite {
     }
 
     async fn remove_instance(&self, instance: &str) -> Result<(), Error> {
-        let start = self.base(Content::Named, instance).into_bytes();
-        let mut end = start.clone();
-        // The base ends with a slash, so incrementing that byte gives the end of the range.
-        if let Some(last) = end.last_mut() {
-            *last += 1;
-        }
-        let range = KeyRange {
-            start: start.into(),
-            end: end.into(),
-        };
+        let range = KeyRange::prefix(self.base(Content::Named, instance));
         Ok(self.client().await?.delete_range(range).await?)
     }
 
@@ -323,6 +235,15 @@ pub fn read_record(record: &[u8]) -> Result<(Head, Option<usize>), Error> {
         BodyLocation::Inline(body) => (head, Some(body.len())),
         BodyLocation::Chunks { .. } => (head, None),
     })
+}
+
+fn instance_hash(instance: &str) -> String {
+    Key::sha256(instance.as_bytes()).to_string()[..16].to_owned()
+}
+
+/// Returns true if the body of `record` is stored under the ID `upload`.
+fn references(record: &Bytes, upload: &[u8; 16]) -> bool {
+    matches!(decode(record), Ok((_, BodyLocation::Chunks { upload: named, .. })) if named == *upload)
 }
 
 fn decode(record: &Bytes) -> Result<(Head, BodyLocation), Error> {

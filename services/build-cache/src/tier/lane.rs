@@ -1,5 +1,6 @@
 //! Wraps one tier with concurrency limits, timeouts, a send queue and a circuit breaker.
 
+mod purge;
 mod relay;
 mod send;
 
@@ -13,20 +14,19 @@ use chassis::breaker::CircuitBreaker;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntGauge};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::relay::Relay;
 use super::queue::Queue;
-use super::{Error, Fetched, Found, Id, Tier, Ttl};
+use super::reads::Progress;
+use super::{Conflict, Error, Fetched, Found, Id, Purge, Terms, Tier, Ttl};
 use crate::cache::{Cache, Coding};
 use crate::config::TierMode;
 use crate::metrics;
 
 /// The maximum number of concurrent relays. They have their own limit, because they last as long as their clients take.
 const RELAYS: usize = 64;
-/// A transfer gets one extra timeout for each multiple of this size.
-const BYTES_PER_TIMEOUT: u64 = 8 << 20;
 /// The number of blobs that are looked up within one timeout. A result may reference 10,000.
 const LOOKUPS: usize = 256;
 /// How many timeouts a fetch may wait for a free slot.
@@ -63,7 +63,7 @@ pub struct TierStats {
     #[serde(rename = "damaged")]
     pub corrupt: u64,
     pub sent: u64,
-    /// Blobs that were not sent because the queue was full, they were evicted first, or the tier does not accept them.
+    /// Blobs that were not sent because the queue was full, they were evicted or purged first, or the tier does not accept them.
     pub dropped: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
@@ -162,6 +162,10 @@ impl Lane {
         lane
     }
 
+    pub(super) fn kind(&self) -> &'static str {
+        self.tier.kind()
+    }
+
     pub(super) fn stats(&self) -> TierStats {
         let meter = &self.meter;
         let queue = self.queue.lock();
@@ -185,7 +189,7 @@ impl Lane {
     }
 
     /// Copies a blob into the local store.
-    pub(super) async fn fetch(&self, cache: &Cache, id: Id<'_>) -> Fetched {
+    pub(super) async fn fetch(&self, cache: &Cache, id: Id<'_>, progress: &watch::Sender<Progress>) -> Fetched {
         let Some(_permit) = self.admit(id, &self.fetches).await else {
             return Fetched::Missing;
         };
@@ -193,6 +197,7 @@ impl Lane {
         let mut len = 0;
         let outcome = match self.with_timeout(0, self.tier.get(id)).await {
             Ok(Some(found)) => {
+                progress.send_replace(Progress::Receiving);
                 len = found.head.len;
                 self.receive(cache, id, found).await.map(Some)
             }
@@ -238,7 +243,8 @@ impl Lane {
         if let Some(what) = corruption {
             self.meter.corrupt.inc();
             tracing::warn!(tier = self.tier.kind(), key = %id.key, what, "corrupt blob in a tier");
-            self.remove(id).await;
+            let removed = self.remove(Purge::Blob(id)).await;
+            self.record_outcome(&self.send_breaker, "remove", removed);
         }
         let found = self.record_outcome(&self.breaker, "fetch", outcome)?;
         if found.is_some() {
@@ -273,7 +279,7 @@ impl Lane {
         incoming.finish_local().await.map_err(classify_copy_error)?;
         // A named entry is not resent, because the tier may have a newer value by then.
         if is_old && id.content != Content::Named {
-            self.queue(id);
+            self.queue(id, Terms::now(Conflict::Replace));
         }
         Ok(())
     }
@@ -294,48 +300,9 @@ impl Lane {
         found
     }
 
-    /// Removes a blob from the queue and the tier, after waiting for a send in flight.
-    pub(super) async fn remove(&self, id: Id<'_>) {
-        if self.limits.mode == TierMode::Read {
-            return;
-        }
-        self.queue.lock().cancel(id);
-        let free = async {
-            while self.queue.lock().is_busy(&id.key) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        let _in_time = tokio::time::timeout(self.limits.timeout, free).await;
-        let removed = self.with_timeout(0, self.tier.remove(id)).await;
-        self.record_outcome(&self.breaker, "remove", removed);
-    }
-
-    pub(super) async fn remove_instance(&self, instance: &str) {
-        if self.limits.mode == TierMode::Read {
-            return;
-        }
-        let sending = {
-            let mut queue = self.queue.lock();
-            queue.cancel_instance(instance);
-            queue.busy()
-        };
-        // A send in flight would arrive after the purge. Wait for all of them, whatever their instance, since they finish soon.
-        let arrived = async {
-            while sending.iter().any(|key| self.queue.lock().is_busy(key)) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        let _in_time = tokio::time::timeout(self.limits.timeout, arrived).await;
-        // Allow a long timeout, because the tier may have to list its objects.
-        let removed = self
-            .with_timeout(u64::from(u32::MAX), self.tier.remove_instance(instance))
-            .await;
-        self.record_outcome(&self.breaker, "remove an instance", removed);
-    }
-
-    /// Runs a request with a timeout that grows with `bytes`.
-    async fn with_timeout<T>(&self, bytes: u64, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let timeouts = u32::try_from(1 + bytes / BYTES_PER_TIMEOUT).unwrap_or(u32::MAX);
+    /// Runs a request for at most one timeout and `extra` further ones.
+    async fn with_timeout<T>(&self, extra: u64, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let timeouts = u32::try_from(1 + extra).unwrap_or(u32::MAX);
         let limit = self.limits.timeout.saturating_mul(timeouts);
         tokio::time::timeout(limit, request).await.unwrap_or(Err(Error::Slow))
     }
@@ -371,25 +338,24 @@ impl Lane {
     ) -> Option<T> {
         let is_healthy = match &outcome {
             Ok(_) | Err(Error::TooLarge | Error::Corrupt(_) | Error::Changed | Error::Interrupted | Error::Local(_)) => true,
+            Err(Error::Exists | Error::Purged) => true,
             Err(Error::Slow | Error::Object(_) | Error::Ferrite(_)) => false,
         };
         let changed = breaker.lock().record(is_healthy, MonoTime::now());
         if changed {
             self.meter.up.set(i64::from(self.is_up()));
         }
+        if changed && is_healthy {
+            tracing::info!(tier = self.tier.kind(), "the tier recovered");
+        }
         match outcome {
-            Ok(value) => {
-                if changed {
-                    tracing::info!(tier = self.tier.kind(), "the tier recovered");
-                }
-                Some(value)
-            }
+            Ok(value) => Some(value),
             Err(error) => {
                 if !is_healthy {
                     self.meter.failed.inc();
                 }
                 let message = base::log::chain(&error);
-                if changed {
+                if changed && !is_healthy {
                     tracing::warn!(tier = self.tier.kind(), act = operation, error = %message, "the tier failed; backing off")
                 } else {
                     tracing::debug!(tier = self.tier.kind(), act = operation, error = %message, "the tier failed")
@@ -454,7 +420,7 @@ mod tests {
             }
         }
 
-        async fn put(&self, _id: Id<'_>, _head: Head, _body: Body) -> Result<(), Error> {
+        async fn put(&self, _id: Id<'_>, _terms: Terms, _head: Head, _body: Body) -> Result<(), Error> {
             Ok(())
         }
 

@@ -9,6 +9,9 @@
 //! - No response completes before the blob has matched its digest, or its checksum for a named entry. Normally the blob is stored
 //!   locally first. If that is impossible, it is relayed ([`Tiers::relay`]).
 //! - An outage of a tier drops no queued blob.
+//! - A purge succeeds only if every writable tier has confirmed it. A cluster also records it, and then rejects the blobs that
+//!   any server stored earlier ([`Terms`]).
+//! - A write-once entry never replaces the tier's value, however long it was queued.
 //! - Every queue and every wait is bounded.
 //! - Named entries are separate for each instance.
 
@@ -16,8 +19,8 @@ mod ferrite;
 mod lane;
 mod object;
 mod queue;
+mod reads;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,19 +28,21 @@ use blob_store::{Blob, Content, Form, Key, Store};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use ferrite::{Ferrite, read_record};
 pub use lane::{Limits, Relay, TierStats};
 pub use object::Objects;
 
-use crate::cache::Cache;
 use crate::config::Config;
 use lane::Lane;
+use reads::Flights;
 
-/// The maximum number of running or waiting fetches over all tiers. Further fetches are misses.
-const FLIGHTS_MAX: usize = 4096;
+/// How long a request for a named entry waits for the tiers to answer. sccache reads and writes one while it starts, and fails
+/// the build if that takes 10 s.
+const ANSWER_MAX: Duration = Duration::from_secs(4);
+/// A transfer gets one extra timeout for each multiple of this size.
+const BYTES_PER_TIMEOUT: u64 = 8 << 20;
 
 /// Identifies a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +81,68 @@ impl OwnedId {
     }
 }
 
+/// What a purge removes.
+#[derive(Clone, Copy, Debug)]
+pub enum Purge<'a> {
+    Blob(Id<'a>),
+    /// All named entries of an instance. Its content stays in the tiers, because instances share it.
+    Instance(&'a str),
+}
+
+impl Purge<'_> {
+    fn covers(self, id: Id<'_>) -> bool {
+        match self {
+            Purge::Blob(purged) => purged.key == id.key,
+            Purge::Instance(instance) => id.content == Content::Named && id.instance == instance,
+        }
+    }
+}
+
+/// What a send does if the tier has another value under the same name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Conflict {
+    #[default]
+    Replace,
+    /// Keep the tier's value. The blob is a copy from a farther tier, and may be older.
+    Keep,
+    /// Keep the tier's value, and remove the local one. The entry is write-once.
+    Yield,
+}
+
+/// The conditions of a send. They stay with a blob while it is queued.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Terms {
+    /// When this server received the blob, in Unix milliseconds, or 0 if that is unknown. A later purge cancels the send.
+    pub received_ms: u64,
+    pub conflict: Conflict,
+}
+
+impl Terms {
+    /// Returns the terms of a blob that was just received.
+    pub fn now(conflict: Conflict) -> Terms {
+        Terms {
+            received_ms: base::WallTime::now().0,
+            conflict,
+        }
+    }
+
+    /// Returns the terms of one send that stands for this one and a `later` one.
+    fn merged(self, later: Terms) -> Terms {
+        Terms {
+            received_ms: self.received_ms.max(later.received_ms),
+            conflict: match later.conflict {
+                Conflict::Keep => self.conflict,
+                Conflict::Replace | Conflict::Yield => later.conflict,
+            },
+        }
+    }
+
+    /// Returns true if another value in the tier must stay. Content has only one value for each key.
+    fn keeps_existing(self, id: Id<'_>) -> bool {
+        id.content == Content::Named && self.conflict != Conflict::Replace
+    }
+}
+
 /// An error of a tier. A client sees at most [`Error::Interrupted`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -84,6 +151,12 @@ pub enum Error {
     /// The blob exceeds the tier's size limit.
     #[error("too large for this tier")]
     TooLarge,
+    /// The tier has another value, which the [`Terms`] keep.
+    #[error("the tier already has the entry")]
+    Exists,
+    /// The blob was purged after this server received it.
+    #[error("the blob was purged")]
+    Purged,
     /// The tier's data differs from what was sent.
     #[error("{0}")]
     Corrupt(&'static str),
@@ -150,8 +223,20 @@ pub trait Tier: Send + Sync {
     async fn get(&self, id: Id<'_>) -> Result<Option<Found>, Error>;
     /// Returns the content length of each blob that exists and is not about to expire.
     async fn has(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error>;
-    /// Stores a blob. A named entry replaces the previous value.
-    async fn put(&self, id: Id<'_>, head: Head, body: Body) -> Result<(), Error>;
+    /// Stores a blob. After a failure, the caller either repeats the call or calls [`Tier::abandon`].
+    async fn put(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error>;
+    /// Returns how many timeouts, besides the first, [`Tier::put`] may take for a body of this size.
+    fn extra_timeouts(&self, bytes: u64) -> u64 {
+        bytes / BYTES_PER_TIMEOUT
+    }
+    /// Removes what failed calls of [`Tier::put`] have left.
+    async fn abandon(&self, _id: Id<'_>) -> Result<(), Error> {
+        Ok(())
+    }
+    /// Makes [`Tier::put`] reject the blobs that were received until now, on all servers. Call it before the removal.
+    async fn record_purge(&self, _what: Purge<'_>) -> Result<(), Error> {
+        Ok(())
+    }
     async fn remove(&self, id: Id<'_>) -> Result<(), Error>;
     /// Removes all named entries of an instance.
     async fn remove_instance(&self, instance: &str) -> Result<(), Error>;
@@ -178,6 +263,10 @@ impl Head {
 
     fn age(&self) -> u64 {
         base::WallTime::now().seconds().saturating_sub(self.written)
+    }
+
+    fn has_content_of(&self, other: &Head) -> bool {
+        self.len == other.len && self.check == other.check
     }
 
     fn of(blob: &Blob) -> Head {
@@ -243,8 +332,6 @@ pub enum Fetched {
     Missing,
 }
 
-type Flights = BTreeMap<Key, watch::Receiver<Option<Fetched>>>;
-
 /// The tiers of one server, nearest first.
 #[derive(Default)]
 pub struct Tiers {
@@ -277,78 +364,10 @@ impl Tiers {
         self.lanes.is_empty()
     }
 
-    /// Copies a blob from the first tier that has it.
-    pub async fn fetch(self: &Arc<Self>, cache: &Cache, id: Id<'_>) -> Fetched {
-        if self.lanes.is_empty() {
-            return Fetched::Missing;
-        }
-        let mut flight = {
-            let mut flights = self.flights.lock();
-            match flights.get(&id.key) {
-                Some(flight) => flight.clone(),
-                None if flights.len() >= FLIGHTS_MAX => return Fetched::Missing,
-                None => {
-                    let (done, flight) = watch::channel(None);
-                    flights.insert(id.key, flight.clone());
-                    // Use a separate task, because the first caller may disconnect while others wait.
-                    let (tiers, cache, id) = (self.clone(), cache.clone(), id.to_owned());
-                    tokio::spawn(async move {
-                        let found = tiers.fetch_once(&cache, id.as_id()).await;
-                        tiers.flights.lock().remove(&id.key);
-                        done.send_replace(Some(found));
-                    });
-                    flight
-                }
-            }
-        };
-        let found = flight.wait_for(Option::is_some).await;
-        found.ok().and_then(|found| *found).unwrap_or(Fetched::Missing)
-    }
-
-    async fn fetch_once(&self, cache: &Cache, id: Id<'_>) -> Fetched {
-        for (at, lane) in self.lanes.iter().enumerate() {
-            let fetched = lane.fetch(cache, id).await;
-            if fetched == Fetched::Stored {
-                self.lanes[..at].iter().for_each(|nearer| nearer.queue(id));
-            }
-            if fetched != Fetched::Missing {
-                return fetched;
-            }
-        }
-        Fetched::Missing
-    }
-
-    /// Starts reading a blob of at most `len_max` bytes from the first tier that has it, without storing it.
-    pub async fn relay(&self, id: Id<'_>, len_max: u64) -> Option<Relay> {
-        for lane in &self.lanes {
-            if let Some(relay) = lane.relay(id, len_max).await {
-                return Some(relay);
-            }
-        }
-        None
-    }
-
-    /// Returns the length of each blob that some tier has.
-    pub async fn has(&self, ids: &[Id<'_>]) -> Vec<Option<u64>> {
-        let mut found = vec![None; ids.len()];
-        for lane in &self.lanes {
-            let missing: Vec<usize> = (0..ids.len()).filter(|at| found[*at].is_none()).collect();
-            if missing.is_empty() {
-                break;
-            }
-            let missing_ids: Vec<Id<'_>> = missing.iter().map(|at| ids[*at]).collect();
-            for (at, len) in missing.iter().zip(lane.has(&missing_ids).await) {
-                found[*at] = len;
-            }
-        }
-        found
-    }
-
     /// Sends or queues a newly stored blob, depending on each tier's mode. Returns when the upload may be acknowledged.
-    pub async fn stored(&self, id: Id<'_>) {
-        for lane in &self.lanes {
-            lane.stored(id).await;
-        }
+    pub async fn stored(&self, id: Id<'_>, conflict: Conflict) {
+        let terms = Terms::now(conflict);
+        futures::future::join_all(self.lanes.iter().map(|lane| lane.stored(id, terms))).await;
     }
 
     /// Records the use of a local blob that was last used at `before`. Tiers where it would expire get it again, because no
@@ -359,18 +378,22 @@ impl Tiers {
         }
     }
 
-    /// Removes a blob from every writable tier. Errors are only counted and logged.
-    pub async fn remove(&self, id: Id<'_>) {
-        for lane in &self.lanes {
-            lane.remove(id).await;
+    /// Purges every writable tier, even if one of them fails. Remove the local blobs before the call, so that they are not sent,
+    /// and after it, because a concurrent read may have fetched them again.
+    pub async fn purge(&self, what: Purge<'_>) -> Result<(), crate::error::Error> {
+        let mut outcome = Ok(());
+        // The farthest tier goes first, because a read copies its blobs to the nearer ones.
+        for lane in self.lanes.iter().rev() {
+            if let Err(error) = lane.purge(what).await {
+                let tier = lane.kind();
+                tracing::warn!(tier, error = %base::log::chain(&error), "failed to purge a tier");
+                outcome = Err(crate::error::Error::Purge { tier });
+            }
         }
-    }
-
-    /// Removes all named entries of an instance.
-    pub async fn remove_instance(&self, instance: &str) {
-        for lane in &self.lanes {
-            lane.remove_instance(instance).await;
+        if outcome.is_ok() {
+            self.wait_for_fetches(what).await;
         }
+        outcome
     }
 
     /// Waits up to `wait` for the queues to empty. Returns the number of blobs left.

@@ -15,13 +15,13 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme, PutPayload,
-    RetryConfig,
+    ClientOptions, GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme, PutMode,
+    PutPayload, RetryConfig,
 };
 use tokio::runtime::Handle;
 use url::{Position, Url};
 
-use super::{Body, Error, Found, Head, Id, Tier, Ttl};
+use super::{Body, Error, Found, Head, Id, Terms, Tier, Ttl};
 use crate::config::UpstreamConfig;
 use crate::name::percent_decode;
 
@@ -91,6 +91,21 @@ impl Objects {
             Err(error) => Err(error.into()),
         }
     }
+
+    /// Writes an object that was absent a moment ago. A store with conditional writes also rejects it if it exists by now.
+    async fn create(&self, path: &Path, payload: PutPayload) -> Result<(), Error> {
+        let created = match self.store.put_opts(path, payload.clone(), PutMode::Create.into()).await {
+            Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
+                self.store.put(path, payload).await
+            }
+            created => created,
+        };
+        match created {
+            Ok(_) => Ok(()),
+            Err(object_store::Error::AlreadyExists { .. }) => Err(Error::Exists),
+            Err(error) => Err(error.into()),
+        }
+    }
 }
 
 #[tonic::async_trait]
@@ -133,8 +148,16 @@ impl Tier for Objects {
         Ok(heads.into_iter().map(len_of).collect())
     }
 
-    async fn put(&self, id: Id<'_>, head: Head, body: Body) -> Result<(), Error> {
+    async fn put(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error> {
         let path = self.path(id);
+        let keeps_existing = terms.keeps_existing(id);
+        if keeps_existing && let Some(existing) = self.head(path.clone()).await? {
+            return if existing.has_content_of(&head) {
+                Ok(())
+            } else {
+                Err(Error::Exists)
+            };
+        }
         if id.content != Content::Named && head.stored > CHECK_FIRST_MIN {
             let existing = self.head(path.clone()).await?;
             if existing.is_some_and(|existing| existing.len == head.len && !self.ttl.is_old(&existing)) {
@@ -154,7 +177,11 @@ impl Tier for Objects {
             };
         }
         let parts: Vec<Bytes> = body.try_collect().await?;
-        self.store.put(&path, parts.into_iter().collect::<PutPayload>()).await?;
+        let payload: PutPayload = parts.into_iter().collect();
+        if keeps_existing {
+            return self.create(&path, payload).await;
+        }
+        self.store.put(&path, payload).await?;
         Ok(())
     }
 

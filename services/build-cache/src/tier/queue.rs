@@ -2,15 +2,17 @@
 //!
 //! The log has one record for each blob that enters the queue and one for each that leaves it. It is read at startup and
 //! rewritten when most records are obsolete. It is not fsynced: a blob lost in a power failure is sent when it is uploaded again.
+//!
+//! A blob's [`Terms`] are a record of their own, just before the blob's. Release 0.3.0 reads it as the removal of an unknown key.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use blob_store::{Content, Key};
 
-use super::{Id, OwnedId};
+use super::{Conflict, Id, OwnedId, Purge, Terms};
 
 /// The number of obsolete records that triggers a rewrite of the log.
 const OBSOLETE_MAX: usize = 4096;
@@ -25,10 +27,15 @@ const REJECTIONS_MAX: u8 = 8;
 const ADDED: u8 = b'+';
 const REMOVED: u8 = b'-';
 const LOCATION: u8 = b'@';
+const TERMS: u8 = b'=';
+/// The number of records that add a blob.
+const RECORDS_PER_BLOB: usize = 2;
 
 /// A queued blob.
 pub(super) struct Job {
     pub id: OwnedId,
+    /// Set when the job is taken. Until then, the queue has the current ones.
+    pub terms: Terms,
     rejections: u8,
     /// [`Queue::successes`] when this blob last failed.
     successes_at_failure: Option<u64>,
@@ -38,6 +45,7 @@ impl Job {
     fn new(id: OwnedId) -> Job {
         Job {
             id,
+            terms: Terms::default(),
             rejections: 0,
             successes_at_failure: None,
         }
@@ -48,7 +56,7 @@ impl Job {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Sent {
     Done,
-    /// The blob is no longer stored locally, or is too large for the tier.
+    /// The blob is no longer stored locally, or the tier will never accept it.
     Impossible,
     TierFailed,
     /// The local blob could not be read.
@@ -59,9 +67,10 @@ pub(super) enum Sent {
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Job>,
-    queued_keys: BTreeSet<Key>,
-    /// Keys that are being sent. Those taken from the queue have their ID.
-    busy: BTreeMap<Key, Option<OwnedId>>,
+    /// The terms of each waiting job.
+    queued: BTreeMap<Key, Terms>,
+    /// Blobs that are being sent. Those taken from the queue have their terms.
+    busy: BTreeMap<Key, (OwnedId, Option<Terms>)>,
     /// The number of blobs that the tier has accepted.
     successes: u64,
     log: Option<Log>,
@@ -72,8 +81,8 @@ impl Queue {
     /// warning, because the queue works without persistence until [`Queue::repair_log`] succeeds.
     pub fn open(path: &Path, location: &str, max: usize) -> Queue {
         let mut queue = Queue::default();
-        for id in read(path, location).unwrap_or_default().into_iter().take(max) {
-            queue.queued_keys.insert(id.key);
+        for (id, terms) in read(path, location).unwrap_or_default().into_iter().take(max) {
+            queue.queued.insert(id.key, terms);
             queue.waiting.push_back(Job::new(id));
         }
         queue.log = Some(Log {
@@ -105,30 +114,34 @@ impl Queue {
         self.waiting.len()
     }
 
-    /// Queues a blob. Returns false if it was already queued.
-    pub fn push(&mut self, id: Id<'_>) -> bool {
-        let is_new = self.queued_keys.insert(id.key);
-        if is_new {
+    /// Queues a blob. Returns false if it was already queued, in which case the terms are merged.
+    pub fn push(&mut self, id: Id<'_>, terms: Terms) -> bool {
+        let earlier = self.queued.get(&id.key).copied();
+        let terms = earlier.map_or(terms, |earlier| earlier.merged(terms));
+        self.queued.insert(id.key, terms);
+        if earlier.is_none() {
             self.waiting.push_back(Job::new(id.to_owned()));
-            self.append_log(ADDED, id);
         }
-        is_new
+        if earlier != Some(terms) {
+            self.append_log(&encode_added(id, terms), RECORDS_PER_BLOB);
+        }
+        earlier.is_none()
     }
 
     /// Takes the next job whose key is not being sent, so that the latest value wins.
     pub fn take(&mut self) -> Option<Job> {
         let at = self.waiting.iter().position(|job| !self.is_busy(&job.id.key))?;
-        let job = self.waiting.remove(at)?;
-        self.queued_keys.remove(&job.id.key);
-        self.busy.insert(job.id.key, Some(job.id.clone()));
+        let mut job = self.waiting.remove(at)?;
+        job.terms = self.queued.remove(&job.id.key).expect("a waiting job has terms");
+        self.busy.insert(job.id.key, (job.id.clone(), Some(job.terms)));
         Some(job)
     }
 
-    /// Marks a key as being sent. Returns false if it already is.
-    pub fn hold(&mut self, key: Key) -> bool {
-        let is_free = !self.is_busy(&key);
+    /// Marks a blob as being sent. Returns false if it already is.
+    pub fn hold(&mut self, id: Id<'_>) -> bool {
+        let is_free = !self.is_busy(&id.key);
         if is_free {
-            self.busy.insert(key, None);
+            self.busy.insert(id.key, (id.to_owned(), None));
         }
         is_free
     }
@@ -138,9 +151,10 @@ impl Queue {
         self.busy.remove(key);
     }
 
-    /// Returns the keys that are being sent.
-    pub fn busy(&self) -> Vec<Key> {
-        self.busy.keys().copied().collect()
+    /// Returns the keys that are being sent and that a purge covers.
+    pub fn busy(&self, what: Purge<'_>) -> Vec<Key> {
+        let covered = self.busy.values().filter(|(id, _)| what.covers(id.as_id()));
+        covered.map(|(id, _)| id.key).collect()
     }
 
     pub fn is_busy(&self, key: &Key) -> bool {
@@ -189,16 +203,18 @@ impl Queue {
     /// Queues a failed job again. Returns false if a newer value is already queued.
     fn requeue(&mut self, job: Job) -> bool {
         self.release(&job.id.key);
-        let is_new = self.queued_keys.insert(job.id.key);
-        if is_new {
+        let later = self.queued.get(&job.id.key).copied();
+        let terms = later.map_or(job.terms, |later| job.terms.merged(later));
+        self.queued.insert(job.id.key, terms);
+        if later.is_none() {
             self.waiting.push_back(job);
         }
-        is_new
+        later.is_none()
     }
 
     /// Removes a blob from the queue.
     pub fn cancel(&mut self, id: Id<'_>) {
-        if self.queued_keys.remove(&id.key) {
+        if self.queued.remove(&id.key).is_some() {
             self.waiting.retain(|job| job.id.key != id.key);
             self.log_removal(id);
         }
@@ -210,24 +226,24 @@ impl Queue {
             self.waiting.drain(..).partition(|job| *job.id.instance == *instance);
         self.waiting = remaining;
         for job in cancelled {
-            self.queued_keys.remove(&job.id.key);
+            self.queued.remove(&job.id.key);
             self.log_removal(job.id.as_id());
         }
     }
 
     fn log_removal(&mut self, id: Id<'_>) {
         // A newer value of the same blob may be queued.
-        if !self.queued_keys.contains(&id.key) {
-            self.append_log(REMOVED, id);
+        if !self.queued.contains_key(&id.key) {
+            self.append_log(&encode(REMOVED, id), 1);
         }
     }
 
-    fn append_log(&mut self, op: u8, id: Id<'_>) {
+    fn append_log(&mut self, bytes: &[u8], records: usize) {
         let Some(log) = &mut self.log else { return };
         let Some(file) = &mut log.file else { return };
-        log.records += 1;
-        let mut result = file.write_all(&encode(op, id));
-        if result.is_err() || log.records > OBSOLETE_MAX + 2 * (self.waiting.len() + self.busy.len()) {
+        log.records += records;
+        let mut result = file.write_all(bytes);
+        if result.is_err() || log.records > OBSOLETE_MAX + 2 * RECORDS_PER_BLOB * (self.waiting.len() + self.busy.len()) {
             result = self.rewrite_log();
         }
         if let (Err(error), Some(log)) = (result, &self.log) {
@@ -238,8 +254,9 @@ impl Queue {
     fn rewrite_log(&mut self) -> io::Result<()> {
         let Some(log) = &mut self.log else { return Ok(()) };
         // Keep the sends in flight, which may still fail.
-        let busy = self.busy.values().flatten();
-        log.rewrite(busy.chain(self.waiting.iter().map(|job| &job.id)).map(OwnedId::as_id))
+        let busy = self.busy.values().filter_map(|(id, terms)| Some((id.as_id(), (*terms)?)));
+        let queued = &self.queued;
+        log.rewrite(busy.chain(self.waiting.iter().map(|job| (job.id.as_id(), queued[&job.id.key]))))
     }
 }
 
@@ -257,7 +274,7 @@ struct Log {
 
 impl Log {
     /// Replaces the log with one that contains these blobs.
-    fn rewrite<'a>(&mut self, waiting: impl Iterator<Item = Id<'a>>) -> io::Result<()> {
+    fn rewrite<'a>(&mut self, waiting: impl Iterator<Item = (Id<'a>, Terms)>) -> io::Result<()> {
         self.file = None;
         if let Some(folder) = self.path.parent() {
             fs::create_dir_all(folder)?;
@@ -266,9 +283,9 @@ impl Log {
         let mut file = File::create(&new)?;
         let mut bytes = encode(LOCATION, location_id(&self.location));
         self.records = 1;
-        for id in waiting {
-            bytes.extend(encode(ADDED, id));
-            self.records += 1;
+        for (id, terms) in waiting {
+            bytes.extend(encode_added(id, terms));
+            self.records += RECORDS_PER_BLOB;
         }
         let written = file.write_all(&bytes).and_then(|()| fs::rename(&new, &self.path));
         written.inspect_err(|_| _ = fs::remove_file(&new))?;
@@ -283,6 +300,30 @@ fn location_id(location: &str) -> Id<'static> {
         key: Key::sha256(location.as_bytes()),
         content: Content::Named,
         instance: "",
+    }
+}
+
+/// Encodes the records that add a blob. The terms take the place of a key: the time (8 bytes, little-endian), the conflict rule
+/// (1) and zeros.
+fn encode_added(id: Id<'_>, terms: Terms) -> Vec<u8> {
+    let mut key = Key([0; 32]);
+    key.0[..8].copy_from_slice(&terms.received_ms.to_le_bytes());
+    key.0[8] = match terms.conflict {
+        Conflict::Replace => 0,
+        Conflict::Keep => 1,
+        Conflict::Yield => 2,
+    };
+    [encode(TERMS, Id { key, instance: "", ..id }), encode(ADDED, id)].concat()
+}
+
+fn decode_terms(key: &Key) -> Terms {
+    Terms {
+        received_ms: u64::from_le_bytes(key.0[..8].try_into().expect("eight bytes")),
+        conflict: match key.0[8] {
+            0 => Conflict::Replace,
+            2 => Conflict::Yield,
+            _ => Conflict::Keep,
+        },
     }
 }
 
@@ -331,24 +372,25 @@ fn decode(bytes: &[u8]) -> Option<(u8, OwnedId, usize)> {
 
 /// Returns the blobs that were still queued, oldest first, or `None` if there is no log for this location. Records after a
 /// corrupt one are lost.
-fn read(path: &Path, location: &str) -> Option<Vec<OwnedId>> {
+fn read(path: &Path, location: &str) -> Option<Vec<(OwnedId, Terms)>> {
     let bytes = fs::read(path).ok()?;
     let (op, id, mut at) = decode(&bytes)?;
     if op != LOCATION || id.key != location_id(location).key {
         return None;
     }
-    let mut waiting: BTreeMap<Key, (usize, OwnedId)> = BTreeMap::new();
+    let mut waiting: BTreeMap<Key, (usize, (OwnedId, Terms))> = BTreeMap::new();
+    let mut terms = Terms::default();
     while let Some((op, id, len)) = decode(bytes.get(at..)?) {
-        if op == ADDED {
-            waiting.insert(id.key, (at, id));
-        } else {
-            waiting.remove(&id.key);
+        match op {
+            TERMS => terms = decode_terms(&id.key),
+            ADDED => _ = waiting.insert(id.key, (at, (id, std::mem::take(&mut terms)))),
+            _ => _ = waiting.remove(&id.key),
         }
         at += len;
     }
-    let mut waiting: Vec<(usize, OwnedId)> = waiting.into_values().collect();
+    let mut waiting: Vec<_> = waiting.into_values().collect();
     waiting.sort_by_key(|(at, _)| *at);
-    Some(waiting.into_iter().map(|(_, id)| id).collect())
+    Some(waiting.into_iter().map(|(_, blob)| blob).collect())
 }
 
 #[cfg(test)]

@@ -20,8 +20,7 @@ use crate::common::{binary, start_with};
 const CONFIG: &str = "tests/fixtures/0.1.0/config.toml";
 const DATA: &str = "tests/fixtures/0.1.0/data.tar.gz";
 
-#[test]
-fn released_data_is_served_intact() {
+fn unpack() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     assert!(
         Command::new("tar")
@@ -31,6 +30,24 @@ fn released_data_is_served_intact() {
             .expect("runs")
             .success()
     );
+    dir
+}
+
+#[test]
+fn released_turborepo_artifact_is_replaced_and_purged() {
+    let dir = unpack();
+    let server = start_with(&dir.path().join("stopped"), "access.anonymous = 'admin'");
+    let path = "/v8/artifacts/0a?slug=team";
+    assert_eq!(server.call("PUT", path, &[("x-artifact-tag", "new")], b"new").0, 202);
+    let (_, fields, body) = server.call("GET", path, &[], b"");
+    assert_eq!((&*fields["x-artifact-tag"], &body[..]), ("new", &b"new"[..]));
+    assert_eq!(server.status("DELETE", &format!("/admin/key{path}"), b""), 200);
+    assert_eq!(server.status("GET", path, b""), 404);
+}
+
+#[test]
+fn released_data_is_served_intact() {
+    let dir = unpack();
     let entries = fs::read_to_string(dir.path().join("entries.txt")).expect("reads");
     assert_eq!(entries.lines().count(), 14);
     let upstream = format!("upstream.url = 'file://{}/upstream'", dir.path().display());

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use client::{KeyRange, RawClient, ScanOptions};
 use futures::TryStreamExt as _;
 
-use super::{BodyLocation, Error, Ferrite, decode};
+use super::{Error, Ferrite, references};
 
 /// The first bytes of an upload ID in this format.
 const MAGIC: [u8; 2] = [0xfb, 0xc2];
@@ -20,7 +20,7 @@ const MAGIC: [u8; 2] = [0xfb, 0xc2];
 const KEY_PREFIX_LEN: usize = 6;
 /// The delay between lookups, which keeps the load low.
 const PAUSE: Duration = Duration::from_millis(5);
-/// An older upload cannot still be running: it gets one timeout per 8 MiB, and the blob size is limited.
+/// An older upload cannot still be running: each chunk gets one timeout, and only a recent upload is resumed.
 pub(super) const AGE: Duration = Duration::from_hours(24);
 
 /// Returns the ID of an upload of `key` that starts at Unix time `seconds`.
@@ -96,9 +96,7 @@ async fn is_referenced(client: &RawClient, base: &[u8], upload: &[u8; 16]) -> Re
     let key_prefix = upload.get(6..6 + KEY_PREFIX_LEN).unwrap_or_default();
     let records = KeyRange::prefix([base, b"i/", key_prefix].concat());
     let found: Vec<client::Pair> = client.scan(records, ScanOptions::default()).try_collect().await?;
-    Ok(found
-        .iter()
-        .any(|pair| matches!(decode(&pair.1), Ok((_, BodyLocation::Chunks { upload: named, .. })) if named == *upload)))
+    Ok(found.iter().any(|pair| references(&pair.1, upload)))
 }
 
 async fn first(client: &RawClient, range: KeyRange) -> Result<Option<Bytes>, Error> {

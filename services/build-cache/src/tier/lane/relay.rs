@@ -102,6 +102,11 @@ impl Relay {
         self.len
     }
 
+    /// Returns the first `len` bytes of the content, up to 1 MiB. In a larger blob, they are not verified yet.
+    pub fn first_bytes(&self, len: usize) -> Bytes {
+        self.read_ahead.iter().flatten().take(len).copied().collect()
+    }
+
     /// Streams the content in `start..end`. The whole blob is read, because only that can be verified.
     pub fn range(self, start: u64, end: u64) -> Body {
         let pieces = futures::stream::try_unfold((self, 0u64, None), move |(mut relay, mut at, mut withheld)| async move {

@@ -11,7 +11,7 @@ use super::Lane;
 use crate::cache;
 use crate::config::TierMode;
 use crate::tier::queue::{Job, Sent};
-use crate::tier::{Body, Error, Head, Id};
+use crate::tier::{ANSWER_MAX, BYTES_PER_TIMEOUT, Body, Conflict, Error, Head, Id, Terms};
 
 /// How long a sender pauses after a failure, and how often it polls the open breaker.
 const SEND_PAUSE: Duration = Duration::from_millis(250);
@@ -23,31 +23,41 @@ const SWEEP_EVERY: Duration = Duration::from_hours(6);
 
 impl Lane {
     /// Sends or queues a blob that was just stored locally.
-    pub(in crate::tier) async fn stored(&self, id: Id<'_>) {
+    pub(in crate::tier) async fn stored(&self, id: Id<'_>, terms: Terms) {
         match self.limits.mode {
             TierMode::Read => {}
-            TierMode::WriteBack => self.queue(id),
+            TierMode::WriteBack => self.queue(id, terms),
             TierMode::WriteThrough => {
-                // On failure, retry from the queue.
-                if !self.send_now(id).await {
-                    self.queue(id);
+                // If the send fails or keeps the client waiting, retry from the queue.
+                let sent = tokio::time::timeout(self.client_wait_max(id), self.send_now(id, terms)).await;
+                if !matches!(sent, Ok(true)) {
+                    self.queue(id, terms);
                 }
             }
         }
     }
 
+    /// Returns how long an upload waits for its blob to be written through.
+    fn client_wait_max(&self, id: Id<'_>) -> Duration {
+        let extra = match self.store.peek(&id.key) {
+            Presence::Present(len) => len / BYTES_PER_TIMEOUT,
+            Presence::Absent | Presence::Suspect => 0,
+        };
+        ANSWER_MAX.saturating_mul(u32::try_from(1 + extra).unwrap_or(u32::MAX))
+    }
+
     /// Sends a blob before its upload is acknowledged. Returns false if it should be queued instead.
-    async fn send_now(&self, id: Id<'_>) -> bool {
+    async fn send_now(&self, id: Id<'_>, terms: Terms) -> bool {
         if !self.is_up() {
             self.meter.skipped.inc();
             return false;
         }
         // A concurrent send of the same key may carry the old value, so this one must be queued behind it.
-        if !self.queue.lock().hold(id.key) {
+        if !self.queue.lock().hold(id) {
             return false;
         }
         let guard = SendGuard { lane: self, key: id.key };
-        let sent = self.send(id).await;
+        let sent = self.send(id, terms).await;
         drop(guard);
         match sent {
             Sent::Done => self.queue.lock().count_success(),
@@ -61,12 +71,13 @@ impl Lane {
     /// resent, because the tier's value may be newer or purged.
     pub(in crate::tier) fn used(&self, id: Id<'_>, before: u32) {
         if id.content != Content::Named && self.limits.ttl.is_due(&id.key, before) {
-            self.queue(id);
+            // The time of the upload is unknown, so any recorded purge applies.
+            self.queue(id, Terms::default());
         }
     }
 
     /// Queues a blob for sending.
-    pub(in crate::tier) fn queue(&self, id: Id<'_>) {
+    pub(in crate::tier) fn queue(&self, id: Id<'_>, terms: Terms) {
         if self.limits.mode == TierMode::Read {
             return;
         }
@@ -75,7 +86,7 @@ impl Lane {
             self.meter.dropped.inc();
             return;
         }
-        if queue.push(id) {
+        if queue.push(id, terms) {
             self.meter.queued.set(queue.waiting() as i64);
             drop(queue);
             self.wake_sender.notify_one();
@@ -103,13 +114,11 @@ impl Lane {
             while self.store.peek(&job.id.key) != Presence::Absent && !self.may_send() {
                 tokio::time::sleep(SEND_PAUSE).await;
             }
-            let outcome = self.send(job.id.as_id()).await;
-            {
-                let mut queue = self.queue.lock();
-                if queue.finish(job, outcome) {
-                    self.meter.dropped.inc();
-                }
-                self.meter.queued.set(queue.waiting() as i64);
+            let id = job.id.clone();
+            let outcome = self.send(id.as_id(), job.terms).await;
+            if self.finish_job(job, outcome) {
+                // The sweep removes what is left after a failure.
+                let _best_effort = self.with_timeout(1, self.tier.abandon(id.as_id())).await;
             }
             if matches!(outcome, Sent::TierFailed | Sent::ReadFailed) {
                 tokio::time::sleep(SEND_PAUSE).await;
@@ -135,6 +144,15 @@ impl Lane {
         Some(job)
     }
 
+    /// Returns true if the blob is dropped without having been sent.
+    fn finish_job(&self, job: Job, outcome: Sent) -> bool {
+        let mut queue = self.queue.lock();
+        let is_dropped = queue.finish(job, outcome);
+        self.meter.dropped.inc_by(u64::from(is_dropped));
+        self.meter.queued.set(queue.waiting() as i64);
+        is_dropped
+    }
+
     /// Periodically removes what crashed servers left in the tier.
     pub(super) async fn sweep_all(&self) {
         tokio::time::sleep(SWEEP_FIRST).await;
@@ -154,7 +172,7 @@ impl Lane {
     }
 
     /// Sends the local blob with this key.
-    async fn send(&self, id: Id<'_>) -> Sent {
+    async fn send(&self, id: Id<'_>, terms: Terms) -> Sent {
         let (store, key) = (self.store.clone(), id.key);
         let blob = match cache::blocking(move || store.look(&key)).await {
             Ok(Some(blob)) => blob,
@@ -166,8 +184,15 @@ impl Lane {
         };
         let head = Head::of(&blob);
         let begin = MonoTime::now();
-        let result = self.with_timeout(head.stored, self.tier.put(id, head, pieces(blob))).await;
+        let put = self.tier.put(id, terms, head, pieces(blob));
+        let result = self.with_timeout(self.tier.extra_timeouts(head.stored), put).await;
         self.meter.put_seconds.observe(MonoTime::now().since(begin).as_secs_f64());
+        if matches!(result, Err(Error::Exists)) && terms.conflict == Conflict::Yield {
+            let store = self.store.clone();
+            if let Err(error) = cache::blocking(move || store.remove(&key)).await {
+                error.log();
+            }
+        }
         let outcome = match &result {
             Ok(()) => {
                 self.meter.sent.inc();
@@ -175,7 +200,7 @@ impl Lane {
                 self.record_outcome(&self.breaker, "send", Ok(()));
                 Sent::Done
             }
-            Err(Error::TooLarge) => Sent::Impossible,
+            Err(Error::TooLarge | Error::Exists | Error::Purged) => Sent::Impossible,
             Err(Error::Local(_)) => Sent::ReadFailed,
             Err(_) => Sent::TierFailed,
         };

@@ -1,0 +1,46 @@
+//! An outage of a tier neither hides a failed purge nor lets a write-once entry be replaced.
+
+use std::fs;
+
+use crate::common::wait_until;
+use crate::{Site, folder, tier_stat};
+
+/// Makes the tier fail, by putting a file in the place of its directory.
+fn break_tier(site: &Site) {
+    let tier = site.dir.path().join("tier");
+    fs::rename(tier.join("shared"), tier.join("away")).expect("renames");
+    fs::write(tier.join("shared"), b"").expect("writes");
+}
+
+fn repair_tier(site: &Site) {
+    let tier = site.dir.path().join("tier");
+    fs::remove_file(tier.join("shared")).expect("removes");
+    fs::rename(tier.join("away"), tier.join("shared")).expect("renames");
+}
+
+#[test]
+fn a_purge_fails_until_the_tier_confirms_it() {
+    let site = Site::new(folder("write-back"));
+    let server = site.server("a");
+    assert_eq!(server.status("PUT", "/ci/gradle/00", b"bad"), 200);
+    wait_until("it is sent", || tier_stat(&server, "queued") == 0);
+    break_tier(&site);
+    assert_eq!(server.status("DELETE", "/admin/key/ci/gradle/00", b""), 503);
+    repair_tier(&site);
+    assert_eq!(server.status("DELETE", "/admin/key/ci/gradle/00", b""), 200);
+    assert_eq!(server.status("GET", "/ci/gradle/00", b""), 404);
+}
+
+#[test]
+fn an_nx_upload_during_an_outage_yields_to_the_first() {
+    let (site, path) = (Site::new(folder("write-back")), "/v1/cache/1");
+    let first = site.server("first");
+    assert_eq!(first.status("PUT", path, b"first"), 200);
+    wait_until("it is sent", || tier_stat(&first, "queued") == 0);
+    break_tier(&site);
+    assert_eq!(site.server("second").status("PUT", path, b"second"), 200);
+    repair_tier(&site);
+    let second = site.server("second");
+    wait_until("the queue is empty", || tier_stat(&second, "queued") == 0);
+    assert_eq!(second.call("GET", path, &[], b"").2, b"first");
+}
