@@ -1,8 +1,13 @@
 //! The result cache. It has three tiers: memory, disk, and a Ferrite cluster that several servers share.
 //!
 //! The key of a result is a hash of all its inputs: the options, the formats that the client accepts, and the source. A result
-//! stays until it is evicted or its source is purged. A purge is recorded as a timestamp (`purges`), which invalidates all older
-//! results of that source.
+//! stays until it is evicted, an operator purges its source, or the origin withdraws it.
+//!
+//! A purge is recorded as a timestamp, locally (`purges`) and in the cluster. It invalidates the results of all earlier downloads
+//! of that source. Revalidation does not make a download later, because an origin may answer 304 for a wrong image.
+//!
+//! A withdrawal works like a purge. Clients can request any number of missing sources, however, so it is only kept in memory
+//! until a result turns up that it invalidates.
 
 mod memory;
 mod purges;
@@ -13,6 +18,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use blob_store::{Content, Key, SpaceId, Store};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio_util::task::TaskTracker;
 
@@ -20,7 +26,7 @@ use crate::config::CacheConfig;
 use crate::format::Format;
 use crate::metrics;
 use crate::pipeline::Truncation;
-use crate::source::Validators;
+use crate::source::{Identities, Validators};
 use memory::Memory;
 use purges::Purges;
 pub use shared::Shared;
@@ -43,6 +49,22 @@ pub struct Head {
     pub source: Validators,
     /// When the source was last fetched or revalidated, in milliseconds since the Unix epoch.
     pub checked_ms: u64,
+    /// When the source was downloaded, if it has been revalidated since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fetched_ms: Option<u64>,
+    /// The identity of the source ([`Identities`]). Results of releases up to 0.3.0 have none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub identity: String,
+    /// The source lacked its end, and may be complete soon.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
+}
+
+impl Head {
+    /// Returns when the download that this result was made from began.
+    pub fn downloaded_ms(&self) -> u64 {
+        self.fetched_ms.unwrap_or(self.checked_ms)
+    }
 }
 
 /// A cached result.
@@ -78,6 +100,9 @@ pub struct Cache {
     disk: Option<Disk>,
     shared: Option<Shared>,
     purges: Purges,
+    /// The times of recent withdrawals, by the hash of the source.
+    withdrawals: Mutex<quick_cache::unsync::Cache<Key, u64>>,
+    identities: Identities,
 }
 
 struct Disk {
@@ -90,10 +115,12 @@ struct Disk {
 /// The size of the length prefix. An encoded entry is the length of its head (little-endian), the head as JSON, and the image.
 const LEN: usize = 4;
 const HEAD_MAX: usize = 64 << 10;
+/// The limit on withdrawals that are kept only in memory.
+const WITHDRAWALS_MAX: usize = 10_000;
 
 impl Cache {
     /// Opens the configured tiers.
-    pub fn open(config: &CacheConfig, shared: Option<Shared>) -> anyhow::Result<Cache> {
+    pub fn open(config: &CacheConfig, identities: Identities, shared: Option<Shared>) -> anyhow::Result<Cache> {
         let disk = if config.dir.as_os_str().is_empty() {
             None
         } else {
@@ -117,25 +144,66 @@ impl Cache {
             disk,
             shared,
             purges,
+            withdrawals: Mutex::new(quick_cache::unsync::Cache::new(WITHDRAWALS_MAX)),
+            identities,
         })
+    }
+
+    /// Returns the identity that the results of `source` must have.
+    pub fn identity(&self, source: &str) -> &str {
+        self.identities.of(source)
     }
 
     /// Looks up the result of `source` that is stored under `key`.
     pub async fn get(self: &Arc<Self>, key: Key, source: &str) -> Option<(Arc<Entry>, Tier)> {
-        let is_valid = |entry: &Entry| !self.is_purged(entry, source);
         if let Some(entry) = self.memory.get(&key) {
-            return is_valid(&entry).then_some((entry, Tier::Memory));
-        }
-        if let Some(entry) = self.on_disk(key).await.filter(|entry| is_valid(entry)) {
+            if self.is_valid(&entry, source).await {
+                return Some((entry, Tier::Memory));
+            }
+        } else if let Some(entry) = self.on_disk(key).await
+            && self.is_valid(&entry, source).await
+        {
             self.memory.put(key, entry.clone());
             return Some((entry, Tier::Disk));
         }
         let entry = Arc::new(self.shared.as_ref()?.get(key, source).await?);
-        if !is_valid(&entry) {
+        if !self.is_valid(&entry, source).await {
             return None;
         }
         self.keep(key, &entry);
         Some((entry, Tier::Cluster))
+    }
+
+    async fn is_valid(self: &Arc<Self>, entry: &Entry, source: &str) -> bool {
+        let identity = &entry.head.identity;
+        if self.is_purged(entry, source) || !(identity.is_empty() || identity == self.identity(source)) {
+            return false;
+        }
+        !self.apply_removal(entry, source, self.withdrawn_ms(source)).await
+    }
+
+    /// Returns true if another server has purged or withdrawn the source of a local result.
+    pub async fn is_purged_in_cluster(self: &Arc<Self>, entry: &Entry, source: &str) -> bool {
+        let Some(shared) = &self.shared else { return false };
+        let purged_ms = shared.purged_ms(source).await;
+        self.apply_removal(entry, source, purged_ms).await
+    }
+
+    /// Returns true if a removal at `time_ms` invalidates `entry`, and then records it as a purge.
+    async fn apply_removal(self: &Arc<Self>, entry: &Entry, source: &str, time_ms: u64) -> bool {
+        let is_removed = entry.head.downloaded_ms() <= time_ms;
+        if is_removed && let Err(error) = self.purge_locally(source, time_ms).await {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "a restart may bring back the results of a removed source"
+            );
+        }
+        is_removed
+    }
+
+    fn withdrawn_ms(&self, source: &str) -> u64 {
+        let name = Key::named(&[source]);
+        self.withdrawals.lock().get(&name).copied().unwrap_or(0)
     }
 
     async fn on_disk(&self, key: Key) -> Option<Arc<Entry>> {
@@ -155,15 +223,15 @@ impl Cache {
         Some(Arc::new(decode(bytes.into())?))
     }
 
-    /// Returns true if `source` was purged after `entry` was last checked against it.
+    /// Returns true if `source` was purged after the download that `entry` was made from.
     pub fn is_purged(&self, entry: &Entry, source: &str) -> bool {
-        entry.head.checked_ms <= self.purges.time(source)
+        entry.head.downloaded_ms() <= self.purges.time(source)
     }
 
-    /// Stores a result in all tiers, unless `source` was purged in the meantime. Disk and cluster writes run in the background,
+    /// Stores a result in all tiers, unless `source` was removed in the meantime. Disk and cluster writes run in the background,
     /// so their failure does not fail the request.
     pub fn put(&self, key: Key, source: &str, entry: &Arc<Entry>) {
-        if self.is_purged(entry, source) {
+        if self.is_purged(entry, source) || entry.head.downloaded_ms() <= self.withdrawn_ms(source) {
             return;
         }
         self.keep(key, entry);
@@ -186,15 +254,35 @@ impl Cache {
         });
     }
 
-    /// Invalidates all results of `source`.
+    /// Invalidates all results of `source`. After an error, the purge must be repeated.
     pub async fn purge(self: &Arc<Self>, source: &str, now_ms: u64) -> anyhow::Result<()> {
-        let (cache, name) = (self.clone(), source.to_owned());
-        tokio::task::spawn_blocking(move || cache.purges.purge(&name, now_ms))
-            .await?
-            .context("record the purge")?;
+        self.purge_locally(source, now_ms).await?;
         match &self.shared {
-            Some(shared) => shared.purge(source).await.context("purge the cluster"),
+            Some(shared) => shared.purge(source, now_ms).await.context("purge the cluster"),
             None => Ok(()),
+        }
+    }
+
+    async fn purge_locally(self: &Arc<Self>, source: &str, time_ms: u64) -> anyhow::Result<()> {
+        let (cache, name) = (self.clone(), source.to_owned());
+        tokio::task::spawn_blocking(move || cache.purges.purge(&name, time_ms))
+            .await?
+            .context("record the purge")
+    }
+
+    /// Invalidates the results of a source that a request at `checked_ms` found to be deleted or private. `known` is one of them.
+    pub async fn withdraw(self: &Arc<Self>, source: &str, checked_ms: u64, known: Option<&Entry>) {
+        // The result of that request itself stays valid for its own response.
+        let time_ms = checked_ms
+            .saturating_sub(1)
+            .max(known.map_or(0, |known| known.head.downloaded_ms()));
+        let (name, latest) = (Key::named(&[source]), time_ms.max(self.withdrawn_ms(source)));
+        self.withdrawals.lock().insert(name, latest);
+        if let Some(shared) = &self.shared {
+            shared.withdraw(source, time_ms, known.is_some());
+        }
+        if let Some(known) = known {
+            self.apply_removal(known, source, time_ms).await;
         }
     }
 
@@ -244,6 +332,9 @@ pub(crate) fn sample(text: &str, checked_ms: u64) -> Entry {
             etag: "\"x\"".into(),
             source: Validators::default(),
             checked_ms,
+            fetched_ms: None,
+            identity: String::new(),
+            is_partial: false,
         },
         bytes: Bytes::copy_from_slice(text.as_bytes()),
     }
@@ -270,6 +361,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn revalidation_does_not_escape_a_purge_and_results_of_another_place_are_misses() {
+        let cache = Cache::open(&CacheConfig::default(), Identities::default(), None);
+        let cache = Arc::new(cache.expect("opens"));
+        let (mut revalidated, mut foreign) = (sample("a", 30), sample("b", 30));
+        revalidated.head.fetched_ms = Some(10);
+        foreign.head.identity = "elsewhere".to_owned();
+        cache.put(key("a"), "a", &Arc::new(revalidated));
+        cache.put(key("b"), "b", &Arc::new(foreign));
+        assert!(cache.get(key("a"), "a").await.is_some());
+        cache.purge("a", 20).await.expect("purges");
+        assert!(cache.get(key("a"), "a").await.is_none() && cache.get(key("b"), "b").await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_withdrawal_is_recorded_only_if_it_invalidates_a_result() {
+        let cache = Cache::open(&CacheConfig::default(), Identities::default(), None);
+        let cache = Arc::new(cache.expect("opens"));
+        cache.put(key("a"), "a", &Arc::new(sample("a", 10)));
+        for source in ["a", "never cached"] {
+            cache.withdraw(source, 21, None).await;
+            assert!(cache.get(key(source), source).await.is_none());
+        }
+        assert_eq!((cache.purges.time("a"), cache.purges.time("never cached")), (20, 0));
+    }
+
+    #[tokio::test]
     async fn results_and_purges_survive_a_restart() {
         let folder = tempfile::tempdir().expect("a directory");
         let config = CacheConfig {
@@ -277,7 +394,7 @@ mod tests {
             disk_max: base::ByteSize::mib(32),
             ..CacheConfig::default()
         };
-        let cache = Arc::new(Cache::open(&config, None).expect("opens"));
+        let cache = Arc::new(Cache::open(&config, Identities::default(), None).expect("opens"));
         for source in ["a", "b"] {
             cache.put(key(source), source, &Arc::new(sample(source, 10)));
             assert_eq!(cache.get(key(source), source).await.map(|found| found.1), Some(Tier::Memory));
@@ -286,7 +403,7 @@ mod tests {
         assert!(cache.get(key("b"), "b").await.is_none());
         cache.clone().close().await.expect("closes");
         drop(cache);
-        let cache = Arc::new(Cache::open(&config, None).expect("opens again"));
+        let cache = Arc::new(Cache::open(&config, Identities::default(), None).expect("opens again"));
         let (entry, tier) = cache.get(key("a"), "a").await.expect("is present");
         assert_eq!((&entry.bytes[..], tier), (&b"a"[..], Tier::Disk));
         assert!(cache.get(key("b"), "b").await.is_none(), "purged before the restart");

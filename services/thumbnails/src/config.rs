@@ -108,7 +108,8 @@ section! { "url",
 section! { "local",
     /// Sources in a directory: `local:///a/b.jpg`.
     pub struct LocalConfig {
-        /// The directory. Paths that leave it through `..` or a symbolic link are rejected. Empty: disabled. Fixed at start.
+        /// The directory, or a link to it. Paths that leave it through `..` or a symbolic link are rejected. Empty: disabled.
+        /// Fixed at start; a moved link or a later mount applies to the next read.
         pub root: PathBuf = PathBuf::new(),
     }
 }

@@ -38,5 +38,6 @@ pub mod rate;
 pub mod serve;
 pub mod service;
 pub mod source;
+pub mod truncated;
 pub mod url;
 pub mod xmp;

@@ -29,6 +29,7 @@ use crate::pipeline::{Defaults, Estimate, Job, Output};
 use crate::pool::{Cancel, Pool, PoolError};
 use crate::rate::RateLimiter;
 use crate::source::{FetchOptions, Fetched, Sources, Validators};
+use crate::truncated::is_truncated;
 use crate::url::options::Options;
 use crate::url::{ParsedUrl, UrlParser, sign};
 use key::{Keys, REVISION};
@@ -212,7 +213,12 @@ impl Service {
             Some((entry, tier)) if freshness::remaining(&entry.head, self.fresh, now).is_some() => {
                 return (Ok(entry), Cached::Hit(tier));
             }
-            Some((entry, _)) => Some(entry),
+            // The lookup in the cluster has checked for purges already.
+            Some((entry, Tier::Cluster)) => Some(entry),
+            Some((entry, _)) => {
+                let is_purged = tokio::time::timeout(self.timeout, self.cache.is_purged_in_cluster(&entry, &url.source)).await;
+                (is_purged != Ok(true)).then_some(entry)
+            }
             None => None,
         };
         let is_stale = stale.is_some();
@@ -307,47 +313,34 @@ impl Service {
         let address = origin.address().to_owned();
         let (bytes, source) = match origin {
             Origin::Fallback(fallback) => (fallback.bytes, Validators::default()),
-            Origin::Address(address) => {
-                let limit = self.defaults.limits.with(&options).source_bytes;
-                let known = stale
-                    .as_ref()
-                    .filter(|entry| entry.head.revision >= REVISION)
-                    .map(|entry| &entry.head.source)
-                    .filter(|known| known.etag.is_some() || known.last_modified.is_some());
-                let fetch_options = FetchOptions {
-                    known,
-                    ..FetchOptions::whole(limit)
-                };
-                match self.sources.fetch(&address, &fetch_options).await? {
-                    Fetched::Found { bytes, validators, .. } => (bytes, validators),
-                    Fetched::Unchanged(validators) => {
-                        let Some(stale) = stale else { return Err(Error::Failed) };
-                        return Ok(self.revalidated(key, &address, &stale, validators, checked_ms));
-                    }
+            Origin::Address(_) => match self.fetch(&address, &options, stale.as_deref(), checked_ms).await? {
+                Fetched::Found { bytes, validators, .. } => (bytes, validators),
+                Fetched::Unchanged(validators) => {
+                    let Some(stale) = stale else { return Err(Error::Failed) };
+                    return Ok(self.revalidated(key, &address, &stale, validators, checked_ms));
                 }
-            }
+            },
         };
-        let (format, width, height, truncation, bytes) = if options.raw {
+        let (format, width, height, truncation, is_partial, bytes) = if options.raw {
             // The copy releases the memory reservation of the download.
             let cost = bytes.len() as u64;
-            let copy = move || (header::sniff(&bytes), 0, 0, None, bytes.to_vec());
+            let copy = move || (header::sniff(&bytes), 0, 0, None, is_truncated(&bytes), bytes.to_vec());
             self.run(cost, cancel, copy).await?
         } else {
-            let defaults = self.defaults.clone();
-            let output = self
-                .render(Task {
-                    bytes,
-                    options,
-                    defaults,
-                    accepted,
-                    cancel,
-                })
-                .await?;
+            let task = Task {
+                bytes,
+                options,
+                defaults: self.defaults.clone(),
+                accepted,
+                cancel,
+            };
+            let (output, is_partial) = self.render(task).await?;
             (
                 Some(output.format),
                 output.width,
                 output.height,
                 output.truncation,
+                is_partial,
                 output.bytes,
             )
         };
@@ -361,21 +354,54 @@ impl Service {
             etag,
             source,
             checked_ms,
+            fetched_ms: None,
+            identity: self.cache.identity(&address).to_owned(),
+            is_partial,
         };
-        let entry = Arc::new(Entry {
-            head,
-            bytes: bytes.into(),
-        });
-        if freshness::may_store(&entry.head) {
-            self.cache.put(key, &address, &entry);
+        let bytes = bytes.into();
+        Ok(self.store(key, &address, Entry { head, bytes }))
+    }
+
+    /// Fetches a source, or revalidates its `stale` result. Removes all results of a deleted or private source.
+    async fn fetch(&self, address: &str, options: &Options, stale: Option<&Entry>, checked_ms: u64) -> Result<Fetched, Error> {
+        let known = stale
+            .filter(|entry| entry.head.revision >= REVISION)
+            .map(|entry| &entry.head.source)
+            .filter(|known| known.etag.is_some() || known.last_modified.is_some());
+        let fetch_options = FetchOptions {
+            known,
+            ..FetchOptions::whole(self.defaults.limits.with(options).source_bytes)
+        };
+        let fetched = self.sources.fetch(address, &fetch_options).await;
+        let is_withdrawn = match &fetched {
+            Ok(Fetched::Found { validators, .. } | Fetched::Unchanged(validators)) => !freshness::may_store(validators),
+            Err(error) => error.is_withdrawal(),
+        };
+        if is_withdrawn {
+            self.cache.withdraw(address, checked_ms, stale).await;
         }
-        Ok(entry)
+        Ok(fetched?)
+    }
+
+    /// Caches a result if its origin allows that.
+    fn store(&self, key: Key, address: &str, mut entry: Entry) -> Arc<Entry> {
+        if entry.head.is_partial {
+            // A date has whole seconds, so the complete file may get the same one.
+            entry.head.source.last_modified = None;
+        }
+        let entry = Arc::new(entry);
+        if freshness::may_store(&entry.head.source) {
+            self.cache.put(key, address, &entry);
+        }
+        entry
     }
 
     /// Refreshes a stale result after its source was found to be unchanged.
     fn revalidated(&self, key: Key, address: &str, stale: &Entry, validators: Validators, checked_ms: u64) -> Arc<Entry> {
         let mut entry = stale.clone();
         entry.head.checked_ms = checked_ms;
+        entry.head.fetched_ms = Some(stale.head.downloaded_ms());
+        entry.head.identity = self.cache.identity(address).to_owned();
         let source = &mut entry.head.source;
         // A 304 response may omit headers that did not change.
         for (old, new) in [
@@ -389,14 +415,11 @@ impl Service {
             }
         }
         source.age = validators.age;
-        let entry = Arc::new(entry);
-        if freshness::may_store(&entry.head) {
-            self.cache.put(key, address, &entry);
-        }
-        entry
+        self.store(key, address, entry)
     }
 
-    async fn render(&self, task: Task) -> Result<Output, Error> {
+    /// Returns the result, and whether its source is truncated.
+    async fn render(&self, task: Task) -> Result<(Output, bool), Error> {
         // Limits are checked before the task waits in the queue.
         let Estimate { info, bytes } = task.with_job(|job| job.estimate())?;
         let format = info.format;
@@ -419,6 +442,7 @@ impl Service {
         let work = move || {
             let _timer = metrics::WORK_SECONDS.with_label_values(&[format.name()]).start_timer();
             task.with_job(|job| job.run())
+                .map(|output| (output, is_truncated(&task.bytes)))
         };
         Ok(self.run(cost, cancel, work).await??)
     }

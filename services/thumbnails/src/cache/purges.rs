@@ -1,7 +1,7 @@
 //! A persistent log of when each source was purged.
 //!
 //! Each record has 24 bytes: the first 16 bytes of the SHA-256 of the source URL, and the time in milliseconds since the Unix
-//! epoch (little-endian). The last record of a source wins. A record truncated by a crash is ignored.
+//! epoch (little-endian). The latest time of a source wins. A record truncated by a crash is ignored.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -62,10 +62,10 @@ impl Purges {
         state.times.get(&name(source)).copied().unwrap_or(0).max(state.all)
     }
 
-    /// Records a purge and syncs it to disk.
-    pub fn purge(&self, source: &str, now_ms: u64) -> std::io::Result<()> {
+    /// Records a purge and syncs it to disk. If that fails, it still applies until the process ends.
+    pub fn purge(&self, source: &str, time_ms: u64) -> std::io::Result<()> {
         let mut state = self.0.lock();
-        state.write(name(source), now_ms)?;
+        state.write(name(source), time_ms)?;
         if state.times.len() > SOURCES_MAX {
             let mut times: Vec<u64> = state.times.values().copied().collect();
             times.sort_unstable();
@@ -81,13 +81,13 @@ impl Purges {
 
 impl State {
     fn write(&mut self, source: [u8; 16], time: u64) -> std::io::Result<()> {
+        self.apply(source, time);
         if let Some(file) = &mut self.file {
             let mut record = [0; RECORD];
             record[..16].copy_from_slice(&source);
             record[16..].copy_from_slice(&time.to_le_bytes());
             file.write_all(&record)?;
         }
-        self.apply(source, time);
         Ok(())
     }
 
@@ -97,7 +97,8 @@ impl State {
             let all = self.all;
             self.times.retain(|_, time| *time > all);
         } else {
-            self.times.insert(source, time);
+            let latest = self.times.entry(source).or_default();
+            *latest = time.max(*latest);
         }
     }
 }
@@ -117,8 +118,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("purges");
         let purges = Purges::open(&path).expect("opens");
-        purges.purge("a", 5).expect("writes");
         purges.purge("a", 7).expect("writes");
+        purges.purge("a", 5).expect("writes");
         purges.purge("b", 6).expect("writes");
         drop(purges);
         let len = std::fs::metadata(&path).expect("is present").len();

@@ -1,50 +1,69 @@
 //! The cache tier in a Ferrite cluster, which several servers share.
 //!
-//! A result's key is the configured prefix, 16 bytes of the hash of its source, and its 32-byte cache key, so a purge deletes one
-//! range. The tier is optional: a slow or unavailable cluster causes a cache miss.
+//! After the configured prefix, the keys are:
+//!
+//! - 16 bytes of the hash of the source's URL, the source's identity ([`Identities`]) and the 32-byte cache key: a result. The
+//!   results of one source are therefore one range.
+//! - `purged/` and 16 bytes of the hash of identity and URL: the time up to which downloads of that source are invalid, in Unix
+//!   milliseconds (8 bytes, big-endian). It has no TTL, because a server may revalidate its own result forever.
+//!
+//! The tier is optional: a slow or unavailable cluster causes a cache miss.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use blob_store::Key;
 use bytes::Bytes;
-use client::KeyRange;
+use client::{KeyRange, ScanOptions};
+use futures::TryStreamExt as _;
 use tokio::sync::Semaphore;
 
 use super::{Entry, decode, encode};
 use crate::cluster::Cluster;
 use crate::config::FerriteConfig;
 use crate::metrics;
+use crate::source::Identities;
 
 /// The limit on concurrent writes. Further results are cached only locally.
 const SENDS_MAX: usize = 64;
+/// The limit on concurrent withdrawals. Further ones apply only locally.
+const WITHDRAWALS_MAX: usize = 64;
 
 /// The key range of the cluster that holds results.
 #[derive(Clone)]
 pub struct Shared {
     cluster: Arc<Cluster>,
     prefix: String,
+    identities: Identities,
     ttl: Duration,
     bytes_max: u64,
     sends: Arc<Semaphore>,
+    withdrawals: Arc<Semaphore>,
 }
 
 impl Shared {
     /// Returns `None` if no cluster or no result prefix is configured.
-    pub fn new(cluster: Option<Arc<Cluster>>, config: &FerriteConfig) -> Option<Shared> {
+    pub fn new(cluster: Option<Arc<Cluster>>, config: &FerriteConfig, identities: Identities) -> Option<Shared> {
         let cluster = cluster.filter(|_| !config.results.is_empty())?;
         Some(Shared {
             cluster,
             prefix: config.results.clone(),
+            identities,
             ttl: config.results_ttl.0,
             bytes_max: config.result_max.0,
             sends: Arc::new(Semaphore::new(SENDS_MAX)),
+            withdrawals: Arc::new(Semaphore::new(WITHDRAWALS_MAX)),
         })
     }
 
+    /// Returns the prefix of the results of all sources with this URL, including those of releases without identities.
+    fn url_prefix(&self, source: &str) -> Vec<u8> {
+        [self.prefix.as_bytes(), &Key::sha256(source.as_bytes()).0[..16]].concat()
+    }
+
     fn source_prefix(&self, source: &str) -> Vec<u8> {
-        let mut start = self.prefix.clone().into_bytes();
-        start.extend(&Key::sha256(source.as_bytes()).0[..16]);
+        let mut start = self.url_prefix(source);
+        start.extend(self.identities.of(source).as_bytes());
         start
     }
 
@@ -54,24 +73,26 @@ impl Shared {
         cluster_key.into()
     }
 
-    /// Returns the result, or `None` if it is absent or the cluster fails.
+    fn purge_key(&self, source: &str) -> Bytes {
+        let name = Key::named(&[self.identities.of(source), source]);
+        [self.prefix.as_bytes(), b"purged/", &name.0[..16]].concat().into()
+    }
+
+    /// Returns the result, or `None` if it is absent or purged, or the cluster fails.
     pub async fn get(&self, key: Key, source: &str) -> Option<Entry> {
-        if self.cluster.is_breaker_open() {
+        if !self.cluster.reads.allows_call() {
             return self.count("rests", None);
         }
-        let read = async { self.cluster.client().await?.get(self.cluster_key(key, source)).await };
-        let read = read.await;
-        self.cluster.record(read.is_ok());
-        match read {
-            Ok(Some(bytes)) => match decode(bytes) {
-                Some(entry) => self.count("hit", Some(entry)),
-                None => self.count("damaged", None),
-            },
-            Ok(None) => self.count("miss", None),
-            Err(error) => {
-                tracing::debug!(error = %base::log::chain(&error), "failed to read a result from the cluster");
-                self.count("failed", None)
-            }
+        let keys = [self.cluster_key(key, source), self.purge_key(source)];
+        let read = async { self.cluster.client().await?.batch_get(keys.clone()).await };
+        let Some(pairs) = self.cluster.reads.record(read.await) else {
+            return self.count("failed", None);
+        };
+        let [result, purge] = keys.map(|key| pairs.iter().find(|pair| pair.0 == key).map(|pair| pair.1.clone()));
+        match result.map(decode) {
+            Some(Some(entry)) if entry.head.downloaded_ms() > purge_time(purge.as_ref()) => self.count("hit", Some(entry)),
+            Some(None) => self.count("damaged", None),
+            Some(Some(_)) | None => self.count("miss", None),
         }
     }
 
@@ -80,24 +101,34 @@ impl Shared {
         entry
     }
 
+    /// Returns the time up to which `source` was purged, or 0 if it never was or the cluster fails.
+    pub async fn purged_ms(&self, source: &str) -> u64 {
+        if !self.cluster.reads.allows_call() {
+            return 0;
+        }
+        let read = async { self.cluster.client().await?.get(self.purge_key(source)).await };
+        purge_time(self.cluster.reads.record(read.await).flatten().as_ref())
+    }
+
     /// Writes a result to the cluster in the background.
     pub fn put(&self, key: Key, source: &str, entry: Arc<Entry>) {
         let counted = |outcome| metrics::CLUSTER.with_label_values(&["put", outcome]).inc();
         if entry.bytes.len() as u64 > self.bytes_max {
             return counted("large");
         }
-        let (false, Ok(permit)) = (self.cluster.is_breaker_open(), self.sends.clone().try_acquire_owned()) else {
+        let permit = self.sends.clone().try_acquire_owned().ok();
+        let Some(permit) = permit.filter(|_| self.cluster.writes.allows_call()) else {
             return counted("dropped");
         };
         let (shared, cluster_key) = (self.clone(), self.cluster_key(key, source));
         let _in_background = tokio::spawn(async move {
             let _permit = permit;
             let sent = shared.send(cluster_key, encode(&entry).into()).await;
-            shared.cluster.record(sent.is_ok());
-            if let Err(error) = &sent {
-                tracing::debug!(error = %base::log::chain(error), "failed to send a result to the cluster");
-            }
-            counted(if sent.is_ok() { "sent" } else { "failed" });
+            counted(if shared.cluster.writes.record(sent).is_some() {
+                "sent"
+            } else {
+                "failed"
+            });
         });
     }
 
@@ -110,35 +141,65 @@ impl Shared {
         }
     }
 
-    /// Removes every result of `source` for all servers.
-    pub async fn purge(&self, source: &str) -> Result<(), client::Error> {
-        let start = self.source_prefix(source);
-        let range = KeyRange {
-            end: successor(&start).into(),
-            start: start.into(),
+    /// Invalidates the results of `source` that any server downloaded until `time_ms`, and deletes those in the cluster.
+    pub async fn purge(&self, source: &str, time_ms: u64) -> Result<(), client::Error> {
+        self.remove(source, time_ms, self.url_prefix(source)).await
+    }
+
+    /// Like [`Shared::purge`], in the background and without retries: each server also learns it from the origin. Unless the
+    /// source `is_known` to have results, nothing is written if the cluster has none, because clients choose the missing URLs.
+    pub fn withdraw(&self, source: &str, time_ms: u64, is_known: bool) {
+        let (true, Ok(permit)) = (self.cluster.reads.is_up(), self.withdrawals.clone().try_acquire_owned()) else {
+            return;
         };
-        self.cluster.client().await?.delete_range(range).await
+        let (shared, source) = (self.clone(), source.to_owned());
+        let _in_background = tokio::spawn(async move {
+            let _permit = permit;
+            if is_known || shared.cluster.reads.record(shared.has_results(&source).await) == Some(true) {
+                let removed = shared.remove(&source, time_ms, shared.source_prefix(&source)).await;
+                shared.cluster.writes.record(removed);
+            }
+        });
+    }
+
+    async fn has_results(&self, source: &str) -> Result<bool, client::Error> {
+        let options = ScanOptions {
+            limit: 1,
+            keys_only: true,
+            ..ScanOptions::default()
+        };
+        let range = KeyRange::prefix(self.source_prefix(source));
+        let mut results = self.cluster.client().await?.scan(range, options);
+        Ok(results.try_next().await?.is_some())
+    }
+
+    async fn remove(&self, source: &str, time_ms: u64, results: Vec<u8>) -> Result<(), client::Error> {
+        let client = self.cluster.client().await?;
+        let recorded = self.record_purge(source, time_ms).await;
+        // A full cluster rejects the record but allows the deletion, which frees space for the repetition.
+        let deleted = client.delete_range(KeyRange::prefix(results)).await;
+        recorded.and(deleted)
+    }
+
+    /// Raises the purge time of `source`. A swap fails only if another server has raised it, so the loop ends.
+    async fn record_purge(&self, source: &str, time_ms: u64) -> Result<(), client::Error> {
+        let client = self.cluster.client().await?;
+        let time = Bytes::copy_from_slice(&time_ms.to_be_bytes());
+        let mut current = None;
+        while purge_time(current.as_ref()) < time_ms {
+            let swap = client
+                .compare_and_swap(self.purge_key(source), current, Some(time.clone()))
+                .await?;
+            if swap.done {
+                break;
+            }
+            current = swap.previous;
+        }
+        Ok(())
     }
 }
 
-/// Returns the first key after all keys that start with `prefix`. The prefix must not consist only of 0xff bytes.
-fn successor(prefix: &[u8]) -> Vec<u8> {
-    let kept = prefix.iter().rposition(|byte| *byte != 0xff).map_or(0, |at| at + 1);
-    let mut end = prefix[..kept].to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn purge_range_covers_exactly_the_prefix() {
-        assert_eq!(successor(b"ab"), b"ac");
-        assert_eq!(successor(b"a\xff\xff"), b"b");
-        assert!(b"ab\xff\xff".as_slice() < successor(b"ab").as_slice());
-    }
+fn purge_time(value: Option<&Bytes>) -> u64 {
+    let time = value.and_then(|value| value.first_chunk::<8>());
+    time.map_or(0, |time| u64::from_be_bytes(*time))
 }

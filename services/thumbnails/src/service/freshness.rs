@@ -5,10 +5,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use base::WallTime;
 
 use crate::cache::Head;
+use crate::source::Validators;
 
 /// How long an expired result may be served while its origin is down. A day is enough to repair an origin, and short enough that
 /// the outage is not forgotten.
 const STALE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The longest lifetime of a result whose source was truncated, here and in downstream caches.
+pub const PARTIAL_MAX: Duration = Duration::from_secs(10);
 
 /// The directives that restrict caching.
 const RESTRICTIVE: [&str; 5] = ["no-store", "no-cache", "private", "must-revalidate", "proxy-revalidate"];
@@ -25,7 +29,7 @@ pub fn remaining(head: &Head, bound: Duration, now: WallTime) -> Option<Duration
 /// Returns true if an expired result may be served while its origin is unavailable (RFC 9111, section 4.2.4).
 pub fn may_serve_stale(head: &Head, bound: Duration, now: WallTime) -> bool {
     age(head, now) < lifetime(head, bound).saturating_add(STALE_MAX)
-        && !has_directive(head, &["no-cache", "must-revalidate", "proxy-revalidate", "s-maxage"])
+        && !has_directive(&head.source, &["no-cache", "must-revalidate", "proxy-revalidate", "s-maxage"])
 }
 
 /// Returns the origin's restrictive directives, or `public` if it has none.
@@ -47,13 +51,13 @@ pub fn origin_remaining(head: &Head, now: WallTime) -> Option<Duration> {
 }
 
 /// Returns true if the origin allows the result to be cached.
-pub fn may_store(head: &Head) -> bool {
-    !has_directive(head, &["no-store", "private"])
+pub fn may_store(source: &Validators) -> bool {
+    !has_directive(source, &["no-store", "private"])
 }
 
 /// Returns true if the origin's `Cache-Control` has any of the directives in `names`.
-fn has_directive(head: &Head, names: &[&str]) -> bool {
-    let control = head.source.cache_control.as_deref().unwrap_or_default();
+fn has_directive(source: &Validators, names: &[&str]) -> bool {
+    let control = source.cache_control.as_deref().unwrap_or_default();
     directives(control).any(|(name, _)| names.iter().any(|other| name.eq_ignore_ascii_case(other)))
 }
 
@@ -64,6 +68,7 @@ fn age(head: &Head, now: WallTime) -> Duration {
 
 /// Returns the origin's lifetime, capped at `bound`.
 fn lifetime(head: &Head, bound: Duration) -> Duration {
+    let bound = if head.is_partial { bound.min(PARTIAL_MAX) } else { bound };
     // This is a shared cache, so `s-maxage` takes precedence.
     origin_lifetime(head, ["s-maxage", "max-age"]).unwrap_or(bound).min(bound)
 }
@@ -71,7 +76,7 @@ fn lifetime(head: &Head, bound: Duration) -> Duration {
 /// Returns the origin's lifetime, counted from the last fetch. It comes from the first of `names` that is present, or else from
 /// `Expires`.
 fn origin_lifetime(head: &Head, names: [&str; 2]) -> Option<Duration> {
-    if has_directive(head, &["no-cache", "no-store"]) {
+    if has_directive(&head.source, &["no-cache", "no-store"]) {
         return Some(Duration::ZERO);
     }
     if let Some(specified) = directive_seconds(head, names) {
@@ -159,6 +164,13 @@ mod tests {
     }
 
     #[test]
+    fn a_partial_result_expires_soon() {
+        let mut head = sample("", 0).head;
+        (head.is_partial, head.source.cache_control) = (true, Some("max-age=500".to_owned()));
+        assert_eq!(remaining(&head, Duration::from_secs(100), WallTime(0)), Some(PARTIAL_MAX));
+    }
+
+    #[test]
     fn stale_results_may_be_served_for_one_day() {
         let mut head = sample("", 0).head;
         head.source.cache_control = Some("max-age=50".to_owned());
@@ -179,7 +191,7 @@ mod tests {
         ] {
             head.source.cache_control = Some(control.to_owned());
             let may_serve = may_serve_stale(&head, Duration::ZERO, WallTime(1));
-            assert_eq!((may_store(&head), may_serve), (stores, serves_stale), "{control}");
+            assert_eq!((may_store(&head.source), may_serve), (stores, serves_stale), "{control}");
         }
     }
 }

@@ -166,12 +166,12 @@ impl Responder {
     }
 
     /// Adds the caching headers. With passthrough, the origin's headers are copied verbatim unless the URL has an expiry or the
-    /// result is stale. Otherwise this function builds its own `Cache-Control`.
+    /// result is stale or partial. Otherwise this function builds its own `Cache-Control`.
     fn lifetime(&self, mut builder: Builder, head: &Head, context: &Context<'_>) -> Builder {
         let (source, now, end) = (&head.source, WallTime::now(), context.options.expires);
         let is_stale = context.cached == Cached::Stale;
         let is_passthrough = self.passthrough && !is_stale;
-        if is_passthrough && end == 0 && (source.cache_control.is_some() || source.expires.is_some()) {
+        if is_passthrough && end == 0 && !head.is_partial && (source.cache_control.is_some() || source.expires.is_some()) {
             if let Some(expires) = &source.expires {
                 builder = builder.header(header::EXPIRES, value(expires));
             }
@@ -192,6 +192,9 @@ impl Responder {
             ("public".to_owned(), None)
         };
         let mut ttl = remaining.unwrap_or(own).as_secs();
+        if head.is_partial {
+            ttl = ttl.min(freshness::PARTIAL_MAX.as_secs());
+        }
         if end > 0 {
             // Caches must not serve a URL after it expires.
             ttl = ttl.min(end.saturating_sub(now.seconds()));

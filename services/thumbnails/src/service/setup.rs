@@ -18,14 +18,15 @@ use crate::picture::Picture;
 use crate::pipeline::{Defaults, Job};
 use crate::pool::Pool;
 use crate::rate::RateLimiter;
-use crate::source::{FetchOptions, Fetched, Sources};
+use crate::source::{FetchOptions, Fetched, Identities, Sources};
 use crate::url::options::Options;
 
 impl Service {
     /// Opens the cache, and loads the watermark and the fallback image.
     pub async fn new(config: &Config) -> anyhow::Result<Service> {
         let cluster = Cluster::new(&config.ferrite);
-        let shared = Shared::new(cluster.clone(), &config.ferrite);
+        let identities = Identities::new(config);
+        let shared = Shared::new(cluster.clone(), &config.ferrite, identities.clone());
         let sources = Sources::new(config, cluster)?;
         let mut defaults = defaults(config);
         let read = |path, url| read_image(path, url, &sources, config.limits.source_max.0);
@@ -46,7 +47,7 @@ impl Service {
             sources,
             defaults: Arc::new(defaults),
             pool: Pool::new(config.server.workers(), config.server.queue_max, config.server.memory_max.0),
-            cache: Arc::new(Cache::open(&config.cache, shared)?),
+            cache: Arc::new(Cache::open(&config.cache, identities, shared)?),
             flights: Flights::default(),
             responder: Responder::new(config),
             negotiation: Negotiation::new(&config.output),

@@ -3,10 +3,12 @@
 use std::fs::File;
 use std::io::Read as _;
 use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context as _;
+use blob_store::Key;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 
@@ -14,21 +16,45 @@ use super::{FetchOptions, Fetched, SourceError, Validators};
 use crate::config::LocalConfig;
 
 /// The root directory. The kernel ensures that no path escapes it through `..` or a symbolic link.
+///
+/// It is opened for each read, because a deployment may point its link elsewhere, replace it, or mount a volume on it.
 #[derive(Clone)]
 pub struct Local {
-    root: Arc<OwnedFd>,
+    root: Arc<Path>,
 }
 
 impl Local {
-    /// Opens the root directory. Returns `None` if local sources are disabled.
+    /// Checks the root directory, which may still be missing. Returns `None` if local sources are disabled.
     pub fn new(config: &LocalConfig) -> anyhow::Result<Option<Local>> {
         if config.root.as_os_str().is_empty() {
             return Ok(None);
         }
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = rustix::fs::open(&config.root, flags, Mode::empty())
-            .with_context(|| format!("open local.root {}", config.root.display()))?;
-        Ok(Some(Local { root: Arc::new(root) }))
+        let context = || format!("open local.root {}", config.root.display());
+        let root = std::path::absolute(&config.root).with_context(context)?;
+        let local = Local { root: root.into() };
+        match local.open_root() {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                tracing::warn!(root = %config.root.display(), "local.root does not exist; local sources fail until it does");
+            }
+            opened => drop(opened.with_context(context)?),
+        }
+        Ok(Some(local))
+    }
+
+    /// Returns the directory that the root currently is, and its path without links.
+    fn open_root(&self) -> std::io::Result<(OwnedFd, PathBuf)> {
+        let path = self.root.canonicalize()?;
+        let root = rustix::fs::open(&path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        Ok((root, path))
+    }
+
+    /// Returns the part of an ETag that names the target of a linked root. Reproducible builds give all files the same time, so
+    /// time and length do not show that a release has changed one.
+    fn release_tag(&self, target: &Path) -> String {
+        if *target == *self.root {
+            return String::new();
+        }
+        format!("-{}", &Key::sha256(target.as_os_str().as_encoded_bytes()).to_string()[..16])
     }
 
     /// Reads the file at `path`, relative to the root.
@@ -37,10 +63,13 @@ impl Local {
         if path.is_empty() || path.contains('\0') {
             return Err(SourceError::Address("the path is empty".into()));
         }
+        // A missing root is an outage. It does not mean that the images were deleted.
+        let opened = self.open_root();
+        let (root, target) = opened.map_err(|error| SourceError::Down(format!("cannot open local.root: {error}")))?;
         // Opening a FIFO would block without `NONBLOCK`. It is rejected below.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-        let file = openat2(&*self.root, path, flags, Mode::empty(), resolve).map_err(|error| match error {
+        let file = openat2(&root, path, flags, Mode::empty(), resolve).map_err(|error| match error {
             Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG => SourceError::NotFound,
             Errno::XDEV | Errno::LOOP | Errno::ACCESS | Errno::PERM => {
                 SourceError::Forbidden("the path is outside local.root or is not readable".into())
@@ -58,7 +87,12 @@ impl Local {
             .and_then(|at| at.duration_since(UNIX_EPOCH).ok())
             .unwrap_or(Duration::ZERO);
         let validators = Validators {
-            etag: Some(format!("\"{:x}-{:x}\"", since.as_nanos(), meta.len())),
+            etag: Some(format!(
+                "\"{:x}-{:x}{}\"",
+                since.as_nanos(),
+                meta.len(),
+                self.release_tag(&target)
+            )),
             last_modified: modified.map(httpdate::fmt_http_date),
             ..Validators::default()
         };
@@ -89,6 +123,38 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn a_root_that_appears_late_or_moves_is_followed() {
+        let folder = tempfile::tempdir().expect("a directory");
+        let root = folder.path().join("current");
+        let local = Local::new(&LocalConfig { root: root.clone() });
+        let local = local.expect("starts").expect("is enabled");
+        let missing = local.fetch("logo", &FetchOptions::whole(100));
+        assert!(missing.is_err_and(|error| error.is_transient()));
+        let mut known = None;
+        // The files have the same time and length.
+        for release in ["old", "new"] {
+            let logo = folder.path().join(release).join("logo");
+            std::fs::create_dir(folder.path().join(release)).expect("creates");
+            std::fs::write(&logo, release).expect("writes");
+            File::open(&logo)
+                .expect("opens")
+                .set_modified(UNIX_EPOCH)
+                .expect("sets the time");
+            symlink(release, folder.path().join("next")).expect("links");
+            std::fs::rename(folder.path().join("next"), &root).expect("renames");
+            let options = FetchOptions {
+                known: known.as_ref(),
+                ..FetchOptions::whole(100)
+            };
+            let Ok(Fetched::Found { bytes, validators, .. }) = local.fetch("logo", &options) else {
+                panic!("{release}")
+            };
+            assert_eq!(bytes, release);
+            known = Some(validators);
+        }
+    }
 
     #[test]
     fn paths_cannot_escape_the_root() {

@@ -6,6 +6,7 @@ mod encoding;
 pub mod ferrite;
 pub mod guard;
 pub mod http;
+mod identity;
 pub mod local;
 pub mod objects;
 
@@ -21,6 +22,7 @@ use crate::config::Config;
 use crate::metrics;
 use breakers::Breakers;
 use budget::MemoryBudget;
+pub use identity::Identities;
 
 /// The reason that a source could not be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +71,14 @@ impl SourceError {
         matches!(
             self,
             SourceError::Timeout | SourceError::Down(_) | SourceError::Busy | SourceError::Status(500..)
+        )
+    }
+
+    /// Returns true if the source definitely no longer exists or may no longer be read, so that its results must go too.
+    pub fn is_withdrawal(&self) -> bool {
+        matches!(
+            self,
+            SourceError::NotFound | SourceError::Forbidden(_) | SourceError::Status(401 | 403 | 451)
         )
     }
 

@@ -1,5 +1,7 @@
 //! Tests against a real Ferrite cluster process: sources stored in it, and results that two servers share through it.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
@@ -7,6 +9,7 @@ use client::{ClientOptions, RawClient};
 use test_cluster::Playground;
 
 use crate::common::{Server, call, quarters, to_png};
+use crate::origin::Origin;
 
 /// The timeout is generous, because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,6 +33,47 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
         assert!(MonoTime::now() < end, "timed out waiting: {what}");
         std::thread::park_timeout(Duration::from_millis(10));
     }
+}
+
+fn puts(server: &Server, outcome: &str) -> f64 {
+    server.metric(&format!(
+        "ferrite_thumbnails_cluster_total{{call=\"put\",outcome=\"{outcome}\"}}"
+    ))
+}
+
+#[test]
+fn a_purge_reaches_another_server_although_the_origin_answers_304() {
+    let [old, new] = [quarters(80, 40), quarters(40, 40)].map(|picture| to_png(&picture));
+    let is_new = Arc::new(AtomicBool::new(false));
+    let serves_new = is_new.clone();
+    let origin = Origin::start(move |_, head| {
+        if head.contains("if-modified-since") {
+            return ("304 Not Modified".into(), Vec::new());
+        }
+        let picture = if serves_new.load(Ordering::SeqCst) { &new } else { &old };
+        (
+            "200 OK\r\nlast-modified: Sun, 06 Nov 1994 08:49:37 GMT".into(),
+            picture.clone(),
+        )
+    });
+    let dir = tempfile::tempdir().expect("a directory");
+    let cluster = Playground::start(&test_cluster::binary().expect("is built"), &[]).expect("starts");
+    let toml = format!(
+        "[http]\nallow-loopback = true\n[cache]\nfresh = \"0s\"\n\
+         [ferrite]\nendpoints = [\"{}\"]\nresults = \"thumbs/\"\ntimeout = \"10s\"\n",
+        cluster.pd()
+    );
+    let (purging, other) = (Server::start(dir.path(), &toml), Server::start(dir.path(), &toml));
+    let source = format!("http://{}/a.png", origin.addr);
+    let height = |server: &Server| server.get(&format!("/_/w:20/plain/{source}")).picture().2;
+    assert_eq!(height(&other), 10);
+    is_new.store(true, Ordering::SeqCst);
+    assert_eq!(height(&other), 10, "revalidation does not notice the change");
+    assert_eq!(
+        call(&purging.status_addr, "DELETE", &format!("/purge/{source}"), &[]).status,
+        200
+    );
+    assert_eq!([height(&other), height(&purging)], [20, 20]);
 }
 
 #[test]
@@ -60,8 +104,7 @@ fn a_cluster_has_sources_and_shares_results() {
     let info = one.get("/info/_/plain/ferrite:///a%20b.png");
     assert!(info.status == 200 && String::from_utf8_lossy(&info.body).contains("\"width\":80"));
 
-    let sent = |server: &Server| server.metric("ferrite_thumbnails_cluster_total{call=\"put\",outcome=\"sent\"}");
-    wait_until("the result is sent", || sent(&one) >= 1.0);
+    wait_until("the result is sent", || puts(&one, "sent") >= 1.0);
     let shared = other.get(path);
     assert_eq!(shared.header("cache-status"), "ferrite-thumbnails; hit; detail=cluster");
     assert_eq!(
@@ -75,6 +118,19 @@ fn a_cluster_has_sources_and_shares_results() {
     // A server with different output settings does not share these results.
     let better = Server::start(dir.path(), &format!("{toml}[output]\nquality-webp = 95\n"));
     assert_eq!(better.get(path).header("cache-status"), "ferrite-thumbnails; fwd=uri-miss");
+    // Nor does a site with other sources.
+    let blog = Server::start(dir.path(), &toml.replace("photos/", "blog/"));
+    assert_eq!(blog.get(path).status, 404);
+    // The cluster has no TTLs, so it rejects this server's writes. Its reads continue.
+    let rejected = Server::start(dir.path(), &format!("{toml}api = \"v1ttl\"\nresults-ttl = \"24h\"\n"));
+    for width in 1..4 {
+        assert_eq!(rejected.get(&path.replace("w:20", &format!("w:{width}"))).status, 200);
+    }
+    wait_until("the writes are rejected", || puts(&rejected, "failed") >= 3.0);
+    assert_eq!(
+        rejected.get(path).header("cache-status"),
+        "ferrite-thumbnails; hit; detail=cluster"
+    );
 
     // A purge on one server also applies to the cluster.
     let purged = call(&one.status_addr, "DELETE", "/purge/ferrite%3A%2F%2F%2Fa%20b.png", &[]);

@@ -12,6 +12,7 @@ mod hostile;
 mod http;
 mod imgproxy;
 mod origin;
+mod removal;
 mod sources;
 mod status;
 mod svg;

@@ -1,0 +1,99 @@
+//! Identifies the place that a source URL refers to.
+//!
+//! `local:///logo.png` means another image on each site, and so may `ferrite:///logo.png` and `s3://photos/logo.png`. An identity
+//! is a hash of the settings that decide which. An HTTP URL means the same everywhere, so its identity is empty.
+
+use blob_store::Key;
+
+use super::objects::Objects;
+use crate::config::Config;
+
+/// An option of an object store selects the server or the account if its name contains one of these. Credentials do not count,
+/// because they are rotated.
+const PLACE_OPTIONS: [&str; 3] = ["endpoint", "base_url", "account_name"];
+/// The prefixes of the environment variables that object stores read.
+const VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
+
+/// The identity of each kind of source under one configuration.
+#[derive(Clone, Debug, Default)]
+pub struct Identities {
+    local: String,
+    ferrite: String,
+    objects: String,
+}
+
+impl Identities {
+    pub fn new(config: &Config) -> Identities {
+        // Links are not resolved, because each deployment may move them.
+        let root = std::path::absolute(&config.local.root).unwrap_or_default();
+        let root: std::path::PathBuf = root.components().collect();
+        Identities {
+            local: hash(&[&root.to_string_lossy()]),
+            ferrite: hash(&[&config.ferrite.keyspace, &config.ferrite.sources]),
+            objects: objects_identity(config),
+        }
+    }
+
+    /// Returns the identity of the source at `address`: 16 hexadecimal digits, or nothing.
+    pub fn of(&self, address: &str) -> &str {
+        match address.split_once("://") {
+            Some(("local", _)) => &self.local,
+            Some(("ferrite", _)) => &self.ferrite,
+            Some((scheme, _)) if Objects::has_scheme(scheme) => &self.objects,
+            _ => "",
+        }
+    }
+}
+
+/// The lists of buckets count too, so that a site gets no result of an object that it may not read.
+fn objects_identity(config: &Config) -> String {
+    let objects = &config.objects;
+    let variables = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let variables = variables.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
+    let options = variables.chain(objects.options.clone());
+    let mut places: Vec<String> = options
+        .map(|(name, value)| (name.to_ascii_lowercase(), value))
+        .filter(|(name, _)| PLACE_OPTIONS.iter().any(|part| name.contains(part)))
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    places.sort();
+    hash(&[
+        &places.join("\n"),
+        &objects.buckets.join("\n"),
+        &objects.denied_buckets.join("\n"),
+    ])
+}
+
+fn hash(parts: &[&str]) -> String {
+    Key::named(parts).to_string()[..16].to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the schemes whose identity differs after `change`.
+    fn changed_by(change: impl FnOnce(&mut Config)) -> Vec<&'static str> {
+        let mut config = Config::default();
+        config.local.root = "/srv/shop".into();
+        let before = Identities::new(&config);
+        change(&mut config);
+        let after = Identities::new(&config);
+        let differs = |scheme: &&str| {
+            let address = format!("{scheme}://a/b");
+            before.of(&address) != after.of(&address)
+        };
+        ["local", "ferrite", "s3", "https"].into_iter().filter(differs).collect()
+    }
+
+    #[test]
+    fn identity_follows_the_settings_that_select_an_image() {
+        let with_option = |name: &str| changed_by(|config| _ = config.objects.options.insert(name.to_owned(), "x".to_owned()));
+        assert_eq!(changed_by(|config| config.local.root = "/srv/blog".into()), ["local"]);
+        assert_eq!(changed_by(|config| config.ferrite.sources = "blog/".into()), ["ferrite"]);
+        assert_eq!(changed_by(|config| config.objects.buckets = vec!["s3://a/b".into()]), ["s3"]);
+        assert_eq!(with_option("aws_endpoint"), ["s3"]);
+        assert!(with_option("aws_secret_access_key").is_empty());
+        assert!(changed_by(|config| config.local.root = "/srv/shop/".into()).is_empty());
+    }
+}
