@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, Span};
-use blob_store::{FRAME, Key, Presence, SpaceId, Spool, Store, Upload, Used};
+use blob_store::{FRAME, Key, Presence, SHARED_SPACE, SpaceId, Spool, Store, Upload, Used};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -247,14 +247,15 @@ impl Cache {
     /// Removes a blob locally and from the tiers. Returns true if it was stored locally. After an error, a tier may still
     /// have it.
     pub async fn remove(&self, id: Id<'_>) -> Result<bool, Error> {
-        let remove_local = || {
-            let (store, key) = (self.store.clone(), id.key);
-            blocking(move || store.remove(&key))
-        };
-        let was_local = remove_local().await?;
-        self.tiers.purge(Purge::Blob(id)).await?;
-        // A concurrent read may have fetched it from a tier again.
-        Ok(remove_local().await? || was_local)
+        Ok(self.purge(Purge::Blob(id)).await? > 0)
+    }
+
+    /// Like [`Cache::remove`], for any purge. Returns the number of local blobs removed.
+    pub async fn purge(&self, what: Purge<'_>) -> Result<u64, Error> {
+        let removed = purge_store(&self.store, what).await?;
+        self.tiers.purge(what).await?;
+        // A concurrent read may have fetched some from a tier again.
+        Ok(removed + purge_store(&self.store, what).await?)
     }
 
     /// Starts an upload, or fails if too many are in flight. `len` is the uncompressed length, if known.
@@ -322,6 +323,26 @@ impl Cache {
             return Ok(None);
         };
         blob.read_whole().await
+    }
+}
+
+/// Removes local blobs, and returns their number. An instance also takes the shared space with it, which instances use when space
+/// IDs run out.
+pub(crate) async fn purge_store(store: &Store, what: Purge<'_>) -> Result<u64, Error> {
+    let store = store.clone();
+    match what {
+        Purge::Blob(Id { key, .. }) => blocking(move || store.remove(&key)).await.map(u64::from),
+        Purge::Instance(name) => {
+            let spaces = [name, SHARED_SPACE].map(|name| store.find_space(name));
+            blocking(move || {
+                spaces
+                    .into_iter()
+                    .flatten()
+                    .map(|space| store.remove_space(space))
+                    .sum::<Result<u64, _>>()
+            })
+            .await
+        }
     }
 }
 

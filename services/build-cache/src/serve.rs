@@ -67,7 +67,7 @@ impl Server {
         let meters = Arc::new(Meters::default());
         let stop = CancellationToken::new();
         let tiers_stop = CancellationToken::new();
-        let tiers = Tiers::start(config, &store, &tiers_stop).inspect_err(|_| {
+        let tiers = Tiers::start(config, &store, &tiers_stop).await.inspect_err(|_| {
             let _secondary_error = store.close();
         })?;
         let cache = Cache::new(store.clone(), tiers.clone(), config);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ::http::{HeaderValue, Response, StatusCode, header};
 use base::MonoTime;
-use blob_store::{Content, SHARED_SPACE};
+use blob_store::Content;
 use serde_json::{Value, json};
 
 use crate::access::Caller;
@@ -128,13 +128,6 @@ impl Pages {
         Ok(was_local)
     }
 
-    /// Removes an instance's local blobs. Also clears the shared space, which instances use when space IDs run out.
-    async fn purge_instance(&self, name: &str) -> Result<u64, Error> {
-        let store = self.cache.store.clone();
-        let spaces = [name, SHARED_SPACE].map(|name| store.find_space(name));
-        cache::blocking(move || spaces.into_iter().flatten().map(|space| store.remove_space(space)).sum()).await
-    }
-
     /// Handles `DELETE /admin/cache`, which removes all local blobs. The tiers keep theirs, and never get those that are queued.
     pub async fn clear(&self, caller: &Caller) -> Result<Response<Body>, Error> {
         let tiers = self.cache.tiers.stats().into_iter();
@@ -164,12 +157,7 @@ impl Pages {
                 let target = name::parse(&format!("/{name}"), query)?;
                 u64::from(self.purge_entry(&target).await?)
             }
-            "instance" => {
-                let purged = self.purge_instance(name).await?;
-                self.cache.tiers.purge(Purge::Instance(name)).await?;
-                // A concurrent read may have fetched some from a tier again.
-                purged + self.purge_instance(name).await?
-            }
+            "instance" => self.cache.purge(Purge::Instance(name)).await?,
             _ => return Err(Error::NotFound),
         };
         tracing::info!(kind, name, purged, "purged");

@@ -21,7 +21,8 @@ fn cache(dir: &Path, options: &str) -> Cache {
     );
     let config: Config = toml::from_str(&text).expect("a configuration");
     let store = Store::open(config.store.to_store(config.server.memory_max)).expect("opens");
-    let tiers = Tiers::start(&config, &store, &CancellationToken::new()).expect("starts");
+    let started = Tiers::start(&config, &store, &CancellationToken::new()).now_or_never();
+    let tiers = started.expect("waits only for a cluster").expect("starts");
     Cache::new(store, tiers, &config)
 }
 

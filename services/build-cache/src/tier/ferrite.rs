@@ -7,6 +7,7 @@
 //! - `BASE d/<upload ID><chunk number, 4 bytes, big-endian>`: a chunk of [`CHUNK`] bytes. The last one may be shorter.
 //! - `PREFIX purged/key/<32-byte key>` and `PREFIX purged/instance/<hash of the instance>`: the time of the latest purge, in Unix
 //!   milliseconds (8 bytes, big-endian).
+//! - `PREFIX purged/log/<entry>`: an entry of the purge log. It has no TTL, because a server may keep a blob forever.
 //!
 //! Chunks are written before their record (`send`) and removed after it. `sweep` removes the chunks that a crash leaves in
 //! between.
@@ -20,8 +21,9 @@ use base::WallTime;
 use blob_store::{Content, Key};
 use bytes::Bytes;
 use chassis::cluster::Cluster;
-use client::{KeyRange, RawClient};
+use client::{KeyRange, RawClient, ScanOptions};
 use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
 use super::{Body, Error, Found, Head, Id, Purge, Terms, Tier, Ttl};
@@ -65,6 +67,23 @@ impl Ferrite {
             blob_max: config.blob_max.0,
             unfinished: Mutex::default(),
         }
+    }
+
+    pub(super) async fn append_purge(&self, entry: &str) -> Result<(), Error> {
+        Ok(self.client().await?.put(self.log_key(entry), "1").await?)
+    }
+
+    /// Returns the entries of the purge log that do not sort before `from`, in order.
+    pub(super) async fn purges_from(&self, from: &str) -> Result<BoxStream<'static, Result<String, Error>>, Error> {
+        let log = KeyRange::prefix(self.log_key(""));
+        let (range, skip) = (KeyRange::new(&self.log_key(from), &log.end), log.start.len());
+        let pairs = self.client().await?.scan(range, ScanOptions::default());
+        let entries = pairs.map(move |pair| Ok::<_, Error>(String::from_utf8_lossy(&pair?.0[skip..]).into_owned()));
+        Ok(entries.boxed())
+    }
+
+    fn log_key(&self, entry: &str) -> Bytes {
+        format!("{}purged/log/{entry}", self.prefix).into()
     }
 
     async fn client(&self) -> Result<&RawClient, Error> {

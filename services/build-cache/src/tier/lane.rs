@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::relay::Relay;
 use super::queue::Queue;
 use super::reads::Progress;
-use super::{Conflict, Error, Fetched, Found, Id, Purge, Terms, Tier, Ttl};
+use super::{Error, Fetched, Found, Id, Purge, Terms, Tier, Ttl};
 use crate::cache::{Cache, Coding};
 use crate::config::TierMode;
 use crate::metrics;
@@ -279,7 +279,8 @@ impl Lane {
         incoming.finish_local().await.map_err(classify_copy_error)?;
         // A named entry is not resent, because the tier may have a newer value by then.
         if is_old && id.content != Content::Named {
-            self.queue(id, Terms::now(Conflict::Replace));
+            // This is no new upload, so any recorded purge applies, including one during the fetch.
+            self.queue(id, Terms::default());
         }
         Ok(())
     }
@@ -367,7 +368,7 @@ impl Lane {
 }
 
 /// Spawns a task that is cancelled by `stop`.
-fn spawn_until(stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
+pub(super) fn spawn_until(stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
     let stop = stop.clone();
     tokio::spawn(async move {
         tokio::select! {

@@ -10,7 +10,7 @@
 //!   locally first. If that is impossible, it is relayed ([`Tiers::relay`]).
 //! - An outage of a tier drops no queued blob.
 //! - A purge succeeds only if every writable tier has confirmed it. A cluster also records it, and then rejects the blobs that
-//!   any server stored earlier ([`Terms`]).
+//!   any server stored earlier ([`Terms`]). The other servers of that cluster remove their own copies (`purge_log`).
 //! - A write-once entry never replaces the tier's value, however long it was queued.
 //! - Every queue and every wait is bounded.
 //! - Named entries are separate for each instance.
@@ -18,6 +18,7 @@
 mod ferrite;
 mod lane;
 mod object;
+mod purge_log;
 mod queue;
 mod reads;
 
@@ -34,8 +35,9 @@ pub use ferrite::{Ferrite, read_record};
 pub use lane::{Limits, Relay, TierStats};
 pub use object::Objects;
 
-use crate::config::Config;
-use lane::Lane;
+use crate::config::{Config, TierMode};
+use lane::{Lane, spawn_until};
+use purge_log::PurgeLog;
 use reads::Flights;
 
 /// How long a request for a named entry waits for the tiers to answer. sccache reads and writes one while it starts, and fails
@@ -338,26 +340,42 @@ pub struct Tiers {
     lanes: Vec<Arc<Lane>>,
     /// Fetches in flight, so that concurrent requests share one.
     flights: Mutex<Flights>,
+    /// `None` without a cluster.
+    purge_log: Option<Arc<PurgeLog>>,
 }
 
 impl Tiers {
-    /// Starts the configured tiers, which send their queues until `stop` is cancelled. Does not connect yet.
-    pub fn start(config: &Config, store: &Store, stop: &CancellationToken) -> anyhow::Result<Arc<Tiers>> {
+    /// Starts the configured tiers, which send their queues until `stop` is cancelled. Waits briefly for a cluster to report
+    /// the purges that this server has missed.
+    pub async fn start(config: &Config, store: &Store, stop: &CancellationToken) -> anyhow::Result<Arc<Tiers>> {
         let mut tiers: Vec<(Arc<dyn Tier>, Limits)> = Vec::new();
+        let folder = config.store.data_dir.join("tiers");
+        let mut purge_log = None;
         if !config.ferrite.endpoints.is_empty() {
-            let tier = Arc::new(Ferrite::new(&config.ferrite));
-            tiers.push((tier, config.ferrite.limits()));
+            let (tier, limits) = (Arc::new(Ferrite::new(&config.ferrite)), config.ferrite.limits());
+            let is_writable = limits.mode != TierMode::Read;
+            purge_log = Some(Arc::new(PurgeLog::open(tier.clone(), is_writable, store.clone(), &folder)));
+            tiers.push((tier, limits));
         }
         if !config.upstream.url.is_empty() {
             let tier = Arc::new(Objects::new(&config.upstream)?);
             tiers.push((tier, config.upstream.limits()));
         }
-        let folder = config.store.data_dir.join("tiers");
+        if let Some(log) = &purge_log {
+            // This precedes the senders, because an object store would accept a purged blob from the restored queue.
+            let _retried_later = tokio::time::timeout(ANSWER_MAX, log.catch_up(&Tiers::default())).await;
+        }
         let start = |(tier, limits)| Lane::start(tier, limits, store.clone(), &folder, stop);
-        Ok(Arc::new(Tiers {
+        let tiers = Arc::new(Tiers {
             lanes: tiers.into_iter().map(start).collect(),
             flights: Mutex::default(),
-        }))
+            purge_log,
+        });
+        if let Some(log) = tiers.purge_log.clone() {
+            let tiers = tiers.clone();
+            spawn_until(stop, async move { log.follow(&tiers).await });
+        }
+        Ok(tiers)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -385,15 +403,15 @@ impl Tiers {
         // The farthest tier goes first, because a read copies its blobs to the nearer ones.
         for lane in self.lanes.iter().rev() {
             if let Err(error) = lane.purge(what).await {
-                let tier = lane.kind();
-                tracing::warn!(tier, error = %base::log::chain(&error), "failed to purge a tier");
-                outcome = Err(crate::error::Error::Purge { tier });
+                outcome = Err(purge_failed(lane.kind(), &error));
             }
         }
-        if outcome.is_ok() {
-            self.wait_for_fetches(what).await;
+        outcome?;
+        if let Some(log) = &self.purge_log {
+            log.append(what).await.map_err(|error| purge_failed("ferrite", &error))?;
         }
-        outcome
+        self.wait_for_fetches(what).await;
+        Ok(())
     }
 
     /// Waits up to `wait` for the queues to empty. Returns the number of blobs left.
@@ -411,6 +429,12 @@ impl Tiers {
     pub fn stats(&self) -> Vec<TierStats> {
         self.lanes.iter().map(|lane| lane.stats()).collect()
     }
+}
+
+/// Logs why a tier did not confirm a purge, and returns the error for the client.
+fn purge_failed(tier: &'static str, error: &Error) -> crate::error::Error {
+    tracing::warn!(tier, error = %base::log::chain(error), "failed to purge a tier");
+    crate::error::Error::Purge { tier }
 }
 
 #[cfg(test)]

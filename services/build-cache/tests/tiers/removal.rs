@@ -1,9 +1,11 @@
-//! An outage of a tier neither hides a failed purge nor lets a write-once entry be replaced.
+//! A purge reaches every server. An outage of a tier neither hides a failed one nor lets a write-once entry be replaced.
 
 use std::fs;
 
+use test_cluster::Cluster;
+
 use crate::common::wait_until;
-use crate::{Site, folder, tier_stat};
+use crate::{Site, cluster_tier, folder, tier_stat};
 
 /// Makes the tier fail, by putting a file in the place of its directory.
 fn break_tier(site: &Site) {
@@ -29,6 +31,30 @@ fn a_purge_fails_until_the_tier_confirms_it() {
     repair_tier(&site);
     assert_eq!(server.status("DELETE", "/admin/key/ci/gradle/00", b""), 200);
     assert_eq!(server.status("GET", "/ci/gradle/00", b""), 404);
+}
+
+#[test]
+fn a_purge_reaches_the_disks_of_running_and_stopped_servers() {
+    let cluster = Cluster::one(&[]);
+    let site = Site::new(|_| cluster_tier(&cluster, ""));
+    let [purging, running, stopped] = ["purging", "running", "stopped"].map(|name| site.server(name));
+    let [key, instance, kept] = ["/ci/gradle/00", "/all/gradle/00", "/ci/gradle/01"];
+    for path in [key, instance, kept] {
+        assert_eq!(purging.status("PUT", path, b"value"), 200);
+        for server in [&running, &stopped] {
+            wait_until("it is shared", || server.status("GET", path, b"") == 200);
+        }
+    }
+    drop(stopped);
+    for purge in ["/admin/key/ci/gradle/00", "/admin/instance/all"] {
+        wait_until("it is confirmed", || purging.status("DELETE", purge, b"") == 200);
+    }
+    for server in [running, site.server("stopped")] {
+        for path in [key, instance] {
+            wait_until("it is purged", || server.status("GET", path, b"") == 404);
+        }
+        assert_eq!(server.stats()["store"]["blobs"], 1, "the other entry stays");
+    }
 }
 
 #[test]
