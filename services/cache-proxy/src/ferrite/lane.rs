@@ -11,7 +11,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::WallTime;
 use bytes::Bytes;
 use redis_model::{Command, Handle, Protocol, Reply, Step};
 
@@ -251,7 +250,7 @@ impl Lane {
                 Layout::Raw(raw) => raw.read_in_order(&keys).await,
             };
             match items {
-                Ok(items) => left -= self.answer_reads(&items, reads, mailbox),
+                Ok(items) => left -= self.answer_reads(&items, reads, store.backend.now_ms(), mailbox),
                 Err(error) if error.is_transient() => {
                     self.pop().slot.deliver(mailbox, Err(&error));
                     return Err(error);
@@ -273,9 +272,9 @@ impl Lane {
     }
 
     /// Answers those of the next `reads` jobs whose items are in `items`, and returns their number.
-    fn answer_reads(&self, mut items: &[Option<Item>], reads: usize, mailbox: &Mailbox) -> usize {
+    fn answer_reads(&self, mut items: &[Option<Item>], reads: usize, now: u64, mailbox: &Mailbox) -> usize {
         crate::clock::refresh();
-        let (now, mut answered) = (WallTime::now().0, 0);
+        let mut answered = 0;
         let mut jobs = self.0.jobs.borrow_mut();
         while answered < reads
             && let Some(keys) = jobs.front().and_then(|job| job.work.read_keys())

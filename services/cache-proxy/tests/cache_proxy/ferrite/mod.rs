@@ -1,7 +1,6 @@
 //! Ferrite pools, in front of a real cluster.
 
 mod clients;
-mod clients;
 mod consistency;
 mod differential;
 #[allow(dead_code, unused_imports)] // The data model's own tests use the rest.
