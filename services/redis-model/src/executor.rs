@@ -7,9 +7,10 @@
 //! one request, runs them one after another in memory, and commits once. The slower a commit is, the larger the next batch becomes.
 //! Batches of one process therefore conflict only on keys that a script did not declare.
 //!
-//! `queue` decides what runs next, `batch` runs it, and `waiters` holds the blocking commands that found nothing.
+//! `queue` and `hot_key` decide what runs next, `batch` runs it, and `waiters` holds the blocking commands that found nothing.
 
 mod batch;
+mod hot_key;
 mod queue;
 mod waiters;
 
@@ -87,7 +88,7 @@ pub(crate) struct Job {
     pub is_withdrawn: Option<Arc<AtomicBool>>,
     /// The order of arrival.
     pub ticket: u64,
-    /// The hashes of [`Job::exclusive_heads`]. The queue tests them many times.
+    /// The distinct hashes of [`Job::exclusive_heads`]. The queue tests them many times.
     exclusive: Vec<u64>,
     queued_at: MonoTime,
     has_parked: bool,
@@ -177,6 +178,8 @@ impl Executor {
             has_parked: false,
         };
         job.exclusive = job.exclusive_heads().map(|head| self.hasher.hash_one(head)).collect();
+        job.exclusive.sort_unstable();
+        job.exclusive.dedup();
         job
     }
 

@@ -27,6 +27,8 @@ pub(super) struct Report {
     pub blocked: Vec<(Job, Stamps)>,
     /// The new stamps of the keys that it wrote.
     pub stamps: Vec<(Bytes, Option<Stamp>)>,
+    /// When it began to answer its clients, if it has written.
+    pub committed_at: Option<MonoTime>,
     pub conflicts: Vec<Bytes>,
     /// Why the cluster could not be reached.
     pub outage: Option<Error>,
@@ -128,6 +130,7 @@ impl Group<'_> {
             .counters
             .commits
             .fetch_add(u64::from(!stamps.is_empty()), Ordering::Relaxed);
+        report.committed_at = report.committed_at.or((!stamps.is_empty()).then(MonoTime::now));
         report.stamps.extend(stamps);
         for (job, stamps) in self.jobs.drain(..).zip(blocked) {
             match stamps {

@@ -9,6 +9,7 @@ use base::MonoTime;
 use bytes::Bytes;
 
 use super::batch::{CONFLICT_TIMEOUT, Report};
+use super::hot_key::{HotKey, Regrouping};
 use super::waiters::{Stamps, Waiters};
 use super::{Access, Job, POLL_INTERVAL};
 use crate::{Error, invariants};
@@ -63,6 +64,7 @@ pub(super) struct Queue {
     busy: KeySet,
     /// The start of each running batch, in ascending order, and the number of its keys.
     running: Vec<(MonoTime, usize)>,
+    regrouping: Regrouping,
     /// The keys that recently had a conflict, each with the time at which that is forgotten.
     contended: HashMap<Bytes, MonoTime>,
     /// The last failure to reach the cluster.
@@ -79,6 +81,7 @@ pub(super) struct Batch {
     /// True if the batch was full, so another thread can take more.
     pub left_runnable: bool,
     hashes: Vec<u64>,
+    hot_key: Option<HotKey>,
     started_at: MonoTime,
 }
 
@@ -93,6 +96,7 @@ impl Queue {
             free_keys: 0,
             busy: KeySet::default(),
             running: Vec::new(),
+            regrouping: Regrouping::default(),
             contended: HashMap::new(),
             outage: None,
             timeout,
@@ -105,14 +109,17 @@ impl Queue {
         if is_free {
             self.free_keys += job.keys.len();
         }
+        self.regrouping.on_arrival(&job);
         self.pending.push_back(job);
-        is_free && (!self.has_timer || self.running.len() < RUNNING_MAX || self.free_keys >= LARGE_KEYS)
+        let may_start = self.running.len() < RUNNING_MAX && self.regrouping.deadline().is_none();
+        is_free && (!self.has_timer || may_start || self.free_keys >= LARGE_KEYS)
     }
 
-    /// Returns how long the pending jobs must wait because they are few, and enough batches are running.
+    /// Returns how long the pending jobs must wait because they are few, and enough batches are running or more jobs are due.
     pub fn delay(&self, now: MonoTime) -> Option<Duration> {
-        let (started_at, _) = self.running[self.running.len().checked_sub(RUNNING_MAX)?];
-        let delay = (started_at + SLOW).since(now);
+        let oldest = self.running.len().checked_sub(RUNNING_MAX);
+        let slow_at = oldest.map(|at| self.running[at].0 + SLOW);
+        let delay = slow_at.max(self.regrouping.deadline())?.since(now);
         (!delay.is_zero() && !self.pending.is_empty() && self.free_keys < LARGE_KEYS && !self.is_closed).then_some(delay)
     }
 
@@ -151,13 +158,14 @@ impl Queue {
         left.append(&mut self.pending);
         self.pending = left;
         let hashes = jobs.iter().flat_map(|job| &job.exclusive);
-        let hashes: Vec<u64> = hashes.copied().filter(|hash| self.busy.insert(*hash)).collect();
+        let (hashes, repeated): (Vec<u64>, Vec<u64>) = hashes.copied().partition(|hash| self.busy.insert(*hash));
         // After a full batch, the count includes jobs that a reservation holds back. The next call corrects it.
         self.free_keys = if left_runnable { self.count_free_keys() } else { 0 };
         if jobs.is_empty() && overdue.is_empty() {
             return None;
         }
         self.running.push((now, hashes.len()));
+        self.regrouping.on_start(now);
         self.check_invariants();
         self.contended.retain(|_, until| *until > now);
         let mut written = jobs
@@ -167,6 +175,7 @@ impl Queue {
         let recent_outage = self.outage.as_ref().filter(|(at, _)| now.since(*at) < self.timeout);
         Some(Batch {
             is_contended: !self.contended.is_empty() && written.any(|key| self.contended.contains_key(&key.head)),
+            hot_key: HotKey::of(repeated, jobs.len()).filter(|_| keys < LARGE_KEYS),
             jobs,
             overdue,
             overdue_error: recent_outage.map_or(Error::Contended, |(_, error)| error.clone()),
@@ -187,6 +196,12 @@ impl Queue {
             .position(|running| *running == (batch.started_at, batch.hashes.len()));
         self.running.remove(at.expect("the batch is running"));
         self.check_invariants();
+        // A blocked client does not come back.
+        if let (Some(key), Some(committed_at), true) = (batch.hot_key, report.committed_at, report.blocked.is_empty()) {
+            self.regrouping.on_commit(key, committed_at.since(batch.started_at), now);
+            let returned = self.pending.iter().filter(|job| job.queued_at >= committed_at);
+            returned.for_each(|job| self.regrouping.on_arrival(job));
+        }
         self.contended
             .extend(report.conflicts.into_iter().map(|head| (head, now + CONTENDED_FOR)));
         if let Some(error) = report.outage {
@@ -314,5 +329,45 @@ mod tests {
         assert_eq!(queue.delay(START), None);
         assert_eq!(queue.take(START).expect("two jobs are free").jobs.len(), 2);
         assert_eq!(queue.delay(START), Some(SLOW));
+    }
+
+    #[test]
+    fn the_clients_of_a_hot_key_share_a_batch_unless_they_are_late() {
+        const COMMIT: Duration = Duration::from_millis(2);
+        let executor = Executor::new(Duration::from_secs(1));
+        let mut queue = executor.queue.lock();
+        let arrive = |queue: &mut Queue, count: usize, queued_at: MonoTime| {
+            for _ in 0..count {
+                queue.push(Job {
+                    queued_at,
+                    ..job(&executor, [1])
+                });
+            }
+        };
+        // Runs a batch, during which three more jobs arrive. Returns its size and its end.
+        let run = |queue: &mut Queue, start: MonoTime| {
+            let batch = queue.take(start).expect("the key is free");
+            let (size, end) = (batch.jobs.len(), start + COMMIT);
+            arrive(queue, 3, start);
+            let report = Report {
+                committed_at: Some(end),
+                ..Report::default()
+            };
+            queue.release(batch, report, end);
+            (size, end)
+        };
+        arrive(&mut queue, 5, START);
+        let (_, end) = run(&mut queue, START);
+        arrive(&mut queue, 4, end);
+        assert_eq!(queue.delay(end), Some(COMMIT));
+        arrive(&mut queue, 1, end);
+        assert_eq!(queue.delay(end), None);
+        let (size, end) = run(&mut queue, end);
+        assert_eq!((size, queue.delay(end), queue.delay(end + COMMIT)), (8, Some(COMMIT), None));
+
+        // Only two of the eight have come back, so the batch after the next does not wait.
+        arrive(&mut queue, 2, end);
+        let (size, end) = run(&mut queue, end + COMMIT);
+        assert_eq!((size, queue.delay(end)), (5, None));
     }
 }
