@@ -2,6 +2,7 @@
 
 mod attempt;
 mod feed;
+mod restore;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -31,6 +31,8 @@ use bytes::Bytes;
 pub(crate) use self::args::is;
 pub use self::args::parse_integer;
 pub(crate) use self::keys::flushed_databases;
+pub use self::rdb::fuzz_payload;
+pub(crate) use self::stream::id::StreamId;
 pub(crate) use self::stream::{block_option, stream_options};
 use crate::command::{Command, Keys};
 use crate::context::Context;

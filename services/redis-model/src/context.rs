@@ -152,6 +152,10 @@ impl<'a> Context<'a> {
         }
     }
 
+    pub fn shared(&self) -> &'a Shared {
+        self.shared
+    }
+
     pub fn layout(&self) -> &'a Layout {
         &self.shared.layout
     }

@@ -16,6 +16,7 @@ use crate::context::{Abort, Context, Failure, Outcome, RawRecords, Watch};
 use crate::executor::{Access, Executor, JobKey};
 use crate::layout::Layout;
 use crate::pubsub::keyspace::{Refresher, Setting};
+use crate::pubsub::rollback::Beats;
 use crate::script::{self, Scripts};
 use crate::storage::Storage;
 use crate::storage::cluster::{Clients, Cluster};
@@ -102,6 +103,7 @@ pub(crate) struct Shared {
     pub timeout: Duration,
     pub counters: Counters,
     pub keyspace_events: Setting,
+    pub beats: Beats,
 }
 
 /// The Redis data under one prefix of a cluster. It connects on first use. Its threads stop when the last clone is dropped.
@@ -158,6 +160,7 @@ impl Database {
             timeout: options.client.deadline,
             counters: Counters::default(),
             keyspace_events: Setting::default(),
+            beats: Beats::default(),
         });
         let owner = Owner {
             sweeper: Sweeper::start(Arc::clone(&shared)),

@@ -19,7 +19,7 @@ pub enum Error {
     Undetermined,
     #[error("TRYAGAIN timed out behind other writes to the key: the command was not applied")]
     Contended,
-    #[error("ERR a flashback, a restore or an outage has ended the subscriptions, so messages may be missing: subscribe again")]
+    #[error("ERR this proxy has lost its subscriptions in the cluster, so messages may be missing: subscribe again")]
     SubscriptionsLost,
 }
 

@@ -44,6 +44,8 @@ mod tests;
 mod value;
 
 pub use command::{Command, DATABASES, SYSTEM_DB, Spec, commands, lookup};
+#[doc(hidden)]
+pub use commands::fuzz_payload;
 pub use commands::parse_integer;
 pub use context::Watch;
 pub use database::{Database, Handle, Migration, Options, Stats, Step};

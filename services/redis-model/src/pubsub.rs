@@ -10,6 +10,7 @@
 //! | `t` and an ID | set | The member's topics, with which another member cleans up after it |
 //! | `m` | set | The IDs of the members |
 //! | `n` | string | The setting of keyspace notifications (`keyspace`), which all members share |
+//! | `v`, `r` | string, stream | What all members need to survive a flashback or a restore (`rollback`) |
 //!
 //! `PUBLISH` appends its message to the inbox of each member that has a subscriber for it. That is part of the command's
 //! transaction, so a message from a script or an `EXEC` is sent if and only if its writes commit. A [`Hub`] reads the inbox of its
@@ -18,6 +19,8 @@
 mod hub;
 pub(crate) mod keyspace;
 mod member;
+mod reader;
+pub(crate) mod rollback;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 pub use self::hub::{Event, Events, Hub, Subscriber};
+use self::rollback::{BEATS_KEY, LOG_KEY};
 use crate::context::{Context, Failure, Outcome};
 use crate::{Command, Protocol, Reply, SYSTEM_DB, glob_matches, parse_integer};
 
@@ -154,40 +158,63 @@ pub(crate) fn publish(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     };
     // The events of earlier writes come first.
     cx.publish_events()?;
-    let patterns = if is_sharded {
-        Vec::new()
-    } else {
-        counters(cx, PATTERNS_KEY.into())?
-    };
-    send(cx, &topic, &patterns, message).map(Reply::Integer)
+    Sender::new(cx, vec![topic.encode()], !is_sharded)?
+        .send(cx, &topic, message)
+        .map(Reply::Integer)
 }
 
-/// Appends a message to the inboxes of the members that subscribe to its channel or to a matching one of `patterns`. Returns the
-/// number of subscribers.
-fn send(cx: &mut Context<'_>, topic: &Topic, patterns: &[Counter], message: &Bytes) -> Outcome<i64> {
-    let direct = counters(cx, topic.encode())?;
-    let matching = patterns.iter().filter(|counter| glob_matches(&counter.pattern, &topic.name));
-    let mut members = BTreeMap::<Id, i64>::new();
-    for counter in direct.iter().chain(matching) {
-        *members.entry(counter.member).or_default() += counter.subscribers;
+/// What all messages of one command need.
+struct Sender {
+    patterns: Vec<Counter>,
+    /// True after a rollback, when members may be missing from the tables.
+    is_logging: bool,
+}
+
+impl Sender {
+    /// Reads the `tables` of some channels, and everything else that a message needs, in one round trip.
+    fn new(cx: &mut Context<'_>, mut tables: Vec<Bytes>, has_patterns: bool) -> Outcome<Sender> {
+        tables.extend([PATTERNS_KEY, BEATS_KEY, LOG_KEY].map(Bytes::from_static));
+        cx.in_db(SYSTEM_DB, |cx| cx.prefetch(&tables))?;
+        let patterns = has_patterns.then(|| counters(cx, PATTERNS_KEY.into())).transpose()?;
+        Ok(Sender {
+            patterns: patterns.unwrap_or_default(),
+            is_logging: rollback::prepare_log(cx)?,
+        })
     }
-    let mut receivers = 0;
-    for (member, subscribers) in members {
-        let args = [
-            inbox_key(&member),
-            "NOMKSTREAM".into(),
-            "*".into(),
-            topic.encode(),
-            message.clone(),
-        ];
-        match cx.in_db(SYSTEM_DB, |cx| cx.call(&command("xadd", args)))? {
-            Reply::Bulk(_) => receivers += subscribers,
-            Reply::Error(text) => return Err(Failure::Reply(text)),
-            // The member is gone.
-            _ => {}
+
+    /// Appends a message to the inboxes of the members that subscribe to its channel or to a matching pattern. Returns the number
+    /// of subscribers.
+    fn send(&self, cx: &mut Context<'_>, topic: &Topic, message: &Bytes) -> Outcome<i64> {
+        let direct = counters(cx, topic.encode())?;
+        let matches = |counter: &&Counter| glob_matches(&counter.pattern, &topic.name);
+        let mut members = BTreeMap::<Id, i64>::new();
+        for counter in direct.iter().chain(self.patterns.iter().filter(matches)) {
+            *members.entry(counter.member).or_default() += counter.subscribers;
         }
+        let fields = [topic.encode(), message.clone()];
+        let (mut receivers, mut copies) = (0, Vec::new());
+        for (member, subscribers) in members {
+            // A member without an inbox is gone.
+            if let Some(id) = append(cx, inbox_key(&member), fields.clone())? {
+                receivers += subscribers;
+                copies.extend([concat(&member, b""), id]);
+            }
+        }
+        if self.is_logging {
+            append(cx, LOG_KEY.into(), fields.into_iter().chain(copies))?;
+        }
+        Ok(receivers)
     }
-    Ok(receivers)
+}
+
+/// Appends an entry to a stream, and returns its ID. Returns `None` if the stream does not exist.
+fn append(cx: &mut Context<'_>, key: Bytes, fields: impl IntoIterator<Item = Bytes>) -> Outcome<Option<Bytes>> {
+    let args = [key, "NOMKSTREAM".into(), "*".into()].into_iter().chain(fields);
+    match cx.in_db(SYSTEM_DB, |cx| cx.call(&command("xadd", args)))? {
+        Reply::Bulk(id) => Ok(Some(id)),
+        Reply::Error(text) => Err(Failure::Reply(text)),
+        _ => Ok(None),
+    }
 }
 
 /// Runs `PUBSUB`, which reports the subscribers of all proxies.

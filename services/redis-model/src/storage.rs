@@ -32,6 +32,9 @@ pub(crate) trait Storage: Send + Sync {
     /// Reads the latest version of each record that exists. The records need not be consistent with each other.
     fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
 
+    /// Returns true if a restore is known to be replacing this record. Any write would then fail its verification.
+    fn is_restoring(&self, key: Bytes) -> Result<bool, Abort>;
+
     fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
 
     /// Returns the first raw records from `start` on whose keys start with `prefix`, like [`Transaction::scan`].

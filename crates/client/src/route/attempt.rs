@@ -287,7 +287,7 @@ impl Router {
     }
 
     /// Adds the attempt's routing fields to the caller's context.
-    fn complete(&self, context: &mut kvrpcpb::Context, call: &mut Call, region: &Region, peer: metapb::Peer) {
+    pub(super) fn complete(&self, context: &mut kvrpcpb::Context, call: &mut Call, region: &Region, peer: metapb::Peer) {
         context.region_id = region.meta.id;
         context.region_epoch = region.meta.region_epoch;
         context.peer = Some(peer);

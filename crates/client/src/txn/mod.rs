@@ -129,6 +129,14 @@ impl TxnClient {
         self.core.router.pd.timestamp_within(&mut self.call()).await
     }
 
+    /// Returns true if a restore of `key` has begun and not ended. Returns false if the cluster does not record restores, or if
+    /// the caller is a tenant, which may not list them.
+    #[doc(hidden)]
+    pub async fn is_restoring(&self, key: Bytes) -> Result<bool, Error> {
+        let router = &self.core.router;
+        router.is_restoring(&mut self.call(), &router.form.wire(key)).await
+    }
+
     /// Encodes `key` as a region boundary.
     pub fn border(&self, key: impl Into<Bytes>) -> Bytes {
         self.core.router.form.boundary(&self.core.router.form.wire(key.into()))

@@ -110,6 +110,18 @@ impl Budget {
     }
 }
 
+/// The entry point of the fuzz target. `body` lacks its version and checksum, which a fuzzer would never guess.
+///
+/// Panics if a value that `RESTORE` accepts does not survive `DUMP` and another `RESTORE`.
+pub fn fuzz_payload(body: &[u8]) {
+    // A lower limit than that of a server keeps each run short.
+    let Some(object) = read::object(Bytes::copy_from_slice(body), &mut Budget(4 << 20)) else {
+        return;
+    };
+    let payload = object.encode();
+    assert_eq!(Object::decode(&payload).map(|object| object.encode()), Ok(payload));
+}
+
 fn seal(mut body: Vec<u8>) -> Bytes {
     body.extend(VERSION.to_le_bytes());
     let checksum = CHECKSUM.checksum(&body);

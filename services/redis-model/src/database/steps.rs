@@ -12,6 +12,7 @@ use crate::command::{Command, Keys, SYSTEM_DB};
 use crate::commands::Prefetch;
 use crate::context::{Abort, Context, Failure, Outcome, SCRIPT_DB, Watch};
 use crate::executor::{Access, JobKey, Progress, Work};
+use crate::pubsub::rollback::{BEATS_KEY, LOG_KEY};
 use crate::{Error, Reply};
 
 /// One request of a pipeline.
@@ -77,7 +78,9 @@ pub(super) fn declare(shared: &Shared, command: &Command, access: Access, keys: 
         }
         Keys::Script => hidden(SCRIPT_DB, hex::encode(Sha1::digest(first)).into_bytes(), Access::Prefetch),
         Keys::Channel => {
-            hidden(SYSTEM_DB, [b"c", &first[..]].concat(), Access::Prefetch);
+            for name in [[b"c", &first[..]].concat(), BEATS_KEY.to_vec(), LOG_KEY.to_vec()] {
+                hidden(SYSTEM_DB, name, Access::Prefetch);
+            }
             keys.push(publisher_key(shared));
         }
         _ => {}

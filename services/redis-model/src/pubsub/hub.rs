@@ -4,7 +4,8 @@
 //! subscribers together with a marker in the inbox, delivers the messages before the marker, and only then applies and confirms
 //! the change. A client therefore gets exactly the messages that were published between its confirmations.
 //!
-//! A message is never skipped silently. A subscriber that might miss one gets [`Event::Lost`], and nothing after that.
+//! A message is never skipped silently. A subscriber that might miss one gets [`Event::Lost`], and nothing after that. `rollback`
+//! describes how subscribers outlast a flashback or a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,13 +17,19 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
-use super::member::{Entry, LEASE, Member};
-use super::{Kind, Topic};
+use super::member::{LEASE, Member};
+use super::reader::Entry;
+use super::{Kind, Topic, rollback};
 use crate::{Database, Error, Handle, glob_matches};
 
 /// The time between two renewals of the lease.
 const RENEWAL: Duration = Duration::from_secs(4);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The least time between two beats. All members write the same counter, so a beat for every change would serialize them.
+const BEAT_INTERVAL: Duration = Duration::from_millis(250);
+const RESTORE_PAUSE: Duration = Duration::from_millis(250);
+/// A part of the error of a region that a flashback has closed.
+const CLOSED_TEXT: &str = "closed for a flashback";
 /// The bytes of messages that may wait for one subscriber.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// What a queued message costs in addition to its data.
@@ -215,6 +222,10 @@ struct Membership<'a> {
     batch: Vec<Change>,
     /// When the last successful renewal of the lease began.
     renewed: Instant,
+    /// When the lease was last renewed, or a rollback was last seen to be running. No message is published during one.
+    alive: Instant,
+    /// When the next update increments the beat counter.
+    next_beat: Instant,
     /// When the task last looked for a dead member.
     reaped: Instant,
 }
@@ -228,6 +239,8 @@ async fn run(shared: Arc<Shared>) {
             routes: Routes::new(),
             batch: Vec::new(),
             renewed: Instant::now(),
+            alive: Instant::now(),
+            next_beat: Instant::now(),
             reaped: Instant::now(),
         };
         let outcome = membership.serve().await;
@@ -253,6 +266,15 @@ async fn run(shared: Arc<Shared>) {
 impl Membership<'_> {
     /// Returns when no subscriptions are left. After an error, messages may have been lost.
     async fn serve(&mut self) -> Result<(), Error> {
+        loop {
+            match self.serve_member().await {
+                Err(Error::SubscriptionsLost) => self.recover().await?,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn serve_member(&mut self) -> Result<(), Error> {
         loop {
             self.take_batch();
             if self.batch.is_empty() && self.routes.is_empty() {
@@ -301,10 +323,7 @@ impl Membership<'_> {
                 }
             }
         }
-        let counts: Vec<_> = changed
-            .iter()
-            .map(|(topic, outlets)| (topic.clone(), outlets.len()))
-            .collect();
+        let counts = counts_of(&changed);
         let marker = self.store(&counts).await?;
         self.deliver_until(&marker).await?;
         for (topic, outlets) in changed {
@@ -315,13 +334,72 @@ impl Membership<'_> {
             }
         }
         self.batch.drain(..).for_each(|change| change.outlet.send(Event::Confirmed));
+        self.maintain().await;
+        Ok(())
+    }
+
+    /// Does the work that can wait until the next update if it fails.
+    async fn maintain(&mut self) {
+        if Instant::now() >= self.next_beat && !self.routes.is_empty() {
+            self.next_beat = Instant::now() + BEAT_INTERVAL;
+            if let Err(error) = rollback::beat(&self.shared.handle).await {
+                tracing::debug!(%error, "failed to increment the beat counter");
+            }
+        }
         if self.reaped.elapsed() >= RENEWAL {
             self.reaped = Instant::now();
             if let Err(error) = self.member.reap().await {
                 tracing::debug!(%error, "failed to remove the subscriptions of a stopped proxy");
             }
         }
-        Ok(())
+    }
+
+    /// Registers the subscriptions as a new member after a rollback, and delivers the messages that were published since.
+    async fn recover(&mut self) -> Result<(), Error> {
+        self.shared.changes.lock().splice(..0, self.batch.drain(..));
+        while !self.open_log().await? {}
+        let counts = counts_of(&self.routes);
+        let shared = self.shared;
+        let old = std::mem::replace(&mut self.member, Member::new(&shared.handle));
+        let marker = self.store(&counts).await?;
+        let mut replay = loop {
+            match old.hand_over(self.member.id).await {
+                Ok(replay) => break replay,
+                Err(error) => self.pause_after(error).await?,
+            }
+        };
+        loop {
+            match replay.read().await {
+                Ok(Some(entries)) => self.deliver(entries).await,
+                Ok(None) => break,
+                Err(error) => self.pause_after(error).await?,
+            }
+        }
+        tracing::info!(topics = counts.len(), "subscribed again after a flashback or a restore");
+        self.deliver_until(&marker).await
+    }
+
+    /// Returns true if the log has the messages that the member has missed, and false after a pause if that is not known yet.
+    async fn open_log(&mut self) -> Result<bool, Error> {
+        if self.alive.elapsed() > LEASE {
+            return Err(Error::SubscriptionsLost);
+        }
+        // A client may be waiting for a change, which therefore cannot be put off.
+        let is_idle = self.shared.changes.lock().is_empty();
+        let is_open = match rollback::is_restore_undisturbed(&self.shared.handle).await {
+            Ok(true) if is_idle => {
+                self.alive = Instant::now();
+                tokio::time::sleep(RESTORE_PAUSE).await;
+                return Ok(false);
+            }
+            Ok(_) => rollback::beat(&self.shared.handle).await,
+            Err(error) => Err(error),
+        };
+        match is_open {
+            Ok(true) => Ok(true),
+            Ok(false) => Err(Error::SubscriptionsLost),
+            Err(error) => self.pause_after(error).await.map(|()| false),
+        }
     }
 
     /// Retries [`Member::update`] while the lease lasts, and returns its marker.
@@ -329,11 +407,10 @@ impl Membership<'_> {
         loop {
             let started = Instant::now();
             match self.member.update(counts).await {
-                Ok(Some(marker)) => {
-                    self.renewed = started;
+                Ok(marker) => {
+                    (self.renewed, self.alive) = (started, started);
                     return Ok(marker);
                 }
-                Ok(None) => return Err(expired()),
                 Err(error) => self.pause_after(error).await?,
             }
         }
@@ -343,7 +420,7 @@ impl Membership<'_> {
         loop {
             match self.member.read(Some(marker)).await {
                 Ok(entries) => {
-                    let is_done = entries.last().ok_or_else(expired)?.id == marker;
+                    let is_done = entries.last().ok_or(Error::SubscriptionsLost)?.id == marker;
                     self.deliver(entries).await;
                     if is_done {
                         return Ok(());
@@ -355,8 +432,11 @@ impl Membership<'_> {
     }
 
     /// Waits before another attempt, or returns the error if that would be useless.
-    async fn pause_after(&self, error: Error) -> Result<(), Error> {
-        if !error.is_transient() || self.renewed.elapsed() > LEASE {
+    async fn pause_after(&mut self, error: Error) -> Result<(), Error> {
+        if matches!(&error, Error::Unavailable(text) if text.contains(CLOSED_TEXT)) {
+            self.alive = Instant::now();
+        }
+        if !error.is_transient() || self.alive.elapsed() > LEASE {
             return Err(error);
         }
         tokio::time::sleep(RETRY_PAUSE).await;
@@ -389,6 +469,7 @@ impl Membership<'_> {
     }
 }
 
-fn expired() -> Error {
-    Error::Unavailable(format!("this proxy could not renew its subscriptions for {LEASE:?}"))
+/// Returns the number of subscribers of each topic.
+fn counts_of(routes: &Routes) -> Vec<(Topic, usize)> {
+    routes.iter().map(|(topic, outlets)| (topic.clone(), outlets.len())).collect()
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Kind, MESSAGE_BYTES_MAX, PATTERNS_KEY, Topic, command, concat, counters, send};
+use super::{Kind, MESSAGE_BYTES_MAX, Sender, Topic, command, concat};
 use crate::context::{Abort, Context, Outcome};
 use crate::database::Shared;
 use crate::value::{Body, Head};
@@ -57,7 +57,7 @@ struct Known {
     changes: u64,
 }
 
-/// Owns the thread that refreshes the [`Setting`].
+/// Owns the thread that refreshes the [`Setting`], and that looks for [rollbacks](super::rollback).
 pub(crate) struct Refresher(mpsc::SyncSender<()>);
 
 impl Event {
@@ -201,8 +201,8 @@ impl Refresher {
         let (sender, stop) = mpsc::sync_channel(1);
         base::thread::spawn("redis-setting", move || {
             while stop.recv_timeout(REFRESH) == Err(RecvTimeoutError::Timeout) {
-                if let Err(abort) = shared.refresh_event_classes() {
-                    tracing::debug!(?abort, "read notify-keyspace-events");
+                if let Err(abort) = shared.refresh_event_classes().and_then(|_| shared.refresh_beats()) {
+                    tracing::debug!(?abort, "read the state of pub/sub");
                 }
             }
         });
@@ -256,12 +256,9 @@ pub(crate) fn publish(cx: &mut Context<'_>, classes: Classes, notices: &[Notice]
     for page in notices.chunks(PAGE_EVENTS) {
         let mut messages: Vec<(Topic, Bytes)> = page.iter().flat_map(|notice| notice.messages(classes)).collect();
         messages.retain(|(topic, message)| topic.name.len() + message.len() <= MESSAGE_BYTES_MAX);
-        let mut tables: Vec<Bytes> = messages.iter().map(|(topic, _)| topic.encode()).collect();
-        tables.push(Bytes::from_static(PATTERNS_KEY));
-        cx.in_db(SYSTEM_DB, |cx| cx.prefetch(&tables))?;
-        let patterns = counters(cx, Bytes::from_static(PATTERNS_KEY))?;
+        let sender = Sender::new(cx, messages.iter().map(|(topic, _)| topic.encode()).collect(), true)?;
         for (topic, message) in &messages {
-            send(cx, topic, &patterns, message)?;
+            sender.send(cx, topic, message)?;
         }
     }
     Ok(())

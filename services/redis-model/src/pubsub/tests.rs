@@ -119,7 +119,7 @@ async fn subscribers_are_lost_with_their_lease() {
 }
 
 #[tokio::test]
-async fn members_leave_no_keys_behind() {
+async fn members_leave_only_the_beat_counter_behind() {
     let database = Database::in_memory(Options::default()).unwrap();
     let (handle, hub) = (database.handle(), Hub::new(&database));
     let topics = [
@@ -131,7 +131,7 @@ async fn members_leave_no_keys_behind() {
         drop(subscribe(&hub, topic.clone()).await);
     }
     hub.idle().await;
-    assert_eq!(hidden_keys(&handle).await, Vec::<Bytes>::new());
+    assert_eq!(hidden_keys(&handle).await, [BEATS_KEY]);
 
     let mut crashed = Member::new(&handle);
     crashed.update(&topics.map(|topic| (topic, 1))).await.unwrap();
@@ -140,5 +140,5 @@ async fn members_leave_no_keys_behind() {
     assert_eq!(call(&handle, "PUBLISH a 1").await, Reply::Integer(1));
     crashed.leave(true).await.unwrap();
     survivor.reap().await.unwrap();
-    assert_eq!(hidden_keys(&handle).await, Vec::<Bytes>::new());
+    assert_eq!(hidden_keys(&handle).await, [BEATS_KEY]);
 }

@@ -186,6 +186,10 @@ impl Storage for Cluster {
         })
     }
 
+    fn is_restoring(&self, key: Bytes) -> Result<bool, Abort> {
+        self.run(async { self.clients.txn().await?.is_restoring(key).await })
+    }
+
     fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
         self.run(async {
             let client = self.clients.raw().await?;

@@ -35,6 +35,7 @@ pub(crate) struct State {
     pub read_bytes_max: Option<usize>,
     /// Rejects the commits that put a record, unless they are allowed on an almost full disk.
     pub is_almost_full: bool,
+    pub is_restoring: bool,
     /// How far the cluster's clock is behind this machine's.
     pub behind_ms: u64,
 }
@@ -108,6 +109,10 @@ impl Storage for Memory {
 
     fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
         Ok(self.state().get(keys, u64::MAX))
+    }
+
+    fn is_restoring(&self, _key: Bytes) -> Result<bool, Abort> {
+        Ok(self.state().is_restoring)
     }
 
     fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {

@@ -114,12 +114,17 @@ fn a_backup_or_flashback_that_would_lose_converted_keys_is_rejected() {
     assert_eq!(client.ask("DEL key0"), "1");
     let after = now();
     assert_eq!(client.ask("SET new 1"), "OK");
+    let mut subscriber = proxy.client();
+    assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");
     for keys in [&["--prefix", rig::PREFIX][..], &["--prefix", &rig::PREFIX[..1]], &[]] {
         let (is_done, text) = ctl(&[&["flashback", "--yes", "--to-time", &before], keys].concat());
         assert!(!is_done && text.contains("converted from raw records"), "{text}");
     }
     let (is_done, text) = ctl(&["flashback", "--yes", "--to-time", &after, "--prefix", rig::PREFIX]);
     assert!(is_done, "{text}");
+    // The flashback has undone the subscription.
+    client.ask("PUBLISH news hello");
+    assert_eq!(subscriber.answer(), "[message news hello]");
     assert_eq!(client.ask("EXISTS key0 key1 new"), "1");
 
     // The rate limit keeps the backup running for some seconds, in which a key moves.

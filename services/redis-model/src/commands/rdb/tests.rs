@@ -74,16 +74,19 @@ fn values_that_no_command_builds_are_rejected() {
 #[test]
 fn a_damaged_payload_never_panics() {
     let mut random = SmallRng::seed_from_u64(1);
-    for body in [ZIPLIST.to_vec(), SET_LISTPACK.to_vec(), COMPRESSED.to_vec(), stream()] {
-        for _ in 0..2000 {
+    let files = std::fs::read_dir("../../fuzz/seeds/redis_restore").expect("the seeds exist");
+    let read = |file: std::io::Result<std::fs::DirEntry>| std::fs::read(file.expect("lists").path()).expect("reads");
+    let mut seeds: Vec<Vec<u8>> = files.map(read).chain([stream()]).collect();
+    seeds.sort();
+    for body in seeds {
+        assert!(decode(&body).is_ok(), "{body:?}");
+        for _ in 0..500 {
             let mut body = body.clone();
             for _ in 0..random.random_range(1..4) {
                 let at = random.random_range(0..body.len());
                 body[at] = random.random();
             }
-            if let Ok(object) = decode(&body) {
-                assert!(Object::decode(&object.encode()).is_ok(), "{body:?}");
-            }
+            fuzz_payload(&body);
         }
     }
 }
