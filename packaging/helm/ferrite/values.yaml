@@ -7,13 +7,14 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The number of pods. Each runs a store.
+# The number of pods. Each runs a store. With three or more, every region has three replicas.
 replicas: 3
 # How many of the first pods also run a PD member: 1, 3 or 5. It cannot change after the installation.
 pdMembers: 3
 
 # Ferrite's configuration by section, as in docs/reference/configuration.md. It overrides the chart's settings. For example:
 #   server: { api-version: v2 }
+#   security: { encryption: { master-key: { type: file, path: /run/keys/master.key } } }
 config: {}
 
 tls:
@@ -41,7 +42,7 @@ storage:
   # Empty selects the cluster's default class.
   className: ""
 
-# The block cache gets 40% of the memory limit, unless config.engine.cache-size is set.
+# The block cache gets 40% of a memory limit of 2Gi or more, unless `config` sets engine.cache-size or server.memory-limit.
 resources:
   requests:
     cpu: "1"
@@ -60,6 +61,11 @@ placement:
 
 # How long a pod that must stop waits for the other replicas to catch up.
 safeToStopSeconds: 300
+# How long the job that drains stores may run when `replicas` is lowered. `helm upgrade` fails after that.
+scaleDownSeconds: 7200
+
+# The pods that start without their server, for `ferrite ctl offline`, such as [ferrite-1]. Delete a pod to apply a change.
+maintenance: []
 
 # Run `ferrite ctl upgrade finish` after each `helm upgrade`. No pod can return to an earlier release afterwards.
 finishUpgrade: false
@@ -69,7 +75,11 @@ finishUpgradeSeconds: 240
 podAnnotations: {}
 # For a cloud identity, for example.
 serviceAccountAnnotations: {}
-# Added to the database pods and the backup jobs, for example for a shared backup directory.
+# The next four apply to the database pods and to the jobs.
+podLabels: {}
+# Environment variables in Kubernetes' format, with `name`, and `value` or `valueFrom`.
+extraEnv: []
+# For a master key or a shared backup directory, for example.
 extraVolumes: []
 extraVolumeMounts: []
 
@@ -92,3 +102,9 @@ backup:
   secretName: ""
   # Backups below the URL that are older than this are deleted, such as 14d. Empty keeps all.
   keep: ""
+  # A Secret whose backup.key has 64 hexadecimal digits. It encrypts the backups, and only the backup jobs mount it.
+  keySecretName: ""
+  # Permit backups without that key although `config` has a master key.
+  allowUnencrypted: false
+  # A job that runs for longer than this fails, so that the next one can start.
+  deadlineSeconds: 43200

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Starts the pod's store, and a PD member if the pod is one of the first PD_MEMBERS.
+# Starts the pod's store, and a PD member if the pod is one of the first PD_MEMBERS. In maintenance mode, it only waits.
 set -euo pipefail
 
 # Prints the zone of the pod's machine. The volume remembers it, so that a pod also starts while the API server is down.
@@ -22,6 +22,19 @@ zone() {
     return 1
   fi
 }
+
+# The probes read this marker and not the list, which can change while the container runs.
+marker=/run/ferrite/tmp/maintenance
+if grep -qxF "$POD_NAME" /run/ferrite/config/maintenance; then
+  touch $marker
+  echo "maintenance mode: the server is not running, and its data is in /var/lib/ferrite/data"
+  # Process 1 ignores signals that have no handler.
+  trap 'kill $!; exit 0' TERM
+  sleep infinity &
+  wait
+  exit
+fi
+rm -f $marker
 
 labels=host=$NODE_NAME
 if [[ $USE_ZONES == true ]]; then

@@ -13,8 +13,13 @@
     "replicas" (include "ferrite.replicasPerRegion" . | int)
     "location-labels" (ternary (list "zone" "host") (list "host") .Values.placement.zones))
 -}}
+{{- $overrides := include "ferrite.options" .Values.config | fromJson -}}
+{{- /* The server shrinks its other budgets to fit this cache. Below 2 GiB, they would be too small for a scan of a region. */ -}}
 {{- with dig "limits" "memory" "" .Values.resources -}}
-{{- $_ := set $config "engine" (dict "cache-size" (printf "%dMiB" (div (mul (include "ferrite.mebibytes" .) 2) 5))) -}}
+{{- $limit := include "ferrite.mebibytes" . | int -}}
+{{- if and (ge $limit 2048) (not (hasKey $overrides "server.memory-limit")) -}}
+{{- $_ := set $config "engine" (dict "cache-size" (printf "%dMiB" (div (mul $limit 2) 5))) -}}
+{{- end -}}
 {{- end -}}
 {{- if .Values.tls.secretName -}}
 {{- $_ := set $config "security" (dict
@@ -26,7 +31,13 @@
   "metrics-allowed-cn" .Values.tls.metricsNames)
 -}}
 {{- end -}}
-{{- range $section, $options := mergeOverwrite $config (deepCopy .Values.config) }}
+{{- $sections := dict -}}
+{{- range $name, $value := mergeOverwrite (include "ferrite.options" $config | fromJson) $overrides -}}
+{{- $path := splitList "." $name -}}
+{{- $section := initial $path | join "." | required (printf "config.%s is %v; name a section and an option" $name $value) -}}
+{{- $_ := set $sections $section (set (get $sections $section | default dict) (last $path) $value) -}}
+{{- end -}}
+{{- range $section, $options := $sections }}
 [{{ $section }}]
 {{- /* `toToml` would write integers as floats. JSON's scalars and lists are valid TOML. */}}
 {{- range $key, $value := $options }}
@@ -34,6 +45,21 @@
 {{- end }}
 {{- end }}
 {{ end }}
+
+{{/* Flattens nested settings to a JSON object with dotted names, so that `a: {b: 1}` equals `a.b: 1`. Null means unset. */}}
+{{- define "ferrite.options" -}}
+{{- $options := dict -}}
+{{- range $key, $value := . -}}
+{{- if kindIs "map" $value -}}
+{{- range $name, $inner := include "ferrite.options" $value | fromJson -}}
+{{- $_ := set $options (printf "%s.%s" $key $name) $inner -}}
+{{- end -}}
+{{- else if not (kindIs "invalid" $value) -}}
+{{- $_ := set $options $key $value -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $options -}}
+{{- end }}
 
 {{/* Converts a quantity such as 4Gi or 1.5G to MiB. */}}
 {{- define "ferrite.mebibytes" -}}

@@ -35,8 +35,29 @@ app.kubernetes.io/component: node
 {{ regexReplaceAll "[^,=]+=" (include "ferrite.initialCluster" .) "" }}
 {{- end }}
 
+{{/* PD reads this only when it creates the cluster. It is 3 even for one pod, so that later stores get replicas. */}}
 {{- define "ferrite.replicasPerRegion" -}}
-{{ dig "pd" "replicas" (min 3 (int .Values.pdMembers)) .Values.config }}
+{{ include "ferrite.options" .Values.config | fromJson | dig "pd.replicas" 3 }}
+{{- end }}
+
+{{/* Checks a time limit. Takes its name, its value, and the default for values reused from an earlier chart. */}}
+{{- define "ferrite.seconds" -}}
+{{- $value := ternary (last .) (index . 1) (kindIs "invalid" (index . 1)) -}}
+{{- if lt (int $value) 1 }}{{ fail (printf "%s is %v; use a positive number of seconds" (first .) $value) }}{{ end -}}
+{{- int $value -}}
+{{- end }}
+
+{{/* The names of the pods in maintenance mode, one per line. */}}
+{{- define "ferrite.maintenance" -}}
+{{ toStrings .Values.maintenance | compact | join "\n" }}
+{{- end }}
+
+{{/* The labels that the database pods and the jobs' pods share. */}}
+{{- define "ferrite.podLabels" -}}
+{{ include "ferrite.labels" . }}
+{{- range $key, $value := .Values.podLabels }}
+{{ quote $key }}: {{ quote $value }}
+{{- end }}
 {{- end }}
 
 {{/* The pod settings that the database and the jobs share. */}}
@@ -99,5 +120,10 @@ securityContext:
 - { name: FERRITE_CA_PATH, value: /run/ferrite/tls/ca.crt }
 - { name: FERRITE_CERT_PATH, value: /run/ferrite/tls/tls.crt }
 - { name: FERRITE_KEY_PATH, value: /run/ferrite/tls/tls.key }
+{{- end }}
+{{- range .Values.extraEnv }}
+{{- /* Kubernetes rejects a value that is not a string. */}}
+{{- $isValid := or (not (hasKey . "value")) (kindIs "string" .value) }}
+- {{ ternary . (dict "name" .name "value" (toJson .value)) $isValid | toJson }}
 {{- end }}
 {{- end }}

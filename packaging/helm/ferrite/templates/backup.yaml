@@ -8,10 +8,23 @@ envFrom:
   - secretRef: { name: {{ quote . }} }
 {{- end }}
 volumeMounts: {{- include "ferrite.mounts" . | nindent 2 }}
+  {{- if .Values.backup.keySecretName }}
+  - { name: backup-key, mountPath: /run/ferrite/backup-key }
+  {{- end }}
 {{- end }}
 
 {{- if .Values.backup.schedule }}
 {{- $url := required "backup.schedule requires backup.url" .Values.backup.url }}
+{{- $keyFlag := "" }}
+{{- if .Values.backup.keySecretName }}
+{{- $keyFlag = ", --encryption-key-file, /run/ferrite/backup-key/backup.key" }}
+{{- else if not .Values.backup.allowUnencrypted }}
+{{- $options := include "ferrite.options" .Values.config | fromJson }}
+{{- if ne (dig "security.encryption.master-key.type" "plaintext" $options) "plaintext" }}
+{{- fail "the master key does not encrypt backups; set backup.keySecretName, or backup.allowUnencrypted=true" }}
+{{- end }}
+{{- end }}
+{{- $seconds := include "ferrite.seconds" (list "backup.deadlineSeconds" .Values.backup.deadlineSeconds 43200) }}
 {{- $query := regexFind "[?].*" $url }}
 {{- /* The directory has the job's name, so a restarted container resumes its backup. */}}
 {{- $target := printf "%s/$(JOB_NAME)%s" (trimSuffix $query $url | trimSuffix "/") $query }}
@@ -25,21 +38,29 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      # A job that never ended would block all later backups.
+      activeDeadlineSeconds: {{ $seconds }}
       template:
         metadata:
-          labels: {{- include "ferrite.labels" . | nindent 12 }}
+          labels: {{- include "ferrite.podLabels" . | nindent 12 }}
         spec:
           {{- include "ferrite.pod" . | nindent 10 }}
+            {{- /* That template ends with the list of volumes. */}}
+            {{- with .Values.backup.keySecretName }}
+            - name: backup-key
+              secret: { secretName: {{ quote . }}, defaultMode: 0440 }
+            {{- end }}
           restartPolicy: OnFailure
           {{- /* Old backups are deleted only after a new one has succeeded. */}}
           {{ ternary "containers" "initContainers" (empty .Values.backup.keep) }}:
             - name: create
-              command: [ferrite, ctl, backup, create, --allow-empty, --to, {{ quote $target }}]
+              command: [ferrite, ctl, backup, create, --allow-empty, --to, {{ quote $target }}{{ $keyFlag }}]
               {{- include "ferrite.backupContainer" . | nindent 14 }}
           {{- if .Values.backup.keep }}
           containers:
             - name: prune
-              command: [ferrite, ctl, backup, prune, --yes, --keep, {{ quote .Values.backup.keep }}, {{ quote $url }}]
+              command: [ferrite, ctl, backup, prune, --yes, --keep, {{ quote .Values.backup.keep }},
+                {{ quote $url }}{{ $keyFlag }}]
               {{- include "ferrite.backupContainer" . | nindent 14 }}
           {{- end }}
 {{- end }}

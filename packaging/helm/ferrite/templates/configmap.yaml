@@ -6,4 +6,5 @@ metadata:
 data:
   ferrite.toml: |
     {{- include "ferrite.config" . | trim | nindent 4 }}
+  maintenance: {{ include "ferrite.maintenance" . | quote }}
   {{- (.Files.Glob "scripts/*").AsConfig | nindent 2 }}

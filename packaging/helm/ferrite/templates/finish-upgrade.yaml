@@ -1,5 +1,5 @@
 {{- if .Values.finishUpgrade }}
-{{- $seconds := int .Values.finishUpgradeSeconds }}
+{{- $seconds := include "ferrite.seconds" (list "finishUpgradeSeconds" .Values.finishUpgradeSeconds 240) | int }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -14,7 +14,7 @@ spec:
   activeDeadlineSeconds: {{ add $seconds 50 }}
   template:
     metadata:
-      labels: {{- include "ferrite.labels" . | nindent 8 }}
+      labels: {{- include "ferrite.podLabels" . | nindent 8 }}
     spec:
       {{- include "ferrite.pod" . | nindent 6 }}
       restartPolicy: Never

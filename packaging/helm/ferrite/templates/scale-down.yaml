@@ -1,4 +1,5 @@
 {{- /* The hook exists only in an upgrade that removes pods, because other upgrades must work while the cluster is down. */ -}}
+{{- $seconds := include "ferrite.seconds" (list "scaleDownSeconds" .Values.scaleDownSeconds 7200) }}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ferrite.name" .) }}
 {{- if gt (dig "spec" "replicas" 0 $installed | int) (int .Values.replicas) }}
 apiVersion: batch/v1
@@ -11,9 +12,10 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 0
+  activeDeadlineSeconds: {{ $seconds }}
   template:
     metadata:
-      labels: {{- include "ferrite.labels" . | nindent 8 }}
+      labels: {{- include "ferrite.podLabels" . | nindent 8 }}
     spec:
       {{- include "ferrite.pod" . | nindent 6 }}
       restartPolicy: Never

@@ -7,6 +7,7 @@ metadata:
   labels: {{- include "ferrite.labels" . | nindent 4 }}
   annotations:
     ferrite/pd-members: {{ int .Values.pdMembers | quote }}
+    ferrite/storage-size: {{ quote .Values.storage.size }}
 spec:
   serviceName: {{ include "ferrite.name" . }}
   replicas: {{ int .Values.replicas }}
@@ -16,9 +17,12 @@ spec:
     matchLabels: {{- include "ferrite.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "ferrite.selector" . | nindent 8 }}
+      labels:
+        {{- include "ferrite.podLabels" . | nindent 8 }}
+        app.kubernetes.io/component: node
       annotations:
-        ferrite/config-checksum: {{ include (print .Template.BasePath "/configmap.yaml") . | sha256sum | quote }}
+        {{- /* It omits `maintenance`, which must not restart the other pods. */}}
+        ferrite/config-checksum: {{ print (include "ferrite.config" .) (.Files.Glob "scripts/*").AsConfig | sha256sum | quote }}
         {{- range $key, $value := .Values.podAnnotations }}
         {{ quote $key }}: {{ quote $value }}
         {{- end }}
@@ -51,6 +55,7 @@ spec:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: POD_HOST, value: "$(POD_NAME).{{ include "ferrite.domain" . }}" }
+            - { name: FERRITE_CONFIG, value: /run/ferrite/config/ferrite.toml }
             - { name: PD_MEMBERS, value: {{ int .Values.pdMembers | quote }} }
             - { name: INITIAL_CLUSTER, value: {{ include "ferrite.initialCluster" . | quote }} }
             - { name: USE_ZONES, value: {{ quote .Values.placement.zones }} }
@@ -74,6 +79,8 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 6
+            # A hung process ignores SIGTERM, and would otherwise get the pod's whole grace period.
+            terminationGracePeriodSeconds: 30
           {{- /* With fewer than three members or replicas, stopping is never safe. */}}
           {{- if ge (min .Values.pdMembers (include "ferrite.replicasPerRegion" .)) 3 }}
           lifecycle:
