@@ -78,10 +78,11 @@ class Pod:
         self.process, self.is_ready, self.restarts, self.hook_status = None, False, 0, None
         threading.Thread(target=self._live, daemon=True).start()
 
-    def exec(self, *command):
+    def exec(self, *command, stdin: str = ""):
         """Runs a command in the pod's last container, like `kubectl exec`."""
         container = self.spec["containers"][-1]
-        return subprocess.run(self._enter(command), env=self._env(container), capture_output=True, text=True, check=False)
+        env = self._env(container)
+        return subprocess.run(self._enter(command), env=env, input=stdin, capture_output=True, text=True, check=False)
 
     def probe(self, kind):
         return self.exec(*self.spec["containers"][0][kind]["exec"]["command"]).returncode == 0

@@ -3,7 +3,9 @@
 import contextlib
 import json
 import pathlib
+import secrets
 import shutil
+import signal
 import sys
 import tempfile
 import threading
@@ -31,24 +33,24 @@ class ChartTest(unittest.TestCase):
         # Every pod must meet the strictest Pod Security Standard.
         run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
 
-    def test_invalid_values_are_rejected(self):
-        for values, message in [
-            ("replicas=3", "set tls.secretName"),
-            ("allowInsecure=true,replicas=2", "at least 3 pods"),
-            ("allowInsecure=true,config.pd.replicas=5", "at least 5 pods"),
-            ("allowInsecure=true,pdMembers=2", "use 1, 3 or 5"),
-            ("allowInsecure=true,resources.limits.memory=4", "use a unit"),
-            ("allowInsecure=true,backup.schedule=@daily", "requires backup.url"),
-            ("allowInsecure=true,finishUpgrade=true,finishUpgradeSeconds=0", "use a positive number"),
-            ("tls.secretName=a,monitoring.enabled=true", "requires monitoring.secretName"),
-        ]:
-            with self.subTest(values), self.assertRaisesRegex(AssertionError, message):
-                run("helm", "template", CHART, "--set", values)
-
     def test_single_node_without_tls(self):
         with self.step("install"):
             run("helm", "install", "one", CHART, "--wait", "--set", "allowInsecure=true,replicas=1,pdMembers=1")
-            self.assertEqual(self.kubelet.pods["one-ferrite-0"].exec("ferrite", "ctl", "put", "a", "1").returncode, 0)
+            pod = self.kubelet.pods["one-ferrite-0"]
+            self.assertEqual(pod.exec("ferrite", "ctl", "put", "a", "1").returncode, 0)
+        with self.step("the hook does not wait for a hung server"):
+            pod.process.send_signal(signal.SIGSTOP)
+            hook = pod.exec("timeout", "60", "bash", "/run/ferrite/config/pre-stop.sh", "300")
+            pod.process.send_signal(signal.SIGCONT)
+            self.assertEqual(hook.returncode, 0, hook)
+        with self.step("grow to three replicas"):
+            run("helm", "upgrade", "one", CHART, "--wait", f"--timeout={TIMEOUT}s", "--reuse-values", "--set", "replicas=3")
+
+            def voters() -> set[int]:
+                regions = pod.exec("ferrite", "ctl", "--json", "region").stdout.splitlines()
+                return {len(json.loads(region)["voters"]) for region in regions}
+
+            eventually("every region has three voters", lambda: voters() == {3})
             run("helm", "uninstall", "one", "--wait")
 
     def test_finish_upgrade(self) -> None:
@@ -76,6 +78,8 @@ class ChartTest(unittest.TestCase):
             self.evict,
             self.lose_all_pods,
             self.lose_a_volume,
+            self.maintain,
+            self.enlarge_volumes,
             self.scale_down,
             self.back_up,
         ]:
@@ -97,6 +101,9 @@ class ChartTest(unittest.TestCase):
                 secret,
                 *(f"--from-file={key}={certificates / file}" for key, file in files.items()),
             )
+        self.backup_key = secrets.token_hex(32)
+        run("kubectl", "create", "secret", "generic", "backup-key", f"--from-literal=backup.key={self.backup_key}")
+        run("kubectl", "create", "secret", "generic", "master-key", f"--from-literal=master.key={secrets.token_hex(32)}")
         for kind in ["PodMonitor", "PrometheusRule"]:
             self.define_resource(kind)
         self.helm()
@@ -213,6 +220,34 @@ class ChartTest(unittest.TestCase):
         self.assertNotEqual(self.store_of(2)["id"], store)
         eventually("PD has three members", lambda: len(self.rows("member")) == 3)
 
+    def maintain(self) -> None:
+        old, others = self.pod(3), [self.pod(n) for n in range(3)]
+        self.helm("maintenance={ferrite-3}")
+        run("kubectl", "delete", "pod", old.name, "--wait=false")
+        eventually("a new pod starts", lambda: self.pod(3) is not old and self.pod(3).process)
+        idle = self.pod(3)
+        eventually("the pod is live", lambda: idle.probe("livenessProbe"))
+        self.assertFalse(idle.probe("readinessProbe"))
+        check = idle.exec("ferrite", "ctl", "offline", "check", "/var/lib/ferrite/data")
+        self.assertEqual(check.returncode, 0, check)
+
+        run("helm", "upgrade", "ferrite", CHART, "--reuse-values", "--set-json", "maintenance=[]")
+        run("kubectl", "delete", "pod", idle.name, "--wait=false")
+        self.wait_until_replaced([idle])
+        self.assertEqual((idle.process.returncode, idle.restarts), (0, 0))
+        self.assertEqual([self.pod(n) for n in range(3)], others)
+
+    def enlarge_volumes(self) -> None:
+        """Omits the change of the claims, which requires a provisioner."""
+        pods = [self.pod(n) for n in range(4)]
+        with self.assertRaisesRegex(AssertionError, "Enlarge the volumes"):
+            self.helm("storage.size=200Gi")
+        run("kubectl", "delete", "statefulset", "ferrite", "--cascade=orphan")
+        self.helm("storage.size=200Gi")
+        spec = self.api.request("GET", "/apis/apps/v1/namespaces/default/statefulsets/ferrite")["spec"]
+        self.assertEqual(spec["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"], "200Gi")
+        self.assertEqual([self.pod(n) for n in range(4)], pods)
+
     def scale_down(self):
         kept, store = [self.pod(n) for n in range(3)], self.store_of(3)["id"]
         self.helm("replicas=3")
@@ -224,7 +259,10 @@ class ChartTest(unittest.TestCase):
         run("kubectl", "create", "job", "now", "--from=cronjob/ferrite-backup")
         run("kubectl", "wait", "job/now", "--for=condition=complete", f"--timeout={TIMEOUT}s")
         self.ctl("del", "greeting")
-        self.ctl("restore", "--from", "/run/backups/now", "--yes")
+        restore = ["ferrite", "ctl", "--timeout", "30s", "restore", "--from", "/run/backups/now", "--yes"]
+        self.assertEqual(self.pod(0).exec(*restore).returncode, 2)
+        result = self.pod(0).exec(*restore, "--encryption-key-file", "/dev/stdin", stdin=self.backup_key)
+        self.assertEqual(result.returncode, 0, result)
 
     @contextlib.contextmanager
     def step(self, name):

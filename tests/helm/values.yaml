@@ -8,9 +8,15 @@ config:
   # Fewer elections on a busy machine.
   raft: { election-ticks: 30 }
   backup: { local-dir: /run/backups }
+  security: { encryption: { master-key: { type: file, path: /run/keys/master.key } } }
+podLabels: { azure.workload.identity/use: true }
+extraEnv:
+  - { name: AZURE_STORAGE_ACCOUNT, value: account }
 extraVolumes:
+  - { name: keys, secret: { secretName: master-key } }
   - { name: backups, persistentVolumeClaim: { claimName: backups } }
 extraVolumeMounts:
+  - { name: keys, mountPath: /run/keys }
   - { name: backups, mountPath: /run/backups }
 monitoring:
   enabled: true
@@ -20,3 +26,4 @@ backup:
   schedule: "0 3 * * *"
   url: /run/backups
   keep: 14d
+  keySecretName: backup-key

@@ -1,0 +1,121 @@
+"""Checks what the Helm chart renders. These tests need `helm` and `ferrite`, but no API server."""
+
+import itertools
+import json
+import pathlib
+import secrets
+import tempfile
+import tomllib
+import unittest
+from typing import Any
+
+from control_plane import run
+
+CHART = pathlib.Path(__file__).resolve().parents[2] / "packaging/helm/ferrite"
+BACKUP = {"schedule": "@daily", "url": "s3://bucket/ferrite", "keep": "14d"}
+
+
+def render(template: str, **values: Any) -> str:
+    text = json.dumps({"allowInsecure": True, **values})
+    return run("helm", "template", "ferrite", CHART, "--values", "-", "--show-only", f"templates/{template}.yaml", input=text)
+
+
+def config_file(**values: Any) -> str:
+    lines = render("configmap", **values).split("ferrite.toml: |\n")[1].splitlines()
+    return "\n".join(itertools.takewhile(lambda line: line.startswith("    "), lines))
+
+
+def config(**values: Any) -> dict[str, Any]:
+    return tomllib.loads(config_file(**values))
+
+
+def check_config(text: str) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        path = pathlib.Path(directory, "ferrite.toml")
+        path.write_text(text)
+        flags = ["--data-dir", f"{directory}/data", "--advertise-addr", "pod:20160", "--advertise-pd-addr", "pod:2379"]
+        run("ferrite", "server", "--config", path, *flags, "--check-config")
+
+
+class TemplateTest(unittest.TestCase):
+    def test_invalid_values_are_rejected(self) -> None:
+        backup = "allowInsecure=true,backup.schedule=@daily"
+        for values, message in [
+            ("replicas=3", "set tls.secretName"),
+            ("allowInsecure=true,replicas=2", "at least 3 pods"),
+            ("allowInsecure=true,config.pd.replicas=5", "at least 5 pods"),
+            (r"allowInsecure=true,config.pd\.replicas=5", "at least 5 pods"),
+            ("allowInsecure=true,config.replicas=5", "name a section and an option"),
+            ("allowInsecure=true,pdMembers=2", "use 1, 3 or 5"),
+            ("allowInsecure=true,resources.limits.memory=4", "use a unit"),
+            (backup, "requires backup.url"),
+            (f"{backup},backup.url=/b,backup.deadlineSeconds=1h", "use a positive number"),
+            (f"{backup},backup.url=/b,config.security.encryption.master-key.type=file", "set backup.keySecretName"),
+            ("allowInsecure=true,finishUpgrade=true,finishUpgradeSeconds=0", "use a positive number"),
+            ("allowInsecure=true,scaleDownSeconds=0", "use a positive number"),
+            ("allowInsecure=true,maintenance={1}", "use the names of pods"),
+            (r"allowInsecure=true,podLabels.app\.kubernetes\.io/component=node", "use another label"),
+            ("tls.secretName=a,monitoring.enabled=true", "requires monitoring.secretName"),
+        ]:
+            with self.subTest(values), self.assertRaisesRegex(AssertionError, message):
+                run("helm", "template", CHART, "--set", values)
+
+    def test_nested_and_dotted_settings_are_valid(self) -> None:
+        path = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()), "master.key")
+        path.write_text(secrets.token_hex(32))
+        for key in [{"type": "file", "path": str(path)}, {"type": "command", "command": ["cat", str(path)]}]:
+            for settings in [
+                {"security": {"encryption": {"master-key": key}}},
+                {"security.encryption": {"master-key": key}},
+                {"security": {"encryption.master-key": key}},
+            ]:
+                with self.subTest(settings):
+                    check_config(config_file(config=settings))
+                    security = config(config=settings, tls={"secretName": "tls"})["security"]
+                    self.assertEqual(security["encryption"], {"master-key": key})
+                    self.assertIn("ca-path", security)
+
+    def test_settings_override_the_chart(self) -> None:
+        server = {"allow-insecure": False, "split-qps": 100_000_000, "drain": None}
+        text = config_file(config={"server": server, "pd.location-labels": []})
+        for line in ['"allow-insecure" = false\n', '"split-qps" = 100000000\n', '"location-labels" = []\n']:
+            self.assertIn(line, text)
+        self.assertNotIn("drain", text)
+
+    def test_regions_have_three_replicas_by_default(self) -> None:
+        for pods, members in [(1, 1), (3, 1), (3, 3), (5, 5)]:
+            self.assertEqual(config(replicas=pods, pdMembers=members)["pd"]["replicas"], 3)
+        self.assertEqual(config(replicas=1, pdMembers=1, config={"pd": {"replicas": 1}})["pd"]["replicas"], 1)
+
+    def test_the_cache_leaves_memory_for_the_other_budgets(self) -> None:
+        self.assertEqual(config()["engine"], {"cache-size": "1638MiB"})
+        self.assertEqual(config(resources={"limits": {"memory": "2Gi"}})["engine"], {"cache-size": "819MiB"})
+        self.assertNotIn("engine", config(resources={"limits": {"memory": "1Gi"}}))
+        self.assertNotIn("engine", config(config={"server": {"memory-limit": "1GiB"}}))
+
+    def test_backups_have_a_key_and_a_deadline(self) -> None:
+        job = render("backup", backup={**BACKUP, "keySecretName": "key"})
+        self.assertEqual(job.count("--encryption-key-file"), 2)
+        self.assertIn("activeDeadlineSeconds: 43200", job)
+        encrypted = {"security.encryption.master-key.type": "file"}
+        self.assertNotIn("backup-key", render("backup", backup={**BACKUP, "allowUnencrypted": True}, config=encrypted))
+
+    def test_every_pod_gets_the_labels_and_variables(self) -> None:
+        secret = {"name": "B", "valueFrom": {"secretKeyRef": {"key": "k", "name": "s"}}}
+        values = {"podLabels": {"example/use": True}, "extraEnv": [{"name": "A", "value": 1}, secret]}
+        for template in ["statefulset", "backup", "finish-upgrade"]:
+            text = render(template, backup=BACKUP, finishUpgrade=True, **values)
+            for part in ['"example/use": "true"', '{"name":"A","value":"1"}', json.dumps(secret, separators=(",", ":"))]:
+                self.assertIn(part, text)
+
+    def test_only_the_configuration_restarts_pods(self) -> None:
+        self.assertEqual(render("statefulset", maintenance=["ferrite-0", "ferrite-2"]), render("statefulset"))
+        self.assertIn(r'maintenance: "ferrite-0\nferrite-2"', render("configmap", maintenance=["ferrite-0", "ferrite-2"]))
+        self.assertNotEqual(render("statefulset", config={"server": {"api-version": "v2"}}), render("statefulset"))
+
+    def test_reused_values_may_lack_newer_settings(self) -> None:
+        missing = dict.fromkeys(["scaleDownSeconds", "finishUpgradeSeconds", "maintenance", "podLabels", "extraEnv"])
+        backup = {**BACKUP, **dict.fromkeys(["keySecretName", "allowUnencrypted", "deadlineSeconds"])}
+        for template in ["statefulset", "configmap", "backup", "finish-upgrade"]:
+            expected = render(template, finishUpgrade=True, backup=BACKUP)
+            self.assertEqual(render(template, finishUpgrade=True, backup=backup, **missing), expected)
