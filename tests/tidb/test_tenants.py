@@ -90,6 +90,19 @@ def test_statements_work_under_a_grant(tenant: Tenant) -> None:
     sql("DROP DATABASE other")
 
 
+def test_ddl_jobs_are_listed_and_continue_after_a_rejected_flashback(tenant: Tenant) -> None:
+    sql = Sql(tenant.port, "test")
+    sql("BEGIN")
+    before = sql.value("SELECT @@tidb_current_ts")
+    sql("COMMIT")
+    # TiDB requires this row, which its GC writes only after a minute.
+    sql("INSERT IGNORE INTO mysql.tidb VALUES ('tikv_gc_safe_point', '20200101-00:00:00.000 +0000', '')")
+    with pytest.raises(pymysql.MySQLError, match=r"403|permission denied"):
+        sql(f"FLASHBACK CLUSTER TO TSO {before}")
+    sql("CREATE TABLE after_flashback (id INT PRIMARY KEY)")
+    assert "after_flashback" in str(sql("ADMIN SHOW DDL JOBS"))
+
+
 def test_a_revocation_stops_a_running_tidb(tenant: Tenant) -> None:
     sql = Sql(tenant.port, "test")
     sql("CREATE TABLE kept (id INT PRIMARY KEY)")

@@ -65,6 +65,8 @@ pub struct Registration {
     pub follower: Follower,
     /// Whether most breaks in history are rows, instead of the end of the subscription.
     pub accepts_breaks: bool,
+    /// Whether it belongs to a watch of all keyspaces.
+    pub is_for_all_keyspaces: bool,
     pub resolve_interval: Option<Duration>,
 }
 
@@ -90,6 +92,7 @@ impl Registration {
             name: extensions.name[..extensions.name.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
             follower: extensions.follower(),
             accepts_breaks: extensions.accepts_breaks,
+            is_for_all_keyspaces: extensions.all_keyspaces,
             resolve_interval: interval_ms.map(|ms| Duration::from_millis(ms.into())),
         }
     }

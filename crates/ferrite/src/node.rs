@@ -83,6 +83,7 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let hangup = signal(SignalKind::hangup()).context("listen for signals")?;
     let security = Security::open(&config.security)?;
     let store_dir = config.server.data_dir.join("store");
+    security.tenants.set_data_dir(&config.server.data_dir);
     kv_server::tasks::tenants::recall(&store_dir, &security.tenants);
     // A PD member must read its log first.
     if !config.server.role.has_pd() && store_dir.exists() {

@@ -19,11 +19,13 @@ mod rights;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use proto::ferrite_tenant::{Enforcement, Grant, KeyspacePolicy, Policy};
+use proto::ferrite_tenant::grant::Scope;
+use proto::ferrite_tenant::{Access, Enforcement, Grant, KeyspacePolicy, Policy};
 use proto::keyspacepb::KeyspaceState;
 use tokio::sync::watch;
 
@@ -33,6 +35,9 @@ pub use self::confirm::confirm_server;
 pub use self::key_set::{KeySet, keyspace_of, keyspace_ranges};
 pub use self::regions::{Owner, RegionMask};
 pub use self::rights::{Rights, tidb_etcd_prefix};
+
+/// An empty file in the data directory, which a node creates before the first grant.
+const ANNOUNCED_FILE: &str = "grants-announced";
 
 /// The policy in effect in one process. Clones share it. The default has no grants, states or quotas.
 #[derive(Clone, Debug, Default)]
@@ -47,6 +52,7 @@ struct Shared {
     is_pending: AtomicBool,
     limits_keyspaces: AtomicBool,
     obstacle: Mutex<Option<&'static str>>,
+    data_dir: OnceLock<PathBuf>,
 }
 
 /// One version of the policy, prepared for lookups.
@@ -98,9 +104,17 @@ impl Registry {
         });
     }
 
-    /// Serves all callers without waiting for the policy, unless grants are enforced. A node calls this if it has run before, so
-    /// that its disk would show if they were.
+    /// Sets where the node records that enforcement may start. Only the first call counts.
+    pub fn set_data_dir(&self, dir: &Path) {
+        self.0.data_dir.get_or_init(|| dir.to_owned());
+    }
+
+    /// Serves all callers without waiting for the policy, unless grants are enforced or were announced. A node calls this if it
+    /// has run before, so that its disk would show either.
     pub fn assume_unchanged(&self) {
+        if self.0.data_dir.get().is_some_and(|dir| dir.join(ANNOUNCED_FILE).exists()) {
+            return;
+        }
         self.replace(|old| (old.is_pending && !old.is_enforced).then(|| old.followed_by(&old.policy)));
     }
 
@@ -183,6 +197,13 @@ impl Rules {
         self.keyspace(id).filter(is_closed).map(closed_message).map_or(Ok(()), Err)
     }
 
+    /// Returns true if every tenant that may write any of the `others` may also write `key`.
+    pub fn may_writers_write(&self, others: &[&[u8]], key: &[u8]) -> bool {
+        let may_write = |grants: &[Grant], key: &[u8]| grants.iter().any(|grant| allows_write(grant, key));
+        let mut by_name = self.policy.grants.chunk_by(|a, b| a.name == b.name);
+        !self.is_enforced || by_name.all(|grants| may_write(grants, key) || !others.iter().any(|other| may_write(grants, other)))
+    }
+
     /// Returns the state and quota of a keyspace, unless it is enabled and unlimited.
     pub fn keyspace(&self, id: u32) -> Option<&KeyspacePolicy> {
         let all = &self.policy.keyspaces;
@@ -252,6 +273,15 @@ impl Rules {
 fn grants_of<'a>(policy: &'a Policy, name: &'a str) -> impl Iterator<Item = &'a Grant> {
     let first = policy.grants.partition_point(|grant| grant.name.as_str() < name);
     policy.grants[first..].iter().take_while(move |grant| grant.name == name)
+}
+
+fn allows_write(grant: &Grant, key: &[u8]) -> bool {
+    let has_key = match &grant.scope {
+        Some(Scope::Keyspace(id)) => keyspace_of(key) == Some(*id),
+        Some(Scope::Prefix(prefix)) => key.starts_with(prefix),
+        Some(Scope::EtcdPrefix(_)) | None => false,
+    };
+    has_key && grant.access() == Access::Write
 }
 
 fn is_closed(keyspace: &&KeyspacePolicy) -> bool {

@@ -4,8 +4,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use base::KeyRange;
 use net::tenants::{Caller, Rights};
-use pd::gc::{GC_WORKER, GcStates, Scope};
+use pd::gc::{GC_WORKER, Gc, GcStates, Scope, owner};
 use proto::etcdserverpb::request_op::Request as Op;
+use proto::ferrite_pd::Pin;
 use proto::ferrite_tenant::Access::{self, Read, Write};
 use proto::keyspacepb::KeyspaceMeta;
 use proto::{etcdserverpb as etcd, meta_storagepb as meta, pdpb, resource_manager as groups};
@@ -54,11 +55,37 @@ pub(crate) fn visible_keyspaces(caller: &Caller, mut keyspaces: Vec<KeyspaceMeta
 
 /// Removes other tenants' keyspaces and barriers. The safe points of the shared scope remain, because they may govern its keys.
 pub(crate) fn visible_gc_states(caller: &Caller, mut states: GcStates) -> GcStates {
-    if let Some(tenant) = caller.tenant().filter(|tenant| !tenant.rights.has_keyspace(None, Read)) {
+    let Some(tenant) = caller.tenant() else { return states };
+    if !tenant.rights.has_keyspace(None, Read) {
         states.keyspaces.retain(|id, _| tenant.rights.has_keyspace(Some(*id), Read));
         states.shared = states.shared.fork();
     }
+    for gc in states.keyspaces.values_mut().chain([&mut states.shared]) {
+        let pins = gc.pins().map(|pin| visible_pin(caller, pin)).collect();
+        *gc = Gc::new(gc.gc_safe_point, gc.txn_safe_point, gc.client_until_seconds, pins);
+    }
     states
+}
+
+/// Returns the name under which a barrier or service safe point of `caller` is stored. A tenant has names of its own.
+pub(crate) fn stored_pin_name(caller: &Caller, name: String) -> String {
+    match caller.tenant() {
+        Some(tenant) => owner::stored_name(name, &tenant.name()),
+        None => name,
+    }
+}
+
+/// The inverse of [`stored_pin_name`].
+pub(crate) fn visible_pin_name(caller: &Caller, stored: &str) -> String {
+    let tenant = caller.tenant().map(|tenant| tenant.name());
+    tenant.map_or(stored, |tenant| owner::given_name(stored, &tenant)).to_owned()
+}
+
+pub(crate) fn visible_pin(caller: &Caller, pin: &Pin) -> Pin {
+    Pin {
+        name: visible_pin_name(caller, &pin.name),
+        ..pin.clone()
+    }
 }
 
 macro_rules! rules {

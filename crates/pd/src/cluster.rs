@@ -5,5 +5,6 @@ pub mod labels;
 pub(crate) mod leases;
 pub mod regions;
 pub mod rules;
+mod space;
 pub mod stores;
 pub(crate) mod usage;

@@ -30,6 +30,7 @@
 //! 4. The backup deletes its pin, and the next round advances both safe points to 90.
 
 pub mod clock;
+pub mod owner;
 mod plan;
 mod scopes;
 mod tidb;

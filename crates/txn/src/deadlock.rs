@@ -110,7 +110,8 @@ impl Detector {
             .map(move |(to, edge)| wait_for(waiter, to, edge))
     }
 
-    fn add_edge(&mut self, now: MonoTime, wait: &WaitFor) {
+    /// Adds a wait without looking for a cycle.
+    pub fn add_edge(&mut self, now: MonoTime, wait: &WaitFor) {
         let to = (wait.holder, wait.key_hash);
         let known = self.waits.get(&wait.waiter).is_some_and(|edges| edges.contains_key(&to));
         if !known && self.len >= EDGES_MAX {

@@ -105,7 +105,8 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
     };
     match decided {
         Ok((commit_ts, rest)) => {
-            core.commit_later(plan.start_ts, commit_ts, rest, call.left()).await;
+            core.commit_later(plan.start_ts, &plan.primary, commit_ts, rest, call.left())
+                .await;
             Ok(commit_ts)
         }
         Err(error) => {
@@ -277,12 +278,19 @@ impl Core {
     }
 
     /// Commits the remaining keys of a committed transaction in the background.
-    pub(super) async fn commit_later(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: Vec<Bytes>, timeout: Duration) {
+    pub(super) async fn commit_later(
+        self: &Arc<Self>,
+        start_ts: Ts,
+        primary: &[u8],
+        commit_ts: Ts,
+        keys: Vec<Bytes>,
+        timeout: Duration,
+    ) {
         if keys.is_empty() {
             return;
         }
         // This client's next transaction can then resolve the locks without waiting for the background.
-        self.statuses.put(start_ts.0, TxnOutcome::Committed(commit_ts));
+        self.statuses.put(start_ts.0, primary, TxnOutcome::Committed(commit_ts));
         if self.enqueue_secondary_commit(start_ts, commit_ts, &keys) {
             return;
         }

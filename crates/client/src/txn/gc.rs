@@ -71,6 +71,27 @@ impl TxnClient {
         Ok(resolved)
     }
 
+    /// Returns the first lock of the transaction `start_ts` that `is_selected` accepts. The keys of `range` include their API V2
+    /// prefix. Stores use this to verify that a client has met such a lock.
+    pub async fn find_lock(
+        &self,
+        mut range: KeyRange,
+        start_ts: Ts,
+        is_selected: impl Fn(&LockInfo) -> bool,
+    ) -> Result<Option<LockInfo>, Error> {
+        while !is_empty(&range) {
+            let (locks, next) = self.core.scan_locks(&mut self.call(), &range, start_ts).await?;
+            let found = locks
+                .into_iter()
+                .find(|lock| lock.lock_version == start_ts.0 && is_selected(lock));
+            match next {
+                Some(next) if found.is_none() => range.start = next,
+                _ => return Ok(found),
+            }
+        }
+        Ok(None)
+    }
+
     /// Lets a region's resolved timestamp advance: resolves the locks of abandoned transactions, and pushes the commit timestamps
     /// of live ones to the present.
     pub(crate) async fn push_locks(&self, region: &Region) -> Result<(), Error> {

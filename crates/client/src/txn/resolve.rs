@@ -42,18 +42,21 @@ const AT_ONCE: usize = 16;
 /// The capacity of the transaction status cache.
 const STATUS_CACHE_MAX: usize = 4096;
 
-/// The outcomes of finished transactions by `start_ts`. The oldest are evicted first.
+/// The `start_ts` and the primary key. Another tenant can use the same `start_ts`, but not the same primary key.
+type TxnId = (u64, Bytes);
+
+/// The outcomes of finished transactions. The oldest are evicted first.
 #[derive(Default)]
-pub(crate) struct TxnStatusCache(Mutex<BTreeMap<u64, TxnOutcome>>);
+pub(crate) struct TxnStatusCache(Mutex<BTreeMap<TxnId, TxnOutcome>>);
 
 impl TxnStatusCache {
-    fn get(&self, start_ts: u64) -> Option<TxnOutcome> {
-        self.0.lock().get(&start_ts).copied()
+    fn get(&self, lock: &LockInfo) -> Option<TxnOutcome> {
+        self.0.lock().get(&txn_id(lock)).copied()
     }
 
-    pub fn put(&self, start_ts: u64, outcome: TxnOutcome) {
+    pub fn put(&self, start_ts: u64, primary: &[u8], outcome: TxnOutcome) {
         let mut statuses = self.0.lock();
-        statuses.insert(start_ts, outcome);
+        statuses.insert((start_ts, Bytes::copy_from_slice(primary)), outcome);
         if statuses.len() > STATUS_CACHE_MAX {
             statuses.pop_first();
         }
@@ -90,9 +93,9 @@ impl TxnClient {
 impl Core {
     /// Resolves the locks of transactions that have finished or expired.
     pub async fn resolve(&self, call: &mut Call, locks: Vec<LockInfo>, purpose: Purpose) -> Result<Resolved, Error> {
-        let mut txns: BTreeMap<u64, Vec<LockInfo>> = BTreeMap::new();
+        let mut txns: BTreeMap<TxnId, Vec<LockInfo>> = BTreeMap::new();
         for lock in locks {
-            txns.entry(lock.lock_version).or_default().push(lock);
+            txns.entry(txn_id(&lock)).or_default().push(lock);
         }
         let call = &*call;
         let settled = stream::iter(txns.into_values()).map(|locks| async move {
@@ -122,7 +125,7 @@ impl Core {
         let lock = locks.iter().find(|lock| !is_pessimistic(lock)).unwrap_or(&locks[0]);
         let mut force_sync = false;
         loop {
-            let primary_status = match self.statuses.get(lock.lock_version) {
+            let primary_status = match self.statuses.get(lock) {
                 Some(outcome) => PrimaryStatus::Ended(outcome),
                 None => self.check_primary(call, lock, purpose, force_sync).await?,
             };
@@ -133,7 +136,7 @@ impl Core {
                     return Ok(None);
                 }
                 PrimaryStatus::Ended(outcome) => {
-                    self.statuses.put(lock.lock_version, outcome);
+                    self.statuses.put(lock.lock_version, &lock.primary_lock, outcome);
                     self.release_locks(call, locks, outcome).await?;
                     return Ok(None);
                 }
@@ -141,7 +144,7 @@ impl Core {
                     Some(outcome) => {
                         self.release_async(call, &primary, outcome).await?;
                         // Cache the outcome only now. A caller that uses it must not resolve the primary before the secondaries.
-                        self.statuses.put(lock.lock_version, outcome);
+                        self.statuses.put(lock.lock_version, &lock.primary_lock, outcome);
                         return Ok(None);
                     }
                     None => force_sync = true,
@@ -270,6 +273,10 @@ impl Core {
         }
         Ok(())
     }
+}
+
+fn txn_id(lock: &LockInfo) -> TxnId {
+    (lock.lock_version, lock.primary_lock.clone())
 }
 
 fn is_pessimistic(lock: &LockInfo) -> bool {

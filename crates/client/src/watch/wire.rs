@@ -57,6 +57,7 @@ pub(super) fn register(source: &Source, request: &Request) -> ChangeDataRequest 
             name: options.name.clone(),
             follower: follower.into(),
             accepts_breaks: follower != cdcpb::Follower::None,
+            all_keyspaces: options.all_keyspaces,
             resolve_interval_ms,
             end_ts: request.end_ts.map_or(0, |ts| ts.0),
         }),

@@ -10,7 +10,7 @@ use super::{Client, Cluster};
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Does nothing for raw data.
+/// Does nothing for raw data, and for a tenant without a keyspace. Stores reject its reads once GC has passed the snapshot.
 pub(super) struct SafePoint<'a> {
     source: &'a Source<'a>,
     service: String,
@@ -71,20 +71,29 @@ impl<'a> SafePoint<'a> {
         if let Client::Raw(_) = cluster.client {
             return Ok(ts);
         }
-        update(cluster, &self.service, ts, ttl).await
+        match update(cluster, &self.service, ts, ttl).await {
+            Err(error) if is_denial(&error) && cluster.keyspace_id.is_none() => Ok(ts),
+            outcome => outcome,
+        }
     }
 }
 
 /// Sets a service safe point, or with a zero `ttl` removes it. Returns the timestamp that GC may have reached.
 pub(super) async fn update(cluster: &Cluster, service: &str, ts: Ts, ttl: Duration) -> Result<Ts, client::Error> {
     let update = |keyspace_id| cluster.pd().update_service_safe_point(service, keyspace_id, ts, ttl);
-    let global = update(None).await?;
-    if cluster.keyspace_id.is_none() {
-        return Ok(global);
-    }
+    let global = match update(None).await {
+        global if cluster.keyspace_id.is_none() => return global,
+        // The keyspace of a tenant has its own safe point.
+        Err(error) if is_denial(&error) => return update(cluster.keyspace_id).await,
+        global => global?,
+    };
     // Depending on PD's version and settings, a keyspace follows either the global safe point or its own.
     match update(cluster.keyspace_id).await {
         Err(client::Error::Rpc { status, .. }) if status.code() == tonic::Code::Unimplemented => Ok(global),
         own => Ok(own?.max(global)),
     }
+}
+
+fn is_denial(error: &client::Error) -> bool {
+    matches!(error, client::Error::Rpc { status, .. } if status.code() == tonic::Code::PermissionDenied)
 }

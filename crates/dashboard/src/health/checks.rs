@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::ClusterLevel;
-use pd::etcd::LIVE_BYTES_MAX;
+use pd::etcd::ORDINARY_BYTES_MAX;
 
 use super::Condition::{self, *};
 use super::readiness::is_crash_loop;
@@ -164,10 +164,10 @@ fn check_requests(cluster: &Cluster, found: &mut Vec<Finding>) {
 }
 
 fn check_quotas(cluster: &Cluster, found: &mut Vec<Finding>) {
-    let etcd_free = LIVE_BYTES_MAX.saturating_sub(cluster.topology.etcd_bytes);
+    let etcd_free = ORDINARY_BYTES_MAX.saturating_sub(cluster.topology.etcd_bytes);
     if etcd_free < ETCD_FREE_BYTES_MIN {
         found.push(Finding::new(EtcdFull));
-    } else if etcd_free < LIVE_BYTES_MAX / 10 {
+    } else if etcd_free < ORDINARY_BYTES_MAX / 10 {
         found.push(Finding::new(EtcdAlmostFull));
     }
     let full = &cluster.topology.full_keyspaces;

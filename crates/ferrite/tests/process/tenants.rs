@@ -1,5 +1,6 @@
 //! Tests grants, quotas and the states of keyspaces on real clusters, with Ferrite's client and with bare RPCs.
 
+mod administration;
 mod entry;
 mod every_rpc;
 mod grants;

@@ -19,6 +19,7 @@ use proto::ferrite_feed::{
 };
 use proto::ferrite_raft::break_update::Action;
 use proto::ferrite_raft::{BreakUpdate, Cause, JournaledRange};
+use proto::ferrite_tenant::Access;
 use proto::kvrpcpb::Context;
 use storage::ApiVersion;
 use storage::call::{Call, OpKind};
@@ -74,6 +75,9 @@ impl FeedService {
         session.restrict(move |registration| {
             // A continuous backup covers keyspaces in any state, as a full backup does.
             if is_admin && follower_of(registration) == Follower::Backup {
+                return Ok(());
+            }
+            if registration.is_for_all_keyspaces && caller.has_all_keys(Access::Read) {
                 return Ok(());
             }
             let Range { start, end } = &registration.range;

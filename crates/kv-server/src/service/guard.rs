@@ -5,6 +5,7 @@
 
 mod confined;
 pub(super) mod mask;
+mod reader;
 mod resolve;
 
 use std::sync::Arc;
@@ -98,6 +99,9 @@ impl Handlers {
         mut arrival: Arrival,
     ) -> Result<Q::Response, Status> {
         let tenant = caller.tenant();
+        if let Some(tenant) = &tenant {
+            request.clamp_bounds(&tenant.rights);
+        }
         if !arrival.is_admitted && (tenant.is_some() || self.guard.is_active()) {
             // A request that expires while it waits would waste its part of the quota.
             let max_execution_ms = request.context().map_or(0, |context| context.max_execution_duration_ms);

@@ -39,6 +39,9 @@ pub(super) trait Handler: Unary {
     /// Names the request in the denial of a batched command whose caller lacks the role.
     const DESCRIPTION: &str = "this request";
 
+    /// Narrows the open bounds of a tenant's scan to its grant, before the check.
+    fn clamp_bounds(&mut self, _: &Rights) {}
+
     /// Passes all keys and ranges of the request to `check`. What its context claims does not matter.
     fn check(&self, check: &mut Check<'_>) -> Verdict;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::Ts;
+use base::{KeyRange, Ts};
 use client::{AbortKind, Api, ClientOptions, Error, Keyspace, TlsOptions, TxnClient};
 use proto::kvrpcpb::LockInfo;
 use storage::ApiVersion;
@@ -31,13 +31,13 @@ impl LockResolver {
 
     /// Handles `lock` as a read at `ts` would. Returns true if its transaction can now commit only above `ts`.
     pub(crate) async fn push(&self, lock: LockInfo, ts: Ts) -> Result<bool, Error> {
-        let client = self.client_for(&lock).await?;
+        let client = self.client_for(&lock.key).await?;
         Ok(!client.resolve_locks_for_read(vec![lock], ts).await?.is_empty())
     }
 
     /// See [`TxnClient::txn_outcome`]. A transaction whose locks contradict each other has no outcome.
     pub(crate) async fn outcome(&self, lock: &LockInfo, may_abort: bool) -> Result<Option<Ts>, Error> {
-        match self.client_for(lock).await?.txn_outcome(lock, may_abort).await {
+        match self.client_for(&lock.key).await?.txn_outcome(lock, may_abort).await {
             Err(error @ (Error::Aborted { .. } | Error::Refused { .. }))
                 if error.abort_kind() != Some(AbortKind::StoreFailure) =>
             {
@@ -47,9 +47,29 @@ impl LockResolver {
         }
     }
 
-    async fn client_for(&self, lock: &LockInfo) -> Result<&TxnClient, Error> {
+    /// Finds a selected lock of the transaction `start_ts` in `ranges`, and returns its [outcome](Self::outcome) without aborting
+    /// it.
+    pub(crate) async fn find_outcome(
+        &self,
+        ranges: &[KeyRange],
+        start_ts: Ts,
+        is_selected: &(dyn Fn(&LockInfo) -> bool + Sync),
+    ) -> Result<Option<Ts>, Error> {
+        for range in ranges {
+            if self.api == ApiVersion::V2 && range.start.starts_with(b"r") {
+                continue;
+            }
+            let client = self.client_for(&range.start).await?;
+            if let Some(lock) = client.find_lock(range.clone(), start_ts, is_selected).await? {
+                return self.outcome(&lock, false).await;
+            }
+        }
+        Ok(None)
+    }
+
+    async fn client_for(&self, key: &[u8]) -> Result<&TxnClient, Error> {
         // TiDB's keys use API V1 even in a V2 cluster.
-        let in_keyspace = self.api == ApiVersion::V2 && lock.key.starts_with(b"x");
+        let in_keyspace = self.api == ApiVersion::V2 && key.starts_with(b"x");
         let options = ClientOptions {
             api: if in_keyspace { Api::V2(Keyspace::Id(0)) } else { Api::V1 },
             tls: self.tls.clone(),

@@ -4,6 +4,7 @@
 
 mod logs;
 mod meter;
+mod regions;
 mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ use anyhow::{Context, bail};
 use base::{MonoTime, StoreId};
 use engine::Engine;
 use net::tenants::Registry;
-use proto::ferrite_tenant::{Enforcement, SyncRequest, Usage};
+use proto::ferrite_tenant::{Enforcement, RegionSpace, SyncRequest, Usage};
 use raftstore::shell::RaftStore;
 use storage::ApiVersion;
 use storage::txn::Txn;
@@ -26,6 +27,7 @@ use tracing::{debug, warn};
 use self::logs::LogEraser;
 pub use self::meter::Quotas;
 pub(crate) use self::meter::{Lane, Meter, Meters};
+use self::regions::RegionQueue;
 use crate::pd_client::{self, PdLink, deadline};
 
 /// The interval between reports to PD, which is also how long a change takes to arrive.
@@ -47,6 +49,7 @@ pub struct Enforcer {
     has_marker: bool,
     /// The latest measurement of each keyspace.
     space: BTreeMap<u32, u64>,
+    regions: RegionQueue,
     /// The keyspaces that PD has asked to measure.
     requested: Vec<u32>,
     /// The first id of the next turn of keyspaces with a quota.
@@ -90,11 +93,12 @@ impl Enforcer {
             dir: dir.to_owned(),
             has_marker: dir.join(MARKER).exists(),
             space: BTreeMap::new(),
+            regions: RegionQueue::default(),
             requested: Vec::new(),
             next_measured: 0,
             reported_at: MonoTime::now(),
         };
-        enforcer.sync().await.context("get the grants from PD")?;
+        enforcer.sync(None).await.context("get the grants from PD")?;
         check_can_enforce(&enforcer.registry)?;
         Ok(enforcer)
     }
@@ -106,13 +110,13 @@ impl Enforcer {
     /// Runs until aborted.
     pub async fn run(mut self, txn: Arc<Txn>, raft: RaftStore) {
         let reclaimer = self.engine.clone().map(|engine| {
-            let eraser = LogEraser::open(raft, &self.dir);
+            let eraser = LogEraser::open(raft.clone(), &self.dir);
             space::reclaim(engine, txn, eraser, self.registry.clone(), self.quotas())
         });
         let syncs = async {
             loop {
                 tokio::time::sleep(INTERVAL).await;
-                if let Err(error) = self.sync().await {
+                if let Err(error) = self.sync(Some(&raft)).await {
                     // The store's heartbeats already warn about an unreachable PD.
                     debug!(error = %base::log::chain(&error), "get the grants from PD");
                 }
@@ -121,7 +125,8 @@ impl Enforcer {
         futures::future::join(syncs, futures::future::OptionFuture::from(reclaimer)).await;
     }
 
-    async fn sync(&mut self) -> Result<(), pd_client::Error> {
+    /// `raft` is absent while the store starts.
+    async fn sync(&mut self, raft: Option<&RaftStore>) -> Result<(), pd_client::Error> {
         let known = self.registry.rules();
         let request = SyncRequest {
             cluster_id: self.link.cluster().0,
@@ -129,6 +134,7 @@ impl Enforcer {
             version: known.policy().version,
             was_enforced: known.is_enforced(),
             usage: self.usage().await,
+            regions: self.measure_regions(raft).await,
         };
         let response = self.link.sync_tenants(request, deadline()).await?;
         let policy = response.policy.as_ref().unwrap_or(known.policy());
@@ -150,6 +156,7 @@ impl Enforcer {
         };
         let mut due: BTreeSet<u32> = std::mem::take(&mut self.requested).into_iter().collect();
         due.extend(self.take_turn());
+        due.iter().for_each(|keyspace| self.regions.push(*keyspace));
         if !due.is_empty() {
             let keyspaces = due.clone();
             let measure = move || {
@@ -182,6 +189,15 @@ impl Enforcer {
         self.requested
             .extend(due.into_iter().filter(|id| !self.space.contains_key(id)));
         usage
+    }
+
+    async fn measure_regions(&mut self, raft: Option<&RaftStore>) -> Vec<RegionSpace> {
+        let (Some(engine), Some(raft), false) = (self.engine.clone(), raft, self.regions.is_empty()) else {
+            return Vec::new();
+        };
+        let parts = self.regions.take(raft.led_regions()).into_iter();
+        let measure = move || Vec::from_iter(parts.filter_map(|part| space::measure_part(&*engine, part).ok()));
+        tokio::task::spawn_blocking(measure).await.unwrap_or_default()
     }
 
     /// Returns the next keyspaces that have a quota.

@@ -45,9 +45,10 @@ const TENANT_RULES: &[(TenantRule, &[&str])] = &[
 ];
 
 /// The only writes that tenants may send. Their handlers accept them if they change nothing.
-const TENANT_WRITES: [(&str, &str); 2] = [
+const TENANT_WRITES: [(&str, &str); 3] = [
     ("PATCH", "/pd/api/v1/config/region-label/rules"),
     ("POST", "/pd/api/v1/config/placement-rule"),
+    ("POST", "/pd/api/v1/config/schedule"),
 ];
 
 /// The role of an HTTP request.

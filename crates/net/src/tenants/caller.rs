@@ -64,6 +64,11 @@ impl Caller {
         self.0.as_ref().is_some_and(|identity| identity.is_tenant())
     }
 
+    /// Returns true if no grant confines the caller's `access` to a part of the keys.
+    pub fn has_all_keys(&self, access: Access) -> bool {
+        self.tenant().is_none_or(|tenant| tenant.rights.has_keyspace(None, access))
+    }
+
     /// Returns a denial of `action` unless the caller is unrestricted, or its rights satisfy `is_allowed`. `lacks` completes "has
     /// no grant to".
     pub fn require(&self, action: &str, lacks: &str, is_allowed: impl FnOnce(&Rights) -> bool) -> Result<(), Status> {
@@ -122,9 +127,14 @@ impl Caller {
 }
 
 impl Tenant {
+    /// The common names of its certificate, separated by commas.
+    pub fn name(&self) -> String {
+        self.identity.names.join(",")
+    }
+
     /// Records a denial in the audit log, and returns the message for the client. `lacks` completes "has no grant to".
     pub fn deny(&self, action: &str, lacks: &str) -> String {
-        let names = self.identity.names.join(",");
+        let names = self.name();
         let message = format!("permission denied: the certificate {names:?} has no grant to {lacks}");
         self.identity.record_denial(action, &message);
         message

@@ -31,6 +31,25 @@ impl KeySet {
         is_before(start, end) && next.is_some_and(|range| is_before(&range.start, end))
     }
 
+    /// Moves each open bound of a scan to the boundary of the set. It leaves a scan that has keys of several ranges, whose result
+    /// would otherwise lack some of them.
+    pub fn clamp_scan(&self, lower: &mut Bytes, upper: &mut Bytes) {
+        if !lower.is_empty() && !upper.is_empty() {
+            return;
+        }
+        let scanned = KeyRange::new(lower, upper);
+        let mut parts = self.ranges.iter().filter_map(|range| range.intersection(&scanned));
+        let (Some(part), None) = (parts.next(), parts.next()) else {
+            return;
+        };
+        if lower.is_empty() {
+            *lower = part.start;
+        }
+        if upper.is_empty() {
+            *upper = part.end;
+        }
+    }
+
     /// Returns the index of the first range that ends after `key`.
     pub(super) fn position(&self, key: &[u8]) -> usize {
         self.ranges.partition_point(|range| !range.ends_after(key))

@@ -4,8 +4,6 @@ use axum::http::{HeaderMap, Request, StatusCode, Version};
 use base::KeyRange;
 use bytes::Bytes;
 use futures::FutureExt;
-use proto::ferrite_tenant::Access;
-use proto::ferrite_tenant::grant::Scope;
 use proto::metapb::Region;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -285,4 +283,37 @@ fn tenants_are_denied_by_default_and_wait_for_the_policy() {
     access.names.send_replace(AllowedNames::default());
     assert_eq!(rejections("app"), [0, 0, 7, 12, 403, 403, 0]);
     assert_eq!(rejection(&access, "app", "/pdpb.PD/PutStore"), 7);
+}
+
+#[test]
+fn only_the_open_bounds_of_a_scan_of_one_range_are_clamped() {
+    let keys = KeySet::from_iter(["m", "t"].map(KeyRange::prefix));
+    for (scan, expected) in [
+        (("", "m5"), ("m", "m5")),
+        (("t5", ""), ("t5", "u")),
+        (("s", ""), ("s", "u")),
+        (("m5", "z"), ("m5", "z")),
+        (("m5", ""), ("m5", "")),
+        (("", ""), ("", "")),
+        (("x", ""), ("x", "")),
+    ] {
+        let (mut lower, mut upper) = (Bytes::from(scan.0), Bytes::from(scan.1));
+        keys.clamp_scan(&mut lower, &mut upper);
+        assert_eq!((lower, upper), (Bytes::from(expected.0), Bytes::from(expected.1)), "{scan:?}");
+    }
+}
+
+#[test]
+fn the_writers_of_keys_are_compared() {
+    let (registry, prefix) = (Registry::default(), |text: &'static str| Scope::Prefix(text.into()));
+    let grants = vec![
+        grant("a", prefix("a/"), Access::Write),
+        grant("a", prefix("shared/"), Access::Write),
+        grant("b", prefix("a/"), Access::Read),
+        grant("b", prefix("shared/"), Access::Write),
+    ];
+    registry.install(&policy(1, Enforcement::On, grants));
+    let holds = |other: &str, key: &str| registry.rules().may_writers_write(&[other.as_bytes()], key.as_bytes());
+    assert!(holds("a/1", "a/2") && holds("a/1", "shared/1") && holds("of admins", "a/1"));
+    assert!(!holds("shared/1", "a/1"));
 }

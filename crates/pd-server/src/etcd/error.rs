@@ -34,6 +34,7 @@ fn of_store(rejected: E) -> Status {
         E::LeaseNotFound => (Code::NotFound, "etcdserver: requested lease not found"),
         E::LeaseExists => (Code::FailedPrecondition, "etcdserver: lease already exists"),
         E::LeaseTooLong => (Code::OutOfRange, "etcdserver: too large lease TTL"),
+        E::OverBudget => return Status::resource_exhausted(rejected.to_string()),
         E::NestedTxn | E::Unknown => return Status::unimplemented(rejected.to_string()),
     };
     Status::new(code, text)

@@ -4,10 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::{Stream, stream};
-use pd::etcd::{Changes, EtcdRange, EtcdRequest, EtcdResponse, Watch};
+use net::tenants::Caller;
+use pd::etcd::{Changes, EtcdRange, EtcdRequest, EtcdResponse, Tenant, Watch};
 use pd::{Error, Handle, Reply, Request};
 use proto::etcdserverpb::*;
 use proto::ferrite_pd::etcd_command::Kind;
+use proto::ferrite_tenant::Access;
 
 use super::mismatch;
 use crate::service;
@@ -38,9 +40,27 @@ macro_rules! calls {
 
 calls! {
     range(RangeRequest) -> RangeResponse = EtcdRequest::Range, Range;
-    put(PutRequest) -> PutResponse = |put| EtcdRequest::Write(Kind::Put(put)), Put;
     delete(DeleteRangeRequest) -> DeleteRangeResponse = |delete| EtcdRequest::Write(Kind::DeleteRange(delete)), DeleteRange;
     txn(TxnRequest) -> TxnResponse = |txn| EtcdRequest::Write(Kind::Txn(txn)), Txn;
+}
+
+pub async fn put(handle: &Handle, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
+    match ask(handle, write_of(caller, Kind::Put(request))).await? {
+        EtcdResponse::Put(response) => Ok(response),
+        other => mismatch(other),
+    }
+}
+
+/// Returns the request for a write that counts against the budget of `caller`, if that is a tenant.
+pub fn write_of(caller: &Caller, write: Kind) -> EtcdRequest {
+    let Some(rights) = caller.tenant().map(|tenant| tenant.rights) else {
+        return EtcdRequest::Write(write);
+    };
+    let tenant = Tenant {
+        keys: rights.etcd_keys(Access::Write).ranges().to_vec(),
+        leases: rights.lease_id(0)..=rights.lease_id(u32::MAX),
+    };
+    EtcdRequest::TenantWrite(write, tenant)
 }
 
 pub fn revision(header: Option<ResponseHeader>) -> i64 {

@@ -88,7 +88,7 @@ impl Kv for Etcd {
     }
 
     async fn put(&self, call: Call<PutRequest>) -> Outcome<PutResponse> {
-        answer!(self, EtcdRequest::Write(Kind::Put(checked(call)?)), Put)
+        answer!(self, local::write_of(&Caller::of(&call), Kind::Put(checked(call)?)), Put)
     }
 
     async fn delete_range(&self, call: Call<DeleteRangeRequest>) -> Outcome<DeleteRangeResponse> {
@@ -96,7 +96,7 @@ impl Kv for Etcd {
     }
 
     async fn txn(&self, call: Call<TxnRequest>) -> Outcome<TxnResponse> {
-        answer!(self, EtcdRequest::Write(Kind::Txn(checked(call)?)), Txn)
+        answer!(self, local::write_of(&Caller::of(&call), Kind::Txn(checked(call)?)), Txn)
     }
 
     async fn compact(&self, call: Call<CompactionRequest>) -> Outcome<CompactionResponse> {
@@ -115,7 +115,7 @@ impl Lease for Etcd {
                 .map_or(random as i64, |tenant| tenant.rights.lease_id(random as u32));
         }
         access::check(&caller, &lease)?;
-        answer!(self, EtcdRequest::Write(Kind::Grant(lease)), Grant)
+        answer!(self, local::write_of(&caller, Kind::Grant(lease)), Grant)
     }
 
     async fn lease_revoke(&self, call: Call<LeaseRevokeRequest>) -> Outcome<LeaseRevokeResponse> {

@@ -2,10 +2,11 @@
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::Uri;
+use axum::http::{Extensions, Uri};
 use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
+use net::tenants::Caller;
 use pd::settings::{self, Setting, Unit};
 use pd::{ClusterRequest, Handle, Reply};
 use proto::ferrite_pd::schedule::Kind;
@@ -13,7 +14,7 @@ use proto::ferrite_pd::{LocationLabels, SettingValue, SettingsPatch};
 use serde_json::{Map, Value, json};
 
 use super::scheduling::{change_schedule, scheduling};
-use super::{Json, Page, ask, bad_request, error_response, mismatch, number, parameters, parse_body};
+use super::{Json, Page, ask, bad_request, done, error_response, mismatch, number, parameters, parse_body};
 use crate::tikv_version;
 
 /// Settings that have only one supported value.
@@ -100,13 +101,17 @@ async fn schedule(State(handle): State<Handle>) -> Page {
     ))
 }
 
-async fn update(State(handle): State<Handle>, uri: Uri, body: Bytes) -> Page {
+async fn update(State(handle): State<Handle>, uri: Uri, extensions: Extensions, body: Bytes) -> Page {
     let ttl = number(&parameters(&uri), "ttlSecond")?.map(u64::try_from).transpose();
     let mut patch = SettingsPatch {
         ttl_seconds: ttl.map_err(|_| bad_request("ttlSecond must not be negative"))?,
         ..SettingsPatch::default()
     };
     add_all(&mut patch, parse_body(&body)?)?;
+    let caller = Caller::from_extensions(&extensions);
+    if caller.is_tenant() {
+        return update_for_tenant(&handle, &caller, &patch).await;
+    }
     if patch.ttl_seconds.is_some() && (patch.max_peer_count.is_some() || patch.location_labels.is_some()) {
         return Err(bad_request("replication settings do not support ttlSecond"));
     }
@@ -124,6 +129,19 @@ async fn update(State(handle): State<Handle>, uri: Uri, body: Bytes) -> Page {
         }
     }
     change_schedule(&handle, Kind::Settings(patch)).await
+}
+
+/// Accepts only the current values. TiDB writes them back after a failed `FLASHBACK CLUSTER`, and runs no DDL until that
+/// succeeds.
+async fn update_for_tenant(handle: &Handle, caller: &Caller, patch: &SettingsPatch) -> Page {
+    let current = scheduling(handle).await?.settings;
+    let is_current = |new: &SettingValue| current.iter().any(|old| old.name == new.name && old.value == new.value);
+    let has_only_values = patch.ttl_seconds.is_none() && patch.max_peer_count.is_none() && patch.location_labels.is_none();
+    let changes_nothing = has_only_values && patch.values.iter().all(is_current);
+    crate::access::require(caller, "POST /pd/api/v1/config/schedule", "change scheduling", |_| {
+        changes_nothing
+    })?;
+    done("There was nothing to change.")
 }
 
 /// A setting may be bare, have its section as a prefix, or be nested in its section.

@@ -3,7 +3,7 @@
 use base::Ts;
 use bytes::Bytes;
 use net::tenants::Caller;
-use pd::gc::{Advanced, GLOBAL_PREFIX, Gc, GcRequest, GcStates, Scope, ServiceSafePoint, is_global, ttl_seconds};
+use pd::gc::{Advanced, GC_WORKER, GLOBAL_PREFIX, Gc, GcRequest, GcStates, Scope, ServiceSafePoint, is_global, ttl_seconds};
 use pd::{Handle, Reply, Request};
 use proto::NULL_KEYSPACE;
 use proto::ferrite_pd::Pin;
@@ -12,9 +12,12 @@ use proto::pdpb::*;
 
 use super::rpc::mismatch;
 use super::{PdService, ask};
-use crate::access::visible_gc_states;
+use crate::access::{stored_pin_name, visible_gc_states, visible_pin, visible_pin_name};
 
 type Result<T> = std::result::Result<T, pd::Error>;
+
+/// A tenant's safe point stays this far in the past. A backup's barrier holds for all keyspaces, so any of them could reject it.
+const TENANT_RETENTION_SECONDS_MIN: u64 = 60;
 
 /// The scope that a keyspace id names.
 pub(crate) fn scope_of_id(keyspace_id: u32) -> Scope {
@@ -51,7 +54,7 @@ impl PdService {
             .tenant()
             .is_none_or(|tenant| tenant.rights.has_keyspace(scope, Access::Write))
         {
-            return self.advance_txn(scope, target).await;
+            return self.advance_txn(caller, scope, target).await;
         }
         Ok(Advanced {
             old: Ts::default(),
@@ -60,7 +63,18 @@ impl PdService {
         })
     }
 
-    async fn advance_txn(&self, scope: Scope, target: Ts) -> Result<Advanced> {
+    /// Lowers the target of a txn safe point to what `caller` may request.
+    async fn limit_target(&self, caller: &Caller, scope: Scope, target: Ts) -> Result<Ts> {
+        if caller.has_all_keys(Access::Write) {
+            return Ok(target);
+        }
+        let states = gc_states(&self.handle).await?;
+        let newest = Ts::compose(states.now_seconds.saturating_sub(TENANT_RETENTION_SECONDS_MIN) * 1000, 0);
+        Ok(target.min(newest.max(states.of(scope).txn_safe_point)))
+    }
+
+    async fn advance_txn(&self, caller: &Caller, scope: Scope, target: Ts) -> Result<Advanced> {
+        let target = self.limit_target(caller, scope, target).await?;
         match self.ask_gc(GcRequest::AdvanceTxnSafePoint { scope, target }).await? {
             Reply::Advanced(moved) => Ok(moved),
             other => mismatch(other),
@@ -69,8 +83,8 @@ impl PdService {
 
     /// Serves the older interface, in which a client sets the GC safe point directly. This advances the txn safe point and
     /// returns it. The GC safe point follows once PD has resolved all older locks ([`crate::gc_driver`]).
-    pub(super) async fn update_gc(&self, scope: Scope, target: Ts) -> Result<Ts> {
-        match self.advance_txn(scope, target).await {
+    pub(super) async fn update_gc(&self, caller: &Caller, scope: Scope, target: Ts) -> Result<Ts> {
+        match self.advance_txn(caller, scope, target).await {
             Ok(Advanced { new, .. }) | Err(pd::Error::TxnSafePointBehind { current: new, .. }) => Ok(new),
             Err(error) => Err(error),
         }
@@ -94,8 +108,18 @@ impl PdService {
         })
     }
 
-    pub(super) async fn put_service(&self, scope: Scope, id: &Bytes, ts: Ts, ttl_seconds: i64) -> Result<ServiceSafePoint> {
-        let service = String::from_utf8_lossy(id).into_owned();
+    pub(super) async fn put_service(
+        &self,
+        caller: &Caller,
+        scope: Scope,
+        id: &Bytes,
+        mut ts: Ts,
+        ttl_seconds: i64,
+    ) -> Result<ServiceSafePoint> {
+        let service = stored_pin_name(caller, String::from_utf8_lossy(id).into_owned());
+        if service == GC_WORKER {
+            ts = self.limit_target(caller, scope, ts).await?;
+        }
         match self
             .ask_gc(GcRequest::PutServiceSafePoint {
                 scope,
@@ -105,15 +129,18 @@ impl PdService {
             })
             .await?
         {
-            Reply::ServiceSafePoint(lowest) => Ok(lowest),
+            Reply::ServiceSafePoint(lowest) => Ok(ServiceSafePoint {
+                service: visible_pin_name(caller, &lowest.service),
+                ..lowest
+            }),
             other => mismatch(other),
         }
     }
 
-    pub(super) async fn put_barrier(&self, scope: Scope, name: String, ts: Ts, ttl_seconds: i64) -> Result<()> {
+    pub(super) async fn put_barrier(&self, caller: &Caller, scope: Scope, name: String, ts: Ts, ttl_seconds: i64) -> Result<()> {
         self.ask_gc(GcRequest::PutBarrier {
             scope,
-            name,
+            name: stored_pin_name(caller, name),
             ts,
             ttl_seconds,
         })
@@ -121,9 +148,10 @@ impl PdService {
         .map(drop)
     }
 
-    pub(super) async fn delete_barrier(&self, scope: Scope, name: String) -> Result<Option<Pin>> {
+    pub(super) async fn delete_barrier(&self, caller: &Caller, scope: Scope, name: String) -> Result<Option<Pin>> {
+        let name = stored_pin_name(caller, name);
         match self.ask_gc(GcRequest::DeleteBarrier { scope, name }).await? {
-            Reply::Pin(deleted) => Ok(deleted),
+            Reply::Pin(deleted) => Ok(deleted.map(|pin| visible_pin(caller, &pin))),
             other => mismatch(other),
         }
     }

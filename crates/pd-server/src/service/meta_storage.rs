@@ -3,6 +3,7 @@
 //! Errors of the store are returned in the response header. Only the leader serves `Get`, `Put` and `Delete`.
 
 use futures::StreamExt;
+use net::tenants::Caller;
 use pd::Handle;
 use pd::etcd::Changes;
 use proto::meta_storagepb::meta_storage_server::MetaStorage;
@@ -42,7 +43,7 @@ impl MetaStorage for MetaStorageService {
     }
 
     async fn put(&self, call: Call<PutRequest>) -> Outcome<PutResponse> {
-        let request = checked(call)?;
+        let (caller, request) = (Caller::of(&call), checked(call)?);
         self.check_cluster(request.header)?;
         let put = etcd::PutRequest {
             key: request.key,
@@ -51,7 +52,7 @@ impl MetaStorage for MetaStorageService {
             prev_kv: request.prev_kv,
             ..etcd::PutRequest::default()
         };
-        let (done, error) = split(local::put(&self.0, put).await)?;
+        let (done, error) = split(local::put(&self.0, &caller, put).await)?;
         Ok(Response::new(PutResponse {
             header: self.header(local::revision(done.header), error),
             prev_kv: done.prev_kv.map(pair),

@@ -327,9 +327,10 @@ impl Pd for PdService {
     }
 
     async fn update_gc_safe_point(&self, call: Call<UpdateGcSafePointRequest>) -> Outcome<UpdateGcSafePointResponse> {
+        let caller = Caller::of(&call);
         let UpdateGcSafePointRequest { header, safe_point } = checked(call)?;
         self.check_cluster(header)?;
-        let reached = self.update_gc(None, Ts(safe_point)).await;
+        let reached = self.update_gc(&caller, None, Ts(safe_point)).await;
         self.respond(reached.map(|ts| UpdateGcSafePointResponse {
             new_safe_point: ts.0,
             header: None,
@@ -340,10 +341,10 @@ impl Pd for PdService {
         &self,
         call: Call<UpdateServiceGcSafePointRequest>,
     ) -> Outcome<UpdateServiceGcSafePointResponse> {
-        let request = checked(call)?;
+        let (caller, request) = (Caller::of(&call), checked(call)?);
         self.check_cluster(request.header)?;
         let lowest = self
-            .put_service(None, &request.service_id, Ts(request.safe_point), request.ttl)
+            .put_service(&caller, None, &request.service_id, Ts(request.safe_point), request.ttl)
             .await;
         self.respond(lowest.map(|lowest| UpdateServiceGcSafePointResponse {
             service_id: lowest.service.into(),
@@ -363,9 +364,11 @@ impl Pd for PdService {
     }
 
     async fn update_gc_safe_point_v2(&self, call: Call<UpdateGcSafePointV2Request>) -> Outcome<UpdateGcSafePointV2Response> {
-        let request = checked(call)?;
+        let (caller, request) = (Caller::of(&call), checked(call)?);
         self.check_cluster(request.header)?;
-        let reached = self.update_gc(scope_of_id(request.keyspace_id), Ts(request.safe_point)).await;
+        let reached = self
+            .update_gc(&caller, scope_of_id(request.keyspace_id), Ts(request.safe_point))
+            .await;
         self.respond(reached.map(|ts| UpdateGcSafePointV2Response {
             new_safe_point: ts.0,
             header: None,
@@ -376,11 +379,11 @@ impl Pd for PdService {
         &self,
         call: Call<UpdateServiceSafePointV2Request>,
     ) -> Outcome<UpdateServiceSafePointV2Response> {
-        let request = checked(call)?;
+        let (caller, request) = (Caller::of(&call), checked(call)?);
         self.check_cluster(request.header)?;
         let scope = scope_of_id(request.keyspace_id);
         let lowest = self
-            .put_service(scope, &request.service_id, Ts(request.safe_point), request.ttl)
+            .put_service(&caller, scope, &request.service_id, Ts(request.safe_point), request.ttl)
             .await;
         self.respond(lowest.map(|lowest| UpdateServiceSafePointV2Response {
             service_id: lowest.service.into(),
@@ -420,6 +423,7 @@ impl Pd for PdService {
     }
 
     async fn set_gc_barrier(&self, call: Call<SetGcBarrierRequest>) -> Outcome<SetGcBarrierResponse> {
+        let caller = Caller::of(&call);
         let SetGcBarrierRequest {
             header,
             keyspace_scope,
@@ -429,7 +433,13 @@ impl Pd for PdService {
         } = checked(call)?;
         self.check_cluster(header)?;
         let set = self
-            .put_barrier(scope_of(keyspace_scope), barrier_id.clone(), Ts(barrier_ts), ttl_seconds)
+            .put_barrier(
+                &caller,
+                scope_of(keyspace_scope),
+                barrier_id.clone(),
+                Ts(barrier_ts),
+                ttl_seconds,
+            )
             .await;
         let new_barrier_info = Some(GcBarrierInfo {
             barrier_id,
@@ -443,10 +453,10 @@ impl Pd for PdService {
     }
 
     async fn delete_gc_barrier(&self, call: Call<DeleteGcBarrierRequest>) -> Outcome<DeleteGcBarrierResponse> {
-        let request = checked(call)?;
+        let (caller, request) = (Caller::of(&call), checked(call)?);
         self.check_cluster(request.header)?;
         let deleted = self
-            .delete_barrier(scope_of(request.keyspace_scope), request.barrier_id)
+            .delete_barrier(&caller, scope_of(request.keyspace_scope), request.barrier_id)
             .await;
         self.respond(deleted.map(|deleted| DeleteGcBarrierResponse {
             deleted_barrier_info: deleted.map(|pin| gc::barrier(&pin, 0)),
@@ -455,6 +465,7 @@ impl Pd for PdService {
     }
 
     async fn set_global_gc_barrier(&self, call: Call<SetGlobalGcBarrierRequest>) -> Outcome<SetGlobalGcBarrierResponse> {
+        let caller = Caller::of(&call);
         let SetGlobalGcBarrierRequest {
             header,
             barrier_id,
@@ -463,7 +474,7 @@ impl Pd for PdService {
         } = checked(call)?;
         self.check_cluster(header)?;
         let set = self
-            .put_barrier(None, gc::global_name(&barrier_id), Ts(barrier_ts), ttl_seconds)
+            .put_barrier(&caller, None, gc::global_name(&barrier_id), Ts(barrier_ts), ttl_seconds)
             .await;
         let new_barrier_info = Some(GlobalGcBarrierInfo {
             barrier_id,
@@ -477,9 +488,10 @@ impl Pd for PdService {
     }
 
     async fn delete_global_gc_barrier(&self, call: Call<DeleteGlobalGcBarrierRequest>) -> Outcome<DeleteGlobalGcBarrierResponse> {
+        let caller = Caller::of(&call);
         let DeleteGlobalGcBarrierRequest { header, barrier_id } = checked(call)?;
         self.check_cluster(header)?;
-        let deleted = self.delete_barrier(None, gc::global_name(&barrier_id)).await;
+        let deleted = self.delete_barrier(&caller, None, gc::global_name(&barrier_id)).await;
         self.respond(deleted.map(|deleted| DeleteGlobalGcBarrierResponse {
             deleted_barrier_info: deleted.map(|pin| gc::global_barrier(&pin, 0)),
             header: None,

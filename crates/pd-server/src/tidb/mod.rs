@@ -19,7 +19,7 @@ pub(crate) use store_poller::StorePoller;
 /// history.
 pub fn extend(routes: Router, handle: Handle, dialer: Dialer) -> Router {
     unsupported::extend(routes)
-        .layer(from_fn_with_state(handle.clone(), flashback::reject_during_upgrade))
+        .layer(from_fn_with_state(handle.clone(), flashback::reject_early))
         .route("/pd/api/v1/hotspot/regions/history", hot_history::start(handle))
         .layer(Extension(Arc::new(StorePoller::new(dialer))))
 }

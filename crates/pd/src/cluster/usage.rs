@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{MonoTime, StoreId};
-use proto::ferrite_tenant::{Allowance, Quota, Usage};
+use proto::ferrite_tenant::{Allowance, Quota, RegionSpace, Usage};
 
 use super::keyspaces::{COUNT_MAX, Keyspaces};
+use super::space::Spaces;
 
-/// An older report says nothing about a store's requests. Its space still counts, because its replicas still exist.
+/// An older report says nothing about a store's requests.
 const RATES_EXPIRE: Duration = Duration::from_secs(5);
 /// How long a new leader waits for all stores before it declares that a keyspace is below its space quota.
 const WARM_UP: Duration = Duration::from_secs(10);
@@ -25,6 +26,7 @@ const EQUAL_PART: f64 = 0.05;
 pub struct UsageReports {
     first_report: Option<MonoTime>,
     stores: BTreeMap<StoreId, StoreUsage>,
+    spaces: Spaces,
 }
 
 #[derive(Debug, Default)]
@@ -40,6 +42,8 @@ struct StoreUsage {
 pub struct Layout {
     pub stores: usize,
     pub replicas: usize,
+    /// All stores report the space of their regions. Those of release 0.3.0 report only their totals.
+    pub has_region_reports: bool,
 }
 
 impl UsageReports {
@@ -51,6 +55,10 @@ impl UsageReports {
                 keyspaces.insert(usage.keyspace, (now, usage));
             }
         }
+    }
+
+    pub fn record_regions(&mut self, report: Vec<RegionSpace>) {
+        report.into_iter().for_each(|part| self.spaces.record(part));
     }
 
     pub fn retain_stores(&mut self, mut is_kept: impl FnMut(StoreId) -> bool) {
@@ -79,7 +87,11 @@ impl UsageReports {
             total.requests_per_second += usage.requests_per_second;
             total.throttled_per_second += usage.throttled_per_second;
         }
-        total.space_bytes /= layout.replicas.min(layout.stores).max(1) as u64;
+        total.space_bytes = if layout.has_region_reports {
+            self.spaces.total(keyspace)
+        } else {
+            total.space_bytes / layout.replicas.min(layout.stores).max(1) as u64
+        };
         total
     }
 
@@ -129,7 +141,11 @@ fn share(quota: f64, own: f64, total: f64, stores: f64) -> f64 {
 mod tests {
     use super::*;
 
-    const LAYOUT: Layout = Layout { stores: 3, replicas: 3 };
+    const LAYOUT: Layout = Layout {
+        stores: 3,
+        replicas: 3,
+        has_region_reports: false,
+    };
     const START: MonoTime = MonoTime(1_000_000_000);
     const QUOTA: Quota = Quota {
         space_bytes: 100,

@@ -16,6 +16,7 @@ use proto::etcdserverpb::*;
 use proto::ferrite_pd::etcd_command::Kind;
 use proto::mvccpb::Event;
 
+mod budget;
 mod deadlines;
 mod range;
 mod state;
@@ -25,6 +26,7 @@ mod tests;
 mod txn;
 mod watchers;
 
+pub use budget::{Budgets, ORDINARY_BYTES_MAX, TENANT_BYTES_MAX, Tenant};
 pub use deadlines::Deadlines;
 pub use range::EtcdRange;
 pub use state::{Etcd, Lease};
@@ -52,6 +54,8 @@ pub const TTL_MAX: i64 = 9_000_000_000;
 pub enum EtcdRequest {
     Range(RangeRequest),
     Write(Kind),
+    /// A write that counts against the budget of a tenant.
+    TenantWrite(Kind, Tenant),
     KeepAlive(LeaseKeepAliveRequest),
     TimeToLive(LeaseTimeToLiveRequest),
     Leases,
@@ -69,7 +73,8 @@ impl EtcdRequest {
         match self {
             EtcdRequest::Range(request) => request.serializable,
             EtcdRequest::Watch(_) | EtcdRequest::Flush(_) | EtcdRequest::Status => true,
-            EtcdRequest::Write(_) | EtcdRequest::KeepAlive(_) | EtcdRequest::TimeToLive(_) | EtcdRequest::Leases => false,
+            EtcdRequest::Write(_) | EtcdRequest::TenantWrite(..) => false,
+            EtcdRequest::KeepAlive(_) | EtcdRequest::TimeToLive(_) | EtcdRequest::Leases => false,
         }
     }
 }
@@ -127,6 +132,8 @@ pub enum Error {
     FutureRevision,
     #[error("the etcd store is full: delete keys or leases")]
     NoSpace,
+    #[error("the tenant's etcd keys and leases would exceed its budget of {TENANT_BYTES_MAX} bytes: delete some")]
+    OverBudget,
     #[error("the request exceeds {REQUEST_BYTES_MAX} bytes")]
     TooLarge,
     #[error("too many watchers")]

@@ -10,6 +10,7 @@ use proto::ferrite_pd::{self as record, Pin};
 use proto::ferrite_raft::SafePoints;
 
 use super::clock::{self, GAP_MIN_MS};
+use super::owner::tenant_of;
 use super::tidb::has_running_tidb;
 use super::{GC_WORKER, GcRequest, GcStates, Scope, Scopes, ServiceSafePoint, TTL_FOREVER, is_global, retention_seconds};
 use crate::Error;
@@ -18,6 +19,9 @@ use crate::etcd::Etcd;
 
 /// Limits on the pins of all scopes together, which are part of every snapshot.
 const PINS_MAX: usize = 16_384;
+/// The pins of tenants count separately, so that they cannot prevent a backup.
+const TENANT_PINS_MAX: usize = 4096;
+const PINS_PER_TENANT_MAX: usize = 64;
 const PIN_NAME_BYTES_MAX: usize = 512;
 
 /// The parts of the replicated state that GC decisions depend on.
@@ -124,12 +128,22 @@ impl Planner<'_> {
             )));
         }
         let scopes = self.scopes.keyspaces.values().chain([&self.scopes.shared]);
-        if scopes.flat_map(|gc| gc.live_pins(now_seconds)).count() >= PINS_MAX {
-            return Err(invalid(format!(
-                "the limit of {PINS_MAX} GC barriers and service safe points is reached; delete unused ones"
-            )));
-        }
-        Ok(())
+        let owners = Vec::from_iter(
+            scopes
+                .flat_map(|gc| gc.live_pins(now_seconds))
+                .map(|pin| tenant_of(&pin.name)),
+        );
+        let owner = tenant_of(name);
+        let own = owners.iter().filter(|other| **other == owner).count();
+        let limit = match owner {
+            None if own >= PINS_MAX => PINS_MAX,
+            Some(_) if own >= PINS_PER_TENANT_MAX => PINS_PER_TENANT_MAX,
+            Some(_) if owners.iter().flatten().count() >= TENANT_PINS_MAX => TENANT_PINS_MAX,
+            None | Some(_) => return Ok(()),
+        };
+        Err(invalid(format!(
+            "the limit of {limit} GC barriers and service safe points is reached; delete unused ones"
+        )))
     }
 
     /// Returns the scope that a change applies to, if it may have its own state.

@@ -7,7 +7,7 @@ use proto::ferrite_pd::EtcdCommand;
 use proto::ferrite_pd::etcd_command::Kind;
 
 use super::*;
-use crate::etcd::{self, Deadlines, EtcdRequest, EtcdResponse, LIVE_BYTES_MAX, Watchers, header};
+use crate::etcd::{self, Budgets, Deadlines, EtcdRequest, EtcdResponse, LIVE_BYTES_MAX, Watchers, header};
 
 /// A snapshot is taken when the etcd commands in the log exceed the store's size by this many bytes.
 const LOG_BYTES: usize = 16 << 20;
@@ -17,6 +17,8 @@ pub(super) struct Clients<T> {
     watchers: Watchers<T>,
     /// Used only by the leader.
     deadlines: Deadlines,
+    /// Used only by the leader.
+    budgets: Budgets,
     /// The size of the etcd commands since the last snapshot.
     pub log_bytes: usize,
     /// The revision up to which watchers have been notified.
@@ -28,6 +30,7 @@ impl<T> Default for Clients<T> {
         Clients {
             watchers: Watchers::default(),
             deadlines: Deadlines::default(),
+            budgets: Budgets::default(),
             log_bytes: 0,
             notified: 0,
         }
@@ -49,13 +52,8 @@ impl<T> Machine<T> {
         let store = &self.state.etcd;
         let header = header(store.revision());
         let answer = match ask {
-            EtcdRequest::Write(kind) => {
-                let command = EtcdCommand { kind: Some(kind) };
-                match etcd::check(&command) {
-                    Ok(()) => return self.propose(Command::Etcd(command), Some(token), effects),
-                    Err(error) => Err(error),
-                }
-            }
+            EtcdRequest::Write(kind) => return self.on_etcd_write(token, kind, None, effects),
+            EtcdRequest::TenantWrite(kind, tenant) => return self.on_etcd_write(token, kind, Some(&tenant), effects),
             EtcdRequest::Watch(watch) => {
                 let answered = self.clients.watchers.wait(store, token, watch);
                 return effects
@@ -106,6 +104,17 @@ impl<T> Machine<T> {
             })),
         };
         effects.reply.push((token, to_reply(answer)));
+    }
+
+    fn on_etcd_write(&mut self, token: T, kind: Kind, tenant: Option<&etcd::Tenant>, effects: &mut Effects<T>) {
+        let command = EtcdCommand { kind: Some(kind) };
+        let kind = command.kind.as_ref().expect("it was just set");
+        let budgets = &mut self.clients.budgets;
+        budgets.release(|proposal| self.waiting.contains_key(&ProposalId(proposal)));
+        match etcd::check(&command).and_then(|()| budgets.admit(&self.state.etcd, kind, tenant, self.proposals + 1)) {
+            Ok(()) => self.propose(Command::Etcd(command), Some(token), effects),
+            Err(error) => effects.reply.push((token, to_reply(Err(error)))),
+        }
     }
 
     /// Returns an unexpired lease and its remaining time.

@@ -46,6 +46,7 @@ impl<T> Machine<T> {
     fn sync_tenants(&mut self, now: MonoTime, report: SyncRequest) -> SyncResponse {
         let (store, layout, state) = (StoreId(report.store_id), self.layout(), &self.state);
         self.usage.record(now, store, report.usage);
+        self.usage.record_regions(report.regions);
         self.usage
             .retain_stores(|store| state.stores.get(&store).is_some_and(|store| !is_tombstone(store)));
         let allowance = |keyspace: &KeyspacePolicy| Some(self.usage.allowance(now, store, keyspace.id, keyspace.quota?, layout));
@@ -60,6 +61,7 @@ impl<T> Machine<T> {
         Layout {
             stores: self.state.serving_stores().count(),
             replicas: self.state.max_peer_count as usize,
+            has_region_reports: self.state.cluster_level() >= ClusterLevel::V0_4,
         }
     }
 }

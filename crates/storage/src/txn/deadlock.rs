@@ -42,6 +42,10 @@ pub trait DetectorLocator: Send + Sync + 'static {
     fn local_leadership(&self) -> Option<(RegionId, u64)>;
     /// Returns the `host:port` of the other store that leads that region, if known.
     fn leader_address(&self) -> BoxFuture<'static, Option<String>>;
+    /// Returns false if a tenant could have made up a wait of the cycle, to abort a transaction on keys that it cannot write.
+    fn is_credible(&self, _: &Deadlock) -> bool {
+        true
+    }
     /// Returns the dialer for connections to that store.
     fn dialer(&self) -> Dialer {
         Dialer::plain()
@@ -139,9 +143,14 @@ impl Deadlocks {
             return Err(detect);
         }
         match detect {
-            Detect::Wait(wait) => Ok(detector
-                .detect(runtime::now(), &wait)
-                .inspect(|deadlock| self.remember(deadlock))),
+            Detect::Wait(wait) => match detector.detect(runtime::now(), &wait) {
+                Some(deadlock) if !self.detectors.is_credible(&deadlock) => {
+                    // If the cycle is real, another of its waits may be credible when it is resent.
+                    detector.add_edge(runtime::now(), &wait);
+                    Ok(None)
+                }
+                found => Ok(found.inspect(|deadlock| self.remember(deadlock))),
+            },
             Detect::CleanUpWait(wait) => {
                 detector.clean_up_wait(&wait);
                 Ok(None)
@@ -308,11 +317,16 @@ mod tests {
 
     use super::*;
 
+    const PROTECTED: Ts = Ts(9);
+
     struct Leadership(Mutex<Option<(RegionId, u64)>>);
 
     impl DetectorLocator for Leadership {
         fn local_leadership(&self) -> Option<(RegionId, u64)> {
             *self.0.lock()
+        }
+        fn is_credible(&self, deadlock: &Deadlock) -> bool {
+            deadlock.wait.waiter != PROTECTED
         }
         fn leader_address(&self) -> BoxFuture<'static, Option<String>> {
             Box::pin(std::future::ready(None))
@@ -341,6 +355,15 @@ mod tests {
         assert_eq!(deadlocks.detect(returned.clone()), Err(returned));
         *leadership.0.lock() = Some((RegionId(1), 7));
         assert_eq!(deadlocks.detect(Detect::Wait(wait(2, 1))), Ok(None));
+    }
+
+    #[test]
+    fn a_cycle_aborts_only_a_waiter_for_which_it_is_credible() {
+        let deadlocks = Deadlocks::new(Arc::new(Leadership(Mutex::new(Some((RegionId(1), 6))))));
+        for wait in [wait(1, PROTECTED.0), wait(PROTECTED.0, 1)] {
+            assert_eq!(deadlocks.detect(Detect::Wait(wait)), Ok(None));
+        }
+        assert!(deadlocks.detect(Detect::Wait(wait(1, PROTECTED.0))).expect("leads").is_some());
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use ::txn::gc::{LeaderRegion, SafePoint, SafePoints};
+use ::txn::scheduler::Deadlock;
 use base::RegionId;
 use bytes::Bytes;
 use engine::kv::{self, RegionView, SnapshotRef};
@@ -13,6 +14,7 @@ use kv_server::pd_client::{PdLink, deadline};
 use kv_server::stats::load::{self, LoadStats};
 use kv_server::tasks::split::Splitter;
 use kv_server::tasks::stale_peers::StalePeers;
+use net::tenants::Registry;
 use parking_lot::Mutex;
 use pd::{Flow, RegionInfo};
 use proto::metapb::Region;
@@ -33,6 +35,7 @@ pub struct Cluster {
     pub raft: RaftStore,
     pub link: Arc<dyn PdLink>,
     pub dialer: Dialer,
+    pub tenants: Registry,
     /// The store's safe points, which the messages of other stores raise too.
     pub safe_point: SafePoint,
     /// What this run has made durable.
@@ -56,6 +59,11 @@ impl Cluster {
 impl DetectorLocator for Cluster {
     fn local_leadership(&self) -> Option<(RegionId, u64)> {
         self.raft.led_first()
+    }
+
+    fn is_credible(&self, deadlock: &Deadlock) -> bool {
+        let keys = Vec::from_iter(deadlock.chain.iter().map(|wait| &wait.key[..]));
+        self.tenants.rules().may_writers_write(&keys, &deadlock.wait.key)
     }
 
     fn dialer(&self) -> Dialer {

@@ -42,6 +42,7 @@ impl Requests {
             raft: raft.clone(),
             link: link.clone(),
             dialer: dialer.clone(),
+            tenants: base.security.tenants.clone(),
             safe_point: base.registration.safe_point.clone(),
             saved_safe_points: Default::default(),
         });

@@ -47,6 +47,20 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
     txn.write(own.map(|key| (key.into(), Some("v".into()))).into(), TxnOptions::default())
         .await
         .expect("write");
+    let of_two_prefixes = secure.raw("reader", Api::V1).await.scan(.., ScanOptions::default());
+    assert_refused(keys(of_two_prefixes).await, DENIED);
+    assert_eq!(keys(raw.scan(.., ScanOptions::default())).await.expect("scan"), own);
+    let backwards = ScanOptions {
+        reverse: true,
+        ..ScanOptions::default()
+    };
+    let snapshot = txn.snapshot(txn.timestamp().await.expect("a timestamp"));
+    assert_eq!(keys(snapshot.scan(..own[1], backwards)).await.expect("scan"), [own[0]]);
+    let export = secure.ctl("a", "export --txn");
+    assert!(
+        export.status.success() && String::from_utf8_lossy(&export.stdout).contains(own[2]),
+        "{export:?}"
+    );
     // The clients have cached the region from before these splits.
     for form in ["", " --txn"] {
         secure.admin(&format!(
@@ -66,8 +80,8 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
         let range = "customers/a/".."customers/a0";
         assert_eq!(keys(raw.scan(range.clone(), options)).await.expect("scan"), expected);
         assert_eq!(keys(snapshot.scan(range, options)).await.expect("scan"), expected);
-        assert_refused(keys(raw.scan("customers/a/".., options)).await, DENIED);
-        assert_refused(keys(snapshot.scan(.."customers/a0", options)).await, DENIED);
+        assert_refused(keys(raw.scan("customers/a/".."customers/b0", options)).await, DENIED);
+        assert_refused(keys(snapshot.scan("customers/a/".."customers/b0", options)).await, DENIED);
     }
     let regions = raw.pd().scan_regions(Bytes::new(), Bytes::new(), 100).await.expect("regions");
     assert!(!format!("{regions:?}").contains("/b/"), "{regions:?}");
@@ -220,6 +234,10 @@ async fn a_node_waits_for_the_grants_only_if_it_has_enforced_them() {
     for expected in ["200", "503"] {
         // One of two PD members has no quorum, so neither it nor the store can get the policy.
         secure.cluster.nodes.iter_mut().for_each(common::Node::kill);
+        if expected == "503" {
+            // As if the store had been killed before it learned of the first grant.
+            std::fs::remove_file(secure.cluster.nodes[2].data_dir().join("store/grants-enforced")).expect("remove the marker");
+        }
         for node in &mut secure.cluster.nodes[1..] {
             node.start();
             wait_until(&format!("/config responds {expected}"), async || {

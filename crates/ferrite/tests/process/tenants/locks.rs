@@ -106,9 +106,16 @@ impl Steps {
             primary_key: key.into(),
             lock_ts: start_ts.0,
             current_ts: u64::MAX,
+            rollback_if_not_exist: true,
             force_sync_commit: true,
         });
         self.store.kv_check_txn_status(check).await.expect("check");
+        let secondaries = message!(CheckSecondaryLocksRequest {
+            context: self.context.clone(),
+            keys: vec![key.into()],
+            start_version: start_ts.0,
+        });
+        self.store.kv_check_secondary_locks(secondaries).await.expect("check");
         let cleanup = message!(CleanupRequest {
             context: self.context.clone(),
             key: key.into(),
@@ -144,6 +151,14 @@ async fn only_a_writer_decides_the_outcome_of_its_transaction() {
     let now = async || client.timestamp().await.expect("a timestamp");
 
     let start_ts = now().await;
+    let secondary_of = |primary: &'static str, lock_ttl: u64| {
+        move |request: &mut PrewriteRequest| (request.primary_lock, request.lock_ttl) = (primary.into(), lock_ttl)
+    };
+    a.prewrite_with(&["a/2"], start_ts, secondary_of("a/1", LONG_TTL_MS)).await;
+    // These keys are not locked yet.
+    for key in ["a/1", "a/3"] {
+        reader.roll_back(key, start_ts).await;
+    }
     a.prewrite(&["a/1", "a/2", "a/3"], start_ts).await;
     for key in ["a/1", "a/2"] {
         reader.resolve(key, start_ts, now().await).await;
@@ -169,23 +184,36 @@ async fn only_a_writer_decides_the_outcome_of_its_transaction() {
     assert!(exists(&client, "a/4", now().await).await && exists(&client, "a/5", now().await).await);
 
     a.prewrite_with(&["a/6", "a/7"], now().await, |_| {}).await;
+    // These transactions were abandoned before they had locked their primary key, or a secondary one.
+    a.prewrite_with(&["a/b"], now().await, secondary_of("a/a", 1)).await;
+    let make_async = |request: &mut PrewriteRequest| (request.use_async_commit, request.secondaries) = (true, vec!["a/d".into()]);
+    a.prewrite_with(&["a/c"], now().await, make_async).await;
     let start_ts = now().await;
-    wait_until("a reader rolls back the abandoned transaction", async || {
-        assert!(!exists(&client, "a/7", now().await).await);
+    wait_until("a reader rolls back the abandoned transactions", async || {
+        for key in ["a/7", "a/b", "a/c"] {
+            assert!(!exists(&client, key, now().await).await);
+        }
         a.locked_keys().await.is_empty()
     })
     .await;
 
-    // Another tenant commits a transaction with the same start timestamp, and GC resolves it in the whole region.
+    // Another tenant commits a transaction with the same start timestamp. An admin's read resolves it in the whole region, and
+    // then GC does.
     a.prewrite(&["a/8", "a/9"], start_ts).await;
     b.prewrite(&["b/1", "b/2"], start_ts).await;
     let commit_ts = now().await;
     b.commit("b/1", start_ts, commit_ts).await;
-    let request = message!(ResolveLockRequest {
+    let mut request = message!(ResolveLockRequest {
         context: admin.context.clone(),
         start_version: start_ts.0,
         commit_version: commit_ts.0,
     });
+    admin.store.kv_resolve_lock(request.clone()).await.expect("resolve");
+    assert_eq!(admin.locked_keys().await, ["a/8", "a/9"]);
+    request.txn_infos = vec![message!(TxnInfo {
+        txn: start_ts.0,
+        status: commit_ts.0
+    })];
     admin.store.kv_resolve_lock(request).await.expect("resolve");
     assert!(admin.locked_keys().await.is_empty());
     assert!(exists(&secure.txn("b", Api::V1).await, "b/2", commit_ts).await);

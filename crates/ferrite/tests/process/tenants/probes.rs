@@ -114,7 +114,7 @@ fn raw(caller: &Owner, owner: &Owner, context: &Context) -> Vec<Probe> {
 
 #[rustfmt::skip]
 fn transactional(caller: &Owner, owner: &Owner, context: &Context) -> Vec<Probe> {
-    use Expected::{Denied, DeniedToAll, Harmless, Hidden};
+    use Expected::{Denied, Harmless, Hidden};
     let register = Some(cdcpb::change_data_request::Request::Register(Default::default()));
     let [feed_start, feed_end] = [0, 1].map(|offset| Bytes::from(encode_bytes(&owner.prefix(b'x', offset))));
     let feed = message!(cdcpb::ChangeDataRequest {
@@ -139,7 +139,7 @@ fn transactional(caller: &Owner, owner: &Owner, context: &Context) -> Vec<Probe>
         Denied "KvBufferBatchGet" BufferBatchGetRequest { context, keys, version: ts };
         Denied "KvScan" ScanRequest { context, start_key, end_key, version: ts, limit: 9 };
         Denied "KvScan" ScanRequest { context, start_key: end_key.clone(), end_key: start_key.clone(), version: ts, limit: 9, reverse: true };
-        DeniedToAll "KvScan" ScanRequest { context, start_key: own.clone(), version: ts, limit: 9 };
+        Harmless "KvScan" ScanRequest { context, start_key: own.clone(), version: ts, limit: 9 };
         Denied "Coprocessor" coprocessor::Request { context, tp: 103, start_ts: ts, ranges };
         Denied "Coprocessor" coprocessor::Request { context, tp: 103, start_ts: ts, tasks };
         Denied "MvccGetByKey" MvccGetByKeyRequest { context, key };

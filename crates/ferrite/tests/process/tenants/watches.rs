@@ -13,6 +13,10 @@ use crate::common::{Part, TIMEOUT};
 async fn must_deliver(client: &TxnClient, key: &'static str, watch: &mut Watch) {
     let written = client.write(vec![(key.into(), Some("v".into()))], TxnOptions::default());
     written.await.expect("write");
+    must_arrive(key, watch).await;
+}
+
+async fn must_arrive(key: &'static str, watch: &mut Watch) {
     let delivered = async {
         loop {
             let batch = watch.next().await.expect("a batch").expect("the watch continues");
@@ -68,6 +72,11 @@ async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
     let (shop, other) = (secure.txn("a", keyspace(1024)).await, secure.txn("b", keyspace(1025)).await);
     let ended = shop.watch(.., WatchOptions::default()).await.expect("watch");
     let mut kept = other.watch(.., WatchOptions::default()).await.expect("watch");
+    let all_keyspaces = WatchOptions {
+        all_keyspaces: true,
+        ..WatchOptions::default()
+    };
+    let mut of_all = other.watch(.., all_keyspaces).await.expect("watch");
     let start_ts = shop.timestamp().await.expect("a timestamp");
     let mut steps = Steps::of(&secure, "a", ApiVersion::V2).await;
     // Without a `min_commit_ts`, the transaction cannot be pushed.
@@ -78,6 +87,7 @@ async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
     must_end(ended, "keyspace `shop` is disabled").await;
     secure.admin("keyspace delete shop --yes");
     must_deliver(&other, "k", &mut kept).await;
+    must_arrive("x\0\x04\x01k", &mut of_all).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

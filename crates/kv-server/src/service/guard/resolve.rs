@@ -15,19 +15,18 @@ use engine::kv;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use net::tenants::Rights;
 use proto::ferrite_tenant::Access;
-use proto::kvrpcpb::{
-    CheckTxnStatusRequest, CheckTxnStatusResponse, CleanupRequest, CleanupResponse, ResolveLockRequest, ResolveLockResponse,
-};
+use proto::kvrpcpb::{ResolveLockRequest, ResolveLockResponse};
 use storage::call::{Call, with_deadline};
 use storage::txn::{Error, Result as TxnResult, wire};
 use tonic::Status;
 use tracing::debug;
-use txn::command::{CheckTxnStatus, ResolveLock, TxnStatus};
+use txn::command::ResolveLock;
 use txn::lock::Locked;
-use txn::{Command, Key, Output};
+use txn::{Command, Key};
 
 use super::confined::is_granted;
-use super::{Arrival, Handler as _, Handlers};
+use super::{Arrival, Handlers};
+use crate::store_client::lock_resolver::LockResolver;
 
 /// The number of transactions that one request resolves at the same time.
 const AT_ONCE: usize = 32;
@@ -37,8 +36,8 @@ const AT_ONCE: usize = 32;
 enum Treatment {
     /// Applies this commit timestamp, which is zero for a rollback.
     Believe(Ts),
-    /// Applies the outcome that the primary key shows. An admin's request is never left undone, because GC and flashback rely on
-    /// it, and it is how a pipelined transaction rolls itself back.
+    /// Applies the outcome that the primary key shows. An admin aborts a running transaction if it names its locks, if it runs
+    /// GC, and if the transaction is pipelined, because that is how one rolls itself back.
     Verify { may_abort: bool },
     /// Releases pessimistic locks, which have no outcome.
     Release,
@@ -75,7 +74,9 @@ impl Handlers {
             if !keys.is_empty() && rights.as_ref().map_or(is_own, may_write_all) {
                 self.txn.run(&call, command).await?;
             } else {
-                self.resolve_claimed(&call, keys, claims.into_iter().collect(), rights)
+                // GC sends a list. Any other request for a whole region may be about another tenant's lock with this `start_ts`.
+                let is_deliberate = !keys.is_empty() || !request.txn_infos.is_empty();
+                self.resolve_claimed(&call, keys, claims.into_iter().collect(), rights, is_deliberate)
                     .await?;
             }
             Ok(ResolveLockResponse::default())
@@ -83,93 +84,22 @@ impl Handlers {
         self.run_on_leader(context, arrival, work).await
     }
 
-    pub async fn check_status_for_tenant(
-        &self,
-        mut request: CheckTxnStatusRequest,
-        rights: Arc<Rights>,
-        arrival: Arrival,
-    ) -> Result<CheckTxnStatusResponse, Status> {
-        if rights.keys(Access::Write).contains(&request.primary_key) {
-            return request.handle(self, arrival).await;
-        }
-        let context = request.context.take();
-        let work = |call: Call| async move {
-            let Command::CheckTxnStatus(check) = wire::check_txn_status(&request, self.txn.keys(&call)?)? else {
-                unreachable!("the request checks a status")
-            };
-            wire::txn_status(self.check_status_for_reader(&call, check, rights).await?)
-        };
-        self.run_on_leader(context, arrival, work).await
-    }
-
-    /// Older clients clean up a primary key instead of checking its status.
-    pub async fn clean_up_for_tenant(
-        &self,
-        request: CleanupRequest,
-        rights: Arc<Rights>,
-        arrival: Arrival,
-    ) -> Result<CleanupResponse, Status> {
-        if rights.keys(Access::Write).contains(&request.key) {
-            return request.handle(self, arrival).await;
-        }
-        let CleanupRequest {
-            context,
-            key,
-            start_version,
-            ..
-        } = request;
-        let work = |call: Call| async move {
-            let check = CheckTxnStatus {
-                primary: self.txn.keys(&call)?.key(&key)?,
-                start_ts: Ts(start_version),
-                caller_start_ts: Ts(0),
-                current_ts: Ts::MAX,
-                rollback_if_not_exist: true,
-                force_sync_commit: true,
-                resolving_pessimistic_lock: false,
-                verify_is_primary: true,
-            };
-            match self.check_status_for_reader(&call, check, rights).await? {
-                Output::Status(TxnStatus::Locked { locked, .. }) => Err(txn::Error::Locked(Box::new(locked)).into()),
-                Output::Status(TxnStatus::Committed { commit_ts }) => Ok(CleanupResponse {
-                    commit_version: commit_ts.0,
-                    ..Default::default()
-                }),
-                _ => Ok(CleanupResponse::default()),
-            }
-        };
-        self.run_on_leader(context, arrival, work).await
-    }
-
-    /// Does not believe what time it is, that the key is the primary, or that an async commit has fallen back to 2PC.
-    async fn check_status_for_reader(&self, call: &Call, mut check: CheckTxnStatus, rights: Arc<Rights>) -> TxnResult<Output> {
-        if std::mem::take(&mut check.force_sync_commit) {
-            let claims = BTreeMap::from([(check.start_ts, Ts(0))]);
-            self.resolve_claimed(call, vec![check.primary.clone()], claims, Some(rights))
-                .await?;
-        }
-        check.verify_is_primary = true;
-        check.current_ts = self.txn.limit_to_issued(check.current_ts).await?;
-        // A caller at the maximum timestamp pushes nothing.
-        if check.caller_start_ts != Ts::MAX {
-            check.caller_start_ts = self.txn.limit_to_issued(check.caller_start_ts).await?;
-        }
-        self.txn.run(call, Command::CheckTxnStatus(check)).await
-    }
-
     /// Resolves the locks on `keys`, or without keys those in the region. `claims` maps start timestamps to commit timestamps.
-    async fn resolve_claimed(
+    pub(super) async fn resolve_claimed(
         &self,
         call: &Call,
         keys: Vec<Key>,
         claims: BTreeMap<Ts, Ts>,
         rights: Option<Arc<Rights>>,
+        is_deliberate: bool,
     ) -> TxnResult<()> {
         let treatment = Arc::new(move |Locked { key, lock, .. }: &Locked| {
             let claimed = *claims.get(&lock.start_ts)?;
             match &rights {
-                None if lock.is_pessimistic() => Some(Treatment::Release),
-                None => Some(Treatment::Verify { may_abort: true }),
+                None if lock.is_pessimistic() => is_deliberate.then_some(Treatment::Release),
+                None => Some(Treatment::Verify {
+                    may_abort: is_deliberate || lock.generation > 0,
+                }),
                 Some(rights) if is_granted(rights, Access::Write, key) => Some(Treatment::Believe(claimed)),
                 Some(rights) if lock.is_pessimistic() || !is_granted(rights, Access::Read, key) => None,
                 Some(_) => Some(Treatment::Verify { may_abort: false }),
@@ -221,21 +151,26 @@ impl Handlers {
     }
 
     async fn outcome(&self, call: &Call, locked: &Locked, may_abort: bool) -> TxnResult<Option<Ts>> {
-        let (lock, resolver) = (wire::lock_info(locked)?, self.guard.resolver.as_ref());
-        let resolver = resolver.expect("only the stores of a cluster enforce grants");
-        match with_deadline(call, resolver.outcome(&lock, may_abort)).await {
-            Some(Ok(outcome)) => Ok(outcome),
-            Some(Err(error)) => {
-                let error = base::log::chain(&error);
-                debug!(start_ts = lock.lock_version, %error, "failed to verify the outcome of a transaction");
-                let reason = "failed to reach the primary key of a lock";
-                Err(region_error(kv::Error::Busy { reason }))
-            }
-            None => Err(region_error(kv::Error::Deadline)),
-        }
+        let lock = wire::lock_info(locked)?;
+        let outcome = with_deadline(call, self.resolver().outcome(&lock, may_abort)).await;
+        verified(locked.lock.start_ts, outcome)
+    }
+
+    pub(super) fn resolver(&self) -> &LockResolver {
+        let resolver = self.guard.resolver.as_deref();
+        resolver.expect("only the stores of a cluster enforce grants")
     }
 }
 
-fn region_error(source: kv::Error) -> Error {
+/// Converts the result of asking for the outcome of the transaction `start_ts`, which is `None` after the call's deadline.
+pub(super) fn verified(start_ts: Ts, outcome: Option<Result<Option<Ts>, client::Error>>) -> TxnResult<Option<Ts>> {
+    outcome.ok_or_else(|| region_error(kv::Error::Deadline))?.map_err(|error| {
+        debug!(start_ts = start_ts.0, error = %base::log::chain(&error), "failed to verify the outcome of a transaction");
+        let reason = "failed to reach the primary key of a lock";
+        region_error(kv::Error::Busy { reason })
+    })
+}
+
+pub(super) fn region_error(source: kv::Error) -> Error {
     txn::Error::Region { proposed: false, source }.into()
 }

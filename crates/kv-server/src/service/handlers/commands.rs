@@ -280,6 +280,10 @@ impl Handler for CheckSecondaryLocksRequest {
         handlers.command(context, arrival, command, wire::secondaries).await
     }
 
+    fn confine<'a>(self, handlers: &'a Handlers, rights: &Arc<Rights>, arrival: Arrival) -> Confined<'a, Self> {
+        Ok(Box::pin(handlers.check_secondaries_for_tenant(self, rights.clone(), arrival)))
+    }
+
     fn needs_region_error(&self) -> bool {
         true
     }

@@ -3,8 +3,10 @@
 //! The storage layer encodes the pairs while it reads them. [`Encoded`] is the form of a request whose response keeps them that
 //! way, which `BatchCommands` uses. A unary call runs the same code, and decodes the pairs into its response.
 
+use bytes::Bytes;
 use net::tenants::Rights;
 use proto::batch::Pairs;
+use proto::ferrite_tenant::Access;
 use proto::kvrpcpb::*;
 use storage::error::WireError;
 use storage::txn::wire;
@@ -58,6 +60,10 @@ impl<A: Reply> Reply for WithPairs<A> {
 }
 
 impl Handler for ScanRequest {
+    fn clamp_bounds(&mut self, rights: &Rights) {
+        clamp(rights, &mut self.start_key, &mut self.end_key, self.reverse);
+    }
+
     fn check(&self, check: &mut Check<'_>) -> Verdict {
         check.scan(&self.start_key, &self.end_key, self.reverse)
     }
@@ -70,6 +76,10 @@ impl Handler for ScanRequest {
 }
 
 impl Handler for Encoded<ScanRequest> {
+    fn clamp_bounds(&mut self, rights: &Rights) {
+        self.0.clamp_bounds(rights);
+    }
+
     fn check(&self, check: &mut Check<'_>) -> Verdict {
         self.0.check(check)
     }
@@ -104,6 +114,10 @@ impl Handler for Encoded<ScanRequest> {
 }
 
 impl Handler for RawScanRequest {
+    fn clamp_bounds(&mut self, rights: &Rights) {
+        clamp(rights, &mut self.start_key, &mut self.end_key, self.reverse);
+    }
+
     fn check(&self, check: &mut Check<'_>) -> Verdict {
         check.scan(&self.start_key, &self.end_key, self.reverse)
     }
@@ -120,6 +134,10 @@ impl Handler for RawScanRequest {
 }
 
 impl Handler for Encoded<RawScanRequest> {
+    fn clamp_bounds(&mut self, rights: &Rights) {
+        self.0.clamp_bounds(rights);
+    }
+
     fn check(&self, check: &mut Check<'_>) -> Verdict {
         self.0.check(check)
     }
@@ -147,6 +165,12 @@ impl Handler for Encoded<RawScanRequest> {
     fn needs_region_error(&self) -> bool {
         self.0.needs_region_error()
     }
+}
+
+/// A reverse scan starts at its upper bound.
+fn clamp(rights: &Rights, start: &mut Bytes, end: &mut Bytes, is_reverse: bool) {
+    let (lower, upper) = if is_reverse { (end, start) } else { (start, end) };
+    rights.keys(Access::Read).clamp_scan(lower, upper);
 }
 
 fn fill<A>(response: &mut WithPairs<A>, pairs: Pairs) {

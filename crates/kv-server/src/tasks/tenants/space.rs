@@ -10,6 +10,7 @@ use bytes::Bytes;
 use engine::keys::data_key;
 use engine::{Cf, Engine};
 use net::tenants::{Registry, keyspace_ranges};
+use proto::ferrite_tenant::RegionSpace;
 use proto::keyspacepb::KeyspaceState;
 use storage::txn::Txn;
 use tokio::task::spawn_blocking;
@@ -39,6 +40,15 @@ pub fn measure(engine: &dyn Engine, keyspace: u32) -> engine::Result<u64> {
     spans(keyspace)
         .map(|(cf, start, end)| engine.approximate_size(cf, &start, &end))
         .sum()
+}
+
+/// Fills in the size of a keyspace's part of a region.
+pub fn measure_part(engine: &dyn Engine, mut part: RegionSpace) -> engine::Result<RegionSpace> {
+    let (start, end) = (data_key(&part.start), data_key(&part.end));
+    for cf in if part.start.starts_with(b"r") { Cf::RAW } else { Cf::TXN } {
+        part.space_bytes += engine.approximate_size(cf, &start, &end)?;
+    }
+    Ok(part)
 }
 
 /// Runs until aborted.

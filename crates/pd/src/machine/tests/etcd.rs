@@ -230,3 +230,50 @@ fn an_advance_is_answered_only_after_etcd_holds_the_safe_point() {
     assert!(matches!(reply, Ok(Reply::Advanced(moved)) if moved.new == Ts(80)));
     assert_eq!(bench.machine.state().safe_point_to_publish(None), None);
 }
+
+/// Puts `kib` KiB, with the key and the overhead. Tenant `n` may write the keys under `n/`.
+fn sized_put(tenant: Option<i64>, key: &str, kib: usize) -> Request {
+    let put = Kind::Put(PutRequest {
+        key: key.to_owned().into(),
+        value: vec![0; (kib << 10) - key.len() - crate::etcd::OVERHEAD].into(),
+        ..PutRequest::default()
+    });
+    Request::Etcd(match tenant {
+        Some(number) => EtcdRequest::TenantWrite(put, tenant_of(number)),
+        None => EtcdRequest::Write(put),
+    })
+}
+
+fn tenant_of(number: i64) -> crate::etcd::Tenant {
+    crate::etcd::Tenant {
+        keys: vec![KeyRange::prefix(format!("{number}/"))],
+        leases: number..=number,
+    }
+}
+
+#[test]
+fn a_tenant_stays_within_its_budget_even_with_writes_in_flight() {
+    let mut bench = Bench::bootstrapped();
+    let over_budget = Err(Error::Etcd(crate::etcd::Error::OverBudget));
+    let tokens = ["1/a", "1/b", "1/c"].map(|key| bench.send(sized_put(Some(1), key, 512)));
+    bench.settle();
+    let outcomes = tokens.map(|token| bench.take_reply(token).unwrap().map(drop));
+    assert_eq!(outcomes, [Ok(()), Ok(()), over_budget.clone()]);
+    let lease = EtcdRequest::TenantWrite(Kind::Grant(LeaseGrantRequest { id: 1, ttl: 60 }), tenant_of(1));
+    assert_eq!(bench.ask(Request::Etcd(lease.clone())).map(drop), over_budget);
+
+    bench.must_ask(sized_put(Some(2), "2/a", 1024));
+    bench.must_ask(sized_put(Some(1), "1/a", 511));
+    bench.must_ask(Request::Etcd(lease));
+    assert_eq!(bench.ask(sized_put(Some(1), "1/a", 512)).map(drop), over_budget);
+}
+
+#[test]
+fn tenants_leave_space_for_admins_and_all_clients_for_jobs() {
+    let mut bench = Bench::bootstrapped();
+    let mut accepted = |write: &dyn Fn(i64) -> Request| (1..20).filter(|number| bench.ask(write(*number)).is_ok()).count();
+    assert_eq!(accepted(&|number| sized_put(Some(number), &format!("{number}/a"), 1024)), 12);
+    assert_eq!(accepted(&|number| sized_put(None, &format!("admin/{number}"), 1024)), 3);
+    grant(&mut bench, 100, 60);
+    must_put(&mut bench, proto::jobs::RUNNING, 100);
+}

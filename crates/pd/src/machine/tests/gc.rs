@@ -291,3 +291,18 @@ fn a_mixed_group_stores_only_what_the_previous_release_understands() {
     );
     assert_eq!(state.pins.iter().map(|pin| pin.scoped).collect::<Vec<_>>(), [false; 2]);
 }
+
+#[test]
+fn the_barriers_of_a_tenant_have_their_own_limit() {
+    let mut bench = Bench::bootstrapped();
+    let now = bench.run_for(10);
+    let of_tenant = |tenant, number: usize| barrier(Some(1), &crate::gc::owner::stored_name(number.to_string(), tenant), now, 60);
+    assert_eq!(
+        (0..100).filter(|number| bench.ask(of_tenant("a", *number)).is_ok()).count(),
+        64
+    );
+    // A renewal, another tenant, and an admin.
+    for request in [of_tenant("a", 0), of_tenant("b", 0), barrier(Some(1), "backup", now, 60)] {
+        bench.must_ask(request);
+    }
+}

@@ -3,7 +3,9 @@
 use proto::etcdserverpb::PutRequest;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, Enforcement, Grant, GrantList, PatchConfig, SetQuota, SetState, SyncRequest};
+use proto::ferrite_tenant::{
+    Access, Enforcement, Grant, GrantList, PatchConfig, RegionSpace, SetQuota, SetState, SyncRequest, Usage,
+};
 use proto::keyspacepb::KeyspaceState::{self, Archived, Disabled, Enabled, Tombstone};
 use proto::metapb::StoreLabel;
 
@@ -192,5 +194,37 @@ fn a_store_that_has_enforced_grants_closes_a_pd_that_has_lost_them() {
             ..SyncRequest::default()
         })));
         assert_eq!(bench.machine.status().tenants.enforcement(), expected);
+    }
+}
+
+#[test]
+fn a_dead_store_and_its_replacement_do_not_change_the_space_of_a_keyspace() {
+    let mut bench = cluster(current_store(1, "v2"));
+    bench.machine.state.feature_level = ClusterLevel::V0_4.into();
+    // Store 1 leads the only region until it dies. Store 4 gets its replica and the leadership.
+    for (store_id, is_leader) in [(1, true), (2, false), (3, false), (4, true)] {
+        bench.must_ask(Request::PutStore(current_store(store_id, "v2")));
+        let part = RegionSpace {
+            keyspace: SHOP,
+            start: "a".into(),
+            end: "b".into(),
+            space_bytes: 90,
+        };
+        let usage = Usage {
+            keyspace: SHOP,
+            space_bytes: 90,
+            ..Usage::default()
+        };
+        bench.must_ask(Request::Tenants(TenantRequest::Sync(SyncRequest {
+            store_id,
+            usage: vec![usage],
+            regions: Vec::from_iter(is_leader.then_some(part)),
+            ..SyncRequest::default()
+        })));
+        let Reply::Tenants(described) = bench.must_ask(Request::Tenants(TenantRequest::Describe)) else {
+            panic!("another reply")
+        };
+        let of_shop = described.usage.iter().find(|usage| usage.keyspace == SHOP);
+        assert_eq!(of_shop.unwrap().space_bytes, 90, "after the report of store {store_id}");
     }
 }
