@@ -84,6 +84,7 @@ impl Store {
             connections: Vec::new(),
             turns: Default::default(),
             batched: true,
+            is_direct: true,
             made: runtime::now(),
             answered: AtomicU64::new(0),
         }

@@ -168,7 +168,7 @@ impl Core {
         let all: Vec<Bytes> = all.into_iter().cloned().collect();
         if let TxnOutcome::Committed(commit_ts) = outcome {
             runtime::reach("settled_as_committed");
-            self.commit_later(start_ts, commit_ts, all, call.left()).await;
+            self.commit_later(start_ts, &token.primary, commit_ts, all, call.left()).await;
             return Ok(Outcome::Committed(commit_ts));
         }
         if !self.has_history(call, start_ts, deciding).await? {
