@@ -658,6 +658,7 @@ mod tests {
         *remote.leader.lock() = Leader {
             endpoints: vec![GONE.to_owned()],
             client: None,
+            tso: None,
         };
         assert!(remote.request_pd(Request::IsBootstrapped).await.is_ok());
     }
