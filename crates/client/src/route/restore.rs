@@ -34,7 +34,7 @@ impl Router {
                 Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => return Ok(false),
                 Err(status) => {
                     self.on_feed_broken(region.store(), &store, std::iter::once(region));
-                    call.pause(Cause::Unreachable, 0, Error::rpc(&store.address, status)).await?;
+                    call.pause(Cause::Unreachable, 0, store.error(status)).await?;
                     continue;
                 }
             };
