@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use base::MonoTime;
-use client::{Api, TxnClient, TxnOptions, Watch, WatchOptions};
+use client::{Api, Applied, Mutation, TxnClient, TxnOptions, Watch, WatchOptions};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::cdcpb::change_data_client::ChangeDataClient;
 use proto::cdcpb::event::Event;
@@ -139,11 +140,25 @@ async fn ingest_and_subscribe(address: &str, client: &TxnClient) {
     assert!(matches!(first.events[0].event, Some(Event::Entries(_))), "{first:?}");
 }
 
+/// Creates a counter with a TTL in each region. Ferrite's own commands and fields pass through the port like TiKV's.
+async fn apply_batches(client: &TxnClient) {
+    for key in KEYS.map(|key| format!("{key}/count")) {
+        let add = Mutation::add(key.clone(), 2).with_ttl(Duration::from_secs(3600));
+        let Applied::Committed { commit_ts, counters } = client.apply(Vec::new(), vec![add]).await.unwrap() else {
+            panic!("the batch has no check");
+        };
+        let entry = client.get_entry(key).await.unwrap().unwrap();
+        assert_eq!((counters, entry.commit_ts), (vec![2], commit_ts));
+        assert!(entry.expires_at.is_some());
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_address_serves_every_client_and_outlives_its_node() {
     let mut balanced = Balanced::start().await;
     let (address, client) = (balanced.address.clone(), balanced.connect().await);
     ingest_and_subscribe(&address, &client).await;
+    apply_batches(&client).await;
 
     let mut watch = client.watch(.., WatchOptions::default()).await.unwrap();
     let tikv = connect_tikv(std::slice::from_ref(&address), &Api::V1).await;
