@@ -55,12 +55,9 @@ impl LockResolver {
         start_ts: Ts,
         is_selected: &(dyn Fn(&LockInfo) -> bool + Sync),
     ) -> Result<Option<Ts>, Error> {
-        for range in ranges {
-            if self.api == ApiVersion::V2 && range.start.starts_with(b"r") {
-                continue;
-            }
+        for range in transactional_parts(self.api, ranges) {
             let client = self.client_for(&range.start).await?;
-            if let Some(lock) = client.find_lock(range.clone(), start_ts, is_selected).await? {
+            if let Some(lock) = client.find_lock(range, start_ts, is_selected).await? {
                 return self.outcome(&lock, false).await;
             }
         }
@@ -78,5 +75,35 @@ impl LockResolver {
         let endpoints = self.pd.endpoints();
         let connect = || TxnClient::connect(&endpoints, options);
         self.clients[usize::from(in_keyspace)].get_or_try_init(connect).await
+    }
+}
+
+/// Returns the parts of `ranges` that can have locks. On API V2, a request sees either TiDB's keys or those of keyspaces, so no
+/// part has both.
+fn transactional_parts(api: ApiVersion, ranges: &[KeyRange]) -> Vec<KeyRange> {
+    if api != ApiVersion::V2 {
+        return ranges.to_vec();
+    }
+    let modes = ["m", "t", "x"].map(KeyRange::prefix);
+    let parts = modes
+        .iter()
+        .flat_map(|mode| ranges.iter().filter_map(move |range| range.intersection(mode)));
+    parts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grant_for_all_keys_is_searched_in_each_key_mode() {
+        let all = [KeyRange::default()];
+        assert_eq!(transactional_parts(ApiVersion::V1, &all), all);
+        assert_eq!(
+            transactional_parts(ApiVersion::V2, &all),
+            ["m", "t", "x"].map(KeyRange::prefix)
+        );
+        let keyspace = net::tenants::keyspace_ranges(7);
+        assert_eq!(transactional_parts(ApiVersion::V2, &keyspace), keyspace[1..]);
     }
 }

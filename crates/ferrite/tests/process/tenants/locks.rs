@@ -145,12 +145,32 @@ async fn only_a_writer_decides_the_outcome_of_its_transaction() {
     for grant in ["a write --prefix a/", "b write --prefix b/", "reader read --prefix a/"] {
         secure.admin(&format!("grant {grant}"));
     }
+    secure.admin("grant reader write --prefix r/");
     let steps = async |name| Steps::of(&secure, name, ApiVersion::V1).await;
     let (mut a, mut b, mut reader, mut admin) = (steps("a").await, steps("b").await, steps("reader").await, steps("ops").await);
     let client = secure.txn("reader", Api::V1).await;
     let now = async || client.timestamp().await.expect("a timestamp");
 
     let start_ts = now().await;
+    // As if the expired lock that the reader met were gone. client-go repeats its read only if the primary key is locked.
+    let check = message!(CheckTxnStatusRequest {
+        context: reader.context.clone(),
+        primary_key: "a/1".into(),
+        lock_ts: start_ts.0,
+        current_ts: now().await.0,
+        rollback_if_not_exist: true,
+    });
+    wait_until("the store serves the check", async || {
+        let status = reader
+            .store
+            .kv_check_txn_status(check.clone())
+            .await
+            .expect("check")
+            .into_inner();
+        assert!(status.region_error.is_some() || status.lock_ttl > 0, "{status:?}");
+        status.region_error.is_none()
+    })
+    .await;
     let secondary_of = |primary: &'static str, lock_ttl: u64| {
         move |request: &mut PrewriteRequest| (request.primary_lock, request.lock_ttl) = (primary.into(), lock_ttl)
     };
@@ -188,9 +208,11 @@ async fn only_a_writer_decides_the_outcome_of_its_transaction() {
     a.prewrite_with(&["a/b"], now().await, secondary_of("a/a", 1)).await;
     let make_async = |request: &mut PrewriteRequest| (request.use_async_commit, request.secondaries) = (true, vec!["a/d".into()]);
     a.prewrite_with(&["a/c"], now().await, make_async).await;
+    let make_async = |request: &mut PrewriteRequest| (request.use_async_commit, request.secondaries) = (true, vec!["a/e".into()]);
+    admin.prewrite_with(&["r/1"], now().await, make_async).await;
     let start_ts = now().await;
     wait_until("a reader rolls back the abandoned transactions", async || {
-        for key in ["a/7", "a/b", "a/c"] {
+        for key in ["a/7", "a/b", "a/c", "r/1"] {
             assert!(!exists(&client, key, now().await).await);
         }
         a.locked_keys().await.is_empty()

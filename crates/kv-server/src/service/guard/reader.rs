@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base::Ts;
+use bytes::Bytes;
 use engine::kv;
 use net::tenants::Rights;
 use proto::ferrite_tenant::Access;
@@ -21,7 +22,8 @@ use storage::call::{Call, with_deadline};
 use storage::txn::{Error, Result as TxnResult, wire};
 use tonic::Status;
 use txn::command::{CheckTxnStatus, TxnStatus};
-use txn::{Command, Key, Output};
+use txn::lock::Locked;
+use txn::{Command, Key, Lock, LockKind, Output};
 
 use super::resolve::{region_error, verified};
 use super::{Arrival, Handler as _, Handlers};
@@ -127,12 +129,18 @@ impl Handlers {
         if check.resolving_pessimistic_lock || is_conclusive(&status, check.rollback_if_not_exist) {
             return status;
         }
+        // The transaction has lost a write conflict on its primary key, so it can never commit.
+        if matches!(status, Ok(Output::Status(TxnStatus::NotExistIgnored))) {
+            return Ok(Output::Status(TxnStatus::RolledBack));
+        }
         if self.has_ended(call, check.start_ts, Some(&check.primary), &rights).await? {
             return self.txn.run(call, Command::CheckTxnStatus(check)).await;
         }
-        // Clients wait, and check again.
-        let (start_ts, key) = (check.start_ts, check.primary);
-        Err(txn::Error::TxnNotFound { start_ts, key }.into())
+        // The lock that the reader met may be gone. A lock that is about to expire makes clients repeat their read. After
+        // `TxnNotFound`, client-go would only repeat this check until it times out.
+        let lock = Lock::new(LockKind::Lock, check.primary.user()?, check.start_ts, 1);
+        let locked = Locked::new(check.primary, lock);
+        Ok(Output::Status(TxnStatus::Locked { locked, pushed: false }))
     }
 
     /// Returns keys whose check has the same result as that of `keys`, and cannot abort a running transaction.
@@ -180,10 +188,11 @@ impl Handlers {
     /// Returns true if the reader can meet a lock of the transaction, and the transaction has ended or was rolled back now
     /// because it has expired. A transaction that the reader could have written itself proves nothing.
     async fn has_ended(&self, call: &Call, start_ts: Ts, primary: Option<&Key>, rights: &Rights) -> TxnResult<bool> {
+        let is_foreign = |key: &Bytes| !rights.keys(Access::Write).contains(key);
         let is_selected = |lock: &LockInfo| {
             lock.lock_type() != Op::PessimisticLock
                 && primary.is_none_or(|primary| primary.is_of(&lock.primary_lock))
-                && !rights.keys(Access::Write).contains(&lock.primary_lock)
+                && (is_foreign(&lock.primary_lock) || lock.secondaries.iter().any(is_foreign))
         };
         let ranges = rights.keys(Access::Read).ranges();
         let outcome = with_deadline(call, self.resolver().find_outcome(ranges, start_ts, &is_selected)).await;
