@@ -95,7 +95,6 @@ pub fn plan(
     {
         replicas.entry(facts.id()).or_default().push(facts);
     }
-    // The replica with the most up-to-date log has every entry that any survivor knows to be committed.
     let best: BTreeMap<RegionId, &Facts> = replicas.iter().map(|(id, all)| (*id, best_of(all))).collect();
     let mut plan = Plan {
         holes: holes(&best),
@@ -135,6 +134,16 @@ fn check_stores(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>) -> R
     Ok(given)
 }
 
+/// Returns the replica with the most up-to-date log, by its last term and index.
+///
+/// It has an entry that was committed in term T if any survivor holds that entry and a last entry of term T or later. That covers
+/// every surviving entry that was committed in its own term.
+///
+/// It can lack an older entry that the leader of T committed, even one that a survivor has applied. That survivor has then
+/// received no entry of T, and loses to the uncommitted log of a leader from a term in between (figure 8 of the Raft paper).
+/// [`Facts`] cannot show this conflict, because it lacks the terms of the entries between the applied and the last one. A higher
+/// commit index must not decide either: a more up-to-date log usually has those entries and further acknowledged ones, and
+/// [`Choice::ApplyLog`] raises the commit index without a quorum.
 fn best_of<'a>(all: &[&'a Facts]) -> &'a Facts {
     // A replica from an earlier recovery supersedes those that did not take part in it, regardless of their logs.
     let conf_ver = |facts: &Facts| region::epoch(&facts.region).conf_ver;
