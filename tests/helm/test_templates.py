@@ -82,6 +82,11 @@ class TemplateTest(unittest.TestCase):
             self.assertIn(line, text)
         self.assertNotIn("drain", text)
 
+    def test_the_entry_port_is_not_in_the_file_that_older_pods_read(self) -> None:
+        self.assertNotIn("entry-addr", config()["server"])
+        self.assertIn('name: ENTRY_ADDR, value: "0.0.0.0:2370"', render("statefulset"))
+        self.assertNotIn("ENTRY_ADDR", render("statefulset", config={"server": {"entry-addr": ""}}))
+
     def test_regions_have_three_replicas_by_default(self) -> None:
         for pods, members in [(1, 1), (3, 1), (3, 3), (5, 5)]:
             self.assertEqual(config(replicas=pods, pdMembers=members)["pd"]["replicas"], 3)

@@ -5,7 +5,6 @@
   "server" (dict
     "data-dir" "/var/lib/ferrite/data"
     "addr" (printf "%s:20160" $listen)
-    "entry-addr" (printf "%s:2370" $listen)
     "status-addr" (printf "%s:20180" $listen)
     "allow-insecure" .Values.allowInsecure)
   "pd" (dict

@@ -59,6 +59,9 @@ spec:
             - { name: PD_MEMBERS, value: {{ int .Values.pdMembers | quote }} }
             - { name: INITIAL_CLUSTER, value: {{ include "ferrite.initialCluster" . | quote }} }
             - { name: USE_ZONES, value: {{ quote .Values.placement.zones }} }
+            {{- if not (hasKey (include "ferrite.options" .Values.config | fromJson) "server.entry-addr") }}
+            - { name: ENTRY_ADDR, value: {{ printf "%s:2370" .Values.listenAddress | quote }} }
+            {{- end }}
             {{- include "ferrite.env" . | nindent 12 }}
           ports:
             - { name: entry, containerPort: 2370 }
