@@ -20,7 +20,8 @@ use storage::ApiVersion;
 use super::backup_key::KeyArgs;
 use super::output::{Field, Output, clock_time, size};
 use super::progress::Progress;
-use super::{Args, data, endpoints, options};
+use super::range::RangeFlags;
+use super::{Args, endpoints, options};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -178,15 +179,8 @@ struct ReadArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct SelectionArgs {
-    /// First key [default: unbounded].
-    #[arg(long, value_name = "KEY")]
-    start: Option<String>,
-    /// Exclusive end key [default: unbounded].
-    #[arg(long, value_name = "KEY")]
-    end: Option<String>,
-    /// Only keys with this prefix.
-    #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
+    #[command(flatten)]
+    flags: RangeFlags,
 }
 
 pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
@@ -367,7 +361,7 @@ impl RestoreArgs {
     fn destination(&self, out: &Output<impl Write>) -> Result<Option<Destination>> {
         let keyspace = keyspace(super::api(self.into_keyspace.as_deref()));
         let parse = |prefix: Option<&str>| out.form.parse(prefix.unwrap_or_default());
-        let old_prefix = self.keys.prefix.as_deref().filter(|_| self.into_prefix.is_some());
+        let old_prefix = self.keys.flags.prefix.as_deref().filter(|_| self.into_prefix.is_some());
         let destination = Destination {
             keyspace,
             old_prefix: parse(old_prefix)?,
@@ -388,7 +382,7 @@ impl SelectionArgs {
     pub fn parse(&self, global: &Args, out: &Output<impl Write>) -> Result<Selection> {
         Ok(Selection {
             keyspace: keyspace(options(global).api),
-            range: data::key_range(out.form, &self.start, &self.end, &self.prefix)?,
+            range: self.flags.range(out.form)?,
         })
     }
 }

@@ -12,6 +12,7 @@ use client::{KeyRange, RawClient, ScanOptions};
 use futures::{Stream, TryStreamExt};
 
 use super::output::{Field, Output};
+use super::range::{RangeArgs, RequiredRangeArgs};
 use super::text::Form;
 
 /// More than this is never read from a file. The store's limit on the size of a write also applies.
@@ -58,15 +59,8 @@ pub struct DelArgs {
 /// Delete all keys in a range.
 #[derive(Debug, clap::Args)]
 pub struct DelRangeArgs {
-    /// First key; '' for unbounded.
-    #[arg(required_unless_present = "prefix")]
-    start: Option<String>,
-    /// Exclusive end key; '' for unbounded.
-    #[arg(required_unless_present = "prefix")]
-    end: Option<String>,
-    /// Delete the keys with this prefix.
-    #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
+    #[command(flatten)]
+    keys: RequiredRangeArgs,
     /// Delete transactional keys [default: raw keys]. They are deleted in one transaction, which a flashback can undo. It holds
     /// all the keys in memory, and must commit within --timeout.
     #[arg(long)]
@@ -97,13 +91,8 @@ pub struct CasArgs {
 /// List key-value pairs in key order, separated by a tab.
 #[derive(Debug, clap::Args)]
 pub struct ScanArgs {
-    /// First key [default: unbounded].
-    start: Option<String>,
-    /// Exclusive end key [default: unbounded].
-    end: Option<String>,
-    /// Only keys with this prefix.
-    #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
+    #[command(flatten)]
+    keys: RangeArgs,
     /// Maximum number of pairs; 0 for all.
     #[arg(long, default_value_t = 100)]
     limit: usize,
@@ -141,13 +130,13 @@ impl PutArgs {
 
 impl DelRangeArgs {
     pub fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
-        ordered(key_range(form, &self.start, &self.end, &self.prefix)?)
+        self.keys.range(form)
     }
 }
 
 impl ScanArgs {
     pub fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
-        key_range(form, &self.start, &self.end, &self.prefix)
+        self.keys.range(form)
     }
 
     pub fn options(&self) -> ScanOptions {
@@ -253,25 +242,6 @@ pub async fn cas(client: &RawClient, out: &mut Output<impl Write>, args: &CasArg
 
 fn optional(form: Form, text: &Option<String>) -> anyhow::Result<Option<Bytes>> {
     text.as_deref().map(|text| form.parse(text)).transpose()
-}
-
-pub fn key_range(form: Form, start: &Option<String>, end: &Option<String>, prefix: &Option<String>) -> anyhow::Result<KeyRange> {
-    Ok(match optional(form, prefix)? {
-        Some(prefix) => KeyRange::prefix(prefix),
-        None => KeyRange {
-            start: optional(form, start)?.unwrap_or_default(),
-            end: optional(form, end)?.unwrap_or_default(),
-        },
-    })
-}
-
-/// Rejects a range that is empty because its bounds are swapped or equal.
-pub fn ordered(range: KeyRange) -> anyhow::Result<KeyRange> {
-    ensure!(
-        range.end.is_empty() || range.start < range.end,
-        "the end key must be greater than the start key"
-    );
-    Ok(range)
 }
 
 pub async fn scan(client: &RawClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {

@@ -27,6 +27,8 @@ pub struct EncryptionArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
+    /// List the data keys of each node (the default).
+    List,
     /// Start new data keys. Each node first reads its master key again, and changes to it if it is new.
     Rotate,
 }
@@ -47,7 +49,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &EncryptionA
 
     let ask = async |(_, address): &(&str, &String)| match args.action {
         Some(Action::Rotate) => client.rotate_keys(address).await,
-        None => client.encryption(address, global.timeout.0).await,
+        None | Some(Action::List) => client.encryption(address, global.timeout.0).await,
     };
     let reports: Vec<_> = stream::iter(&nodes).map(ask).buffered(NODES_AT_ONCE).collect().await;
     let (mut table, mut failed) = (Vec::new(), 0);

@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::output::{self, Output};
+use super::range::RequiredRangeArgs;
 
 /// A region is retried for this long, which outlasts an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,16 +29,22 @@ type Store = FeedsClient<Channel>;
 /// List change feeds, and choose the raw ranges that can be watched.
 ///
 /// Transactional keys can always be watched.
+#[derive(Debug, clap::Args)]
+pub struct FeedArgs {
+    #[command(subcommand)]
+    action: Option<FeedAction>,
+}
+
 #[derive(Debug, clap::Subcommand)]
-pub enum FeedAction {
-    /// List the feeds of all stores, with their lag.
+enum FeedAction {
+    /// List the feeds of all stores, with their lag (the default).
     List,
     /// Let a range of raw keys be watched. Each write to it then takes a timestamp from PD, and is also kept in a journal.
-    Enable(RangeArgs),
+    Enable(RequiredRangeArgs),
     /// Stop journaling a range of raw keys. Its watches fail. A continuous backup enables it again, and has a gap for it.
     Disable {
         #[command(flatten)]
-        range: RangeArgs,
+        range: RequiredRangeArgs,
         /// Confirm that consumers of the range cannot resume.
         #[arg(long)]
         yes: bool,
@@ -46,28 +53,13 @@ pub enum FeedAction {
     Ranges,
 }
 
-#[derive(Debug, clap::Args)]
-pub struct RangeArgs {
-    /// First key; '' for unbounded.
-    #[arg(required_unless_present = "prefix")]
-    start: Option<String>,
-    /// Exclusive end key; '' for unbounded.
-    #[arg(required_unless_present = "prefix")]
-    end: Option<String>,
-    /// The keys with this prefix; '' for all.
-    #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
-}
-
-pub async fn run(client: &RawClient, out: &mut Output<impl Write>, action: &FeedAction) -> anyhow::Result<bool> {
-    let form = out.form;
-    let parse = |args: &RangeArgs| super::data::key_range(form, &args.start, &args.end, &args.prefix);
-    match action {
+pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &FeedArgs) -> anyhow::Result<bool> {
+    match args.action.as_ref().unwrap_or(&FeedAction::List) {
         FeedAction::List => list(client, out).await?,
         FeedAction::Ranges => ranges(client, out).await?,
-        FeedAction::Enable(range) => set_raw_feed(client, parse(range)?, true).await?,
+        FeedAction::Enable(range) => set_raw_feed(client, range.range(out.form)?, true).await?,
         FeedAction::Disable { range, yes } => {
-            let range = parse(range)?;
+            let range = range.range(out.form)?;
             ensure!(
                 *yes,
                 "this ends the watches of the range, and leaves a gap in its continuous backups: pass --yes to confirm"

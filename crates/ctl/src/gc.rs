@@ -24,9 +24,9 @@ const TIDB_KEYSPACES: &str = "/keyspaces/tidb/";
 const EXAMPLES: &str = "\
 Examples:
   ferrite ctl gc
-  ferrite ctl gc release backup-1708feedff079cde --yes";
+  ferrite ctl gc remove backup-1708feedff079cde --yes";
 
-/// Show the GC safe points and what holds them back, oldest first, or release a barrier.
+/// Show the GC safe points and what holds them back, oldest first, or remove a barrier.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct GcArgs {
@@ -35,8 +35,8 @@ pub struct GcArgs {
 }
 
 impl GcArgs {
-    pub fn is_release(&self) -> bool {
-        matches!(self.action, Some(Action::Release { .. }))
+    pub fn is_removal(&self) -> bool {
+        matches!(self.action, Some(Action::Remove { .. }))
     }
 }
 
@@ -44,8 +44,9 @@ impl GcArgs {
 enum Action {
     /// List safe points, barriers and TiDB's oldest transactions (the default).
     List,
-    /// Delete a barrier or service safe point in all keyspaces; exit code 1 if there is none of this name.
-    Release {
+    /// Remove a barrier or service safe point in all keyspaces; exit code 1 if there is none of this name.
+    #[command(alias = "release")]
+    Remove {
         name: String,
         /// Confirm that GC may remove the versions that it protects.
         #[arg(long)]
@@ -77,7 +78,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &GcArgs
     let connections = Connections::new(client.pd());
     let mut points = safe_points(&connections).await?;
     let clock = client.pd().clock_map().await?;
-    let Some(Action::Release { name, yes }) = &args.action else {
+    let Some(Action::Remove { name, yes }) = &args.action else {
         points.extend(tidb_transactions(&connections).await?);
         points.sort_by_key(|point| (point.name.is_some(), point.ts));
         out.table(points.iter().map(|point| fields(out, &clock, point)).collect())?;
@@ -90,7 +91,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &GcArgs
     };
     ensure!(
         *yes,
-        "{name} protects the versions since {}, which a backup, an export or a client may still need: pass --yes to release it",
+        "{name} protects the versions since {}, which a backup, an export or a client may still need: pass --yes to remove it",
         clock_time(clock.time_of(oldest))
     );
     for point in &points {

@@ -13,6 +13,7 @@ use proto::{metapb, pdpb};
 use serde_json::{Value, json};
 
 use super::compare;
+use super::listing::ListAction;
 use super::output::{Field, Output, precise_time, size};
 use super::text::Form;
 
@@ -25,6 +26,7 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// Encoded boundaries are decoded and marked, as in `apple (txn)`. With --hex or --json, they are printed as PD stores them.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct RegionArgs {
     /// Show the region of this id.
     id: Option<u64>,
@@ -41,8 +43,10 @@ pub struct RegionArgs {
     #[arg(long, conflicts_with = "split_at")]
     pub compare: bool,
     /// Maximum number of regions [default: 1000 to list, all to compare]
-    #[arg(long)]
+    #[arg(long, global = true)]
     limit: Option<usize>,
+    #[command(subcommand)]
+    action: Option<ListAction>,
 }
 
 /// How region boundaries are printed.

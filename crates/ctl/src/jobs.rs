@@ -27,11 +27,12 @@ enum Action {
     /// Stop reporting an unfinished job or a promotion; exit code 1 if there is none with this id. Its keys stay as they are.
     ///
     /// The keys of a restore can then be backed up and watched again, and those of a standby accept writes.
-    Forget {
+    #[command(visible_alias = "forget")]
+    Remove {
         /// The id that `ferrite ctl job` shows.
         #[arg(required_unless_present = "lost", conflicts_with_all = ["lost", "start", "end", "prefix"])]
         id: Option<String>,
-        /// Forget the unfinished restores and the standbys that have no id, because PD has lost their records.
+        /// Remove the unfinished restores and the standbys that have no id, because PD has lost their records.
         #[arg(long)]
         lost: bool,
         #[command(flatten)]
@@ -46,10 +47,10 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
     let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
     match &args.action {
         None | Some(Action::List) => list(&cluster, out).await,
-        Some(Action::Forget { id: Some(id), yes, .. }) => {
+        Some(Action::Remove { id: Some(id), yes, .. }) => {
             forget_one(&cluster, id, keyspace_id(global, &cluster).await?, *yes).await
         }
-        Some(Action::Forget { keys, yes, .. }) => {
+        Some(Action::Remove { keys, yes, .. }) => {
             let selection = keys.parse(global, out)?;
             forget_lost(&cluster, out, &selection, *yes).await
         }
@@ -91,7 +92,7 @@ async fn forget_lost(cluster: &Cluster, out: &mut Output<impl Write>, selection:
     }
     out.table(rows)?;
     out.flush()?;
-    ensure!(yes, "these keys may be written only in part: pass --yes to forget their jobs");
+    ensure!(yes, "these keys may be written only in part: pass --yes to remove their jobs");
     Ok(true)
 }
 
@@ -115,7 +116,7 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
         PROMOTE if jobs.succeeded.contains(job) => format!("`migrate --follow --yes` may then overwrite {keys}"),
         kind => format!("the {kind} job may have written {keys} only in part"),
     };
-    ensure!(yes, "{consequence}: pass --yes to forget it");
+    ensure!(yes, "{consequence}: pass --yes to remove the job");
     ensure!(forget(cluster, job).await?, "job {id} is running: stop its command first");
     if job.kind == CONTINUOUS_BACKUP && job.spans.iter().any(|span| span.family() != Family::Txn) {
         eprintln!(

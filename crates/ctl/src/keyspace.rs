@@ -1,4 +1,4 @@
-//! `keyspace`: lists, creates, disables and deletes the named keyspaces of API V2, and sets their quotas.
+//! `keyspace`: lists, creates, disables and removes the named keyspaces of API V2, and sets their quotas.
 
 use std::io::Write;
 
@@ -24,9 +24,9 @@ Examples:
   ferrite ctl keyspace quota shop --space 10GiB --rate 5000
   ferrite ctl keyspace usage
   ferrite ctl keyspace disable shop
-  ferrite ctl keyspace delete shop --yes";
+  ferrite ctl keyspace remove shop --yes";
 
-/// List, create, limit, disable or delete keyspaces (API V2).
+/// List, create, limit, disable or remove keyspaces (API V2).
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct KeyspaceArgs {
@@ -64,9 +64,10 @@ enum Action {
     /// Serve a disabled keyspace again.
     Enable { name: String },
     /// Destroy the data and the grants of a disabled keyspace. Its name and id cannot be used again.
-    Delete {
+    #[command(alias = "delete")]
+    Remove {
         name: String,
-        /// Confirm the deletion.
+        /// Confirm the removal.
         #[arg(long, required = true)]
         yes: bool,
     },
@@ -89,7 +90,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, keyspace: &KeyspaceA
         }
         Action::Disable { name } => return set_state(args, name, KeyspaceState::Disabled).await,
         Action::Enable { name } => _ = set_state(args, name, KeyspaceState::Enabled).await?,
-        Action::Delete { name, .. } => delete(args, name).await?,
+        Action::Remove { name, .. } => delete(args, name).await?,
     }
     Ok(true)
 }

@@ -14,15 +14,18 @@ mod entry;
 mod feed;
 mod flashback;
 mod gc;
+mod help;
 mod inspect;
 mod jobs;
 mod keyspace;
+mod listing;
 mod locks;
 mod member;
 mod offline;
 mod output;
 mod point_in_time;
 mod progress;
+mod range;
 mod rule;
 mod safe_to_stop;
 mod schedule;
@@ -55,6 +58,7 @@ use output::Output;
 use text::Form;
 
 pub use backup::redact_urls;
+pub use help::with_grouped_help;
 pub use offline::{LoadSettings, Settings};
 pub use unsafe_recovery::remove_failed_stores;
 
@@ -64,21 +68,18 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl scan --prefix user: --limit 10 --json
   ferrite ctl put --txn login ada --ttl 1h   --txn selects transactional keys, which are separate
   ferrite ctl apply add visits 1             checks, writes and counters in one atomic step
-  ferrite ctl import users.csv               load CSV or JSON Lines; see also export and migrate
+  ferrite ctl import users.csv               load CSV or JSON Lines
   ferrite ctl status                         the cluster's health
-  ferrite ctl safe-to-stop db-2              whether a node can stop without an outage
-  ferrite ctl upgrade                        whether an upgrade is finished; see also upgrade finish
-  ferrite ctl backup create --to DIR         an online backup; see also restore
-  ferrite ctl store                          all stores
+  ferrite ctl backup create --to DIR         an online backup
   ferrite ctl region --key greeting          the region and leader of a key
-  ferrite ctl member                         PD members
-  ferrite ctl rule check                     regions with missing or misplaced replicas
-  ferrite ctl mvcc greeting                  every version and lock of a transaction's key
-  ferrite ctl txn < script                   transactions, command by command
-  ferrite ctl offline check DATA_DIR         the data of a stopped store
-  ferrite ctl support-bundle                 logs, metrics and profiles of all nodes
-  ferrite ctl certificates db-1 db-2         for TLS
-  ferrite ctl grant app write --prefix app/  confine a certificate; see also revoke and grants
+  ferrite ctl grant app write --prefix app/  confine a certificate
+
+Conventions:
+  Lists     `store` and `store list` both list, and so do the other nouns
+  Removal   `remove` for the objects of a cluster, and `del` for keys
+  Ranges    --start KEY and --end KEY, which is exclusive, or --prefix PREFIX
+  Times     2026-12-28T14:03:07Z, '2026-12-28 14:03:07 +0000', '... UTC', or a timestamp
+  Spans     300ms, 90s, 10m, 26h, 14d
 
 Each command has its own --help. For troubleshooting, see docs/how-to/monitor.md.
 Exit codes: 0 done, 1 no (not found), 2 error."#;
@@ -159,11 +160,9 @@ pub enum Command {
     Flashback(flashback::FlashbackArgs),
     Job(jobs::JobArgs),
     Store(schedule::StoreArgs),
-    #[command(subcommand)]
-    Scheduler(schedule::SchedulerAction),
+    Scheduler(schedule::SchedulerArgs),
     Operator(schedule::OperatorArgs),
-    #[command(subcommand)]
-    Rule(rule::RuleAction),
+    Rule(rule::RuleArgs),
     Hot(schedule::HotArgs),
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
@@ -171,8 +170,7 @@ pub enum Command {
     Grant(tenants::GrantArgs),
     Revoke(tenants::RevokeArgs),
     Grants(tenants::GrantsArgs),
-    #[command(subcommand)]
-    Feed(feed::FeedAction),
+    Feed(feed::FeedArgs),
     Gc(gc::GcArgs),
     Compact(compact::CompactArgs),
     Encryption(encryption::EncryptionArgs),
@@ -195,7 +193,7 @@ impl Command {
     fn destroys_across_keyspaces(&self) -> bool {
         match self {
             Command::Backup(backup) => backup.is_prune(),
-            Command::Gc(gc) => gc.is_release(),
+            Command::Gc(gc) => gc.is_removal(),
             Command::UnsafeRecover(_) => true,
             _ => false,
         }
@@ -218,7 +216,7 @@ impl Command {
     fn names_txn_keys(&self) -> bool {
         match self {
             Command::Region(region) => region.txn,
-            Command::Rule(rule::RuleAction::Set(rule)) => rule.txn,
+            Command::Rule(rule) => matches!(&rule.action, Some(rule::RuleAction::Set(set)) if set.txn),
             _ => false,
         }
     }
@@ -301,25 +299,24 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         | Command::Job(_) => {
             unreachable!("transfers connect by themselves")
         }
-        Command::Store(schedule::StoreArgs {
-            action: Some(action), ..
-        }) => {
-            let change = action.change()?;
-            if let schedule::StoreAction::Remove { id, .. } = action {
-                store_removal::check(&client, id).boxed_local().await?;
+        Command::Store(store) => match (store.change()?, store.id) {
+            (Some(change), _) => {
+                if let Some(schedule::StoreAction::Remove { id, .. }) = store.action {
+                    store_removal::check(&client, id).boxed_local().await?;
+                }
+                schedule::change(&client, change, time).await
             }
-            schedule::change(&client, change, time).await
-        }
-        Command::Store(schedule::StoreArgs { id: None, .. }) => inspect::stores(&client, &mut out).await,
-        Command::Store(schedule::StoreArgs { id: Some(id), .. }) => inspect::store(&client, &mut out, id).await,
-        Command::Scheduler(action) => schedule::scheduler(&client, &mut out, &action, time).await,
+            (None, Some(id)) => inspect::store(&client, &mut out, id).await,
+            (None, None) => inspect::stores(&client, &mut out).await,
+        },
+        Command::Scheduler(scheduler) => schedule::scheduler(&client, &mut out, &scheduler, time).await,
         Command::Operator(operator) => schedule::operator(&client, &mut out, &operator).await,
-        Command::Rule(action) => rule::run(&client, &mut out, &action, boundary, time).await,
+        Command::Rule(rule) => rule::run(&client, &mut out, &rule, boundary, time).await,
         Command::Hot(hot) => schedule::hot(&client, &mut out, &hot).await,
         Command::Region(region) => inspect::regions(&client, &mut out, &region, boundary).await,
         Command::Member(member) => member::run(&client, &mut out, &member, time).await,
         Command::Keyspace(_) | Command::Grant(_) | Command::Revoke(_) | Command::Grants(_) => unreachable!("served above"),
-        Command::Feed(action) => feed::run(&client, &mut out, &action).boxed_local().await,
+        Command::Feed(feed) => feed::run(&client, &mut out, &feed).boxed_local().await,
         Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
         Command::Status | Command::SafeToStop(_) | Command::Encryption(_) => unreachable!("served above, without a client"),
@@ -363,7 +360,11 @@ async fn execute_on_txn_keys(args: &Args, out: &mut Output<impl Write>) -> anyho
 
 /// Flushes the output and returns the exit code. A closed pipe (`| head`) is not an error.
 fn finish(done: anyhow::Result<bool>, mut out: Output<impl Write>) -> anyhow::Result<ExitCode> {
-    let done = done.and_then(|yes| Ok(out.flush().map(|()| yes)?));
+    // A negative result stays one. Otherwise a rolled-back transaction would look committed.
+    let done = done.and_then(|yes| match out.flush() {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+        _ => Ok(yes),
+    });
     match done {
         Ok(true) => Ok(ExitCode::SUCCESS),
         Ok(false) => Ok(ExitCode::from(1)),

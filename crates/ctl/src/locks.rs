@@ -18,7 +18,9 @@ use tls::Dialer;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::listing::ListAction;
 use super::output::{Field, Output};
+use super::point_in_time::{self, PointInTime};
 use super::text::Form;
 
 /// How long a request is retried after region errors.
@@ -28,12 +30,14 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// List transaction locks and their waiters.
 #[derive(Debug, clap::Args)]
 pub struct LocksArgs {
-    /// Only locks of transactions that began at or before this timestamp.
-    #[arg(long, value_name = "TS")]
-    max_ts: Option<u64>,
+    /// Only locks of transactions that began at or before this timestamp, or a time with a zone.
+    #[arg(long, value_name = "TIME", value_parser = point_in_time::parse_with_any_ts, global = true)]
+    max_ts: Option<PointInTime>,
     /// Maximum number of locks per region; 0 for all.
-    #[arg(long, default_value_t = 1000)]
+    #[arg(long, default_value_t = 1000, global = true)]
     limit: u32,
+    #[command(subcommand)]
+    action: Option<ListAction>,
 }
 
 /// Prints a key's lock, then its commit records, then the values that are too long for a record, each newest first.
@@ -65,12 +69,13 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
         Some(keyspace) => Bytes::copy_from_slice(&(u32::from_be_bytes(*keyspace) + 1).to_be_bytes()),
         None => Bytes::new(),
     };
+    let max_ts = point_in_time::resolve(args.max_ts, client.pd()).await?;
     let (mut found, mut from, mut start) = (Vec::new(), encode_boundary(&prefix), prefix.clone());
     loop {
         let ask = async |mut store: TikvClient<Channel>, context| {
             let request = kvrpcpb::ScanLockRequest {
                 context: Some(context),
-                max_version: args.max_ts.unwrap_or(u64::MAX),
+                max_version: max_ts.map_or(u64::MAX, |ts| ts.0),
                 limit: args.limit,
                 start_key: start.clone(),
                 end_key: end.clone(),

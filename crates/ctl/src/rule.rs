@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use client::RawClient;
 use pd::rules::{RuleSet, default_rule};
@@ -14,6 +14,7 @@ use proto::ferrite_pd::{CheckRulesRequest, LabelConstraint, PlacementRule, RuleN
 use serde_json::{Value, json};
 
 use super::output::Output;
+use super::range::RangeFlags;
 use super::schedule::{asked, change, settings};
 use super::text::Form;
 
@@ -23,8 +24,8 @@ const FAULTS_MAX: usize = 1000;
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite ctl rule set app/five --count 5 --start app: --end 'app;'
-      Five replicas of a range.
+  ferrite ctl rule set app/five --count 5 --prefix app:
+      Five replicas of the keys with a prefix.
 
   ferrite ctl rule set geo/lead --role leader --count 1 --constraint zone=z1
   ferrite ctl rule set geo/rest --role follower --count 2 --constraint zone!=z1
@@ -34,13 +35,19 @@ Examples:
       Regions that do not satisfy the rules yet, with the reason.";
 
 /// Manage placement rules: the number, role and location of replicas for a key range.
-#[derive(Debug, clap::Subcommand)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
+pub struct RuleArgs {
+    #[command(subcommand)]
+    pub action: Option<RuleAction>,
+}
+
+#[derive(Debug, clap::Subcommand)]
 pub enum RuleAction {
-    /// List rules. `pd/default` applies where no other rule defines the voters.
+    /// List rules (the default). `pd/default` applies where no other rule defines the voters.
     List,
     Set(SetArgs),
-    /// Delete a rule.
+    /// Remove a rule.
     Remove {
         /// Group and id, separated by `/`.
         name: String,
@@ -69,12 +76,8 @@ pub struct SetArgs {
     /// Number of replicas.
     #[arg(long, default_value_t = 3)]
     count: u32,
-    /// Start key [default: unbounded].
-    #[arg(long, value_name = "KEY")]
-    start: Option<String>,
-    /// Exclusive end key [default: unbounded].
-    #[arg(long, value_name = "KEY")]
-    end: Option<String>,
+    #[command(flatten)]
+    keys: RangeFlags,
     /// Keys are transactional, not raw.
     #[arg(long)]
     pub txn: bool,
@@ -155,11 +158,11 @@ fn name(text: &str) -> anyhow::Result<(String, String)> {
 pub async fn run(
     client: &RawClient,
     out: &mut Output<impl Write>,
-    action: &RuleAction,
+    args: &RuleArgs,
     boundary: impl Fn(Bytes) -> Bytes,
     time: Duration,
 ) -> anyhow::Result<bool> {
-    match action {
+    match args.action.as_ref().unwrap_or(&RuleAction::List) {
         RuleAction::List => list(client, out).await,
         RuleAction::Set(args) => {
             let new = rule(out.form, args, boundary)?;
@@ -198,17 +201,26 @@ async fn check_replicas(client: &RawClient, form: Form, name: &str, new: Option<
     }
 }
 
+/// Returns the start and the end of a rule. A bound that is not given is that of the whole cluster, not of the keyspace.
+fn boundaries(form: Form, keys: &RangeFlags, boundary: impl Fn(Bytes) -> Bytes) -> anyhow::Result<(Bytes, Bytes)> {
+    let (range, has_prefix) = (keys.range(form)?, keys.prefix.is_some());
+    ensure!(
+        !has_prefix || !range.end.is_empty(),
+        "no key follows the keys of this --prefix, so the rule would have no end: use --start instead"
+    );
+    let bound = |flag: &Option<String>, key: Bytes| (has_prefix || flag.is_some()).then(|| boundary(key));
+    let (start, end) = (bound(&keys.start, range.start), bound(&keys.end, range.end));
+    Ok((start.unwrap_or_default(), end.unwrap_or_default()))
+}
+
 fn rule(form: Form, args: &SetArgs, boundary: impl Fn(Bytes) -> Bytes) -> anyhow::Result<PlacementRule> {
-    let boundary = |key: &Option<String>| match key {
-        None => Ok(Bytes::new()),
-        Some(key) => form.parse(key).map(&boundary),
-    };
+    let (start_key, end_key) = boundaries(form, &args.keys, boundary)?;
     let (group, id) = name(&args.name)?;
     Ok(PlacementRule {
         group,
         id,
-        start_key: boundary(&args.start)?,
-        end_key: boundary(&args.end)?,
+        start_key,
+        end_key,
         role: args.role.role() as i32,
         count: args.count,
         constraints: args.constraints.clone(),
@@ -289,6 +301,21 @@ async fn check(client: &RawClient, out: &mut Output<impl Write>, strict: bool) -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_given_bounds_and_prefixes_become_boundaries() {
+        let read = |flags: [Option<&str>; 3]| {
+            let [start, end, prefix] = flags.map(|flag| flag.map(String::from));
+            let in_keyspace = |key: Bytes| Bytes::from([&b"r/"[..], &key[..]].concat());
+            boundaries(Form::Plain, &RangeFlags { start, end, prefix }, in_keyspace).ok()
+        };
+        let bounds = |start: &'static str, end: &'static str| Some((Bytes::from(start), Bytes::from(end)));
+        assert_eq!(read([None, None, None]), bounds("", ""));
+        assert_eq!(read([Some(""), None, None]), bounds("r/", ""));
+        assert_eq!(read([None, Some("b"), None]), bounds("", "r/b"));
+        assert_eq!(read([None, None, Some("app:")]), bounds("r/app:", "r/app;"));
+        assert_eq!(read([None, None, Some("")]), None);
+    }
 
     #[test]
     fn constraints_are_read_and_printed() {

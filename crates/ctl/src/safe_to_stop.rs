@@ -42,7 +42,7 @@ pub struct SafeToStopArgs {
     /// An advertised address, a store id, a PD member's name, or a host for all nodes on it.
     node: String,
     /// Repeat the check for this long, until it is safe.
-    #[arg(long, value_name = "DURATION", value_parser = str::parse::<Span>)]
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
     wait: Option<Span>,
 }
 

@@ -18,6 +18,7 @@ use serde_json::json;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use super::listing::ListAction;
 use super::member::{is_accepted, leader};
 use super::output::Output;
 
@@ -57,6 +58,8 @@ pub struct StoreArgs {
 
 #[derive(Debug, clap::Subcommand)]
 pub enum StoreAction {
+    /// List stores (the default).
+    List,
     /// Move all replicas off a store, then remove it permanently.
     ///
     /// It is rejected unless the other stores that are up can satisfy the placement rules.
@@ -82,9 +85,11 @@ pub enum StoreAction {
     },
 }
 
-impl StoreAction {
-    pub fn change(&self) -> anyhow::Result<Kind> {
-        Ok(match self {
+impl StoreArgs {
+    /// Returns the change to make, or `None` for a command that only reads.
+    pub fn change(&self) -> anyhow::Result<Option<Kind>> {
+        Ok(Some(match self.action.as_ref().unwrap_or(&StoreAction::List) {
+            StoreAction::List => return Ok(None),
             StoreAction::Drain { id } => Kind::DrainStore(*id),
             StoreAction::Keep { id } => Kind::KeepStore(*id),
             StoreAction::Remove { id, yes: true } => Kind::LoseStore(*id),
@@ -99,15 +104,21 @@ impl StoreAction {
                 let arriving_max = *copies;
                 Kind::StoreLimit(StoreLimit { store, arriving_max })
             }
-        })
+        }))
     }
 }
 
 /// Manage the schedulers that balance regions across stores.
-#[derive(Debug, clap::Subcommand)]
+#[derive(Debug, clap::Args)]
 #[command(after_help = SCHEDULER_EXAMPLES)]
-pub enum SchedulerAction {
-    /// List the schedulers, and whether they run.
+pub struct SchedulerArgs {
+    #[command(subcommand)]
+    action: Option<SchedulerAction>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum SchedulerAction {
+    /// List the schedulers, and whether they run (the default).
     List,
     /// Start a scheduler.
     Add {
@@ -124,7 +135,7 @@ pub enum SchedulerAction {
     /// Pause a scheduler for a while, such as 10m.
     Pause {
         scheduler: Name,
-        #[arg(value_parser = str::parse::<Span>)]
+        #[arg(value_name = "SPAN", value_parser = str::parse::<Span>)]
         time: Span,
     },
     /// Resume a paused scheduler.
@@ -239,10 +250,10 @@ impl SchedulerAction {
 pub async fn scheduler(
     client: &RawClient,
     out: &mut Output<impl Write>,
-    action: &SchedulerAction,
+    args: &SchedulerArgs,
     time: Duration,
 ) -> anyhow::Result<bool> {
-    if let Some(kind) = action.change()? {
+    if let Some(kind) = args.action.as_ref().unwrap_or(&SchedulerAction::List).change()? {
         return change(client, kind, time).await;
     }
     let answer = settings(client).await?;
@@ -411,11 +422,13 @@ async fn operators(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::
 #[derive(Debug, clap::Args)]
 pub struct HotArgs {
     /// Maximum number of regions.
-    #[arg(long, default_value_t = 20)]
+    #[arg(long, default_value_t = 20, global = true)]
     limit: u32,
     /// List stores.
-    #[arg(long)]
+    #[arg(long, global = true)]
     stores: bool,
+    #[command(subcommand)]
+    action: Option<ListAction>,
 }
 
 /// Runs `hot`.

@@ -53,7 +53,7 @@ pub struct RevokeArgs {
     prefixes: Prefixes,
 }
 
-/// List the grants, or turn their enforcement on or off.
+/// List or remove grants, or turn their enforcement on or off.
 #[derive(Debug, clap::Args)]
 pub struct GrantsArgs {
     #[command(subcommand)]
@@ -64,6 +64,7 @@ pub struct GrantsArgs {
 enum GrantsAction {
     /// List the grants (the default).
     List,
+    Remove(RevokeArgs),
     /// Enforce the grants. Exit code 1 if a node has not confirmed it.
     On,
     /// Let every client certificate use all data. The grants are kept, and new ones do not turn enforcement on.
@@ -131,11 +132,14 @@ pub async fn revoke(args: &Args, form: Form, revoke: &RevokeArgs) -> anyhow::Res
 }
 
 pub async fn grants(args: &Args, out: &mut Output<impl Write>, grants: &GrantsArgs) -> anyhow::Result<bool> {
+    if let Some(GrantsAction::Remove(removal)) = &grants.action {
+        return revoke(args, out.form, removal).await;
+    }
     let mut link = Link::connect(args).await?;
     match grants.action {
         Some(GrantsAction::On) => return link.change(Kind::Enforce(Enforcement::On.into())).await,
         Some(GrantsAction::Off { .. }) => return link.change(Kind::Enforce(Enforcement::Off.into())).await.map(|_| true),
-        None | Some(GrantsAction::List) => {}
+        None | Some(GrantsAction::List | GrantsAction::Remove(_)) => {}
     }
     let described = link.describe().await?;
     let policy = described.policy.unwrap_or_default();

@@ -1,3 +1,5 @@
+mod spellings;
+
 use clap::Parser;
 use serde_json::json;
 
@@ -160,6 +162,15 @@ fn a_closed_pipe_is_not_an_error() {
     assert!(finish(Err(io::Error::from(io::ErrorKind::StorageFull).into()), out()).is_err());
 }
 
+#[test]
+fn a_closed_pipe_does_not_hide_a_negative_result() {
+    let (reader, writer) = io::pipe().expect("a pipe");
+    drop(reader);
+    let mut out = Output::new(io::BufWriter::new(writer), false, Form::Plain);
+    out.row(vec![("outcome", "rolled_back".into())]).expect("it is buffered");
+    assert_eq!(finish(Ok(false), out).expect("no error"), ExitCode::from(1));
+}
+
 #[tokio::test]
 async fn an_unreachable_cluster_is_told_with_its_address() {
     let args = parse("get k --pd-addr 127.0.0.1:1 --timeout 100ms").expect("good");
@@ -178,7 +189,7 @@ async fn a_destructive_command_rejects_a_keyspace_that_cannot_limit_it() {
     let directory = tempfile::tempdir().expect("a directory");
     let prune = format!("backup prune {} --keep 1d", directory.path().display());
     let pd = test_pd::TestPd::start().await;
-    for line in [prune.as_str(), "gc release name"] {
+    for line in [prune.as_str(), "gc remove name", "gc release name"] {
         let args = parse(&format!("{line} --yes --keyspace shop --pd-addr {}", pd.address)).expect(line);
         let error = run(args, |_| unreachable!("only offline commands load settings"))
             .await

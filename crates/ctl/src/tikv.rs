@@ -33,7 +33,7 @@ impl FerriteRequirement {
             Command::Flashback(_) => "tikv-ctl",
             Command::Region(region) if region.compare => "tikv-ctl",
             Command::Compact(_) | Command::Encryption(_) => "tikv-ctl",
-            Command::Store(store) if store.action.is_some() => "pd-ctl",
+            Command::Store(store) if !matches!(store.change(), Ok(None)) => "pd-ctl",
             Command::Status
             | Command::SafeToStop(_)
             | Command::Scheduler(_)

@@ -11,8 +11,8 @@ use futures::TryStreamExt;
 use tokio::sync::mpsc;
 
 use super::advise;
-use super::data::ordered;
 use super::output::Output;
+use super::range::ordered;
 use super::txn_data::{commit_ts_field, meta_fields, run_options};
 
 const HELP: &str = r#"begin [pessimistic]        start a transaction; a pessimistic one locks keys as it writes them

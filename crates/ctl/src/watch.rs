@@ -8,9 +8,11 @@ use client::{Change, ChangeBatch, ChangeKind, KeyRange, WatchError, WatchOptions
 use futures::TryStreamExt;
 use serde_json::Value;
 
+use super::Args;
 use super::output::{self, Field, Output};
+use super::point_in_time::{self, PointInTime};
+use super::range::RangeArgs;
 use super::text::Form;
-use super::{Args, data};
 
 /// A watch that reports no progress for this long, beyond its progress interval, causes a warning.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
@@ -21,22 +23,17 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// enable` first.
 #[derive(Debug, clap::Args)]
 pub struct WatchArgs {
-    /// First key [default: unbounded].
-    start: Option<String>,
-    /// Exclusive end key [default: unbounded].
-    end: Option<String>,
-    /// Only keys with this prefix.
-    #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
+    #[command(flatten)]
+    keys: RangeArgs,
     /// Only this key.
-    #[arg(long, conflicts_with_all = ["start", "end", "prefix"])]
+    #[arg(long, conflicts_with_all = ["start", "end", "prefix", "start_word", "end_word"])]
     key: Option<String>,
     /// Watch transactional keys instead of raw ones.
     #[arg(long)]
     txn: bool,
-    /// Start after this timestamp [default: now].
-    #[arg(long, value_name = "TS")]
-    after: Option<u64>,
+    /// Start after this timestamp, or a time with a zone such as '2026-12-28 14:03:07Z' [default: now].
+    #[arg(long, value_name = "TIME", value_parser = point_in_time::parse_with_any_ts)]
+    after: Option<PointInTime>,
     /// First print the values at the start.
     #[arg(long)]
     snapshot: bool,
@@ -65,12 +62,11 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
     out.use_plain_json();
     let range = match &watch_args.key {
         Some(key) => KeyRange::key(out.form.parse(key)?),
-        None => data::key_range(out.form, &watch_args.start, &watch_args.end, &watch_args.prefix)?,
+        None => watch_args.keys.range(out.form)?,
     };
     let defaults = WatchOptions::default();
     let progress_interval = watch_args.progress.map_or(defaults.progress_interval, |span| span.0);
-    let options = WatchOptions {
-        after: watch_args.after.map(Ts),
+    let mut options = WatchOptions {
         snapshot: watch_args.snapshot,
         old_values: watch_args.old_values,
         progress_interval,
@@ -82,12 +78,14 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
     };
     let opened = if watch_args.txn {
         let client = super::connect_txn(args).await?;
+        options.after = point_in_time::resolve(watch_args.after, client.pd()).await?;
         if watch_args.spill_to_disk {
             client.spill_watches_to_disk();
         }
         client.watch(range, options).await
     } else {
         let client = super::connect(args).await?;
+        options.after = point_in_time::resolve(watch_args.after, client.pd()).await?;
         if watch_args.spill_to_disk {
             client.spill_watches_to_disk();
         }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use base::log::LogFormat;
 use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue};
-use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use futures::FutureExt;
 
@@ -260,7 +260,8 @@ fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
         args.splice(..1, ["ferrite".into(), command.into()]);
     }
     let is_server = args.get(1).is_some_and(|command| command == "server");
-    Cli::try_parse_from(args).map_err(|mut error| {
+    let command = Cli::command().mut_subcommand("ctl", ctl::with_grouped_help);
+    let matches = command.try_get_matches_from(args).map_err(|mut error| {
         // The most similar flag is --pd-addr, which would create a new cluster instead of joining one.
         let flag = error.get(ContextKind::InvalidArg).map(ContextValue::to_string);
         if is_server && matches!(flag.as_deref(), Some("--pd" | "--pd-endpoint" | "--pd-endpoints")) {
@@ -268,7 +269,8 @@ fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
             error.remove(ContextKind::Usage);
         }
         error
-    })
+    })?;
+    Cli::from_arg_matches(&matches)
 }
 
 fn run(command: Command) -> anyhow::Result<ExitCode> {

@@ -46,10 +46,17 @@ fn sections(help: &str) -> Vec<String> {
     sections.map(|section| section.join("\n") + "\n").collect()
 }
 
+/// Returns the names under "Commands:", and under the headings of groups, such as "Backup commands:".
 fn subcommands(help: &str) -> Vec<&str> {
-    let list = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let names = list.map_while(|line| line.strip_prefix("  ")?.split(' ').next());
-    names.filter(|name| !["", "help"].contains(name)).collect()
+    let (mut names, mut is_list) = (Vec::new(), false);
+    for line in help.lines() {
+        match line.strip_prefix("  ") {
+            Some(item) => names.extend(item.split(' ').next().filter(|_| is_list)),
+            None => is_list = line == "Commands:" || line.ends_with(" commands:"),
+        }
+    }
+    names.retain(|name| !["", "help"].contains(name));
+    names
 }
 
 #[cfg(test)]
@@ -61,5 +68,11 @@ mod tests {
         let help = "Usage: x\n\nCommands:\n  get   Read\n        a key\n  put\n  help  Print\n\nOptions:\n  -h\n";
         assert_eq!(subcommands(help), ["get", "put"]);
         assert_eq!(sections(help)[2], "Options:\n  -h\n");
+    }
+
+    #[test]
+    fn subcommands_are_found_in_every_group() {
+        let help = "Usage: x\n\nKey commands:\n  get  Read\n\nBackup commands:\n  job  List\n\nExamples:\n  x get\n";
+        assert_eq!(subcommands(help), ["get", "job"]);
     }
 }

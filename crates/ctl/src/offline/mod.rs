@@ -88,7 +88,8 @@ enum Action {
         data_dir: PathBuf,
     },
     UnsafeRecover(recover::RecoverArgs),
-    DestroyRegion(recover::DestroyArgs),
+    #[command(alias = "destroy-region")]
+    RemoveRegion(recover::DestroyArgs),
     CreateRegion(recover::CreateArgs),
     UnsafeRecoverPd(member::MemberArgs),
     FoundPd(found::FoundArgs),
@@ -119,7 +120,7 @@ pub fn run(out: &mut Output<impl Write>, args: &OfflineArgs, load: LoadSettings)
         Action::Compare { data_dir, other, region } => show::compare(&open(data_dir)?, &open(other)?, out, region.map(RegionId)),
         Action::Report { data_dir } => report::print(&open(data_dir)?),
         Action::UnsafeRecover(args) => recover::recover(out, args, open),
-        Action::DestroyRegion(args) => recover::destroy(args, open),
+        Action::RemoveRegion(args) => recover::destroy(args, open),
         Action::CreateRegion(args) => recover::create(out.form, args, open),
         Action::UnsafeRecoverPd(args) => member::recover(out, args, &keys),
         Action::FoundPd(args) => found::found(args, open, config.replicas, &keys),

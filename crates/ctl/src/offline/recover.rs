@@ -329,7 +329,7 @@ impl Disk {
     }
 }
 
-/// Runs `destroy-region`.
+/// Runs `remove-region`.
 pub fn destroy(args: &DestroyArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>) -> anyhow::Result<bool> {
     let (disk, id) = (open(&args.data_dir)?, RegionId(args.id));
     let facts = disk

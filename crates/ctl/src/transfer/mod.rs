@@ -23,6 +23,7 @@ use bytes::Bytes;
 use client::{Api, ClientOptions, Entry, KeyRange, Keyspace, Pd, RawClient, TxnClient};
 
 use crate::output::Field;
+use crate::range::RangeFlags;
 use crate::text::Form;
 
 /// The lower limit of `--timeout` once connected. A long transfer must outlast elections and write stalls.
@@ -111,15 +112,8 @@ struct Selection {
     /// Read transactional data, from one snapshot [default: raw data].
     #[arg(long)]
     txn: bool,
-    /// First key [default: unbounded].
-    #[arg(long, value_name = "KEY")]
-    start: Option<String>,
-    /// Exclusive end key [default: unbounded].
-    #[arg(long, value_name = "KEY")]
-    end: Option<String>,
-    /// Only keys with this prefix.
-    #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
+    #[command(flatten)]
+    keys: RangeFlags,
     /// Whether to read the TTL of each raw key [default: keep, if the cluster supports TTLs].
     ///
     /// Required only if TiKV's status ports are unreachable. Then use `keep` only if its `storage.enable-ttl` is true, because a
@@ -136,7 +130,7 @@ enum TtlPolicy {
 
 impl Selection {
     fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
-        let range = crate::data::key_range(form, &self.start, &self.end, &self.prefix)?;
+        let range = self.keys.range(form)?;
         anyhow::ensure!(
             range.end.is_empty() || range.start < range.end,
             "--end must be greater than --start"

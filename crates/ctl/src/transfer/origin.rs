@@ -109,7 +109,7 @@ impl Origin {
     pub async fn check_no_open_restore(&self) -> Result<()> {
         ensure!(
             self.history().await?.open_restore().is_none(),
-            "a restore of the target range is unfinished; repeat it, or give it up with `ferrite ctl job forget`"
+            "a restore of the target range is unfinished; repeat it, or give it up with `ferrite ctl job remove`"
         );
         Ok(())
     }

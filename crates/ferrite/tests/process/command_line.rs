@@ -44,8 +44,23 @@ fn the_hint_for_tikvs_pd_flag_is_join() {
 fn completions_include_the_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let output = run(&["completions", shell]);
-        assert!(stdout(&output).contains("check-config"), "{shell}");
+        for word in ["check-config", "safe-to-stop", "remove-region"] {
+            assert!(stdout(&output).contains(word), "{shell}: {word}");
+        }
     }
+}
+
+#[test]
+fn ctl_help_groups_the_commands() {
+    for line in [["ctl", "--help"], ["ctl", "help"], ["help", "ctl"]] {
+        let output = run(&line);
+        let help = stdout(&output);
+        assert!(help.contains("\nBackup commands:\n  backup "), "{help}");
+        assert!(!help.contains('\x1b'), "a pipe gets no styles: {help}");
+    }
+    let output = run(&["ctl", "help", "scan"]);
+    assert!(stdout(&output).contains("Usage: ferrite ctl scan"));
+    assert!(stderr(&run(&["ctl", "stauts"])).contains("'status'"), "a typo gets a hint");
 }
 
 #[test]

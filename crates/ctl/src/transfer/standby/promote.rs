@@ -80,7 +80,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
     for (span, _) in &standbys {
         let (state, undone) = promote(global, &cluster, span).await?;
         let name = safe_point_name(&state);
-        eprintln!("if the source stays in use, let its GC continue: `ferrite ctl gc release {name} --yes` there");
+        eprintln!("if the source stays in use, let its GC continue: `ferrite ctl gc remove {name} --yes` there");
         if span.family() != Family::Txn {
             eprintln!("unless something else watches these raw keys, also run `ferrite ctl feed disable` for them there");
         }
@@ -188,7 +188,7 @@ async fn promote_with_lease(
 
 /// Fails unless the standby can be promoted. Returns the history of its keys.
 async fn check_point(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<History> {
-    const ADVICE: &str = "let `migrate --follow` catch up, or use the keys as they are with `ferrite ctl job forget`";
+    const ADVICE: &str = "let `migrate --follow` catch up, or use the keys as they are with `ferrite ctl job remove`";
     let spans = std::slice::from_ref(span);
     let keys = Coverage::of(cluster.api(), spans);
     ensure!(

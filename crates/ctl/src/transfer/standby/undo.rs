@@ -86,7 +86,7 @@ async fn next_changes(feed: &mut Watch) -> Result<Vec<Change>> {
     ensure!(
         !is_broken && !changes.iter().any(|change| change.kind.is_range()),
         "a range deletion, an ingestion or a recovery in this cluster has destroyed the standby's recovery point; to use the \
-         keys as they are, run `ferrite ctl job forget`"
+         keys as they are, run `ferrite ctl job remove`"
     );
     Ok(changes)
 }

@@ -18,7 +18,7 @@ impl Follower<'_> {
         if let Some(promotion) = promotions.first() {
             bail!(
                 "these keys were promoted, and no longer follow a source; to make them a standby again, run \
-                 `ferrite ctl job forget {} --yes` first",
+                 `ferrite ctl job remove {} --yes` first",
                 promotion.id
             );
         }
