@@ -305,7 +305,7 @@ impl<'a> Target<'a> {
             }),
             Err(error) if history::is_broken_read(&error) => Err(Error::Flashback(format!(
                 "the keys were reverted, but their history broke meanwhile, so they may be wrong ({error}); check them or \
-                 restore a backup, and run `ferrite ctl job forget`"
+                 restore a backup, and run `ferrite ctl job remove`"
             ))),
             Err(error) => return Err(partial(error)),
         };
@@ -358,7 +358,7 @@ impl<'a> Target<'a> {
         let advice = match checkpoint(job) {
             Some(FlashbackCheckpoint { commit_ts: 0, .. }) => format!("{repeat}, or with --cancel"),
             Some(_) => format!("it has begun to change keys, so {repeat}"),
-            None => "repeat its command, or see `ferrite ctl job forget`".to_owned(),
+            None => "repeat its command, or see `ferrite ctl job remove`".to_owned(),
         };
         let keys = Coverage::of(self.cluster.api, &job.spans);
         Error::Unfinished(format!("{} job {} on {keys} is unfinished; {advice}", job.kind, job.id))

@@ -8,7 +8,7 @@ use crate::Error;
 
 /// Rejects a job on fenced keys.
 pub(super) const FENCED: &str = "some of the keys belong to a standby; run `ferrite ctl promote`, or give the standby up with \
-                                 `ferrite ctl job forget`";
+                                 `ferrite ctl job remove`";
 
 /// Returns why the transactional keys of `history` cannot be flashed back to `to_ts`.
 pub fn flashback_obstacle(api: ApiVersion, history: &History, to_ts: Ts) -> Option<String> {
@@ -27,7 +27,7 @@ pub fn flashback_obstacle(api: ApiVersion, history: &History, to_ts: Ts) -> Opti
 /// Rejects a job on the keys of an `open` restore.
 pub(super) fn unfinished_restore(api: ApiVersion, open: &Break) -> String {
     format!(
-        "the keys are partly written by {}; repeat the restore, or give it up with `ferrite ctl job forget`",
+        "the keys are partly written by {}; repeat the restore, or give it up with `ferrite ctl job remove`",
         open.display(api)
     )
 }

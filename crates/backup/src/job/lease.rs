@@ -162,7 +162,7 @@ impl<'a> Lease<'a> {
         {
             let reason = format!(
                 "flashback job {id} on the same keys is unfinished; repeat its command, or give it up with `ferrite ctl job \
-                 forget {id} --yes` and then `ferrite ctl flashback --cancel --yes` on its keys"
+                 remove {id} --yes` and then `ferrite ctl flashback --cancel --yes` on its keys"
             );
             return Err(Error::Unfinished(reason));
         }
@@ -432,11 +432,11 @@ pub fn check_no_recovery_point(jobs: &[Job]) -> Result<()> {
             recoverable_ts: 0,
             ..
         }) if kind == STANDBY => Err(Error::Unfinished(format!(
-            "these keys belong to standby job {id}; give it up with `ferrite ctl job forget {id} --yes`"
+            "these keys belong to standby job {id}; give it up with `ferrite ctl job remove {id} --yes`"
         ))),
         Some(Job { kind, id, .. }) => Err(Error::Unfinished(format!(
             "{kind} job {id} has a recovery point for these keys; run `ferrite ctl promote`, or give it up with \
-             `ferrite ctl job forget {id} --yes`"
+             `ferrite ctl job remove {id} --yes`"
         ))),
     }
 }

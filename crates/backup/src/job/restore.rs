@@ -6,7 +6,7 @@
 //! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
 //!
 //! A [break in history](super::breaks) is open from before the second step until the third has succeeded. The job is recorded as
-//! unfinished for longer than that, so `job forget` finds every open break. Each attempt takes the break over.
+//! unfinished for longer than that, so `job remove` finds every open break. Each attempt takes the break over.
 //!
 //! The job holds a [`Lease`] on the range throughout. No step depends on the backup's format: they all work on a
 //! `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.

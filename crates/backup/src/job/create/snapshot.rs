@@ -43,7 +43,7 @@ impl<'a> Survey<'a> {
         // Below cluster level 4, only the job's record shows a restore.
         if let Some(Job { id, .. }) = jobs.unfinished.iter().find(|job| job.kind == RESTORE) {
             return Err(Error::Unfinished(format!(
-                "restore job {id} on these keys is unfinished; repeat it, or give it up with `ferrite ctl job forget {id} --yes`"
+                "restore job {id} on these keys is unfinished; repeat it, or give it up with `ferrite ctl job remove {id} --yes`"
             )));
         }
         if let Some(open) = history.open_restore() {
