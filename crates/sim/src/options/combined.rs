@@ -6,7 +6,8 @@ use base::ByteSize;
 use engine::EngineConfig;
 use storage::ApiVersion;
 
-use super::{Options, SPLIT_KEYS, maybe, millis, recurring};
+use super::swarm::{maybe, millis, recurring};
+use super::{Options, SPLIT_KEYS};
 use crate::rng::Rng;
 use crate::table_client::table::NAMES;
 
