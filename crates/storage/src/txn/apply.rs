@@ -5,6 +5,7 @@ use std::sync::Arc;
 use base::apply::{Condition, CounterError, CounterOp};
 use base::expiry::Ttl;
 use base::{ClusterLevel, Ts};
+use limits::ResponseQuota;
 use proto::kvrpcpb::apply_failure::Reason;
 use proto::kvrpcpb::{
     ApplyCheck, ApplyFailure, ApplyMutation, ApplyRequest, ApplyResponse, ApplyValue, apply_check, apply_mutation,
@@ -15,7 +16,7 @@ use txn::{Command, Error as TxnError, Output};
 use super::keys::Keys;
 use super::{Error, Result, Txn, read, wire};
 use crate::call::Call;
-use crate::throttle;
+use crate::{budget, throttle};
 
 impl Txn {
     /// Runs an atomic batch on the call's region. It waits briefly for a commit in progress on one of its keys.
@@ -26,10 +27,16 @@ impl Txn {
         self.check_issued(start_ts).await?;
         let cost = || throttle::command_cost(&command);
         self.throttle.admit(call, cost).await.map_err(read::region)?;
+        // Only a failure can exceed the budget. It is recorded by then, so the second run is a duplicate with the same verdict.
+        let verdict = budget::run(call.deadline, |quota| self.run_batch(call, &command, quota)).await?;
+        response_of(verdict, start_ts)
+    }
+
+    async fn run_batch(&self, call: &Call, command: &Arc<Command>, quota: fn() -> ResponseQuota) -> Result<Verdict> {
         let mut watch = (self.shell.contention).watch(call, command.keys().next().expect("a batch has a key"));
         loop {
             let locked = match self.submit(call.ctx.clone(), command.clone(), call.deadline).await {
-                Ok(Output::Applied(verdict)) => return response_of(verdict, start_ts),
+                Ok(Output::Applied(verdict)) => return admit(verdict, quota),
                 Ok(other) => unreachable!("output of another command: {other:?}"),
                 Err(TxnError::Locked(locked)) => locked,
                 Err(error) => return Err(error.into()),
@@ -39,6 +46,17 @@ impl Txn {
             watch = next.ok_or(TxnError::Locked(locked))?;
         }
     }
+}
+
+/// Fails unless the response budget has capacity for the value that a failure returns.
+fn admit(verdict: Verdict, quota: fn() -> ResponseQuota) -> Result<Verdict> {
+    if let Verdict::Failed {
+        current: Some(current), ..
+    } = &verdict
+    {
+        quota().take(current.value.len())?;
+    }
+    Ok(verdict)
 }
 
 fn invalid(reason: &'static str) -> Error {

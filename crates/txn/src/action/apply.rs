@@ -45,6 +45,10 @@ use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
 use crate::write::{Write, WriteKind};
 
+/// Once the failures of a group return this many bytes, a batch that would add another value is rejected as busy.
+const RETURNED_BYTES_MAX: usize = 1 << 20;
+const TOO_MANY_VALUES: &str = "too many failed batches return large values";
+
 /// A put or a delete, with its commit timestamp.
 type Version = (Ts, Write);
 
@@ -58,13 +62,15 @@ struct Group<'a> {
     endings: BTreeMap<(&'a Key, Ts), Ending>,
     /// Set if a break in history may concern a batch.
     breaks: Option<FeedState>,
+    /// The size of the values that were read for failures, and that the group holds until its write is applied.
+    returned_bytes: usize,
 }
 
 struct KeyState {
     lock: Option<Lock>,
     /// The timestamp of the newest stored record, or zero.
     newest_record_ts: Ts,
-    /// The newest version. One that the group has written has its value inline, whatever its length.
+    /// The newest version. One that the group has written or returned has its value inline, whatever its length.
     version: Option<Version>,
 }
 
@@ -82,8 +88,7 @@ impl Action<'_> {
         for (commit_ts, batch) in (apply.first_commit_ts.0..).map(Ts).zip(apply.batches()) {
             outputs.push(match self.apply_batch(&mut group, batch, commit_ts) {
                 Ok(verdict) => Ok(Output::Applied(verdict)),
-                // These concern only this batch, and occur before it changes anything.
-                Err(error @ (Error::Locked(_) | Error::BelowSafePoint { .. })) => Err(error),
+                Err(error) if concerns_one_batch(&error) => Err(error),
                 Err(error) => return Err(error),
             });
         }
@@ -97,6 +102,7 @@ impl Action<'_> {
             keys: BTreeMap::new(),
             endings: BTreeMap::new(),
             breaks: apply.checks_breaks.then(|| self.input.snapshot.feed_state()).transpose()?,
+            returned_bytes: 0,
         };
         for key in apply.keys() {
             if let Entry::Vacant(entry) = group.keys.entry(key) {
@@ -163,16 +169,18 @@ impl Action<'_> {
         let id = (batch.primary(), batch.start_ts);
         match group.endings.get(&id) {
             Some(Ending::Committed(ts)) => return self.repeat_commit(batch, *ts),
-            Some(Ending::Failed(ts)) => return self.repeat_failure(batch, *ts),
+            Some(&Ending::Failed(ts)) => return group.admit_value(batch, self.repeat_failure(batch, ts)?),
             Some(Ending::Known(verdict)) => return Ok(verdict.clone()),
             None => group.check_locks(batch)?,
         }
-        let verdict = match self.evaluate(batch, commit_ts, |key| Ok(group.keys[key].version.clone()))? {
+        let evaluation = self.evaluate(batch, commit_ts, |key| Ok(group.keys[key].version.clone()))?;
+        let verdict = match evaluation {
             Ok(counters) => {
                 self.commit_batch(group, batch, commit_ts, &counters);
                 Verdict::Committed { commit_ts, counters }
             }
             Err(failed) => {
+                let failed = group.admit_value(batch, failed)?;
                 self.record_failure(group, batch, commit_ts);
                 failed
             }
@@ -296,6 +304,46 @@ impl Group<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Limits the memory of the values that failures return. Batches that fail on a key's newest version share one copy of it.
+    fn admit_value(&mut self, batch: &Batch, mut verdict: Verdict) -> Result<Verdict> {
+        let Verdict::Failed {
+            index,
+            error,
+            current: Some(current),
+        } = &mut verdict
+        else {
+            return Ok(verdict);
+        };
+        let key = match error {
+            None => &batch.checks[*index].key,
+            Some(_) => &batch.updates[*index].key,
+        };
+        let state = self.keys.get_mut(key).expect("the group has loaded its keys");
+        let newest = state.version.as_mut().filter(|(ts, _)| *ts == current.commit_ts);
+        if let Some(shared) = newest.as_ref().and_then(|(_, write)| write.short_value.clone()) {
+            current.value = shared;
+            return Ok(verdict);
+        }
+        if self.returned_bytes >= RETURNED_BYTES_MAX {
+            let source = kv::Error::Busy { reason: TOO_MANY_VALUES };
+            return Err(Error::Region { proposed: false, source });
+        }
+        self.returned_bytes += current.value.len();
+        if let Some((_, write)) = newest {
+            write.short_value = Some(current.value.clone());
+        }
+        Ok(verdict)
+    }
+}
+
+/// Returns true for the errors that occur before their batch changes anything, and that leave the rest of its group valid.
+fn concerns_one_batch(error: &Error) -> bool {
+    match error {
+        Error::Locked(_) | Error::BelowSafePoint { .. } => true,
+        Error::Region { source, .. } => matches!(source, kv::Error::Busy { reason: TOO_MANY_VALUES }),
+        _ => false,
     }
 }
 

@@ -1,6 +1,10 @@
 //! Atomic batches on the wire.
 
+use std::pin::pin;
+use std::time::Duration;
+
 use base::{ClusterLevel, SharedLevel};
+use net::limits::{RESPONSE_BUDGET_BYTES, SMALL_RESPONSE_BYTES, Share};
 use proto::kvrpcpb::apply_mutation::Kind::{Add, Delete, Max, Min, Put};
 
 use super::txn::{Client, clients};
@@ -62,6 +66,25 @@ async fn a_batch_returns_its_counters_or_the_failed_check() {
         let current = failure.current.expect("the key exists");
         assert_eq!((current.value, current.commit_ts), (text("3"), first.commit_ts));
     }
+}
+
+#[tokio::test]
+async fn a_failed_check_waits_for_the_memory_to_return_a_large_value() {
+    let (client, large) = (upgraded_clients().remove(0), "x".repeat(2 * SMALL_RESPONSE_BYTES));
+    client.must_put(&[("large", large.as_str())], 5, 6).await;
+    let mut request = batch_of(&client, 10, &[(Add, "n", 1)]);
+    request.checks.push(ApplyCheck {
+        kind: apply_check::Kind::Absent.into(),
+        key: client.key("large"),
+        ..Default::default()
+    });
+    let unsent = Share::of(RESPONSE_BUDGET_BYTES + 1);
+    let mut failing = pin!(client.apply(request));
+    assert!(tokio::time::timeout(Duration::from_millis(200), &mut failing).await.is_err());
+    drop(unsent);
+    let failure = failing.await.failure.expect("the check fails");
+    assert!(failure.current.expect("the key exists").value == large);
+    assert_eq!(client.apply(batch_of(&client, 11, &[(Add, "n", 1)])).await.counters, [1]);
 }
 
 #[tokio::test]

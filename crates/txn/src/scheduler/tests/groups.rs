@@ -5,6 +5,7 @@ use engine::kv::memory;
 
 use super::apply::{add, batch, committed, failed, put, run, verdict};
 use super::*;
+use crate::apply::Verdict;
 
 /// Returns a driver in which `commands` have formed a group that waits for its timestamps. `n` is 1, as of timestamp 5.
 fn grouped<const N: usize>(commands: [Command; N]) -> (Driver, [Call; N]) {
@@ -96,6 +97,30 @@ fn a_locked_batch_does_not_stop_its_group() {
     assert_eq!((driver.issue(5), driver.issue(20)), (1, 2));
     assert_eq!(holder(driver.response(locked)), Ts(2));
     assert_eq!(verdict(driver.response(free)), committed(21, &[2]));
+}
+
+#[test]
+fn failures_share_a_large_value_and_a_group_holds_few_of_them() {
+    let (mut driver, large) = (driver(), "x".repeat(1 << 20));
+    run(&mut driver, &batch(1, &[], &[put("a", &large), put("b", &large)]), 2);
+    driver.submit(batch(4, &[], &[add("n", 1)]));
+    let if_absent = |start_ts: u64, user: &str| batch(start_ts, &[(user, Condition::Absent)], &[add("n", 1)]);
+    let commands = [if_absent(10, "a"), if_absent(11, "b"), if_absent(12, "a")];
+    let [first, other, second] = commands.map(|command| driver.submit(command));
+    let passing = driver.submit(if_absent(13, "c"));
+    assert_eq!((driver.issue(5), driver.issue(20)), (1, 4));
+
+    let [first, second] = [first, second].map(|call| match verdict(driver.response(call)) {
+        Verdict::Failed { current, .. } => current.expect("the key exists").value,
+        other => panic!("expected a failure, got {other:?}"),
+    });
+    assert!(first == large && first.as_ptr() == second.as_ptr());
+    assert!(matches!(
+        region_error(driver.response(other)),
+        (false, kv::Error::Busy { .. })
+    ));
+    assert!(matches!(verdict(driver.response(passing)), Verdict::Committed { counters, .. } if counters == [2]));
+    assert!(run(&mut driver, &if_absent(11, "b"), 30) == failed(0, None, Some((large.as_str(), 2))));
 }
 
 #[test]
