@@ -84,7 +84,7 @@ public final class TaskQueue {
         try {
             return txn.getForUpdate(key);
         } catch (FerriteException error) {
-            if (error.kind() != Kind.LOCKED && error.kind() != Kind.CONFLICT) {
+            if (error.kind() != Kind.LOCKED) {
                 throw error;
             }
             return null;

@@ -1,10 +1,12 @@
+import io.ferrite.client.Applied;
 import io.ferrite.client.Change;
+import io.ferrite.client.Mutation;
 import io.ferrite.client.Options;
-import io.ferrite.client.Transaction;
 import io.ferrite.client.TxnClient;
 import io.ferrite.client.Watch;
 import io.ferrite.client.WatchOptions;
 import java.time.Duration;
+import java.util.List;
 
 /**
  * Prints the settings, changes them, and prints the changes as the watch reports them:
@@ -14,11 +16,11 @@ public final class WatchSettings {
     public static void main(String[] args) throws Exception {
         String endpoints = args.length > 0 ? args[0] : "127.0.0.1:2379";
         try (TxnClient txns = TxnClient.connect(endpoints, Options.none().deadline(Duration.ofSeconds(20)));
-                Watch watch = txns.watch(WatchOptions.prefix("settings/".getBytes()).withSnapshot());
-                Transaction txn = txns.begin(Options.none())) {
-            txn.put("settings/color".getBytes(), "blue".getBytes());
-            txn.delete("settings/size".getBytes());
-            long commitTs = txn.commit().orElseThrow();
+                Watch watch = txns.watch(WatchOptions.prefix("settings/".getBytes()).withSnapshot())) {
+            List<Mutation> mutations = List.of(
+                    Mutation.put("settings/color".getBytes(), "blue".getBytes()), Mutation.delete("settings/size".getBytes()));
+            // The batch has no check that could fail.
+            long commitTs = ((Applied.Committed) txns.apply(List.of(), mutations)).commitTs();
 
             watch.forEach(batch -> {
                 for (Change change : batch.changes()) {

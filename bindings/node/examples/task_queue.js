@@ -24,7 +24,7 @@ async function lock(txn, key) {
   try {
     return await txn.getForUpdate(key)
   } catch (error) {
-    if (error.kind !== 'locked' && error.kind !== 'conflict') throw error
+    if (error.kind !== 'locked') throw error
   }
 }
 

@@ -3,14 +3,12 @@
 
 /** @type {(endpoints?: string) => Promise<void>} */
 async function main(endpoints = '127.0.0.1:2379') {
-  const { TxnClient } = await import('ferrite-client')
+  const { TxnClient, Mutation } = await import('ferrite-client')
   const txns = await TxnClient.connect(endpoints, { deadline: 20_000 })
   const watch = await txns.watch({ prefix: 'settings/', snapshot: true })
 
-  const txn = await txns.begin()
-  await txn.put('settings/color', 'blue')
-  await txn.delete('settings/size')
-  const commitTs = (await txn.commit()) ?? 0n
+  const applied = await txns.apply([], [Mutation.put('settings/color', 'blue'), Mutation.delete('settings/size')])
+  const commitTs = applied.committed ? applied.commitTs : 0n
 
   for await (const batch of watch) {
     for (const { kind, key, value } of batch.changes) console.log(kind === 'put' ? `${key} = ${value}` : `${key} was deleted`)
