@@ -74,6 +74,41 @@ typedef enum ferrite_ttl_kind {
   FERRITE_TTL_KIND_SECONDS = 2,
 } ferrite_ttl_kind;
 
+// The outcome of a commit that was undetermined.
+typedef enum ferrite_outcome {
+  // The result is an error, or belongs to another call.
+  FERRITE_OUTCOME_MISSING = 0,
+  // It was committed. `ferrite_result_number` returns the commit timestamp.
+  FERRITE_OUTCOME_COMMITTED = 1,
+  // It was not committed, and never will be.
+  FERRITE_OUTCOME_ROLLED_BACK = 2,
+  // It may have been committed, but GC or a break in history may have removed the record of that.
+  FERRITE_OUTCOME_TOO_OLD = 3,
+} ferrite_outcome;
+
+// What a check requires of its key. An expired key is absent.
+typedef enum ferrite_check_kind {
+  FERRITE_CHECK_KIND_EXISTS = 0,
+  FERRITE_CHECK_KIND_ABSENT = 1,
+  // The key has `value`.
+  FERRITE_CHECK_KIND_VALUE = 2,
+  // The key exists, and has not been written since the entry with `commit_ts`.
+  FERRITE_CHECK_KIND_COMMIT_TS = 3,
+} ferrite_check_kind;
+
+// What a mutation does to its key. A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and
+// max store their operand.
+typedef enum ferrite_mutation_kind {
+  FERRITE_MUTATION_KIND_PUT = 0,
+  FERRITE_MUTATION_KIND_DELETE = 1,
+  // Adds `operand`, which may be negative, to a counter.
+  FERRITE_MUTATION_KIND_ADD = 2,
+  // Lowers a counter to `operand` if it is greater.
+  FERRITE_MUTATION_KIND_MIN = 3,
+  // Raises a counter to `operand` if it is less.
+  FERRITE_MUTATION_KIND_MAX = 4,
+} ferrite_mutation_kind;
+
 // Selects the replicas that serve a snapshot's reads. A read that fails on a follower is retried on the leader.
 typedef enum ferrite_read_from {
   // The leader of each region.
@@ -109,21 +144,38 @@ typedef struct ferrite_txns ferrite_txns;
 // A watch of a range; may be used from any thread.
 typedef struct ferrite_watch ferrite_watch;
 
-// The completion callback. It runs once, on a library thread, and must not block. It owns `result` and must pass it to
-// `ferrite_result_free`, at any time and on any thread.
-typedef void (*ferrite_done)(void *user, struct ferrite_result *result);
-
 // Borrowed bytes, which may contain zeros. `data` may be NULL if `len` is 0.
 typedef struct ferrite_bytes {
   const uint8_t *data;
   size_t len;
 } ferrite_bytes;
 
-// A key and its value.
-typedef struct ferrite_pair {
+// A condition on one key.
+typedef struct ferrite_check {
+  // A `ferrite_check_kind`.
+  uint32_t kind;
   struct ferrite_bytes key;
   struct ferrite_bytes value;
-} ferrite_pair;
+  uint64_t commit_ts;
+} ferrite_check;
+
+// A change of one key.
+typedef struct ferrite_mutation {
+  // A `ferrite_mutation_kind`.
+  uint32_t kind;
+  struct ferrite_bytes key;
+  // The value of a put.
+  struct ferrite_bytes value;
+  int64_t operand;
+  // The time to live; 0 for none. A counter takes it only when it is created.
+  uint64_t ttl_ms;
+  // Instead of `ttl_ms`, the expiry in seconds since the Unix epoch; 0 for none.
+  uint64_t expires_at;
+} ferrite_mutation;
+
+// The completion callback. It runs once, on a library thread, and must not block. It owns `result` and must pass it to
+// `ferrite_result_free`, at any time and on any thread.
+typedef void (*ferrite_done)(void *user, struct ferrite_result *result);
 
 // The range and options of a scan.
 typedef struct ferrite_range {
@@ -138,6 +190,22 @@ typedef struct ferrite_range {
   // Returns keys with empty values.
   bool keys_only;
 } ferrite_range;
+
+// A key and its value.
+typedef struct ferrite_pair {
+  struct ferrite_bytes key;
+  struct ferrite_bytes value;
+} ferrite_pair;
+
+// A key with its value and the value's metadata.
+typedef struct ferrite_entry {
+  struct ferrite_bytes key;
+  struct ferrite_bytes value;
+  // When the value was committed; 0 for a transaction's own write.
+  uint64_t commit_ts;
+  // When the value expires, in seconds since the Unix epoch; 0 for never.
+  uint64_t expires_at;
+} ferrite_entry;
 
 // One change of a watched key or range.
 typedef struct ferrite_change {
@@ -154,7 +222,7 @@ typedef struct ferrite_change {
   uint64_t commit_ts;
   // Identifies the transaction.
   uint64_t start_ts;
-  // When a raw value expires, in seconds since the Unix epoch; 0 for never.
+  // When the value expires, in seconds since the Unix epoch; 0 for never.
   uint64_t expires_at;
 } ferrite_change;
 
@@ -167,12 +235,49 @@ typedef struct ferrite_checksum {
   uint64_t bytes;
 } ferrite_checksum;
 
+// The function of `ferrite_txns_run`. It returns true to commit, and false after an error or to roll back. It borrows `txn`, and
+// must not commit it, roll it back or free it.
+typedef bool (*ferrite_txn_function)(void *user, const struct ferrite_txn *txn);
+
 #ifdef __cplusplus
 extern "C" {
 #endif // __cplusplus
 
 // Returns the ABI version, which increases with each addition.
 uint32_t ferrite_abi_version(void);
+
+// Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations. A key
+// can have one mutation.
+//
+// A failed check is not an error: test `ferrite_result_failed_check`. Otherwise `ferrite_result_number` returns the commit
+// timestamp, and `ferrite_result_counters` the new counters. A counter that overflows or is not numeric fails the call with
+// `FERRITE_CLASS_REFUSED`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_apply(const struct ferrite_txns *txns,
+                        const struct ferrite_check *checks,
+                        size_t check_count,
+                        const struct ferrite_mutation *mutations,
+                        size_t mutation_count,
+                        ferrite_done done,
+                        void *user,
+                        struct ferrite_call **call);
+
+// Returns true if a check of a batch failed, and stores its position in `index`. `ferrite_result_entries` then returns what its
+// key held instead, unless it was absent.
+//
+// # Safety
+// `result` must be NULL or not freed yet; `index` NULL or writable.
+bool ferrite_result_failed_check(const struct ferrite_result *result,
+                                 size_t *index);
+
+// Returns the new value for each add, min and max of a committed batch, and stores their number in `count`.
+//
+// # Safety
+// `result` must be NULL or not freed yet; `count` NULL or writable.
+const int64_t *ferrite_result_counters(const struct ferrite_result *result,
+                                       size_t *count);
 
 // Cancels the call with `FERRITE_CLASS_CANCELLED`, unless it has completed. Its callback still runs. A cancelled raw write
 // or commit may or may not be applied. A cancelled write or lock of a transaction fails its commit.
@@ -196,6 +301,69 @@ bool ferrite_is_library_thread(void);
 // # Safety
 // `call` must be NULL or not freed yet.
 void ferrite_call_free(struct ferrite_call *call);
+
+// Like `ferrite_txn_put`, for a value that expires `ttl_ms` after the transaction's start, rounded up to a whole second of the
+// clock. With 0, it never expires.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txn_put_with_ttl(const struct ferrite_txn *txn,
+                              struct ferrite_bytes key,
+                              struct ferrite_bytes value,
+                              uint64_t ttl_ms,
+                              ferrite_done done,
+                              void *user,
+                              struct ferrite_call **call);
+
+// Like `ferrite_txn_put`, for a value that expires at a time in seconds since the Unix epoch. With 0, it never expires.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txn_put_until(const struct ferrite_txn *txn,
+                           struct ferrite_bytes key,
+                           struct ferrite_bytes value,
+                           uint64_t expires_at,
+                           ferrite_done done,
+                           void *user,
+                           struct ferrite_call **call);
+
+// Like `ferrite_txn_get`, with the commit timestamp and the expiry: `ferrite_result_entries`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txn_get_entry(const struct ferrite_txn *txn,
+                           struct ferrite_bytes key,
+                           ferrite_done done,
+                           void *user,
+                           struct ferrite_call **call);
+
+// Like `ferrite_snapshot_get`, with the commit timestamp and the expiry: `ferrite_result_entries`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_snapshot_get_entry(const struct ferrite_snapshot *snapshot,
+                                struct ferrite_bytes key,
+                                ferrite_done done,
+                                void *user,
+                                struct ferrite_call **call);
+
+// Like `ferrite_snapshot_batch_get`, with commit timestamps and expiries: `ferrite_result_entries`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_snapshot_batch_get_entries(const struct ferrite_snapshot *snapshot,
+                                        const struct ferrite_bytes *keys,
+                                        size_t count,
+                                        ferrite_done done,
+                                        void *user,
+                                        struct ferrite_call **call);
+
+// Like `ferrite_snapshot_scan`, with commit timestamps and expiries. Read its pages with `ferrite_result_entries`.
+//
+// # Safety
+// The rules at the top of this header apply.
+struct ferrite_scan *ferrite_snapshot_scan_entries(const struct ferrite_snapshot *snapshot,
+                                                   const struct ferrite_range *range);
 
 // Frees the handle; calls in flight continue.
 //
@@ -381,6 +549,12 @@ const char *ferrite_result_message(const struct ferrite_result *result);
 // `result` must be NULL or not freed yet.
 const char *ferrite_result_hint(const struct ferrite_result *result);
 
+// Returns the token of an undetermined commit or batch, for `ferrite_txns_outcome`; NULL if there is none.
+//
+// # Safety
+// `result` must be NULL or not freed yet.
+const char *ferrite_result_token(const struct ferrite_result *result);
+
 // Returns true if the failed call can be retried. A transaction must be retried from its beginning.
 //
 // # Safety
@@ -412,6 +586,13 @@ bool ferrite_result_swapped(const struct ferrite_result *result);
 // `result` must be NULL or not freed yet; `count` NULL or writable.
 const struct ferrite_pair *ferrite_result_pairs(const struct ferrite_result *result,
                                                 size_t *count);
+
+// Returns the entries of a read or scan page and stores their number in `count`. An absent key has none.
+//
+// # Safety
+// `result` must be NULL or not freed yet; `count` NULL or writable.
+const struct ferrite_entry *ferrite_result_entries(const struct ferrite_result *result,
+                                                   size_t *count);
 
 // Returns the changes of a watch's batch and stores their number in `count`.
 //
@@ -461,8 +642,8 @@ struct ferrite_raw *ferrite_result_take_raw(struct ferrite_result *result);
 // `result` must be NULL or not freed yet.
 struct ferrite_txns *ferrite_result_take_txns(struct ferrite_result *result);
 
-// Takes the transaction from a result of `ferrite_txns_begin`. Returns NULL on later calls and for other results. Free it with
-// `ferrite_txn_free`.
+// Takes the transaction from a result of `ferrite_txns_begin`, or the next attempt of a run. Returns NULL on later calls and for
+// other results. Free it with `ferrite_txn_free`.
 //
 // # Safety
 // `result` must be NULL or not freed yet.
@@ -483,6 +664,73 @@ void ferrite_result_free(struct ferrite_result *result);
 
 // Returns the name of a class, such as `conflict`: `ok` for `FERRITE_CLASS_OK`, and `unknown` for an invalid number.
 const char *ferrite_class_name(uint32_t class_);
+
+// Calls `function` in a transaction on this thread, and commits it. After a conflict or a temporary failure, it calls the
+// function again in a new transaction. At most one of them commits, so the function should have no other effects. This blocks,
+// and therefore fails on a library thread.
+//
+// `options` are those of `ferrite_txns_begin`, and `lock-after` (a number of conflicts, or `never`; default 3). Here `deadline`
+// (default 30s) is the time after which no attempt starts.
+//
+// Returns the result of the commit, which the caller must free. Only after `FERRITE_CLASS_UNDETERMINED` is the outcome unknown.
+// If the function returns false, it is retried only if one of the transaction's calls had a retryable error. Otherwise the
+// result is `FERRITE_CLASS_ABORTED`, and is not retryable.
+//
+// # Safety
+// The rules at the top of this header apply. `function` must be sound to call with `user`.
+struct ferrite_result *ferrite_txns_run(const struct ferrite_txns *txns,
+                                        const char *options,
+                                        ferrite_txn_function function,
+                                        void *user);
+
+// Starts a run without blocking: `ferrite_result_take_txn` returns its first attempt. End each attempt with
+// `ferrite_txn_commit_attempt` or `ferrite_txn_abort_attempt`, and then free it. Freeing it earlier ends the run. `options` are
+// those of `ferrite_txns_run`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_begin_run(const struct ferrite_txns *txns,
+                            const char *options,
+                            ferrite_done done,
+                            void *user,
+                            struct ferrite_call **call);
+
+// Commits an attempt. If `ferrite_result_take_txn` returns a transaction, this attempt never commits, and that is the next one.
+// Otherwise the run has ended, with the result of `ferrite_txn_commit`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txn_commit_attempt(const struct ferrite_txn *txn,
+                                ferrite_done done,
+                                void *user,
+                                struct ferrite_call **call);
+
+// Rolls back an attempt. `ferrite_result_take_txn` returns the next one, if one of this attempt's calls had a retryable error
+// and there is time left. Otherwise the run has ended.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txn_abort_attempt(const struct ferrite_txn *txn,
+                               ferrite_done done,
+                               void *user,
+                               struct ferrite_call **call);
+
+// Settles the commit or batch that a token from `ferrite_result_token` identifies: `ferrite_result_outcome`. Unless it is
+// already committed, this rolls it back permanently. It is safe to repeat.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_outcome(const struct ferrite_txns *txns,
+                          const char *token,
+                          ferrite_done done,
+                          void *user,
+                          struct ferrite_call **call);
+
+// Returns the result of `ferrite_txns_outcome`.
+//
+// # Safety
+// `result` must be NULL or not freed yet.
+enum ferrite_outcome ferrite_result_outcome(const struct ferrite_result *result);
 
 // Reads up to `pairs_max` pairs, or about 1 MiB if it is 0: `ferrite_result_pairs`. The page is empty at the end. After an error
 // or cancellation, the next call resumes at the same position. Check the result of a cancelled call, because it may have
@@ -737,6 +985,18 @@ void ferrite_txn_delete(const struct ferrite_txn *txn,
                         ferrite_done done,
                         void *user,
                         struct ferrite_call **call);
+
+// Deletes the keys that the transaction sees in [`start`, `end`), where an empty `end` is no bound. `ferrite_result_number`
+// returns their number. They are ordinary deletes, so older snapshots keep the values.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txn_delete_range(const struct ferrite_txn *txn,
+                              struct ferrite_bytes start,
+                              struct ferrite_bytes end,
+                              ferrite_done done,
+                              void *user,
+                              struct ferrite_call **call);
 
 // Locks keys against writes by other transactions, without changing them.
 //
