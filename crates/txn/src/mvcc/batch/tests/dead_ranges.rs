@@ -294,9 +294,12 @@ fn expired_keys_are_skipped_only_from_their_expiry_on() {
         let engine = open(dir.path(), 1 << 10);
         commit_expiring(&engine, (0..HEAD).map(|number| queue.item(number)), 2, 10);
         commit(&engine, [queue.item(HEAD)], 2, WriteKind::Put);
-        queue.read_head(view(&engine), 10, HEAD);
+        // A scan does not record its last stretch, which is up to half of the rest.
+        for _ in 0..5 {
+            queue.read_head(view(&engine), 10, HEAD);
+        }
         let records = queue.read_head(view(&engine), 11, HEAD);
-        assert!(records < HEAD / 2, "{records} records");
+        assert!(records < 200, "{records} records");
         queue.read_head(view(&engine), 9, 0);
     }
 }
