@@ -27,7 +27,7 @@ use tonic::{Code, Status};
 use crate::call::Call;
 use crate::metrics;
 use crate::node::{Failure, Node};
-use crate::responses;
+use crate::stalls;
 use crate::wire::{self, BATCH_ENTRIES, Batch, Fields, PREFIX, Target, Value};
 
 /// The size of a message that a store accepts.
@@ -95,7 +95,7 @@ pub fn relay(mut call: Call, body: Body) -> Result<Response<Body>, Status> {
         responses: SelectAll::new(),
         ready: VecDeque::new(),
     };
-    Ok(responses::streaming(batches.boxed()))
+    Ok(stalls::streaming(batches.call.shared.clone(), batches.boxed()))
 }
 
 impl Stream for Batches {

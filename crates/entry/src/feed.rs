@@ -23,7 +23,7 @@ use tonic::body::Body;
 
 use crate::call::{BodySender, Call};
 use crate::node::Node;
-use crate::responses;
+use crate::stalls;
 use crate::wire::{self, Fields, PREFIX, Value};
 
 /// The size of a request that a store accepts.
@@ -99,7 +99,7 @@ pub fn by_region(mut call: Call, body: Body) -> Result<Response<Body>, Status> {
 fn until_stop(call: &Call, events: Events) -> Response<Body> {
     let events = events.take_until(call.shared.stop.child_token().cancelled_owned());
     let stopped = stream::once(future::ready(Err(Status::unavailable("the entry node is shutting down"))));
-    responses::streaming(events.chain(stopped).boxed())
+    stalls::streaming(call.shared.clone(), events.chain(stopped).boxed())
 }
 
 impl Dispatcher {

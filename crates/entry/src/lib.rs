@@ -32,6 +32,7 @@ mod node;
 mod pd;
 mod responses;
 mod route;
+mod stalls;
 #[cfg(test)]
 mod tests;
 mod unary;

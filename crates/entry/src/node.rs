@@ -105,6 +105,10 @@ impl Node {
         self.queued_max.store(bytes, Ordering::Relaxed);
     }
 
+    pub fn is_full(&self) -> bool {
+        self.queued.load(Ordering::Relaxed) >= self.queued_max.load(Ordering::Relaxed)
+    }
+
     /// Counts a message as queued until the result is dropped. The last message that is accepted may exceed the limit.
     pub fn enqueue(self: &Arc<Node>, framed: Vec<u8>) -> Result<Bytes, Failure> {
         let bytes_max = self.queued_max.load(Ordering::Relaxed);

@@ -18,9 +18,9 @@ use crate::node::Node;
 use crate::wire::{self, PREFIX};
 
 /// A message up to this size is limited only by the number of streams.
-const UNCOUNTED_BYTES: usize = 256 << 10;
+pub const UNCOUNTED_BYTES: usize = 256 << 10;
 
-/// The memory of large messages, from their prefix until the client's connection has sent them.
+/// The memory of large messages, from their prefix until the client's connection has taken them.
 ///
 /// It is separate from the store's budget for responses. Two entry nodes could otherwise each wait for memory that their store's
 /// responses to the other one hold.
@@ -57,6 +57,11 @@ impl Budget {
             permits: Arc::new(Semaphore::new(permits_max)),
             permits_max,
         }
+    }
+
+    /// Returns true if a message waits, or the next one would. The first in line holds all permits that are free.
+    pub fn is_used_up(&self) -> bool {
+        self.permits.available_permits() == 0
     }
 
     /// A message that exceeds the whole budget waits until it is alone.

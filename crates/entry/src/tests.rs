@@ -59,7 +59,7 @@ struct Rig {
     stores: Vec<Listener>,
     addresses: Vec<String>,
     port: Listener,
-    _entry: Entry,
+    entry: Entry,
     _pd: TestPd,
 }
 
@@ -182,7 +182,7 @@ impl Rig {
             stores,
             addresses: addresses.into(),
             port: serve(entry.served()),
-            _entry: entry,
+            entry,
             _pd: pd,
         }
     }
@@ -200,17 +200,21 @@ impl Rig {
     }
 
     async fn commands(&self) -> Commands {
+        Commands::open(self.channel()).await
+    }
+}
+
+impl Commands {
+    async fn open(channel: Channel) -> Commands {
         let (requests, outgoing) = mpsc::unbounded();
-        let mut client = TikvClient::new(self.channel()).max_decoding_message_size(usize::MAX);
+        let mut client = TikvClient::new(channel).max_decoding_message_size(usize::MAX);
         Commands {
             requests,
             responses: client.batch_commands(outgoing).await.unwrap().into_inner(),
             received: Default::default(),
         }
     }
-}
 
-impl Commands {
     fn send(&self, commands: impl IntoIterator<Item = (u64, Cmd)>) {
         let entry = |(id, cmd)| (id, batch_commands_request::Request { cmd: Some(cmd) });
         let (request_ids, requests): (Vec<u64>, Vec<_>) = commands.into_iter().map(entry).unzip();
@@ -372,6 +376,24 @@ async fn the_commands_that_wait_for_a_store_are_limited() {
     assert_eq!(commands.get(17).await.value, "other");
     let rejected = *commands.received.keys().next().unwrap();
     assert!(commands.get(rejected).await.region_error.unwrap().server_is_busy.is_some());
+}
+
+#[tokio::test]
+async fn a_client_that_stops_reading_loses_its_stream_when_others_need_its_memory() {
+    let (rig, large) = (Rig::start().await, Bytes::from(vec![7; 2 << 20]));
+    let endpoint = Dialer::plain().endpoint(&rig.port.address.to_string()).unwrap();
+    let mut stalled = Commands::open(Dialer::plain().connect_lazy(endpoint.initial_stream_window_size(64u32 << 10))).await;
+    stalled.send([command(1, REMOTE, large.clone())]);
+    while !rig.entry.shared.budget.is_used_up() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
+    let mut commands = rig.commands().await;
+    commands.send([command(1, OTHER, large.clone())]);
+    let response = tokio::time::timeout(Duration::from_secs(60), commands.get(1)).await;
+    assert!(response.unwrap().value == large);
+    let ended = stalled.responses.message().await.unwrap_err();
+    assert!(matches!(ended.code(), Code::Unavailable | Code::Internal), "{ended}");
 }
 
 #[tokio::test]
