@@ -134,6 +134,8 @@ impl FromStr for CommitToken {
 impl TxnClient {
     /// Settles a commit that returned [`Error::Undetermined`]. Unless the transaction is already committed, this rolls it back
     /// permanently. It is safe to repeat after any error.
+    ///
+    /// A tenant that may only read the token's key gets [`Error::Refused`] if the transaction has no lock or record there.
     pub async fn outcome(&self, token: &CommitToken) -> Result<Outcome, Error> {
         let router = &self.core.router;
         if token.cluster_id != router.pd.cluster_id() {
@@ -166,7 +168,7 @@ impl Core {
         let (outcome, deciding) = self.decide(call, token).await?;
         let all: BTreeSet<&Bytes> = keys.iter().chain(&deciding).collect();
         let all: Vec<Bytes> = all.into_iter().cloned().collect();
-        if let TxnOutcome::Committed(commit_ts) = outcome {
+        if let Some(TxnOutcome::Committed(commit_ts)) = outcome {
             runtime::reach("settled_as_committed");
             self.commit_later(start_ts, &token.primary, commit_ts, all, call.left()).await;
             return Ok(Outcome::Committed(commit_ts));
@@ -175,13 +177,21 @@ impl Core {
             runtime::reach("settled_as_too_old");
             return Ok(Outcome::TooOld);
         }
+        if outcome.is_none() {
+            let message = format!(
+                "permission denied: transaction {start_ts} has not committed yet, and only a client with a write grant can make \
+                 that final: repeat the call with such a certificate"
+            );
+            return Err(Error::Refused { message });
+        }
         runtime::reach("settled_as_rolled_back");
         self.roll_back_later(start_ts, all, call.left()).await;
         Ok(Outcome::RolledBack)
     }
 
-    /// Returns what the stores' records say, and the keys whose records decided it.
-    async fn decide(&self, call: &mut Call, token: &CommitToken) -> Result<(TxnOutcome, BTreeSet<Bytes>), Error> {
+    /// Returns what the stores' records say, and the keys whose records decided it. There is no outcome if the caller may not
+    /// write the rollback record that would decide it.
+    async fn decide(&self, call: &mut Call, token: &CommitToken) -> Result<(Option<TxnOutcome>, BTreeSet<Bytes>), Error> {
         let lock = LockInfo {
             key: token.primary.clone(),
             primary_lock: token.primary.clone(),
@@ -191,12 +201,13 @@ impl Core {
         let (mut keys, mut force_sync) = (BTreeSet::from([token.primary.clone()]), false);
         loop {
             match self.check_primary(call, &lock, Purpose::Collect, force_sync).await? {
-                PrimaryStatus::Ended(outcome) => return Ok((outcome, keys)),
+                PrimaryStatus::Ended(outcome) => return Ok((Some(outcome), keys)),
+                PrimaryStatus::Absent => return Ok((None, keys)),
                 PrimaryStatus::CheckSecondaries(primary) => {
                     runtime::reach("settled_by_secondaries");
                     keys.extend(primary.secondaries.iter().cloned());
                     match self.check_secondaries(call, &primary).await? {
-                        Some(outcome) => return Ok((outcome, keys)),
+                        Some(outcome) => return Ok((Some(outcome), keys)),
                         None => force_sync = true,
                     }
                 }

@@ -78,7 +78,7 @@ impl TxnClient {
         let purpose = if may_abort { Purpose::Collect } else { Purpose::Write };
         loop {
             let outcome = match self.core.check_primary(&mut call, lock, purpose, force_sync).await? {
-                PrimaryStatus::Alive { .. } | PrimaryStatus::Release => return Ok(None),
+                PrimaryStatus::Alive { .. } | PrimaryStatus::Absent | PrimaryStatus::Release => return Ok(None),
                 PrimaryStatus::Ended(outcome) => Some(outcome),
                 PrimaryStatus::CheckSecondaries(primary) => self.core.check_secondaries(&mut call, &primary).await?,
             };
@@ -131,6 +131,7 @@ impl Core {
             };
             match primary_status {
                 PrimaryStatus::Alive { pushed } => return Ok(Some(pushed)),
+                PrimaryStatus::Absent => return Ok(Some(false)),
                 PrimaryStatus::Release => {
                     self.release_pessimistic(call, locks).await?;
                     return Ok(None);

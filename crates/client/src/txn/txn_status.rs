@@ -30,6 +30,8 @@ pub(crate) enum PrimaryStatus {
     Alive {
         pushed: bool,
     },
+    /// The key has neither a lock nor a record of it, and the caller is a tenant that may not write a rollback record there.
+    Absent,
     /// It is an expired async commit, whose secondaries decide the outcome.
     CheckSecondaries(Box<kvrpcpb::LockInfo>),
 }
@@ -43,6 +45,9 @@ pub(crate) fn is_lock_expired(start_ts: u64, ttl_ms: u64, now: Ts) -> bool {
 pub(crate) fn of_status(response: kvrpcpb::CheckTxnStatusResponse, start_ts: u64, now: Ts, force_sync: bool) -> PrimaryStatus {
     use kvrpcpb::Action;
     let action = response.action();
+    if response.lock_info.as_deref().is_some_and(is_placeholder) && action == Action::NoAction {
+        return PrimaryStatus::Absent;
+    }
     if response.lock_ttl > 0 {
         let is_expired = is_lock_expired(start_ts, response.lock_ttl, now) && !force_sync;
         let primary = response.lock_info.filter(|primary| primary.use_async_commit && is_expired);
@@ -58,6 +63,11 @@ pub(crate) fn of_status(response: kvrpcpb::CheckTxnStatusResponse, start_ts: u64
         (0, _) => PrimaryStatus::Ended(TxnOutcome::RolledBack),
         (commit_ts, _) => PrimaryStatus::Ended(TxnOutcome::Committed(Ts(commit_ts))),
     }
+}
+
+/// Returns true for the lock that a store reports to a reader in place of a missing one (`kv_server::service::guard::reader`).
+fn is_placeholder(lock: &kvrpcpb::LockInfo) -> bool {
+    lock.lock_type() == kvrpcpb::Op::Lock && (lock.lock_ttl, lock.txn_size, lock.min_commit_ts) == (1, 0, 0)
 }
 
 /// Decides an async commit from its secondaries. Each response comes with the number of keys requested. Returns `None` if a key

@@ -39,6 +39,8 @@ pub struct Mvcc {
     pub falls_back: bool,
     /// Makes every batch get fail, as after a break in history.
     pub has_break: bool,
+    /// Answers the status check of a missing transaction as for a tenant that may only read.
+    pub is_reader: bool,
     /// Simulates a reader that pushes the next commit's `min_commit_ts` to this value. Zero disables it.
     pub push_next_commit: u64,
 }
@@ -487,6 +489,14 @@ impl Mvcc {
                 Some((commit_ts, _)) => answer.commit_version = commit_ts,
                 None if !request.rollback_if_not_exist => return Err(not_found(start_ts, key)),
                 None if request.resolving_pessimistic_lock => answer.set_action(Action::LockNotExistDoNothing),
+                None if self.is_reader => {
+                    answer.lock_ttl = 1;
+                    answer.lock_info = Some(Box::new(LockInfo {
+                        lock_type: Op::Lock.into(),
+                        lock_ttl: 1,
+                        ..Default::default()
+                    }));
+                }
                 None => {
                     cell.record_rollback(start_ts);
                     answer.set_action(Action::LockNotExistRollback);

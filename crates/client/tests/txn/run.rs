@@ -213,6 +213,32 @@ async fn another_client_settles_an_async_commit_by_its_secondaries() {
 }
 
 #[tokio::test]
+async fn a_reader_does_not_wait_for_the_outcome_of_a_transaction_without_a_record() {
+    let (fake, client) = start_v1().await;
+    let (cluster_id, start_ts) = (client.pd().cluster_id(), client.timestamp().await.expect("a timestamp").0);
+    let fields: [&[u8]; 3] = [&cluster_id.to_be_bytes(), &start_ts.to_be_bytes(), b"a"];
+    let digest = ring::digest::digest(&ring::digest::SHA256, &fields.concat());
+    let checksum = u32::from_be_bytes(std::array::from_fn(|at| digest.as_ref()[at]));
+    let token = format!("t1-{cluster_id}-{start_ts}-61-{checksum:08x}");
+    let token: CommitToken = token.parse().expect("well-formed");
+
+    fake.mvcc().is_reader = true;
+    let error = client.outcome(&token).await.expect_err("it may still commit");
+    assert!(
+        error.hint() == Hint::Refused && error.to_string().contains("write grant"),
+        "{error:?}"
+    );
+    fake.safe_point.store(u64::MAX, Ordering::SeqCst);
+    assert_eq!(client.outcome(&token).await.expect("outcome"), Outcome::TooOld);
+
+    fake.safe_point.store(0, Ordering::SeqCst);
+    for is_reader in [false, true] {
+        fake.mvcc().is_reader = is_reader;
+        assert_eq!(client.outcome(&token).await.expect("outcome"), Outcome::RolledBack);
+    }
+}
+
+#[tokio::test]
 async fn delete_range_is_atomic_and_keeps_history() {
     for (setup, options) in setups()
         .into_iter()

@@ -167,7 +167,10 @@ async fn only_a_writer_decides_the_outcome_of_its_transaction() {
             .await
             .expect("check")
             .into_inner();
-        assert!(status.region_error.is_some() || status.lock_ttl > 0, "{status:?}");
+        // The client's `outcome` relies on these fields.
+        let fields = |lock: &LockInfo| (lock.lock_type(), lock.lock_ttl, lock.txn_size, lock.min_commit_ts);
+        let is_placeholder = status.lock_ttl > 0 && status.lock_info.as_deref().map(fields) == Some((Op::Lock, 1, 0, 0));
+        assert!(status.region_error.is_some() || is_placeholder, "{status:?}");
         status.region_error.is_none()
     })
     .await;

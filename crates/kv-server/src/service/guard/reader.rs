@@ -137,7 +137,8 @@ impl Handlers {
             return self.txn.run(call, Command::CheckTxnStatus(check)).await;
         }
         // The lock that the reader met may be gone. A lock that is about to expire makes clients repeat their read. After
-        // `TxnNotFound`, client-go would only repeat this check until it times out.
+        // `TxnNotFound`, client-go would only repeat this check until it times out. Ferrite's client recognizes this lock by
+        // its kind and TTL, so that `outcome` does not wait for it.
         let lock = Lock::new(LockKind::Lock, check.primary.user()?, check.start_ts, 1);
         let locked = Locked::new(check.primary, lock);
         Ok(Output::Status(TxnStatus::Locked { locked, pushed: false }))
