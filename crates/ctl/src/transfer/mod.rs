@@ -152,6 +152,8 @@ struct Cluster {
     client: Client,
     /// `None` on API V1.
     keyspace_id: Option<u32>,
+    /// The time limit of one request or batch, including its retries.
+    deadline: Duration,
 }
 
 enum Client {
@@ -171,6 +173,7 @@ impl Cluster {
         let mut cluster = Cluster {
             client,
             keyspace_id: None,
+            deadline,
         };
         cluster.keyspace_id = match api {
             Api::V1 => None,

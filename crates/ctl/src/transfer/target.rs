@@ -7,13 +7,14 @@ use backup::job::lease::Lease;
 use base::Ts;
 use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
 use bytes::Bytes;
-use client::{Hint, RawClient, RunOptions, Transaction, TxnClient, TxnOptions};
+use client::{Hint, RawClient, Transaction, TxnClient, TxnOptions};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::timeout;
 
-use super::{Client, Cluster, DEADLINE_MIN, Record};
+use super::{Client, Cluster, Record};
 use crate::output::size;
 use crate::text::excerpt;
+use crate::txn_data::run_options;
 
 const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_RECORDS_MAX: usize = 1024;
@@ -29,7 +30,7 @@ enum Operation {
 
 /// Writes all records, but not atomically. If a key repeats, its last record wins.
 pub(super) async fn write(cluster: &Cluster, records: &[Record]) -> anyhow::Result<()> {
-    apply(cluster, records, async |batch| Ok(put_batch(&cluster.client, batch).await?)).await
+    apply(cluster, records, async |batch| Ok(put_batch(cluster, batch).await?)).await
 }
 
 /// Like [`write()`], and also deletes keys. No write is sent, and no transaction commits, after the lease has expired.
@@ -92,13 +93,13 @@ fn batches(records: &[Record]) -> Vec<Vec<&Record>> {
     batches
 }
 
-async fn put_batch(client: &Client, batch: &[&Record]) -> Result<(), client::Error> {
-    let client = match client {
+async fn put_batch(cluster: &Cluster, batch: &[&Record]) -> Result<(), client::Error> {
+    let client = match &cluster.client {
         Client::Raw(client) => return write_raw(client, Operation::Put, batch).await,
         Client::Txn(client) => client,
     };
     if batch.iter().any(|record| record.ttl.is_some() || record.expires_at.is_some()) {
-        return put_expiring_batch(client, batch).await;
+        return put_expiring_batch(client, batch, cluster.deadline).await;
     }
     let mut retries = 0;
     loop {
@@ -110,18 +111,14 @@ async fn put_batch(client: &Client, batch: &[&Record]) -> Result<(), client::Err
     }
 }
 
-async fn put_expiring_batch(client: &TxnClient, batch: &[&Record]) -> Result<(), client::Error> {
-    let options = RunOptions {
-        deadline: DEADLINE_MIN,
-        ..RunOptions::default()
-    };
+async fn put_expiring_batch(client: &TxnClient, batch: &[&Record], deadline: Duration) -> Result<(), client::Error> {
     let put_all = async |txn: &mut Transaction| {
         for record in batch {
             put_record(txn, record).await?;
         }
         Ok::<_, client::Error>(())
     };
-    client.run_with(options, put_all).await.map(drop)
+    client.run_with(run_options(deadline), put_all).await.map(drop)
 }
 
 /// Limits each attempt to the time for which the lease is known to be valid.
@@ -189,6 +186,28 @@ mod tests {
     fn the_commit_limit_is_within_the_lease_even_if_the_tso_is_ahead() {
         let limit = earliest_ts_after(Ts::compose(1000, 5), Duration::from_secs(8));
         assert_eq!(limit, Ts::compose(8000, 0));
+    }
+
+    #[tokio::test]
+    async fn a_batch_with_a_ttl_is_retried_until_the_timeout() {
+        let pd = test_pd::TestPd::start().await;
+        test_pd::must_bootstrap(&mut pd.client().await).await;
+        let (address, deadline) = (pd.address.to_string(), Duration::from_secs(600));
+        let options = client::ClientOptions {
+            deadline,
+            ..Default::default()
+        };
+        let mut cluster = Cluster::connect(&[address.as_str()], options, true).await.expect("connect");
+        assert_eq!(cluster.deadline, deadline);
+
+        let _stopped = pd.stop().await;
+        cluster.deadline = Duration::from_millis(200);
+        let record = Record {
+            ttl: Some(deadline),
+            ..Record::new("k".into(), "v".into())
+        };
+        let written = timeout(Duration::from_secs(30), put_batch(&cluster, &[&record])).await;
+        assert!(written.expect("the batch has the cluster's deadline").is_err());
     }
 
     #[test]
