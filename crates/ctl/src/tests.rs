@@ -87,7 +87,7 @@ struct Cli {
     args: Args,
 }
 
-fn parse(line: &str) -> Result<Args, clap::Error> {
+pub fn parse(line: &str) -> Result<Args, clap::Error> {
     Cli::try_parse_from(std::iter::once("ctl").chain(line.split_whitespace())).map(|cli| cli.args)
 }
 

@@ -73,6 +73,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
         // Each line has its own checkpoint, so batches are not visible.
         split_transactions: true,
         skip_erased: watch_args.skip_erased,
+        all_keyspaces: is_of_all_keyspaces(args, watch_args, &range),
         name: watch_args.name.clone(),
         ..defaults
     };
@@ -130,6 +131,11 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
     Ok(true)
 }
 
+/// Returns true if the watch covers every keyspace, so that disabling one must not end it. A snapshot cannot read a disabled one.
+fn is_of_all_keyspaces(args: &Args, watch_args: &WatchArgs, range: &KeyRange) -> bool {
+    args.keyspace.is_none() && !watch_args.snapshot && range.start.is_empty() && range.end.is_empty()
+}
+
 /// The caller adds advice to the client's errors.
 fn unwrap_client_error(error: WatchError) -> anyhow::Error {
     match error {
@@ -167,6 +173,24 @@ fn checkpoint_after(batch: &ChangeBatch, index: usize) -> Ts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_watch_without_a_keyspace_or_bounds_is_of_all_keyspaces() {
+        for (flags, expected) in [
+            ("--txn", true),
+            ("--prefix=", true),
+            ("--keyspace shop", false),
+            ("--prefix x", false),
+            ("--snapshot", false),
+        ] {
+            let args = crate::tests::parse(&format!("watch {flags}")).expect(flags);
+            let crate::Command::Watch(watch) = &args.command else {
+                panic!("{flags} is not a watch")
+            };
+            let range = watch.keys.range(Form::Plain).expect("a range");
+            assert_eq!(is_of_all_keyspaces(&args, watch, &range), expected, "{flags}");
+        }
+    }
 
     #[test]
     fn checkpoint_passes_a_transaction_only_with_its_last_change() {
