@@ -26,7 +26,6 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// Encoded boundaries are decoded and marked, as in `apple (txn)`. With --hex or --json, they are printed as PD stores them.
 #[derive(Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub struct RegionArgs {
     /// Show the region of this id.
     id: Option<u64>,
@@ -47,6 +46,17 @@ pub struct RegionArgs {
     limit: Option<usize>,
     #[command(subcommand)]
     action: Option<ListAction>,
+}
+
+impl RegionArgs {
+    /// Rejects `list` with arguments that do not list. Clap could only reject it with all arguments, including global ones.
+    pub fn check(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.action.is_none() || (self.id.is_none() && self.key.is_none() && self.split_at.is_empty()),
+            "`region list` takes no id, --key or --split-at: omit `list`"
+        );
+        Ok(())
+    }
 }
 
 /// How region boundaries are printed.
@@ -128,6 +138,7 @@ pub async fn regions(
     args: &RegionArgs,
     boundary: impl Fn(Bytes) -> Bytes,
 ) -> anyhow::Result<bool> {
+    args.check()?;
     let style = match out.form {
         Form::Plain if !out.is_json() => BoundaryStyle::Decoded {
             has_keyspaces: api_version(client.pd()).await?.is_some_and(|api| api == "v2"),

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use base::{MonoTime, Span};
 use client::RawClient;
 use proto::ferrite_pd::add_operator_request::Kind as Order;
@@ -49,7 +49,7 @@ Examples:
 
 /// List, show, drain or remove stores.
 #[derive(Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = true, after_help = STORE_EXAMPLES)]
+#[command(after_help = STORE_EXAMPLES)]
 pub struct StoreArgs {
     pub id: Option<u64>,
     #[command(subcommand)]
@@ -88,6 +88,10 @@ pub enum StoreAction {
 impl StoreArgs {
     /// Returns the change to make, or `None` for a command that only reads.
     pub fn change(&self) -> anyhow::Result<Option<Kind>> {
+        ensure!(
+            self.id.is_none() || self.action.is_none(),
+            "a store's id cannot come before a subcommand: write `store ID` or `store SUBCOMMAND ID`"
+        );
         Ok(Some(match self.action.as_ref().unwrap_or(&StoreAction::List) {
             StoreAction::List => return Ok(None),
             StoreAction::Drain { id } => Kind::DrainStore(*id),
@@ -148,7 +152,7 @@ enum SchedulerAction {
     Balance { state: Switch },
     /// Set the store labels across which replicas are spread.
     ///
-    /// List them from the largest failure domain to the smallest, such as `zone,host`.
+    /// List them from the largest failure domain to the smallest, such as `zone,host`. Without labels, it clears them.
     LocationLabels {
         #[arg(value_delimiter = ',')]
         keys: Vec<String>,
@@ -254,7 +258,12 @@ pub async fn scheduler(
     time: Duration,
 ) -> anyhow::Result<bool> {
     if let Some(kind) = args.action.as_ref().unwrap_or(&SchedulerAction::List).change()? {
-        return change(client, kind, time).await;
+        let clears_labels = matches!(&kind, Kind::LocationLabels(labels) if labels.keys.is_empty());
+        let is_changed = change(client, kind, time).await?;
+        if is_changed && clears_labels {
+            eprintln!("warning: cleared the location labels; to spread replicas again, pass labels such as `zone,host`");
+        }
+        return Ok(is_changed);
     }
     let answer = settings(client).await?;
     let settings = answer.scheduling.unwrap_or_default();

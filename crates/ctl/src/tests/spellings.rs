@@ -173,6 +173,7 @@ fn a_noun_lists_with_and_without_the_verb() {
         if (about.starts_with("List") || noun.find_subcommand("list").is_some()) && !["scan", "backup"].contains(&name) {
             must_parse(name);
             must_parse(&format!("{name} list --json"));
+            must_parse(&format!("{name} --json list"));
         }
     }
 }
@@ -188,7 +189,21 @@ fn the_flags_of_a_list_can_follow_its_verb() {
         let parsed = format!("{:?}", must_parse(line));
         assert!(parsed.contains(field), "{line}: {parsed}");
     }
-    assert!(parse("region --split-at k list").is_err());
+}
+
+#[test]
+fn a_verb_cannot_follow_arguments_that_it_would_ignore() {
+    let is_valid = |line: &str| match must_parse(line) {
+        Command::Region(region) => region.check().is_ok(),
+        Command::Store(store) => store.change().is_ok(),
+        other => panic!("{other:?} has no such arguments"),
+    };
+    for line in ["region --split-at k list", "region 7 list", "store 4 drain 5", "store 4 list"] {
+        assert!(!is_valid(line), "{line}");
+    }
+    for line in ["region --limit 5 list", "region --key list", "store --timeout 1s drain 5"] {
+        assert!(is_valid(line), "{line}");
+    }
 }
 
 #[test]
