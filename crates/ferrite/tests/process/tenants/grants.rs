@@ -56,6 +56,9 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
     };
     let snapshot = txn.snapshot(txn.timestamp().await.expect("a timestamp"));
     assert_eq!(keys(snapshot.scan(..own[1], backwards)).await.expect("scan"), [own[0]]);
+    let reversed = [own[2], own[1], own[0]];
+    assert_eq!(keys(raw.scan(.., backwards)).await.expect("scan"), reversed);
+    assert_eq!(keys(snapshot.scan(.., backwards)).await.expect("scan"), reversed);
     let export = secure.ctl("a", "export --txn");
     assert!(
         export.status.success() && String::from_utf8_lossy(&export.stdout).contains(own[2]),

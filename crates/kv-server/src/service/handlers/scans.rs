@@ -4,6 +4,7 @@
 //! way, which `BatchCommands` uses. A unary call runs the same code, and decodes the pairs into its response.
 
 use bytes::Bytes;
+use net::limits::KEY_BYTES_MAX;
 use net::tenants::Rights;
 use proto::batch::Pairs;
 use proto::ferrite_tenant::Access;
@@ -167,10 +168,15 @@ impl Handler for Encoded<RawScanRequest> {
     }
 }
 
-/// A reverse scan starts at its upper bound.
+/// A reverse scan starts at its upper bound. If that is open, Ferrite's client sends a bound above every valid key.
 fn clamp(rights: &Rights, start: &mut Bytes, end: &mut Bytes, is_reverse: bool) {
     let (lower, upper) = if is_reverse { (end, start) } else { (start, end) };
-    rights.keys(Access::Read).clamp_scan(lower, upper);
+    let is_above_all = upper.len() > KEY_BYTES_MAX && upper.iter().all(|byte| *byte == u8::MAX);
+    let mut clamped = if is_above_all { Bytes::new() } else { upper.clone() };
+    rights.keys(Access::Read).clamp_scan(lower, &mut clamped);
+    if !clamped.is_empty() {
+        *upper = clamped;
+    }
 }
 
 fn fill<A>(response: &mut WithPairs<A>, pairs: Pairs) {
