@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
+use client::runtime::StoreRequest;
 use client::{Api, Keyspace};
 use engine::kv::RegionView;
 use history::{Kind, Op};
@@ -29,6 +30,8 @@ const SCRIPT_SHARE: f64 = 0.35;
 const STEPS_MAX: u64 = 25;
 /// While faults are injected, the share of requests whose client gets no response, and of which a copy arrives later.
 const UNANSWERED_SHARES: [f64; 3] = [0.01, 0.05, 0.1];
+/// The same for batches with checks. Few of them fail, and a copy matters only if it arrives once the check holds.
+const CONDITIONAL_UNANSWERED_SHARE: f64 = 0.5;
 /// A copy is delayed by at most one of these.
 const DELAYS_MAX_MS: [u64; 4] = [5, 100, 1_000, 4_000];
 /// Marks the ID of a request whose response the client ignores.
@@ -178,9 +181,14 @@ impl World {
         let (now, from) = (self.now(), Node::Client(client));
         self.trace.print_line(now, format_args!("    {from} sends {message:?}"));
         let slot = self.apps.slots.get_mut(&client).expect("the ID is that of an application");
-        if let Message::WireRequest { id, .. } = &mut message
+        let share = |request: &StoreRequest| match request {
+            StoreRequest::Apply(batch) if !batch.checks.is_empty() => CONDITIONAL_UNANSWERED_SHARE,
+            _ => slot.unanswered_share,
+        };
+        if let Message::WireRequest { id, request } = &mut message
             && self.chaos
-            && slot.rng.chance(slot.unanswered_share)
+            && let share = share(request)
+            && slot.rng.chance(share)
         {
             *id |= UNANSWERED;
             self.counts.add("app_request_unanswered");
