@@ -93,7 +93,7 @@ impl Session {
     }
 
     fn select(&mut self, view: &View, request: Request<'_>, record: RequestRecord) -> Flow {
-        let Some(db) = number(request.arg(1)) else {
+        let Some(db) = redis_model::parse_integer(request.arg(1)) else {
             return self.error("ERR value is not an integer or out of range");
         };
         match u32::try_from(db) {
