@@ -41,7 +41,7 @@ pub struct View {
     pub stores: BTreeMap<u64, Arc<Node>>,
     /// The stores and the PD members, by address.
     nodes: BTreeMap<String, Arc<Node>>,
-    /// PD's leader. While there is none, it is a member that responds.
+    /// PD's leader. While there is none or it is down, it is a member that responds.
     pub pd: Arc<Node>,
     /// For the entry port's own calls to `pd`. Absent before the first refresh.
     channel: Option<Channel>,
@@ -196,6 +196,12 @@ impl Follower {
         if !response.members.is_empty() {
             self.members = response.members.iter().filter_map(address_of).map(str::to_owned).collect();
         }
+        // A leader that is only slow keeps its requests, which a follower would reject.
+        let leader = response.leader.as_ref().and_then(address_of);
+        if let Some(leader) = leader.filter(|leader| *leader != address.as_str() && !self.is_down(leader)) {
+            self.publish(leader);
+            return false;
+        }
         let request = GetAllStoresRequest {
             header: header(self.cluster),
             exclude_tombstone_stores: true,
@@ -210,6 +216,10 @@ impl Follower {
         }
         self.publish(&address);
         has_leader
+    }
+
+    fn is_down(&self, address: &str) -> bool {
+        self.view.borrow().nodes.get(address).is_some_and(|node| node.is_down())
     }
 
     fn connect_to_members(&mut self) {

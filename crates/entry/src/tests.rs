@@ -1,6 +1,7 @@
 //! Tests the entry port between a real PD and stores that echo, hang or are dead.
 
 mod import;
+mod slow_leader;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
