@@ -99,7 +99,7 @@ fn a_backup_or_flashback_that_would_lose_converted_keys_is_rejected() {
     let proxy = Proxy::start(&rig::pool(&pd, rig::RAW));
     let mut client = ready_client(&proxy);
     let value = |number: u64| String::from_iter((1..=500).map(|part| format!("{:x}", (number * 500 + part).pow(3) % 65_521)));
-    let sets = Vec::from_iter((0..50).map(|number| format!("SET key{number} {}", value(number))));
+    let sets = Vec::from_iter((0..150).map(|number| format!("SET key{number} {}", value(number))));
     pipeline(&mut client, &sets);
     proxy.reload(&rig::pool(&pd, ""));
     eventually("the pool has lists", || client.ask("LLEN l") == "0");
@@ -135,7 +135,7 @@ fn a_backup_or_flashback_that_would_lose_converted_keys_is_rejected() {
             eventually("the backup has its snapshot", || dir.path().join("STARTED").exists());
             assert_eq!(client.ask("EXPIRE key1 1000"), "1");
         });
-        ctl(&["backup", "create", "--to", to, "--rate-limit", "20KiB"])
+        ctl(&["backup", "create", "--to", to, "--rate-limit", "64KiB"])
     });
     assert!(!is_done && text.contains("ferrite-cache-proxy migrate"), "{text}");
     let (is_done, text) = ctl(&["backup", "create", "--to", &format!("{to}/quiet")]);
