@@ -221,6 +221,16 @@ impl Tier for Ferrite {
         self.set(self.purge_key(what), now).await
     }
 
+    async fn purged_ms(&self, id: Id<'_>) -> Result<Option<u64>, Error> {
+        let mut keys = vec![self.purge_key(Purge::Blob(id))];
+        if id.content == Content::Named {
+            keys.push(self.purge_key(Purge::Instance(id.instance)));
+        }
+        let purges = self.client().await?.batch_get(keys).await?;
+        let times = purges.iter().filter_map(|(_, value)| value.first_chunk::<8>());
+        Ok(times.map(|time| u64::from_be_bytes(*time)).max())
+    }
+
     async fn remove(&self, id: Id<'_>) -> Result<(), Error> {
         let client = self.client().await?;
         let key = self.record_key(id);

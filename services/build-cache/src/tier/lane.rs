@@ -113,6 +113,8 @@ impl Meter {
 pub(super) struct Lane {
     tier: Arc<dyn Tier>,
     limits: Limits,
+    /// The lane that records purges for this one, because an object store does not.
+    cluster: Option<Arc<Lane>>,
     store: Store,
     fetches: Arc<Semaphore>,
     relays: Arc<Semaphore>,
@@ -127,7 +129,14 @@ pub(super) struct Lane {
 
 impl Lane {
     /// The queue is persisted in `folder`.
-    pub(super) fn start(tier: Arc<dyn Tier>, limits: Limits, store: Store, folder: &Path, stop: &CancellationToken) -> Arc<Lane> {
+    pub(super) fn start(
+        tier: Arc<dyn Tier>,
+        limits: Limits,
+        cluster: Option<Arc<Lane>>,
+        store: Store,
+        folder: &Path,
+        stop: &CancellationToken,
+    ) -> Arc<Lane> {
         let meter = Meter::new(tier.kind());
         meter.up.set(1);
         let queue = match limits.mode {
@@ -142,6 +151,7 @@ impl Lane {
         let lane = Arc::new(Lane {
             tier,
             limits,
+            cluster,
             store,
             fetches: Arc::new(Semaphore::new(limits.parallel)),
             relays: Arc::new(Semaphore::new(RELAYS)),
@@ -445,7 +455,7 @@ mod tests {
             timeout: Duration::from_secs(10),
             ttl: Ttl::default(),
         };
-        let lane = Lane::start(Arc::new(Slow), limits, store, dir.path(), &CancellationToken::new());
+        let lane = Lane::start(Arc::new(Slow), limits, None, store, dir.path(), &CancellationToken::new());
         let id = Id {
             key: Key([7; 32]),
             content: Content::Sha256,

@@ -10,7 +10,8 @@
 //!   locally first. If that is impossible, it is relayed ([`Tiers::relay`]).
 //! - An outage of a tier drops no queued blob.
 //! - A purge succeeds only if every writable tier has confirmed it. A cluster also records it, and then rejects the blobs that
-//!   any server stored earlier ([`Terms`]). The other servers of that cluster remove their own copies (`purge_log`).
+//!   any server stored earlier ([`Terms`]). A send to the object store checks that record too, while the cluster is up. The other
+//!   servers of that cluster remove their own copies (`purge_log`).
 //! - A write-once entry never replaces the tier's value, however long it was queued.
 //! - Every queue and every wait is bounded.
 //! - Named entries are separate for each instance.
@@ -239,6 +240,10 @@ pub trait Tier: Send + Sync {
     async fn record_purge(&self, _what: Purge<'_>) -> Result<(), Error> {
         Ok(())
     }
+    /// Returns the time of the latest recorded purge that covers a blob.
+    async fn purged_ms(&self, _id: Id<'_>) -> Result<Option<u64>, Error> {
+        Ok(None)
+    }
     async fn remove(&self, id: Id<'_>) -> Result<(), Error>;
     /// Removes all named entries of an instance.
     async fn remove_instance(&self, instance: &str) -> Result<(), Error>;
@@ -365,9 +370,14 @@ impl Tiers {
             // This precedes the senders, because an object store would accept a purged blob from the restored queue.
             let _retried_later = tokio::time::timeout(ANSWER_MAX, log.catch_up(&Tiers::default())).await;
         }
-        let start = |(tier, limits)| Lane::start(tier, limits, store.clone(), &folder, stop);
+        let mut lanes: Vec<Arc<Lane>> = Vec::new();
+        for (tier, limits) in tiers {
+            // Only a cluster precedes another tier.
+            let cluster = lanes.first().cloned();
+            lanes.push(Lane::start(tier, limits, cluster, store.clone(), &folder, stop));
+        }
         let tiers = Arc::new(Tiers {
-            lanes: tiers.into_iter().map(start).collect(),
+            lanes,
             flights: Mutex::default(),
             purge_log,
         });
@@ -400,6 +410,13 @@ impl Tiers {
     /// and after it, because a concurrent read may have fetched them again.
     pub async fn purge(&self, what: Purge<'_>) -> Result<(), crate::error::Error> {
         let mut outcome = Ok(());
+        // This record stops other servers' sends to the object store. The cluster's own purge repeats it, to cover the copies
+        // that reads take from that store meanwhile.
+        if let [cluster, _objects] = &self.lanes[..]
+            && let Err(error) = cluster.record_purge(what).await
+        {
+            outcome = Err(purge_failed(cluster.kind(), &error));
+        }
         // The farthest tier goes first, because a read copies its blobs to the nearer ones.
         for lane in self.lanes.iter().rev() {
             if let Err(error) = lane.purge(what).await {

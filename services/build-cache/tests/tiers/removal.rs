@@ -5,7 +5,7 @@ use std::fs;
 use test_cluster::Cluster;
 
 use crate::common::wait_until;
-use crate::{Site, cluster_tier, folder, tier_stat};
+use crate::{Site, cluster_tier, files, folder, tier_stat};
 
 /// Makes the tier fail, by putting a file in the place of its directory.
 fn break_tier(site: &Site) {
@@ -55,6 +55,25 @@ fn a_purge_reaches_the_disks_of_running_and_stopped_servers() {
         }
         assert_eq!(server.stats()["store"]["blobs"], 1, "the other entry stays");
     }
+}
+
+#[test]
+fn a_purge_keeps_the_queued_upload_of_another_server_out_of_the_object_store() {
+    let cluster = Cluster::one(&[]);
+    let site = Site::new(|dir| folder("write-back")(dir) + cluster_tier(&cluster, "").as_str());
+    let [purging, sending] = ["purging", "sending"].map(|name| site.server(name));
+    let is_sent = |tier: usize| sending.stats()["tiers"][tier]["queued"] == 0;
+    assert_eq!(sending.status("PUT", "/ci/gradle/01", b"good"), 200);
+    wait_until("it is sent", || is_sent(0) && is_sent(1));
+    break_tier(&site);
+    assert_eq!(sending.status("PUT", "/ci/gradle/00", b"bad"), 200);
+    // A failed purge is not in the log, so the other server keeps its copy, as it does until it polls after a confirmed one.
+    wait_until("the upload is dropped", || {
+        assert_eq!(purging.status("DELETE", "/admin/key/ci/gradle/00", b""), 503);
+        is_sent(1)
+    });
+    repair_tier(&site);
+    assert_eq!(files(&site.dir.path().join("tier")).len(), 1);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::{CHUNK, CHUNKED, Ferrite, INLINE, decode, references, sweep};
-use crate::tier::{Body, Error, Head, Id, Purge, Terms, Tier as _};
+use crate::tier::{Body, Error, Head, Id, Terms, Tier as _};
 
 /// Bodies up to this size are stored in the record. Larger ones would slow down every lookup.
 const INLINE_MAX: u64 = 16 << 10;
@@ -158,17 +158,6 @@ impl Ferrite {
 
     async fn record(&self, id: Id<'_>) -> Result<Option<Bytes>, Error> {
         Ok(self.client().await?.get(self.record_key(id)).await?)
-    }
-
-    /// Returns the time of the latest purge that covers a blob.
-    async fn purged_ms(&self, id: Id<'_>) -> Result<Option<u64>, Error> {
-        let mut keys = vec![self.purge_key(Purge::Blob(id))];
-        if id.content == Content::Named {
-            keys.push(self.purge_key(Purge::Instance(id.instance)));
-        }
-        let purges = self.client().await?.batch_get(keys).await?;
-        let times = purges.iter().filter_map(|(_, value)| value.first_chunk::<8>());
-        Ok(times.map(|time| u64::from_be_bytes(*time)).max())
     }
 
     /// Writes the chunks of a body that are still missing.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Lane;
 use crate::config::TierMode;
-use crate::tier::{Error, Purge};
+use crate::tier::{Error, Id, Purge, Terms};
 
 /// The extra timeouts for removing an instance, because the tier may have to list its objects.
 const INSTANCE_TIMEOUTS: u64 = 512;
@@ -14,13 +14,28 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 impl Lane {
     /// Records a purge in the tier, and removes what it covers. After an error, the purge must be repeated.
     pub(in crate::tier) async fn purge(&self, what: Purge<'_>) -> Result<(), Error> {
-        if self.limits.mode == TierMode::Read {
-            return Ok(());
-        }
-        let recorded = self.with_timeout(0, self.tier.record_purge(what)).await;
+        let recorded = self.record_purge(what).await;
         // A full cluster rejects the record but allows the removal, which frees space for the repetition.
         let removed = self.remove(what).await;
         recorded.and(removed).inspect_err(|_| self.meter.failed.inc())
+    }
+
+    /// Records a purge in the tier, if that is writable.
+    pub(in crate::tier) async fn record_purge(&self, what: Purge<'_>) -> Result<(), Error> {
+        if self.limits.mode == TierMode::Read {
+            return Ok(());
+        }
+        self.with_timeout(0, self.tier.record_purge(what)).await
+    }
+
+    /// Returns true if [`Lane::cluster`] has recorded a purge of a blob since it was received. It is false during an outage of
+    /// the cluster, which must not stop the sends to this tier.
+    pub(super) async fn is_purged(&self, id: Id<'_>, terms: Terms) -> bool {
+        let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.may_try()) else {
+            return false;
+        };
+        let read = cluster.with_timeout(0, cluster.tier.purged_ms(id)).await;
+        cluster.record_outcome(&cluster.breaker, "read purges", read).flatten() >= Some(terms.received_ms)
     }
 
     /// Removes blobs from the queue and the tier. Fails if one of them is still being sent, because it could arrive later.

@@ -184,8 +184,7 @@ impl Lane {
         };
         let head = Head::of(&blob);
         let begin = MonoTime::now();
-        let put = self.tier.put(id, terms, head, pieces(blob));
-        let result = self.with_timeout(self.tier.extra_timeouts(head.stored), put).await;
+        let result = self.put(id, terms, head, pieces(blob)).await;
         self.meter.put_seconds.observe(MonoTime::now().since(begin).as_secs_f64());
         if matches!(result, Err(Error::Exists)) && terms.conflict == Conflict::Yield {
             let store = self.store.clone();
@@ -206,6 +205,20 @@ impl Lane {
         };
         self.record_outcome(&self.send_breaker, "send", result);
         outcome
+    }
+
+    /// Writes a blob unless it is purged. A concurrent purge either removes it afterwards, or is seen by the second check.
+    async fn put(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error> {
+        if self.is_purged(id, terms).await {
+            return Err(Error::Purged);
+        }
+        let put = self.tier.put(id, terms, head, body);
+        self.with_timeout(self.tier.extra_timeouts(head.stored), put).await?;
+        if self.is_purged(id, terms).await {
+            self.with_timeout(0, self.tier.remove(id)).await?;
+            return Err(Error::Purged);
+        }
+        Ok(())
     }
 }
 
