@@ -30,11 +30,13 @@ pub enum AbortKind {
     NotNumeric,
     /// A batch's add would overflow its counter.
     Overflow,
+    /// The request needs a higher cluster level. At the end of an upgrade, a store learns the new level after PD.
+    LevelTooLow,
     /// Any other error, usually an invalid request.
     Other,
 }
 
-const MARKERS: [(&str, AbortKind); 12] = [
+const MARKERS: [(&str, AbortKind); 13] = [
     ("PessimisticLock", AbortKind::LockLost),
     ("LockTypeNotMatch", AbortKind::LockLost),
     ("changed their history", AbortKind::BrokenHistory),
@@ -47,6 +49,7 @@ const MARKERS: [(&str, AbortKind); 12] = [
     ("does not support transactions", AbortKind::NoTransactions),
     ("that is not a counter", AbortKind::NotNumeric),
     ("would overflow its counter", AbortKind::Overflow),
+    ("requires cluster level", AbortKind::LevelTooLow),
 ];
 
 impl AbortKind {

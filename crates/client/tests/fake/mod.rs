@@ -10,7 +10,7 @@ mod txn_commands;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base::codec;
@@ -59,6 +59,8 @@ pub struct Fake {
     pub cluster: AtomicU64,
     /// The stores are registered as TiKV stores.
     pub is_tikv: AtomicBool,
+    /// The cluster level that PD reports. TiKV's PD reports none, which is zero. The stores stay at level 3.
+    pub pd_level: AtomicU32,
     pub requests: AtomicU64,
     /// Puts and swaps that were carried out.
     pub writes: AtomicU64,
@@ -130,6 +132,7 @@ impl Fake {
             pd_follows: AtomicBool::new(false),
             cluster: AtomicU64::new(CLUSTER),
             is_tikv: AtomicBool::new(false),
+            pd_level: AtomicU32::new(0),
             requests: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             batches: AtomicU64::new(0),

@@ -71,7 +71,6 @@ impl Pd for FakePd {
         }))
     }
 
-    /// Like TiKV's PD, it reports no cluster level.
     async fn is_bootstrapped(
         &self,
         _: Request<pdpb::IsBootstrappedRequest>,
@@ -79,7 +78,7 @@ impl Pd for FakePd {
         Ok(Response::new(pdpb::IsBootstrappedResponse {
             header: self.fake.header(),
             bootstrapped: true,
-            ..Default::default()
+            ferrite_cluster_level: self.fake.pd_level.load(Ordering::SeqCst),
         }))
     }
 

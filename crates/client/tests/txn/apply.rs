@@ -1,4 +1,5 @@
-//! Batches and TTLs on a cluster that knows neither, such as TiKV. The fake store panics if it receives a batch.
+//! Batches and TTLs on a cluster that knows neither, such as TiKV. The fake store panics if it receives a batch while PD
+//! reports no level.
 
 use client::{Applied, Check, Mutation};
 
@@ -28,6 +29,15 @@ async fn a_batch_runs_as_a_transaction_and_releases_its_locks() {
         assert_eq!(must_get(&client, "users").await, Some("1".into()));
         assert!(fake.mvcc().locks().is_empty());
     }
+}
+
+#[tokio::test]
+async fn a_batch_commits_on_a_store_that_has_not_learned_of_the_finished_upgrade() {
+    let (fake, client) = start_v1().await;
+    fake.pd_level.store(base::ClusterLevel::V0_4.into(), Ordering::SeqCst);
+    let applied = client.apply(vec![], vec![Mutation::add("users", 1)]).await.expect("apply");
+    assert!(matches!(applied, Applied::Committed { .. }), "{applied:?}");
+    assert_eq!(must_get(&client, "users").await, Some("1".into()));
 }
 
 #[tokio::test]

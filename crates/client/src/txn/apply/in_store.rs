@@ -24,7 +24,7 @@ use crate::txn::key_error::{KeyFailure, locked};
 use crate::txn::outcome::unsettled;
 use crate::txn::resolve::Purpose;
 use crate::txn::{CommitToken, Core, Entry, Outcome, Snapshot};
-use crate::{Error, Hint, runtime};
+use crate::{AbortKind, Error, Hint, runtime};
 
 /// After this many backoffs for a lock, a batch queues for it in a transaction. They add up to a quarter of a second. With much
 /// less, the transactions of waiting batches would keep a hot key locked, and no batch would return to the fast way.
@@ -71,7 +71,7 @@ impl Core {
         Ok(None)
     }
 
-    /// Repeats the request until its response is final. Returns `None` if a split or a lock prevents that.
+    /// Repeats the request until its response is final. Returns `None` if a split, a lock or the store's level prevents that.
     async fn send_batch(
         &self,
         call: &mut Call,
@@ -88,6 +88,8 @@ impl Core {
             let lock = match response.error.take().map(|error| KeyFailure::of(*error)) {
                 None => return Ok(Some(response)),
                 Some(KeyFailure::Locked(lock)) => *lock,
+                // PD has finished the upgrade, but this store has not learned that yet.
+                Some(KeyFailure::Refused(text)) if AbortKind::decode(&text) == AbortKind::LevelTooLow => break,
                 Some(failure) => return Err(failure.into_error(Ts(request.start_ts), form)),
             };
             let last = locked(&lock, form);
