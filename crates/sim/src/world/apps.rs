@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
-use client::runtime::StoreRequest;
+use client::runtime::{StoreRequest, StoreResponse};
 use client::{Api, Keyspace};
 use engine::kv::RegionView;
 use history::{Kind, Op};
@@ -30,8 +30,6 @@ const SCRIPT_SHARE: f64 = 0.35;
 const STEPS_MAX: u64 = 25;
 /// While faults are injected, the share of requests whose client gets no response, and of which a copy arrives later.
 const UNANSWERED_SHARES: [f64; 3] = [0.01, 0.05, 0.1];
-/// The same for batches with checks. Few of them fail, and a copy matters only if it arrives once the check holds.
-const CONDITIONAL_UNANSWERED_SHARE: f64 = 0.5;
 /// A copy is delayed by at most one of these.
 const DELAYS_MAX_MS: [u64; 4] = [5, 100, 1_000, 4_000];
 /// Marks the ID of a request whose response the client ignores.
@@ -62,6 +60,8 @@ struct Slot {
     goal: Goal,
     running: Option<Running>,
     unanswered_share: f64,
+    /// The last batch with checks, by its ID, and its store.
+    conditional: Option<(u64, Node, StoreRequest)>,
     has_progressed: bool,
 }
 
@@ -81,6 +81,7 @@ impl World {
             let slot = Slot {
                 client: self.start_app(id, 0),
                 unanswered_share: *rng.pick(&UNANSWERED_SHARES),
+                conditional: None,
                 rng,
                 starts: 0,
                 process: self.new_process(),
@@ -153,6 +154,7 @@ impl World {
             if let Message::Timestamp { ts, .. } = message {
                 self.pins.hold_until(*ts, now + TIMESTAMP_USE);
             }
+            self.repeat_failed_batch(id, message);
         }
         let slot = self.apps.slots.get_mut(&id).expect("the ID is that of an application");
         match slot.running.as_mut().and_then(|running| running.crashes_after.as_mut()) {
@@ -181,14 +183,14 @@ impl World {
         let (now, from) = (self.now(), Node::Client(client));
         self.trace.print_line(now, format_args!("    {from} sends {message:?}"));
         let slot = self.apps.slots.get_mut(&client).expect("the ID is that of an application");
-        let share = |request: &StoreRequest| match request {
-            StoreRequest::Apply(batch) if !batch.checks.is_empty() => CONDITIONAL_UNANSWERED_SHARE,
-            _ => slot.unanswered_share,
-        };
-        if let Message::WireRequest { id, request } = &mut message
+        if let Message::WireRequest { id, request } = &message
+            && matches!(&**request, StoreRequest::Apply(batch) if !batch.checks.is_empty())
+        {
+            slot.conditional = Some((*id, to, (**request).clone()));
+        }
+        if let Message::WireRequest { id, .. } = &mut message
             && self.chaos
-            && let share = share(request)
-            && slot.rng.chance(share)
+            && slot.rng.chance(slot.unanswered_share)
         {
             *id |= UNANSWERED;
             self.counts.add("app_request_unanswered");
@@ -200,6 +202,24 @@ impl World {
             }
         }
         self.send(from, to, message);
+    }
+
+    /// If `response` reports a failed check, repeats its batch after each delay. The check may hold by then.
+    fn repeat_failed_batch(&mut self, client: u64, response: &Message) {
+        let (now, from) = (self.now(), Node::Client(client));
+        let slot = self.apps.slots.get_mut(&client).expect("the ID is that of an application");
+        if let Message::WireResponse { id, response } = response
+            && matches!(response.as_deref(), Some(StoreResponse::Apply(result)) if result.failure.is_some())
+            && self.chaos
+            && let Some((id, to, request)) = slot.conditional.take_if(|(sent, ..)| *sent == *id)
+        {
+            for delay_max in DELAYS_MAX_MS.map(Duration::from_millis) {
+                let (id, request) = (id | UNANSWERED, Box::new(request.clone()));
+                let message = Box::new(Message::WireRequest { id, request });
+                let at = now + slot.rng.span(Duration::ZERO, delay_max);
+                self.queue.push(at, Event::Deliver { from, to, message });
+            }
+        }
     }
 
     fn crash_app(&mut self, id: u64) {
