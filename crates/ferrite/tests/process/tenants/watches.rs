@@ -74,6 +74,8 @@ async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
     let mut kept = other.watch(.., WatchOptions::default()).await.expect("watch");
     let all_keyspaces = WatchOptions {
         all_keyspaces: true,
+        // The deletion of the keyspace comes while the lock holds this watch back.
+        skip_erased: true,
         ..WatchOptions::default()
     };
     let mut of_all = other.watch(.., all_keyspaces).await.expect("watch");
