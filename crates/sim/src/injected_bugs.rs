@@ -7,6 +7,7 @@ use crate::options::Workload;
 const FIRST_SEEDS: &[(&str, u64)] = &[
     ("delete-collected-alone", 38),
     ("expired-lock-awaited", 79),
+    ("expiry-uncovers-older-value", 9),
     ("fair-insert-unchecked", 96),
     ("fair-lock-not-taken", 54),
     ("ingest-over-epoch", 18),
