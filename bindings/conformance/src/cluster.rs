@@ -137,7 +137,7 @@ impl Cluster {
     pub fn leave_prewrite(&self, key: &[u8], is_committed: bool) -> Result<()> {
         let start_ts = self.runtime.block_on(self.txns.pd().timestamp())?;
         self.wait_until("a transaction is half done", || {
-            let died = crate::victim::die_in_commit(&self.txns, key, start_ts, is_committed);
+            let died = crate::victim::die_in_commit(&self.txns, &self.endpoint, key, start_ts, is_committed);
             self.runtime.block_on(died).is_ok()
         })
     }

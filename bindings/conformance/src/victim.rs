@@ -25,12 +25,16 @@ pub async fn run(endpoint: &str, keys: Vec<Vec<u8>>) -> Result<()> {
 
 /// Performs half of a 2PC with plain RPCs, because our client cannot be stopped there. Prewrites `key` and an adjacent primary,
 /// and commits the primary if `commits` is set. It can be retried after an error.
-pub async fn die_in_commit(client: &TxnClient, key: &[u8], start_ts: Ts, commits: bool) -> Result<()> {
+pub async fn die_in_commit(client: &TxnClient, endpoint: &str, key: &[u8], start_ts: Ts, commits: bool) -> Result<()> {
     let pd = client.pd();
     let found = pd.region(client.border(key.to_vec())).await?;
     let (region, leader) = found.region.zip(found.leader).context("the region has no leader")?;
     let address = pd.store(StoreId(leader.store_id)).await?.0.address;
-    let mut store = TikvClient::connect(format!("http://{address}")).await?;
+    let mut store = match TikvClient::connect(format!("http://{address}")).await {
+        Ok(store) => store,
+        // Behind an entry port, only the client's endpoint can be reached.
+        Err(_) => TikvClient::connect(format!("http://{endpoint}")).await?,
+    };
     let context = Some(Box::new(kvrpcpb::Context {
         region_id: region.id,
         region_epoch: region.region_epoch,
