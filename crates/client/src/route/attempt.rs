@@ -343,7 +343,10 @@ impl Router {
         if is_rejected {
             return Err(call.failed(last));
         }
-        self.cache.lock().try_next_peer(region);
+        // The entry node may have failed instead. An entry port reports an unreachable store with a region error.
+        if !self.pd.dialer().has_entry() {
+            self.cache.lock().try_next_peer(region);
+        }
         self.stores.mark_stale(region.store(), store);
         if not_sent || effect == Effect::Read {
             call.pause(Cause::Unreachable, 0, last).await
