@@ -117,6 +117,10 @@ class ChangeTest {
 
   /** Forwarding is enabled by default. The leader's address is mapped to a closed port, so only this client cannot reach it. */
   @Test
+  @DisabledIfEnvironmentVariable(
+      named = "FERRITE_ENTRY_BINARY",
+      matches = ".+",
+      disabledReason = "behind an entry port, all stores and PD have one address")
   void aFollowerForwardsToALeaderThatIsOutOfReach() {
     var direct = cluster.raw(conf -> {});
     direct.createRawClient().put(b("far"), b("reached"));
