@@ -154,11 +154,11 @@ fn row(case: &Case) -> Row {
     Row::new(case.layout.title(), case.name, case.targets())
 }
 
-/// Returns the rounds of each count of a case, on the first system.
+/// Returns the rounds of each count of a case that repeats, on the first system.
 fn counts(results: &Results, case: &Case) -> impl Fn(Figure) -> Option<Spread> {
     let wanted = row(case);
     let measured = results.rows.iter().find(|row| row.is_same_workload(&wanted));
-    move |figure| measured?.spread(0, figure)
+    move |figure| measured?.spread(0, figure).filter(|_| case.repeats(figure))
 }
 
 impl Subject {

@@ -130,6 +130,17 @@ impl Case {
         }
     }
 
+    /// Returns false for a count that depends on timing in this case, so that the baseline omits it.
+    pub fn repeats(&self, figure: Figure) -> bool {
+        match figure {
+            // A follower's append, or a commit in the background, can share a sync with the next write.
+            Figure::Syncs => self.layout != Layout::ThreeStores && !matches!(self.id, "insert-async" | "two-regions"),
+            // The batches fill a memtable, whose flush can fall into the case or after it.
+            Figure::BytesWritten => self.request.workload != BATCH.workload,
+            _ => true,
+        }
+    }
+
     pub fn is_scan(&self) -> bool {
         self.request.workload == SCAN.workload
     }
