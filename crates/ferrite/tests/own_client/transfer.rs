@@ -108,8 +108,9 @@ fn import_validates_first_and_the_last_value_wins() {
     let site = Site::start("v1", "raft.entry-max = \"1MiB\"");
     site.write("large.csv", &format!("{}z,{}\n", large_csv(), "x".repeat(1 << 20)));
     site.write("bad.csv", &(large_csv() + "z,1,5\n"));
-    site.write("ttl.csv", "key,value,ttl\na,1\nb,2,60\n");
+    site.write("ttl.csv", "key,value,ttl\na,1\nb,2,1h\n");
     site.write("good.csv", &(large_csv() + "k000,last\nk599,last\n"));
+    site.must_fail("import ttl.csv", 2, "ttl.csv: line 3");
     for mode in ["", "--txn"] {
         site.must_fail(&format!("import bad.csv {mode}"), 2, "bad.csv: line 602");
         site.must_fail(
@@ -117,13 +118,17 @@ fn import_validates_first_and_the_last_value_wins() {
             2,
             "line 602: the value has 1048576 bytes",
         );
-        site.must_fail(&format!("import ttl.csv {mode}"), 2, "ttl.csv: line 3");
         assert!(site.must(&format!("export {mode}")).is_empty());
         site.must(&format!("import good.csv {mode}"));
         let records = site.must(&format!("export {mode}"));
         assert_eq!(records.len(), 600);
         assert_eq!([&records[0]["value"], &records[599]["value"]], ["last"; 2]);
     }
+    // Transactional keys have a TTL on every API version.
+    site.must("import ttl.csv --txn");
+    let records = site.must("export --txn");
+    let hours = records[..2].iter().map(|record| Some(record["ttl"].as_u64()?.div_ceil(3600)));
+    assert_eq!(Vec::from_iter(hours), [None, Some(1)]);
 }
 
 #[test]
