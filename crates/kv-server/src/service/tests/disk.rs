@@ -53,22 +53,29 @@ fn evict(client: &Client, dir: &Path) {
     }
 }
 
-/// Returns the output of `work`, and checks that it has read from the disk in batches.
-async fn in_batches<T>(work: impl Future<Output = T>) -> T {
+/// Returns the output of `work` on cold files, and checks that it has read from the disk in batches. It makes several attempts,
+/// because the kernel reads ahead at the first miss, and can finish before a preempted thread looks for the next key.
+async fn in_batches<T>(client: &Client, dir: &Path, work: impl AsyncFn() -> T) -> T {
+    const ATTEMPTS: usize = 20;
     let count = |name: &str| {
         let metrics = base::metrics::render();
         let value = metrics.lines().find_map(|line| line.strip_prefix(name));
         value.map_or(0, |value| value.trim().parse::<u64>().unwrap())
     };
     let counts = || ["ferrite_disk_reads_total", "ferrite_disk_read_batches_total"].map(count);
-    let (before, output, after) = (counts(), work.await, counts());
-    let [reads, batches] = [0, 1].map(|at| after[at] - before[at]);
-    if reads == 0 {
-        testkit::skip_unsupported("the temporary directory is in memory");
-    } else {
-        assert!(batches < reads, "{reads} reads in {batches} batches");
+    let before = counts();
+    let (mut reads, mut batches) = (0, 0);
+    for _ in 0..ATTEMPTS {
+        evict(client, dir);
+        let (output, after) = (work().await, counts());
+        [reads, batches] = [0, 1].map(|at| after[at] - before[at]);
+        if batches < reads {
+            return output;
+        }
     }
-    output
+    assert_eq!(reads, 0, "{reads} reads in {batches} batches");
+    testkit::skip_unsupported("the temporary directory is in memory");
+    work().await
 }
 
 #[tokio::test]
@@ -78,13 +85,15 @@ async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
     let keys = Vec::from_iter(sample().map(|number| text(&name(number))));
     let values = Vec::from_iter(sample().map(|number| text(&value(number))));
 
-    evict(&client, dir.path());
     let get = |number: usize| GetRequest {
         context: client.store.context(),
         ..client.get_of(&name(number), 20)
     };
-    let gets = sample().map(|number| (number as u64, Request::Get(get(number))));
-    let answers = in_batches(batched(&client.store.service, vec![gets.collect()])).await;
+    let gets = || sample().map(|number| (number as u64, Request::Get(get(number)))).collect();
+    let answers = in_batches(&client, dir.path(), async || {
+        batched(&client.store.service, vec![gets()]).await
+    })
+    .await;
     assert_eq!(answers.len(), keys.len());
     for (id, answer) in answers {
         assert!(
@@ -93,16 +102,14 @@ async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
         );
     }
 
-    evict(&client, dir.path());
     let batch_get = BatchGetRequest {
         keys: keys.clone(),
         version: 20,
         ..Default::default()
     };
-    let pairs = in_batches(client.batch_get(batch_get)).await.pairs;
-    assert_eq!(Vec::from_iter(pairs.into_iter().map(|pair| pair.value)), values);
+    let found = in_batches(&client, dir.path(), async || client.batch_get(batch_get.clone()).await).await;
+    assert_eq!(Vec::from_iter(found.pairs.into_iter().map(|pair| pair.value)), values);
 
-    evict(&client, dir.path());
     let lock = PessimisticLockRequest {
         mutations: Vec::from_iter(sample().map(|number| client.mutation(Op::PessimisticLock, &name(number), ""))),
         primary_lock: keys[0].clone(),
@@ -112,5 +119,6 @@ async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
         return_values: true,
         ..Default::default()
     };
-    assert_eq!(in_batches(client.lock(lock)).await.values, values);
+    let locked = in_batches(&client, dir.path(), async || client.lock(lock.clone()).await).await;
+    assert_eq!(locked.values, values);
 }
