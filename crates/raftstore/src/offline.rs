@@ -77,6 +77,8 @@ pub struct Facts {
     pub since: RegionEpoch,
     pub applied: LogPosition,
     pub log: LogFacts,
+    /// The first entry of each term that starts after the applied entry, in ascending order. Empty in reports of release 0.3.0.
+    pub later_terms: Vec<LogPosition>,
 }
 
 impl Facts {
@@ -98,6 +100,16 @@ impl Facts {
     pub fn commit(&self) -> u64 {
         self.log.commit.max(self.applied.index).min(self.log.last.index)
     }
+
+    /// Returns the term of the entry at `index`, if the log has it after its data and the term is known.
+    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
+        let (truncated, last) = (self.log.truncated, self.log.last);
+        let base = std::cmp::max_by_key(truncated, self.applied, |position| position.index);
+        let is_complete = self.later_terms.last().unwrap_or(&base).term == last.term;
+        let is_known = index == base.index || (is_complete && (base.index..=last.index).contains(&index));
+        let run = self.later_terms.iter().rfind(|run| run.index <= index);
+        is_known.then_some(run.unwrap_or(&base).term)
+    }
 }
 
 /// Reads the state of all regions on a store, ordered by region ID.
@@ -115,7 +127,9 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
         };
         let entries = log;
         let found = find(entries, id, applied)?;
-        let log = log_facts(&continued_log(&found, &apply).unwrap_or(found));
+        let found = continued_log(&found, &apply).unwrap_or(found);
+        let log = log_facts(&found);
+        let is_later = |run: &LogPosition| run.index > applied.index && run.term > applied.term;
         let commit = log.commit.max(applied.index).min(log.last.index);
         let known = match record.state() {
             region_state::State::Tombstone => region.clone(),
@@ -138,6 +152,7 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
             since: record.since.unwrap_or_default(),
             applied,
             log,
+            later_terms: found.term_runs.into_iter().filter(is_later).collect(),
         });
     }
     for id in log.regions().into_iter().filter(|id| !seen.contains(id)) {
@@ -156,6 +171,7 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
             since: RegionEpoch::default(),
             applied: LogPosition::default(),
             log: log_facts(&find(log, id, LogPosition::default())?),
+            later_terms: Vec::new(),
         });
     }
     all.sort_by_key(Facts::id);

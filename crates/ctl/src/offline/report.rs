@@ -52,6 +52,9 @@ struct RegionReport {
     applied: (u64, u64),
     truncated: (u64, u64),
     last: (u64, u64),
+    /// Release 0.3.0 rejects a report that has this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    later_terms: Vec<(u64, u64)>,
     term: u64,
     vote: u64,
     commit: u64,
@@ -131,6 +134,7 @@ impl RegionReport {
             applied: pair(facts.applied),
             truncated: pair(facts.log.truncated),
             last: pair(facts.log.last),
+            later_terms: facts.later_terms.iter().copied().map(pair).collect(),
             term: facts.log.term,
             vote: facts.log.vote,
             commit: facts.log.commit,
@@ -164,6 +168,7 @@ impl RegionReport {
                 truncated: position(self.truncated),
                 last: position(self.last),
             },
+            later_terms: self.later_terms.iter().copied().map(position).collect(),
         })
     }
 }

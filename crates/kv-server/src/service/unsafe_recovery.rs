@@ -263,6 +263,7 @@ fn to_wire(facts: &Facts) -> RegionFacts {
         last_index: log.last.index,
         last_term: log.last.term,
         known: Some(facts.known.clone()),
+        later_terms: facts.later_terms.iter().map(|run| (run.term, run.index)).collect(),
     }
 }
 
@@ -280,6 +281,8 @@ pub fn from_wire(store: StoreId, wire: RegionFacts) -> Facts {
     });
     let truncated = position(log.truncated_index, log.truncated_term);
     let applied = position(applied.applied_index, applied.applied_term);
+    let mut later_terms = Vec::from_iter(wire.later_terms.iter().map(|(&term, &index)| position(index, term)));
+    later_terms.sort_by_key(|run| run.index);
     Facts {
         store,
         peer: PeerId(state.peer_id),
@@ -301,6 +304,7 @@ pub fn from_wire(store: StoreId, wire: RegionFacts) -> Facts {
             truncated,
             last: position(wire.last_index, wire.last_term),
         },
+        later_terms,
     }
 }
 
@@ -332,8 +336,9 @@ mod tests {
                 vote: 2,
                 commit: 8,
                 truncated: position(5),
-                last: position(12),
+                last: LogPosition { index: 12, term: 9 },
             },
+            later_terms: vec![LogPosition { index: 9, term: 7 }, LogPosition { index: 11, term: 9 }],
         };
         assert_eq!(from_wire(StoreId(3), to_wire(&facts)), facts);
         facts.state = State::Merging;

@@ -1,6 +1,7 @@
 //! Plans unsafe recovery: which replica each region continues from, and which regions must wait. The plan is a pure function of
 //! the surviving stores' state.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::{PeerId, RegionId, StoreId};
@@ -134,23 +135,39 @@ fn check_stores(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>) -> R
     Ok(given)
 }
 
-/// Returns the replica with the most up-to-date log, by its last term and index.
+/// Returns the replica with the most up-to-date log, by its last term and index, unless another one [`supersedes`] it.
 ///
-/// It has an entry that was committed in term T if any survivor holds that entry and a last entry of term T or later. That covers
-/// every surviving entry that was committed in its own term.
-///
-/// It can lack an older entry that the leader of T committed, even one that a survivor has applied. That survivor has then
-/// received no entry of T, and loses to the uncommitted log of a leader from a term in between (figure 8 of the Raft paper).
-/// [`Facts`] cannot show this conflict, because it lacks the terms of the entries between the applied and the last one. A higher
-/// commit index must not decide either: a more up-to-date log usually has those entries and further acknowledged ones, and
-/// [`Choice::ApplyLog`] raises the commit index without a quorum.
+/// That log has an entry that was committed in term T if any survivor holds that entry and a last entry of term T or later. That
+/// covers every surviving entry that was committed in its own term. A higher commit index must not decide, because a more
+/// up-to-date log usually has those entries and further acknowledged ones.
 fn best_of<'a>(all: &[&'a Facts]) -> &'a Facts {
-    // A replica from an earlier recovery supersedes those that did not take part in it, regardless of their logs.
+    // A replica from an earlier recovery replaces those that did not take part in it, regardless of their logs.
     let conf_ver = |facts: &Facts| region::epoch(&facts.region).conf_ver;
     let newest = all.iter().map(|facts| conf_ver(facts)).max().unwrap_or_default();
-    let living = all.iter().filter(|facts| conf_ver(facts) + RAISE / 2 > newest);
-    let rank = |facts: &&&Facts| (log_order(facts.log.last), facts.applied.index, std::cmp::Reverse(facts.store));
-    living.max_by_key(rank).expect("a region is noted with its first replica")
+    let living = || all.iter().copied().filter(|facts| conf_ver(facts) + RAISE / 2 > newest);
+    let rank = |facts: &&Facts| {
+        let is_current = !living().any(|other| supersedes(other, facts));
+        (
+            is_current,
+            log_order(facts.log.last),
+            facts.applied.index,
+            Reverse(facts.store),
+        )
+    };
+    living().max_by_key(rank).expect("a region is noted with its first replica")
+}
+
+/// Returns true if `other` knows of a committed entry that the log of `facts` lacks.
+///
+/// A leader can commit an entry of an older term, and a follower can learn that before it receives an entry of the leader's term.
+/// Its log then ranks below the uncommitted log of a leader from a term in between (figure 8 of the Raft paper). Such a follower
+/// has seen a later term than that log. Otherwise its commit index proves nothing, because [`Choice::ApplyLog`] raises it too.
+fn supersedes(other: &Facts, facts: &Facts) -> bool {
+    let lacks = |index: u64| {
+        let terms = other.term_at(index).zip(facts.term_at(index));
+        index > facts.log.last.index || terms.is_some_and(|(committed, held)| committed != held)
+    };
+    other.log.term > facts.log.last.term && (lacks(other.commit()) || lacks(other.applied.index))
 }
 
 /// Returns the stores of the lost voters, if the rest are not a majority of either half of the configuration.

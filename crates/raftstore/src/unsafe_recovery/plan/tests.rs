@@ -41,6 +41,7 @@ fn facts(store: u64, id: u64, range: (&str, &str), version: u64, stores: &[u64],
             last,
             ..LogFacts::default()
         },
+        later_terms: Vec::new(),
     };
     facts.known = facts.region.clone();
     facts
@@ -101,6 +102,45 @@ fn most_up_to_date_replica_is_chosen() {
         (&[StoreId(3), StoreId(4), StoreId(5)][..], &[StoreId(1)][..])
     );
     assert_eq!((plan.healthy, &plan.holes[..]), (0, &[][..]));
+}
+
+/// Store 1 has applied entry 20 of term 6, which the leader of term 8 committed. Store 2 has applied entry 10, and its log
+/// continues with term 7 from `first` to `last`.
+fn figure_8(first: u64, last: u64) -> Vec<Facts> {
+    let stores = [1, 2, 3, 4, 5];
+    let (mut applied, mut later) = (whole(1, &stores, (6, 20)), whole(2, &stores, (7, last)));
+    applied.log.term = 8;
+    (later.applied, later.log.commit) = (LogPosition { index: 10, term: 6 }, 10);
+    later.later_terms = vec![LogPosition { index: first, term: 7 }];
+    vec![applied, later]
+}
+
+fn chosen(all: Vec<Facts>) -> u64 {
+    planned(all, &[1, 2], &[3, 4, 5]).steps[0].best.store.0
+}
+
+#[test]
+fn a_log_that_lacks_a_committed_entry_is_not_chosen() {
+    for (first, last, store) in [(11, 15, 1), (11, 20, 1), (20, 30, 1), (21, 30, 2)] {
+        assert_eq!(chosen(figure_8(first, last)), store, "term 7 from {first} to {last}");
+        let mut unapplied = figure_8(first, last);
+        unapplied[0].applied.index = 10;
+        assert_eq!(chosen(unapplied), store, "unapplied, and term 7 from {first} to {last}");
+    }
+}
+
+#[test]
+fn a_log_that_an_interrupted_recovery_applied_does_not_outrank_a_later_term() {
+    let mut all = figure_8(11, 15);
+    all[0].log.term = 7;
+    assert_eq!(chosen(all), 2);
+}
+
+#[test]
+fn a_report_without_terms_shows_no_conflict() {
+    let mut all = figure_8(11, 30);
+    all[1].later_terms.clear();
+    assert_eq!(chosen(all), 2);
 }
 
 #[test]
