@@ -1,6 +1,7 @@
 //! The recorded jumps convert between timestamps and the times at which they were issued.
 
 use base::clock_map::JumpCause;
+use base::expiry::ExpiryClock;
 use proptest::prelude::*;
 
 use super::*;
@@ -18,6 +19,22 @@ impl Bench {
     fn sample_after(&mut self, ms: u64) -> (Ts, WallTime) {
         self.pass(ms);
         (self.must_tso(1), self.wall)
+    }
+
+    /// Requests a timestamp, and renews the lease every 100 ms until it arrives. Fails if that takes more than 3.5 s.
+    fn wait_for_tso(&mut self) -> Ts {
+        let token = self.send(Request::Tso { count: 1 });
+        for _ in 0..=35 {
+            let until = MonoTime(u64::MAX);
+            self.step(vec![Event::Log(LogEvent::Lease { until })]);
+            self.settle();
+            match self.take_reply(token) {
+                Some(Ok(Reply::Timestamps { last, .. })) => return last,
+                None => self.pass(100),
+                other => panic!("{other:?}"),
+            }
+        }
+        panic!("no timestamp after 3.5 s");
     }
 
     fn raise_by(&mut self, ms: u64) {
@@ -78,7 +95,7 @@ proptest! {
                 }
             }
             // The time of a jump has several timestamps, so samples keep a distance from it.
-            bench.must_tso(1);
+            bench.wait_for_tso();
             samples.push(bench.sample_after(300));
             bench.sample_after(300);
         }
@@ -108,6 +125,41 @@ fn downtime_is_not_a_jump_and_only_a_large_raise_is_a_break() {
     assert!(matches!(breaks[..], [jump] if jump.cause == JumpCause::Raise), "{map:?}");
     let skipped = breaks[0].skipped();
     assert!(before < skipped.start && skipped.end <= after, "{skipped:?}");
+}
+
+#[test]
+fn elections_after_a_break_expire_keys_at_most_five_seconds_early() {
+    // The leader's time in office, and the elections between two requests.
+    for (term_ms, elections) in [(0, 1), (1_000, 1), (20_000, 1), (0, 4), (1_000, 4)] {
+        let mut bench = Bench::new();
+        bench.raise_by(3_600_000);
+        let mut previous = bench.must_tso(1);
+        for round in 0..100 {
+            for _ in 0..elections {
+                bench.crash(0);
+            }
+            let first = bench.wait_for_tso();
+            let early_ms = ExpiryClock::new(&bench.clock_map())
+                .time_of(first)
+                .0
+                .saturating_sub(bench.wall.0);
+            assert!(early_ms <= 5_000, "{early_ms} ms early in round {round} of {term_ms} ms");
+            assert!(first > previous);
+            previous = bench.sample_after(term_ms).0;
+        }
+    }
+}
+
+#[test]
+fn a_clock_set_back_after_a_break_delays_a_new_leader_only_briefly() {
+    let mut bench = Bench::new();
+    bench.raise_by(3_600_000);
+    let before = bench.must_tso(1);
+    bench.wall.0 -= 600_000;
+    bench.crash(0);
+    let first = bench.wait_for_tso();
+    assert!(first > before);
+    assert_eq!(bench.sample_after(8_000).0.physical_ms(), first.physical_ms() + 7_000);
 }
 
 #[test]
