@@ -443,7 +443,7 @@ impl<T> Machine<T> {
         now < self.lease_until || injected_bugs::on(Bug::LeaseIgnored)
     }
 
-    /// Updates the lease, and serves the requests that waited for it.
+    /// Updates the lease, and serves the requests that waited for it or for the end of the TSO's pause.
     fn on_lease(&mut self, now: MonoTime, wall: WallTime, until: MonoTime, effects: &mut Effects<T>) {
         let could_answer = self.has_lease(now);
         self.lease_until = until;
@@ -674,6 +674,7 @@ impl<T> Machine<T> {
         self.forget_leases();
         self.republish_safe_points();
         self.tso = Tso::new(self.state.tso_bound_ms, self.state.clock_map.jumps());
+        self.tso.maybe_pause(now, wall, &self.state.clock_map);
         self.ids = 0..0;
         self.ids_in_flight = false;
         if !self.state.cluster.is_some() {

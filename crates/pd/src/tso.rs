@@ -19,9 +19,16 @@
 //!
 //! # Jumps
 //!
-//! The TSO compares each timestamp's time in the [`ClockMap`](base::ClockMap) with the clock. If they differ, or if the TSO is
-//! raised, it notes a [`Jump`], which the next bound makes durable. No request waits for that. But a jump beyond the bound is
-//! durable before its first timestamp, and a new leader notes a jump of its own if a smaller one was lost.
+//! The TSO compares each timestamp's time in the [`ClockMap`] with the clock. If they differ, or if the TSO is raised, it notes
+//! a [`Jump`], which the next bound makes durable. No request waits for that. But a jump beyond the bound is durable before its
+//! first timestamp, and a new leader notes a jump of its own if a smaller one was lost.
+//!
+//! # Elections after a break
+//!
+//! While the lead of a break lasts, the [`ExpiryClock`] assumes the rate of 7/8, so the clock never catches up with the
+//! timestamps that an election skips. The TSO cannot run slower, because stores and `ferrite ctl` rely on that rate. Instead, a
+//! new leader [pauses](Tso::maybe_pause) before its first timestamp if that would expire keys more than 5 s early. It reserves
+//! no bound meanwhile, so an election during the pause skips nothing.
 //!
 //! # Example
 //!
@@ -32,7 +39,8 @@
 use std::time::Duration;
 
 use base::clock_map::{Jump, JumpCause, STEP_CLOCK_MS, STEP_TS_MS};
-use base::{MonoTime, Ts, WallTime};
+use base::expiry::ExpiryClock;
+use base::{ClockMap, MonoTime, Ts, WallTime};
 use proto::ferrite_clock;
 
 use crate::Error;
@@ -52,6 +60,11 @@ pub(crate) const RECOVERY_SKIP_MS: u64 = 3_600_000;
 const DRIFT_MS_MAX: u64 = 100;
 /// While this many jumps wait for the log, further drift is not noted and raises are rejected.
 const UNRECORDED_MAX: usize = 16;
+/// How early elections may expire keys while the lead of a break lasts. One election stays below it, and so needs no pause.
+const EARLY_MS_MAX: u64 = 5_000;
+/// The longest pause, which matters if the clock was set back. It covers the time that one election skips.
+const PAUSE_MS_MAX: u64 = 3_500;
+const _: () = assert!(PAUSE_MS_MAX * STEP_TS_MS > BOUND_AHEAD_MS * STEP_CLOCK_MS);
 
 /// Issues timestamps. It does no I/O: the caller passes in the time and makes the bound durable.
 #[derive(Debug)]
@@ -69,6 +82,8 @@ pub struct Tso {
     last_jump: Option<Jump>,
     /// The jumps that are not durable yet, in ascending order.
     unrecorded: Vec<Jump>,
+    /// No timestamp is issued before this time, and no bound is reserved until one is requested after it.
+    paused_until: Option<MonoTime>,
 }
 
 impl Tso {
@@ -83,13 +98,26 @@ impl Tso {
             asked_ms: bound_ms,
             last_jump: jumps.last().copied(),
             unrecorded: Vec::new(),
+            paused_until: None,
         }
     }
 
+    /// Delays the first timestamp if it would expire keys too early after a break in `map`. A new leader calls this once.
+    pub fn maybe_pause(&mut self, now: MonoTime, wall: WallTime, map: &ClockMap) {
+        let expiry_ms = ExpiryClock::new(map).time_of(Ts::compose(self.physical_ms, 0)).0;
+        let has_lead = expiry_ms < self.physical_ms;
+        let pause_ms = expiry_ms.saturating_sub(wall.0 + EARLY_MS_MAX).min(PAUSE_MS_MAX);
+        self.paused_until = (has_lead && pause_ms > 0).then(|| now + Duration::from_millis(pause_ms));
+    }
+
     /// Issues `count` timestamps of one millisecond, and returns the last, as the wire protocol does. `count` must be in
-    /// `1..=BATCH_MAX`. Returns `None` if a higher bound is needed first: see [`Tso::take_due_bound`].
+    /// `1..=BATCH_MAX`. Returns `None` during a pause, or if a higher bound is needed first: see [`Tso::take_due_bound`].
     pub fn grant(&mut self, now: MonoTime, wall: WallTime, count: u32) -> Option<Ts> {
         assert!((1..=BATCH_MAX).contains(&count), "batch of {count} timestamps");
+        if self.paused_until.is_some_and(|until| now < until) {
+            return None;
+        }
+        self.paused_until = None;
         self.follow(now, wall);
         if self.logical + u64::from(count) > u64::from(BATCH_MAX) {
             self.physical_ms += 1;
@@ -102,7 +130,7 @@ impl Tso {
         Some(Ts::compose(self.physical_ms, self.logical - 1))
     }
 
-    /// Skips all timestamps up to `above`. This is durable once the next one has been granted.
+    /// Skips all timestamps up to `above`, and ends a pause. This is durable once the next one has been granted.
     pub fn raise(&mut self, now: MonoTime, wall: WallTime, above: Ts) -> Result<(), Error> {
         let above_ms = above.0 >> Ts::LOGICAL_BITS;
         if above_ms >= RAISE_MAX_MS {
@@ -112,6 +140,7 @@ impl Tso {
         if self.unrecorded.len() >= UNRECORDED_MAX {
             return Err(Error::Busy);
         }
+        self.paused_until = None;
         self.follow(now, wall);
         if above_ms >= self.physical_ms {
             let from_ms = self.physical_ms + 1;
@@ -126,7 +155,7 @@ impl Tso {
     pub fn take_due_bound(&mut self) -> Option<u64> {
         let is_in_flight = self.asked_ms > self.bound_ms;
         let is_due = self.bound_ms < self.physical_ms + BOUND_LEFT_MIN_MS || !self.unrecorded.is_empty();
-        if is_in_flight || !is_due {
+        if is_in_flight || !is_due || self.paused_until.is_some() {
             return None;
         }
         self.asked_ms = (self.physical_ms + BOUND_AHEAD_MS).max(self.bound_ms + 1);
@@ -202,7 +231,7 @@ pub fn encode_jumps(jumps: &[Jump]) -> Vec<ferrite_clock::Jump> {
     jumps.iter().map(encode).collect()
 }
 
-/// Converts jumps from their stored form. [`ClockMap::new`](base::ClockMap::new) validates them.
+/// Converts jumps from their stored form. [`ClockMap::new`] validates them.
 pub fn decode_jumps(jumps: &[ferrite_clock::Jump]) -> Vec<Jump> {
     let decode = |jump: &ferrite_clock::Jump| Jump {
         from_ms: jump.from_ms,
