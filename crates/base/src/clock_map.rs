@@ -193,10 +193,13 @@ fn shown_ms(earlier: &[Jump], physical_ms: u64) -> u64 {
 
 /// Returns the index of the jump to forget. It is never the last one, which maps the present.
 fn least_needed(jumps: &[Jump], safe_point: Ts) -> usize {
+    let safe_ms = safe_point.physical_ms();
     let need = |index: &usize| {
         let (jump, next) = (jumps[*index], jumps[*index + 1]);
         let error_ms = shown_ms(&jumps[..*index], jump.to_ms).abs_diff(jump.time.0);
-        (next.from_ms > safe_point.physical_ms(), jump.is_break(), error_ms)
+        // TTLs depend on a break for as long as its lead lasts, whatever other jumps follow.
+        let has_lead = jump.is_break() && jump.time_of_ms(safe_ms).0 < safe_ms;
+        (next.from_ms > safe_ms || has_lead, jump.is_break(), error_ms)
     };
     (0..jumps.len() - 1).min_by_key(need).expect("there are several jumps")
 }

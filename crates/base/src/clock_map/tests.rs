@@ -110,6 +110,14 @@ fn a_full_map_forgets_what_gc_has_passed_and_otherwise_the_smallest_jump() {
 }
 
 #[test]
+fn a_full_map_keeps_a_break_whose_lead_lasts_at_the_safe_point() {
+    let election = |number: u64| jump(number * 1_000, number * 1_000, number * 1_000 - 3, Clock);
+    let raise = jump(100, 900, 100, Raise);
+    let map = ClockMap::new([raise]).with((1..=JUMPS_MAX as u64).map(election), ts(1_500));
+    assert_eq!((map.jumps()[0], map.jumps().len()), (raise, JUMPS_MAX));
+}
+
+#[test]
 fn any_list_of_jumps_gives_a_monotonic_map() {
     let mut seed = 1_u64;
     let mut draw = |limit: u64| {
