@@ -108,7 +108,7 @@ fn import_validates_first_and_the_last_value_wins() {
     let site = Site::start("v1", "raft.entry-max = \"1MiB\"");
     site.write("large.csv", &format!("{}z,{}\n", large_csv(), "x".repeat(1 << 20)));
     site.write("bad.csv", &(large_csv() + "z,1,5\n"));
-    site.write("ttl.csv", "key,value,ttl\na,1\nb,2,1h\n");
+    site.write("ttl.csv", "key,value,ttl\na,1\nb,2,30m\n");
     site.write("good.csv", &(large_csv() + "k000,last\nk599,last\n"));
     site.must_fail("import ttl.csv", 2, "ttl.csv: line 3");
     for mode in ["", "--txn"] {
