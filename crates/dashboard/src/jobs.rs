@@ -98,7 +98,7 @@ impl Job {
                 "",
             ),
         };
-        let action = format!("Repeat its command,{remedy} or run `ferrite ctl job forget {id}`. See `ferrite ctl job`.");
+        let action = format!("Repeat its command,{remedy} or run `ferrite ctl job remove {id}`. See `ferrite ctl job`.");
         Finding {
             action: Some(action),
             ..Finding::with_message(condition, message)
@@ -172,7 +172,7 @@ mod tests {
         for (subject, is_stopped) in [("a", false), ("b", true)] {
             let found = findings(vec![log("2", subject, "403")], vec![log("1", "a", "")]);
             let mut actions = found.iter().filter_map(|finding| finding.action.as_ref());
-            assert_eq!(actions.any(|action| action.contains("job forget 1")), is_stopped);
+            assert_eq!(actions.any(|action| action.contains("job remove 1")), is_stopped);
         }
     }
 }

@@ -127,7 +127,7 @@ conditions! {
     NodeUnencrypted: "node_unencrypted", Warning, Node, "Writes plain text, while other nodes encrypt",
         "Give it a master key in `[security.encryption]`. See `ferrite ctl encryption`.";
     JobUnfinished: "job_unfinished", Warning, Cluster, "A job is unfinished",
-        "Repeat its command, or run `ferrite ctl job forget`. See `ferrite ctl job`.";
+        "Repeat its command, or run `ferrite ctl job remove`. See `ferrite ctl job`.";
     JobRetrying: "job_retrying", Warning, Cluster, "A continuous backup or a standby is retrying",
         "Fix the cause. Its command is still running, and continues by itself. See `ferrite ctl job`.";
     JobLagging: "job_lagging", Warning, Cluster, "A continuous backup or a standby is behind",
