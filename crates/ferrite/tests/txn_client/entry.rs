@@ -205,7 +205,8 @@ async fn an_unreachable_store_points_to_the_entry_port() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "it measures time; `cargo xtask cluster entry` runs it"]
 async fn writes_resume_after_each_kill() {
-    const ROUNDS: usize = 9;
+    // Each node twice. After a third crash, `safe-to-stop` no longer counts on a store.
+    const ROUNDS: usize = 6;
     let mut balanced = Balanced::start().await;
     let client = balanced.connect().await;
     let mut longest: f64 = 0.0;
