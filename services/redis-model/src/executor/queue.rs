@@ -69,6 +69,8 @@ pub(super) struct Queue {
     contended: HashMap<Bytes, MonoTime>,
     /// The last failure to reach the cluster.
     outage: Option<(MonoTime, Error)>,
+    /// The keys of the batch that had this failure.
+    unreached: KeySet,
     timeout: Duration,
 }
 
@@ -99,6 +101,7 @@ impl Queue {
             regrouping: Regrouping::default(),
             contended: HashMap::new(),
             outage: None,
+            unreached: KeySet::default(),
             timeout,
         }
     }
@@ -206,6 +209,7 @@ impl Queue {
             .extend(report.conflicts.into_iter().map(|head| (head, now + CONTENDED_FOR)));
         if let Some(error) = report.outage {
             self.outage = Some((now, error));
+            self.unreached = batch.hashes.iter().copied().collect();
         }
         for (mut job, stamps) in report.blocked {
             job.work.on_parked();
@@ -253,12 +257,15 @@ impl Queue {
     }
 
     /// A job can wait long behind conflicts and scripts. It fails sooner if the batches before it could not reach the cluster.
+    /// Behind such a batch with one of its keys, it would probably take a whole timeout too, so it must have waited only briefly.
     fn is_overdue(&self, job: &Job, now: MonoTime) -> bool {
         let saw_outage = self.outage.as_ref().is_some_and(|(at, _)| *at > job.queued_at);
-        let limit = if saw_outage {
-            self.timeout
-        } else {
+        let limit = if !saw_outage {
             self.timeout + CONFLICT_TIMEOUT
+        } else if job.exclusive.iter().any(|hash| self.unreached.contains(hash)) {
+            self.timeout / 10
+        } else {
+            self.timeout
         };
         !job.has_parked && now.since(job.queued_at) > limit
     }
@@ -312,6 +319,38 @@ mod tests {
             queue.push(job(&executor, [2]));
             assert_eq!(queue.take(START + waited).is_some(), is_overtaken);
         }
+    }
+
+    #[test]
+    fn a_job_that_waited_for_a_key_through_an_outage_does_not_wait_through_another() {
+        const TIMEOUT: Duration = Duration::from_secs(4);
+        let executor = Executor::new(TIMEOUT);
+        let mut queue = executor.queue.lock();
+        let push = |queue: &mut Queue, key: usize, queued_at: MonoTime| {
+            queue.push(Job {
+                queued_at,
+                ..job(&executor, [key])
+            })
+        };
+        push(&mut queue, 1, START);
+        let failing = queue.take(START).expect("the key is free");
+        let (behind, end) = (START + TIMEOUT / 4, START + TIMEOUT);
+        push(&mut queue, 1, behind);
+        push(&mut queue, 2, behind);
+        let recent = end - TIMEOUT / 20;
+        push(&mut queue, 1, recent);
+        let report = Report {
+            outage: Some(Error::Unavailable("timed out".into())),
+            ..Report::default()
+        };
+        queue.release(failing, report, end);
+        let next = queue.take(end).expect("the keys are free");
+        let times = |jobs: &[Job]| Vec::from_iter(jobs.iter().map(|job| job.queued_at));
+        assert_eq!(
+            (times(&next.overdue), times(&next.jobs)),
+            (vec![behind], vec![behind, recent])
+        );
+        assert!(matches!(next.overdue_error, Error::Unavailable(_)));
     }
 
     #[test]
