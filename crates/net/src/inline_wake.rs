@@ -61,6 +61,16 @@ pub fn at_once<F: Future>(work: F) -> impl Future<Output = F::Output> {
     })
 }
 
+/// Runs each of hyper's futures in its own task, under [`at_once`].
+#[derive(Clone)]
+pub struct Spawn;
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawn {
+    fn execute(&self, work: F) {
+        tokio::spawn(at_once(work));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::pin::pin;

@@ -93,20 +93,10 @@ impl ConnectionState {
     }
 }
 
-/// Runs each request in its own task.
-#[derive(Clone)]
-struct Spawn;
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawn {
-    fn execute(&self, request: F) {
-        tokio::spawn(inline_wake::at_once(request));
-    }
-}
-
 impl Http {
     /// Serves the connection until the peer closes it, or until its requests finish after `stop`.
     pub fn serve(self, connection: Connection, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        let mut builder = Builder::new(Spawn);
+        let mut builder = Builder::new(inline_wake::Spawn);
         // The timer enables hyper's 30 s timeout for incomplete request headers.
         builder.http1().timer(TokioTimer::new());
         builder
