@@ -12,8 +12,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use net::descriptors::Pools;
+use net::inline_wake;
 use proto::errorpb;
 use proto::tikvpb::tikv_server::TikvServer;
 use tls::{Dialer, Stream};
@@ -251,7 +252,7 @@ fn describe(error: &hyper::Error) -> String {
 
 /// Starts HTTP/2 on `stream`. The connection closes after its last sender and its last request.
 fn handshake(stream: Box<dyn Stream>, descriptor: Option<OwnedSemaphorePermit>) -> BoxFuture<'static, hyper::Result<Sender>> {
-    let mut builder = Builder::new(TokioExecutor::new());
+    let mut builder = Builder::new(inline_wake::Spawn);
     builder
         .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW)
