@@ -2,6 +2,7 @@
 //!
 //! Keys and values stay in the encoded batches that brought them. An insertion therefore copies nothing and counts no reference.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -216,8 +217,28 @@ impl Stripe {
         (bytes as u64 * count as u64).checked_div(sample as u64).unwrap_or(0)
     }
 
+    /// Returns how many keys at the start of `group` satisfy `is_above`. It tries both ends first, because most ranges include all
+    /// versions of a key, and each step of a search misses the CPU's cache.
+    pub fn count_above(&self, group: &[u32], is_above: impl Fn(&[u8]) -> bool) -> usize {
+        let is_above = |slot: &u32| is_above(self.key(*slot));
+        match group {
+            [.., newest] if is_above(newest) => group.len(),
+            [oldest, between @ .., _] if is_above(oldest) => 1 + between.partition_point(is_above),
+            _ => 0,
+        }
+    }
+
+    /// A binary search that starts with the lowest key, because most writes add the newest version.
     fn search(&self, group: &[u32], key: &[u8]) -> Result<usize, usize> {
-        group.binary_search_by(|slot| key.cmp(self.key(*slot)))
+        let compare = |slot: &u32| key.cmp(self.key(*slot));
+        let Some((newest, older)) = group.split_last() else {
+            return Err(0);
+        };
+        match compare(newest) {
+            Ordering::Less => Err(group.len()),
+            Ordering::Equal => Ok(older.len()),
+            Ordering::Greater => older.binary_search_by(compare),
+        }
     }
 
     fn newest_value(&self, slot: u32) -> Option<&[u8]> {

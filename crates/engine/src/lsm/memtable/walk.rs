@@ -47,7 +47,7 @@ impl Walk {
             seqno,
             forward,
             rest: None,
-            taken: VecDeque::new(),
+            taken: VecDeque::with_capacity(STEP_MIN),
             step: STEP_MIN,
         };
         walk.take_from(bounds);
@@ -79,15 +79,17 @@ impl Walk {
             // Holding two stripes could deadlock with another walk, once writers wait for both.
             locked = locked.filter(|(number, _)| *number == stripe);
             let (_, stripe) = locked.get_or_insert_with(|| (stripe, self.memtable.stripes[stripe as usize].0.read()));
-            self.taken.extend(entry(stripe, slot, self.seqno));
+            if let Some(entry) = entry(stripe, slot, self.seqno) {
+                self.taken.push_back(entry);
+            }
         }
     }
 
     fn take_from_group(&mut self, group: Group, [low, high]: [Bound<&[u8]>; 2]) {
         let stripe = self.memtable.stripes[group.stripe].0.read();
         let slots = stripe.group(group.hash);
-        let count_above = |key: &[u8]| slots.partition_point(|slot| *stripe.key(*slot) > *key);
-        let count_from = |key: &[u8]| slots.partition_point(|slot| *stripe.key(*slot) >= *key);
+        let count_above = |key: &[u8]| stripe.count_above(slots, |other| other > key);
+        let count_from = |key: &[u8]| stripe.count_above(slots, |other| other >= key);
         let first = match high {
             Bound::Included(key) => count_above(key),
             Bound::Excluded(key) => count_from(key),
@@ -98,13 +100,17 @@ impl Walk {
             Bound::Excluded(key) => count_above(key),
             Bound::Unbounded => slots.len(),
         };
-        let descending = slots[first..end.max(first)]
-            .iter()
-            .filter_map(|slot| entry(&stripe, *slot, self.seqno));
-        if self.forward {
-            self.taken.extend(descending.rev().take(self.step));
-        } else {
-            self.taken.extend(descending.take(self.step));
+        let mut descending = slots[first..end.max(first)].iter();
+        while self.taken.len() < self.step
+            && let Some(slot) = if self.forward {
+                descending.next_back()
+            } else {
+                descending.next()
+            }
+        {
+            if let Some(entry) = entry(&stripe, *slot, self.seqno) {
+                self.taken.push_back(entry);
+            }
         }
     }
 }
