@@ -43,7 +43,7 @@ pub fn encode_bytes_to(key: &[u8], out: &mut Vec<u8>) {
 }
 
 pub fn encode_bytes(key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
+    let mut out = Vec::with_capacity(encoded_len(key.len()));
     encode_bytes_to(key, &mut out);
     out
 }

@@ -4,6 +4,8 @@ use std::ops::{Add, Sub};
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
 /// Nanoseconds on a monotonic clock, for leases, deadlines and ticks. Its origin is the start of the process or simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MonoTime(pub u64);
@@ -11,10 +13,10 @@ pub struct MonoTime(pub u64);
 impl MonoTime {
     /// Reads the machine's monotonic clock. Only for shells; state machines take time as an argument.
     pub fn now() -> MonoTime {
-        static START: OnceLock<Duration> = OnceLock::new();
-        let start = *START.get_or_init(|| read(STEADY));
+        static START: OnceLock<u64> = OnceLock::new();
+        let start = *START.get_or_init(|| read_nanos(STEADY));
         // Start at one second, so that subtracting a short duration does not saturate.
-        MonoTime(read(STEADY).saturating_sub(start).as_nanos() as u64 + 1_000_000_000)
+        MonoTime(read_nanos(STEADY).saturating_sub(start) + NANOS_PER_SECOND)
     }
 
     /// Returns the time since `earlier`, or zero if that is later.
@@ -45,21 +47,21 @@ const STEADY: libc::clockid_t = libc::CLOCK_MONOTONIC;
 
 /// Returns the CPU time that the calling thread has used. Only for shells.
 pub fn thread_time() -> Duration {
-    read(libc::CLOCK_THREAD_CPUTIME_ID)
+    Duration::from_nanos(read_nanos(libc::CLOCK_THREAD_CPUTIME_ID))
 }
 
 /// Returns the CPU time that all threads of the process have used.
 pub(crate) fn process_time() -> Duration {
-    read(libc::CLOCK_PROCESS_CPUTIME_ID)
+    Duration::from_nanos(read_nanos(libc::CLOCK_PROCESS_CPUTIME_ID))
 }
 
 #[allow(unsafe_code)] // the standard library does not read these clocks
-fn read(clock: libc::clockid_t) -> Duration {
+fn read_nanos(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes only to `time`, which is a valid `timespec`.
     let outcome = unsafe { libc::clock_gettime(clock, &mut time) };
     assert_eq!(outcome, 0, "the system has this clock");
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    time.tv_sec as u64 * NANOS_PER_SECOND + time.tv_nsec as u64
 }
 
 /// Milliseconds since 1970 on the wall clock, which may jump. It is used for the TSO and TTLs, never for leases.
