@@ -168,15 +168,36 @@ impl Call {
 
     /// Returns the call's error after its deadline has passed.
     pub fn deadline_error(&self, last: Option<Error>) -> Error {
-        let last = last.map(Box::new);
-        if self.undetermined {
-            Error::Undetermined { last }
-        } else {
-            Error::DeadlineExceeded {
+        match last {
+            last if self.undetermined => Error::Undetermined {
+                last: last.map(Box::new),
+            },
+            // One attempt has used all the time, and its error already says so.
+            Some(last @ Error::DeadlineExceeded { deadline, .. }) if deadline == self.given => last,
+            last => Error::DeadlineExceeded {
                 deadline: self.given,
                 attempts: self.retry.attempts,
-                last,
-            }
+                last: last.map(Box::new),
+            },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_names_each_deadline_once() {
+        let seeds = Seeds::new(0, Arc::default());
+        let call = |seconds: u64| Call::begin(Duration::from_secs(seconds), &seeds);
+        let text = |call: Call, last: Error| base::log::chain(&call.deadline_error(Some(last))).to_string();
+        let attempt = || call(1).deadline_error(None);
+        assert_eq!(text(call(1), attempt()), "timed out after 1s and 0 attempts");
+        assert_eq!(text(call(30), attempt()).matches("timed out").count(), 2);
+
+        let mut write = call(1);
+        write.on_undetermined();
+        assert!(matches!(write.deadline_error(Some(attempt())), Error::Undetermined { .. }));
     }
 }
