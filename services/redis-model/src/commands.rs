@@ -7,6 +7,7 @@ mod args;
 mod bitfield;
 mod bits;
 mod hash;
+mod hyperloglog;
 mod keys;
 mod lcs;
 mod list;

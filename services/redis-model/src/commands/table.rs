@@ -8,7 +8,7 @@ use super::stream::{claim, group, info, read};
 use super::string::TimeUnit::{Millis, Seconds, UnixMillis, UnixSeconds};
 use super::zset::combine::{Output, combine};
 use super::zset::range::{self, By};
-use super::{bitfield, bits, hash, keys, lcs, list, members, misc, object, scan, set, sort, stream, string, zset};
+use super::{bitfield, bits, hash, hyperloglog, keys, lcs, list, members, misc, object, scan, set, sort, stream, string, zset};
 use crate::command::Keys::{self, At, BeforeTimeout, Channel, Counted, From, Pairs, Script, StoreCounted, Streams, Two};
 use crate::command::Spec;
 use crate::context::{Context, Outcome};
@@ -66,6 +66,11 @@ pub static GROUPS: &[(&str, &[Spec])] = &[
         spec("bitpos", -3, READ, At(1), bits::bitpos),
         spec("getbit", 3, READ, At(1), bits::getbit),
         spec("setbit", 4, WRITE, At(1), bits::setbit),
+    ]),
+    ("HyperLogLog", &[
+        spec("pfadd", -2, WRITE, At(1), hyperloglog::pfadd),
+        spec("pfcount", -2, READ, From(1), hyperloglog::pfcount),
+        spec("pfmerge", -2, WRITE, From(1), hyperloglog::pfmerge),
     ]),
     ("Keys", &[
         spec("copy", -3, WRITE, Two, keys::copy),
@@ -243,7 +248,7 @@ pub const OUT_OF_SCOPE: &[(&str, &str)] = &[
         "geospatial indexes",
         "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
     ),
-    ("HyperLogLog", "pfadd pfcount pfdebug pfmerge pfselftest"),
+    ("debugging of HyperLogLog", "pfdebug pfselftest"),
     ("functions", "fcall fcall_ro function"),
     ("modules", "module"),
     ("connections to other servers", "migrate"),

@@ -93,6 +93,7 @@ impl Event {
             "set" | "setex" | "psetex" | "setnx" | "getset" | "mset" | "msetnx" | "bitop" => Event::SET,
             "incr" | "incrby" | "decr" | "decrby" => Event::new(b'$', "incrby"),
             "setbit" | "bitfield" => Event::new(b'$', "setbit"),
+            "pfadd" | "pfmerge" => Event::new(b'$', "pfadd"),
             "append" | "incrbyfloat" | "setrange" => Event::new(b'$', command),
             "expire" | "expireat" | "pexpire" | "pexpireat" => Event::EXPIRE,
             "persist" | "restore" => Event::generic(command),

@@ -155,7 +155,7 @@ async fn a_head_of_an_unknown_version_is_an_error_and_stays() {
 fn features_out_of_scope_are_named() {
     for (name, feature) in [
         ("GEOADD", "geospatial"),
-        ("pfadd", "HyperLogLog"),
+        ("pfdebug", "HyperLogLog"),
         ("FCALL", "functions"),
         ("JSON.SET", "modules"),
     ] {

@@ -2,6 +2,7 @@
 
 mod differential;
 mod dump;
+mod hyperloglog;
 mod session;
 
 use differential::{Connection, RedisServer};

@@ -7,6 +7,7 @@ use crate::harness::*;
 const WRITES: &str = "SET s 1; SET s 2 EX 1000; SET s 3 NX; SET s 4 KEEPTTL; INCR s; DECRBY s 2; INCRBYFLOAT s 1; APPEND s 1; \
     SETRANGE s 0 9; SETBIT s 100 1; BITOP NOT t s; BITOP AND t none; GETEX s PERSIST; GETEX s PX 900000; PERSIST s; PERSIST s; \
     MSET a 1 b 2; GETSET a 2; GETDEL a; EXPIRE b 1000; RENAME b c; COPY c d; MOVE d 1; EXPIRE c 0; DEL s none; \
+    PFADD p a; PFADD p a; PFCOUNT p; PFMERGE q p; \
     HSET h f 1; HSETNX h f 2; HINCRBY h f 1; HINCRBYFLOAT h f 1; HDEL h none; HDEL h f; \
     RPUSH l 1 2 3 4 5 6; LPUSHX l 0; LSET l 0 7; LINSERT l BEFORE 1 8; LREM l 0 8; SORT l STORE m; LPOP l; BRPOP l 0; \
     LMOVE l l LEFT RIGHT; LTRIM l 0 0; RPOPLPUSH l n; LTRIM m 1 0; \

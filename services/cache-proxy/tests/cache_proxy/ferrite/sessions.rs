@@ -124,7 +124,7 @@ fn limits_and_permissions_fail_a_transaction() {
     for (rejected, error) in [
         (&large[..], "larger than request-max"),
         ("FLUSHALL", "set admin = true"),
-        ("PFADD h a", "no HyperLogLog"),
+        ("GEOADD g 0 0 a", "no geospatial indexes"),
         ("SUBSCRIBE news", "not allowed"),
     ] {
         let replies = pipeline(&mut client, &["MULTI", &large, rejected, "EXEC", "EXISTS large"]);

@@ -42,13 +42,18 @@ const STRINGS: &str = "set STRING VALUE
     !lcs k:a k:b [len] [idx] [minmatchlen,COUNT] [withmatchlen]
     !mset k:a MEMBER|ohmytext|abcabc k:b MEMBER|mynewtext|cabbac";
 
+// A sketch's bytes can differ, so HyperLogLog has keys of its own. `PFCOUNT` gets several, because Redis writes a single key.
 const BITS: &str = "setbit STRING BIT 0|1
     getbit STRING BIT
     bitcount STRING [OFFSET|INDEX,OFFSET|INDEX] [bit|byte]
     bitpos STRING 0|1 [OFFSET|INDEX] [BIT|INDEX] [bit|byte]
     bitop and|or|xor|not STRING STRING [STRING]
     bitfield STRING [overflow,wrap|sat|fail] set|incrby FIELD BIT|#2 INT [get,FIELD,BIT] [incrby,FIELD,BIT,INT]
-    bitfield_ro STRING [get,FIELD,BIT|#1] [set,u8,0,1]";
+    bitfield_ro STRING [get,FIELD,BIT|#1] [set,u8,0,1]
+    !pfadd k:sketch0|k:sketch1 [MEMBER] [VALUE]
+    !pfadd k:sketch0|k:sketch1 {MEMBER}
+    !pfcount k:sketch0|k:sketch1 k:sketch1|k:sketch2|KEY
+    !pfmerge k:sketch1|k:sketch2 [k:sketch0] [KEY]";
 
 const KEYS: &str = "del KEY [KEY]
     unlink KEY
