@@ -249,6 +249,10 @@ pub const OUT_OF_SCOPE: &[(&str, &str)] = &[
         "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
     ),
     ("debugging of HyperLogLog", "pfdebug pfselftest"),
+    (
+        "expiry of hash fields",
+        "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
+    ),
     ("functions", "fcall fcall_ro function"),
     ("modules", "module"),
     ("connections to other servers", "migrate"),

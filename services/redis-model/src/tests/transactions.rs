@@ -156,6 +156,7 @@ fn features_out_of_scope_are_named() {
     for (name, feature) in [
         ("GEOADD", "geospatial"),
         ("pfdebug", "HyperLogLog"),
+        ("HPEXPIRE", "hash fields"),
         ("FCALL", "functions"),
         ("JSON.SET", "modules"),
     ] {
