@@ -47,7 +47,8 @@ impl Walk {
             seqno,
             forward,
             rest: None,
-            taken: VecDeque::with_capacity(STEP_MIN),
+            // A group has a key, but a range of the sorted index is often empty.
+            taken: group.map_or_else(VecDeque::new, |_| VecDeque::with_capacity(STEP_MIN)),
             step: STEP_MIN,
         };
         walk.take_from(bounds);
