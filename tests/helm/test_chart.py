@@ -1,4 +1,4 @@
-"""Installs the Helm chart, and takes the cluster through the tasks in docs/how-to/kubernetes.md."""
+"""Installs the Helm chart, and takes the cluster through the tasks in docs/operate/kubernetes.md."""
 
 import contextlib
 import json

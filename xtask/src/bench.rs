@@ -154,7 +154,7 @@ fn has_flag(arguments: &[String], flags: &[&str]) -> bool {
     names.any(|name| flags.contains(&name))
 }
 
-/// Builds RocksDB only on request, because it is slow to compile (docs/design/engine.md).
+/// Builds RocksDB only on request, because it is slow to compile (docs/internals/engine.md).
 fn engine(arguments: &[String]) -> Result<Outcome> {
     let (rocksdb, arguments): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(|word| word == "--rocksdb");
     stage::must(&mut if rocksdb.is_empty() {

@@ -22,7 +22,7 @@ use crate::{needs, system, tools};
 pub struct Args {
     #[command(subcommand)]
     chaos: Chaos,
-    /// Use the RocksDB engine, which is slow to compile (docs/design/engine.md).
+    /// Use the RocksDB engine, which is slow to compile (docs/internals/engine.md).
     #[arg(long, global = true)]
     rocksdb: bool,
 }
@@ -103,7 +103,7 @@ enum Chaos {
     ///
     /// Covers transactions, raw writes, watches, imports, backups, restores, GC, compactions, splits, merges and moves.
     /// The faults are kills, pauses, partitions, full, slow and hung disks, bit flips and old copies of disks.
-    /// client-go runs as a second client. Full disks and partitions require root. See docs/design/testing.md.
+    /// client-go runs as a second client. Full disks and partitions require root. See docs/internals/testing.md.
     Everything {
         /// How long, in seconds. API V1 and API V2 run at the same time.
         #[arg(long, default_value_t = 1200)]
@@ -132,7 +132,7 @@ enum Chaos {
     /// Run random sequences of backups, restores, flashbacks, recoveries and promotions, with kills, against a model.
     ///
     /// Each command must succeed with a state that the manual allows, or fail and change nothing, or be completed by its
-    /// repetition. A failure is shrunk, and prints the command that replays it. See docs/design/testing.md.
+    /// repetition. A failure is shrunk, and prints the command that replays it. See docs/internals/testing.md.
     Recovery {
         /// How long, in seconds. A run of 1800 or more must reach every ordered pair of actions.
         #[arg(long, default_value_t = 1800)]
@@ -162,7 +162,7 @@ enum Chaos {
     Upgrade,
     /// Run the clients' suites and TiDB through entry ports, from a network namespace that reaches no node's own address.
     ///
-    /// The suites kill stores and PD members, each of which is an entry node. Requires root. See docs/design/testing.md.
+    /// The suites kill stores and PD members, each of which is an entry node. Requires root. See docs/internals/testing.md.
     Entry {
         /// Run only these suites.
         #[arg(long, value_enum, value_delimiter = ',')]

@@ -1,4 +1,4 @@
-//! The first program of docs/clients/rust.md: `cargo run -p ferrite-client --example first [ENDPOINTS]`.
+//! The first program of docs/build/clients/rust.md: `cargo run -p ferrite-client --example first [ENDPOINTS]`.
 
 use client::{ClientOptions, Error, RawClient, ScanOptions, TxnClient};
 use futures::TryStreamExt;

@@ -11,7 +11,7 @@
 //! - Malformed requests, rows and index entries give an [`Error`], never a panic.
 //! - A page is a complete result for the keys that it covers. TiDB merges pages as it merges the results of regions.
 //!
-//! This crate knows nothing of MVCC, regions or threads. See `docs/design/coprocessor.md`.
+//! This crate knows nothing of MVCC, regions or threads. See `docs/internals/coprocessor.md`.
 
 mod analyze;
 mod checksum;

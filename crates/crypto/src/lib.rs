@@ -17,7 +17,7 @@
 //! Callers keep their checksums outside the sealed bytes. A torn write or a flipped bit therefore fails a checksum as it does
 //! without encryption, and [`Error::Forged`] means that the data was changed together with its checksum.
 //!
-//! `docs/design/encryption.md` describes the whole design.
+//! `docs/internals/encryption.md` describes the whole design.
 
 mod cipher;
 mod config;

@@ -39,7 +39,7 @@ Examples:
   ferrite ctl restore --from /mnt/backups --to-time '2026-12-28 14:03:07Z'
 
 A URL is a directory that all stores share, or starts with s3://, gs:// or azure://.
-Repeat an interrupted command to resume it. See docs/how-to/back-up.md.";
+Repeat an interrupted command to resume it. See docs/operate/back-up.md.";
 
 /// Create, continue, list, verify and prune backups.
 #[derive(Debug, clap::Args)]

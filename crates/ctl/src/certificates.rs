@@ -24,7 +24,7 @@ Examples:
   ferrite ctl certificates db-4=db-4.example.com,10.0.0.4
   ferrite ctl certificates --days 90 db-1             renew db-1, which reloads it without a restart
 
-docs/how-to/secure.md explains how to install the files.";
+docs/operate/secure.md explains how to install the files.";
 
 /// Create server and client certificates, without connecting to a cluster.
 ///

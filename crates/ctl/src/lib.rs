@@ -81,7 +81,7 @@ Conventions:
   Times     2026-12-28T14:03:07Z, '2026-12-28 14:03:07 +0000', '... UTC', or a timestamp
   Spans     300ms, 90s, 10m, 26h, 14d
 
-Each command has its own --help. For troubleshooting, see docs/how-to/monitor.md.
+Each command has its own --help. For troubleshooting, see docs/operate/monitor.md.
 Exit codes: 0 done, 1 no (not found), 2 error."#;
 
 /// For direct connections to stores, which bypass the client.

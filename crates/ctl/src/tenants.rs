@@ -29,7 +29,7 @@ Examples:
   ferrite ctl grant elector write --etcd-prefix /election/
 
 The first grant turns enforcement on. From then on, a certificate that is neither an admin nor a peer can use only what it is
-granted. See docs/how-to/tenants.md.";
+granted. See docs/operate/tenants.md.";
 
 /// Give a certificate access to a keyspace (--keyspace) or to key prefixes.
 #[derive(Debug, clap::Args)]

@@ -35,7 +35,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Each region continues from the surviving replica with the most recent log. Writes that only the lost stores had are lost.
 /// A replica on a rolled-back disk counts as lost, but can still be the one with the most recent log.
-/// Prints the plan; --yes applies it and removes the lost stores. See docs/how-to/recover.md.
+/// Prints the plan; --yes applies it and removes the lost stores. See docs/operate/recover.md.
 #[derive(Debug, clap::Args)]
 pub struct UnsafeRecoverArgs {
     #[command(flatten)]

@@ -23,7 +23,7 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Show the cluster level, or finish an upgrade; exit code 1 while it is unfinished.
 ///
 /// New formats and features wait for the cluster level. Until `finish` raises it, any node can return to the previous release.
-/// See docs/how-to/upgrade.md.
+/// See docs/operate/upgrade.md.
 #[derive(Debug, clap::Args)]
 pub struct UpgradeArgs {
     #[command(subcommand)]

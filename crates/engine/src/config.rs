@@ -11,7 +11,7 @@ section! { "engine",
     /// How a store keeps data on disk.
     pub struct EngineConfig {
         /// `lsm`, of which `fjall` is an alias. Applies only to new data directories. `rocksdb`, in a build with
-        /// `--features rocksdb`, is deprecated: it lacks encryption, repair and write limits. See `docs/how-to/leave-rocksdb.md`.
+        /// `--features rocksdb`, is deprecated: it lacks encryption, repair and write limits. See `docs/operate/leave-rocksdb.md`.
         pub kind: Kind = Kind::Lsm,
         /// Size of the block cache, an eighth of which caches single rows. At least 1MiB. `0` chooses an eighth of the
         /// memory up to 256MiB, or a quarter of it if the process may use more than 4 cores and 8GiB.

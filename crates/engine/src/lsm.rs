@@ -1,7 +1,7 @@
 //! [`LsmEngine`], the default engine: an LSM tree for each column family, with one WAL and one manifest for all.
 //!
 //! The SST format comes from the fjall project's `lsm-tree` crate. The WAL, the memtables and the levels
-//! are our own; `docs/design/engine.md` explains why.
+//! are our own; `docs/internals/engine.md` explains why.
 //!
 //! # The path of a batch
 //!

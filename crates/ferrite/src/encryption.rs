@@ -102,7 +102,7 @@ impl Encryption {
         if role.has_store() {
             ensure!(
                 !masters.config().is_on() || engine::stored_kind(&store.join("engine")) != Some(engine::Kind::RocksDb),
-                "{} uses RocksDB, which cannot be encrypted; see docs/how-to/leave-rocksdb.md",
+                "{} uses RocksDB, which cannot be encrypted; see docs/operate/leave-rocksdb.md",
                 store.display()
             );
             check(&store, engine::is_encrypted(&store.join("engine")))?;

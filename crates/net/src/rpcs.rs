@@ -1,7 +1,7 @@
 //! The table of RPCs: one row for each, with everything that the servers decide about it outside its handler.
 //!
 //! The rows are in [`tikv`], `store` and `pd`. The listener looks a request's row up once. Only a connection with every role may
-//! call a path that has none, and a test compares the table with the protobuf descriptors. `docs/design/rpcs.md` explains how to
+//! call a path that has none, and a test compares the table with the protobuf descriptors. `docs/internals/rpcs.md` explains how to
 //! add an RPC or a column.
 
 mod pd;

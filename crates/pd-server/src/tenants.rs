@@ -126,7 +126,7 @@ impl TenantService {
         for (node, outcome) in nodes.iter().zip(outcomes) {
             let obstacle = match outcome {
                 Ok(response) if response.obstacle.is_empty() => continue,
-                Ok(response) => format!("{}; see docs/how-to/tenants.md", response.obstacle),
+                Ok(response) => format!("{}; see docs/operate/tenants.md", response.obstacle),
                 Err(status) if status.code() == tonic::Code::Unimplemented => "it runs an older release; upgrade it".to_owned(),
                 Err(status) => format!("it does not respond ({}); start or remove it", status.message()),
             };

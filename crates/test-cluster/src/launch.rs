@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use crate::{Cluster, TIMEOUT, must};
 
 /// The environment variable that names a configuration file for the servers of all tests. It lets the same tests run on another
-/// engine (docs/design/engine.md).
+/// engine (docs/internals/engine.md).
 const TEST_CONFIG: &str = "FERRITE_TEST_CONFIG";
 
 /// How the processes of a cluster are started.

@@ -1,4 +1,4 @@
-//! Garbage collection of old versions (`docs/design/rfcs/0008-garbage-by-compaction-and-by-search.md`).
+//! Garbage collection of old versions (`docs/internals/rfcs/0008-garbage-by-compaction-and-by-search.md`).
 //!
 //! # Problem
 //!

@@ -1,4 +1,4 @@
-# docs/how-to/kubernetes.md explains how to install and operate this chart.
+# docs/operate/kubernetes.md explains how to install and operate this chart.
 
 # The image that you built from packaging/Containerfile. The tag defaults to the chart's appVersion.
 image:
@@ -31,7 +31,7 @@ allowInsecure: false
 # Use "[::]" in an IPv6 cluster.
 listenAddress: 0.0.0.0
 
-# The Service NAME-entry, whose port 2370 serves the whole database. See docs/how-to/entry-port.md.
+# The Service NAME-entry, whose port 2370 serves the whole database. See docs/operate/entry-port.md.
 entry:
   # LoadBalancer or NodePort make it reachable from outside. The certificate must cover the name that clients use.
   type: ClusterIP

@@ -29,7 +29,7 @@ Examples:
   ferrite-build-cache --dir cache --max_size 50
       Replace bazel-remote: the same flags, on ports 8080 and 9092.
 
-See docs/services/build-cache.md for the settings of each build tool.
+See docs/services/build-cache/README.md for the settings of each build tool.
 Exit codes: 0 success, 1 a check failed, 2 error.";
 
 /// A remote build cache for Bazel, Gradle, Maven, ccache, sccache, Turborepo, Nx and moon.

@@ -1,6 +1,6 @@
 //! The configuration. Flags override the TOML file, which overrides the defaults.
 //!
-//! `docs/services/build-cache-configuration.md` is generated from the options' doc comments, and a test fails if it is stale.
+//! `docs/services/build-cache/configuration.md` is generated from the options' doc comments, and a test fails if it is stale.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

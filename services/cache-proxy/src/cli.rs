@@ -36,7 +36,7 @@ Examples:
 
 Exit codes: 0 for success, 1 if --check-config finds errors, an import is not verified or a migration leaves keys, 2 for
 any other error.
-Documentation: docs/services/cache-proxy.md";
+Documentation: docs/services/cache-proxy/README.md";
 
 /// A sharding proxy for Redis and memcached.
 #[derive(Parser)]

@@ -1,4 +1,4 @@
-//! The TOML configuration. `docs/services/cache-proxy-configuration.md` is generated from the doc comments of the options, and a
+//! The TOML configuration. `docs/services/cache-proxy/configuration.md` is generated from the doc comments of the options, and a
 //! test fails if it is stale.
 
 mod check;

@@ -23,7 +23,7 @@ Examples:
   ferrite-thumbnails sign --config thumbnails.toml /rs:fit:300/plain/https://example.com/cat.jpg
       Print the signed path.
 
-See docs/services/thumbnails.md for the URL options.
+See docs/services/thumbnails/README.md for the URL options.
 Exit codes: 0 success, 1 --check-config found errors, 2 any other error.";
 
 /// An HTTP service that resizes and converts images, compatible with imgproxy.

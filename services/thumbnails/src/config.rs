@@ -1,5 +1,5 @@
 //! The configuration. Flags override `IMGPROXY_*` variables, which override the TOML file.
-//! `docs/services/thumbnails-configuration.md` is generated from the doc comments here.
+//! `docs/services/thumbnails/configuration.md` is generated from the doc comments here.
 
 mod imgproxy;
 mod validate;
@@ -423,10 +423,10 @@ mod tests {
 
     #[test]
     fn the_reference_page_is_fresh() {
-        let about = "`--config` reads a TOML file. [`IMGPROXY_*` variables](thumbnails-imgproxy.md) override it, and flags override \
+        let about = "`--config` reads a TOML file. [`IMGPROXY_*` variables](imgproxy.md) override it, and flags override \
                      both. `--check-config` prints all errors. `--print-config` prints the effective settings, with secrets hidden.";
         let page = Config::reference_page("Thumbnails", "services/thumbnails/src/config.rs", about);
-        chassis::config::assert_documented::<Config>("services/thumbnails-configuration.md", &page);
+        chassis::config::assert_documented::<Config>("services/thumbnails/configuration.md", &page);
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub(super) fn test(profile: Profile, language: Language) -> Result<Outcome> {
 }
 
 fn example(page: &str) -> Result<String> {
-    docs::block_after(&format!("docs/clients/{page}.md"), SECTION)
+    docs::block_after(&format!("docs/build/clients/{page}.md"), SECTION)
 }
 
 fn pytest(python: &Path, example: &Path) -> Command {

@@ -35,7 +35,7 @@ fn create(root: &Path, release: &str) -> Result<Outcome> {
     let mut pip = Command::new(fixtures::install_pytest()?);
     pip.args(["-m", "pip", "download", "--quiet", "--disable-pip-version-check"]);
     stage::must(pip.arg(tools::PYTEST).arg("--dest").arg(home.join("downloads")))?;
-    let transaction = docs::block_after("docs/tutorial/quick-start.md", "## Run a transaction from Python")?;
+    let transaction = docs::block_after("docs/quick-start.md", "## Run a transaction from Python")?;
     fs::write(home.join("transaction.py"), transaction)?;
     fixtures::write_example(Language::Python, &home)?;
     Ok(Outcome::Passed)

@@ -73,8 +73,8 @@ pub fn block_after(page: &str, text: &str) -> Result<String> {
 
 fn all_pages() -> Result<Vec<String>> {
     let mut pages = vec!["README.md".to_owned()];
-    for entry in fs::read_dir(workspace::root().join("docs/tutorial"))? {
-        pages.push(format!("docs/tutorial/{}", entry?.file_name().display()));
+    for entry in fs::read_dir(workspace::root().join("docs/build"))? {
+        pages.push(format!("docs/build/{}", entry?.file_name().display()));
     }
     pages.sort();
     Ok(pages)

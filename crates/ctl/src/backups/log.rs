@@ -24,7 +24,7 @@ const KEEP_HISTORY_MIN: Duration = Duration::from_secs(60);
 /// Write every change to a log next to the backups, so that `restore --to-time` can restore any moment.
 ///
 /// The command takes a full backup whenever the log has none to start from. It runs until SIGINT or SIGTERM, and exits 0 if
-/// everything up to that signal can be restored. Run it again to resume. See docs/how-to/point-in-time-recovery.md.
+/// everything up to that signal can be restored. Run it again to resume. See docs/operate/point-in-time-recovery.md.
 #[derive(Debug, clap::Args)]
 pub struct FollowArgs {
     /// The directory of the backups: a shared directory, or s3://, gs:// or azure://BUCKET/PATH.

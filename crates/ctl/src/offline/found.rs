@@ -16,7 +16,7 @@ use super::keys::Keys;
 
 /// Rebuild PD from a store's data, after the data of all PD members is lost.
 ///
-/// Stores keep their data. Placement rules, settings and etcd data are lost. See docs/how-to/recover.md.
+/// Stores keep their data. Placement rules, settings and etcd data are lost. See docs/operate/recover.md.
 #[derive(Debug, clap::Args)]
 pub struct FoundArgs {
     data_dir: PathBuf,

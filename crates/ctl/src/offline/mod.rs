@@ -37,7 +37,7 @@ Examples:
   ferrite ctl offline unsafe-recover --lost-stores 4,5 store-1 store-2        print the plan
   ferrite ctl offline unsafe-recover --lost-stores 4,5 --yes store-1 store-2  apply the plan
 
-Pass the --data-dir of a stopped `ferrite server`. See docs/how-to/recover.md for the steps.";
+Pass the --data-dir of a stopped `ferrite server`. See docs/operate/recover.md for the steps.";
 
 /// Inspect and repair the data directory of a stopped store.
 #[derive(Debug, clap::Args)]

@@ -37,7 +37,7 @@ Examples:
 /// Copy data from a TiKV or Ferrite cluster into this one, then compare them; exit code 1 if they differ.
 ///
 /// Stop the source's writers first, because later writes count as differences. Run the same command again to resume.
-/// With --follow, the writers keep running until you switch over; see docs/how-to/standby.md.
+/// With --follow, the writers keep running until you switch over; see docs/operate/standby.md.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct MigrateArgs {

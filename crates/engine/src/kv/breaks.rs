@@ -1,7 +1,7 @@
 //! Breaks in history: operations after which some past states of a range can no longer be reproduced.
 //!
 //! A break is a [`RangeEvent`] in a [`FeedState`](super::FeedState). It has a range of raw or of transactional keys, the time
-//! span `[from_ts, ts)`, and a [`Cause`]. This module decides what each cause means. `docs/design/history.md` has the reasons.
+//! span `[from_ts, ts)`, and a [`Cause`]. This module decides what each cause means. `docs/internals/history.md` has the reasons.
 
 use std::collections::BTreeMap;
 

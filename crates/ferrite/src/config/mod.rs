@@ -542,7 +542,7 @@ impl Config {
             return None;
         };
         Some(format!(
-            "{subject}: this engine is deprecated, and lacks encryption, repair and write limits; see docs/how-to/leave-rocksdb.md"
+            "{subject}: this engine is deprecated, and lacks encryption, repair and write limits; see docs/operate/leave-rocksdb.md"
         ))
     }
 

@@ -259,7 +259,7 @@ fn a_store_skips_join_addresses_of_other_clusters() {
     assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
 }
 
-/// Follows docs/how-to/recover.md, after one replacement was started too early.
+/// Follows docs/operate/recover.md, after one replacement was started too early.
 #[test]
 fn two_of_three_machines_are_replaced() {
     let mut cluster = with_data(&[Part::Both; 3]);

@@ -68,7 +68,7 @@ pub fn recall(dir: &Path, registry: &Registry) {
 pub fn check_can_enforce(registry: &Registry) -> anyhow::Result<()> {
     match registry.obstacle() {
         Some(obstacle) if registry.is_enforced() => {
-            bail!("the cluster enforces grants, but {obstacle}: correct the section [security], see docs/how-to/tenants.md")
+            bail!("the cluster enforces grants, but {obstacle}: correct the section [security], see docs/operate/tenants.md")
         }
         _ => Ok(()),
     }

@@ -1,5 +1,5 @@
 //! Five Raft nodes in memory on one thread. The example forms a group, replicates entries, transfers the leadership and replaces
-//! a failed member. Run it with `cargo run --example five_nodes [-- --seed 7]`, and read `docs/tutorial/raft.md` alongside it.
+//! a failed member. Run it with `cargo run --example five_nodes [-- --seed 7]`, and read `docs/internals/raft.md` alongside it.
 //!
 //! The run is deterministic: time is a count of ticks, messages arrive in order, and election timeouts come from the seed. The
 //! exit code is 0 if every check passes, and 1 otherwise.
@@ -209,7 +209,7 @@ fn main() -> ExitCode {
         eprintln!("usage: five_nodes [--seed NUMBER]");
         return ExitCode::from(2);
     };
-    println!("Five Raft nodes in memory, seed {seed}. A tick is the unit of time; docs/tutorial/raft.md walks through the code.");
+    println!("Five Raft nodes in memory, seed {seed}. A tick is the unit of time; docs/internals/raft.md walks through the code.");
     match run(seed) {
         Ok(cluster) => {
             println!(

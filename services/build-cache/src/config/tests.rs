@@ -7,7 +7,7 @@ fn the_reference_page_is_fresh() {
     let about = "`--config` names a TOML file, and flags override it. `--check-config` reports all errors. `--print-config` prints the \
                  effective configuration with secrets hidden.";
     let page = Config::reference_page("Build cache", "services/build-cache/src/config.rs", about);
-    chassis::config::assert_documented::<Config>("services/build-cache-configuration.md", &page);
+    chassis::config::assert_documented::<Config>("services/build-cache/configuration.md", &page);
 }
 
 #[test]

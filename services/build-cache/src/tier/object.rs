@@ -1,7 +1,7 @@
 //! An object store as a tier: S3, Google Cloud Storage, Azure, an HTTP server that accepts PUT, or a directory.
 //!
 //! An object is a [`Head`] followed by the body. Its path is `PREFIX/cas/ab/<hex>`, `PREFIX/cas-blake3/ab/<hex>` or
-//! `PREFIX/named/<hash of the instance>/ab/<hex>`, as documented in `docs/services/build-cache.md`.
+//! `PREFIX/named/<hash of the instance>/ab/<hex>`, as documented in `docs/services/build-cache/README.md`.
 
 use std::sync::Arc;
 use std::time::Duration;

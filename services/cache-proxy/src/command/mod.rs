@@ -679,14 +679,14 @@ mod tests {
 
     #[test]
     fn the_page_is_fresh() {
-        let path = std::path::Path::new("../../docs/services/cache-proxy-commands.md");
+        let path = std::path::Path::new("../../docs/services/cache-proxy/commands.md");
         if std::env::var_os("BLESS").is_some() {
             std::fs::write(path, page()).expect("writes");
         }
         let found = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             found == page(),
-            "docs/services/cache-proxy-commands.md is stale; run: BLESS=1 cargo test -p ferrite-cache-proxy --lib page"
+            "docs/services/cache-proxy/commands.md is stale; run: BLESS=1 cargo test -p ferrite-cache-proxy --lib page"
         );
     }
 }

@@ -386,7 +386,7 @@ mod tests {
                      with secrets hidden. The proxy reloads the file when it changes and on SIGHUP. If the new file has an error, the proxy \
                      rejects all of it and keeps the old configuration.";
         let page = Config::reference_page("Cache proxy", "services/cache-proxy/src/config.rs", about);
-        chassis::config::assert_documented::<Config>("services/cache-proxy-configuration.md", &page);
+        chassis::config::assert_documented::<Config>("services/cache-proxy/configuration.md", &page);
     }
 
     #[test]

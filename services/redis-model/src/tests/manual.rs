@@ -2,7 +2,7 @@
 
 use crate::commands::table::{GROUPS, OUT_OF_SCOPE};
 
-const PAGE: &str = "../../docs/services/redis-commands.md";
+const PAGE: &str = "../../docs/services/cache-proxy/redis-commands.md";
 const START: &str = "<!-- Generated from services/redis-model/src/commands/table.rs. -->\n";
 const END: &str = "<!-- End of the generated part. -->\n";
 

@@ -32,7 +32,7 @@ const COUNT_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// Make a standby a consistent snapshot of its source, and end its job; exit code 1 if there is no standby.
 ///
 /// Stop `migrate --follow` first. The source may be unreachable. Without --yes, the command only prints the source's time that
-/// each standby has reached, and the number of keys that it would undo. See docs/how-to/standby.md.
+/// each standby has reached, and the number of keys that it would undo. See docs/operate/standby.md.
 #[derive(Debug, clap::Args)]
 pub struct PromoteArgs {
     /// Promote only these jobs of `ferrite ctl job` [default: every standby].

@@ -1,4 +1,4 @@
-//! [`Mirror`]: a copy that a watch maintains, as docs/how-to/watch.md describes.
+//! [`Mirror`]: a copy that a watch maintains, as docs/build/watch.md describes.
 //!
 //! After every batch, the copy must be the state at the checkpoint. The watch may end with an error instead, and the copy then
 //! starts again from a snapshot. A watch keeps receiving while it is not read, so the copy is updated only between steps.

@@ -1,5 +1,5 @@
 //! Decides whether two replies mean the same. Each allowance is for something that Redis leaves open, or for a difference that
-//! `docs/services/redis-commands.md` states.
+//! `docs/services/cache-proxy/redis-commands.md` states.
 
 use super::generate::SCRIPT;
 use super::{Args, Frame};

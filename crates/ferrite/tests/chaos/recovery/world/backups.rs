@@ -1,4 +1,4 @@
-//! Takes, restores and prunes backups, as docs/how-to/back-up.md describes.
+//! Takes, restores and prunes backups, as docs/operate/back-up.md describes.
 
 use anyhow::{Context, Result, ensure};
 use base::{Ts, WallTime};

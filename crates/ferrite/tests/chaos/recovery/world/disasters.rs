@@ -1,4 +1,4 @@
-//! Loses the primary's PD, or most of its replicas, and recovers them as docs/how-to/recover.md describes.
+//! Loses the primary's PD, or most of its replicas, and recovers them as docs/operate/recover.md describes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Follows the primary with a log, restores times from it, and damages its directory. See docs/how-to/point-in-time-recovery.md.
+//! Follows the primary with a log, restores times from it, and damages its directory. See docs/operate/point-in-time-recovery.md.
 
 use std::process::Command;
 

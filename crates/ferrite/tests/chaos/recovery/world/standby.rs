@@ -1,4 +1,4 @@
-//! Makes the spare cluster a standby and promotes it, as docs/how-to/standby.md describes.
+//! Makes the spare cluster a standby and promotes it, as docs/operate/standby.md describes.
 //!
 //! A promotion swaps the two clusters, so the next standby is a failback.
 
