@@ -75,9 +75,6 @@ enum Bench {
     /// Serve raw gets and puts without doing any work, as a baseline for `ycsb kv`.
     #[command(hide = true)]
     Echo(ycsb::echo::Args),
-    /// Generate the load of `tikv-client` for `clients`.
-    #[command(hide = true)]
-    TikvClientLoad(conformance::load::Args),
 }
 
 fn main() -> ExitCode {
@@ -101,7 +98,6 @@ fn main() -> ExitCode {
         Bench::CacheProxyDpdk(args) => cache_proxy::dpdk::run(&args).map(|()| true),
         Bench::Backup(args) => backup::run(&args).map(|()| true),
         Bench::Demo(args) => demo::run(&args).map(|()| true),
-        Bench::TikvClientLoad(args) => clients::tikv_client_load(&args).map(|()| true),
         Bench::Echo(args) => ycsb::echo::serve(&args).map(|()| true),
     };
     match done {

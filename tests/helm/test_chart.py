@@ -17,7 +17,7 @@ from kubelet import Kubelet
 
 HERE = pathlib.Path(__file__).resolve().parent
 CHART = HERE.parents[1] / "packaging/helm/ferrite"
-OLD_DATA = HERE.parents[1] / "crates/ferrite/tests/compat/0.3.0/v1.tar.gz"
+OLD_DATA = HERE.parents[1] / "tests/releases/0.3.0/v1.tar.gz"
 MONITORING = "/apis/monitoring.coreos.com/v1/namespaces/default"
 LOG_LINES = 15
 

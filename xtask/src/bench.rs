@@ -181,6 +181,7 @@ fn clients(mut report: Report, arguments: &[String]) -> Result<bool> {
     arguments.extend(["--runner".into(), format!("rust={} load", core.display())]);
     arguments.extend(bindings::runners(Profile::Release, &Language::ALL, "load"));
     if is_built {
+        stage::must(&mut workspace::build(Profile::Release, &[workspace::TIKV_CLIENT_TESTS]))?;
         report.stage("bench", || stage::run(&mut harness(Profile::Release, &arguments)?));
     }
     Ok(report.finish())

@@ -10,7 +10,7 @@ use clap::Subcommand;
 
 use crate::stage::{self, Report};
 use crate::test::output;
-use crate::workspace::{self, Profile};
+use crate::workspace::{self, CLUSTER_TESTS, Profile};
 use crate::{needs, system, tools};
 
 /// Run long fault-injection tests on real processes.
@@ -282,19 +282,22 @@ pub fn run(args: &Args) -> Result<bool> {
             ("network::network", *dev, std::iter::once(seconds).chain(seed).collect())
         }
     };
-    let tests = match args.chaos {
+    let module = match args.chaos {
         Chaos::LargeTxn { .. } => "txn_client",
         Chaos::Failover { .. } => "backup",
         _ => "chaos",
     };
-    let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", tests]);
-    test.args(if dev { Profile::Dev } else { Profile::Release }.flags());
+    let profile = if dev { Profile::Dev } else { Profile::Release };
+    let mut server = workspace::build(profile, &["ferrite-server"]);
+    let mut test = workspace::cargo(&["test", "--locked", "--package", CLUSTER_TESTS, "--test", "suite"]);
+    test.args(profile.flags());
     if args.rocksdb {
-        let config = workspace::root().join("crates/ferrite/tests/rocksdb.toml");
-        test.args(["--features", "rocksdb"]).env("FERRITE_TEST_CONFIG", config);
+        server.arg("--features=ferrite-server/rocksdb");
+        test.env("FERRITE_TEST_CONFIG", workspace::root().join("tests/cluster/rocksdb.toml"));
     }
+    stage::must(&mut server)?;
     test.args(["--", "--exact", "--include-ignored", "--nocapture"])
-        .args(name.split(' '));
+        .args(name.split(' ').map(|name| format!("{module}::{name}")));
     if matches!(args.chaos, Chaos::PowerCut { .. }) {
         // The single store's restarts have a time limit, so the cluster's load must not run beside them.
         test.arg("--test-threads=1");
@@ -337,7 +340,7 @@ fn upgrade(args: &Args) -> Result<bool> {
     for (stage, binary) in binaries {
         let version = Command::new(&binary).arg("--version").output();
         let version = version.with_context(|| format!("run {}", binary.display()))?.stdout;
-        let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", "compat"]);
+        let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", "suite"]);
         test.args(Profile::Dev.flags())
             .args(["--", "--include-ignored", "--nocapture", "upgrade::"]);
         if String::from_utf8_lossy(&version).contains(PREVIOUS) {

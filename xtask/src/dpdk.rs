@@ -24,17 +24,17 @@ pub fn check(subcommand: &str, run: impl FnOnce(&mut Command) -> Result<Outcome>
         return Ok(Outcome::Skipped(format!("{} is not installed", needs::LIBDPDK.1)));
     }
     let mut cargo = workspace::cargo(&[subcommand, "--workspace", "--locked", "--quiet", FEATURE]);
-    run(cargo.arg("--test=dpdk"))
+    run(cargo.arg("--test=cache_proxy"))
 }
 
-/// Runs the tests whose names contain `filter`. It replaces the proxy's binary with one that has the feature. `selection` is that
+/// Runs the tests of the module `dpdk` that match `filter`. It replaces the proxy's binary with one that has the feature. `selection` is that
 /// of the preceding build, whose dependencies it then reuses.
 pub fn test(report: &mut Report, selection: &[String], filter: &str) {
     let name = "cache proxy on DPDK";
     if let Err(error) = system::ensure_with(&needs()) {
         return report.stage(name, || Outcome::missing(error));
     }
-    let mut test = workspace::cargo(&["test", "--locked", FEATURE, "--test=dpdk"]);
+    let mut test = workspace::cargo(&["test", "--locked", FEATURE, "--test=cache_proxy"]);
     output::stage(report, name, test.args(selection).args(["--", filter]));
 }
 

@@ -35,8 +35,7 @@ fn parse(metadata: &Value) -> Option<Vec<Package>> {
             name: json["name"].as_str()?.to_owned(),
             dir: dir.strip_prefix(root).ok()?.to_owned(),
             is_default: defaults.contains(&json["id"]),
-            runs_server: json["name"] != "ferrite-server"
-                && dependencies.any(|used| used["name"] == "ferrite-test-cluster" && used["kind"] == "dev"),
+            runs_server: json["name"] != "ferrite-server" && dependencies.any(|used| used["name"] == "ferrite-test-cluster"),
         })
     };
     metadata["packages"].as_array()?.iter().map(package).collect()

@@ -11,6 +11,10 @@ use crate::stage;
 
 /// Selecting this package with another makes cargo reuse the dependencies of the workspace build.
 pub const FEATURES: &str = "ferrite-features";
+/// The tests on real processes that `cargo test` leaves out.
+pub const CLUSTER_TESTS: &str = "ferrite-cluster-tests";
+/// The tests and the load generator that use the `tikv-client` crate.
+pub const TIKV_CLIENT_TESTS: &str = "ferrite-tikv-client-tests";
 /// Each is the name of a package and of its binary.
 pub const SERVICES: [&str; 3] = ["ferrite-build-cache", "ferrite-cache-proxy", "ferrite-thumbnails"];
 

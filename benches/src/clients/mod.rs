@@ -7,8 +7,6 @@
 //! Sequential writes are limited by the stores, whichever client sends them. They are therefore also compared by the time spent
 //! outside the stores, which is derived from the stores' request metrics.
 
-mod peer;
-
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -16,7 +14,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use client::{ClientOptions, RawClient};
 
-pub use self::peer::load as tikv_client_load;
 use crate::cluster::Cluster;
 use crate::process::sub_dir;
 use crate::report::{Goal, Origin, Table};
@@ -142,8 +139,8 @@ fn measure(args: &Args, cluster: &Cluster) -> Result<Cells> {
         .remove(CORE)
         .with_context(|| format!("`{CORE}` is not among the runners"))?;
     if !args.no_peer {
-        let peer = format!("{} tikv-client-load", std::env::current_exe()?.display());
-        commands.insert(PEER.to_owned(), peer);
+        let peer = std::env::current_exe()?.with_file_name("tikv-client-load");
+        commands.insert(PEER.to_owned(), peer.display().to_string());
     }
     let mut cells = Cells::new();
     for round in 0..args.rounds {

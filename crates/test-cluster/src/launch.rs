@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -114,6 +115,18 @@ pub fn binary() -> Result<PathBuf> {
         binary.display()
     );
     Ok(binary)
+}
+
+/// Like [`binary`], for use in a command line. Panics if the binary is missing.
+pub fn ferrite() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| must(binary()).display().to_string());
+    &PATH
+}
+
+/// Returns the directory with the data that each release has stored.
+pub fn releases() -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
+    root.expect("this crate is in `crates`").join("tests/releases")
 }
 
 /// Returns loopback addresses with ports from [`testkit::free_port`].

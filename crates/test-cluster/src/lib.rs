@@ -12,13 +12,15 @@ mod cluster;
 mod http;
 mod launch;
 mod node;
+mod small_disk;
 
 use std::time::Duration;
 
 pub use cluster::{Cluster, rows};
 pub use http::get;
-pub use launch::{Host, Launch, Part, binary, free_ports};
+pub use launch::{Host, Launch, Part, binary, ferrite, free_ports, releases};
 pub use node::Node;
+pub use small_disk::SmallDisk;
 pub use testkit::Playground;
 
 /// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.

@@ -38,7 +38,7 @@ pub fn run(only: &[Suite]) -> Result<bool> {
     for suite in if only.is_empty() { Suite::value_variants() } else { only } {
         match suite {
             Suite::Failover => {
-                let mut test = cargo_test(&["txn_client"], None);
+                let mut test = cargo_test(workspace::CLUSTER_TESTS, None);
                 test.args(["--ignored", "--nocapture", "entry::writes_resume_after_each_kill"]);
                 output::stage(&mut report, "writes resume", &mut test);
             }
@@ -60,8 +60,8 @@ pub fn run(only: &[Suite]) -> Result<bool> {
             }),
             Suite::Rust => {
                 let runner = format!("target.'cfg(all())'.runner = [{:?}, {:?}]", script("isolate.py"), ferrite());
-                let mut test = cargo_test(&["raw_client", "txn_client"], Some(&runner));
-                test.args(["tikv_crate::whole_api", "raw_api_", "stores_killed_while_clients_write"]);
+                let mut test = cargo_test(workspace::TIKV_CLIENT_TESTS, Some(&runner));
+                test.args(["txn::whole_api", "raw_api_", "stores_killed_while_clients_write"]);
                 output::stage(&mut report, "TiKV's Rust client", &mut test);
             }
             Suite::Tidb => report.stage("TiDB", || stage::run(&mut isolated(&clients::tidb_command(TIDB_TESTS)?))),
@@ -82,11 +82,10 @@ fn conformance(report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Returns the command that runs test binaries of the server. Further arguments go to them.
-fn cargo_test(binaries: &[&str], config: Option<&str>) -> Command {
-    let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server"]);
+/// Returns the command that runs the integration tests of `package`. Further arguments go to them.
+fn cargo_test(package: &str, config: Option<&str>) -> Command {
+    let mut test = workspace::cargo(&["test", "--locked", "--package", package, "--test", "suite"]);
     test.args(Profile::Dev.flags());
-    test.args(binaries.iter().flat_map(|binary| ["--test", *binary]));
     test.args(config.into_iter().flat_map(|config| ["--config", config]))
         .arg("--");
     test

@@ -1,4 +1,4 @@
-//! Tests of TiKV's format that need no cluster. `crates/ferrite/tests/backup/tikv.rs` compares it with RocksDB and OpenSSL.
+//! Tests of TiKV's format that need no cluster. `backup::tikv` in `tests/cluster` compares it with RocksDB and OpenSSL.
 
 use base::{Ts, codec};
 use prost::Message;

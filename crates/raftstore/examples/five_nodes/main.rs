@@ -209,7 +209,9 @@ fn main() -> ExitCode {
         eprintln!("usage: five_nodes [--seed NUMBER]");
         return ExitCode::from(2);
     };
-    println!("Five Raft nodes in memory, seed {seed}. A tick is the unit of time; docs/internals/raft.md walks through the code.");
+    println!(
+        "Five Raft nodes in memory, seed {seed}. A tick is the unit of time; docs/internals/raft.md walks through the code."
+    );
     match run(seed) {
         Ok(cluster) => {
             println!(

@@ -7,6 +7,8 @@ mod clients;
 mod cluster;
 mod connections;
 mod dedicated;
+#[cfg(feature = "dpdk")]
+mod dpdk;
 mod failover;
 mod ferrite;
 mod frames;

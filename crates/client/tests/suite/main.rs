@@ -1,0 +1,6 @@
+//! Tests the client through its public interface, against a fake cluster in the same process.
+
+mod fake;
+mod raw;
+mod txn;
+mod txn_faults;

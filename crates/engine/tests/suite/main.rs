@@ -1,0 +1,17 @@
+//! Tests the engines through their public interface, on real files.
+
+mod bad_files;
+mod common;
+mod conformance;
+mod corruption;
+mod crash;
+mod encryption;
+mod external;
+mod filter;
+mod ingest;
+mod levels;
+mod open;
+mod parallel_writer;
+mod prefixes;
+mod shortage;
+mod writer;

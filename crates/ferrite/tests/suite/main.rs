@@ -1,0 +1,8 @@
+//! Tests on real processes that `cargo test` runs. They are short, and need neither root nor another program.
+//!
+//! The other tests on real processes are in `tests/cluster`, at the root of the workspace.
+
+mod compat;
+mod hostile;
+mod own_client;
+mod wire;

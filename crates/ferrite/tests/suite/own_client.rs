@@ -1,0 +1,169 @@
+//! Tests the Rust client, and `ferrite ctl` on top of it, against a single-node database.
+
+mod api;
+mod applications;
+mod breaks;
+mod ctl_basics;
+mod ctl_txn;
+mod fence;
+mod hot_keys;
+mod transfer;
+mod watch;
+
+use std::process::{Command, Output};
+
+use client::{Api, ClientOptions, Keyspace, RawClient};
+use test_cluster::Cluster;
+
+/// Exercises the raw API on one cluster, with and without `BatchCommands`.
+async fn exercise(cluster: &Cluster, api: Api) {
+    for batch_commands in [true, false] {
+        let options = ClientOptions {
+            api: api.clone(),
+            batch_commands,
+            deadline: test_cluster::TIMEOUT,
+            ..Default::default()
+        };
+        let client = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");
+        let prefix = if api == Api::V1 { 0 } else { 4 };
+        api::whole_api(&client, prefix).await;
+    }
+}
+
+#[tokio::test]
+async fn api_v1() {
+    exercise(&Cluster::one(&[]), Api::V1).await;
+}
+
+#[tokio::test]
+async fn api_v1_with_ttl() {
+    exercise(&Cluster::one(&["--api-version", "v1ttl"]), Api::V1).await;
+}
+
+#[tokio::test]
+async fn api_v2() {
+    exercise(&Cluster::one(&["--api-version", "v2"]), Api::V2(Keyspace::Id(0))).await;
+}
+
+/// A region with many reads is split near the middle of the keys that are read. An idle region is not split.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hot_region_is_split() {
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(config.path(), "[server]\nsplit-qps = 200\n[pd]\nmerge-after = \"0s\"\n").expect("write");
+    let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
+    let options = ClientOptions {
+        deadline: test_cluster::TIMEOUT,
+        ..Default::default()
+    };
+    let client = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");
+    let key = |number: usize| format!("key{number:04}");
+    let pairs = (0..1000).map(|number| (key(number), "value"));
+    client.batch_put(pairs).await.expect("batch put");
+    let split_keys = || -> Vec<String> {
+        let (code, out, err) = ctl(&cluster, &["region", "--json"]);
+        assert_eq!(code, 0, "{err}");
+        let parse = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("an object a line");
+        let start = |region: serde_json::Value| region["start"].as_str().unwrap_or_default().to_owned();
+        out.lines().map(parse).map(start).filter(|start| !start.is_empty()).collect()
+    };
+    assert_eq!(split_keys(), [] as [&str; 0]);
+    // The region must be hot for ten consecutive seconds, and each stall of the machine restarts that count.
+    let deadline = base::MonoTime::now() + 4 * test_cluster::TIMEOUT;
+    while split_keys().is_empty() {
+        assert!(base::MonoTime::now() < deadline, "the region did not split");
+        // Read concurrently, so that the rate does not depend on how quickly each process is scheduled.
+        for first in (0..1000).step_by(10) {
+            let reads = (first..first + 10).map(|number| client.get(key(number * 7 % 1000)));
+            let found = futures::future::try_join_all(reads).await.expect("get");
+            assert!(found.iter().all(Option::is_some), "from {first} on: {found:?}");
+        }
+    }
+    let border = &split_keys()[0];
+    assert!(*border > key(150) && *border < key(850), "split at {border}");
+}
+
+/// Runs `ferrite ctl`, and returns its exit code, standard output and standard error.
+fn ctl(cluster: &Cluster, line: &[&str]) -> (i32, String, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
+    command.arg("ctl").args(["--pd-addr", &cluster.endpoints()[0]]).args(line);
+    let Output { status, stdout, stderr } = command.output().expect("the binary runs");
+    let text = |bytes| String::from_utf8(bytes).expect("text");
+    (status.code().expect("ended by itself"), text(stdout), text(stderr))
+}
+
+#[test]
+fn ctl_swaps_deletes_ranges_and_compacts() {
+    let cluster = Cluster::one(&[]);
+    let run = |line: &str| {
+        let (code, out, _) = ctl(&cluster, &line.split(' ').collect::<Vec<_>>());
+        (code, out)
+    };
+    let done = (0, String::new());
+    assert_eq!(run("cas a 1 --expect-absent"), done);
+    assert_eq!(run("cas a 2 --expect 0"), (1, "1\n".into()));
+    assert_eq!(run("cas a 2 --expect 1"), done);
+    assert_eq!(run("cas b --delete --expect 1").0, 1);
+
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(file.path(), b"\xff\\n\r\n").expect("write");
+    for key in ["b1", "b2", "c"] {
+        assert_eq!(run(&format!("put {key} --value-file {}", file.path().display())), done);
+    }
+    assert_eq!(run("get --hex 63"), (0, "ff5c6e0d0a\n".into()));
+    assert_eq!(run("put d --value-file /no/such/file").0, 2);
+    assert_eq!(run("del-range --prefix b").0, 2);
+    assert_eq!(run("del-range c b --yes").0, 2);
+    assert_eq!(run("scan --keys-only").1, "a\nb1\nb2\nc\n");
+    assert_eq!(run("del-range --prefix b --yes"), done);
+
+    assert_eq!(run("region --split-at b").0, 0);
+    assert_eq!(run("compact --store 99999").0, 2);
+    let tables = cluster.nodes[0].data_dir().join("store/engine/raw-default/tables");
+    let sst_count = || std::fs::read_dir(&tables).expect("the directory exists").count();
+    assert_eq!(sst_count(), 0);
+    assert_eq!(cluster.ctl_json(&["compact"])[0]["store"], cluster.nodes[0].store_id());
+    assert!(sst_count() > 0);
+    assert_eq!(run("scan --keys-only").1, "a\nc\n");
+    assert!(cluster.nodes[0].metric("ferrite_raftstore_region_events_total{kind=\"split\"}") >= 1.0);
+}
+
+#[test]
+fn ctl_reads_writes_and_inspects_the_cluster() {
+    let cluster = Cluster::one(&[]);
+    let done = |line: &[&str]| {
+        let (code, out, err) = ctl(&cluster, line);
+        assert_eq!(code, 0, "{line:?}: {err}");
+        out
+    };
+    done(&["put", "a", r"line\n\xff"]);
+    done(&["put", "b", "2"]);
+    done(&["put", "--hex", "6300", "33"]);
+    assert_eq!(done(&["get", "a"]), "line\\n\\xff\n");
+    assert_eq!(done(&["get", "--hex", "6300"]), "33\n");
+    assert_eq!(done(&["get", "a", "--json"]), "{\"value\":\"line\\\\n\\\\xff\"}\n");
+    assert_eq!(done(&["scan"]), "a\tline\\n\\xff\nb\t2\nc\\x00\t3\n");
+    assert_eq!(done(&["scan", "--reverse", "--limit", "2", "--keys-only"]), "c\\x00\nb\n");
+    assert_eq!(done(&["scan", "b", "c"]), "b\t2\n");
+    assert_eq!(done(&["scan", "--prefix", "c"]), "c\\x00\t3\n");
+    done(&["del", "a"]);
+    assert_eq!(ctl(&cluster, &["get", "a"]), (1, String::new(), "not found\n".into()));
+
+    let json = |line: &[&str]| -> serde_json::Value { serde_json::from_str(&done(line)).expect("one object") };
+    let store = json(&["store", "--json"]);
+    assert_eq!(store["state"], "up");
+    let id = store["id"].to_string();
+    assert_eq!(json(&["store", &id, "--json"])["address"], store["address"]);
+    assert_eq!(ctl(&cluster, &["store", "99999"]).0, 1);
+    let region = json(&["region", "--key", "b", "--json"]);
+    assert_eq!(region["leader"], store["id"]);
+    assert_eq!(json(&["region", &region["id"].to_string(), "--json"])["id"], region["id"]);
+    assert_eq!(ctl(&cluster, &["region", "99999"]).0, 1);
+    assert!(done(&["region"]).starts_with("ID"));
+    assert_eq!(json(&["member", "--json"])["role"], "leader");
+    let ts = || json(&["tso", "--json"])["ts"].as_u64().expect("a number");
+    assert!(ts() < ts());
+
+    let (code, out, err) = ctl(&cluster, &["get", r"bad\q"]);
+    assert_eq!((code, out.as_str()), (2, ""));
+    assert!(err.contains("cannot be read"), "{err}");
+}

@@ -1,0 +1,202 @@
+//! Breaks in history and write fences, as a job sets them and as clients meet them.
+
+use std::time::Duration;
+
+use backup::job::breaks::{self, Cause};
+use backup::job::{Connections, Selection};
+use base::{StoreId, Ts};
+use client::{
+    AbortKind, ClientOptions, Error, Hint, KeyRange, RawClient, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
+};
+use futures::TryStreamExt;
+use proto::cdcpb::Follower;
+use proto::ferrite_backup::Span;
+use proto::kvrpcpb::{Context, DeleteRangeRequest};
+use proto::tikvpb::tikv_client::TikvClient;
+use test_cluster::{Cluster, TIMEOUT};
+
+struct Clients {
+    raw: RawClient,
+    txn: TxnClient,
+}
+
+impl Clients {
+    async fn of(cluster: &Cluster) -> Clients {
+        let options = ClientOptions {
+            deadline: TIMEOUT,
+            ..Default::default()
+        };
+        Clients {
+            raw: RawClient::connect(&cluster.endpoints(), options.clone()).await.unwrap(),
+            txn: TxnClient::connect(&cluster.endpoints(), options).await.unwrap(),
+        }
+    }
+
+    async fn now(&self) -> Ts {
+        self.txn.timestamp().await.unwrap()
+    }
+
+    async fn commit(&self, key: &'static str, options: TxnOptions) -> Result<(), Error> {
+        let mut txn = self.txn.begin(options);
+        txn.put(key, "v").await?;
+        txn.commit().await.map(drop)
+    }
+
+    /// Writes a raw key, deletes a raw range, and commits an optimistic and a pessimistic transaction. Returns why each fails.
+    async fn write_in_every_way(&self, key: &'static str) -> [Option<AbortKind>; 4] {
+        let pessimistic = TxnOptions {
+            pessimistic: true,
+            ..TxnOptions::default()
+        };
+        let results = [
+            self.raw.put(key, "v").await,
+            self.raw.delete_range(KeyRange::key(key)).await,
+            self.commit(key, TxnOptions::default()).await,
+            self.commit(key, pessimistic).await,
+        ];
+        results.map(|result| {
+            let error = result.err()?;
+            assert_eq!(error.hint(), Hint::Refused, "{error}");
+            error.abort_kind()
+        })
+    }
+
+    fn set_fence_token(&self, owner: Ts) {
+        self.raw.set_fence_token(owner);
+        self.txn.set_fence_token(owner);
+    }
+
+    async fn watch_after(&self, checkpoint: Ts) -> Watch {
+        let options = WatchOptions {
+            after: Some(checkpoint),
+            progress_interval: Duration::ZERO,
+            ..WatchOptions::default()
+        };
+        self.txn.watch(KeyRange::prefix("in/"), options).await.unwrap()
+    }
+
+    /// Returns the message of a read that a break prevents.
+    async fn must_not_read(&self, key: &'static str, ts: Ts) -> String {
+        let error = self.txn.snapshot(ts).get(key).await.unwrap_err();
+        assert_eq!(error.abort_kind(), Some(AbortKind::BrokenHistory), "{error}");
+        error.to_string()
+    }
+
+    /// Deletes a transactional range within one region.
+    async fn delete_range(&self, start: &'static str, end: &'static str) {
+        let found = self.txn.pd().region(self.txn.border(start)).await.unwrap();
+        let (region, leader) = (found.region.unwrap(), found.leader.unwrap());
+        let (store, _) = self.txn.pd().store(StoreId(leader.store_id)).await.unwrap();
+        let request = DeleteRangeRequest {
+            context: Some(Box::new(Context {
+                region_id: region.id,
+                region_epoch: region.region_epoch,
+                peer: Some(leader),
+                ..Context::default()
+            })),
+            start_key: start.into(),
+            end_key: end.into(),
+            ..DeleteRangeRequest::default()
+        };
+        let mut store = TikvClient::connect(format!("http://{}", store.address)).await.unwrap();
+        let response = store.kv_delete_range(request).await.unwrap().into_inner();
+        assert!(response.region_error.is_none() && response.error.is_empty(), "{response:?}");
+    }
+}
+
+/// The transactional and the raw keys with the prefix `in/`.
+fn spans() -> [Span; 2] {
+    [true, false].map(|is_txn| Selection::client_span(None, &KeyRange::prefix("in/"), is_txn))
+}
+
+/// Reads a watch up to `ts`, and returns the causes of its breaks, each with whether it has ended.
+async fn breaks_until(watch: &mut Watch, ts: Ts) -> Result<Vec<(Cause, bool)>, WatchError> {
+    let mut found = Vec::new();
+    while watch.checkpoint() < ts {
+        tokio::time::timeout(TIMEOUT, watch.try_next()).await.expect("a batch")?;
+        found.extend(watch.breaks().iter().map(|found| (found.cause, found.has_ended)));
+    }
+    Ok(found)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn breaks_fail_old_reads_increments_and_watches_also_after_a_restart() {
+    let (mut cluster, dir) = (Cluster::one(&[]), tempfile::tempdir().unwrap());
+    let (clients, follower) = (Clients::of(&cluster).await, Clients::of(&cluster).await);
+    let (jobs, spans) = (Connections::new(clients.txn.pd()), spans());
+    follower.txn.watch_as(Follower::Standby);
+    for key in ["gone", "in/a", "kept"] {
+        clients.commit(key, TxnOptions::default()).await.unwrap();
+    }
+    let before = clients.now().await;
+    let is_too_old = |result: Result<Vec<(Cause, bool)>, WatchError>| matches!(result, Err(WatchError::CheckpointTooOld { .. }));
+
+    let of_earlier_cluster = Ts::compose(before.physical_ms() - 3_600_000, 0);
+    let mut resumed = clients.watch_after(of_earlier_cluster).await;
+    assert!(is_too_old(breaks_until(&mut resumed, before).await));
+
+    let [full, next] = ["full", "next"].map(|name| dir.path().join(name).display().to_string());
+    assert!(cluster.ctl(&["backup", "create", "--to", &full]).status.success());
+    clients.delete_range("g", "h").await;
+    assert!(clients.must_not_read("gone", before).await.contains("a range deletion"));
+    let increment = cluster.ctl(&["backup", "create", "--to", &next, "--base", &full]);
+    let stderr = String::from_utf8_lossy(&increment.stderr);
+    assert!(
+        !increment.status.success() && stderr.contains("take a full backup"),
+        "{stderr}"
+    );
+
+    let mut live = clients.watch_after(before).await;
+    let owner = clients.now().await;
+    assert!(breaks::open(&jobs, &spans, owner).await.unwrap());
+    let during = clients.now().await;
+    assert!(is_too_old(breaks_until(&mut live, during).await));
+    assert!(clients.txn.snapshot(during).get("in/a").await.unwrap().is_some());
+    assert!(breaks::list(&jobs, &spans).await.unwrap().open_restore().is_some());
+    let mut following = follower.watch_after(during).await;
+    let now = clients.now().await;
+    assert_eq!(breaks_until(&mut following, now).await.unwrap(), [(Cause::Restore, false)]);
+    assert!(breaks::end(&jobs, &spans, owner).await.unwrap());
+    let after = clients.now().await;
+    assert_eq!(breaks_until(&mut following, after).await.unwrap(), [(Cause::Restore, true)]);
+
+    cluster.nodes[0].kill();
+    cluster.start_all();
+    assert!(clients.must_not_read("in/a", during).await.contains("a restore"));
+    assert!(clients.txn.snapshot(after).get("in/a").await.unwrap().is_some());
+    assert!(clients.txn.snapshot(before).get("kept").await.unwrap().is_some());
+    let history = breaks::list(&jobs, &spans).await.unwrap();
+    assert_eq!(history.unreadable_at(during).map(breaks::Break::cause), Some(Cause::Restore));
+    assert!(history.unreadable_at(after).is_none() && history.open_restore().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_fence_admits_only_its_owner_and_follows_a_split() {
+    let cluster = Cluster::one(&[]);
+    let (application, follower) = (Clients::of(&cluster).await, Clients::of(&cluster).await);
+    let (jobs, spans) = (Connections::new(application.txn.pd()), spans());
+    let (accepted, rejected) = ([None; 4], [Some(AbortKind::Fenced); 4]);
+    assert_eq!(application.write_in_every_way("in/a").await, accepted);
+
+    let first = follower.now().await;
+    assert!(breaks::fence(&jobs, &spans, first).await.unwrap());
+    follower.set_fence_token(first);
+    let boundaries = vec![application.txn.border("in/m")];
+    application.txn.pd().split_regions(boundaries).await.unwrap();
+    for key in ["in/a", "in/z"] {
+        assert_eq!(application.write_in_every_way(key).await, rejected, "{key}");
+        assert_eq!(follower.write_in_every_way(key).await, accepted, "{key}");
+    }
+    assert_eq!(application.write_in_every_way("out").await, accepted);
+
+    let promotion = application.now().await;
+    assert!(breaks::fence(&jobs, &spans, promotion).await.unwrap());
+    assert_eq!(follower.write_in_every_way("in/a").await, rejected);
+    assert!(breaks::record(&jobs, &spans, Cause::Promotion, promotion).await.unwrap());
+    assert!(breaks::unfence(&jobs, &spans, promotion).await.unwrap());
+    let late = breaks::fence(&jobs, &spans, first).await;
+    assert!(matches!(late, Err(backup::Error::LeaseLost)), "{late:?}");
+    assert_eq!(follower.write_in_every_way("in/a").await, rejected);
+    assert_eq!(application.write_in_every_way("in/a").await, accepted);
+    assert!(breaks::list(&jobs, &spans).await.unwrap().fences.is_empty());
+}

@@ -1,0 +1,55 @@
+//! What `ferrite ctl` reports to a new user with one server.
+
+use std::time::Duration;
+
+use base::MonoTime;
+use test_cluster::{Cluster, TIMEOUT, rows};
+use tls::authority::{Authority, Files};
+
+#[test]
+fn one_default_server() {
+    let cluster = Cluster::one(&[]);
+    let deadline = MonoTime::now() + TIMEOUT;
+    let has_statistics = || {
+        rows(&cluster.ctl(&["store", "--plain-json"]))
+            .iter()
+            .any(|store| store["regions"] != 0)
+    };
+    while !(cluster.ctl(&["rule", "check"]).status.success() && has_statistics()) {
+        assert!(MonoTime::now() < deadline, "{:?}", cluster.ctl(&["rule", "check"]));
+        std::thread::park_timeout(Duration::from_millis(100));
+    }
+    assert_eq!(cluster.ctl(&["rule", "check", "--strict"]).status.code(), Some(1));
+
+    let table = String::from_utf8(cluster.ctl(&["store"]).stdout).unwrap();
+    assert!(table.contains("REGIONS  USED") && table.ends_with("iB\n"), "{table}");
+    let id = cluster.nodes[0].store_id();
+    assert_eq!(cluster.ctl_json(&["store"])[0]["id"], id);
+    assert_eq!(rows(&cluster.ctl(&["store", "--plain-json"]))[0]["id"], id.to_string());
+
+    let output = cluster.ctl(&["keyspace", "create", "shop"]);
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("--api-version v2"),
+        "{output:?}"
+    );
+    assert!(
+        cluster
+            .ctl_json(&["keyspace"])
+            .iter()
+            .all(|keyspace| keyspace["name"] != "shop")
+    );
+}
+
+#[test]
+fn a_forgotten_ca_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let (authority, files) = (Authority::new("ours"), Files::new(dir.path(), "server"));
+    files.write(&[&authority], &authority.issue_until("server", 2099)).unwrap();
+    let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path.to_str().unwrap());
+    let cluster = Cluster::one(&["--ca-path", ca, "--cert-path", cert, "--key-path", key]);
+    let output = cluster.ctl_bare(&["get", "k"]);
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("pass --ca-path"),
+        "{output:?}"
+    );
+}

@@ -1,0 +1,5 @@
+//! Tests the wire format, the descriptors and the gRPC plumbing.
+
+mod descriptors;
+mod rpc;
+mod wire;

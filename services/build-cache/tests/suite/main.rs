@@ -1,0 +1,6 @@
+//! Tests the build cache through its protocols.
+
+mod common;
+mod server;
+mod tiers;
+mod tls;

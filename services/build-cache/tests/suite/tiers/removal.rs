@@ -1,0 +1,91 @@
+//! A purge reaches every server. An outage of a tier neither hides a failed one nor lets a write-once entry be replaced.
+
+use std::fs;
+
+use test_cluster::Cluster;
+
+use crate::common::wait_until;
+use crate::tiers::{Site, cluster_tier, files, folder, tier_stat};
+
+/// Makes the tier fail, by putting a file in the place of its directory.
+fn break_tier(site: &Site) {
+    let tier = site.dir.path().join("tier");
+    fs::rename(tier.join("shared"), tier.join("away")).expect("renames");
+    fs::write(tier.join("shared"), b"").expect("writes");
+}
+
+fn repair_tier(site: &Site) {
+    let tier = site.dir.path().join("tier");
+    fs::remove_file(tier.join("shared")).expect("removes");
+    fs::rename(tier.join("away"), tier.join("shared")).expect("renames");
+}
+
+#[test]
+fn a_purge_fails_until_the_tier_confirms_it() {
+    let site = Site::new(folder("write-back"));
+    let server = site.server("a");
+    assert_eq!(server.status("PUT", "/ci/gradle/00", b"bad"), 200);
+    wait_until("it is sent", || tier_stat(&server, "queued") == 0);
+    break_tier(&site);
+    assert_eq!(server.status("DELETE", "/admin/key/ci/gradle/00", b""), 503);
+    repair_tier(&site);
+    assert_eq!(server.status("DELETE", "/admin/key/ci/gradle/00", b""), 200);
+    assert_eq!(server.status("GET", "/ci/gradle/00", b""), 404);
+}
+
+#[test]
+fn a_purge_reaches_the_disks_of_running_and_stopped_servers() {
+    let cluster = Cluster::one(&[]);
+    let site = Site::new(|_| cluster_tier(&cluster, ""));
+    let [purging, running, stopped] = ["purging", "running", "stopped"].map(|name| site.server(name));
+    let [key, instance, kept] = ["/ci/gradle/00", "/all/gradle/00", "/ci/gradle/01"];
+    for path in [key, instance, kept] {
+        assert_eq!(purging.status("PUT", path, b"value"), 200);
+        for server in [&running, &stopped] {
+            wait_until("it is shared", || server.status("GET", path, b"") == 200);
+        }
+    }
+    drop(stopped);
+    for purge in ["/admin/key/ci/gradle/00", "/admin/instance/all"] {
+        wait_until("it is confirmed", || purging.status("DELETE", purge, b"") == 200);
+    }
+    for server in [running, site.server("stopped")] {
+        for path in [key, instance] {
+            wait_until("it is purged", || server.status("GET", path, b"") == 404);
+        }
+        assert_eq!(server.stats()["store"]["blobs"], 1, "the other entry stays");
+    }
+}
+
+#[test]
+fn a_purge_keeps_the_queued_upload_of_another_server_out_of_the_object_store() {
+    let cluster = Cluster::one(&[]);
+    let site = Site::new(|dir| folder("write-back")(dir) + cluster_tier(&cluster, "").as_str());
+    let [purging, sending] = ["purging", "sending"].map(|name| site.server(name));
+    let is_sent = |tier: usize| sending.stats()["tiers"][tier]["queued"] == 0;
+    assert_eq!(sending.status("PUT", "/ci/gradle/01", b"good"), 200);
+    wait_until("it is sent", || is_sent(0) && is_sent(1));
+    break_tier(&site);
+    assert_eq!(sending.status("PUT", "/ci/gradle/00", b"bad"), 200);
+    // A failed purge is not in the log, so the other server keeps its copy, as it does until it polls after a confirmed one.
+    wait_until("the upload is dropped", || {
+        assert_eq!(purging.status("DELETE", "/admin/key/ci/gradle/00", b""), 503);
+        is_sent(1)
+    });
+    repair_tier(&site);
+    assert_eq!(files(&site.dir.path().join("tier")).len(), 1);
+}
+
+#[test]
+fn an_nx_upload_during_an_outage_yields_to_the_first() {
+    let (site, path) = (Site::new(folder("write-back")), "/v1/cache/1");
+    let first = site.server("first");
+    assert_eq!(first.status("PUT", path, b"first"), 200);
+    wait_until("it is sent", || tier_stat(&first, "queued") == 0);
+    break_tier(&site);
+    assert_eq!(site.server("second").status("PUT", path, b"second"), 200);
+    repair_tier(&site);
+    let second = site.server("second");
+    wait_until("the queue is empty", || tier_stat(&second, "queued") == 0);
+    assert_eq!(second.call("GET", path, &[], b"").2, b"first");
+}

@@ -1,0 +1,103 @@
+//! The write fence of a standby, from the follower's start to the promotion.
+
+use client::AbortKind;
+use test_cluster::{Host, Part};
+
+use super::*;
+
+/// Returns why a raw write and a transaction fail.
+async fn rejections(clients: &Clients, key: &str) -> [Option<AbortKind>; 2] {
+    let raw = clients.raw.put(bytes(key), "late").await.err();
+    let changes = vec![(bytes(key), Some(bytes("late")))];
+    let txn = clients.txn.write(changes, TxnOptions::default()).await.err();
+    [raw, txn].map(|error| error?.abort_kind())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn only_the_follower_writes_before_the_promotion_and_only_applications_after_it() {
+    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
+    primary.put_both("a", "1").await;
+    let followers = follow_both(&target, &source);
+    must_both_catch_up(&standby, &primary).await;
+    for follower in followers {
+        must_stop(follower);
+    }
+    assert_eq!(rejections(&standby, "b").await, [Some(AbortKind::Fenced); 2]);
+    let directory = Backups::new();
+    let file = directory.at("pairs.csv");
+    std::fs::write(&file, "key,value\nb,1\n").unwrap();
+    must_fail(&target, &["import", &file, "--txn"], 2, "nothing was imported");
+
+    let (late, before) = (as_follower(&target).await, standby.txn.timestamp().await.unwrap());
+    assert_eq!(column(&target, &["promote", "--yes"], "compared"), [false, false]);
+    assert_eq!(rejections(&late, "b").await, [Some(AbortKind::Fenced); 2]);
+    let error = standby.txn.snapshot(before).get("a").await.unwrap_err();
+    assert!(error.to_string().contains("promotion"), "{error}");
+    standby.put_both("b", "2").await;
+
+    // As if the promotions had been killed after they lifted the fences.
+    let connections = Connections::new(standby.txn.pd());
+    for job in lease::list(&connections).await.unwrap().succeeded {
+        let interrupted = Lease::hold(&connections, &job.kind, String::new(), job.spans.clone(), async |lease| {
+            lease.set_checkpoint(job.checkpoint.clone());
+            lease.begin().await?;
+            Err::<(), _>(backup::Error::LeaseLost)
+        });
+        interrupted.await.unwrap_err();
+    }
+    assert_eq!(column(&target, &["promote", "--yes"], "undone_keys"), [0, 0]);
+    standby.must_both_be(&[("a", "1"), ("b", "2")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_fence_without_a_job_is_taken_over_or_lifted_only_on_request() {
+    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
+    let (from, connections) = (source.endpoints().join(","), Connections::new(standby.txn.pd()));
+    for value in ["1", "2"] {
+        primary.commit(&[("a", Some(value))]).await;
+        let follower = follow_source(&target, &source, &["--txn", "--yes"]);
+        must_catch_up(STANDBY, &standby, &primary).await;
+        must_stop(follower);
+        // This deletes only the record, like the loss of PD.
+        let job = lease::list(&connections).await.unwrap().unfinished.remove(0);
+        assert!(lease::forget(&connections, &job).await.unwrap());
+    }
+    must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
+    export_must_warn(&target, &["--txn"], "--as-is");
+    must_fail(&target, &["promote", "--yes"], 2, "--as-is");
+    must_fail(&target, &["promote", "--as-is"], 2, "pass --yes");
+    assert_eq!(rejections(&standby, "b").await, [None, Some(AbortKind::Fenced)]);
+
+    assert_eq!(column(&target, &["promote", "--as-is", "--yes"], "data"), ["txn"]);
+    standby.commit(&[("b", Some("3"))]).await;
+    assert_eq!(standby.txn_pairs().await, pairs(&[("a", "2"), ("b", "3")]));
+    must_fail(&target, &migrate(&from, &["--txn", "--follow", "--yes"]), 2, "were promoted");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_running_follower_gets_its_fence_when_the_upgrade_is_finished() {
+    let fixtures = test_cluster::releases();
+    let config = fixtures.join("small.toml");
+    let mut target = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &["--config", config.to_str().unwrap()]);
+    let dir = target.nodes[0].data_dir().to_owned();
+    std::fs::create_dir_all(&dir).unwrap();
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(fixtures.join("0.3.0/v1.tar.gz")).arg("-C").arg(&dir);
+    assert!(tar.status().unwrap().success());
+    target.start_all();
+
+    let source = Cluster::one(&[]);
+    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
+    let follower = follow_source(&target, &source, &["--txn", "--prefix", "standby/", "--allow-empty"]);
+    must_catch_up(STANDBY, &standby, &primary).await;
+    assert_eq!(rejections(&standby, "standby/early").await, [None, None]);
+    must_succeed(&target, &["upgrade", "finish", "--yes"]);
+    let is_fenced = async || rejections(&standby, "standby/early").await[1] == Some(AbortKind::Fenced);
+    wait_until("the fence", is_fenced).await;
+    primary.commit(&[("standby/new", Some("1"))]).await;
+    must_stop(follower);
+    let now = standby.txn.timestamp().await.unwrap();
+    assert_eq!(standby.txn.snapshot(now).get("standby/new").await.unwrap(), Some(bytes("1")));
+}

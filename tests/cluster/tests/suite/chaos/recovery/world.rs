@@ -1,0 +1,256 @@
+//! [`World`]: two clusters, their backups and followers, and the checks that follow every step.
+//!
+//! The actions are in the submodules. Each states from the manual whether its command must succeed, and what it must leave.
+
+mod archive;
+mod backups;
+mod data;
+mod disasters;
+mod execute;
+mod log;
+mod standby;
+
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use archive::Archive;
+use backups::Backup;
+use base::{MonoTime, Ts};
+use client::KeyRange;
+use proto::jobs::FOLLOWERS;
+use standby::Standby;
+
+use super::KINDS;
+use super::command::Follower;
+use super::mirror::Mirror;
+use super::site::Site;
+use super::step::{Action, Kill, Step, ZONES};
+use super::term::Term;
+use super::writer::Writer;
+use crate::chaos::model::Kind;
+use crate::chaos::model::timeline::{View, Window};
+
+/// The file that lists a world's steps and commands.
+pub const JOURNAL: &str = "journal.log";
+/// Enough to include a transaction that starts after the wait does.
+const WRITES_PER_STEP: u64 = 4;
+/// The snapshots of this many half steps are read after each step.
+const HALF_STEPS_READ: usize = 5;
+/// The deadline of a read that may fail.
+const DOUBTFUL_READ_DEADLINE: Duration = Duration::from_secs(2);
+
+/// The clients and followers are declared first, so that they end before their clusters.
+pub struct World {
+    writer: Writer,
+    mirrors: [Mirror; 2],
+    /// One for each term. The last one is the primary's.
+    archives: Vec<Archive>,
+    standby: Option<Standby>,
+    /// Those that still exist, oldest first.
+    backups: Vec<Backup>,
+    primary: Site,
+    spare: Site,
+    /// The current step's kill, until it is done.
+    kill: Option<Kill>,
+    previous: Option<Action>,
+    was_rejected: bool,
+    dir: PathBuf,
+    names_used: u64,
+    seed: u64,
+    journal: File,
+    started: MonoTime,
+}
+
+impl World {
+    pub fn start(dir: &Path, seed: u64) -> Result<World> {
+        let (journal, started) = (File::create(dir.join(JOURNAL))?, MonoTime::now());
+        let (primary, spare) = (Site::start("east", dir)?, Site::start("west", dir)?);
+        let term = Term::start(primary.clients.clone(), 0)?;
+        let mut world = World {
+            writer: Writer::start(&term, seed),
+            mirrors: KINDS.map(Mirror::new),
+            archives: vec![Archive::new(&term, &primary, dir, 0)?],
+            standby: None,
+            backups: Vec::new(),
+            primary,
+            spare,
+            kill: None,
+            previous: None,
+            was_rejected: false,
+            dir: dir.to_owned(),
+            names_used: 0,
+            seed,
+            journal,
+            started,
+        };
+        world.on_break("", Window::up_to(term.now()?));
+        world.check()?;
+        Ok(world)
+    }
+
+    /// Returns the action that must come first, if `action` would have nothing to work on.
+    pub fn lacks(&self, action: Action) -> Option<Action> {
+        match action {
+            Action::Restore if self.backups.is_empty() => Some(Action::Backup),
+            Action::RestoreTime | Action::DamageBackups if self.latest_log().is_err() => Some(Action::Follow),
+            Action::Prune if self.latest_used_archive().is_err() => Some(Action::Backup),
+            Action::Promote if self.standby.is_none() && self.previous != Some(Action::Promote) => Some(Action::Standby),
+            _ => None,
+        }
+    }
+
+    /// Returns true if a command of the last step has failed, as it was allowed to.
+    pub fn was_rejected(&self) -> bool {
+        self.was_rejected
+    }
+
+    /// Performs a step, after the one that it lacks, and checks the world.
+    pub fn perform(&mut self, step: Step) -> Result<()> {
+        if let Some(action) = self.lacks(step.action()) {
+            self.perform(Step::plain(action))?;
+        }
+        let now = self.term().now()?;
+        self.note(&format!("STEP {step} (the primary is {}, at {now})", self.primary.name));
+        self.kill = step.kill;
+        self.was_rejected = false;
+        let outcome = self.act(step).and_then(|()| self.check());
+        self.previous = Some(step.action());
+        // A server that has exited explains any other error.
+        let outcome = self.check_servers().and(outcome);
+        outcome.with_context(|| format!("step {step}"))
+    }
+
+    fn act(&mut self, step: Step) -> Result<()> {
+        match step.action() {
+            Action::Backup => self.back_up(step),
+            Action::Follow => self.follow(step),
+            Action::Restore => self.restore_backup(step),
+            Action::RestoreTime => self.restore_time(step),
+            Action::Flashback => self.flash_back(step),
+            Action::DeleteRange => self.delete_range(step),
+            Action::Import => self.import(step),
+            Action::RecoverPd => self.recover_pd(step),
+            Action::RecoverRegions => self.recover_regions(step),
+            Action::DamageBackups => self.damage_backups(step),
+            Action::Prune => self.prune(step),
+            Action::Standby => self.manage_standby(step),
+            Action::Promote => self.promote(step),
+        }
+    }
+
+    fn check(&mut self) -> Result<()> {
+        self.kill_if_pending()?;
+        let term = self.term();
+        // This comes before the writer can overwrite a wrong value.
+        for kind in KINDS {
+            let (found, view) = term.read(kind, "")?;
+            term.check(view, &found).context("the primary has wrong data")?;
+        }
+        let mut unfinished = self.primary.jobs()?.unfinished;
+        unfinished.retain(|job| !FOLLOWERS.contains(&job.kind.as_str()));
+        ensure!(unfinished.is_empty(), "the step has left unfinished jobs: {unfinished:?}");
+        term.resume_writer();
+        self.followers().into_iter().try_for_each(Follower::supervise)?;
+        self.writer.wait_for(WRITES_PER_STEP)?;
+        self.check_watches(&term)?;
+        term.mark()?;
+        for half_steps in 1..=HALF_STEPS_READ {
+            let ts = term.clock.lock().past(half_steps).ts;
+            ZONES.into_iter().try_for_each(|zone| check_snapshot(&term, zone, ts))?;
+        }
+        Ok(())
+    }
+
+    fn check_watches(&mut self, term: &Term) -> Result<()> {
+        let (goal, mut errors) = (term.now()?, Vec::<String>::new());
+        for mirror in &mut self.mirrors {
+            errors.extend(mirror.catch_up(term, goal)?);
+        }
+        errors.dedup();
+        for error in errors {
+            self.note(&error);
+        }
+        Ok(())
+    }
+
+    fn check_servers(&mut self) -> Result<()> {
+        for site in [&mut self.primary, &mut self.spare] {
+            if site.is_running() {
+                let name = site.name;
+                site.node().check_alive().with_context(|| format!("the server of {name}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn term(&self) -> Arc<Term> {
+        self.archives[self.current()].term.clone()
+    }
+
+    /// The index of the primary's archive.
+    fn current(&self) -> usize {
+        self.archives.len() - 1
+    }
+
+    fn latest_log(&self) -> Result<usize> {
+        self.archives
+            .iter()
+            .rposition(|archive| archive.has_log)
+            .context("there is no log")
+    }
+
+    fn latest_used_archive(&self) -> Result<usize> {
+        let is_used = |archive: &Archive| archive.has_log || archive.has_backups;
+        self.archives.iter().rposition(is_used).context("there are no backups")
+    }
+
+    fn followers(&mut self) -> Vec<&mut Follower> {
+        let of_standby = self.standby.iter_mut().flat_map(|standby| standby.followers.iter_mut());
+        let of_logs = self.archives.iter_mut().map(|archive| &mut archive.follower);
+        of_logs.chain(of_standby).collect()
+    }
+
+    /// Notes that the primary may no longer read these keys at these times, and that its log may get a gap.
+    fn on_break(&mut self, prefix: &'static str, window: Window) {
+        let current = self.current();
+        let archive = &mut self.archives[current];
+        archive.term.timeline.lock().add_break(prefix, window);
+        archive.promised = None;
+    }
+
+    fn new_name(&mut self, stem: &str) -> String {
+        self.names_used += 1;
+        format!("{stem}-{}", self.names_used)
+    }
+
+    fn new_path(&mut self, stem: &str) -> String {
+        let name = self.new_name(stem);
+        self.dir.join(name).display().to_string()
+    }
+
+    fn note(&self, text: &str) {
+        let seconds = MonoTime::now().since(self.started).as_secs_f64();
+        writeln!(&self.journal, "{seconds:8.2} s  {text}").expect("the journal is writable");
+    }
+}
+
+/// A snapshot read returns the state of its time. It may fail only if a break has made that time unreadable.
+fn check_snapshot(term: &Term, zone: &'static str, ts: Ts) -> Result<()> {
+    let is_broken = term.timeline.lock().is_broken(zone, Window::at(ts));
+    let found = if is_broken {
+        let clients = term.clients.with_deadline(DOUBTFUL_READ_DEADLINE);
+        let Ok(found) = clients.scan(Kind::Txn, KeyRange::prefix(zone), ts) else {
+            return Ok(());
+        };
+        found
+    } else {
+        let what = format!("the keys {zone:?} are readable at {ts}, which no break concerns");
+        term.until(&what, || term.clients.scan(Kind::Txn, KeyRange::prefix(zone), ts))?
+    };
+    let checked = term.check(View::new(Kind::Txn, zone, Window::at(ts)), &found);
+    checked.context("a snapshot read of a past time has returned wrong data")
+}

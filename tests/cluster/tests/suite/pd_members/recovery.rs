@@ -1,0 +1,292 @@
+//! Starts after a lost or rolled-back disk either work or stop with advice, and the advice works.
+
+use std::path::Path;
+use std::process::Command;
+
+use base::StoreId;
+use proto::ferrite_rescue::LedgerRequest;
+use proto::ferrite_rescue::rescue_client::RescueClient;
+use raftstore::log::ledger::Ledger;
+use test_cluster::{Cluster, Node, Part};
+use tokio::runtime::Runtime;
+
+use crate::pd_members::tikv_commands::{eventually, must_ctl};
+
+fn with_data(parts: &[Part]) -> Cluster {
+    let cluster = Cluster::start(parts, &[]);
+    cluster.must_be_replicated();
+    must_ctl(&cluster, "put k kept");
+    cluster
+}
+
+/// Starts the node, and expects it to stop with `advice`.
+fn must_stop_with(node: &mut Node, advice: &str) {
+    node.start();
+    assert_eq!(node.must_exit().code(), Some(2), "{}", node.log());
+    let log = node.log();
+    let error = log.lines().rfind(|line| line.starts_with("ferrite: "));
+    assert!(
+        error.is_some_and(|line| line.contains(advice)) && !log.contains("panicked"),
+        "{log}"
+    );
+}
+
+fn offline(cluster: &Cluster, command: &str, node: usize) {
+    let output = cluster.ctl(&["offline", command, cluster.nodes[node].data_dir().to_str().unwrap(), "--yes"]);
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn take_snapshot(dir: &Path) {
+    let copied = Command::new("cp").arg("-R").arg(dir).arg(dir.with_extension("old")).status();
+    assert!(copied.unwrap().success());
+}
+
+fn roll_back(dir: &Path) {
+    std::fs::remove_dir_all(dir).unwrap();
+    std::fs::rename(dir.with_extension("old"), dir).unwrap();
+}
+
+fn restart(node: &mut Node) {
+    node.start();
+    node.must_be_ready();
+}
+
+async fn read_ledger(cluster_id: u64, node: &Node) -> Ledger {
+    let request = LedgerRequest {
+        cluster_id,
+        store_id: node.store_id(),
+    };
+    let mut rescue = RescueClient::connect(format!("http://{}", node.addr)).await.unwrap();
+    Ledger(rescue.read_ledger(request).await.unwrap().into_inner())
+}
+
+fn must_be_whole(cluster: &Cluster) {
+    eventually(cluster, "three members vote", || {
+        let members = must_ctl(cluster, "member --json");
+        (members.lines().count() == 3 && !members.contains("learner")).then_some(())
+    });
+    must_ctl(cluster, "rule check --strict");
+    assert_eq!(must_ctl(cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn a_single_node_without_pd_data_creates_no_cluster() {
+    let mut cluster = with_data(&[Part::Both]);
+    cluster.nodes[0].kill();
+    std::fs::remove_dir_all(cluster.nodes[0].data_dir().join("pd")).unwrap();
+    must_stop_with(&mut cluster.nodes[0], "ferrite ctl offline found-pd");
+    offline(&cluster, "found-pd", 0);
+    restart(&mut cluster.nodes[0]);
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn initial_members_without_pd_data_create_no_cluster() {
+    let mut cluster = with_data(&[Part::Both, Part::Pd, Part::Pd]);
+    for node in &mut cluster.nodes {
+        node.kill();
+        std::fs::remove_dir_all(node.data_dir().join("pd")).unwrap();
+    }
+    // These two have no store, so they would form a group with the first.
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    must_stop_with(&mut cluster.nodes[0], "ferrite ctl offline found-pd");
+    offline(&cluster, "found-pd", 0);
+    restart(&mut cluster.nodes[0]);
+    cluster.nodes.iter_mut().for_each(Node::must_be_ready);
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn a_rolled_back_pd_member_stops_with_advice_and_then_rejoins() {
+    let mut cluster = with_data(&[Part::Both, Part::Pd, Part::Pd]);
+    must_ctl(&cluster, "member transfer-leader pd-1");
+    let dir = cluster.nodes[2].data_dir().join("pd");
+    cluster.nodes[2].kill();
+    take_snapshot(&dir);
+    restart(&mut cluster.nodes[2]);
+    // A change can now commit only with the third member's acknowledgement.
+    cluster.nodes[1].kill();
+    must_ctl(&cluster, "store limit all 7");
+    restart(&mut cluster.nodes[1]);
+    cluster.nodes[2].kill();
+    roll_back(&dir);
+
+    cluster.nodes[2].start();
+    // After an election the new leader has forgotten the acknowledgement, and the member catches up instead.
+    let name = ["member", "transfer-leader", "pd-3", "--timeout", "1s"];
+    let has_stopped = eventually(&cluster, "the member stops or catches up", || {
+        let has_stopped = cluster.nodes[2]
+            .log()
+            .contains("ferrite: this PD member has lost log entries");
+        (has_stopped || cluster.ctl(&name).status.success()).then_some(has_stopped)
+    });
+    if has_stopped {
+        assert_eq!(cluster.nodes[2].must_exit().code(), Some(2));
+        std::fs::remove_dir_all(&dir).unwrap();
+        restart(&mut cluster.nodes[2]);
+    }
+    must_ctl(&cluster, "member transfer-leader pd-3");
+}
+
+#[test]
+fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
+    let mut cluster = with_data(&[Part::Pd, Part::Store, Part::Store, Part::Store]);
+    must_ctl(&cluster, "region --compare");
+    let dir = cluster.nodes[2].data_dir().join("store");
+    // The copy is of a running store.
+    cluster.nodes[2].pause();
+    take_snapshot(&dir);
+    cluster.nodes[2].resume();
+    cluster.nodes[3].stop();
+    must_ctl(&cluster, "put k newer");
+    cluster.nodes[1].kill();
+    cluster.nodes[2].stop();
+    roll_back(&dir);
+
+    cluster.nodes[2].start();
+    cluster.nodes[3].start();
+    assert!(!cluster.ctl(&["get", "k", "--timeout", "4s"]).status.success());
+    cluster.nodes[1].start();
+    let are_equal = || cluster.ctl(&["region", "--compare", "--timeout", "1s"]).status.success();
+    eventually(&cluster, "the old replica is removed", || are_equal().then_some(()));
+    cluster.must_be_replicated();
+    eventually(&cluster, "the new replica is complete", || are_equal().then_some(()));
+    assert_eq!(must_ctl(&cluster, "get k"), "newer\n");
+}
+
+/// The store is killed in the run from which the copy was taken, so only its regular marks show the rollback.
+#[test]
+fn another_store_notices_the_copy_of_a_running_store() {
+    let (mut cluster, runtime) = (
+        Cluster::start(&[Part::Pd, Part::Store, Part::Store], &[]),
+        Runtime::new().unwrap(),
+    );
+    let cluster_id = runtime.block_on(async { crate::pd_members::connect(&cluster).await.pd().cluster_id() });
+    let ledger = |node: &Node| runtime.block_on(read_ledger(cluster_id, node));
+    let (id, dir) = (
+        StoreId(cluster.nodes[2].store_id()),
+        cluster.nodes[2].data_dir().join("store"),
+    );
+    cluster.nodes[2].pause();
+    take_snapshot(&dir);
+    cluster.nodes[2].resume();
+    // The copy can have a mark whose sync had not returned yet.
+    let count_max = ledger(&cluster.nodes[2]).latest().count + 1;
+    eventually(&cluster, "the other store has a later record", || {
+        ledger(&cluster.nodes[1]).record_of(id).filter(|mark| mark.count > count_max)
+    });
+    cluster.nodes[2].kill();
+    roll_back(&dir);
+
+    cluster.nodes[1].pause();
+    restart(&mut cluster.nodes[2]);
+    // On a slow machine, a heartbeat has given PD a later record too.
+    let has_noticed = |node: &Node| ledger(node).0.first_run > 0;
+    let pd_has_noticed = has_noticed(&cluster.nodes[2]);
+    cluster.nodes[1].resume();
+    if !pd_has_noticed {
+        let store = &mut cluster.nodes[2];
+        assert_eq!(store.must_exit().code(), Some(2));
+        assert!(store.log().contains("this store has lost Raft entries"), "{}", store.log());
+        restart(store);
+        assert!(has_noticed(store));
+    }
+}
+
+#[test]
+fn the_only_replica_stays_behind_until_its_loss_is_accepted() {
+    let mut cluster = with_data(&[Part::Pd, Part::Store]);
+    let dir = cluster.nodes[1].data_dir().join("store");
+    cluster.nodes[1].kill();
+    take_snapshot(&dir);
+    restart(&mut cluster.nodes[1]);
+    must_ctl(&cluster, "put k lost");
+    cluster.nodes[1].kill();
+    roll_back(&dir);
+    for _ in 0..2 {
+        cluster.nodes[1].start();
+        let is_planned = || cluster.ctl(&["unsafe-recover"]).status.success();
+        eventually(&cluster, "the store reports its quarantine", || is_planned().then_some(()));
+        assert!(!cluster.ctl(&["get", "k", "--timeout", "500ms"]).status.success());
+        cluster.nodes[1].kill();
+    }
+    take_snapshot(&dir);
+    cluster.nodes[1].start();
+    let is_recovered = || cluster.ctl(&["unsafe-recover", "--yes"]).status.success();
+    eventually(&cluster, "the region is recovered", || is_recovered().then_some(()));
+    cluster.nodes[1].kill();
+    restart(&mut cluster.nodes[1]);
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+
+    let join = cluster.endpoints().join(",");
+    let store = &mut cluster.nodes[1];
+    store.kill();
+    roll_back(&dir);
+    let flags = format!("server --join {join} --addr 127.0.0.1:0 --status-addr {}", store.status);
+    store.set_command(test_cluster::ferrite(), &flags);
+    must_stop_with(store, "is an outdated copy of the store at");
+}
+
+#[test]
+fn a_store_stops_with_advice_if_all_of_pd_was_rolled_back() {
+    let mut cluster = with_data(&[Part::Pd, Part::Store]);
+    let dir = cluster.nodes[0].data_dir().join("pd");
+    cluster.nodes[0].kill();
+    take_snapshot(&dir);
+    restart(&mut cluster.nodes[0]);
+    cluster.add_store().must_be_ready();
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    roll_back(&dir);
+    restart(&mut cluster.nodes[0]);
+    must_stop_with(&mut cluster.nodes[2], "ferrite ctl offline unsafe-recover-pd");
+    cluster.nodes[0].kill();
+    offline(&cluster, "unsafe-recover-pd", 0);
+    cluster.start_all();
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn a_store_skips_join_addresses_of_other_clusters() {
+    let (other, mut cluster) = (Cluster::one(&[]), with_data(&[Part::Pd, Part::Store]));
+    let join = [other.endpoints(), vec!["127.0.0.1:1".to_owned()], cluster.endpoints()]
+        .concat()
+        .join(",");
+    let store = &mut cluster.nodes[1];
+    store.kill();
+    let flags = format!("server --join {join} --addr 127.0.0.1:0 --status-addr {}", store.status);
+    store.set_command(test_cluster::ferrite(), &flags);
+    restart(store);
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+}
+
+/// Follows docs/operate/recover.md, after one replacement was started too early.
+#[test]
+fn two_of_three_machines_are_replaced() {
+    let mut cluster = with_data(&[Part::Both; 3]);
+    must_ctl(&cluster, "region --compare");
+    let lost = format!("{},{}", cluster.nodes[1].store_id(), cluster.nodes[2].store_id());
+    let pre_votes = |cluster: &Cluster| cluster.nodes[0].log().matches("no PD leader is reachable").count();
+    let pre_votes_before = pre_votes(&cluster);
+    for node in &mut cluster.nodes[1..] {
+        node.kill();
+        node.wipe();
+    }
+    // While its lease lasts, a surviving leader would reject the replacement's address.
+    eventually(&cluster, "PD has lost its leader", || {
+        (pre_votes(&cluster) > pre_votes_before).then_some(())
+    });
+    cluster.nodes[1].start();
+    eventually(&cluster, "the replacement has joined the group without a quorum", || {
+        let snapshot = std::fs::read(cluster.nodes[1].data_dir().join("pd/snapshot")).ok()?;
+        // The snapshot lists the initial members once the member has found their group.
+        String::from_utf8_lossy(&snapshot).contains("pd-1").then_some(())
+    });
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+
+    offline(&cluster, "unsafe-recover-pd", 0);
+    restart(&mut cluster.nodes[0]);
+    must_ctl(&cluster, &format!("unsafe-recover --lost-stores {lost} --yes"));
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+    cluster.nodes[1..].iter_mut().for_each(restart);
+    must_be_whole(&cluster);
+}

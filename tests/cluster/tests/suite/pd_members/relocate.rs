@@ -1,0 +1,165 @@
+//! Clusters and members that start at new addresses.
+
+use std::process::Command;
+
+use proto::pdpb::pd_client::PdClient;
+use proto::pdpb::{GetMembersRequest, GetStoreRequest, RequestHeader};
+use test_cluster::{Cluster, Host, Node, Part};
+
+use crate::pd_members::tikv_commands::{eventually, must_ctl};
+
+/// A stopped cluster on new ports, with a copy of the data of the stopped `original`.
+fn copy_of(original: &Cluster, parts: &[Part]) -> Cluster {
+    let copy = Cluster::stopped(Host::on_loopback(parts.len()), parts, &[]);
+    for (from, to) in original.nodes.iter().zip(&copy.nodes) {
+        assert!(
+            Command::new("cp")
+                .arg("-R")
+                .args([from.data_dir(), to.data_dir()])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    copy
+}
+
+fn stopped_with_data(parts: &[Part]) -> Cluster {
+    let mut cluster = Cluster::start(parts, &[]);
+    cluster.must_be_replicated();
+    must_ctl(&cluster, "put k before");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster
+}
+
+fn store_addresses(cluster: &Cluster) -> Vec<String> {
+    let rows = must_ctl(cluster, "store --json");
+    rows.lines()
+        .map(|row| {
+            serde_json::from_str::<serde_json::Value>(row).unwrap()["address"]
+                .as_str()
+                .unwrap()
+                .to_owned()
+        })
+        .collect()
+}
+
+/// The last store of the copy stays down, so the others would reach its original if they knew the old address.
+fn check_copy_is_independent(parts: &[Part]) -> Cluster {
+    let mut original = stopped_with_data(parts);
+    let mut copy = copy_of(&original, parts);
+    original.start_all();
+    let addresses = store_addresses(&original);
+    let started = &mut copy.nodes[..parts.len() - 1];
+    started.iter_mut().for_each(Node::start);
+    started.iter_mut().for_each(Node::must_be_ready);
+    assert!(store_addresses(&copy).iter().all(|address| !addresses.contains(address)));
+    assert_eq!(must_ctl(&copy, "get k"), "before\n");
+    must_ctl(&copy, "put k copy");
+    assert_eq!(must_ctl(&original, "get k"), "before\n");
+    must_ctl(&original, "put k original");
+    assert_eq!(must_ctl(&copy, "get k"), "copy\n");
+    assert_eq!(store_addresses(&original), addresses);
+    copy
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_wait_for_a_store_that_has_not_started_at_its_new_address() {
+    let parts = [Part::Pd, Part::Store];
+    let mut copy = copy_of(&stopped_with_data(&parts), &parts);
+    copy.nodes[0].start();
+    copy.nodes[0].must_be_ready();
+    assert_eq!(store_addresses(&copy), [""]);
+
+    let address = copy.endpoints().remove(0);
+    let mut pd = PdClient::connect(format!("http://{address}")).await.unwrap();
+    let header = pd
+        .get_members(GetMembersRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .header;
+    let header = Some(RequestHeader {
+        cluster_id: header.unwrap().cluster_id,
+        ..RequestHeader::default()
+    });
+    let request = GetStoreRequest { header, store_id: 1 };
+    let error = pd.get_store(request.clone()).await.unwrap_err();
+    assert_eq!(error.code(), tonic::Code::Unavailable, "{error}");
+
+    let client = crate::pd_members::connect(&copy).await;
+    let read = tokio::spawn(async move { client.get("k").await });
+    copy.nodes[1].start();
+    assert_eq!(read.await.unwrap().unwrap().as_deref(), Some(&b"before"[..]));
+    let store = pd.get_store(request).await.unwrap().into_inner().store.unwrap();
+    assert!(store.address.starts_with("127.0.0.1:"), "{store:?}");
+}
+
+#[test]
+fn a_copy_with_one_pd_member_runs_beside_its_original() {
+    check_copy_is_independent(&[Part::Both, Part::Store, Part::Store]);
+}
+
+#[test]
+fn a_copy_with_three_pd_members_runs_beside_its_original() {
+    let mut copy = check_copy_is_independent(&[Part::Both, Part::Both, Part::Pd, Part::Store]);
+    eventually(&copy, "all members vote", || {
+        let members = must_ctl(&copy, "member --json");
+        (members.lines().count() == 3 && members.contains("leader") && !members.contains("learner")).then_some(())
+    });
+    copy.nodes[..3].iter_mut().for_each(Node::kill);
+    copy.start_all();
+    must_ctl(&copy, "scheduler location-labels zone");
+    copy.nodes[0].kill();
+    assert_eq!(must_ctl(&copy, "get k"), "copy\n");
+}
+
+#[test]
+fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
+    let parts = [Part::Pd, Part::Pd, Part::Pd, Part::Store];
+    let mut original = stopped_with_data(&parts);
+    let mut copy = copy_of(&original, &parts);
+    original.start_all();
+    let join = original.endpoints().join(",");
+    for (index, role) in [(0, "pd"), (3, "store")] {
+        let node = &mut copy.nodes[index];
+        let flags = format!(
+            "--role {role} --join {join} --addr 127.0.0.1:0 --pd-addr {} --status-addr {}",
+            node.pd_addr, node.status
+        );
+        node.set_command(test_cluster::ferrite(), &format!("server {flags}"));
+        node.start();
+        assert_eq!(node.must_exit().code(), Some(2));
+        assert!(node.log().contains("is still running at"), "{}", node.log());
+
+        original.nodes[index].kill();
+        std::fs::remove_dir_all(node.data_dir()).unwrap();
+        std::fs::rename(original.nodes[index].data_dir(), node.data_dir()).unwrap();
+        node.start();
+        node.must_be_ready();
+        assert_eq!(must_ctl(&original, "get k"), "before\n");
+    }
+}
+
+/// The original does not respond while the copy starts, so the copy is admitted as a moved store.
+#[test]
+fn a_running_store_stops_once_its_copy_has_replaced_it() {
+    let parts = [Part::Pd, Part::Store];
+    let mut original = Cluster::start(&parts, &[]);
+    must_ctl(&original, "put k before");
+    original.nodes.iter().for_each(Node::pause);
+    let mut copy = copy_of(&original, &parts);
+    original.nodes[0].resume();
+    let (join, store) = (original.endpoints().join(","), &mut copy.nodes[1]);
+    let flags = format!("server --join {join} --addr {} --status-addr {}", store.addr, store.status);
+    store.set_command(test_cluster::ferrite(), &flags);
+    store.start();
+    store.must_be_ready();
+
+    let replaced = &mut original.nodes[1];
+    replaced.resume();
+    assert_eq!(replaced.must_exit().code(), Some(2));
+    let log = replaced.log();
+    assert!(log.contains("a copy of this store has started"), "{log}");
+    assert_eq!(must_ctl(&original, "get k"), "before\n");
+}

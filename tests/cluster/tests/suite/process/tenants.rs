@@ -1,0 +1,131 @@
+//! Tests grants, quotas and the states of keyspaces on real clusters, with Ferrite's client and with bare RPCs.
+
+mod administration;
+mod entry;
+mod every_rpc;
+mod grants;
+mod keyspaces;
+mod locks;
+mod probes;
+mod watches;
+
+use std::path::PathBuf;
+use std::process::Output;
+use std::time::Duration;
+
+use ::tls::Dialer;
+use ::tls::authority::{Authority, Files};
+use client::{Api, ClientOptions, Hint, Keyspace, RawClient, TxnClient};
+use test_cluster::{Cluster, Part, TIMEOUT};
+use tonic::transport::Channel;
+
+use crate::process::stderr;
+
+/// The lists of names that grants require.
+const NAMES: &str = "[security]\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['ops']\n";
+
+/// A cluster with TLS. Its nodes have the certificate `db`.
+struct Secure {
+    cluster: Cluster,
+    dir: tempfile::TempDir,
+}
+
+impl Secure {
+    /// `settings` is the configuration file. The certificates `ops`, `a`, `b` and `reader` exist.
+    fn start(parts: &[Part], api: &str, settings: impl FnOnce(&std::path::Path) -> String) -> Secure {
+        let (dir, authority) = (tempfile::tempdir().expect("a temporary directory"), Authority::new("tenants"));
+        for name in ["db", "ops", "a", "b", "reader"] {
+            let written = Files::new(dir.path(), name).write(&[&authority], &authority.issue(name));
+            written.expect("write a certificate");
+        }
+        let config = dir.path().join("ferrite.toml");
+        std::fs::write(&config, settings(dir.path())).expect("write the configuration");
+        let mut args = flags(&Files::new(dir.path(), "db"));
+        args.extend(["--api-version", api, "--config", &config.display().to_string()].map(str::to_owned));
+        let cluster = Cluster::start(parts, &args.iter().map(String::as_str).collect::<Vec<_>>());
+        Secure { cluster, dir }
+    }
+
+    fn config(&self) -> PathBuf {
+        self.dir.path().join("ferrite.toml")
+    }
+
+    fn files(&self, name: &str) -> Files {
+        Files::new(self.dir.path(), name)
+    }
+
+    /// Runs `ferrite ctl` with the certificate `name`. `line` is split at spaces.
+    fn ctl(&self, name: &str, line: &str) -> Output {
+        let flags = flags(&self.files(name));
+        let args = flags
+            .iter()
+            .map(String::as_str)
+            .chain(["--timeout", "30s"])
+            .chain(line.split(' '));
+        self.cluster.ctl_bare(&args.collect::<Vec<_>>())
+    }
+
+    /// Runs `ferrite ctl` as an admin, which must succeed.
+    fn admin(&self, line: &str) {
+        let output = self.ctl("ops", line);
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
+    }
+
+    fn options(&self, name: &str, api: Api) -> ClientOptions {
+        ClientOptions {
+            api,
+            tls: Some(self.files(name).client_options()),
+            deadline: TIMEOUT,
+            ..ClientOptions::default()
+        }
+    }
+
+    async fn raw(&self, name: &str, api: Api) -> RawClient {
+        let client = RawClient::connect(&self.cluster.endpoints(), self.options(name, api)).await;
+        client.expect("connect")
+    }
+
+    async fn txn(&self, name: &str, api: Api) -> TxnClient {
+        let client = TxnClient::connect(&self.cluster.endpoints(), self.options(name, api)).await;
+        client.expect("connect")
+    }
+
+    fn channel(&self, name: &str, address: &str) -> Channel {
+        let dialer = Dialer::new(Some(&self.files(name).client_options())).expect("valid certificates");
+        dialer.connect_lazy(dialer.endpoint(address).expect("a valid address"))
+    }
+}
+
+fn flags(files: &Files) -> Vec<String> {
+    let flags = [
+        ("--ca-path", &files.ca),
+        ("--cert-path", &files.cert),
+        ("--key-path", &files.key),
+    ];
+    flags
+        .iter()
+        .flat_map(|(flag, path)| [flag.to_string(), path.display().to_string()])
+        .collect()
+}
+
+fn keyspace(id: u32) -> Api {
+    Api::V2(Keyspace::Id(id))
+}
+
+/// Asserts that a call failed with `reason`, and that the client did not retry it until its deadline.
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, client::Error>, reason: &str) {
+    let error = outcome.expect_err(reason);
+    assert!(
+        error.hint() == Hint::Refused && error.to_string().contains(reason),
+        "{error:?}"
+    );
+}
+
+async fn wait_until(what: &str, mut done: impl AsyncFnMut() -> bool) {
+    let deadline = base::MonoTime::now() + 2 * TIMEOUT;
+    while !done().await {
+        assert!(base::MonoTime::now() < deadline, "timed out: {what}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}

@@ -1,0 +1,202 @@
+//! The states and quotas of keyspaces, which apply to every client, also without TLS.
+
+use std::io::{Read, Write};
+use std::time::Duration;
+
+use base::MonoTime;
+use client::{ClientOptions, RawClient, TxnClient, TxnOptions};
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+use serde_json::Value;
+use test_cluster::{Cluster, TIMEOUT};
+
+use super::{assert_refused, keyspace, wait_until};
+use crate::process::stderr;
+
+const MIB: u64 = 1 << 20;
+
+/// Starts a node with the keyspaces `shop` and `other`, and returns their clients.
+async fn start() -> (Cluster, RawClient, TxnClient, RawClient) {
+    let cluster = Cluster::one(&["--api-version", "v2"]);
+    ctl(&cluster, "keyspace create shop");
+    ctl(&cluster, "keyspace create other");
+    let options = |id| ClientOptions {
+        api: keyspace(id),
+        deadline: TIMEOUT,
+        ..ClientOptions::default()
+    };
+    let endpoints = cluster.endpoints();
+    let raw = async |id| RawClient::connect(&endpoints, options(id)).await.expect("connect");
+    let txn = TxnClient::connect(&endpoints, options(1024)).await.expect("connect");
+    let (shop, other) = (raw(1024).await, raw(1025).await);
+    (cluster, shop, txn, other)
+}
+
+fn ctl(cluster: &Cluster, line: &str) {
+    let output = cluster.ctl(&line.split(' ').collect::<Vec<_>>());
+    assert!(output.status.success(), "{line}: {}", stderr(&output));
+}
+
+fn usage(cluster: &Cluster) -> Value {
+    cluster.ctl_json(&["keyspace", "usage"]).swap_remove(1)
+}
+
+/// Sends a request to PD's HTTP API, and returns the whole response.
+fn http(cluster: &Cluster, method: &str, path: &str, body: &str) -> String {
+    let mut socket = std::net::TcpStream::connect(cluster.nodes[0].pd_addr).expect("connect");
+    let head = format!("{method} /pd/api/v2/keyspaces/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close");
+    write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("send");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).expect("receive");
+    response.replace([' ', '\n'], "")
+}
+
+/// Writes `mib` MiB that do not compress.
+async fn fill(client: &RawClient, mib: u64) {
+    let mut random = SmallRng::seed_from_u64(1);
+    for batch in 0..mib {
+        let pair = |number| {
+            let mut value = vec![0; 16 << 10];
+            random.fill_bytes(&mut value);
+            (format!("{batch:02}-{number:02}"), value)
+        };
+        client.batch_put((0..64).map(pair).collect::<Vec<_>>()).await.expect("put");
+    }
+}
+
+fn sst_bytes(dir: &std::path::Path) -> u64 {
+    let size = |path: std::path::PathBuf| match path.metadata() {
+        Ok(metadata) if metadata.is_dir() => sst_bytes(&path),
+        Ok(metadata) if dir.ends_with("tables") || path.extension().is_some_and(|end| end == "sst") => metadata.len(),
+        _ => 0,
+    };
+    dir.read_dir()
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| size(entry.path()))
+        .sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_keyspace_is_disabled_enabled_and_deleted() {
+    let (mut cluster, shop, txn, other) = start().await;
+    fill(&shop, 8).await;
+    other.put("k", "kept").await.expect("put");
+    txn.write(vec![("k".into(), Some("v".into()))], TxnOptions::default())
+        .await
+        .expect("write");
+    ctl(&cluster, "compact");
+    let engine = cluster.nodes[0].data_dir().join("store/engine");
+    assert!(sst_bytes(&engine) > 8 * MIB);
+    assert!(stderr(&cluster.ctl(&["keyspace", "delete", "shop", "--yes"])).contains("is enabled"));
+
+    ctl(&cluster, "keyspace disable shop");
+    cluster.restart_with(0, &[]);
+    assert_refused(shop.get("00-00").await, "keyspace `shop` is disabled");
+    assert_refused(shop.delete_range(..).await, "is disabled");
+    assert_refused(txn.begin(TxnOptions::default()).get("k").await, "is disabled");
+    assert!(http(&cluster, "PUT", "shop/state", r#"{"state":"tombstone"}"#).contains("cannotchange"));
+    assert!(http(&cluster, "PUT", "absent/state", r#"{"state":"enabled"}"#).starts_with("HTTP/1.1404"));
+    assert!(http(&cluster, "PATCH", "shop/config", r#"{"config":{"a":"1","b":null}}"#).contains(r#""config":{"a":"1"}"#));
+    assert!(http(&cluster, "PUT", "shop/state", r#"{"state":"enabled"}"#).contains(r#""state":"ENABLED""#));
+    wait_until("the keyspace is served", async || {
+        shop.get("00-00").await.is_ok_and(|value| value.is_some())
+    })
+    .await;
+
+    ctl(&cluster, "keyspace disable shop");
+    ctl(&cluster, "keyspace delete shop --yes");
+    wait_until("the disk is freed", async || sst_bytes(&engine) < MIB).await;
+    assert_refused(shop.put("k", "v").await, "keyspace `shop` was deleted");
+    assert_eq!(other.get("k").await.expect("get").as_deref(), Some(&b"kept"[..]));
+    assert!(!cluster.ctl(&["keyspace", "create", "again", "--id", "1024"]).status.success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
+    const VALUE: &str = "a value of the deleted keyspace";
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(config.path(), "[raft]\nflush-interval = '200ms'\nhibernate-after = '200ms'\n").expect("write");
+    let cluster = Cluster::one(&["--api-version", "v2", "--config", &config.path().display().to_string()]);
+    ctl(&cluster, "keyspace create shop");
+    let options = ClientOptions {
+        api: keyspace(1024),
+        deadline: TIMEOUT,
+        ..ClientOptions::default()
+    };
+    let shop = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");
+    shop.put("k", VALUE).await.expect("put");
+    let is_in_log = || {
+        let files = cluster.nodes[0].data_dir().join("store/raft-log").read_dir().expect("list");
+        let mut contents = files.flatten().filter_map(|file| std::fs::read(file.path()).ok());
+        contents.any(|bytes| bytes.windows(VALUE.len()).any(|window| window == VALUE.as_bytes()))
+    };
+    assert!(is_in_log());
+
+    ctl(&cluster, "keyspace disable shop");
+    ctl(&cluster, "keyspace delete shop --yes");
+    wait_until("the log is erased", async || {
+        cluster.logs().contains("erased deleted keyspaces from the Raft log")
+    })
+    .await;
+    assert!(!is_in_log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
+    let (cluster, shop, txn, other) = start().await;
+    fill(&shop, 3).await;
+    assert!(stderr(&cluster.ctl(&["keyspace", "quota", "shop", "--space", "2"])).contains("add a unit"));
+    ctl(&cluster, "keyspace quota shop --space 2MiB");
+    wait_until("the quota applies", async || shop.put("k", "v").await.is_err()).await;
+    assert_refused(shop.put("k", "v").await, "space quota");
+    assert_refused(
+        txn.write(vec![("k".into(), Some("v".into()))], TxnOptions::default()).await,
+        "space quota",
+    );
+    let space = usage(&cluster)["space"].as_u64().expect("a number");
+    assert!((2 * MIB..4 * MIB).contains(&space), "{space}");
+    other.put("k", "v").await.expect("another keyspace is not affected");
+    assert!(shop.get("00-00").await.expect("get").is_some());
+
+    txn.write(vec![("k".into(), None)], TxnOptions::default())
+        .await
+        .expect("delete");
+    let keys = (0..2).flat_map(|batch| (0..64).map(move |number| format!("{batch:02}-{number:02}")));
+    shop.batch_delete(keys).await.expect("delete");
+    wait_until("the deletes free the space", async || shop.put("k", "v").await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rate_quota_paces_only_its_keyspace() {
+    let (cluster, shop, _, other) = start().await;
+    ctl(&cluster, "keyspace quota shop --rate 20");
+    let throttled = || usage(&cluster)["throttled"].as_u64() > Some(0);
+    let send = async |client: &RawClient, count| {
+        futures::future::try_join_all((0..count).map(|_| client.get("k")))
+            .await
+            .expect("get");
+    };
+    wait_until("the quota applies", async || {
+        send(&shop, 10).await;
+        throttled()
+    })
+    .await;
+    // A slow machine only makes this take longer.
+    let start = MonoTime::now();
+    send(&shop, 50).await;
+    assert!(MonoTime::now().since(start) >= Duration::from_secs(2));
+    // Requests that would expire in the queue must not take the places of others. The burst accounts for fewer than 20.
+    let (impatient, mut served) = (shop.with_deadline(Duration::from_millis(400)), 0);
+    wait_until("an overloading client is served", async || {
+        let outcomes = futures::future::join_all((0..50).map(|_| impatient.get("k"))).await;
+        served += outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+        served >= 30
+    })
+    .await;
+    // At 20 per second, these would exceed their deadline.
+    send(&other, 1000).await;
+    ctl(&cluster, "keyspace quota shop --rate 0");
+    send(&shop, 1000).await;
+}
