@@ -27,7 +27,7 @@ pub fn check(subcommand: &str, run: impl FnOnce(&mut Command) -> Result<Outcome>
     run(cargo.arg("--test=cache_proxy"))
 }
 
-/// Runs the tests of the module `dpdk` that match `filter`. It replaces the proxy's binary with one that has the feature. `selection` is that
+/// Runs the tests whose names contain `filter`. It replaces the proxy's binary with one that has the feature. `selection` is that
 /// of the preceding build, whose dependencies it then reuses.
 pub fn test(report: &mut Report, selection: &[String], filter: &str) {
     let name = "cache proxy on DPDK";

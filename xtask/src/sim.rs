@@ -9,7 +9,7 @@ use crate::workspace::{self, Profile};
 
 /// Run the deterministic cluster simulator.
 ///
-/// Builds `ferrite-sim` in release mode and passes it all arguments.
+/// Builds an optimized `ferrite-sim` and passes it all arguments.
 ///
 ///   cargo xtask sim --seeds 1000             raw operations
 ///   cargo xtask sim txn --seeds 2000         transactions
@@ -39,15 +39,15 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     let mut report = Report::new("sim");
     report.stage("simulation", || {
-        stage::must(&mut workspace::build(Profile::Release, &["ferrite-sim"]))?;
-        stage::run(command(Profile::Release).args(words))
+        let mut run = workspace::cargo(&["run", "--locked", "--profile=sim", "--package=ferrite-sim", "--"]);
+        stage::run(run.args(words))
     });
     Ok(report.finish())
 }
 
-/// Returns a command that runs the simulator, which must already be built.
-pub fn command(profile: Profile) -> Command {
-    let mut command = Command::new(workspace::binary(profile, "ferrite-sim"));
+/// Returns a command that runs the development build of the simulator, which must exist.
+pub fn command() -> Command {
+    let mut command = Command::new(workspace::binary(Profile::Dev, "ferrite-sim"));
     command.current_dir(workspace::root());
     command
 }

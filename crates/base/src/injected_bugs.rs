@@ -1,7 +1,8 @@
 //! Injected bugs, which are enabled by name to show that the simulator detects them.
 //!
 //! A crate declares its bugs with [`injected_bugs!`](crate::injected_bugs!), and calls `on` where each one takes effect. They are
-//! compiled in only with the crate's `injected-bugs` feature, so the shipped binaries contain none.
+//! compiled in only with debug assertions, so optimized builds contain none. A cargo feature would instead make the server and the
+//! simulator compile each of these crates separately.
 
 use std::cell::Cell;
 
@@ -39,10 +40,10 @@ macro_rules! injected_bugs {
             }
         }
 
-        /// Whether the bug is enabled. Always false without the feature.
+        /// Whether the bug is enabled. Always false without debug assertions.
         #[inline(always)]
         pub(crate) fn on(bug: Bug) -> bool {
-            cfg!(feature = "injected-bugs") && $crate::injected_bugs::is_injected(bug.name())
+            cfg!(debug_assertions) && $crate::injected_bugs::is_injected(bug.name())
         }
     };
 }

@@ -2,7 +2,7 @@
 //!
 //! In an application these functions are tokio and the machine's clock. The simulator installs a [`Simulator`] on its thread with
 //! [`enter`]. A [`TxnClient`](crate::TxnClient) then runs under virtual time, and sends each request to the simulator instead of
-//! a connection. Without the feature `simulation` the check for a simulator is a constant, so applications pay nothing for it.
+//! a connection. Without debug assertions the check for a simulator is a constant, so applications pay nothing for it.
 //!
 //! Routing, retries and transactions must not read clocks, sleep or spawn in any other way, and their `tokio::select!` must be
 //! `biased`. Connections, `batch`, the discovery of PD's leader and watches are not simulated.
@@ -52,7 +52,7 @@ impl Drop for Entered {
     }
 }
 
-/// Makes `simulator` the runtime and the cluster of this thread's clients. Has no effect without the feature `simulation`.
+/// Makes `simulator` the runtime and the cluster of this thread's clients. Has no effect without debug assertions.
 pub fn enter(simulator: Arc<dyn Simulator>) -> Entered {
     Entered(SIMULATOR.replace(Some(simulator)))
 }
@@ -122,7 +122,7 @@ pub(crate) fn reach(site: &'static str) {
 
 #[inline(always)]
 pub(crate) fn simulator() -> Option<Arc<dyn Simulator>> {
-    if cfg!(feature = "simulation") {
+    if cfg!(debug_assertions) {
         SIMULATOR.with_borrow(Clone::clone)
     } else {
         None

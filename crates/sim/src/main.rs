@@ -52,6 +52,10 @@ fn parse_seed(text: &str) -> Result<u64, std::num::ParseIntError> {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if !cfg!(debug_assertions) {
+        eprintln!("the simulator requires debug assertions; for an optimized build, run `cargo xtask sim`");
+        return ExitCode::from(2);
+    }
     match bugs(args.injected.as_deref()) {
         Err(name) => {
             let known: Vec<_> = Bug::all().into_iter().map(Bug::name).collect();

@@ -1,7 +1,7 @@
 //! The clocks, timers and tasks that request handling uses.
 //!
 //! In the server these functions are tokio and the machine's clocks. The simulator installs a [`Simulator`] on its thread with
-//! [`enter`], and the same request code then runs under virtual time. Without the feature `simulation` the check for a simulator
+//! [`enter`], and the same request code then runs under virtual time. Without debug assertions the check for a simulator
 //! is a constant, so the server pays nothing for it.
 //!
 //! Code that the simulator runs must not read clocks, sleep or spawn in any other way, and `tokio::select!` must be `biased`.
@@ -40,7 +40,7 @@ impl Drop for Entered {
     }
 }
 
-/// Makes `simulator` the runtime of this thread. Has no effect without the feature `simulation`.
+/// Makes `simulator` the runtime of this thread. Has no effect without debug assertions.
 pub fn enter(simulator: Arc<dyn Simulator>) -> Entered {
     Entered(SIMULATOR.replace(Some(simulator)))
 }
@@ -133,7 +133,7 @@ pub(crate) fn reach(site: &'static str) {
 
 #[inline(always)]
 fn simulator() -> Option<Arc<dyn Simulator>> {
-    if cfg!(feature = "simulation") {
+    if cfg!(debug_assertions) {
         SIMULATOR.with_borrow(Clone::clone)
     } else {
         None

@@ -105,7 +105,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Args { tidb: Some(filter), .. } => clients::tidb(&mut report, filter, &args.rounds)?,
         Args { functions: true, .. } => clients::functions(&mut report, &args.rounds),
         Args { rav1e: true, .. } => rav1e(&mut report)?,
-        Args { dpdk: true, .. } => dpdk::test(&mut report, &["--workspace".into()], ""),
+        Args { dpdk: true, .. } => dpdk::test(&mut report, &["--workspace".into()], "dpdk::"),
         _ if args.cargo.is_empty() => everything(&mut report)?,
         _ => selection(&mut report, &args.cargo)?,
     }
@@ -155,7 +155,7 @@ fn everything(report: &mut Report) -> Result<()> {
 }
 
 fn simulation(workload: &[&str], seeds: &str) -> Command {
-    let mut command = sim::command(Profile::Dev);
+    let mut command = sim::command();
     command.args(workload).args(["--seeds", seeds]);
     command
 }

@@ -120,7 +120,7 @@ fn a_deleted_version_does_not_cover_a_restored_one() {
 }
 
 #[test]
-#[cfg(feature = "injected-bugs")]
+#[cfg(debug_assertions)]
 fn these_tests_detect_the_injected_bug() {
     base::injected_bugs::inject(Some(engine::injected_bugs::Bug::FilterSeesDeletedPairs.name()));
     assert_eq!([false, true].map(is_restored_row_lost), [true, true]);

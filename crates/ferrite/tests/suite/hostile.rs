@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
-use crate::wire::plain::{BROKEN, Plain};
+use crate::wire::plain::{self, BROKEN, Plain};
 
 const MIB: usize = 1 << 20;
 /// The number of 1 MiB values that a scan returns.

@@ -546,7 +546,7 @@ fn blob_files_outlast_snapshots_and_power_cuts() {
 }
 
 #[test]
-#[cfg(feature = "injected-bugs")]
+#[cfg(debug_assertions)]
 fn these_tests_detect_the_injected_bugs() {
     use crate::injected_bugs::Bug;
     base::injected_bugs::inject(Some(Bug::BlobFreedUnderSnapshot.name()));

@@ -61,7 +61,7 @@ proptest! {
 }
 
 /// The checks above must be able to fail.
-#[cfg(feature = "injected-bugs")]
+#[cfg(debug_assertions)]
 #[test]
 fn the_injected_bug_repeats_timestamps() {
     base::injected_bugs::inject(Some(Bug::TsoBoundNotPersisted.name()));

@@ -672,7 +672,7 @@ fn random_histories_match_the_model() {
 }
 
 /// Checks that the histories detect each injected bug. Run it with `cargo test -p ferrite-txn --features injected`.
-#[cfg(feature = "injected-bugs")]
+#[cfg(debug_assertions)]
 #[test]
 fn injected_bugs_are_found() {
     use base::injected_bugs::inject;

@@ -236,7 +236,7 @@ fn a_new_leader_asks_for_a_timestamp_before_its_first_async_commit() {
     assert!(driver.scheduler.is_idle());
 }
 
-#[cfg(feature = "injected-bugs")]
+#[cfg(debug_assertions)]
 #[test]
 fn the_injected_bug_skips_the_max_ts_sync() {
     use base::injected_bugs::inject;
