@@ -165,7 +165,7 @@ impl Toolchain {
         cargo.args(["--package", "ferrite-server", "--bin", "ferrite"]);
         // Naming the target keeps the flags away from build scripts and macros. The encoded form allows spaces in a path.
         cargo.args(["--target", &self.host]).env("CARGO_TARGET_DIR", dir(name));
-        cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+        cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).envs(workspace::LTO);
         cargo
     }
 

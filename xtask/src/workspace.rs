@@ -15,6 +15,8 @@ pub const FEATURES: &str = "ferrite-features";
 pub const CLUSTER_TESTS: &str = "ferrite-cluster-tests";
 /// The tests and the load generator that use the `tikv-client` crate.
 pub const TIKV_CLIENT_TESTS: &str = "ferrite-tikv-client-tests";
+/// The environment variable that enables LTO for the packages. Thin LTO runs on all cores, and fat LTO on one.
+pub const LTO: [(&str, &str); 1] = [("CARGO_PROFILE_RELEASE_LTO", "thin")];
 /// Each is the name of a package and of its binary.
 pub const SERVICES: [&str; 3] = ["ferrite-build-cache", "ferrite-cache-proxy", "ferrite-thumbnails"];
 

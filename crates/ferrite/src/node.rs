@@ -58,6 +58,9 @@ pub fn run_reloadable(config: &Config, load: LoadConfig) -> anyhow::Result<()> {
 /// Sets up logging, resource limits and the `grpc` runtime threads, and then runs `work` as the main task of the process.
 pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
+    if cfg!(debug_assertions) {
+        warn!("this build is not optimized; to measure or deploy Ferrite, run `cargo install --locked --path crates/ferrite`");
+    }
     kv_server::stats::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
     pd_server::tikv_version::configure(&config.server.tikv_version);
     storage::panic::install_hook();

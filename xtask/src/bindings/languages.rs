@@ -145,11 +145,16 @@ pub fn build_libraries(profile: Profile, packages: &[&str], link_flags: Option<&
             stage::must(workspace::build(profile, &packages).envs(variable))
         }
         Profile::Release => {
-            stage::must(workspace::build(profile, &packages).envs(variable))?;
+            stage::must(workspace::build(profile, &packages).envs(variable).envs(workspace::LTO))?;
             // Omit the rlib, which only the crate's test needs. It would require different code for all dependencies, and prevent
             // whole-program optimization.
             let mut cargo = workspace::cargo(&["rustc", "--locked", "--release", "--package", "ferrite-client-c", "--lib"]);
-            stage::must(cargo.args(["--crate-type", "cdylib,staticlib"]).envs(variable))
+            stage::must(
+                cargo
+                    .args(["--crate-type", "cdylib,staticlib"])
+                    .envs(variable)
+                    .envs(workspace::LTO),
+            )
         }
     }
 }
