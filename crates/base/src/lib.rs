@@ -1,5 +1,5 @@
 //! Types and utilities that all Ferrite crates share: ids, time, sizes, key encoding and ranges, rate limits, threads, shutdown,
-//! logging and metrics.
+//! timers and tasks, logging and metrics.
 //!
 //! Invariants:
 //!
@@ -20,6 +20,7 @@ pub mod log_buffer;
 pub mod metrics;
 pub mod options;
 pub mod priority;
+pub mod runtime;
 pub mod shutdown;
 pub mod size;
 pub mod stage;

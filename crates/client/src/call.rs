@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base::runtime;
 use futures::future::BoxFuture;
 
 use crate::Error;
 use crate::metrics::Counters;
 use crate::retry::{Cause, Retry};
-use crate::runtime;
 
 /// The minimum time that must remain after a backoff for another attempt.
 const TRY_MIN: Duration = Duration::from_millis(2);

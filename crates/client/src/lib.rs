@@ -14,8 +14,8 @@
 //! # Internals
 //!
 //! `route` looks up a key's region in `cache`, or asks `pd` on a miss. It sends the request through `store`, alone or in a
-//! `batch`, and retries as `retry` directs. `cache`, `keys` and `retry` perform no I/O. `runtime` lets the simulator run
-//! transactions under virtual time.
+//! `batch`, and retries as `retry` directs. `cache`, `keys` and `retry` perform no I/O. `simulator` lets the simulator run
+//! transactions on its own network.
 
 mod abort;
 mod batch;
@@ -33,9 +33,9 @@ mod raw;
 mod request;
 mod retry;
 mod route;
-#[doc(hidden)]
-pub mod runtime;
 mod scan;
+#[doc(hidden)]
+pub mod simulator;
 mod store;
 pub mod testing;
 mod tso;
@@ -56,6 +56,8 @@ pub use options::{Api, ClientOptions, Keyspace};
 pub use pd::Pd;
 pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::{Pair, ScanOptions};
+#[doc(hidden)]
+pub use simulator as runtime;
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
 pub use txn::{
     Applied, Check, CommitToken, Entry, GcPolicy, LockWait, Mutation, Outcome, ReadFrom, Run, RunOptions, RunStep, Savepoint,

@@ -8,7 +8,7 @@ mod response;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterLevel, RegionId, StoreId, Ts};
+use base::{ClusterLevel, RegionId, StoreId, Ts, runtime};
 use bytes::Bytes;
 use proto::{keyspacepb, metapb, pdpb};
 use tls::{ClientOptions as TlsOptions, Dialer};
@@ -19,7 +19,7 @@ use crate::call::Call;
 use crate::error::PdError;
 use crate::metrics::{Command, Counters, Metrics, RequestOutcome};
 use crate::retry::Cause;
-use crate::runtime;
+use crate::simulator;
 use crate::tso::Tso;
 
 /// A client of the placement driver (PD). Clones share the connection.
@@ -102,7 +102,7 @@ impl Pd {
     }
 
     pub(crate) async fn cluster_level_within(&self, call: &mut Call) -> Result<ClusterLevel, Error> {
-        if runtime::simulator().is_some() {
+        if simulator::current().is_some() {
             return Ok(ClusterLevel::NEWEST);
         }
         let response = self.shared.ask(call, |link, header| {
@@ -178,7 +178,7 @@ impl Pd {
         boundary: &Bytes,
         previous: bool,
     ) -> Result<Option<pdpb::Region>, Error> {
-        if let Some(simulator) = runtime::simulator().filter(|_| !previous) {
+        if let Some(simulator) = simulator::current().filter(|_| !previous) {
             let region = runtime::timeout(call.left(), simulator.region(boundary.clone())).await;
             return region.map_err(|_| call.deadline_error(None));
         }

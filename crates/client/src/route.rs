@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use base::runtime;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -24,7 +25,7 @@ use crate::retry::Cause;
 use crate::scan::Pair;
 use crate::store::{PD_REFRESH_TIMEOUT, Stores};
 use crate::watch::HubSlot;
-use crate::{Api, ClientOptions, Error, Keyspace, runtime};
+use crate::{Api, ClientOptions, Error, Keyspace};
 
 /// The number of regions in one request when the cache is warmed up.
 const REGIONS_AT_ONCE: usize = 1024;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use base::runtime;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -13,7 +14,7 @@ use crate::call::Call;
 use crate::keys::{KeyRange, min_end};
 use crate::request::Request;
 use crate::route::Router;
-use crate::{Error, Hint, runtime};
+use crate::{Error, Hint, simulator};
 
 /// A key and its value.
 pub type Pair = (Bytes, Bytes);
@@ -74,7 +75,7 @@ pub(crate) fn pairs<T: Send + 'static>(pages: impl Pages<T>, cursor: Cursor) -> 
 
 /// Runs `work` in a task that ends when the future is dropped. The simulator has no such tasks, and always keeps polling.
 async fn run_as_task<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Result<T, JoinError> {
-    if runtime::simulator().is_some() {
+    if simulator::current().is_some() {
         return Ok(Box::pin(work).await);
     }
     let mut tasks = JoinSet::new();

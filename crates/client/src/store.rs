@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use base::{MonoTime, StoreId};
+use base::{MonoTime, StoreId, runtime};
 use futures::future::{BoxFuture, Either};
 use parking_lot::Mutex;
 use proto::metapb;
@@ -20,7 +20,7 @@ use crate::call::Call;
 use crate::error::{PdError, with_entry_advice};
 use crate::pd::Pd;
 use crate::request::{Effect, Request};
-use crate::{ClientOptions, Error, net, runtime};
+use crate::{ClientOptions, Error, net, simulator};
 
 /// The connections to one store, at the address reported by PD.
 pub(crate) struct Store {
@@ -126,7 +126,7 @@ impl Store {
     /// own error.
     pub fn send<R: Request>(&self, request: R, alone: bool) -> impl Future<Output = Result<R::Response, Status>> + Send + use<R> {
         // Rare paths are boxed here and in `route`, because a future is as large as its largest branch and is moved often.
-        let response = if let Some(simulator) = runtime::simulator() {
+        let response = if let Some(simulator) = simulator::current() {
             Either::Right(send_simulated(&*simulator, self.id, request))
         } else {
             let bytes = request.encoded_len();
@@ -152,13 +152,13 @@ impl Store {
 
 type Sending<T> = BoxFuture<'static, Result<T, Status>>;
 
-fn send_simulated<R: Request>(simulator: &dyn runtime::Simulator, store: StoreId, request: R) -> Sending<R::Response> {
+fn send_simulated<R: Request>(simulator: &dyn simulator::Simulator, store: StoreId, request: R) -> Sending<R::Response> {
     let command = request.into_command().ok();
     let response = simulator.send(store, command.expect("the simulator runs only requests that can be batched"));
     Box::pin(async move { response_of::<R>(response.await?) })
 }
 
-fn response_of<R: Request>(response: runtime::StoreResponse) -> Result<R::Response, Status> {
+fn response_of<R: Request>(response: simulator::StoreResponse) -> Result<R::Response, Status> {
     R::from_command(response).ok_or_else(|| Status::internal("an unexpected response type"))
 }
 
@@ -262,7 +262,7 @@ impl Stores {
     }
 
     async fn look_up(&self, call: &mut Call, id: StoreId) -> Result<Option<Arc<Store>>, Error> {
-        if runtime::simulator().is_some() {
+        if simulator::current().is_some() {
             return Ok(Some(Arc::new(Store::simulated(id))));
         }
         let (meta, _) = self.pd.store_within(call, id).await?;

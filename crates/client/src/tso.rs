@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
+use base::runtime::Spawner;
 use proto::pdpb;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
@@ -14,7 +15,7 @@ use self::line::TsoTransport;
 use crate::Error;
 use crate::batch::let_others_run;
 use crate::pd::{Link, Shared};
-use crate::runtime::{self, Spawner};
+use crate::simulator;
 
 /// The capacity of the queue. Further callers wait for a slot.
 const WAITING_MAX: usize = 4096;
@@ -38,7 +39,7 @@ impl Tso {
 
     /// Requests a timestamp once. Fails if the stream breaks.
     pub async fn timestamp(&self) -> Result<Ts, Error> {
-        if let Some(simulator) = runtime::simulator() {
+        if let Some(simulator) = simulator::current() {
             let ts = simulator.timestamp().await;
             return ts.map_err(|status| Error::rpc("placement driver", status));
         }

@@ -52,7 +52,8 @@ impl AppClient {
     pub fn start(now: MonoTime, api: Api, options: LinkOptions, rng: Rng) -> AppClient {
         let executor = Executor::new(now, rng);
         let link = Arc::new(Link::new(executor.runtime(), options));
-        let _entered = client::runtime::enter(link.clone());
+        let _time = executor.enter(now);
+        let _entered = client::simulator::enter(link.clone());
         let options = ClientOptions {
             api,
             ..ClientOptions::default()
@@ -69,7 +70,7 @@ impl AppClient {
     /// Runs tasks until nothing more can happen at `now`. `safe_point` is that of PD.
     pub fn step(&mut self, now: MonoTime, input: Input, safe_point: Ts, counts: &mut Counts) -> Out {
         let _time = self.executor.enter(now);
-        let _entered = client::runtime::enter(self.link.clone());
+        let _entered = client::simulator::enter(self.link.clone());
         self.link.set_safe_point(safe_point);
         match input {
             Input::Begin(job, progress) => self.executor.spawn(job::run(self.client.clone(), *job, progress)),

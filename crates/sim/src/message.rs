@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use base::{PeerId, RegionId, Ts};
 use bytes::Bytes;
-use client::runtime::{StoreRequest, StoreResponse};
+use client::simulator::{StoreRequest, StoreResponse};
 use engine::kv::{Context, Error};
 use pd::Operator;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse};

@@ -2,10 +2,9 @@
 
 use std::pin::pin;
 
-use base::MonoTime;
+use base::{MonoTime, runtime};
 use limits::{LimitExceeded, ResponseQuota, Turn};
 
-use crate::runtime;
 use crate::trace::{self, Stage};
 
 /// An error that can report an exhausted budget.

@@ -4,11 +4,10 @@ use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
 
-use base::{MonoTime, WallTime};
+use base::{MonoTime, WallTime, runtime};
 use engine::kv::{self, Kv, SnapshotRef};
 use tokio::sync::oneshot;
 
-use crate::runtime;
 use crate::trace::{self, Stage};
 
 /// How long the server retries a request that a full internal queue has rejected.

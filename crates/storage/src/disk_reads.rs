@@ -16,7 +16,7 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 
-use base::MonoTime;
+use base::{MonoTime, runtime};
 use bytes::Bytes;
 use engine::disk::seccomp;
 use engine::nowait::{self, Fetched, Miss};
@@ -25,7 +25,6 @@ use prometheus::IntCounter;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::ring::Ring;
-use crate::runtime;
 use crate::trace::{self, PoolTimes, Stage};
 
 /// How often one read fetches blocks. Each round repeats the work of the earlier ones.

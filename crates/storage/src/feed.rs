@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, RegionId, SharedLevel, StoreId, Ts, WallTime};
+use base::{ClusterId, RegionId, SharedLevel, StoreId, Ts, WallTime, runtime};
 use bytes::Bytes;
 use engine::Engine;
 use engine::kv::{self, Kv, Reply, Tap, feed_state};
@@ -27,12 +27,12 @@ use proto::ferrite_read::{ProgressRequest, ProgressResponse};
 use proto::kvrpcpb::LockInfo;
 
 pub use self::session::Session;
+use crate::ApiVersion;
 use crate::inbox::Inbox;
 use crate::raw::{Raw, api};
 use crate::stamps::Stamper;
 use crate::txn::Txn;
 use crate::txn::sweep::Sweep;
-use crate::{ApiVersion, runtime};
 
 /// The pause after a step that had events. It lets a busy store handle many batches per wake-up and per message.
 const STEP_PAUSE: Duration = Duration::from_millis(5);

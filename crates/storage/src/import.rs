@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, StoreId, Ts};
+use base::{MonoTime, RegionId, StoreId, Ts, runtime};
 use bytes::Bytes;
 use engine::kv::claims::Target;
 use engine::kv::{self, Kv, Range, Reply, view};
@@ -37,10 +37,10 @@ use tonic::{Code, Status};
 
 pub use self::duplicates::Duplicates;
 pub use self::writer::Writer;
+use crate::ApiVersion;
 use crate::call::{self, Call, OpKind};
 use crate::raw::{self, Raw};
 use crate::txn::Txn;
-use crate::{ApiVersion, runtime};
 
 /// Files that are being written or are staged, per store.
 const STAGED_MAX: usize = 16_384;

@@ -5,14 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, runtime};
 use engine::Op;
 use engine::kv::{AppliedBatch, Observer};
 use feed::Event;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::runtime;
 
 pub struct Inbox {
     batch_bytes_max: usize,

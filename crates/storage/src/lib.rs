@@ -6,7 +6,7 @@
 //!
 //! | Modules | Contents |
 //! |---|---|
-//! | [`runtime`], [`trace`], `api_version`, [`injected_bugs`] | Clocks and tasks; where a request spends its time; [`ApiVersion`] |
+//! | [`trace`], `api_version`, [`injected_bugs`] | Where a request spends its time; [`ApiVersion`] |
 //! | [`call`], [`budget`], [`panic`](mod@panic), [`read_pool`], [`disk_reads`], `inbox` | A request's resources; feed events |
 //! | [`offload`], [`throttle`], `stamps` | The thread of a read; the delay of a write, and its timestamp for feeds |
 //! | [`raw`], [`txn`] | Raw and transactional requests |
@@ -26,7 +26,6 @@ pub mod offload;
 pub mod panic;
 pub mod raw;
 pub mod read_pool;
-pub mod runtime;
 mod stamps;
 #[cfg(test)]
 mod tests;

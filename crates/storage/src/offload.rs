@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use base::MonoTime;
 use base::priority::Priority;
+use base::{MonoTime, runtime};
 use engine::disk::page_cache;
 use engine::kv;
 use engine::nowait::{self, Miss};
@@ -25,7 +25,6 @@ use crate::call::Call;
 use crate::disk_reads::DiskReader;
 use crate::panic::{self, Panicked};
 use crate::read_pool::{ReadPool, Step, Times};
-use crate::runtime;
 use crate::trace::{self, Stage};
 
 /// How long a read may keep a network thread.

@@ -7,9 +7,8 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::sync::LazyLock;
 
+use base::runtime;
 use prometheus::IntCounter;
-
-use crate::runtime;
 
 static PANICS: LazyLock<IntCounter> = LazyLock::new(|| {
     base::metrics::counter(

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-use base::{MonoTime, RegionId, Ts};
+use base::{MonoTime, RegionId, Ts, runtime};
 use engine::kv::{self, Kv, Range, Tap, breaks, feed_state};
 use engine::{Batch, Engine};
 use feed::Event;
@@ -24,8 +24,8 @@ use parking_lot::Mutex;
 use proto::ferrite_raft::Cause;
 use txn::concurrency::ConcurrencyManager;
 
+use crate::call;
 use crate::inbox::Inbox;
-use crate::{call, runtime};
 
 pub(crate) const NO_TIMESTAMP: kv::Error = kv::Error::Busy {
     reason: "failed to get a timestamp from PD",

@@ -2,7 +2,7 @@
 
 /// A top-level module may use itself and the layers before its own.
 const LAYERS: [&[&str]; 6] = [
-    &["runtime", "trace", "api_version", "injected_bugs"],
+    &["trace", "api_version", "injected_bugs"],
     &["call", "budget", "panic", "read_pool", "disk_reads", "inbox"],
     &["offload", "throttle", "stamps"],
     &["raw", "txn"],

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use base::priority::{FairQueue, Priority};
 use base::token_bucket::{Limit, TokenBucket};
-use base::{MonoTime, RegionId, StoreId};
+use base::{MonoTime, RegionId, StoreId, runtime};
 use engine::kv;
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter};
@@ -22,7 +22,6 @@ use txn::Command;
 use txn::apply::UpdateOp;
 
 use crate::call::Call;
-use crate::runtime;
 use crate::trace::{self, Stage};
 
 /// The longest wait. It is below the 3 s for which clients' locks live by default.

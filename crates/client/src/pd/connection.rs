@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, runtime};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -24,7 +24,7 @@ use crate::call::{Call, Seeds};
 use crate::error::{PdError, is_rejection};
 use crate::metrics::{Command, RequestOutcome};
 use crate::retry::Cause;
-use crate::{Error, Hint, net, runtime};
+use crate::{Error, Hint, net, simulator};
 
 /// The timeout of a `GetMembers` request.
 const MEMBERS_MAX: Duration = Duration::from_secs(2);
@@ -73,7 +73,7 @@ impl Link {
 
 impl Shared {
     pub(super) async fn connect(dialer: Dialer, endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Shared, Error> {
-        if runtime::simulator().is_some() {
+        if simulator::current().is_some() {
             return Ok(Shared::simulated(dialer, deadline));
         }
         let seeds: Vec<String> = endpoints
@@ -133,7 +133,7 @@ impl Shared {
 
     pub fn link(&self) -> Arc<Link> {
         let link = self.link.read().clone();
-        link.expect("the simulator runs only the calls that `runtime::Simulator` serves")
+        link.expect("the simulator runs only the calls that `simulator::Simulator` serves")
     }
 
     pub fn leader_url(&self) -> String {

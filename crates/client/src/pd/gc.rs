@@ -10,7 +10,7 @@ use super::Pd;
 use crate::Error;
 use crate::call::Call;
 use crate::keys::KeyForm;
-use crate::runtime;
+use crate::simulator;
 
 impl Pd {
     /// Returns the GC safe point. Versions that are visible only to older snapshots may have been deleted.
@@ -77,7 +77,7 @@ impl Pd {
 
     /// Returns the GC safe point that applies to the keys of `form`.
     pub(crate) async fn safe_point_of(&self, form: &KeyForm) -> Result<Ts, Error> {
-        if let Some(simulator) = runtime::simulator() {
+        if let Some(simulator) = simulator::current() {
             return Ok(simulator.safe_point());
         }
         match form {

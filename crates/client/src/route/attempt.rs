@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use base::{MonoTime, StoreId};
+use base::{MonoTime, StoreId, runtime};
 use futures::future::BoxFuture;
 use proto::{errorpb, kvrpcpb, metapb};
 use tonic::Status;
@@ -23,7 +23,6 @@ use crate::error::{is_rejection, was_not_sent};
 use crate::metrics::{Command, RequestOutcome};
 use crate::request::{Effect, Request, Response};
 use crate::retry::Cause;
-use crate::runtime;
 use crate::store::{Store, is_removed};
 
 /// A request that is pending for this long checks whether the region has a new leader. It is less than an election timeout.

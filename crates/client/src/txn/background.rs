@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base::runtime::{self, Spawner};
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::runtime::{self, Spawner};
 
 /// The maximum number of background jobs. Beyond it, the caller runs the job itself.
 const AT_ONCE: u32 = 1024;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::runtime::{self, Spawner};
 use base::{MonoTime, Ts};
 use bytes::Bytes;
 use futures::future::{AbortHandle, abortable};
@@ -14,7 +15,6 @@ use super::Core;
 use super::key_error::check;
 use crate::call::Call;
 use crate::route::PARTS_AT_ONCE;
-use crate::runtime::{self, Spawner};
 
 /// Other clients may roll a transaction back after this long without a heartbeat. Readers wait at most this long, so it is below
 /// the default deadline.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
@@ -19,7 +19,6 @@ use super::{Core, LockWait};
 use crate::Error;
 use crate::call::Call;
 use crate::retry::Cause;
-use crate::runtime;
 
 /// The maximum time that one request waits for a lock in a store.
 const WAIT_AT_ONCE: Duration = Duration::from_secs(1);

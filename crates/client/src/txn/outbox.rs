@@ -8,6 +8,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use base::Ts;
+use base::runtime::Spawner;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proto::kvrpcpb::{ResolveLockRequest, TxnInfo};
@@ -16,7 +17,6 @@ use super::Core;
 use super::background::{CLEAN_UP, Slot};
 use super::key_error::check;
 use crate::call::Call;
-use crate::runtime::Spawner;
 
 /// A transaction with more keys gains little from batching, and would delay the others.
 const KEYS_MAX: usize = 16;

@@ -22,7 +22,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use base::Ts;
+use base::{Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::LockInfo;
 
@@ -32,7 +32,7 @@ use super::txn_status::{PrimaryStatus, TxnOutcome};
 use super::{Core, Snapshot, TxnClient};
 use crate::call::Call;
 use crate::retry::Cause;
-use crate::{AbortKind, Error, runtime};
+use crate::{AbortKind, Error};
 
 /// Identifies a transaction whose commit has an unknown outcome. [`Error::token`] returns it.
 ///

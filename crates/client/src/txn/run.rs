@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use base::Ts;
+use base::{Ts, runtime};
 use bytes::Bytes;
 
 use super::commit::{Doubt, Failed};
@@ -19,7 +19,7 @@ use super::{Outcome, Transaction, TxnClient, TxnOptions};
 use crate::call::Call;
 use crate::injected_bugs::{self, Bug};
 use crate::retry::Cause;
-use crate::{Error, Hint, runtime};
+use crate::{Error, Hint};
 
 /// After a conflict in a larger transaction, later attempts lock only the key of that conflict in advance.
 const SMALL_KEYS_MAX: usize = 64;

@@ -3,12 +3,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::{MonoTime, Ts, runtime};
 
 use super::{Core, Snapshot};
 use crate::Error;
 use crate::call::Call;
-use crate::runtime;
 use crate::scan::{Cursor, Pages, Pair};
 
 /// The start timestamp, which the first read, lock or commit takes. Clones share it.

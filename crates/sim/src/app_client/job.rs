@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base::Ts;
 use base::apply::{Condition, CounterOp, encode_counter};
+use base::runtime::sleep;
 use bytes::Bytes;
 use client::{
     Applied, Check, CommitToken, Entry, Error, Hint, Mutation, Outcome, RunOptions, RunStep, ScanOptions, Transaction, TxnClient,
@@ -13,7 +14,6 @@ use client::{
 use futures::TryStreamExt;
 use history::Txn;
 use parking_lot::Mutex;
-use storage::runtime::sleep;
 
 use super::generator::{self, SESSION_RANGE, SESSIONS};
 use super::model::{Effect, Ending, Intent, Observation};

@@ -1,4 +1,4 @@
-//! [`Link`]: the real client's runtime and connections, implemented on the simulated network.
+//! [`Link`]: the real client's connections, implemented on the simulated network.
 //!
 //! A real connection loses no single message, but breaks. A request without a response therefore fails after a while.
 
@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, StoreId, Ts};
+use base::{StoreId, Ts};
 use bytes::Bytes;
-use client::runtime::{Simulator, StoreRequest, StoreResponse};
+use client::simulator::{Simulator, StoreRequest, StoreResponse};
 use engine::kv::view;
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -32,7 +32,7 @@ pub struct LinkOptions {
 }
 
 pub struct Link {
-    runtime: Arc<dyn storage::runtime::Simulator>,
+    runtime: Arc<dyn base::runtime::Simulator>,
     timeout: Duration,
     state: Mutex<State>,
 }
@@ -49,7 +49,7 @@ struct State {
 }
 
 impl Link {
-    pub fn new(runtime: Arc<dyn storage::runtime::Simulator>, options: LinkOptions) -> Link {
+    pub fn new(runtime: Arc<dyn base::runtime::Simulator>, options: LinkOptions) -> Link {
         let state = State {
             next_id: options.first_id,
             ..State::default()
@@ -119,22 +119,6 @@ impl Link {
 }
 
 impl Simulator for Link {
-    fn now(&self) -> MonoTime {
-        self.runtime.now()
-    }
-
-    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
-        self.runtime.sleep(span)
-    }
-
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.runtime.spawn(task);
-    }
-
-    fn reach(&self, site: &'static str) {
-        self.runtime.reach(site);
-    }
-
     fn send(&self, store: StoreId, request: StoreRequest) -> BoxFuture<'static, Result<StoreResponse, Status>> {
         let request = Box::new(request);
         let response = self.ask(Node::Store(store.0), self.timeout, |id| Message::WireRequest { id, request });

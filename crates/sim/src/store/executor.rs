@@ -1,6 +1,6 @@
 //! [`Executor`]: runs the futures of one store or application under virtual time, in an order that the seed determines.
 //!
-//! It takes the place of tokio for the `storage` crate ([`storage::runtime`]). Time does not advance while it runs.
+//! It takes the place of tokio for `storage` and `client` ([`base::runtime`]). Time does not advance while it runs.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use base::runtime::{self, Entered, Simulator};
 use base::{MonoTime, WallTime};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use storage::runtime::{self, Entered, Simulator};
 
 use crate::counts::Counts;
 use crate::placement::true_wall;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts};
+use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts, runtime};
 use engine::kv::{Context, Range, Reply, Tap, feed_state};
 use feed::{Leadership, Outbox};
 use futures::channel::mpsc;
@@ -17,7 +17,6 @@ use proto::kvrpcpb::LockInfo;
 use raftstore::peer::{Activity, Event};
 use storage::feed::{Feeds, Parts, Replicas};
 use storage::raw::Raw;
-use storage::runtime;
 use storage::txn::Txn;
 use txn::command::{CheckTxnStatus, ResolveLock, TxnStatus};
 use txn::{Command, Key, Output};

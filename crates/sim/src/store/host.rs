@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, StoreId, Ts};
+use base::{MonoTime, RegionId, StoreId, Ts, runtime};
 use bytes::Bytes;
 use engine::Engine;
 use engine::kv::{self, Context, Kv, Modify, RegionSnapshot, RegionView, Reply, SnapshotRef};
@@ -20,7 +20,6 @@ use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
 use proto::kvrpcpb::{ReadIndexRequest, ReadIndexResponse};
 use raftstore::peer::Event;
 use raftstore::peer::delegate::Delegate;
-use storage::runtime;
 use storage::txn::deadlock::{DetectorLocator, Link, Reporter};
 use storage::txn::gc::Source;
 use storage::txn::replica::Leaders;

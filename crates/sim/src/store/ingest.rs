@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
 use engine::kv::{self, Context, Reply};
 use futures::FutureExt;
@@ -17,7 +17,6 @@ use proto::import_sstpb::SstMeta;
 use raftstore::peer::Event;
 use storage::call::{self, Call, OpKind};
 use storage::import::{Error, Importer, Replication};
-use storage::runtime;
 use tonic::Status;
 
 use super::host::{Action, Host};

@@ -3,17 +3,17 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, StoreId, Ts};
-use client::runtime::StoreRequest;
+use base::{MonoTime, RegionId, StoreId, Ts, runtime};
+use client::simulator::StoreRequest;
 use engine::Cf;
 use engine::kv::{self, Context, Tap};
 use futures::FutureExt;
 use raftstore::peer::Event;
+use storage::ApiVersion;
 use storage::call::Call;
 use storage::import::{self, Importer};
 use storage::raw::Raw;
 use storage::txn::{Parts, Txn, gc};
-use storage::{ApiVersion, runtime};
 use txn::scheduler::{self, Detect};
 
 use super::executor::Executor;

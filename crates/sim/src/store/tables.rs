@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::runtime;
 use bytes::Bytes;
 use proto::kvrpcpb::{KeyRange, KvPair};
 use storage::call::Call;
 use storage::import::Importer;
 use storage::raw::{self, Raw, expiry};
-use storage::runtime;
 use storage::txn::gc::Source;
 use storage::txn::{Txn, read};
 use txn::mvcc::ReadOptions;

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use base::{MonoTime, PeerId, RegionId, Ts};
+use base::{MonoTime, PeerId, RegionId, Ts, runtime};
 use bytes::Bytes;
-use client::runtime::{StoreRequest, StoreResponse};
+use client::simulator::{StoreRequest, StoreResponse};
 use engine::kv;
 use proto::kvrpcpb::{self, Context, KeyError};
 use storage::call::Call;
 use storage::error::WireError;
-use storage::runtime;
 use storage::txn::keys::Keys;
 use storage::txn::read::Scan;
 use storage::txn::wire::{self, LockResponseOptions};

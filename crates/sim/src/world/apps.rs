@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
-use client::runtime::{StoreRequest, StoreResponse};
+use client::simulator::{StoreRequest, StoreResponse};
 use client::{Api, Keyspace};
 use engine::kv::RegionView;
 use history::{Kind, Op};

@@ -6,11 +6,11 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::runtime::{self, Spawner};
 use engine::disk::page_cache;
 use parking_lot::Mutex;
 
 use super::Request;
-use crate::runtime::{self, Spawner};
 
 /// The threads of a batch double after this time.
 const STALL: Duration = Duration::from_millis(2);

@@ -2,7 +2,7 @@
 //!
 //! An update is a stamped write, so no resolved timestamp passes it before the subscriptions have learned of it.
 
-use base::{ClusterLevel, MonoTime, Ts};
+use base::{ClusterLevel, MonoTime, Ts, runtime};
 use engine::Batch;
 use engine::kv::feed_state::{Change, Progress};
 use engine::kv::{self, FeedState, Range, SnapshotRef, breaks, region_range, view};
@@ -16,8 +16,8 @@ use tracing::warn;
 
 use super::Feeds;
 use crate::call::{self, Call};
+use crate::offload;
 use crate::stamps::NO_TIMESTAMP;
-use crate::{offload, runtime};
 
 /// The limit on a region's open restores and fences. Each write of the region searches the latter.
 const CLAIMS_MAX: usize = 256;

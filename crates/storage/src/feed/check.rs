@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{RegionId, Ts};
+use base::{RegionId, Ts, runtime};
 use engine::kv::{self, region_range};
 use feed::{Check, Event, Limits, Target, Verdict};
 use futures::StreamExt;
@@ -16,7 +16,7 @@ use proto::metapb::Region;
 use txn::Key;
 
 use super::Feeds;
-use crate::{call, runtime};
+use crate::call;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The results that share an event, and so the regions that can share a message.

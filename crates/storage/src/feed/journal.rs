@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::{Ts, codec};
+use base::{Ts, codec, runtime};
 use bytes::Bytes;
 use engine::kv::feed_state::Change;
 use engine::kv::{self, FeedState, Range, journal, region_range};
@@ -14,7 +14,6 @@ use txn::gc::SafePoints;
 
 use super::Feeds;
 use crate::call::{self, Call};
-use crate::runtime;
 use crate::stamps::NO_TIMESTAMP;
 
 /// A trim reads the whole journal, so it runs at most this often.

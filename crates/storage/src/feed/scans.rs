@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::runtime;
 use engine::kv;
 use feed::{Event, ScanJob, StreamId};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::Feeds;
-use crate::runtime;
 
 /// The chunks that a store reads at the same time.
 const READERS_MAX: usize = 2;

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use base::{ClusterId, RegionId, Ts};
+use base::{ClusterId, RegionId, Ts, runtime};
 use engine::kv::{self, region_range};
 use feed::{Dialect, Error, Event, Leadership, Outbox, Registration, StreamId};
 use proto::cdcpb::ChangeDataRequest;
 use proto::cdcpb::change_data_request::Request;
 
 use super::{Feeds, STOPPING};
-use crate::{call, runtime};
+use crate::call;
 
 const STREAMS_MAX: usize = 16_384;
 /// How long a registration waits for the TSO, and for a region whose leader is not known to be this store.

@@ -4,13 +4,12 @@
 //! subscription that expects range events while that key exists. Once the last old store is gone, the key is replaced by an event
 //! that makes all earlier checkpoints too old. Raft snapshots carry that event to stores that join later.
 
-use base::Ts;
+use base::{Ts, runtime};
 use engine::kv::{Range, breaks};
 use engine::{Batch, Cf, Engine, keys};
 use proto::ferrite_raft::Cause;
 
 use super::Feeds;
-use crate::runtime;
 
 /// Durably notes that the cluster has a store of an old release. May block.
 pub fn begin(engine: &dyn Engine) -> engine::Result<()> {

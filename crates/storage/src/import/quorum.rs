@@ -8,14 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::{MonoTime, StoreId};
+use base::{MonoTime, StoreId, runtime};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use proto::ferrite_raft::PinRequest;
 use proto::metapb::{PeerRole, Region};
 
 use super::{CATCH_UP_TIMEOUT, Error, Importer, Replication, Result};
-use crate::runtime;
 
 /// How long the leader waits for the other replicas once it has a quorum. A replica that is left out needs a whole snapshot.
 const STRAGGLER_TIMEOUT: Duration = CATCH_UP_TIMEOUT;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::{RegionId, StoreId, Ts, codec};
+use base::{RegionId, StoreId, Ts, codec, runtime};
 use bytes::Bytes;
 use engine::staging::{Encoder, Value};
 use engine::{Cf, kv};
@@ -11,9 +11,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use txn::{SHORT_VALUE_MAX, Write, WriteKind};
 
 use super::{Content, Entry, Error, Importer, Result, STAGED_LIFETIME, StagedFiles, widen};
+use crate::ApiVersion;
 use crate::raw::{self, api};
 use crate::txn::keys::Keys;
-use crate::{ApiVersion, runtime};
 
 const FILE_BYTES_MAX: u64 = 4 << 30;
 const UUID_BYTES_MAX: usize = 64;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, WallTime};
+use base::{MonoTime, RegionId, WallTime, runtime};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::Cf;
 use engine::kv::{self, Modify, RegionSnapshot};
@@ -20,7 +20,7 @@ use super::forecast::Forecast;
 use super::read::read_failed;
 use super::{Raw, Result};
 use crate::call::{Call, OpKind};
-use crate::{ApiVersion, offload, runtime};
+use crate::{ApiVersion, offload};
 
 static EXPIRED_REMOVED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
     base::metrics::counter(

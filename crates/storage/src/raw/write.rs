@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::pin::pin;
 use std::sync::Arc;
 
+use base::runtime;
 use bytes::Bytes;
 use engine::Cf;
 use engine::kv::{self, Modify, RegionSnapshot, WriteTimes};
@@ -15,7 +16,6 @@ use super::latch::Held;
 use super::{Error, Raw, Result};
 use crate::call::{Backoff, Call, OpKind, await_reply, with_deadline};
 use crate::injected_bugs::{self, Bug};
-use crate::runtime;
 use crate::stamps::Stamper;
 use crate::throttle;
 use crate::trace::{self, Stage};

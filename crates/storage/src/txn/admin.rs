@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Ts;
+use base::{Ts, runtime};
 use engine::kv::claims::Target;
 use engine::kv::{self, Range, RegionView, breaks};
 use engine::{Cf, Engine, keys as engine_keys};
@@ -19,7 +19,7 @@ use txn::mvcc::Locks;
 use super::keys::encode_boundary;
 use super::read::{collect_locks, region, run_blocking_read};
 use super::{Error, Result, Txn};
-use crate::{ApiVersion, runtime};
+use crate::ApiVersion;
 
 const STAMP_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -4,7 +4,7 @@
 //! A break is stored and published before it changes any data. A read compares its timestamp with the store's newest break
 //! after it has taken its snapshot. Only an older read looks for the breaks of its keys, and finds them in that same snapshot.
 
-use base::Ts;
+use base::{Ts, runtime};
 use engine::kv::claims::Target;
 use engine::kv::{self, FeedState, Range, SnapshotRef};
 use proto::kvrpcpb::KeyRange;
@@ -13,7 +13,7 @@ use txn::{Command, Error as TxnError};
 use super::read::region;
 use super::{Error, Result, Txn};
 use crate::call::{self, Call};
-use crate::{offload, runtime};
+use crate::offload;
 
 impl Txn {
     /// Returns false if a read at `ts` needs no [`check_read`]. Call it after taking the snapshot.

@@ -6,11 +6,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::runtime::{self, Spawner};
 use base::{MonoTime, Ts};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-
-use crate::runtime::{self, Spawner};
 
 /// The in-memory locks of a batch block readers while it waits, so it gives up sooner than other requests to PD.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -31,8 +31,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::MonoTime;
 use base::metrics::counter;
+use base::{MonoTime, runtime};
 use prometheus::IntCounter;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Mutex, Notify};
@@ -42,7 +42,6 @@ use txn::scheduler::Config;
 use txn::{Command, Key};
 
 use crate::call::Call;
-use crate::runtime;
 use crate::trace::{self, Stage};
 
 const SLOTS: usize = 1024;

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, WallTime};
+use base::{MonoTime, RegionId, WallTime, runtime};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
@@ -26,7 +26,6 @@ use txn::scheduler::{Deadlock, Detect, Event};
 
 use super::shell::Shell;
 use super::wire::{wait_entry, wait_of_entry};
-use crate::runtime;
 
 /// The maximum number of unsent messages. Further ones are dropped.
 const QUEUE_MAX: usize = 4096;

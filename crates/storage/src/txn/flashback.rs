@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use base::{MonoTime, RegionId, Ts, codec};
+use base::{MonoTime, RegionId, Ts, codec, runtime};
 use bytes::Bytes;
 use engine::Cf;
 use engine::kv::claims::Target;
@@ -19,7 +19,6 @@ use txn::flashback::Flashback;
 use super::read::{region, run_blocking_read};
 use super::{Error, Result, Txn};
 use crate::call::{self, Backoff, Call};
-use crate::runtime;
 
 /// The size of a Raft entry with reverted keys.
 const BATCH_BYTES_MAX: u64 = 256 << 10;

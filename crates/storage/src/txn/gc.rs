@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::runtime;
 use engine::kv::{self, SnapshotRef};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -12,7 +13,6 @@ use txn::gc::{Effects, Event, LeaderRegion, SafePoints, Worker};
 use txn::{Command, Output};
 
 use super::Txn;
-use crate::runtime;
 
 /// The interval at which the safe point is fetched from PD.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);

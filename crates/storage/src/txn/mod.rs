@@ -35,7 +35,7 @@ pub mod wire;
 use std::sync::{Arc, OnceLock};
 
 use base::expiry::Ttl;
-use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts};
+use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts, runtime};
 use engine::Engine;
 use engine::kv::{self, Kv};
 use limits::LimitExceeded;
@@ -55,7 +55,6 @@ use crate::budget::BudgetError;
 use crate::call::Call;
 use crate::injected_bugs::{self, Bug};
 use crate::offload::Scans;
-use crate::runtime;
 use crate::stamps::Stamper;
 pub use crate::stamps::Timestamps;
 use crate::throttle::{self, Throttle};

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::{Ts, codec};
+use base::{Ts, codec, runtime};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
 use limits::{LimitExceeded, RESPONSE_BYTES_MAX, ResponseQuota};
@@ -25,7 +25,7 @@ use super::pairs::{Blocker, Collected, PairCollector, ScanCollector};
 use super::{Error, Result, Txn, wire};
 use crate::call::{self, Backoff, Call};
 use crate::offload::{self, KeysAhead, SliceTimer};
-use crate::{budget, runtime, trace};
+use crate::{budget, trace};
 
 /// The size of a history is known only at its end, so a larger one than this always waits for its turn.
 const SMALL_HISTORY_BYTES: usize = 1 << 20;

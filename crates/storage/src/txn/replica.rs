@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, StoreId, Ts};
+use base::{MonoTime, RegionId, StoreId, Ts, runtime};
 use engine::kv::{self, RegionSnapshot, SnapshotRef};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -32,7 +32,6 @@ use super::read::{region, run_blocking_read};
 use super::{Error, Result, Txn, breaks};
 use crate::call::{self, Call, with_deadline};
 use crate::injected_bugs::{self, Bug};
-use crate::runtime;
 
 /// The minimum intervals between two requests for a region's resolved timestamp: after a success, and after a failure.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);

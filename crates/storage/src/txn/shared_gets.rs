@@ -32,6 +32,7 @@
 //! A group neither waits nor reports errors. A get that would do either gets no result, and runs again through [`Txn::get`]. Its
 //! attempt has at most raised `max_ts`, as that does too.
 
+use base::runtime;
 use engine::kv::SnapshotRef;
 use limits::ResponseQuota;
 use txn::Key;
@@ -42,7 +43,6 @@ use super::expiry::may_have_expired;
 use super::read::{range_of, read_key};
 use crate::call::Call;
 use crate::offload::Attempts;
-use crate::runtime;
 
 /// A snapshot, and the gets that may read it.
 pub struct SharedGets<'a> {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use base::runtime::{self, Spawner};
 use base::{MonoTime, RegionId, Ts};
 use engine::Cf;
 use engine::kv::{Kv, Modify, WriteTimes};
@@ -29,7 +30,6 @@ use super::contention::Contention;
 use super::deadlock::DetectSender;
 use crate::disk_reads::DiskReader;
 use crate::offload;
-use crate::runtime::{self, Spawner};
 use crate::stamps::{Stamp, Stamper};
 
 /// The timeout of a TSO request. After that, the commands that need the timestamp fail, and their clients retry.

@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::Ts;
 use base::expiry::Ttl;
+use base::{Ts, runtime};
 use bytes::Bytes;
 use engine::kv::{self, Tap, expiries};
 use futures::future::{BoxFuture, join_all};
@@ -34,7 +34,6 @@ use super::read::{region, run_blocking_read};
 use super::wire::lock_info;
 use super::{Result, Txn};
 use crate::call::{Call, internal_call};
-use crate::runtime;
 use crate::stamps::NO_TIMESTAMP;
 
 static FOUND: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {

@@ -14,13 +14,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
-use base::{MonoTime, Ts};
+use base::{MonoTime, Ts, runtime};
 use engine::kv;
 use parking_lot::Mutex;
 use txn::concurrency::ConcurrencyManager;
 
 use super::Timestamps;
-use crate::runtime;
 
 /// How far a request's timestamp may be ahead of PD. TiKV's `storage.max-ts.max-drift` has the same default.
 const DRIFT_MAX: Duration = Duration::from_secs(60);

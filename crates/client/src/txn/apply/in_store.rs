@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::Ts;
 use base::apply::{Condition, CounterError, CounterOp, decode_counter};
+use base::{Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::apply_failure::Reason;
 use proto::kvrpcpb::{ApplyCheck, ApplyFailure, ApplyMutation, ApplyRequest, ApplyResponse, apply_check, apply_mutation};
@@ -24,7 +24,7 @@ use crate::txn::key_error::{KeyFailure, locked};
 use crate::txn::outcome::unsettled;
 use crate::txn::resolve::Purpose;
 use crate::txn::{CommitToken, Core, Entry, Outcome, Snapshot};
-use crate::{AbortKind, Error, Hint, runtime};
+use crate::{AbortKind, Error, Hint};
 
 /// After this many backoffs for a lock, a batch queues for it in a transaction. They add up to a quarter of a second. With much
 /// less, the transactions of waiting batches would keep a hot key locked, and no batch would return to the fast way.

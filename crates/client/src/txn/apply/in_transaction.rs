@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::expiry::Ttl;
+use base::runtime;
 use bytes::Bytes;
 
 use super::Applied;
 use super::batch::{Batch, Verdict};
+use crate::Error;
 use crate::call::Call;
 use crate::txn::{RunOptions, RunStep, Transaction, TxnClient};
-use crate::{Error, runtime};
 
 impl TxnClient {
     /// Evaluates a batch without mutations on one snapshot.

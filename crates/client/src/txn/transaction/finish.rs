@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use base::Ts;
+use base::{Ts, runtime};
 use bytes::Bytes;
 
 use super::Transaction;
+use crate::Error;
 use crate::txn::LockWait;
 use crate::txn::background::SpawnOnDrop;
 use crate::txn::commit::{Failed, commit};
 use crate::txn::locks::FAIR_KEYS_MAX;
 use crate::txn::plan::Plan;
-use crate::{Error, runtime};
 
 impl Transaction {
     /// Commits and returns the commit timestamp, or `None` if there was nothing to commit. The commit continues if the

@@ -1,8 +1,8 @@
-//! The clocks, timers and tasks that request handling uses.
+//! The clocks, timers and tasks of the client and of request handling.
 //!
-//! In the server these functions are tokio and the machine's clocks. The simulator installs a [`Simulator`] on its thread with
-//! [`enter`], and the same request code then runs under virtual time. Without debug assertions the check for a simulator
-//! is a constant, so the server pays nothing for it.
+//! In production these functions are tokio and the machine's clocks. The simulator installs a [`Simulator`] on its thread with
+//! [`enter`], and the same code then runs under virtual time. Without debug assertions the check for a simulator
+//! is a constant, so an optimized build pays nothing for it.
 //!
 //! Code that the simulator runs must not read clocks, sleep or spawn in any other way, and `tokio::select!` must be `biased`.
 //! tokio's channels and locks need no runtime and may be used freely.
@@ -11,10 +11,11 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, WallTime};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 use tokio::runtime::Handle;
+
+use crate::{MonoTime, WallTime};
 
 /// A single-threaded executor with virtual time.
 pub trait Simulator: Send + Sync {
@@ -46,7 +47,7 @@ pub fn enter(simulator: Arc<dyn Simulator>) -> Entered {
 }
 
 /// Starts tasks from any thread, including threads that do not belong to the runtime.
-pub(crate) enum Spawner {
+pub enum Spawner {
     Tokio(Handle),
     Simulated(Arc<dyn Simulator>),
 }
@@ -57,10 +58,19 @@ impl Spawner {
         simulator().map_or_else(|| Spawner::Tokio(Handle::current()), Spawner::Simulated)
     }
 
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    /// Returns `None` outside a runtime.
+    pub fn try_current() -> Option<Spawner> {
+        match simulator() {
+            Some(simulator) => Some(Spawner::Simulated(simulator)),
+            None => Handle::try_current().ok().map(Spawner::Tokio),
+        }
+    }
+
+    /// Starts `task` and discards its output.
+    pub fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
         match self {
             Spawner::Tokio(handle) => drop(handle.spawn(task)),
-            Spawner::Simulated(simulator) => simulator.spawn(task.boxed()),
+            Spawner::Simulated(simulator) => simulator.spawn(task.map(drop).boxed()),
         }
     }
 
@@ -79,6 +89,10 @@ impl Spawner {
     }
 }
 
+/// The error of [`timeout`].
+#[derive(Debug)]
+pub struct Elapsed;
+
 #[inline]
 pub fn now() -> MonoTime {
     simulator().map_or_else(MonoTime::now, |simulator| simulator.now())
@@ -95,6 +109,17 @@ pub fn sleep(span: Duration) -> impl Future<Output = ()> {
     }
 }
 
+/// Returns the output of `work`, unless `span` passes first. `work` is polled at least once.
+pub async fn timeout<F: Future>(span: Duration, work: F) -> Result<F::Output, Elapsed> {
+    let Some(timer) = simulator().map(|simulator| simulator.sleep(span)) else {
+        return tokio::time::timeout(span, work).await.map_err(|_| Elapsed);
+    };
+    match select(Box::pin(work), timer).await {
+        Either::Left((output, _)) => Ok(output),
+        Either::Right(_) => Err(Elapsed),
+    }
+}
+
 /// Returns the output of `work`, or `None` if `deadline` comes first. `work` is polled at least once.
 pub fn timeout_at<F: Future>(deadline: MonoTime, work: F) -> impl Future<Output = Option<F::Output>> {
     let span = deadline.since(now());
@@ -107,25 +132,25 @@ pub fn timeout_at<F: Future>(deadline: MonoTime, work: F) -> impl Future<Output 
     }
 }
 
-pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     Spawner::current().spawn(task);
 }
 
 /// Runs `job` on a thread that may block. Returns `None` if it panicked or the runtime is shutting down.
-pub(crate) async fn unblock<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub async fn unblock<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     Spawner::current().spawn_blocking(move || drop(sender.send(job())));
     receiver.await.ok()
 }
 
 #[inline]
-pub(crate) fn is_simulated() -> bool {
+pub fn is_simulated() -> bool {
     simulator().is_some()
 }
 
 /// Marks a coverage site: a dangerous moment that a simulator campaign must reach.
 #[inline]
-pub(crate) fn reach(site: &'static str) {
+pub fn reach(site: &'static str) {
     if let Some(simulator) = simulator() {
         simulator.reach(site);
     }
