@@ -33,8 +33,8 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use crate::injected_bugs::{self, Bug};
-use crate::lsm::prefix;
-use crate::lsm::span::Span;
+use crate::prefix;
+use crate::span::Span;
 use crate::{Cf, Op};
 use table::Table;
 

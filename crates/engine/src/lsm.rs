@@ -57,7 +57,6 @@ mod pace;
 mod parallel;
 mod peek;
 mod picker;
-pub(crate) mod prefix;
 mod ranges;
 mod readers;
 mod reclaim;
@@ -68,7 +67,6 @@ mod run;
 mod schedule;
 mod scrub;
 mod snapshot;
-pub(crate) mod span;
 mod sst;
 mod upgrade;
 mod version;
@@ -89,6 +87,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::dead_ranges::DeadRanges;
 use crate::disk::Disk;
 use crate::filter::Filters;
+use crate::span::Span;
 use crate::{
     Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Pressure, Resources, Result, Scrubbed, Snapshot, metrics,
 };
@@ -109,7 +108,6 @@ use rows::Rows;
 use schedule::Schedule;
 use scrub::Scrub;
 use snapshot::{ReadState, View};
-use span::Span;
 use sst::Files;
 
 pub(crate) use format::FORMAT_FILE;

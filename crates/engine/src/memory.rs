@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::dead_ranges::{DeadRanges, Kind, Moment, Stretch};
 use crate::filter::Filters;
-use crate::lsm::span::Span;
+use crate::span::Span;
 use crate::{Batch, Cf, Cursor, Engine, Error, Filter, Op, Result, Snapshot};
 
 /// Range deletions and ingestions are split into batches of this size, so that a crash can interrupt them.

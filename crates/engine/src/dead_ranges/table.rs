@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 
 use super::Moment;
-use crate::lsm::span::Span;
+use crate::span::Span;
 
 /// The ranges of a chain after a scan has added to it.
 pub const CHAIN_RANGES_MAX: usize = 6;

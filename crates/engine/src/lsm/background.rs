@@ -14,9 +14,9 @@ use parking_lot::{Condvar, Mutex};
 use super::blobs::Survey;
 use super::reclaim::{self, Reclaimer};
 use super::schedule::Pick;
-use super::span::Span;
 use super::workers::Progress;
 use super::{Core, Front, ignore_transient, log};
+use crate::span::Span;
 use crate::{Cf, Error, Result, metrics};
 
 /// Writes stall when the active memtables reach this multiple of their size while the sealed ones are still being flushed.

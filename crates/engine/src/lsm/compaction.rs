@@ -36,11 +36,11 @@ use super::levels::{Start, Task};
 use super::live_filter::LiveFilter;
 use super::merge::Merge;
 use super::pace::Pace;
-use super::span::Span;
 use super::sst::{Access, Output};
 use super::version::Family;
 use super::workers::Progress;
 use crate::Result;
+use crate::span::Span;
 
 /// A piece commits after it has written this many files.
 const STEP_FILES: u64 = 4;

@@ -12,9 +12,9 @@ use super::SHARE_FROM;
 use super::merge::Merge;
 use super::reclaim::Skipped;
 use super::snapshot::ReadState;
-use super::span::{Span, successor};
 use super::sst::Access;
 use crate::dead_ranges::{DeadRun, Kind, Stretch};
+use crate::span::{Span, successor};
 use crate::{Cf, Cursor, Result, VisitSize, nowait};
 
 /// A new merge costs as much as dozens of steps, so a seek first tries this many.

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 
 use super::run::Extent;
-use super::span::Span;
 use super::version::{Family, Position};
 use crate::Cf;
+use crate::span::Span;
 
 /// A compaction: it merges the given span of each input run into the target run.
 #[derive(Clone, Debug)]

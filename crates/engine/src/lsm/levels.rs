@@ -10,11 +10,11 @@ use super::manifest::ManifestWriter;
 use super::memtable::Memory;
 use super::run::Extent;
 use super::schedule::{Piece, Schedule};
-use super::span::Span;
 use super::sst::{Codec, Layout, Output, Sst};
 use super::version::{BOTTOM, Family, Position, Version};
 use super::{Core, blobs, ignore_transient};
 use crate::injected_bugs::{self, Bug};
+use crate::span::Span;
 use crate::{BottomCompression, Cf, Compression, Pass, Result, metrics};
 
 /// Indexes and Bloom filters stay in memory for a column family of up to this many times the cache size. They take 1 to

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::run::Extent;
-use super::span::Span;
 use super::sst::{Files, Sst};
 use crate::disk::Disk;
+use crate::span::Span;
 
 pub struct MadeUp {
     files: Files,

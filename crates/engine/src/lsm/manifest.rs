@@ -22,10 +22,10 @@ use self::base::Base;
 use super::dir::{Dir, sync_dir};
 use super::parallel;
 use super::run::{Extent, Run};
-use super::span::Span;
 use super::sst::{Blob, Expected, Files, Sst, corrupt, read_error};
 use super::version::{BOTTOM, Position, Version};
 use crate::disk::Disk;
+use crate::span::Span;
 use crate::{Cf, Error, Result};
 pub use writer::ManifestWriter;
 

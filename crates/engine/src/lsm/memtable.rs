@@ -22,9 +22,10 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::SHARE_FROM;
 use super::record::{Body, Change};
-use super::span::Span;
-use super::{SHARE_FROM, prefix};
+use crate::prefix;
+use crate::span::Span;
 use crate::{Cf, Op};
 use stripe::Stripe;
 pub use stripe::{DELETES_LISTED, Newest};

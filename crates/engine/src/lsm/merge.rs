@@ -5,11 +5,11 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::memtable::{Entry, Walk};
-use super::prefix;
 use super::run::{Extent, Run};
-use super::span::Span;
 use super::sst::{Access, Reference, SstCursor, key_hash};
 use crate::Result;
+use crate::prefix;
+use crate::span::Span;
 
 /// A cursor over the newest entry of each key, including tombstones. It must not be used after an error.
 pub struct Merge {

@@ -14,9 +14,9 @@ use std::sync::atomic::Ordering;
 
 use super::job::{Job, Kind};
 use super::run::{Extent, Run};
-use super::span::Span;
 use super::sst::Sst;
 use super::version::{BOTTOM, Family, Position, Version};
+use crate::span::Span;
 use crate::{Backlog, Cf};
 
 /// The number of level 0 runs at which they are compacted.

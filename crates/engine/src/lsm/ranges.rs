@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Core;
 use super::snapshot::View;
-use super::span::Span;
+use crate::span::Span;
 use crate::{Ascending, Batch, Cf, Error, Op, Result, Snapshot};
 
 /// A range with more keys is deleted in the manifest.

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use super::Core;
 use super::memtable::DELETES_LISTED;
 use super::run::Extent;
-use super::span::Span;
 use super::sst::{Access, SstCursor};
 use super::version::{Family, Position};
+use crate::span::Span;
 use crate::{Cf, Result};
 
 /// Deletes are worth a flush if there are this many, or if they cover an estimated sixteenth of the memtable size.

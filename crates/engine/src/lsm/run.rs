@@ -8,8 +8,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::span::Span;
 use super::sst::Sst;
+use crate::span::Span;
 
 /// A chunk has at most this many extents, and at least half as many unless it is the only one.
 const CHUNK_EXTENTS_MAX: usize = 128;

@@ -21,9 +21,9 @@ use bytes::Bytes;
 use super::job::{Job, Kind};
 use super::picker::{self, LEVEL0_RUNS_MAX, Located, Picker};
 use super::run::Run;
-use super::span::Span;
 use super::version::{BOTTOM, Position, Version};
 use crate::Cf;
+use crate::span::Span;
 
 /// One search for deleted data examines this many extents. The next search continues after them.
 const SEARCH_EXTENTS: usize = 1024;

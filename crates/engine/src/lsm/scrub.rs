@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use base::MonoTime;
 
-use super::span::Span;
 use super::sst::{BlockPosition, Sst};
 use super::{Core, blobs};
+use crate::span::Span;
 use crate::{Cf, Corruption, Result, Scrubbed, metrics};
 
 /// The scrub thread verifies `scrub-rate` bytes, and then pauses for this long.

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use super::cursor::TreeCursor;
 use super::memtable::hand_out;
 use super::merge::Merge;
-use super::prefix;
 use super::readers::{Current, Readers, Shared};
-use super::span::Span;
 use super::sst::Access;
 use crate::dead_ranges::{Kind, Moment, Stretch};
 use crate::metrics::Lookup;
+use crate::prefix;
+use crate::span::Span;
 use crate::{Cf, Cursor, Result, Snapshot};
 
 /// The data that was visible at one moment. It keeps its memtables and SSTs alive.

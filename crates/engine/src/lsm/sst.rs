@@ -35,8 +35,8 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::dir::sync_dir;
-use super::span::Span;
 use crate::disk::{CachedFile, Disk};
+use crate::span::Span;
 use crate::{Cf, Error, Result};
 pub use blob::{Blob, Listed, Reference};
 pub use codec::Codec;
@@ -53,9 +53,9 @@ pub use reader::Sst;
 use seal::Seal;
 pub use verify::BlockPosition;
 
-/// This metadata property is 1 if the Bloom filter includes [prefixes](super::prefix).
+/// This metadata property is 1 if the Bloom filter includes [prefixes](crate::prefix).
 const PREFIX_PROPERTY: &str = "filter_prefixes";
-/// The lowest [suffix](super::prefix::suffix) of the keys that have a prefix.
+/// The lowest [suffix](crate::prefix::suffix) of the keys that have a prefix.
 const SUFFIX_PROPERTY: &str = "suffix#min";
 /// The file's [unique ID](identity).
 const UNIQUE_ID_PROPERTY: &str = "unique_id";

@@ -11,8 +11,8 @@ use std::ops::{Index, IndexMut};
 use bytes::Bytes;
 
 use super::run::{Extent, Run};
-use super::span::{Span, coalesce};
 use super::sst::{self, Sst};
+use crate::span::{Span, coalesce};
 use crate::{Cf, Result};
 
 /// The deepest level. It holds most of the data.

@@ -9,8 +9,8 @@ use super::job::Kind;
 use super::levels::{Intact, Levels, Start, Task};
 use super::run::Extent;
 use super::schedule::{Conditions, Pick, Turn};
-use super::span::Span;
 use super::sst::BlockPosition;
+use crate::span::Span;
 use crate::{Cf, Error, Result, metrics};
 
 #[derive(Clone, Copy, PartialEq, Eq)]

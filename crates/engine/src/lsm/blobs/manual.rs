@@ -12,8 +12,8 @@ use crate::lsm::Core;
 use crate::lsm::background::SPARE_BYTES;
 use crate::lsm::cursor::TreeCursor;
 use crate::lsm::snapshot::ReadState;
-use crate::lsm::span::Span;
 use crate::lsm::sst::{Access, Blob, Sst, SstCursor};
+use crate::span::Span;
 use crate::{Cf, Cursor, Result};
 
 /// Blob files that are marked for a rewrite until this is dropped.

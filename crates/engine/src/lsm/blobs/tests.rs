@@ -18,9 +18,9 @@ use super::in_use;
 use crate::disk::Disk;
 use crate::lsm::background::SPARE_BYTES;
 use crate::lsm::schedule::Pick;
-use crate::lsm::span::Span;
 use crate::lsm::sst::{BLOBS_MAX, tables_dir};
 use crate::lsm::workers::Progress;
+use crate::span::Span;
 use crate::{Batch, Cf, Engine, EngineConfig, Error, LsmEngine, Result, Snapshot, VALUE_TAIL_BYTES, nowait};
 
 const CF: Cf = Cf::RawDefault;

@@ -8,9 +8,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use hashbrown::HashTable;
 
-use crate::lsm::prefix;
 use crate::lsm::record::Change;
-use crate::lsm::span::Span;
+use crate::prefix;
+use crate::span::Span;
 
 /// A stripe lists the keys of its first deletes, up to this many.
 pub const DELETES_LISTED: usize = 4096;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 
-use crate::lsm::span::{Span, coalesce};
+use crate::span::{Span, coalesce};
 use crate::{Error, metrics};
 
 /// More separate ranges in one file are replaced by the range that covers them all.

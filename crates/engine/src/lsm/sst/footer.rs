@@ -20,7 +20,7 @@ use super::{
     BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY,
     UNIQUE_ID_PROPERTY, corrupt, read_error,
 };
-use crate::lsm::span::Span;
+use crate::span::Span;
 use crate::{Error, Result};
 
 /// The magic number, the version and the checksum type. The checksum, position and length of the directory follow them.

@@ -15,7 +15,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use crate::lsm::span::Span;
+use crate::span::Span;
 
 /// The default is that of a file whose ID is unknown.
 #[derive(Clone, Copy, Default)]

@@ -15,7 +15,7 @@ use super::{Codec, Expected, Files, Sst, tables_dir};
 use crate::disk::page_cache;
 use crate::injected_bugs::{self, Bug};
 use crate::lsm::dir::Dir;
-use crate::lsm::prefix;
+use crate::prefix;
 use crate::{Cf, Error, Result, VALUE_TAIL_BYTES};
 
 /// An SST holds at most this many times its target size of uncompressed data, which limits the size of its Bloom filter.

@@ -21,7 +21,7 @@ use super::file::{BlockFile, Window};
 use super::footer::Footer;
 use super::identity::Identity;
 use super::{corrupt, key_hash};
-use crate::lsm::span::Span;
+use crate::span::Span;
 use crate::{Error, Result};
 
 /// An immutable file of sorted entries.
@@ -35,7 +35,7 @@ pub struct Sst {
     pub tombstones: u64,
     /// Zero, except in files from format 1. Those can have several entries for a key, newest first.
     pub highest_seqno: u64,
-    /// No key with a prefix has a lower [suffix](crate::lsm::prefix::suffix).
+    /// No key with a prefix has a lower [suffix](crate::prefix::suffix).
     pub suffix_min: u64,
     /// An estimate of the stored bytes that tombstones in newer SSTs have deleted.
     pub deleted_bytes: AtomicU64,

@@ -19,7 +19,7 @@ use super::{
     UNIQUE_ID_PROPERTY, key_hash,
 };
 use crate::disk::Disk;
-use crate::lsm::prefix;
+use crate::prefix;
 use crate::writeback;
 
 /// The keys of a block between two that are stored without prefix compression. A lookup decodes half of them on average.

@@ -8,8 +8,8 @@
 
 use base::codec;
 
-use super::span::Span;
 use crate::Cf;
+use crate::span::Span;
 
 /// The only column family whose prefixes are recorded.
 pub const CF: Cf = Cf::Write;

@@ -1,0 +1,29 @@
+//! Enforces the order of the modules.
+
+/// A top-level module may use itself and the layers before its own.
+const LAYERS: [&[&str]; 10] = [
+    &[
+        "cf",
+        "disk",
+        "injected_bugs",
+        "keys",
+        "pressure",
+        "resources",
+        "stripe",
+        "writeback",
+    ],
+    &["config", "error", "limiter", "metrics"],
+    &["batch", "filter", "nowait"],
+    &["span"],
+    &["prefix"],
+    &["dead_ranges"],
+    &["traits"],
+    &["lsm", "memory"],
+    &["kv", "rocksdb"],
+    &["open", "staging"],
+];
+
+#[test]
+fn modules_use_only_earlier_layers() {
+    testkit::assert_layers(env!("CARGO_MANIFEST_DIR"), "crate", &LAYERS);
+}
