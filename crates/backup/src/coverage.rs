@@ -7,7 +7,6 @@ use client::KeyRange;
 use proto::ferrite_backup::{Family, Span};
 use storage::ApiVersion;
 
-use crate::job::Selection;
 use crate::span;
 
 /// The mode byte and the keyspace id, which start every key in API v2.
@@ -47,7 +46,7 @@ impl Coverage {
     /// Describes a span that no user has selected. Unless it is within one keyspace, its keys keep their prefix.
     pub(crate) fn of_any(api: ApiVersion, span: &Span) -> Coverage {
         let coverage = Coverage::of(api, std::slice::from_ref(span));
-        let whole = Selection::client_span(coverage.keyspace_id, &KeyRange::default(), span.family() == Family::Txn);
+        let whole = span::of_client(coverage.keyspace_id, &KeyRange::default(), span.family() == Family::Txn);
         if span::select(span, &[whole]).as_ref() == Some(span) {
             return coverage;
         }
@@ -79,6 +78,7 @@ mod tests {
     use client::Keyspace;
 
     use super::*;
+    use crate::job::Selection;
 
     #[test]
     fn only_a_span_within_a_keyspace_is_attributed_to_it() {
@@ -87,7 +87,7 @@ mod tests {
             (b"x\0\0\x01", b"", r#"keys from "x\x00\x00\x01""#),
             (b"t\x80\0\0a", b"t\x80\0\0b", r#"keys with prefix "t\x80\x00\x00a""#),
         ] {
-            let span = Selection::client_span(None, &(start.to_vec()..end.to_vec()).into(), true);
+            let span = span::of_client(None, &(start.to_vec()..end.to_vec()).into(), true);
             assert_eq!(Coverage::of_any(ApiVersion::V2, &span).to_string(), text);
         }
     }

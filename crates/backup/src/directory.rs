@@ -15,6 +15,7 @@ use prost::Message;
 use proto::ferrite_backup::DataFile;
 
 pub use self::listing::{Consistency, Listing, Names};
+use crate::blocking::unblock;
 use crate::error::Defect;
 use crate::location::{Client, Clients, Rejection, describe};
 use crate::{Error, Location, Result, envelope, local};
@@ -324,11 +325,4 @@ impl Directory {
         }
         Error::Storage { path, reason }
     }
-}
-
-/// Runs `work` on a thread of its own. Callers limit how many run at once.
-pub async fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let (sender, receiver) = tokio::sync::oneshot::channel();
-    base::thread::spawn("backup", move || drop(sender.send(work())));
-    receiver.await.expect("a panic in a thread ends the process")
 }

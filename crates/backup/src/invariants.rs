@@ -7,7 +7,6 @@ use base::Ts;
 use bytes::Bytes;
 use proto::ferrite_backup::{LogSegment, Piece, Span};
 
-use crate::log::Interval;
 use crate::log::name::{SegmentKind, SegmentName};
 use crate::span;
 
@@ -57,14 +56,6 @@ pub fn check_segment(name: &SegmentName, segment: &LogSegment, [written, confirm
     assert!(
         replaced.is_none_or(|old| old.kind == SegmentKind::Idle && name.from <= old.from && old.to <= name.to),
         "segment {name} may replace only an idle one that it covers"
-    );
-}
-
-/// Panics unless the restorable times ascend without overlaps.
-pub fn check_windows(windows: &[Interval]) {
-    assert!(
-        windows.is_sorted_by(|earlier, later| earlier.to < later.from),
-        "the windows must be sorted and disjoint: {windows:?}"
     );
 }
 

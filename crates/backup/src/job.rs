@@ -32,7 +32,7 @@ pub use metadata::raise_tso;
 pub use restore::{Destination, Plan, RestoreOptions, plan_restore, restore};
 pub use selection::Selection;
 
-use crate::catalog::Summary;
+use crate::summary::Summary;
 
 /// The result of a job.
 #[derive(Clone, Debug)]

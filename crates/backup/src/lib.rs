@@ -13,7 +13,10 @@
 //!
 //! TiDB's BR is another coordinator for the same code in the stores. It uses TiKV's format, which the jobs can also read and
 //! write. `docs/reference/formats.md` describes the files.
+//!
+//! The modules form layers, which `tests.rs` lists and enforces.
 
+mod blocking;
 pub mod catalog;
 mod checksum;
 mod config;
@@ -31,6 +34,10 @@ pub mod prune;
 mod rewrite;
 mod span;
 pub mod store;
+mod stored;
+mod summary;
+#[cfg(test)]
+mod tests;
 mod tikv;
 
 pub use config::BackupConfig;

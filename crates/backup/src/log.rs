@@ -36,9 +36,9 @@ pub use self::holes::Hole;
 use self::name::{SegmentKind, SegmentName};
 pub use self::verify::{LogSummary, verify};
 use self::window::Reach;
-use crate::catalog::Entry;
 use crate::directory::Directory;
 use crate::error::Defect;
+use crate::stored::Entry;
 use crate::{Coverage, Error, Location, Result, span};
 
 /// The name of the log's directory.

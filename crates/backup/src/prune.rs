@@ -19,9 +19,9 @@ use std::time::Duration;
 use base::{ClockMap, Ts, WallTime};
 
 pub use self::delete::apply;
-use crate::catalog::Entry;
 use crate::directory::Directory;
 use crate::log::Log;
+use crate::stored::Entry;
 use crate::{Location, Result};
 
 /// An incomplete backup may still be running, so it is kept for at least this long after its last write.

@@ -1,9 +1,12 @@
 //! Arithmetic on [`Span`]s: half-open ranges of region keys, in which an empty end is unbounded.
 
-use base::codec;
+use base::{KeyRange, codec};
 use bytes::Bytes;
 use proto::ferrite_backup::{Family, Piece, Span};
 use storage::ApiVersion;
+use storage::txn::keys::encode_boundary;
+
+pub const KEYSPACE_ID_MAX: u32 = 0xFF_FFFF;
 
 /// Returns true if `key` is below the end of a range.
 #[inline]
@@ -95,6 +98,38 @@ pub fn arrange(spans: &[Span], pieces: &mut Vec<Piece>) -> Vec<Span> {
         gaps.extend(uncovered);
     }
     gaps
+}
+
+/// The transactional or the raw keys that a client of this keyspace, or of none, reaches in `range`.
+pub fn of_client(keyspace_id: Option<u32>, range: &KeyRange, is_txn: bool) -> Span {
+    let [txn, raw] = match keyspace_id {
+        Some(id) => keyspace_spans(id, range),
+        None => [
+            new_span(Family::Txn, encode_boundary(&range.start), encode_boundary(&range.end)),
+            new_span(Family::RawDefault, range.start.clone(), range.end.clone()),
+        ],
+    };
+    if is_txn { txn } else { raw }
+}
+
+pub fn keyspace_spans(id: u32, range: &KeyRange) -> [Span; 2] {
+    [(Family::Txn, b'x'), (Family::RawDefault, b'r')].map(|(family, mode)| {
+        let prefix = u32::from(mode) << 24 | id & KEYSPACE_ID_MAX;
+        let key = |prefix: u32, key: &[u8]| encode_boundary(&[&prefix.to_be_bytes(), key].concat());
+        new_span(
+            family,
+            key(prefix, &range.start),
+            key(prefix + u32::from(range.end.is_empty()), &range.end),
+        )
+    })
+}
+
+pub fn new_span(family: Family, start: Bytes, end: Bytes) -> Span {
+    Span {
+        family: family.into(),
+        start,
+        end,
+    }
 }
 
 #[cfg(test)]

@@ -28,7 +28,8 @@ use storage::import::{self, Importer};
 use storage::txn::Txn;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::directory::{Directory, unblock};
+use crate::blocking::unblock;
+use crate::directory::Directory;
 use crate::location::Clients;
 use crate::{BackupConfig, Error, Location, span};
 

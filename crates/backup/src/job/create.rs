@@ -18,9 +18,11 @@ use super::kind::{self, Kind};
 use super::lease::Lease;
 use super::metadata::Metadata;
 use super::{Cluster, Outcome, Selection, export, history, pools};
-use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary, pruning_marker};
+use crate::catalog::pruning_marker;
 use crate::data_file::stored_files;
 use crate::directory::Directory;
+use crate::stored::Backup;
+use crate::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
 use crate::tikv::{self, TikvBackup};
 use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, invariants, random_id, span};
 

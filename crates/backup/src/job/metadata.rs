@@ -12,7 +12,7 @@ use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
 use super::Cluster;
-use super::selection::keyspace_spans;
+use crate::span::keyspace_spans;
 use crate::{Error, Result, span};
 
 #[derive(Clone, Default)]

@@ -1,15 +1,13 @@
 //! [`Selection`]: the keys that a job covers, and their spans in each API version.
 
-use bytes::Bytes;
 use client::{KeyRange, Keyspace};
 use proto::ferrite_backup::{Family, Span};
 use proto::keyspacepb::KeyspaceMeta;
 use storage::ApiVersion;
 use storage::txn::keys::encode_boundary;
 
-use crate::{Error, Result, span};
-
-const KEYSPACE_ID_MAX: u32 = 0xFF_FFFF;
+use crate::span::{self, KEYSPACE_ID_MAX, keyspace_spans, new_span};
+use crate::{Error, Result};
 
 /// The raw and transactional keys in a range. The default is the whole cluster.
 #[derive(Clone, Debug, Default)]
@@ -26,14 +24,7 @@ impl Selection {
 
     /// The transactional or the raw keys that an ordinary client with a numeric keyspace, or with none, reaches in `range`.
     pub fn client_span(keyspace_id: Option<u32>, range: &KeyRange, is_txn: bool) -> Span {
-        let [txn, raw] = match keyspace_id {
-            Some(id) => keyspace_spans(id, range),
-            None => [
-                new_span(Family::Txn, encode_boundary(&range.start), encode_boundary(&range.end)),
-                new_span(Family::RawDefault, range.start.clone(), range.end.clone()),
-            ],
-        };
-        if is_txn { txn } else { raw }
+        span::of_client(keyspace_id, range, is_txn)
     }
 
     pub(crate) fn spans(&self, api: ApiVersion, keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {
@@ -55,18 +46,6 @@ impl Selection {
     }
 }
 
-pub(super) fn keyspace_spans(id: u32, range: &KeyRange) -> [Span; 2] {
-    [(Family::Txn, b'x'), (Family::RawDefault, b'r')].map(|(family, mode)| {
-        let prefix = u32::from(mode) << 24 | id & KEYSPACE_ID_MAX;
-        let key = |prefix: u32, key: &[u8]| encode_boundary(&[&prefix.to_be_bytes(), key].concat());
-        new_span(
-            family,
-            key(prefix, &range.start),
-            key(prefix + u32::from(range.end.is_empty()), &range.end),
-        )
-    })
-}
-
 pub(super) fn find_keyspace(keyspace: &Keyspace, known: &[KeyspaceMeta]) -> Result<u32> {
     match keyspace {
         Keyspace::Id(id @ ..=KEYSPACE_ID_MAX) => Ok(*id),
@@ -75,13 +54,5 @@ pub(super) fn find_keyspace(keyspace: &Keyspace, known: &[KeyspaceMeta]) -> Resu
             let found = known.iter().find(|known| known.name == *name).map(|known| known.id);
             found.ok_or_else(|| Error::Selection(format!("there is no keyspace {name:?}")))
         }
-    }
-}
-
-fn new_span(family: Family, start: Bytes, end: Bytes) -> Span {
-    Span {
-        family: family.into(),
-        start,
-        end,
     }
 }

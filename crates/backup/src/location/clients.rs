@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::{Location, Rejection};
 use crate::Result;
-use crate::directory::unblock;
+use crate::blocking::unblock;
 
 const CLIENTS_MAX: usize = 8;
 /// How often a request is signed. `object_store` repeats each signed request while it fails with a transient error.

@@ -6,9 +6,11 @@ use proto::ferrite_backup::DataFile;
 
 use super::name::SegmentName;
 use super::{Hole, Log, Track, changes};
-use crate::catalog::{self, Totals};
-use crate::directory::{Directory, unblock};
+use crate::blocking::unblock;
+use crate::directory::Directory;
 use crate::error::Defect;
+use crate::stored;
+use crate::summary::Totals;
 use crate::{Error, Location, Progress, Report, Result, span};
 
 const SEGMENTS_AT_ONCE: usize = 4;
@@ -78,7 +80,7 @@ async fn verify_segment(track: &Track, name: &SegmentName) -> Result<Vec<DataFil
     for replacement in segment.replacements {
         for piece in replacement.pieces {
             let (span, file) = (span::of(&piece), piece.file.unwrap_or_default());
-            catalog::verify_file(directory, span, &file, Ts(replacement.ts)).await?;
+            stored::verify_file(directory, span, &file, Ts(replacement.ts)).await?;
             files.push(file);
         }
     }

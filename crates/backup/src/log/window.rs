@@ -4,7 +4,6 @@ use base::Ts;
 
 use super::Interval;
 use super::name::{SegmentKind, SegmentName};
-use crate::invariants;
 
 /// How a track continues a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +45,7 @@ pub fn union(mut intervals: Vec<Interval>) -> Vec<Interval> {
         }
         overlaps
     });
-    invariants::check_windows(&intervals);
+    check_windows(&intervals);
     intervals
 }
 
@@ -72,6 +71,14 @@ pub fn first_outside(ts: Ts, gaps: &[Interval]) -> Ts {
         }
     };
     gaps.iter().fold(ts, step)
+}
+
+/// Panics unless the restorable times ascend without overlaps.
+fn check_windows(windows: &[Interval]) {
+    assert!(
+        windows.is_sorted_by(|earlier, later| earlier.to < later.from),
+        "the windows must be sorted and disjoint: {windows:?}"
+    );
 }
 
 #[cfg(test)]

@@ -11,8 +11,11 @@ use std::collections::BTreeSet;
 use proto::ferrite_backup::Manifest;
 
 use super::{Decision, LogDecision, Place, Plan, survey};
-use crate::catalog::{Entry, MANIFEST, STARTED, pruning_marker};
-use crate::directory::{Directory, unblock};
+use crate::blocking::unblock;
+use crate::catalog::pruning_marker;
+use crate::directory::Directory;
+use crate::stored::Entry;
+use crate::summary::{MANIFEST, STARTED};
 use crate::{Error, Result};
 
 /// Deletes the backups that `plan` does not keep, and then the log's old files. It is safe to interrupt and to repeat.

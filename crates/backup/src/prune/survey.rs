@@ -7,10 +7,12 @@ use base::{Ts, WallTime};
 
 use super::links::{self, Identity, Links};
 use super::{Decision, INCOMPLETE_AGE_MIN, Place, Verdict};
-use crate::catalog::{self, Backup, Entry};
-use crate::directory::{Directory, unblock};
+use crate::blocking::unblock;
+use crate::catalog;
+use crate::directory::Directory;
 use crate::error::Defect;
 use crate::log::Log;
+use crate::stored::{self, Backup, Entry};
 use crate::{Error, ReadOptions, Result};
 
 /// The backups that are stored in the directory itself.
@@ -121,7 +123,7 @@ impl Stored {
 async fn judge(entry: &Entry, place: Place, keep: Duration, now: WallTime) -> Result<Verdict> {
     let age = |millis: u64| Duration::from_millis(now.0.saturating_sub(millis));
     let snapshot_age = match &entry.header {
-        Some(header) => age(catalog::snapshot_time(header).0),
+        Some(header) => age(stored::snapshot_time(header).0),
         None if entry.summary.is_ok() => return Ok(Verdict::KeepTikv),
         None => return Ok(Verdict::KeepUnreadable),
     };

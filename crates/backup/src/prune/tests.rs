@@ -9,8 +9,8 @@ use proto::ferrite_backup::{Base, DataFile, LogHeader, Manifest, Piece, Span};
 
 use super::Verdict::{Delete, KeepBase, KeepBroken, KeepLatest, KeepLink, KeepRecent, KeepWindow};
 use super::*;
-use crate::catalog::{MANIFEST, STARTED};
 use crate::log::name::{SegmentKind, SegmentName};
+use crate::summary::{MANIFEST, STARTED};
 use crate::{Error, envelope};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;

@@ -10,8 +10,8 @@ use tonic::{Request, Response, Status};
 
 use super::export::Exported;
 use super::{BackupService, Served, describe, import_error};
-use crate::catalog::{BR_INDEX, MANIFEST, STARTED};
 use crate::data_file::stored_files;
+use crate::summary::{BR_INDEX, MANIFEST, STARTED};
 use crate::{Error, Location, log, random_id};
 
 /// A request carries up to two files of sorted changes, each of which can end with the largest value.

@@ -13,10 +13,10 @@ use storage::txn::keys::encode_boundary;
 
 use super::cipher::{IV_BYTES, decrypt};
 use super::{DEFAULT_CF, EncryptionKey, RAW_FAMILIES, Tables, WRITE_CF, cf_name, sha256};
-use crate::catalog::{BR_INDEX, Summary, Totals};
-use crate::directory::{Directory, unblock};
+use crate::blocking::unblock;
+use crate::directory::Directory;
 use crate::error::Defect;
-use crate::job::Selection;
+use crate::summary::{BR_INDEX, Summary, Totals};
 use crate::{Coverage, Error, Result, span};
 
 /// `BackupMeta.version` counts from zero.
@@ -298,7 +298,7 @@ fn covered_spans(api: ApiVersion, kind: Kind, ranges: &[RawRange]) -> Result<Vec
         }
         // A restore selects the keyspace in which the range starts, and would leave out the following ones.
         if let Some(id) = Coverage::of(api, std::slice::from_ref(&span)).keyspace_id {
-            let keyspace = Selection::client_span(Some(id), &client::KeyRange::default(), kind != Kind::Raw);
+            let keyspace = span::of_client(Some(id), &client::KeyRange::default(), kind != Kind::Raw);
             if span::select(&span, &[keyspace]).as_ref() != Some(&span) {
                 return Err(Defect::Unsupported("a key range that leaves its keyspace"));
             }

@@ -12,10 +12,10 @@ use proto::ferrite_raft::RangeEvent;
 use proto::jobs::{Jobs, RESTORE};
 
 use super::bad_base;
-use crate::catalog::Backup;
 use crate::job::breaks::{self, Break, Cause, History};
 use crate::job::forget::Claim;
 use crate::job::{Cluster, history, lease};
+use crate::stored::Backup;
 use crate::{Coverage, Error, Result, span};
 
 /// The state of a backup's keys. Take it with the lease, so that no restore can begin afterwards.

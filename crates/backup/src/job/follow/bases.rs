@@ -8,10 +8,11 @@ use proto::ferrite_backup::Format;
 use super::recorder::Position;
 use super::session::Session;
 use super::{Follower, Notice};
-use crate::catalog::{self, Entry};
+use crate::catalog;
 use crate::job::{CreateOptions, create};
 use crate::log::window::Reach;
 use crate::log::{self, Log};
+use crate::stored::Entry;
 use crate::{Error, Location, ReadOptions, Result};
 
 /// The base, or a file of the log, may be deleted by mistake. A check lists every file, so its pause grows with its duration.

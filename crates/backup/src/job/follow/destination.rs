@@ -8,10 +8,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::{LogHeader, LogIdentity};
 use tokio::sync::Semaphore;
 
-use crate::catalog::{BR_INDEX, MANIFEST, STARTED};
 use crate::directory::Directory;
 use crate::job::Cluster;
 use crate::log::{self, Log, Track, clock};
+use crate::summary::{BR_INDEX, MANIFEST, STARTED};
 use crate::{Coverage, Error, Location, Result, random_id};
 
 /// What has been received must reach the log even if the cluster is lost, so PD is not awaited for long.

@@ -17,7 +17,7 @@ use super::destination::PD_TIMEOUT;
 use super::session::Session;
 use super::spans::SpanSet;
 use super::{feeds, standby};
-use crate::directory::unblock;
+use crate::blocking::unblock;
 use crate::job::breaks::Cause;
 use crate::job::follower::Pending;
 use crate::job::metadata::Metadata;

@@ -14,11 +14,11 @@ use proto::pdpb;
 use super::RestoreOptions;
 use super::verify::Expected;
 use super::work::Work;
-use crate::catalog::{Summary, Totals};
 use crate::job::connections::retry;
 use crate::job::metadata::Metadata;
 use crate::job::rules::RuleChanges;
 use crate::job::{Cluster, breaks, history};
+use crate::summary::{Summary, Totals};
 use crate::{Coverage, Error, Report, Result};
 
 /// A store that takes longer to respond counts as down.

@@ -15,9 +15,11 @@ use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use super::sorter::{MEMORY_BYTES, Sorter};
 use super::source::{Part, Source};
-use crate::catalog::{self, Backup, Entry};
-use crate::directory::{Directory, unblock};
+use crate::blocking::unblock;
+use crate::catalog;
+use crate::directory::Directory;
 use crate::log::{self, Interval, Log, Target, Track, changes, clock, gaps, window};
+use crate::stored::{Backup, Entry};
 use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, span};
 
 const FILES_AT_ONCE: usize = 4;

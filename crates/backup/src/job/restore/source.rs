@@ -4,10 +4,11 @@ use proto::ferrite_backup::{DataFile, Family, Span, StoredFile};
 
 use super::replay::Replay;
 use super::sorter::Chunk;
-use crate::catalog::{Backup, Summary};
 use crate::directory::Directory;
 use crate::job::metadata::Metadata;
 use crate::log::Log;
+use crate::stored::Backup;
+use crate::summary::Summary;
 use crate::tikv::TikvBackup;
 use crate::{Error, Location, ReadOptions, Result};
 

@@ -7,11 +7,11 @@ use storage::ApiVersion;
 
 use super::source::{Part, Source};
 use super::{Destination, RestoreOptions, replay};
-use crate::catalog::{Summary, Totals};
 use crate::job::Cluster;
 use crate::job::metadata::Metadata;
 use crate::job::selection::find_keyspace;
 use crate::rewrite::Prefixes;
+use crate::summary::{Summary, Totals};
 use crate::{Coverage, Error, Location, Report, Result, invariants, span};
 
 pub struct Work {

@@ -1,0 +1,216 @@
+//! One stored backup: its manifest, its chain of bases, and the checks of its files.
+
+use base::{Ts, WallTime};
+use proto::ferrite_backup::{DataFile, Family, Manifest, Span};
+use storage::ApiVersion;
+
+use crate::blocking::unblock;
+use crate::data_file::Decoder;
+use crate::directory::Directory;
+use crate::error::Defect;
+use crate::summary::{BR_INDEX, MANIFEST, STARTED, Summary, Totals};
+use crate::tikv::TikvBackup;
+use crate::{Coverage, Error, Location, ReadOptions, Result, span};
+
+/// A backup that [`list`](crate::catalog::list) has found.
+pub struct Entry {
+    pub location: Location,
+    pub summary: Result<Summary>,
+    /// Why the backup cannot be restored, although its manifest is valid: it or one of its bases lacks a file.
+    pub broken: Option<Error>,
+    pub(crate) directory: Directory,
+    /// The manifest without its pieces. An incomplete backup has one too, and a finished one in TiKV's format has none.
+    pub(crate) header: Option<Manifest>,
+}
+
+pub(crate) struct Backup {
+    pub directory: Directory,
+    pub manifest: Manifest,
+    pub manifest_file: DataFile,
+}
+
+/// Releases before 0.4.0 record only the timestamp.
+pub(crate) fn snapshot_time(manifest: &Manifest) -> WallTime {
+    match manifest.snapshot_time_ms {
+        0 => WallTime(Ts(manifest.snapshot_ts).physical_ms()),
+        time_ms => WallTime(time_ms),
+    }
+}
+
+impl Entry {
+    /// Returns `None` for an unreadable backup, and for a finished one in TiKV's format.
+    pub fn snapshot_time(&self) -> Option<WallTime> {
+        self.header.as_ref().map(snapshot_time)
+    }
+
+    /// The manifest without its pieces, if the backup is in Ferrite's format and can be restored.
+    pub(crate) fn restorable_header(&self) -> Option<&Manifest> {
+        self.header.as_ref().filter(|_| self.summary.is_ok() && self.broken.is_none())
+    }
+
+    /// Returns `None` if the directory has no backup.
+    pub(crate) async fn read(directory: Directory, options: &ReadOptions) -> Option<Entry> {
+        let (mut read, mut started) = (Backup::read(directory.clone()).await, None);
+        if matches!(read, Err(Error::Incomplete { .. })) {
+            match directory.read_message::<Manifest>(STARTED).await {
+                Ok((header, _)) => started = Some(header),
+                // It has just been finished or deleted.
+                Err(Error::Missing { .. }) => read = Backup::read(directory.clone()).await,
+                Err(error) => read = Err(error),
+            }
+        }
+        let (summary, broken, header) = match read {
+            Err(Error::Missing { .. }) => return None,
+            Err(Error::WrittenByBr { .. }) => match TikvBackup::read(directory.clone(), options).await {
+                Ok(backup) => (Ok(backup.summary()), backup.check_files_exist().await.err(), None),
+                Err(error) => (Err(error), None, None),
+            },
+            Err(error) => (Err(error), None, started),
+            Ok(backup) => {
+                let (summary, broken, pieces) = (backup.summary(), backup.check_files_exist().await.err(), Vec::new());
+                (
+                    Ok(summary),
+                    broken,
+                    Some(Manifest {
+                        pieces,
+                        ..backup.manifest
+                    }),
+                )
+            }
+        };
+        Some(Entry {
+            location: directory.location.clone(),
+            summary,
+            broken,
+            directory,
+            header,
+        })
+    }
+}
+
+impl Backup {
+    pub async fn open(location: &Location) -> Result<Backup> {
+        Backup::read(Directory::open(location.clone())?).await
+    }
+
+    /// Like [`Backup::open`], with the connections of `directory`.
+    pub async fn read(directory: Directory) -> Result<Backup> {
+        let location = directory.location.to_string();
+        let (mut manifest, manifest_file) = match directory.read_message::<Manifest>(MANIFEST).await {
+            Err(Error::Missing { .. }) if directory.exists(BR_INDEX).await? => return Err(Error::WrittenByBr { location }),
+            Err(Error::Missing { .. }) if directory.exists(STARTED).await? => return Err(Error::Incomplete { location }),
+            // A backup that finishes between these requests has neither file at the moment when it is asked for.
+            Err(Error::Missing { .. }) => directory.read_message::<Manifest>(MANIFEST).await?,
+            read => read?,
+        };
+        let pieces = manifest.pieces.len();
+        let gaps = span::arrange(&manifest.spans, &mut manifest.pieces);
+        let knows_families = manifest.spans.iter().all(|span| Family::try_from(span.family).is_ok());
+        if pieces == 0 || pieces != manifest.pieces.len() || !gaps.is_empty() || !knows_families {
+            return Err(directory.defective(MANIFEST, Defect::Corrupt("its files do not cover its key ranges")));
+        }
+        Ok(Backup {
+            directory,
+            manifest,
+            manifest_file,
+        })
+    }
+
+    /// Opens a backup and its bases, newest first.
+    pub async fn open_chain(location: &Location) -> Result<Vec<Backup>> {
+        Backup::read_chain(Directory::open(location.clone())?).await
+    }
+
+    /// Like [`Backup::open_chain`], but also checks that every data file exists and has its size.
+    pub async fn open_whole_chain(directory: Directory) -> Result<Vec<Backup>> {
+        let chain = Backup::read_chain(directory).await?;
+        for backup in &chain {
+            backup.check_files_exist().await?;
+        }
+        Ok(chain)
+    }
+
+    async fn read_chain(directory: Directory) -> Result<Vec<Backup>> {
+        let mut chain = vec![Backup::read(directory).await?];
+        while let Some(increment) = chain.last()
+            && let Some(link) = &increment.manifest.base
+        {
+            let location = increment.directory.location.join(&link.path);
+            let unusable = |reason: String| Error::Base {
+                location: location.to_string(),
+                reason,
+            };
+            let base = match Backup::read(increment.directory.join(&link.path)?).await {
+                Err(error) if error.is_bad_backup() => return Err(unusable(error.to_string())),
+                opened => opened?,
+            };
+            if base.manifest.id != link.id || base.manifest.snapshot_ts >= increment.manifest.snapshot_ts {
+                return Err(unusable(format!(
+                    "{} was based on another backup",
+                    increment.directory.location
+                )));
+            }
+            chain.push(base);
+        }
+        Ok(chain)
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = (Span, &DataFile)> {
+        self.manifest
+            .pieces
+            .iter()
+            .filter_map(|piece| Some((span::of(piece), piece.file.as_ref()?)))
+    }
+
+    pub fn summary(&self) -> Summary {
+        let location = &self.directory.location;
+        let is_v2 = self.manifest.api_version == ApiVersion::V2.name();
+        Summary {
+            location: location.to_string(),
+            format: "ferrite",
+            snapshot_ts: Ts(self.manifest.snapshot_ts),
+            snapshot_time: snapshot_time(&self.manifest),
+            api_version: self.manifest.api_version.clone(),
+            base: self.manifest.base.as_ref().map(|base| location.join(&base.path).to_string()),
+            totals: Totals::of(self.files().map(|(_, file)| file)),
+            cluster_id: self.manifest.cluster_id,
+            coverage: Coverage::of(if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }, &self.manifest.spans),
+            keyspaces: self.manifest.keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect(),
+        }
+    }
+
+    async fn check_files_exist(&self) -> Result<()> {
+        let sizes = self.directory.list().await?.files;
+        let is_bad = |file: &&DataFile| sizes.get(&file.name) != Some(&file.size);
+        let Some(name) = self.files().map(|(_, file)| file).find(is_bad).map(|file| &file.name) else {
+            return Ok(());
+        };
+        if sizes.contains_key(name) {
+            return Err(self.directory.defective(name, Defect::Corrupt("it has the wrong size")));
+        }
+        let path = self.directory.show(name);
+        if self.directory.exists(name).await? {
+            let reason = "it exists, but the listing of its directory omits it".to_owned();
+            return Err(Error::Storage { path, reason });
+        }
+        Err(Error::Missing { path })
+    }
+}
+
+/// Reads every pair of a data file.
+pub(crate) async fn verify_file(directory: &Directory, span: Span, file: &DataFile, snapshot_ts: Ts) -> Result<()> {
+    let (body, expected_pairs) = (directory.read_expected(file).await?, file.pairs);
+    let checked = unblock(move || {
+        let (mut decoder, mut pairs) = (Decoder::new(&body, span.family())?, 0);
+        while let Some(version) = decoder.read()? {
+            if !span::contains(&span, version.key) || version.commit_ts > snapshot_ts {
+                return Err(Defect::Corrupt("a pair is outside its range or snapshot"));
+            }
+            pairs += 1;
+        }
+        (pairs == expected_pairs)
+            .then_some(())
+            .ok_or(Defect::Corrupt("wrong number of pairs"))
+    });
+    checked.await.map_err(|defect| directory.defective(&file.name, defect))
+}

@@ -1,0 +1,29 @@
+//! Enforces the order of the modules.
+
+/// A top-level module may use itself and the layers before its own.
+const LAYERS: [&[&str]; 10] = [
+    &[
+        "blocking",
+        "checksum",
+        "config",
+        "local",
+        "span",
+        "Progress",
+        "Report",
+        "random_id",
+    ],
+    &["coverage", "rewrite"],
+    &["error", "summary"],
+    &["envelope", "location"],
+    &["data_file", "directory"],
+    &["tikv"],
+    &["stored"],
+    &["log"],
+    &["catalog", "invariants"],
+    &["job", "prune", "store"],
+];
+
+#[test]
+fn modules_use_only_earlier_layers() {
+    testkit::assert_layers(env!("CARGO_MANIFEST_DIR"), "crate", &LAYERS);
+}
