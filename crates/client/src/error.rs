@@ -1,12 +1,14 @@
 //! The client's errors, and hints on how to handle them.
 
+mod token;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
 
-use crate::CommitToken;
+pub use self::token::CommitToken;
 
 const NOT_PD: &str = "the server is not a placement driver (PD): this may be a store's port or a status port; \
                       use PD's client address, which has port 2379 by default";

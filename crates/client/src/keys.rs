@@ -13,6 +13,9 @@ use proto::kvrpcpb;
 
 use crate::Error;
 
+/// A key and its value.
+pub type Pair = (Bytes, Bytes);
+
 /// The API that the keys belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {

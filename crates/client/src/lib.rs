@@ -16,6 +16,8 @@
 //! `route` looks up a key's region in `cache`, or asks `pd` on a miss. It sends the request through `store`, alone or in a
 //! `batch`, and retries as `retry` directs. `cache`, `keys` and `retry` perform no I/O. `simulator` lets the simulator run
 //! transactions on its own network.
+//!
+//! The modules form layers, which `tests.rs` lists and enforces.
 
 mod abort;
 mod batch;
@@ -38,7 +40,8 @@ mod scan;
 pub mod simulator;
 mod store;
 pub mod testing;
-mod tso;
+#[cfg(test)]
+mod tests;
 mod txn;
 mod watch;
 
@@ -49,19 +52,19 @@ pub mod routing {
 }
 
 pub use abort::AbortKind;
-pub use error::{Error, Hint, PdError, WaitFor};
-pub use keys::KeyRange;
+pub use error::{CommitToken, Error, Hint, PdError, WaitFor};
+pub use keys::{KeyRange, Pair};
 pub use metrics::{CommandMetrics, Metrics, RequestOutcome};
-pub use options::{Api, ClientOptions, Keyspace};
+pub use options::{Api, ClientOptions, Keyspace, ReadFrom};
 pub use pd::Pd;
 pub use raw::{Checksum, RawClient, Swap, Ttl};
-pub use scan::{Pair, ScanOptions};
+pub use scan::ScanOptions;
 #[doc(hidden)]
 pub use simulator as runtime;
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
 pub use txn::{
-    Applied, Check, CommitToken, Entry, GcPolicy, LockWait, Mutation, Outcome, ReadFrom, Run, RunOptions, RunStep, Savepoint,
-    Snapshot, Transaction, TxnClient, TxnOptions,
+    Applied, Check, Entry, GcPolicy, LockWait, Mutation, Outcome, Run, RunOptions, RunStep, Savepoint, Snapshot, Transaction,
+    TxnClient, TxnOptions,
 };
 #[doc(hidden)]
 pub use watch::Break;

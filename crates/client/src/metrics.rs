@@ -6,43 +6,8 @@ use std::time::Duration;
 
 use base::MonoTime;
 
-use crate::request::COMMANDS;
+use crate::request::{COMMANDS, Command};
 use crate::retry::Cause;
-
-/// An entry of [`COMMANDS`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Command(usize);
-
-impl Command {
-    /// All PD requests except timestamp requests.
-    pub const PD: Command = Command::named("pd");
-    /// Waits for a timestamp. Several of them share one request.
-    pub const TSO: Command = Command::named("tso");
-
-    /// Looks up a command at compile time. An unknown name fails the build.
-    pub const fn named(name: &str) -> Command {
-        let mut at = 0;
-        while at < COMMANDS.len() {
-            if is_same(COMMANDS[at].as_bytes(), name.as_bytes()) {
-                return Command(at);
-            }
-            at += 1;
-        }
-        panic!("the command is not in the list")
-    }
-
-    pub fn name(self) -> &'static str {
-        COMMANDS[self.0]
-    }
-}
-
-const fn is_same(a: &[u8], b: &[u8]) -> bool {
-    let mut at = 0;
-    while at < a.len() && at < b.len() && a[at] == b[at] {
-        at += 1;
-    }
-    at == a.len() && at == b.len()
-}
 
 /// The outcome of one attempt at a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -194,7 +159,7 @@ impl Try<'_> {
 impl Drop for Try<'_> {
     fn drop(&mut self) {
         let latency = MonoTime::now().since(self.begun);
-        let counts = &self.counters.commands[self.command.0];
+        let counts = &self.counters.commands[self.command.index()];
         counts.outcomes[self.outcome as usize].fetch_add(1, Ordering::Relaxed);
         counts.latencies[bucket_of(latency)].fetch_add(1, Ordering::Relaxed);
         counts.micros.fetch_add(latency.as_micros() as u64, Ordering::Relaxed);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use proto::kvrpcpb;
 use tls::ClientOptions as TlsOptions;
 
 /// The API version, which determines how keys are encoded. It must match the stores' configuration.
@@ -56,6 +57,30 @@ impl Default for ClientOptions {
             retry_undetermined: true,
             tls: None,
             answer_bytes_max: 2 << 30,
+        }
+    }
+}
+
+/// Which replicas serve reads. A read that a follower cannot serve falls back to the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReadFrom {
+    /// The region's leader.
+    #[default]
+    Leader,
+    /// Follower read: replicas take turns. The result is as fresh as a leader read, at the cost of a round trip to the
+    /// leader.
+    Replica,
+    /// Stale read: any replica serves the read locally if the snapshot is at or below its resolved timestamp. Use it for
+    /// snapshots a few seconds old. Locks of running transactions hold the resolved timestamp back.
+    Stale,
+}
+
+impl ReadFrom {
+    pub(crate) fn context(self) -> kvrpcpb::Context {
+        kvrpcpb::Context {
+            replica_read: self == ReadFrom::Replica,
+            stale_read: self == ReadFrom::Stale,
+            ..kvrpcpb::Context::default()
         }
     }
 }

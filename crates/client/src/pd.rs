@@ -4,6 +4,7 @@ mod clock;
 mod connection;
 mod gc;
 mod response;
+mod tso;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +14,15 @@ use bytes::Bytes;
 use proto::{keyspacepb, metapb, pdpb};
 use tls::{ClientOptions as TlsOptions, Dialer};
 
-pub(crate) use self::connection::{Link, Shared};
+use self::connection::{Link, Shared};
+use self::tso::Tso;
 use crate::Error;
 use crate::call::Call;
 use crate::error::PdError;
-use crate::metrics::{Command, Counters, Metrics, RequestOutcome};
+use crate::metrics::{Counters, Metrics, RequestOutcome};
+use crate::request::Command;
 use crate::retry::Cause;
 use crate::simulator;
-use crate::tso::Tso;
 
 /// A client of the placement driver (PD). Clones share the connection.
 ///
@@ -127,7 +129,7 @@ impl Pd {
         });
         let mut stores = response.await?.stores;
         stores.sort_by_key(|store| store.id);
-        stores.iter_mut().for_each(crate::store::clear_placeholder_address);
+        stores.iter_mut().for_each(clear_placeholder_address);
         Ok(stores)
     }
 
@@ -148,7 +150,7 @@ impl Pd {
         let response = response.await?;
         let store = response.store.filter(|store| store.id == id.0);
         let mut store = store.ok_or_else(|| not_found(format!("store {id} does not exist")))?;
-        crate::store::clear_placeholder_address(&mut store);
+        clear_placeholder_address(&mut store);
         Ok((store, response.stats.unwrap_or_default()))
     }
 
@@ -347,4 +349,11 @@ fn any_region(response: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
 
 fn led_region(response: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
     any_region(response).filter(|region| region.region.is_some() && region.leader.as_ref().is_some_and(|leader| leader.id != 0))
+}
+
+/// Removes the address that PD reports for a store that has not started since the cluster moved.
+fn clear_placeholder_address(store: &mut metapb::Store) {
+    if store.address == "0.0.0.0:0" {
+        store.address.clear();
+    }
 }

@@ -4,17 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::Ts;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use proto::kvrpcpb;
 
+use crate::cache::Region;
 use crate::call::Call;
-use crate::keys::{KeyRange, Mode, min_end};
+use crate::keys::{KeyRange, Mode, Pair, min_end};
 use crate::pd::Pd;
 use crate::request::{Effect, Request};
 use crate::route::Router;
-use crate::scan::{self, Cursor, Page, Pages, Pair, ScanOptions, is_empty};
-use crate::watch::{Closer, Source};
+use crate::scan::{self, Cursor, Page, Pages, ScanOptions, is_empty};
+use crate::watch::{Change, ChangeKind, Closer, HubSlot, Puts, Source};
 use crate::{ClientOptions, Error, Metrics, ReadFrom, Watch, WatchError, WatchOptions};
 
 /// A client of the raw key-value API. Clones share connections and the region cache.
@@ -28,7 +32,8 @@ pub struct RawClient {
     deadline: Duration,
     /// The replicas that serve gets and scans.
     from: ReadFrom,
-    pub(crate) closer: Closer,
+    watches: Arc<HubSlot>,
+    closer: Closer,
 }
 
 /// Outcome of [`RawClient::compare_and_swap`].
@@ -64,6 +69,7 @@ impl RawClient {
         Ok(RawClient {
             deadline: options.deadline,
             from: ReadFrom::Leader,
+            watches: Arc::default(),
             closer: Closer::default(),
             router: Arc::new(Router::connect(endpoints, options, Mode::Raw).await?),
         })
@@ -369,7 +375,7 @@ impl RawClient {
 
     /// Watches a range for changes. `ferrite ctl feed enable` must have been run for it. See [`Watch`] for the guarantees.
     pub async fn watch(&self, range: impl Into<KeyRange>, options: WatchOptions) -> Result<Watch, WatchError> {
-        Watch::open(Source::Raw(self.clone()), self.deadline, range.into(), options).await
+        Watch::open(Arc::new(self.clone()), self.deadline, range.into(), options).await
     }
 
     /// Ends the watches of this client, and drops it. Other clones stay usable, and the connections close with the last of them.
@@ -382,25 +388,21 @@ impl RawClient {
     /// A backlog is then fetched once instead of once per buffer. The file is in `TMPDIR`, and takes at most half of the free
     /// space there.
     pub fn spill_watches_to_disk(&self) {
-        self.router().watches.allow_spilling();
+        self.watches.allow_spilling();
     }
 
     /// For Ferrite's own tools: declares the watches of this client and its clones to be those of `follower`. Breaks in
     /// history then do not end them, so the caller must handle `Watch::breaks` after each batch.
     #[doc(hidden)]
     pub fn watch_as(&self, follower: proto::cdcpb::Follower) {
-        *self.router().watches.follower.lock() = follower;
+        *self.watches.follower.lock() = follower;
     }
 
     /// For Ferrite's own tools: the writes of this client and its clones succeed only while `owner` has fenced their keys. Zero
     /// makes them ordinary writes again.
     #[doc(hidden)]
-    pub fn set_fence_token(&self, owner: base::Ts) {
-        self.router().fence_token.store(owner.0, std::sync::atomic::Ordering::Relaxed);
-    }
-
-    pub(crate) fn router(&self) -> &Router {
-        &self.router
+    pub fn set_fence_token(&self, owner: Ts) {
+        self.router.fence_token.store(owner.0, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Sends a range request to each region in turn, clipped to that region.
@@ -472,4 +474,34 @@ impl Pages for RawClient {
 /// Rounds a TTL up to whole seconds. The minimum is one, because zero means no expiry.
 fn whole_seconds(ttl: Duration) -> u64 {
     ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0 || ttl.is_zero())
+}
+
+impl Source for RawClient {
+    fn router(&self) -> &Router {
+        &self.router
+    }
+
+    fn watches(&self) -> &HubSlot {
+        &self.watches
+    }
+
+    fn closer(&self) -> &Closer {
+        &self.closer
+    }
+
+    fn is_raw(&self) -> bool {
+        true
+    }
+
+    fn puts(&self, range: KeyRange, ts: Ts) -> Puts {
+        let put = move |(key, value)| Change {
+            value,
+            ..Change::new(ChangeKind::Put, key, ts)
+        };
+        self.scan(range, ScanOptions::default()).map_ok(put).boxed()
+    }
+
+    fn resolve_old_locks<'a>(&'a self, _region: &'a Arc<Region>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 }

@@ -9,7 +9,45 @@ use proto::{errorpb, kvrpcpb};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::metrics::Command;
+/// An entry of [`COMMANDS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Command(usize);
+
+impl Command {
+    /// All PD requests except timestamp requests.
+    pub const PD: Command = Command::named("pd");
+    /// Waits for a timestamp. Several of them share one request.
+    pub const TSO: Command = Command::named("tso");
+
+    /// Looks up a command at compile time. An unknown name fails the build.
+    pub const fn named(name: &str) -> Command {
+        let mut at = 0;
+        while at < COMMANDS.len() {
+            if is_same(COMMANDS[at].as_bytes(), name.as_bytes()) {
+                return Command(at);
+            }
+            at += 1;
+        }
+        panic!("the command is not in the list")
+    }
+
+    /// The position in [`COMMANDS`].
+    pub fn index(self) -> usize {
+        self.0
+    }
+
+    pub fn name(self) -> &'static str {
+        COMMANDS[self.0]
+    }
+}
+
+const fn is_same(a: &[u8], b: &[u8]) -> bool {
+    let mut at = 0;
+    while at < a.len() && at < b.len() && a[at] == b[at] {
+        at += 1;
+    }
+    at == a.len() && at == b.len()
+}
 
 /// Classifies a request by whether it is safe to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

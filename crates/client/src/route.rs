@@ -18,13 +18,11 @@ use tls::Dialer;
 
 use crate::cache::{Region, RegionCache};
 use crate::call::{Call, Seeds};
-use crate::keys::{KeyForm, KeyRange, Mode};
+use crate::keys::{KeyForm, KeyRange, Mode, Pair};
 use crate::pd::{Pd, no_leader_yet};
 use crate::request::{Effect, Request};
 use crate::retry::Cause;
-use crate::scan::Pair;
 use crate::store::{PD_REFRESH_TIMEOUT, Stores};
-use crate::watch::HubSlot;
 use crate::{Api, ClientOptions, Error, Keyspace};
 
 /// The number of regions in one request when the cache is warmed up.
@@ -36,7 +34,6 @@ pub(crate) struct Router {
     pub form: KeyForm,
     pub options: Arc<ClientOptions>,
     pub jitter: Seeds,
-    pub watches: HubSlot,
     /// Sent with every request. Zero is none.
     pub fence_token: AtomicU64,
     stores: Stores,
@@ -61,7 +58,6 @@ impl Router {
             pd,
             form,
             options,
-            watches: HubSlot::default(),
             fence_token: AtomicU64::new(0),
             stores,
             cache: Mutex::default(),

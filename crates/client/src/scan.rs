@@ -11,13 +11,10 @@ use tokio::task::{JoinError, JoinSet};
 
 use crate::cache::Region;
 use crate::call::Call;
-use crate::keys::{KeyRange, min_end};
+use crate::keys::{KeyRange, Pair, min_end};
 use crate::request::Request;
 use crate::route::Router;
 use crate::{Error, Hint, simulator};
-
-/// A key and its value.
-pub type Pair = (Bytes, Bytes);
 
 /// Scan settings. The default returns all pairs in ascending order.
 #[derive(Clone, Copy, Debug)]

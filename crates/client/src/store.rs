@@ -186,13 +186,6 @@ pub(crate) fn is_removed(error: &Error) -> bool {
     matches!(error, Error::Pd { kind, .. } if *kind == PdError::NotFound)
 }
 
-/// Removes the address that PD reports for a store that has not started since the cluster moved.
-pub(crate) fn clear_placeholder_address(store: &mut metapb::Store) {
-    if store.address == "0.0.0.0:0" {
-        store.address.clear();
-    }
-}
-
 /// The timeout for refreshing a cached entry from PD.
 pub(crate) const PD_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -22,7 +22,8 @@ use tonic::{Code, Response, Status};
 use super::response::{PdResponse, check_header};
 use crate::call::{Call, Seeds};
 use crate::error::{PdError, is_rejection};
-use crate::metrics::{Command, RequestOutcome};
+use crate::metrics::RequestOutcome;
+use crate::request::Command;
 use crate::retry::Cause;
 use crate::{Error, Hint, net, simulator};
 

@@ -20,8 +20,8 @@ use crate::abort::AbortKind;
 use crate::cache::{Region, Step};
 use crate::call::Call;
 use crate::error::{is_rejection, was_not_sent};
-use crate::metrics::{Command, RequestOutcome};
-use crate::request::{Effect, Request, Response};
+use crate::metrics::RequestOutcome;
+use crate::request::{Command, Effect, Request, Response};
 use crate::retry::Cause;
 use crate::store::{Store, is_removed};
 

@@ -31,15 +31,16 @@ use base::{MonoTime, Ts};
 use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
+use super::Core;
 use super::background::CLEAN_UP;
 use super::heartbeat::{CommitHeartbeat, LockTtl};
 use super::key_error::{KeyFailure, check, locked};
 use super::plan::{Next, Plan, Step};
 use super::resolve::Purpose;
 use super::txn_status::TxnOutcome;
-use super::{CommitToken, Core};
 use crate::Error;
 use crate::call::Call;
+use crate::error::CommitToken;
 use crate::retry::Cause;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 

@@ -9,7 +9,8 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream, Peekable};
 
 use super::Snapshot;
-use crate::scan::{Pair, ScanOptions};
+use crate::keys::Pair;
+use crate::scan::ScanOptions;
 use crate::{Error, Hint};
 
 /// The values that override the snapshot, by user key. `None` hides the key.

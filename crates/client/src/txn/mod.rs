@@ -43,23 +43,26 @@ use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt};
 
 pub use apply::{Applied, Check, Mutation};
 pub use entry::Entry;
 pub use gc::GcPolicy;
-pub use options::{LockWait, ReadFrom, TxnOptions};
-pub use outcome::{CommitToken, Outcome};
+pub use options::{LockWait, TxnOptions};
+pub use outcome::Outcome;
 pub use run::{Run, RunOptions, RunStep};
 pub use snapshot::Snapshot;
 pub use transaction::{Savepoint, Transaction};
 
+use crate::cache::Region;
 use crate::call::Call;
 use crate::keys::{KeyRange, Mode};
 use crate::pd::Pd;
 use crate::retry::Cause;
 use crate::route::Router;
-use crate::watch::{Closer, Source};
-use crate::{ClientOptions, Error, Hint, Metrics, Watch, WatchError, WatchOptions};
+use crate::watch::{Change, ChangeKind, Closer, HubSlot, Puts, Source};
+use crate::{ClientOptions, Error, Hint, Metrics, ScanOptions, Watch, WatchError, WatchOptions};
 
 /// A transactional client. Clones share connections, the region cache and the transaction status cache.
 ///
@@ -70,7 +73,8 @@ pub struct TxnClient {
     core: Arc<Core>,
     /// The time limit for each call.
     deadline: Duration,
-    pub(crate) closer: Closer,
+    watches: Arc<HubSlot>,
+    closer: Closer,
 }
 
 /// The state shared by all transactions of a client.
@@ -88,6 +92,7 @@ impl TxnClient {
     pub async fn connect(endpoints: &[impl AsRef<str>], options: ClientOptions) -> Result<TxnClient, Error> {
         Ok(TxnClient {
             deadline: options.deadline,
+            watches: Arc::default(),
             closer: Closer::default(),
             core: Arc::new(Core {
                 router: Router::connect(endpoints, options, Mode::Txn).await?,
@@ -105,6 +110,7 @@ impl TxnClient {
         TxnClient {
             core: self.core.clone(),
             deadline,
+            watches: self.watches.clone(),
             closer: self.closer.derive(),
         }
     }
@@ -178,7 +184,7 @@ impl TxnClient {
 
     /// Watches a range for changes. See [`Watch`] for the guarantees.
     pub async fn watch(&self, range: impl Into<KeyRange>, options: WatchOptions) -> Result<Watch, WatchError> {
-        Watch::open(Source::Txn(self.clone()), self.deadline, range.into(), options).await
+        Watch::open(Arc::new(self.clone()), self.deadline, range.into(), options).await
     }
 
     /// Ends the watches of this client, and drops it. Other clones stay usable, and the connections close with the last of them.
@@ -191,28 +197,59 @@ impl TxnClient {
     /// A backlog is then fetched once instead of once per buffer. The file is in `TMPDIR`, and takes at most half of the free
     /// space there.
     pub fn spill_watches_to_disk(&self) {
-        self.router().watches.allow_spilling();
+        self.watches.allow_spilling();
     }
 
     /// For Ferrite's own tools: declares the watches of this client and its clones to be those of `follower`. Breaks in
     /// history then do not end them, so the caller must handle `Watch::breaks` after each batch.
     #[doc(hidden)]
     pub fn watch_as(&self, follower: proto::cdcpb::Follower) {
-        *self.router().watches.follower.lock() = follower;
+        *self.watches.follower.lock() = follower;
     }
 
     /// For Ferrite's own tools: the writes of this client and its clones succeed only while `owner` has fenced their keys. Zero
     /// makes them ordinary writes again.
     #[doc(hidden)]
     pub fn set_fence_token(&self, owner: Ts) {
-        self.router().fence_token.store(owner.0, std::sync::atomic::Ordering::Relaxed);
-    }
-
-    pub(crate) fn router(&self) -> &Router {
-        &self.core.router
+        self.core
+            .router
+            .fence_token
+            .store(owner.0, std::sync::atomic::Ordering::Relaxed);
     }
 
     fn call(&self) -> Call {
         Call::begin(self.deadline, &self.core.router.jitter)
+    }
+}
+
+impl Source for TxnClient {
+    fn router(&self) -> &Router {
+        &self.core.router
+    }
+
+    fn watches(&self) -> &HubSlot {
+        &self.watches
+    }
+
+    fn closer(&self) -> &Closer {
+        &self.closer
+    }
+
+    fn is_raw(&self) -> bool {
+        false
+    }
+
+    fn puts(&self, range: KeyRange, ts: Ts) -> Puts {
+        let put = move |entry: Entry| Change {
+            value: entry.value,
+            expires_at: entry.expires_at,
+            ..Change::new(ChangeKind::Put, entry.key, ts)
+        };
+        let entries = self.snapshot(ts).scan_entries(range, ScanOptions::default());
+        entries.map_ok(put).boxed()
+    }
+
+    fn resolve_old_locks<'a>(&'a self, region: &'a Arc<Region>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.push_locks(region))
     }
 }

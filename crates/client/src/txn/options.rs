@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use base::Ts;
-use proto::kvrpcpb;
 
 /// How long to wait for a lock that another transaction holds. Bounded by the deadline of the call in any case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,30 +14,6 @@ pub enum LockWait {
     No,
     /// Returns [`crate::Error::Locked`] after this duration.
     For(Duration),
-}
-
-/// Which replicas serve reads. A read that a follower cannot serve falls back to the leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ReadFrom {
-    /// The region's leader.
-    #[default]
-    Leader,
-    /// Follower read: replicas take turns. The result is as fresh as a leader read, at the cost of a round trip to the
-    /// leader.
-    Replica,
-    /// Stale read: any replica serves the read locally if the snapshot is at or below its resolved timestamp. Use it for
-    /// snapshots a few seconds old. Locks of running transactions hold the resolved timestamp back.
-    Stale,
-}
-
-impl ReadFrom {
-    pub(crate) fn context(self) -> kvrpcpb::Context {
-        kvrpcpb::Context {
-            replica_read: self == ReadFrom::Replica,
-            stale_read: self == ReadFrom::Stale,
-            ..kvrpcpb::Context::default()
-        }
-    }
 }
 
 /// Transaction settings. The default is optimistic, with 1PC and async commit enabled.

@@ -18,8 +18,6 @@
 //! only rise and a break is stored before it removes data, so the records were complete when the store looked for them.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 
 use base::{Ts, runtime};
@@ -32,19 +30,7 @@ use super::txn_status::{PrimaryStatus, TxnOutcome};
 use super::{Core, Snapshot, TxnClient};
 use crate::call::Call;
 use crate::retry::Cause;
-use crate::{AbortKind, Error};
-
-/// Identifies a transaction whose commit has an unknown outcome. [`Error::token`] returns it.
-///
-/// Its text form can be stored, and parsed by any client of the same cluster and keyspace. It contains one of the transaction's
-/// keys.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommitToken {
-    cluster_id: u64,
-    start_ts: Ts,
-    /// In wire form.
-    primary: Bytes,
-}
+use crate::{AbortKind, CommitToken, Error};
 
 /// The outcome of a transaction. It never changes, except that it becomes [`Outcome::TooOld`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,45 +44,6 @@ pub enum Outcome {
     TooOld,
 }
 
-/// The version of the text form.
-const TOKEN_PREFIX: &str = "t1";
-
-impl CommitToken {
-    /// Returns the transaction's start timestamp.
-    pub fn start_ts(&self) -> Ts {
-        self.start_ts
-    }
-
-    /// Returns the cause of an error after [`Outcome::TooOld`].
-    pub(super) fn too_old(&self) -> Error {
-        let start_ts = self.start_ts;
-        let message = format!("GC or a break in history may have removed the outcome of transaction {start_ts}");
-        Error::Refused { message }
-    }
-
-    fn parse(text: &str) -> Option<CommitToken> {
-        let fields: Vec<&str> = text.splitn(5, '-').collect();
-        let [TOKEN_PREFIX, cluster_id, start_ts, primary, checksum] = fields[..] else {
-            return None;
-        };
-        let byte = |at: usize| u8::from_str_radix(primary.get(at..at + 2)?, 16).ok();
-        let primary: Option<Vec<u8>> = (0..primary.len()).step_by(2).map(byte).collect();
-        let token = CommitToken {
-            cluster_id: cluster_id.parse().ok()?,
-            start_ts: Ts(start_ts.parse().ok()?),
-            primary: primary?.into(),
-        };
-        (checksum == hex(&token.checksum())).then_some(token)
-    }
-
-    /// A damaged token would name a transaction that never existed, which counts as rolled back.
-    fn checksum(&self) -> [u8; 4] {
-        let fields: [&[u8]; 3] = [&self.cluster_id.to_be_bytes(), &self.start_ts.0.to_be_bytes(), &self.primary];
-        let digest = ring::digest::digest(&ring::digest::SHA256, &fields.concat());
-        std::array::from_fn(|at| digest.as_ref()[at])
-    }
-}
-
 /// Returns the error for a commit that `cause` has kept from being settled.
 pub(super) fn unsettled(cause: Error, token: CommitToken) -> Error {
     let last = match cause {
@@ -104,31 +51,6 @@ pub(super) fn unsettled(cause: Error, token: CommitToken) -> Error {
         cause => Some(Box::new(cause)),
     };
     Error::Undetermined { last }.with_token(token)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-impl fmt::Display for CommitToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (primary, checksum) = (hex(&self.primary), hex(&self.checksum()));
-        write!(
-            f,
-            "{TOKEN_PREFIX}-{}-{}-{primary}-{checksum}",
-            self.cluster_id, self.start_ts.0
-        )
-    }
-}
-
-impl FromStr for CommitToken {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<CommitToken, Error> {
-        CommitToken::parse(text).ok_or_else(|| Error::Refused {
-            message: "the commit token is malformed: pass the whole token of an undetermined error".into(),
-        })
-    }
 }
 
 impl TxnClient {
@@ -234,47 +156,5 @@ impl Core {
                 _ => Err(error),
             },
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn token(primary: &'static [u8]) -> CommitToken {
-        CommitToken {
-            cluster_id: 7,
-            start_ts: Ts(450),
-            primary: Bytes::from_static(primary),
-        }
-    }
-
-    #[test]
-    fn a_token_survives_its_text_form() {
-        assert!(token(b"k\xff").to_string().starts_with("t1-7-450-6bff-"));
-        for token in [token(b"k\xff"), token(b"")] {
-            assert_eq!(token.to_string().parse::<CommitToken>().expect("well-formed"), token);
-        }
-    }
-
-    #[test]
-    fn a_damaged_token_is_rejected() {
-        let text = token(b"key").to_string();
-        let cut = (0..text.len()).map(|len| text[..len].to_owned());
-        let changed = [("450", "451"), ("6b", "6c"), ("6b", "é"), ("t1", "t2")].map(|(old, new)| text.replacen(old, new, 1));
-        for bad in cut.chain(changed) {
-            assert!(bad.parse::<CommitToken>().is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn an_error_keeps_its_cause_beside_the_token() {
-        let message = "the keys belong to a standby: run `ferrite ctl promote`".to_owned();
-        let last = Some(Box::new(Error::Refused { message }));
-        assert_eq!(Error::Undetermined { last: None }.token(), None);
-        let error = Error::Undetermined { last }.with_token(token(b"key"));
-        assert_eq!(error.token(), Some(&token(b"key")));
-        assert_eq!(error.abort_kind(), Some(AbortKind::Fenced));
-        assert!(base::log::chain(&error).to_string().contains("standby"));
     }
 }

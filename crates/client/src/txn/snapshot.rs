@@ -12,14 +12,14 @@ use proto::kvrpcpb::{self, KvPair, LockInfo};
 
 use super::Core;
 use super::key_error::{KeyFailure, locked};
-use super::options::ReadFrom;
 use super::resolve::Purpose;
 use crate::Error;
 use crate::call::Call;
-use crate::keys::KeyRange;
+use crate::keys::{KeyRange, Pair};
+use crate::options::ReadFrom;
 use crate::retry::Cause;
 use crate::route::Router;
-use crate::scan::{self, Cursor, Page, Pages, Pair, ScanOptions};
+use crate::scan::{self, Cursor, Page, Pages, ScanOptions};
 
 /// A read-only view of the data committed at or before a timestamp. Clones share cached lock status.
 ///

@@ -8,7 +8,8 @@ use base::{MonoTime, Ts, runtime};
 use super::{Core, Snapshot};
 use crate::Error;
 use crate::call::Call;
-use crate::scan::{Cursor, Pages, Pair};
+use crate::keys::Pair;
+use crate::scan::{Cursor, Pages};
 
 /// The start timestamp, which the first read, lock or commit takes. Clones share it.
 #[derive(Clone)]

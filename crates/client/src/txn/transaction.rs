@@ -23,8 +23,8 @@ use super::start::{Begun, Start};
 use super::{Core, Entry, Snapshot, TxnOptions};
 use crate::Error;
 use crate::call::Call;
-use crate::keys::{KeyForm, KeyRange};
-use crate::scan::{self, Cursor, Pair, ScanOptions};
+use crate::keys::{KeyForm, KeyRange, Pair};
+use crate::scan::{self, Cursor, ScanOptions};
 
 /// A saved state of a transaction's writes; see [`Transaction::savepoint`].
 #[derive(Clone)]

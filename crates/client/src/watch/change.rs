@@ -57,7 +57,7 @@ pub struct Change {
 
 impl Change {
     /// Creates a change without values.
-    pub(super) fn new(kind: ChangeKind, key: Bytes, ts: Ts) -> Change {
+    pub(crate) fn new(kind: ChangeKind, key: Bytes, ts: Ts) -> Change {
         Change {
             kind,
             key,

@@ -55,7 +55,7 @@ struct Owner {
 }
 
 struct Hub {
-    source: Source,
+    source: Arc<dyn Source>,
     state: Mutex<State>,
     lookups: Semaphore,
     /// Notified after each job on a temporary file.
@@ -94,8 +94,8 @@ pub(super) struct Subscription {
 
 impl Subscription {
     /// Starts a watch of the changes after `checkpoint` in a wire range.
-    pub fn open(source: &Source, range: KeyRange, checkpoint: Ts, options: WatchOptions) -> Subscription {
-        let slot = &source.router().watches;
+    pub fn open(source: &Arc<dyn Source>, range: KeyRange, checkpoint: Ts, options: WatchOptions) -> Subscription {
+        let slot = source.watches();
         let may_spill = slot.may_spill.load(Ordering::Relaxed) || *slot.follower.lock() != Follower::None;
         let owner = slot.get_or_start(source);
         let waker = Arc::new(Notify::new());
@@ -166,7 +166,7 @@ impl HubSlot {
         self.may_spill.store(true, Ordering::Relaxed);
     }
 
-    fn get_or_start(&self, source: &Source) -> Arc<Owner> {
+    fn get_or_start(&self, source: &Arc<dyn Source>) -> Arc<Owner> {
         let mut slot = self.owner.lock();
         if let Some(owner) = slot.upgrade() {
             return owner;
@@ -195,13 +195,13 @@ impl Hub {
         for effect in state.machine.take_effects() {
             match effect {
                 Effect::Locate { span, range, delay } => self.spawn(self.clone().locate(span, range, delay)),
-                Effect::Register(request) => state.send(request.region.store(), wire::register(&self.source, &request)),
-                Effect::Deregister { span, region } => state.send(region.store(), wire::deregister(&self.source, span, &region)),
+                Effect::Register(request) => state.send(request.region.store(), wire::register(&*self.source, &request)),
+                Effect::Deregister { span, region } => state.send(region.store(), wire::deregister(&*self.source, span, &region)),
                 Effect::Resolve(store, ts) => {
                     let stream = state.streams.get_mut(&store);
                     if let Some(stream) = stream.filter(|stream| stream.store.is_ferrite && ts > stream.requested) {
                         stream.requested = ts;
-                        state.send(store, wire::resolve(&self.source, ts));
+                        state.send(store, wire::resolve(&*self.source, ts));
                     }
                 }
                 Effect::Check(region) => {
@@ -267,7 +267,7 @@ impl Hub {
                     return Ok(());
                 };
                 if !store.is_ferrite {
-                    check_tikv_serves(&self.source, &range)?;
+                    check_tikv_serves(&*self.source, &range)?;
                 }
                 let end = router.wire_of_boundary(region.end())?;
                 self.ensure_stream(state, region.store(), store);
@@ -283,9 +283,7 @@ impl Hub {
     /// Looks for the reason that a region makes no progress. Ferrite's stores resolve old locks themselves, but TiKV leaves that
     /// to the consumer.
     async fn check(self: Arc<Hub>, region: Arc<Region>, is_ferrite: bool) {
-        if let (Source::Txn(client), false) = (&self.source, is_ferrite)
-            && let Err(error) = client.push_locks(&region).await
-        {
+        if !is_ferrite && let Err(error) = self.source.resolve_old_locks(&region).await {
             let error = base::log::chain(&error);
             tracing::warn!(region_id = region.meta.id, %error, "cannot resolve the locks that delay a watch");
         }
@@ -443,7 +441,7 @@ fn ends_scan(message: &ChangeDataEvent) -> bool {
 }
 
 /// Rejects a watch that TiKV does not serve, and warns about the changes that it omits from a wire range without notice.
-fn check_tikv_serves(source: &Source, range: &KeyRange) -> Result<(), Error> {
+fn check_tikv_serves(source: &dyn Source, range: &KeyRange) -> Result<(), Error> {
     static RAW_PREFIX: Once = Once::new();
     static REWRITES: Once = Once::new();
     if source.is_raw() {

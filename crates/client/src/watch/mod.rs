@@ -13,11 +13,13 @@ mod spill_file;
 mod wire;
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
 
@@ -26,11 +28,12 @@ pub(crate) use closer::Closer;
 pub(crate) use hub::HubSlot;
 use hub::Subscription;
 
+use crate::cache::Region;
 use crate::call::Call;
 use crate::keys::{KeyForm, KeyRange, min_end};
 use crate::route::Router;
 use crate::scan::is_empty;
-use crate::{Error, Hint, RawClient, TxnClient};
+use crate::{Error, Hint};
 
 /// The size at which a batch ends, once its last transaction is complete.
 const BATCH_BYTES: usize = 1 << 20;
@@ -49,7 +52,8 @@ pub struct WatchOptions {
     /// After this time without a batch, an empty one reports a newer checkpoint. Zero reports every advance. Default 5 s.
     pub progress_interval: Duration,
     /// The memory for changes that were not delivered yet. Changes that do not fit are fetched again later. Default 64 MiB.
-    /// With TiKV, uncommitted changes may take the same amount again. See also [`TxnClient::spill_watches_to_disk`].
+    /// With TiKV, uncommitted changes may take the same amount again. See also
+    /// [`TxnClient::spill_watches_to_disk`](crate::TxnClient::spill_watches_to_disk).
     pub buffer_bytes_max: usize,
     /// Delivers a transaction that exceeds the buffer in several batches, instead of failing. All but the last have a
     /// checkpoint below its commit timestamp. Default false.
@@ -149,11 +153,18 @@ pub struct Watch {
 type Delivery = (ChangeBatch, Vec<Break>);
 
 /// The client that a watch belongs to.
-#[derive(Clone)]
-pub(crate) enum Source {
-    Raw(RawClient),
-    Txn(TxnClient),
+pub(crate) trait Source: Send + Sync {
+    fn router(&self) -> &Router;
+    fn watches(&self) -> &HubSlot;
+    fn closer(&self) -> &Closer;
+    fn is_raw(&self) -> bool;
+    /// Streams the pairs of a range at `ts` as puts.
+    fn puts(&self, range: KeyRange, ts: Ts) -> Puts;
+    /// Resolves the old locks that hold back a region's resolved timestamp.
+    fn resolve_old_locks<'a>(&'a self, region: &'a Arc<Region>) -> BoxFuture<'a, Result<(), Error>>;
 }
+
+pub(crate) type Puts = BoxStream<'static, Result<Change, Error>>;
 
 impl Watch {
     /// Returns the checkpoint of the last batch. Before the first, it is the start timestamp, or zero if a snapshot comes first.
@@ -170,7 +181,7 @@ impl Watch {
 
     /// Starts a watch. One that starts now is registered with all its regions when this returns.
     pub(crate) async fn open(
-        source: Source,
+        source: Arc<dyn Source>,
         deadline: Duration,
         range: KeyRange,
         options: WatchOptions,
@@ -238,26 +249,6 @@ impl Stream for Watch {
 impl std::fmt::Debug for Watch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Watch").field("checkpoint", &self.checkpoint).finish()
-    }
-}
-
-impl Source {
-    fn router(&self) -> &Router {
-        match self {
-            Source::Raw(client) => client.router(),
-            Source::Txn(client) => client.router(),
-        }
-    }
-
-    fn closer(&self) -> &Closer {
-        match self {
-            Source::Raw(client) => &client.closer,
-            Source::Txn(client) => &client.closer,
-        }
-    }
-
-    fn is_raw(&self) -> bool {
-        matches!(self, Source::Raw(_))
     }
 }
 

@@ -1,28 +1,27 @@
 //! Delivers the values at the start of a watch.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
+use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
 
-use super::{BATCH_BYTES, Change, ChangeBatch, ChangeKind, Source, WatchError};
+use super::{BATCH_BYTES, Change, ChangeBatch, Puts, Source, WatchError};
 use crate::route::Router;
-use crate::{AbortKind, Error, Hint, KeyRange, ScanOptions};
+use crate::{AbortKind, Error, Hint, KeyRange};
 
 /// The pause before a failed page is read again.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-type Puts = BoxStream<'static, Result<Change, Error>>;
-
 /// Streams the pairs of a range at `ts` as batches of puts. There is at least one batch, and only the last has a checkpoint.
-pub(super) fn batches(source: &Source, range: KeyRange, ts: Ts) -> BoxStream<'static, Result<ChangeBatch, WatchError>> {
-    let pairs = puts(source, range, ts);
-    let read = move |(source, pairs): (Source, Option<Puts>)| async move {
+pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxStream<'static, Result<ChangeBatch, WatchError>> {
+    let pairs = source.puts(range, ts);
+    let read = move |(source, pairs): (Arc<dyn Source>, Option<Puts>)| async move {
         let Some(mut pairs) = pairs else { return Ok(None) };
         let (changes, is_last) = match read_batch(&mut pairs).await {
             Ok(read) => read,
-            Err(error) => return Err(explain(&source, ts, error).await),
+            Err(error) => return Err(explain(&*source, ts, error).await),
         };
         let batch = ChangeBatch {
             changes,
@@ -32,27 +31,6 @@ pub(super) fn batches(source: &Source, range: KeyRange, ts: Ts) -> BoxStream<'st
         Ok(Some((batch, (source, (!is_last).then_some(pairs)))))
     };
     stream::try_unfold((source.clone(), Some(pairs)), read).boxed()
-}
-
-fn puts(source: &Source, range: KeyRange, ts: Ts) -> Puts {
-    let options = ScanOptions::default();
-    let put = move |key, value, expires_at| Change {
-        value,
-        expires_at,
-        ..Change::new(ChangeKind::Put, key, ts)
-    };
-    match source {
-        Source::Raw(client) => {
-            let pairs = client.scan(range, options);
-            pairs.map_ok(move |(key, value)| put(key, value, None)).boxed()
-        }
-        Source::Txn(client) => {
-            let entries = client.snapshot(ts).scan_entries(range, options);
-            entries
-                .map_ok(move |entry| put(entry.key, entry.value, entry.expires_at))
-                .boxed()
-        }
-    }
 }
 
 /// Reads the changes of one batch, and returns whether the scan has ended.
@@ -76,7 +54,7 @@ async fn read_batch(pairs: &mut Puts) -> Result<(Vec<Change>, bool), Error> {
 }
 
 /// Reports a failed read as a checkpoint that is too old, if GC or a break in history has passed it.
-async fn explain(source: &Source, checkpoint: Ts, error: Error) -> WatchError {
+async fn explain(source: &dyn Source, checkpoint: Ts, error: Error) -> WatchError {
     let Router { pd, form, .. } = source.router();
     let oldest = if error.abort_kind() == Some(AbortKind::BrokenHistory) {
         tracing::warn!(%error, "a watch cannot read its snapshot");

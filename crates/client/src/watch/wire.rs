@@ -28,7 +28,7 @@ pub(super) enum Ending {
     Fatal(WatchError),
 }
 
-pub(super) fn register(source: &Source, request: &Request) -> ChangeDataRequest {
+pub(super) fn register(source: &dyn Source, request: &Request) -> ChangeDataRequest {
     let Request { region, options, .. } = request;
     let range = source.router().form.boundaries(&request.range);
     // TiKV rejects `TxnKV`, but serves all transactional keys as TiDB's.
@@ -43,7 +43,7 @@ pub(super) fn register(source: &Source, request: &Request) -> ChangeDataRequest 
         RESOLVE_INTERVAL_MS.. => 0,
         millis => millis.max(RESOLVE_INTERVAL_MS_MIN) as u32,
     };
-    let follower = *source.router().watches.follower.lock();
+    let follower = *source.watches().follower.lock();
     ChangeDataRequest {
         region_id: region.meta.id,
         region_epoch: region.meta.region_epoch,
@@ -65,7 +65,7 @@ pub(super) fn register(source: &Source, request: &Request) -> ChangeDataRequest 
     }
 }
 
-pub(super) fn deregister(source: &Source, span: SpanId, region: &Region) -> ChangeDataRequest {
+pub(super) fn deregister(source: &dyn Source, span: SpanId, region: &Region) -> ChangeDataRequest {
     ChangeDataRequest {
         region_id: region.meta.id,
         request_id: span.0,
@@ -73,7 +73,7 @@ pub(super) fn deregister(source: &Source, span: SpanId, region: &Region) -> Chan
     }
 }
 
-pub(super) fn resolve(source: &Source, ts: Ts) -> ChangeDataRequest {
+pub(super) fn resolve(source: &dyn Source, ts: Ts) -> ChangeDataRequest {
     envelope(source, request::Request::Resolve(request::Resolve { ts: ts.0 }))
 }
 
@@ -168,7 +168,7 @@ pub(super) fn ending(address: &str, expected_cluster: u64, error: cdcpb::Error) 
     })
 }
 
-fn envelope(source: &Source, request: request::Request) -> ChangeDataRequest {
+fn envelope(source: &dyn Source, request: request::Request) -> ChangeDataRequest {
     ChangeDataRequest {
         header: Some(cdcpb::Header {
             cluster_id: source.router().pd.cluster_id(),

@@ -23,8 +23,8 @@ use crate::txn::buffer::ttl_fields;
 use crate::txn::key_error::{KeyFailure, locked};
 use crate::txn::outcome::unsettled;
 use crate::txn::resolve::Purpose;
-use crate::txn::{CommitToken, Core, Entry, Outcome, Snapshot};
-use crate::{AbortKind, Error, Hint};
+use crate::txn::{Core, Entry, Outcome, Snapshot};
+use crate::{AbortKind, CommitToken, Error, Hint};
 
 /// After this many backoffs for a lock, a batch queues for it in a transaction. They add up to a quarter of a second. With much
 /// less, the transactions of waiting batches would keep a hot key locked, and no batch would return to the fast way.

@@ -1,0 +1,27 @@
+//! Enforces the order of the modules.
+
+/// A top-level module may use itself and the layers before its own.
+const LAYERS: [&[&str]; 9] = [
+    &[
+        "error",
+        "injected_bugs",
+        "options",
+        "request",
+        "retry",
+        "simulator",
+        "testing",
+    ],
+    &["abort", "batch", "cache", "keys", "metrics", "net"],
+    &["call", "routing"],
+    &["pd"],
+    &["store"],
+    &["route"],
+    &["scan"],
+    &["watch"],
+    &["raw", "txn"],
+];
+
+#[test]
+fn modules_use_only_earlier_layers() {
+    testkit::assert_layers(env!("CARGO_MANIFEST_DIR"), "crate", &LAYERS);
+}
