@@ -10,7 +10,7 @@ use proto::pdpb::SplitRegionsRequest;
 use test_cluster::{Launch, Node, Part};
 
 use crate::process::wait_for;
-use crate::route::{Route, find_region, pd};
+use crate::route::{find_region, leader_address, pd};
 
 pub const STORES: usize = 3;
 
@@ -58,8 +58,8 @@ impl Cluster {
         .await
     }
 
-    pub async fn route(&self) -> Result<Route> {
-        Route::find(&self.pd_address).await
+    pub async fn leader_address(&self) -> Result<String> {
+        leader_address(&self.pd_address).await
     }
 
     pub fn stores(&self) -> &[Node] {

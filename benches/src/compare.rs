@@ -11,7 +11,6 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use tokio::process::Command;
-use tokio::runtime::Runtime;
 
 use self::cluster::{Cluster, Setup};
 use self::security::Access;
@@ -238,15 +237,8 @@ pub async fn output(command: &mut Command) -> Result<String> {
 
 /// Runs a benchmark until it ends or is interrupted. Dropping it stops its processes and removes their data.
 pub fn run<T>(benchmark: impl Future<Output = Result<T>>) -> Result<T> {
-    run_on(
-        &tokio::runtime::Builder::new_current_thread().enable_all().build()?,
-        benchmark,
-    )
-}
-
-/// Like [`run`], on a given runtime.
-pub fn run_on<T>(runtime: &Runtime, benchmark: impl Future<Output = Result<T>>) -> Result<T> {
     use tokio::signal::unix::{SignalKind, signal};
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         tokio::select! {

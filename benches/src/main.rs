@@ -50,7 +50,7 @@ enum Bench {
     Engine(engine::Args),
     // `kv` and `txn` are aliases of `ycsb kv` and `ycsb txn`.
     #[command(flatten)]
-    YcsbSuite(ycsb::Suite),
+    YcsbAlias(ycsb::Alias),
     /// Measure the CPU time per row of pushed-down queries, compared with a bare scan, unistore and DuckDB.
     Copr(copr::Args),
     /// Measure timestamp throughput with one and three PD members.
@@ -72,21 +72,18 @@ enum Bench {
     /// Measure backup and restore, compared with zstd and batch puts.
     Backup(backup::Args),
     Demo(demo::Args),
-    /// Serve raw gets and puts without doing any work, as a baseline for `ycsb kv`.
-    #[command(hide = true)]
-    Echo(ycsb::echo::Args),
 }
 
 fn main() -> ExitCode {
     let done = match Bench::parse() {
-        Bench::Ycsb(args) => ycsb::run(&args),
+        Bench::Ycsb(args) => ycsb::run(&args).map(|()| true),
         Bench::Sql(args) => compare::run(sql::run(&args)).map(|()| true),
         Bench::Cost(args) => compare::run(cost::run(&args)),
         Bench::Sustained(args) => compare::run(sustained::run(&args)).map(|()| true),
         Bench::Tenants(args) => compare::run(tenants::run(&args)),
         Bench::Record(args) => record::run(&args).map(|()| true),
         Bench::Engine(args) => engine::run(&args),
-        Bench::YcsbSuite(suite) => suite.run(),
+        Bench::YcsbAlias(alias) => ycsb::run_alias(&alias).map(|()| true),
         Bench::Copr(args) => copr::run(&args).map(|()| true),
         Bench::Tso(args) => tso::run(&args),
         Bench::Entry(args) => entry::run(&args).map(|()| true),
@@ -98,7 +95,6 @@ fn main() -> ExitCode {
         Bench::CacheProxyDpdk(args) => cache_proxy::dpdk::run(&args).map(|()| true),
         Bench::Backup(args) => backup::run(&args).map(|()| true),
         Bench::Demo(args) => demo::run(&args).map(|()| true),
-        Bench::Echo(args) => ycsb::echo::serve(&args).map(|()| true),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
@@ -129,7 +125,7 @@ mod tests {
                   --idle-seconds 1 --kills 1";
         for own in [kv, "txn --no-etcd --only pessimistic"] {
             let parse = |program| Bench::try_parse_from(format!("{program} {own} {shared}").split(' ')).unwrap();
-            assert!(matches!(parse("ferrite-bench"), Bench::YcsbSuite(_)));
+            assert!(matches!(parse("ferrite-bench"), Bench::YcsbAlias(_)));
             assert!(matches!(parse("ferrite-bench ycsb"), Bench::Ycsb(_)));
         }
     }

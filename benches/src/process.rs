@@ -6,14 +6,6 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use base::MonoTime;
 
-/// Returns the mean steal time per CPU, which the hypervisor gave to other guests: field 9 of `/proc/stat`.
-pub fn stolen() -> Duration {
-    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let ticks = stat.split_whitespace().nth(8).and_then(|ticks| ticks.parse::<u64>().ok());
-    let processors = stat.lines().filter(|line| line.starts_with("cpu")).skip(1).count();
-    Duration::from_millis(ticks.unwrap_or(0) * 10) / processors.max(1) as u32
-}
-
 /// Creates the directory `name` in `dir`.
 pub fn sub_dir(dir: &Path, name: &str) -> Result<PathBuf> {
     let path = dir.join(name);

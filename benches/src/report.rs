@@ -64,21 +64,6 @@ impl Goal {
     }
 }
 
-/// An estimate of the best achievable value for a goal, from other measurements of the same run.
-#[derive(Debug, PartialEq)]
-pub struct Bound {
-    pub name: &'static str,
-    pub value: f64,
-    pub by: &'static str,
-}
-
-impl Bound {
-    /// `bound put_vs_etcd_64: 3.60 by a bare echo`
-    pub fn line(&self) -> String {
-        format!("bound {}: {:.2} by {}", self.name, self.value, self.by)
-    }
-}
-
 /// The machine and build on which figures were measured.
 pub struct Origin {
     pub commit: String,

@@ -4,63 +4,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use proto::kvrpcpb::Context;
-use proto::metapb;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{GetMembersRequest, GetRegionRequest, GetRegionResponse, GetStoreRequest, RequestHeader};
 use tonic::transport::{Channel, Endpoint};
 
-/// The leader of the benchmark's region, and the context for requests to it.
-#[derive(Clone, Debug)]
-pub struct Route {
-    pub context: Context,
-    pub address: String,
-    pub region: metapb::Region,
-}
-
-impl Route {
-    pub async fn find(pd_address: &str) -> Result<Self> {
-        let found = find_region(pd_address).await?;
-        let region = found.region.context("no region")?;
-        let leader = found.leader.filter(|leader| leader.id != 0).context("no leader")?;
-        let address = store_address(pd_address, leader.store_id).await?;
-        Ok(Self {
-            context: context_of(&region, leader),
-            address,
-            region,
-        })
-    }
-}
-
-pub fn context_of(region: &metapb::Region, peer: metapb::Peer) -> Context {
-    Context {
-        region_id: region.id,
-        region_epoch: region.region_epoch,
-        peer: Some(peer),
-        ..Context::default()
-    }
-}
-
-/// Returns a context of realistic size, for servers that ignore it.
-pub fn some_context() -> Context {
-    let epoch = metapb::RegionEpoch { conf_ver: 5, version: 1 };
-    let region = metapb::Region {
-        id: 2,
-        region_epoch: Some(epoch),
-        ..metapb::Region::default()
-    };
-    context_of(
-        &region,
-        metapb::Peer {
-            id: 3,
-            store_id: 1,
-            ..metapb::Peer::default()
-        },
-    )
+/// Returns the address of the leader of the benchmark's region.
+pub async fn leader_address(pd_address: &str) -> Result<String> {
+    let found = find_region(pd_address).await?;
+    let leader = found.leader.filter(|leader| leader.id != 0).context("no leader")?;
+    store_address(pd_address, leader.store_id).await
 }
 
 /// Connects to `host:port`.
-pub async fn connect(address: &str) -> Result<Channel> {
+async fn connect(address: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let endpoint = endpoint.tcp_nodelay(true).connect_timeout(Duration::from_secs(1));
     endpoint.connect().await.with_context(|| format!("connect to {address}"))
@@ -97,7 +53,7 @@ pub async fn find_region(pd_address: &str) -> Result<GetRegionResponse> {
     Ok(found)
 }
 
-pub async fn store_address(pd_address: &str, store_id: u64) -> Result<String> {
+async fn store_address(pd_address: &str, store_id: u64) -> Result<String> {
     let (mut client, header) = pd(pd_address).await?;
     let request = GetStoreRequest {
         header: Some(header),

@@ -3,22 +3,17 @@
 //! A *case* loads one data set and runs a list of steps on it. In each round, every system runs the case on a new cluster.
 //! Only one cluster runs at a time, so that one system's compactions do not slow down another. With `--slice`, all clusters
 //! stay up for all rounds of a case, and alternate within each step.
-//!
-//! Two [`Suite`]s measure what client-go cannot: bare RPCs, our own client, and systems with other protocols.
 
+mod alias;
 mod case;
-mod etcd;
-mod kv;
-mod suite;
 mod trial;
-mod txn;
 
 use std::ops::Range;
 
 use anyhow::Result;
 
+pub use self::alias::Alias;
 use self::case::Case;
-pub use self::kv::echo;
 use self::trial::{Subject, Trial};
 use crate::compare::results::{Method, Results};
 use crate::compare::{self, External, generator, slices};
@@ -30,13 +25,13 @@ const ENCRYPTION_CASE: &str = "size=2560MiB,keys=uniform,run=c+b+a+e+put";
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 #[command(
-    subcommand_value_name = "SUITE",
-    subcommand_help_heading = "Suites",
+    subcommand_value_name = "ALIAS",
+    subcommand_help_heading = "Aliases",
     disable_help_subcommand = true
 )]
 pub struct Args {
     #[command(subcommand)]
-    suite: Option<Suite>,
+    alias: Option<Alias>,
     /// A data set and its steps, such as `api=txn,value=100B,size=1GiB,run=c+f/fair+footprint`. Repeatable.
     ///
     ///   api      raw (default) or txn
@@ -46,6 +41,7 @@ pub struct Args {
     ///   stores   1 (default) or 3
     ///   regions  exactly this many regions, with balanced leaders (default: regions split as usual)
     ///   memory   a limit for the memory and the page cache of the only store; requires root
+    ///   clients  replaces --clients for this case
     ///   run      the steps after the load (c+b+a+f+d+e+put):
     ///     a, b, c      reads with 50%, 5% and no updates
     ///     d, e         reads of recent records, and short scans, each with 5% inserts
@@ -72,9 +68,12 @@ pub struct Args {
     /// Number of clients, which is the most operations in flight.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     clients: u64,
-    /// Duration of each workload in each round. A warm-up of a quarter of this precedes it.
+    /// Duration of each workload in each round.
     #[arg(long, default_value = "6s")]
     duration: base::Span,
+    /// Duration of the warm-up before each workload [default: a quarter of --duration].
+    #[arg(long)]
+    warm_up: Option<base::Span>,
     /// The longest wait for the servers to become idle, after a load and before `footprint`.
     #[arg(long, default_value = "2m")]
     settle: base::Span,
@@ -99,40 +98,25 @@ pub struct Args {
     external: External,
 }
 
-/// Runs instead of the core workloads. `ferrite-bench` also accepts each name without `ycsb`.
-#[derive(clap::Subcommand)]
-pub enum Suite {
-    /// Measure puts, gets, startup and failover, compared with etcd, a gRPC echo server and the disk's fsync rate.
-    Kv(kv::Args),
-    /// Measure transactions of one and two keys with 1PC, async commit and 2PC, compared with etcd.
-    Txn(txn::Args),
-}
-
-impl Suite {
-    /// Returns whether every goal was met.
-    pub fn run(&self) -> Result<bool> {
-        match self {
-            Suite::Kv(args) => kv::run(args),
-            Suite::Txn(args) => txn::run(args),
-        }
+pub fn run(args: &Args) -> Result<()> {
+    match &args.alias {
+        Some(alias) => run_alias(alias),
+        None => compare::run(run_cases("ycsb", args)),
     }
 }
 
-/// Returns false if a suite missed a goal. The goals of the core workloads are informational.
-pub fn run(args: &Args) -> Result<bool> {
-    match &args.suite {
-        Some(suite) => suite.run(),
-        None => compare::run(run_cases(args)).map(|()| true),
-    }
+pub fn run_alias(alias: &Alias) -> Result<()> {
+    let (name, args) = alias.expand()?;
+    compare::run(run_cases(name, &args))
 }
 
-async fn run_cases(args: &Args) -> Result<()> {
+async fn run_cases(name: &str, args: &Args) -> Result<()> {
     let (name, mut systems) = if args.grants {
         ("ycsb-grants", args.common.systems_with_and_without_grants().await?)
     } else if args.encryption {
         ("ycsb-encryption", args.common.systems_with_and_without_encryption().await?)
     } else {
-        ("ycsb", args.common.systems(Some(&args.external)).await?)
+        (name, args.common.systems(Some(&args.external)).await?)
     };
     args.slices.add_control(&mut systems);
     let mut results = Results {
@@ -189,15 +173,41 @@ mod tests {
     }
 
     #[test]
-    fn suites_have_their_own_options_and_need_no_client_go() {
-        let suite = |line: &str| Command::try_parse_from(line.split(' ')).map(|command| command.args.suite);
+    fn aliases_have_their_own_options() {
+        let alias = |line: &str| Command::try_parse_from(line.split(' ')).map(|command| command.args.alias);
         assert!(matches!(
-            suite("ycsb kv --only floor,echo --clients 1,2"),
-            Ok(Some(Suite::Kv(_)))
+            alias("ycsb kv --only floor,echo --clients 1,2"),
+            Ok(Some(Alias::Kv(_)))
         ));
-        assert!(matches!(suite("ycsb txn --only 2PC --no-etcd"), Ok(Some(Suite::Txn(_)))));
+        assert!(matches!(alias("ycsb txn --only 2PC --no-etcd"), Ok(Some(Alias::Txn(_)))));
         for invalid in ["ycsb --rounds 1 kv", "ycsb kv --case run=a", "ycsb txn --kills 1"] {
-            assert!(suite(invalid).is_err(), "{invalid}");
+            assert!(alias(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn aliases_expand_to_cases() {
+        let expand = |line: &str| {
+            let command = Command::try_parse_from(format!("ycsb {line} --client-go x").split(' ')).unwrap();
+            command.args.alias.unwrap().expand().map(|(_, args)| args)
+        };
+        let shape = |line: &str| {
+            Vec::from_iter(
+                expand(line)
+                    .unwrap()
+                    .cases
+                    .iter()
+                    .map(|case| (case.clients, case.steps.len())),
+            )
+        };
+        assert_eq!(shape("kv --quick"), [(Some(1), 2), (Some(16), 2), (None, 1)]);
+        assert_eq!(shape("txn --clients 8 --no-etcd"), [(Some(8), 4)]);
+        assert_eq!(shape("txn --clients 8 --only 2PC"), [(Some(8), 1)]);
+        let args = expand("kv --only etcd,ferrite --keys 700 --value-bytes 9 --seconds 0.5 --rounds 2").unwrap();
+        assert_eq!((args.cases[0].data.records, args.cases[0].data.value_bytes), (700, 9));
+        assert_eq!((args.duration.0.as_millis(), args.method.rounds), (500, 2));
+        for invalid in ["kv --only floor", "txn --only etcd", "kv --clients 0"] {
+            assert!(expand(invalid).is_err(), "{invalid}");
         }
     }
 

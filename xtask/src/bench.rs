@@ -13,8 +13,8 @@ use crate::{dpdk, needs, system, tools};
 /// Build in release mode and run a benchmark.
 ///
 ///   ycsb         YCSB on client-go, compared with an older build (--baseline) or another cluster (--pd)
-///   ycsb kv      puts, gets, startup and failover, compared with etcd and a gRPC echo server (alias: kv)
-///   ycsb txn     1PC, async commit and 2PC, compared with etcd (alias: txn)
+///   kv           an alias for the ycsb workloads of raw puts, gets and startup
+///   txn          an alias for the ycsb workloads of 1PC, async commit, 2PC and pessimistic locks
 ///   sql          sysbench, TPC-C and scans through the TiDB that TIDB_SERVER names, compared likewise
 ///   cost         instructions, allocations, syncs and messages per operation; --check compares them with their baseline
 ///   sustained    each second of ten minutes of writes; --db-bench includes RocksDB
@@ -91,7 +91,7 @@ pub fn run(args: &Args) -> Result<bool> {
 /// Installs and builds what a benchmark of `ferrite-bench` requires, and returns the command that runs it. Binaries that the
 /// arguments name need not exist yet.
 pub fn command(arguments: &[String]) -> Result<Command> {
-    system::ensure_with(&needs::of_bench(&arguments[0]))?;
+    system::ensure_with(&needs::of_bench(name(arguments)))?;
     let builds = builds(arguments);
     for &(profile, packages) in &builds {
         stage::must(&mut workspace::build(profile, packages))?;
@@ -101,7 +101,7 @@ pub fn command(arguments: &[String]) -> Result<Command> {
 
 /// Returns the builds of a benchmark. The first has `ferrite-bench`, which is optimized only if it generates load itself.
 fn builds(arguments: &[String]) -> Vec<(Profile, &'static [&'static str])> {
-    let is_load_external = matches!(arguments[0].as_str(), "ycsb" | "cost" | "sustained" | "sql") && !is_suite(arguments);
+    let is_load_external = matches!(name(arguments), "ycsb" | "cost" | "sustained" | "sql");
     match (is_load_external, names_servers(arguments)) {
         (true, true) => vec![(Profile::Dev, HARNESS)],
         (true, false) => vec![(Profile::Dev, HARNESS), (Profile::Release, SERVER)],
@@ -126,7 +126,7 @@ fn help(arguments: &[String]) -> Result<bool> {
             system::ensure()?;
             stage::must(&mut workspace::build(Profile::Dev, HARNESS))?;
             let mut bench = Command::new(workspace::binary(Profile::Dev, "ferrite-bench"));
-            let names = if is_suite(arguments) { 2 } else { 1 };
+            let names = if is_ycsb_subcommand(arguments) { 2 } else { 1 };
             bench.args(&arguments[..names]).arg("--help");
             bench
         }
@@ -139,8 +139,15 @@ fn usage(line: &str) -> bool {
     true
 }
 
-/// These suites of `ycsb` have their own clients.
-fn is_suite(arguments: &[String]) -> bool {
+/// Returns the name of the benchmark, with aliases resolved.
+fn name(arguments: &[String]) -> &str {
+    match arguments[0].as_str() {
+        "kv" | "txn" => "ycsb",
+        name => name,
+    }
+}
+
+fn is_ycsb_subcommand(arguments: &[String]) -> bool {
     arguments[0] == "ycsb" && matches!(arguments.get(1).map(String::as_str), Some("kv" | "txn"))
 }
 
@@ -206,8 +213,7 @@ fn placement(arguments: &[String]) -> Result<Outcome> {
 fn harness(profile: Profile, arguments: &[String]) -> Result<Command> {
     let mut command = Command::new(workspace::binary(profile, "ferrite-bench"));
     command.args(arguments).current_dir(workspace::root());
-    match arguments[0].as_str() {
-        "ycsb" if is_suite(arguments) => &mut command,
+    match name(arguments) {
         "ycsb" | "cost" | "sustained" | "tenants" => command.env("CLIENT_GO", client_go()?),
         "sql" => command.env("GO_TPC", tools::go_tpc()?),
         "copr" => {
@@ -329,11 +335,13 @@ mod tests {
         for line in [
             "cost --check --ferrite new",
             "ycsb --build=lto=new --baseline old",
+            "ycsb kv --ferrite new",
+            "txn --ferrite new",
             "sql --pd a:1 --only-pd",
         ] {
             assert!(builds(line) == [(Profile::Dev, HARNESS)], "{line}");
         }
-        assert!(builds("ycsb kv --ferrite new") == [(Profile::Release, HARNESS)]);
-        assert!(builds("ycsb kv") == [(Profile::Release, PACKAGES)]);
+        assert!(builds("apply --ferrite new") == [(Profile::Release, HARNESS)]);
+        assert!(builds("apply") == [(Profile::Release, PACKAGES)]);
     }
 }

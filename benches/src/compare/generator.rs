@@ -11,13 +11,13 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 /// All keys start with this.
 pub const PREFIX: &str = "ycsb/";
-const KEY_BYTES: u64 = 24;
+pub const KEY_BYTES: u64 = 24;
 
 #[derive(clap::Args)]
 #[group(id = "generator")]
 pub struct Args {
     /// The load generator, built from benches/client-go.
-    // The type is optional because the suites of `ycsb` lift the requirement.
+    // The type is optional because the aliases of `ycsb` lift the requirement.
     #[arg(long, env = "CLIENT_GO", required = true)]
     client_go: Option<PathBuf>,
 }

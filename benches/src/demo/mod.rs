@@ -125,7 +125,7 @@ async fn read_while_one_dies(cluster: &mut Cluster, client: &RawClient, records:
 
 /// Returns the address of the leader's store.
 async fn leader(cluster: &Cluster) -> Result<String> {
-    Ok(cluster.route().await?.address)
+    cluster.leader_address().await
 }
 
 fn collect(count: usize) -> Result<Vec<Record>> {

@@ -29,6 +29,8 @@ pub struct Case {
     pub regions: Option<u64>,
     /// The memory limit of the store.
     pub memory: Option<ByteSize>,
+    /// Replaces `--clients`.
+    pub clients: Option<u64>,
     pub steps: Vec<Step>,
     size: ByteSize,
 }
@@ -112,7 +114,7 @@ impl FromStr for Case {
     fn from_str(text: &str) -> Result<Case> {
         let (mut is_txn, mut is_uniform, mut stores) = (false, false, 1);
         let (mut value, mut size, mut run) = (ByteSize::kib(1), ByteSize::mib(100), "c+b+a+f+d+e+put");
-        let (mut regions, mut memory) = (None, None);
+        let (mut regions, mut memory, mut clients) = (None, None, None);
         for setting in text.split(',') {
             let bytes = |text: &str| text.parse::<ByteSize>().map_err(|error| anyhow!("{setting}: {error}"));
             match setting.split_once('=') {
@@ -123,6 +125,7 @@ impl FromStr for Case {
                 Some(("stores", count @ ("1" | "3"))) => stores = count.parse()?,
                 Some(("regions", count)) => regions = Some(number(count, 1000)?),
                 Some(("memory", text)) => memory = Some(bytes(text)?),
+                Some(("clients", count)) => clients = Some(number(count, 10_000)?),
                 Some(("run", list)) => run = list,
                 _ => bail!("invalid setting {setting:?}"),
             }
@@ -149,6 +152,7 @@ impl FromStr for Case {
             stores,
             regions,
             memory,
+            clients,
             steps,
             size,
         })
@@ -164,6 +168,9 @@ impl fmt::Display for Case {
         write!(f, "{api}, {size} of {value} values, {keys}, {} {stores}", self.stores)?;
         if let Some(regions) = self.regions {
             write!(f, ", {regions} {}", if regions == 1 { "region" } else { "regions" })?;
+        }
+        if let Some(clients) = self.clients {
+            write!(f, ", {clients} {}", if clients == 1 { "client" } else { "clients" })?;
         }
         self.memory.map_or(Ok(()), |memory| write!(f, ", {memory} of memory"))
     }

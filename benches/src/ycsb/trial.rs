@@ -116,7 +116,7 @@ impl Trial<'_> {
     async fn load(&mut self, name: &str, passes: u64) -> Result<()> {
         let (args, case) = (self.args, self.case);
         let request = Request {
-            clients: args.clients,
+            clients: case.clients.unwrap_or(args.clients),
             seconds: args.slices.slice.unwrap_or_default().as_secs_f64(),
             load_end: self.subjects[0].loaded + passes * case.data.records,
             ..Request::new("load")
@@ -151,20 +151,23 @@ impl Trial<'_> {
     }
 
     async fn workload(&mut self, name: &str, request: Request) -> Result<()> {
-        let args = self.args;
+        let (args, case) = (self.args, self.case);
+        let warm_up = args.warm_up.map_or(args.duration.0 / 4, |span| span.0);
         let (row, (count, length)) = (
             self.row(name, self.case.targets(&request)),
             args.slices.divide(args.duration.0),
         );
         let lasting = |duration: Duration| Request {
-            clients: args.clients,
+            clients: case.clients.unwrap_or(args.clients),
             seconds: duration.as_secs_f64(),
             ..request
         };
         for subject in &mut self.subjects {
             subject.cluster.fill_page_cache()?;
             subject.account = Account::default();
-            subject.slice(lasting(args.duration.0 / 4)).await?;
+            if !warm_up.is_zero() {
+                subject.slice(lasting(warm_up)).await?;
+            }
             // Discards the charges of the warm-up.
             subject.account.take(1.0);
         }
