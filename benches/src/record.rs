@@ -4,6 +4,7 @@
 //! between `<!-- begin NAME -->` and `<!-- end NAME -->`. A section without results is kept.
 
 mod sections;
+mod units;
 
 use std::iter::{once, repeat_n};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,6 @@ use anyhow::{Context, Result, ensure};
 use self::sections::{ENCRYPTION, SECTIONS, Section};
 use crate::compare::results::{Figure, Results, Row};
 use crate::report::Table;
-use crate::spread;
 
 const SUSTAINED: &str = "sustained";
 
@@ -94,7 +94,7 @@ fn collect(args: &Args, section: &Section, build: &mut Build) -> Result<Vec<Line
 fn table(section: &Section, lines: &[Line]) -> String {
     let is_measured = |figure: &Figure| lines.iter().any(|line| !cell(section, &line.row, *figure).is_empty());
     let figures: Vec<Figure> = section.figures.iter().copied().filter(is_measured).collect();
-    let columns: Vec<&str> = once("workload").chain(figures.iter().map(|figure| figure.name())).collect();
+    let columns: Vec<&str> = once("workload").chain(figures.iter().copied().map(units::header)).collect();
     let mut table = Table::new(&columns);
     for group in lines.chunk_by(|a, b| a.heading == b.heading) {
         let heading = once(group[0].heading.clone());
@@ -112,7 +112,8 @@ fn cell(section: &Section, row: &Row, figure: Figure) -> String {
     if section.file == ENCRYPTION {
         return row.ratio(1, figure).map_or_else(String::new, |ratio| ratio.to_string());
     }
-    spread::cell(row.spread(0, figure).map(|spread| spread.median))
+    row.spread(0, figure)
+        .map_or_else(String::new, |spread| units::cell(figure, spread.median))
 }
 
 /// Removes other builds from the summary of `sustained`, whose first row is the measured build. RocksDB's row stays.
@@ -123,7 +124,8 @@ fn sustained(summary: &str, build: &mut Build) -> Result<String> {
     build.check(version.trim(), machine.trim_end_matches('.'))?;
     let lines = summary.lines().enumerate();
     let kept = lines.filter(|(index, line)| *index <= 2 || !line.starts_with("| Ferrite "));
-    Ok(kept.map(|(_, line)| line).collect::<Vec<_>>().join("\n"))
+    let with_commas = |line: &str| Vec::from_iter(line.split(" | ").map(units::with_commas)).join(" | ");
+    Ok(kept.map(|(_, line)| with_commas(line)).collect::<Vec<_>>().join("\n"))
 }
 
 fn replace_section(page: &str, name: &str, text: &str) -> Option<String> {
@@ -203,7 +205,7 @@ mod tests {
         sliced.is_sliced = true;
         sliced.save(&args.dirs[1], "ycsb").unwrap();
         run(&args).unwrap();
-        let expected = "| workload | per second | CPU µs |\n|---|---:|---:|\n| *raw; in slices* |  |  |\n| A | 5.00 | 5.00 |\n\n\
+        let expected = "| workload | per second | CPU |\n|---|---:|---:|\n| *raw; in slices* |  |  |\n| A | 5.00 | 5.00 µs |\n\n\
                         new, 2 rounds; a machine.";
         assert_eq!(recorded(&args, "key-value"), expected);
         assert_eq!(recorded(&args, "cost"), "stale");
@@ -229,6 +231,8 @@ mod tests {
         let mut build = Build::default();
         let text = sustained(summary, &mut build).unwrap();
         assert_eq!(text, summary.replace("| Ferrite old |\n", "").trim());
+        let counted = sustained(&summary.replace("new |", "new | 15270 | 20.5 |"), &mut build).unwrap();
+        assert!(counted.contains("| 15,270 | 20.5 |"));
         assert!(build.check("Ferrite new", "2 cores; Linux").is_ok());
         assert!(sustained(&summary.replace("new", "newer"), &mut build).is_err());
     }
