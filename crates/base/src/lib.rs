@@ -11,6 +11,7 @@ pub mod apply;
 pub mod clock_map;
 pub mod codec;
 pub mod expiry;
+mod file_lock;
 pub mod ids;
 pub mod injected_bugs;
 mod key_range;
@@ -26,14 +27,17 @@ pub mod size;
 pub mod stage;
 pub mod thread;
 pub mod time;
+pub mod timings;
 pub mod token_bucket;
 
 pub use clock_map::ClockMap;
+pub use file_lock::FileLock;
 pub use ids::{ClusterId, PeerId, RegionId, StoreId, Ts};
 pub use key_range::KeyRange;
 pub use level::{ClusterLevel, SharedLevel};
 pub use size::{ByteSize, Span};
 pub use time::{MonoTime, WallTime};
+pub use timings::Timings;
 
 /// The commit that the binary was built from, or `unknown` outside a checkout.
 pub const BUILD_COMMIT: &str = match option_env!("FERRITE_COMMIT") {

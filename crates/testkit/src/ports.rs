@@ -3,9 +3,11 @@
 //! A port that is merely unbound may belong to another test whose server is restarting. Each process therefore reserves blocks
 //! of ports. A UDP socket on a block's first port is the reservation, which the kernel releases when the process exits.
 
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::ops::Range;
 use std::sync::Mutex;
+
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 /// Below the range from which Linux assigns ports to outgoing connections.
 const PORTS: Range<u16> = 10_000..32_000;
@@ -35,10 +37,7 @@ impl Allocator {
 
     fn allocate(&mut self) -> u16 {
         loop {
-            match self
-                .unused
-                .find(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok())
-            {
+            match self.unused.find(|port| is_free(*port)) {
                 Some(port) => return port,
                 None => self.reserve_block(),
             }
@@ -58,9 +57,19 @@ impl Allocator {
     }
 }
 
+/// Binds the port, but does not listen. A child that another thread forks meanwhile inherits the socket for a moment, and an
+/// inherited listener would make the caller's own `bind` fail.
+fn is_free(port: u16) -> bool {
+    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
+    let socket = socket.expect("a descriptor is free");
+    sockopt::set_socket_reuseaddr(&socket, true).expect("TCP sockets have this option");
+    net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)).is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::net::TcpListener;
 
     use super::*;
 

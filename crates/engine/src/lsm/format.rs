@@ -43,15 +43,15 @@ impl Format {
 }
 
 /// Locks the directory for this process.
-pub fn lock(dir: &Path) -> Result<File> {
+pub fn lock(dir: &Path) -> Result<base::FileLock> {
     let file = File::options()
         .create(true)
         .truncate(false)
         .write(true)
         .open(dir.join("LOCK"));
     let file = file.map_err(|e| Error::from_io("open lock file", dir, e))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
+    match base::FileLock::try_new(file) {
+        Ok(lock) => Ok(lock),
         Err(TryLockError::WouldBlock) => Err(Error::Locked {
             dir: dir.display().to_string(),
         }),

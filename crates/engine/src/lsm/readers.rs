@@ -3,7 +3,6 @@
 //! Every request takes a snapshot, so one lock and one reference count would be contended. Each *stripe* therefore has its own
 //! copy of the current state, and a thread always uses the same stripe. A change, which is rare, replaces all copies at once.
 
-use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -27,7 +26,7 @@ pub struct Shared {
     pub bursts: Bursts,
     pub skips: Skips,
     pub(crate) dead_ranges: DeadRanges,
-    pub _directory_lock: File,
+    pub _directory_lock: base::FileLock,
 }
 
 /// The alignment keeps the reference counts of the stripes in different cache lines.

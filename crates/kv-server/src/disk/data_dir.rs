@@ -1,11 +1,10 @@
 //! Creates and exclusively locks a process's data directory, and checks its free space.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-use base::ByteSize;
-use rustix::fs::{FlockOperation, flock};
+use base::{ByteSize, FileLock};
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +36,7 @@ const LOCK_FILE: &str = "LOCK";
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    _lock: File,
+    _lock: FileLock,
 }
 
 impl DataDir {
@@ -61,15 +60,15 @@ impl DataDir {
             .truncate(false)
             .open(&lock_path)
             .map_err(fail("open the lock file of"))?;
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Err(rustix::io::Errno::WOULDBLOCK) => {
+        let held = match FileLock::try_new(lock.try_clone().map_err(fail("lock"))?) {
+            Err(TryLockError::WouldBlock) => {
                 return Err(Error::DirLocked {
                     dir: path.to_owned(),
                     pid: read_pid(&mut lock),
                 });
             }
-            outcome => outcome.map_err(|errno| fail("lock")(errno.into()))?,
-        }
+            outcome => outcome.map_err(|error| fail("lock")(error.into()))?,
+        };
         let free = free_bytes(path).map_err(fail("read the free space of"))?;
         let is_new = !["store", "pd"].iter().any(|part| path.join(part).exists());
         let required = ByteSize(reserve.0 / 4);
@@ -87,7 +86,7 @@ impl DataDir {
         }
         Ok(DataDir {
             path: path.to_owned(),
-            _lock: lock,
+            _lock: held,
         })
     }
 

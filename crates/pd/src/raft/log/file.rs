@@ -61,7 +61,7 @@ pub struct FileLog {
     /// The keyring's epoch when both files were last replaced by this process.
     epoch: KeyId,
     /// Held for as long as the log is open.
-    _lock: File,
+    _lock: base::FileLock,
 }
 
 /// The contents of a directory.

@@ -159,10 +159,10 @@ pub(super) fn write_new(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Erro
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", dir))
 }
 
-pub(super) fn lock(path: &Path) -> Result<File, Error> {
+pub(super) fn lock(path: &Path) -> Result<base::FileLock, Error> {
     let file = File::create(path).map_err(io_error("create", path))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
+    match base::FileLock::try_new(file) {
+        Ok(lock) => Ok(lock),
         Err(TryLockError::WouldBlock) => Err(Error::Locked {
             path: path.display().to_string(),
         }),
