@@ -2,9 +2,11 @@
 
 use redis_model::{Database, Options};
 
-use crate::differential::{self, Args, Connection, Frame, RedisServer, Server};
+use crate::differential::{self, Args, Connection, Frame, RedisServer, Server, Version};
 use crate::session::Session;
 
+/// `RESTORE` rejects the payloads of a Redis with a newer RDB version, so values move only towards such a server.
+const RDB_VERSION_MAX: u16 = 12;
 const INTEGERS: &str = "0 127 128 -1 4095 -4096 30000 -8000000 2000000000 -9223372036854775808";
 
 fn run(server: &mut dyn Server, lines: &[String]) -> Vec<Frame> {
@@ -49,7 +51,16 @@ fn cases() -> Vec<(Vec<String>, &'static str)> {
     single.chain([(stream, xinfo)]).collect()
 }
 
-fn check_move(from: &mut dyn Server, to: &mut dyn Server, create: &[String], read: &str) {
+fn rdb_version(redis: &mut dyn Server) -> u16 {
+    let replies = run(redis, &["set k v", "dump k"].map(str::to_owned));
+    let [low, high, ..] = *replies[1]
+        .text()
+        .last_chunk::<10>()
+        .expect("ends with a version and a checksum");
+    u16::from_le_bytes([low, high])
+}
+
+fn check_move(version: Version, from: &mut dyn Server, to: &mut dyn Server, create: &[String], read: &str) {
     run(from, &["del k".to_owned()]);
     run(from, create);
     let [payload, expected] = <[Frame; 2]>::try_from(run(from, &["dump k".to_owned(), read.to_owned()])).expect("two replies");
@@ -59,7 +70,7 @@ fn check_move(from: &mut dyn Server, to: &mut dyn Server, create: &[String], rea
     let found = to.pipeline(&[restore, read.clone()]);
     assert_eq!(found[0], Frame::Scalar('+', b"OK".to_vec()), "{:.40}", create[0]);
     assert!(
-        differential::is_equivalent(&read, &expected, &found[1]),
+        version.is_equivalent(&read, &expected, &found[1]),
         "{:.40}\nsource: {expected:?}\ncopy: {:?}",
         create[0],
         found[1]
@@ -71,8 +82,11 @@ fn each_server_restores_the_dumps_of_the_other() {
     let Some(server) = RedisServer::start() else { return };
     let database = Database::in_memory(Options::default()).expect("starts its threads");
     let (mut redis, mut ours) = (Connection::open(server.port), Session::new(database.handle()));
+    let (version, is_readable) = (Version::of(&mut redis), rdb_version(&mut redis) <= RDB_VERSION_MAX);
     for (create, read) in cases() {
-        check_move(&mut redis, &mut ours, &create, read);
-        check_move(&mut ours, &mut redis, &create, read);
+        if is_readable {
+            check_move(version, &mut redis, &mut ours, &create, read);
+        }
+        check_move(version, &mut ours, &mut redis, &create, read);
     }
 }

@@ -57,7 +57,7 @@ fn normalized(command: &str, mut frame: Frame) -> Frame {
     frame
 }
 
-fn visit(frame: &mut Frame, change: &mut impl FnMut(&mut Frame)) {
+pub fn visit(frame: &mut Frame, change: &mut impl FnMut(&mut Frame)) {
     change(frame);
     if let Frame::List(_, items) = frame {
         items.iter_mut().for_each(|item| visit(item, change));

@@ -1,18 +1,20 @@
 //! Sends seeded random commands to real Redis and to another server, and compares every reply.
 //!
 //! `templates` describes the commands, `generate` fills them in and breaks some, and `compare` allows for what Redis leaves open.
+//! `version` allows for what has changed since Redis 7.0.
 
 mod compare;
 mod generate;
 mod resp;
 mod templates;
+mod version;
 
 use std::ops::Range;
 
-pub use self::compare::is_equivalent;
 use self::generate::Generator;
 pub use self::generate::words;
 pub use self::resp::{Connection, Frame, RedisServer};
+pub use self::version::Version;
 
 /// A request.
 pub type Args = Vec<Vec<u8>>;
@@ -41,19 +43,24 @@ pub fn has_template(command: &str) -> bool {
 /// # Panics
 /// At the first reply that differs.
 pub fn run(seed: u64, count: usize, redis: &mut impl Server, subject: &mut impl Server) {
+    let version = Version::of(redis);
     let start = [if seed.is_multiple_of(2) { "hello 2" } else { "hello 3" }, "flushall"].map(generate::words);
     redis.pipeline(&start);
     subject.pipeline(&start);
     let (mut generator, mut history) = (Generator::new(seed), Vec::new());
     while history.len() < count {
-        let requests = generator.pipeline();
+        let mut requests = generator.pipeline();
+        requests.retain(|args| version.accepts(args));
+        if requests.is_empty() {
+            continue;
+        }
         let replies = redis.pipeline(&requests).into_iter().zip(subject.pipeline(&requests));
         let mut queued: Vec<&Args> = Vec::new();
         for (args, (expected, found)) in requests.iter().zip(replies) {
             history.push(args.clone());
             let check = |args: &Args, expected: &Frame, found: &Frame| {
                 assert!(
-                    compare::is_equivalent(args, expected, found),
+                    version.is_equivalent(args, expected, found),
                     "seed {seed}: {}\nRedis:   {:.1500}\nFerrite: {:.1500}\nearlier commands on its keys:\n{}",
                     show(args),
                     format!("{expected:?}"),

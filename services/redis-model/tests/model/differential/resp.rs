@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::{Args, Server};
+use super::{Args, Server, Version};
 
 /// A reply, with its first byte on the wire.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,7 +88,7 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// Returns `None`, and skips the test, if Redis 7.0 is not installed.
+    /// Returns `None`, and skips the test, unless Redis 7.0 or later is installed.
     pub fn start() -> Option<RedisServer> {
         let port = testkit::free_port();
         let mut command = Command::new("redis-server");
@@ -113,12 +113,9 @@ impl RedisServer {
         let mut log = BufReader::new(server.process.stdout.as_mut().expect("is a pipe"))
             .lines()
             .map_while(Result::ok);
-        let version = log
-            .find(|line| line.contains("Redis version=") || line.contains("Valkey version="))
-            .expect("redis-server starts");
         assert!(log.any(|line| line.contains("Ready to accept")), "redis-server exited");
-        if !version.contains("version=7.0.") {
-            testkit::skip_unsupported("the replies to compare with are those of Redis 7.0, and another version is installed");
+        if Version::of(&mut Connection::open(port)) < Version(7, 0) {
+            testkit::skip_missing("redis-server 7.0 or later");
             return None;
         }
         Some(server)
