@@ -5,6 +5,7 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use testkit::ExpectedSkips;
 
 use crate::workspace;
 
@@ -13,7 +14,8 @@ use crate::workspace;
 pub enum Outcome {
     Passed,
     Failed,
-    /// The stage did not run, for this reason. The summary repeats it.
+    /// The stage did not run, for this reason. The summary repeats it. It counts as a failure if
+    /// [`testkit::EXPECTED_SKIPS`] is set and lacks the name of the stage.
     Skipped(String),
 }
 
@@ -36,6 +38,7 @@ impl Outcome {
 /// Collects stages and prints the summary.
 pub struct Report {
     verb: &'static str,
+    expected_skips: ExpectedSkips,
     stages: Vec<(String, Outcome, Duration)>,
     /// Lines to print after the stages.
     pub notes: Vec<String>,
@@ -45,6 +48,7 @@ impl Report {
     pub fn new(verb: &'static str) -> Report {
         Report {
             verb,
+            expected_skips: ExpectedSkips::from_env(),
             stages: Vec::new(),
             notes: Vec::new(),
         }
@@ -54,7 +58,13 @@ impl Report {
     pub fn stage(&mut self, name: &str, body: impl FnOnce() -> Result<Outcome>) {
         eprintln!("== {name}");
         let begin = now();
-        let outcome = body().unwrap_or_else(|error| {
+        let outcome = body().and_then(|outcome| {
+            if let Outcome::Skipped(reason) = &outcome {
+                self.expected_skips.check(name, reason)?;
+            }
+            Ok(outcome)
+        });
+        let outcome = outcome.unwrap_or_else(|error| {
             eprintln!("error: {error:#}");
             Outcome::Failed
         });
@@ -215,10 +225,18 @@ mod tests {
     }
 
     #[test]
-    fn skipped_stages_do_not_fail() {
-        let mut report = Report::new("check");
-        report.stage("skipped", || Ok(Outcome::Skipped("for the test".into())));
-        report.command("true", &mut Command::new("true"));
-        assert!(report.finish());
+    fn only_unexpected_skips_fail() {
+        let passes = |expected_skips| {
+            let mut report = Report {
+                expected_skips,
+                ..Report::new("check")
+            };
+            report.stage("advisories", || Ok(Outcome::Skipped("for the test".into())));
+            report.command("true", &mut Command::new("true"));
+            report.finish()
+        };
+        assert!(passes(ExpectedSkips::default()));
+        assert!(passes(ExpectedSkips::only("advisories")));
+        assert!(!passes(ExpectedSkips::only("io-uring")));
     }
 }

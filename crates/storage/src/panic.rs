@@ -64,22 +64,17 @@ fn log(info: &PanicHookInfo) {
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::ExitStatusExt;
-    use std::process::Command;
 
     use super::*;
 
-    const CHILD: &str = "FERRITE_TEST_PANIC_CHILD";
     const SIGABRT: i32 = 6;
 
     /// The hook is global and aborts, so the test runs itself in a child process.
     #[test]
     fn only_a_panic_outside_a_read_aborts_the_process() {
-        if std::env::var_os(CHILD).is_some() {
+        let Some(output) = testkit::rerun_alone() else {
             return panic_inside_and_outside();
-        }
-        let name = "panic::tests::only_a_panic_outside_a_read_aborts_the_process";
-        let mut child = Command::new(std::env::current_exe().unwrap());
-        let output = child.args(["--exact", name, "--nocapture"]).env(CHILD, "1").output().unwrap();
+        };
         let log = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.signal(), Some(SIGABRT), "{log}");
         assert!(log.contains("2 reads failed"), "{log}");

@@ -8,17 +8,22 @@ use std::process::Command;
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Replaces a directory by a disk with the same contents. Returns `None` if this process may not mount.
+    /// Replaces a directory by a disk with the same contents. Returns `None`, and records a skip, if this process may not mount.
     pub fn under(dir: &Path, mib: u32) -> Option<SmallDisk> {
+        if !testkit::has_or_skip(testkit::Capability::TmpfsMounts) {
+            return None;
+        }
         std::fs::create_dir_all(dir).expect("a directory");
         let kept = dir.with_extension("kept");
         std::fs::rename(dir, &kept).expect("a directory can be renamed");
         std::fs::create_dir(dir).expect("its place is free");
         let options = format!("size={mib}m");
-        let is_mounted = succeeds(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "none"]).arg(dir));
-        let disk = is_mounted.then(|| SmallDisk(dir.to_owned()));
+        assert!(succeeds(
+            Command::new("mount").args(["-t", "tmpfs", "-o", &options, "none"]).arg(dir)
+        ));
+        let disk = SmallDisk(dir.to_owned());
         assert!(succeeds(Command::new("cp").arg("-a").arg(kept.join(".")).arg(dir)));
-        disk
+        Some(disk)
     }
 
     /// Takes all space that is free now, except for `leave` bytes.

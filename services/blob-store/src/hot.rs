@@ -497,13 +497,14 @@ mod tests {
 
     #[test]
     fn disk_files_are_counted_and_use_only_spare_space() {
+        if !testkit::has_or_skip(testkit::Capability::UnnamedFiles) {
+            return;
+        }
         let cost = file_cost(LOAN_MAX as u64);
         let (hot, usage) = hot_with(64 << 20, 3 * cost);
         let put = |chunk: u64| drop(put_in_file(&hot, chunk));
         put(0);
-        if !is_on_disk(&hot, 0) {
-            return testkit::skip_unsupported("the file system does not support O_TMPFILE");
-        }
+        assert!(is_on_disk(&hot, 0));
         assert_eq!(usage.used(), cost);
         usage.add(cost);
         (1..4).for_each(put);

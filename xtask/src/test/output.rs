@@ -4,18 +4,24 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use testkit::ExpectedSkips;
 
 use crate::stage::{self, Outcome, Report};
 
-/// Runs a test command as a stage that fails if no test ran. Failed and skipped tests are listed in the summary.
+/// Runs a test command as a stage that fails if no test ran, or if one was skipped unexpectedly. Failed and skipped tests are
+/// listed in the summary.
 pub fn stage(report: &mut Report, name: &str, command: &mut Command) {
-    let mut tally = Tally::default();
+    let mut tally = Tally {
+        expected_skips: ExpectedSkips::from_env(),
+        ..Tally::default()
+    };
     report.stage(name, || tally.run(command, &mut std::io::stdout()));
     report.notes.extend(tally.notes);
 }
 
 #[derive(Default)]
 struct Tally {
+    expected_skips: ExpectedSkips,
     passed: u64,
     notes: Vec<String>,
 }
@@ -39,6 +45,9 @@ impl Tally {
         }
         let status = child.wait()?;
         ensure!(!status.success() || self.passed > 0, "no test ran; check the filter");
+        for test in self.notes.iter().filter_map(|note| note.strip_prefix("skipped ")) {
+            self.expected_skips.check(test, &format!("{test} did not run"))?;
+        }
         Ok(Outcome::of(status))
     }
 
@@ -81,6 +90,19 @@ mod tests {
         assert!(run(none).0.is_err());
         let some = format!("echo 'test result: ok. 2 passed; 0 failed'; {none}");
         assert_eq!(run(&some).0.unwrap(), Outcome::Passed);
+    }
+
+    #[test]
+    fn an_unexpected_skip_of_a_go_test_fails() {
+        let script = "echo '--- PASS: TestTxn (0.00s)'; echo '--- SKIP: TestRaw (0.00s)'";
+        for (list, passes) in [("TestRaw", true), ("", false)] {
+            let mut tally = Tally {
+                expected_skips: ExpectedSkips::only(list),
+                ..Tally::default()
+            };
+            let outcome = tally.run(Command::new("sh").args(["-c", script]), &mut Vec::new());
+            assert_eq!(outcome.is_ok(), passes);
+        }
     }
 
     #[test]

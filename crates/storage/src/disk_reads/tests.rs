@@ -5,7 +5,6 @@ use std::io::Write;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -80,8 +79,7 @@ fn value(number: usize) -> Bytes {
 }
 
 fn ring() -> Option<DiskReader> {
-    let skip = |error: &io::Error| testkit::skip_unsupported(&format!("io_uring is not available: {error}"));
-    DiskReader::with_io_uring(1).inspect_err(skip).ok()
+    testkit::has_or_skip(testkit::Capability::IoUring).then(|| DiskReader::with_io_uring(1).unwrap())
 }
 
 fn both_ways() -> impl Iterator<Item = DiskReader> {
@@ -117,20 +115,26 @@ async fn without_blocking<T>(reader: &DiskReader, read: impl Fn() -> T) -> T {
 
 #[tokio::test]
 async fn cold_gets_share_a_batch_and_resume_on_their_thread_without_a_block_cache() {
+    if !testkit::has_or_skip(testkit::Capability::PageEviction) {
+        return;
+    }
     for (reader, is_encrypted) in all_cases() {
         let store = Store::of(is_encrypted);
-        let snapshot = store.cold();
+        let snapshot = store.engine.snapshot();
         let get = |number: usize| {
             let snapshot = snapshot.clone();
             let read = move || (snapshot.get(CF, &key(number)).ok().flatten(), thread::current().id());
             offload::point(&reader, NEVER, read)
         };
         let numbers = (0..KEYS).step_by(50);
-        let mut gets = pin!(join_all(numbers.clone().map(get)));
-        let (done, batched) = in_batch(|| (gets.as_mut().now_or_never(), batch_len()));
-        if done.is_some() {
-            return testkit::skip_unsupported("the temporary directory is in memory");
-        }
+        // The kernel reads ahead at a miss, and can finish before a preempted thread looks at the page.
+        let suspended = (0..20).find_map(|_| {
+            store.cold();
+            let mut gets = Box::pin(join_all(numbers.clone().map(get)));
+            let (done, batched) = in_batch(|| (gets.as_mut().now_or_never(), batch_len()));
+            done.is_none().then_some((gets, batched))
+        });
+        let (gets, batched) = suspended.expect("cold gets wait for the disk");
         assert!(batched > 0 && batch_len() == 0);
         for (number, found) in numbers.zip(gets.await) {
             assert_eq!(found.unwrap(), (Some(value(number)), thread::current().id()));

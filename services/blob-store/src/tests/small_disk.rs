@@ -13,14 +13,17 @@ struct SmallDisk(tempfile::TempDir);
 impl SmallDisk {
     /// Returns `None` and records the skip if this process may not mount.
     fn mount(options: &str) -> Option<SmallDisk> {
+        if !testkit::has_or_skip(testkit::Capability::TmpfsMounts) {
+            return None;
+        }
         let dir = tempfile::tempdir().expect("a directory");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", options, "none"]).arg(dir.path());
-        if mount.output().is_ok_and(|output| output.status.success()) {
-            return Some(SmallDisk(dir));
-        }
-        testkit::skip_unsupported("this process may not mount a tmpfs");
-        None
+        assert!(
+            mount.status().expect("mount starts").success(),
+            "mount a tmpfs with {options}"
+        );
+        Some(SmallDisk(dir))
     }
 
     /// Opens a store whose size limit is far above the size of the disk.

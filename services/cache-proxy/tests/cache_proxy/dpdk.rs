@@ -11,8 +11,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use base::MonoTime;
-use rustix::net::AddressFamily;
 use rustix::process::{Resource, Signal};
+use testkit::Capability;
 
 use self::rig::{CONNECTIONS_MAX, HOST, MEMCACHED_POOL, REDIS_POOL, Rig, run, with_loss};
 use crate::harness::{Client, eventually};
@@ -27,21 +27,21 @@ type Step = (&'static str, fn(&mut Rig));
 
 #[test]
 fn af_packet_serves_linux_clients() {
-    if rig::enter_private_network() && rig::supports(AddressFamily::PACKET) {
+    if rig::enter_private_network() && testkit::has_or_skip(Capability::PacketSockets) {
         scenarios("net_af_packet0,iface=dpdk0,framecnt=4096", 0..=0);
     }
 }
 
 #[test]
 fn af_xdp_serves_linux_clients() {
-    if rig::enter_private_network() && rig::supports(AddressFamily::XDP) {
+    if rig::enter_private_network() && testkit::has_or_skip(Capability::XdpSockets) {
         scenarios("net_af_xdp0,iface=dpdk0,busy_budget=0", XDP_HELD);
     }
 }
 
 #[test]
 fn af_xdp_rejects_a_second_proxy_and_the_first_keeps_serving() {
-    if rig::enter_private_network() && rig::supports(AddressFamily::XDP) {
+    if rig::enter_private_network() && testkit::has_or_skip(Capability::XdpSockets) {
         let rig = Rig::start("net_af_xdp0,iface=dpdk0,busy_budget=0");
         let second = rig::proxy_command(rig.dir.path().join("proxy.toml"), &[])
             .output()

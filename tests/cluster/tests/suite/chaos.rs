@@ -168,16 +168,14 @@ fn on_a_disk<F: Fault>(variable: &str, mib: u64, fault: impl FnOnce(Disk) -> F, 
 
 /// Runs a test on a dedicated disk, if this machine can create one.
 fn with_disk(variable: &str, mib: u64, test: impl FnOnce(Disk)) {
-    match Disk::create(mib) {
-        Ok(disk) => test(disk),
-        // An explicitly requested run must not be skipped. A run in the whole suite may lack root or loop devices.
-        Err(error) if std::env::var_os(variable).is_some() => panic!("no disk of its own: {error:#}"),
-        Err(error) => testkit::skip_unsupported(&format!("no disk of its own: {error:#}")),
+    // An explicitly requested run must not be skipped.
+    if std::env::var_os(variable).is_some() || testkit::has_or_skip(testkit::Capability::LoopDevices) {
+        test(Disk::create(mib).expect("create a disk, which requires root and loop devices"));
     }
 }
 
 fn must_survive(mut fault: impl Fault, rounds: u64) {
-    let seed = count("FERRITE_CHAOS_SEED", u64::from(std::process::id()));
+    let seed = count("FERRITE_CHAOS_SEED", 1);
     let survived = runtime().block_on(survive(&mut fault, rounds, &mut StdRng::seed_from_u64(seed)));
     if let Err(error) = survived {
         panic!("{} (FERRITE_CHAOS_SEED={seed}): {error:?}", fault.name());

@@ -40,24 +40,20 @@ fn total_cached_bytes(dir: &Path) -> u64 {
     files(dir).iter().map(|file| cached_bytes(file, WHOLE)).sum()
 }
 
-/// Returns false if the file system keeps its pages.
-fn evict_all(dir: &Path) -> bool {
+fn evict_all(dir: &Path) {
     files(dir).iter().for_each(|file| evict(file, &WHOLE));
-    let is_cold = total_cached_bytes(dir) < MIB;
-    if !is_cold {
-        testkit::skip_unsupported("the temporary directory is in memory");
-    }
-    is_cold
+    assert!(total_cached_bytes(dir) < MIB);
 }
 
 #[test]
 fn the_scrub_keeps_the_pages_that_were_cached_and_adds_few() {
+    if !testkit::has_or_skip(testkit::Capability::PageEviction) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
     load(&engine, 1);
-    if !evict_all(dir.path()) {
-        return;
-    }
+    evict_all(dir.path());
     let largest = files(dir.path())
         .into_iter()
         .max_by_key(|file| file.metadata().unwrap().len());
@@ -70,14 +66,16 @@ fn the_scrub_keeps_the_pages_that_were_cached_and_adds_few() {
 
 #[test]
 fn a_compaction_caches_its_output_only_if_its_input_was_cached() {
+    if !testkit::has_or_skip(testkit::Capability::PageEviction) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
     load(&engine, 1);
     assert!(total_cached_bytes(dir.path()) > 8 * MIB);
-    if evict_all(dir.path()) {
-        load(&engine, 100);
-        assert!(total_cached_bytes(dir.path()) < 8 * MIB);
-    }
+    evict_all(dir.path());
+    load(&engine, 100);
+    assert!(total_cached_bytes(dir.path()) < 8 * MIB);
 }
 
 #[test]
@@ -86,8 +84,8 @@ fn a_probe_backs_off_while_it_misses() {
     let is_cached = || probe.read(&file, &mut [0], 0);
     assert!((0..101).all(|_| !is_cached()));
     file.write_all_at(b"x", 0).unwrap();
-    if !read(&file, &mut [0], 0) {
-        return testkit::skip_unsupported("the file system lacks RWF_NOWAIT");
+    if !testkit::has_or_skip(testkit::Capability::NowaitReads) {
+        return;
     }
     assert_eq!((0..100).take_while(|_| !is_cached()).count(), usize::from(SKIPS_MAX));
     assert!((0..100).all(|_| is_cached()));

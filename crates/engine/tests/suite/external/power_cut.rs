@@ -162,8 +162,6 @@ fn deleting_a_range_recovers_a_full_disk() {
     assert!(free_bytes() > 36 << 20, "{} bytes are free", free_bytes());
 }
 
-const REQUIREMENTS: &str = "needs root, mkfs.ext4 and loop devices";
-
 /// An ext4 file system in a file.
 struct Disk {
     dir: tempfile::TempDir,
@@ -182,15 +180,10 @@ fn run(program: &str, args: &[&std::ffi::OsStr]) -> bool {
 impl Disk {
     /// Creates a disk, or reports a skip if the machine cannot. Panics instead if `FERRITE_POWER_CUTS` is set.
     fn maybe_create() -> Option<Disk> {
-        let disk = Disk::create();
-        if disk.is_none() {
-            assert!(std::env::var_os(CUTS).is_none(), "{REQUIREMENTS}");
-            testkit::skip_unsupported(REQUIREMENTS);
-        }
-        disk
+        (std::env::var_os(CUTS).is_some() || testkit::has_or_skip(testkit::Capability::LoopDevices)).then(Disk::create)
     }
 
-    fn create() -> Option<Disk> {
+    fn create() -> Disk {
         let dir = tempfile::tempdir().unwrap();
         let mount = dir.path().join("mount");
         let image = dir.path().join("image");
@@ -198,7 +191,8 @@ impl Disk {
         File::create(&image).unwrap().set_len(256 << 20).unwrap();
         let disk = Disk { dir, mount };
         let made = run("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), image.as_os_str()]) && disk.mount();
-        made.then_some(disk)
+        assert!(made, "cannot create a disk, which requires root, mkfs.ext4 and loop devices");
+        disk
     }
 
     fn data(&self) -> PathBuf {
@@ -232,7 +226,9 @@ impl Disk {
     }
 
     fn remount(&self) {
-        assert!(self.unmount(), "the dead file system is still in use");
+        // A child that another test has just forked can hold a file of this disk for a moment.
+        let unmount = || Ok(self.unmount().then_some(()));
+        testkit::wait_until("the dead file system is unused", std::time::Duration::from_secs(30), unmount).unwrap();
         assert!(self.mount(), "mount again");
     }
 }

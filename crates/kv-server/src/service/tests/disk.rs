@@ -73,13 +73,18 @@ async fn in_batches<T>(client: &Client, dir: &Path, work: impl AsyncFn() -> T) -
             return output;
         }
     }
-    assert_eq!(reads, 0, "{reads} reads in {batches} batches");
-    testkit::skip_unsupported("the temporary directory is in memory");
-    work().await
+    panic!("no reads shared a batch: {reads} reads in {batches} batches");
 }
 
 #[tokio::test]
 async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
+    if !testkit::has_or_skip(testkit::Capability::PageEviction) {
+        return;
+    }
+    // Other tests change the same metrics.
+    if testkit::passed_alone() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let client = loaded(dir.path()).await;
     let keys = Vec::from_iter(sample().map(|number| text(&name(number))));

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rustix::net::AddressFamily;
+use testkit::Capability;
 
 use super::connect;
 use super::rig::{self, REDIS_POOL, Rig, run};
@@ -22,7 +22,7 @@ fn build_stub(dir: &Path) -> [String; 2] {
 
 #[test]
 fn af_packet_with_a_late_link_slow_counters_and_a_reset() {
-    if !(rig::enter_private_network() && rig::supports(AddressFamily::PACKET)) {
+    if !(rig::enter_private_network() && testkit::has_or_skip(Capability::PacketSockets)) {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");

@@ -6,8 +6,6 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use rustix::net::{AddressFamily, SocketType};
-
 use crate::harness::{Process, eventually, http, program};
 
 pub const HOST: &str = "192.0.2.10";
@@ -33,11 +31,7 @@ pub fn enter_private_network() -> bool {
     if std::env::var_os("FERRITE_PRIVATE_NETWORK").is_some() {
         return true;
     }
-    let probe = Command::new("unshare")
-        .args(["--net", "--mount", "--pid", "--fork", "--mount-proc", "true"])
-        .output();
-    if !probe.is_ok_and(|output| output.status.success()) {
-        testkit::skip_unsupported("creating network namespaces requires root");
+    if !testkit::has_or_skip(testkit::Capability::Namespaces) {
         return false;
     }
     let thread = std::thread::current();
@@ -50,14 +44,6 @@ pub fn enter_private_network() -> bool {
     let summary = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && summary.contains("1 passed"), "{summary}");
     false
-}
-
-/// Returns false, and reports a skip, if the kernel lacks sockets of this family.
-pub fn supports(family: AddressFamily) -> bool {
-    let socket = rustix::net::socket(family, SocketType::RAW, None);
-    socket
-        .inspect_err(|error| testkit::skip_unsupported(&format!("cannot open a socket of {family:?}: {error}")))
-        .is_ok()
 }
 
 /// Runs a program with `input`, and returns its output. It must succeed within two minutes.

@@ -109,10 +109,10 @@ fn must(program: &str, flags: &[&str], paths: &[&Path]) -> Result<()> {
 #[test]
 fn power_cut_loses_only_unsynced_data() {
     use std::io::Write;
-    let mut disk = match Disk::create(64) {
-        Ok(disk) => disk,
-        Err(error) => return testkit::skip_unsupported(&format!("no disk to cut: {error:#}")),
-    };
+    if !testkit::has_or_skip(testkit::Capability::LoopDevices) {
+        return;
+    }
+    let mut disk = Disk::create(64).expect("create a disk");
     let (synced, unsynced) = (disk.path().join("synced"), disk.path().join("unsynced"));
     let mut file = File::create(&synced).expect("create");
     file.write_all(b"kept").expect("write");

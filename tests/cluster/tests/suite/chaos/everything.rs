@@ -275,8 +275,7 @@ fn must_pass(api: Api, api_version: &str) {
     let outcome = if std::env::var_os(IN_NAMESPACES).is_some() {
         namespaces::end_with_parent();
         start_and_run(api, api_version, seed, true)
-    } else if let Err(error) = namespaces::check_supported() {
-        testkit::skip_unsupported(&format!("partitions are not tested: {error:#}"));
+    } else if !testkit::has_or_skip(testkit::Capability::BridgeFilters) {
         start_and_run(api, api_version, seed, false)
     } else {
         namespaces::rerun(&format!("chaos::everything::api_{api_version}"), &[(IN_NAMESPACES, "1")])

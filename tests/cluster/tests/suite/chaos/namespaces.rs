@@ -8,18 +8,6 @@ use anyhow::{Context, Result, ensure};
 /// The `unshare` flags for private namespaces. All their processes are killed when the first one exits.
 const UNSHARE_FLAGS: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
-/// Fails if this machine cannot create the namespaces, or connect them by a bridge that filters packets.
-pub fn check_supported() -> Result<()> {
-    let problem = "cannot create a network namespace, which requires root, iproute2 and nftables";
-    let mut probe = Command::new("unshare");
-    let script = "ip link add lan0 type bridge && ip link add type veth && nft add table bridge faults";
-    probe.args(UNSHARE_FLAGS).args(["sh", "-c", script]);
-    let output = probe.output().context(problem)?;
-    let reported = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{problem}: {}", reported.trim());
-    Ok(())
-}
-
 /// Runs the test with this name and these environment variables, and forwards its output. It must call [`end_with_parent`].
 pub fn rerun(test: &str, variables: &[(&str, &str)]) -> Result<()> {
     let mut again = Command::new("unshare");

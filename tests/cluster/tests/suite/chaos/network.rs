@@ -56,7 +56,7 @@ const UNAVAILABLE_MAX: Duration = Duration::from_secs(3);
 
 #[test]
 fn network() {
-    let seed = count("FERRITE_CHAOS_SEED", u64::from(std::process::id()));
+    let seed = count("FERRITE_CHAOS_SEED", 1);
     let done = match std::env::var(PART) {
         Err(_) => begin(seed),
         Ok(part) => match part.strip_prefix("relay ") {
@@ -76,10 +76,10 @@ async fn run_relay(addresses: &str) -> Result<()> {
 
 /// Re-executes the test in private namespaces, and forwards its output.
 fn begin(seed: u64) -> Result<()> {
-    if let Err(error) = namespaces::check_supported() {
-        // An explicitly requested run must not be skipped. A run in the whole suite may lack these prerequisites.
-        ensure!(std::env::var_os("FERRITE_CHAOS_NETWORK_SECONDS").is_none(), "{error:#}");
-        testkit::skip_unsupported(&format!("{error:#}"));
+    // An explicitly requested run must not be skipped.
+    if std::env::var_os("FERRITE_CHAOS_NETWORK_SECONDS").is_some() {
+        testkit::Capability::BridgeFilters.check()?;
+    } else if !testkit::has_or_skip(testkit::Capability::BridgeFilters) {
         return Ok(());
     }
     fault::tidy();

@@ -45,11 +45,11 @@ impl Testbed {
         } else {
             Host::on_loopback(parts.len())
         };
-        let disks: Result<Vec<(File, Disk)>> = shape.store_nodes().map(|_| create_disk()).collect();
-        let disks = disks.unwrap_or_else(|error| {
-            testkit::skip_unsupported(&format!("full disks are not tested: {error:#}"));
+        let disks: Vec<(File, Disk)> = if testkit::has_or_skip(testkit::Capability::LoopDevices) {
+            shape.store_nodes().map(|_| create_disk()).collect::<Result<_>>()?
+        } else {
             Vec::new()
-        });
+        };
         let mut cluster = launch.stopped_on(hosts, &parts)?;
         for (node, (_, disk)) in shape.store_nodes().zip(&disks) {
             cluster.nodes[node].set_data_dir(&disk.path().canonicalize()?.join("data"));
