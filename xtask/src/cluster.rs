@@ -25,6 +25,9 @@ pub struct Args {
     /// Use the RocksDB engine, which is slow to compile (docs/internals/engine.md).
     #[arg(long, global = true)]
     rocksdb: bool,
+    /// The seed of the random operations and faults [default: a new one, which is printed].
+    #[arg(long, global = true)]
+    seed: Option<u32>,
 }
 
 #[derive(Subcommand)]
@@ -108,9 +111,6 @@ enum Chaos {
         /// How long, in seconds. API V1 and API V2 run at the same time.
         #[arg(long, default_value_t = 1200)]
         seconds: u32,
-        /// The seed of the operations and faults [default: random]. A failure prints its seed.
-        #[arg(long)]
-        seed: Option<u32>,
         /// Use the debug build.
         #[arg(long)]
         dev: bool,
@@ -122,9 +122,6 @@ enum Chaos {
         /// How many faults.
         #[arg(long, default_value_t = 100)]
         rounds: u32,
-        /// The seed of the faults and times [default: random]. Every run prints its seed.
-        #[arg(long)]
-        seed: Option<u32>,
         /// Use the debug build.
         #[arg(long)]
         dev: bool,
@@ -140,9 +137,6 @@ enum Chaos {
         /// How many independent pairs of clusters run at once.
         #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
         worlds: u32,
-        /// The seed of the actions and writes [default: random]. Every run prints its seed.
-        #[arg(long)]
-        seed: Option<u32>,
         /// Run only these steps, such as `backup,delete-txn:keys=a,restore`. Repeat it to run several sequences at once.
         #[arg(long, value_name = "STEPS", conflicts_with_all = ["seconds", "worlds", "shrink_seconds", "keep_going"])]
         replay: Vec<String>,
@@ -156,7 +150,7 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
-    /// Upgrade a cluster from each release to this checkout, and return it to release 0.3.0 before the upgrade is finished.
+    /// Upgrade a cluster from each release to this checkout, and return it to 0.3.0 or 0.4.0 before the upgrade is finished.
     ///
     /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
     Upgrade,
@@ -175,9 +169,6 @@ enum Chaos {
         /// How long, in seconds.
         #[arg(long, default_value_t = 1200)]
         seconds: u32,
-        /// The seed of the fault schedule. Every run prints its seed.
-        #[arg(long)]
-        seed: Option<u32>,
         /// Use the debug build.
         #[arg(long)]
         dev: bool,
@@ -185,9 +176,14 @@ enum Chaos {
 }
 
 /// The releases and their commits.
-const RELEASES: [(&str, &str); 3] = [("0.1.0", "c9b6826"), ("0.2.0", "5c103c48"), ("0.3.0", "616ad68f")];
-/// The release to which a node can return.
-const PREVIOUS: &str = "0.3.0";
+const RELEASES: [(&str, &str); 4] = [
+    ("0.1.0", "c9b6826"),
+    ("0.2.0", "5c103c48"),
+    ("0.3.0", "616ad68f"),
+    ("0.4.0", "3e24feb0"),
+];
+/// The releases to which a node can return until the upgrade is finished.
+const WITH_ROLLBACK: [&str; 2] = ["0.3.0", "0.4.0"];
 /// Tells the tests how much to load.
 const PRELOAD: &str = "FERRITE_CHAOS_PRELOAD_MIB";
 /// Data with which a store must serve again within 2 s.
@@ -203,7 +199,20 @@ struct Common {
     dev: bool,
 }
 
+impl Chaos {
+    fn has_seed(&self) -> bool {
+        !matches!(
+            self,
+            Chaos::Upgrade | Chaos::Entry { .. } | Chaos::LargeTxn { .. } | Chaos::Elastic { .. }
+        )
+    }
+}
+
 pub fn run(args: &Args) -> Result<bool> {
+    ensure!(
+        args.seed.is_none() || args.chaos.has_seed(),
+        "this test has a fixed schedule; omit --seed"
+    );
     match args.chaos {
         Chaos::Network { .. } => system::ensure_with(needs::NETWORK)?,
         Chaos::PowerCut { .. } | Chaos::DiskFull { .. } => system::ensure_with(needs::DISKS)?,
@@ -248,20 +257,17 @@ pub fn run(args: &Args) -> Result<bool> {
                 vec![("FERRITE_CHAOS_QUIET_SECONDS", *quiet_seconds), data],
             )
         }
-        Chaos::Everything { seconds, seed, dev } => {
-            let seed = ("FERRITE_CHAOS_SEED", seed.unwrap_or_else(std::process::id));
+        Chaos::Everything { seconds, dev } => {
             let seconds = ("FERRITE_CHAOS_EVERYTHING_SECONDS", *seconds);
-            ("everything::api_v1 everything::api_v2", *dev, vec![seconds, seed])
+            ("everything::api_v1 everything::api_v2", *dev, vec![seconds])
         }
-        Chaos::Failover { rounds, seed, dev } => {
-            let seed = ("FERRITE_CHAOS_SEED", seed.unwrap_or_else(std::process::id));
+        Chaos::Failover { rounds, dev } => {
             let name = "failover::random_times_and_a_promoted_standby_have_the_exact_total";
-            (name, *dev, vec![("FERRITE_CHAOS_FAILOVER_ROUNDS", *rounds), seed])
+            (name, *dev, vec![("FERRITE_CHAOS_FAILOVER_ROUNDS", *rounds)])
         }
         Chaos::Recovery {
             seconds,
             worlds,
-            seed,
             shrink_seconds,
             keep_going,
             dev,
@@ -270,16 +276,14 @@ pub fn run(args: &Args) -> Result<bool> {
             let variables = vec![
                 ("FERRITE_CHAOS_RECOVERY_SECONDS", *seconds),
                 ("FERRITE_CHAOS_WORLDS", *worlds),
-                ("FERRITE_CHAOS_SEED", seed.unwrap_or_else(std::process::id)),
                 ("FERRITE_CHAOS_SHRINK_SECONDS", *shrink_seconds),
                 ("FERRITE_CHAOS_KEEP_GOING", u32::from(*keep_going)),
             ];
             ("recovery::recovery", *dev, variables)
         }
-        Chaos::Network { seconds, seed, dev } => {
-            let seed = seed.map(|seed| ("FERRITE_CHAOS_SEED", seed));
+        Chaos::Network { seconds, dev } => {
             let seconds = ("FERRITE_CHAOS_NETWORK_SECONDS", *seconds);
-            ("network::network", *dev, std::iter::once(seconds).chain(seed).collect())
+            ("network::network", *dev, vec![seconds])
         }
     };
     let module = match args.chaos {
@@ -315,6 +319,10 @@ pub fn run(args: &Args) -> Result<bool> {
         test.env("FERRITE_CHAOS_GO_CLIENT", build_go_client()?);
     }
     let mut report = Report::new("cluster");
+    if args.chaos.has_seed() {
+        let seed = crate::seed::choose(&mut report, args.seed.map(u64::from));
+        test.env("FERRITE_CHAOS_SEED", seed.to_string());
+    }
     output::stage(&mut report, name, &mut test);
     Ok(report.finish())
 }
@@ -337,14 +345,16 @@ fn upgrade(args: &Args) -> Result<bool> {
         Some(binary) => vec![("upgrade".to_owned(), binary)],
         None => build_releases()?,
     };
+    stage::must(workspace::cargo(&["build", "--locked", "--bin", "ferrite"]).args(Profile::Dev.flags()))?;
     for (stage, binary) in binaries {
         let version = Command::new(&binary).arg("--version").output();
         let version = version.with_context(|| format!("run {}", binary.display()))?.stdout;
-        let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", "suite"]);
+        let version = String::from_utf8_lossy(&version);
+        let mut test = workspace::cargo(&["test", "--locked", "--package", workspace::CLUSTER_TESTS, "--test", "suite"]);
         test.args(Profile::Dev.flags())
-            .args(["--", "--include-ignored", "--nocapture", "upgrade::"]);
-        if String::from_utf8_lossy(&version).contains(PREVIOUS) {
-            test.args(["rollback::", "--skip", "a_release_rejects_an_encrypted_directory"]);
+            .args(["--", "--include-ignored", "--nocapture", "upgrade::rolling::"]);
+        if WITH_ROLLBACK.iter().any(|release| version.contains(release)) {
+            test.args(["upgrade::rollback::", "--skip", "a_release_rejects_an_encrypted_directory"]);
         }
         output::stage(&mut report, &stage, test.env("FERRITE_RELEASED", binary));
     }

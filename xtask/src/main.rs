@@ -21,6 +21,7 @@ mod new_machine;
 mod npm;
 mod packages;
 mod pgo;
+mod seed;
 mod sim;
 mod stage;
 mod system;
@@ -68,7 +69,7 @@ enum Verb {
 
 fn main() -> std::process::ExitCode {
     let done = match Cli::parse().verb {
-        Verb::Check(args) => check::run(&args),
+        Verb::Check(_) => check::run(),
         Verb::Tidy(args) => tidy::run(&args),
         Verb::Lint(args) => lint::run(&args),
         Verb::Test(args) => test::run(&args),

@@ -20,7 +20,7 @@ use crate::workspace::{self, Profile};
 ///   cargo xtask sim append --seed 51f2       replay one seed of one workload
 ///   cargo xtask sim --inject                check that every injected bug is caught
 ///
-/// A failure prints the command that replays it.
+/// Each run draws new seeds, unless --start names the first one. A failure prints the command that replays it.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {

@@ -1,5 +1,6 @@
 //! `ferrite-sim`: runs simulator seeds and reports the results.
 
+use std::hash::{BuildHasher, RandomState};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,9 +24,9 @@ struct Args {
     /// Start new seeds for this many seconds, instead of a fixed number of them.
     #[arg(long, conflicts_with_all = ["seeds", "seed", "injected"], value_parser = clap::value_parser!(u32).range(1..))]
     seconds: Option<u32>,
-    /// First seed, in hexadecimal.
-    #[arg(long, default_value = "0", value_parser = parse_seed)]
-    start: u64,
+    /// First seed, in hexadecimal. By default it is drawn at random and printed, except that `--inject` has fixed seeds.
+    #[arg(long, value_parser = parse_seed)]
+    start: Option<u64>,
     /// Run only this hexadecimal seed, and print its options.
     #[arg(long, value_parser = parse_seed)]
     seed: Option<u64>,
@@ -90,6 +91,17 @@ fn workload(args: &Args, injected: Option<Bug>) -> Workload {
     args.workload.unwrap_or(due)
 }
 
+fn first_seed(args: &Args, injected: Option<Bug>) -> u64 {
+    match injected {
+        Some(bug) => args.start.unwrap_or(0).max(bug.first_seed()),
+        None => args.start.unwrap_or_else(|| {
+            let start = RandomState::new().hash_one(()) >> 32;
+            println!("first seed {start:x}; repeat this run with --start {start:x}");
+            start
+        }),
+    }
+}
+
 fn run_one(args: &Args, seed: u64, injected: Option<Bug>) -> bool {
     let workload = workload(args, injected);
     println!("seed {seed:x}: {}", Options::swarm_of(seed, workload));
@@ -126,7 +138,7 @@ fn run_many(args: &Args, injected: Option<Bug>) -> bool {
         (None, None) => 100,
     };
     let plan = Plan {
-        start: args.start.max(injected.map_or(0, Bug::first_seed)),
+        start: first_seed(args, injected),
         seeds: args.seeds.unwrap_or(default_seeds),
         time_limit,
         jobs: args.jobs.unwrap_or(cores),

@@ -55,9 +55,9 @@ enum Verb {
     Atomicity {
         #[command(flatten)]
         which: Which,
-        /// Determines the transactions, but not their timing.
-        #[arg(long, default_value_t = ATOMICITY_SEED)]
-        seed: u64,
+        /// Determines the transactions, but not their timing [default: a new seed, which is printed].
+        #[arg(long)]
+        seed: Option<u64>,
         /// How long new transactions are started.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
@@ -135,7 +135,8 @@ pub fn run(args: &Args) -> Result<bool> {
         }
         Verb::Atomicity { which, seed, seconds } => {
             if build(&mut report, Profile::Dev, which.languages())? {
-                report.stage("atomicity", || atomicity(Profile::Dev, which.languages(), *seed, *seconds));
+                let seed = crate::seed::choose(&mut report, *seed);
+                report.stage("atomicity", || atomicity(Profile::Dev, which.languages(), seed, *seconds));
             }
         }
         Verb::Package { which, dev, pip } => {

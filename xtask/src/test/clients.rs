@@ -20,17 +20,16 @@ pub struct Rounds {
     /// With --functions or --tidb, run the generated tests for this long.
     #[arg(long, requires = "generated")]
     seconds: Option<u32>,
-    /// With --functions or --tidb, the seed of the first round [default: 0].
+    /// With --functions or --tidb, the seed of the first round [default: a new one, which is printed].
     #[arg(long, requires = "generated")]
     seed: Option<u32>,
 }
 
 impl Rounds {
-    fn variables(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let variables = [("FERRITE_COPR_SECONDS", self.seconds), ("FERRITE_COPR_SEED", self.seed)];
-        variables
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value?.to_string())))
+    fn configure(&self, report: &mut Report, command: &mut Command) {
+        let seed = crate::seed::choose(report, self.seed.map(u64::from));
+        command.env("FERRITE_COPR_SEED", seed.to_string());
+        command.envs(self.seconds.map(|seconds| ("FERRITE_COPR_SECONDS", seconds.to_string())));
     }
 }
 
@@ -122,7 +121,8 @@ pub fn go(report: &mut Report) {
 pub fn tidb(report: &mut Report, filter: &str, rounds: &Rounds) -> Result<()> {
     let mut pytest = tidb_command(filter)?;
     // This also prints the output of the tests that passed, such as the seeds that they covered.
-    pytest.args(rounds.seconds.map(|_| "-rP")).envs(rounds.variables());
+    pytest.args(rounds.seconds.map(|_| "-rP"));
+    rounds.configure(report, &mut pytest);
     report.command("TiDB", &mut pytest);
     Ok(())
 }
@@ -143,7 +143,8 @@ pub fn tidb_command(filter: &str) -> Result<Command> {
 pub fn functions(report: &mut Report, rounds: &Rounds) {
     let mut test = workspace::cargo(&["test", "--locked", "-p", "ferrite-copr", "-p", workspace::FEATURES]);
     test.args(["--test", "suite", "boundary_values_never_panic", "--", "--show-output"]);
-    output::stage(report, "coprocessor functions", test.envs(rounds.variables()));
+    rounds.configure(report, &mut test);
+    output::stage(report, "coprocessor functions", &mut test);
 }
 
 /// Runs real build tools against the build cache.

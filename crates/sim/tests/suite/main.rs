@@ -3,3 +3,4 @@
 mod common;
 mod meta;
 mod scenarios;
+mod seeds;

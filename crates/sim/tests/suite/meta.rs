@@ -7,9 +7,12 @@ use sim::options::Workload;
 /// The number of seeds within which each injected bug must be caught. `cargo xtask sim --inject` also allows 500.
 const INJECTED_SEEDS: u64 = 500;
 
+/// Far from the seeds of the longer simulations in `cargo xtask test`, which start at 0.
+pub const FIRST_SEED: u64 = 0x1_0000;
+
 fn plan(workload: Workload, seeds: u64) -> Plan {
     Plan {
-        start: 0,
+        start: FIRST_SEED,
         seeds,
         time_limit: None,
         jobs: 1,

@@ -176,7 +176,7 @@ pub fn split_keys() -> [String; 3] {
 
 #[test]
 fn bank() {
-    let seed = count("FERRITE_CHAOS_SEED", u64::from(std::process::id()));
+    let seed = count("FERRITE_CHAOS_SEED", 1);
     if let Err(error) = runtime().block_on(run(seed)) {
         panic!("bank (FERRITE_CHAOS_SEED={seed}): {error:?}");
     }

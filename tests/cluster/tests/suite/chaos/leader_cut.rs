@@ -30,7 +30,7 @@ const CONTINUED_LOG: &str = "continue the raft log after the applied index";
 #[test]
 fn power_cut() {
     with_disk(CUTS, DISK_MIB, |mut disk| {
-        let seed = count("FERRITE_CHAOS_SEED", u64::from(std::process::id()));
+        let seed = count("FERRITE_CHAOS_SEED", 1);
         let survived = runtime().block_on(survive(&mut disk, count(CUTS, 1), &mut StdRng::seed_from_u64(seed)));
         if let Err(error) = survived {
             panic!("FERRITE_CHAOS_SEED={seed}: {error:?}");

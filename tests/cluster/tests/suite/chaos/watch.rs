@@ -155,7 +155,7 @@ impl Mirror {
 
 #[test]
 fn watch() {
-    let seed = count("FERRITE_CHAOS_SEED", u64::from(std::process::id()));
+    let seed = count("FERRITE_CHAOS_SEED", 1);
     if let Err(error) = runtime().block_on(run(seed)) {
         panic!("watch (FERRITE_CHAOS_SEED={seed}): {error:?}");
     }

@@ -1,6 +1,6 @@
 //! Sends the same random requests to etcd and to PD, and expects identical responses, including revisions.
 //!
-//! `FERRITE_ETCD_REQUESTS` sets the number of requests, and `FERRITE_ETCD_SEED` sets the seed.
+//! `FERRITE_ETCD_REQUESTS` sets the number of requests. Such a run draws a new seed, unless `FERRITE_ETCD_SEED` sets one.
 
 use futures::{StreamExt, stream};
 use proto::etcdserverpb::compare::TargetUnion;
@@ -260,7 +260,10 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
     let ours = connect(&cluster.endpoints()[0]).await.expect("it runs");
     let channels = [&ours, &connect(&etcd.address).await.expect("it runs")];
     let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse().ok());
-    let seed = number("FERRITE_ETCD_SEED").unwrap_or_else(|| SmallRng::from_os_rng().random());
+    let seed = number("FERRITE_ETCD_SEED").unwrap_or_else(|| match number("FERRITE_ETCD_REQUESTS") {
+        Some(_) => SmallRng::from_os_rng().random(),
+        None => 1,
+    });
     let requests = number("FERRITE_ETCD_REQUESTS").unwrap_or(REQUESTS);
     println!("FERRITE_ETCD_SEED={seed}");
     let rng = SmallRng::seed_from_u64(seed);
