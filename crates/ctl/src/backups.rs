@@ -21,7 +21,7 @@ use super::backup_key::KeyArgs;
 use super::output::{Field, Output, clock_time, size};
 use super::progress::Progress;
 use super::range::RangeFlags;
-use super::{Args, endpoints, options};
+use super::{Args, options};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -210,7 +210,7 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
         allow_empty: args.allow_empty,
     };
     if args.dry_run {
-        let cluster = Cluster::connect(&endpoints(global), super::options(global)).await?;
+        let cluster = crate::connect_for_job(global).await?;
         let (plan, selected_pairs) = job::plan_restore(&cluster, &options, &progress_bars()).await?;
         let mut fields = fields(out, &plan.summary);
         fields.extend([
@@ -267,7 +267,7 @@ async fn run_job(
     job: impl AsyncFnOnce(&Cluster, Report) -> backup::Result<Outcome>,
 ) -> Result<bool> {
     let started = MonoTime::now();
-    let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
+    let cluster = crate::connect_for_job(global).await?;
     let outcome = job(&cluster, &progress_bars()).await?;
     let mut fields = fields(out, &outcome.summary);
     fields.push(("resumed_files", outcome.resumed_files.into()));

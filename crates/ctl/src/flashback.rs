@@ -9,7 +9,7 @@ use base::{MonoTime, Ts, WallTime};
 use super::backups::{SelectionArgs, progress_bars};
 use super::output::{Output, clock_time};
 use super::point_in_time::PointInTime;
-use super::{Args, endpoints, options, point_in_time};
+use super::{Args, point_in_time};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -43,7 +43,7 @@ pub struct FlashbackArgs {
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &FlashbackArgs) -> Result<bool> {
     let selection = args.keys.parse(global, out)?;
-    let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
+    let cluster = crate::connect_for_job(global).await?;
     let Some(point) = args.to_time else {
         ensure!(
             args.yes,

@@ -3,11 +3,10 @@
 use std::io::Write;
 use std::time::Duration;
 
-use base::{RegionId, StoreId, WallTime, codec};
+use base::{RegionId, StoreId, Timings, WallTime, codec};
 use bytes::Bytes;
 use client::{Error, Pd, PdError, RawClient};
 use dashboard::Summary;
-use pd::stores::DISCONNECTED_AFTER;
 use pd::upgrade::VERSION_LABEL;
 use proto::{metapb, pdpb};
 use serde_json::{Value, json};
@@ -253,7 +252,8 @@ pub(super) async fn summary(client: &RawClient) -> Option<Summary> {
 /// JSON keeps the released values: `silent` and `leaving` as states, and TiKV's version as `version`.
 fn store_fields(store: &metapb::Store, summary: Option<&Summary>, is_json: bool) -> Vec<Field> {
     let last_heartbeat = WallTime(store.last_heartbeat.max(0) as u64 / 1_000_000);
-    let is_overdue = u128::from(WallTime::now().0.saturating_sub(last_heartbeat.0)) >= DISCONNECTED_AFTER.as_millis();
+    // The store's own timings are unknown here, and the defaults are the longest.
+    let is_overdue = u128::from(WallTime::now().0.saturating_sub(last_heartbeat.0)) >= Timings::DEFAULT.store_down.as_millis();
     let is_down = is_overdue || summary.is_some_and(|summary| summary.health.is_down(&store.address));
     let state = match store.state() {
         metapb::StoreState::Tombstone => "removed",

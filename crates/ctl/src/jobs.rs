@@ -11,7 +11,7 @@ use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY};
 
 use super::backups::SelectionArgs;
 use super::output::{Field, Output, clock_time};
-use super::{Args, endpoints, keyspace_id, options};
+use super::{Args, keyspace_id};
 
 /// List the running and unfinished backups, restores and migrations, and the latest successful one of each kind.
 #[derive(Debug, clap::Args)]
@@ -44,7 +44,7 @@ enum Action {
 }
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) -> Result<bool> {
-    let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
+    let cluster = crate::connect_for_job(global).await?;
     match &args.action {
         None | Some(Action::List) => list(&cluster, out).await,
         Some(Action::Remove { id: Some(id), yes, .. }) => {

@@ -49,7 +49,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use base::Span;
+use base::{Span, Timings};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Hint, Identity, Keyspace, RawClient, TlsOptions, TxnClient};
 use futures::FutureExt;
@@ -132,6 +132,9 @@ pub struct Args {
     /// Private key of the client certificate (PEM).
     #[arg(long, value_name = "FILE", env = "FERRITE_KEY_PATH", global = true, requires_all = ["ca_path", "cert_path"], help_heading = "Connection")]
     pub key_path: Option<PathBuf>,
+    /// The defaults, except in tests.
+    #[arg(skip = Timings::from_env())]
+    pub timings: Timings,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -421,6 +424,11 @@ fn options(args: &Args) -> ClientOptions {
 
 async fn connect(args: &Args) -> anyhow::Result<RawClient> {
     Ok(RawClient::connect(&endpoints(args), options(args)).await?)
+}
+
+async fn connect_for_job(args: &Args) -> backup::Result<backup::job::Cluster> {
+    let cluster = backup::job::Cluster::connect(&endpoints(args), options(args)).await?;
+    Ok(cluster.with_timings(args.timings))
 }
 
 async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {

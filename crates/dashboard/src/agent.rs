@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::routing::get;
 use axum::{Json, Router};
-use base::{MonoTime, RegionId, WallTime};
+use base::{MonoTime, RegionId, Timings, WallTime};
 use kv_server::stats::load::LoadStats;
 use kv_server::stats::slow_log::{self, SlowRequest};
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ use crate::health::readiness::is_crash_loop;
 use crate::health::requests::Requests;
 use crate::heat::KeyLoad;
 use crate::sampler::{self, Counters, Gauges};
-use crate::{Error, INTERVAL, NodeState, Readiness, WriteState, blocking, keys};
+use crate::{Error, NodeState, Readiness, WriteState, blocking, keys};
 
 pub const REPORT_PATH: &str = "/dashboard/node/report";
 pub const CLOCK_PATH: &str = "/dashboard/node/clock";
@@ -178,7 +178,7 @@ pub struct Agent {
 
 impl Agent {
     /// Samples the process until the agent is dropped. Call it on the runtime.
-    pub fn start(version: String, readiness: Arc<Readiness>) -> Arc<Agent> {
+    pub fn start(version: String, readiness: Arc<Readiness>, timings: Timings) -> Arc<Agent> {
         let report = Report {
             process: net::random_id(),
             version,
@@ -197,7 +197,12 @@ impl Agent {
         tokio::spawn(async move {
             let (mut sampled, mut totals) = (started, Counters::default());
             loop {
-                tokio::time::sleep(if sampled == started { FIRST_SAMPLE_AFTER } else { INTERVAL }).await;
+                tokio::time::sleep(if sampled == started {
+                    FIRST_SAMPLE_AFTER
+                } else {
+                    timings.dashboard_poll
+                })
+                .await;
                 let Some(agent) = weak.upgrade() else { return };
                 let now = MonoTime::now();
                 totals = blocking(move || agent.sample(&totals, now.since(sampled), now.since(started))).await;

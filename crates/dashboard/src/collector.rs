@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::WallTime;
+use base::{Timings, WallTime};
 use bytes::Bytes;
 use futures::future::join_all;
 use net::addr::strip_scheme;
@@ -25,7 +25,7 @@ use crate::journal::{Journal, Progress};
 use crate::node_history::NodeHistory;
 use crate::topology::{Reader, Store, Topology};
 use crate::voters::{self, VoterSets};
-use crate::{CRASH_LOOP_CRASHES, Client, Error, Health, INTERVAL, STARTUP_INTERVAL, WriteState, blocking, health};
+use crate::{CRASH_LOOP_CRASHES, Client, Error, Health, STARTUP_INTERVAL, WriteState, blocking, health};
 
 /// Followers forward the paths below `/pd/` to the leader.
 pub const TOPOLOGY_PATH: &str = "/pd/api/dashboard/topology";
@@ -133,6 +133,7 @@ pub struct Cluster {
     pub members: Vec<Member>,
     pub nodes: BTreeMap<String, Node>,
     pub journal: Journal,
+    pub timings: Timings,
 }
 
 impl Cluster {
@@ -189,6 +190,13 @@ impl Cluster {
         let reports = self.nodes.values().filter_map(|node| node.report.as_ref());
         let steps = reports.map(|report| report.gauges.flashback_steps).fold(0, u64::wrapping_add);
         (closed > 0).then(|| Progress("flashback".to_owned(), (closed << 32) ^ steps))
+    }
+
+    /// Returns how long the value has been the same. Time in which no collector ran does not count.
+    pub fn unchanged_for(&self, progress: &Progress) -> Duration {
+        self.timings
+            .dashboard_poll
+            .saturating_mul(self.journal.unchanged_rounds(progress))
     }
 
     pub fn health(&self) -> Health {
@@ -266,7 +274,14 @@ pub struct Collector {
 
 impl Collector {
     /// `dir` is the PD member's directory.
-    pub fn new(pd: Handle, dialer: Dialer, survey: LatestSurvey, gc_life_time: Duration, dir: &Path) -> Arc<Collector> {
+    pub fn new(
+        pd: Handle,
+        dialer: Dialer,
+        survey: LatestSurvey,
+        gc_life_time: Duration,
+        timings: Timings,
+        dir: &Path,
+    ) -> Arc<Collector> {
         Arc::new(Collector {
             pd,
             client: Client::new(dialer),
@@ -274,7 +289,10 @@ impl Collector {
             history: Mutex::default(),
             node_history: Mutex::default(),
             heat: Mutex::default(),
-            cluster: Mutex::default(),
+            cluster: Mutex::new(Arc::new(Cluster {
+                timings,
+                ..Cluster::default()
+            })),
             journal_file: dir.join("events.json"),
             journal_changed: Notify::new(),
         })
@@ -305,7 +323,7 @@ impl Collector {
                 self.round(Round::Confirming).await;
             }
             // Rounds start in the middle of the timeline's slots, so that each slot gets one.
-            let interval_ms = INTERVAL.as_millis() as u64;
+            let interval_ms = cluster.timings.dashboard_poll.as_millis() as u64;
             pause = Duration::from_millis(interval_ms - (WallTime::now().0 + interval_ms / 2) % interval_ms);
         }
     }

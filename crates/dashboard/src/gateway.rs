@@ -8,6 +8,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use base::Timings;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -15,7 +16,7 @@ use serde_json::Value;
 use tls::Dialer;
 
 use crate::client::{self, TIMEOUT};
-use crate::{Client, Error, Health, INTERVAL, Readiness, STARTUP_INTERVAL, Summary, health};
+use crate::{Client, Error, Health, Readiness, STARTUP_INTERVAL, Summary, health};
 
 /// A collector may wait for the PD leader and then for stores.
 const RELAY_TIMEOUT: Duration = TIMEOUT.saturating_mul(3);
@@ -58,7 +59,7 @@ pub struct Gateway {
 
 impl Gateway {
     /// Follows the cluster and exports its health as metrics, until the gateway is dropped. Call it on the runtime.
-    pub fn start(dialer: Dialer, audience: Audience, readiness: Arc<Readiness>) -> Arc<Gateway> {
+    pub fn start(dialer: Dialer, audience: Audience, readiness: Arc<Readiness>, timings: Timings) -> Arc<Gateway> {
         let gateway = Arc::new(Gateway {
             client: Client::new(dialer),
             audience,
@@ -81,7 +82,7 @@ impl Gateway {
                 let Some(gateway) = weak.upgrade() else { return };
                 // `health` reports the failure.
                 let _outcome = gateway.refresh().await;
-                pause = INTERVAL.min(pause * 2);
+                pause = timings.dashboard_poll.min(pause * 2);
             }
         });
         gateway

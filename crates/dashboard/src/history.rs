@@ -2,14 +2,15 @@
 
 use std::collections::VecDeque;
 
+use base::Timings;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::INTERVAL;
 use crate::sampler::Counters;
 
 pub const RETENTION_MS: u64 = 6 * 3600 * 1000;
-const INTERVAL_MS: u64 = INTERVAL.as_millis() as u64;
+/// The shortest slot. With shorter timings, a slot averages several points and the history is shorter.
+const INTERVAL_MS: u64 = Timings::DEFAULT.dashboard_poll.as_millis() as u64;
 
 /// Consecutive time slots of equal length.
 #[derive(Clone, Copy, Serialize)]

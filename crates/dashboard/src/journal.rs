@@ -15,11 +15,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::INTERVAL;
 use crate::collector::Cluster;
 use crate::health::{Condition, Finding, Severity};
 
@@ -127,11 +125,11 @@ impl Journal {
         runs.map(|(address, _)| address).collect()
     }
 
-    /// Returns how long the value has been the same. Time in which no collector ran does not count.
-    pub fn unchanged_for(&self, Progress(name, value): &Progress) -> Duration {
+    /// Returns for how many rounds the value has been the same.
+    pub fn unchanged_rounds(&self, Progress(name, value): &Progress) -> u32 {
         let known = self.progress.get(name).filter(|(known, _)| known == value);
         let rounds = known.map_or(0, |(_, round)| self.rounds.saturating_sub(*round));
-        INTERVAL.saturating_mul(rounds.try_into().unwrap_or(u32::MAX))
+        rounds.try_into().unwrap_or(u32::MAX)
     }
 
     /// Records how `cluster` and its findings differ from the previous round.

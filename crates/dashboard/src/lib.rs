@@ -45,9 +45,7 @@ pub use health::readiness::{CRASH_LOOP_CRASHES, NodeState, Obstacle, Readiness};
 pub use health::writes::WriteState;
 pub use health::{Condition, Health, Reason, Severity, Verdict};
 
-/// How often agents sample and collectors poll.
-const INTERVAL: Duration = Duration::from_secs(5);
-/// Replaces [`INTERVAL`] until the cluster has started.
+/// Replaces [`base::Timings::dashboard_poll`] until the cluster has started.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(500);
 
 static CPU_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {

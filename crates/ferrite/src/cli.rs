@@ -220,6 +220,7 @@ impl ServerArgs {
         set(&mut security.key_path, self.key_path);
         server.allow_insecure |= self.allow_insecure;
         self.log.apply(&mut config);
+        config.timings = base::Timings::from_env();
         Ok(config)
     }
 }

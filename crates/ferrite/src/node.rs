@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use base::Timings;
 use futures::FutureExt;
 use kv_server::disk::data_dir::DataDir;
 use kv_server::pd_client;
@@ -60,6 +61,12 @@ pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
     if cfg!(debug_assertions) {
         warn!("this build is not optimized; to measure or deploy Ferrite, run `cargo install --locked --path crates/ferrite`");
+    }
+    if config.timings != Timings::DEFAULT {
+        warn!(
+            "timers are shortened for tests; unset {} to use the defaults",
+            Timings::VARIABLE
+        );
     }
     kv_server::stats::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
     pd_server::tikv_version::configure(&config.server.tikv_version);

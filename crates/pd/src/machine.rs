@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId, WallTime};
+use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId, Timings, WallTime};
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::metapb::{Store, StoreState};
@@ -159,6 +159,7 @@ pub struct Options {
     pub level_if_new: ClusterLevel,
     /// How long a small region must be unchanged before it is merged. Zero disables merging.
     pub merge_after: Duration,
+    pub timings: Timings,
 }
 
 /// One member's replicated state and the leader's volatile state.
@@ -182,6 +183,7 @@ pub struct Machine<T> {
     removed: bool,
     regions: Directory,
     heartbeats: StoreHeartbeats,
+    timings: Timings,
     operators: Operators,
     splits: Splits,
     merges: Merges,
@@ -260,6 +262,7 @@ impl<T> Machine<T> {
             removed: false,
             regions,
             heartbeats: StoreHeartbeats::default(),
+            timings: options.timings,
             operators: Operators::default(),
             splits: Splits::default(),
             merges: Merges::default(),
@@ -668,7 +671,7 @@ impl<T> Machine<T> {
         self.leader = None;
         self.lease_until = MonoTime::default();
         effects.status_changed = true;
-        self.heartbeats = StoreHeartbeats::new(now, wall);
+        self.heartbeats = StoreHeartbeats::new(now, wall, self.timings);
         self.usage = UsageReports::default();
         self.fleet.invalidate();
         self.forget_leases();

@@ -90,6 +90,7 @@ pub fn open_alone(dir: &Path, url: String) -> Pd {
         settings_if_new: None,
         level_if_new: base::ClusterLevel::NEWEST,
         merge_after: std::time::Duration::ZERO,
+        timings: base::Timings::DEFAULT,
     };
     let mut log = FileLog::open(dir, id).expect("the test PD works");
     if log.is_new() {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::Deref;
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::{MonoTime, Timings, Ts};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Keyspace, TxnClient};
 use futures::future::join_all;
@@ -73,6 +73,13 @@ impl Cluster {
             stores: stores.iter().map(|store| store.id).collect(),
             suspects: Mutex::default(),
         })
+    }
+
+    /// Sets the timers of the jobs on this cluster.
+    #[must_use]
+    pub fn with_timings(mut self, timings: Timings) -> Cluster {
+        self.connections = self.connections.with_timings(timings);
+        self
     }
 
     pub fn api(&self) -> ApiVersion {

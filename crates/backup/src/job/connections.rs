@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use base::{ClockMap, MonoTime, StoreId, Ts};
+use base::{ClockMap, MonoTime, StoreId, Timings, Ts};
 use client::Pd;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -26,6 +26,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Connects on demand, with the addresses and certificates of a PD client.
 pub struct Connections {
     pd: Pd,
+    timings: Timings,
     channels: Mutex<HashMap<String, Channel>>,
 }
 
@@ -33,8 +34,19 @@ impl Connections {
     pub fn new(pd: &Pd) -> Connections {
         Connections {
             pd: pd.clone(),
+            timings: Timings::DEFAULT,
             channels: Mutex::default(),
         }
+    }
+
+    /// Sets the timers of the jobs that use these connections.
+    #[must_use]
+    pub fn with_timings(self, timings: Timings) -> Connections {
+        Connections { timings, ..self }
+    }
+
+    pub fn timings(&self) -> Timings {
+        self.timings
     }
 
     pub fn pd(&self) -> &Pd {

@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::{MonoTime, Timings, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -36,11 +36,6 @@ use tonic::{Code, Response};
 use super::{Connections, barrier};
 use crate::{Error, Progress, Result, random_id, redact_urls, span};
 
-/// A killed command blocks its range for this long.
-const TTL: Duration = Duration::from_secs(10);
-const RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a job waits for a conflicting lease to expire. A new PD leader restarts every lease, and revokes it a little late.
-const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ERROR_CHARS_MAX: usize = 500;
 /// Holds the latest forgotten job that changed data, which would otherwise leave no trace for [`is_outdated`].
@@ -113,7 +108,7 @@ impl<'a> Lease<'a> {
             }),
             writer: Semaphore::new(1),
         };
-        lease.acquire(ACQUIRE_TIMEOUT).await?;
+        lease.acquire(connections.timings().job_wait).await?;
         let outcome = tokio::select! {
             outcome = Box::pin(work(&lease)) => outcome,
             error = Box::pin(lease.keep_alive()) => Err(error.into()),
@@ -194,7 +189,7 @@ impl<'a> Lease<'a> {
 
     /// Fails if another job may have taken the keys over. Sends no request while the lease is renewed on time.
     pub async fn check(&self) -> Result<()> {
-        let is_valid = MonoTime::now() + RENEW_INTERVAL < self.state.lock().valid_until;
+        let is_valid = MonoTime::now() + Timings::JOB_LEASE_MARGIN < self.state.lock().valid_until;
         if is_valid { Ok(()) } else { self.renew().await }
     }
 
@@ -282,7 +277,7 @@ impl<'a> Lease<'a> {
 
     /// Adds the job to the running ones, unless a record was created after `revision`, or changed if the lease has expired.
     async fn try_register(&self, job: &Job, revision: i64) -> Result<bool> {
-        let (sent, ttl) = (MonoTime::now(), TTL.as_secs() as i64);
+        let (sent, ttl) = (MonoTime::now(), self.connections.timings().job_lease.as_secs() as i64);
         let grant = async |channel| LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl, id: 0 }).await;
         let etcd_lease = self.connections.call_pd(grant).await?.id;
         let all = Jobs::request();
@@ -302,7 +297,7 @@ impl<'a> Lease<'a> {
         let is_registered = transact(self.connections, none_is_new, vec![put(RUNNING, &job.id, job, etcd_lease)]).await?;
         if is_registered {
             let mut state = self.state.lock();
-            (state.etcd_lease, state.valid_until) = (etcd_lease, sent + TTL);
+            (state.etcd_lease, state.valid_until) = (etcd_lease, sent + self.connections.timings().job_lease);
             state.first_revision = state.first_revision.or(Some(revision));
         }
         Ok(is_registered)
@@ -310,7 +305,7 @@ impl<'a> Lease<'a> {
 
     async fn keep_alive(&self) -> Error {
         loop {
-            tokio::time::sleep(RENEW_INTERVAL).await;
+            tokio::time::sleep(self.connections.timings().job_renewal).await;
             let is_dirty = self.state.lock().is_dirty;
             let kept = match self.renew().await {
                 Ok(()) if is_dirty => self.save().await,
@@ -338,7 +333,7 @@ impl<'a> Lease<'a> {
         {
             return self.acquire(Duration::ZERO).await;
         }
-        self.state.lock().valid_until = sent + TTL;
+        self.state.lock().valid_until = sent + self.connections.timings().job_lease;
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use backup::job::follower::Stop;
-use backup::job::{Cluster, Feeds, FollowOptions, Follower, Kind, Notice};
+use backup::job::{Feeds, FollowOptions, Follower, Kind, Notice};
 use backup::log::{Interval, LogSummary, Target, Windows};
 use backup::{Coverage, Location};
 use base::{Span, Ts};
@@ -66,7 +66,7 @@ pub async fn follow(global: &Args, out: &mut Output<impl Write>, args: &FollowAr
         keep_history,
         rate_limit: args.rate_limit,
     };
-    let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
+    let cluster = crate::connect_for_job(global).await?;
     let follower = Follower {
         cluster: &cluster,
         feeds: &Feeds::connect(&cluster, &endpoints(global), options(global)).await?,

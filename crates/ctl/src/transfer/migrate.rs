@@ -183,12 +183,13 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
             span,
         };
         return if args.follow {
-            Box::pin(standby::follow::run(out, args, &route)).await
+            Box::pin(standby::follow::run(out, args, &route, global.timings)).await
         } else {
             standby::compare::run(out, &route).await
         };
     }
-    let (connections, subject) = (Connections::new(to.pd()), format!("cluster {}", from.pd().cluster_id()));
+    let connections = Connections::new(to.pd()).with_timings(global.timings);
+    let subject = format!("cluster {}", from.pd().cluster_id());
     let job = Lease::hold(
         &connections,
         proto::jobs::MIGRATE,

@@ -180,7 +180,7 @@ fn check_quotas(cluster: &Cluster, found: &mut Vec<Finding>) {
 
 fn check_drains(cluster: &Cluster, found: &mut Vec<Finding>) {
     for store in cluster.topology.stores.iter().filter(|store| store.is_being_removed) {
-        let stalled_for = cluster.journal.unchanged_for(&store.drain_progress());
+        let stalled_for = cluster.unchanged_for(&store.drain_progress());
         let (condition, detail) = match &store.drain_obstacle {
             _ if store.regions == 0 && !cluster.is_up(store) => (
                 DrainStuck,
@@ -229,7 +229,7 @@ fn check_regions(cluster: &Cluster, found: &mut Vec<Finding>) {
 
 fn check_flashback(cluster: &Cluster, found: &mut Vec<Finding>) {
     let (topology, progress) = (&cluster.topology, cluster.flashback_progress());
-    let is_stalled = progress.is_some_and(|progress| cluster.journal.unchanged_for(&progress) >= FLASHBACK_STALL);
+    let is_stalled = progress.is_some_and(|progress| cluster.unchanged_for(&progress) >= FLASHBACK_STALL);
     // Without a PD leader, the number of closed regions is out of date.
     if !is_stalled || cluster.leader_failures > 0 || topology.jobs.has_running_flashback() {
         return;
@@ -245,7 +245,7 @@ fn check_flashback(cluster: &Cluster, found: &mut Vec<Finding>) {
 
 fn check_gc(cluster: &Cluster, found: &mut Vec<Finding>) {
     found.extend(cluster.topology.safe_points.iter().find_map(|due| {
-        let stalled_for = cluster.journal.unchanged_for(&due.progress());
+        let stalled_for = cluster.unchanged_for(&due.progress());
         (stalled_for.as_secs() >= due.stall_seconds).then(|| {
             let scope = due.keyspace.map(|id| format!(" of keyspace {id}")).unwrap_or_default();
             let (time, cause) = (minutes(stalled_for), &due.cause);

@@ -68,7 +68,7 @@ fn writes(cluster: &mut Cluster, id: u64) -> &mut WriteState {
 
 fn wait_minutes(cluster: &mut Cluster, minutes: u64) {
     cluster.update_journal();
-    cluster.journal.rounds += minutes * 60 / crate::INTERVAL.as_secs();
+    cluster.journal.rounds += minutes * 60 / cluster.timings.dashboard_poll.as_secs();
 }
 
 fn hold_gc(cluster: &mut Cluster, minutes: u64) {
@@ -82,7 +82,7 @@ fn hold_gc(cluster: &mut Cluster, minutes: u64) {
 fn close_regions(cluster: &mut Cluster, seconds: u64) {
     cluster.topology.regions_closed = 2;
     cluster.update_journal();
-    cluster.journal.rounds += seconds / crate::INTERVAL.as_secs();
+    cluster.journal.rounds += seconds / cluster.timings.dashboard_poll.as_secs();
 }
 
 fn add_job(cluster: &mut Cluster, list: &str, kind: &str) {

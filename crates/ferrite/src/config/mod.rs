@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use base::log::LogFormat;
 use base::options::SectionDoc;
-use base::{ByteSize, Span, section};
+use base::{ByteSize, Span, Timings, section};
 use engine::EngineConfig;
 use net::access::Policy;
 use net::security::Security;
@@ -212,6 +212,9 @@ pub struct Config {
     /// Whether PD records its members for tidb-operator's start script. Only `pd-server` does.
     #[serde(skip)]
     pub writes_join_file: bool,
+    /// The defaults, except in tests.
+    #[serde(skip)]
+    pub timings: Timings,
 }
 
 /// Every section in the order of the reference page.

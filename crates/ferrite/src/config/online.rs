@@ -109,6 +109,7 @@ impl Config {
         Ok(Config {
             ignored: self.ignored.clone(),
             writes_join_file: self.writes_join_file,
+            timings: self.timings,
             ..serde_json::from_value(json)?
         })
     }

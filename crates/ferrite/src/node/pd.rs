@@ -90,7 +90,14 @@ impl PdNode {
         };
         let peers = Peers::new(handle.clone(), me.clone(), identity).with_store_cluster(cluster);
         let survey = health::LatestSurvey::default();
-        let collector = dashboard::Collector::new(handle.clone(), dialer.clone(), survey.clone(), config.pd.gc_life_time.0, dir);
+        let collector = dashboard::Collector::new(
+            handle.clone(),
+            dialer.clone(),
+            survey.clone(),
+            config.pd.gc_life_time.0,
+            config.timings,
+            dir,
+        );
         let endpoint = gc_driver::LocalPdEndpoint {
             address: address.clone(),
             tls: security.client.clone(),
@@ -128,6 +135,7 @@ impl PdNode {
             settings_if_new: config.pd.initial_settings()?,
             level_if_new: level_if_new(log.stored(), &me, dialer).await?,
             merge_after: config.pd.merge_after.0,
+            timings: config.timings,
         };
         let links = Links::new(group, dialer.url(&peer_address), dialer.clone());
         let fatal = Box::new(|error: &pd::log::Error| exit_on_fatal_error(PD, error));
@@ -304,7 +312,12 @@ async fn level_if_new(stored: &Stored, me: &Member, dialer: &Dialer) -> anyhow::
     if stored.is_empty() || pd::recovery::state(stored)?.cluster.is_some() {
         return Ok(ClusterLevel::default());
     }
-    Ok(bootstrap::founding_level(&stored.identity.founders, me, dialer).await)
+    let level = bootstrap::founding_level(&stored.identity.founders, me, dialer).await;
+    // The upgrade tests create an unfinished upgrade this way when they have no binary of the previous release.
+    if std::env::var_os("FERRITE_TEST_PREVIOUS_LEVEL").is_some() {
+        return Ok(level.min(ClusterLevel::PREVIOUS));
+    }
+    Ok(level)
 }
 
 async fn write(mut log: FileLog, stored: Stored) -> anyhow::Result<FileLog> {

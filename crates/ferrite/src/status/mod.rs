@@ -114,10 +114,14 @@ impl Status {
             readiness.set(Obstacle::Starting(part), true);
         }
         let audience = audience(config);
-        let gateway = Gateway::start(security.dialer.clone(), audience, readiness.clone());
+        let gateway = Gateway::start(security.dialer.clone(), audience, readiness.clone(), config.timings);
         config.pd.join.iter().for_each(|address| gateway.add_pd(address));
         Arc::new(Status {
-            agent: Agent::start(format!("{} ({})", crate::VERSION, crate::COMMIT), readiness.clone()),
+            agent: Agent::start(
+                format!("{} ({})", crate::VERSION, crate::COMMIT),
+                readiness.clone(),
+                config.timings,
+            ),
             gateway,
             readiness,
             encryption: Arc::new(Encryption::new(&config.security.encryption)),

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::{ByteSize, MonoTime, WallTime};
+use base::{ByteSize, MonoTime, Timings, WallTime};
 use pd::stores::{SCORE_HEALTHY, SCORE_HUNG, SCORE_SLOW};
 use prometheus::{IntGauge, IntGaugeVec};
-use proto::pdpb::StoreStats;
+use proto::pdpb::{StoreStats, TimeInterval};
 use raftstore::disk_health::{DiskHealth, DiskState, StoreDisks};
 use raftstore::shell::RaftStore;
 use raftstore::space::DiskSpace;
@@ -20,8 +20,6 @@ use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
 use crate::tasks::marks::Marks;
 
-/// The heartbeat interval that PD's clients expect.
-const INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout of the final heartbeat. It is short because it delays the shutdown.
 const FINAL_TIMEOUT: Duration = Duration::from_millis(700);
 /// The time between two checks of the disks' state. A change is reported without waiting for the next regular heartbeat.
@@ -64,6 +62,7 @@ pub struct StoreHeartbeat {
     pub reserve: ByteSize,
     pub started: WallTime,
     pub marks: Marks,
+    pub timings: Timings,
 }
 
 impl StoreHeartbeat {
@@ -73,7 +72,7 @@ impl StoreHeartbeat {
         let heartbeats = async {
             let mut meter = UsageMeter::default();
             loop {
-                let due = MonoTime::now() + INTERVAL;
+                let due = MonoTime::now() + self.timings.store_heartbeat;
                 let usage = self.measure(&mut meter, USAGE_TIMEOUT).await;
                 self.send(usage, false, deadline()).await;
                 let _elapsed = tokio::time::timeout(due.since(MonoTime::now()), changed.notified()).await;
@@ -123,6 +122,15 @@ impl StoreHeartbeat {
         &meter.last
     }
 
+    /// Returns the heartbeat interval, unless it is the default, which PD assumes.
+    fn announced_interval(&self) -> Option<TimeInterval> {
+        let (interval, now) = (self.timings.store_heartbeat, WallTime::now().seconds());
+        (interval != Timings::DEFAULT.store_heartbeat).then(|| TimeInterval {
+            start_timestamp: now.saturating_sub(interval.as_secs()),
+            end_timestamp: now,
+        })
+    }
+
     async fn send(&self, usage: &Usage, is_stopping: bool, deadline: MonoTime) {
         let (regions, _) = self.raft.counts();
         let (used, available) = (usage.used.0, usage.free.0);
@@ -137,6 +145,7 @@ impl StoreHeartbeat {
             start_time: self.started.seconds() as u32,
             is_busy: is_stopping || self.raft.disk_space() != DiskSpace::Enough,
             is_stopping,
+            interval: self.announced_interval(),
             ferrite_log_mark: Some(self.marks.latest()),
             ferrite_reserve: self.reserve.0,
             slow_score: match self.raft.disk_health().worst().state {

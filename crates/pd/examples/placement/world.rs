@@ -123,6 +123,7 @@ impl World {
             level_if_new: base::ClusterLevel::NEWEST,
             // The default.
             merge_after: Duration::from_secs(3600),
+            timings: base::Timings::DEFAULT,
         };
         let mut world = World {
             machine: Machine::new(options, State::default(), 0),

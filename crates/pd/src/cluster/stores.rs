@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::{MonoTime, StoreId, WallTime};
+use base::{MonoTime, StoreId, Timings, WallTime};
 use proto::API_LABEL;
 use proto::metapb::Store;
 use proto::pdpb::StoreStats;
@@ -12,8 +12,6 @@ use crate::cluster::leases;
 use crate::cluster::regions::{StoreLoad, invalid_reason};
 use crate::{Error, upgrade};
 
-/// Two missed heartbeats, which are sent every ten seconds.
-pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
 /// Long enough for a machine to reboot, but short enough that a second failure in this time is unlikely.
 pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 
@@ -132,13 +130,15 @@ pub struct StoreHeartbeats {
     last: BTreeMap<StoreId, StoreHeartbeat>,
     /// A store without a heartbeat is treated as if it had sent one at this time.
     since: (MonoTime, WallTime),
+    timings: Timings,
 }
 
 impl StoreHeartbeats {
-    pub fn new(now: MonoTime, wall: WallTime) -> StoreHeartbeats {
+    pub fn new(now: MonoTime, wall: WallTime, timings: Timings) -> StoreHeartbeats {
         StoreHeartbeats {
             last: BTreeMap::new(),
             since: (now, wall),
+            timings,
         }
     }
 
@@ -162,10 +162,17 @@ impl StoreHeartbeats {
         self.last.get(&store)
     }
 
+    /// Returns the time without a heartbeat after which the store is [`Liveness::Disconnected`].
+    pub fn disconnected_after(&self, store: StoreId) -> Duration {
+        let interval = self.last(store).and_then(|beat| beat.stats.interval.as_ref());
+        let seconds = interval.and_then(|interval| interval.end_timestamp.checked_sub(interval.start_timestamp));
+        self.timings.store_down_for(seconds.map(Duration::from_secs))
+    }
+
     pub fn liveness(&self, now: MonoTime, store: StoreId, down_after: Duration) -> Liveness {
         match now.since(self.last.get(&store).map_or(self.since.0, |beat| beat.at)) {
             elapsed if elapsed >= down_after => Liveness::Down,
-            elapsed if elapsed >= DISCONNECTED_AFTER => Liveness::Disconnected,
+            elapsed if elapsed >= self.disconnected_after(store) => Liveness::Disconnected,
             _ => Liveness::Up,
         }
     }
@@ -204,4 +211,35 @@ pub(crate) fn check_label_texts<'a>(mut texts: impl Iterator<Item = &'a String>)
         )));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_timings_allow_each_store_its_own_heartbeat_interval() {
+        let (start, wall) = (MonoTime::default(), WallTime::default());
+        let mut heartbeats = StoreHeartbeats::new(start, wall, Timings::SHORT);
+        let one_second = proto::pdpb::TimeInterval {
+            start_timestamp: 7,
+            end_timestamp: 8,
+        };
+        for (store_id, interval) in [(1, Some(one_second)), (2, None)] {
+            let stats = StoreStats {
+                store_id,
+                interval,
+                ..StoreStats::default()
+            };
+            heartbeats.put(start, wall, stats, StoreLoad::default(), 0);
+        }
+        // Store 3 has sent no heartbeat.
+        let up_after = |seconds| {
+            let now = start + Duration::from_secs(seconds);
+            [1, 2, 3].map(|store| heartbeats.liveness(now, StoreId(store), DOWN_AFTER) == Liveness::Up)
+        };
+        assert_eq!(up_after(5), [true; 3]);
+        assert_eq!([up_after(6), up_after(14)], [[false, true, true]; 2]);
+        assert_eq!(up_after(15), [false; 3]);
+    }
 }

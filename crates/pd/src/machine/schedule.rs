@@ -96,12 +96,15 @@ impl<T> Machine<T> {
     /// Rejects invalid rule boundaries, and rejects declaring a connected store lost. Such a store must be drained instead: it
     /// holds data, and would accept writes that could never be read.
     pub(super) fn check_change(&self, now: MonoTime, change: &record::Schedule) -> Result<(), Error> {
+        let limit_seconds = |store| self.heartbeats.disconnected_after(StoreId(store)).as_secs();
         match &change.kind {
             Some(Kind::LoseStore(store)) if self.is_up(now, StoreId(*store)) => Err(invalid_reason(format!(
-                "store {store} sent a heartbeat in the last 20 s, so it cannot be removed as lost; use `ferrite ctl store drain`"
+                "store {store} sent a heartbeat in the last {} s, so it cannot be removed as lost; use `ferrite ctl store drain`",
+                limit_seconds(*store)
             ))),
             Some(Kind::LoseUnknownStore(store)) if self.is_up(now, StoreId(*store)) => Err(invalid_reason(format!(
-                "store {store} may still register, because this PD member has led for less than 20 s; retry"
+                "store {store} may still register, because this PD member has led for less than {} s; retry",
+                limit_seconds(*store)
             ))),
             Some(Kind::DrainStore(store)) => self.check_drain(now, StoreId(*store)),
             Some(Kind::PutRule(rule)) => self.check_boundaries([&rule.start_key, &rule.end_key]),

@@ -41,6 +41,7 @@ fn options() -> Options {
         member: MemberId(5),
         max_peer_count_if_new: 3,
         merge_after: Duration::ZERO,
+        timings: base::Timings::DEFAULT,
         ..Options::default()
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::Span;
+use base::{Span, Timings};
 use proto::ferrite_pd::{SettingValue, SettingsPatch};
 
 use crate::Error;
@@ -51,7 +51,7 @@ pub static SETTINGS: [Setting; 15] = [
     Setting { name: "max-merge-region-size", unit: COUNT, field: |all| &mut all.merge_mib_max },
     Setting { name: "max-merge-region-keys", unit: COUNT, field: |all| &mut all.merge_keys_max },
     Setting { name: "split-merge-interval", unit: Unit::Millis(Duration::ZERO), field: |all| &mut all.merge_after_ms },
-    Setting { name: "max-store-down-time", unit: Unit::Millis(stores::DISCONNECTED_AFTER), field: |all| &mut all.down_after_ms },
+    Setting { name: "max-store-down-time", unit: Unit::Millis(Timings::DEFAULT.store_down), field: |all| &mut all.down_after_ms },
     Setting { name: "max-snapshot-count", unit: Unit::Count(1, u32::MAX as u64), field: |all| &mut all.arriving_max },
     Setting { name: "enable-location-replacement", unit: Unit::Flag, field: |all| &mut all.location_replacement },
     Setting { name: "max-pending-peer-count", unit: COUNT, field: |all| &mut all.pending_max },

@@ -62,6 +62,7 @@ impl Member {
             settings_if_new: None,
             level_if_new: base::ClusterLevel::default(),
             merge_after,
+            timings: base::Timings::DEFAULT,
         };
         let state = State::from_record(stored.snapshot.state.clone());
         Member {

@@ -18,7 +18,7 @@ use anyhow::{Context, Result, ensure};
 use backup::job::Connections;
 use backup::job::follower::{RESTART_PAUSE, Stop};
 use backup::job::lease::Lease;
-use base::Ts;
+use base::{Timings, Ts};
 use bytes::Bytes;
 use client::{KeyRange, WatchError};
 use futures::StreamExt;
@@ -82,7 +82,12 @@ struct Follower<'a> {
 }
 
 /// Returns true if the standby had caught up when it was stopped.
-pub(in crate::transfer) async fn run(out: &mut Output<impl Write>, args: &MigrateArgs, route: &Route<'_>) -> Result<bool> {
+pub(in crate::transfer) async fn run(
+    out: &mut Output<impl Write>,
+    args: &MigrateArgs,
+    route: &Route<'_>,
+    timings: Timings,
+) -> Result<bool> {
     let origin = Origin::new(route.from, route.range).await?;
     if !origin.is_ferrite() {
         ensure!(
@@ -94,7 +99,7 @@ pub(in crate::transfer) async fn run(out: &mut Output<impl Write>, args: &Migrat
              that start with `r`, so this command compares all data when it stops"
         );
     }
-    let (connections, stop) = (Connections::new(route.to.pd()), Stop::default());
+    let (connections, stop) = (Connections::new(route.to.pd()).with_timings(timings), Stop::default());
     let (state, mut is_caught_up) = stop_at_signal(&stop, hold_lease(args, route, &origin, &connections, &stop)).await?;
     let (mut fields, mut compared) = (point_fields(&state), Vec::new());
     if is_caught_up && !origin.is_ferrite() {

@@ -47,7 +47,7 @@ pub struct PromoteArgs {
 }
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs) -> Result<bool> {
-    let cluster = backup::job::Cluster::connect(&endpoints(global), options(global)).await?;
+    let cluster = crate::connect_for_job(global).await?;
     let keyspace = keyspace_id(global, &cluster).await?;
     if args.as_is {
         return unlisted::run(&cluster, out, keyspace, args.yes).await;

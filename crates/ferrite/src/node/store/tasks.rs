@@ -51,6 +51,7 @@ impl Tasks {
             capacity: base.config.server.capacity,
             reserve: base.config.server.disk_reserve,
             started: WallTime::now(),
+            timings: base.config.timings,
             marks: base.registration.marks.clone(),
         };
         let mut others = vec![

@@ -85,6 +85,7 @@ impl Cluster {
             settings_if_new: None,
             level_if_new: ClusterLevel::V0_3,
             merge_after: Duration::ZERO,
+            timings: base::Timings::DEFAULT,
         };
         let state = State::from_record(disk.snapshot.state.clone());
         let member = Member {
