@@ -35,6 +35,7 @@ async function addFullStore(test, cluster) {
   return node;
 }
 
+// Keeps the default timings, because it measures how soon the page shows a fault.
 describe('three nodes', () => {
   const cluster = new Cluster();
   let browser, tab;
@@ -223,7 +224,7 @@ describe('three nodes', () => {
 });
 
 describe('a cluster with TLS', () => {
-  const cluster = new Cluster();
+  const cluster = new Cluster({ timings: 'short' });
   const file = name => join(cluster.dir, 'tls', name);
   let browser;
 

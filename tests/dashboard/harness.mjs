@@ -59,6 +59,12 @@ export class Cluster {
   /** Flags of every server and client. */
   flags = [];
   #children = [];
+  #env;
+
+  /** `timings` is 'short' for tests that would otherwise spend their time waiting for the servers' timers. */
+  constructor({ timings = 'default' } = {}) {
+    this.#env = { ...process.env, FERRITE_TEST_TIMINGS: timings };
+  }
 
   get pds() {
     return this.nodes.flatMap(node => node.pd ?? []).join();
@@ -136,7 +142,7 @@ export class Cluster {
   }
 
   #spawn([program, ...args]) {
-    this.#children.push(spawn(program, args));
+    this.#children.push(spawn(program, args, { env: this.#env }));
     return this.#children.at(-1);
   }
 }

@@ -59,6 +59,27 @@ impl Cluster {
         Cluster::start_on(Host::on_loopback(parts.len()), parts, args)
     }
 
+    /// Like `start`, with `base::Timings::SHORT`. Use it only in a test that waits for one of those timers.
+    pub fn start_short(parts: &[Part], args: &[&str]) -> Cluster {
+        let launch = Launch {
+            has_short_timings: true,
+            ..Launch::for_tests(args)
+        };
+        let mut cluster = must(launch.stopped(parts));
+        cluster.start_all();
+        cluster
+    }
+
+    /// Like `one`, with the timings of [`Cluster::start_short`].
+    pub fn one_short(args: &[&str]) -> Cluster {
+        Cluster::start_short(&[Part::Both], args)
+    }
+
+    /// Like `three`, with the timings of [`Cluster::start_short`].
+    pub fn three_short(args: &[&str]) -> Cluster {
+        Cluster::start_short(&[Part::Pd, Part::Store, Part::Store, Part::Store], args)
+    }
+
     /// Like `start`, with a given host for each process.
     pub fn start_on(hosts: Vec<Host>, parts: &[Part], args: &[&str]) -> Cluster {
         let mut cluster = Cluster::stopped(hosts, parts, args);
@@ -74,6 +95,7 @@ impl Cluster {
     pub(crate) fn new(launch: Launch, hosts: Vec<Host>, parts: &[Part]) -> Result<Cluster> {
         assert_ne!(parts[0], Part::Store, "the first process runs PD");
         assert_eq!(hosts.len(), parts.len(), "a host for each process");
+        testkit::reserve_core();
         let (dir, temporary) = match &launch.dir {
             Some(dir) => (dir.clone(), None),
             None => {
@@ -175,7 +197,12 @@ impl Cluster {
     pub fn ctl_bare(&self, args: &[&str]) -> Output {
         let mut command = Command::new(&self.launch.binary);
         command.args(["ctl", "--pd-addr", &self.endpoints().join(",")]).args(args);
-        command.output().expect("the binary runs")
+        command.envs(self.timings_env()).output().expect("the binary runs")
+    }
+
+    /// Returns the environment that gives a command the cluster's timings.
+    pub fn timings_env(&self) -> [(&'static str, &'static str); 1] {
+        self.launch.timings_env()
     }
 
     /// Returns the PD addresses for clients.

@@ -31,6 +31,8 @@ pub struct Launch {
     pub dir: Option<PathBuf>,
     /// The longest wait for a process to become ready or to exit.
     pub timeout: Duration,
+    /// Whether the servers and `ctl` use `Timings::SHORT`. Optimized builds ignore it, so a test must pass with both sets.
+    pub has_short_timings: bool,
 }
 
 /// Where a process runs.
@@ -60,6 +62,7 @@ impl Launch {
             has_status_port: |_| true,
             dir: None,
             timeout: TIMEOUT,
+            has_short_timings: false,
         }
     }
 
@@ -70,6 +73,14 @@ impl Launch {
             config: std::env::var_os(TEST_CONFIG),
             ..Launch::new(&must(binary()))
         }
+    }
+
+    /// Returns the environment variable that selects the timings. It overrides an inherited value.
+    pub(crate) fn timings_env(&self) -> [(&'static str, &'static str); 1] {
+        [(
+            "FERRITE_TEST_TIMINGS",
+            if self.has_short_timings { "short" } else { "default" },
+        )]
     }
 
     /// Returns a cluster with a process on loopback for each of `parts`, and starts none. The first must run PD.

@@ -125,6 +125,7 @@ impl Node {
         let mut command = Command::new(&self.line[0]);
         command.args(&self.line[1..]).args(args).env_remove("FERRITE_CONFIG");
         command.envs(self.launch.config.iter().map(|file| ("FERRITE_CONFIG", file)));
+        command.envs(self.launch.timings_env());
         self.process = Some(Process::start(&self.name, &mut command, &self.log_dir)?);
         Ok(())
     }

@@ -7,7 +7,6 @@ mod contents;
 mod daily;
 mod expiry;
 mod failover;
-mod fixture;
 mod flashback;
 mod follower;
 mod keyspaces;
@@ -151,6 +150,7 @@ fn command(cluster: &Cluster, args: &[&str]) -> Command {
     let mut command = Command::new(test_cluster::ferrite());
     command
         .env_clear()
+        .envs(cluster.timings_env())
         .args([
             "ctl",
             "--json",

@@ -23,7 +23,7 @@ async fn random_times_and_a_promoted_standby_have_the_exact_total() {
     let (rounds, seed) = (setting("FERRITE_CHAOS_FAILOVER_ROUNDS", 2), setting("FERRITE_CHAOS_SEED", 1));
     println!("seed {seed}");
     let mut random = SmallRng::seed_from_u64(seed);
-    let (mut source, mut target, backups) = (Cluster::three(&[]), Cluster::one(&[]), Backups::new());
+    let (mut source, mut target, backups) = (Cluster::three_short(&[]), Cluster::one_short(&[]), Backups::new());
     source.must_be_replicated();
     let (primary, standby, url) = (Clients::of(&source).await, Clients::of(&target).await, backups.at("all"));
     let accounts = (0..ACCOUNTS).map(|n| (account(n).into(), Some(encode(BALANCE))));
@@ -80,7 +80,7 @@ async fn random_times_and_a_promoted_standby_have_the_exact_total() {
     let [(from, to)] = intervals(&target, &[&url], "window")[..] else {
         panic!("expected one window")
     };
-    let (spare, mut copies) = (Cluster::one(&[]), Vec::new());
+    let (spare, mut copies) = (Cluster::one_short(&[]), Vec::new());
     let restored = Clients::of(&spare).await;
     for ts in (0..rounds + 2).map(|_| random.random_range(from..=to)).chain([from, to]) {
         must_succeed(&spare, &restore(&url, &ts.to_string(), &["--yes"]));

@@ -17,7 +17,7 @@ const ALL_BUT_THE_LAST_DOWNLOAD: usize = 4 * REGIONS - 1;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resumed_restore_notices_changes_since_the_interruption() {
     let Some(s3) = S3::start().await else { return };
-    let (source, target, url) = (loaded_cluster().await, Cluster::one(&[]), s3.url(SECRET));
+    let (source, target, url) = (loaded_cluster().await, Cluster::one_short(&[]), s3.url(SECRET));
     let (clients, restore) = (Clients::of(&target).await, ["restore", "--from", &url, "--yes"]);
     must_succeed(&source, &["backup", "create", "--to", &url]);
     let interrupt_and_change = async || {
@@ -53,6 +53,7 @@ async fn a_resumed_restore_notices_changes_since_the_interruption() {
     assert!(!has_open_restore(&clients).await);
 }
 
+/// Keeps the default timings of job leases: their renewal, their expiry, and the wait for one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_job_is_rejected_until_the_first_has_died() {
     let Some(s3) = S3::start().await else { return };

@@ -42,7 +42,7 @@ fn copy_directory(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn no_time_inside_a_restore_or_before_a_recovery_is_offered() {
-    let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
+    let (source, target, backups) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (clients, restored, url) = (Clients::of(&source).await, Clients::of(&target).await, backups.at("all"));
     let (connections, now) = (Connections::new(clients.txn.pd()), async || {
         clients.txn.timestamp().await.unwrap()
@@ -149,7 +149,7 @@ async fn a_follower_heals_holes_rollbacks_and_remounts_and_keeps_its_job() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_disabled_raw_feed_and_a_standby_cost_only_their_own_times() {
-    let (cluster, other, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
+    let (cluster, other, backups) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (clients, primary, url) = (Clients::of(&cluster).await, Clients::of(&other).await, backups.at("all"));
     let follower = follow_log(&cluster, &url, &[]);
     must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;

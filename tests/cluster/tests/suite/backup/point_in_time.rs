@@ -8,6 +8,7 @@ use super::*;
 
 const V2: [&str; 2] = ["--api-version", "v2"];
 
+/// Keeps the default timing of a job's progress reports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_encrypted_log_restores_every_time_across_flashbacks_range_deletions_and_ingestions() {
     let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
@@ -142,7 +143,7 @@ async fn a_follower_outlives_its_stores_and_notices_a_lost_or_foreign_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
-    let (cluster, backups) = (Cluster::one(&[]), Backups::new());
+    let (cluster, backups) = (Cluster::one_short(&[]), Backups::new());
     let (clients, url) = (Clients::of(&cluster).await, backups.at("all"));
     let (log, changes) = (format!("{url}/log"), || files(format!("{url}/log/txn"), ".changes"));
     let write = async |value| {
@@ -234,7 +235,7 @@ async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
-    let (source, target, backups) = (Cluster::one(&V2), Cluster::one(&V2), Backups::new());
+    let (source, target, backups) = (Cluster::one_short(&V2), Cluster::one_short(&V2), Backups::new());
     let (default, url) = (Clients::of_keyspace(&source, "DEFAULT").await, backups.at("all"));
     let follower = follow_log(&source, &url, &[]);
     must_catch_up(CONTINUOUS_BACKUP, &default, &default).await;

@@ -78,7 +78,7 @@ async fn failed_and_slow_requests_are_retried_and_credentials_stay_secret() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_backups_and_restores_resume() {
     let Some(s3) = S3::start().await else { return };
-    let (source, target, url) = (loaded_cluster().await, Cluster::one(&[]), s3.url(SECRET));
+    let (source, target, url) = (load(Cluster::one_short(&[])).await, Cluster::one(&[]), s3.url(SECRET));
     let (create, restore) = (["backup", "create", "--to", &url], ["restore", "--from", &url]);
     let directory = s3.root.at("bucket/one");
 
@@ -323,7 +323,10 @@ fn is_data_upload(request: &str) -> bool {
 }
 
 pub async fn loaded_cluster() -> Cluster {
-    let cluster = Cluster::one(&[]);
+    load(Cluster::one(&[])).await
+}
+
+async fn load(cluster: Cluster) -> Cluster {
     let clients = Clients::of(&cluster).await;
     for n in 0..REGIONS {
         clients.split(&n.to_string()).await;

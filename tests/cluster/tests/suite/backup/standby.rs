@@ -53,7 +53,7 @@ async fn as_follower(target: &Cluster) -> Clients {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
-    let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
+    let (source, target, backups) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     let (from, old) = (source.endpoints().join(","), backups.at("old"));
     primary
@@ -79,7 +79,7 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
     must_stop(follower);
 
     // The lost source may be replaced by a new cluster, while a supervisor restarts the follower.
-    let replacement = Cluster::one(&[]);
+    let replacement = Cluster::one_short(&[]);
     let mut overwrite = follow_source(&target, &replacement, &["--txn", "--yes", "--allow-empty"]);
     wait_until("the rejection", async || overwrite.0.try_wait().unwrap().is_some()).await;
     assert_eq!(overwrite.0.wait().unwrap().code(), Some(2));
@@ -129,7 +129,7 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collected() {
     let v2 = ["--api-version", "v2"];
-    let (source, target) = (Cluster::one(&v2), Cluster::one(&v2));
+    let (source, target) = (Cluster::one_short(&v2), Cluster::one_short(&v2));
     must_succeed(&source, &["keyspace", "create", "shop"]);
     let primary = Clients::of_keyspace(&source, "shop").await;
     let standby = Clients::of_keyspace(&target, "DEFAULT").await;
@@ -161,8 +161,8 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn promote_and_forget_stay_within_the_given_keyspace() {
-    let cluster = Cluster::one(&["--api-version", "v2"]);
-    let origin = Cluster::one(&[]);
+    let cluster = Cluster::one_short(&["--api-version", "v2"]);
+    let origin = Cluster::one_short(&[]);
     for name in ["shop", "blog"] {
         must_succeed(&cluster, &["keyspace", "create", name]);
     }

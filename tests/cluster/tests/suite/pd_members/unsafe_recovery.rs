@@ -18,14 +18,21 @@ use crate::pd_members::tikv_commands::{eventually, http};
 /// The key prefixes of the initial regions. The tests write to all of them.
 const REGIONS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
+/// [`Cluster::start`] or [`Cluster::start_short`].
+type Start = fn(&[Part], &[&str]) -> Cluster;
+
 /// Starts PD and `stores` stores, with five regions.
 fn start(stores: usize) -> (Cluster, tempfile::NamedTempFile) {
+    start_with(Cluster::start, stores)
+}
+
+fn start_with(start: Start, stores: usize) -> (Cluster, tempfile::NamedTempFile) {
     let mut config = tempfile::NamedTempFile::new().expect("a temporary file");
     writeln!(config, "[pd]\nsplit-keys = [\"b\", \"c\", \"d\", \"e\"]").expect("write the file");
     let mut parts = vec![Part::Store; stores + 1];
     parts[0] = Part::Pd;
     let path = config.path().display().to_string();
-    (Cluster::start(&parts, &["--config", &path]), config)
+    (start(&parts, &["--config", &path]), config)
 }
 
 fn text(bytes: &[u8]) -> &str {
@@ -131,8 +138,8 @@ fn dir(cluster: &Cluster, node: usize) -> String {
 
 /// Starts five stores, with five replicas of each of five regions, and writes to them. The first store misses the second half of
 /// the writes, each of which three of the other four acknowledge. Also returns the store IDs.
-async fn one_of_five_is_behind() -> (Cluster, tempfile::NamedTempFile, Vec<u64>, RawClient, Written) {
-    let (mut cluster, config) = start(5);
+async fn one_of_five_is_behind(start: Start) -> (Cluster, tempfile::NamedTempFile, Vec<u64>, RawClient, Written) {
+    let (mut cluster, config) = start_with(start, 5);
     must(&cluster, &["rule", "set", "app/copies", "--count", "5"]);
     let ids: Vec<u64> = (1..=5).map(|node| cluster.nodes[node].store_id()).collect();
     must_be_placed_on(&cluster, &ids);
@@ -163,7 +170,7 @@ fn replace_three(cluster: &mut Cluster, left: &[u64]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offline_recovery_keeps_the_most_up_to_date_replica() {
-    let (mut cluster, _config, ids, _client, mut written) = one_of_five_is_behind().await;
+    let (mut cluster, _config, ids, _client, mut written) = one_of_five_is_behind(Cluster::start_short).await;
     let running = must_exit(&cluster, 2, &["offline", "regions", &dir(&cluster, 2)]);
     assert!(
         text(&running.stderr).contains("is running: stop it first"),
@@ -279,6 +286,7 @@ fn recover(cluster: &Cluster, ids: &[u64]) {
     );
 }
 
+/// Keeps the default timings of store heartbeats and of a store that is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_lost_its_disk_is_replaced() {
     let (mut cluster, _config) = start(3);
@@ -323,7 +331,7 @@ async fn a_store_that_lost_its_disk_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn online_recovery_survives_the_loss_of_most_stores() {
-    let (mut cluster, _config, ids, client, mut written) = one_of_five_is_behind().await;
+    let (mut cluster, _config, ids, client, mut written) = one_of_five_is_behind(Cluster::start).await;
     kill_with_survivors_ahead(&mut cluster);
     // PD may restart at any time. For a while afterwards, it assumes that all stores are alive.
     cluster.nodes[0].kill();
@@ -411,7 +419,7 @@ async fn pd_is_rebuilt_from_a_store_after_all_members_are_lost() {
 /// While a store is down, its regions move to stores that its peers do not know. PD gives the stale peers the stores to ask.
 #[test]
 fn returning_store_destroys_its_stale_peers() {
-    let (mut cluster, _config) = start(4);
+    let (mut cluster, _config) = start_with(Cluster::start_short, 4);
     cluster.restart_with(4, &["--labels", "zone=new"]);
     let ids: Vec<u64> = (1..=4).map(|node| cluster.nodes[node].store_id()).collect();
     must(

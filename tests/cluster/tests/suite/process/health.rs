@@ -39,7 +39,7 @@ fn safe_to_stop(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn process_and_store_metrics_and_the_version_are_exported() {
-    let cluster = Cluster::one(&[]);
+    let cluster = Cluster::one_short(&[]);
     let (node, id) = (&cluster.nodes[0], cluster.nodes[0].store_id());
     assert!(cluster.ctl(&["put", "k", "v"]).status.success() && cluster.ctl(&["compact"]).status.success());
     assert!(cluster.ctl(&["get", "k"]).status.success() && cluster.ctl(&["tso"]).status.success());
@@ -109,8 +109,18 @@ async fn graceful_shutdown_is_not_ready_but_live() {
 }
 
 #[test]
+fn only_a_debug_build_shortens_its_timers_and_warns_about_it() {
+    let warns = |cluster: Cluster| {
+        eventually("the start is logged", || cluster.nodes[0].log().contains("store started"));
+        cluster.nodes[0].log().contains("timers are shortened")
+    };
+    assert_eq!(warns(Cluster::one_short(&[])), cfg!(debug_assertions));
+    assert!(!warns(Cluster::one(&[])));
+}
+
+#[test]
 fn crash_loop_and_impossible_placement_are_reported() {
-    let mut cluster = Cluster::three(&[]);
+    let mut cluster = Cluster::three_short(&[]);
     cluster.must_be_replicated();
     let store = cluster.nodes[1].store_id().to_string();
     let drain = cluster.ctl(&["store", "drain", &store]);
@@ -139,6 +149,7 @@ fn crash_loop_and_impossible_placement_are_reported() {
     });
 }
 
+/// Keeps the default timing of the dashboard's polls.
 #[test]
 fn lost_quorum_is_reported_and_its_events_reach_the_other_members() {
     let mut cluster = Cluster::start(&[Part::Both, Part::Both, Part::Both], &[]);

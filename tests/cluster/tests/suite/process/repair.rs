@@ -27,7 +27,7 @@ fn pairs() -> Vec<(Bytes, Bytes)> {
 
 /// Three stores whose replicas are all in SSTs.
 async fn loaded_cluster() -> (Cluster, RawClient) {
-    let cluster = Cluster::three(&[]);
+    let cluster = Cluster::three_short(&[]);
     cluster.must_be_replicated();
     let options = ClientOptions {
         deadline: test_cluster::TIMEOUT,

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_chain_passes_on_only_recovery_points_and_cannot_be_closed() {
-    let [first, second, third] = [(); 3].map(|()| Cluster::one(&[]));
+    let [first, second, third] = [(); 3].map(|()| Cluster::one_short(&[]));
     let (primary, middle, last) = (
         Clients::of(&first).await,
         Clients::of(&second).await,

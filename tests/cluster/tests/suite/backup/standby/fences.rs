@@ -15,7 +15,7 @@ async fn rejections(clients: &Clients, key: &str) -> [Option<AbortKind>; 2] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn only_the_follower_writes_before_the_promotion_and_only_applications_after_it() {
-    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (source, target) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     primary.put_both("a", "1").await;
     let followers = follow_both(&target, &source);
@@ -52,7 +52,7 @@ async fn only_the_follower_writes_before_the_promotion_and_only_applications_aft
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_fence_without_a_job_is_taken_over_or_lifted_only_on_request() {
-    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (source, target) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     let (from, connections) = (source.endpoints().join(","), Connections::new(standby.txn.pd()));
     for value in ["1", "2"] {

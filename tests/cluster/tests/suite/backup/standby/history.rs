@@ -58,7 +58,7 @@ async fn nothing_copies_an_unfinished_restore_whether_or_not_it_records_a_break(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
-    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (source, target) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     primary.put_both("a", "1").await;
     let followers = follow_both(&target, &source);
@@ -95,7 +95,7 @@ async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
-    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (source, target) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     primary.commit(&[("a", Some("1"))]).await;
     // Clients take a store without this label for TiKV.
