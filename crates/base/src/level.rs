@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 #[serde(from = "u32", into = "u32")]
 pub struct ClusterLevel(u32);
 
-/// The level of a running store. Clones share it, and reading it costs one atomic load.
+/// The level that a store or a client has learned. Clones share it, and reading it costs one atomic load.
 #[derive(Clone, Debug, Default)]
 pub struct SharedLevel(Arc<AtomicU32>);
 
@@ -49,8 +49,12 @@ impl ClusterLevel {
     pub const V0_3: ClusterLevel = ClusterLevel(3);
     /// Release 0.4.0.
     pub const V0_4: ClusterLevel = ClusterLevel(4);
+    /// Release 0.5.0.
+    pub const V0_5: ClusterLevel = ClusterLevel(5);
+    /// The level of the previous release, which a cluster keeps until its upgrade is finished.
+    pub const PREVIOUS: ClusterLevel = ClusterLevel::V0_4;
     /// The highest level that this binary supports.
-    pub const NEWEST: ClusterLevel = ClusterLevel::V0_4;
+    pub const NEWEST: ClusterLevel = ClusterLevel::V0_5;
 
     /// Fails unless this level includes `required`. `feature` is the subject of the error message.
     pub fn require(self, required: ClusterLevel, feature: &'static str) -> Result<(), LevelError> {
@@ -95,7 +99,7 @@ impl SharedLevel {
         self.0.load(Ordering::Acquire).into()
     }
 
-    /// Ignores a lower level. The store must have made `level` durable first.
+    /// Ignores a lower level. A store must have made `level` durable first.
     pub fn raise(&self, level: ClusterLevel) {
         self.0.fetch_max(level.0, Ordering::Release);
     }

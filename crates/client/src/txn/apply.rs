@@ -57,7 +57,7 @@ impl TxnClient {
             core.require_ttl(&mut call).await?;
         }
         if batch.fits_one_request()
-            && core.level(&mut call).await? >= ClusterLevel::V0_4
+            && core.level(&mut call, ClusterLevel::V0_4).await? >= ClusterLevel::V0_4
             && let Some(applied) = core.apply_in_store(&mut call, &batch).await?
         {
             return Ok(applied);

@@ -38,7 +38,6 @@ mod transaction;
 mod txn_status;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use base::Ts;
@@ -84,7 +83,7 @@ pub(crate) struct Core {
     background: background::Background,
     outbox: outbox::Outbox,
     contention: contention::Contention,
-    has_newest_level: AtomicBool,
+    known_level: base::SharedLevel,
 }
 
 impl TxnClient {
@@ -100,7 +99,7 @@ impl TxnClient {
                 background: Default::default(),
                 outbox: Default::default(),
                 contention: Default::default(),
-                has_newest_level: AtomicBool::new(false),
+                known_level: Default::default(),
             }),
         })
     }
@@ -249,7 +248,7 @@ impl Source for TxnClient {
         entries.map_ok(put).boxed()
     }
 
-    fn resolve_old_locks<'a>(&'a self, region: &'a Arc<Region>) -> BoxFuture<'a, Result<(), Error>> {
+    fn resolve_old_locks<'a>(&'a self, region: &'a Region) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(self.push_locks(region))
     }
 }

@@ -1,11 +1,11 @@
-//! The cluster level, and its races with nodes of release 0.3.0.
+//! The cluster level, and its races with nodes of older releases.
 
 use proto::metapb::StoreLabel;
 
 use super::*;
 
 const OLD: ClusterLevel = ClusterLevel::V0_3;
-const NEW: ClusterLevel = ClusterLevel::V0_4;
+const NEW: ClusterLevel = ClusterLevel::NEWEST;
 
 /// Registers a store as the release with this level does.
 fn put_store(id: u64, level: ClusterLevel) -> Request {
@@ -111,6 +111,20 @@ fn an_older_node_that_registers_during_the_raise_is_rejected() {
         let token = bench.send(raise(NEW));
         assert!(bench.ask(registration.clone()).is_err());
         assert_eq!(bench.take_reply(token), Some(Ok(Reply::Done)));
-        must_reject(&mut bench, registration, "does not support cluster level 4");
+        must_reject(&mut bench, registration, &format!("does not support cluster level {NEW}"));
+    }
+}
+
+#[test]
+fn the_previous_release_can_return_until_the_level_rises() {
+    let (mut bench, previous) = (Bench::bootstrapped(), ClusterLevel::PREVIOUS);
+    bench.must_ask(put_store(1, NEW));
+    bench.must_ask(raise(previous));
+    bench.must_ask(put_store(1, previous));
+    must_reject(&mut bench, raise(NEW), "store 1 has not registered support");
+    bench.must_ask(put_store(1, NEW));
+    bench.must_ask(raise(NEW));
+    for registration in [put_store(1, previous), join(previous)] {
+        must_reject(&mut bench, registration, &format!("does not support cluster level {NEW}"));
     }
 }
