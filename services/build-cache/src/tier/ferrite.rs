@@ -227,8 +227,7 @@ impl Tier for Ferrite {
             keys.push(self.purge_key(Purge::Instance(id.instance)));
         }
         let purges = self.client().await?.batch_get(keys).await?;
-        let times = purges.iter().filter_map(|(_, value)| value.first_chunk::<8>());
-        Ok(times.map(|time| u64::from_be_bytes(*time)).max())
+        Ok(purges.iter().filter_map(|(_, value)| purge_time(value)).max())
     }
 
     async fn remove(&self, id: Id<'_>) -> Result<(), Error> {
@@ -268,6 +267,10 @@ pub fn read_record(record: &[u8]) -> Result<(Head, Option<usize>), Error> {
 
 fn instance_hash(instance: &str) -> String {
     Key::sha256(instance.as_bytes()).to_string()[..16].to_owned()
+}
+
+fn purge_time(value: &[u8]) -> Option<u64> {
+    value.first_chunk().copied().map(u64::from_be_bytes)
 }
 
 /// Returns true if the body of `record` is stored under the ID `upload`.
@@ -336,5 +339,25 @@ mod tests {
             wrong[at] = value;
             assert!(decode(&wrong.into()).is_err(), "byte {at}");
         }
+    }
+
+    #[test]
+    fn the_purge_records_of_release_0_4_0_are_found() {
+        let tier = Ferrite::new(&FerriteConfig {
+            prefix: "p/".into(),
+            ..FerriteConfig::default()
+        });
+        let id = Id {
+            key: Key([b'k'; 32]),
+            content: Content::Named,
+            instance: "ci/main",
+        };
+        assert_eq!(tier.purge_key(Purge::Blob(id)), format!("p/purged/key/{}", "k".repeat(32)));
+        assert_eq!(
+            tier.purge_key(Purge::Instance("ci/main")),
+            "p/purged/instance/d1638ee2e401d968"
+        );
+        assert_eq!(tier.log_key("entry"), "p/purged/log/entry");
+        assert_eq!(purge_time(b"\0\0\x01\xa0\0\0\0\x02"), Some(0x1a0_0000_0002));
     }
 }

@@ -233,4 +233,16 @@ mod tests {
         position.finish(&stamp(0));
         assert_eq!((position.applied.len(), position.from), (APPLIED_MAX, entry(3)));
     }
+
+    #[test]
+    fn the_entries_and_the_position_of_release_0_4_0_round_trip() {
+        let of_blob = format!("000001a000000001/key/{}", "ab".repeat(32));
+        for released in [of_blob.as_str(), "000001a000000001/instance/ci/main"] {
+            assert_eq!(encode(0x1a0_0000_0001, decode(released).expect("an entry")), released);
+        }
+        let released = r#"{"from":"000000000000000a","applied":["0000000000000014/instance/ci/main"]}"#;
+        let position: Position = serde_json::from_str(released).expect("parses");
+        assert_eq!(serde_json::to_string(&position).expect("plain values"), released);
+        assert_eq!((position.from, position.applied), (stamp(10), BTreeSet::from([entry(20)])));
+    }
 }

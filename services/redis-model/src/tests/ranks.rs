@@ -153,3 +153,23 @@ async fn removing_every_member_frees_the_nodes() {
     proxy.sweep().await;
     assert_eq!(memory.tags(), "");
 }
+
+#[tokio::test]
+async fn the_index_has_the_bytes_of_release_0_4_0() {
+    // Eight buckets of 128 members, each with its lower bound, its count and no node.
+    const ROOT: &[u8] = b"\x01s\x80\x01\0\x03s\xc0\x60\x80\x01\0\x03s\xc0\x70\x80\x01\0\x03s\xc0\x78\x80\x01\0\
+        \x03s\xc0\x80\x80\x01\0\x03s\xc0\x84\x80\x01\0\x03s\xc0\x88\x80\x01\0\x03s\xc0\x8c\x80\x01\0";
+    let (memory, layout) = (Memory::default(), Layout::new(PREFIX.into()));
+    let proxy = open_quiet(&memory);
+    proxy.run(&Expected::default().add(0..1024, |n| n)).await;
+    assert_eq!(proxy.run("zrank z m700").await, "700");
+
+    let records = memory.state().records.clone();
+    let latest = |key: &Bytes| records[key].last().and_then(|(_, record)| record.clone()).expect("exists");
+    let is_root = |key: &&Bytes| layout.collection_of(key).is_some() && layout.parse_element(key)[..] == *b"b\0\0\0\0\0\0\0\0";
+    assert_eq!(latest(records.keys().find(is_root).expect("the set has an index")), ROOT);
+    let value = Head::decode(latest(&layout.head(0, b"z"))).expect("a head").value;
+    let [time, counter, rest @ ..] = value.numbers;
+    assert_eq!([&time.to_be_bytes()[..], &counter.to_be_bytes()[4..]].concat(), value.stamp.0);
+    assert_eq!(rest, [1, 0, 0]);
+}

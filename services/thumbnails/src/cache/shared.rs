@@ -74,8 +74,7 @@ impl Shared {
     }
 
     fn purge_key(&self, source: &str) -> Bytes {
-        let name = Key::named(&[self.identities.of(source), source]);
-        [self.prefix.as_bytes(), b"purged/", &name.0[..16]].concat().into()
+        purge_key(&self.prefix, self.identities.of(source), source)
     }
 
     /// Returns the result, or `None` if it is absent or purged, or the cluster fails.
@@ -199,7 +198,28 @@ impl Shared {
     }
 }
 
+fn purge_key(prefix: &str, identity: &str, source: &str) -> Bytes {
+    [prefix.as_bytes(), b"purged/", &Key::named(&[identity, source]).0[..16]]
+        .concat()
+        .into()
+}
+
 fn purge_time(value: Option<&Bytes>) -> u64 {
     let time = value.and_then(|value| value.first_chunk::<8>());
     time.map_or(0, |time| u64::from_be_bytes(*time))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_purge_records_of_release_0_4_0_are_found() {
+        let key: &[u8] = b"p/purged/\x2d\xba\x18\xd2\xe2\x29\x70\x2c\x3e\xcb\xaa\x6f\x10\x52\x3a\x01";
+        assert_eq!(purge_key("p/", "0123456789abcdef", "local:///a.jpg"), key);
+        assert_eq!(
+            purge_time(Some(&Bytes::from_static(b"\0\0\x01\xa0\0\0\0\x02"))),
+            0x1a0_0000_0002
+        );
+    }
 }
