@@ -345,12 +345,12 @@ fn upgrade(args: &Args) -> Result<bool> {
         Some(binary) => vec![("upgrade".to_owned(), binary)],
         None => build_releases()?,
     };
-    stage::must(workspace::cargo(&["build", "--locked", "--bin", "ferrite"]).args(Profile::Dev.flags()))?;
+    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
     for (stage, binary) in binaries {
         let version = Command::new(&binary).arg("--version").output();
         let version = version.with_context(|| format!("run {}", binary.display()))?.stdout;
         let version = String::from_utf8_lossy(&version);
-        let mut test = workspace::cargo(&["test", "--locked", "--package", workspace::CLUSTER_TESTS, "--test", "suite"]);
+        let mut test = workspace::cargo(&["test", "--locked", "--package", CLUSTER_TESTS, "--test", "suite"]);
         test.args(Profile::Dev.flags())
             .args(["--", "--include-ignored", "--nocapture", "upgrade::rolling::"]);
         if WITH_ROLLBACK.iter().any(|release| version.contains(release)) {

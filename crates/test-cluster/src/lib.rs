@@ -9,6 +9,7 @@
 //! [`Playground`].
 
 mod cluster;
+pub mod compat;
 mod http;
 mod launch;
 mod node;

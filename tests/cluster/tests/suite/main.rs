@@ -7,3 +7,4 @@ mod pd_members;
 mod process;
 mod rejected_start;
 mod txn_client;
+mod upgrade;

@@ -1,6 +1,7 @@
 //! Every later version must restore the backups of release 0.2.0. Never regenerate them; add a directory for a new format.
 
-use client::Ttl;
+use client::{Pair, ScanOptions, Ttl};
+use futures::TryStreamExt;
 
 use super::*;
 
@@ -8,21 +9,29 @@ use super::*;
 async fn format_1_is_restored() {
     let url = &format!("{}/0.2.0/backup/increment", test_cluster::releases().display());
     let cluster = Cluster::one(&["--api-version", "v2"]);
-    assert_eq!(must_succeed(&cluster, &["backup", "verify", url])["valid"], true);
-    must_succeed(&cluster, &["restore", "--from", url]);
-    let shop = Clients::of_keyspace(&cluster, "shop").await;
+    assert_eq!(cluster.ctl_json(&["backup", "verify", url])[0]["valid"], true);
+    ctl(CURRENT, &cluster, &["restore", "--from", url], "");
+    let (raw, txn) = connect(&cluster, data::api("v2")).await;
+    let snapshot = txn.snapshot(txn.timestamp().await.unwrap());
+    let txn_pairs: Vec<Pair> = snapshot.scan(.., ScanOptions::default()).try_collect().await.unwrap();
+    let raw_pairs: Vec<Pair> = raw.scan(.., ScanOptions::default()).try_collect().await.unwrap();
     // The full backup also has a raw and a transactional key `deleted`.
     assert_eq!(
-        shop.txn_pairs().await,
+        txn_pairs,
         pairs(&[("changed", "2"), ("kept", "1"), ("long", &"0".repeat(300))])
     );
-    assert_eq!(
-        shop.raw_pairs().await,
-        pairs(&[("expires", "in a century"), ("plain", "\0\n")])
-    );
-    assert!(matches!(shop.raw.ttl("expires").await.unwrap(), Some(Ttl::Left(_))));
-    let rules = test_cluster::rows(&run(&cluster, &["rule", "list"], 0));
+    assert_eq!(raw_pairs, pairs(&[("expires", "in a century"), ("plain", "\0\n")]));
+    assert!(matches!(raw.ttl("expires").await.unwrap(), Some(Ttl::Left(_))));
+    let rules = cluster.ctl_json(&["rule", "list", "--timeout", "30s"]);
     assert!(rules.iter().any(|rule| rule.to_string().contains("archive")), "{rules:?}");
 
-    must_fail(&Cluster::one(&[]), &["restore", "--from", url], 2, "--api-version v2");
+    must_exit(&Cluster::one(&[]), &["restore", "--from", url], 2, "--api-version v2");
+}
+
+fn pairs(texts: &[(&str, &str)]) -> Vec<Pair> {
+    Vec::from_iter(
+        texts
+            .iter()
+            .map(|(key, value)| (key.to_string().into(), value.to_string().into())),
+    )
 }

@@ -38,7 +38,7 @@ fn expected(kind: &str) -> Vec<(Bytes, Bytes)> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "rewrites the fixtures with the released binary"]
 async fn write_fixtures() {
-    let release = std::env::var("FERRITE_RELEASE").expect("FERRITE_RELEASE is the version of FERRITE_RELEASED, such as 0.2.0");
+    let release = released_version();
     for version in ["v1", "v1ttl", "v2"] {
         let mut cluster = released_cluster(&[Part::Both], version, "small.toml");
         if version == "v2" {
@@ -121,11 +121,11 @@ async fn check_fixture(release: &str, version: &str) {
             let ttl = raw.ttl("key-001").await.unwrap();
             assert!(matches!(ttl, Some(Ttl::Left(left)) if left > CENTURY / 2), "{ttl:?}");
         }
-        if version != "v1ttl" && release != "0.3.0" {
+        if version != "v1ttl" && matches!(release, "0.1.0" | "0.2.0") {
             check_watches(&txn).await;
         }
         assert_eq!(cluster.nodes[0].regions(), 2);
-        assert_eq!(level(&cluster), 3);
+        assert_eq!(level(&cluster), level_of(release));
         cluster.nodes[0].kill();
     }
 }
@@ -163,28 +163,6 @@ async fn v1ttl_data_opens() {
 #[tokio::test(flavor = "multi_thread")]
 async fn v2_data_opens() {
     check_fixtures("v2").await;
-}
-
-#[test]
-fn an_upgrade_without_disk_space_changes_nothing() {
-    let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);
-    let dir = cluster.nodes[0].data_dir().to_owned();
-    let Some(disk) = small_disk::SmallDisk::under(&dir, 64) else {
-        return testkit::skip_unsupported("no disk can be mounted here");
-    };
-    tar("-xzf", "0.1.0", "v1", &dir);
-    let data = || ["pd", "store"].map(|part| read_all(&dir.join(part)));
-    let before = data();
-    let wal_bytes: usize = read_all(&dir.join("store/engine/log")).values().map(Vec::len).sum();
-    // The copy fails in the first case, and the migration in the second.
-    for free in [0, wal_bytes + (128 << 10)] {
-        disk.fill(free as u64);
-        cluster.nodes[0].start();
-        assert_eq!(cluster.nodes[0].must_exit().code(), Some(2));
-        assert!(data() == before, "{}", cluster.logs());
-        disk.free();
-    }
-    cluster.start_all();
 }
 
 #[test]

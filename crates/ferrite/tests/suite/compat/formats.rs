@@ -1,15 +1,29 @@
-//! The optional formats of release 0.3.0 open: zstd, encryption, a tenant policy, backups and change logs.
+//! The optional formats of the releases open: zstd, encryption, a tenant policy, backups and change logs. From release 0.4.0
+//! on, they include blob files and transactional expiries.
 //!
 //! Each fixture is a data directory. Its `backups` has a continuous backup, whose base is empty, and the full backup `last`.
 
+use bytes::Bytes;
+use client::{Applied, Mutation, TxnOptions};
 use rustix::process::{Pid, Signal};
 
 use super::data::api;
 use super::*;
 
-const RELEASE: &str = "0.3.0";
+/// In the year 2128.
+const EXPIRES_AT: u64 = 5_000_000_000;
 const ROUNDS: usize = 20;
 const BACKUP_KEY: &str = "echo 8888888888888888888888888888888888888888888888888888888888888888";
+
+fn pairs(kind: &str, round: usize) -> [(Bytes, Bytes); 2] {
+    let value = Bytes::from(format!("{kind}{round}").repeat([1, 100][round % 2]));
+    ["a", "z"].map(|prefix| (format!("{prefix}{round}").into(), value.clone()))
+}
+
+/// A value above `engine.blob-threshold`.
+fn blob() -> Bytes {
+    "blob".repeat(1000).into()
+}
 
 fn stopped_node(name: &str) -> Cluster {
     stopped_cluster(&[Part::Both], "v2", &format!("{name}.toml"))
@@ -22,8 +36,9 @@ fn with_key<'a>(name: &str, args: &[&'a str]) -> Vec<&'a str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "rewrites the fixtures with the binary of release 0.3.0"]
+#[ignore = "rewrites the fixtures with the released binary"]
 async fn write_fixtures() {
+    let release = &released_version();
     for name in ["plain", "encrypted"] {
         let (mut cluster, temp) = (
             released_cluster(&[Part::Both], "v2", &format!("{name}.toml")),
@@ -43,8 +58,18 @@ async fn write_fixtures() {
             || std::fs::read_dir(&backups).is_ok_and(|mut dirs| dirs.any(|dir| dir.unwrap().path().join("MANIFEST").exists()));
         wait_until("the log has a base", has_base);
         let (raw, txn) = connect(&cluster, api("v2")).await;
+        if level_of(release) >= 4 {
+            raw.put("blob", blob()).await.unwrap();
+            let puts = vec![
+                Mutation::put("blob", blob()).until(EXPIRES_AT),
+                Mutation::put("short", "1").until(EXPIRES_AT),
+            ];
+            assert!(matches!(txn.apply(vec![], puts).await.unwrap(), Applied::Committed { .. }));
+        }
         for round in 0..ROUNDS {
-            load::write(&raw, &txn, round).await;
+            raw.batch_put(pairs("raw", round)).await.unwrap();
+            let changes = pairs("txn", round).map(|(key, value)| (key, Some(value)));
+            txn.write(changes.into(), TxnOptions::default()).await.unwrap();
             // The later rounds are only in the WAL and in newer SSTs.
             if round == ROUNDS / 2 {
                 run(&["compact"]);
@@ -63,22 +88,33 @@ async fn write_fixtures() {
         moved.start_all();
         moved.nodes[0].stop();
         std::fs::rename(&backups, dir.join("backups")).unwrap();
-        tar("-czSf", RELEASE, name, &dir);
+        tar("-czSf", release, name, &dir);
     }
 }
 
-async fn must_have_data(cluster: &Cluster) {
+async fn must_have_data(cluster: &Cluster, release: &str) {
     let (raw, txn) = connect(cluster, api("v2")).await;
-    for round in 0..ROUNDS {
-        load::verify(&raw, &txn, round).await;
+    let snapshot = txn.snapshot(txn.timestamp().await.unwrap());
+    for (key, value) in (0..ROUNDS).flat_map(|round| pairs("raw", round)) {
+        assert_eq!(raw.get(key).await.unwrap(), Some(value));
+    }
+    for (key, value) in (0..ROUNDS).flat_map(|round| pairs("txn", round)) {
+        assert_eq!(snapshot.get(key).await.unwrap(), Some(value));
+    }
+    if level_of(release) >= 4 {
+        assert_eq!(raw.get("blob").await.unwrap(), Some(blob()));
+        for (key, value) in [("blob", blob()), ("short", "1".into())] {
+            let entry = snapshot.get_entry(key).await.unwrap().unwrap();
+            assert_eq!((entry.value, entry.expires_at), (value, Some(EXPIRES_AT)));
+        }
     }
 }
 
 /// The fixture must have these formats of the engine, of PD's snapshot and of its backups.
-async fn check_fixture(name: &str, engine: &str, pd: u32, backup: u32) {
+async fn check_fixture(release: &str, name: &str, engine: &str, pd: u32, backup: u32) {
     let mut cluster = stopped_node(name);
     let dir = cluster.nodes[0].data_dir().to_owned();
-    tar("-xzf", RELEASE, name, &dir);
+    tar("-xzf", release, name, &dir);
     let read = |path: &str| std::fs::read(dir.join(path)).unwrap();
     let version = |path: &str| u32::from_le_bytes(read(path)[8..12].try_into().unwrap());
     assert!(read("store/engine/FORMAT").starts_with(engine.as_bytes()));
@@ -86,11 +122,16 @@ async fn check_fixture(name: &str, engine: &str, pd: u32, backup: u32) {
         ["pd/snapshot", "backups/last/MANIFEST", "backups/log/LOG"].map(version),
         [pd, backup, backup]
     );
+    let is_blob_file = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "blob");
+    assert_eq!(
+        read_all(&dir.join("store/engine")).keys().any(is_blob_file),
+        level_of(release) >= 4
+    );
 
-    for expected in [3, 4] {
+    for expected in [level_of(release), newest_level()] {
         cluster.start_all();
         assert_eq!(level(&cluster), expected);
-        must_have_data(&cluster).await;
+        must_have_data(&cluster, release).await;
         let usage = ctl(CURRENT, &cluster, &["keyspace", "usage", "--json"], "");
         assert!(usage.contains(&(10_u64 << 30).to_string()), "{usage}");
         must_finish_upgrade(&cluster);
@@ -104,16 +145,26 @@ async fn check_fixture(name: &str, engine: &str, pd: u32, backup: u32) {
         let target = Cluster::one(&["--api-version", "v2"]);
         let restore = [&["restore", "--from", from.to_str().unwrap()], time].concat();
         ctl(CURRENT, &target, &with_key(name, &restore), "");
-        must_have_data(&target).await;
+        must_have_data(&target, release).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_data_and_backups_open() {
-    check_fixture("plain", "ferrite engine 3", 4, 1).await;
+    check_fixture("0.3.0", "plain", "ferrite engine 3", 4, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_data_and_backups_open() {
-    check_fixture("encrypted", "ferrite engine 4", 3, 256).await;
+    check_fixture("0.3.0", "encrypted", "ferrite engine 4", 3, 256).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_blob_files_and_expiries_open() {
+    check_fixture("0.4.0", "plain", "ferrite engine 5 key", 5, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypted_blob_files_and_expiries_open() {
+    check_fixture("0.4.0", "encrypted", "ferrite engine 5 (encrypted)", 6, 256).await;
 }

@@ -2,12 +2,13 @@
 
 use super::*;
 
+const PREVIOUS: &str = RELEASES[RELEASES.len() - 1];
 const FINISH: [&str; 3] = ["upgrade", "finish", "--yes"];
 
-/// Starts a single node on the data of release 0.3.0.
-fn upgraded_cluster() -> Cluster {
+/// Starts a single node on the data of `release`.
+fn upgraded_cluster(release: &str) -> Cluster {
     let mut cluster = stopped_cluster(&[Part::Both], "v1", "small.toml");
-    tar("-xzf", "0.3.0", "v1", cluster.nodes[0].data_dir());
+    tar("-xzf", release, "v1", cluster.nodes[0].data_dir());
     cluster.start_all();
     cluster
 }
@@ -26,12 +27,15 @@ fn a_new_cluster_starts_at_the_newest_level() {
     let cluster = Cluster::start(&[Part::Both, Part::Pd, Part::Pd, Part::Store], &[]);
     must_exit(&cluster, &["upgrade"], 0, "");
     let state = cluster.ctl_json(&["upgrade", "status"]).remove(0);
-    assert_eq!((&state["level"], state["nodes"].as_array().unwrap().len()), (&4.into(), 5));
+    assert_eq!(
+        (&state["level"], state["nodes"].as_array().unwrap().len()),
+        (&newest_level().into(), 5)
+    );
 }
 
 #[test]
 fn only_the_command_finishes_an_upgrade_and_only_while_all_nodes_are_up() {
-    let mut cluster = upgraded_cluster();
+    let mut cluster = upgraded_cluster(PREVIOUS);
     must_report_unfinished(&cluster, "verdict  healthy", true);
     must_exit(&cluster, &["upgrade", "finish"], 2, "pass --yes");
     cluster.add_store().must_be_ready();
@@ -41,15 +45,16 @@ fn only_the_command_finishes_an_upgrade_and_only_while_all_nodes_are_up() {
     // PD does not rely on the checks of `ctl`.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let client = dashboard::Client::new(tls::Dialer::plain());
-    let rejected = runtime.block_on(client.raise_level(&cluster.endpoints()[0], base::ClusterLevel::V0_4));
+    let rejected = runtime.block_on(client.raise_level(&cluster.endpoints()[0], ClusterLevel::NEWEST));
     let rejected = rejected.unwrap_err();
     assert!(rejected.status() == 409 && rejected.to_string().contains(&down), "{rejected}");
     must_exit(&cluster, &["upgrade"], 1, "");
-    assert_eq!(level(&cluster), 3);
+    assert_eq!(level(&cluster), level_of(PREVIOUS));
 
     cluster.nodes[1].start();
     must_finish_upgrade(&cluster);
-    let is_audited = |line: &str| line.contains("POST /pd/api/v1/admin/cluster-level/4") && !line.contains(&down);
+    let request = format!("POST /pd/api/v1/admin/cluster-level/{}", ClusterLevel::NEWEST);
+    let is_audited = |line: &str| line.contains(&request) && !line.contains(&down);
     wait_until("the change is audited", || cluster.nodes[0].log().lines().any(is_audited));
     must_exit(&cluster, &FINISH, 0, "");
     cluster.nodes.iter_mut().for_each(test_cluster::Node::kill);
@@ -64,7 +69,8 @@ fn only_the_command_finishes_an_upgrade_and_only_while_all_nodes_are_up() {
 
 #[test]
 fn commands_that_finish_at_once_all_report_the_new_level() {
-    let cluster = upgraded_cluster();
+    // This upgrade skips a level.
+    let cluster = upgraded_cluster("0.3.0");
     must_report_unfinished(&cluster, "verdict  healthy", true);
     let endpoint = &cluster.endpoints()[0];
     let start = |_| {
@@ -74,14 +80,19 @@ fn commands_that_finish_at_once_all_report_the_new_level() {
     let commands = Vec::from_iter((0..4).map(start));
     let codes = Vec::from_iter(commands.into_iter().map(|mut command| command.wait().unwrap().code()));
     assert_eq!(codes, [Some(0); 4]);
-    assert_eq!(level(&cluster), 4);
+    assert_eq!(level(&cluster), newest_level());
 }
 
 #[test]
 fn a_rebuilt_pd_has_the_level_of_its_store() {
-    let mut cluster = upgraded_cluster();
+    check_rebuilt_pd("0.3.0");
+    check_rebuilt_pd(PREVIOUS);
+}
+
+fn check_rebuilt_pd(release: &str) {
+    let mut cluster = upgraded_cluster(release);
     let dir = cluster.nodes[0].data_dir().to_owned();
-    for expected in [3, 4] {
+    for expected in [level_of(release), newest_level()] {
         cluster.nodes[0].kill();
         std::fs::remove_dir_all(dir.join("pd")).unwrap();
         must_exit(&cluster, &["offline", "found-pd", dir.to_str().unwrap(), "--yes"], 0, "done");

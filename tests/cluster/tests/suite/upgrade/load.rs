@@ -18,11 +18,11 @@ pub struct Load {
 }
 
 impl Load {
-    /// Splits the cluster of the released binary into two regions, and starts the requests.
+    /// Splits the cluster into two regions, and starts the requests.
     pub async fn start(cluster: &Cluster) -> Load {
         cluster.must_be_replicated();
-        ctl(&released(), cluster, &["region", "--txn", "--split-at", "m"], "");
-        let (raw, txn) = connect(cluster, Api::V1).await;
+        ctl(&old_binary(), cluster, &["region", "--txn", "--split-at", "m"], "");
+        let (raw, txn) = connect(cluster).await;
         let ((progress, rounds), (stop, mut stopped)) = (watch::channel(0), oneshot::channel());
         let task = tokio::spawn(async move {
             for round in (0..).take_while(move |_| stopped.try_recv().is_err()) {
@@ -49,7 +49,7 @@ impl Load {
         for round in 0..rounds {
             verify(&raw, &txn, round).await;
         }
-        ctl(CURRENT, cluster, &["region", "--compare"], "");
+        ctl(ferrite(), cluster, &["region", "--compare"], "");
         println!("{rounds} rounds of raw and transactional requests, none failed; all replicas are equal");
     }
 }

@@ -1,4 +1,4 @@
-//! The way back to release 0.3.0, and its end: `cargo xtask cluster upgrade`.
+//! The way back to the previous release, and its end.
 
 use super::load::{self, Load, ROUNDS_FOR_SNAPSHOT};
 use super::*;
@@ -8,12 +8,12 @@ const PARTS: [Part; 5] = [Part::Both, Part::Pd, Part::Pd, Part::Store, Part::Sto
 /// Rounds of requests that show that the cluster works.
 const ROUNDS: usize = 10;
 
-/// What release 0.3.0 says about a directory of level 4.
+/// What a release says about a directory of a higher level.
 const LOG_REJECTED: &str = "start a newer version";
 /// It names the engine's format, or the store's until the engine has written an SST at that level.
 const STORE_REJECTED: &str = "has format";
 /// What PD says about a new node of that release.
-const NODE_REJECTED: &str = "does not support cluster level 4";
+const NODE_REJECTED: &str = "does not support cluster level";
 
 fn member_name(node: usize) -> String {
     format!("pd-{}", node + 1)
@@ -24,7 +24,7 @@ fn stop_safely(cluster: &mut Cluster, node: usize) {
         Part::Pd => member_name(node),
         Part::Both | Part::Store => cluster.nodes[node].store_id().to_string(),
     };
-    ctl(CURRENT, cluster, &["safe-to-stop", &name, "--wait", "60s"], "");
+    ctl(ferrite(), cluster, &["safe-to-stop", &name, "--wait", "60s"], "");
     cluster.nodes[node].stop();
 }
 
@@ -38,6 +38,7 @@ fn start(cluster: &mut Cluster, node: usize, binary: &str) {
 async fn replace(cluster: &mut Cluster, load: &mut Load, node: usize, binary: &str) {
     let part = cluster.nodes[node].part;
     stop_safely(cluster, node);
+    must_have_old_formats(&cluster.nodes[node]);
     load.run(if part == Part::Pd { ROUNDS } else { ROUNDS_FOR_SNAPSHOT }).await;
     start(cluster, node, binary);
     if part != Part::Store {
@@ -46,7 +47,23 @@ async fn replace(cluster: &mut Cluster, load: &mut Load, node: usize, binary: &s
     load.run(ROUNDS).await;
 }
 
-fn must_be_rejected(node: &mut test_cluster::Node, reason: &str) {
+/// Checks that the release rejects the directory of a stopped node, or else that it has the newest level.
+fn must_have_no_way_back(node: &mut Node, reason: &str) {
+    if has_release() {
+        node.set_binary(&released());
+        must_be_rejected(node, reason);
+    } else if !forms::is_encrypted(node.data_dir()) {
+        let mut forms = forms::Forms::default();
+        forms.add_directory(node.data_dir());
+        let unreleased = forms.unreleased();
+        assert!(
+            unreleased.contains(&format!("level:{}", ClusterLevel::NEWEST)),
+            "{unreleased:?}"
+        );
+    }
+}
+
+fn must_be_rejected(node: &mut Node, reason: &str) {
     node.start();
     assert_eq!(node.must_exit().code(), Some(2));
     let log = node.log();
@@ -54,63 +71,60 @@ fn must_be_rejected(node: &mut test_cluster::Node, reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the binary of release 0.3.0"]
 async fn every_node_goes_there_and_back_until_the_upgrade_is_finished() {
-    let (mut cluster, old) = (released_cluster(&PARTS, "v1", "small.toml"), released());
+    let (mut cluster, old) = (old_cluster(&PARTS, "small.toml"), old_binary());
     let mut load = Load::start(&cluster).await;
     for node in 0..PARTS.len() {
-        replace(&mut cluster, &mut load, node, CURRENT).await;
+        replace(&mut cluster, &mut load, node, ferrite()).await;
     }
     // The old release must also read the directory and the region that this version has created.
     cluster.add_store().must_be_ready();
-    ctl(CURRENT, &cluster, &["region", "--txn", "--split-at", "a5"], "");
+    ctl(ferrite(), &cluster, &["region", "--txn", "--split-at", "a5"], "");
     for node in (0..cluster.nodes.len()).rev() {
         replace(&mut cluster, &mut load, node, &old).await;
-        must_exit(&cluster, &["upgrade", "finish", "--yes"], 2, "runs an older release");
+        must_wait_for_release(&cluster);
     }
     ctl(&old, &cluster, &["region", "--compare"], "");
 
     for node in 0..cluster.nodes.len() {
         stop_safely(&mut cluster, node);
-        start(&mut cluster, node, CURRENT);
+        start(&mut cluster, node, ferrite());
     }
-    assert_eq!(level(&cluster), 3);
+    assert_eq!(level(&cluster), old_level());
     must_finish_upgrade(&cluster);
     for (node, reason) in [(0, LOG_REJECTED), (1, LOG_REJECTED), (3, STORE_REJECTED)] {
         stop_safely(&mut cluster, node);
-        cluster.nodes[node].set_binary(&old);
-        must_be_rejected(&mut cluster.nodes[node], reason);
-        start(&mut cluster, node, CURRENT);
+        must_have_no_way_back(&mut cluster.nodes[node], reason);
+        start(&mut cluster, node, ferrite());
         load.run(ROUNDS).await;
     }
     load.finish(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the binary of release 0.3.0"]
 async fn the_release_opens_the_directory_of_a_killed_node_until_the_upgrade_is_finished() {
     for (config, snapshot_format) in [("plain.toml", 5), ("encrypted.toml", 6)] {
-        let (mut cluster, old) = (released_cluster(&[Part::Both], "v1", config), released());
-        for (turn, binary) in [CURRENT, &old, CURRENT].into_iter().enumerate() {
-            let (raw, txn) = connect(&cluster, Api::V1).await;
+        let (mut cluster, old) = (old_cluster(&[Part::Both], config), old_binary());
+        for (turn, binary) in [ferrite(), &old, ferrite()].into_iter().enumerate() {
+            let (raw, txn) = connect(&cluster).await;
             for round in turn * ROUNDS..(turn + 1) * ROUNDS {
                 load::write(&raw, &txn, round).await;
             }
-            ctl(CURRENT, &cluster, &["compact"], "");
+            ctl(ferrite(), &cluster, &["compact"], "");
             load::write(&raw, &txn, turn * ROUNDS).await;
             cluster.nodes[0].kill();
+            must_have_old_formats(&cluster.nodes[0]);
             start(&mut cluster, 0, binary);
         }
         must_finish_upgrade(&cluster);
         cluster.nodes[0].kill();
-        cluster.nodes[0].set_binary(&old);
-        must_be_rejected(&mut cluster.nodes[0], LOG_REJECTED);
+        must_have_no_way_back(&mut cluster.nodes[0], LOG_REJECTED);
 
         // The recovery replaces PD's log with a snapshot.
         let (dir, config) = (cluster.nodes[0].data_dir().to_owned(), fixture(config));
         let recover = ["unsafe-recover-pd", dir.to_str().unwrap(), "--yes"];
         let offline = ["offline", "--config", config.to_str().unwrap()];
-        ctl(CURRENT, &cluster, &[&offline[..], &recover].concat(), "");
+        ctl(ferrite(), &cluster, &[&offline[..], &recover].concat(), "");
         let data = || {
             (
                 read_all(&dir.join("store")),
@@ -118,11 +132,15 @@ async fn the_release_opens_the_directory_of_a_killed_node_until_the_upgrade_is_f
             )
         };
         let before = data();
-        must_be_rejected(&mut cluster.nodes[0], &format!("has format {snapshot_format}"));
+        let reason = match old_level() {
+            3 => format!("has format {snapshot_format}"),
+            _ => format!("has cluster level {}", ClusterLevel::NEWEST),
+        };
+        must_have_no_way_back(&mut cluster.nodes[0], &reason);
         assert!(data() == before);
 
-        start(&mut cluster, 0, CURRENT);
-        let (raw, txn) = connect(&cluster, Api::V1).await;
+        start(&mut cluster, 0, ferrite());
+        let (raw, txn) = connect(&cluster).await;
         for round in 0..3 * ROUNDS {
             load::verify(&raw, &txn, round).await;
         }
@@ -130,7 +148,7 @@ async fn the_release_opens_the_directory_of_a_killed_node_until_the_upgrade_is_f
 }
 
 #[test]
-#[ignore = "needs the binary of release 0.3.0"]
+#[ignore = "requires a binary that lacks the newest level; `cargo xtask cluster upgrade` runs it"]
 fn new_nodes_of_the_release_cannot_join_a_new_cluster() {
     let (cluster, mut other) = (Cluster::one(&[]), stopped_cluster(&[Part::Both], "v1", "small.toml"));
     let node = &mut other.nodes[0];
@@ -149,14 +167,14 @@ fn new_nodes_of_the_release_cannot_join_a_new_cluster() {
 }
 
 #[test]
-#[ignore = "needs the binary of release 0.3.0"]
+#[ignore = "requires a binary that lacks the newest level; `cargo xtask cluster upgrade` runs it"]
 fn a_cluster_with_an_initial_member_of_the_release_starts_at_its_level() {
     // The first leader is random. The case of interest is a leader of this version.
     let is_led_by_this_version = |_attempt| {
         let mut cluster = stopped_cluster(&[Part::Both; 3], "v1", "small.toml");
         cluster.nodes[2].set_binary(&released());
         cluster.start_all();
-        assert_eq!(level(&cluster), 3);
+        assert_eq!(level(&cluster), old_level());
         cluster.nodes[0].report()["pd"]["leader"] != member_name(2)
     };
     assert!((0..20).any(is_led_by_this_version));

@@ -1,11 +1,11 @@
-//! A rolling upgrade under load: `cargo xtask cluster upgrade`.
+//! A rolling upgrade under load.
 
 use super::load::{Load, ROUNDS_FOR_SNAPSHOT};
 use super::*;
 
 /// The release's `ctl` is built on its Rust client, as are all its bindings.
 fn use_released_client(cluster: &Cluster, value: &str) {
-    let ctl = |args: &[&str], input: &str| ctl(&released(), cluster, args, input);
+    let ctl = |args: &[&str], input: &str| ctl(&old_binary(), cluster, args, input);
     ctl(&["put", "old", value], "");
     assert_eq!(ctl(&["get", "old"], "").trim(), value);
     assert!(ctl(&["scan", "--limit", "5"], "").contains("a0"));
@@ -19,21 +19,19 @@ fn use_released_client(cluster: &Cluster, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released binary"]
 async fn rolling_upgrade_fails_no_request() {
-    let version = Command::new(released()).arg("--version").output().unwrap().stdout;
-    // Release 0.2.0 calls itself 0.1.0.
-    let has_flashback = !String::from_utf8(version).unwrap().contains("0.1.0");
-    let mut cluster = released_cluster(&[Part::Both; 3], "v1", "small.toml");
+    let has_flashback = !has_release() || !matches!(released_version().as_str(), "0.1.0" | "0.2.0");
+    let mut cluster = old_cluster(&[Part::Both; 3], "small.toml");
     let mut load = Load::start(&cluster).await;
     load.run(ROUNDS_FOR_SNAPSHOT).await;
     for node in 0..3 {
-        must_exit(&cluster, &["upgrade", "finish", "--yes"], 2, "runs an older release");
+        must_wait_for_release(&cluster);
         let store = cluster.nodes[node].store_id().to_string();
-        ctl(CURRENT, &cluster, &["safe-to-stop", &store, "--wait", "60s"], "");
+        ctl(ferrite(), &cluster, &["safe-to-stop", &store, "--wait", "60s"], "");
         cluster.nodes[node].stop();
+        must_have_old_formats(&cluster.nodes[node]);
         load.run(ROUNDS_FOR_SNAPSHOT).await;
-        cluster.nodes[node].set_binary(CURRENT);
+        cluster.nodes[node].set_binary(ferrite());
         cluster.nodes[node].start();
         cluster.nodes[node].must_be_ready();
         load.run(ROUNDS_FOR_SNAPSHOT).await;
@@ -46,15 +44,16 @@ async fn rolling_upgrade_fails_no_request() {
             must_exit(&cluster, &flashback, 2, "finish the upgrade");
         }
     }
-    assert_eq!(level(&cluster), 3);
+    assert_eq!(level(&cluster), old_level());
     must_finish_upgrade(&cluster);
+    load.run(ROUNDS_FOR_SNAPSHOT).await;
     use_released_client(&cluster, "finished");
     load.finish(&cluster).await;
 }
 
 /// The directory is the release's own, which this version has encrypted.
 #[test]
-#[ignore = "needs the binary of release 0.1.0 or 0.2.0"]
+#[ignore = "tests the checks of release 0.1.0 or 0.2.0 itself; `cargo xtask cluster upgrade` runs it"]
 fn a_release_rejects_an_encrypted_directory() {
     let (mut cluster, temp) = (
         released_cluster(&[Part::Both], "v1", "small.toml"),
@@ -76,9 +75,9 @@ fn a_release_rejects_an_encrypted_directory() {
     let key = format!("{{ type = 'command', command = ['echo', '{}'] }}", "7".repeat(64));
     let settings = format!("[security.encryption]\nmaster-key = {key}");
     std::fs::write(&config, settings).unwrap();
-    cluster.nodes[0].set_command(CURRENT, &keyed);
+    cluster.nodes[0].set_command(ferrite(), &keyed);
     cluster.start_all();
-    assert_eq!(ctl(CURRENT, &cluster, &["get", "key"], "").trim(), "value");
+    assert_eq!(ctl(ferrite(), &cluster, &["get", "key"], "").trim(), "value");
     cluster.nodes[0].kill();
 
     // The release writes its process ID to `LOCK` before it reads anything.
