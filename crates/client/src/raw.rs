@@ -501,7 +501,7 @@ impl Source for RawClient {
         self.scan(range, ScanOptions::default()).map_ok(put).boxed()
     }
 
-    fn resolve_old_locks<'a>(&'a self, _region: &'a Arc<Region>) -> BoxFuture<'a, Result<(), Error>> {
+    fn resolve_old_locks<'a>(&'a self, _region: &'a Region) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(std::future::ready(Ok(())))
     }
 }

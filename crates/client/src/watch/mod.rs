@@ -161,7 +161,7 @@ pub(crate) trait Source: Send + Sync {
     /// Streams the pairs of a range at `ts` as puts.
     fn puts(&self, range: KeyRange, ts: Ts) -> Puts;
     /// Resolves the old locks that hold back a region's resolved timestamp.
-    fn resolve_old_locks<'a>(&'a self, region: &'a Arc<Region>) -> BoxFuture<'a, Result<(), Error>>;
+    fn resolve_old_locks<'a>(&'a self, region: &'a Region) -> BoxFuture<'a, Result<(), Error>>;
 }
 
 pub(crate) type Puts = BoxStream<'static, Result<Change, Error>>;
