@@ -14,7 +14,7 @@ use bytes::Bytes;
 use proto::{keyspacepb, metapb, pdpb};
 use tls::{ClientOptions as TlsOptions, Dialer};
 
-use self::connection::{Link, Shared};
+use self::connection::Shared;
 use self::tso::Tso;
 use crate::Error;
 use crate::call::Call;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use base::runtime;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};

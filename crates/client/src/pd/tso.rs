@@ -12,9 +12,9 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
 use self::line::TsoTransport;
+use super::connection::{Link, Shared};
 use crate::Error;
 use crate::batch::let_others_run;
-use crate::pd::{Link, Shared};
 use crate::simulator;
 
 /// The capacity of the queue. Further callers wait for a slot.

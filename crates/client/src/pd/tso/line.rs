@@ -18,7 +18,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tonic::Status;
 
 use crate::net;
-use crate::pd::Link;
+use crate::pd::connection::Link;
 
 /// The timeout for connecting and exchanging the preface. An HTTP proxy may neither forward nor reject the preface.
 const GREETING_MAX: Duration = Duration::from_millis(600);
