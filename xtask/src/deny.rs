@@ -8,7 +8,7 @@ use crate::{tools, workspace};
 const VERSION: &str = "0.19.0";
 
 pub fn stages(report: &mut Report) {
-    let tool = match tools::cargo_tool("cargo-deny", VERSION, &[]) {
+    let tool = match tools::cargo_tool("cargo-deny", VERSION) {
         Ok(tool) => tool,
         Err(error) => return report.stage("deny", || Outcome::missing(error)),
     };

@@ -1,4 +1,4 @@
-//! Installs development tools from conda-forge, crates.io, PyPI, npm, Maven and Go modules into the cache directory.
+//! Installs development tools from conda-forge, PyPI, npm, Maven and Go modules into the cache directory.
 //!
 //! Versions are pinned, so that a new release of a tool cannot fail an old commit.
 
@@ -105,21 +105,13 @@ pub fn junit() -> Result<PathBuf> {
     Ok(dir.join("junit-platform-console-standalone.jar"))
 }
 
-/// Returns a cargo subcommand's program in exactly `version`: the user's, a prebuilt one, or one built from source with `flags`.
-pub fn cargo_tool(name: &str, version: &str, flags: &[&str]) -> Result<PathBuf> {
+/// Returns a cargo subcommand's program in exactly `version`: the user's, or else that of conda-forge.
+pub fn cargo_tool(name: &str, version: &str) -> Result<PathBuf> {
     let installed = stage::output(Command::new(name).arg("--version"));
     if installed.is_ok_and(|line| line.split_whitespace().nth(1) == Some(version)) {
         return Ok(name.into());
     }
-    conda(name, &format!("{name}={version}")).or_else(|error| {
-        let dir = cached(&format!("{name}-built"), version, |dir| {
-            eprintln!("{error:#}; building it from source, which takes a few minutes");
-            let mut install = workspace::cargo(&["install", name, "--quiet", "--locked", "--debug", "--version", version]);
-            install.env_remove("CARGO_TARGET_DIR").env("CARGO_PROFILE_DEV_DEBUG", "0");
-            stage::must(install.args(flags).arg("--root").arg(dir))
-        })?;
-        Ok(dir.join("bin").join(name))
-    })
+    conda(name, &format!("{name}={version}"))
 }
 
 /// Returns a `go` that builds our Go modules.
@@ -146,16 +138,10 @@ fn download_go(dir: &Path) -> Result<()> {
     stage::must(Command::new("chmod").args(["-R", "+x", "bin", "pkg/tool"]).current_dir(dir))
 }
 
-/// Builds the S3 server of the backup tests. [`workspace::configure`] passes its path to them.
-pub fn s3_server() -> Result<()> {
-    let source = workspace::root().join("tests/s3-server");
-    let version = fs::read_to_string(source.join("go.mod"))? + &fs::read_to_string(source.join("main.go"))?;
-    let build = |dir: &Path| {
-        let mut go = Command::new(go()?);
-        go.args(["build", "-buildvcs=false", "-o"]).arg(dir.join("rclone"));
-        stage::must(go.current_dir(&source))
-    };
-    cached("s3-server", &version, build).map(drop)
+/// Installs the S3 server of the backup tests. [`workspace::configure`] passes its path to them. Debian 12's rclone lacks
+/// `serve s3`.
+pub fn s3_server() -> Result<PathBuf> {
+    conda("rclone", "rclone=1.73.3")
 }
 
 /// Returns go-tpc, which loads and runs TPC-C.

@@ -68,7 +68,7 @@ pub fn configure(command: &mut Command) {
     command
         .current_dir(root())
         .env("CARGO_TARGET_DIR", target())
-        .env("FERRITE_TEST_RCLONE", cache().join("tools/s3-server/rclone"))
+        .env("FERRITE_TEST_RCLONE", cache().join("tools/rclone/bin/rclone"))
         .env(testkit::SKIP_LOG, skip_log());
     // ring's build script tracks these variables. Passing on xtask's own would rebuild it after every direct use of cargo.
     for (name, _) in env::vars_os().filter(|(name, _)| is_of_package(&name.to_string_lossy())) {
@@ -131,8 +131,7 @@ pub fn build(profile: Profile, packages: &[&str]) -> Command {
     command
 }
 
-/// The command that builds everything that the test suite runs, once `--workspace` is added. A narrower selection would resolve
-/// the features of workspace crates differently and compile them again.
+/// The command that builds everything that the test suite runs, once `--workspace` is added.
 pub fn build_tests() -> Command {
     cargo(&["build", "--locked", "--lib", "--bins", "--tests", "--examples"])
 }

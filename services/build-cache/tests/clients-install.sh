@@ -10,7 +10,7 @@ export NPM_DIR=${NPM_DIR:-$WORK/npm} SCCACHE=${SCCACHE:-$WORK/sccache/bin/sccach
     npm install --no-fund --no-audit --prefix "$NPM_DIR" turbo@2.11.11 nx@24.0.6 @moonrepo/cli@2.5.5
   fi
   if [ ! -x "$SCCACHE" ]; then
-    env -u CARGO_TARGET_DIR cargo install sccache --version 0.19.0 --locked --no-default-features --features webdav --root "$WORK/sccache"
+    micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "$WORK/sccache" sccache=0.11.0
   fi
   if [ ! -x "$MAVEN_HOME/bin/mvn" ]; then
     # Debian's Maven gets a newer one: the extension wants 3.9.
