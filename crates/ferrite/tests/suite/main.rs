@@ -3,6 +3,7 @@
 //! The other tests on real processes are in `tests/cluster`, at the root of the workspace.
 
 mod compat;
+mod features;
 mod hostile;
 mod own_client;
 mod wire;
