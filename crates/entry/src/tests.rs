@@ -144,6 +144,7 @@ impl Tikv for Echo {
 
 impl Rig {
     async fn start() -> Rig {
+        testkit::reserve_core();
         let echo = Echo {
             id: 0,
             hangs: Arc::default(),

@@ -79,6 +79,7 @@ impl pd::Transport for Nowhere {
 
 /// Starts a one-member PD, and waits until it leads.
 pub fn open_alone(dir: &Path, url: String) -> Pd {
+    testkit::reserve_core();
     let id = MemberId(9);
     let options = Options {
         member: id,

@@ -31,6 +31,7 @@ impl Playground {
 
     /// Like [`Playground::start`], but keeps the data in `dir`.
     pub fn start_in(dir: &Path, ferrite: &Path, flags: &[&str]) -> Result<Playground> {
+        crate::reserve_core();
         let mut command = Command::new(ferrite);
         command.args([
             "playground",

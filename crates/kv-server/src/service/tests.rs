@@ -56,6 +56,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(api: ApiVersion) -> Fixture {
+        testkit::reserve_core();
         Fixture::of_regions(api, vec![memory::region(1, b"", b"")])
     }
 

@@ -86,6 +86,7 @@ impl Sink {
     }
 
     fn start_with(cluster: ClusterId, port: TcpListener, tls: Option<tls::Acceptor>) -> Sink {
+        testkit::reserve_core();
         port.set_nonblocking(true).expect("a socket can be made non-blocking");
         let dir = tempfile::tempdir().expect("a temporary directory");
         let snapshots = Arc::new(FileSnapshots::open(dir.path()).expect("a fresh directory"));

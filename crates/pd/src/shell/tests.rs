@@ -19,6 +19,7 @@ impl Transport for Nowhere {
 }
 
 fn options() -> Options {
+    testkit::reserve_core();
     Options {
         member: ME,
         name: "pd-1".to_owned(),

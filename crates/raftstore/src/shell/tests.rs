@@ -159,6 +159,7 @@ struct Cluster {
 impl Cluster {
     /// Starts `stores` stores, of which the first `members` have the regions' peers.
     fn new(stores: u64, members: u64) -> Cluster {
+        testkit::reserve_core();
         let cluster = Cluster {
             net: Arc::default(),
             dir: tempfile::tempdir().expect("temp dir"),

@@ -2,6 +2,8 @@
 
 mod external;
 
+use std::fs;
+
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rocksdb_table::fuzz::{self, pairs};

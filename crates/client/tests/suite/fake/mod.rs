@@ -86,6 +86,7 @@ struct State {
 impl Fake {
     /// Three stores and one region, led by store 1.
     pub async fn start(encoded: bool) -> Arc<Fake> {
+        testkit::reserve_core();
         let mut listeners = Vec::new();
         for _ in 0..PDS + STORES as usize {
             listeners.push(TcpListener::bind("127.0.0.1:0").await.expect("a free port"));

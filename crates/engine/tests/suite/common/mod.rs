@@ -14,6 +14,7 @@ use tempfile::TempDir;
 /// Memtables so small that a few hundred writes pass through flushes and compactions. At cluster level 4, nearly all values go to
 /// blob files.
 pub fn small() -> EngineConfig {
+    testkit::reserve_core();
     // Small memtables make many files, and a few such engines at once would exceed the usual limit of 1024.
     testkit::process::raise_descriptor_limit();
     EngineConfig {
