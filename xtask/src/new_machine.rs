@@ -10,29 +10,38 @@ use anyhow::{Context, Result, ensure};
 
 use crate::stage::{self, Report};
 use crate::test::docs;
-use crate::{system, workspace};
+use crate::{needs, system, workspace};
 
 /// What the README requires besides Rust, and the certificates with which rustup would have been downloaded.
 const PACKAGES: &str = "gcc,libc6-dev,make,ca-certificates";
 /// The files and variables with which the host reaches the package registries.
 const NETWORK_FILES: [&str; 3] = ["/etc/hosts", "/etc/resolv.conf", "/usr/local/share/ca-certificates"];
 const NETWORK_VARIABLES: [&str; 3] = ["http_proxy", "https_proxy", "no_proxy"];
-const README_SECTION: &str = "## Install, run and test";
-const TEST_COMMAND: &str = "cargo xtask test";
+const README_SECTION: &str = "## Run and test";
+const RUN_COMMAND: &str = "cargo run -- server";
+const TEST_COMMAND: &str = "cargo test";
+const INSTALL_COMMAND: &str = "cargo install --locked --path crates/ferrite";
+const REST_COMMAND: &str = "cargo xtask test";
+/// An account without privileges.
+const USER: &str = "user";
 
-/// Run the README's install and test commands in a minimal Debian.
+/// Run and time the README's commands in a minimal Debian.
 ///
 /// Creates the system with debootstrap, and gives it only what the README requires: this Rust toolchain, a C
-/// compiler and make. It gets a clone of HEAD, so uncommitted changes are not tested. Requires root, and takes
-/// over an hour on two cores. The system shares the host's network, so port 2379 must be free.
+/// compiler and make. It gets a clone of HEAD, so uncommitted changes are not tested. After cargo's downloads,
+/// the commands run without root and without a network. Only `cargo xtask test` has both, to install its tools.
+/// Requires root, and takes over an hour on two cores.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Run only this part.
-    #[arg(long, value_parser = ["install", "test"])]
+    /// Run only `cargo run` and `cargo test`, only `cargo install`, or only `cargo xtask test`.
+    #[arg(long, value_parser = ["test", "install", "rest"])]
     only: Option<String>,
+    /// Keep the system even if everything passes.
+    #[arg(long)]
+    keep: bool,
     /// Instead, try the wheels in target/dist in a system that has only Python: run the README's first commands, a
-    /// transaction, and a test with the fixture. This takes a few minutes, and does not use the host's ports.
+    /// transaction, and a test with the fixture. This takes a few minutes.
     #[arg(long, conflicts_with = "only")]
     wheels: bool,
     /// The Debian release.
@@ -40,9 +49,15 @@ pub struct Args {
     release: String,
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Network {
+    Host,
+    Loopback,
+}
+
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(system::is_root(), "debootstrap requires root");
-    system::ensure_with(&[("debootstrap", "debootstrap"), ("unshare", "util-linux"), crate::needs::GIT])?;
+    system::ensure_with(&[needs::NETWORK, &[("debootstrap", "debootstrap"), needs::GIT]].concat())?;
     let root = workspace::cache().join("new-machine");
     let mut report = Report::new("new-machine");
     if args.wheels {
@@ -50,7 +65,7 @@ pub fn run(args: &Args) -> Result<bool> {
     } else {
         from_source(&mut report, &root, args)?;
     }
-    if !report.has_failed() {
+    if !report.has_failed() && !args.keep {
         fs::remove_dir_all(&root)?;
     } else if root.exists() {
         report.notes.push(format!("the system remains in {}", root.display()));
@@ -59,28 +74,35 @@ pub fn run(args: &Args) -> Result<bool> {
 }
 
 fn from_source(report: &mut Report, root: &Path, args: &Args) -> Result<()> {
-    let install = install_script(&fs::read_to_string(workspace::root().join("README.md"))?)?;
+    let (with_cargo, installed) = (first_steps("cargo run --")?, first_steps("ferrite")?);
     let toolchain = PathBuf::from(stage::output(Command::new("rustc").arg("--print=sysroot"))?.trim());
-    let shell = |script: &str| enter(root, Some(&toolchain), script);
+    let shell = |user, network, script: &str| enter(root, Some(&toolchain), user, network, script);
+    let offline = |script: &str| shell(USER, Network::Loopback, script);
     report.stage("create the system", || {
         create(root, &args.release)?;
-        stage::run(&mut shell("update-ca-certificates"))
+        let setup = format!("update-ca-certificates; useradd --create-home {USER}; chown --recursive {USER}: .");
+        stage::must(&mut shell("root", Network::Host, &setup))?;
+        stage::run(&mut shell(USER, Network::Host, "cargo fetch --locked --quiet"))
     });
     if report.has_failed() {
         return Ok(());
     }
     let is_selected = |part: &str| args.only.as_deref().is_none_or(|only| only == part);
-    // The installation comes first, because the tests install more packages than the README requires for it.
-    if is_selected("install") {
-        report.command("install and run", &mut shell(&install));
-        // The tests' time and disk space must be those of a cold run.
-        stage::must(&mut shell("rm -rf target ferrite-data ~/.cargo"))?;
-    }
     if is_selected("test") {
-        report.command(TEST_COMMAND, &mut shell(TEST_COMMAND));
-        let mut du = Command::new("du");
-        du.args(["--summarize", "--si", "--total", "ferrite/target", "root", "usr"]);
-        report.notes.push(stage::output(du.current_dir(root))?);
+        report.command(RUN_COMMAND, &mut offline(&with_cargo));
+        report.command(TEST_COMMAND, &mut offline(TEST_COMMAND));
+        report
+            .notes
+            .push(stage::output(&mut offline("du --summarize --si --total . ~"))?);
+    }
+    if is_selected("install") {
+        let script = format!("{INSTALL_COMMAND} --offline\nrm -rf ferrite-data\n{installed}");
+        report.command("cargo install", &mut offline(&script));
+    }
+    // This comes last, because it installs more packages than the README requires.
+    if is_selected("rest") {
+        let script = format!("chown --recursive root: .; CARGO_HOME=~{USER}/.cargo {REST_COMMAND}");
+        report.command(REST_COMMAND, &mut shell("root", Network::Host, &script));
     }
     Ok(())
 }
@@ -110,35 +132,34 @@ fn create(root: &Path, release: &str) -> Result<()> {
     )
 }
 
-/// Returns a command that runs `script` in the system's `/ferrite`. Without a Rust toolchain, its only network is loopback.
-fn enter(root: &Path, toolchain: Option<&Path>, script: &str) -> Command {
+/// Returns a command that runs `script` in the system's `/ferrite`.
+fn enter(root: &Path, toolchain: Option<&Path>, user: &str, network: Network, script: &str) -> Command {
     let mut command = Command::new("unshare");
-    command.args(toolchain.is_none().then_some("--net"));
+    command.args((network == Network::Loopback).then_some("--net"));
     command.args(["--mount", "--pid", "--kill-child", "bash"]);
     command.arg(workspace::root().join("xtask/src/new_machine.sh"));
-    command.arg(root).arg(toolchain.unwrap_or(Path::new(""))).arg(script);
+    command.arg(root).arg(toolchain.unwrap_or(Path::new(""))).args([user, script]);
     command.stdin(Stdio::null());
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.envs(std::env::vars().filter(|(name, _)| NETWORK_VARIABLES.contains(&name.to_lowercase().as_str())));
     command
 }
 
-/// Returns the commands that precede the tests in the README's first section, with checks of their output.
-fn install_script(readme: &str) -> Result<String> {
+/// Returns a script that starts the server, and checks the output of the README's first example. `program` runs `ferrite`.
+fn first_steps(program: &str) -> Result<String> {
+    let readme = fs::read_to_string(workspace::root().join("README.md"))?;
+    for command in [RUN_COMMAND, TEST_COMMAND, INSTALL_COMMAND, REST_COMMAND] {
+        ensure!(readme.contains(command), "the README lacks `{command}`");
+    }
     let (_, rest) = readme
         .split_once(README_SECTION)
-        .context("the README has no section on installing")?;
-    let steps = docs::steps(rest.split("\n## ").next().unwrap_or(rest))?;
-    let command_of = |step: &docs::Step| step.command.split(" #").next().unwrap_or_default().trim().to_owned();
-    ensure!(
-        steps.iter().any(|step| command_of(step) == TEST_COMMAND),
-        "the README lacks `{TEST_COMMAND}`"
-    );
-    let mut script = String::new();
-    for step in steps.iter().take_while(|step| !step.command.starts_with("cargo xtask")) {
-        match &step.output[..] {
-            [] => script += &format!("{}\n", step.command),
-            lines => script += &format!("test \"$({})\" = '{}'\n", step.command, lines.join("\n")),
+        .context("the README lacks its first section")?;
+    let mut script = format!("{program} server &\n");
+    script += "until (: </dev/tcp/127.0.0.1/2379) 2>/dev/null; do kill -0 $!; sleep 1; done\n";
+    for step in docs::steps(rest.split("\n## ").next().unwrap_or(rest))? {
+        if let Some((_, arguments)) = step.command.split_once(" -- ctl ") {
+            let expected = step.output.join("\n");
+            script += &format!("output=$({program} ctl {arguments})\ntest \"$output\" = '{expected}'\n");
         }
     }
     Ok(script)
@@ -149,11 +170,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_readme_installs_starts_and_reads() {
-        let script = install_script(&fs::read_to_string(workspace::root().join("README.md")).unwrap()).unwrap();
-        assert!(script.starts_with("cargo install "), "{script}");
+    fn the_readme_starts_a_server_and_reads_from_it() {
+        let script = first_steps("cargo run --").unwrap();
+        assert!(script.starts_with(RUN_COMMAND), "{script}");
         assert!(
-            script.ends_with("test \"$(ferrite ctl get greeting)\" = 'hello'\n"),
+            script.ends_with("ctl get greeting)\ntest \"$output\" = 'hello'\n"),
             "{script}"
         );
     }

@@ -1,9 +1,8 @@
 # shellcheck shell=bash
-# ROOT TOOLCHAIN SCRIPT: runs SCRIPT in /ferrite of the system in ROOT. An empty TOOLCHAIN means no Rust, and a new network
-# namespace.
+# ROOT TOOLCHAIN USER SCRIPT: runs SCRIPT as USER in /ferrite of the system in ROOT. An empty TOOLCHAIN means no Rust.
 # It runs in its own mount and PID namespaces, so no mount or process remains afterwards.
 set -euo pipefail
-root=$1 toolchain=$2 script=$3
+root=$1 toolchain=$2 user=$3 script=$4
 
 # Installed packages must not start their services.
 printf '#!/bin/sh\nexit 101\n' >"$root/usr/sbin/policy-rc.d"
@@ -13,9 +12,9 @@ mkdir -p "$root/opt/rust" "$root/host"
 mount --bind "$root" "$root"
 if [[ $toolchain ]]; then
   mount --bind --read-only "$toolchain" "$root/opt/rust"
-else
-  ip link set lo up
 fi
+# It is down in a new network namespace.
+ip link set lo up
 mount --rbind /dev "$root/dev"
 mount --rbind /sys "$root/sys"
 mount --types proc proc "$root/proc"
@@ -27,7 +26,8 @@ hash -r
 umount --lazy /host
 
 cd /ferrite
-export HOME=~root
+HOME=$(getent passwd "$user" | cut -d : -f 6)
+export HOME
 export PATH=$HOME/.cargo/bin:/opt/rust/bin:$PATH
 # `|| exit` keeps this shell as process 1, which reaps the orphans of the tests.
-bash -e -c "$script" || exit
+setpriv --reuid "$user" --regid "$user" --init-groups bash -e -c "$script" || exit

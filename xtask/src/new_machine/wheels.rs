@@ -4,20 +4,23 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
-use super::{bootstrap, enter, install_script};
+use super::{Network, bootstrap, enter, first_steps};
 use crate::bindings::{Language, fixtures};
 use crate::stage::{self, Outcome, Report};
 use crate::test::docs;
 use crate::{needs, system, tools, workspace};
 
 pub fn run(report: &mut Report, root: &Path, release: &str) -> Result<()> {
-    system::ensure_with(&[needs::VENV, ("ip", "iproute2")])?;
+    system::ensure_with(&[needs::VENV])?;
     let script = script()?;
     report.stage("create the system", || create(root, release));
     if !report.has_failed() {
-        report.command("install, run and test", &mut enter(root, None, &script));
+        report.command(
+            "install, run and test",
+            &mut enter(root, None, "root", Network::Loopback, &script),
+        );
     }
     Ok(())
 }
@@ -41,13 +44,14 @@ fn create(root: &Path, release: &str) -> Result<Outcome> {
     Ok(Outcome::Passed)
 }
 
-/// Returns the README's first commands with the wheels in place of `cargo install`, and then runs the files of [`create`].
+/// Returns the README's first commands with the wheels in place of cargo, and then runs the files of [`create`].
 fn script() -> Result<String> {
-    let install = docs::block_after("README.md", "without Rust")?;
-    let with_cargo = install_script(&fs::read_to_string(workspace::root().join("README.md"))?)?;
-    let (_, commands) = with_cargo.split_once('\n').context("the README has no commands")?;
+    let block = docs::block_after("docs/operate/install.md", "## With pip")?;
+    let install = block.lines().next().unwrap_or_default();
+    let commands = first_steps("ferrite")?;
     Ok(format!(
-        "{install}{commands}test \"$(python transaction.py)\" = 70\n\
+        "python3 -m venv .venv\n. .venv/bin/activate\n{install}\n\
+         {commands}test \"$(python transaction.py)\" = 70\n\
          pip install --quiet --no-index --find-links downloads pytest\n\
          pytest test_greeting.py\n"
     ))
