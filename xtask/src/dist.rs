@@ -30,7 +30,7 @@ pub struct Args {
     /// Package the debug build, to test the packaging quickly.
     #[arg(long)]
     dev: bool,
-    /// Package the build of `cargo install`, without PGO.
+    /// Build the server with LTO only, without PGO.
     #[arg(long)]
     no_pgo: bool,
 }

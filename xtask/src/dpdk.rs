@@ -18,13 +18,13 @@ pub fn needs() -> Vec<Need> {
     [needs::DPDK, needs::NETWORK, &needs::of_tests(PROXY)].concat()
 }
 
-/// Passes `run` a cargo `subcommand` that selects the code that only the feature compiles, if DPDK is installed.
-pub fn check(subcommand: &str, run: impl FnOnce(&mut Command) -> Result<Outcome>) -> Result<Outcome> {
+/// Lints the code that only the feature compiles, if DPDK is installed.
+pub fn clippy() -> Result<Outcome> {
     if !system::has(needs::LIBDPDK.0) {
         return Ok(Outcome::Skipped(format!("{} is not installed", needs::LIBDPDK.1)));
     }
-    let mut cargo = workspace::cargo(&[subcommand, "--workspace", "--locked", "--quiet", FEATURE]);
-    run(cargo.arg("--test=cache_proxy"))
+    let mut cargo = workspace::cargo(&["clippy", "--workspace", "--locked", "--quiet", FEATURE]);
+    stage::run(cargo.args(["--test=cache_proxy", "--", "-D", "warnings"]))
 }
 
 /// Runs the tests whose names contain `filter`. It replaces the proxy's binary with one that has the feature. `selection` is that

@@ -1,5 +1,7 @@
 //! The system packages that each task requires. [`crate::system`] installs them.
 
+use crate::workspace::CLUSTER_TESTS;
+
 /// A program name or an absolute path, and the Debian package that provides it.
 pub type Need = (&'static str, &'static str);
 
@@ -81,7 +83,7 @@ pub fn of_build(package: &str) -> &'static [Need] {
 /// What the tests of a workspace package fail without.
 pub fn of_tests(package: &str) -> Vec<Need> {
     match package {
-        "ferrite-server" => vec![OPENSSL, KILL],
+        CLUSTER_TESTS => vec![OPENSSL, KILL],
         "ferrite-build-cache" => vec![CURL, PYTHON, KILL],
         "ferrite-cache-proxy" => [CACHE_SERVERS, CACHE_PROXY_TESTS, &[KILL]].concat(),
         "xtask" => vec![GIT],
@@ -94,7 +96,7 @@ pub fn of_optional_tests(package: &str) -> Vec<Need> {
     match package {
         "ferrite-engine" => DISKS.to_vec(),
         "ferrite-rocksdb-table" => vec![ROCKSDB],
-        "ferrite-server" => [DISKS, NETWORK, &[ETCD, ROCKSDB, ("etcdctl", "etcd-client")]].concat(),
+        CLUSTER_TESTS => [DISKS, NETWORK, &[ETCD, ROCKSDB, ("etcdctl", "etcd-client")]].concat(),
         "ferrite-build-cache" => vec![CCACHE],
         "ferrite-redis-model" => vec![REDIS],
         "ferrite-thumbnails" => IMAGE_TOOLS.to_vec(),

@@ -41,6 +41,15 @@ fn parse(metadata: &Value) -> Option<Vec<Package>> {
     metadata["packages"].as_array()?.iter().map(package).collect()
 }
 
+/// Returns the cargo flags that select `packages`, with the dependencies of the workspace build.
+pub fn flags<'a>(packages: impl IntoIterator<Item = &'a Package>) -> Vec<String> {
+    let names = packages.into_iter().map(|package| package.name.as_str());
+    names
+        .chain([workspace::FEATURES])
+        .map(|name| format!("--package={name}"))
+        .collect()
+}
+
 /// Returns the values of `-p` and `--package` in cargo's `arguments`.
 pub fn named<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
     let mut words = arguments.iter().copied().take_while(|word| *word != "--");

@@ -1,4 +1,4 @@
-//! `test`: the whole test suite, or a part of it.
+//! `test`: the tests that `cargo test` leaves out, or a chosen part of all tests.
 
 pub mod clients;
 mod dashboard;
@@ -29,10 +29,11 @@ const SIMULATIONS: [(&str, &[&str], &str); 7] = [
 ];
 const QUICK_SEEDS: &str = "4";
 
-/// Run the tests.
+/// Run the tests that `cargo test` leaves out.
 ///
-/// Without arguments, runs what CI runs: all Rust tests, the simulator, the client bindings,
-/// TiKV's Go client, Redis libraries, the dashboard, and the commands in the README and the tutorials.
+/// Without arguments, runs the long tests on real processes, those that require root or other programs,
+/// longer simulations, the services, the client bindings, TiKV's Rust and Go clients, Redis libraries,
+/// the dashboard, and the commands in the README and the manual.
 ///
 ///   cargo xtask test --quick                  changed crates and a few simulator seeds
 ///   cargo xtask test -p ferrite-engine crash  passes the arguments to `cargo test`
@@ -56,7 +57,7 @@ pub struct Args {
     /// Install the prerequisites and build all tests, but run none.
     #[arg(long, group = "suite")]
     build: bool,
-    /// Run the commands in these pages [default: the README and the tutorials].
+    /// Run the commands in these pages [default: the README and the manual].
     #[arg(long, group = "suite", num_args = 0.., value_name = "PAGE")]
     docs: Option<Vec<String>>,
     /// Test the dashboard in headless Chromium.
@@ -106,7 +107,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Args { functions: true, .. } => clients::functions(&mut report, &args.rounds),
         Args { rav1e: true, .. } => rav1e(&mut report)?,
         Args { dpdk: true, .. } => dpdk::test(&mut report, &["--workspace".into()], "dpdk::"),
-        _ if args.cargo.is_empty() => everything(&mut report)?,
+        _ if args.cargo.is_empty() => beyond_cargo_test(&mut report)?,
         _ => selection(&mut report, &args.cargo)?,
     }
     Ok(report.finish())
@@ -125,18 +126,22 @@ fn build(report: &mut Report) -> Result<Available> {
     Ok(available)
 }
 
-fn everything(report: &mut Report) -> Result<()> {
+fn beyond_cargo_test(report: &mut Report) -> Result<()> {
     let available = build(report)?;
     if report.has_failed() {
         return Ok(());
     }
+    let selection = available.beyond_default(&packages::all()?);
     // These only compute, and the other tests mostly wait for timers and processes.
     let mut background = Vec::from_iter(clients::compile_go().map(|go| ("compile TiKV's Go client", go)));
     background.extend(SIMULATIONS.map(|(name, workload, seeds)| (name, simulation(workload, seeds))));
     report.with_background(background, |report| {
-        rust_tests(report, &available.workspace(), &available, "default");
+        rust_tests(report, &selection, &[]);
+        let mut external = workspace::cargo(&["test", "--locked", "--quiet", "--no-fail-fast", "--test=suite"]);
+        external.args(["--", "--ignored", "external::"]);
+        output::stage(report, "database tests that require root or other programs", &mut external);
         let mut doctests = workspace::cargo(&["test", "--locked", "--doc", "--quiet"]);
-        report.command("doctests", doctests.args(available.workspace()));
+        report.command("doctests", doctests.args(&selection));
         bindings::short_test(report);
         clients::go(report);
         clients::redis_short(report);
@@ -156,7 +161,7 @@ fn everything(report: &mut Report) -> Result<()> {
 
 fn simulation(workload: &[&str], seeds: &str) -> Command {
     let mut command = sim::command();
-    command.args(workload).args(["--seeds", seeds]);
+    command.args(workload).args(["--start", "0", "--seeds", seeds]);
     command
 }
 
@@ -169,12 +174,7 @@ fn quick(report: &mut Report, since: Option<&str>) -> Result<()> {
         eprintln!("no crate has changed; use --since to compare with an earlier revision");
     } else if !tested.is_empty() {
         build_server_for(tested.iter().copied())?;
-        let names = tested
-            .iter()
-            .map(|package| package.name.as_str())
-            .chain([workspace::FEATURES]);
-        let selection: Vec<String> = names.map(|name| format!("--package={name}")).collect();
-        rust_tests(report, &selection, &available, "quick");
+        rust_tests(report, &packages::flags(tested), &["--skip", "chaos::"]);
     }
     if !report.has_failed() {
         report.command("build the simulator", &mut workspace::build(Profile::Dev, &["ferrite-sim"]));
@@ -218,22 +218,22 @@ fn build_server_for<'a>(packages: impl IntoIterator<Item = &'a Package>) -> Resu
     Ok(())
 }
 
-/// Runs unit and integration tests with a profile of `.config/nextest.toml`.
-fn rust_tests(report: &mut Report, selection: &[String], available: &Available, profile: &str) {
-    let name = "unit and integration tests";
-    let mut test = match prerequisites::nextest() {
-        Ok(nextest) => Command::new(nextest),
-        Err(error) => return report.stage(name, || Err(error)),
-    };
-    workspace::configure(&mut test);
-    test.args(["nextest", "run", "--locked", "--profile", profile]);
-    test.args(selection).args(available.nextest_filter());
-    if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
-        // Two slots per core, because most tests wait for other processes. CPU-bound tests take both.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        test.arg(format!("--test-threads={}", 2 * cores));
+/// Runs unit and integration tests. `filter` has arguments of the test harness.
+///
+/// nextest is faster than cargo, because it runs the tests of several binaries at once. It also lists the slow ones.
+fn rust_tests(report: &mut Report, selection: &[String], filter: &[&str]) {
+    let mut test = workspace::cargo(&["test", "--tests", "--no-fail-fast"]);
+    if let Ok(nextest) = prerequisites::nextest() {
+        test = Command::new(nextest);
+        workspace::configure(test.args(["nextest", "run"]));
+        if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
+            // Two slots per core, because most tests wait for other processes. CPU-bound tests take both.
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            test.arg(format!("--test-threads={}", 2 * cores));
+        }
     }
-    output::stage(report, name, &mut test);
+    test.arg("--locked").args(selection).arg("--").args(filter);
+    output::stage(report, "unit and integration tests", &mut test);
 }
 
 fn rav1e(report: &mut Report) -> Result<()> {

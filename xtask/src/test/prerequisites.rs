@@ -1,6 +1,6 @@
 //! Installs what the tests require before the workspace is compiled, and determines which tests this machine can run.
 //!
-//! Only a C compiler, make and nextest are mandatory. Anything else that cannot be installed is reported at once, and the tests that
+//! Only a C compiler and make are mandatory. Anything else that cannot be installed is reported at once, and the tests that
 //! require it are skipped. In CI it is a failure.
 
 use std::path::PathBuf;
@@ -37,10 +37,10 @@ impl Available {
         std::iter::once("--workspace".to_owned()).chain(excluded).collect()
     }
 
-    /// The nextest flag that leaves out the packages that cannot be tested.
-    pub fn nextest_filter(&self) -> Option<String> {
-        let terms: Vec<String> = self.untested.iter().map(|name| format!("not package({name})")).collect();
-        (!terms.is_empty()).then(|| format!("--filterset={}", terms.join(" & ")))
+    /// The cargo flags that select every package that can be tested, except those that `cargo test` selects.
+    pub fn beyond_default(&self, packages: &[Package]) -> Vec<String> {
+        let is_selected = |package: &&Package| !package.is_default && self.can_test(package);
+        packages::flags(packages.iter().filter(is_selected))
     }
 
     /// Checks each package with `ensure`, and reports those whose tests are skipped.
@@ -69,20 +69,16 @@ pub fn install_all(report: &mut Report) -> Result<Available> {
         let mut all = [needs_of(&packages), needs::of_docs(), dashboard::needs(), dpdk::needs()].concat();
         all.extend(Language::ALL.iter().flat_map(|language| language.needs()));
         all.extend([needs::GO, needs::VENV]);
-        std::thread::scope(|scope| {
-            // Compiling nextest uses the CPU time that the downloads leave idle.
-            let nextest = scope.spawn(nextest);
-            optional(system::ensure_with(&all))?;
-            optional(dashboard::install())?;
-            optional(bindings::install_gevent())?;
-            optional(bindings::fixtures::install_pytest())?;
-            optional(tools::junit())?;
-            optional(clients::install_go())?;
-            optional(clients::redis_libraries())?;
-            optional(tools::s3_server())?;
-            nextest.join().expect("installing does not panic")?;
-            Ok(Outcome::Passed)
-        })
+        optional(system::ensure_with(&all))?;
+        optional(dashboard::install())?;
+        optional(bindings::install_gevent())?;
+        optional(bindings::fixtures::install_pytest())?;
+        optional(tools::junit())?;
+        optional(clients::install_go())?;
+        optional(clients::redis_libraries())?;
+        optional(tools::s3_server())?;
+        optional(nextest())?;
+        Ok(Outcome::Passed)
     });
     Ok(Available::of(report, &packages, system::ensure_with))
 }
@@ -91,15 +87,14 @@ pub fn install_all(report: &mut Report) -> Result<Available> {
 pub fn install(report: &mut Report, packages: &[Package]) -> Result<Available> {
     system::ensure()?;
     optional(system::ensure_with(&needs_of(packages)))?;
-    if packages.iter().any(|package| package.name == "ferrite-server") {
+    if packages.iter().any(|package| package.name == workspace::CLUSTER_TESTS) {
         optional(tools::s3_server())?;
     }
     Ok(Available::of(report, packages, system::ensure_with))
 }
 
 pub fn nextest() -> Result<PathBuf> {
-    let flags = ["--no-default-features", "--features=default-no-update"];
-    tools::cargo_tool("cargo-nextest", "0.9.132", &flags)
+    tools::cargo_tool("cargo-nextest", "0.9.132")
 }
 
 fn needs_of(packages: &[Package]) -> Vec<Need> {
@@ -131,12 +126,10 @@ mod tests {
             })
         };
         assert_eq!(without("c++").workspace(), ["--workspace", "--exclude=ferrite-thumbnails"]);
-        assert_eq!(without("c++").nextest_filter(), None);
         assert_eq!(without("memcached").workspace(), ["--workspace"]);
-        assert_eq!(
-            without("memcached").nextest_filter().unwrap(),
-            "--filterset=not package(ferrite-cache-proxy)"
-        );
+        let tested = without("memcached").beyond_default(&packages);
+        let is_tested = |name| tested.contains(&format!("--package=ferrite-{name}"));
+        assert_eq!(["cache-proxy", "engine", "thumbnails"].map(is_tested), [false, false, true]);
         let without_etcd = without("etcd");
         assert!(packages.iter().all(|package| without_etcd.can_test(package)));
     }
