@@ -34,9 +34,11 @@ pub enum AbortKind {
     LevelTooLow,
     /// Any other error, usually an invalid request.
     Other,
+    /// A transactional request to an API V2 store has no keyspace. Such a store accepts V1 requests, but only for TiDB's keys.
+    MissingKeyspace,
 }
 
-const MARKERS: [(&str, AbortKind); 13] = [
+const MARKERS: [(&str, AbortKind); 14] = [
     ("PessimisticLock", AbortKind::LockLost),
     ("LockTypeNotMatch", AbortKind::LockLost),
     ("changed their history", AbortKind::BrokenHistory),
@@ -46,6 +48,7 @@ const MARKERS: [(&str, AbortKind); 13] = [
     ("storage engine failed", AbortKind::StoreFailure),
     ("is damaged", AbortKind::StoreFailure),
     ("holds data of API", AbortKind::ApiVersionMismatch),
+    ("not a transactional key", AbortKind::MissingKeyspace),
     ("does not support transactions", AbortKind::NoTransactions),
     ("that is not a counter", AbortKind::NotNumeric),
     ("would overflow its counter", AbortKind::Overflow),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::Ts;
 use bytes::Bytes;
 
-use crate::CommitToken;
+use crate::{AbortKind, CommitToken};
 
 const NOT_PD: &str = "the server is not a placement driver (PD): this may be a store's port or a status port; \
                       use PD's client address, which has port 2379 by default";
@@ -93,7 +93,7 @@ pub enum Error {
     #[error("region {region}: {message}")]
     Region { region: u64, message: String },
     /// A store rejected the request.
-    #[error("store rejected the request: {message}")]
+    #[error("store rejected the request: {message}{}", keyspace_advice(.message))]
     Refused { message: String },
     /// Another transaction wrote a key of this one after it began. Nothing was committed.
     #[error("transaction {start_ts} conflicts with {conflict_ts}, which was committed at {conflict_commit_ts}")]
@@ -279,6 +279,16 @@ fn describe(status: &tonic::Status) -> &str {
     }
 }
 
+/// Names the option to change if a store's `message` means that the client has the wrong API version.
+fn keyspace_advice(message: &str) -> &'static str {
+    match AbortKind::decode(message) {
+        AbortKind::ApiVersionMismatch | AbortKind::MissingKeyspace => {
+            "; on API V2, set the client option `keyspace` (`api` in Rust), for example to DEFAULT; on API V1, omit it"
+        }
+        _ => "",
+    }
+}
+
 /// Returns true if the server rejected the request permanently.
 pub(crate) fn is_rejection(status: &tonic::Status) -> bool {
     use tonic::Code::*;
@@ -340,6 +350,15 @@ mod tests {
             assert!(!is_rejection(&broken), "{broken:?}");
             assert!(is_rejection(&tonic::Status::new(broken.code(), "from the store")));
         }
+    }
+
+    #[test]
+    fn a_missing_keyspace_names_the_option() {
+        let text = |message: &str| Error::Refused { message: message.into() }.to_string();
+        for message in ["store holds data of API V2", "key is not a transactional key"] {
+            assert!(text(message).contains("set the client option `keyspace`"), "{message}");
+        }
+        assert_eq!(text("disk is full"), "store rejected the request: disk is full");
     }
 
     #[test]

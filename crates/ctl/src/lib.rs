@@ -429,6 +429,7 @@ async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {
 
 /// Adds advice to an error that does not include any.
 fn advise(error: anyhow::Error) -> anyhow::Error {
+    use client::AbortKind::{ApiVersionMismatch, MissingKeyspace};
     let Some(failed) = error.downcast_ref::<client::Error>() else {
         return error;
     };
@@ -444,7 +445,7 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
         (client::Error::Tls { .. } | client::Error::Certificates(_), _) => {
             error.context("check --ca-path, --cert-path and --key-path")
         }
-        _ if failed.abort_kind() == Some(client::AbortKind::ApiVersionMismatch) => {
+        _ if matches!(failed.abort_kind(), Some(ApiVersionMismatch | MissingKeyspace)) => {
             error.context("API V2 requires a keyspace, such as `--keyspace DEFAULT`, and API V1 has none")
         }
         (_, Hint::Retry) => error.context("the request timed out; check `ferrite ctl store`, or raise --timeout"),

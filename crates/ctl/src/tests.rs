@@ -18,6 +18,15 @@ fn bytes_print_as_they_are_typed() {
 }
 
 #[test]
+fn a_missing_keyspace_names_the_flag() {
+    let raw = storage::raw::Error::ApiVersion { store: "V2", request: 0 };
+    for message in [raw.to_string(), storage::txn::Error::KeyMode.to_string()] {
+        let advised = advise(client::Error::Refused { message }.into());
+        assert!(advised.to_string().contains("--keyspace DEFAULT"), "{advised:#}");
+    }
+}
+
+#[test]
 fn bad_escapes_are_reported() {
     for (form, text) in [
         (Form::Plain, r"a\q"),
