@@ -1,0 +1,45 @@
+# shellcheck shell=bash
+# Sets up the namespaces of a page. Names that start with _ belong to the runner, so that a page cannot overwrite them by accident.
+set -e
+(($$ == 1)) || { echo "this script changes mounts; run it with cargo xtask test --docs" >&2; exit 2; }
+_dir=$PWD
+ip link set lo up
+
+# Covers a directory with a private one that links to its entries, except those of an installed Ferrite. An overlay would be
+# shorter, but a user namespace cannot put one over a directory that contains mounts, as /etc does in a container.
+_make_private() {
+  local original=/dev/shm/host$1 private=$_dir/private$1
+  mkdir -p "$original" "$private"
+  mount --rbind "$1" "$original"
+  find "$original" -mindepth 1 -maxdepth 1 \( ! -name 'ferrite*' -o "${_needed[@]}" \) \
+    \( -type l -exec cp -P -t "$private" {} + -o -exec ln -s -t "$private" {} + \)
+  mount --bind "$private" "$1"
+}
+
+# The checkout and the build may themselves be in a directory such as /tmp/ferrite.
+_needed=(-false)
+for _path in "$_dir" "$(realpath home/docs)" "$(realpath -m home/target/debug)"; do
+  while [[ $_path ]]; do
+    _needed+=(-o -path "/dev/shm/host$_path")
+    _path=${_path%/*}
+  done
+done
+
+# A page that is run by root must not install anything on the machine.
+mount --bind "$_dir" "$_dir"
+mount -o remount,bind,ro /
+systemctl() { echo "a page cannot use systemd; mark the block no-run" >&2; return 1; }
+
+mount -t tmpfs tmpfs /dev/shm
+for _path in /etc /mnt /srv /tmp /var/backups /var/cache /var/lib /var/log; do
+  if [[ -d $_path ]]; then _make_private "$_path"; fi
+done
+mkdir -p /etc/ferrite /var/lib/ferrite
+rm -f "$_dir/private/etc/hosts"
+echo "127.0.0.1 localhost $HOSTNAME" >"$_dir/private/etc/hosts"
+
+if [[ $API != v1 ]]; then
+  export FERRITE_CONFIG=$_dir/api.toml
+  printf '[server]\napi-version = "%s"\n' "$API" >"$FERRITE_CONFIG"
+fi
+cd "$HOME"
