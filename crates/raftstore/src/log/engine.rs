@@ -96,8 +96,8 @@ impl fmt::Debug for EngineLog {
 impl EngineLog {
     /// Opens or creates the log, and makes its contents durable.
     ///
-    /// A torn tail is truncated only if it was never synced (`synced_marker`). If a later sync fails, `on_failed_sync` runs on
-    /// the thread that requested it.
+    /// A torn tail is truncated unless `synced_marker` shows that it was synced. If a later sync fails, `on_failed_sync` runs
+    /// on the thread that requested it.
     pub fn open(dir: &Path, config: &LogConfig, on_failed_sync: OnFailedSync) -> Result<EngineLog> {
         EngineLog::open_waiting(dir, config, on_failed_sync, Space::default())
     }

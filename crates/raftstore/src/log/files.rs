@@ -1,7 +1,7 @@
 //! The file system layer under the Raft log. It adds three things to the `raft-engine` crate:
 //!
 //! - A failed sync produces one clear error instead of a panic, and the next start rewrites the file that it affected.
-//! - Recovery never truncates synced data ([`SyncedMarker`]).
+//! - Recovery never truncates data that is known to be synced ([`SyncedMarker`]).
 //! - Syncing a new file is as cheap as syncing a recycled one ([`ZerosAhead`]).
 
 use std::io::{self, Seek, SeekFrom, Write};
