@@ -1,9 +1,8 @@
 //! Rules for all text files: no machine-specific paths or hosts, no dead links, and clean line endings.
 
-use std::path::Path;
+mod links;
 
 use super::{Fault, File, Rule};
-use crate::workspace;
 
 pub fn rules() -> Vec<Rule> {
     vec![
@@ -24,8 +23,8 @@ pub fn rules() -> Vec<Rule> {
         },
         Rule {
             name: "dead-link",
-            reason: "relative links in Markdown must point to files that exist",
-            find: dead_link,
+            reason: "links, and paths of the manual in source files and in released programs, must lead to a page and its heading",
+            find: links::dead_link,
         },
         Rule {
             name: "line-end",
@@ -81,36 +80,6 @@ fn registry(file: &File) -> Vec<Fault> {
         .collect()
 }
 
-fn dead_link(file: &File) -> Vec<Fault> {
-    if !file.path.ends_with(".md") {
-        return vec![];
-    }
-    let folder = Path::new(&file.path).parent().unwrap_or(Path::new(""));
-    let mut found = vec![];
-    let mut is_code = false;
-    for (line, text) in file.lines() {
-        is_code ^= text.starts_with("```");
-        let links = if is_code { "" } else { text };
-        for rest in links.split("](").skip(1) {
-            let link = rest
-                .split(')')
-                .next()
-                .unwrap_or_default()
-                .split('#')
-                .next()
-                .unwrap_or_default();
-            let outside = link.is_empty() || link.contains("://") || link.starts_with("mailto:");
-            if !outside && !workspace::root().join(folder).join(link).exists() {
-                found.push(Fault {
-                    line,
-                    what: format!("no file {link}"),
-                });
-            }
-        }
-    }
-    found
-}
-
 fn line_end(file: &File) -> Vec<Fault> {
     let ours = [".rs", ".md", ".toml", ".proto", "run"]
         .iter()
@@ -153,12 +122,6 @@ mod tests {
             concat!(".inter", "nal")
         );
         assert_eq!(must_find(rules(), "private-host", "README.md", &text), [2]);
-    }
-
-    #[test]
-    fn links_lead_somewhere() {
-        let text = "[a](STYLE.md) [b](https://example.com) [c](#part)\n[d](docs/no-such-file.md)\n```\n[](int e) {}\n```\n";
-        assert_eq!(must_find(rules(), "dead-link", "README.md", text), [2]);
     }
 
     #[test]

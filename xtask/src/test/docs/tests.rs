@@ -49,7 +49,7 @@ fn mistakes_in_a_page_are_rejected() {
         "```sh no-run\n```\n",
         "<!-- no-run: -->\n",
     ] {
-        assert!(jobs_of("docs/operate/a.md", page).is_err(), "{page}");
+        assert!(jobs_of("docs/quick-start.md", page).is_err(), "{page}");
     }
 }
 
