@@ -1,6 +1,6 @@
 //! Runs the commands in the README and the manual. docs/internals/writing-docs.md describes what a page can contain.
 //!
-//! `page` finds the commands in the Markdown, `script` turns them into a bash script, and `sandbox` runs it in namespaces of its own.
+//! `page` finds the commands in the Markdown, `script` turns them into a bash script, and `sandbox` runs it in isolation.
 
 mod page;
 mod pattern;

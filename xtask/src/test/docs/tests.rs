@@ -28,7 +28,8 @@ fn check(markdown: &str, error: Option<&str>) {
 
 #[test]
 fn console_blocks_separate_commands_from_output() {
-    let page = "<!-- test: true -->\n```sh no-run\nfalse\n```\n1. Item\n   ```console\n   $ cat <<EOF\n   a\n   EOF\n   ...\n   a\n   ```\n";
+    let page = "<!-- test: true -->\n```sh no-run\nfalse\n```\n\
+        1. Item\n   ```console\n   $ cat <<EOF\n   a\n   EOF\n   ...\n   a\n   ```\n";
     let steps = steps(page).unwrap();
     let found: Vec<_> = steps
         .iter()

@@ -1,4 +1,4 @@
-//! Finds links in Markdown, and paths of the manual in other files, that lead to no file, to no heading, or to a page that has moved.
+//! Finds links in Markdown, and paths of the manual in other files, whose page or heading is missing or has moved.
 
 use std::collections::BTreeSet;
 use std::fs;
