@@ -36,9 +36,11 @@ pub enum AbortKind {
     Other,
     /// A transactional request to an API V2 store has no keyspace. Such a store accepts V1 requests, but only for TiDB's keys.
     MissingKeyspace,
+    /// The client's certificate has no grant for the request. A tenant that omits its keyspace gets this too.
+    NoGrant,
 }
 
-const MARKERS: [(&str, AbortKind); 14] = [
+const MARKERS: [(&str, AbortKind); 15] = [
     ("PessimisticLock", AbortKind::LockLost),
     ("LockTypeNotMatch", AbortKind::LockLost),
     ("changed their history", AbortKind::BrokenHistory),
@@ -53,6 +55,7 @@ const MARKERS: [(&str, AbortKind); 14] = [
     ("that is not a counter", AbortKind::NotNumeric),
     ("would overflow its counter", AbortKind::Overflow),
     ("requires cluster level", AbortKind::LevelTooLow),
+    ("has no grant to", AbortKind::NoGrant),
 ];
 
 impl AbortKind {

@@ -279,12 +279,13 @@ fn describe(status: &tonic::Status) -> &str {
     }
 }
 
-/// Names the option to change if a store's `message` means that the client has the wrong API version.
+/// Names the option to change if a store's `message` can mean that the keyspace is missing or wrong.
 fn keyspace_advice(message: &str) -> &'static str {
     match AbortKind::decode(message) {
         AbortKind::ApiVersionMismatch | AbortKind::MissingKeyspace => {
             "; on API V2, set the client option `keyspace` (`api` in Rust), for example to DEFAULT; on API V1, omit it"
         }
+        AbortKind::NoGrant => "; on API V2, also check the client option `keyspace` (`api` in Rust)",
         _ => "",
     }
 }
@@ -358,6 +359,7 @@ mod tests {
         for message in ["store holds data of API V2", "key is not a transactional key"] {
             assert!(text(message).contains("set the client option `keyspace`"), "{message}");
         }
+        assert!(text("has no grant to read this key").contains("option `keyspace`"));
         assert_eq!(text("disk is full"), "store rejected the request: disk is full");
     }
 

@@ -429,7 +429,7 @@ async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {
 
 /// Adds advice to an error that does not include any.
 fn advise(error: anyhow::Error) -> anyhow::Error {
-    use client::AbortKind::{ApiVersionMismatch, MissingKeyspace};
+    use client::AbortKind::{ApiVersionMismatch, MissingKeyspace, NoGrant};
     let Some(failed) = error.downcast_ref::<client::Error>() else {
         return error;
     };
@@ -448,6 +448,7 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
         _ if matches!(failed.abort_kind(), Some(ApiVersionMismatch | MissingKeyspace)) => {
             error.context("API V2 requires a keyspace, such as `--keyspace DEFAULT`, and API V1 has none")
         }
+        _ if failed.abort_kind() == Some(NoGrant) => error.context("check the certificate's grants, and --keyspace on API V2"),
         (_, Hint::Retry) => error.context("the request timed out; check `ferrite ctl store`, or raise --timeout"),
         (_, Hint::Configuration) => error.context("check --pd-addr and --keyspace"),
         (_, Hint::RetryTransaction) => error.context("nothing was committed; retry the transaction"),

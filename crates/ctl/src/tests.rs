@@ -20,9 +20,10 @@ fn bytes_print_as_they_are_typed() {
 #[test]
 fn a_missing_keyspace_names_the_flag() {
     let raw = storage::raw::Error::ApiVersion { store: "V2", request: 0 };
-    for message in [raw.to_string(), storage::txn::Error::KeyMode.to_string()] {
+    let denial = "the certificate has no grant to read this key".to_owned();
+    for message in [raw.to_string(), storage::txn::Error::KeyMode.to_string(), denial] {
         let advised = advise(client::Error::Refused { message }.into());
-        assert!(advised.to_string().contains("--keyspace DEFAULT"), "{advised:#}");
+        assert!(advised.to_string().contains("--keyspace"), "{advised:#}");
     }
 }
 
