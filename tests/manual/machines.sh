@@ -1,0 +1,95 @@
+# shellcheck shell=bash
+# Simulates the machines of docs/operate/deploy.md, so that CI can run the operator's pages as they are written.
+#
+# A page sources this file in a hidden block. Each machine has its own network namespace, /etc/ferrite and /var/lib/ferrite.
+# `ssh`, `scp`, `systemctl` and `journalctl` are stand-ins, so the pages test neither the systemd unit nor the owners of files.
+(($$ == 1)) || { echo "this script changes the network; run it with cargo xtask test --docs" >&2; return 2; }
+
+machines=$HOME/machines
+ip link add machines type bridge
+ip address add 10.0.0.9/24 dev machines
+ip link set machines up
+
+# add_machine N: creates db-N, with the address 10.0.0.N.
+add_machine() {
+  local root=$machines/db-$1
+  mkdir -p "$root/etc/ferrite" "$root/data"
+  echo "10.0.0.$1 db-$1" >>/etc/hosts
+  unshare --net --mount sh -c "echo \$\$ >'$root/init'; exec sleep infinity" &
+  retry test -s "$root/init"
+  ip link add "db-$1" type veth peer name eth0 netns "$(<"$root/init")"
+  ip link set "db-$1" master machines up
+  ssh "db-$1" "mount --bind etc/ferrite /etc/ferrite && mount --bind data /var/lib/ferrite &&
+    ip link set lo up && ip address add 10.0.0.$1/24 dev eth0 && ip link set eth0 up"
+}
+
+# deploy [SED_SCRIPT]: leaves the cluster, files and variables of deploy.md, up to "Check the cluster".
+# The script edits the configuration, which is taken from that page.
+deploy() {
+  local n
+  ferrite ctl certificates db-1 db-2 db-3 admin prometheus
+  (umask 077; openssl rand -hex 32 >master.key)
+  block_of deploy.md ferrite.toml >ferrite.toml
+  for n in 1 2 3; do
+    add_machine $n
+    scp certificates/ca.pem certificates/db-$n.{pem,key} master.key db-$n:/etc/ferrite/
+    sed -e "s/HOST/db-$n/" -e "${1:-}" ferrite.toml >"$machines/db-$n/etc/ferrite/ferrite.toml"
+    ssh db-$n systemctl start --no-block ferrite
+  done
+  eval "$(block_of deploy.md admin.env)"
+  for n in 1 2 3; do ssh db-$n systemctl start ferrite; done
+  retry ferrite ctl rule check --strict
+}
+
+# block_of PAGE FILE: prints the code block that a page saves as FILE.
+block_of() {
+  sed "1,/ file=$2/d; /^\`\`\`/,\$d" "docs/operate/$1"
+}
+
+# edit_config SED_SCRIPT: edits the configuration of every machine, where a page tells the reader to.
+edit_config() {
+  sed --in-place "$1" "$machines"/*/etc/ferrite/ferrite.toml
+}
+
+ssh() {
+  local root=$machines/${1#root@}
+  nsenter --target "$(<"$root/init")" --net --mount env --ignore-environment --chdir="$root" PATH="$PATH" HOME="$root" \
+    bash -c "$(declare -f on_machine); on_machine; ${*:2}"
+}
+
+scp() {
+  local target=${*: -1}
+  target=${target#root@}
+  cp "${@:1:$#-1}" "$machines/${target/:/}"
+}
+
+# Defines the commands that `ssh` can run besides real programs.
+# shellcheck disable=SC2317
+on_machine() {
+  chown() { ls "${@: -1}" >/dev/null; }
+  journalctl() { cat ~/journal; }
+  is_running() { [[ -s ~/pid ]] && kill -0 "$(<~/pid)" 2>/dev/null; }
+  is_ready() {
+    local name=${HOME##*/}
+    curl --silent --fail --max-time 5 --output /dev/null --cacert /etc/ferrite/ca.pem \
+      --cert "/etc/ferrite/$name.pem" --key "/etc/ferrite/$name.key" "https://$name:20180/ready"
+  }
+  systemctl() {
+    case $1 in
+      start | enable)
+        is_running || { ferrite server --config /etc/ferrite/ferrite.toml &>>~/journal & echo $! >~/pid; }
+        until [[ $* == *--no-block* ]] || is_ready; do
+          is_running || { journalctl; return 1; }
+          sleep 0.2
+        done
+        ;;
+      stop | disable)
+        if is_running; then kill "$(<~/pid)"; fi
+        while is_running; do sleep 0.1; done
+        ;;
+      restart) systemctl stop && systemctl start ;;
+      reload) kill -HUP "$(<~/pid)" ;;
+      *) echo "systemctl $1 is not simulated" >&2; return 1 ;;
+    esac
+  }
+}
