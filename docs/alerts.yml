@@ -1,4 +1,5 @@
-# Alerts for Prometheus; docs/operate/monitor.md explains each. Scrape the status port of every process as job "ferrite".
+# Alerts for Prometheus; docs/reference/health-codes.md explains each.
+# Scrape the status port of every process as job "ferrite".
 groups:
   # The conditions of `ferrite ctl status`. Every process exports those of the whole cluster. They fire if at least half of
   # the processes agree, so that one process that is cut off does not report an outage.

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! To add a condition, add a row to `condition.rs`, a check to `checks.rs`, a rule to `docs/alerts.yml` and a row to
-//! `docs/operate/monitor.md`. The tests fail until all four agree. Messages must not contain keys.
+//! `docs/reference/health-codes.md`. The tests fail until all four agree. Messages must not contain keys.
 
 mod checks;
 mod condition;

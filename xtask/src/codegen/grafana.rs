@@ -161,7 +161,7 @@ mod tests {
         for text in [
             dashboard(),
             read("docs/alerts.yml"),
-            read("docs/operate/monitor.md"),
+            read("docs/reference/health-codes.md"),
             read("crates/dashboard/src/sampler.rs"),
         ] {
             let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

@@ -13,7 +13,7 @@ use crate::topology::{SafePoint, Store};
 use crate::{NodeState, WriteState};
 
 const ALERTS: &str = include_str!("../../../../docs/alerts.yml");
-const MANUAL: &str = include_str!("../../../../docs/operate/monitor.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/health-codes.md");
 
 /// The PD member has the address `db-0`, and store `n` has `db-n`.
 pub fn healthy(stores: u64) -> Cluster {
