@@ -1,5 +1,6 @@
 //! The client's errors, and hints on how to handle them.
 
+mod abort;
 mod token;
 
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use base::Ts;
 use bytes::Bytes;
 
+pub use self::abort::AbortKind;
 pub use self::token::CommitToken;
 
 const NOT_PD: &str = "the server is not a placement driver (PD): this may be a store's port or a status port; \
@@ -95,7 +97,7 @@ pub enum Error {
     #[error("region {region}: {message}")]
     Region { region: u64, message: String },
     /// A store rejected the request.
-    #[error("store rejected the request: {message}")]
+    #[error("store rejected the request: {message}{}", keyspace_advice(.message))]
     Refused { message: String },
     /// Another transaction wrote a key of this one after it began. Nothing was committed.
     #[error("transaction {start_ts} conflicts with {conflict_ts}, which was committed at {conflict_commit_ts}")]
@@ -281,6 +283,17 @@ fn describe(status: &tonic::Status) -> &str {
     }
 }
 
+/// Names the option to change if a store's `message` can mean that the keyspace is missing or wrong.
+fn keyspace_advice(message: &str) -> &'static str {
+    match AbortKind::decode(message) {
+        AbortKind::ApiVersionMismatch | AbortKind::MissingKeyspace => {
+            "; on API V2, set the client option `keyspace` (`api` in Rust), for example to DEFAULT; on API V1, omit it"
+        }
+        AbortKind::NoGrant => "; on API V2, also check the client option `keyspace` (`api` in Rust)",
+        _ => "",
+    }
+}
+
 /// Returns true if the server rejected the request permanently.
 pub(crate) fn is_rejection(status: &tonic::Status) -> bool {
     use tonic::Code::*;
@@ -342,6 +355,16 @@ mod tests {
             assert!(!is_rejection(&broken), "{broken:?}");
             assert!(is_rejection(&tonic::Status::new(broken.code(), "from the store")));
         }
+    }
+
+    #[test]
+    fn a_missing_keyspace_names_the_option() {
+        let text = |message: &str| Error::Refused { message: message.into() }.to_string();
+        for message in ["store holds data of API V2", "key is not a transactional key"] {
+            assert!(text(message).contains("set the client option `keyspace`"), "{message}");
+        }
+        assert!(text("has no grant to read this key").contains("option `keyspace`"));
+        assert_eq!(text("disk is full"), "store rejected the request: disk is full");
     }
 
     #[test]

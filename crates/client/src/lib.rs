@@ -19,7 +19,6 @@
 //!
 //! The modules form layers, which `tests.rs` lists and enforces.
 
-mod abort;
 mod batch;
 mod cache;
 mod call;
@@ -51,8 +50,7 @@ pub mod routing {
     pub use crate::retry::{Cause, Retry};
 }
 
-pub use abort::AbortKind;
-pub use error::{CommitToken, Error, Hint, PdError, WaitFor};
+pub use error::{AbortKind, CommitToken, Error, Hint, PdError, WaitFor};
 pub use keys::{KeyRange, Pair};
 pub use metrics::{CommandMetrics, Metrics, RequestOutcome};
 pub use options::{Api, ClientOptions, Keyspace, ReadFrom};

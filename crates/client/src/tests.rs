@@ -11,7 +11,7 @@ const LAYERS: [&[&str]; 9] = [
         "simulator",
         "testing",
     ],
-    &["abort", "batch", "cache", "keys", "metrics", "net"],
+    &["batch", "cache", "keys", "metrics", "net"],
     &["call", "routing"],
     &["pd"],
     &["store"],
