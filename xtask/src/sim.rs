@@ -39,8 +39,8 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     let mut report = Report::new("sim");
     report.stage("simulation", || {
-        let mut run = workspace::cargo(&["run", "--locked", "--profile=sim", "--package=ferrite-sim", "--"]);
-        stage::run(run.args(words))
+        let mut run = workspace::cargo(&["run", "--locked", "--profile=sim", "--package=ferrite-sim"]);
+        stage::run(run.args(["--features=speed-goal", "--"]).args(words))
     });
     Ok(report.finish())
 }

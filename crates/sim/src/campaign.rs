@@ -158,7 +158,7 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
         plan.workload,
         Workload::Combined | Workload::Feeds | Workload::Apps | Workload::Overload
     );
-    if !cfg!(debug_assertions) && !is_exempt {
+    if cfg!(feature = "speed-goal") && !is_exempt {
         let speed = summary.speed();
         goals.add("speed_x_per_core", &format!("{speed:.0}"), ">= 100", speed >= 100.0);
     }
@@ -240,7 +240,7 @@ mod tests {
         let (lines, met) = goals(&plan(None), &summary(false));
         assert!(met);
         assert_eq!(lines[0], "goal seeds_clean: 2 (wanted 2): met");
-        let speed = (!cfg!(debug_assertions)).then_some("goal speed_x_per_core: 500 (wanted >= 100): met");
+        let speed = cfg!(feature = "speed-goal").then_some("goal speed_x_per_core: 500 (wanted >= 100): met");
         assert_eq!(lines.get(1).map(String::as_str), speed);
         let (lines, met) = goals(&plan(None), &summary(true));
         assert!(!met);
