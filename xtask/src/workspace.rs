@@ -131,11 +131,6 @@ pub fn build(profile: Profile, packages: &[&str]) -> Command {
     command
 }
 
-/// The command that builds everything that the test suite runs, once `--workspace` is added.
-pub fn build_tests() -> Command {
-    cargo(&["build", "--locked", "--lib", "--bins", "--tests", "--examples"])
-}
-
 /// Creates `dir`, or empties it if it exists.
 pub fn empty_dir(dir: PathBuf) -> Result<PathBuf> {
     if dir.exists() {

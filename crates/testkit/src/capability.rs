@@ -34,6 +34,8 @@ pub enum Capability {
     LoopDevices,
     /// The user can create network, mount and PID namespaces.
     Namespaces,
+    /// The user can create those namespaces inside a user namespace, as its root.
+    UserNamespaces,
     /// The user can connect network namespaces by a bridge that filters packets.
     BridgeFilters,
     /// The user can open `AF_PACKET` sockets.
@@ -53,6 +55,7 @@ impl Capability {
             Capability::TmpfsMounts => "tmpfs-mounts",
             Capability::LoopDevices => "loop-devices",
             Capability::Namespaces => "namespaces",
+            Capability::UserNamespaces => "user-namespaces",
             Capability::BridgeFilters => "bridge-filters",
             Capability::PacketSockets => "packet-sockets",
             Capability::XdpSockets => "xdp-sockets",
@@ -71,6 +74,7 @@ impl Capability {
                 "mkdir disk; truncate -s 16M image; mkfs.ext4 -q -F image; mount -o loop image disk; umount --lazy disk",
             ),
             Capability::Namespaces => check_script(&format!("unshare {NAMESPACES} true")),
+            Capability::UserNamespaces => check_script(&format!("unshare --map-root-user {NAMESPACES} true")),
             Capability::BridgeFilters => check_script(&format!(
                 "unshare {NAMESPACES} sh -ec 'ip link add lan0 type bridge; ip link add type veth; nft add table bridge faults'"
             )),

@@ -95,7 +95,7 @@ pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("test");
     match args {
         Args { quick: true, .. } => quick(&mut report, args.since.as_deref())?,
-        Args { build: true, .. } => drop(build(&mut report)?),
+        Args { build: true, .. } => drop(build(&mut report, &["--tests"])?),
         Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages)?,
         Args { dashboard: true, .. } => dashboard::build_and_run(&mut report)?,
         Args { helm: true, .. } => helm::build_and_run(&mut report)?,
@@ -113,7 +113,8 @@ pub fn run(args: &Args) -> Result<bool> {
     Ok(report.finish())
 }
 
-fn build(report: &mut Report) -> Result<Available> {
+/// Installs the prerequisites, and builds the libraries, programs and examples that tests start, with further `targets`.
+fn build(report: &mut Report, targets: &[&str]) -> Result<Available> {
     system::ensure()?;
     // Installing mostly waits for downloads, and the shared dependencies require only a C compiler and make.
     let dependencies = ("shared dependencies", workspace::build(Profile::Dev, &[]));
@@ -121,13 +122,14 @@ fn build(report: &mut Report) -> Result<Available> {
     report.with_background(vec![dependencies], |report| available = prerequisites::install_all(report));
     let available = available?;
     if !report.has_failed() {
-        report.command("build", workspace::build_tests().args(available.workspace()));
+        let mut build = workspace::cargo(&["build", "--locked", "--lib", "--bins", "--examples"]);
+        report.command("build", build.args(targets).args(available.workspace()));
     }
     Ok(available)
 }
 
 fn beyond_cargo_test(report: &mut Report) -> Result<()> {
-    let available = build(report)?;
+    let available = build(report, &[])?;
     if report.has_failed() {
         return Ok(());
     }

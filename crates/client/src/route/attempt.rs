@@ -16,9 +16,9 @@ use tracing::{Instrument as _, Span};
 
 use super::Router;
 use crate::Error;
-use crate::abort::AbortKind;
 use crate::cache::{Region, Step};
 use crate::call::Call;
+use crate::error::AbortKind;
 use crate::error::{is_rejection, was_not_sent};
 use crate::metrics::RequestOutcome;
 use crate::request::{Command, Effect, Request, Response};

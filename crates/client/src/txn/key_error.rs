@@ -4,7 +4,7 @@ use base::Ts;
 use bytes::Bytes;
 use proto::kvrpcpb;
 
-use crate::abort::AbortKind;
+use crate::error::AbortKind;
 use crate::keys::KeyForm;
 use crate::{Error, WaitFor};
 

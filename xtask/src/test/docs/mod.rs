@@ -12,6 +12,7 @@ use std::time::Instant;
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use testkit::Capability;
 
 use self::page::Page;
 pub use self::page::Step;
@@ -133,10 +134,8 @@ fn build(report: &mut Report, jobs: &[Job]) -> Result<bool> {
 }
 
 fn run_jobs(jobs: &[Job], programs: &Programs) -> Result<Outcome> {
-    if let Err(error) = sandbox::probe() {
-        return Ok(Outcome::Skipped(format!(
-            "this machine does not allow user namespaces: {error:#}"
-        )));
+    if let Err(error) = Capability::UserNamespaces.check() {
+        return Ok(Outcome::Skipped(format!("{error:#}")));
     }
     let (next, passed) = (AtomicUsize::new(0), AtomicBool::new(true));
     thread::scope(|scope| {

@@ -37,13 +37,6 @@ impl Programs {
     }
 }
 
-/// Fails if this machine cannot create and configure the namespaces.
-pub fn probe() -> Result<()> {
-    let mut unshare = Command::new("unshare");
-    unshare.args(NAMESPACES).args(["ip", "link", "set", "lo", "up"]);
-    stage::output(unshare.env("PATH", system_path()?)).map(drop)
-}
-
 /// Runs `script`, and writes `dir/transcript`. After a failure, the error is the transcript, and the script's files stay in `dir`.
 pub fn run(dir: &Path, script: &str, api_version: &str, programs: &Programs) -> Result<()> {
     workspace::empty_dir(dir.to_owned())?;

@@ -9,8 +9,8 @@ fn script_of(commands: &str) -> Result<String> {
 /// Runs a page, and checks that it fails with `error` in its transcript, or else passes.
 #[track_caller]
 fn check(markdown: &str, error: Option<&str>) {
-    if let Err(reason) = sandbox::probe() {
-        return testkit::skip_unsupported(&format!("{reason:#}"));
+    if !testkit::has_or_skip(Capability::UserNamespaces) {
+        return;
     }
     let dir = tempfile::tempdir().unwrap();
     let job = jobs_of("README.md", markdown).unwrap().pop().unwrap();

@@ -1,7 +1,6 @@
 //! Watches against scripted stores, above all those that behave as TiKV does.
 
 use client::{ChangeKind, KeyRange, Watch, WatchError, WatchOptions};
-use fake::feed::Feed;
 use futures::StreamExt;
 use proto::cdcpb::change_data_request::Request;
 use proto::cdcpb::event::row::OpType;
@@ -10,6 +9,7 @@ use proto::cdcpb::{self, ChangeDataEvent, ChangeDataRequest};
 use proto::{errorpb, metapb};
 
 use super::*;
+use crate::fake::feed::Feed;
 
 impl Feed {
     async fn request(&mut self) -> ChangeDataRequest {
@@ -99,7 +99,7 @@ async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
         (&request.start_key, &request.end_key),
         (&client.border("a"), &client.border("c"))
     );
-    assert_eq!(request.header.as_ref().expect("a header").cluster_id, fake::CLUSTER);
+    assert_eq!(request.header.as_ref().expect("a header").cluster_id, crate::fake::CLUSTER);
     feed.rows(&request, vec![row(LogType::Prewrite, b"b", 0), initialized()])
         .await;
     feed.resolve(&request, 101).await;

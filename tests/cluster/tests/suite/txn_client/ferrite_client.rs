@@ -9,7 +9,6 @@ use base::Ts;
 use bytes::Bytes;
 use client::{Api, Error, Hint, Keyspace, LockWait, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
-use test_cluster::TIMEOUT;
 
 use super::{Setup, connect_ferrite, wait_until};
 

@@ -296,9 +296,9 @@ async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
 /// Sends a request to the leader of a key until there is no region error.
 macro_rules! at_leader {
     ($setup:expr, $key:expr, $rpc:ident, $request:expr) => {{
-        use $crate::replica::{ReadMode, Replicas};
+        use $crate::txn_client::replica::{ReadMode, Replicas};
         let mut response = None;
-        $crate::wait_until("the leader responds", async || {
+        $crate::txn_client::wait_until("the leader responds", async || {
             let (mut replicas, mut request) = (Replicas::of(&$setup, $key).await, $request.clone());
             request.context = replicas.context(0, ReadMode::Leader);
             let received = replicas.peers[0].1.$rpc(request).await.unwrap().into_inner();
