@@ -12,7 +12,8 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
 use crate::stage::{self, Outcome, Report};
-use crate::{needs, system, test, workspace};
+use crate::workspace::{self, Profile};
+use crate::{needs, system, test};
 
 /// Regenerate the generated files that are checked in.
 ///
@@ -56,7 +57,7 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     if is_selected(Generator::Cli) || is_selected(Generator::Tests) {
         system::ensure_with(needs::CODECS)?;
-        stage::must(workspace::build_tests().arg("--workspace"))?;
+        stage::must(workspace::build(Profile::Dev, &workspace::SERVICES).arg("--package=ferrite-server"))?;
     }
     if is_selected(Generator::Cli) {
         report.stage("command-line reference", || write(cli::PATH, &cli::page()?));

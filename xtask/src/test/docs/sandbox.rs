@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::bindings;
 use crate::workspace::{self, Profile};
-use crate::{bindings, stage};
 
 const NAMESPACES: [&str; 5] = ["--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"];
 const TIMEOUT_SECONDS: &str = "300";
