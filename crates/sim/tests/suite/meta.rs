@@ -11,6 +11,7 @@ const INJECTED_SEEDS: u64 = 500;
 pub const FIRST_SEED: u64 = 0x1_0000;
 
 fn plan(workload: Workload, seeds: u64) -> Plan {
+    testkit::reserve_core();
     Plan {
         start: FIRST_SEED,
         seeds,

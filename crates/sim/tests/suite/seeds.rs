@@ -7,6 +7,7 @@ use sim::run::{Task, run};
 use crate::meta::FIRST_SEED;
 
 fn must_pass(workload: Workload, seed: u64) {
+    testkit::reserve_core();
     let (report, _) = run(Task {
         seed,
         workload,

@@ -94,7 +94,7 @@ async fn many_waiters_do_not_block_the_release_of_a_lock() {
 
 #[tokio::test]
 async fn a_wait_that_times_out_reports_the_lock() {
-    for client in clients() {
+    let waits = clients().into_iter().map(|client| async move {
         let wait = |name, ts, wait_timeout| PessimisticLockRequest {
             wait_timeout,
             ..client.locks_of(name, ts, ts)
@@ -107,7 +107,8 @@ async fn a_wait_that_times_out_reports_the_lock() {
             assert_eq!(errors[0].locked.as_ref().expect("is still there").lock_version, 10);
             assert!(base::MonoTime::now().since(begun).as_millis() >= millis);
         }
-    }
+    });
+    futures::future::join_all(waits).await;
 }
 
 #[test]
