@@ -182,15 +182,6 @@ pub fn log_tail(path: &Path) -> String {
     lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
 }
 
-/// Raises this process's soft limit on open files to the hard one, as the server does. All tests of a binary share that limit.
-pub fn raise_descriptor_limit() {
-    use rustix::process::{Resource, getrlimit, setrlimit};
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    // The old limit may still be enough.
-    let _ = setrlimit(Resource::Nofile, limit);
-}
-
 /// Returns the user and system CPU time of any process, or `None` if it does not exist.
 pub fn cpu(pid: u32) -> Option<Duration> {
     cpu_of_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)

@@ -15,8 +15,6 @@ use tempfile::TempDir;
 /// blob files.
 pub fn small() -> EngineConfig {
     testkit::reserve_core();
-    // Small memtables make many files, and a few such engines at once would exceed the usual limit of 1024.
-    testkit::process::raise_descriptor_limit();
     EngineConfig {
         memtable_size: ByteSize::kib(64),
         cache_size: ByteSize::mib(4),
