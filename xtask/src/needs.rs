@@ -34,6 +34,7 @@ pub const BROWSER: &[Need] = &[("chromium", "chromium")];
 pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
 
 pub const GIT: Need = ("git", "git");
+const ETCDCTL: Need = ("etcdctl", "etcd-client");
 const FINCORE: Need = ("fincore", "util-linux-extra");
 const STRACE: Need = ("strace", "strace");
 const KILL: Need = ("kill", "procps");
@@ -96,7 +97,7 @@ pub fn of_optional_tests(package: &str) -> Vec<Need> {
     match package {
         "ferrite-engine" => DISKS.to_vec(),
         "ferrite-rocksdb-table" => vec![ROCKSDB],
-        CLUSTER_TESTS => [DISKS, NETWORK, &[ETCD, ROCKSDB, ("etcdctl", "etcd-client")]].concat(),
+        CLUSTER_TESTS => [DISKS, NETWORK, &[ETCD, ROCKSDB, ETCDCTL]].concat(),
         "ferrite-build-cache" => vec![CCACHE],
         "ferrite-redis-model" => vec![REDIS],
         "ferrite-thumbnails" => IMAGE_TOOLS.to_vec(),
@@ -104,9 +105,9 @@ pub fn of_optional_tests(package: &str) -> Vec<Need> {
     }
 }
 
-/// What the commands in the README and the tutorials require.
+/// What the commands in the README and the manual require.
 pub fn of_docs() -> Vec<Need> {
-    [CODECS, NETWORK, CACHE_SERVERS, &[CCACHE, CURL, PYTHON]].concat()
+    [CODECS, NETWORK, CACHE_SERVERS, &[CCACHE, CURL, ETCDCTL, KILL, OPENSSL, PYTHON]].concat()
 }
 
 /// What a benchmark and the systems that it compares with require.
