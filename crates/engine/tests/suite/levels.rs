@@ -18,6 +18,7 @@ const MIB: u64 = 1 << 20;
 type Model = BTreeMap<Bytes, Bytes>;
 
 fn config(memtable_kib: u64) -> EngineConfig {
+    testkit::reserve_core();
     EngineConfig {
         memtable_size: ByteSize::kib(memtable_kib),
         // Small enough that later SSTs get partitioned indexes.
@@ -165,7 +166,9 @@ fn snapshot_keeps_deleted_files_and_they_count_as_used() {
     assert_eq!(count(&*snapshot), 4_000);
     drop(snapshot);
     wait_until_smaller(dir.path(), MIB / 10);
-    assert!(engine.disk_bytes() < MIB / 10, "{}", engine.disk_bytes());
+    // A background thread may have deleted a file, but not subtracted its size yet.
+    let is_subtracted = || Ok((engine.disk_bytes() < MIB / 10).then_some(()));
+    testkit::wait_until("the files no longer count", Duration::from_secs(30), is_subtracted).unwrap();
 }
 
 #[test]
