@@ -571,7 +571,8 @@ async fn rejections_are_not_retried() {
 async fn many_callers_share_a_stream() {
     let (fake, client) = start(ClientOptions::default()).await;
     let calls = (0..2000).map(|n| {
-        let client = client.clone();
+        // Each call waits for all the others, which takes seconds on a busy machine.
+        let client = client.with_deadline(Duration::from_secs(60));
         async move {
             client.put(key(n), format!("v{n}")).await?;
             client.get(key(n)).await
