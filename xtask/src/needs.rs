@@ -107,7 +107,13 @@ pub fn of_optional_tests(package: &str) -> Vec<Need> {
 
 /// What the commands in the README and the manual require.
 pub fn of_docs() -> Vec<Need> {
-    [CODECS, NETWORK, CACHE_SERVERS, &[CCACHE, CURL, ETCDCTL, KILL, OPENSSL, PYTHON]].concat()
+    [
+        CODECS,
+        NETWORK,
+        CACHE_SERVERS,
+        &[CCACHE, CURL, ETCDCTL, KILL, OPENSSL, PYTHON],
+    ]
+    .concat()
 }
 
 /// What a benchmark and the systems that it compares with require.
