@@ -21,12 +21,13 @@ pub fn run() -> Result<bool> {
     let mut report = Report::new("check");
     report.command("fmt", &mut workspace::cargo(&["fmt", "--all", "--check"]));
     report.stage("tidy", || Ok(if tidy::check()? { Outcome::Passed } else { Outcome::Failed }));
-    clippy_and_rustdoc(&mut report);
     lint::stages(&mut report)?;
     deny::stages(&mut report);
     codegen::check(&mut report);
     let mut package = workspace::cargo(&["package", "--no-verify", "--allow-dirty", "--quiet"]);
     report.command("package", package.args(PUBLISHED.map(|name| format!("--package={name}"))));
+    // These come last because they lock the target directory, which would keep the tests in CI from starting.
+    clippy_and_rustdoc(&mut report);
     Ok(report.finish())
 }
 
