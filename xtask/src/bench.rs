@@ -94,7 +94,12 @@ pub fn command(arguments: &[String]) -> Result<Command> {
     system::ensure_with(&needs::of_bench(name(arguments)))?;
     let builds = builds(arguments);
     for &(profile, packages) in &builds {
-        stage::must(&mut workspace::build(profile, packages))?;
+        let mut build = workspace::build(profile, packages);
+        if arguments[0] == "cost" {
+            // The baseline's instructions were counted with LTO, which the packages have too.
+            build.envs(workspace::LTO);
+        }
+        stage::must(&mut build)?;
     }
     harness(builds[0].0, arguments)
 }
