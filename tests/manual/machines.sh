@@ -1,4 +1,5 @@
 # shellcheck shell=bash
+# shellcheck disable=SC2029,SC2032,SC2033 # ssh is a local function here
 # Simulates the machines of docs/operate/deploy.md, so that CI can run the operator's pages as they are written.
 #
 # A page sources this file in a hidden block. Each machine has its own network namespace, /etc/ferrite and /var/lib/ferrite.
@@ -29,6 +30,7 @@ deploy() {
   local n
   ferrite ctl certificates db-1 db-2 db-3 admin prometheus
   (umask 077; openssl rand -hex 32 >master.key)
+  # shellcheck disable=SC2094 # the argument names a block of the page
   block_of deploy.md ferrite.toml >ferrite.toml
   for n in 1 2 3; do
     add_machine $n

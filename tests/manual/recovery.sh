@@ -52,6 +52,7 @@ start_source_and_target() {
 deploy_shop() {
   # shellcheck source=/dev/null
   source tests/manual/machines.sh
+  # shellcheck disable=SC2016 # the installed script expands it
   install_command sudo <<<'exec "${@:3}"'
   deploy "$@"
   ferrite ctl keyspace create shop

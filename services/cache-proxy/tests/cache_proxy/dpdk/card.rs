@@ -8,7 +8,7 @@ use super::connect;
 use super::rig::{self, REDIS_POOL, Rig, run};
 use crate::harness::eventually;
 
-const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/dpdk/card.c");
+const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cache_proxy/dpdk/card.c");
 
 /// Compiles the stub into `dir`, and returns the variables that load it.
 fn build_stub(dir: &Path) -> [String; 2] {
