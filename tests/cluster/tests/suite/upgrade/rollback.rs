@@ -51,7 +51,9 @@ async fn replace(cluster: &mut Cluster, load: &mut Load, node: usize, binary: &s
 fn must_have_no_way_back(node: &mut Node, reason: &str) {
     if has_release() {
         node.set_binary(&released());
-        must_be_rejected(node, reason);
+        // From 0.4.0 on, a node checks its store before its PD member.
+        let is_store_first = node.part == Part::Both && old_level() >= 4;
+        must_be_rejected(node, if is_store_first { STORE_REJECTED } else { reason });
     } else if !forms::is_encrypted(node.data_dir()) {
         let mut forms = forms::Forms::default();
         forms.add_directory(node.data_dir());
@@ -132,11 +134,7 @@ async fn the_release_opens_the_directory_of_a_killed_node_until_the_upgrade_is_f
             )
         };
         let before = data();
-        let reason = match old_level() {
-            3 => format!("has format {snapshot_format}"),
-            _ => format!("has cluster level {}", ClusterLevel::NEWEST),
-        };
-        must_have_no_way_back(&mut cluster.nodes[0], &reason);
+        must_have_no_way_back(&mut cluster.nodes[0], &format!("has format {snapshot_format}"));
         assert!(data() == before);
 
         start(&mut cluster, 0, ferrite());
