@@ -17,13 +17,13 @@ pub fn fixture(path: &str) -> PathBuf {
     crate::releases().join(path)
 }
 
-/// Packs (`-czSf`) or unpacks (`-xzf`) a fixture.
+/// Packs (`-czSf`) or unpacks (`-xzf`) a fixture. Unpacked files belong to the caller, as `ctl offline` requires.
 pub fn tar(flags: &str, release: &str, name: &str, dir: &Path) {
     std::fs::create_dir_all(dir).expect("create the directory");
     let mut tar = Command::new("tar");
     tar.arg(flags)
         .arg(fixture(&format!("{release}/{name}.tar.gz")))
-        .arg("-C")
+        .args(["--no-same-owner", "-C"])
         .arg(dir)
         .arg(".");
     assert!(tar.status().expect("tar runs").success());

@@ -112,7 +112,13 @@ fn releases() -> Vec<Cluster> {
         let cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &V2);
         let dir = cluster.nodes[0].data_dir();
         fs::create_dir_all(dir).unwrap();
-        must_run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir));
+        must_run(
+            Command::new("tar")
+                .args(["--no-same-owner", "-xzf"])
+                .arg(archive)
+                .arg("-C")
+                .arg(dir),
+        );
         cluster
     };
     archives.into_iter().map(unpack).collect()

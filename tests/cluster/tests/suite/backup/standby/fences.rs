@@ -82,10 +82,7 @@ async fn a_running_follower_gets_its_fence_when_the_upgrade_is_finished() {
     let config = fixtures.join("small.toml");
     let mut target = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &["--config", config.to_str().unwrap()]);
     let dir = target.nodes[0].data_dir().to_owned();
-    std::fs::create_dir_all(&dir).unwrap();
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(fixtures.join("0.3.0/v1.tar.gz")).arg("-C").arg(&dir);
-    assert!(tar.status().unwrap().success());
+    test_cluster::compat::tar("-xzf", "0.3.0", "v1", &dir);
     target.start_all();
 
     let source = Cluster::one(&[]);
