@@ -32,6 +32,8 @@ pub struct Timings {
     pub job_renewal: Duration,
     /// How long a job waits for a conflicting lease to expire. Default: 15 s.
     pub job_wait: Duration,
+    /// How often the log of a backup schedule is written, and at most how often its windows are reported. Default: 10 s.
+    pub scheduled_log: Duration,
     /// How often the dashboard samples a process and polls the cluster. Default: 5 s.
     pub dashboard_poll: Duration,
 }
@@ -43,6 +45,7 @@ impl Timings {
         job_lease: Duration::from_secs(10),
         job_renewal: Duration::from_secs(2),
         job_wait: Duration::from_secs(15),
+        scheduled_log: Duration::from_secs(10),
         dashboard_poll: Duration::from_secs(5),
     }
     .checked();
@@ -54,6 +57,7 @@ impl Timings {
         job_lease: Duration::from_secs(5),
         job_renewal: Duration::from_millis(500),
         job_wait: Duration::from_secs(10),
+        scheduled_log: Duration::from_millis(500),
         dashboard_poll: Duration::from_secs(1),
     }
     .checked();

@@ -2,6 +2,7 @@
 //! tasks.
 
 mod access;
+pub mod backups;
 pub mod clock;
 pub mod distribute;
 pub mod drain;

@@ -36,7 +36,7 @@
 //! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`injected_bugs`] | Self-contained parts, including the etcd store |
 //! | `error` | [`Error`] |
 //! | [`cluster`], [`tso`] | Regions, stores, labels, placement rules and keyspaces; timestamps |
-//! | [`gc`], [`schedule`] | All GC policy; operators, store scores and the schedulers |
+//! | [`gc`], [`schedule`], [`backups`] | All GC policy; operators, store scores and the schedulers; backup schedules |
 //! | [`request`], [`wire`] | Requests and replies; the wire form of heartbeats and operators |
 //! | [`state`] | The replicated state |
 //! | [`machine`] | The pure state machine |
@@ -52,6 +52,7 @@
 //! `Machine` and `Group` are pure: they use no threads, I/O or clocks. [`shell`] runs them on threads and files, and the
 //! simulator runs them under virtual time. The `pd-server` crate provides the gRPC and HTTP APIs.
 
+pub mod backups;
 pub mod cluster;
 mod error;
 pub mod etcd;

@@ -35,6 +35,7 @@ use crate::upgrade::{self, FEATURE_LEVEL};
 use crate::{Error, MemberId};
 
 mod admin;
+mod backups;
 mod cluster;
 mod etcd;
 mod gc;
@@ -197,6 +198,7 @@ pub struct Machine<T> {
     fleet: Fleet,
     hot: Hot,
     usage: UsageReports,
+    agents: crate::backups::Liveness,
     manual: ManualOperators,
     /// The volatile state of etcd watches and leases.
     clients: etcd::Clients<T>,
@@ -210,7 +212,10 @@ pub struct Machine<T> {
     reports_due: bool,
     reports_asked: MonoTime,
     tso: Tso,
+    /// The requests that wait for the lease or for the end of a pause.
     tso_waiting: VecDeque<(T, u32)>,
+    /// The requests that wait for a higher bound, each with its last timestamp.
+    tso_assigned: VecDeque<(T, u32, base::Ts)>,
     ids: Range<u64>,
     ids_waiting: VecDeque<(T, u64)>,
     ids_in_flight: bool,
@@ -274,6 +279,7 @@ impl<T> Machine<T> {
             fleet: Fleet::default(),
             hot: Hot::default(),
             usage: UsageReports::default(),
+            agents: Default::default(),
             manual: ManualOperators::default(),
             clients: etcd::Clients::default(),
             unpublished: BTreeSet::new(),
@@ -283,6 +289,7 @@ impl<T> Machine<T> {
             reports_asked: MonoTime::default(),
             tso,
             tso_waiting: VecDeque::new(),
+            tso_assigned: VecDeque::new(),
             ids: 0..0,
             ids_waiting: VecDeque::new(),
             ids_in_flight: false,
@@ -334,6 +341,7 @@ impl<T> Machine<T> {
         self.maybe_reserve(&mut effects);
         self.maybe_publish_safe_points(&mut effects);
         self.maybe_expire_leases(now, &mut effects);
+        self.maybe_lose_agents(now, wall, &mut effects);
         self.maybe_notify_watchers(&mut effects);
         self.maybe_request_heartbeats(now, &mut effects);
         effects
@@ -374,7 +382,8 @@ impl<T> Machine<T> {
     pub fn take_waiting(&mut self) -> Vec<T> {
         self.held_replies.clear();
         let proposed = std::mem::take(&mut self.waiting).into_values();
-        let tso = self.tso_waiting.drain(..).map(|(token, _)| token);
+        let assigned = self.tso_assigned.drain(..).map(|(token, ..)| token);
+        let tso = assigned.chain(self.tso_waiting.drain(..).map(|(token, _)| token));
         let ids = self.ids_waiting.drain(..).map(|(token, _)| token);
         let parked = self.parked.drain(..).map(|(token, _)| token);
         proposed.chain(tso).chain(ids).chain(parked).collect()
@@ -422,6 +431,8 @@ impl<T> Machine<T> {
             }
             Request::Keyspaces { start } => Ok(Step::Reply(Reply::Keyspaces(self.state.keyspaces.tail(start).to_vec()))),
             Request::Tenants(request) => Ok(self.on_tenants(now, wall, request, effects)),
+            Request::Backups => Ok(Step::Reply(Reply::Backups(self.state.backups.clone()))),
+            Request::ChangeBackups(change) => self.plan_backups(wall, change),
             Request::Gc(request) => self.plan_gc(wall, request),
             Request::Cluster(request) => self.on_cluster_request(now, wall, request, effects),
         };
@@ -436,7 +447,7 @@ impl<T> Machine<T> {
     fn any_member_serves(&self, request: &Request) -> bool {
         match request {
             Request::Members | Request::LeaderPriorities => self.state.cluster.is_some(),
-            Request::ClockMap => true,
+            Request::ClockMap | Request::Backups => true,
             Request::Etcd(ask) => ask.any_member_serves(),
             _ => false,
         }
@@ -508,16 +519,23 @@ impl<T> Machine<T> {
     /// Serves waiting requests in order, as far as the bound allows. This requires the lease: without it, another member may have
     /// issued greater timestamps.
     fn serve_tso(&mut self, now: MonoTime, wall: WallTime, effects: &mut Effects<T>) {
-        while self.has_lease(now)
-            && let Some(&(_, count)) = self.tso_waiting.front()
-        {
+        if !self.has_lease(now) {
+            return;
+        }
+        while let Some((token, count, last)) = self.tso_assigned.pop_front_if(|(.., last)| self.tso.covers(*last)) {
+            effects.reply.push((token, Ok(Reply::Timestamps { last, count })));
+        }
+        while let Some((token, count)) = self.tso_waiting.pop_front() {
             if injected_bugs::on(Bug::TsoBoundNotPersisted) {
                 self.tso.on_bound(wall.0 + tso::BOUND_AHEAD_MS);
             }
-            let granted = self.tso.grant(now, wall, count);
-            let Some(last) = granted else { return };
-            let (token, count) = self.tso_waiting.pop_front().expect("the queue is not empty");
-            effects.reply.push((token, Ok(Reply::Timestamps { last, count })));
+            if let Some(last) = self.tso.grant(now, wall, count) {
+                effects.reply.push((token, Ok(Reply::Timestamps { last, count })));
+            } else if let Some(last) = self.tso.assign(now, wall, count) {
+                self.tso_assigned.push_back((token, count, last));
+            } else {
+                return self.tso_waiting.push_front((token, count));
+            }
         }
     }
 
@@ -630,6 +648,9 @@ impl<T> Machine<T> {
                 | Command::Tenants(_)
                 | Command::RaiseClusterLevel(_)
         );
+        if let Command::Backups(change) = command {
+            self.clients.log_bytes += prost::Message::encoded_len(change);
+        }
         if let Command::Etcd(write) = command {
             self.after_etcd(now, write, &outcome);
         }

@@ -74,6 +74,10 @@ pub enum Request {
         start: u32,
     },
     Tenants(TenantRequest),
+    /// Returns the backup schedules. Followers serve it too, and may lack the latest changes.
+    Backups,
+    /// Edits a backup schedule, or is the heartbeat of an agent or a run. The reply has the schedules after the change.
+    ChangeBackups(proto::ferrite_agent::change::Kind),
     Gc(GcRequest),
     Cluster(ClusterRequest),
 }
@@ -271,6 +275,7 @@ pub enum Reply {
     Keyspaces(Vec<KeyspaceMeta>),
     Tenants(Box<DescribeResponse>),
     TenantSync(Box<SyncResponse>),
+    Backups(Arc<proto::ferrite_agent::Backups>),
     MaxPeerCount(u32),
     ExternalTs(Ts),
     SafePoints(proto::ferrite_raft::SafePoints),

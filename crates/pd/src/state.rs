@@ -13,6 +13,7 @@ use std::sync::Arc;
 use base::clock_map::Jump;
 use base::{ClockMap, ClusterId, ClusterLevel, StoreId, Ts};
 use proto::etcdserverpb::PutRequest;
+use proto::ferrite_agent::Backups;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::change_member::Kind;
 use proto::ferrite_pd::command::Kind as Command;
@@ -63,6 +64,8 @@ pub struct State {
     pub keyspaces: Keyspaces,
     /// Grants, quotas, and the keyspaces that are not enabled.
     pub tenants: Arc<Policy>,
+    /// The backup schedules, their results and their agents.
+    pub backups: Arc<Backups>,
     /// See [`crate::upgrade`].
     pub feature_level: u32,
     /// A timestamp that a replication tool publishes for readers. It only increases.
@@ -87,6 +90,7 @@ impl Default for State {
             etcd: Etcd::default(),
             keyspaces: Keyspaces::default(),
             tenants: Arc::default(),
+            backups: Arc::default(),
             feature_level: 0,
             external_ts: Ts::default(),
         }
@@ -136,6 +140,10 @@ impl State {
             }
             Command::SetExternalTs(ts) => self.set_external_ts(Ts(*ts))?,
             Command::Tenants(c) => return self.change_tenants(c),
+            Command::Backups(c) => {
+                crate::backups::apply(Arc::make_mut(&mut self.backups), c)?;
+                return Ok(Reply::Backups(self.backups.clone()));
+            }
             Command::CreateKeyspace(c) => return self.keyspaces.create(c).map(|made| Reply::Keyspaces(vec![made])),
         }
         Ok(Reply::Done)
@@ -356,6 +364,7 @@ impl State {
             feature_level: self.feature_level,
             external_ts: self.external_ts.0,
             tenants: (self.tenants.version > 0).then(|| Policy::clone(&self.tenants)),
+            backups: (*self.backups != Backups::default()).then(|| Backups::clone(&self.backups)),
         }
     }
 
@@ -399,6 +408,7 @@ impl State {
             etcd: Etcd::from_record(record.etcd.unwrap_or_default()),
             keyspaces: Keyspaces::from_record(record.keyspaces, record.keyspace_id_next),
             tenants: Arc::new(record.tenants.unwrap_or_default()),
+            backups: Arc::new(record.backups.unwrap_or_default()),
             feature_level: record.feature_level,
             external_ts: Ts(record.external_ts),
         }

@@ -20,6 +20,7 @@ use base::ClusterLevel;
 use proto::API_LABEL;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
+use proto::ferrite_tenant::change::Kind as TenantChange;
 use proto::metapb::{Store, StoreLabel, StoreState};
 
 /// The highest level that the leader raises by itself.
@@ -91,6 +92,10 @@ pub fn check_flashback<'a>(stores: impl IntoIterator<Item = &'a Store>) -> Resul
 
 /// Returns `command` in a form that all members at `level` apply identically, or `None` if there is no such form.
 pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
+    let adopts = matches!(&command, Command::Tenants(change) if matches!(change.kind, Some(TenantChange::Adopt(_))));
+    if adopts && ClusterLevel::from(level) < ClusterLevel::V0_5 {
+        return None;
+    }
     if level < 2 && requires_level_2(&command) {
         return None;
     }
@@ -98,7 +103,7 @@ pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
         return Some(command);
     }
     match &mut command {
-        Command::SetExternalTs(_) | Command::Tenants(_) => return None,
+        Command::SetExternalTs(_) | Command::Tenants(_) | Command::Backups(_) => return None,
         Command::Schedule(c) if matches!(c.kind, Some(Schedule::RuleBatch(_) | Schedule::LabelPatch(_))) => return None,
         Command::Schedule(c)
             if matches!(

@@ -9,6 +9,7 @@ pub mod batch;
 mod cause;
 pub mod jobs;
 mod rpc;
+mod schedules;
 
 pub use rpc::incoming;
 pub use rpc::stream::Framed;
@@ -20,6 +21,9 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 /// The `metapb::Store` label that holds a Ferrite store's API version. TiKV's stores do not have it.
 pub const API_LABEL: &str = "api-version";
+
+/// The `keyspace_id` of the API V2 requests that a standby of all keyspaces sends.
+pub const ALL_KEYSPACES: u32 = u32::MAX;
 
 /// `RequestHeader.caller_component` of Ferrite's clients.
 pub const CLIENT_COMPONENT: &str = "ferrite-client";

@@ -214,6 +214,7 @@ fn serve(
         .add_service(peers.clone().into_server())
         .add_service(status.grpc_health())
         .add_service(crate::diagnostics::server())
+        .add_service(pd_server::backups::server(handle.clone()))
         .add_service(pd_server::restore::server(handle.clone()))
         .add_service(pd_server::tenants::server(handle.clone(), security.dialer.clone()))
         .add_service(net::tenants::confirm_server(security.tenants.clone()))

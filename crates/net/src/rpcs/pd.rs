@@ -1,6 +1,8 @@
 //! The rows of PD's services.
 
-use proto::{etcdserverpb, ferrite_backup, ferrite_pd, ferrite_tenant, keyspacepb, meta_storagepb, pdpb, resource_manager};
+use proto::{
+    etcdserverpb, ferrite_agent, ferrite_backup, ferrite_pd, ferrite_tenant, keyspacepb, meta_storagepb, pdpb, resource_manager,
+};
 
 use super::Audit::{Rare, Routine, Unlogged};
 use super::{Service, rpc};
@@ -120,6 +122,12 @@ pub(super) const SERVICES: &[Service] = &[
     ]),
     ("ferrite_clock.Clock", &[
         rpc("GetJumps", Client, Allowed,  Unlogged),
+    ]),
+    ("ferrite_agent.BackupSchedules", &[
+        rpc("List",   Client, Denied,   Unlogged),
+        rpc("Edit",   Admin,  Denied,   Rare(message::<ferrite_agent::EditRequest>, message::<ferrite_agent::Done>)),
+        rpc("Claim",  Admin,  Denied,   Unlogged),
+        rpc("Report", Admin,  Denied,   Unlogged),
     ]),
     ("ferrite_backup.RestorePd", &[
         rpc("RaiseTso",        Admin,  Denied,   Rare(

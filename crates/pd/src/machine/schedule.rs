@@ -48,6 +48,7 @@ pub(super) fn affects_scheduling(command: &Command) -> bool {
         | Command::RaiseClusterLevel(_)
         | Command::SetExternalTs(_)
         | Command::Tenants(_)
+        | Command::Backups(_)
         | Command::ChangeMember(_) => false,
     }
 }

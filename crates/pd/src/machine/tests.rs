@@ -10,6 +10,7 @@ use crate::cluster::stores::Liveness;
 use crate::gc::{GC_WORKER, GcRequest, TTL_FOREVER};
 use crate::machine::memory_log::MemoryLog;
 
+mod backups;
 mod clock;
 mod etcd;
 mod gc;

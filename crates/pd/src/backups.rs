@@ -1,0 +1,153 @@
+//! Backup schedules: which of their tasks are due, which agent runs each, and what the results are.
+//!
+//! A schedule has up to three *tasks*: its backup, its prune, and a *follower*, which is a log or a standby. An agent's heartbeat
+//! claims the tasks that are due. Each claim is a *run*: a process that sends heartbeats of its own, and then its result.
+//!
+//! ```text
+//! 03:00  The backup is due. Agent a claims run 1.
+//! 03:05  The machine of a hangs. The heartbeats stop, so run 1 fails, and agent b claims run 2 after a backoff.
+//! 03:15  Run 2 reports a verified backup. PD stops reporting the times that are older than `keep`, and b claims their prune.
+//! 03:20  The machine of a continues. PD ignores the report of run 1, which then stops.
+//! ```
+//!
+//! A lost run may thus overlap its successor, and safety must not depend on the claim. Each backup has a directory of its own,
+//! followers hold job leases and fences, and a prune deletes only times that PD no longer reports.
+
+mod edit;
+mod liveness;
+mod problems;
+mod runs;
+#[cfg(test)]
+mod tests;
+
+use prost::Message;
+use proto::ferrite_agent::change::Kind;
+use proto::ferrite_agent::{Agent, Assignment, Backups, Catalog, Change, Outcome, Report, Run};
+
+pub(crate) use self::liveness::Liveness;
+pub use self::problems::{Problem, ProblemKind, problems, state};
+pub use self::runs::due_ms;
+use crate::Error;
+
+pub const SCHEDULES_MAX: usize = 64;
+pub const AGENTS_MAX: usize = 64;
+/// The destinations and sources of one agent.
+pub const PLACES_MAX: usize = 64;
+pub const NAME_BYTES_MAX: usize = 64;
+/// Of a location and of an error.
+pub const TEXT_BYTES_MAX: usize = 1024;
+pub const CATALOG_BYTES_MAX: usize = 64 << 10;
+
+/// Fails unless `name` is safe as the name of a directory and as a word of a command. `what` is the subject of the error.
+pub fn check_name(what: &str, name: &str) -> Result<(), Error> {
+    let is_plain = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if is_plain && name.len() <= NAME_BYTES_MAX && name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
+        return Ok(());
+    }
+    // The name is not quoted, because it may be a URL with credentials.
+    Err(invalid(format!(
+        "{what} must be a name of 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.` that starts with a letter or a digit"
+    )))
+}
+
+/// Returns the current runs that are `selected`.
+pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<Assignment> {
+    let mut found = Vec::new();
+    for schedule in &backups.schedules {
+        found.extend(schedule.runs().filter(|run| selected(run)).map(|run| Assignment {
+            schedule: schedule.name.clone(),
+            run: Some(run.clone()),
+            spec: schedule.spec.clone(),
+            place: schedule.place.clone(),
+            pruned_ms: schedule.pruned_ms,
+        }));
+    }
+    found
+}
+
+/// Validates a change before it enters the log. Returns false for a heartbeat that would change nothing.
+pub(crate) fn plan(backups: &Backups, change: &Kind, now_ms: u64) -> Result<bool, Error> {
+    match change {
+        Kind::Edit(edit) => edit::check(edit).map(|()| true),
+        Kind::Claim(agent) => {
+            check_agent(agent)?;
+            Ok(!backups.agents.contains(agent) || runs::next_claim(backups, agent, now_ms).is_some())
+        }
+        Kind::Report(report) => {
+            check_report(report)?;
+            let task = runs::find(backups, report.run_id).map(|(schedule, task)| &backups.schedules[schedule].tasks[task]);
+            let has_news = report.outcome() != Outcome::Running || report.catalog.is_some();
+            Ok(task.is_some_and(|task| has_news || (report.is_settled && task.failure.is_some())))
+        }
+        Kind::LoseAgent(_) | Kind::LoseRun(_) => Ok(true),
+    }
+}
+
+pub(crate) fn apply(backups: &mut Backups, change: &Change) -> Result<(), Error> {
+    match change.kind.as_ref().ok_or_else(unsupported)? {
+        Kind::Edit(edit) => edit::apply(backups, edit, change.now_ms)?,
+        Kind::Claim(agent) => {
+            register(backups, agent)?;
+            runs::claim(backups, agent, change.now_ms);
+        }
+        Kind::Report(report) => runs::on_report(backups, report, change.now_ms),
+        Kind::LoseAgent(id) => backups.agents.retain(|agent| agent.id != *id),
+        Kind::LoseRun(id) => {
+            let report = Report::failed(*id, "its process was killed, hangs or cannot reach PD".to_owned());
+            runs::on_report(backups, &report, change.now_ms);
+        }
+    }
+    for schedule in &backups.schedules {
+        let jobs = schedule.runs().filter(|run| !run.kind().is_follower()).count();
+        assert!(jobs <= 1, "schedule {} backs up and prunes at once", schedule.name);
+        assert!(
+            !schedule.is_paused || schedule.runs().next().is_none(),
+            "schedule {} runs while it is paused",
+            schedule.name
+        );
+    }
+    Ok(())
+}
+
+fn register(backups: &mut Backups, agent: &Agent) -> Result<(), Error> {
+    match backups.agents.iter().position(|known| known.id == agent.id) {
+        _ if agent.places.is_empty() => backups.agents.retain(|known| known.id != agent.id),
+        Some(at) => backups.agents[at] = agent.clone(),
+        None if backups.agents.len() < AGENTS_MAX => backups.agents.push(agent.clone()),
+        None => return Err(invalid(format!("the limit of {AGENTS_MAX} agents is reached: stop one"))),
+    }
+    Ok(())
+}
+
+fn check_agent(agent: &Agent) -> Result<(), Error> {
+    check_name("agent.name", &agent.name)?;
+    check_limit("the number of destinations and sources", agent.places.len(), PLACES_MAX)?;
+    agent.places.iter().try_for_each(|place| {
+        check_name("a destination or a source", &place.name)?;
+        check_limit("the length of a location", place.location.len(), TEXT_BYTES_MAX)?;
+        check_limit("the length of a fingerprint", place.key_fingerprint.len(), NAME_BYTES_MAX)
+    })
+}
+
+fn check_report(report: &Report) -> Result<(), Error> {
+    let catalog_bytes = report.catalog.as_ref().map_or(0, Catalog::encoded_len);
+    check_limit("the size of a catalog", catalog_bytes, CATALOG_BYTES_MAX)?;
+    check_limit("the length of an error", report.error.len(), TEXT_BYTES_MAX)
+}
+
+fn check_limit(what: &str, found: usize, max: usize) -> Result<(), Error> {
+    if found > max {
+        return Err(invalid(format!("{what} is {found}, which exceeds the limit of {max}")));
+    }
+    Ok(())
+}
+
+fn unsupported() -> Error {
+    invalid("this version does not support that change")
+}
+
+fn invalid(reason: impl Into<String>) -> Error {
+    Error::Invalid { reason: reason.into() }
+}

@@ -1,0 +1,119 @@
+//! An operator's changes to the schedules.
+
+use proto::ferrite_agent::edit::Kind;
+use proto::ferrite_agent::{Backups, Edit, Outcome, Schedule, Spec, Task, TaskKind};
+
+use super::{SCHEDULES_MAX, check_name, invalid, runs, unsupported};
+use crate::Error;
+
+const SPAN_MS_MIN: u64 = 1000;
+const SPAN_MS_MAX: u64 = 36_500 * 24 * 3600 * 1000;
+
+pub fn check(edit: &Edit) -> Result<(), Error> {
+    check_name("the schedule", &edit.schedule)?;
+    let Some(Kind::Create(spec) | Kind::Replace(spec)) = &edit.kind else {
+        return Ok(());
+    };
+    check_name("the destination or the source", &spec.place)?;
+    let is_span = |ms| (SPAN_MS_MIN..=SPAN_MS_MAX).contains(&ms);
+    let standby = Spec {
+        place: spec.place.clone(),
+        is_standby: true,
+        ..Spec::default()
+    };
+    match spec {
+        _ if *spec == standby => Ok(()),
+        _ if spec.is_standby => Err(invalid(
+            "a standby follows the whole cluster all the time, and has no options",
+        )),
+        _ if !is_span(spec.every_ms) => Err(invalid("--every must be from 1s to 36500d")),
+        _ if spec.keep_ms != 0 && !is_span(spec.keep_ms) => Err(invalid("--keep must be from 1s to 36500d")),
+        _ => Ok(()),
+    }
+}
+
+pub fn apply(backups: &mut Backups, edit: &Edit, now_ms: u64) -> Result<(), Error> {
+    let name = &edit.schedule;
+    let found = backups.schedules.iter_mut().find(|schedule| schedule.name == *name);
+    match (edit.kind.as_ref().ok_or_else(unsupported)?, found) {
+        (Kind::Create(spec), None) => create(backups, name, spec, now_ms)?,
+        (Kind::Create(spec), Some(schedule)) if schedule.spec() == spec => {}
+        (Kind::Create(_), Some(_)) => {
+            return Err(invalid(format!(
+                "schedule {name} exists with other options: change it with `ferrite ctl backup schedule set`"
+            )));
+        }
+        (Kind::Remove(_), _) => backups.schedules.retain(|schedule| schedule.name != *name),
+        (_, None) => return Err(invalid(format!("there is no schedule {name}"))),
+        (Kind::Replace(spec), Some(schedule)) => replace(schedule, spec)?,
+        (Kind::SetPaused(is_paused), Some(schedule)) => {
+            schedule.is_paused = *is_paused;
+            if *is_paused {
+                (0..schedule.tasks.len()).for_each(|task| runs::end(schedule, task, Outcome::Stopped, "", now_ms));
+            }
+        }
+        (Kind::RunNow(_), Some(schedule)) if schedule.is_paused => {
+            return Err(invalid(format!("schedule {name} is paused: resume it first")));
+        }
+        (Kind::RunNow(_), Some(schedule)) => {
+            for task in &mut schedule.tasks {
+                task.is_wanted |= task.kind() == TaskKind::Backup;
+                task.failures = 0;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn create(backups: &mut Backups, name: &str, spec: &Spec, now_ms: u64) -> Result<(), Error> {
+    if backups.schedules.len() >= SCHEDULES_MAX {
+        return Err(invalid(format!(
+            "the limit of {SCHEDULES_MAX} schedules is reached: remove one"
+        )));
+    }
+    if let Some(other) = backups
+        .schedules
+        .iter()
+        .find(|other| spec.is_standby && other.spec().is_standby)
+    {
+        return Err(invalid(format!(
+            "schedule {} already makes this cluster a standby",
+            other.name
+        )));
+    }
+    // The prune comes first, so that backups which take longer than their interval do not starve it.
+    let kinds: &[TaskKind] = match (spec.is_standby, spec.is_continuous) {
+        (true, _) => &[TaskKind::Standby],
+        (false, true) => &[TaskKind::Log, TaskKind::Prune, TaskKind::Backup],
+        (false, false) => &[TaskKind::Prune, TaskKind::Backup],
+    };
+    let task = |kind: &TaskKind| Task {
+        kind: (*kind).into(),
+        ..Task::default()
+    };
+    backups.schedules.push(Schedule {
+        name: name.to_owned(),
+        spec: Some(spec.clone()),
+        created_ms: now_ms,
+        tasks: kinds.iter().map(task).collect(),
+        ..Schedule::default()
+    });
+    Ok(())
+}
+
+fn replace(schedule: &mut Schedule, spec: &Spec) -> Result<(), Error> {
+    let fixed = |spec: &Spec| (spec.place.clone(), spec.keyspace_id, spec.is_standby, spec.is_continuous);
+    if fixed(spec) != fixed(schedule.spec()) {
+        return Err(invalid(
+            "the destination, the keyspace and the kind of a schedule cannot change: create another one",
+        ));
+    }
+    if spec.keep_ms != schedule.spec().keep_ms {
+        // A waiting prune would apply the old retention.
+        for prune in schedule.tasks.iter_mut().filter(|task| task.kind() == TaskKind::Prune) {
+            (prune.is_wanted, prune.running, prune.failure) = (false, None, None);
+        }
+    }
+    schedule.spec = Some(spec.clone());
+    Ok(())
+}

@@ -1,0 +1,109 @@
+//! What is wrong with a schedule. The status, `ferrite ctl job`, the list of schedules and the dashboard all ask here.
+
+use proto::ferrite_agent::{Agent, Outcome, Run, Schedule, Task, TaskKind};
+
+use super::runs::{accepts, due_ms};
+
+/// A backup may wait this long for an agent, unless its interval is shorter. One that runs may take its whole interval.
+const START_MS_MAX: u64 = 3600 * 1000;
+const FOLLOWER_START_MS_MAX: u64 = 5 * 60_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProblemKind {
+    Failed,
+    Overdue,
+    NoAgent,
+    /// An agent has another location or key for the destination.
+    AgentDiffers,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Problem<'a> {
+    pub kind: ProblemKind,
+    /// The task that has failed or is overdue.
+    pub task: Option<TaskKind>,
+    /// The run that has failed.
+    pub run: Option<&'a Run>,
+    /// A clause that follows the name of the schedule and a colon.
+    pub text: String,
+}
+
+impl ProblemKind {
+    pub fn name(self) -> &'static str {
+        match self {
+            ProblemKind::Failed => "failed",
+            ProblemKind::Overdue => "overdue",
+            ProblemKind::NoAgent => "no-agent",
+            ProblemKind::AgentDiffers => "agent-differs",
+        }
+    }
+}
+
+/// Returns the most important problem first. A paused schedule becomes overdue too, so that a pause is not forgotten.
+pub fn problems<'a>(schedule: &'a Schedule, agents: &[Agent], now_ms: u64) -> Vec<Problem<'a>> {
+    let mut found = Vec::new();
+    let mut add = |kind, task, run, text| found.push(Problem { kind, task, run, text });
+    for run in schedule.tasks.iter().rev().filter_map(|task| task.failure.as_ref()) {
+        let extent = if run.outcome() == Outcome::Succeeded { " in part" } else { "" };
+        let text = format!(
+            "its {} failed{extent} on agent {}: {}",
+            run.kind().name(),
+            run.agent_name,
+            run.error
+        );
+        add(ProblemKind::Failed, Some(run.kind()), Some(run), text);
+    }
+    for task in schedule.tasks.iter().rev().filter(|task| is_overdue(schedule, task, now_ms)) {
+        let detail = match task.kind() {
+            _ if schedule.is_paused => ", because the schedule is paused",
+            TaskKind::Backup if schedule.backup_started_ms == 0 => ", and none has ever succeeded",
+            _ => "",
+        };
+        let text = format!("its {} is overdue{detail}", task.kind().name());
+        add(ProblemKind::Overdue, Some(task.kind()), None, text);
+    }
+    let name = &schedule.spec().place;
+    let mut offers = agents
+        .iter()
+        .filter_map(|agent| Some((agent, agent.place_of(schedule)?)))
+        .peekable();
+    if offers.peek().is_none() && !schedule.is_paused {
+        let noun = if schedule.spec().is_standby { "source" } else { "destination" };
+        add(
+            ProblemKind::NoAgent,
+            None,
+            None,
+            format!("no running agent has the {noun} {name}"),
+        );
+    }
+    if let Some((agent, place)) = offers.find(|(_, place)| !accepts(schedule, place))
+        && let Some(used) = &schedule.place
+    {
+        let text = format!("its destination {name} is {used}, but agent {} has {place}", agent.name);
+        add(ProblemKind::AgentDiffers, None, None, text);
+    }
+    found
+}
+
+/// Sums up a schedule and its [`problems`] in one word.
+pub fn state(schedule: &Schedule, problems: &[Problem]) -> &'static str {
+    match problems.first() {
+        _ if schedule.is_paused => "paused",
+        Some(problem) => problem.kind.name(),
+        None if schedule.backup_started_ms == 0 && !schedule.spec().is_standby => "starting",
+        None => "ok",
+    }
+}
+
+fn is_overdue(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {
+    let every_ms = schedule.spec().every_ms;
+    match task.kind() {
+        TaskKind::Backup if task.running.is_some() && task.failure.is_none() => now_ms > due_ms(schedule, now_ms) + every_ms,
+        TaskKind::Backup => now_ms > due_ms(schedule, now_ms) + every_ms.min(START_MS_MAX),
+        TaskKind::Prune => false,
+        TaskKind::Log | TaskKind::Standby => {
+            let since_ms = task.last.as_ref().map_or(schedule.created_ms, |run| run.ended_ms);
+            task.running.is_none() && now_ms > since_ms + FOLLOWER_START_MS_MAX
+        }
+    }
+}

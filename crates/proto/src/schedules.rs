@@ -1,0 +1,135 @@
+//! Accessors of the backup schedules' messages, which PD, the dashboard and `ferrite ctl` share.
+
+use std::fmt;
+use std::sync::LazyLock;
+
+use crate::ferrite_agent::{Agent, Backups, Outcome, Place, Report, Run, Schedule, Spec, TaskKind, Window};
+use crate::ferrite_backup::Job;
+use crate::jobs::{BACKUP, CONTINUOUS_BACKUP, STANDBY};
+
+impl Backups {
+    /// The schedule whose work `job` does.
+    pub fn owner(&self, job: &Job) -> Option<&Schedule> {
+        self.schedules.iter().find(|schedule| schedule.owns(job))
+    }
+}
+
+impl Schedule {
+    pub fn spec(&self) -> &Spec {
+        static EMPTY: LazyLock<Spec> = LazyLock::new(Spec::default);
+        self.spec.as_ref().unwrap_or(&EMPTY)
+    }
+
+    /// The runs that have not ended.
+    pub fn runs(&self) -> impl Iterator<Item = &Run> {
+        self.tasks.iter().filter_map(|task| task.running.as_ref())
+    }
+
+    pub fn windows(&self) -> &[Window] {
+        self.catalog.as_ref().map_or(&[], |catalog| &catalog.windows)
+    }
+
+    /// The directory of the backups and the log. It is unknown until an agent has run the schedule.
+    pub fn location(&self) -> Option<String> {
+        let place = self.place.as_ref().filter(|place| !place.is_source)?;
+        Some(format!("{}/{}", place.location.trim_end_matches('/'), self.name))
+    }
+
+    /// What to pass to `restore --from` for one of the schedule's windows.
+    pub fn location_of(&self, window: &Window) -> String {
+        let location = format!("{}/{}", self.location().unwrap_or_default(), window.backup);
+        location.trim_end_matches('/').to_owned()
+    }
+
+    /// Returns true if `job` does this schedule's work.
+    pub fn owns(&self, job: &Job) -> bool {
+        let rest = self.location().and_then(|location| job.subject.strip_prefix(&location));
+        match job.kind.as_str() {
+            BACKUP => rest.is_some_and(|rest| rest.starts_with('/')),
+            CONTINUOUS_BACKUP => self.spec().is_continuous && rest == Some(""),
+            STANDBY => self.spec().is_standby,
+            _ => false,
+        }
+    }
+}
+
+impl Spec {
+    pub fn kind_name(&self) -> &'static str {
+        match (self.is_standby, self.is_continuous) {
+            (true, _) => STANDBY,
+            (false, true) => CONTINUOUS_BACKUP,
+            (false, false) => BACKUP,
+        }
+    }
+}
+
+impl Window {
+    /// Returns true if the window restores this keyspace or, with `None`, the whole cluster.
+    pub fn covers(&self, keyspace_id: Option<u32>) -> bool {
+        keyspace_id.map_or(self.is_whole_cluster, |id| self.keyspace_ids.binary_search(&id).is_ok())
+    }
+}
+
+impl Agent {
+    /// What the schedule's destination or source means to this agent.
+    pub fn place_of(&self, schedule: &Schedule) -> Option<&Place> {
+        let spec = schedule.spec();
+        self.places
+            .iter()
+            .find(|place| place.name == spec.place && place.is_source == spec.is_standby)
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.key_fingerprint.as_str() {
+            "" => write!(f, "{} without a key", self.location),
+            fingerprint => write!(f, "{} with key {fingerprint}", self.location),
+        }
+    }
+}
+
+impl Report {
+    pub fn new(run_id: u64, outcome: Outcome) -> Report {
+        Report {
+            run_id,
+            outcome: outcome.into(),
+            ..Report::default()
+        }
+    }
+
+    pub fn failed(run_id: u64, error: String) -> Report {
+        Report {
+            error,
+            ..Report::new(run_id, Outcome::Failed)
+        }
+    }
+}
+
+impl TaskKind {
+    /// Returns true if the task runs until it is stopped.
+    pub fn is_follower(self) -> bool {
+        matches!(self, TaskKind::Log | TaskKind::Standby)
+    }
+
+    /// The kind of its job, if it has one.
+    pub fn name(self) -> &'static str {
+        match self {
+            TaskKind::Backup => BACKUP,
+            TaskKind::Prune => "prune",
+            TaskKind::Log => CONTINUOUS_BACKUP,
+            TaskKind::Standby => STANDBY,
+        }
+    }
+}
+
+impl Outcome {
+    pub fn name(self) -> &'static str {
+        match self {
+            Outcome::Running => "running",
+            Outcome::Succeeded => "succeeded",
+            Outcome::Failed => "failed",
+            Outcome::Stopped => "stopped",
+        }
+    }
+}
