@@ -193,6 +193,7 @@ fn shared(built: object_store::Result<impl ObjectStore>) -> Result<Arc<dyn Objec
 
 fn gcs(gcs: &Gcs) -> Result<Arc<dyn ObjectStore>> {
     check_names([&gcs.bucket, &gcs.storage_class])?;
+    check_gcs_credentials(&gcs.credentials_blob)?;
     let settings = [
         ("bucket", &gcs.bucket),
         ("base_url", &gcs.endpoint),
@@ -204,6 +205,18 @@ fn gcs(gcs: &Gcs) -> Result<Arc<dyn ObjectStore>> {
         builder = builder.with_http_connector(Acl::for_gcs(&gcs.predefined_acl)?);
     }
     shared(builder.build())
+}
+
+/// The client reads only the key of a service account, and would report a missing field for any other type.
+fn check_gcs_credentials(json: &str) -> Result<()> {
+    let credentials: serde_json::Value = serde_json::from_str(json).unwrap_or_default();
+    match credentials["type"].as_str() {
+        None | Some("service_account") => Ok(()),
+        Some(kind) => Err(invalid(format!(
+            "GCS credentials of type `{kind:.64}` are not supported; use a key of type `service_account`, or omit the file to \
+             use the identity of each machine"
+        ))),
+    }
 }
 
 fn azure(azure: &AzureBlobStorage) -> Result<Arc<dyn ObjectStore>> {

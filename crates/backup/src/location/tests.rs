@@ -134,3 +134,21 @@ fn br_prefers_a_sas_token_to_a_key() {
     Location::adapt_from_br(&mut storage);
     assert!(Location::from_wire(storage).unwrap() == parse("azure://box?sas-token=sig").unwrap());
 }
+
+#[test]
+fn an_unsupported_type_of_gcs_credentials_is_named() {
+    for kind in ["external_account", "authorized_user"] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!(r#"{{"type": "{kind}", "client_secret": "hunter2"}}"#)).unwrap();
+        let url = format!("gs://bucket/a?credentials-file={}", file.path().display());
+        let error = Location::parse_with(&url, &|_| None)
+            .unwrap()
+            .connect()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(&format!("`{kind}` are not supported")) && !error.contains("hunter2"),
+            "{error}"
+        );
+    }
+}
