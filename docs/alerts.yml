@@ -33,6 +33,18 @@ groups:
           severity: critical
         annotations:
           summary: "Every store is down"
+      - alert: FerriteRegionsForked
+        expr: ferrite_health_condition{code="regions_forked", severity="critical"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "Replicas on {{ $labels.instance }} contradict the others: delete no data, and see `ferrite ctl status`"
+      - alert: FerritePdForked
+        expr: avg by (job) (ferrite_health_condition{code="pd_forked", severity="critical"}) >= 0.5
+        labels:
+          severity: critical
+        annotations:
+          summary: "A PD member contradicts its leader: delete no data, and see `ferrite ctl status`"
       - alert: FerriteRegionsUnavailable
         expr: avg by (job) (ferrite_health_condition{code="regions_unavailable", severity="critical"}) >= 0.5
         for: 30s
@@ -261,6 +273,41 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} writes plain text, while other nodes encrypt: see `ferrite ctl encryption`"
+      - alert: FerriteBackupFailed
+        expr: avg by (job) (ferrite_health_condition{code="backup_failed", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A backup has failed: see `ferrite ctl job`"
+      - alert: FerriteBackupOverdue
+        expr: avg by (job) (ferrite_health_condition{code="backup_overdue", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A scheduled backup is overdue: see `ferrite ctl backup schedule`"
+      - alert: FerriteAgentMissing
+        expr: avg by (job) (ferrite_health_condition{code="agent_missing", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "No agent can run a backup schedule: see `ferrite ctl status`"
+      - alert: FerriteAgentsDisagree
+        expr: avg by (job) (ferrite_health_condition{code="agents_disagree", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "An agent has another location or key for a destination: see `ferrite ctl status`"
+      - alert: FerriteAgentsIdle
+        expr: avg by (job) (ferrite_health_condition{code="agents_idle", severity="warning"}) >= 0.5
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Agents are running, but there is no backup schedule: see `ferrite ctl backup schedule --help`"
       - alert: FerriteJobUnfinished
         expr: avg by (job) (ferrite_health_condition{code="job_unfinished", severity="warning"}) >= 0.5
         for: 5m

@@ -1,19 +1,22 @@
-//! `job`: the backups, restores and migrations that run, were interrupted, or last succeeded.
+//! `job`: the backups, restores and migrations that run, were interrupted, have failed, are overdue, or last succeeded.
 
 use std::io::Write;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use backup::Coverage;
-use backup::job::{Cluster, LostJobs, Selection, forget, lease};
+use backup::job::{Cluster, LostJobs, Selection, failures, forget, lease};
 use base::{ClockMap, WallTime};
+use pd::backups::{Problem, problems};
+use proto::ferrite_agent::{Backups, Schedule};
 use proto::ferrite_backup::{Family, Job};
 use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY};
 
 use super::backups::SelectionArgs;
+use super::backups::schedule::Link;
 use super::output::{Field, Output, clock_time};
 use super::{Args, keyspace_id};
 
-/// List the running and unfinished backups, restores and migrations, and the latest successful one of each kind.
+/// List the running, unfinished, failed and overdue backups, restores and migrations, and the latest success of each kind.
 #[derive(Debug, clap::Args)]
 pub struct JobArgs {
     #[command(subcommand)]
@@ -24,7 +27,7 @@ pub struct JobArgs {
 enum Action {
     /// List jobs (the default).
     List,
-    /// Stop reporting an unfinished job or a promotion; exit code 1 if there is none with this id. Its keys stay as they are.
+    /// Stop reporting an unfinished or failed job, or a promotion; exit code 1 if none has this id. Its keys stay as they are.
     ///
     /// The keys of a restore can then be backed up and watched again, and those of a standby accept writes.
     #[command(visible_alias = "forget")]
@@ -45,8 +48,15 @@ enum Action {
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) -> Result<bool> {
     let cluster = crate::connect_for_job(global).await?;
+    let (backups, now_ms) = match Link::connect_if_supported(global).await? {
+        Some(link) => link.list().await?,
+        None => Default::default(),
+    };
     match &args.action {
-        None | Some(Action::List) => list(&cluster, out).await,
+        None | Some(Action::List) => list(&cluster, out, &backups, now_ms).await,
+        Some(Action::Remove { id: Some(id), .. }) if backups.schedules.iter().any(|schedule| schedule.name == *id) => {
+            bail!("{id} is a schedule, which reports its problem until it is fixed; see `ferrite ctl backup schedule --help`")
+        }
         Some(Action::Remove { id: Some(id), yes, .. }) => {
             forget_one(&cluster, id, keyspace_id(global, &cluster).await?, *yes).await
         }
@@ -57,18 +67,47 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
     }
 }
 
-async fn list(cluster: &Cluster, out: &mut Output<impl Write>) -> Result<bool> {
-    let (jobs, clock) = (lease::list(cluster).await?, cluster.clock_map().await?);
+async fn list(cluster: &Cluster, out: &mut Output<impl Write>, backups: &Backups, now_ms: u64) -> Result<bool> {
+    let (mut jobs, clock) = (lease::list(cluster).await?, cluster.clock_map().await?);
+    // A schedule reports its own failures.
+    jobs.failed.retain(|job| backups.owner(job).is_none());
     let states = [
         ("running", jobs.running),
         ("unfinished", jobs.unfinished),
+        ("failed", jobs.failed),
         ("succeeded", jobs.succeeded),
     ];
-    let rows = states
-        .iter()
-        .flat_map(|(state, jobs)| jobs.iter().map(|job| fields(cluster, &clock, state, job)));
-    out.table(rows.collect())?;
+    let mut rows = Vec::new();
+    for (state, jobs) in &states {
+        rows.extend(jobs.iter().map(|job| fields(cluster, &clock, state, job)));
+    }
+    for schedule in &backups.schedules {
+        let problems = problems(schedule, &backups.agents, now_ms);
+        rows.extend(
+            problems
+                .iter()
+                .filter_map(|problem| problem_fields(cluster, schedule, problem)),
+        );
+    }
+    out.table(rows)?;
     Ok(true)
+}
+
+/// Shows a failed or overdue task as a job whose ID is the name of its schedule.
+fn problem_fields(cluster: &Cluster, schedule: &Schedule, problem: &Problem) -> Option<Vec<Field>> {
+    let (spec, run) = (schedule.spec(), problem.run.cloned().unwrap_or_default());
+    let job = Job {
+        id: schedule.name.clone(),
+        kind: problem.task?.name().to_owned(),
+        subject: schedule.location().unwrap_or_else(|| spec.place.clone()),
+        spans: vec![Selection::client_span(spec.keyspace_id, &Default::default(), true)],
+        started_ms: run.started_ms,
+        ended_ms: run.ended_ms,
+        error: problem.text.clone(),
+        ..Job::default()
+    };
+    // A run has times on the clock already.
+    Some(fields(cluster, &ClockMap::default(), problem.kind.name(), &job))
 }
 
 async fn forget_lost(cluster: &Cluster, out: &mut Output<impl Write>, selection: &Selection, yes: bool) -> Result<bool> {
@@ -99,7 +138,12 @@ async fn forget_lost(cluster: &Cluster, out: &mut Output<impl Write>, selection:
 async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: bool) -> Result<bool> {
     let jobs = lease::list(cluster).await?;
     let promotions = jobs.succeeded.iter().filter(|job| job.kind == PROMOTE);
-    let mut candidates = jobs.unfinished.iter().chain(&jobs.running).chain(promotions);
+    let mut candidates = jobs
+        .unfinished
+        .iter()
+        .chain(&jobs.running)
+        .chain(&jobs.failed)
+        .chain(promotions);
     let Some(job) = candidates.find(|job| job.id == id) else {
         eprintln!("there is no unfinished job {id}; if PD has lost its record, pass --lost instead");
         return Ok(false);
@@ -109,8 +153,19 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
         keyspace.is_none() || keys.keyspace_id == keyspace,
         "job {id} covers {keys}, which differs from --keyspace"
     );
+    if jobs.failed.contains(job) {
+        ensure!(
+            yes,
+            "there may be no recent backup of {keys}: pass --yes to remove the failed job"
+        );
+        failures::dismiss(cluster, job).await?;
+        return Ok(true);
+    }
     let consequence = match job.kind.as_str() {
         CONTINUOUS_BACKUP => "GC may then remove the changes that the continuous backup has not written".to_owned(),
+        STANDBY if job.is_switched_over() => {
+            format!("{keys} then accept writes again, although another cluster has taken them over")
+        }
         STANDBY => format!("the standby of {keys} can then no longer be promoted, and may keep parts of transactions"),
         RESTORE => format!("the restore job may have written {keys} only in part, and backups would then copy that state"),
         PROMOTE if jobs.succeeded.contains(job) => format!("`migrate --follow --yes` may then overwrite {keys}"),
@@ -130,7 +185,7 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
 fn fields(cluster: &Cluster, clock: &ClockMap, state: &str, job: &Job) -> Vec<Field> {
     let text = |text: &str| (!text.is_empty()).then(|| text.replace(char::is_control, " ")).into();
     let at = |ms: u64| (ms > 0).then(|| clock_time(clock.time_of_ms(ms))).into();
-    let lag = pd_server::jobs::lag(job, clock, WallTime::now());
+    let lag = pd_server::jobs::lag(job, clock, WallTime::now()).filter(|_| matches!(state, "running" | "unfinished"));
     vec![
         ("id", text(&job.id)),
         ("kind", text(&job.kind)),

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use base::{ClockMap, WallTime};
 use pd::Handle;
+use pd::backups::{ProblemKind, problems};
 use pd_server::service::clock_map;
+use proto::ferrite_agent::Backups;
 use proto::ferrite_backup as record;
 use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FLASHBACK, Jobs, PROMOTE, STANDBY};
 use serde::{Deserialize, Serialize};
 
 use crate::health::{Condition, Finding};
 
-/// Of the running and of the unfinished jobs, each.
+/// Of the running and of the unfinished jobs, and of each condition of the backups.
 const JOBS_MAX: usize = 10;
 /// A continuous backup or a standby that is further behind needs attention.
 const LAG_MAX: Duration = Duration::from_secs(300);
@@ -23,6 +25,17 @@ pub struct JobsView {
     pub last_backup_ms: Option<u64>,
     running: Vec<Job>,
     unfinished: Vec<Job>,
+    backups: Vec<BackupProblem>,
+}
+
+/// A failed backup command, or a problem of the schedules.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct BackupProblem {
+    /// The code of its condition.
+    code: String,
+    message: String,
+    action: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -34,29 +47,39 @@ struct Job {
     /// The error after which it is retrying, or empty.
     #[serde(default)]
     retrying: String,
+    /// The schedule that runs it.
+    #[serde(default)]
+    schedule: Option<String>,
 }
 
 impl JobsView {
     /// Returns the jobs as this member knows them.
     pub async fn read(pd: &Handle) -> Result<JobsView, pd::Error> {
         let (jobs, clock) = (pd_server::jobs::read(pd).await?, clock_map(pd).await?);
-        Ok(JobsView::of(&jobs, &clock, WallTime::now()))
+        let backups = pd_server::backups::read(pd).await?;
+        Ok(JobsView::of(&jobs, &backups, &clock, WallTime::now()))
     }
 
-    fn of(jobs: &Jobs, clock: &ClockMap, now: WallTime) -> JobsView {
+    fn of(jobs: &Jobs, backups: &Backups, clock: &ClockMap, now: WallTime) -> JobsView {
         let view = |job: &record::Job| Job {
             id: job.id.clone(),
             kind: job.kind.clone(),
             is_lagging: pd_server::jobs::lag(job, clock, now).is_some_and(|lag| lag > LAG_MAX),
             retrying: pd_server::jobs::without_keys(&job.retrying),
+            schedule: backups.owner(job).map(|schedule| schedule.name.clone()),
         };
         let mut running: Vec<Job> = jobs.running.iter().map(view).collect();
         // The limit must not hide the jobs that affect the verdict.
         running.sort_by_key(|job| (job.kind != FLASHBACK, job.retrying.is_empty(), !job.is_lagging));
         running.truncate(JOBS_MAX);
-        let is_abandoned = |job: &&record::Job| !jobs.running.iter().any(|other| continues(other, job));
+        let is_abandoned =
+            |job: &&record::Job| !job.is_switched_over() && !jobs.running.iter().any(|other| continues(other, job));
         JobsView {
             last_backup_ms: pd_server::jobs::last_backup_time(jobs, clock).map(|time| time.0),
+            backups: failed_commands(jobs, backups)
+                .into_iter()
+                .chain(schedule_problems(backups, now))
+                .collect(),
             running,
             unfinished: jobs.unfinished.iter().filter(is_abandoned).take(JOBS_MAX).map(view).collect(),
         }
@@ -79,6 +102,22 @@ impl JobsView {
             .map(Job::while_unfinished)
             .chain(self.running.iter().filter_map(Job::while_retrying))
             .chain(running.map(Job::while_running))
+            .chain(self.backups.iter().filter_map(BackupProblem::finding))
+    }
+}
+
+impl BackupProblem {
+    fn new(condition: Condition, message: String, action: Option<String>) -> BackupProblem {
+        let code = condition.code().to_owned();
+        BackupProblem { code, message, action }
+    }
+
+    fn finding(&self) -> Option<Finding> {
+        let condition = Condition::ALL.iter().find(|condition| condition.code() == self.code)?;
+        Some(Finding {
+            action: self.action.clone(),
+            ..Finding::with_message(*condition, self.message.clone())
+        })
     }
 }
 
@@ -98,7 +137,13 @@ impl Job {
                 "",
             ),
         };
-        let action = format!("Repeat its command,{remedy} or run `ferrite ctl job remove {id}`. See `ferrite ctl job`.");
+        let action = match &self.schedule {
+            Some(name) => format!(
+                "An agent restarts it. If its schedule is paused, run `ferrite ctl backup schedule resume {name}`. \
+                 See `ferrite ctl backup schedule`."
+            ),
+            None => format!("Repeat its command,{remedy} or run `ferrite ctl job remove {id}`. See `ferrite ctl job`."),
+        };
         Finding {
             action: Some(action),
             ..Finding::with_message(condition, message)
@@ -123,6 +168,58 @@ impl Job {
             ..Finding::with_message(Condition::JobRunning, format!("A {kind} job is running"))
         }
     }
+}
+
+/// Reports the latest failure of the commands that no schedule runs.
+fn failed_commands(jobs: &Jobs, backups: &Backups) -> Option<BackupProblem> {
+    let failed = Vec::from_iter(jobs.failed.iter().filter(|job| backups.owner(job).is_none()));
+    failed.last().map(|record::Job { id, kind, error, .. }| {
+        let error = pd_server::jobs::without_keys(error);
+        let message = match failed.len() {
+            1 => format!("A {kind} job has failed: {error}"),
+            count => format!("{count} backup jobs have failed. The latest error: {error}"),
+        };
+        let action =
+            format!("Fix the cause and repeat its command, or run `ferrite ctl job remove {id}`. See `ferrite ctl job`.");
+        BackupProblem::new(Condition::BackupFailed, message, Some(action))
+    })
+}
+
+fn schedule_problems(backups: &Backups, now: WallTime) -> Vec<BackupProblem> {
+    if backups.schedules.is_empty() && !backups.agents.is_empty() {
+        return vec![BackupProblem::new(
+            Condition::AgentsIdle,
+            Condition::AgentsIdle.title().to_owned(),
+            None,
+        )];
+    }
+    let mut found = Vec::<BackupProblem>::new();
+    for schedule in &backups.schedules {
+        let name = &schedule.name;
+        let resume = format!("Run `ferrite ctl backup schedule resume {name}`, or remove the schedule.");
+        let retry = format!(
+            "Fix the cause. The agents try again by themselves, or at once after `ferrite ctl backup schedule run {name}`."
+        );
+        for problem in problems(schedule, &backups.agents, now.0) {
+            let (condition, action) = match problem.kind {
+                ProblemKind::Failed => (
+                    Condition::BackupFailed,
+                    Some(if schedule.is_paused { &resume } else { &retry }),
+                ),
+                ProblemKind::Overdue => (Condition::BackupOverdue, schedule.is_paused.then_some(&resume)),
+                ProblemKind::NoAgent => (Condition::AgentMissing, None),
+                ProblemKind::AgentDiffers => (Condition::AgentsDisagree, None),
+            };
+            if found.iter().filter(|known| known.code == condition.code()).count() < JOBS_MAX {
+                found.push(BackupProblem::new(
+                    condition,
+                    format!("Schedule {name}: {}", problem.text),
+                    action.cloned(),
+                ));
+            }
+        }
+    }
+    found
 }
 
 /// Returns true if `running` repeats the command of `unfinished`, or promotes it. It replaces that record only once it begins.
@@ -155,7 +252,9 @@ mod tests {
             unfinished,
             ..Jobs::default()
         };
-        JobsView::of(&jobs, &ClockMap::default(), WallTime(0)).findings().collect()
+        JobsView::of(&jobs, &Backups::default(), &ClockMap::default(), WallTime(0))
+            .findings()
+            .collect()
     }
 
     #[test]

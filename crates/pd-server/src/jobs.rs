@@ -52,7 +52,7 @@ pub fn lag(job: &Job, clock: &ClockMap, now: WallTime) -> Option<Duration> {
         _ if job.kind == STANDBY => standby_time(job, clock),
         ts => clock.time_of(Ts(ts)),
     };
-    is_follower(job).then(|| Duration::from_millis(now.0.saturating_sub(since.0)))
+    (is_follower(job) && !job.is_switched_over()).then(|| Duration::from_millis(now.0.saturating_sub(since.0)))
 }
 
 /// Returns the time of the snapshot of the latest successful backup.

@@ -12,6 +12,8 @@ pub const RUNNING: &str = "/ferrite/jobs/running/";
 pub const UNFINISHED: &str = "/ferrite/jobs/unfinished/";
 /// Followed by a kind. The key holds the latest job of that kind that succeeded. Each promotion has a key of its own, its id.
 pub const SUCCEEDED: &str = "/ferrite/jobs/succeeded/";
+/// Followed by a kind and a location. The key holds a backup that has not succeeded, or a continuous one that could not start.
+pub const FAILED: &str = "/ferrite/jobs/failed/";
 
 /// The values of [`Job::kind`].
 pub const BACKUP: &str = "backup";
@@ -27,6 +29,9 @@ pub const PROMOTE: &str = "promote";
 /// The kinds of job that follow a change feed until they are stopped. They report [`Job::recoverable_ts`].
 pub const FOLLOWERS: [&str; 2] = [CONTINUOUS_BACKUP, STANDBY];
 
+/// The phase of the standby job that a switchover leaves in the old primary. It only explains the fence there.
+pub const SWITCHED_OVER: &str = "switched over";
+
 /// All stored jobs, each in one list.
 #[derive(Clone, Debug, Default)]
 pub struct Jobs {
@@ -34,6 +39,14 @@ pub struct Jobs {
     /// Jobs that were interrupted or have failed, and may have left their spans partly written.
     pub unfinished: Vec<Job>,
     pub succeeded: Vec<Job>,
+    /// The backups that have failed or were interrupted since the last successful one of their keys, oldest first.
+    pub failed: Vec<Job>,
+}
+
+impl Job {
+    pub fn is_switched_over(&self) -> bool {
+        self.kind == STANDBY && self.phase == SWITCHED_OVER
+    }
 }
 
 impl Jobs {
@@ -54,7 +67,18 @@ impl Jobs {
         };
         let (running, mut unfinished) = (below(RUNNING), below(UNFINISHED));
         unfinished.retain(|job| running.iter().all(|other| other.id != job.id));
+        let mut failed = below(FAILED);
+        failed.retain(|job| {
+            !running
+                .iter()
+                .any(|other| other.kind == job.kind && other.subject == job.subject)
+        });
+        failed.sort_by_key(|job| job.started_ms);
+        for job in failed.iter_mut().filter(|job| job.error.is_empty()) {
+            "its command was killed, or has lost contact with PD".clone_into(&mut job.error);
+        }
         Jobs {
+            failed,
             running,
             unfinished,
             succeeded: below(SUCCEEDED),

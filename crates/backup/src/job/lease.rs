@@ -33,7 +33,7 @@ use proto::mvccpb::KeyValue;
 use tokio::sync::Semaphore;
 use tonic::{Code, Response};
 
-use super::{Connections, barrier};
+use super::{Connections, barrier, failures};
 use crate::{Error, Progress, Result, random_id, redact_urls, span};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -145,6 +145,12 @@ impl<'a> Lease<'a> {
         }
     }
 
+    /// Makes a backup count as failed unless it succeeds.
+    pub(super) async fn expect_success(&self) -> Result<()> {
+        let job = self.state.lock().job.clone();
+        failures::store(self.connections, &job).await
+    }
+
     /// Records the job as unfinished. Call this before the first change to the data.
     pub async fn begin(&self) -> Result<()> {
         let predecessors = self.predecessors().await?;
@@ -164,7 +170,9 @@ impl<'a> Lease<'a> {
         if job.kind != STANDBY && job.kind != PROMOTE {
             check_no_recovery_point(&predecessors)?;
         }
-        self.write(|job| vec![put(UNFINISHED, &job.id, job, 0)]).await?;
+        let resolved = self.resolved_failures(job.kind == CONTINUOUS_BACKUP).await?;
+        self.write(|job| [vec![put(UNFINISHED, &job.id, job, 0)], resolved.clone()].concat())
+            .await?;
         self.state.lock().has_begun = true;
         for earlier in predecessors {
             let (mut ops, gc_barrier) = (vec![delete(UNFINISHED, &earlier.id)], earlier.gc_barrier.clone());
@@ -236,6 +244,15 @@ impl<'a> Lease<'a> {
         let mut state = self.state.lock();
         change(&mut state.job);
         state.is_dirty = true;
+    }
+
+    /// Returns the deletions of the failed backups that this job makes up for, if it is a backup that works.
+    async fn resolved_failures(&self, is_working_backup: bool) -> Result<Vec<Op>> {
+        if !is_working_backup {
+            return Ok(Vec::new());
+        }
+        let job = self.state.lock().job.clone();
+        failures::resolved_by(self.connections, &job).await
     }
 
     fn unfinished_record(&self, job: &Job) -> Vec<Op> {
@@ -357,12 +374,18 @@ impl<'a> Lease<'a> {
     async fn end(&self, error: Option<String>) -> Result<()> {
         let (ended_ms, has_failed) = (now_ms(self.connections).await?, error.is_some());
         self.update(|job| (job.ended_ms, job.error, job.retrying) = (ended_ms, shorten(error), String::new()));
+        let is_backup = self.state.lock().job.kind == BACKUP;
+        let resolved = self.resolved_failures(is_backup && !has_failed).await?;
         let ops = |job: &Job| {
             if has_failed || FOLLOWERS.contains(&job.kind.as_str()) {
                 return self.unfinished_record(job);
             }
             let name = if job.kind == PROMOTE { &job.id } else { &job.kind };
-            vec![delete(UNFINISHED, &job.id), put(SUCCEEDED, name, job, 0)]
+            [
+                vec![delete(UNFINISHED, &job.id), put(SUCCEEDED, name, job, 0)],
+                resolved.clone(),
+            ]
+            .concat()
         };
         self.write(ops).await?;
         let id = self.state.lock().etcd_lease;
@@ -495,7 +518,7 @@ fn is_same_log(job: &Job, other: &Job) -> bool {
     job.log_place == other.log_place || (!job.log_id.is_empty() && job.log_id == other.log_id)
 }
 
-fn shorten(error: Option<String>) -> String {
+pub(super) fn shorten(error: Option<String>) -> String {
     error.unwrap_or_default().chars().take(ERROR_CHARS_MAX).collect()
 }
 
@@ -510,9 +533,9 @@ async fn read(connections: &Connections) -> Result<(Vec<KeyValue>, i64)> {
     Ok((found.kvs, found.header.map_or(0, |header| header.revision)))
 }
 
-async fn transact(connections: &Connections, condition: Compare, ops: Vec<Op>) -> Result<bool> {
+pub(super) async fn transact(connections: &Connections, condition: impl Into<Option<Compare>>, ops: Vec<Op>) -> Result<bool> {
     let request = TxnRequest {
-        compare: vec![condition],
+        compare: Vec::from_iter(condition.into()),
         success: ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect(),
         failure: Vec::new(),
     };
@@ -531,7 +554,7 @@ fn has_version(prefix: &str, name: &str, result: CompareResult) -> Compare {
     }
 }
 
-fn put(prefix: &str, name: &str, job: &Job, lease: i64) -> Op {
+pub(super) fn put(prefix: &str, name: &str, job: &Job, lease: i64) -> Op {
     Op::RequestPut(PutRequest {
         key: format!("{prefix}{name}").into(),
         value: job.encode_to_vec().into(),
@@ -540,7 +563,7 @@ fn put(prefix: &str, name: &str, job: &Job, lease: i64) -> Op {
     })
 }
 
-fn delete(prefix: &str, name: &str) -> Op {
+pub(super) fn delete(prefix: &str, name: &str) -> Op {
     Op::RequestDeleteRange(DeleteRangeRequest {
         key: format!("{prefix}{name}").into(),
         ..DeleteRangeRequest::default()
