@@ -70,6 +70,7 @@ enum Command {
     Server(Box<ServerArgs>),
     Playground(PlaygroundArgs),
     Ctl(ctl::Args),
+    Agent(ctl::AgentArgs),
     #[command(version = VERSION)]
     TikvServer(Box<TikvArgs>),
     #[command(version = VERSION)]
@@ -248,7 +249,8 @@ pub fn main() -> ExitCode {
     match run(cli.command) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("ferrite: {}", ctl::redact_urls(&base::log::chain(error.as_ref()).to_string()));
+            let error = base::log::chain(error.as_ref()).to_string();
+            base::log::print_last(&format!("ferrite: {}", ctl::redact_urls(&error)));
             ExitCode::from(2)
         }
     }
@@ -294,6 +296,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Playground(args) => playground::run(args).map(|()| ExitCode::SUCCESS),
         // The future is boxed because tokio polls it in several places, and each would get its own compiled copy of `ctl`.
         Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
+        Command::Agent(args) => ctl_runtime()?.block_on(ctl::run_agent(args).boxed_local()),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "ferrite", &mut script);

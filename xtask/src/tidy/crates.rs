@@ -31,7 +31,7 @@ const EDGES: &[(&str, &str)] = &[
     ("pd-server", "base proto tls http-guard engine raftstore txn pd client net storage"),
     ("dashboard", "base crypto proto tls raftstore pd net storage kv-server pd-server"),
     ("test-pd", "base proto pd pd-server testkit"),
-    ("ctl", "base crypto proto tls engine raftstore txn pd client net storage backup kv-server pd-server dashboard"),
+    ("ctl", "base crypto config-file proto tls engine raftstore txn pd client net storage backup kv-server pd-server dashboard"),
     ("ferrite", "base crypto config-file proto tls http-guard engine raftstore txn pd client net storage backup kv-server pd-server entry dashboard ctl"),
     ("history", "base"),
     ("sim", "base crypto proto engine raftstore txn feed pd client storage history"),

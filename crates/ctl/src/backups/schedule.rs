@@ -1,0 +1,333 @@
+//! `backup schedule`: the backups and the standby that `ferrite agent` runs.
+
+mod link;
+mod show;
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use backup::job::{failures, forget, lease};
+use base::{MonoTime, Span};
+use pd::backups::{ProblemKind, check_name, problems};
+use proto::ferrite_agent::edit::Kind;
+use proto::ferrite_agent::{Backups, Done, Outcome, Schedule, Spec, TaskKind};
+use proto::jobs::{CONTINUOUS_BACKUP, Jobs};
+
+pub(crate) use self::link::Link;
+use super::parse_rate;
+use crate::Args;
+use crate::output::Output;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the jobs of a paused schedule may take to stop, or to lose their leases.
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl backup schedule create nightly --to offsite --every 24h --continuous --keep 14d
+  ferrite ctl backup schedule create shop --to offsite --every 1h --keep 2d --keyspace shop
+  ferrite ctl backup schedule create mirror --standby-of east
+  ferrite ctl backup schedule windows --keyspace shop
+
+The configuration of `ferrite agent` defines names such as `offsite` and `east`.
+See docs/operate/schedule-backups.md.";
+
+/// Have `ferrite agent` take, verify and prune backups, or keep this cluster a standby.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct ScheduleArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// List the schedules and their state (the default).
+    List,
+    Create(CreateArgs),
+    /// Change the interval, the retention or the rate limit of a schedule.
+    Set {
+        name: String,
+        #[command(flatten)]
+        options: Options,
+        /// Confirm a shorter --keep, which deletes backups after the next one.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Take a backup now, and retry failed tasks at once.
+    Run {
+        name: String,
+        /// Wait until the backup is verified; exit code 1 if it fails.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Stop the tasks of a schedule, and start none. The status reports it once it is overdue.
+    Pause {
+        name: String,
+    },
+    /// Continue a paused schedule. One backup makes up for those that it has missed.
+    Resume {
+        name: String,
+    },
+    /// Stop and remove a schedule; exit code 1 if there is none of this name. Its backups stay.
+    Remove {
+        name: String,
+        /// Confirm that its protection ends.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// List the latest runs of a schedule.
+    History {
+        name: String,
+    },
+    /// List the times to which the schedules can restore the cluster, or --keyspace; exit code 1 if there are none.
+    Windows,
+    /// List the running agents, with their destinations and sources.
+    Agents,
+}
+
+/// Create a schedule for the cluster, or for --keyspace. Its first backup starts at once.
+#[derive(Debug, clap::Args)]
+struct CreateArgs {
+    /// The schedule's name, which is also that of its directory in the destination.
+    name: String,
+    /// The name of a destination in the agents' configuration.
+    #[arg(long, value_name = "NAME", required_unless_present = "standby_of", requires = "every")]
+    to: Option<String>,
+    #[command(flatten)]
+    options: Options,
+    /// Also write every change to a log, so that any time can be restored.
+    #[arg(long)]
+    continuous: bool,
+    /// Keep this cluster a standby of a source in the agents' configuration, until `promote`.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["to", "every", "at", "keep", "rate_limit", "continuous"])]
+    standby_of: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+struct Options {
+    /// The time between two full backups, such as 24h.
+    #[arg(long, value_name = "SPAN", value_parser = parse_span_ms)]
+    every: Option<u64>,
+    /// Align the backups with this time of day in UTC [default: the time of the schedule's creation].
+    #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day_ms)]
+    at: Option<u64>,
+    /// Keep this much before the latest verified backup restorable, such as 14d, and delete the rest [default: forever].
+    #[arg(long, value_name = "SPAN|forever", value_parser = parse_keep_ms)]
+    keep: Option<u64>,
+    /// Bytes per second and store; 0 is unlimited [default: each store's backup.rate-limit].
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    rate_limit: Option<u64>,
+}
+
+pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArgs) -> Result<bool> {
+    let link = Link::connect(global).await?;
+    let keyspace = match &global.keyspace {
+        Some(_) => crate::keyspace_id(global, &crate::connect_for_job(global).await?).await?,
+        None => None,
+    };
+    let (backups, now_ms) = link.list().await?;
+    let find = |name: &str| find(&backups, name, keyspace);
+    match args.action.as_ref().unwrap_or(&Action::List) {
+        Action::List => show::schedules(out, &backups, keyspace, now_ms)?,
+        Action::Create(args) => create(&link, args, keyspace).await?,
+        Action::Set { name, options, yes } => set(&link, find(name)?, options, *yes).await?,
+        Action::Run { name, wait } => {
+            let is_standby = find(name)?.spec().is_standby;
+            ensure!(!(*wait && is_standby), "a standby takes no backups; omit --wait");
+            link.edit(name, Kind::RunNow(Done {})).await?;
+            return Ok(!wait || wait_for_backup(&link, out, name, backups.last_run_id).await?);
+        }
+        Action::Pause { name } => _ = pause(&link, find(name)?).await?,
+        Action::Resume { name } => link.edit(&find(name)?.name, Kind::SetPaused(false)).await?,
+        Action::Remove { name, .. } if backups.schedules.iter().all(|schedule| schedule.name != *name) => {
+            eprintln!("there is no such schedule; see `ferrite ctl backup schedule`");
+            return Ok(false);
+        }
+        Action::Remove { name, yes } => {
+            ensure!(
+                *yes,
+                "later writes will not be protected: pass --yes to remove schedule {name}"
+            );
+            let schedule = find(name)?;
+            remove(&link, schedule).await?;
+            if schedule.spec().is_standby {
+                eprintln!("the cluster stays a standby until `ferrite ctl promote`; see `ferrite ctl job`");
+            } else if schedule.spec().is_continuous {
+                eprintln!("raw writes are still journaled; unless something else watches them, run `ferrite ctl feed disable`");
+            }
+        }
+        Action::History { name } => show::history(out, find(name)?)?,
+        Action::Windows => return show::windows(out, &backups, keyspace),
+        Action::Agents => show::agents(out, &backups)?,
+    }
+    Ok(true)
+}
+
+/// Removes the schedule that keeps this cluster a standby, if there is one. Its followers have stopped when this returns.
+pub async fn end_standbys(global: &Args, keyspace_id: Option<u32>) -> Result<()> {
+    let Some(link) = Link::connect_if_supported(global).await? else {
+        return Ok(());
+    };
+    for schedule in link
+        .list()
+        .await?
+        .0
+        .schedules
+        .iter()
+        .filter(|schedule| schedule.spec().is_standby)
+    {
+        let name = &schedule.name;
+        ensure!(
+            keyspace_id.is_none(),
+            "schedule {name} keeps the whole cluster a standby; promote all of it, or first run `ferrite ctl backup schedule \
+             remove {name} --yes`"
+        );
+        remove(&link, schedule).await?;
+        eprintln!("removed schedule {name}");
+    }
+    Ok(())
+}
+
+fn find<'a>(backups: &'a Backups, name: &str, keyspace: Option<u32>) -> Result<&'a Schedule> {
+    let found = backups.schedules.iter().find(|schedule| schedule.name == name);
+    let schedule = found.with_context(|| format!("there is no schedule {name}; see `ferrite ctl backup schedule`"))?;
+    ensure!(
+        keyspace.is_none() || keyspace == schedule.spec().keyspace_id,
+        "schedule {name} covers other keys than --keyspace; omit that flag"
+    );
+    Ok(schedule)
+}
+
+async fn create(link: &Link, args: &CreateArgs, keyspace_id: Option<u32>) -> Result<()> {
+    let place = args
+        .to
+        .as_ref()
+        .or(args.standby_of.as_ref())
+        .expect("clap requires one of them");
+    // A URL with credentials must not reach PD and its audit log.
+    check_name("the schedule", &args.name)?;
+    check_name("the value", place).context("--to and --standby-of take a name from the agents' configuration, not an address")?;
+    let spec = args.options.apply(Spec {
+        place: place.clone(),
+        is_standby: args.standby_of.is_some(),
+        keyspace_id,
+        is_continuous: args.continuous,
+        ..Spec::default()
+    });
+    link.edit(&args.name, Kind::Create(spec)).await?;
+    let (backups, now_ms) = link.list().await?;
+    for problem in problems(find(&backups, &args.name, None)?, &backups.agents, now_ms) {
+        eprintln!("warning: {}; see `ferrite ctl status`", problem.text);
+    }
+    Ok(())
+}
+
+async fn set(link: &Link, schedule: &Schedule, options: &Options, yes: bool) -> Result<()> {
+    let (old, new) = (schedule.spec(), options.apply(schedule.spec().clone()));
+    let keeps_less = new.keep_ms > 0 && (old.keep_ms == 0 || new.keep_ms < old.keep_ms);
+    ensure!(
+        yes || !keeps_less,
+        "nothing was changed: pass --yes to delete the backups that are older than the new --keep"
+    );
+    link.edit(&schedule.name, Kind::Replace(new)).await
+}
+
+/// Waits for a backup whose run is newer than `last_run_id`. Returns true if it has succeeded.
+async fn wait_for_backup(link: &Link, out: &mut Output<impl Write>, name: &str, last_run_id: u64) -> Result<bool> {
+    let mut had_agent = MonoTime::now();
+    loop {
+        let (backups, now_ms) = link.list().await?;
+        let schedule = find(&backups, name, None)?;
+        let mut new = schedule
+            .history
+            .iter()
+            .filter(|run| run.id > last_run_id && run.kind() == TaskKind::Backup);
+        if let Some(run) = new.find(|run| run.outcome() != Outcome::Stopped) {
+            out.card(show::run_fields(run))?;
+            return Ok(run.outcome() == Outcome::Succeeded && run.error.is_empty());
+        }
+        ensure!(!schedule.is_paused, "schedule {name} was paused");
+        let mut obstacles = problems(schedule, &backups.agents, now_ms);
+        obstacles.retain(|problem| matches!(problem.kind, ProblemKind::NoAgent | ProblemKind::AgentDiffers));
+        match obstacles.first().filter(|_| schedule.runs().next().is_none()) {
+            Some(obstacle) => ensure!(
+                MonoTime::now().since(had_agent) < link.connections.timings().job_wait,
+                "the backup stays requested, but cannot start: {}",
+                obstacle.text
+            ),
+            None => had_agent = MonoTime::now(),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the jobs once none of the schedule's is running.
+async fn pause(link: &Link, schedule: &Schedule) -> Result<Jobs> {
+    link.edit(&schedule.name, Kind::SetPaused(true)).await?;
+    let (started, timings) = (MonoTime::now(), link.connections.timings());
+    if schedule.runs().next().is_some() {
+        // A worker may start a job until its next heartbeat.
+        tokio::time::sleep(timings.job_renewal + POLL_INTERVAL).await;
+    }
+    loop {
+        let jobs = lease::list(&link.connections).await?;
+        let Some(job) = jobs.running.iter().find(|job| schedule.owns(job)) else {
+            return Ok(jobs);
+        };
+        ensure!(
+            MonoTime::now().since(started) < STOP_TIMEOUT,
+            "schedule {} is paused, but {} job {} still runs; stop its command, and repeat this one",
+            schedule.name,
+            job.kind,
+            job.id
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The schedule goes last, so that a repetition still finds its jobs. Those of a standby stay, with their recovery points.
+async fn remove(link: &Link, schedule: &Schedule) -> Result<()> {
+    let jobs = pause(link, schedule).await?;
+    for job in jobs
+        .unfinished
+        .iter()
+        .filter(|job| job.kind == CONTINUOUS_BACKUP && schedule.owns(job))
+    {
+        forget(&link.connections, job).await?;
+    }
+    for job in jobs.failed.iter().filter(|job| schedule.owns(job)) {
+        failures::dismiss(&link.connections, job).await?;
+    }
+    link.edit(&schedule.name, Kind::Remove(Done {})).await
+}
+
+impl Options {
+    fn apply(&self, spec: Spec) -> Spec {
+        Spec {
+            every_ms: self.every.unwrap_or(spec.every_ms),
+            anchor_ms: self.at.or(spec.anchor_ms),
+            keep_ms: self.keep.unwrap_or(spec.keep_ms),
+            rate_limit: self.rate_limit.or(spec.rate_limit),
+            ..spec
+        }
+    }
+}
+
+fn parse_span_ms(text: &str) -> Result<u64> {
+    let span: Span = text.parse().map_err(anyhow::Error::msg)?;
+    // PD checks the range, but would take zero for `forever`.
+    Ok(span.0.as_millis().max(1).try_into()?)
+}
+
+fn parse_keep_ms(text: &str) -> Result<u64> {
+    if text == "forever" { Ok(0) } else { parse_span_ms(text) }
+}
+
+fn parse_time_of_day_ms(text: &str) -> Result<u64> {
+    let time = jiff::civil::Time::strptime("%H:%M", text)
+        .ok()
+        .context("expected a time such as 03:00")?;
+    Ok((time.hour() as u64 * 60 + time.minute() as u64) * 60_000)
+}
