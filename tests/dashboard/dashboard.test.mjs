@@ -296,3 +296,53 @@ describe('a cluster with TLS', () => {
     assert.deepEqual(await adminStatuses(tab), [403, 403]);
   });
 });
+
+describe('a cluster with keyspaces', () => {
+  const cluster = new Cluster({ timings: 'short' });
+  const must = async line => {
+    const { code, stdout, stderr } = await cluster.ctl(...line.split(' '));
+    assert.equal(code, 0, stderr);
+    return stdout;
+  };
+  let browser, tab;
+
+  before(async () => {
+    const config = 'log = { slow-threshold = "1us", redact-keys = false }';
+    const { url } = await cluster.start('db', { config, flags: ['--api-version', 'v2'] });
+    await must('keyspace create shop');
+    browser = await launchBrowser();
+    tab = await openTab(browser);
+    await tab.page.goto(url);
+  });
+  afterEach(async () => assert.deepEqual([tab.problems, await tab.page.locator('main img').count()], [[], 0]));
+  after(() => Promise.all([browser?.close(), cluster.stop()]));
+
+  it('shows a key as its keyspace and its text', async () => {
+    // An invalid byte, and a character that would reverse the rest of the line.
+    const text = `Zoë${MARKUP}\\xff\\xe2\\x80\\xae\\n`;
+    await must(`put --keyspace shop ${text} 1`);
+    await tab.go('Slow requests');
+    await tab.find('Latest slow requests', 'raw_put', `shop (raw) ${text}`);
+  });
+
+  it('tells how to restore a keyspace', async () => {
+    await must('put --keyspace shop order paid');
+    await must('backup schedule create nightly --to far --every 1d --continuous');
+    await tab.go('Backups');
+    await tab.find('Schedules', 'nightly', 'no running agent has the destination far');
+    await tab.find('Restorable times', 'shop', 'none');
+    cluster.agent('agent', `[[destinations]]\nname = "far"\nurl = "${cluster.dir}/far"`);
+    await tab.go('shop');
+    const command = await (await tab.find('Restore shop', '--to-time')).innerText();
+    await (await tab.find('Restorable times', 'shop')).locator('.timeline .log').first().waitFor();
+    // A restore cannot run during a backup.
+    await tab.find('Latest runs', /Backup/, 'succeeded');
+    await must('del --keyspace shop order');
+    await must(command.replace('ferrite ctl ', '').replace('--dry-run', '--yes'));
+    assert.equal(await must('get --keyspace shop order'), 'paid\n');
+
+    await tab.page.getByLabel('Time', { exact: true }).fill('2020-02-03T04:05:06');
+    await tab.page.getByRole('button', { name: 'Check' }).click();
+    await tab.find('Restore shop', 'Feb 3, 04:05:06 cannot be restored. The first time after it');
+  });
+});

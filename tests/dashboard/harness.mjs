@@ -119,6 +119,15 @@ export class Cluster {
     return this.#spawn([FERRITE, ...this.#ctlArgs(['watch', ...args])]);
   }
 
+  /** Starts `ferrite agent`. The TOML text `config` continues its section `[agent]`. */
+  agent(name, config) {
+    const file = join(this.dir, `${name}.toml`);
+    writeFileSync(file, `[agent]\nname = "${name}"\npd-addr = ${JSON.stringify(this.pds.split(','))}\n${config}`);
+    const child = this.#spawn([FERRITE, 'agent', '--config', file]);
+    child.stderr.resume();
+    return child;
+  }
+
   /** Runs a transaction script up to 20 times a second, until the returned function is called. */
   repeat(script) {
     let child = this.session();
@@ -134,7 +143,7 @@ export class Cluster {
 
   async stop() {
     await Promise.all(this.#children.filter(child => child.kill('SIGKILL')).map(child => once(child, 'exit')));
-    rmSync(this.dir, { recursive: true });
+    rmSync(this.dir, { recursive: true, maxRetries: 10 });
   }
 
   #ctlArgs(args) {

@@ -23,7 +23,7 @@ use crate::history::Timeline;
 use crate::journal::{Event, Journal};
 use crate::topology::Topology;
 use crate::voters::{self, VoterSets};
-use crate::{Collector, Condition, Error, Summary, blocking, keyspaces, regions};
+use crate::{Collector, Condition, Error, Summary, backups, blocking, keyspaces, regions};
 
 /// Requests that compute or contact other nodes. Further ones wait.
 const CONCURRENCY_MAX: usize = 8;
@@ -51,6 +51,8 @@ impl Collector {
             .route("/dashboard/api/activity", get(activity))
             .route("/dashboard/api/regions", get(regions::list))
             .route("/dashboard/api/keyspaces", get(keyspaces::list))
+            .route("/dashboard/api/keyspace-names", get(keyspaces::names))
+            .route("/dashboard/api/backups", get(backups::show))
             .route_layer(GlobalConcurrencyLimitLayer::new(CONCURRENCY_MAX))
             .route("/dashboard/api/overview", get(overview))
             .route("/dashboard/api/events", get(events))
@@ -60,6 +62,8 @@ impl Collector {
             .route(voters::LEADER_PATH, get(voter_sets))
             .route(regions::LEADER_PATH, get(regions::list_on_leader))
             .route(keyspaces::LEADER_PATH, get(keyspaces::list_on_leader))
+            .route(keyspaces::NAMES_LEADER_PATH, get(keyspaces::names_on_leader))
+            .route(backups::LEADER_PATH, get(backups::show_on_leader))
             .with_state(self.clone())
             .merge(crate::upgrade::pd_routes(self))
     }

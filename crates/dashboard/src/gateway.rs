@@ -30,9 +30,9 @@ macro_rules! assets {
 }
 
 const ASSETS: &[(&str, &str)] = assets! {
-    "icon.svg" "style.css" "app.mjs" "api.mjs" "chart.mjs" "dom.mjs" "format.mjs"
-    "activity.mjs" "encryption.mjs" "events.mjs" "feeds.mjs" "heat.mjs" "keyspaces.mjs" "node.mjs" "nodes.mjs"
-    "overview.mjs" "profile.mjs" "regions.mjs"
+    "icon.svg" "style.css" "app.mjs" "api.mjs" "chart.mjs" "dom.mjs" "format.mjs" "keys.mjs"
+    "activity.mjs" "backups.mjs" "encryption.mjs" "events.mjs" "feeds.mjs" "heat.mjs" "keyspaces.mjs" "node.mjs" "nodes.mjs"
+    "overview.mjs" "profile.mjs" "regions.mjs" "restorable.mjs"
 };
 
 /// Who can reach the status port.

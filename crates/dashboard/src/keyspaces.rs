@@ -16,6 +16,7 @@ use crate::{Collector, Error, client};
 
 /// Followers forward the paths below `/pd/` to the leader.
 pub const LEADER_PATH: &str = "/pd/api/dashboard/keyspaces";
+pub const NAMES_LEADER_PATH: &str = "/pd/api/dashboard/keyspace-names";
 /// The page shows this many of the largest keyspaces, and as many prefix grants.
 const ROWS_MAX: usize = 500;
 
@@ -65,6 +66,18 @@ pub async fn list_on_leader(State(collector): State<Arc<Collector>>) -> Result<J
     Ok(Json(summarize(
         described.map_err(|error| Error::unavailable(error.to_string()))?,
     )))
+}
+
+pub async fn names(State(collector): State<Arc<Collector>>) -> Result<Json<Value>, Error> {
+    Ok(Json(client::parse(&collector.ask_leader(NAMES_LEADER_PATH).await?)?))
+}
+
+/// The IDs and names with which the page shows keys. Only API V2 has any.
+pub async fn names_on_leader(State(collector): State<Arc<Collector>>) -> Result<Json<Vec<(u32, String)>>, Error> {
+    let keyspaces = pd_server::tenants::describe(&collector.pd).await?.keyspaces;
+    Ok(Json(
+        keyspaces.into_iter().map(|keyspace| (keyspace.id, keyspace.name)).collect(),
+    ))
 }
 
 /// Returns the names of the enabled keyspaces that reject writes because of their space quota. Fails on a follower.
@@ -161,6 +174,7 @@ mod tests {
                 ..KeyspacePolicy::default()
             };
             let described = DescribeResponse {
+                obstacle: String::new(),
                 policy: Some(Policy {
                     keyspaces: vec![limited],
                     ..Policy::default()

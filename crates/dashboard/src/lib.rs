@@ -14,6 +14,7 @@
 
 mod agent;
 mod api;
+mod backups;
 mod client;
 mod collector;
 mod gateway;

@@ -3,8 +3,9 @@
 /** @import { LockWait, SlowRequest } from './api.mjs' */
 /** @import { Page } from './dom.mjs' */
 import { get } from './api.mjs';
-import { badge, card, el, key, meter, regionLink, row, swatch, table } from './dom.mjs';
+import { badge, card, el, meter, regionLink, row, swatch, table } from './dom.mjs';
 import * as format from './format.mjs';
+import { key } from './keys.mjs';
 
 /** @type {Record<string, string>} */
 const STAGE_COLORS = {

@@ -10,7 +10,8 @@
  *   cpu?: number | null, memory?: number | null}} Process
  * @typedef {{id: string | null, created_ms: number | null, bytes: number}} DataKey
  * @typedef {{master_id: string | null, keys: DataKey[]}} Encryption
- * @typedef {{is_disk_hung: boolean, is_disk_slow: boolean, is_disk_full: boolean, quarantined_replicas: number}} WriteState
+ * @typedef {{is_disk_hung: boolean, is_disk_slow: boolean, is_disk_full: boolean, quarantined_replicas: number,
+ *   forked_replicas?: number}} WriteState
  * @typedef {{address: string, is_up: boolean, down_since_ms?: number | null, version?: string | null,
  *   process_addresses?: string[], process?: Process, encryption?: Encryption | null, writes?: WriteState}} ClusterNode
  * @typedef {ClusterNode & {name: string, is_leader: boolean}} Member
@@ -41,6 +42,18 @@
  * @typedef {{are_grants_enforced: boolean, count: number, keyspaces: Keyspace[],
  *   prefix_grants: (Holder & {is_etcd: boolean, prefix_key: string})[]}} Keyspaces
  *
+ * @typedef {{id: number, name: string, is_removed: boolean, space_bytes: number, space_quota: number | null}} Tenant
+ * @typedef {{name: string, kind: string, state: string, place: string, keyspace_id: number | null, every_ms: number | null,
+ *   keep_ms: number | null, is_encrypted: boolean, last_backup_ms: number | null, next_backup_ms: number | null,
+ *   listed_ms: number | null, problems: string[]}} Schedule
+ * @typedef {{schedule: string, location: string, is_log: boolean, from_ms: number, to_ms: number, is_whole_cluster: boolean,
+ *   keyspace_ids: number[]}} RestoreWindow
+ * @typedef {{schedule: string, task: string, state: string, agent: string, started_ms: number, ended_ms: number | null,
+ *   error: string}} Run
+ * @typedef {{now_ms: number, keyspace_count: number, keyspaces: Tenant[], schedules: Schedule[], windows: RestoreWindow[],
+ *   runs: Run[], agents: {name: string, places: string[], runs: number}[],
+ *   commands: {kind: string, state: string, location: string, latest_ms: number | null, error: string}[]}} Backups
+ *
  * @typedef {{time_ms: number, rpc: string, region: number, seconds: number, stages: [string, number][],
  *   write_stages: [string, number][], key: string | null}} SlowRequest
  * @typedef {{waiter: string, holder: string, key: string}} LockWait
@@ -50,7 +63,8 @@
  *   deadlocks: {time_ms: number, cycle: LockWait[]}[], feeds?: [node: string, Feed][], errors: string[]}} Activity
  *
  * @typedef {{overview: Overview, history: History, heat: HeatMap, regions: RegionPage, activity: Activity,
- *   events: ClusterEvent[], keyspaces: Keyspaces, 'node-history': History}} Endpoints
+ *   events: ClusterEvent[], keyspaces: Keyspaces, 'node-history': History, backups: Backups,
+ *   'keyspace-names': [id: number, name: string][]}} Endpoints
  */
 
 const TIMEOUT_MS = 30_000;

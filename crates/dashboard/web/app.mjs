@@ -3,11 +3,13 @@
 /** @import { Page, View } from './dom.mjs' */
 import { locksPage, slowPage } from './activity.mjs';
 import { get } from './api.mjs';
+import { backupsPage } from './backups.mjs';
 import { TONES, badge, byId, href, icon, link } from './dom.mjs';
 import { eventsPage } from './events.mjs';
 import { feedsPage } from './feeds.mjs';
 import * as format from './format.mjs';
 import { heatPage } from './heat.mjs';
+import { loadKeyspaces } from './keys.mjs';
 import { keyspacesPage } from './keyspaces.mjs';
 import { nodesPage } from './nodes.mjs';
 import { overviewPage } from './overview.mjs';
@@ -24,6 +26,7 @@ const PAGES = [
   ['heat', 'Heat map', heatPage, 'M4 4h16v16H4zM4 12h16M12 4v16'],
   ['regions', 'Regions', regionsPage, 'M12 4l9 5-9 5-9-5zM3 15l9 5 9-5'],
   ['keyspaces', 'Keyspaces', keyspacesPage, 'M4 4h7v7H4zM13 4h7v7h-7zM4 13h7v7H4zM13 13h7v7h-7z'],
+  ['backups', 'Backups', backupsPage, 'M3 4h18v5H3zM5 9v11h14V9M10 13h4'],
   ['slow', 'Slow requests', slowPage, 'M12 3a9 9 0 1 0 .1 0zM12 7v5l3 3'],
   ['locks', 'Locks', locksPage, 'M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3'],
   ['feeds', 'Feeds', feedsPage, 'M5 11a8 8 0 0 1 8 8M5 5a14 14 0 0 1 14 14M6 18h.1'],
@@ -60,7 +63,7 @@ const refreshHeader = async () => {
 const follow = async (view, closed) => {
   let shownTime = 0;
   const refresh = async () => {
-    const overview = await refreshHeader();
+    const [overview] = await Promise.all([refreshHeader(), loadKeyspaces(shownTime === 0)]);
     const isSelecting = getSelection()?.type === 'Range' && content.contains(getSelection()?.anchorNode ?? null);
     if (closed.aborted || overview.time_ms === shownTime || isSelecting) return;
     const nodes = await view.render(overview);

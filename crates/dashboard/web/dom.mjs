@@ -71,8 +71,8 @@ export const muted = (...children) => el('span', 'muted', ...children);
 /** @type {(tone: Tone, text: string) => HTMLElement} */
 export const badge = (tone, text) => el('span', `badge ${tone}`, text);
 
-/** @type {(text: string | null, fallback?: string) => HTMLElement} */
-export const key = (text, fallback = '') => (text ? Object.assign(el('code', 'key', text), { title: text }) : muted(fallback));
+/** Text of any length, cut to fit a table. @type {(text: string | null, fallback?: string) => HTMLElement} */
+export const clipped = (text, fallback = '') => (text ? Object.assign(el('code', 'key', text), { title: text }) : muted(fallback));
 
 /** `color` names a variable of the style sheet. @type {(color: string, text: string) => HTMLElement} */
 export const swatch = (color, text) => row(styled(el('i', 'swatch'), { background: `var(--${color})` }), text);
@@ -84,6 +84,13 @@ export const meter = (...parts) =>
     'meter',
     ...parts.map(([color, share]) => styled(el('i'), { background: `var(--${color})`, width: `${share * 100}%` })),
   );
+
+/** @type {(used: number | null, quota: number | null, text: import('./format.mjs').Format) => Child} */
+export const usage = (used, quota, text) => {
+  if (used === null || quota === null) return text(used);
+  const share = Math.min(used / quota, 1);
+  return row(meter([share >= 0.9 ? 'warn' : 'blue', share]), text(used), muted(`of ${text(quota)}`));
+};
 
 /** @type {(title: string, note: Child, body: Child) => HTMLElement} */
 export const card = (title, note, body) =>
@@ -97,11 +104,14 @@ export const stats = (...items) =>
     ...items.map(([label, value, note, tone]) => el('div', tone, muted(label), el('b', '', value), muted(note))),
   );
 
-/** @type {<T>(items: T[], ifEmpty: string, columns: [title: string, cell: (item: T) => Child, align?: 'number'][]) => HTMLElement} */
+/**
+ * @type {<T>(items: T[], ifEmpty: string,
+ *   columns: [title: Child, cell: (item: T) => Child, layout?: 'number' | 'wide'][]) => HTMLElement}
+ */
 export const table = (items, ifEmpty, columns) => {
   if (items.length === 0) return el('p', 'empty', ifEmpty);
-  const head = el('tr', '', ...columns.map(([title, , align]) => el('th', align, title)));
-  const rows = items.map(item => el('tr', '', ...columns.map(([, cell, align]) => el('td', align, cell(item)))));
+  const head = el('tr', '', ...columns.map(([title, , layout]) => el('th', layout, title)));
+  const rows = items.map(item => el('tr', '', ...columns.map(([, cell, layout]) => el('td', layout, cell(item)))));
   return el('div', 'scroll', el('table', '', el('thead', '', head), el('tbody', '', ...rows)));
 };
 

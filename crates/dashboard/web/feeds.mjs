@@ -3,7 +3,7 @@
 /** @import { Feed } from './api.mjs' */
 import { omissions } from './activity.mjs';
 import { get } from './api.mjs';
-import { badge, card, el, key, nodeLink, table } from './dom.mjs';
+import { badge, card, clipped, el, nodeLink, table } from './dom.mjs';
 import * as format from './format.mjs';
 
 /** A store resolves at least once a second, so a longer lag means that something holds the feed back. */
@@ -23,7 +23,7 @@ export const feedsPage = () => ({
   async render() {
     const { feeds = [], errors } = await get('activity');
     const list = table(feeds, 'No client is watching for changes.', [
-      ['Name', ([, feed]) => key(feed.name, 'unnamed')],
+      ['Name', ([, feed]) => clipped(feed.name, 'unnamed')],
       ['State', ([, feed]) => state(feed)],
       ['Lag', ([, feed]) => el('b', '', lag(feed.lag_ms)), 'number'],
       ['Data', ([, feed]) => (feed.is_raw ? 'raw' : 'transactional')],

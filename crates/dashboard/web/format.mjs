@@ -25,6 +25,9 @@ export const age = optional(seconds => {
   return seconds < 172_800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86_400)} d`;
 });
 
+/** @type {(ms: number, nowMs: number) => string} */
+export const ago = (ms, nowMs) => `${age(Math.max(0, Math.round((nowMs - ms) / 1000)))} ago`;
+
 /** A past time, with its date unless it is recent. @type {(ms: number, nowMs: number) => string} */
 export const moment = (ms, nowMs) => (nowMs - ms < 12 * 3600 * 1000 ? clock(ms) : dateTime(ms));
 

@@ -3,8 +3,9 @@
 /** @import { Cell, HeatMap, HotSpot } from './api.mjs' */
 import { get } from './api.mjs';
 import { PERIODS, slotTime, timeAxis } from './chart.mjs';
-import { card, el, href, key, meter, position, regionLink, row, styled, table, tabs, tooltip } from './dom.mjs';
+import { card, el, href, meter, position, regionLink, row, styled, table, tabs, tooltip } from './dom.mjs';
 import * as format from './format.mjs';
+import { key } from './keys.mjs';
 
 /** @type {Record<string, (cell: Cell) => number>} */
 const MEASURES = { all: cell => cell[0] + cell[1], reads: cell => cell[0], writes: cell => cell[1], bytes: cell => cell[2] };
@@ -63,7 +64,7 @@ export const heatMap = (map, measure, height) => {
   const stride = Math.ceil((rows.length * LABEL_HEIGHT) / height);
   const labels = rows.map(({ start_key }, index) => styled(key(start_key), { top: `${(100 * (index + 0.5)) / rows.length}%` }));
   const keyAxis = el('div', 'key-axis', ...labels.filter((_, index) => index % stride === stride >> 1));
-  keyAxis.style.width = `${Math.max(...rows.map(({ start_key }) => start_key.length)) + 1}ch`;
+  keyAxis.style.width = `${Math.max(...labels.map(label => label.textContent?.length ?? 0)) + 2}ch`;
   const scale = styled(el('i', 'scale'), { background: `linear-gradient(90deg, ${PALETTE.map(rgb => `rgb(${rgb})`)})` });
   const legend = row('0', scale, measure === 'bytes' ? `${format.bytes(peak)}/s` : `${format.count(peak)} keys/s`);
   return card(title, legend, el('div', 'plot', keyAxis, canvas, timeAxis(timeline)));

@@ -3,8 +3,9 @@
 /** @import { Holder, Keyspace } from './api.mjs' */
 /** @import { Child, Page, Tone } from './dom.mjs' */
 import { get } from './api.mjs';
-import { badge, card, el, key, meter, muted, row, table } from './dom.mjs';
+import { badge, card, el, muted, table, usage } from './dom.mjs';
 import * as format from './format.mjs';
+import { key } from './keys.mjs';
 
 /** @type {(keyspace: Keyspace) => [tone: Tone, text: string]} */
 const status = ({ state, space_bytes, space_quota, throttled }) => {
@@ -12,13 +13,6 @@ const status = ({ state, space_bytes, space_quota, throttled }) => {
   if (state !== 'enabled') return ['plain', state];
   if (space_quota !== null && space_bytes >= space_quota) return ['bad', 'full'];
   return throttled > 0 ? ['warn', 'throttled'] : ['good', 'enabled'];
-};
-
-/** @type {(used: number | null, quota: number | null, text: format.Format) => Child} */
-const usage = (used, quota, text) => {
-  if (used === null || quota === null) return text(used);
-  const share = Math.min(used / quota, 1);
-  return row(meter([share >= 0.9 ? 'warn' : 'blue', share]), text(used), muted(`of ${text(quota)}`));
 };
 
 /** @type {(holder: Holder) => string} */

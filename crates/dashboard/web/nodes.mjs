@@ -23,6 +23,7 @@ const labels = store =>
 /** @type {(node: ClusterNode & {is_being_removed?: boolean}) => [import('./dom.mjs').Tone, string]} */
 const state = node => {
   if (!node.is_up) return ['bad', 'down'];
+  if (node.writes?.forked_replicas) return ['bad', 'forked'];
   if (node.writes?.is_disk_hung) return ['bad', 'disk hung'];
   // A PD member shares the report of its process with the store.
   if ('id' in node && node.process?.is_disk_full) return ['bad', 'disk full'];

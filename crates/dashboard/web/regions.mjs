@@ -2,34 +2,33 @@
 
 /** @import { Operator, Overview, Region, RegionPage, Replica } from './api.mjs' */
 import { get } from './api.mjs';
-import { badge, card, el, form, href, key, link, muted, regionLink, row, select, stats, table } from './dom.mjs';
+import { badge, card, el, form, href, link, muted, regionLink, row, select, stats, table } from './dom.mjs';
 import * as format from './format.mjs';
+import { key, toHex } from './keys.mjs';
 
 const STATE_TONES = /** @type {const} */ ({ up: 'good', lagging: 'warn', down: 'bad' });
-/** @type {Record<string, string>} */
-const ESCAPES = { '\\n': '0a', '\\r': '0d', '\\t': '09', '\\\\': '5c' };
-
-/** Converts a key with the escapes of `ferrite ctl` to hexadecimal. @type {(text: string) => string} */
-const toHex = text =>
-  text.replace(
-    /\\x([0-9a-fA-F]{2})|\\[nrt\\]|./gsu,
-    (match, digits) =>
-      digits ??
-      ESCAPES[match] ??
-      Array.from(new TextEncoder().encode(match), byte => byte.toString(16).padStart(2, '0')).join(''),
-  );
 
 /** @type {(params: URLSearchParams) => Node} */
 const search = params => {
-  const kind = select('Search by', { raw: 'Raw key', txn: 'Transactional or API V2 key', id: 'Region ID' }, params.get('by'));
+  const kind = select('Search by', { raw: 'Raw key', txn: 'Transactional key', id: 'Region ID' }, params.get('by'));
   const input = Object.assign(el('input'), { value: params.get('text') ?? '', ariaLabel: 'Key or ID', placeholder: 'Key or ID' });
-  return form('Find', [kind, input], () => {
-    const [by, text] = [kind.value, input.value];
-    location.hash = href(
-      'regions',
-      by === 'id' ? { by, text, id: text.trim() } : { by, text, hex: toHex(text), encode: String(by === 'txn') },
-    );
+  const keyspace = Object.assign(el('input'), {
+    value: params.get('keyspace') ?? '',
+    ariaLabel: 'Keyspace',
+    placeholder: 'Keyspace (V2)',
+    size: 12,
   });
+  return form('Find', [kind, keyspace, input], () => {
+    const [by, text] = [kind.value, input.value];
+    location.hash = href('regions', by === 'id' ? { by, text, id: text.trim() } : { by, text, keyspace: keyspace.value.trim() });
+  });
+};
+
+/** The API's parameters. API V2 encodes raw keys too. @type {(params: URLSearchParams) => Record<string, string>} */
+const query = params => {
+  const [keyspace, isRaw] = [params.get('keyspace'), params.get('by') === 'raw'];
+  if (keyspace === null) return Object.fromEntries(params);
+  return { hex: toHex(params.get('text') ?? '', keyspace, isRaw), encode: String(!isRaw || keyspace !== '') };
 };
 
 /** @type {(replica: Replica) => Node} */
@@ -118,7 +117,7 @@ const problems = ({ faults, regions_down, regions_lacking }) =>
 export const regionsPage = params => ({
   controls: [search(params)],
   async render(overview) {
-    const page = await get('regions', Object.fromEntries(params));
+    const page = await get('regions', query(params));
     if (!params.has('id')) {
       return [
         list(page, overview.regions),
