@@ -31,6 +31,7 @@ set -o errtrace
 check_installation() {
   local bin=$2 config=$3 output endpoints pd
   "$bin/ferrite" server --config "$config/ferrite.toml" --check-config
+  "$bin/ferrite" agent --config "$config/agent.toml" --check-config
   for service in "${services[@]}"; do
     # systemd would create the state directories.
     sed -E "s|\"/var/[^\"]*\"|\"$work\"|" "$config/$service.toml" >"$work/service.toml"

@@ -13,6 +13,7 @@ from control_plane import run
 
 CHART = pathlib.Path(__file__).resolve().parents[2] / "packaging/helm/ferrite"
 BACKUP = {"schedule": "@daily", "url": "s3://bucket/ferrite", "keep": "14d"}
+AGENT = {"destinations": {"offsite": {"url": "s3://bucket/ferrite"}}, "sources": {"east": {"pdAddr": ["east:2379"]}}}
 
 
 def render(template: str, **values: Any) -> str:
@@ -40,6 +41,7 @@ def check_config(text: str) -> None:
 class TemplateTest(unittest.TestCase):
     def test_invalid_values_are_rejected(self) -> None:
         backup = "allowInsecure=true,backup.schedule=@daily"
+        destination = "allowInsecure=true,agent.destinations.a"
         for values, message in [
             ("replicas=3", "set tls.secretName"),
             ("allowInsecure=true,replicas=2", "at least 3 pods"),
@@ -48,6 +50,9 @@ class TemplateTest(unittest.TestCase):
             ("allowInsecure=true,config.replicas=5", "name a section and an option"),
             ("allowInsecure=true,pdMembers=2", "use 1, 3 or 5"),
             ("allowInsecure=true,resources.limits.memory=4", "use a unit"),
+            (f"{destination}.keySecretName=key", "requires a url"),
+            (f"{destination}.url=s3://b?access-key=x", "put credentials into"),
+            (f"{destination}.url=/b,config.security.encryption.master-key.type=file", "set agent.destinations.a.keySecretName"),
             (backup, "requires backup.url"),
             (f"{backup},backup.url=/b,backup.deadlineSeconds=1h", "use a positive number"),
             (f"{backup},backup.url=/b,config.security.encryption.master-key.type=file", "set backup.keySecretName"),
@@ -105,11 +110,28 @@ class TemplateTest(unittest.TestCase):
         encrypted = {"security.encryption.master-key.type": "file"}
         self.assertNotIn("backup-key", render("backup", backup={**BACKUP, "allowUnencrypted": True}, config=encrypted))
 
+    def test_agents_get_a_valid_configuration_and_its_secrets(self) -> None:
+        def agent_file(text: str) -> str:
+            return text.split("agent.toml: |\n")[1].split("---")[0]
+
+        path = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()), "agent.toml")
+        path.write_text(agent_file(render("agent", agent=AGENT)))
+        run("ferrite", "agent", "--config", path, "--check-config")
+        agent = {
+            "destinations": {"a": {"url": "/b", "keySecretName": "key"}},
+            "sources": {"a": {"pdAddr": ["east:2379"], "tlsSecretName": "east"}},
+        }
+        text = render("agent", agent=agent, tls={"secretName": "tls"})
+        found = tomllib.loads(agent_file(text))
+        for file in [found["agent"]["key-path"], found["destinations"][0]["encryption-key-file"], found["sources"][0]["ca-path"]]:
+            self.assertIn(f"mountPath: {pathlib.Path(file).parent} ", text)
+        self.assertNotIn("ferrite-agent", run("helm", "template", "ferrite", CHART, "--set", "allowInsecure=true,agent=null"))
+
     def test_every_pod_gets_the_labels_and_variables(self) -> None:
         secret = {"name": "B", "valueFrom": {"secretKeyRef": {"key": "k", "name": "s"}}}
         values = {"podLabels": {"example/use": True}, "extraEnv": [{"name": "A", "value": 1}, secret]}
-        for template in ["statefulset", "backup", "finish-upgrade"]:
-            text = render(template, backup=BACKUP, finishUpgrade=True, **values)
+        for template in ["statefulset", "agent", "backup", "finish-upgrade"]:
+            text = render(template, agent=AGENT, backup=BACKUP, finishUpgrade=True, **values)
             for part in ['"example/use": "true"', '{"name":"A","value":"1"}', json.dumps(secret, separators=(",", ":"))]:
                 self.assertIn(part, text)
 

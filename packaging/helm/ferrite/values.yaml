@@ -75,7 +75,7 @@ finishUpgradeSeconds: 240
 podAnnotations: {}
 # For a cloud identity, for example.
 serviceAccountAnnotations: {}
-# The next four apply to the database pods and to the jobs.
+# The next four apply to the database pods, the agents and the jobs.
 podLabels: {}
 # Environment variables in Kubernetes' format, with `name`, and `value` or `valueFrom`.
 extraEnv: []
@@ -93,6 +93,30 @@ monitoring:
   # Create a ConfigMap for Grafana's dashboard sidecar.
   grafanaDashboard: false
 
+# The pods that run the schedules of `ferrite ctl backup schedule`. They exist once there is a destination or a source.
+agent:
+  # Any of them takes over from one that fails.
+  replicas: 2
+  # Each has a `url` without credentials. A Secret in `keySecretName`, whose backup.key has 64 hexadecimal digits, encrypts the
+  # backups. If `config` has a master key, a destination needs that Secret or `allowUnencrypted: true`. For example:
+  #   offsite: { url: "s3://bucket/ferrite", keySecretName: ferrite-backup-key }
+  destinations: {}
+  # The clusters of which this one can be a standby. `tlsSecretName` is like tls.secretName, for an admin of the source:
+  #   east: { pdAddr: ["east.example.com:2370"], tlsSecretName: east-admin }
+  sources: {}
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+  secretName: ""
+  # The backups, and the log backups and standbys, that each pod runs at once.
+  maxJobs: 2
+  maxFollowers: 8
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+    limits:
+      memory: 2Gi
+
+# A CronJob that takes full backups, but does not verify them. Prefer `agent`.
 backup:
   # A cron schedule for full backups, such as "0 3 * * *". Empty disables them.
   schedule: ""
