@@ -1,9 +1,11 @@
 //! `ferrite_tenant.Tenants`: changes grants and quotas, and distributes them to the stores (RFC 18).
 
+use std::error::Error;
+use std::io;
 use std::time::Duration;
 
 use futures::future::join_all;
-use net::tenants::Registry;
+use net::tenants::{Caller, Registry};
 use pd::{ClusterRequest, Handle, Reply, Request, TenantRequest};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::tenant_node_client::TenantNodeClient;
@@ -75,16 +77,23 @@ impl Tenants for TenantService {
         change(&self.handle, kind).await.map_err(to_status)?;
         let policy = self.handle.status().tenants.clone();
         let confirmed = join_all(nodes.iter().map(|node| self.confirm(node, policy.version))).await;
-        let unconfirmed = nodes.into_iter().zip(confirmed).filter(|(_, outcome)| outcome.is_err());
-        Ok(Response::new(ChangeResponse {
+        let mut response = ChangeResponse {
             enforcement: policy.enforcement,
-            unconfirmed: unconfirmed.map(|(node, _)| node.label).collect(),
-        }))
+            ..ChangeResponse::default()
+        };
+        for (node, outcome) in nodes.into_iter().zip(confirmed) {
+            let Err(status) = outcome else { continue };
+            response.stopped.extend(is_refused(&status).then(|| node.label.clone()));
+            response.unconfirmed.push(node.label);
+        }
+        Ok(Response::new(response))
     }
 
     async fn describe(&self, call: Call<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         self.check_cluster(call.get_ref().cluster_id)?;
-        describe(&self.handle).await.map(Response::new).map_err(to_status)
+        let obstacle = Caller::of(&call).grant_obstacle().unwrap_or_default().to_owned();
+        let described = describe(&self.handle).await.map_err(to_status)?;
+        Ok(Response::new(DescribeResponse { obstacle, ..described }))
     }
 
     async fn sync(&self, call: Call<SyncRequest>) -> Result<Response<SyncResponse>, Status> {
@@ -149,10 +158,19 @@ impl TenantService {
     }
 }
 
+/// Returns true if nothing listens at the node's address.
+fn is_refused(status: &Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |&cause| cause.source());
+    causes.any(|cause| cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused))
+}
+
 fn starts_enforcement(change: &Kind, current: Enforcement) -> bool {
     match change {
         Kind::Grant(_) => current == Enforcement::Unset,
         Kind::Enforce(wanted) => *wanted == i32::from(Enforcement::On) && current != Enforcement::On,
+        Kind::Adopt(Adoption { policy, .. }) => {
+            current == Enforcement::Unset && policy.as_ref().is_some_and(|saved| saved.enforcement() == Enforcement::On)
+        }
         Kind::Revoke(_) | Kind::SetQuota(_) | Kind::SetState(_) | Kind::PatchConfig(_) => false,
     }
 }

@@ -40,6 +40,8 @@ impl<T> Machine<T> {
                 .map(|keyspace| self.usage.total(now, keyspace.id, layout))
                 .collect(),
             keyspaces: keyspaces.to_vec(),
+            // The server knows its configuration.
+            obstacle: String::new(),
         }
     }
 

@@ -3,14 +3,15 @@
 //! Invariant: while the policy restricts anything, every store that has not been removed has [`STORE_LEVEL_TENANTS`]. A change
 //! is rejected otherwise, and so is the registration of an older store.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use proto::etcdserverpb::DeleteRangeRequest;
-use proto::ferrite_pd::{EtcdCommand, etcd_command};
+use proto::ferrite_pd::{CreateKeyspace, EtcdCommand, etcd_command};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, Change, Enforcement, Grant, KeyspacePolicy, Policy, Quota, SetQuota};
+use proto::ferrite_tenant::{Access, Adoption, Change, Enforcement, Grant, KeyspacePolicy, Policy, Quota, SetQuota};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use proto::metapb::Store;
 
@@ -48,6 +49,11 @@ impl State {
                 let state = KeyspaceState::try_from(set.state).map_err(|_| invalid("unknown keyspace state"))?;
                 changed = Some(self.set_state(&mut policy, set.keyspace, state, change.now_ms / 1000)?);
             }
+            Kind::Adopt(adoption) => {
+                let before = self.keyspaces.clone();
+                let adopted = self.adopt(&mut policy, adoption, change.now_ms / 1000);
+                adopted.inspect_err(|_| self.keyspaces = before)?;
+            }
             Kind::PatchConfig(patch) => return Ok(Reply::Keyspaces(vec![self.keyspaces.patch_config(patch)?])),
         }
         // A PD that is rebuilt without its data must still continue above the version that the stores hold.
@@ -66,17 +72,56 @@ impl State {
         self.stores.values().filter(|store| !is_tombstone(store))
     }
 
+    /// After an error, the caller must put the keyspaces back.
+    fn adopt(&mut self, policy: &mut Policy, adoption: &Adoption, now_seconds: u64) -> Result<(), Error> {
+        let mut created = BTreeSet::new();
+        for KeyspaceMeta { id, name, config, .. } in &adoption.keyspaces {
+            if !self.keyspaces.get(*id).is_ok_and(|existing| existing.name == *name) {
+                let request = CreateKeyspace {
+                    name: name.clone(),
+                    id: *id,
+                    config: config.clone(),
+                    now_seconds,
+                };
+                created.insert(self.keyspaces.create(&request)?.id);
+            }
+        }
+        let Some(saved) = &adoption.policy else { return Ok(()) };
+        let is_fresh = policy.enforcement() == Enforcement::Unset;
+        if is_fresh {
+            policy.set_enforcement(saved.enforcement());
+        }
+        for limited in saved
+            .keyspaces
+            .iter()
+            .filter(|limited| is_fresh || created.contains(&limited.id))
+        {
+            update_keyspace(policy, self.live_keyspace(limited.id)?, |_| limited.quota.unwrap_or_default());
+        }
+        if policy.enforcement() == Enforcement::Unset {
+            return Ok(());
+        }
+        let mut grants = saved.grants.clone();
+        grants.retain(|grant| is_fresh || matches!(grant.scope, Some(Scope::Keyspace(id)) if created.contains(&id)));
+        self.add_grants(policy, &grants)
+    }
+
     fn grant(&mut self, policy: &mut Policy, grants: &[Grant]) -> Result<(), Error> {
         if grants.is_empty() || grants.len() > GRANTS_PER_NAME_MAX {
             return Err(invalid(format!("expected 1 to {GRANTS_PER_NAME_MAX} grants")));
         }
+        self.add_grants(policy, grants)
+    }
+
+    fn add_grants(&mut self, policy: &mut Policy, grants: &[Grant]) -> Result<(), Error> {
         for grant in grants {
             self.check_grant(grant)?;
             match policy.grants.binary_search_by_key(&order(grant), order) {
                 Ok(at) => policy.grants[at] = grant.clone(),
                 Err(at) => policy.grants.insert(at, grant.clone()),
             }
-            let of_name = policy.grants.iter().filter(|other| other.name == grant.name).count();
+            let first = policy.grants.partition_point(|other| other.name < grant.name);
+            let of_name = policy.grants[first..].partition_point(|other| other.name == grant.name);
             if of_name > GRANTS_PER_NAME_MAX || policy.grants.len() > GRANTS_MAX {
                 return Err(invalid(format!(
                     "the limit of {GRANTS_PER_NAME_MAX} grants per name or {GRANTS_MAX} in total is reached: revoke unused ones"

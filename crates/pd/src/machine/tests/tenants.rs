@@ -4,8 +4,10 @@ use proto::etcdserverpb::PutRequest;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{
-    Access, Enforcement, Grant, GrantList, PatchConfig, RegionSpace, SetQuota, SetState, SyncRequest, Usage,
+    Access, Adoption, Change, Enforcement, Grant, GrantList, PatchConfig, Policy, RegionSpace, SetQuota, SetState, SyncRequest,
+    Usage,
 };
+use proto::keyspacepb::KeyspaceMeta;
 use proto::keyspacepb::KeyspaceState::{self, Archived, Disabled, Enabled, Tombstone};
 use proto::metapb::StoreLabel;
 
@@ -87,6 +89,43 @@ fn the_first_grant_starts_enforcement_and_the_last_revocation_keeps_it() {
     change(&mut bench, Kind::Enforce(Enforcement::Off.into())).unwrap();
     change(&mut bench, grant_shop()).unwrap();
     assert_eq!(bench.machine.status().tenants.enforcement(), Enforcement::Off);
+}
+
+#[test]
+fn an_adoption_is_atomic_and_never_repeats_a_grant() {
+    let command = |kind| {
+        Command::Tenants(Change {
+            now_ms: 1,
+            kind: Some(kind),
+        })
+    };
+    let adopt = |id: u32, name: &str| {
+        command(Kind::Adopt(Adoption {
+            keyspaces: vec![KeyspaceMeta {
+                id,
+                name: format!("k{id}"),
+                ..KeyspaceMeta::default()
+            }],
+            policy: Some(Policy {
+                enforcement: Enforcement::On.into(),
+                grants: list(name, &[id, SHOP].map(|id| Some(Scope::Keyspace(id)))).grants,
+                ..Policy::default()
+            }),
+        }))
+    };
+    assert_eq!(upgrade::restrict(adopt(7, "app"), 4), None);
+    let mut state = cluster(current_store(1, "v2")).machine.state().clone();
+    assert!(state.apply(&adopt(7, "")).is_err() && state.keyspaces.get(7).is_err());
+    state.apply(&adopt(7, "app")).unwrap();
+    assert_eq!(
+        (state.tenants.enforcement(), state.tenants.grants.len()),
+        (Enforcement::On, 2)
+    );
+    state.apply(&command(Kind::Revoke(list("app", &[None])))).unwrap();
+    for id in [7, 8] {
+        state.apply(&adopt(id, "app")).unwrap();
+    }
+    assert_eq!(state.tenants.grants, list("app", &[Some(Scope::Keyspace(8))]).grants);
 }
 
 #[test]
