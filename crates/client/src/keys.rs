@@ -32,6 +32,8 @@ pub(crate) enum KeyForm {
         prefix: [u8; 4],
         end: [u8; 4],
     },
+    /// All keyspaces of V2 whose prefix starts with this byte. User keys include their prefix.
+    Prefixed(u8),
 }
 
 impl KeyForm {
@@ -56,6 +58,7 @@ impl KeyForm {
         match self {
             KeyForm::V1(_) => KeyRange::default(),
             KeyForm::V2 { prefix: [mode, ..], .. } => KeyRange::from(vec![*mode, 0, 0, 0]..vec![mode + 1, 0, 0, 0]),
+            KeyForm::Prefixed(mode) => KeyRange::from(vec![*mode, 0, 0, 0]..vec![mode + 1]),
         }
     }
 
@@ -63,7 +66,7 @@ impl KeyForm {
     pub fn api_version(&self) -> kvrpcpb::ApiVersion {
         match self {
             KeyForm::V1(_) => kvrpcpb::ApiVersion::V1,
-            KeyForm::V2 { .. } => kvrpcpb::ApiVersion::V2,
+            KeyForm::V2 { .. } | KeyForm::Prefixed(_) => kvrpcpb::ApiVersion::V2,
         }
     }
 
@@ -71,6 +74,7 @@ impl KeyForm {
     pub fn keyspace_id(&self) -> u32 {
         match self {
             KeyForm::V1(_) => 0,
+            KeyForm::Prefixed(_) => proto::ALL_KEYSPACES,
             KeyForm::V2 {
                 prefix: [_, a, b, c], ..
             } => u32::from_be_bytes([0, *a, *b, *c]),
@@ -80,7 +84,7 @@ impl KeyForm {
     /// Converts a user key to a wire key.
     pub fn wire(&self, key: Bytes) -> Bytes {
         match self {
-            KeyForm::V1(_) => key,
+            KeyForm::V1(_) | KeyForm::Prefixed(_) => key,
             KeyForm::V2 { prefix, .. } => {
                 let mut wire = BytesMut::with_capacity(prefix.len() + key.len());
                 wire.extend_from_slice(prefix);
@@ -93,6 +97,10 @@ impl KeyForm {
     /// Converts a user range to a wire range. In V2, an unbounded end becomes the end of the keyspace.
     pub fn wire_range(&self, range: KeyRange) -> KeyRange {
         let end = match self {
+            KeyForm::Prefixed(_) => {
+                let all = self.all_keyspaces();
+                return KeyRange::from(range.start.max(all.start)..min_end(&range.end, &all.end));
+            }
             KeyForm::V2 { end: keyspace_end, .. } if range.end.is_empty() => Bytes::copy_from_slice(keyspace_end),
             _ if range.end.is_empty() => range.end,
             _ => self.wire(range.end),
@@ -106,7 +114,7 @@ impl KeyForm {
     /// Converts a wire key to a user key without copying. Returns `None` if it lacks the prefix.
     pub fn user(&self, wire: &Bytes) -> Option<Bytes> {
         match self {
-            KeyForm::V1(_) => Some(wire.clone()),
+            KeyForm::V1(_) | KeyForm::Prefixed(_) => Some(wire.clone()),
             KeyForm::V2 { prefix, .. } => wire.starts_with(prefix).then(|| wire.slice(prefix.len()..)),
         }
     }
@@ -115,7 +123,7 @@ impl KeyForm {
     pub fn boundary(&self, wire: &Bytes) -> Bytes {
         match self {
             KeyForm::V1(Mode::Raw) => wire.clone(),
-            KeyForm::V1(Mode::Txn) | KeyForm::V2 { .. } => codec::encode_bytes(wire).into(),
+            KeyForm::V1(Mode::Txn) | KeyForm::V2 { .. } | KeyForm::Prefixed(_) => codec::encode_bytes(wire).into(),
         }
     }
 
@@ -137,7 +145,7 @@ impl KeyForm {
             KeyForm::V1(Mode::Raw) => Some(boundary.clone()),
             _ if boundary.is_empty() => Some(Bytes::new()),
             KeyForm::V1(Mode::Txn) => Some(codec::first_key_from(boundary).into()),
-            KeyForm::V2 { .. } => codec::decode_bytes(boundary).ok().map(|(key, _)| key.into()),
+            KeyForm::V2 { .. } | KeyForm::Prefixed(_) => codec::decode_bytes(boundary).ok().map(|(key, _)| key.into()),
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::pd::Pd;
 use crate::request::{Effect, Request};
 use crate::route::Router;
 use crate::scan::{self, Cursor, Page, Pages, ScanOptions, is_empty};
-use crate::watch::{Change, ChangeKind, Closer, HubSlot, Puts, Source};
+use crate::watch::{ChangeKind, Closer, HubSlot, Puts, Record, Source};
 use crate::{ClientOptions, Error, Metrics, ReadFrom, Watch, WatchError, WatchOptions};
 
 /// A client of the raw key-value API. Clones share connections and the region cache.
@@ -73,6 +73,15 @@ impl RawClient {
             closer: Closer::default(),
             router: Arc::new(Router::connect(endpoints, options, Mode::Raw).await?),
         })
+    }
+
+    /// Connects to all keyspaces of API V2, for a standby. Keys include their prefix.
+    #[doc(hidden)]
+    pub async fn connect_to_all_keyspaces(endpoints: &[impl AsRef<str>], options: ClientOptions) -> Result<RawClient, Error> {
+        let mut client = RawClient::connect(endpoints, options).await?;
+        let router = Arc::get_mut(&mut client.router).expect("it is new");
+        router.form = crate::keys::KeyForm::Prefixed(b'r');
+        Ok(client)
     }
 
     /// Returns a clone with a different deadline.
@@ -494,9 +503,9 @@ impl Source for RawClient {
     }
 
     fn puts(&self, range: KeyRange, ts: Ts) -> Puts {
-        let put = move |(key, value)| Change {
+        let put = move |(key, value)| Record {
             value,
-            ..Change::new(ChangeKind::Put, key, ts)
+            ..Record::new(ChangeKind::Put, key, ts)
         };
         self.scan(range, ScanOptions::default()).map_ok(put).boxed()
     }

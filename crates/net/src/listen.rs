@@ -270,7 +270,7 @@ impl Port {
                     routes: self.served.routes.clone(),
                     tikv: self.served.tikv.clone(),
                     auditor,
-                    caller: Caller(Some(Arc::new(identity))),
+                    caller: Caller(Some(Arc::new(identity.with_admin_role(permissions.has(Role::Admin))))),
                     is_secure: self.tls.is_some(),
                     permissions,
                     gate: gate.clone(),

@@ -102,7 +102,7 @@ impl Handlers {
         if let Some(tenant) = &tenant {
             request.clamp_bounds(&tenant.rights);
         }
-        if !arrival.is_admitted && (tenant.is_some() || self.guard.is_active()) {
+        if !arrival.is_admitted && (tenant.is_some() || self.guard.is_active()) && !is_replication(&caller, &request) {
             // A request that expires while it waits would waste its part of the quota.
             let max_execution_ms = request.context().map_or(0, |context| context.max_execution_duration_ms);
             let time_allowed = limits::time_allowed(arrival.timeout, max_execution_ms);
@@ -344,6 +344,15 @@ impl Rejection {
             WireError::Text(message)
         }
     }
+}
+
+/// Returns true if an admin's standby has sent the request. Like a backup or a restore, it ignores states and quotas.
+fn is_replication(caller: &Caller, request: &impl Handler) -> bool {
+    let is_marked = request.context().is_some_and(|context| {
+        let is_v2 = context.api_version() == proto::kvrpcpb::ApiVersion::V2;
+        is_v2 && (context.ferrite_fence_token != 0 || context.keyspace_id == proto::ALL_KEYSPACES)
+    });
+    is_marked && caller.is_admin()
 }
 
 /// Returns true if a response may show `key` to the tenant.

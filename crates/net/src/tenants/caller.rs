@@ -27,6 +27,8 @@ pub(crate) struct Identity {
     address: String,
     /// Whether it is listed as an admin or a peer.
     is_privileged: bool,
+    /// Whether it has the admin role. Every client has, unless admins are listed.
+    is_admin: bool,
     is_forwarded: bool,
     pub registry: Registry,
     auditor: Arc<Auditor>,
@@ -62,6 +64,17 @@ impl Caller {
     /// Like `tenant().is_some()`, but cheaper.
     pub fn is_tenant(&self) -> bool {
         self.0.as_ref().is_some_and(|identity| identity.is_tenant())
+    }
+
+    pub fn is_admin(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_none_or(|identity| identity.is_admin && !identity.is_tenant())
+    }
+
+    /// Why the listener that has accepted this caller cannot tell tenants from admins, if it cannot.
+    pub fn grant_obstacle(&self) -> Option<&'static str> {
+        self.0.as_ref()?.registry.obstacle()
     }
 
     /// Returns true if no grant confines the caller's `access` to a part of the keys.
@@ -147,11 +160,16 @@ impl Identity {
             names,
             address,
             is_privileged,
+            is_admin: is_privileged,
             is_forwarded: false,
             registry,
             auditor,
             rights: RwLock::default(),
         }
+    }
+
+    pub fn with_admin_role(self, is_admin: bool) -> Identity {
+        Identity { is_admin, ..self }
     }
 
     /// Returns the caller that this peer names in the header [`FORWARDED`]. A malformed value names none.
@@ -161,6 +179,7 @@ impl Identity {
         let names = names.unwrap_or_default();
         let (is_privileged, address) = (is_privileged(&names), address.chars().take(64).collect());
         Identity {
+            is_admin: is_privileged || (self.is_admin && !self.is_privileged),
             is_forwarded: true,
             ..Identity::new(names, address, is_privileged, self.registry.clone(), self.auditor.clone())
         }
