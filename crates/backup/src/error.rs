@@ -70,6 +70,15 @@ pub enum Error {
     #[error("found no data in {0}; check --keyspace and the key range, or pass --allow-empty")]
     NoData(Coverage),
     #[error(
+        "all {0} selected pairs have expired, so no data would be left; pass --revive-expired to restore them without their \
+         expiry, or --allow-empty"
+    )]
+    Expired(u64),
+    #[error("keyspace `{name}` was removed at {time}; only the backups and times from before that have its keys")]
+    Removed { name: String, time: String },
+    #[error("cannot restore the grants and quotas: {0}; repeat the command after fixing that, or pass --skip-grants")]
+    Grants(String),
+    #[error(
         "the Redis pool with the prefix \"{0}\" has converted raw records during the backup, which could therefore lack their \
          keys; convert the rest with `ferrite-cache-proxy migrate`, or stop the pool's writers, and repeat the command"
     )]
@@ -160,6 +169,8 @@ fn describe_busy(kind: &str, subject: &str) -> String {
     };
     let advice = if proto::jobs::FOLLOWERS.contains(&kind) {
         "it does not end by itself, so stop its command first"
+    } else if kind == proto::jobs::BACKUP {
+        "wait for it to end or, if it is scheduled, run `ferrite ctl backup schedule pause`"
     } else {
         "wait for it to end"
     };

@@ -6,6 +6,7 @@ mod cluster;
 mod connections;
 mod create;
 mod export;
+pub mod failures;
 mod flashback;
 mod follow;
 pub mod follower;
@@ -19,6 +20,7 @@ mod pools;
 mod restore;
 mod rules;
 mod selection;
+pub mod tenants;
 
 pub use cluster::Cluster;
 pub use connections::Connections;

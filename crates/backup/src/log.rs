@@ -21,14 +21,16 @@ pub(crate) mod gaps;
 mod holes;
 mod listing;
 pub(crate) mod name;
+pub(crate) mod newest;
 mod verify;
 pub(crate) mod window;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::{ClockMap, Ts, WallTime};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::ferrite_backup::{self, Family, LogHeader, LogIdentity, LogSegment, Manifest, Span};
+use proto::ferrite_backup::{self, Family, LogHeader, LogIdentity, LogSegment, LogTenants, Manifest, Span};
+use proto::keyspacepb::KeyspaceMeta;
 use storage::ApiVersion;
 
 pub use self::clock::time;
@@ -38,8 +40,8 @@ pub use self::verify::{LogSummary, verify};
 use self::window::Reach;
 use crate::directory::Directory;
 use crate::error::Defect;
-use crate::stored::Entry;
-use crate::{Coverage, Error, Location, Result, span};
+use crate::stored::{Entry, is_removed};
+use crate::{Coverage, Error, Location, Result, policy, span};
 
 /// The name of the log's directory.
 pub(crate) const DIRECTORY: &str = "log";
@@ -47,12 +49,14 @@ pub(crate) const DIRECTORY: &str = "log";
 pub(crate) const HEADER: &str = "LOG";
 /// The file with the [`LogIdentity`].
 pub(crate) const IDENTITY: &str = "ID";
+/// The prefix of the file with the [`LogTenants`].
+pub(crate) const TENANTS: &str = "TENANTS_";
 pub(crate) const REQUESTS_AT_ONCE: usize = 16;
 
 /// The moment that a restore returns to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The end of the log, or the last moment before a restore that is unfinished there.
+    /// The end of the log, or the last moment before a restore of the selected keys that is unfinished there.
     Latest,
     Ts(Ts),
     /// A time on the clock of the followed cluster.
@@ -81,6 +85,10 @@ pub struct Windows {
     pub clock: ClockMap,
     /// Why `clock` lacks the jumps.
     pub clock_error: Option<Error>,
+    /// All that the log knows, including the removed ones.
+    pub keyspaces: Vec<KeyspaceMeta>,
+    /// The gaps before they were merged, which may widen them.
+    recorded: Vec<ferrite_backup::Gap>,
 }
 
 /// Times at which the log does not determine some keys.
@@ -122,7 +130,7 @@ pub async fn windows(location: &Location, backups: &[Entry]) -> Result<Option<Wi
     let windows = log.windows(backups);
     let mut gaps = Vec::<Gap>::new();
     let recorded = log.gaps(windows.first().map_or(Ts::MAX, |window| window.from)).await?;
-    for (times, cause, span) in gaps::merge(recorded) {
+    for (times, cause, span) in gaps::merge(recorded.clone()) {
         gaps.extend(windows.iter().filter_map(|window| window.intersect(times)).map(|times| Gap {
             times,
             keys: Coverage::of_any(log.api(), &span),
@@ -141,6 +149,8 @@ pub async fn windows(location: &Location, backups: &[Entry]) -> Result<Option<Wi
         windows,
         gaps,
         holes,
+        keyspaces: log.keyspaces(backups).await?,
+        recorded,
         clock: log.clock,
         clock_error: log.clock_error,
     }))
@@ -151,6 +161,34 @@ pub(crate) async fn read_id(directory: &Directory) -> Result<String> {
     match directory.read_message::<LogIdentity>(IDENTITY).await {
         Err(error) if error.is_bad_backup() => Ok(String::new()),
         read => Ok(read?.0.id),
+    }
+}
+
+impl Windows {
+    /// Returns the times at which one keyspace, or else all keys, can be restored, in ascending order.
+    pub fn restorable(&self, keyspace: Option<u32>) -> Vec<Interval> {
+        let mut gaps = self.recorded.clone();
+        gaps.retain(|gap| keyspace.is_none_or(|id| policy::has_keyspace(gap.span.as_slice(), id)));
+        let mut life = Interval {
+            from: Ts(0),
+            to: Ts::MAX,
+        };
+        if let Some(known) = self.keyspaces.iter().find(|known| Some(known.id) == keyspace) {
+            // PD records whole seconds.
+            life.from = self.clock.ts_at(clock::of_seconds(known.created_at.saturating_add(1)));
+            if is_removed(known) {
+                life.to = Ts(self
+                    .clock
+                    .ts_at(clock::of_seconds(known.state_changed_at))
+                    .0
+                    .saturating_sub(1));
+            }
+        }
+        let (windows, gaps) = (
+            self.windows.iter().filter_map(|window| window.intersect(life)),
+            Interval::of_gaps(&gaps),
+        );
+        windows.flat_map(|times| window::without(times, &gaps)).collect()
     }
 }
 
@@ -227,6 +265,25 @@ impl Log {
     pub fn api(&self) -> ApiVersion {
         let is_v2 = self.header.api_version == ApiVersion::V2.name();
         if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }
+    }
+
+    /// Returns the latest known version of each keyspace. A log of release 0.4.0 may have more in its segments.
+    pub async fn keyspaces(&self, backups: &[Entry]) -> Result<Vec<KeyspaceMeta>> {
+        let latest = match newest::read::<LogTenants>(&self.directory, TENANTS).await {
+            Err(error) if error.is_bad_backup() => None,
+            read => read?,
+        };
+        let bases = backups
+            .iter()
+            .filter(|base| self.window(base).is_some())
+            .filter_map(Entry::restorable_header);
+        let versions = bases
+            .flat_map(|base| base.keyspaces.clone())
+            .chain(latest.unwrap_or_default().keyspaces);
+        let mut known = BTreeMap::new();
+        known.extend(versions.map(|keyspace| (keyspace.id, keyspace)));
+        known.retain(|id, _| policy::has_keyspace(&self.header.spans, *id));
+        Ok(known.into_values().collect())
     }
 
     /// How far each track continues a backup. Returns `None` unless the backup has all of the log's keys.

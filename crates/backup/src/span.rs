@@ -50,6 +50,25 @@ pub fn overlap(spans: &[Span], others: &[Span]) -> bool {
     spans.iter().any(|span| select(span, others).is_some())
 }
 
+/// Returns true if one of `spans` has all keys of `span`.
+pub fn is_within(span: &Span, spans: &[Span]) -> bool {
+    let covers = |outer: &Span| outer.family == span.family && clip(span, &outer.start, &outer.end).as_ref() == Some(span);
+    spans.iter().any(covers)
+}
+
+pub fn is_unbounded(span: &Span) -> bool {
+    span.start.is_empty() && span.end.is_empty()
+}
+
+/// The parts of `span` that are in none of `others`.
+pub fn outside(span: &Span, others: &[Span]) -> Vec<Span> {
+    let subtract = |rest: Vec<Span>, other: &Span| Vec::from_iter(rest.iter().flat_map(|part| without(part, other)));
+    others
+        .iter()
+        .filter(|other| other.family == span.family)
+        .fold(vec![span.clone()], subtract)
+}
+
 /// Returns true if the region keys of `family` are the memcomparable encoding of user keys.
 pub fn is_encoded(api: ApiVersion, family: Family) -> bool {
     family == Family::Txn || api == ApiVersion::V2
@@ -122,6 +141,16 @@ pub fn keyspace_spans(id: u32, range: &KeyRange) -> [Span; 2] {
             key(prefix + u32::from(range.end.is_empty()), &range.end),
         )
     })
+}
+
+pub fn of_keyspace(id: u32) -> [Span; 2] {
+    keyspace_spans(id, &KeyRange::default())
+}
+
+/// The keyspace that has all keys of these spans of API V2, if there is one.
+pub fn keyspace_of(spans: &[Span]) -> Option<u32> {
+    let [_, a, b, c] = *spans.first()?.start.first_chunk()?;
+    Some(u32::from_be_bytes([0, a, b, c])).filter(|id| spans.iter().all(|span| is_within(span, &of_keyspace(*id))))
 }
 
 pub fn new_span(family: Family, start: Bytes, end: Bytes) -> Span {

@@ -2,6 +2,7 @@
 
 use base::{Ts, WallTime};
 use proto::ferrite_backup::{DataFile, Family, Manifest, Span};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
 use crate::blocking::unblock;
@@ -37,7 +38,28 @@ pub(crate) fn snapshot_time(manifest: &Manifest) -> WallTime {
     }
 }
 
+pub(crate) fn is_removed(keyspace: &KeyspaceMeta) -> bool {
+    keyspace.state() == KeyspaceState::Tombstone
+}
+
+/// Returns the name of a keyspace, or its id if it has none.
+pub(crate) fn keyspace_name(known: &[KeyspaceMeta], id: u32) -> String {
+    let found = known.iter().find(|keyspace| keyspace.id == id);
+    found.map_or_else(|| id.to_string(), |keyspace| keyspace.name.clone())
+}
+
+fn whole_keyspaces(manifest: &Manifest) -> impl Iterator<Item = &KeyspaceMeta> {
+    let is_whole = |keyspace: &&KeyspaceMeta| !is_removed(keyspace) && !manifest.incomplete_keyspaces.contains(&keyspace.id);
+    manifest.keyspaces.iter().filter(is_whole)
+}
+
 impl Entry {
+    /// The ids and names of the keyspaces that the backup restores.
+    pub fn keyspaces(&self) -> Vec<(u32, String)> {
+        let whole = self.restorable_header().into_iter().flat_map(whole_keyspaces);
+        whole.map(|keyspace| (keyspace.id, keyspace.name.clone())).collect()
+    }
+
     /// Returns `None` for an unreadable backup, and for a finished one in TiKV's format.
     pub fn snapshot_time(&self) -> Option<WallTime> {
         self.header.as_ref().map(snapshot_time)
@@ -165,6 +187,7 @@ impl Backup {
     pub fn summary(&self) -> Summary {
         let location = &self.directory.location;
         let is_v2 = self.manifest.api_version == ApiVersion::V2.name();
+        let incomplete = self.manifest.incomplete_keyspaces.iter();
         Summary {
             location: location.to_string(),
             format: "ferrite",
@@ -175,7 +198,10 @@ impl Backup {
             totals: Totals::of(self.files().map(|(_, file)| file)),
             cluster_id: self.manifest.cluster_id,
             coverage: Coverage::of(if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }, &self.manifest.spans),
-            keyspaces: self.manifest.keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect(),
+            keyspaces: whole_keyspaces(&self.manifest)
+                .map(|keyspace| keyspace.name.clone())
+                .collect(),
+            incomplete_keyspaces: incomplete.map(|id| keyspace_name(&self.manifest.keyspaces, *id)).collect(),
         }
     }
 

@@ -29,7 +29,10 @@ pub struct Summary {
     /// The cluster that was backed up.
     pub cluster_id: u64,
     pub coverage: Coverage,
+    /// The names of those that it restores.
     pub keyspaces: Vec<String>,
+    /// The names of those that another job had written only in part.
+    pub incomplete_keyspaces: Vec<String>,
 }
 
 /// Sums over data files.

@@ -1,7 +1,7 @@
 //! Enforces the order of the modules.
 
 /// A top-level module may use itself and the layers before its own.
-const LAYERS: [&[&str]; 10] = [
+const LAYERS: [&[&str]; 11] = [
     &[
         "blocking",
         "checksum",
@@ -12,7 +12,7 @@ const LAYERS: [&[&str]; 10] = [
         "Report",
         "random_id",
     ],
-    &["coverage", "rewrite"],
+    &["coverage", "policy", "rewrite"],
     &["error", "summary"],
     &["envelope", "location"],
     &["data_file", "directory"],
@@ -21,6 +21,7 @@ const LAYERS: [&[&str]; 10] = [
     &["log"],
     &["catalog", "invariants"],
     &["job", "prune", "store"],
+    &["scheduled"],
 ];
 
 #[test]

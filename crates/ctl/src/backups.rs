@@ -1,7 +1,9 @@
 //! `backup` and `restore`.
 
+pub mod failures;
 mod log;
 mod prune;
+pub mod schedule;
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -31,6 +33,7 @@ Examples:
   ferrite ctl backup create --to /mnt/backups/for-tikv --format tikv
   ferrite ctl backup create --to /mnt/backups/wed --encryption-key-file backup.key
   ferrite ctl backup follow --to /mnt/backups
+  ferrite ctl backup schedule create nightly --to offsite --every 24h --continuous --keep 14d
   ferrite ctl backup list /mnt/backups
   ferrite ctl backup verify /mnt/backups/tue
   ferrite ctl backup prune /mnt/backups --keep 14d --yes
@@ -41,7 +44,7 @@ Examples:
 A URL is a directory that all stores share, or starts with s3://, gs:// or azure://.
 Repeat an interrupted command to resume it. See docs/operate/back-up.md.";
 
-/// Create, continue, list, verify and prune backups.
+/// Create, continue, schedule, list, verify and prune backups.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct BackupArgs {
@@ -55,7 +58,7 @@ impl BackupArgs {
     }
 
     pub fn uses_cluster(&self) -> bool {
-        matches!(self.action, Action::Create(_) | Action::Follow(_))
+        matches!(self.action, Action::Create(_) | Action::Follow(_) | Action::Schedule(_))
     }
 }
 
@@ -63,6 +66,7 @@ impl BackupArgs {
 enum Action {
     Create(CreateArgs),
     Follow(log::FollowArgs),
+    Schedule(schedule::ScheduleArgs),
     /// Describe a backup, or the backups in a directory and the times that their log restores; exit code 1 if there are none. Needs no cluster.
     List {
         url: String,
@@ -79,6 +83,8 @@ enum Action {
 }
 
 /// Back up a running cluster, a keyspace or a key range.
+///
+/// Exit code 1 if the backup has finished, but a restore or a standby has left one of its keyspaces incomplete.
 #[derive(Debug, clap::Args)]
 struct CreateArgs {
     /// Where to write the backup: a shared directory, or s3://, gs:// or azure://BUCKET/PATH.
@@ -113,7 +119,7 @@ struct CreateArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum FormatArg {
-    /// Raw and transactional data, keyspaces and placement rules.
+    /// Raw and transactional data, keyspaces, grants, quotas and placement rules.
     Ferrite,
     /// BR's format, with either raw or transactional data.
     Tikv,
@@ -132,8 +138,8 @@ pub struct RestoreArgs {
     /// of `backup follow`.
     #[arg(long, value_name = "TIME", value_parser = log::parse_time)]
     to_time: Option<Target>,
-    /// Restore that time even if `backup list` shows a gap there. The keys of the gap may then be incomplete.
-    #[arg(long, requires = "to_time")]
+    /// Proceed even if `backup list` shows a gap at that time, or an incomplete keyspace. Those keys may then be incomplete.
+    #[arg(long)]
     allow_gaps: bool,
     #[command(flatten)]
     read: ReadArgs,
@@ -154,6 +160,12 @@ pub struct RestoreArgs {
     /// Start from the beginning instead of resuming an interrupted restore.
     #[arg(long)]
     restart: bool,
+    /// Restore the keys that have expired since the backup without their expiry, so that they can be read again.
+    #[arg(long)]
+    revive_expired: bool,
+    /// Do not restore grants and quotas, and do not start to enforce grants.
+    #[arg(long)]
+    skip_grants: bool,
     /// Do not restore placement rules.
     #[arg(long)]
     skip_rules: bool,
@@ -185,8 +197,15 @@ pub struct SelectionArgs {
 
 pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
     match &args.action {
-        Action::Create(args) => create(global, out, args).await,
-        Action::Follow(args) => Box::pin(log::follow(global, out, args)).await,
+        Action::Create(args) => {
+            let (keys, outcome) = (args.keys.parse(global, out), create(global, out, args).await);
+            failures::record(global, proto::jobs::BACKUP, &args.to, keys, outcome).await
+        }
+        Action::Follow(args) => {
+            let (keys, outcome) = (args.keys.parse(global, out), Box::pin(log::follow(global, out, args)).await);
+            failures::record(global, proto::jobs::CONTINUOUS_BACKUP, &args.to, keys, outcome).await
+        }
+        Action::Schedule(args) => Box::pin(schedule::run(global, out, args)).await,
         Action::List { url, read } => list(out, &read.load(url)?).await,
         Action::Verify { url, read } => verify(out, &read.load(url)?).await,
         Action::Prune(args) => prune::run(out, args).await,
@@ -204,6 +223,8 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
         destination: args.destination(out)?,
         replace: args.yes,
         restart: args.restart,
+        revive_expired: args.revive_expired,
+        skip_grants: args.skip_grants,
         skip_rules: args.skip_rules,
         force_rules: args.force_rules,
         skip_space_check: args.skip_space_check,
@@ -215,10 +236,14 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
         let mut fields = fields(out, &plan.summary);
         fields.extend([
             ("target", plan.target.to_string().into()),
+            ("target_keyspace", plan.target_keyspace.clone().into()),
             ("selected_pairs", selected_pairs.into()),
             ("regions_to_clear", plan.regions_with_data.into()),
             ("resumed_files", plan.resumed_files.into()),
             ("new_keyspaces", plan.new_keyspaces.clone().into()),
+            ("enforces_grants", plan.enforces_grants.into()),
+            ("new_grants", plan.new_grants.into()),
+            ("new_quotas", plan.new_quotas.into()),
             ("changed_rules", plan.changed_rules.clone().into()),
             ("down_stores", plan.down_stores.clone().into()),
             ("bytes_per_store", bytes(out, plan.bytes_per_store)),
@@ -228,9 +253,10 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
         return Ok(true);
     }
     run_job(global, out, async |cluster, report| {
-        job::restore(cluster, &options, report, &print_plan).await
+        job::restore(cluster, &options, report, &print_plan, &warn).await
     })
-    .await
+    .await?;
+    Ok(true)
 }
 
 async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) -> Result<bool> {
@@ -261,6 +287,7 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
     .await
 }
 
+/// Returns false if the backup has an incomplete keyspace.
 async fn run_job(
     global: &Args,
     out: &mut Output<impl Write>,
@@ -273,10 +300,10 @@ async fn run_job(
     fields.push(("resumed_files", outcome.resumed_files.into()));
     fields.extend(outcome.selected_pairs.map(|pairs| ("selected_pairs", pairs.into())));
     fields.extend(outcome.verified_pairs.map(|pairs| ("verified_pairs", pairs.into())));
-    outcome.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    outcome.warnings.iter().for_each(|warning| warn(warning));
     fields.push(("seconds", (MonoTime::now().since(started).as_millis() as f64 / 1000.0).into()));
     out.card(fields)?;
-    Ok(true)
+    Ok(outcome.summary.incomplete_keyspaces.is_empty())
 }
 
 async fn list(out: &mut Output<impl Write>, (location, options): &(Location, ReadOptions)) -> Result<bool> {
@@ -332,7 +359,12 @@ async fn verify(out: &mut Output<impl Write>, (location, options): &(Location, R
 }
 
 fn print_plan(plan: &Plan) {
-    let (target, totals) = (&plan.target, plan.summary.totals);
+    let name = plan
+        .target_keyspace
+        .as_ref()
+        .map(|name| format!(" ({name})"))
+        .unwrap_or_default();
+    let (target, totals) = (format!("{}{name}", plan.target), plan.summary.totals);
     eprintln!(
         "plan for {}, taken at {}:",
         plan.summary.location,
@@ -343,6 +375,12 @@ fn print_plan(plan: &Plan) {
     }
     for keyspace in &plan.new_keyspaces {
         eprintln!("  create keyspace {keyspace}");
+    }
+    if plan.enforces_grants {
+        eprintln!("  enforce grants, so that other certificates need one too, except for admins and peers");
+    }
+    if plan.new_grants + plan.new_quotas > 0 {
+        eprintln!("  add grants: {}, and quotas: {}", plan.new_grants, plan.new_quotas);
     }
     for rule in &plan.changed_rules {
         eprintln!("  set placement rule {rule}");
@@ -355,6 +393,11 @@ fn print_plan(plan: &Plan) {
     for store in &plan.down_stores {
         eprintln!("  skip store {store}, which is down and catches up when it returns");
     }
+    plan.warnings.iter().for_each(|warning| warn(warning));
+}
+
+fn warn(warning: &str) {
+    eprintln!("warning: {warning}");
 }
 
 impl RestoreArgs {
@@ -427,6 +470,7 @@ fn fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
         ("range", summary.coverage.to_string().into()),
         ("keyspaces", summary.keyspaces.clone().into()),
         ("format", summary.format.into()),
+        ("incomplete_keyspaces", summary.incomplete_keyspaces.clone().into()),
     ]
 }
 

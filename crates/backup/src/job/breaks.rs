@@ -114,6 +114,13 @@ impl History {
         self.breaks.iter().find(|found| found.is_open())
     }
 
+    /// Drops the open restores and the fences that are within one of `spans`.
+    pub fn ignore_claims(&mut self, spans: &[Span]) {
+        self.breaks
+            .retain(|found| !(found.is_open() && span::is_within(&found.span(), spans)));
+        self.fences.retain(|fence| !span::is_within(&fence.span, spans));
+    }
+
     fn add(&mut self, part: &Span, response: &ListBreaksResponse, map: &ClockMap) {
         let (raw, range) = (part.family() != Family::Txn, Range::new(&part.start, &part.end));
         let of_kind = response.breaks.iter().filter(|event| event.raw == raw);

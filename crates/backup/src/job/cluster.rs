@@ -91,16 +91,6 @@ impl Cluster {
         CALLS_PER_STORE * self.stores.len()
     }
 
-    pub(super) fn region_span(&self, route: &Route) -> RegionSpan {
-        RegionSpan {
-            cluster_id: self.id(),
-            region_id: route.region.id,
-            epoch: route.region.region_epoch,
-            span: Some(route.span.clone()),
-            ..RegionSpan::default()
-        }
-    }
-
     /// Records that a store is down or overloaded, so that calls which do not need it stop waiting for it.
     pub(super) fn suspect(&self, store: u64) {
         self.suspects.lock().insert(store, MonoTime::now());
@@ -191,6 +181,16 @@ impl Cluster {
 impl Connections {
     pub(super) fn id(&self) -> u64 {
         self.pd().cluster_id()
+    }
+
+    pub(super) fn region_span(&self, route: &Route) -> RegionSpan {
+        RegionSpan {
+            cluster_id: self.id(),
+            region_id: route.region.id,
+            epoch: route.region.region_epoch,
+            span: Some(route.span.clone()),
+            ..RegionSpan::default()
+        }
     }
 
     /// Addresses the route's leader in a request of TiKV's protocol.

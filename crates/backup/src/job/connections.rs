@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use base::{ClockMap, MonoTime, StoreId, Timings, Ts};
+use base::{ClockMap, ClusterLevel, MonoTime, StoreId, Timings, Ts};
 use client::Pd;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -68,6 +68,11 @@ impl Connections {
     /// Fetches the times of all timestamps that were issued before the call, with retries.
     pub async fn clock_map(&self) -> Result<ClockMap> {
         retry(async || Ok(self.pd().clock_map().await?)).await
+    }
+
+    /// Fetches the cluster level, with retries.
+    pub async fn level(&self) -> Result<ClusterLevel> {
+        retry(async || Ok(self.pd().cluster_level().await?)).await
     }
 
     /// Calls PD's leader, with retries.

@@ -5,10 +5,11 @@ mod snapshot;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::Ts;
+use base::{ClusterLevel, Ts};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Format, Manifest, Piece, Span};
+use storage::ApiVersion;
 use tokio::sync::Notify;
 
 use self::snapshot::Survey;
@@ -17,11 +18,12 @@ use super::cluster::Route;
 use super::kind::{self, Kind};
 use super::lease::Lease;
 use super::metadata::Metadata;
+use super::tenants::{self, Tenants};
 use super::{Cluster, Outcome, Selection, export, history, pools};
 use crate::catalog::pruning_marker;
 use crate::data_file::stored_files;
 use crate::directory::Directory;
-use crate::stored::Backup;
+use crate::stored::{Backup, is_removed};
 use crate::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
 use crate::tikv::{self, TikvBackup};
 use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, invariants, random_id, span};
@@ -61,6 +63,8 @@ struct Job<'a> {
     pieces: Mutex<Vec<Piece>>,
     /// The IDs of the snapshots that were given up. A store may still write a file for one.
     abandoned: Vec<String>,
+    /// The manifest can mark a keyspace as incomplete, so that a job on one keyspace does not fail the backup of all others.
+    isolates_keyspaces: bool,
 }
 
 /// Takes a backup, or finishes the one that was interrupted at the same location.
@@ -84,6 +88,10 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
             lease.set_progress(progress);
             report(progress);
         };
+        // A follower reports the failures of its base itself.
+        if !options.is_log_base {
+            lease.expect_success().await?;
+        }
         run_until_readable(&mut job, lease, resumed_files, &report).await
     })
     .await
@@ -97,7 +105,11 @@ async fn run_until_readable(
 ) -> Result<Outcome> {
     let mut warnings = Vec::new();
     loop {
-        let survey = Survey::take(job.cluster, &job.header.spans).await?;
+        let mut survey = Survey::take(job.cluster, &job.header.spans).await?;
+        if job.isolates_keyspaces {
+            survey.isolate_keyspaces(&mut job.header.incomplete_keyspaces, !job.options.is_log_base);
+        }
+        survey.check_restores()?;
         if resumed_files.is_none() {
             survey.choose(&mut job.header, !job.options.is_log_base).await?;
             if let Some(base) = &job.base {
@@ -111,6 +123,7 @@ async fn run_until_readable(
             match run(job, resumed_files.is_some(), report).await {
                 Ok(summary) => {
                     warnings.extend(survey.warnings(&job.header));
+                    warnings.extend(job.removal_warnings(&summary));
                     return Ok(Outcome {
                         summary,
                         resumed_files,
@@ -150,7 +163,10 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
     };
     if let Err(error) = written {
         // There is nothing to resume in these cases.
-        let is_final = matches!(error, Error::Base { .. } | Error::NoData(_) | Error::PoolMoved(_));
+        let is_final = matches!(
+            error,
+            Error::Base { .. } | Error::NoData(_) | Error::PoolMoved(_) | Error::Removed { .. }
+        );
         if is_final || (!is_resumed && job.files_written() == 0) {
             job.abandon().await;
             barrier.release().await;
@@ -206,6 +222,9 @@ impl<'a> Job<'a> {
             spans = base.manifest.spans.clone();
         }
         metadata.narrow(cluster.api, &spans);
+        let has_all_keyspaces = cluster.api == ApiVersion::V2 && spans.iter().all(span::is_unbounded);
+        let isolates_keyspaces =
+            has_all_keyspaces && options.format == Format::Ferrite && cluster.level().await? >= ClusterLevel::V0_5;
         let header = Manifest {
             id: random_id(),
             cluster_id: cluster.id(),
@@ -226,6 +245,7 @@ impl<'a> Job<'a> {
             header,
             pieces: Mutex::default(),
             abandoned: Vec::new(),
+            isolates_keyspaces,
         })
     }
 
@@ -267,6 +287,7 @@ impl<'a> Job<'a> {
         }
         self.abandoned.push(std::mem::replace(&mut self.header.id, random_id()));
         self.pieces.get_mut().clear();
+        self.header.incomplete_keyspaces.clear();
         Ok(())
     }
 
@@ -352,6 +373,7 @@ impl<'a> Job<'a> {
         let mut pieces = self.pieces.lock().clone();
         span::arrange(&self.header.spans, &mut pieces);
         invariants::check_manifest(&self.header.spans, &pieces);
+        let header = self.final_header().await?;
         // An increment without changes has no files either, but its snapshot has a digest.
         if !self.options.allow_empty && pieces.iter().all(|piece| piece.file.is_none() && piece.digest == 0) {
             return Err(Error::NoData(Coverage::of(self.cluster.api, &self.header.spans)));
@@ -362,7 +384,8 @@ impl<'a> Job<'a> {
             if then != pieces.iter().fold(0, |sum, piece| sum ^ piece.base_digest) {
                 return Err(bad_base(
                     base,
-                    "a range deletion, restore or bulk import has changed its snapshot; take a full backup",
+                    "a range deletion, restore or bulk import has changed its snapshot, or a keyspace was removed; take a full \
+                     backup",
                 ));
             }
         }
@@ -390,7 +413,7 @@ impl<'a> Job<'a> {
             } else {
                 0
             },
-            ..self.header.clone()
+            ..header
         };
         match self.options.format {
             Format::Ferrite => self.directory.create_message(MANIFEST, &manifest).await?,
@@ -408,6 +431,41 @@ impl<'a> Job<'a> {
             .collect();
         self.clean_up(files.keys().filter(|name| !used.contains(name.as_str()))).await;
         Ok(())
+    }
+
+    /// Returns the header with the present keyspaces and grants. Call it after the last export.
+    ///
+    /// The stores destroy a removed keyspace without failing a read, but only after PD has recorded the removal. So the backup
+    /// has all keys of a keyspace that still exists now.
+    async fn final_header(&self) -> Result<Manifest> {
+        let Some(current) = Tenants::read(self.cluster).await? else {
+            return Ok(self.header.clone());
+        };
+        let (record, only) = (current.into_record(&self.header.spans), span::keyspace_of(&self.header.spans));
+        for keyspace in record.keyspaces.iter().filter(|keyspace| is_removed(keyspace)) {
+            let cannot_be_marked = self.options.format == Format::Tikv && !self.header.keyspaces.contains(keyspace);
+            if cannot_be_marked || (only == Some(keyspace.id) && !self.options.is_log_base) {
+                return Err(tenants::removed(keyspace));
+            }
+        }
+        Ok(Manifest {
+            keyspaces: record.keyspaces,
+            policy: record.policy,
+            ..self.header.clone()
+        })
+    }
+
+    fn removal_warnings(&self, summary: &Summary) -> Vec<String> {
+        let kept = BTreeSet::from_iter(summary.keyspaces.iter().chain(&summary.incomplete_keyspaces));
+        let existed = self.header.keyspaces.iter().filter(|keyspace| !is_removed(keyspace));
+        let lost = existed.filter(|keyspace| self.options.format == Format::Ferrite && !kept.contains(&keyspace.name));
+        lost.map(|keyspace| {
+            format!(
+                "keyspace `{}` was removed during the backup, which therefore lacks it",
+                keyspace.name
+            )
+        })
+        .collect()
     }
 
     /// Deletes this backup's files, unless another run has finished it or owns the location.

@@ -23,7 +23,7 @@ use super::follower::{RESTART_PAUSE, Stop};
 use super::lease::Lease;
 use super::metadata::Metadata;
 use super::{Cluster, Kind, Selection};
-use crate::{Error, Location, Report, Result};
+use crate::{Coverage, Error, Location, Report, Result};
 
 pub struct FollowOptions {
     /// The directory of the backups.
@@ -50,6 +50,8 @@ pub enum Notice {
     Interrupted(String),
     /// A restore of some followed keys is unfinished.
     Restoring,
+    /// These keys are a standby, so the log has a gap for them.
+    Standby(Coverage),
     /// Some keys are copied again, because of this cause.
     Copying(String),
     TakingBase(String),
@@ -82,7 +84,7 @@ pub struct Follower<'a> {
 
 impl Follower<'_> {
     /// Runs until it is stopped. Once it has started, it fails only if another follower has taken over its log, if credentials
-    /// expire, or if its keys become a standby.
+    /// expire, or if all its transactional keys become a standby.
     pub async fn run(&self) -> Result<Stopped> {
         let destination = Destination::new(self.cluster, &self.options.to, self.header().await?)?;
         let log_id = destination.inspect().await?;

@@ -1,19 +1,18 @@
 //! PD's part of a backup: keyspaces, placement rules and the TSO.
 
-use client::KeyRange;
 use proto::ferrite_backup::restore_pd_client::RestorePdClient;
-use proto::ferrite_backup::{Manifest, RaiseTsoRequest, RestoreKeyspaceRequest, Span};
+use proto::ferrite_backup::{Manifest, RaiseTsoRequest, Span};
 use proto::ferrite_pd::pd_peers_client::PdPeersClient;
 use proto::ferrite_pd::rule_change::Kind;
 use proto::ferrite_pd::{
     KeyspacesRequest, PlacementRule, RuleBatch, RuleChange, RuleGroup, Schedule, ScheduleRequest, SchedulingRequest, schedule,
 };
-use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use proto::keyspacepb::KeyspaceMeta;
 use storage::ApiVersion;
 
 use super::Cluster;
-use crate::span::keyspace_spans;
-use crate::{Error, Result, span};
+use crate::stored::is_removed;
+use crate::{Error, Result, policy, span};
 
 #[derive(Clone, Default)]
 pub struct Metadata {
@@ -54,10 +53,8 @@ impl Metadata {
 
     /// Keeps the keyspaces that overlap `spans`, and the rules that affect no other keys.
     pub fn narrow(&mut self, api: ApiVersion, spans: &[Span]) {
-        self.keyspaces.retain(|keyspace| {
-            let own = keyspace_spans(keyspace.id, &KeyRange::default());
-            api == ApiVersion::V2 && own.iter().any(|own| span::select(own, spans).is_some())
-        });
+        self.keyspaces
+            .retain(|keyspace| api == ApiVersion::V2 && policy::has_keyspace(spans, keyspace.id));
         self.rules.retain(|rule| {
             let mut parts = spans
                 .iter()
@@ -70,11 +67,10 @@ impl Metadata {
 
     /// Drops the keyspaces that `target` already has. Keys contain their keyspace's id, so names and ids must agree.
     pub fn reconcile(&mut self, target: &Metadata) -> Result<()> {
-        let is_deleted = |keyspace: &KeyspaceMeta| keyspace.state() == KeyspaceState::Tombstone;
-        self.keyspaces.retain(|own| !is_deleted(own));
+        self.keyspaces.retain(|own| !is_removed(own));
         for existing in &target.keyspaces {
             // The stores would destroy the restored data.
-            if is_deleted(existing) && self.keyspaces.iter().any(|own| own.id == existing.id) {
+            if is_removed(existing) && self.keyspaces.iter().any(|own| own.id == existing.id) {
                 return Err(Error::Incompatible(format!(
                     "the cluster has deleted keyspace {:?} (id {}): restore it with --into-keyspace, or into another cluster",
                     existing.name, existing.id
@@ -106,8 +102,8 @@ impl Metadata {
         }
     }
 
-    /// Adds the keyspaces and rules to the cluster. A rule replaces one of the same name.
-    pub async fn apply(self, cluster: &Cluster) -> Result<()> {
+    /// Adds the rules to the cluster. A rule replaces one of the same name.
+    pub async fn apply_rules(&self, cluster: &Cluster) -> Result<()> {
         let cluster_id = cluster.id();
         if !self.rules.is_empty() {
             let kind = Some(schedule::Kind::RuleBatch(self.rule_batch()));
@@ -119,15 +115,6 @@ impl Metadata {
                 .call_pd(async |channel| PdPeersClient::new(channel).change_schedule(request.clone()).await)
                 .await;
             changed.map_err(|error| Error::Incompatible(format!("{error}; pass --skip-rules to omit its placement rules")))?;
-        }
-        for keyspace in self.keyspaces {
-            let request = RestoreKeyspaceRequest {
-                cluster_id,
-                keyspace: Some(keyspace),
-            };
-            cluster
-                .call_pd(async |channel| RestorePdClient::new(channel).restore_keyspace(request.clone()).await)
-                .await?;
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Restores a backup in three steps.
 //!
 //! 1. **Plan** (`plan`) checks the stores, the disk space, the keyspaces, the placement rules and the fences. It reads every
-//!    file, and counts the pairs that the restore will leave. It changes nothing.
-//! 2. **Act** (`ingest`) clears the target range and ingests the files.
+//!    file, and counts the pairs that the restore will leave. It changes nothing, and gives all warnings.
+//! 2. **Act** installs the keyspaces and their grants (`access`), clears the target range, and ingests the files (`ingest`).
 //! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
 //!
 //! A [break in history](super::breaks) is open from before the second step until the third has succeeded. The job is recorded as
@@ -11,6 +11,7 @@
 //! The job holds a [`Lease`] on the range throughout. No step depends on the backup's format: they all work on a
 //! `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.
 
+mod access;
 mod ingest;
 mod plan;
 mod replay;
@@ -24,6 +25,7 @@ use client::Keyspace;
 use prost::Message;
 use proto::ferrite_backup::{Job, RestoreCheckpoint};
 
+use self::access::Access;
 pub use self::plan::Plan;
 use self::verify::Expected;
 use self::work::Work;
@@ -37,7 +39,7 @@ pub struct RestoreOptions {
     pub from: Location,
     /// Restores this time from the log of a continuous backup.
     pub to_time: Option<Target>,
-    /// Restores `to_time` even if the log does not determine all keys at that time.
+    /// Proceeds even if the log does not determine all keys at `to_time`, or if the backup has an incomplete keyspace.
     pub allow_gaps: bool,
     pub read: ReadOptions,
     pub selection: Selection,
@@ -53,6 +55,10 @@ pub struct RestoreOptions {
     pub skip_space_check: bool,
     /// Proceeds even if the backup has no live pairs in the selected range.
     pub allow_empty: bool,
+    /// Removes the expiry of the pairs that have expired since the backup.
+    pub revive_expired: bool,
+    /// Installs no grants and no quotas.
+    pub skip_grants: bool,
 }
 
 /// Where a restore puts the selected keys instead of their original place.
@@ -68,16 +74,20 @@ pub struct Destination {
 pub async fn plan_restore(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<(Plan, u64)> {
     let work = Box::pin(Work::select(cluster, options, report)).await?;
     let resumed_files = check_earlier(options, &work, &lease::unfinished(cluster, &work.spans).await?)?;
-    let (plan, _) = plan::make(cluster, options, &work, resumed_files).await?;
-    Ok((plan, plan::check_files(cluster, options, &work, report).await?.pairs()))
+    let (mut plan, ..) = plan::make(cluster, options, &work, resumed_files).await?;
+    let expected = plan::check_files(cluster, options, &work, report).await?;
+    plan.warnings.extend(expected.warning(&work));
+    Ok((plan, expected.pairs()))
 }
 
-/// Makes the selected keys equal to the backup. Passes the plan to `announce` before anything is changed.
+/// Makes the selected keys equal to the backup. Before anything is changed, passes the plan to `announce`, and each
+/// warning that the plan lacks to `warn`.
 pub async fn restore(
     cluster: &Cluster,
     options: &RestoreOptions,
     report: Report<'_>,
     announce: &dyn Fn(&Plan),
+    warn: &dyn Fn(&str),
 ) -> Result<Outcome> {
     let work = Box::pin(Work::select(cluster, options, report)).await?;
     let (subject, spans) = (options.from.to_string(), work.spans.clone());
@@ -94,8 +104,18 @@ pub async fn restore(
             },
         };
         let resumed_files = check_earlier(options, &work, &lease.predecessors().await?)?;
-        announce(&run.plan(resumed_files).await?.0);
+        let (plan, ..) = run.plan(resumed_files).await?;
+        announce(&plan);
         let expected = plan::check_files(cluster, options, &work, run.report).await?;
+        // Reading the files can take hours, in which stores fail and clients write.
+        let (current, metadata, access) = run.plan(resumed_files).await?;
+        let warnings = current.warnings.into_iter().chain(expected.warning(&work));
+        warnings
+            .filter(|text| !plan.warnings.contains(text))
+            .for_each(|text| warn(&text));
+        lease.check().await?;
+        access.install(cluster, &metadata.keyspaces).await?;
+        metadata.apply_rules(cluster).await?;
         match run.attempt(resumed_files, &expected).await {
             // The range has changed since the interruption.
             Err(Error::Mismatch { .. }) if resumed_files.is_some() && options.replace => {
@@ -119,21 +139,17 @@ struct Run<'a> {
 
 impl Run<'_> {
     /// Also fails if the restore would delete data without permission.
-    async fn plan(&self, resumed_files: Option<usize>) -> Result<(Plan, Metadata)> {
-        let (plan, metadata) = plan::make(self.cluster, self.options, self.work, resumed_files).await?;
+    async fn plan(&self, resumed_files: Option<usize>) -> Result<(Plan, Metadata, Access)> {
+        let (plan, metadata, access) = plan::make(self.cluster, self.options, self.work, resumed_files).await?;
         if plan.regions_with_data > 0 && !self.options.replace {
             return Err(Error::NotEmpty(plan.target));
         }
-        Ok((plan, metadata))
+        Ok((plan, metadata, access))
     }
 
     async fn attempt(&self, resumed_files: Option<usize>, expected: &Expected) -> Result<Outcome> {
         let (cluster, work) = (self.cluster, self.work);
-        // Reading the files can take hours, in which stores fail and clients write.
-        let (_, metadata) = self.plan(resumed_files).await?;
-
         self.lease.check().await?;
-        metadata.apply(cluster).await?;
         raise_tso(cluster, work.summary.snapshot_ts.0).await?;
         self.set_checkpoint(resumed_files);
         self.lease.begin().await?;
@@ -146,13 +162,12 @@ impl Run<'_> {
             Error::LeaseLost => error,
             _ => Error::PartialRestore(Box::new(error)),
         })?;
-        let warning = (expected.pairs() == 0).then(|| format!("the backup has no pairs for {}", work.coverage()));
         Ok(Outcome {
             summary: work.summary.clone(),
             resumed_files: resumed_files.map(|files| files as u64),
             selected_pairs: Some(expected.pairs()),
             verified_pairs: Some(verified_pairs),
-            warnings: work.warnings.iter().cloned().chain(warning).collect(),
+            warnings: Vec::new(),
         })
     }
 

@@ -7,7 +7,7 @@ use storage::ApiVersion;
 use storage::txn::keys::encode_boundary;
 
 use crate::span::{self, KEYSPACE_ID_MAX, keyspace_spans, new_span};
-use crate::{Error, Result};
+use crate::{Coverage, Error, Result};
 
 /// The raw and transactional keys in a range. The default is the whole cluster.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +25,29 @@ impl Selection {
     /// The transactional or the raw keys that an ordinary client with a numeric keyspace, or with none, reaches in `range`.
     pub fn client_span(keyspace_id: Option<u32>, range: &KeyRange, is_txn: bool) -> Span {
         span::of_client(keyspace_id, range, is_txn)
+    }
+
+    /// The keyspace that has all keys of these spans of API V2, if there is one.
+    pub fn keyspace_of(spans: &[Span]) -> Option<u32> {
+        span::keyspace_of(spans)
+    }
+
+    /// The selected part of the keys of a backup. A backup of one keyspace needs no `keyspace`.
+    pub(super) fn within(&self, api: ApiVersion, saved: &[Span], keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {
+        let keyspace = self
+            .keyspace
+            .clone()
+            .or(Coverage::of(api, saved).keyspace_id.map(Keyspace::Id));
+        let selected = Selection {
+            keyspace,
+            ..self.clone()
+        }
+        .spans(api, keyspaces)?;
+        let selected = Vec::from_iter(saved.iter().filter_map(|span| span::select(span, &selected)));
+        if selected.is_empty() {
+            return Err(Error::Selection("the backup covers none of these keys".into()));
+        }
+        Ok(selected)
     }
 
     pub(crate) fn spans(&self, api: ApiVersion, keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {

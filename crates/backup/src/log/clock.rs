@@ -6,13 +6,11 @@ use base::clock_map::Jump;
 use base::{ClockMap, Ts, WallTime};
 use proto::ferrite_backup::LogClock;
 
-use super::{IDENTITY, name};
+use super::{IDENTITY, newest};
 use crate::directory::Directory;
 use crate::{Error, Result};
 
 const PREFIX: &str = "CLOCK_";
-/// The follower may replace a file between the listing and the read.
-const READS_MAX: usize = 3;
 
 /// Formats the time of a timestamp, such as `2026-03-01T12:00:00.250Z`. As a `--to-time`, it selects `ts` or an earlier one.
 pub fn time(clock: &ClockMap, ts: Ts) -> String {
@@ -21,7 +19,16 @@ pub fn time(clock: &ClockMap, ts: Ts) -> String {
 
 /// Like [`time`], but the result selects `ts` or a later one.
 pub(crate) fn time_from(clock: &ClockMap, ts: Ts) -> String {
-    format(clock.time_of(Ts(ts.0.saturating_add(Ts::compose(1, 0).0 - 1))))
+    format(first_time(clock, ts))
+}
+
+pub(crate) fn first_time(clock: &ClockMap, ts: Ts) -> WallTime {
+    clock.time_of(Ts(ts.0.saturating_add(Ts::compose(1, 0).0 - 1)))
+}
+
+/// Converts a time of a keyspace's record.
+pub(crate) fn of_seconds(seconds: i64) -> WallTime {
+    WallTime(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }
 
 pub(crate) fn format(time: WallTime) -> String {
@@ -31,32 +38,21 @@ pub(crate) fn format(time: WallTime) -> String {
 
 /// Returns the map of the log in `directory`. A log that only release 0.3.0 has written has no jumps.
 pub(crate) async fn read(directory: &Directory) -> Result<ClockMap> {
-    let mut reads = 0;
-    loop {
-        let files = directory.names().await?.files;
-        let read = match files.iter().rfind(|file| is_clock(file)) {
-            Some(file) => directory.read_message::<LogClock>(file).await,
-            None if files.contains(IDENTITY) => Err(Error::Missing {
-                path: directory.show(&format!("{PREFIX}*")),
-            }),
-            None => return Ok(ClockMap::default()),
-        };
-        reads += 1;
-        if reads == READS_MAX || !matches!(read, Err(Error::Missing { .. })) {
-            return read.map(|(stored, _)| ClockMap::new(pd::tso::decode_jumps(&stored.jumps)));
-        }
+    // The identity is written after the first map.
+    let is_required = directory.exists(IDENTITY).await?;
+    match newest::read::<LogClock>(directory, PREFIX).await? {
+        Some(stored) => Ok(ClockMap::new(pd::tso::decode_jumps(&stored.jumps))),
+        None if is_required => Err(Error::Missing {
+            path: directory.show(&format!("{PREFIX}*")),
+        }),
+        None => Ok(ClockMap::default()),
     }
 }
 
 /// Replaces the map of the log in `directory`. `now` is a new timestamp.
 pub(crate) async fn write(directory: &Directory, clock: &ClockMap, now: Ts) -> Result<()> {
-    let (newest, jumps) = (format!("{PREFIX}{}", name::prefix(now)), pd::tso::encode_jumps(clock.jumps()));
-    directory.create_message(&newest, &LogClock { jumps }).await?;
-    let files = directory.names().await?.files;
-    for file in files.iter().filter(|file| is_clock(file) && **file < newest) {
-        directory.discard(file).await;
-    }
-    Ok(())
+    let jumps = pd::tso::encode_jumps(clock.jumps());
+    newest::write(directory, PREFIX, &LogClock { jumps }, now).await
 }
 
 /// Returns PD's jumps, and those of the log that PD has forgotten or lost.
@@ -67,18 +63,13 @@ pub(crate) fn merge(logged: &ClockMap, of_pd: &ClockMap) -> ClockMap {
 }
 
 /// All timestamps that a jump has skipped share one time, which selects the last of them.
-fn last_time(clock: &ClockMap, ts: Ts) -> WallTime {
+pub(crate) fn last_time(clock: &ClockMap, ts: Ts) -> WallTime {
     let time = clock.time_of(ts);
     if clock.ts_at(time) <= ts {
         time
     } else {
         WallTime(time.0.saturating_sub(1))
     }
-}
-
-fn is_clock(file: &str) -> bool {
-    let digits = file.strip_prefix(PREFIX).unwrap_or_default();
-    digits.parse::<u64>().is_ok_and(|ts| name::prefix(Ts(ts)) == digits)
 }
 
 #[cfg(test)]

@@ -73,6 +73,18 @@ pub fn first_outside(ts: Ts, gaps: &[Interval]) -> Ts {
     gaps.iter().fold(ts, step)
 }
 
+/// Returns the parts of `window` that are in none of the `gaps`, which are the result of [`union`].
+pub fn without(window: Interval, gaps: &[Interval]) -> Vec<Interval> {
+    let starts = [Ts(0)]
+        .into_iter()
+        .chain(gaps.iter().map(|gap| Ts(gap.to.0.saturating_add(1))));
+    let ends = gaps.iter().map(|gap| Ts(gap.from.0.saturating_sub(1))).chain([Ts::MAX]);
+    starts
+        .zip(ends)
+        .filter_map(|(from, to)| window.intersect(Interval { from, to }))
+        .collect()
+}
+
 /// Panics unless the restorable times ascend without overlaps.
 fn check_windows(windows: &[Interval]) {
     assert!(
@@ -130,6 +142,11 @@ mod tests {
         });
         let around = [4, 7, 9, 12].map(|ts| (last_outside(Ts(ts), &gaps).0, first_outside(Ts(ts), &gaps).0));
         assert_eq!(around, [(2, 9), (2, 9), (9, 9), (9, 13)]);
+        let rest = without(Interval { from: Ts(4), to: Ts(20) }, &gaps);
+        assert_eq!(
+            Vec::from_iter(rest.iter().map(|times| (times.from.0, times.to.0))),
+            [(9, 9), (13, 20)]
+        );
     }
 
     #[test]

@@ -65,17 +65,21 @@ fn time_after_last_backup(log: &Log, decisions: &[Decision]) -> Option<Ts> {
     (!is_overtaken).then_some(end)
 }
 
-/// Keeps each finished backup that no restorable one of the same cluster and keys is newer than.
+/// Keeps each finished backup that has keys which no newer restorable one of the same cluster and range has.
 fn keep_latest(decisions: &mut [Decision]) {
-    let mut proven = Vec::new();
+    // Each with its incomplete keyspaces.
+    let mut proven: Vec<(_, Vec<u32>)> = Vec::new();
     for decision in decisions.iter_mut().rev().filter(|decision| decision.entry.summary.is_ok()) {
         let Some(header) = &decision.entry.header else { continue };
-        let series = (header.cluster_id, header.spans.clone());
-        if proven.contains(&series) {
+        let (series, incomplete) = ((header.cluster_id, header.spans.clone()), header.incomplete_keyspaces.clone());
+        if proven
+            .iter()
+            .any(|(newer, lacks)| *newer == series && lacks.iter().all(|id| incomplete.contains(id)))
+        {
             continue;
         }
         decision.is_latest = restorable_here(decision).is_some();
-        proven.extend(decision.is_latest.then_some(series));
+        proven.extend(decision.is_latest.then_some((series, incomplete)));
         let reason = match decision.entry.broken {
             None => Verdict::KeepLatest,
             Some(_) => Verdict::KeepBroken,

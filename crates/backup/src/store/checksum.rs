@@ -2,7 +2,8 @@
 
 use std::collections::HashSet;
 
-use base::{Ts, WallTime};
+use base::expiry::Expiry;
+use base::{MonoTime, Ts, WallTime};
 use bytes::Bytes;
 use engine::Cf;
 use engine::kv::RegionSnapshot;
@@ -24,6 +25,8 @@ struct Sum {
     api: ApiVersion,
     /// Pairs that expire by this time are left out.
     cutoff: Option<WallTime>,
+    /// Transactional pairs that have expired by this time are also counted separately. No sweep removes them during a restore.
+    now: WallTime,
 }
 
 impl BackupService {
@@ -33,7 +36,7 @@ impl BackupService {
             return self.sum_snapshot(&slot, request).await;
         }
         let (_, span, snapshot) = self.snapshot(request.target.unwrap_or_default()).await?;
-        let mut sum = Sum::new(self.parts.api, &span, request.expiry_cutoff_seconds);
+        let mut sum = self.new_sum(&span, request.expiry_cutoff_seconds);
         let scan = move || sum.add_region(&*snapshot, &span).map(|()| sum.checksum);
         slot.run(scan).await.map_err(read_error)
     }
@@ -53,8 +56,9 @@ impl BackupService {
             api: self.parts.api,
             span: valid_span(request.span)?,
             rewrite: request.rewrite,
+            revival: request.revival,
         };
-        let mut sum = Sum::new(filter.api, &filter.span, request.expiry_cutoff_seconds);
+        let mut sum = self.new_sum(&filter.span, request.expiry_cutoff_seconds);
         let (slot, mut seen, count) = (self.slot().await?, HashSet::new(), request.files.len());
         for (index, stored) in request.files.into_iter().enumerate() {
             let own = stored.span.as_ref().unwrap_or(&filter.span);
@@ -78,25 +82,38 @@ impl BackupService {
         }
         Ok(sum.checksum)
     }
+
+    fn new_sum(&self, span: &Span, cutoff_seconds: u64) -> Sum {
+        let mut sum = Sum::new(self.parts.api, span, cutoff_seconds);
+        if cutoff_seconds > 0 {
+            sum.now = sum.now.max(self.parts.txn.expiry_time(MonoTime::now()));
+        }
+        sum
+    }
 }
 
 impl Sum {
     fn new(api: ApiVersion, span: &Span, cutoff_seconds: u64) -> Sum {
+        let now = WallTime(cutoff_seconds.saturating_mul(1000));
         let applies = cutoff_seconds > 0 && api != ApiVersion::V1 && span.family() != Family::Txn;
         Sum {
             checksum: Checksum::default(),
             api,
-            cutoff: applies.then_some(WallTime(cutoff_seconds.saturating_mul(1000))),
+            cutoff: applies.then_some(now),
+            now,
         }
     }
 
     #[inline]
-    fn add(&mut self, key: &[u8], value: &[u8], expires_at: u64) {
+    fn add(&mut self, key: &[u8], value: &[u8], expires_at: Expiry) {
         let expires_by = |cutoff| {
             let trailer = &value[value.len().saturating_sub(RAW_TRAILER_BYTES_MAX)..];
             matches!(api::decode_value(self.api, Bytes::copy_from_slice(trailer), cutoff), Ok(None))
         };
-        if !self.cutoff.is_some_and(expires_by) {
+        if self.cutoff.is_some_and(expires_by) {
+            self.checksum.omitted_pairs += 1;
+        } else {
+            self.checksum.expired_pairs += u64::from(expires_at.has_passed(self.now));
             checksum::add_pair(&mut self.checksum, key, value, expires_at);
         }
     }
@@ -106,7 +123,7 @@ impl Sum {
         let mut cursor = snapshot.cursor(raw_cf(span.family()).unwrap_or(Cf::Lock), &span.start, &span.end)?;
         cursor.bypass_cache();
         cursor.walk(true, &mut |key, value| {
-            self.add(key, value, 0);
+            self.add(key, value, Expiry::NEVER);
             true
         })?;
         if span.family() == Family::Txn {
@@ -146,7 +163,7 @@ mod tests {
             let mut sum = Sum::new(api, &span, cutoff);
             for expiry in [0, 100, 101] {
                 let user = "a value that is longer than the trailer".into();
-                sum.add(b"key", &api::encode_value(api, api::Value { user, expiry }), 0);
+                sum.add(b"key", &api::encode_value(api, api::Value { user, expiry }), Expiry::NEVER);
             }
             assert_eq!(sum.checksum.pairs, expected, "{api:?}");
         }

@@ -1,6 +1,6 @@
 //! Probes and clears the target of a restore, and stages data files for ingestion.
 
-use base::expiry::is_expired;
+use base::expiry::Expiry;
 use base::{Ts, WallTime};
 use engine::Cf;
 use engine::kv::{RegionSnapshot, SnapshotRef};
@@ -79,6 +79,7 @@ impl BackupService {
             api: self.parts.api,
             span,
             rewrite: request.rewrite,
+            revival: request.revival,
         };
         slot.run(move || {
             let (mut writer, mut sum) = (importer.writer(&meta).map_err(import_error)?, Checksum::default());
@@ -87,9 +88,7 @@ impl BackupService {
                 if let Some(value) = value {
                     checksum::add_pair(&mut sum, key, value, expires_at);
                 }
-                if expires_at > 0 {
-                    txn.check_ttl_level()?;
-                }
+                txn.check_ttl_level(expires_at.into())?;
                 let written = match (cf, value) {
                     (Some(cf), Some(value)) => writer.put_stored(cf, key, value),
                     (Some(Cf::RawDefault), None) => {
@@ -162,22 +161,22 @@ fn has_raw_data(snapshot: &dyn RegionSnapshot, cf: Cf, span: &Span, api: ApiVers
 /// A lock counts, because its transaction may be committed.
 fn has_txn_data(snapshot: &dyn RegionSnapshot, span: &Span, now: WallTime) -> txn::Result<bool> {
     let is_locked = snapshot.cursor(Cf::Lock, &span.start, &span.end)?.next()?.is_some();
-    Ok(is_locked || has_put(snapshot, span, Ts::MAX, |expires_at| !is_expired(expires_at, now))?)
+    Ok(is_locked || has_put(snapshot, span, Ts::MAX, |expires_at| !expires_at.has_passed(now))?)
 }
 
 /// Returns true if a backup at `ts` would have a put with an expiry. Only a region that has had one is scanned.
 fn has_expiries(snapshot: &dyn RegionSnapshot, span: &Span, ts: Ts) -> txn::Result<bool> {
-    Ok(snapshot.feed_state()?.has_expiries() && has_put(snapshot, span, ts, |expires_at| expires_at > 0)?)
+    Ok(snapshot.feed_state()?.has_expiries() && has_put(snapshot, span, ts, Expiry::is_some)?)
 }
 
 /// Returns true if the version of any key at `ts` is a put whose expiry `matches`.
-fn has_put(snapshot: &dyn RegionSnapshot, span: &Span, ts: Ts, matches: impl Fn(u64) -> bool) -> txn::Result<bool> {
+fn has_put(snapshot: &dyn RegionSnapshot, span: &Span, ts: Ts, matches: impl Fn(Expiry) -> bool) -> txn::Result<bool> {
     struct Search<F> {
         matches: F,
         is_found: bool,
     }
 
-    impl<F: Fn(u64) -> bool> ChangeSink for Search<F> {
+    impl<F: Fn(Expiry) -> bool> ChangeSink for Search<F> {
         fn proceed(&mut self, _: usize) -> bool {
             !self.is_found
         }

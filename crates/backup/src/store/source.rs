@@ -2,13 +2,15 @@
 
 use std::sync::LazyLock;
 
-use base::codec;
+use base::expiry::Expiry;
+use base::{WallTime, codec};
 use bytes::Bytes;
 use prometheus::IntCounter;
-use proto::ferrite_backup::{Family, Rewrite, Span, StoredFile};
+use proto::ferrite_backup::{Family, Revival, Rewrite, Span, StoredFile};
 use proto::import_sstpb::SstMeta;
 use storage::ApiVersion;
 use storage::import::Writer;
+use storage::raw::api::{Value, decode_value, encode_value};
 use txn::mvcc::Version;
 
 use super::{BackupService, Served, Slot, import_error};
@@ -42,6 +44,7 @@ pub struct Filter {
     /// In rewritten keys.
     pub span: Span,
     pub rewrite: Option<Rewrite>,
+    pub revival: Option<Revival>,
 }
 
 impl BackupService {
@@ -121,12 +124,22 @@ impl Filter {
     /// Passes the selected pairs of `source` to `visit`, with their rewritten keys. Blocks.
     pub fn for_each(&self, source: &Source, mut visit: impl FnMut(Version) -> Served<()>) -> Served<()> {
         let (api, span, family) = (self.api, &self.span, self.span.family());
-        let mut select = |version: Version| {
-            if span::contains(span, version.key) {
-                visit(version)
-            } else {
-                Ok(())
+        let mut select = |version: Version| match version.value {
+            _ if !span::contains(span, version.key) => Ok(()),
+            Some(_) if self.revives(version.expires_at) => visit(Version {
+                expires_at: Expiry::NEVER,
+                ..version
+            }),
+            Some(stored) if self.revival.is_some() && family != Family::Txn => {
+                let raw = decode_value(api, Bytes::copy_from_slice(stored), WallTime(0))?;
+                let expired = raw.filter(|raw| self.revives(Expiry::from_seconds(raw.expiry)));
+                let revived = expired.map(|raw| encode_value(api, Value { expiry: 0, ..raw }));
+                visit(Version {
+                    value: revived.as_deref().or(version.value),
+                    ..version
+                })
             }
+            _ => visit(version),
         };
         let Some(rewrite) = &self.rewrite else {
             return source.for_each(family, select);
@@ -145,5 +158,11 @@ impl Filter {
             };
             select(Version { key: &key, ..version })
         })
+    }
+
+    /// A pair that had expired before the backup stays absent, although the backup may still hold it.
+    fn revives(&self, expiry: Expiry) -> bool {
+        self.revival
+            .is_some_and(|times| !expiry.has_passed(WallTime(times.after_ms)) && expiry.has_passed(WallTime(times.until_ms)))
     }
 }

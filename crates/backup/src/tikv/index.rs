@@ -140,6 +140,7 @@ impl TikvBackup {
             cluster_id: self.meta.cluster_id,
             coverage: Coverage::of(self.api, &self.spans),
             keyspaces: Vec::new(),
+            incomplete_keyspaces: Vec::new(),
         }
     }
 

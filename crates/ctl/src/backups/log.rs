@@ -29,9 +29,9 @@ const KEEP_HISTORY_MIN: Duration = Duration::from_secs(60);
 pub struct FollowArgs {
     /// The directory of the backups: a shared directory, or s3://, gs:// or azure://BUCKET/PATH.
     #[arg(long, value_name = "URL")]
-    to: String,
+    pub(super) to: String,
     #[command(flatten)]
-    keys: SelectionArgs,
+    pub(super) keys: SelectionArgs,
     #[command(flatten)]
     key: KeyArgs,
     /// Follow only the raw data [default: raw and transactional data].
@@ -170,6 +170,7 @@ fn print_notice(notice: Notice) {
             "warning: the cluster no longer has the changes after {time}; the times until the next full backup cannot be restored"
         ),
         Notice::Restoring => "warning: a restore of followed keys is unfinished; the lag grows until it has ended".to_owned(),
+        Notice::Standby(keys) => format!("warning: {keys} are a standby, so the log has a gap for them until their promotion"),
         Notice::Copying(cause) => {
             format!("warning: copying keys again because of {cause}; `ferrite ctl backup list` shows their gap")
         }

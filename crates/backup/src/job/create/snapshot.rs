@@ -4,6 +4,8 @@
 //! transactional keys of the backup, its point is the backup's snapshot. Otherwise the snapshot is the present, and the
 //! manifest's `standby_points` override it for their keys.
 
+use std::collections::BTreeSet;
+
 use base::Ts;
 use engine::kv::{self, Range};
 use prost::Message;
@@ -15,10 +17,11 @@ use super::bad_base;
 use crate::job::breaks::{self, Break, Cause, History};
 use crate::job::forget::Claim;
 use crate::job::{Cluster, history, lease};
-use crate::stored::Backup;
+use crate::stored::{Backup, keyspace_name};
 use crate::{Coverage, Error, Result, span};
 
 /// The state of a backup's keys. Take it with the lease, so that no restore can begin afterwards.
+#[derive(Clone)]
 pub struct Survey<'a> {
     cluster: &'a Cluster,
     /// Taken first, so that a job which the lists lack has written nothing before it.
@@ -31,23 +34,17 @@ pub struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    /// Fails if a restore of some of the keys is unfinished.
     pub async fn take(cluster: &'a Cluster, spans: &[Span]) -> Result<Survey<'a>> {
         let now = cluster.timestamp().await?;
-        let (history, mut jobs) = (breaks::list(cluster, spans).await?, lease::list(cluster).await?);
+        let (mut history, mut jobs) = (breaks::list(cluster, spans).await?, lease::list(cluster).await?);
         let mut standbys = lease::recorded(cluster).await?.unfinished;
         standbys.retain(|job| Claim::of(job) == Some(Claim::Fence));
+        // The keys that a switchover has left behind are in a valid state.
+        for job in standbys.extract_if(.., |job| job.is_switched_over()) {
+            history.ignore_claims(&job.spans);
+        }
         for list in [&mut standbys, &mut jobs.unfinished, &mut jobs.succeeded] {
             list.retain(|job| span::overlap(&job.spans, spans));
-        }
-        // Below cluster level 4, only the job's record shows a restore.
-        if let Some(Job { id, .. }) = jobs.unfinished.iter().find(|job| job.kind == RESTORE) {
-            return Err(Error::Unfinished(format!(
-                "restore job {id} on these keys is unfinished; repeat it, or give it up with `ferrite ctl job remove {id} --yes`"
-            )));
-        }
-        if let Some(open) = history.open_restore() {
-            return Err(Error::Unfinished(history::unfinished_restore(cluster.api, open)));
         }
         Ok(Survey {
             cluster,
@@ -56,6 +53,43 @@ impl<'a> Survey<'a> {
             jobs,
             standbys,
         })
+    }
+
+    /// Adds the keyspaces that have no valid state to `incomplete`, and disregards their jobs from now on.
+    pub fn isolate_keyspaces(&mut self, incomplete: &mut Vec<u32>, reads_points: bool) {
+        let jobs = self.jobs.unfinished.iter().chain(&self.standbys).map(|job| job.spans.clone());
+        let claims = [Claim::OpenRestore, Claim::Fence]
+            .map(|claim| claim.spans(&self.history))
+            .concat();
+        let claimed = jobs.chain(claims.into_iter().map(|span| vec![span]));
+        for id in BTreeSet::from_iter(claimed.filter_map(|spans| span::keyspace_of(&spans))) {
+            let (own, mut part) = (span::of_keyspace(id), self.clone());
+            part.retain_jobs(|job| span::overlap(&job.spans, &own));
+            part.history.breaks.retain(|found| span::overlap(&[found.span()], &own));
+            part.history.fences.retain(|fence| span::select(&fence.span, &own).is_some());
+            let points = part.check_restores().and_then(|()| part.standby_points(&own));
+            if !points.is_ok_and(|points| reads_points || points.is_empty()) {
+                self.retain_jobs(|job| span::keyspace_of(&job.spans) != Some(id));
+                self.history.ignore_claims(&own);
+                incomplete.push(id);
+            }
+        }
+        incomplete.sort_unstable();
+        incomplete.dedup();
+    }
+
+    /// Fails if a restore of some of the keys is unfinished.
+    pub fn check_restores(&self) -> Result<()> {
+        // Below cluster level 4, only the job's record shows a restore.
+        if let Some(Job { id, .. }) = self.jobs.unfinished.iter().find(|job| job.kind == RESTORE) {
+            return Err(Error::Unfinished(format!(
+                "restore job {id} on these keys is unfinished; repeat it, or give it up with `ferrite ctl job remove {id} --yes`"
+            )));
+        }
+        match self.history.open_restore() {
+            Some(open) => Err(Error::Unfinished(history::unfinished_restore(self.cluster.api, open))),
+            None => Ok(()),
+        }
     }
 
     /// Returns true if a restore has changed some of the keys since `ts`. The stores would reject no read of raw ones.
@@ -120,7 +154,25 @@ impl<'a> Survey<'a> {
         };
         let is_writer = |job: &&Job| job.kind != proto::jobs::CONTINUOUS_BACKUP && Claim::of(job).is_none();
         let of_jobs = self.jobs.unfinished.iter().filter(is_writer).map(of_job);
-        header.standby_points.iter().map(of_point).chain(of_jobs).collect()
+        let of_keyspace = |id: &u32| {
+            format!(
+                "the backup cannot restore keyspace `{}`, which a restore or a standby has written in part; see `ferrite ctl job`",
+                keyspace_name(&header.keyspaces, *id)
+            )
+        };
+        let of_keyspaces = header.incomplete_keyspaces.iter().map(of_keyspace);
+        header
+            .standby_points
+            .iter()
+            .map(of_point)
+            .chain(of_jobs)
+            .chain(of_keyspaces)
+            .collect()
+    }
+
+    fn retain_jobs(&mut self, keep: impl Fn(&Job) -> bool) {
+        self.jobs.unfinished.retain(&keep);
+        self.standbys.retain(&keep);
     }
 
     /// Returns the recovery points of the transactional standbys in `spans`. Fails if any standby has no readable point.

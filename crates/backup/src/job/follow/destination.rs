@@ -1,16 +1,19 @@
-//! [`Destination`]: creates the log that a follower writes, checks that it still exists, and keeps its clock current.
+//! [`Destination`]: creates the log that a follower writes, checks that it still exists, and keeps its clock and its
+//! grants current.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use base::{ClockMap, Ts};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::ferrite_backup::{LogHeader, LogIdentity};
+use proto::ferrite_backup::{LogHeader, LogIdentity, LogTenants};
+use proto::keyspacepb::KeyspaceMeta;
 use tokio::sync::Semaphore;
 
 use crate::directory::Directory;
 use crate::job::Cluster;
-use crate::log::{self, Log, Track, clock};
+use crate::job::tenants::Tenants;
+use crate::log::{self, Log, Track, clock, newest};
 use crate::summary::{BR_INDEX, MANIFEST, STARTED};
 use crate::{Coverage, Error, Location, Result, random_id};
 
@@ -28,6 +31,9 @@ pub struct Destination<'a> {
     is_clock_stored: Cell<bool>,
     /// One permit, so that the newest file has the newest jumps.
     clock_writer: Semaphore,
+    /// What the log has, if this follower has written it.
+    tenants: RefCell<Option<LogTenants>>,
+    tenants_writer: Semaphore,
 }
 
 impl<'a> Destination<'a> {
@@ -41,6 +47,8 @@ impl<'a> Destination<'a> {
             clock: RefCell::default(),
             is_clock_stored: Cell::new(false),
             clock_writer: Semaphore::new(1),
+            tenants: RefCell::default(),
+            tenants_writer: Semaphore::new(1),
         })
     }
 
@@ -70,6 +78,7 @@ impl<'a> Destination<'a> {
         let (_, marker) = directory.read(log::HEADER).await?;
         self.cluster.check_access(&directory.location, &marker).await?;
 
+        self.tenants.take();
         let has_identity = directory.exists(log::IDENTITY).await?;
         match clock::read(directory).await {
             Ok(stored) => {
@@ -127,6 +136,24 @@ impl<'a> Destination<'a> {
             Ok(Ok(of_pd)) => self.store_clock(&of_pd).await,
             _ => Ok(()),
         }
+    }
+
+    /// Stores the keyspaces, grants and quotas if they have changed, and returns the keyspaces. If PD does not respond, a later
+    /// call does.
+    pub async fn update_tenants(&self) -> Result<Option<Vec<KeyspaceMeta>>> {
+        let _turn = self.tenants_writer.acquire().await;
+        // The timestamp comes first, so that a follower which was paused cannot replace newer grants.
+        let read = async { Ok::<_, Error>((self.cluster.timestamp().await?, Tenants::read(self.cluster).await?)) };
+        let Ok(Ok((now, Some(tenants)))) = tokio::time::timeout(PD_TIMEOUT, read).await else {
+            return Ok(None);
+        };
+        let record = tenants.into_record(&self.header.spans);
+        let is_current = self.tenants.borrow().as_ref() == Some(&record);
+        if !is_current {
+            newest::write(&self.directory, log::TENANTS, &record, now).await?;
+            self.tenants.replace(Some(record.clone()));
+        }
+        Ok(Some(record.keyspaces))
     }
 
     /// Formats a timestamp as a time on the source's clock.

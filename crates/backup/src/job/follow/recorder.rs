@@ -6,25 +6,23 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use base::{MonoTime, Ts};
-use client::{ChangeBatch, ChangeKind, Watch, WatchError};
+use client::{ChangeBatch, ChangeDetails, ChangeKind, Watch, WatchError};
 use futures::StreamExt;
 use proto::ferrite_backup::{Family, LogSegment, Span};
 use proto::keyspacepb::KeyspaceMeta;
-use storage::ApiVersion;
 
 use self::ranges::{Bridge, Recopy};
 use super::destination::PD_TIMEOUT;
 use super::session::Session;
 use super::spans::SpanSet;
-use super::{feeds, standby};
+use super::{Notice, feeds, standby};
 use crate::blocking::unblock;
 use crate::job::breaks::Cause;
 use crate::job::follower::Pending;
-use crate::job::metadata::Metadata;
 use crate::log::Track;
 use crate::log::changes::{self, Change};
 use crate::log::name::{self, SegmentKind, SegmentName};
-use crate::{Error, Result, invariants, random_id};
+use crate::{Coverage, Error, Result, invariants, random_id};
 
 /// Buffered changes are written to a file at this size.
 const FILE_BYTES: usize = 32 << 20;
@@ -34,7 +32,6 @@ const OWED_MAX: usize = 256;
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The end of the track is confirmed with each segment, and at least this often.
 const END_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-const FORMER_STANDBY: &str = "a standby";
 
 /// How far a track is written.
 #[derive(Clone, Copy, Default)]
@@ -68,8 +65,10 @@ pub(super) struct Recorder<'a> {
     /// The end of the segments behind the hole that the recorder fills, or zero. Closing the hole makes their times restorable,
     /// so the next segment must have all gaps up to there.
     refill_to: Ts,
-    /// No standby has written to the keys up to this time, except those in `former_standbys`.
+    /// No standby has written to the keys up to this time, except those in `standbys` and `former_standbys`.
     checked: Ts,
+    /// Each with the time after which its gap starts.
+    standbys: Vec<(Span, Ts)>,
     /// Each with the time by which it had ended, and the cause of its gap.
     former_standbys: Vec<(Span, Ts, String)>,
     /// The keys of unfinished restores, and since when.
@@ -99,7 +98,7 @@ impl<'a> Recorder<'a> {
     ) -> Result<Recorder<'a>> {
         let (cluster, after) = (session.follower.cluster, last.map(|last| last.to));
         let confirmed = last.map_or(Ts(0), |last| last.confirmed);
-        mark_standby(track, confirmed, standby::check(cluster, &track.span).await).await?;
+        let found = mark_standby(track, confirmed, standby::check(cluster, &track.span).await).await?;
         let mut lost = SpanSet::default();
         if track.span.family() != Family::Txn {
             feeds::enable_raw(cluster, &track.span).await?;
@@ -133,7 +132,8 @@ impl<'a> Recorder<'a> {
             pending: Pending::default(),
             refill_to: end.filter(|end| *end > checkpoint).unwrap_or_default(),
             checked: checkpoint,
-            former_standbys: Vec::from_iter(was_standby.then(|| (track.span.clone(), now, FORMER_STANDBY.to_owned()))),
+            standbys: standbys_at_end(track, last).await?,
+            former_standbys: Vec::from_iter(was_standby.then(|| (track.span.clone(), now, standby::CAUSE.to_owned()))),
             restores: SpanSet::default(),
             owed: Vec::new(),
             announced: None,
@@ -145,6 +145,7 @@ impl<'a> Recorder<'a> {
             idle: None,
             keyspaces: Vec::new(),
         };
+        recorder.add_standbys(found.active);
         if last.is_none() {
             recorder.write_segment().await?;
         }
@@ -198,7 +199,7 @@ impl<'a> Recorder<'a> {
     }
 
     async fn on_batch(&mut self, batch: ChangeBatch) -> Result<()> {
-        self.on_changes(batch.changes).await?;
+        self.on_changes(batch.changes, self.watch.details().to_vec()).await?;
         let breaks = self.watch.breaks().to_vec();
         breaks.iter().for_each(|found| self.on_break(found));
         self.checkpoint = batch.checkpoint;
@@ -213,16 +214,16 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    async fn on_changes(&mut self, changes: Vec<client::Change>) -> Result<()> {
+    async fn on_changes(&mut self, changes: Vec<client::Change>, details: Vec<ChangeDetails>) -> Result<()> {
         let (api, track) = (self.session.follower.cluster.api, self.track);
         let changed = |change: &client::Change| feeds::changed_span(api, &track.span, [&change.key, &change.end_key]);
         let mut ingested = Vec::new();
-        for change in changes {
+        for (change, details) in changes.into_iter().zip(details) {
             let ts = change.commit_ts;
             self.latest_ts = self.latest_ts.max(ts);
             match change.kind {
                 ChangeKind::Put | ChangeKind::Delete => {
-                    let change = feeds::stored_change(api, track.span.family(), change);
+                    let change = feeds::stored_change(api, track.span.family(), change, details);
                     self.buffer_bytes += change.memory_bytes();
                     self.buffer.push(change);
                 }
@@ -246,13 +247,24 @@ impl<'a> Recorder<'a> {
         if confirmed > Ts(0) { confirmed } else { self.started }
     }
 
-    /// Fails if a standby has begun. If PD does not respond, no later time is confirmed.
+    /// Notes the standbys that have begun or ended. If PD does not respond, no later time is confirmed.
     async fn check_standby(&mut self) -> Result<()> {
         let (cluster, track, confirmed) = (self.session.follower.cluster, self.track, self.position.get().confirmed);
         let Ok(found) = tokio::time::timeout(PD_TIMEOUT, standby::check_jobs(cluster, &track.span)).await else {
             return Ok(());
         };
-        for (span, until) in mark_standby(track, confirmed, found).await? {
+        let found = mark_standby(track, confirmed, found).await?;
+        for (span, since) in std::mem::take(&mut self.standbys) {
+            if !found.active.contains(&span)
+                && let Ok(Ok(Some(until))) = tokio::time::timeout(PD_TIMEOUT, standby::ended_by(cluster, &span)).await
+            {
+                self.former_standbys.push((span, until, standby::CAUSE.to_owned()));
+            } else {
+                self.standbys.push((span, since));
+            }
+        }
+        self.add_standbys(found.active);
+        for (span, until) in found.promoted {
             let former = (span, until, Cause::Promotion.to_string());
             if until > self.trusted(confirmed) && !self.former_standbys.contains(&former) {
                 self.former_standbys.push(former);
@@ -262,8 +274,21 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    /// Repeats the gap of a former standby in each segment, until the track has confirmed its end.
-    fn note_former_standbys(&mut self) {
+    fn add_standbys(&mut self, active: Vec<Span>) {
+        let (follower, since) = (self.session.follower, self.trusted(self.position.get().confirmed));
+        for span in active {
+            if self.standbys.iter().all(|(known, _)| *known != span) {
+                (follower.notify)(Notice::Standby(Coverage::of_any(follower.cluster.api, &span)));
+                self.standbys.push((span, since));
+            }
+        }
+    }
+
+    /// Repeats the gap of a standby in each segment, until the track has confirmed its end.
+    fn note_standbys(&mut self) {
+        for (span, since) in self.standbys.clone() {
+            self.add_gap(span, since, Ts(self.checkpoint.0 + 1), standby::CAUSE.to_owned());
+        }
         let after = self.trusted(self.position.get().confirmed);
         self.former_standbys.retain(|(_, until, _)| *until > after);
         for (span, until, cause) in self.former_standbys.clone() {
@@ -286,7 +311,7 @@ impl<'a> Recorder<'a> {
         if self.checked < self.confirmed {
             self.check_standby().await?;
         }
-        self.note_former_standbys();
+        self.note_standbys();
         self.note_restores();
         self.write_segment().await?;
         Ok(true)
@@ -313,8 +338,12 @@ impl<'a> Recorder<'a> {
         destination.confirm_header().await?;
         destination.confirm_files(track, &self.end_files).await?;
         self.write_changes().await?;
-        let (clock, ()) = tokio::join!(destination.update_clock(), self.note_keyspaces());
+        let (clock, keyspaces) = tokio::join!(destination.update_clock(), destination.update_tenants());
         clock?;
+        if let Some(keyspaces) = keyspaces?.filter(|keyspaces| *keyspaces != self.keyspaces) {
+            self.segment.keyspaces.clone_from(&keyspaces);
+            self.keyspaces = keyspaces;
+        }
         let segment = std::mem::take(&mut self.segment);
         let (name, replaced) = self.name_segment(&segment);
         destination.confirm_files(track, &data_files(&segment)).await?;
@@ -366,20 +395,23 @@ impl<'a> Recorder<'a> {
         invariants::check_segment(&name, segment, [position.written, position.confirmed], replaced.as_ref());
         (name, replaced)
     }
+}
 
-    /// Adds the keyspaces to the segment if they have changed. If PD does not respond, the next segment has them.
-    async fn note_keyspaces(&mut self) {
-        let cluster = self.session.follower.cluster;
-        if cluster.api == ApiVersion::V2
-            && let Ok(Ok(mut metadata)) = tokio::time::timeout(PD_TIMEOUT, Metadata::of_cluster(cluster)).await
-        {
-            metadata.narrow(cluster.api, std::slice::from_ref(&self.track.span));
-            if metadata.keyspaces != self.keyspaces {
-                self.segment.keyspaces.clone_from(&metadata.keyspaces);
-                self.keyspaces = metadata.keyspaces;
-            }
-        }
-    }
+/// Returns the standbys that outlast the `last` segment. Their jobs may have been forgotten since.
+async fn standbys_at_end(track: &Track, last: Option<&SegmentName>) -> Result<Vec<(Span, Ts)>> {
+    let Some(last) = last.filter(|last| last.kind == SegmentKind::Gaps) else {
+        return Ok(Vec::new());
+    };
+    let mut gaps = match track.read(last).await {
+        // A corrupt segment must not stop the log.
+        Err(error) if error.is_bad_backup() => Vec::new(),
+        read => read?.gaps,
+    };
+    gaps.retain(|gap| gap.cause == standby::CAUSE && gap.before_ts > last.to.0);
+    Ok(gaps
+        .into_iter()
+        .filter_map(|gap| Some((gap.span?, Ts(gap.after_ts))))
+        .collect())
 }
 
 /// Passes on the result of a check for a standby. If there is one, the track remembers it, because its job may be forgotten.

@@ -8,7 +8,7 @@ use futures::future::select_all;
 
 use super::destination::Destination;
 use super::recorder::{Position, Recorder};
-use super::{Follower, Notice, is_final};
+use super::{Follower, Notice, is_final, standby};
 use crate::job::barrier;
 use crate::job::follower::RESTART_PAUSE;
 use crate::job::lease::{Describe, Lease};
@@ -227,12 +227,13 @@ impl<'a> Session<'a> {
     }
 
     pub fn add_gaps(&self, gaps: &[proto::ferrite_backup::Gap]) {
-        let mut all = self.gaps.take();
-        all.extend(Interval::of_gaps(gaps));
+        let (mut all, mut gaps) = (self.gaps.take(), gaps.to_vec());
+        gaps.retain(|gap| !standby::is_partial_gap(gap, &self.destination.header.spans));
+        all.extend(Interval::of_gaps(&gaps));
         self.gaps.replace(window::union(all));
     }
 
-    /// Reports the latest time at which all keys can be restored, which PD turns into the lag.
+    /// Reports the latest time at which all keys but those of standbys can be restored, which PD turns into the lag.
     pub fn publish(&self) {
         let (confirmed, base_ts) = (self.oldest(|position| position.confirmed), self.base_ts.get());
         let point = window::last_outside(confirmed, &self.gaps.borrow());

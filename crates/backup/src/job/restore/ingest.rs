@@ -105,6 +105,7 @@ impl Run<'_> {
             file: Some(part.load()?),
             uuid: Bytes::from(random_id()),
             rewrite: self.work.rewrite.clone(),
+            revival: self.work.revival,
             keep_file: route.span.end != part.span.end,
         };
         let stage = async |channel| BackupStoreClient::new(channel).stage(request.clone()).await;

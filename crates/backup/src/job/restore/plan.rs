@@ -12,6 +12,7 @@ use proto::metapb::{PeerRole, Store, StoreState};
 use proto::pdpb;
 
 use super::RestoreOptions;
+use super::access::Access;
 use super::verify::Expected;
 use super::work::Work;
 use crate::job::connections::retry;
@@ -34,6 +35,8 @@ pub struct Plan {
     /// The backup, with the totals of the files to restore.
     pub summary: Summary,
     pub target: Coverage,
+    /// The name of the target's keyspace.
+    pub target_keyspace: Option<String>,
     /// The regions whose data in the target range will be deleted.
     pub regions_with_data: u64,
     /// If the restore resumes an interrupted one, the number of files that it skips.
@@ -45,19 +48,28 @@ pub struct Plan {
     pub down_stores: Vec<u64>,
     /// An estimate of the disk space that the data takes on each store.
     pub bytes_per_store: u64,
+    /// The cluster will start to enforce grants.
+    pub enforces_grants: bool,
+    pub new_grants: usize,
+    pub new_quotas: usize,
+    pub warnings: Vec<String>,
 }
 
-/// Checks the cluster. Returns the plan, and the keyspaces and rules to install.
+/// Checks the cluster. Returns the plan, and the keyspaces, rules and grants to install.
 pub async fn make(
     cluster: &Cluster,
     options: &RestoreOptions,
     work: &Work,
     resumed_files: Option<usize>,
-) -> Result<(Plan, Metadata)> {
+) -> Result<(Plan, Metadata, Access)> {
     let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
     if work.parts.iter().any(|part| part.file.has_expiries) {
         let level = retry(async || Ok(cluster.pd().cluster_level().await?)).await?;
-        let supported = level.require(ClusterLevel::V0_4, "a TTL on a transactional key");
+        let supported = if work.parts.iter().any(|part| part.file.has_exact_expiries) {
+            level.require(ClusterLevel::V0_5, "a TTL in milliseconds")
+        } else {
+            level.require(ClusterLevel::V0_4, "a TTL on a transactional key")
+        };
         supported.map_err(|error| Error::Incompatible(error.to_string()))?;
     }
     let limits = reachable_stores(cluster, &stores).await?;
@@ -80,7 +92,31 @@ pub async fn make(
     // The probes also wait for each region to have a leader.
     let regions_with_data = count_regions_with_data(cluster, &work.spans).await?;
     check_writable(cluster, &work.spans).await?;
+    if let Some(reason) = work
+        .outdated
+        .as_ref()
+        .filter(|_| resumed_files.is_none() && (regions_with_data > 0 || work.has_all_keyspaces()))
+    {
+        return Err(Error::Unfinished(reason.clone()));
+    }
+    let access = Access::plan(cluster, work, &metadata.keyspaces).await?;
+    if let Some(store) = down_stores.first().filter(|_| access.enforces()) {
+        return Err(Error::Grants(format!(
+            "enforcement starts only while all stores are up, and store {store} is down"
+        )));
+    }
+    let (id, mut known) = (
+        work.coverage().keyspace_id,
+        existing.keyspaces.iter().chain(&metadata.keyspaces),
+    );
     let plan = Plan {
+        target_keyspace: known
+            .find(|keyspace| Some(keyspace.id) == id)
+            .map(|keyspace| keyspace.name.clone()),
+        enforces_grants: access.enforces(),
+        new_grants: access.policy.grants.len(),
+        new_quotas: access.policy.keyspaces.len(),
+        warnings: [&work.warnings[..], &access.warnings].concat(),
         summary: work.summary.clone(),
         target: work.coverage(),
         regions_with_data: if resumed_files.is_some() { 0 } else { regions_with_data },
@@ -90,7 +126,7 @@ pub async fn make(
         down_stores,
         bytes_per_store,
     };
-    Ok((plan, metadata))
+    Ok((plan, metadata, access))
 }
 
 /// Has the stores verify every file, and sum the pairs that the restore will leave. Fails if there are none.
@@ -100,7 +136,10 @@ pub async fn check_files(cluster: &Cluster, options: &RestoreOptions, work: &Wor
     }
     let expected = Expected::read(cluster, work, report).await?;
     if expected.pairs() == 0 && !options.allow_empty {
-        return Err(Error::NoData(work.selected.clone()));
+        return Err(match expected.expired_pairs() {
+            expired @ 1.. if work.revival.is_none() => Error::Expired(expired),
+            _ => Error::NoData(work.summary.coverage.clone()),
+        });
     }
     Ok(expected)
 }

@@ -18,9 +18,10 @@ use super::source::{Part, Source};
 use crate::blocking::unblock;
 use crate::catalog;
 use crate::directory::Directory;
+use crate::job::Selection;
 use crate::log::{self, Interval, Log, Target, Track, changes, clock, gaps, window};
-use crate::stored::{Backup, Entry};
-use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, span};
+use crate::stored::{Backup, Entry, is_removed};
+use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, policy, span};
 
 const FILES_AT_ONCE: usize = 4;
 
@@ -32,12 +33,21 @@ pub struct Replay {
     segments: Vec<(Ts, Vec<LogSegment>)>,
 }
 
+/// The time to restore.
+#[derive(Default)]
+struct Choice {
+    ts: Ts,
+    warning: Option<String>,
+    /// See [`Source::outdated`].
+    outdated: Option<String>,
+}
+
 /// The latest replacement of each key, as disjoint ranges by their start.
 #[derive(Default)]
 struct Replaced(BTreeMap<Bytes, (Span, Ts)>);
 
 /// Describes the state at `target`. `location` is a directory with a log and its bases, or one of those bases.
-pub async fn open(location: &Location, target: Target) -> Result<Source> {
+pub async fn open(location: &Location, target: Target, selection: &Selection) -> Result<Source> {
     let (directory, backups) = (
         Directory::open(location.clone())?,
         catalog::list(location, &ReadOptions::default()).await?,
@@ -52,10 +62,11 @@ pub async fn open(location: &Location, target: Target) -> Result<Source> {
         let location = log.directory.location.to_string();
         return Err(Error::NoWindow { location });
     };
-    let (ts, warning) = match target {
-        Target::Latest => latest(&log, &windows, end).await?,
-        Target::Ts(ts) => (ts, None),
-        Target::Time(time) => (log.clock_error.take().map_or(Ok(log.clock.ts_at(time)), Err)?, None),
+    let (known, exactly) = (log.keyspaces(&backups).await?, |ts| Choice { ts, ..Choice::default() });
+    let Choice { ts, warning, outdated } = match target {
+        Target::Latest => latest(&log, &windows, end, &select(&log, selection, &known).await?).await?,
+        Target::Ts(ts) => exactly(ts),
+        Target::Time(time) => exactly(log.clock_error.take().map_or(Ok(log.clock.ts_at(time)), Err)?),
     };
     let base = choose_base(&log, &backups, &windows, ts)?;
     let chain = Backup::open_chain(&base.location).await?;
@@ -70,11 +81,11 @@ pub async fn open(location: &Location, target: Target) -> Result<Source> {
         let names = track.segments.iter().filter(|name| name.to > reach.start && name.from < ts);
         segments.push((reach.start, track.read_all(names).await?));
     }
-    let logged = segments
-        .iter()
-        .flat_map(|(_, read)| read)
-        .flat_map(|segment| &segment.keyspaces);
-    source.metadata.keyspaces = keyspaces_at(log.clock.time_of(ts), manifest.keyspaces.iter().chain(logged));
+    let read = Vec::from_iter(segments.iter().flat_map(|(_, read)| read));
+    source.metadata.keyspaces = restored_keyspaces(&log, ts, &manifest.keyspaces, &read, &known);
+    // The log has a gap for as long as they are incomplete.
+    source.incomplete.clear();
+    source.outdated = outdated;
     source.warnings.extend(warning);
     let is_followed = |part: &Part| log.header.spans.iter().any(|span| span.family == part.span.family);
     if !source.parts.iter().all(is_followed) {
@@ -88,8 +99,6 @@ pub async fn open(location: &Location, target: Target) -> Result<Source> {
     source.spans.clone_from(&log.header.spans);
     source.summary.base = Some(std::mem::replace(&mut source.summary.location, parent.location.to_string()));
     (source.summary.snapshot_ts, source.summary.snapshot_time) = (ts, log.clock.time_of(ts));
-    source.summary.coverage = Coverage::of(log.api(), &source.spans);
-    source.summary.keyspaces = Vec::from_iter(source.metadata.keyspaces.iter().map(|keyspace| keyspace.name.clone()));
     source.replay = Some(Replay {
         log,
         ts,
@@ -99,14 +108,27 @@ pub async fn open(location: &Location, target: Target) -> Result<Source> {
     Ok(source)
 }
 
-/// Returns the latest time at which all keys have a valid state, and a warning if some have later ones. `end` is the end of the
-/// last window.
-async fn latest(log: &Log, windows: &[Interval], end: Ts) -> Result<(Ts, Option<String>)> {
-    let found = log.gaps(end).await?;
-    let is_in_restore = found
-        .iter()
-        .any(|gap| gap.is_unfinished && Interval::of_gap(gap).contains(end));
-    let outside = log.last_outside_gaps(end, &log.header.spans).await?;
+/// Returns the selected part of the followed keys.
+async fn select(log: &Log, selection: &Selection, known: &[KeyspaceMeta]) -> Result<Vec<Span>> {
+    let (api, spans, track) = (log.api(), &log.header.spans, &log.tracks[0]);
+    if let Ok(selected) = selection.within(api, spans, known) {
+        return Ok(selected);
+    }
+    // Release 0.4.0 records a new keyspace only in a segment.
+    let segments = track.read_all(track.segments.iter()).await?;
+    selection.within(
+        api,
+        spans,
+        &Vec::from_iter(segments.into_iter().flat_map(|segment| segment.keyspaces)),
+    )
+}
+
+/// Returns the latest time at which the `selected` keys have a valid state. `end` is the end of the last window.
+async fn latest(log: &Log, windows: &[Interval], end: Ts, selected: &[Span]) -> Result<Choice> {
+    let mut found = log.gaps(end).await?;
+    found.retain(|gap| gap.is_unfinished && Interval::of_gap(gap).contains(end));
+    let restoring = Vec::from_iter(found.iter().filter_map(|gap| span::select(gap.span.as_ref()?, selected)));
+    let outside = log.last_outside_gaps(end, selected).await?;
     let outside = Some(outside).filter(|ts| windows.iter().any(|window| window.contains(*ts)));
     if let Some(hole) = log.holes().into_iter().find(|hole| hole.times.from > end) {
         let ts = outside.unwrap_or(end);
@@ -117,15 +139,55 @@ async fn latest(log: &Log, windows: &[Interval], end: Ts) -> Result<(Ts, Option<
             ts,
         });
     }
-    let Some(ts) = outside.filter(|_| is_in_restore) else {
-        return Ok((end, None));
+    let (Some(ts), Some(first)) = (outside, restoring.first()) else {
+        return Ok(Choice {
+            ts: end,
+            ..Choice::default()
+        });
     };
-    let [time, end] = [ts, end].map(|ts| log::time(&log.clock, ts));
-    let warning = format!(
-        "the log ends inside an unfinished restore, so the latest time is {time}; keys outside of that restore can be restored \
-         up to {end}"
-    );
-    Ok((ts, Some(warning)))
+    let (keys, time) = (Coverage::of_any(log.api(), first), log::time(&log.clock, ts));
+    let cause = format!("the log ends inside an unfinished restore of {keys}, so the latest time is {time}");
+    // The raw feed of API V2 covers less than an unbounded span, so the first track decides.
+    let has_other_keys = !span::outside(&selected[0], &restoring).is_empty();
+    let outdated = has_other_keys.then(|| {
+        format!(
+            "{cause}, which would leave out the later changes of the other keys; select those, or restore everything with \
+             --to-time {end} --allow-gaps, or go back with --to-time {ts}"
+        )
+    });
+    Ok(Choice {
+        ts,
+        warning: Some(outdated.clone().unwrap_or(cause)),
+        outdated,
+    })
+}
+
+/// Returns the keyspaces at `ts`, from those of the base, of the replayed `segments`, and the latest `known` ones.
+fn restored_keyspaces(
+    log: &Log,
+    ts: Ts,
+    of_base: &[KeyspaceMeta],
+    segments: &[&LogSegment],
+    known: &[KeyspaceMeta],
+) -> Vec<KeyspaceMeta> {
+    let (time, logged) = (log.clock.time_of(ts), segments.iter().flat_map(|segment| &segment.keyspaces));
+    let existing = known.iter().filter(|keyspace| clock::of_seconds(keyspace.created_at) <= time);
+    let versions = of_base.iter().chain(logged).chain(existing);
+    let mut keyspaces = keyspaces_at(time, versions.clone());
+    // PD records whole seconds. Within the second of a removal, the data shows whether it has happened.
+    for removed in versions.filter(|version| is_removed(version)) {
+        let Ok(at) = keyspaces.binary_search_by_key(&removed.id, |keyspace| keyspace.id) else {
+            continue;
+        };
+        let since = log.clock.ts_at(clock::of_seconds(removed.state_changed_at));
+        let destroys =
+            |found: &Replacement| (since..=ts).contains(&Ts(found.ts)) && policy::has_keyspace(found.span.as_slice(), removed.id);
+        let mut replacements = segments.iter().flat_map(|segment| &segment.replacements);
+        if !is_removed(&keyspaces[at]) && (of_base.contains(removed) || replacements.any(destroys)) {
+            keyspaces[at].clone_from(removed);
+        }
+    }
+    keyspaces
 }
 
 /// Returns the newest base that leads to `ts`, which leaves the least to replay.

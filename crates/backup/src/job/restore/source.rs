@@ -1,6 +1,7 @@
 //! [`Source`]: what a restore needs to know about a backup, in terms that do not depend on its format.
 
 use proto::ferrite_backup::{DataFile, Family, Span, StoredFile};
+use proto::ferrite_tenant::Policy;
 
 use super::replay::Replay;
 use super::sorter::Chunk;
@@ -19,6 +20,12 @@ pub struct Source {
     /// What was backed up, at most one span per family.
     pub spans: Vec<Span>,
     pub metadata: Metadata,
+    /// `None` if the backup does not record grants.
+    pub policy: Option<Policy>,
+    /// The keyspaces that another job had written only in part.
+    pub incomplete: Vec<u32>,
+    /// Why `latest` leaves out later changes of some selected keys.
+    pub outdated: Option<String>,
     /// A small file of each location, with which the stores prove that they can read it.
     pub probes: Vec<(Location, DataFile)>,
     /// In ascending order of layer.
@@ -71,6 +78,9 @@ impl Source {
             summary: backup.summary(),
             spans: backup.spans.clone(),
             metadata: Metadata::default(),
+            policy: None,
+            incomplete: Vec::new(),
+            outdated: None,
             probes: vec![(location.clone(), backup.index_file.clone())],
             parts: parts.collect(),
             replay: None,
@@ -101,6 +111,9 @@ impl Source {
             summary: chain[0].summary(),
             spans: manifest.spans.clone(),
             metadata: Metadata::of_backup(manifest),
+            policy: manifest.policy.clone(),
+            incomplete: manifest.incomplete_keyspaces.clone(),
+            outdated: None,
             probes: chain.iter().map(probe).collect(),
             parts,
             replay: None,

@@ -65,16 +65,36 @@ impl Expected {
 
     /// The number of selected pairs that no later layer deletes, and that have not expired.
     pub fn pairs(&self) -> u64 {
-        self.segments.iter().map(|(_, sum)| sum.pairs).sum()
+        self.segments.iter().map(|(_, sum)| checksum::live_pairs(sum)).sum()
     }
 
-    /// Returns the number of compared pairs, or fails with [`Error::Mismatch`].
+    /// The number of selected pairs that no client will be able to read.
+    pub fn expired_pairs(&self) -> u64 {
+        self.segments
+            .iter()
+            .map(|(_, sum)| sum.expired_pairs + sum.omitted_pairs)
+            .sum()
+    }
+
+    pub fn warning(&self, work: &Work) -> Option<String> {
+        match (self.pairs(), self.expired_pairs()) {
+            (0, _) => Some(format!("the backup has no pairs for {}", work.coverage())),
+            (live, expired @ 1..) if work.revival.is_none() => Some(format!(
+                "{expired} of the {} selected pairs have expired; pass --revive-expired to restore them without their expiry",
+                live + expired
+            )),
+            _ => None,
+        }
+    }
+
+    /// Returns the number of compared pairs that are live, or fails with [`Error::Mismatch`].
     pub async fn compare(&self, cluster: &Cluster, work: &Work, report: Report<'_>) -> Result<u64> {
         let mut progress = Progress::start("verify", self.segments.len() as u64, report);
         let comparisons = stream::iter(0..self.segments.len()).map(async |turn| {
             let (segment, expected) = &self.segments[turn];
-            if sum_target(cluster, &segment.span, self.expiry_cutoff_seconds).await? == *expected {
-                return Ok(expected.pairs);
+            let found = sum_target(cluster, &segment.span, self.expiry_cutoff_seconds).await?;
+            if checksum::is_equal(&found, expected) {
+                return Ok(checksum::live_pairs(&found));
             }
             compare_with_files(cluster, work, segment, turn).await
         });
@@ -91,7 +111,7 @@ async fn compare_with_files(cluster: &Cluster, work: &Work, segment: &Segment, t
     let expiry_cutoff_seconds = now_seconds(cluster).await? + EXPIRY_MARGIN.as_secs();
     let found = sum_target(cluster, &segment.span, expiry_cutoff_seconds).await?;
     match sum_files(cluster, work, segment, expiry_cutoff_seconds, turn).await? {
-        expected if expected == found => Ok(found.pairs),
+        expected if checksum::is_equal(&expected, &found) => Ok(checksum::live_pairs(&found)),
         expected => Err(Error::Mismatch {
             keys: Coverage::of(cluster.api, std::slice::from_ref(&segment.span)),
             found: found.pairs,
@@ -116,6 +136,7 @@ async fn sum_files(
         span: Some(segment.span.clone()),
         files: parts.iter().map(|part| part.stored_file()).collect::<Result<_>>()?,
         rewrite: work.rewrite.clone(),
+        revival: work.revival,
         expiry_cutoff_seconds,
     };
     let call = async |channel| BackupStoreClient::new(channel).checksum_files(request.clone()).await;

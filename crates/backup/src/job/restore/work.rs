@@ -1,29 +1,40 @@
 //! [`Work`]: the selected part of a backup, translated to the keys of the target.
 
+use base::ClusterLevel;
+use base::expiry::ExpiryClock;
 use client::Keyspace;
-use proto::ferrite_backup::{DataFile, RestoreCheckpoint, Rewrite, Span};
+use prost::Message;
+use proto::ferrite_backup::{DataFile, RestoreCheckpoint, Revival, Rewrite, Span};
+use proto::ferrite_tenant::Policy;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
 use super::source::{Part, Source};
-use super::{Destination, RestoreOptions, replay};
-use crate::job::Cluster;
+use super::{Destination, RestoreOptions, access, replay};
 use crate::job::metadata::Metadata;
 use crate::job::selection::find_keyspace;
+use crate::job::{Cluster, lease, tenants};
 use crate::rewrite::Prefixes;
+use crate::stored::{is_removed, keyspace_name};
 use crate::summary::{Summary, Totals};
-use crate::{Coverage, Error, Location, Report, Result, invariants, span};
+use crate::{Coverage, Error, Location, Report, Result, invariants, policy, span};
+
+/// A backup has nothing of a keyspace that was removed this long before it. Cutting all of those out would read files repeatedly.
+const DESTRUCTION_SECONDS_MAX: i64 = 24 * 3600;
 
 pub struct Work {
     api: ApiVersion,
     backup_id: String,
-    /// With the totals of `parts`.
+    /// Describes the selected keys.
     pub summary: Summary,
-    /// The selected keys of the backup.
-    pub selected: Coverage,
     /// The target range.
     pub spans: Vec<Span>,
     pub rewrite: Option<Rewrite>,
+    pub revival: Option<Revival>,
+    /// The grants and quotas of the selected keys. `None` if they are unknown.
+    pub policy: Option<Policy>,
+    /// See [`Source::outdated`].
+    pub outdated: Option<String>,
     /// The keyspaces and rules that belong to the target range.
     pub metadata: Metadata,
     pub probes: Vec<(Location, DataFile)>,
@@ -35,7 +46,7 @@ pub struct Work {
 impl Work {
     pub async fn select(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Work> {
         let mut source = match options.to_time {
-            Some(target) => replay::open(&options.from, target).await?,
+            Some(target) => replay::open(&options.from, target, &options.selection).await?,
             None => Source::open(&options.from, &options.read).await?,
         };
         let api = cluster.api;
@@ -45,15 +56,11 @@ impl Work {
                 "it requires --api-version {required}, but the cluster uses {actual}"
             )));
         }
-        let mut selection = options.selection.clone();
-        if selection.keyspace.is_none() {
-            selection.keyspace = Coverage::of(api, &source.spans).keyspace_id.map(Keyspace::Id);
-        }
-        let selected = selection.spans(api, &source.metadata.keyspaces)?;
-        let selected = Vec::from_iter(source.spans.iter().filter_map(|span| span::select(span, &selected)));
-        if selected.is_empty() {
-            return Err(Error::Selection("the backup covers none of these keys".into()));
-        }
+        let selected = options.selection.within(api, &source.spans, &source.metadata.keyspaces)?;
+        let removed = select_keyspaces(&mut source, &selected, options)?;
+        let policy = access::saved_policy(options, &source)
+            .await?
+            .map(|saved| policy::narrow(&saved, &selected));
         let coverage = Coverage::of(api, &selected);
         let rewrite = match &options.destination {
             Some(destination) => Some(rewrite(cluster, destination, coverage.keyspace_id).await?),
@@ -78,11 +85,14 @@ impl Work {
             }
         };
         let spans = Vec::from_iter(selected.iter().filter_map(translate));
-        let parts = source.parts.into_iter().filter_map(|part| {
-            let span = translate(&part.span)?;
-            Some(Part { span, ..part })
-        });
-        let parts: Vec<Part> = parts.collect();
+        let (mut parts, mut files) = (Vec::new(), Vec::new());
+        for part in &source.parts {
+            let kept = translate(&part.span)
+                .map(|span| span::outside(&span, &removed))
+                .unwrap_or_default();
+            files.extend(kept.first().map(|_| &part.file));
+            parts.extend(kept.into_iter().map(|span| Part { span, ..part.clone() }));
+        }
         invariants::check_layers(parts.iter().map(|part| part.layer));
         if parts.is_empty() && !options.allow_empty {
             return Err(Error::NoData(coverage));
@@ -96,21 +106,32 @@ impl Work {
             metadata.keyspaces.clear();
         }
         metadata.narrow(api, &spans);
-        Ok(Work {
+        let mut work = Work {
             api,
             backup_id: source.id,
             summary: Summary {
-                totals: Totals::of(parts.iter().map(|part| &part.file)),
+                totals: Totals::of(files.into_iter()),
+                coverage,
                 ..source.summary
             },
-            selected: coverage,
+            revival: None,
+            policy,
+            outdated: source.outdated,
             spans,
             rewrite,
             metadata,
             probes: source.probes,
             parts,
             warnings: source.warnings,
-        })
+        };
+        if options.revive_expired {
+            work.revival = Some(work.choose_revival(cluster, options.restart).await?);
+        }
+        Ok(work)
+    }
+
+    pub fn has_all_keyspaces(&self) -> bool {
+        self.api == ApiVersion::V2 && self.spans.iter().all(span::is_unbounded)
     }
 
     pub fn coverage(&self) -> Coverage {
@@ -123,8 +144,59 @@ impl Work {
             spans: self.spans.clone(),
             files_done,
             rewrite: self.rewrite.clone(),
+            revival: self.revival,
         }
     }
+
+    /// A resumed restore keeps the times of its first run, because its ingested files must match the final checksums.
+    async fn choose_revival(&self, cluster: &Cluster, restarts: bool) -> Result<Revival> {
+        let supported = cluster.level().await?.require(ClusterLevel::V0_5, "--revive-expired");
+        supported.map_err(|error| Error::Incompatible(error.to_string()))?;
+        // A killed restore counts as running until its lease expires.
+        let mut earlier = lease::recorded(cluster).await?.unfinished;
+        earlier.retain(|job| job.kind == proto::jobs::RESTORE && job.spans == self.spans && !restarts);
+        let mut saved = earlier
+            .into_iter()
+            .filter_map(|job| RestoreCheckpoint::decode(job.checkpoint).ok());
+        let resumed = saved
+            .find(|saved| saved.backup_id == self.backup_id)
+            .and_then(|saved| saved.revival);
+        let (now, map) = (cluster.timestamp().await?, cluster.clock_map().await?);
+        Ok(resumed.unwrap_or(Revival {
+            after_ms: self.summary.snapshot_time.0,
+            until_ms: ExpiryClock::new(&map).time_of(now).max(map.time_of(now)).0,
+        }))
+    }
+}
+
+/// Checks that the backup has the selected keyspaces, and names them in its summary. Returns the keys of those that were being
+/// removed, of which it may hold a part.
+fn select_keyspaces(source: &mut Source, selected: &[Span], options: &RestoreOptions) -> Result<Vec<Span>> {
+    let all = &source.metadata.keyspaces;
+    let own = all.iter().filter(|keyspace| policy::has_keyspace(selected, keyspace.id));
+    let (mut removed, live): (Vec<_>, Vec<_>) = own.partition(|keyspace| is_removed(keyspace));
+    if let Some(only) = removed.first().filter(|_| span::keyspace_of(selected).is_some()) {
+        return Err(tenants::removed(only));
+    }
+    let incomplete = source.incomplete.iter().filter(|id| policy::has_keyspace(selected, **id));
+    source.summary.incomplete_keyspaces = incomplete.map(|id| keyspace_name(all, *id)).collect();
+    source.summary.keyspaces = live.iter().map(|keyspace| keyspace.name.clone()).collect();
+    for name in &source.summary.incomplete_keyspaces {
+        let reason = format!("keyspace `{name}` is incomplete in the backup, because a restore or a standby was writing it");
+        if !options.allow_gaps {
+            return Err(Error::Unfinished(format!(
+                "{reason}; select another keyspace or backup, or pass --allow-gaps"
+            )));
+        }
+        source.warnings.push(reason);
+    }
+    let taken = source.summary.snapshot_time.seconds() as i64;
+    removed.retain(|keyspace| keyspace.state_changed_at > taken - DESTRUCTION_SECONDS_MAX);
+    let during = removed.iter().filter(|keyspace| keyspace.state_changed_at >= taken);
+    source
+        .warnings
+        .extend(during.map(|keyspace| tenants::removed(keyspace).to_string()));
+    Ok(removed.iter().flat_map(|keyspace| span::of_keyspace(keyspace.id)).collect())
 }
 
 async fn rewrite(cluster: &Cluster, destination: &Destination, old_keyspace: Option<u32>) -> Result<Rewrite> {

@@ -118,8 +118,8 @@ impl Recorder<'_> {
             };
             while watch.checkpoint() < until {
                 let mut changes = watch.next().await.expect("a feed ends only after an error")?.changes;
-                changes.retain(|change| change.commit_ts <= until);
-                self.on_changes(changes).await?;
+                changes.truncate(changes.partition_point(|change| change.commit_ts <= until));
+                self.on_changes(changes, watch.details().to_vec()).await?;
                 for found in watch.breaks().iter().filter(|found| found.ts <= until) {
                     self.on_break(found);
                 }
