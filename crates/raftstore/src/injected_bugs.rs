@@ -35,6 +35,10 @@ base::injected_bugs! {
         ElectionsNotPaced = "elections-not-paced",
         /// A region stays awake while one of its stores is unreachable.
         HibernationNeedsAll = "hibernation-needs-all",
+        /// A response to a heartbeat waits for the follower's unsynced entries, in regions and in PD.
+        HeartbeatWaitsForSync = "heartbeat-waits-for-sync",
+        /// A campaign is repeated however long the votes take to sync, in regions and in PD.
+        ElectionIgnoresSyncTime = "election-ignores-sync-time",
         /// The new regions of a split forget that their parent is closed for a flashback.
         SplitReopensRegion = "split-reopens-region",
     }

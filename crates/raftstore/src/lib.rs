@@ -13,7 +13,7 @@
 //! | Modules | Contents |
 //! |---|---|
 //! | [`config`], [`space`], [`disk_health`], `metrics`, [`injected_bugs`] | Self-contained parts, such as the wait for space |
-//! | [`log`] | The Raft log of all regions: positions, writes, and the files |
+//! | [`log`], [`sync_times`] | The Raft log of all regions and its files; how elections wait for its syncs |
 //! | `error`, [`region`] | [`Error`]; region metadata, and how splits, merges and flashbacks change it |
 //! | [`data`], [`registry`] | The store's records and region data in the engine; the ranges that the store holds |
 //! | [`command`] | The payload of Raft entries |
@@ -56,6 +56,7 @@ pub mod shell;
 pub mod snapshot;
 pub mod space;
 pub mod store;
+pub mod sync_times;
 #[cfg(test)]
 mod tests;
 pub mod unsafe_recovery;

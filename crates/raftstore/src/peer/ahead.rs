@@ -16,8 +16,8 @@
 //! # Why this is safe
 //!
 //! - `persisted` is raised only up to the commit index. The leader's unsynced copy therefore never helps to commit an entry.
-//! - A peer that is not the leader sends each message after all its earlier writes are durable. A former leader therefore
-//!   acknowledges, votes and campaigns only with a synced log.
+//! - A peer that is not the leader acknowledges entries, votes and campaigns only after all its earlier writes are durable. A
+//!   former leader therefore does so only with a synced log.
 //! - The applier stores the synced index with the applied one. After a crash, the log must reach that index. If it lacks the
 //!   applied entry, it continues after that entry as it would after a snapshot ([`crate::log::continued_log`]).
 //! - Every other entry waits, including the first of a term. So a split, a merge or a membership change is in the log before it

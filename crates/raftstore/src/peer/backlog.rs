@@ -2,6 +2,8 @@
 //!
 //! To the rest of the system this looks like a slightly slow applier. Tasks keep their order, and are released as soon as
 //! something depends on them.
+//!
+//! Any peer also holds its tasks here from the commit of a membership change until its commit index is durable.
 
 use std::time::Duration;
 
@@ -41,9 +43,10 @@ impl Peer {
         // If the whole log is committed, there may be no further step soon.
         let is_busy = self.committed_index() < self.last_index();
         let is_unread = self.node.raft.state == StateRole::Follower && self.reads.is_empty() && !self.is_destroyed();
+        let must_wait = !self.writes.has_synced_membership() && !self.is_destroyed();
         let backlog = &mut self.backlog;
         if backlog.tasks.is_empty() {
-            if !(is_busy && is_unread) {
+            if !(must_wait || (is_busy && is_unread)) {
                 return;
             }
             (backlog.bytes, backlog.since) = (0, now);
@@ -56,7 +59,8 @@ impl Peer {
                 (_, task) => backlog.tasks.push(task),
             }
         }
-        if !(is_busy && is_unread && backlog.bytes < BYTES_MAX && now.since(backlog.since) < WAIT) {
+        let may_wait = is_busy && is_unread && backlog.bytes < BYTES_MAX && now.since(backlog.since) < WAIT;
+        if !must_wait && !may_wait {
             fx.apply = std::mem::take(&mut backlog.tasks);
         }
     }

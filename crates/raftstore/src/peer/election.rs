@@ -5,7 +5,8 @@
 //!
 //! A campaign can fail although there is no leader: another voter may have received the old leader's last message a tick later,
 //! have a longer log, or campaign at the same time. Waiting another full timeout would prolong the outage, so the peer retries
-//! after a fraction of it. The delay doubles each time the peer abandons a vote, because votes take longer on slow disks.
+//! after a fraction of it. The delay doubles each time the peer abandons a vote. [`SyncTimes`] adds the time that votes
+//! take on slow disks.
 
 use std::time::Duration;
 
@@ -15,9 +16,10 @@ use raft::{INVALID_ID, StateRole};
 use rand::Rng;
 
 use super::Peer;
+use crate::sync_times::SyncTimes;
 
 /// The ticks that the target of a leader transfer has to start its election once it has the whole log. Writes are blocked during
-/// a transfer, so this allows only for a round trip and a sync.
+/// a transfer, so this allows only for a round trip and a fast sync.
 const LEADER_TRANSFER_TICKS: u32 = 3;
 
 pub(super) struct Election {
@@ -33,6 +35,7 @@ pub(super) struct Election {
     votes_from: MonoTime,
     /// The ticks for which this leader has waited for the target of a leader transfer.
     transfer_ticks: u32,
+    pub sync_times: SyncTimes,
 }
 
 impl Election {
@@ -44,6 +47,7 @@ impl Election {
             abandoned_votes: 0,
             votes_from,
             transfer_ticks: 0,
+            sync_times: SyncTimes::default(),
         }
     }
 
@@ -76,6 +80,14 @@ impl Peer {
         if self.is_quarantined() {
             return;
         }
+        if self
+            .election
+            .sync_times
+            .on_tick(&self.node.raft, self.writes.unsynced_ticks(self.ticks))
+        {
+            self.election.retry_tick = None;
+            return;
+        }
         let was = (self.node.raft.state, self.node.raft.term);
         let transfers = self.node.raft.lead_transferee.is_some();
         self.tick_leader_transfer();
@@ -84,7 +96,7 @@ impl Peer {
         // The crate would abandon the vote after its timeout, even if earlier votes took longer than that.
         let awaits_votes = was.0 == StateRole::Candidate && self.election.abandoned_votes > 0;
         if !self.is_installing() && !awaits_votes {
-            self.node.tick();
+            self.election.sync_times.tick_raft(&mut self.node.raft);
         }
         if was.0 == StateRole::Leader && !self.is_leader() {
             self.prompt_follower_to_campaign();
@@ -121,7 +133,7 @@ impl Peer {
             return;
         };
         self.election.transfer_ticks += 1;
-        if self.election.transfer_ticks < LEADER_TRANSFER_TICKS {
+        if self.election.transfer_ticks < LEADER_TRANSFER_TICKS + self.election.sync_times.transfer_allowance(raft, successor) {
             raft.send_timeout_now(successor)
         } else {
             raft.abort_leader_transfer()

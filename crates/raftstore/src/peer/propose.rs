@@ -192,8 +192,7 @@ impl Peer {
     /// Proposes the write batch unless the previous entry is still in flight. Writes that arrive during the wait share one entry,
     /// one message per follower and one sync.
     pub(super) fn maybe_flush_writes(&mut self, now: MonoTime, fx: &mut Effects) {
-        // Do not wait for all pending log writes. Those without entries only order messages, and can follow each other
-        // indefinitely. An entry that is applied ahead of the log counts as persisted.
+        // An entry that is applied ahead of the log counts as persisted.
         let is_durable = self.node.raft.raft_log.persisted >= self.node.store().last().index;
         if (is_durable && !self.is_about_to_commit(now)) || !self.is_leader() {
             self.flush_writes(now, fx);

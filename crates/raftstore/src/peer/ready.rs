@@ -14,6 +14,7 @@ use crate::apply::{Applied, ApplyTask, Change, Committed};
 use crate::injected_bugs::{self, Bug};
 use crate::log::{LogPosition, RaftWrite};
 use crate::peer::log_cache::Fetch;
+use crate::sync_times::{self, SILENT_ELECTIONS};
 use crate::{RaftMessage, region};
 
 impl Peer {
@@ -49,19 +50,40 @@ impl Peer {
             let to = if has_term { &mut fx.send } else { &mut write.send_after };
             self.send(message, to, &mut fx.send_snapshot);
         }
-        for message in ready.take_persisted_messages() {
-            let early = early_by_injected_bug(&message);
-            let to = if early { &mut fx.send } else { &mut write.send_after };
-            self.send(message, to, &mut fx.send_snapshot);
-        }
+        self.send_persisted_messages(&mut ready, &mut write, fx);
         for state in ready.take_read_states() {
             self.on_read_index(&state.request_ctx, state.index);
         }
         let committed = ready.take_committed_entries();
+        if committed
+            .iter()
+            .any(|entry| entry.entry_type != eraftpb::EntryType::EntryNormal)
+        {
+            // Once a removal is applied and reported, the removed peer's store may be destroyed. A peer that forgot the commit
+            // in a crash could then wait for that vote forever. So the commit index is synced first (see `pace_applier`).
+            (write.sync, self.writes.last_with_membership) = (true, number);
+        }
         self.store_ready(&mut ready, &mut write, fx);
         self.node.advance_append_async(ready);
         self.submit_write(write, fx);
         self.apply_committed(now, committed, fx);
+    }
+
+    /// Sends the messages of a peer that is not the leader. Most must follow `write`, and with it all earlier writes.
+    fn send_persisted_messages(&mut self, ready: &mut Ready, write: &mut RaftWrite, fx: &mut Effects) {
+        let silent_ticks = u64::from(SILENT_ELECTIONS * self.config.election_ticks);
+        let responds = self.writes.has_synced_term(write.ready) && self.writes.unsynced_ticks(self.ticks) < Some(silent_ticks);
+        // The leader asks for this acknowledgement after each heartbeat. The repeats of many regions would fill the log's queue.
+        let has_pending_ack = responds && !ready.must_sync() && self.synced_index() < self.last_index();
+        for message in ready.take_persisted_messages() {
+            let is_ack = message.msg_type == MessageType::MsgAppendResponse && !message.reject;
+            if has_pending_ack && is_ack && message.index == self.last_index() {
+                continue;
+            }
+            let early = (responds && sync_times::needs_only_term(message.msg_type)) || early_by_injected_bug(&message);
+            let to = if early { &mut fx.send } else { &mut write.send_after };
+            self.send(message, to, &mut fx.send_snapshot);
+        }
     }
 
     /// Copies the `Ready`'s snapshot position, entries and hard state to the log cache and to `write`.
@@ -103,7 +125,7 @@ impl Peer {
             write.sync |= before.term != state.term || before.vote != state.vote;
             self.node.mut_store().set_hard_state(state.clone());
         }
-        // A new commit index alone needs no write. A restart begins at the applied index, and Raft recovers the rest.
+        // Most new commit indexes need no write. A restart begins at the applied index, and Raft recovers the rest.
         if write.sync {
             write.state = Some(self.node.store().raft_state());
         }
@@ -380,7 +402,9 @@ impl Peer {
             Reads::unnumber(&mut message.entries[0].data);
         }
         let creates = message.msg_type == MessageType::MsgHeartbeat && message.commit == 0;
+        let sync_ticks = self.election.sync_times.report(message.msg_type);
         let mut wire = crate::message::to_wire(message);
+        wire.sync_ticks = sync_ticks;
         wire.region_id = self.region.id;
         wire.from = Some(self.me);
         wire.to = Some(peer);

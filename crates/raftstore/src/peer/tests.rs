@@ -2,6 +2,7 @@
 
 mod ahead;
 mod commit;
+mod fork;
 mod hibernate;
 mod memory;
 mod merge;
@@ -9,6 +10,7 @@ mod quarantine;
 mod rebuild;
 mod regressions;
 mod rejection;
+mod slow;
 mod split;
 mod trim;
 

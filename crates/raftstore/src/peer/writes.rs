@@ -11,12 +11,14 @@ use crate::snapshot::Key;
 
 /// The Raft log writes that the peer has returned to the shell. Each has a number, derived from the `raft` crate's.
 pub(super) struct Writes {
-    /// The writes that are not durable yet, oldest first.
+    /// The writes that wait for their sync, oldest first.
     pub pending: VecDeque<Pending>,
     /// The size of their entries.
     pub pending_bytes: usize,
     /// The last write that changed the term or the vote.
     pub last_with_term: u64,
+    /// The last write whose commit index covers a new membership change.
+    pub last_with_membership: u64,
     /// Added to the crate's numbers, which start at 1. Completions can still arrive for earlier peers of the region on this
     /// store, so a new peer starts above their numbers: at the time in nanoseconds.
     pub base: u64,
@@ -28,6 +30,8 @@ pub(super) struct Pending {
     /// The index of the write's first entry, if it has any.
     first_index: Option<u64>,
     bytes: usize,
+    /// The tick at which it was submitted.
+    tick: u64,
 }
 
 impl Writes {
@@ -36,6 +40,7 @@ impl Writes {
             pending: VecDeque::new(),
             pending_bytes: 0,
             last_with_term: 0,
+            last_with_membership: 0,
             base,
             last: base,
         }
@@ -60,6 +65,18 @@ impl Writes {
     pub fn has_synced_term(&self, next: u64) -> bool {
         self.last_with_term < self.pending.front().map_or(next, |first| first.number)
     }
+
+    /// Returns true if a restart would know of every committed membership change that it is committed.
+    pub fn has_synced_membership(&self) -> bool {
+        self.pending
+            .front()
+            .is_none_or(|first| self.last_with_membership < first.number)
+    }
+
+    /// Returns the age at `tick` of the oldest write that is not durable.
+    pub fn unsynced_ticks(&self, tick: u64) -> Option<u64> {
+        self.pending.front().map(|first| tick.saturating_sub(first.tick))
+    }
 }
 
 impl Peer {
@@ -76,8 +93,12 @@ impl Peer {
             fx.send.extend(write.send_after);
             return self.node.on_persist_ready(write.ready - self.writes.base);
         }
-        if !write.sync && write.send_after.is_empty() {
-            // For the crate, the completion of any later write covers this one.
+        if !write.sync {
+            // For the crate, the completion of any later write covers this one. Later messages need not follow it, or they could
+            // wait behind the syncs of other regions indefinitely.
+            if !write.send_after.is_empty() {
+                fx.writes.push(write);
+            }
             return;
         }
         let bytes: usize = write.entries.iter().map(|entry| entry.data.len()).sum();
@@ -86,6 +107,7 @@ impl Peer {
             number: write.ready,
             first_index: write.entries.first().map(|entry| entry.index),
             bytes,
+            tick: self.ticks,
         });
         fx.writes.push(write);
     }
@@ -93,6 +115,7 @@ impl Peer {
     pub(super) fn on_persisted(&mut self, now: MonoTime, number: u64, fx: &mut Effects) {
         while let Some(write) = self.writes.pending.pop_front_if(|write| write.number <= number) {
             self.writes.pending_bytes -= write.bytes;
+            self.election.sync_times.on_synced(self.ticks.saturating_sub(write.tick));
         }
         if number > self.writes.base {
             self.defer_commit_broadcast();
