@@ -1,5 +1,5 @@
-//! Runs a [`Machine`] and a [`Group`] on threads. The thread `pd` steps the machine. The thread `pd-raft` steps the group and
-//! waits for the disk.
+//! Runs a [`Machine`] and a [`Group`] on threads. The thread `pd` steps the machine. The thread `pd-raft` steps the group, and
+//! only the thread `pd-log` waits for the disk.
 //!
 //! A caller that requests timestamps steps the machine itself if it is idle, because two thread wakeups take longer than the
 //! request.
@@ -8,13 +8,14 @@
 //! are served during the write.
 //!
 //! Requests beyond [`IN_FLIGHT_MAX`] are rejected as busy. Messages from other members beyond [`MESSAGES_MAX`] are dropped, and
-//! Raft retransmits them. The queues between the two threads contain only what those requests and messages produce, so they are
+//! Raft retransmits them. The queues between the threads contain only what those requests and messages produce, so they are
 //! bounded too. A request whose caller has stopped waiting is skipped, so retries do not queue behind their own predecessors.
 
 pub mod events;
+mod writer;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -25,7 +26,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use proto::ferrite_pd::{self as record, GroupBatch, GroupMessage};
 
 use crate::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};
-use crate::raft::group::{self, Group, TICK};
+use crate::raft::group::{self, Group, NumberedWrite, TICK};
 use crate::raft::log::file::FileLog;
 use crate::raft::log::{self, LogEvent, Proposal};
 use crate::request::{Reply, Request};
@@ -36,9 +37,6 @@ use crate::{Error, MemberId, metrics};
 pub const IN_FLIGHT_MAX: usize = 1 << 16;
 /// The limit on queued messages from other members. It is far above what Raft has in flight.
 pub const MESSAGES_MAX: usize = 1 << 12;
-
-/// If one write takes this long, the other members have probably elected a leader that this member does not know.
-const STALL: Duration = Duration::from_secs(2);
 
 /// Called exactly once with the outcome, on any thread; must not block.
 pub type Callback = Box<dyn FnOnce(Result<Reply, Error>) + Send>;
@@ -105,6 +103,11 @@ impl Handle {
     /// Returns the membership and the leader, as this member knows them.
     pub fn status(&self) -> Arc<Status> {
         self.inbox.status.lock().clone()
+    }
+
+    /// Returns true if this member has stopped, because a leader contradicts its log.
+    pub fn is_forked(&self) -> bool {
+        self.inbox.is_forked.load(Ordering::Relaxed)
     }
 
     /// Returns this member's current Raft term.
@@ -213,11 +216,12 @@ impl Pd {
             group: identity.group,
             tasks: tasks.clone(),
         });
+        let (writes, log_thread) = writer::start(log, inbox.clone(), tasks.clone());
         *inbox.driver.lock() = Some(Driver { machine, tasks });
         inbox.queue.lock().started = true;
         let raft = RaftThread {
             group,
-            log,
+            writes,
             transport,
             fatal,
             inbox: inbox.clone(),
@@ -227,7 +231,7 @@ impl Pd {
         let machine_thread = base::thread::spawn("pd", move || run_machine(&inbox));
         Pd {
             handle,
-            threads: vec![machine_thread, raft_thread],
+            threads: vec![machine_thread, raft_thread, log_thread],
         }
     }
 
@@ -258,6 +262,7 @@ struct Inbox {
     /// The number of messages queued for the thread `pd-raft`.
     messages: AtomicUsize,
     term: AtomicU64,
+    is_forked: AtomicBool,
     status: Mutex<Arc<Status>>,
     status_changed: Condvar,
     running: Mutex<Option<Running>>,
@@ -273,11 +278,7 @@ struct Running {
 struct Queue {
     requests: Vec<Submitted>,
     log: Vec<LogEvent>,
-    /// When `pd-raft` started its current write, if the other members could form a quorum without this one.
-    writing: Option<MonoTime>,
-    /// That write took too long, and the machine was notified that there is no leader.
-    has_stalled: bool,
-    /// Like `writing`, but for every write, and until it ends.
+    /// When `pd-log` started its current write.
     write_started: Option<MonoTime>,
     /// The duration of the last write that has ended.
     last_write: Duration,
@@ -288,15 +289,6 @@ struct Queue {
 impl Queue {
     fn is_empty(&self) -> bool {
         self.requests.is_empty() && self.log.is_empty()
-    }
-
-    /// Reports the loss of leadership if a write has stalled. A member whose disk hangs cannot learn of a new leader, so it would
-    /// keep naming itself to clients and keep them waiting.
-    fn check_stall(&mut self, now: MonoTime) {
-        if self.writing.take_if(|since| now.since(*since) >= STALL).is_some() {
-            self.has_stalled = true;
-            self.log.push(LogEvent::Follows { leader: None });
-        }
     }
 }
 
@@ -339,13 +331,8 @@ impl Inbox {
     /// Waits for work. Returns false once the inbox is closed.
     fn wait(&self) -> bool {
         let mut queue = self.queue.lock();
-        loop {
-            queue.check_stall(MonoTime::now());
-            if !queue.is_empty() || queue.closed {
-                return !queue.closed;
-            }
-            self.filled.wait_for(&mut queue, STALL / 4);
-        }
+        self.filled.wait_while(&mut queue, |queue| queue.is_empty() && !queue.closed);
+        !queue.closed
     }
 
     /// Takes all queued work, or nothing if the inbox is closed.
@@ -402,9 +389,15 @@ impl Inbox {
 /// A task for the thread `pd-raft`.
 enum Task {
     Propose(Vec<Proposal>),
-    Snapshot { index: u64, state: Box<record::State> },
+    Snapshot {
+        index: u64,
+        state: Box<record::State>,
+    },
     TransferLeader(MemberId),
     Messages(GroupBatch),
+    /// The writes up to this number are durable, and these messages have waited for that.
+    Written(u64, Vec<GroupMessage>),
+    WriteFailed(log::Error),
     Stop,
 }
 
@@ -484,7 +477,7 @@ fn run_machine(inbox: &Inbox) {
 /// The thread `pd-raft`.
 struct RaftThread<T> {
     group: Group,
-    log: FileLog,
+    writes: mpsc::Sender<NumberedWrite>,
     transport: T,
     fatal: Fatal,
     inbox: Arc<Inbox>,
@@ -494,6 +487,13 @@ struct RaftThread<T> {
 
 impl<T: Transport> RaftThread<T> {
     fn run(mut self, queue: &mpsc::Receiver<Task>) {
+        if let Err(error) = self.step_until_stopped(queue) {
+            self.inbox.close();
+            (self.fatal)(&error);
+        }
+    }
+
+    fn step_until_stopped(&mut self, queue: &mpsc::Receiver<Task>) -> Result<(), log::Error> {
         let mut next_tick = MonoTime::now() + TICK;
         let (mut events, mut stops) = (Vec::new(), false);
         loop {
@@ -501,30 +501,20 @@ impl<T: Transport> RaftThread<T> {
             let step = self.group.step(MonoTime::now(), std::mem::take(&mut events));
             events::on_step(old, (self.group.role(), self.group.term()));
             self.inbox.term.store(self.group.term(), Ordering::Relaxed);
-            events = match self.execute(step) {
-                Ok(events) => events,
-                // The member was stopped while it waited for space.
-                Err(e) if e.is_disk_full() => return,
-                Err(e) => {
-                    self.inbox.close();
-                    return (self.fatal)(&e);
-                }
-            };
-            if !events.is_empty() {
-                continue;
-            }
+            self.inbox.is_forked.store(self.group.is_forked(), Ordering::Relaxed);
+            self.execute(step)?;
             if stops {
-                return;
+                return Ok(());
             }
             match queue.recv_timeout(next_tick.since(MonoTime::now())) {
                 Ok(task) => {
                     for task in std::iter::once(task).chain(queue.try_iter()) {
                         stops |= matches!(task, Task::Stop);
-                        self.on_task(task, &mut events);
+                        self.on_task(task, &mut events)?;
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
             let now = MonoTime::now();
             if now >= next_tick {
@@ -534,7 +524,7 @@ impl<T: Transport> RaftThread<T> {
         }
     }
 
-    fn on_task(&mut self, task: Task, events: &mut Vec<group::Event>) {
+    fn on_task(&mut self, task: Task, events: &mut Vec<group::Event>) -> Result<(), log::Error> {
         match task {
             Task::Propose(proposals) => events.push(group::Event::Propose(proposals)),
             Task::Snapshot { index, state } => events.push(group::Event::Snapshot { index, state }),
@@ -547,12 +537,18 @@ impl<T: Transport> RaftThread<T> {
                 }
                 events.extend(messages.into_iter().map(|message| group::Event::Message(Box::new(message))));
             }
+            Task::Written(number, messages) => {
+                self.send(messages);
+                events.extend((number > 0).then_some(group::Event::Persisted { number }));
+            }
+            Task::WriteFailed(error) => return Err(error),
             Task::Stop => {}
         }
+        Ok(())
     }
 
-    /// Executes the group's effects, and returns the resulting events for the group.
-    fn execute(&mut self, step: group::Effects) -> Result<Vec<group::Event>, log::Error> {
+    /// Executes the group's effects without blocking.
+    fn execute(&mut self, step: group::Effects) -> Result<(), log::Error> {
         let group::Effects {
             writes,
             send,
@@ -571,50 +567,11 @@ impl<T: Transport> RaftThread<T> {
         if let Some(failed) = failed {
             return Err(failed);
         }
-        let (mut last, mut has_stalled) = (None, false);
-        for numbered in writes {
-            has_stalled |= self.write(&numbered.write)?;
-            self.send(numbered.send_after);
-            last = last.max(Some(numbered.number).filter(|&number| number > 0));
+        for write in writes {
+            // `pd-log` exits early only after a failure, which it reports.
+            drop(self.writes.send(write));
         }
-        let persisted = last.map(|number| group::Event::Persisted { number });
-        Ok(has_stalled
-            .then_some(group::Event::Stalled)
-            .into_iter()
-            .chain(persisted)
-            .collect())
-    }
-
-    /// Makes a write durable. Returns true if it stalled.
-    fn write(&mut self, write: &log::Write) -> Result<bool, log::Error> {
-        let (started, status) = (MonoTime::now(), self.inbox.status.lock().clone());
-        // With fewer than three voters, the others have no majority.
-        let is_dispensable = status.members.iter().filter(|member| !member.is_learner).count() >= 3;
-        let mut queue = self.inbox.queue.lock();
-        (queue.writing, queue.write_started) = (is_dispensable.then_some(started), Some(started));
-        drop(queue);
-        self.write_when_possible(write)?;
-        let took = MonoTime::now().since(started);
-        metrics::LOG_SECONDS.observe(took.as_secs_f64());
-        let mut queue = self.inbox.queue.lock();
-        (queue.writing, queue.write_started, queue.last_write) = (None, None, took);
-        Ok(std::mem::take(&mut queue.has_stalled))
-    }
-
-    /// Repeats a write until the disk has space for it, or the member is stopped.
-    fn write_when_possible(&mut self, write: &log::Write) -> Result<(), log::Error> {
-        let mut has_waited = false;
-        loop {
-            match self.log.write(write) {
-                Err(error) if error.is_disk_full() && !self.inbox.queue.lock().closed => {
-                    if !std::mem::replace(&mut has_waited, true) {
-                        tracing::error!(error = %base::log::chain(&error), "the PD member is paused until its disk has space");
-                    }
-                    std::thread::park_timeout(TICK);
-                }
-                result => return result,
-            }
-        }
+        Ok(())
     }
 
     fn send(&mut self, messages: Vec<GroupMessage>) {

@@ -17,6 +17,12 @@
 //!
 //! While the clock is behind, timestamps advance at 7/8 of real time. They must keep advancing, because locks expire by them.
 //!
+//! # Slow disks
+//!
+//! A bound that takes [`BOUND_AHEAD_MS`] to commit is out of date by then. A request that must wait is therefore
+//! [assigned](Tso::assign) its timestamps at once, under the lease, and gets them when the next bound covers them. For the caller,
+//! that is the same as a response that the network has delayed.
+//!
 //! # Jumps
 //!
 //! The TSO compares each timestamp's time in the [`ClockMap`] with the clock. If they differ, or if the TSO is raised, it notes
@@ -113,6 +119,20 @@ impl Tso {
     /// Issues `count` timestamps of one millisecond, and returns the last, as the wire protocol does. `count` must be in
     /// `1..=BATCH_MAX`. Returns `None` during a pause, or if a higher bound is needed first: see [`Tso::take_due_bound`].
     pub fn grant(&mut self, now: MonoTime, wall: WallTime, count: u32) -> Option<Ts> {
+        self.take_below(self.bound_ms, now, wall, count)
+    }
+
+    /// Like [`Tso::grant`], but ignores the bound. The caller must withhold the timestamps until [`Tso::covers`] holds.
+    pub fn assign(&mut self, now: MonoTime, wall: WallTime, count: u32) -> Option<Ts> {
+        self.take_below(u64::MAX, now, wall, count)
+    }
+
+    /// Returns true if `ts` is below the durable bound.
+    pub fn covers(&self, ts: Ts) -> bool {
+        ts.physical_ms() < self.bound_ms
+    }
+
+    fn take_below(&mut self, limit_ms: u64, now: MonoTime, wall: WallTime, count: u32) -> Option<Ts> {
         assert!((1..=BATCH_MAX).contains(&count), "batch of {count} timestamps");
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
@@ -123,7 +143,7 @@ impl Tso {
             self.physical_ms += 1;
             self.logical = 0;
         }
-        if self.physical_ms >= self.bound_ms {
+        if self.physical_ms >= limit_ms {
             return None;
         }
         self.logical += u64::from(count);

@@ -47,7 +47,9 @@ use proto::metapb::Peer;
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeType, ConfChangeV2, MessageType};
 use raft::{INVALID_ID, Progress, RawNode, StateRole};
 use raftstore::log::LogPosition;
+use raftstore::log::lineage::ForkGuard;
 use raftstore::message::{self, conf_state_to_wire, entry_to_wire};
+use raftstore::sync_times::SyncTimes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -57,8 +59,10 @@ use crate::injected_bugs::{self, Bug};
 use crate::raft::log::{Error, HardState, LogEvent, Proposal, ProposalId, Snapshot, Stored, Write};
 use crate::upgrade::FEATURE_LEVEL;
 
+mod fork;
 mod levels;
 mod ready;
+mod slow;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -93,15 +97,13 @@ pub enum Event {
         state: Box<record::State>,
     },
     TransferLeader(MemberId),
-    /// A write took so long that the shell has reported to the machine that there is no leader.
-    Stalled,
 }
 
 /// A write and the messages that depend on it.
 #[derive(Debug, Default)]
 #[must_use] // dropping a write would acknowledge data that is not durable
 pub struct NumberedWrite {
-    /// For [`Event::Persisted`].
+    /// For [`Event::Persisted`], or zero if the group does not wait for this write.
     pub number: u64,
     pub write: Write,
     /// May be sent once the write is durable.
@@ -128,6 +130,7 @@ pub struct Group {
     /// A random id that distinguishes the proposals of this process from all others.
     origin: u64,
     node: RawNode<Storage>,
+    guard: ForkGuard,
     rng: SmallRng,
     ticks: u64,
     /// Ticks without a leader after which the `raft` crate campaigns.
@@ -136,7 +139,7 @@ pub struct Group {
     leader_seen_tick: u64,
     /// The tick of the next campaign while there is no leader.
     campaign_at: Option<u64>,
-    /// How often a campaign was restarted while votes may have been in flight. Each restart waits longer, as disks may be slow.
+    /// How often a campaign was restarted while votes may have been in flight. Each restart waits longer.
     campaign_retries: u32,
     /// The `raft` crate rejects votes only while it knows a leader, and it forgets the leader on a restart or when a response has
     /// a later term. A lease may still depend on this member, so it grants no vote before this time after a start, nor before
@@ -165,7 +168,11 @@ pub struct Group {
     memberships: BTreeMap<u64, ConfState>,
     /// A received snapshot that is not durable yet, and the number of its write.
     incoming: Option<(Snapshot, Option<u64>)>,
-    unpersisted: VecDeque<u64>,
+    /// The writes that are not durable yet: their numbers, and the ticks at which they started.
+    unpersisted: VecDeque<(u64, u64)>,
+    /// The number of the last write that changed the term or the vote.
+    last_with_term: u64,
+    sync_times: SyncTimes,
 }
 
 /// What the machine knows about leadership.
@@ -211,6 +218,7 @@ impl Group {
         let mut group = Group {
             me,
             origin: rng.random(),
+            guard: ForkGuard::new(stored.lineage.clone(), seed ^ me.0),
             node,
             election_wait: rng.random_range(ELECTION_TICKS..ELECTION_TICKS + ELECTION_TICKS / 2 + 1),
             rng,
@@ -233,8 +241,11 @@ impl Group {
             memberships: BTreeMap::from([(applied.index, stored.snapshot.conf_state.clone())]),
             incoming: None,
             unpersisted: VecDeque::new(),
+            last_with_term: 0,
+            sync_times: SyncTimes::default(),
         };
         group.maybe_campaign_at_start(stored);
+        group.guard.observe(&group.node.raft);
         group
     }
 
@@ -253,15 +264,17 @@ impl Group {
         let mut fx = Effects::default();
         for event in events {
             self.on_event(now, event, &mut fx);
+            self.guard.observe(&self.node.raft);
         }
         self.collect_ready(now, &mut fx);
+        self.attach_lineage(&mut fx);
         self.maybe_report_upgrade(&mut fx);
         fx
     }
 
     fn on_event(&mut self, now: MonoTime, event: Event, fx: &mut Effects) {
         match event {
-            Event::Tick => self.on_tick(now),
+            Event::Tick => self.on_tick(now, fx),
             Event::Message(message) => self.on_message(now, *message, fx),
             Event::Propose(proposals) => {
                 for proposal in proposals {
@@ -271,7 +284,6 @@ impl Group {
             Event::Persisted { number } => self.on_persisted(number, fx),
             Event::Snapshot { index, state } => self.on_snapshot(index, *state, fx),
             Event::TransferLeader(to) => self.on_transfer_leader(to, fx),
-            Event::Stalled => self.on_stalled(),
         }
     }
 
@@ -292,15 +304,22 @@ impl Group {
         self.node.raft.state
     }
 
-    fn on_tick(&mut self, now: MonoTime) {
+    fn on_tick(&mut self, now: MonoTime, fx: &mut Effects) {
         self.ticks += 1;
+        if self.is_forked() {
+            return self.tick_forked();
+        }
+        if self.waits_for_disks() {
+            self.campaign_at = None;
+            return;
+        }
         let was = (self.node.raft.state, self.node.raft.term);
         // The `raft` crate would use its own random source. This timeout comes from the seed.
         self.node.raft.set_randomized_election_timeout(self.election_wait as usize);
         // The `raft` crate would abandon the votes after its fixed timeout, however slow they were before.
         let awaits_votes = was.0 == StateRole::Candidate && self.campaign_retries > 0;
         if self.incoming.is_none() && !awaits_votes {
-            self.node.tick();
+            self.sync_times.tick_raft(&mut self.node.raft);
         }
         let campaigns = matches!(self.node.raft.state, StateRole::PreCandidate | StateRole::Candidate);
         if campaigns && was != (self.node.raft.state, self.node.raft.term) {
@@ -312,6 +331,7 @@ impl Group {
             self.maybe_renew_lease(now);
             self.maybe_promote();
         }
+        self.maybe_yield_to_faster_disk(fx);
     }
 
     /// Retries a failed campaign early. Waiting for another full timeout would only prolong the outage (RFC 3).
@@ -332,7 +352,7 @@ impl Group {
     }
 
     fn campaign(&mut self) {
-        if self.node.raft.promotable() && self.incoming.is_none() {
+        if self.node.raft.promotable() && self.incoming.is_none() && !self.is_forked() {
             // This fails only while a membership change is unapplied. The election timeout then retries it.
             drop(self.node.campaign());
         }
@@ -386,14 +406,6 @@ impl Group {
         if !self.lease_allowed && self.node.raft.lead_transferee.is_none() {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
         }
-    }
-
-    /// Steps down, because the others have probably elected a new leader. The role is then reported to the machine again.
-    fn on_stalled(&mut self) {
-        if self.is_leader() {
-            self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
-        }
-        self.role = Role::default();
     }
 
     /// Promotes a learner that has caught up.
@@ -493,10 +505,10 @@ impl Group {
         self.node.propose(context, Vec::new()).map_err(|_| crate::Error::NotLeader)
     }
 
-    /// Returns true if a majority of the voters other than `member` has sent a message recently.
+    /// Returns true if a majority of the voters other than `member` has sent a message recently, and can write.
     fn has_majority_without(&self, member: u64) -> bool {
         let is_recent = |last_seen: &u64| self.ticks < last_seen + 2 * u64::from(ELECTION_TICKS);
-        let runs = |id: &u64| *id == self.me.0 || self.last_seen.get(id).is_some_and(is_recent);
+        let runs = |id: &u64| *id == self.me.0 || (self.last_seen.get(id).is_some_and(is_recent) && !self.has_hung_disk(*id));
         let voters = self.node.raft.prs().conf().voters().ids();
         let (running, unreachable): (Vec<u64>, Vec<u64>) = voters.iter().filter(|id| *id != member).partition(runs);
         running.len() > unreachable.len()
@@ -518,14 +530,18 @@ impl Group {
             return;
         };
         let (from, to) = (wire.from.map_or(0, |peer| peer.id), wire.to.map_or(0, |peer| peer.id));
-        if to != self.me.0 || from == 0 || !self.admit_level(from, feature_level) {
+        if to != self.me.0 || from == 0 || !self.admit_level(from, feature_level) || !self.check_for_fork(from, &wire, fx) {
             return;
         }
         if wire.is_tombstone {
             self.leader_seen_tick = self.ticks;
             return self.on_removed(fx);
         }
+        if self.is_too_far_behind_for(wire.kind) {
+            return;
+        }
         self.last_seen.insert(from, self.ticks);
+        self.sync_times.on_message(from, &wire);
         let asks_for_vote = message::is_vote_request(wire.kind);
         if asks_for_vote {
             if self.role.announced && self.is_leader() && self.node.raft.prs().get(from).is_none() {

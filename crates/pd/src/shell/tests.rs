@@ -83,20 +83,49 @@ fn a_member_waits_on_a_full_disk_and_can_be_stopped() {
     assert_eq!(reasons.try_recv().ok(), None);
 }
 
-/// Otherwise it would name itself as the leader for as long as its disk hangs.
+/// Otherwise it would name its old leader, or itself, for as long as its disk hangs.
 #[test]
-fn a_member_with_a_stalled_write_gives_up_leadership() {
+fn a_member_learns_of_new_leaders_while_its_write_waits() {
     let dir = tempfile::tempdir().unwrap();
-    let pd = must_open(dir.path());
-    let handle = pd.handle();
+    let mut log = FileLog::open(dir.path(), ME).unwrap();
+    let founders = [6, 7, ME.0].map(|id| record::Member { id, ..founder() });
+    log.begin(Stored::founding(ME, founders.into())).unwrap();
+    log.fill_disk();
+    let group = log.stored().identity.group;
+    let pd = Pd::start(
+        Handle::not_started(ME),
+        log,
+        options(),
+        Nowhere,
+        3,
+        Box::new(|e| panic!("{e}")),
+    );
     let deadline = MonoTime::now() + Duration::from_secs(30);
-    // Mark a write as started, as `pd-raft` does in a larger group. A write from the startup may still clear the mark.
-    while handle.status().leads() {
-        assert!(MonoTime::now() < deadline, "it is still the leader");
-        handle.inbox.queue.lock().writing.get_or_insert(MonoTime::now());
-        handle.wait_for(MonoTime::now() + TICK, |status| !status.leads());
+    for leader in [6, 7] {
+        let [from, to] = [leader, ME.0].map(|id| Some(Peer { id, ..Peer::default() }));
+        let kind = raft::eraftpb::MessageType::MsgHeartbeat as u32;
+        let raft = Some(raftstore::RaftMessage {
+            from,
+            to,
+            kind,
+            term: leader,
+            ..Default::default()
+        });
+        let messages = vec![GroupMessage {
+            raft,
+            feature_level: base::ClusterLevel::NEWEST.into(),
+            ..GroupMessage::default()
+        }];
+        assert!(pd.handle().deliver(GroupBatch {
+            group,
+            messages,
+            ..GroupBatch::default()
+        }));
+        assert!(
+            pd.handle()
+                .wait_for(deadline, |status| status.leader == Some(MemberId(leader)))
+        );
     }
-    assert_eq!(handle.ask(Request::Tso { count: 1 }), Err(Error::NotLeader));
 }
 
 fn must_tso(handle: &Handle, count: u32) -> Ts {

@@ -31,3 +31,21 @@ fn bulk_split_requests_one_heartbeat_per_region() {
         .retain(|request| *request != HeartbeatRequest::AllRegions);
     assert_eq!(bench.heartbeat_requests, [HeartbeatRequest::Region(RegionId(10))]);
 }
+
+#[test]
+fn a_timestamp_is_issued_although_every_bound_is_out_of_date_when_it_commits() {
+    let (mut bench, mut before) = (Bench::bootstrapped(), Ts(0));
+    for token in 100..103 {
+        bench.replies.clear();
+        bench.step(vec![Event::Request(token, Request::Tso { count: 1 })]);
+        assert!(bench.replies.is_empty(), "no durable bound covers the timestamp");
+        bench.wall.0 += 2 * tso::BOUND_AHEAD_MS;
+        let committed = bench.log.poll();
+        bench.step(committed.into_iter().map(Event::Log).collect());
+        let [(_, Ok(Reply::Timestamps { last, .. }))] = bench.replies[..] else {
+            panic!("{:?}", bench.replies)
+        };
+        assert!(last > before && last.physical_ms() < bench.machine.state().tso_bound_ms);
+        before = last;
+    }
+}

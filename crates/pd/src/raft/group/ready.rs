@@ -4,6 +4,7 @@ use super::*;
 
 use raft::Ready;
 use raft::eraftpb::Entry;
+use raftstore::sync_times::needs_only_term;
 
 use crate::raft::log::command_of;
 
@@ -28,14 +29,19 @@ impl Group {
         let is_new_term = ready
             .hs()
             .is_some_and(|state| (before.term, before.vote) != (state.term, state.vote));
+        if is_new_term {
+            self.last_with_term = write.number;
+        }
+        let has_term = self.last_with_term < self.unpersisted.front().map_or(write.number, |(first, _)| *first);
         for message in ready.take_messages() {
             // A sole voter leads immediately. If it sent messages before its term is durable, it could lead the same term again
             // after a crash, with other entries.
-            let to = if is_new_term { &mut write.send_after } else { &mut fx.send };
+            let to = if has_term { &mut fx.send } else { &mut write.send_after };
             self.send(message, to);
         }
         for message in ready.take_persisted_messages() {
-            self.send(message, &mut write.send_after);
+            let is_early = has_term && needs_only_term(message.msg_type);
+            self.send(message, if is_early { &mut fx.send } else { &mut write.send_after });
         }
         for state in ready.take_read_states() {
             self.on_read_index(&state.request_ctx, fx);
@@ -91,17 +97,21 @@ impl Group {
 
     /// Emits the write. An empty write with no earlier write pending completes immediately.
     fn emit_write(&mut self, write: NumberedWrite, must_write: bool, fx: &mut Effects) {
-        if must_write || !self.unpersisted.is_empty() {
-            self.unpersisted.push_back(write.number);
-            return fx.writes.push(write);
+        if must_write {
+            self.unpersisted.push_back((write.number, self.ticks));
+            fx.writes.push(write);
+        } else if self.unpersisted.is_empty() {
+            fx.send.extend(write.send_after);
+            self.node.on_persist_ready(write.number);
+        } else if !write.send_after.is_empty() {
+            // It only orders messages. For the `raft` crate, the completion of any later write covers it.
+            fx.writes.push(NumberedWrite { number: 0, ..write });
         }
-        fx.send.extend(write.send_after);
-        self.node.on_persist_ready(write.number);
     }
 
     pub(super) fn on_persisted(&mut self, number: u64, fx: &mut Effects) {
-        while self.unpersisted.front().is_some_and(|&first| first <= number) {
-            self.unpersisted.pop_front();
+        while let Some((_, started)) = self.unpersisted.pop_front_if(|(first, _)| *first <= number) {
+            self.sync_times.on_synced(self.ticks - started);
         }
         self.node.on_persist_ready(number);
         let restored = self
@@ -217,7 +227,9 @@ impl Group {
         } else {
             Default::default()
         };
+        let sync_ticks = self.sync_times.report(message.msg_type);
         let mut wire = message::to_wire(message);
+        wire.sync_ticks = sync_ticks;
         (wire.from, wire.to) = (address(from), address(receiver));
         to.push(GroupMessage {
             raft: Some(wire),

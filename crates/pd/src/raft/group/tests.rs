@@ -7,8 +7,12 @@ use crate::machine::{self, Machine, Options};
 use crate::request::{Reply, Request};
 use crate::{Error, State};
 
-/// A member whose disk syncs immediately.
+mod slow;
+
+/// A member whose disk syncs immediately, unless it hangs.
 struct Member {
+    is_hung: bool,
+    unsynced: Vec<NumberedWrite>,
     disk: Stored,
     group: Group,
     machine: Machine<u64>,
@@ -89,6 +93,8 @@ impl Cluster {
         };
         let state = State::from_record(disk.snapshot.state.clone());
         let member = Member {
+            is_hung: false,
+            unsynced: Vec::new(),
             group: Group::new(&disk, self.seed, self.now),
             machine: Machine::new(options, state, disk.snapshot.position.index),
             disk,
@@ -112,11 +118,12 @@ impl Cluster {
             assert!(effect.failed.is_none());
             self.wire.extend(effect.send);
             let mut events = Vec::new();
+            member.unsynced.extend(effect.writes);
             for NumberedWrite {
                 number,
                 write,
                 send_after,
-            } in effect.writes
+            } in member.unsynced.extract_if(.., |_| !member.is_hung)
             {
                 member.disk.apply(&write);
                 self.wire.extend(send_after);
@@ -605,24 +612,6 @@ fn a_member_that_the_majority_needs_is_not_removed() {
     assert!(matches!(rejected, Err(Error::MembershipRejected { .. })), "{rejected:?}");
     cluster.ask(leader, Request::RemoveMember(MemberId(down))).unwrap().unwrap();
     assert_eq!(cluster.must_lead(), leader);
-}
-
-#[test]
-fn stalled_members_rediscover_the_leader() {
-    let mut cluster = Cluster::found(&[1, 2, 3]);
-    for stalled in [1, 2, 3, 1] {
-        let (member, wall) = (cluster.members.get_mut(&stalled).expect("it runs"), cluster.wall[&stalled]);
-        let follows = machine::Event::Log(LogEvent::Follows { leader: None });
-        let _refused = member.machine.step(cluster.now, wall, [follows]);
-        cluster.step(stalled, vec![Event::Stalled]);
-        let leader = cluster.must_lead();
-        (0..5).for_each(|_| cluster.tick());
-        let named = cluster.ask(stalled, Request::Members);
-        assert!(
-            matches!(named, Some(Ok(Reply::Members { leader: Some(named), .. })) if named.0 == leader),
-            "{named:?}"
-        );
-    }
 }
 
 #[test]
