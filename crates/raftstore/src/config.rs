@@ -52,7 +52,8 @@ section! { "raft",
         /// Number of keys above which a region is split. At least `region-split-keys`. Fixed at start.
         pub region_max_keys: u64 = 1_440_000,
         /// Slow writes down to the rate that a follower's compactions sustain. If false, such a follower falls behind and may
-        /// need a snapshot. A leader's own store always limits its writes. Fixed at start.
+        /// need a snapshot, as one with a slow or hung disk does in any case. A leader's own store always limits its writes.
+        /// Fixed at start.
         pub wait_for_slow_followers: bool = true,
         /// Number of threads that run Raft at once, up to 64. 0 means one on a small machine, and otherwise one per 6 cores, from
         /// 2 to 12. Fixed at start.

@@ -29,6 +29,8 @@ pub(super) struct WriteLimits {
     /// A copy of [`StoreLiveness::write_limits`]. Every write checks `is_any`.
     by_store: RwLock<BTreeMap<StoreId, u64>>,
     is_any: AtomicBool,
+    /// One of those stores has a slow or hung disk. Only then does a write lock the liveness.
+    is_any_sick: AtomicBool,
 }
 
 impl WriteLimits {
@@ -36,6 +38,8 @@ impl WriteLimits {
     pub fn publish(&self, liveness: &StoreLiveness) {
         self.neighbours.store(liveness.neighbours(), Ordering::Relaxed);
         let limits = liveness.write_limits();
+        let is_any_sick = limits.keys().any(|store| liveness.is_sick_neighbour(*store));
+        self.is_any_sick.store(is_any_sick, Ordering::Relaxed);
         if *limits != *self.by_store.read() {
             self.by_store.write().clone_from(limits);
             self.is_any.store(!limits.is_empty(), Ordering::Relaxed);
@@ -86,7 +90,8 @@ impl Shared {
 }
 
 impl RaftStore {
-    /// Returns the stores that limit the writes to a region that this store leads, the slowest first. Learners do not count.
+    /// Returns the stores that limit the writes to a region that this store leads, the slowest first. Learners do not count,
+    /// and neither do sick stores that the region can do without.
     pub fn limiting_stores(&self, region: RegionId) -> Vec<StoreId> {
         let limits = &self.shared.write_limits;
         if !limits.is_any.load(Ordering::Relaxed) {
@@ -98,6 +103,12 @@ impl RaftStore {
         let stores = voters.map(|voter| StoreId(voter.store_id));
         let mut stores: Vec<StoreId> = stores.filter(|store| by_store.contains_key(store)).collect();
         stores.sort_by_key(|store| by_store[store]);
+        // `publish` takes these locks in the other order.
+        drop(by_store);
+        if !stores.is_empty() && limits.is_any_sick.load(Ordering::Relaxed) {
+            let liveness = self.shared.liveness.lock();
+            stores.retain(|store| !liveness.ignores_write_limit(&region, *store));
+        }
         stores
     }
 

@@ -3,7 +3,7 @@
 //! A hibernated region sends no messages, so it cannot detect a failed peer. Stores therefore exchange one heartbeat for all
 //! their regions. Each peer is notified when a store becomes unreachable and when it returns (`peer::hibernate`).
 //!
-//! The heartbeats also report a disk that is hung, almost full or full. The module `disks` has the rules that follow from that.
+//! The heartbeats also report a disk that is slow, hung, almost full or full. The module `disks` has the rules for those.
 //!
 //! A store whose engine is behind adds its write limit ([`engine::limiter`]), and the other stores' leaders slow down to it.
 //! Release 0.2.0 neither sends nor obeys one.
@@ -54,6 +54,8 @@ pub struct StoreLiveness {
     full: BTreeMap<StoreId, DiskSpace>,
     /// The stores whose disks are hung, including this one.
     hung: BTreeSet<StoreId>,
+    /// The stores whose disks are slow, including this one.
+    slow: BTreeSet<StoreId>,
     /// The quarantined peers of this store's regions, each with the tick at which it is forgotten.
     quarantined: BTreeMap<PeerId, u64>,
     offers: disks::Offers,
@@ -77,6 +79,7 @@ impl StoreLiveness {
             returned: Vec::new(),
             full: BTreeMap::new(),
             hung: BTreeSet::new(),
+            slow: BTreeSet::new(),
             quarantined: BTreeMap::new(),
             offers: disks::Offers::default(),
             write_limits: BTreeMap::new(),
@@ -93,6 +96,11 @@ impl StoreLiveness {
     /// Sets whether this store's disk is hung. Each change can move leaderships, so the caller must apply hysteresis.
     pub fn set_hung(&mut self, is_hung: bool) {
         self.note_hung(self.me, is_hung);
+    }
+
+    /// Sets whether this store's disk is slow.
+    pub fn set_slow(&mut self, is_slow: bool) {
+        self.note_slow(self.me, is_slow);
     }
 
     /// Sets the write limit of this store's engine.
@@ -134,6 +142,14 @@ impl StoreLiveness {
         }
     }
 
+    fn note_slow(&mut self, store: StoreId, is_slow: bool) {
+        if is_slow {
+            self.slow.insert(store);
+        } else {
+            self.slow.remove(&store);
+        }
+    }
+
     /// The state of a store's disk, as it last reported it.
     pub fn space(&self, store: StoreId) -> DiskSpace {
         self.full.get(&store).copied().unwrap_or_default()
@@ -165,6 +181,7 @@ impl StoreLiveness {
             };
             self.note_space(store, space);
             self.note_hung(store, message.disk_hung);
+            self.note_slow(store, message.disk_slow);
             self.note_write_limit(store, self.waits_for_followers.then_some(message.write_rate_max));
         }
     }
@@ -178,6 +195,7 @@ impl StoreLiveness {
                 .extend(self.unreachable.extract_if(.., |store| !neighbours.contains(store)));
             self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
             self.hung.retain(|store| *store == self.me || neighbours.contains(store));
+            self.slow.retain(|store| *store == self.me || neighbours.contains(store));
             self.quarantined.retain(|_, expiry_tick| *expiry_tick > self.ticks);
             self.write_limits
                 .retain(|store, _| *store == self.me || neighbours.contains(store));
@@ -196,6 +214,7 @@ impl StoreLiveness {
             let heartbeat = |&to| RaftMessage {
                 write_rate_max: self.announced_limit.unwrap_or(0),
                 disk_hung: self.is_hung(self.me),
+                disk_slow: self.slow.contains(&self.me),
                 ..message(self.me, to, space)
             };
             beat.send = self.last_heartbeat.keys().map(heartbeat).collect();
@@ -207,6 +226,7 @@ impl StoreLiveness {
                 // An unreachable store accepts no writes, so its disk and its engine do not matter.
                 self.full.remove(&store);
                 self.hung.remove(&store);
+                self.slow.remove(&store);
                 self.write_limits.remove(&store);
             } else if now.since(last_heartbeat) >= self.timeout * (DOWN_ELECTIONS + 2) && self.down.insert(store) {
                 // The margin covers the delay with which the peers were notified the first time.

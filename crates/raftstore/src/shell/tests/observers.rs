@@ -65,5 +65,17 @@ fn a_followers_limit_applies_to_the_regions_that_a_store_leads() {
         (leader.limiting_stores(RegionId(1)) == [slow] && leader.write_limit(slow) == Some(1000)).then_some(())
     });
     assert_eq!(leader.limiting_stores(RegionId(99)), []);
+    let follower = cluster.stores().remove(slow.0 as usize - 1);
+    follower.set_disk_slow(true);
+    must("the news of the slow disk", || {
+        leader.shared.liveness.lock().is_sick_neighbour(slow).then_some(())
+    });
+    must("a limit that is ignored", || {
+        leader.on_messages(vec![RaftMessage {
+            disk_slow: true,
+            ..heartbeat.clone()
+        }]);
+        (leader.limiting_stores(RegionId(1)).is_empty() && leader.write_limit(slow) == Some(1000)).then_some(())
+    });
     must("the end of the limit", || leader.write_limit(slow).is_none().then_some(()));
 }

@@ -1,15 +1,18 @@
-//! What a region does about replicas on full or hung disks: who leads, which writes it accepts, and what it replicates.
+//! What a region does about replicas on full, slow or hung disks: who leads, which writes it accepts, and what it replicates.
 //!
 //! # Rules
 //!
 //! - **Leaders.** Stores are ranked: healthy, almost full, full, hung. A leader transfers to the best reachable voter if that is
 //!   better than itself, and rejects a transfer to a worse one. Leaderships only move up, so they cannot move in circles.
-//! - **Writes.** A leader rejects a write if its own disk should not take it, or if no majority has the space for it.
-//! - **Entries.** While the voters with more space are a majority, an almost full follower gets only entries that add no data,
-//!   and a full one gets none. Such a follower rejects the reads that would wait for entries.
+//! - **Writes.** A leader rejects a write if its own disk should not take it, or if no majority has the space for it. Without a
+//!   healthy majority, one full voter stops the deletes of single keys, because it could never catch up with them. Range deletions
+//!   and GC are always accepted.
+//! - **Write limits.** A leader ignores the limit of a follower with a slow or hung disk, while it has a majority without those.
+//! - **Entries.** While the healthy voters are a majority, a follower that lacks space gets only entries that add no data. It
+//!   rejects the reads that would wait for entries.
 //! - **Snapshots.** A log has no gaps, so one withheld put also blocks all later deletes. The leader therefore offers the
-//!   follower a snapshot from time to time. An almost full store accepts a snapshot that is clearly smaller than the replica
-//!   that it replaces, or without which the region has no majority.
+//!   follower a snapshot from time to time. The follower accepts one that is clearly smaller than the replica that it replaces.
+//!   An almost full store also accepts one without which the region has no majority.
 //!
 //! # Why this is safe
 //!
@@ -41,7 +44,7 @@ const OFFER_TICKS: u64 = 30;
 /// The ticks for which a peer counts as quarantined after its last request to be removed.
 const QUARANTINE_TICKS: u64 = 100;
 
-/// The almost full followers that lack entries, each with its region and store. There is at most one element per follower.
+/// The followers that lack space and entries, each with its region and store. There is at most one element per follower.
 #[derive(Default)]
 pub(super) struct Offers {
     /// Those from which entries were withheld since the current round began.
@@ -53,13 +56,16 @@ pub(super) struct Offers {
 impl StoreLiveness {
     /// The store because of whose disk a region led by this store must reject a write.
     pub fn rejects_write(&self, region: &Region, ctx: &Context, changes: &[Modify]) -> Option<StoreId> {
-        let is_restricted = !ctx.allow_almost_full && adds_data(changes);
-        let limit = if is_restricted {
-            DiskSpace::AlmostFull
-        } else {
-            DiskSpace::Full
-        };
-        self.blocking_store(region, limit)
+        if ctx.allow_full || crate::command::is_range_deletion(changes) {
+            return None;
+        }
+        let short = self.blocking_store(region, DiskSpace::AlmostFull)?;
+        if !ctx.allow_almost_full && adds_data(changes) {
+            return Some(short);
+        }
+        let voters = region.peers.iter().filter(|peer| peer.role() != PeerRole::Learner);
+        let mut stores = voters.map(|voter| StoreId(voter.store_id));
+        stores.find(|store| self.space(*store) == DiskSpace::Full)
     }
 
     /// A store whose disk is at least as full as `limit`, and without which a region led by this store cannot commit.
@@ -72,10 +78,21 @@ impl StoreLiveness {
         (!self.has_majority(region, |store| self.space(store) < limit)).then_some(full)
     }
 
-    /// Whether `region` commits without its replica on `store`, because that lacks space and a majority has more.
+    /// Whether `region` commits without its replica on `store`, because that lacks space and a majority has enough.
     pub fn is_left_behind(&self, region: &Region, store: StoreId) -> bool {
-        let space = self.space(store);
-        space != DiskSpace::Enough && self.has_majority(region, |other| self.space(other) < space)
+        let has_space = |store| self.space(store) == DiskSpace::Enough;
+        !has_space(store) && self.has_majority(region, has_space)
+    }
+
+    /// Whether `store` is another store, and has a slow or hung disk.
+    pub fn is_sick_neighbour(&self, store: StoreId) -> bool {
+        store != self.me && (self.slow.contains(&store) || self.is_hung(store))
+    }
+
+    /// Whether a region led by this store ignores the write limit of `store`. A sick store must cost no more than a dead one.
+    pub fn ignores_write_limit(&self, region: &Region, store: StoreId) -> bool {
+        let keeps_up = |other| !self.is_sick_neighbour(other) && self.space(other) == DiskSpace::Enough;
+        self.is_sick_neighbour(store) && self.has_majority(region, keeps_up)
     }
 
     /// Whether the leader of `region` must drop an append. Raft sends the entries again later.
@@ -85,17 +102,13 @@ impl StoreLiveness {
             return false;
         };
         let store = StoreId(to.store_id);
-        if !self.is_left_behind(region, store) {
-            return false;
-        }
-        if self.space(store) == DiskSpace::Full {
-            return true;
-        }
-        let has_data = message.entries.iter().any(entry_adds_data);
-        if has_data {
+        let is_withheld = self.is_left_behind(region, store) && message.entries.iter().any(entry_adds_data);
+        // A full store may itself drop entries that the region has committed without it.
+        let is_late = self.space(store) == DiskSpace::Full && message.index < message.commit;
+        if is_withheld || is_late {
             self.offers.withheld.insert((RegionId(region.id), PeerId(to.id), store));
         }
-        has_data
+        is_withheld
     }
 
     /// Returns the follower that is offered a snapshot in this tick.
@@ -104,7 +117,7 @@ impl StoreLiveness {
             self.offers.due = std::mem::take(&mut self.offers.withheld);
         }
         let (region, peer, store) = self.offers.due.pop_first()?;
-        (self.space(store) == DiskSpace::AlmostFull).then_some((region, peer))
+        (self.space(store) != DiskSpace::Enough).then_some((region, peer))
     }
 
     /// Adds what [`admit_snapshot`] needs to an outgoing snapshot. `stored_bytes` estimates a region's size on this store.
@@ -116,7 +129,7 @@ impl StoreLiveness {
         let receiver = StoreId(to.store_id);
         let is_needed = to.role() != PeerRole::Learner
             && !self.has_majority(region, |store| store != receiver && self.space(store) == DiskSpace::Enough);
-        let needs_size = !is_needed && self.space(receiver) == DiskSpace::AlmostFull;
+        let needs_size = self.space(receiver) != DiskSpace::Enough;
         message.region_bytes = if needs_size { stored_bytes(region).max(1) } else { 0 };
         message.is_needed = is_needed;
     }
@@ -189,8 +202,9 @@ pub fn admit_snapshot(space: DiskSpace, message: &RaftMessage, replaced_bytes: i
     // Equal replicas differ in size, because each store compacts on its own schedule.
     let frees_space = || message.region_bytes > 0 && message.region_bytes < replaced_bytes() / 4 * 3;
     match space {
+        _ if frees_space() => Some(Reserve::UseBallast),
         DiskSpace::Full => None,
-        _ if message.is_needed || frees_space() => Some(Reserve::Use),
+        _ if message.is_needed => Some(Reserve::Use),
         DiskSpace::AlmostFull => None,
         DiskSpace::Enough => Some(Reserve::Keep),
     }

@@ -10,12 +10,13 @@ use crate::command;
 use crate::config::Config;
 
 /// Store 1's view of the stores, one letter each: `h` healthy, `a` almost full, `f` full, `s` hung, `u` unreachable,
-/// `q` quarantined.
+/// `q` quarantined, `l` slow.
 fn view(disks: &str) -> StoreLiveness {
     let mut liveness = StoreLiveness::new(StoreId(1), &Config::default());
     for (disk, store) in disks.chars().zip((1..).map(StoreId)) {
         match disk {
             's' => liveness.note_hung(store, true),
+            'l' => liveness.note_slow(store, true),
             'a' => liveness.note_space(store, DiskSpace::AlmostFull),
             'f' => liveness.note_space(store, DiskSpace::Full),
             'u' => assert!(liveness.unreachable.insert(store)),
@@ -98,14 +99,15 @@ fn transfers_to_worse_disks_are_rejected() {
 }
 
 #[test]
-fn a_follower_gets_data_only_if_it_is_needed_and_deletes_unless_it_is_full() {
+fn a_follower_gets_data_only_if_it_is_needed_and_always_gets_deletes() {
     let (cf, key) = (Cf::Default, "k".into());
     let delete = command::encode_changes(RegionEpoch::default(), vec![Modify::Delete { cf, key }]);
     let ingest = command::encode_ingest(&Context::default(), Ingest::default());
     let appends = [put(), append_to_3(ingest), append_to_3(delete), append_to_3(Vec::new())];
     for (disks, expected) in [
         ("hha", [true, true, false, false]),
-        ("hhf", [true; 4]),
+        ("hhf", [true, true, false, false]),
+        ("aaf", [false; 4]),
         ("hsa", [false; 4]),
         ("hua", [false; 4]),
         ("hqa", [false; 4]),
@@ -149,13 +151,15 @@ fn a_snapshot_uses_the_reserve_only_if_it_frees_space_or_restores_a_majority() {
     for (disks, sent_bytes, expected) in [
         ("hhh", 100, Some(Reserve::Keep)),
         ("hha", 90, None),
-        ("hha", 50, Some(Reserve::Use)),
-        ("hha", 0, Some(Reserve::Use)),
+        ("hha", 50, Some(Reserve::UseBallast)),
+        ("hha", 0, Some(Reserve::UseBallast)),
         ("hua", 200, Some(Reserve::Use)),
         ("hqa", 200, Some(Reserve::Use)),
         ("huh", 200, Some(Reserve::Use)),
         ("aaa", 200, Some(Reserve::Use)),
-        ("huf", 0, None),
+        ("huf", 90, None),
+        ("huf", 0, Some(Reserve::UseBallast)),
+        ("hhf", 50, Some(Reserve::UseBallast)),
     ] {
         let mut message = RaftMessage {
             to: Some(peer(3)),
@@ -169,5 +173,59 @@ fn a_snapshot_uses_the_reserve_only_if_it_frees_space_or_restores_a_majority() {
         liveness.describe_snapshot(&mut message, |_| sent_bytes);
         let admitted = admit_snapshot(liveness.space(StoreId(3)), &message, || 100);
         assert_eq!(admitted, expected, "{disks}, {sent_bytes} bytes");
+    }
+}
+
+#[test]
+fn a_sick_followers_write_limit_is_ignored_only_while_the_others_form_a_majority() {
+    let ignores = |disks, store| view(disks).ignores_write_limit(&region(), StoreId(store));
+    for disks in ["hhl", "hhs", "lhl"] {
+        assert_eq!([1, 2, 3].map(|store| ignores(disks, store)), [false, false, true], "{disks}");
+    }
+    for disks in ["hhh", "hll", "hsl", "hul", "hal", "hql"] {
+        assert!(!ignores(disks, 3), "{disks}");
+    }
+}
+
+#[test]
+fn full_disks_stop_puts_first_then_deletes_and_never_range_deletions_or_gc() {
+    let (cf, key) = (Cf::Default, || "k".into());
+    let writes = [
+        (
+            Modify::Put {
+                cf,
+                key: key(),
+                value: key(),
+            },
+            false,
+        ),
+        (Modify::Delete { cf, key: key() }, false),
+        (Modify::Delete { cf, key: key() }, true),
+        (
+            Modify::DeleteRange {
+                cf,
+                start: key(),
+                end: key(),
+            },
+            false,
+        ),
+    ];
+    for (disks, rejected) in [
+        ("hhf", 0),
+        ("haa", 1),
+        ("aau", 1),
+        ("aaf", 2),
+        ("haf", 2),
+        ("fhh", 2),
+        ("fff", 2),
+    ] {
+        for (number, (change, allow_full)) in writes.clone().into_iter().enumerate() {
+            let ctx = Context {
+                allow_full,
+                ..Context::default()
+            };
+            let store = view(disks).rejects_write(&region(), &ctx, &[change]);
+            assert_eq!(store.is_some(), number < rejected, "write {number} on {disks}");
+        }
     }
 }
