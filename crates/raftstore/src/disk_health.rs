@@ -1,4 +1,4 @@
-//! Decides from the duration of regular syncs whether a disk is healthy, slow or hung.
+//! Decides from the duration of regular syncs whether a disk is healthy, slow or hung. Reads are judged by the same rules.
 //!
 //! One late sync proves nothing, so slow syncs add points and fast ones take them away. A disk is slow once it has
 //! `SLOW_POINTS`. It is healthy again after an unbroken period of clearly faster syncs. That period doubles with each relapse,
@@ -27,16 +27,16 @@ const RELAPSE: Duration = Duration::from_secs(60);
 pub enum DiskState {
     #[default]
     Healthy,
-    /// Writes commit, but syncs are persistently slow, or were so a moment ago.
+    /// Writes commit, but syncs or reads are persistently slow, or were so a moment ago.
     Slow,
-    /// No write can commit: a sync does not return, or has failed.
+    /// A sync or a read does not return, or has failed.
     Hung,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskHealth {
     pub state: DiskState,
-    /// The duration of the last sync, or the age of the one in flight if that is longer.
+    /// The duration of the last sync or read, or the age of the one in flight if that is longer.
     pub latency: Duration,
 }
 
@@ -47,15 +47,21 @@ pub struct StoreDisks {
     pub engine: DiskHealth,
 }
 
-impl StoreDisks {
-    pub fn worst(&self) -> DiskHealth {
-        std::cmp::max_by_key(self.log, self.engine, |disk| (disk.state, disk.latency))
+impl DiskHealth {
+    pub(crate) fn or_worse(self, other: DiskHealth) -> DiskHealth {
+        std::cmp::max_by_key(self, other, |disk| (disk.state, disk.latency))
     }
 }
 
-/// Follows the syncs of one disk, which run one at a time.
+impl StoreDisks {
+    pub fn worst(&self) -> DiskHealth {
+        self.log.or_worse(self.engine)
+    }
+}
+
+/// Follows the syncs, or else the reads, of one disk, which run one at a time.
 #[derive(Debug, Default)]
-pub(crate) struct SyncHistory {
+pub(crate) struct History {
     in_flight: Option<MonoTime>,
     last: Duration,
     has_failed: bool,
@@ -66,7 +72,7 @@ pub(crate) struct SyncHistory {
     recovered: Option<MonoTime>,
 }
 
-impl SyncHistory {
+impl History {
     pub fn on_begin(&mut self, now: MonoTime) {
         self.in_flight = Some(now);
     }
@@ -122,7 +128,7 @@ mod tests {
 
     #[derive(Default)]
     struct Disk {
-        history: SyncHistory,
+        history: History,
         now: MonoTime,
     }
 

@@ -4,6 +4,7 @@
 //! the disk recovers. Without messages the store looks partitioned, so the other stores elect new leaders.
 
 mod probe;
+mod reads;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,10 +17,6 @@ use self::probe::Probe;
 use super::{RaftStore, Shared};
 use crate::disk_health::{DiskState, StoreDisks};
 use crate::space::DiskSpace;
-
-/// The time that one disk operation may take, in election timeouts. It is generous because a slow disk is better than an
-/// election, and all stores may share that disk.
-pub(super) const ELECTIONS_MAX: u32 = 5;
 
 #[derive(Default)]
 pub(super) struct Stall {
@@ -80,7 +77,12 @@ impl RaftStore {
         stall.engine.start("engine", engine_dir, shutdown.clone());
     }
 
-    /// Returns whether the store's disks can commit a write now, and how slowly. It never waits for a disk.
+    /// Sets whether this store's disk is slow. The regions that can do without the store then ignore its write limit.
+    pub fn set_disk_slow(&self, is_slow: bool) {
+        self.shared.with_liveness(|liveness| liveness.set_slow(is_slow));
+    }
+
+    /// Returns whether the store's disks can write and read now, and how slowly. It never waits for a disk.
     pub fn disk_health(&self) -> StoreDisks {
         let stall = &self.shared.stall;
         let (mut log, engine) = (stall.log.health(), stall.engine.health());
