@@ -12,15 +12,19 @@
 //! code. They share a [`Coverage`], which steers them to the rarest ordered pairs of actions. A failure is [shrunk](shrink) by
 //! replaying parts of its sequence.
 //!
-//! To add an action, list it in [`step`], and perform it in [`world`].
+//! A world of [`tenants`] has API V2, TLS, and a writer and a timeline for each keyspace. It has its own actions and coverage.
+//!
+//! To add an action, list it in [`step`], and perform it in [`world`] or [`tenants`].
 
 mod clock;
 mod command;
 mod coverage;
 mod mirror;
+mod operator;
 mod shrink;
 mod site;
 mod step;
+mod tenants;
 mod term;
 mod update;
 mod world;
@@ -36,7 +40,7 @@ use coverage::Coverage;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use step::{PRELUDE, Step};
+use step::{Action, PRELUDE, Setting, Step};
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 use world::World;
@@ -53,14 +57,34 @@ const FULL_RUN: Duration = Duration::from_secs(1800);
 const STEPS_MAX: usize = 30;
 const KINDS: [Kind; 2] = [Kind::Txn, Kind::Raw];
 
-struct Campaign {
+/// A world of either [`Setting`].
+trait Scenario {
+    /// Returns the action that must come first, if `action` would have nothing to work on.
+    fn lacks(&self, _action: Action) -> Option<Action> {
+        None
+    }
+
+    /// Returns true if a command of the last step has failed, as it was allowed to.
+    fn was_rejected(&self) -> bool;
+
+    /// Performs a step, after the one that it lacks, and checks the world.
+    fn perform(&mut self, step: Step) -> Result<()>;
+
+    /// Makes the checks that follow the last step.
+    fn finish(&mut self) -> Result<()> {
+        Ok(())
+    }
+}
+
+struct Campaign<'a> {
+    setting: Setting,
     seed: u64,
     worlds: usize,
     end: MonoTime,
     /// A failure ends only its own world, and is not shrunk.
     keeps_going: bool,
     coverage: Mutex<Coverage>,
-    has_failed: AtomicBool,
+    has_failed: &'a AtomicBool,
 }
 
 struct Failure {
@@ -82,27 +106,38 @@ fn recovery() {
             let failures = replay(seed, &Vec::from_iter(text.split(' ').map(parse)));
             failures.into_iter().map(Failure::report).collect()
         }
-        Err(_) => explore(seed),
+        Err(_) => {
+            let worlds = [
+                (Setting::Plain, count("FERRITE_CHAOS_WORLDS", 2)),
+                (Setting::Tenants, count("FERRITE_CHAOS_TENANT_WORLDS", 1)),
+            ];
+            let has_failed = AtomicBool::new(false);
+            in_parallel(worlds.len(), |index| explore(seed, worlds[index], &has_failed)).concat()
+        }
     };
     assert!(commands.is_empty(), "recovery failed; to replay:\n{}", commands.join("\n"));
 }
 
 /// Returns the commands that replay the failures.
-fn explore(seed: u64) -> Vec<String> {
+fn explore(seed: u64, (setting, worlds): (Setting, u64), has_failed: &AtomicBool) -> Vec<String> {
+    if worlds == 0 {
+        return Vec::new();
+    }
     let duration = Duration::from_secs(count("FERRITE_CHAOS_RECOVERY_SECONDS", 60));
     let campaign = Campaign {
         seed,
-        worlds: count("FERRITE_CHAOS_WORLDS", 2) as usize,
+        setting,
+        worlds: worlds as usize,
         end: MonoTime::now() + duration,
         keeps_going: count("FERRITE_CHAOS_KEEP_GOING", 0) > 0,
-        coverage: Mutex::default(),
-        has_failed: AtomicBool::new(false),
+        coverage: Mutex::new(Coverage::new(setting)),
+        has_failed,
     };
     let found = in_parallel(campaign.worlds, |thread| campaign.run_worlds(thread as u64)).concat();
     let coverage = campaign.coverage.lock();
-    println!("recovery, seed {seed}: {coverage}");
+    println!("recovery, {setting:?}, seed {seed}: {coverage}");
     assert!(
-        !found.is_empty() || duration < FULL_RUN || coverage.is_complete(),
+        has_failed.load(Relaxed) || duration < FULL_RUN || coverage.is_complete(),
         "a run of {duration:?} must reach every ordered pair of actions"
     );
     let mut commands = Vec::from_iter(found.iter().map(|(seed, steps)| replay_command(*seed, steps)));
@@ -112,17 +147,20 @@ fn explore(seed: u64) -> Vec<String> {
     commands
 }
 
-impl Campaign {
+impl Campaign<'_> {
     /// Runs one world after another. Reports the failures, and returns their seeds and steps.
     fn run_worlds(&self, thread: u64) -> Vec<(u64, Vec<Step>)> {
-        let (mut random, mut found) = (StdRng::seed_from_u64((self.seed << 8) | thread), Vec::new());
+        let (mut random, mut found) = (
+            StdRng::seed_from_u64((self.seed << 8) | ((self.setting as u64) << 7) | thread),
+            Vec::new(),
+        );
         while !self.is_over() {
             let seed = u64::from(random.random::<u32>());
-            let next = |world: &World, done: &[Step]| {
+            let next = |world: &dyn Scenario, done: &[Step]| {
                 self.record(seed, world, done);
                 (!self.is_over() && done.len() < STEPS_MAX).then(|| self.draw(world, done, &mut random))
             };
-            if let Some(failure) = run_world(seed, next) {
+            if let Some(failure) = run_world(self.setting, seed, next) {
                 self.has_failed.store(true, Relaxed);
                 found.push((seed, failure.steps.clone()));
                 failure.report();
@@ -131,8 +169,8 @@ impl Campaign {
         found
     }
 
-    fn draw(&self, world: &World, done: &[Step], random: &mut StdRng) -> Step {
-        if let Some(action) = PRELUDE.get(done.len()) {
+    fn draw(&self, world: &dyn Scenario, done: &[Step], random: &mut StdRng) -> Step {
+        if let Some(action) = PRELUDE.get(done.len()).filter(|_| self.setting == Setting::Plain) {
             return Step::plain(*action);
         }
         let previous = done.last().map(|step| step.action());
@@ -140,7 +178,7 @@ impl Campaign {
         Step::draw(action, random)
     }
 
-    fn record(&self, seed: u64, world: &World, done: &[Step]) {
+    fn record(&self, seed: u64, world: &dyn Scenario, done: &[Step]) {
         let Some((step, earlier)) = done.split_last() else { return };
         let mut coverage = self.coverage.lock();
         coverage.record(earlier.last().map(|step| step.action()), *step, world.was_rejected());
@@ -187,7 +225,12 @@ fn shrink_failure(seed: u64, steps: &[Step], worlds: usize) -> Option<Failure> {
 
 /// Runs each sequence in a world of its own.
 fn replay(seed: u64, sequences: &[Vec<Step>]) -> Vec<Failure> {
-    let run = |index: usize| run_world(seed, |_, done| sequences[index].get(done.len()).copied());
+    let run = |index: usize| {
+        let setting = sequences[index]
+            .first()
+            .map_or(Setting::Plain, |step| step.action().setting());
+        run_world(setting, seed, |_, done| sequences[index].get(done.len()).copied())
+    };
     in_parallel(sequences.len(), run).into_iter().flatten().collect()
 }
 
@@ -198,25 +241,29 @@ fn replay_command(seed: u64, steps: &[Step]) -> String {
 }
 
 /// Performs steps in a new world, until `next` returns none. `next` gets the steps that have passed.
-fn run_world(seed: u64, next: impl FnMut(&World, &[Step]) -> Option<Step>) -> Option<Failure> {
+fn run_world(setting: Setting, seed: u64, next: impl FnMut(&dyn Scenario, &[Step]) -> Option<Step>) -> Option<Failure> {
     let dir = TempDir::with_prefix("ferrite-recovery").expect("a temporary directory");
     let mut steps = Vec::new();
-    let error = perform_all(dir.path(), seed, &mut steps, next).err()?;
+    let error = perform_all(setting, dir.path(), seed, &mut steps, next).err()?;
     Some(Failure { seed, steps, error, dir })
 }
 
 fn perform_all(
+    setting: Setting,
     dir: &Path,
     seed: u64,
     steps: &mut Vec<Step>,
-    mut next: impl FnMut(&World, &[Step]) -> Option<Step>,
+    mut next: impl FnMut(&dyn Scenario, &[Step]) -> Option<Step>,
 ) -> Result<()> {
-    let mut world = World::start(dir, seed)?;
-    while let Some(step) = next(&world, steps.as_slice()) {
+    let mut world: Box<dyn Scenario> = match setting {
+        Setting::Plain => Box::new(World::start(dir, seed)?),
+        Setting::Tenants => Box::new(tenants::World::start(dir, seed)?),
+    };
+    while let Some(step) = next(&*world, steps.as_slice()) {
         steps.push(step);
         world.perform(step)?;
     }
-    Ok(())
+    world.finish()
 }
 
 fn in_parallel<T: Send>(threads: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {

@@ -38,6 +38,8 @@ pub struct Follower {
     process: Option<Process>,
     /// The supervisor keeps it running.
     is_on: bool,
+    /// It may exit 0 by itself, as in a switchover. The supervisor starts it again all the same.
+    pub may_finish: bool,
 }
 
 impl Call {
@@ -99,6 +101,7 @@ impl Follower {
             log_dir: log_dir.to_owned(),
             process: None,
             is_on: false,
+            may_finish: false,
         }
     }
 
@@ -116,7 +119,7 @@ impl Follower {
         if let Some(process) = &mut self.process {
             let Some(status) = process.try_wait()? else { return Ok(()) };
             ensure!(
-                status.code() == Some(2),
+                status.code() == Some(2) || (self.may_finish && status.success()),
                 "a follower has ended ({status}); {}",
                 self.describe()
             );

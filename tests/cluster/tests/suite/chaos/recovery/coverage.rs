@@ -7,27 +7,30 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-use super::step::{Action, Step};
+use super::step::{Action, Setting, Step};
 
 pub struct Coverage {
+    setting: Setting,
     /// Has every pair.
     pairs: BTreeMap<(Action, Action), u64>,
     /// How often each variant has run, and how often its command was rejected.
     variants: BTreeMap<&'static str, (u64, u64)>,
 }
 
-impl Default for Coverage {
-    fn default() -> Coverage {
+impl Coverage {
+    pub fn new(setting: Setting) -> Coverage {
         let mut pairs = BTreeMap::new();
-        for first in Action::all() {
-            pairs.extend(Action::all().into_iter().map(|second| ((first, second), 0)));
+        for first in Action::all(setting) {
+            pairs.extend(Action::all(setting).into_iter().map(|second| ((first, second), 0)));
         }
         let variants = BTreeMap::new();
-        Coverage { pairs, variants }
+        Coverage {
+            setting,
+            pairs,
+            variants,
+        }
     }
-}
 
-impl Coverage {
     pub fn record(&mut self, previous: Option<Action>, step: Step, was_rejected: bool) {
         if let Some(previous) = previous {
             *self.pairs.entry((previous, step.action())).or_default() += 1;
@@ -76,8 +79,8 @@ impl fmt::Display for Coverage {
         for (name, (runs, rejections)) in &self.variants {
             writeln!(f, "  {name}: {runs} runs, {rejections} rejected")?;
         }
-        for first in Action::all() {
-            let mut missing = Action::all();
+        for first in Action::all(self.setting) {
+            let mut missing = Action::all(self.setting);
             missing.retain(|second| self.pairs[&(first, *second)] == 0);
             if !missing.is_empty() {
                 writeln!(f, "  not reached after {first:?}: {missing:?}")?;
@@ -92,7 +95,7 @@ impl fmt::Display for Coverage {
 fn steering_reaches_every_pair_in_few_steps() {
     for seed in 0..10 {
         let mut random = <StdRng as rand::SeedableRng>::seed_from_u64(seed);
-        let (mut coverage, mut previous, mut has_standby) = (Coverage::default(), None, false);
+        let (mut coverage, mut previous, mut has_standby) = (Coverage::new(Setting::Plain), None, false);
         for _ in 0..2 * coverage.pairs.len() {
             let can_promote = has_standby || previous == Some(Action::Promote);
             let lacks = |action: Action| (action == Action::Promote && !can_promote).then_some(Action::Standby);

@@ -10,12 +10,13 @@ use backup::job::{Connections, lease};
 use base::apply::decode_counter;
 use base::{Ts, codec};
 use bytes::Bytes;
-use client::{ClientOptions, Entry, KeyRange, Pair, RawClient, ScanOptions, TxnClient, TxnOptions};
+use client::{Api, ClientOptions, Entry, KeyRange, Keyspace, Pair, RawClient, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use proto::jobs::Jobs;
 use proto::kvrpcpb::{self, DeleteRangeRequest, UnsafeDestroyRangeRequest};
 use proto::tikvpb::tikv_client::TikvClient;
 use test_cluster::{Cluster, Launch, Node, Part};
+use tls::authority::Files;
 use tonic::transport::Channel;
 
 use super::command::{Call, Follower, Outcome};
@@ -33,6 +34,9 @@ disk-reserve = "64MiB"
 tick = "50ms"
 lease = "400ms"
 "#;
+/// The names of the certificates of a cluster with tenants.
+pub const NODE: &str = "db";
+pub const ADMIN: &str = "ops";
 /// Transactions and selections span regions, and the quiet zone is inside a region that has other data.
 pub const SPLIT_KEYS: [&str; 2] = ["a3", "c3"];
 /// Longer than a restart, so that a client rarely gives up on a write that is still in flight.
@@ -54,12 +58,17 @@ pub struct Site {
     pub endpoint: String,
     dir: PathBuf,
     config: PathBuf,
+    /// The directory of the certificates, if the cluster has TLS and API V2.
+    certificates: Option<PathBuf>,
 }
 
 impl Clients {
-    fn connect(endpoints: &[String]) -> Result<Clients> {
+    /// `tenant` is a certificate and the id of a keyspace.
+    fn connect(endpoints: &[String], tenant: Option<(Files, u32)>) -> Result<Clients> {
         let options = ClientOptions {
             deadline: DEADLINE,
+            api: tenant.as_ref().map_or(Api::V1, |(_, id)| Api::V2(Keyspace::Id(*id))),
+            tls: tenant.map(|(files, _)| files.client_options()),
             ..ClientOptions::default()
         };
         Ok(Clients {
@@ -102,12 +111,28 @@ impl Clients {
 impl Site {
     /// Keeps the data and the logs in the directory `name` below `parent`.
     pub fn start(name: &'static str, parent: &Path) -> Result<Site> {
+        let site = Site::start_empty(name, parent, None)?;
+        retry("the regions are split", || split(&site.clients.txn))?;
+        site.run_until_success("feed enable --prefix=")?;
+        Ok(site)
+    }
+
+    /// With `certificates`, the cluster has TLS, roles and API V2, and its own clients use the keyspace `DEFAULT`.
+    pub fn start_empty(name: &'static str, parent: &Path, certificates: Option<&Path>) -> Result<Site> {
         let dir = parent.join(name);
-        std::fs::create_dir(&dir)?;
+        std::fs::create_dir_all(&dir)?;
         let (config, of_all_tests) = (dir.join("config.toml"), Launch::for_tests(&[]));
         let common = of_all_tests.config.as_ref().map(std::fs::read_to_string).transpose()?;
-        std::fs::write(&config, common.unwrap_or_default() + CONFIG)?;
+        let (mut settings, mut args) = (common.unwrap_or_default() + CONFIG, Vec::new());
+        if let Some(certificates) = certificates {
+            settings += &format!("[security]\npeer-allowed-cn = ['{NODE}']\nadmin-allowed-cn = ['{ADMIN}']\n");
+            args.extend(tls_flags("--", &Files::new(certificates, NODE)));
+            args.push("--api-version=v2".to_owned());
+        }
+        std::fs::write(&config, settings)?;
         let launch = Launch {
+            args,
+            has_short_timings: certificates.is_some(),
             config: Some(config.clone().into_os_string()),
             has_status_port: |_| false,
             dir: Some(dir.clone()),
@@ -117,17 +142,45 @@ impl Site {
         let mut cluster = launch.spawn(&[Part::Both])?;
         cluster.wait_until_ready()?;
         let endpoints = cluster.endpoints();
-        let site = Site {
+        let admin = || certificates.map(|dir| (Files::new(dir, ADMIN), 0));
+        Ok(Site {
             name,
             cluster,
-            clients: retry("the clients connect", || Clients::connect(&endpoints))?,
+            clients: retry("the clients connect", || Clients::connect(&endpoints, admin()))?,
             endpoint: endpoints.join(","),
             dir,
             config,
-        };
-        retry("the regions are split", || site.split())?;
-        site.run_until_success("feed enable --prefix=")?;
-        Ok(site)
+            certificates: certificates.map(Path::to_owned),
+        })
+    }
+
+    pub fn connect_as(&self, certificate: &str, keyspace: u32) -> Result<Clients> {
+        Clients::connect(
+            &self.cluster.endpoints(),
+            self.files(certificate).map(|files| (files, keyspace)),
+        )
+    }
+
+    /// The flags that make this cluster the source of a command.
+    pub fn as_source(&self) -> String {
+        let flags = self.files(ADMIN).map(|files| tls_flags(" --from-", &files).concat());
+        format!("--from {}{}", self.endpoint, flags.unwrap_or_default())
+    }
+
+    /// Returns the binary without arguments. Its environment names this cluster and the admin's certificate.
+    pub fn ferrite(&self) -> Command {
+        let mut command = Command::new(test_cluster::ferrite());
+        command
+            .env("FERRITE_PD_ADDR", &self.endpoint)
+            .envs(self.cluster.timings_env());
+        if let Some(Files { ca, cert, key }) = self.files(ADMIN) {
+            command.envs([
+                ("FERRITE_CA_PATH", ca),
+                ("FERRITE_CERT_PATH", cert),
+                ("FERRITE_KEY_PATH", key),
+            ]);
+        }
+        command
     }
 
     /// The node that runs PD.
@@ -188,18 +241,14 @@ impl Site {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(test_cluster::ferrite());
-        command.args(["ctl", "--json", "--timeout", "30s", "--pd-addr", self.endpoint.as_str()]);
+        let mut command = self.ferrite();
+        command.args(["ctl", "--json", "--timeout", "30s"]);
         command.args(line.split(' ')).env("FERRITE_CONFIG", &self.config);
         command
     }
 
-    fn split(&self) -> Result<()> {
-        let txn = &self.clients.txn;
-        let boundaries = Vec::from(SPLIT_KEYS.map(|key| txn.border(key)));
-        let (percent, _) = wait(txn.pd().split_regions(boundaries))?;
-        ensure!(percent == 100, "only {percent}% of the splits are done");
-        Ok(())
+    fn files(&self, certificate: &str) -> Option<Files> {
+        Some(Files::new(self.certificates.as_ref()?, certificate))
     }
 
     /// Returns the key up to which it has deleted.
@@ -254,4 +303,15 @@ pub fn named(key: &[u8], value: &Bytes, expires_at: Option<u64>) -> (String, Str
     };
     name.extend(expires_at.map(|seconds| format!(" until {seconds}")));
     (key, name)
+}
+
+pub fn split(txn: &TxnClient) -> Result<()> {
+    let boundaries = Vec::from(SPLIT_KEYS.map(|key| txn.border(key)));
+    let (percent, _) = wait(txn.pd().split_regions(boundaries))?;
+    ensure!(percent == 100, "only {percent}% of the splits are done");
+    Ok(())
+}
+
+fn tls_flags(prefix: &str, Files { ca, cert, key }: &Files) -> [String; 3] {
+    [("ca", ca), ("cert", cert), ("key", key)].map(|(name, path)| format!("{prefix}{name}-path={}", path.display()))
 }

@@ -15,12 +15,22 @@ pub const ZONES: [&str; 3] = ["a", "b", "c"];
 pub const QUIET_ZONE: &str = "b";
 /// Only this zone gets values that have already expired.
 pub const EXPIRED_ZONE: &str = "c";
+/// The keys that expire while a world with tenants runs. The timeline does not have them.
+pub const TIMED_ZONE: &str = "t";
 /// The transactional key that holds a counter. Imports skip it, because its number is odd.
 pub const COUNTER: &str = "a5";
 const KEYS_PER_ZONE: u32 = 6;
 
 /// A random world starts with these, so that most actions meet a log, a backup and a standby.
 pub const PRELUDE: [Action; 3] = [Action::Follow, Action::Backup, Action::Standby];
+
+/// The kind of a world. Each has its own actions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting {
+    /// API V1, without TLS.
+    Plain,
+    Tenants,
+}
 
 /// The unit of coverage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +48,16 @@ pub enum Action {
     Prune,
     Standby,
     Promote,
+    // The following ones are for tenants.
+    Keyspaces,
+    Access,
+    TenantBackup,
+    TenantRestore,
+    Trial,
+    NewCluster,
+    Move,
+    ClusterStandby,
+    Agents,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,13 +98,39 @@ pub enum Variant {
     StandbyForget,
     SwitchOver,
     FailOver,
+    CreateKeyspace,
+    RemoveKeyspace,
+    RemoveDuringBackup,
+    DisableKeyspace,
+    ToggleGrant,
+    SetQuota,
+    BackupCluster,
+    BackupKeyspace,
+    PruneTenants,
+    KeyspaceToLatest,
+    KeyspaceToTs,
+    KeyspaceToBackup,
+    RestoreExpired,
+    Trial,
+    AbandonTrial,
+    ClusterFromLog,
+    ClusterFromBackup,
+    MoveIn,
+    FinishMove,
+    StandbyAll,
+    SwitchAll,
+    FailAll,
+    Agents,
+    AgentKill,
+    AgentPause,
+    AgentWindows,
 }
 
 /// A variant, its name, its action, and its weight among the variants of that action.
 type Row = (Variant, &'static str, Action, usize);
 
 /// The rows of an action are adjacent, and the first is its plain form.
-static VARIANTS: [Row; 36] = [
+static VARIANTS: [Row; 62] = [
     (Variant::BackupFull, "backup", Action::Backup, 1),
     (Variant::BackupIncremental, "backup-incremental", Action::Backup, 1),
     (Variant::BackupStandby, "backup-standby", Action::Backup, 1),
@@ -121,6 +167,32 @@ static VARIANTS: [Row; 36] = [
     (Variant::StandbyForget, "standby-forget", Action::Standby, 1),
     (Variant::SwitchOver, "switch-over", Action::Promote, 1),
     (Variant::FailOver, "fail-over", Action::Promote, 1),
+    (Variant::CreateKeyspace, "create-keyspace", Action::Keyspaces, 1),
+    (Variant::RemoveKeyspace, "remove-keyspace", Action::Keyspaces, 1),
+    (Variant::RemoveDuringBackup, "remove-during-backup", Action::Keyspaces, 1),
+    (Variant::DisableKeyspace, "disable-keyspace", Action::Keyspaces, 1),
+    (Variant::ToggleGrant, "toggle-grant", Action::Access, 1),
+    (Variant::SetQuota, "set-quota", Action::Access, 1),
+    (Variant::BackupCluster, "backup-cluster", Action::TenantBackup, 1),
+    (Variant::BackupKeyspace, "backup-keyspace", Action::TenantBackup, 1),
+    (Variant::PruneTenants, "prune-tenants", Action::TenantBackup, 1),
+    (Variant::KeyspaceToLatest, "keyspace-to-latest", Action::TenantRestore, 1),
+    (Variant::KeyspaceToTs, "keyspace-to-ts", Action::TenantRestore, 1),
+    (Variant::KeyspaceToBackup, "keyspace-to-backup", Action::TenantRestore, 1),
+    (Variant::RestoreExpired, "restore-expired", Action::TenantRestore, 1),
+    (Variant::Trial, "trial", Action::Trial, 1),
+    (Variant::AbandonTrial, "abandon-trial", Action::Trial, 1),
+    (Variant::ClusterFromLog, "cluster-from-log", Action::NewCluster, 1),
+    (Variant::ClusterFromBackup, "cluster-from-backup", Action::NewCluster, 1),
+    (Variant::MoveIn, "move-in", Action::Move, 2),
+    (Variant::FinishMove, "finish-move", Action::Move, 1),
+    (Variant::StandbyAll, "standby-all", Action::ClusterStandby, 2),
+    (Variant::SwitchAll, "switch-all", Action::ClusterStandby, 1),
+    (Variant::FailAll, "fail-all", Action::ClusterStandby, 1),
+    (Variant::Agents, "agents", Action::Agents, 1),
+    (Variant::AgentKill, "agent-kill", Action::Agents, 1),
+    (Variant::AgentPause, "agent-pause", Action::Agents, 1),
+    (Variant::AgentWindows, "agent-windows", Action::Agents, 1),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -156,13 +228,24 @@ pub struct Step {
     pub prefix: &'static str,
     /// How far to go back: in backups for a restore, and in half steps for a time. It also lengthens a prune's `--keep`.
     pub back: usize,
+    /// Selects one of the tenants, modulo their number.
+    pub tenant: usize,
     pub kill: Option<Kill>,
 }
 
 impl Action {
-    pub fn all() -> Vec<Action> {
+    pub fn setting(self) -> Setting {
+        if self < Action::Keyspaces {
+            Setting::Plain
+        } else {
+            Setting::Tenants
+        }
+    }
+
+    pub fn all(setting: Setting) -> Vec<Action> {
         let mut actions = Vec::from_iter(VARIANTS.iter().map(|row| row.2));
         actions.dedup();
+        actions.retain(|action| action.setting() == setting);
         actions
     }
 }
@@ -183,6 +266,9 @@ impl Step {
         }
         if matches!(action, Restore | RestoreTime | Flashback | Prune) {
             step.back = random.random_range(0..8_usize).min(random.random_range(0..8_usize));
+        }
+        if action.setting() == Setting::Tenants {
+            (step.back, step.tenant) = (random.random_range(0..8), random.random_range(0..6));
         }
         step.kill = random.random_ratio(1, 3).then(|| Kill::draw(random));
         step
@@ -210,6 +296,7 @@ impl Step {
             variant,
             prefix: "",
             back: 0,
+            tenant: 0,
             kill: None,
         }
     }
@@ -242,6 +329,9 @@ impl fmt::Display for Step {
         if self.back > 0 {
             write!(f, ":back={}", self.back)?;
         }
+        if self.tenant > 0 {
+            write!(f, ":tenant={}", self.tenant)?;
+        }
         let Some(kill) = self.kill else { return Ok(()) };
         let (_, victim) = VICTIMS.into_iter().find(|row| row.0 == kill.victim).expect("a row");
         write!(f, ":kill={victim}@{}", kill.after_ms)
@@ -261,8 +351,9 @@ impl FromStr for Step {
             match part.split_once('=') {
                 Some(("keys", prefix)) => step.prefix = ZONES.into_iter().find(|zone| *zone == prefix).context("unknown keys")?,
                 Some(("back", back)) => step.back = back.parse()?,
+                Some(("tenant", tenant)) => step.tenant = tenant.parse()?,
                 Some(("kill", kill)) => step.kill = Some(kill.parse()?),
-                _ => bail!("expected keys=, back= or kill= instead of {part:?}"),
+                _ => bail!("expected keys=, back=, tenant= or kill= instead of {part:?}"),
             }
         }
         Ok(step)
@@ -304,7 +395,12 @@ pub fn format_sequence(steps: &[Step]) -> String {
 #[test]
 fn every_step_survives_its_text() {
     let mut random = <StdRng as rand::SeedableRng>::seed_from_u64(1);
-    let actions = Action::all().into_iter().cycle().take(2000);
+    let actions = [Setting::Plain, Setting::Tenants]
+        .map(Action::all)
+        .concat()
+        .into_iter()
+        .cycle()
+        .take(2000);
     let steps = Vec::from_iter(actions.map(|action| Step::draw(action, &mut random)));
     assert_eq!(parse_sequence(&format_sequence(&steps)).unwrap(), steps);
     assert!(VARIANTS.iter().all(|row| steps.iter().any(|step| step.variant == row.0)));

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::clock::{Clock, Sample};
 use super::site::{Clients, Values};
-use super::step::{self, QUIET_ZONE, Step};
+use super::step::{self, QUIET_ZONE, Step, TIMED_ZONE};
 use super::{KINDS, retry, wait};
 use crate::chaos::model::Kind;
 use crate::chaos::model::timeline::{Consistency, State, Timeline, View, Visibility, Window, Write};
@@ -182,9 +182,10 @@ impl Term {
     /// Reads the current state. Returns it with the view that it must satisfy.
     pub fn read(&self, kind: Kind, prefix: &'static str) -> Result<(State, View)> {
         let from = self.now()?;
-        let found = self.until("the keys are readable", || {
+        let mut found = self.until("the keys are readable", || {
             self.clients.scan(kind, KeyRange::prefix(prefix), from)
         })?;
+        found.retain(|key, _| !key.starts_with(TIMED_ZONE));
         let to = if kind == Kind::Txn { from } else { self.now()? };
         Ok((found, View::new(kind, prefix, Window::new(from, to))))
     }
@@ -223,7 +224,7 @@ impl Origin {
         KINDS.into_iter().any(|kind| timeline.has_pairs(self.view(kind, prefix)))
     }
 
-    fn view(&self, kind: Kind, prefix: &'static str) -> View {
+    pub fn view(&self, kind: Kind, prefix: &'static str) -> View {
         let view = View::new(kind, prefix, if kind == Kind::Txn { self.txn } else { self.raw });
         if self.is_torn { view.with(Consistency::PerKey) } else { view }
     }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use archive::Archive;
 use backups::Backup;
 use base::{MonoTime, Ts};
@@ -24,13 +24,14 @@ use client::KeyRange;
 use proto::jobs::FOLLOWERS;
 use standby::Standby;
 
-use super::KINDS;
 use super::command::Follower;
 use super::mirror::Mirror;
+use super::operator::Operator;
 use super::site::Site;
 use super::step::{Action, Kill, Step, ZONES};
 use super::term::Term;
 use super::writer::Writer;
+use super::{KINDS, Scenario};
 use crate::chaos::model::Kind;
 use crate::chaos::model::timeline::{View, Window};
 
@@ -91,9 +92,10 @@ impl World {
         world.check()?;
         Ok(world)
     }
+}
 
-    /// Returns the action that must come first, if `action` would have nothing to work on.
-    pub fn lacks(&self, action: Action) -> Option<Action> {
+impl Scenario for World {
+    fn lacks(&self, action: Action) -> Option<Action> {
         match action {
             Action::Restore if self.backups.is_empty() => Some(Action::Backup),
             Action::RestoreTime | Action::DamageBackups if self.latest_log().is_err() => Some(Action::Follow),
@@ -103,13 +105,11 @@ impl World {
         }
     }
 
-    /// Returns true if a command of the last step has failed, as it was allowed to.
-    pub fn was_rejected(&self) -> bool {
+    fn was_rejected(&self) -> bool {
         self.was_rejected
     }
 
-    /// Performs a step, after the one that it lacks, and checks the world.
-    pub fn perform(&mut self, step: Step) -> Result<()> {
+    fn perform(&mut self, step: Step) -> Result<()> {
         if let Some(action) = self.lacks(step.action()) {
             self.perform(Step::plain(action))?;
         }
@@ -123,7 +123,9 @@ impl World {
         let outcome = self.check_servers().and(outcome);
         outcome.with_context(|| format!("step {step}"))
     }
+}
 
+impl World {
     fn act(&mut self, step: Step) -> Result<()> {
         match step.action() {
             Action::Backup => self.back_up(step),
@@ -139,6 +141,7 @@ impl World {
             Action::Prune => self.prune(step),
             Action::Standby => self.manage_standby(step),
             Action::Promote => self.promote(step),
+            _ => bail!("{step} requires a world with tenants"),
         }
     }
 

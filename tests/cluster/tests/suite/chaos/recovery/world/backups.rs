@@ -5,10 +5,10 @@ use base::{Ts, WallTime};
 
 use super::World;
 use super::archive::Listing;
-use super::execute::{Expect, On, timestamp};
+use super::execute::{Expect, On, Operator, timestamp};
 use crate::chaos::model::timeline::{Visibility, Window};
 use crate::chaos::recovery::KINDS;
-use crate::chaos::recovery::step::{EXPIRED_ZONE, Step, Variant};
+use crate::chaos::recovery::step::{Step, Variant};
 use crate::chaos::recovery::term::{Change, Origin};
 
 /// Covers the precision of a backup's time.
@@ -129,9 +129,8 @@ impl World {
             window,
         };
         let pairs = self.term().adopt(&KINDS, &change, origin)?;
-        // A backup has expired pairs until the sweep deletes them, and no read shows those.
         ensure!(
-            pairs > 0 || allows_empty || EXPIRED_ZONE.starts_with(prefix),
+            pairs > 0 || allows_empty,
             "a restore of no pairs has exited 0 without --allow-empty"
         );
         self.on_break(prefix, Window::up_to(window.to));

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use proto::metapb::PeerRole;
 
-use super::execute::{Expect, On};
+use super::execute::{Expect, On, Operator};
 use super::{WRITES_PER_STEP, World};
 use crate::chaos::model::timeline::{Visibility, Window};
 use crate::chaos::recovery::site::Site;

@@ -7,7 +7,7 @@ use base::Ts;
 
 use super::World;
 use super::archive::Listing;
-use super::execute::{Expect, timestamp};
+use super::execute::{Expect, Operator, timestamp};
 use crate::chaos::model::timeline::Window;
 use crate::chaos::recovery::retry;
 use crate::chaos::recovery::step::{Step, Variant};

@@ -10,7 +10,7 @@ use proto::jobs::{PROMOTE, STANDBY};
 use serde_json::Value;
 
 use super::archive::Archive;
-use super::execute::{Expect, On, timestamp};
+use super::execute::{Expect, On, Operator, timestamp};
 use super::log::STOPS_MAX;
 use super::{WRITES_PER_STEP, World};
 use crate::chaos::model::Kind;
@@ -226,7 +226,7 @@ fn recovery_points(mut origin: Origin, rows: &[Value]) -> Result<Origin> {
 }
 
 fn follow_line(source: &Site) -> String {
-    format!("migrate --from {} --follow --yes --allow-empty", source.endpoint)
+    format!("migrate {} --follow --yes --allow-empty", source.as_source())
 }
 
 fn check_write_is_rejected(standby: &Site, kind: Kind) -> Result<()> {
