@@ -1,7 +1,32 @@
-//! Backups of keyspaces that are disabled or deleted.
+//! The keyspace as the unit of recovery. `cargo xtask cluster recovery` combines these cases with grants and kills.
+
+use backup::job::{Connections, Selection, breaks};
+use client::{KeyRange, Mutation};
 
 use super::follower::*;
 use super::*;
+
+/// Runs a command line, and returns its last row and its diagnostics.
+#[track_caller]
+fn ctl(cluster: &Cluster, line: &str, code: i32) -> (Value, String) {
+    let output = run(cluster, &Vec::from_iter(line.split(' ')), code);
+    (
+        test_cluster::rows(&output).pop().unwrap_or_default(),
+        String::from_utf8(output.stderr).unwrap(),
+    )
+}
+
+#[track_caller]
+fn must_say(cluster: &Cluster, line: &str, code: i32, expected: &str) -> Value {
+    let (row, said) = ctl(cluster, line, code);
+    assert!(said.contains(expected), "{line}: expected {expected:?} in {said:?}");
+    row
+}
+
+async fn create(cluster: &Cluster, name: &str) -> Clients {
+    must_succeed(cluster, &["keyspace", "create", name]);
+    Clients::of_keyspace(cluster, name).await
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
@@ -47,4 +72,192 @@ async fn a_migration_from_api_v2_asks_for_the_source_keyspace() {
     for count in 5..=args.len() {
         must_fail(&cluster, &args[..count], 2, "name its keyspace with --from-keyspace");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn jobs_on_other_keyspaces_cost_a_tenant_nothing() {
+    let (cluster, backups) = (Cluster::one_short(&["--api-version", "v2"]), Backups::new());
+    let (url, shop) = (backups.at("all"), create(&cluster, "shop").await);
+    shop.put_both("key", "old").await;
+    let _follower = follow_log(&cluster, &url, &[]);
+    must_catch_up(CONTINUOUS_BACKUP, &shop, &shop).await;
+    let standby = follow_source(&cluster, &cluster, &["--txn", "--from-keyspace", "shop", "--keyspace", "8"]);
+    must_catch_up(STANDBY, &shop, &shop).await;
+    let moving = must_catch_up(CONTINUOUS_BACKUP, &shop, &shop).await;
+    must_say(
+        &cluster,
+        &format!("restore --from {url} --to-time {moving} --keyspace 8"),
+        2,
+        "because of a standby",
+    );
+    must_stop(standby);
+    forget(&cluster, STANDBY);
+    ctl(&cluster, &format!("backup create --to {url}/whole"), 0);
+
+    let trial = [Selection::client_span(Some(7), &KeyRange::default(), true)];
+    breaks::open(&Connections::new(shop.txn.pd()), &trial, shop.txn.timestamp().await.unwrap())
+        .await
+        .unwrap();
+    shop.put_both("key", "new").await;
+    let now = shop.txn.timestamp().await.unwrap().0;
+    must_say(
+        &cluster,
+        &format!("backup create --to {url}/marked"),
+        1,
+        "cannot restore keyspace `7`",
+    );
+    must_say(
+        &cluster,
+        &format!("restore --from {url}/marked --yes"),
+        2,
+        "keyspace `7` is incomplete",
+    );
+    ctl(&cluster, &format!("restore --from {url}/marked --keyspace shop --dry-run"), 0);
+    wait_until("the log", async || intervals(&cluster, &[&url], "window")[0].1 >= now).await;
+    let latest = format!("restore --from {url} --to-time latest --yes");
+    must_say(&cluster, &latest, 2, "would leave out the later changes");
+    let summary = must_say(
+        &cluster,
+        &format!("{latest} --keyspace shop"),
+        0,
+        "DELETE all keys of keyspace 1024 (shop)",
+    );
+    assert_eq!(summary["range"], "all keys of keyspace 1024");
+    shop.must_both_be(&[("key", "new")]).await;
+    ctl(&cluster, &format!("backup prune {url} --keep 1ms --yes"), 0);
+    ctl(&cluster, &format!("backup verify {url}/whole"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_restore_counts_what_clients_can_read_and_revives_on_request() {
+    let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
+    let shop = create(&cluster, "shop").await;
+    let mut ttl = Duration::from_secs(2);
+    let url = loop {
+        let batch = vec![
+            Mutation::put("cart", "old").with_ttl(ttl),
+            Mutation::put("cart-gone", "old").until(1),
+            Mutation::put("z", ""),
+        ];
+        let _has_no_checks = shop.txn.apply(Vec::new(), batch).await.unwrap();
+        shop.raw.put_with_ttl("cart", "old", ttl).await.unwrap();
+        let url = backups.at(&ttl.as_secs().to_string());
+        ctl(&cluster, &format!("backup create --to {url} --keyspace shop"), 0);
+        if (shop.raw_pairs().await.len(), shop.txn_pairs().await.len()) == (1, 2) {
+            break url;
+        }
+        ttl *= 2;
+    };
+    shop.commit(&[("z", None)]).await;
+    wait_until("the expiry", async || {
+        shop.raw_pairs().await.is_empty() && shop.txn_pairs().await.is_empty()
+    })
+    .await;
+    shop.put_both("cart-new", "live").await;
+    let plan = must_say(
+        &cluster,
+        &format!("restore --from {url} --dry-run"),
+        0,
+        "selected pairs have expired",
+    );
+    assert_eq!(plan["selected_pairs"], 1);
+    let carts = format!("restore --from {url} --prefix cart --yes");
+    must_say(&cluster, &carts, 2, "--revive-expired");
+    shop.must_both_be(&[("cart-new", "live")]).await;
+    assert_eq!(ctl(&cluster, &format!("{carts} --revive-expired"), 0).0["verified_pairs"], 2);
+    shop.must_both_be(&[("cart", "old")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
+    let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
+    let (url, shop) = (backups.at("all"), create(&cluster, "shop").await);
+    shop.put_both("key", "value").await;
+    create(&cluster, "other").await.put_both("key", "value").await;
+    ctl(&cluster, &format!("backup create --to {url}"), 0);
+    // This is what a backup leaves if it is killed before its first checkpoint.
+    std::fs::rename(format!("{url}/MANIFEST"), format!("{url}/STARTED")).unwrap();
+    ctl(&cluster, "keyspace disable shop", 0);
+    ctl(&cluster, "keyspace remove shop --yes", 0);
+    let summary = must_say(
+        &cluster,
+        &format!("backup create --to {url}"),
+        0,
+        "`shop` was removed during the backup",
+    );
+    assert_eq!(summary["keyspaces"], serde_json::json!(["DEFAULT", "other"]));
+    must_say(
+        &cluster,
+        &format!("restore --from {url} --keyspace shop --into-keyspace 9"),
+        2,
+        "was removed at",
+    );
+    assert_eq!(
+        ctl(&cluster, &format!("restore --from {url} --dry-run"), 0).0["selected_pairs"],
+        2
+    );
+}
+
+#[test]
+fn a_stopped_node_does_not_fail_a_change_of_state() {
+    let mut cluster = Cluster::start(&[test_cluster::Part::Pd, test_cluster::Part::Store], &["--api-version", "v2"]);
+    ctl(&cluster, "keyspace create shop", 0);
+    cluster.nodes[1].kill();
+    for action in ["disable", "enable", "disable", "remove --yes"] {
+        must_say(&cluster, &format!("keyspace {action} shop"), 0, "has not confirmed");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_whole_cluster_switches_over_and_fails_back() {
+    let [east, west] = [(); 2].map(|()| Cluster::one_short(&["--api-version", "v2"]));
+    let [from_east, from_west] = [&east, &west].map(|cluster| format!("--from {}", cluster.endpoints().join(",")));
+    create(&east, "closed").await.put_both("key", "kept").await;
+    ctl(&east, "keyspace disable closed", 0);
+    let mut follower = follow_source(&west, &east, &["--all"]);
+    let is_following = async |cluster: &Cluster| {
+        column(cluster, &["job"], "phase")
+            .iter()
+            .filter(|phase| *phase == "follow")
+            .count()
+            == 2
+    };
+    wait_until("the standby", async || is_following(&west).await).await;
+    let late = create(&east, "late").await;
+    late.put_both("key", "last").await;
+    ctl(&west, &format!("switch-over {from_east} --yes"), 0);
+    assert!(follower.0.wait().unwrap().success());
+    must_say(&east, "put --keyspace late key stray", 2, "standby");
+    let moved = Clients::of_keyspace(&west, "late").await;
+    moved.must_both_be(&[("key", "last")]).await;
+    must_say(&west, "get --keyspace closed key", 2, "is disabled");
+    assert_eq!(
+        ctl(&west, &format!("migrate {from_east} --all --compare"), 0).0["target_pairs"],
+        2
+    );
+
+    // The old primary has nothing to lose, so it follows without --yes.
+    let follower = follow_source(&east, &west, &["--all"]);
+    wait_until("the reversed standby", async || is_following(&east).await).await;
+    assert_eq!(stop(follower), Some(0));
+    moved.put_both("lost", "1").await;
+    moved.commit(&[("key", Some("lost"))]).await;
+    must_say(
+        &east,
+        &format!("switch-over {from_west} --yes --wait 1ms"),
+        2,
+        "nothing was changed",
+    );
+    ctl(&east, "promote --yes", 0);
+    let failback = format!("migrate {from_east} --all --follow");
+    for _ in ["txn", "raw"] {
+        must_say(&west, &failback, 2, "were promoted");
+        forget(&west, "promote");
+    }
+    must_say(
+        &west,
+        &failback,
+        2,
+        "deletes 2 keys that only the target has, and overwrites 1 ",
+    );
 }

@@ -7,6 +7,7 @@ mod grants;
 mod keyspaces;
 mod locks;
 mod probes;
+mod recovery;
 mod watches;
 
 use std::path::PathBuf;
