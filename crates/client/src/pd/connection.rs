@@ -21,7 +21,7 @@ use tonic::{Code, Response, Status};
 
 use super::response::{PdResponse, check_header};
 use crate::call::{Call, Seeds};
-use crate::error::{PdError, is_rejection};
+use crate::error::{PdError, is_rejection, was_not_sent};
 use crate::metrics::RequestOutcome;
 use crate::request::Command;
 use crate::retry::Cause;
@@ -390,12 +390,29 @@ async fn reachable_url(dialer: &Dialer, advertised: &[String], answered: &str) -
 
 fn unreachable(endpoints: &[String], waited: Duration, over: Error) -> Error {
     let last = match over {
-        Error::DeadlineExceeded { last, .. } => last,
+        Error::DeadlineExceeded { last, .. } => last.map(|last| Box::new(with_tls_advice(*last))),
         other => Some(Box::new(other)),
     };
     Error::PdUnreachable {
         endpoints: endpoints.join(", "),
         waited,
         last,
+    }
+}
+
+/// Mentions TLS if a server accepts plaintext connections but does not respond on them, like one that expects a handshake.
+fn with_tls_advice(error: Error) -> Error {
+    let is_silent = |status: &Status| {
+        let has_broken = std::error::Error::source(status).is_some() && !was_not_sent(status);
+        has_broken || status.code() == Code::DeadlineExceeded
+    };
+    match error {
+        Error::Rpc { address, status } if address.starts_with("http://") && is_silent(&status) => {
+            let advice = "if the cluster uses TLS, set the client options `ca`, `cert` and `key` (`tls` in Rust)";
+            let mut advised = Status::new(status.code(), format!("{}; {advice}", status.message()));
+            advised.set_source(Arc::new(*status));
+            Error::rpc(&address, advised)
+        }
+        other => other,
     }
 }

@@ -126,6 +126,7 @@ async fn only_clients_with_valid_certificates_connect() {
     // Plaintext connections get no response.
     let (reported, _) = refused(None).await;
     assert!(reported.contains("no placement driver responded"), "{reported}");
+    assert!(reported.contains("if the cluster uses TLS"), "{reported}");
 
     // Pass PEM text instead of file paths.
     let read = |path: &Path| Pem::from_option(&std::fs::read_to_string(path).expect("reads"));
