@@ -3,7 +3,6 @@
 //! Each clause is a word and a fixed number of arguments, so a key or a value needs no quoting besides the shell's.
 
 use std::io::Write;
-use std::str::FromStr;
 
 use anyhow::{Context, bail};
 use base::Ts;
@@ -14,7 +13,7 @@ use serde_json::Value;
 use super::output::Output;
 use super::text::{Form, excerpt};
 use super::txn::parse_ttl;
-use super::txn_data::{commit_ts_field, meta_fields};
+use super::txn_data::{commit_ts_field, integer, meta_fields};
 
 const HELP: &str = "\
 Checks, which see the state before the mutations:
@@ -22,6 +21,8 @@ Checks, which see the state before the mutations:
   if-absent KEY          the key has none
   if-value KEY VALUE     the key has this value
   if-commit-ts KEY TS    the key was last written at the timestamp that `get --txn --meta` printed
+  if-at-least KEY N      the key is a counter of at least N; an absent key counts as 0
+  if-at-most KEY N       the key is a counter of at most N
 
 Mutations, at most one per key:
   put KEY VALUE          write a key
@@ -30,13 +31,15 @@ Mutations, at most one per key:
   min KEY N              lower a counter to N
   max KEY N              raise a counter to N
   ttl SPAN               let the value of the previous mutation expire; an existing counter keeps its expiry
+  ttl-ms N               the same, without rounding the expiry up to a whole second
+  keep-ttl               let the previous put keep the expiry of an existing key, as a counter does
 
 An absent counter becomes N. Put `--` before the clauses if a key or value starts with a dash.
 
 Examples:
   ferrite ctl apply add visits 1
   ferrite ctl apply if-absent user/ada put user/ada Ada add users 1
-  ferrite ctl apply if-absent lock/report put lock/report worker-1 ttl 30s";
+  ferrite ctl apply if-at-least tickets 2 add tickets -2";
 
 /// Change transactional keys atomically if all checks hold; exit code 1 if one fails, with its key's current value.
 #[derive(Debug, clap::Args)]
@@ -79,20 +82,25 @@ fn parse(form: Form, words: &[String]) -> anyhow::Result<Batch> {
     while let [verb, tail @ ..] = rest {
         let verb = verb.as_str();
         let count = match verb {
-            "if-exists" | "if-absent" | "del" | "ttl" => 1,
-            "if-value" | "if-commit-ts" | "put" | "add" | "min" | "max" => 2,
+            "keep-ttl" => 0,
+            "if-exists" | "if-absent" | "del" | "ttl" | "ttl-ms" => 1,
+            "if-value" | "if-commit-ts" | "if-at-least" | "if-at-most" | "put" | "add" | "min" | "max" => 2,
             _ => bail!("{} is no check or mutation: see `ferrite ctl apply --help`", excerpt(verb)),
         };
         let split = tail.split_at_checked(count);
         let (arguments, tail) = split.with_context(|| format!("`{verb}` lacks an argument: see `ferrite ctl apply --help`"))?;
-        if verb == "ttl" {
+        if matches!(verb, "ttl" | "ttl-ms" | "keep-ttl") {
             let previous = batch.mutations.pop().filter(|_| takes_ttl);
-            let previous = previous.context("`ttl` must directly follow a put, add, min or max")?;
-            batch.mutations.push(previous.with_ttl(parse_ttl(&arguments[0])?));
+            let previous = previous.with_context(|| format!("`{verb}` must directly follow a put, add, min or max"))?;
+            batch.mutations.push(match verb {
+                "ttl" => previous.with_ttl(parse_ttl(&arguments[0])?),
+                "ttl-ms" => previous.with_ttl_ms(integer(verb, &arguments[0])?),
+                _ => previous.keep_ttl(),
+            });
         } else {
             batch.push(form, verb, arguments)?;
         }
-        (rest, takes_ttl) = (tail, matches!(verb, "put" | "add" | "min" | "max"));
+        (rest, takes_ttl) = (tail, matches!(verb, "put" | "add" | "min" | "max" | "keep-ttl"));
     }
     Ok(batch)
 }
@@ -109,6 +117,8 @@ impl Batch {
             ("if-absent", []) => self.checks.push(Check::absent(key)),
             ("if-value", [value]) => self.checks.push(Check::value(key, form.parse(value)?)),
             ("if-commit-ts", [ts]) => self.checks.push(Check::commit_ts(key, Ts(integer(verb, ts)?))),
+            ("if-at-least", [bound]) => self.checks.push(Check::at_least(key, integer(verb, bound)?)),
+            ("if-at-most", [bound]) => self.checks.push(Check::at_most(key, integer(verb, bound)?)),
             ("put", [value]) => self.mutations.push(Mutation::put(key, form.parse(value)?)),
             ("del", []) => self.mutations.push(Mutation::delete(key)),
             ("add", [amount]) => self.mutations.push(Mutation::add(key, integer(verb, amount)?)),
@@ -118,11 +128,6 @@ impl Batch {
         }
         Ok(())
     }
-}
-
-fn integer<T: FromStr>(verb: &str, text: &str) -> anyhow::Result<T> {
-    let number = text.parse::<T>().ok();
-    number.with_context(|| format!("`{verb}` expects a 64-bit integer in decimal digits, not {}", excerpt(text)))
 }
 
 #[cfg(test)]
@@ -155,6 +160,9 @@ mod tests {
             ],
         };
         assert_eq!(read(Form::Plain, line).expect("valid"), expected);
+        let exact = read(Form::Plain, "if-at-least a -1 if-at-most a 2 put a 1 keep-ttl ttl-ms 5").expect("valid");
+        assert_eq!(exact.checks, [Check::at_least("a", -1), Check::at_most("a", 2)]);
+        assert_eq!(exact.mutations, [Mutation::put("a", "1").keep_ttl().with_ttl_ms(5)]);
         let in_hex = read(Form::Hex, "add 61 10").expect("valid");
         assert_eq!(in_hex.mutations, [Mutation::add("a", 10)]);
     }

@@ -42,6 +42,12 @@ pub struct PutArgs {
     /// Time to live in whole seconds, such as 90s or 1h. For a raw key, it requires API V1TTL or V2.
     #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
     ttl: Option<Span>,
+    /// An exact time to live in milliseconds, for a transactional key.
+    #[arg(long, value_name = "N", requires = "txn", conflicts_with = "ttl")]
+    pub ttl_ms: Option<u64>,
+    /// Keep the expiry of an existing transactional key. A TTL then applies only to a new key.
+    #[arg(long, requires = "txn")]
+    pub keep_ttl: bool,
     /// Write a transactional key [default: a raw key].
     #[arg(long)]
     pub txn: bool,

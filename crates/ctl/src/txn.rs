@@ -6,14 +6,14 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use base::Span;
 use bytes::Bytes;
-use client::{KeyRange, ScanOptions, Transaction, TxnClient, TxnOptions};
+use client::{Isolation, KeyRange, ScanOptions, Transaction, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use tokio::sync::mpsc;
 
 use super::advise;
 use super::output::Output;
 use super::range::ordered;
-use super::txn_data::{commit_ts_field, meta_fields, run_options};
+use super::txn_data::{commit_ts_field, integer, meta_fields, run_options};
 
 const HELP: &str = r#"begin [pessimistic]        start a transaction; a pessimistic one locks keys as it writes them
 get KEY                    read a key from the transaction's snapshot, including its own writes
@@ -21,6 +21,8 @@ entry KEY                  like get, with the commit timestamp and the expiry
 scan [START [END]] [N]     read up to N pairs (100) in order; a missing or '' bound is unbounded
 rscan [START [END]] [N]    scan in reverse order
 put KEY VALUE [ttl SPAN]   write a key, which expires after a span such as 90s
+put KEY VALUE ttl-ms N     the same, without rounding the expiry up to a whole second
+put KEY VALUE keep-ttl     write a key, and keep its expiry
 insert KEY VALUE           write a key that must not exist
 delete KEY                 delete a key
 delete-range START END     delete the keys that a scan would read, and print their number
@@ -40,6 +42,9 @@ pub struct TxnArgs {
     /// commits at most once. Only the results of the attempt that commits are printed.
     #[arg(long)]
     pub retry: bool,
+    /// Commit only if all that the transaction has read is unchanged, including scans and absent keys.
+    #[arg(long)]
+    serializable: bool,
 }
 
 /// One line of input.
@@ -51,6 +56,8 @@ enum Line {
     Scan { range: KeyRange, limit: usize, reverse: bool },
     Put(Bytes, Bytes),
     PutWithTtl(Bytes, Bytes, Duration),
+    PutWithTtlMs(Bytes, Bytes, u64),
+    PutKeepingTtl(Bytes, Bytes),
     Insert(Bytes, Bytes),
     Delete(Bytes),
     DeleteRange(KeyRange),
@@ -66,9 +73,23 @@ const SCAN_LIMIT: usize = 100;
 /// The limit of a script that is kept in memory for retries.
 const SCRIPT_BYTES_MAX: usize = 64 << 20;
 
+pub async fn run(client: &TxnClient, out: &mut Output<impl Write>, args: &TxnArgs, timeout: Duration) -> anyhow::Result<bool> {
+    let isolation = if args.serializable {
+        Isolation::Serializable
+    } else {
+        Isolation::Snapshot
+    };
+    let client = client.with_isolation(isolation);
+    if args.retry {
+        run_with_retries(&client, out, timeout).await
+    } else {
+        run_session(&client, out).await
+    }
+}
+
 /// Runs commands from standard input. An error ends a script, but not an interactive session. Returns false if the input ends
 /// within a transaction.
-pub async fn run(client: &TxnClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
+async fn run_session(client: &TxnClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let mut session = Session { client, txn: None };
     let outcome = serve_input(&mut session, out).await;
     let is_finished = session.txn.is_none();
@@ -83,7 +104,7 @@ pub async fn run(client: &TxnClient, out: &mut Output<impl Write>) -> anyhow::Re
 }
 
 /// Runs all of standard input as one transaction, until it commits or `timeout` has passed.
-pub async fn run_with_retries(client: &TxnClient, out: &mut Output<impl Write>, timeout: Duration) -> anyhow::Result<bool> {
+async fn run_with_retries(client: &TxnClient, out: &mut Output<impl Write>, timeout: Duration) -> anyhow::Result<bool> {
     let script = read_script(out).await?;
     let attempt = async |txn: &mut Transaction| {
         let mut results = Vec::<u8>::new();
@@ -237,6 +258,8 @@ async fn serve_within(txn: &mut Transaction, line: Line, out: &mut Output<impl W
         }
         Line::Put(key, value) => txn.put(key, value).await?,
         Line::PutWithTtl(key, value, ttl) => txn.put_with_ttl(key, value, ttl).await?,
+        Line::PutWithTtlMs(key, value, ttl_ms) => txn.put_with_ttl_ms(key, value, ttl_ms).await?,
+        Line::PutKeepingTtl(key, value) => txn.put_keeping_ttl(key, value).await?,
         Line::Insert(key, value) => txn.insert(key, value).await?,
         Line::Delete(key) => txn.delete(key).await?,
         Line::DeleteRange(range) => {
@@ -277,6 +300,8 @@ fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
         ("scan" | "rscan", bounds) if bounds.len() <= 2 => scan(verb, bounds, SCAN_LIMIT, bytes)?,
         ("put", [key, value]) => Line::Put(bytes(key)?, bytes(value)?),
         ("put", [key, value, word, ttl]) if word == "ttl" => Line::PutWithTtl(bytes(key)?, bytes(value)?, parse_ttl(ttl)?),
+        ("put", [key, value, word, ms]) if word == "ttl-ms" => Line::PutWithTtlMs(bytes(key)?, bytes(value)?, integer(word, ms)?),
+        ("put", [key, value, word]) if word == "keep-ttl" => Line::PutKeepingTtl(bytes(key)?, bytes(value)?),
         ("insert", [key, value]) => Line::Insert(bytes(key)?, bytes(value)?),
         ("delete" | "del", [key]) => Line::Delete(bytes(key)?),
         ("delete-range" | "del-range", [start, end]) => Line::DeleteRange(ordered((bytes(start)?..bytes(end)?).into())?),
@@ -347,6 +372,8 @@ mod tests {
             ("scan '2024' 3", scan(("2024"..).into(), 3, false)),
             ("scan 2024 2026 '3'", scan(("2024".."2026").into(), 3, false)),
             ("del a", Line::Delete("a".into())),
+            ("put a b ttl-ms 5", Line::PutWithTtlMs("a".into(), "b".into(), 5)),
+            ("put a b keep-ttl", Line::PutKeepingTtl("a".into(), "b".into())),
             ("entry a", Line::Entry("a".into())),
             (
                 "put a b ttl 2s",

@@ -1,16 +1,18 @@
 //! `get`, `put`, `del`, `del-range` and `scan` with `--txn`, and `outcome`. Each command is one transaction.
 
 use std::io::Write;
+use std::str::FromStr;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use base::Ts;
-use client::{CommitToken, Entry, Mutation, Outcome, RunOptions, TxnClient};
+use client::{CommitToken, Entry, ExactEntry, Mutation, Outcome, RunOptions, TxnClient};
 use futures::TryStreamExt;
 use serde_json::Value;
 
 use super::data::{DelArgs, DelRangeArgs, GetArgs, PutArgs, ScanArgs};
 use super::output::{Field, Output};
+use super::text::excerpt;
 
 /// Settle a commit whose outcome is unknown; exit code 1 if it is not committed.
 ///
@@ -23,7 +25,10 @@ pub struct OutcomeArgs {
 }
 
 pub async fn get(client: &TxnClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
-    let Some(entry) = client.get_entry(out.form.parse(&args.key)?).await? else {
+    let Some(ExactEntry {
+        entry, expires_at_ms, ..
+    }) = client.get_exact_entry(out.form.parse(&args.key)?).await?
+    else {
         eprintln!("not found");
         return Ok(false);
     };
@@ -31,6 +36,7 @@ pub async fn get(client: &TxnClient, out: &mut Output<impl Write>, args: &GetArg
     if args.meta || out.is_json() {
         row.extend(meta_fields(Some(&entry)));
     }
+    row.extend(exact_expiry_field(expires_at_ms).filter(|_| out.is_json()));
     out.row(row)?;
     Ok(true)
 }
@@ -40,7 +46,10 @@ pub async fn put(client: &TxnClient, out: &Output<impl Write>, args: &PutArgs) -
     if let Some(ttl) = args.ttl()? {
         put = put.with_ttl(ttl);
     }
-    write(client, put).await
+    if let Some(ttl_ms) = args.ttl_ms {
+        put = put.with_ttl_ms(ttl_ms);
+    }
+    write(client, if args.keep_ttl { put.keep_ttl() } else { put }).await
 }
 
 pub async fn del(client: &TxnClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
@@ -65,16 +74,23 @@ pub async fn del_range(
 }
 
 pub async fn scan(client: &TxnClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
-    let (form, shows_meta) = (out.form, args.meta || out.is_json());
+    let (form, is_json) = (out.form, out.is_json());
     let range = args.range(form)?;
-    let entries = client.snapshot(client.timestamp().await?).scan_entries(range, args.options());
-    let rows = entries.map_ok(|entry| {
-        let mut row = args.row(form, &entry.key, &entry.value);
-        if shows_meta {
-            row.extend(meta_fields(Some(&entry)));
-        }
-        row
-    });
+    let entries = client
+        .snapshot(client.timestamp().await?)
+        .scan_exact_entries(range, args.options());
+    let rows = entries.map_ok(
+        |ExactEntry {
+             entry, expires_at_ms, ..
+         }| {
+            let mut row = args.row(form, &entry.key, &entry.value);
+            if args.meta || is_json {
+                row.extend(meta_fields(Some(&entry)));
+            }
+            row.extend(exact_expiry_field(expires_at_ms).filter(|_| is_json));
+            row
+        },
+    );
     args.print(out, rows).await
 }
 
@@ -112,6 +128,18 @@ pub fn meta_fields(entry: Option<&Entry>) -> [Field; 2] {
         commit_ts_field(commit_ts),
         ("expires_at", expires_at.map_or(Value::Null, Value::from)),
     ]
+}
+
+/// Returns a field only if `expires_at` is rounded.
+pub fn exact_expiry_field(expires_at_ms: Option<u64>) -> Option<Field> {
+    expires_at_ms
+        .filter(|ms| !ms.is_multiple_of(1000))
+        .map(|ms| ("expires_at_ms", ms.into()))
+}
+
+pub fn integer<T: FromStr>(verb: &str, text: &str) -> anyhow::Result<T> {
+    let number = text.parse::<T>().ok();
+    number.with_context(|| format!("`{verb}` expects a 64-bit integer in decimal digits, not {}", excerpt(text)))
 }
 
 /// Uses a batch, which does not conflict with other writers of the key.

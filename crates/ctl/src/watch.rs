@@ -13,6 +13,7 @@ use super::output::{self, Field, Output};
 use super::point_in_time::{self, PointInTime};
 use super::range::RangeArgs;
 use super::text::Form;
+use super::txn_data::exact_expiry_field;
 
 /// A watch that reports no progress for this long, beyond its progress interval, causes a warning.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
@@ -119,8 +120,10 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
                 ("checkpoint_ts", batch.checkpoint.0.into()),
             ])?;
         }
-        for (index, change) in batch.changes.iter().enumerate().take(left) {
+        for (index, (change, details)) in batch.changes.iter().zip(watch.details()).enumerate().take(left) {
             let mut row = fields(out.form, change, watch_args.old_values && !batch.snapshot);
+            row.extend(exact_expiry_field(details.expires_at_ms));
+            row.extend(details.is_expiry.then_some(("is_expiry", true.into())));
             row.push(("checkpoint_ts", checkpoint_after(&batch, index).0.into()));
             row.extend(batch.snapshot.then_some(("snapshot", true.into())));
             out.row(row)?;

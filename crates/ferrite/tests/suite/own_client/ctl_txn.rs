@@ -36,6 +36,13 @@ fn check_single_keys(cluster: &Cluster) {
     let left = expiring["expires_at"].as_u64().expect("an expiry") - WallTime::now().seconds();
     assert!((3000..3700).contains(&left), "{expiring}");
 
+    assert_eq!(run(cluster, "put --txn a 1 --ttl-ms 600123"), done);
+    let expiry_ms = base::Ts(object(cluster, "get --txn a", 0)["commit_ts"].as_u64().unwrap()).physical_ms() + 600_123;
+    assert_eq!(run(cluster, "put --txn a 2 --keep-ttl"), done);
+    let kept = object(cluster, "scan --txn --prefix a", 0);
+    let rounded_ms = 1000 * kept["expires_at"].as_u64().expect("an expiry");
+    assert_eq!(kept["expires_at_ms"].as_u64().unwrap_or(rounded_ms), expiry_ms);
+
     assert_eq!(run(cluster, "del --txn a"), done);
     assert_eq!(run(cluster, "scan --txn").1, "b\t2\n");
     assert_eq!(run(cluster, "get a").1, "raw\n");
