@@ -10,8 +10,8 @@ const WIDTH_MAX: usize = 110;
 /// The generator of docs/reference/cli.md finds the commands under the headings that end in "commands".
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Key commands", &["get", "put", "del", "scan", "del-range", "cas", "apply", "txn", "outcome", "watch", "feed"]),
-    ("Import and migration commands", &["import", "export", "migrate", "promote"]),
+    ("Key commands", &["get", "put", "del", "scan", "del-range", "cas", "apply", "txn", "outcome", "lock", "watch", "feed"]),
+    ("Import and migration commands", &["import", "export", "migrate", "switch-over", "promote"]),
     ("Backup commands", &["backup", "restore", "flashback", "job"]),
     ("Cluster commands", &["status", "store", "member", "safe-to-stop", "upgrade", "gc", "compact"]),
     ("Placement commands", &["region", "rule", "scheduler", "operator", "hot"]),

@@ -2,6 +2,7 @@
 //!
 //! Results go to standard output, as text or (`--json`) as one object per line. Diagnostics go to standard error.
 
+mod agent;
 mod apply;
 mod backup_key;
 mod backups;
@@ -18,6 +19,7 @@ mod help;
 mod inspect;
 mod jobs;
 mod keyspace;
+mod lease;
 mod listing;
 mod locks;
 mod member;
@@ -57,6 +59,7 @@ use futures::FutureExt;
 use output::Output;
 use text::Form;
 
+pub use agent::{AgentArgs, run_agent};
 pub use backup::redact_urls;
 pub use help::with_grouped_help;
 pub use offline::{LoadSettings, Settings};
@@ -149,11 +152,13 @@ pub enum Command {
     Scan(data::ScanArgs),
     Apply(apply::ApplyArgs),
     Outcome(txn_data::OutcomeArgs),
+    Lock(lease::LockArgs),
     Watch(watch::WatchArgs),
     Import(transfer::import::ImportArgs),
     Export(transfer::export::ExportArgs),
     Migrate(transfer::migrate::MigrateArgs),
     Promote(transfer::standby::promote::PromoteArgs),
+    SwitchOver(transfer::standby::switch_over::SwitchOverArgs),
     /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
     Status,
     SafeToStop(safe_to_stop::SafeToStopArgs),
@@ -253,6 +258,10 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
                 out,
             );
         }
+        Command::SwitchOver(switch) => {
+            let done = transfer::standby::switch_over::run(&args, &mut out, switch);
+            return finish(done.boxed_local().await, out);
+        }
         Command::Backup(backup) => return finish(backups::backup(&args, &mut out, backup).boxed_local().await, out),
         Command::Restore(restore) => return finish(backups::restore(&args, &mut out, restore).boxed_local().await, out),
         Command::Flashback(flashback) => return finish(flashback::run(&args, &mut out, flashback).boxed_local().await, out),
@@ -268,6 +277,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Encryption(keys) => return finish(encryption::run(&args, &mut out, keys).boxed_local().await, out),
         Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
         Command::Upgrade(upgrade) => return finish(upgrade::run(&args, &mut out, upgrade).boxed_local().await, out),
+        Command::Lock(lock) => return lease::run(&args, out, lock).boxed_local().await.map_err(advise),
         Command::Watch(watch) => return finish(watch::run(&args, &mut out, watch).boxed_local().await, out),
         _ => {}
     }
@@ -296,6 +306,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         | Command::Export(_)
         | Command::Migrate(_)
         | Command::Promote(_)
+        | Command::SwitchOver(_)
         | Command::Backup(_)
         | Command::Restore(_)
         | Command::Flashback(_)
@@ -320,7 +331,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Member(member) => member::run(&client, &mut out, &member, time).await,
         Command::Keyspace(_) | Command::Grant(_) | Command::Revoke(_) | Command::Grants(_) => unreachable!("served above"),
         Command::Feed(feed) => feed::run(&client, &mut out, &feed).boxed_local().await,
-        Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,
+        Command::Gc(ref gc) => gc::run(&args, &client, &mut out, gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
         Command::Status | Command::SafeToStop(_) | Command::Encryption(_) => unreachable!("served above, without a client"),
         Command::Tso => inspect::tso(&client, &mut out).await,
@@ -329,6 +340,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         | Command::Outcome(_)
         | Command::Mvcc { .. }
         | Command::Locks(_)
+        | Command::Lock(_)
         | Command::Watch(_)
         | Command::Upgrade(_)
         | Command::Offline(_)
@@ -350,8 +362,7 @@ async fn execute_on_txn_keys(args: &Args, out: &mut Output<impl Write>) -> anyho
         Command::Scan(scan) => txn_data::scan(&client, out, scan).await,
         Command::Apply(batch) => apply::run(&client, out, batch).await,
         Command::Outcome(outcome) => txn_data::outcome(&client, out, outcome).await,
-        Command::Txn(script) if script.retry => txn::run_with_retries(&client, out, timeout).await,
-        Command::Txn(_) => txn::run(&client, out).await,
+        Command::Txn(script) => txn::run(&client, out, script, timeout).await,
         Command::Mvcc { key } => locks::mvcc(&client, out, key).await,
         Command::Locks(locks) => locks::locks(&client, out, locks).await,
         _ => unreachable!("the command is on transactional keys"),

@@ -1,0 +1,118 @@
+//! Locks, from the shell and from Rust.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+
+use client::{Applied, Check, ClientOptions, LeaseOptions, TxnClient};
+use rustix::process::{Pid, Signal, kill_process};
+use test_cluster::{Cluster, TIMEOUT};
+
+use super::{ctl, try_ctl};
+
+/// A running `ferrite ctl lock`. Its script ends with its input.
+struct Holder {
+    process: Child,
+    output: BufReader<ChildStdout>,
+    token: u64,
+    guard: String,
+}
+
+impl Holder {
+    fn start(cluster: &Cluster, name: &str, ttl: &str) -> Holder {
+        let mut command = Command::new(test_cluster::ferrite());
+        command.args(["ctl", "--timeout", "60s", "--pd-addr", &cluster.endpoints()[0]]);
+        command.args(["lock", name, "--ttl", ttl, "--value", "ada", "--", "sh", "-c"]);
+        command.arg("echo $FERRITE_LOCK_TOKEN $FERRITE_LOCK_GUARD; read line; exit 7");
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (mut output, mut line) = (BufReader::new(process.stdout.take().unwrap()), String::new());
+        output.read_line(&mut line).unwrap();
+        let (token, guard) = line.trim().split_once(' ').expect("the script runs");
+        let (token, guard) = (token.parse().unwrap(), guard.to_owned());
+        Holder {
+            process,
+            output,
+            token,
+            guard,
+        }
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
+    }
+
+    /// Waits until the script has exited too.
+    fn exit_code(&mut self) -> Option<i32> {
+        self.output.read_to_end(&mut Vec::new()).unwrap();
+        self.process.wait().unwrap().code()
+    }
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let _may_have_exited = (self.process.kill(), self.process.wait());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_lock_has_one_holder_at_a_time() {
+    let cluster = Cluster::one(&[]);
+    let options = ClientOptions {
+        deadline: TIMEOUT,
+        ..Default::default()
+    };
+    let client = TxnClient::connect(&cluster.endpoints(), options).await.unwrap();
+    check_scripts(&cluster);
+    check_paused_holder(&cluster, &client).await;
+    check_renewal(&client).await;
+}
+
+fn check_scripts(cluster: &Cluster) {
+    let code = |line: &str| try_ctl(cluster, line).status.code();
+    let mut holder = Holder::start(cluster, "report", "1h");
+    assert_eq!(ctl(cluster, "lock report --holder"), "ada\n");
+    assert_eq!(code("lock report --wait 0 -- sh -c :"), Some(1));
+    let guarded = format!("apply if-value report {} add reports 1", holder.guard);
+    assert_eq!(code(&guarded), Some(0));
+    holder.process.stdin.take();
+    assert_eq!(holder.exit_code(), Some(7));
+    assert_eq!(code(&guarded), Some(1));
+    assert_eq!(code("lock report --wait 0 -- /no/such/program"), Some(2));
+
+    for (signal, expected) in [(Signal::TERM, Some(143)), (Signal::KILL, None)] {
+        assert_eq!(code("lock report --holder"), Some(1));
+        let mut holder = Holder::start(cluster, "report", "1h");
+        holder.signal(signal);
+        assert_eq!(holder.exit_code(), expected);
+    }
+}
+
+async fn check_paused_holder(cluster: &Cluster, client: &TxnClient) {
+    let mut paused = Holder::start(cluster, "leader", "1500ms");
+    paused.signal(Signal::STOP);
+    let options = LeaseOptions::new(Duration::from_secs(3600)).wait(TIMEOUT).value("bob");
+    let lease = client.lock("leader", options.clone()).await.unwrap();
+    assert!(lease.token().0 > paused.token);
+    paused.signal(Signal::CONT);
+    assert_eq!(paused.exit_code(), Some(2));
+    let guards = vec![lease.guard(), Check::value("leader", paused.guard.clone())];
+    let applied = client.apply(guards, Vec::new()).await.unwrap();
+    assert!(matches!(applied, Applied::CheckFailed { index: 1, .. }), "{applied:?}");
+
+    assert!(client.try_lock("leader", options.clone()).await.unwrap().is_none());
+    drop(lease);
+    assert!(client.lock("leader", options).await.unwrap().is_held());
+}
+
+/// A stall of the machine can cost a short lease, so this doubles the TTL until a lease outlives its own.
+async fn check_renewal(client: &TxnClient) {
+    for ttl in (0..6).map(|doublings| Duration::from_millis(500 << doublings)) {
+        if let Ok(lease) = client.lock("renewed", LeaseOptions::new(ttl).wait(ttl)).await
+            && tokio::time::timeout(ttl * 3 / 2, lease.lost()).await.is_err()
+            && lease.release().await.unwrap()
+        {
+            return;
+        }
+    }
+    panic!("no lease has outlived its TTL");
+}
