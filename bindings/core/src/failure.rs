@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt;
 
 use bytes::Bytes;
-use client::{Error, Hint, PdError, WatchError};
+use client::{AbortKind, Error, Hint, PdError, WatchError};
 
 use crate::Receipt;
 
@@ -42,6 +42,8 @@ pub enum Class {
     Internal = 14,
     /// The changes after a watch's checkpoint are no longer kept.
     TooOld = 15,
+    /// A lease that guards the transaction was not held at its commit.
+    LeaseLost = 16,
 }
 
 /// Why a call failed.
@@ -64,7 +66,7 @@ pub struct Failure {
 
 impl Class {
     /// All classes, in numeric order.
-    pub const ALL: [Class; 15] = [
+    pub const ALL: [Class; 16] = [
         Class::Retryable,
         Class::Deadline,
         Class::Conflict,
@@ -80,6 +82,7 @@ impl Class {
         Class::Closed,
         Class::Internal,
         Class::TooOld,
+        Class::LeaseLost,
     ];
 
     /// Returns the lowercase name.
@@ -100,6 +103,7 @@ impl Class {
             Class::Closed => "closed",
             Class::Internal => "internal",
             Class::TooOld => "too_old",
+            Class::LeaseLost => "lease_lost",
         }
     }
 }
@@ -155,6 +159,12 @@ impl Failure {
             message,
             "wait for every write of a transaction before its commit",
         )
+    }
+
+    pub(crate) fn unfinished_work() -> Failure {
+        let message = "the transaction was rolled back, because work that could still write was unfinished at its commit";
+        let hint = "wait for every task, promise or future that uses the transaction before it commits";
+        Failure::new(Class::Aborted, message, hint)
     }
 
     pub(crate) fn unfinished_rollback() -> Failure {
@@ -247,7 +257,11 @@ impl From<Error> for Failure {
         Failure {
             class,
             message,
-            hint: hint.advice(),
+            hint: match class {
+                Class::LeaseLost => "nothing was committed: stop the work that needs the lock, or acquire it again",
+                _ if token.is_some() => "pass the error's token to `outcome` before you repeat the write",
+                _ => hint.advice(),
+            },
             retryable: matches!(hint, Hint::Retry | Hint::RetryTransaction),
             key: match error {
                 Error::WriteConflict { key, .. }
@@ -302,6 +316,8 @@ fn class(error: &Error) -> Class {
         | Error::Tls { .. }
         | Error::WrongCluster { .. }
         | Error::BadKeyspace { .. } => Class::Configuration,
+        // The bindings accept only leases as guards.
+        Error::Refused { .. } if error.abort_kind() == Some(AbortKind::GuardFailed) => Class::LeaseLost,
         Error::Refused { .. } | Error::Protocol { .. } => Class::Refused,
     }
 }

@@ -11,6 +11,7 @@ mod batch;
 mod call;
 mod executor;
 mod failure;
+mod lease;
 mod local;
 pub mod options;
 pub mod packed;
@@ -26,13 +27,14 @@ pub use call::{
     Attended, Call, is_library_thread, poll_once, prepare, spawn, start, start_attended, start_together, wait, wait_for,
     wake_for_completions,
 };
-pub use client::{Applied, Change, ChangeBatch, ChangeKind, Check, Entry, Mutation, Outcome as CommitOutcome, ReadFrom};
+pub use client::{Applied, Change, ChangeDetails, ChangeKind, Check, Entry, Mutation, Outcome as CommitOutcome, ReadFrom};
 pub use failure::{Class, Failure};
+pub use lease::Lease;
 pub use raw::Raw;
-pub use reply::{Outcome, Reply, ttl_seconds};
+pub use reply::{Outcome, Reply, rounded_expiry_ms, ttl_seconds};
 pub use scan::{Scan, ScanRequest};
 pub use txn::{Receipt, Snap, Txn, Txns};
-pub use watch::Watch;
+pub use watch::{Changes, Watch};
 
 /// Returns the keys that start with `prefix`.
 pub fn prefix_range(prefix: Bytes) -> client::KeyRange {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use base::{Span, Ts};
 use client::{
-    Api, ClientOptions, KeyRange, Keyspace, LockWait, ReadFrom, RunOptions, ScanOptions, TlsOptions, TxnOptions, WatchOptions,
+    Api, ClientOptions, Isolation, KeyRange, Keyspace, LeaseOptions, LockWait, ReadFrom, RunOptions, ScanOptions, TlsOptions,
+    TxnOptions, WatchOptions,
 };
 
 use crate::Failure;
@@ -41,32 +42,40 @@ pub fn client(text: &str) -> Result<ClientOptions, Failure> {
 }
 
 /// Parses [`TxnOptions`], such as `pessimistic,lock-wait=no`.
-pub fn txn(text: &str) -> Result<TxnOptions, Failure> {
-    let mut options = TxnOptions::default();
+pub fn txn(text: &str) -> Result<(TxnOptions, Isolation), Failure> {
+    let (mut options, mut isolation) = Default::default();
     for (name, value) in pairs(text)? {
-        set_txn_option(&mut options, name, value, "")?;
+        set_txn_option(&mut options, &mut isolation, name, value, "")?;
     }
-    Ok(options)
+    Ok((options, isolation))
 }
 
 /// Parses [`RunOptions`]: `lock-after` and the options of [`txn`]. Here `deadline` is that of the whole run.
-pub fn run(text: &str) -> Result<RunOptions, Failure> {
-    let mut options = RunOptions::default();
+pub fn run(text: &str) -> Result<(RunOptions, Isolation), Failure> {
+    let (mut options, mut isolation) = (RunOptions::default(), Isolation::default());
     for (name, value) in pairs(text)? {
         match name {
             "deadline" => options.deadline = time(name, value)?,
             "lock-after" if value == "never" => options.lock_after = u32::MAX,
             "lock-after" => options.lock_after = parse(name, value, "a number of conflicts, or never")?,
-            _ => set_txn_option(&mut options.txn, name, value, ", lock-after")?,
+            _ => set_txn_option(&mut options.txn, &mut isolation, name, value, ", lock-after")?,
         }
     }
-    Ok(options)
+    Ok((options, isolation))
 }
 
 /// `other_names` ends the list of valid names in an error.
-fn set_txn_option(options: &mut TxnOptions, name: &str, value: &str, other_names: &str) -> Result<(), Failure> {
+fn set_txn_option(
+    options: &mut TxnOptions,
+    isolation: &mut Isolation,
+    name: &str,
+    value: &str,
+    other_names: &str,
+) -> Result<(), Failure> {
     match name {
         "pessimistic" => options.pessimistic = flag(name, value)?,
+        "serializable" if flag(name, value)? => *isolation = Isolation::Serializable,
+        "serializable" => *isolation = Isolation::Snapshot,
         "async-commit" => options.async_commit = flag(name, value)?,
         "one-phase" => options.one_phase = flag(name, value)?,
         "causal" => options.causal = flag(name, value)?,
@@ -79,11 +88,24 @@ fn set_txn_option(options: &mut TxnOptions, name: &str, value: &str, other_names
             }
         }
         _ => {
-            let known = format!("pessimistic, async-commit, one-phase, causal, deadline, lock-wait{other_names}");
+            let known = format!("pessimistic, serializable, async-commit, one-phase, causal, deadline, lock-wait{other_names}");
             return Err(unknown(name, &known));
         }
     }
     Ok(())
+}
+
+/// Parses [`LeaseOptions`], such as `ttl=30s,wait=0`.
+pub fn lease(text: &str) -> Result<LeaseOptions, Failure> {
+    let (mut options, mut wait) = (LeaseOptions::default(), Duration::MAX);
+    for (name, value) in pairs(text)? {
+        match name {
+            "ttl" => options = LeaseOptions::new(time(name, value)?),
+            "wait" => wait = time(name, value)?,
+            _ => return Err(unknown(name, "ttl, wait")),
+        }
+    }
+    Ok(options.wait(wait))
 }
 
 /// Parses [`WatchOptions`], such as `snapshot,progress-interval=1s`, and returns them with the range to watch. With `match=prefix`
@@ -216,18 +238,18 @@ mod tests {
         assert_eq!(options.api, Api::V2(Keyspace::Id(7)));
         assert_eq!((options.batch_commands, options.connections), (false, 2));
         assert_eq!(client("").expect("good").api, Api::V1);
-        let options = txn("pessimistic,lock-wait=50ms,one-phase=false").expect("good");
+        let (options, _) = txn("pessimistic,lock-wait=50ms,one-phase=false").expect("good");
         assert!(options.pessimistic && !options.one_phase && options.async_commit);
         assert_eq!(options.lock_wait, LockWait::For(Duration::from_millis(50)));
-        assert_eq!(txn("lock-wait=no").expect("good").lock_wait, LockWait::No);
+        assert_eq!(txn("lock-wait=no").expect("good").0.lock_wait, LockWait::No);
     }
 
     #[test]
     fn deadline_of_a_run_covers_all_attempts() {
-        let options = run("pessimistic,deadline=2s,lock-after=1").expect("valid");
+        let (options, _) = run("pessimistic,deadline=2s,lock-after=1").expect("valid");
         assert_eq!((options.deadline, options.txn.deadline), (Duration::from_secs(2), None));
         assert_eq!((options.txn.pessimistic, options.lock_after), (true, 1));
-        assert_eq!(run("lock-after=never").expect("valid").lock_after, u32::MAX);
+        assert_eq!(run("lock-after=never").expect("valid").0.lock_after, u32::MAX);
         assert!(run("attempts=3").expect_err("unknown").message.contains("lock-after"));
         assert!(txn("lock-after=1").is_err());
     }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use client::{Entry, Error, Hint, KeyRange, Pair, ScanOptions};
+use client::{Error, ExactEntry, Hint, KeyRange, Pair, ScanOptions};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
@@ -53,7 +53,7 @@ type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Pages, Failure>> + Send + 
 /// An open scan, by the type of its items.
 pub(crate) enum Pages {
     Pairs(State<Pair>),
-    Entries(State<Entry>),
+    Entries(State<ExactEntry>),
 }
 
 pub(crate) struct State<T> {
@@ -124,8 +124,10 @@ impl Pages {
         Pages::Pairs(State::new(pairs, |pair: &Pair| pair.0.len() + pair.1.len()))
     }
 
-    pub fn entries(entries: Items<Entry>) -> Pages {
-        Pages::Entries(State::new(entries, |entry: &Entry| entry.key.len() + entry.value.len()))
+    pub fn entries(entries: Items<ExactEntry>) -> Pages {
+        Pages::Entries(State::new(entries, |exact: &ExactEntry| {
+            exact.entry.key.len() + exact.entry.value.len()
+        }))
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use client::{ChangeBatch, KeyRange, WatchError, WatchOptions};
+use client::{ChangeBatch, ChangeDetails, KeyRange, WatchError, WatchOptions};
 use futures::StreamExt;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use tokio::sync::{Mutex, watch};
 
 use crate::local::{Client, Local};
@@ -17,6 +17,12 @@ pub struct Watch {
     start: u64,
 }
 
+/// A batch, and the details of each of its changes.
+pub struct Changes {
+    pub batch: ChangeBatch,
+    pub details: Vec<ChangeDetails>,
+}
+
 struct Handle {
     state: Arc<Mutex<State>>,
     is_closed: watch::Sender<bool>,
@@ -24,9 +30,9 @@ struct Handle {
 
 struct State {
     /// The failure that ended the watch, once there is one.
-    batches: Result<BoxStream<'static, Result<ChangeBatch, WatchError>>, Failure>,
+    batches: Result<BoxStream<'static, Result<Changes, WatchError>>, Failure>,
     /// The last batch, and the number of batches so far.
-    last: Option<Arc<ChangeBatch>>,
+    last: Option<Arc<Changes>>,
     count: u64,
 }
 
@@ -42,10 +48,15 @@ impl Watch {
         let watch = open(handle.get()?, range, options).await?;
         // The client may have been closed just before it knew of this watch.
         handle.get()?;
-        Ok(Reply::Watch(Watch::of(watch.checkpoint().0, watch.boxed())))
+        let start = watch.checkpoint().0;
+        let batches = stream::unfold(watch, |mut watch| async move {
+            let (batch, details) = (watch.next().await?, watch.details().to_vec());
+            Some((batch.map(|batch| Changes { batch, details }), watch))
+        });
+        Ok(Reply::Watch(Watch::of(start, batches.boxed())))
     }
 
-    fn of(start: u64, batches: BoxStream<'static, Result<ChangeBatch, WatchError>>) -> Watch {
+    fn of(start: u64, batches: BoxStream<'static, Result<Changes, WatchError>>) -> Watch {
         let state = State {
             batches: Ok(batches),
             last: None,
@@ -99,7 +110,7 @@ impl Watch {
 }
 
 impl State {
-    async fn next(&mut self, received: Option<u64>) -> Result<Arc<ChangeBatch>, Failure> {
+    async fn next(&mut self, received: Option<u64>) -> Result<Arc<Changes>, Failure> {
         if let Some(last) = self
             .last
             .clone()
@@ -118,22 +129,25 @@ impl State {
 #[cfg(test)]
 mod tests {
     use base::Ts;
-    use futures::stream;
 
     use super::*;
     use crate::Class;
 
-    fn progress(checkpoint: u64) -> Result<ChangeBatch, WatchError> {
-        Ok(ChangeBatch {
+    fn progress(checkpoint: u64) -> Result<Changes, WatchError> {
+        let batch = ChangeBatch {
             changes: Vec::new(),
             checkpoint: Ts(checkpoint),
             snapshot: false,
+        };
+        Ok(Changes {
+            batch,
+            details: Vec::new(),
         })
     }
 
     fn checkpoint(next: impl Future<Output = Outcome>) -> Result<u64, Class> {
         match crate::wait(next).map_err(|failure| failure.class)? {
-            Reply::Batch(batch) => Ok(batch.checkpoint.0),
+            Reply::Batch(changes) => Ok(changes.batch.checkpoint.0),
             _ => panic!("not a batch"),
         }
     }

@@ -10,9 +10,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Applied, ChangeBatch, ChangeKind, Check, Entry, KeyRange, Mutation, Pair};
+use client::{Applied, ChangeKind, Check, Entry, KeyRange, Mutation, Pair};
 
-use crate::{CommitOutcome, Expiry, Failure, Receipt, Reply, ScanRequest};
+use crate::{Changes, CommitOutcome, Expiry, Failure, Lease, Receipt, Reply, ScanRequest};
 
 /// Reads arguments.
 pub(crate) struct Reader<'a>(&'a [u8]);
@@ -86,12 +86,16 @@ impl<'a> Reader<'a> {
         self.u64().map(Duration::from_millis)
     }
 
-    /// Reads `kind: u8` (0 never, 1 a TTL in milliseconds, 2 Unix seconds) and `number: u64`.
+    /// Reads `kind: u8` (0 never, 1 a TTL in milliseconds, 2 Unix seconds, 3 an exact TTL, 4 Unix milliseconds, 5 kept) and
+    /// `number: u64`.
     pub fn expiry(&mut self) -> Result<Expiry, Failure> {
         match (self.u8()?, self.u64()?) {
             (0, _) => Ok(Expiry::Never),
             (1, ttl_ms) => Ok(Expiry::After(Duration::from_millis(ttl_ms))),
             (2, expires_at) => Ok(Expiry::At(expires_at)),
+            (3, ttl_ms) => Ok(Expiry::AfterMs(ttl_ms)),
+            (4, expires_at_ms) => Ok(Expiry::AtMs(expires_at_ms)),
+            (5, _) => Ok(Expiry::Kept),
             _ => Err(malformed()),
         }
     }
@@ -195,14 +199,15 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes a list of `key, value, commit_ts: u64, expires_at: u64` (0 for none).
-    fn entries(&mut self, entries: &[Entry]) {
+    /// Writes a list of `key, value, commit_ts: u64, expires_at: u64, expires_at_ms: u64` (0 for none).
+    fn entries<'e>(&mut self, entries: impl ExactSizeIterator<Item = (&'e Entry, Option<u64>)>) {
         self.count(entries.len());
-        for entry in entries {
+        for (entry, expires_at_ms) in entries {
             self.bytes(&entry.key);
             self.bytes(&entry.value);
             self.u64(entry.commit_ts.0);
             self.u64(entry.expires_at.unwrap_or(0));
+            self.u64(expires_at_ms.unwrap_or(0));
         }
     }
 
@@ -221,6 +226,16 @@ impl<'a> Writer<'a> {
         self.u64(checkpoint);
     }
 
+    /// Writes a reply of kind 14: `handle: u64, token: u64, key, record`.
+    pub fn lease(&mut self, handle: u64, lease: &Lease) {
+        self.u8(0);
+        self.u8(14);
+        self.u64(handle);
+        self.u64(lease.token);
+        self.bytes(&lease.key);
+        self.bytes(&lease.record);
+    }
+
     /// Writes a reply. The kinds are:
     /// - 0: no result
     /// - 1: `value: optional`
@@ -233,6 +248,7 @@ impl<'a> Writer<'a> {
     /// - 10: `entries`
     /// - 11: the fields that [`Writer::applied`] lists
     /// - 12: `state: u8` (0 committed, 1 rolled back, 2 too old), `commit_ts: u64` (0 unless committed)
+    /// - 13: `flag: u8`
     pub fn reply(&mut self, reply: Reply) {
         self.u8(0);
         match reply {
@@ -271,22 +287,29 @@ impl<'a> Writer<'a> {
             Reply::Batch(batch) => self.batch(&batch),
             Reply::Entries(entries) => {
                 self.u8(10);
-                self.entries(&entries);
+                self.entries(entries.iter().map(|exact| (&exact.entry, exact.expires_at_ms)));
             }
             Reply::Applied(applied) => self.applied(&applied),
             Reply::Settled(outcome) => self.settled(outcome),
-            Reply::Raw(_) | Reply::Txns(_) | Reply::Txn(_) | Reply::Watch(_) => unreachable!("handles are kept by the hub"),
+            Reply::Flag(flag) => {
+                self.u8(13);
+                self.u8(u8::from(flag));
+            }
+            Reply::Lease(_) | Reply::Raw(_) | Reply::Txns(_) | Reply::Txn(_) | Reply::Watch(_) => {
+                unreachable!("handles are kept by the hub")
+            }
         }
     }
 
     /// Writes `checkpoint: u64, snapshot: u8` and a list of changes. Each is `kind: u8` (0 put, 1 delete, 2 range deletion, 3
-    /// ingestion), `key, end_key, value, old_value: optional, commit_ts: u64, start_ts: u64, expires_at: u64` (0 for none).
-    fn batch(&mut self, batch: &ChangeBatch) {
+    /// ingestion), `key, end_key, value, old_value: optional, commit_ts: u64, start_ts: u64, expires_at: u64` (0 for none),
+    /// `expires_at_ms: u64, is_expiry: u8`.
+    fn batch(&mut self, Changes { batch, details }: &Changes) {
         self.u8(9);
         self.u64(batch.checkpoint.0);
         self.u8(u8::from(batch.snapshot));
         self.count(batch.changes.len());
-        for change in &batch.changes {
+        for (change, details) in batch.changes.iter().zip(details) {
             self.u8(match change.kind {
                 ChangeKind::Put => 0,
                 ChangeKind::Delete => 1,
@@ -300,6 +323,8 @@ impl<'a> Writer<'a> {
             self.u64(change.commit_ts.0);
             self.u64(change.start_ts.0);
             self.u64(change.expires_at.unwrap_or(0));
+            self.u64(details.expires_at_ms.unwrap_or(0));
+            self.u8(u8::from(details.is_expiry));
         }
     }
 
@@ -317,7 +342,7 @@ impl<'a> Writer<'a> {
             Applied::CheckFailed { index, current } => {
                 self.u8(0);
                 self.count(*index);
-                self.entries(current.as_slice());
+                self.entries(current.iter().map(|entry| (entry, crate::rounded_expiry_ms(entry))));
             }
         }
     }

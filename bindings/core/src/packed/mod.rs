@@ -18,7 +18,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::Notify;
 
-use crate::{Call, Failure, Outcome, Raw, Reply, Scan, Snap, Txn, Txns, Watch, options};
+use crate::{Call, Failure, Lease, Outcome, Raw, Reply, Scan, Snap, Txn, Txns, Watch, options};
 use codec::{Reader, Writer};
 
 /// How often a blocking call checks whether its thread was interrupted.
@@ -33,6 +33,7 @@ enum Handle {
     Txn(Txn),
     Scan(Scan),
     Watch(Watch),
+    Lease(Lease),
 }
 
 /// One program's handles, calls in flight and queued completions.
@@ -133,8 +134,8 @@ impl Hub {
     }
 
     /// Runs an operation to completion on the caller's thread, and returns its frame. Cancels it if `is_interrupted` returns
-    /// true, which is checked before it starts and every 20 ms. A rollback is never cancelled, because interrupted threads use it to
-    /// clean up.
+    /// true, which is checked before it starts and every 20 ms. A rollback or release is never cancelled, because interrupted
+    /// threads use it to clean up.
     pub fn call(
         &'static self,
         handle: u64,
@@ -144,7 +145,7 @@ impl Hub {
     ) -> Vec<u8> {
         let mut work = self.work(self.find(handle), operation, arguments);
         let outcome = loop {
-            if operation != op::ROLLBACK && is_interrupted() {
+            if !matches!(operation, op::ROLLBACK | op::RELEASE) && is_interrupted() {
                 break Err(Failure::interrupted());
             }
             if let Some(outcome) = crate::wait_for(&mut work, INTERRUPTS_EVERY) {
@@ -171,7 +172,9 @@ impl Hub {
     /// Frees a handle. An unfinished transaction is rolled back.
     pub fn free(&self, handle: u64) {
         let freed = self.handles.write().expect("the lock is not poisoned").remove(&handle);
-        drop(freed);
+        if let Some(Handle::Txn(txn)) = freed {
+            txn.resume();
+        }
     }
 
     /// Cancels all calls and frees all handles, for a program that ends while its process continues.
@@ -276,6 +279,7 @@ impl Hub {
             Reply::Txns(txns) => writer.handle(self.keep(Handle::Txns(txns))),
             Reply::Txn(txn) => writer.handle(self.keep(Handle::Txn(txn))),
             Reply::Watch(watch) => writer.watch(watch.start(), self.keep(Handle::Watch(watch))),
+            Reply::Lease(lease) => writer.lease(self.keep(Handle::Lease(lease.clone())), &lease),
             other => writer.reply(other),
         }
     }
@@ -375,11 +379,19 @@ impl Hub {
             (op::GET_ENTRY, Some(Handle::Txn(txn))) => txn.get_entry(read.bytes()?).boxed(),
             (op::BATCH_GET_ENTRIES, Some(Handle::Snap(snap))) => snap.batch_get_entries(read.keys()?).boxed(),
             (op::SCAN_ENTRIES, Some(Handle::Snap(snap))) => self.keep_scan(snap.scan_entries(read.request()?)),
+            (op::LOCK, Some(Handle::Txns(txns))) => txns.lock(read.bytes()?, read.bytes()?, read.text()?).boxed(),
+            (op::HOLDER, Some(Handle::Txns(txns))) => txns.holder(read.bytes()?).boxed(),
+            (op::GUARD, Some(Handle::Txn(txn))) => txn.guard(read.bytes()?, read.bytes()?).boxed(),
+            (op::IS_HELD, Some(Handle::Lease(lease))) => futures::future::ok(Reply::Flag(lease.is_held())).boxed(),
+            (op::LOST, Some(Handle::Lease(lease))) => lease.lost().boxed(),
+            (op::RELEASE, Some(Handle::Lease(lease))) => lease.release().boxed(),
             (op::METRICS, Some(Handle::Raw(raw))) => text(raw.metrics()?),
             (op::METRICS, Some(Handle::Txns(txns))) => text(txns.metrics()?),
             (op::CLOSE, Some(Handle::Raw(raw))) => done(|| raw.close()),
             (op::CLOSE, Some(Handle::Txns(txns))) => done(|| txns.close()),
             (op::ACKNOWLEDGE, Some(Handle::Txn(txn))) => read.u64().map(|receipt| done(|| txn.acknowledge(receipt)))?,
+            (op::HOLD, Some(Handle::Txn(txn))) => read.u8().map(|is_unfinished| done(|| txn.hold(is_unfinished != 0)))?,
+            (op::RESUME, Some(Handle::Txn(txn))) => done(|| txn.resume()),
             (op::ABANDON, handle @ Some(Handle::Txn(_))) => {
                 let work = self.operate(handle, read.u8()?, read)?;
                 done(|| drop(work))
@@ -408,6 +420,7 @@ fn is_quick(handle: &Handle, operation: u8) -> bool {
         }
         op::BEGIN | op::SCAN | op::SNAPSHOT | op::WITH_DEADLINE | op::WITH_REPLICA_READS | op::METRICS => true,
         op::CLOSE | op::ACKNOWLEDGE | op::ABANDON | op::RUN | op::PUT_EXPIRING | op::SCAN_ENTRIES => true,
+        op::HOLD | op::RESUME | op::GUARD | op::IS_HELD => true,
         _ => false,
     }
 }

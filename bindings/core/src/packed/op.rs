@@ -92,3 +92,19 @@ pub const GET_ENTRY: u8 = 43;
 pub const BATCH_GET_ENTRIES: u8 = 44;
 /// Like [`SCAN`], on a snapshot. Its pages are entries.
 pub const SCAN_ENTRIES: u8 = 45;
+/// `is_unfinished: u8`, on a transaction; see [`crate::Txn::hold`]. Freeing the handle also ends the hold.
+pub const HOLD: u8 = 46;
+/// No arguments, on a transaction.
+pub const RESUME: u8 = 47;
+/// `key, value, options: text`, on a transactional client. Returns a lease.
+pub const LOCK: u8 = 48;
+/// `key`, on a transactional client.
+pub const HOLDER: u8 = 49;
+/// A lease's `key, record`, on a transaction.
+pub const GUARD: u8 = 50;
+/// No arguments. This and the next two apply to a lease, and return a flag.
+pub const IS_HELD: u8 = 51;
+/// No arguments.
+pub const LOST: u8 = 52;
+/// No arguments.
+pub const RELEASE: u8 = 53;

@@ -17,7 +17,7 @@ pub use self::queue::Receipt;
 pub use self::transaction::Txn;
 use crate::local::{Client, Local};
 use crate::scan::Pages;
-use crate::{Failure, Outcome, Reply, Scan, ScanRequest, Watch, options};
+use crate::{Failure, Lease, Outcome, Reply, Scan, ScanRequest, Watch, options};
 
 /// A client for transactions. Cheap to clone.
 #[derive(Clone)]
@@ -49,7 +49,10 @@ impl Txns {
     /// Returns [`Reply::Txn`] immediately. A transaction first contacts the cluster when it reads, locks or commits.
     pub fn begin(&self, options: String) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.get();
-        async move { Ok(Reply::Txn(Txn::new(client?.begin(options::txn(&options)?), None))) }
+        async move {
+            let (client, (options, isolation)) = (client?, options::txn(&options)?);
+            Ok(Reply::Txn(Txn::new(client.with_isolation(isolation).begin(options), None)))
+        }
     }
 
     /// Starts a run with the text form of [`options::run`], and immediately returns its first attempt as [`Reply::Txn`]. The
@@ -57,7 +60,8 @@ impl Txns {
     pub fn run(&self, options: String) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.get();
         async move {
-            let run = Box::new(client?.start_run(options::run(&options)?));
+            let (client, (options, isolation)) = (client?, options::run(&options)?);
+            let run = Box::new(client.with_isolation(isolation).start_run(options));
             attempt::begin(run).await
         }
     }
@@ -70,6 +74,23 @@ impl Txns {
             transaction::start_background_work().await;
             Ok(Reply::Applied(applied))
         }
+    }
+
+    /// Acquires a lock with the text form of [`options::lease`]. Returns [`Reply::Lease`].
+    pub fn lock(&self, key: Bytes, value: Bytes, options: String) -> impl Future<Output = Outcome> + Send + use<> {
+        let handle = self.0.clone();
+        async move {
+            let acquired = handle.get()?.lock(key, options::lease(&options)?.value(value)).await;
+            // Closing the client ends the wait.
+            handle.get()?;
+            Ok(Reply::Lease(Lease::new(acquired?)))
+        }
+    }
+
+    /// Returns the value of a lock's holder as [`Reply::Value`].
+    pub fn holder(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move { Ok(Reply::Value(client?.holder(key).await?)) }
     }
 
     /// Settles the commit that [`Failure::token`] identifies. Returns [`Reply::Settled`].
@@ -101,7 +122,7 @@ impl Txns {
         Ok(self.0.get()?.metrics().to_string())
     }
 
-    /// Ends the client's watches, and fails later calls on this handle. Everything else that was started continues.
+    /// Ends the client's watches and waits for locks, and fails later calls on this handle. Everything else continues.
     pub fn close(&self) {
         if let Some(client) = self.0.take() {
             client.close();
@@ -171,7 +192,7 @@ impl Snap {
     /// Returns [`Reply::Entries`].
     pub fn batch_get_entries(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
         let snap = self.clone();
-        async move { Ok(Reply::Entries(snap.taken().await?.batch_get_entries(keys).await?)) }
+        async move { Ok(Reply::Entries(snap.taken().await?.batch_get_exact_entries(keys).await?)) }
     }
 
     pub fn scan(&self, request: ScanRequest) -> Scan {
@@ -183,7 +204,7 @@ impl Snap {
     /// Creates a scan whose pages are [`Reply::Entries`].
     pub fn scan_entries(&self, request: ScanRequest) -> Scan {
         self.scan_with(request, |snapshot, request| {
-            Pages::entries(snapshot.scan_entries(request.range, request.options))
+            Pages::entries(snapshot.scan_exact_entries(request.range, request.options))
         })
     }
 

@@ -9,6 +9,10 @@
 //! **Unseen rejections.** `client` assumes that the caller has handled a rejected write, because Rust forces it to await the
 //! result. Other languages can start a call and ignore it. A rejection is therefore an *obstacle* to the commit, until the binding
 //! acknowledges its [`Receipt`]. That must happen before the commit is started, or the outcome would depend on a race.
+//!
+//! **Unfinished work.** A callback that the program has not waited for may write once an earlier call has completed. A binding
+//! therefore places a *hold* before the commit, and lifts it when those callbacks have run. A call during the hold proves that the
+//! commit would lack a part of the transaction, so the hold becomes an obstacle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -40,6 +44,8 @@ pub(super) enum Obstacle {
     Unstarted,
     /// A rollback to a savepoint has not completed.
     UnfinishedRollback,
+    /// Work that the program has not waited for could still write.
+    UnfinishedWork,
     Rejected(Box<Failure>),
 }
 
@@ -55,6 +61,8 @@ struct State {
     /// Those of `calls` that are not reads.
     exclusive: BTreeSet<u64>,
     last_commit: u64,
+    /// The entry of `calls` that holds a commit back.
+    hold: Option<u64>,
     dropped: BTreeMap<u64, Write>,
     /// Each obstacle and, if it was acknowledged while a commit was waiting, the value of `last` at that time.
     obstacles: BTreeMap<u64, (Obstacle, Option<u64>)>,
@@ -86,6 +94,8 @@ impl Queue {
         }
         if access == Access::Commit {
             state.last_commit = number;
+        } else {
+            fail_hold(state);
         }
         let queue = self.clone();
         Turn { queue, number, write }
@@ -97,7 +107,26 @@ impl Queue {
         state.last += 1;
         let number = state.last;
         state.obstacles.insert(number, (Obstacle::Unstarted, None));
+        fail_hold(state);
         self.receipt(number)
+    }
+
+    /// Holds the next commit back until [`Queue::resume`]. With `is_unfinished`, that commit fails instead.
+    pub fn hold(&self, is_unfinished: bool) {
+        let mut state = self.state();
+        if state.hold.is_none() {
+            state.last += 1;
+            let number = state.last;
+            state.calls.insert(number, None);
+            state.hold = Some(number);
+        }
+        if is_unfinished {
+            fail_hold(state);
+        }
+    }
+
+    pub fn resume(&self) {
+        lift_hold(self.state());
     }
 
     pub fn has_unstarted(&self) -> bool {
@@ -189,6 +218,7 @@ impl Turn {
             None => Ok(()),
             Some((Obstacle::Unstarted, _)) => Err(Failure::unstarted_write()),
             Some((Obstacle::UnfinishedRollback, _)) => Err(Failure::unfinished_rollback()),
+            Some((Obstacle::UnfinishedWork, _)) => Err(Failure::unfinished_work()),
             Some((Obstacle::Rejected(failure), _)) => Err(failure.unhandled()),
         }
     }
@@ -199,7 +229,11 @@ impl Drop for Turn {
         let mut state = self.queue.state();
         state.dropped.extend(self.write.take().map(|write| (self.number, write)));
         let ready = state.leave(self.number);
-        drop(state);
+        if self.number == state.last_commit {
+            lift_hold(state);
+        } else {
+            drop(state);
+        }
         ready.into_iter().for_each(Waker::wake);
     }
 }
@@ -227,6 +261,20 @@ impl fmt::Debug for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Receipt({})", self.number)
     }
+}
+
+/// Turns the hold, if there is one, into an obstacle.
+fn fail_hold(mut state: MutexGuard<'_, State>) {
+    if let Some(hold) = state.hold {
+        state.obstacles.insert(hold, (Obstacle::UnfinishedWork, None));
+        lift_hold(state);
+    }
+}
+
+fn lift_hold(mut state: MutexGuard<'_, State>) {
+    let ready = state.hold.take().map(|hold| state.leave(hold));
+    drop(state);
+    ready.into_iter().flatten().for_each(Waker::wake);
 }
 
 #[cfg(test)]
@@ -293,6 +341,30 @@ mod tests {
         receipt.acknowledge();
         assert!(early.check_obstacles().is_err_and(|failure| failure.class == Class::Exists));
         drop(early);
+        assert_eq!(commit(&queue), Ok(()));
+    }
+
+    #[test]
+    fn a_call_during_a_hold_fails_the_commit() {
+        for is_late in [false, true] {
+            let queue = Queue::default();
+            queue.hold(false);
+            let held = queue.join(Access::Commit, None);
+            assert!(!held.is_ready());
+            if !is_late {
+                queue.resume();
+            }
+            let _call = queue.join(Access::Read, None);
+            assert_eq!((held.is_ready(), held.check_obstacles().is_err()), (true, is_late));
+        }
+    }
+
+    #[test]
+    fn a_cancelled_commit_lifts_its_hold() {
+        let queue = Queue::default();
+        queue.hold(false);
+        drop(queue.join(Access::Commit, None));
+        assert!(queue.join(Access::Exclusive, None).is_ready());
         assert_eq!(commit(&queue), Ok(()));
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Error, KeyRange, Pair, Run, Savepoint, Transaction};
+use client::{Check, Error, KeyRange, Pair, Run, Savepoint, Transaction};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{RwLock, RwLockWriteGuard};
@@ -84,7 +84,7 @@ impl Txn {
     /// Returns [`Reply::Entries`] with at most one entry.
     pub fn get_entry(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
         self.read(|txn| {
-            txn.get_entry(key)
+            txn.get_exact_entry(key)
                 .map_ok(|entry| Reply::Entries(Vec::from_iter(entry)))
                 .boxed()
         })
@@ -135,6 +135,17 @@ impl Txn {
             Expiry::Never => txn.put(key, value).map_ok(|()| Reply::Done).boxed(),
             Expiry::After(ttl) => txn.put_with_ttl(key, value, ttl).map_ok(|()| Reply::Done).boxed(),
             Expiry::At(time) => txn.put_until(key, value, time).map_ok(|()| Reply::Done).boxed(),
+            Expiry::AfterMs(ttl_ms) => txn.put_with_ttl_ms(key, value, ttl_ms).map_ok(|()| Reply::Done).boxed(),
+            Expiry::AtMs(time_ms) => txn.put_until_ms(key, value, time_ms).map_ok(|()| Reply::Done).boxed(),
+            Expiry::Kept => txn.put_keeping_ttl(key, value).map_ok(|()| Reply::Done).boxed(),
+        }))
+    }
+
+    /// Lets the transaction commit only while a [`crate::Lease`] is held, even if this call is cancelled. Returns [`Reply::Done`].
+    pub fn guard(&self, key: Bytes, record: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| {
+            txn.guard(Check::value(key, record));
+            futures::future::ok(Reply::Done).boxed()
         }))
     }
 
@@ -227,6 +238,21 @@ impl Txn {
         Some(self.0.get().ok()?.queue.announce())
     }
 
+    /// Holds back the commit that the binding starts next, until [`Txn::resume`]. Any other call in between fails that commit. So
+    /// does `is_unfinished`, with which the binding reports that the program's work could still write.
+    pub fn hold(&self, is_unfinished: bool) {
+        if let Ok(shared) = self.0.get() {
+            shared.queue.hold(is_unfinished);
+        }
+    }
+
+    /// Lets a held commit continue. Call it once the callbacks of the earlier calls have run.
+    pub fn resume(&self) {
+        if let Ok(shared) = self.0.get() {
+            shared.queue.resume();
+        }
+    }
+
     /// Returns whether an announced write has not started.
     pub fn has_unstarted(&self) -> bool {
         self.0.get().is_ok_and(|shared| shared.queue.has_unstarted())
@@ -304,6 +330,10 @@ pub(super) async fn start_background_work() {
 
 impl Shared {
     fn join_to_end(&self, access: Access, by_run: bool) -> Result<Turn, Failure> {
+        if access != Access::Commit || self.is_attempt != by_run {
+            // A rollback or a misuse is no unfinished work.
+            self.queue.resume();
+        }
         match (self.is_attempt, by_run) {
             (true, false) => {
                 // The run must not commit what its function meant to roll back, even if the function ignores this failure.
