@@ -22,6 +22,10 @@ pub enum CheckKindCode {
     Value = 2,
     /// The key exists, and has not been written since the entry with `commit_ts`.
     CommitTs = 3,
+    /// The key is a counter of at least `value`, which is in decimal digits. An absent key counts as 0.
+    AtLeast = 4,
+    /// Likewise, of at most `value`.
+    AtMost = 5,
 }
 
 /// A condition on one key.
@@ -49,13 +53,19 @@ pub enum MutationKindCode {
     Min = 3,
     /// Raises a counter to `operand` if it is less.
     Max = 4,
+    /// A put that keeps the expiry of an existing key. Like a counter, it takes a TTL only if the key is absent.
+    PutKeepingTtl = 5,
 }
+
+/// Combine this with a mutation's kind by `|`. The expiry from `ttl_ms` is then not rounded up to a whole second, and `expires_at`
+/// is in milliseconds.
+pub const FERRITE_MUTATION_EXACT: u32 = 256;
 
 /// A change of one key.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct MutationParts {
-    /// A `ferrite_mutation_kind`.
+    /// A `ferrite_mutation_kind`, and optionally `FERRITE_MUTATION_EXACT`.
     pub kind: u32,
     pub key: Slice,
     /// The value of a put.
@@ -83,9 +93,12 @@ impl MutationParts {
     unsafe fn copy(&self) -> Result<Mutation, Failure> {
         // SAFETY: guaranteed by the caller.
         let (key, value) = unsafe { (self.key.copy(), self.value.copy()) };
-        let ttl = (self.ttl_ms > 0).then_some(Duration::from_millis(self.ttl_ms));
-        let expiry = Expiry::new(ttl, (self.expires_at > 0).then_some(self.expires_at))?;
-        binding::mutation(self.kind, key, value, self.operand, expiry)
+        let (ttl, time) = match self.kind & FERRITE_MUTATION_EXACT {
+            0 => (Expiry::After(Duration::from_millis(self.ttl_ms)), Expiry::At(self.expires_at)),
+            _ => (Expiry::AfterMs(self.ttl_ms), Expiry::AtMs(self.expires_at)),
+        };
+        let expiry = Expiry::one_of([(self.ttl_ms > 0).then_some(ttl), (self.expires_at > 0).then_some(time)])?;
+        binding::mutation(self.kind & !FERRITE_MUTATION_EXACT, key, value, self.operand, expiry)
     }
 }
 

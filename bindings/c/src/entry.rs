@@ -34,8 +34,8 @@ impl EntryParts {
     }
 }
 
-/// Like `ferrite_txn_put`, for a value that expires `ttl_ms` after the transaction's start, rounded up to a whole second of the
-/// clock. With 0, it never expires.
+/// Like `ferrite_txn_put`, for a value that expires `ttl_ms` after the commit, rounded up to a whole second of the clock.
+/// With 0, it never expires.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -84,6 +84,77 @@ pub unsafe extern "C" fn ferrite_txn_put_until(
                 Expiry::At(expires_at)
             };
             write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), expiry))
+        })
+    }
+}
+
+/// Like `ferrite_txn_put_with_ttl`, without rounding.
+///
+/// # Safety
+/// The rules at the top of this header apply.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_txn_put_with_ttl_ms(
+    txn: *const TxnHandle,
+    key: Slice,
+    value: Slice,
+    ttl_ms: u64,
+    done: Done,
+    user: *mut c_void,
+    call: *mut *mut CallHandle,
+) {
+    // SAFETY: the caller follows the rules at the top of the header.
+    unsafe {
+        launch(done, user, call, || {
+            let expiry = if ttl_ms == 0 { Expiry::Never } else { Expiry::AfterMs(ttl_ms) };
+            write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), expiry))
+        })
+    }
+}
+
+/// Like `ferrite_txn_put_until`, in milliseconds since the Unix epoch.
+///
+/// # Safety
+/// The rules at the top of this header apply.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_txn_put_until_ms(
+    txn: *const TxnHandle,
+    key: Slice,
+    value: Slice,
+    expires_at_ms: u64,
+    done: Done,
+    user: *mut c_void,
+    call: *mut *mut CallHandle,
+) {
+    // SAFETY: the caller follows the rules at the top of the header.
+    unsafe {
+        launch(done, user, call, || {
+            let expiry = if expires_at_ms == 0 {
+                Expiry::Never
+            } else {
+                Expiry::AtMs(expires_at_ms)
+            };
+            write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), expiry))
+        })
+    }
+}
+
+/// Like `ferrite_txn_put`, but reads the key and keeps its expiry. An absent key becomes permanent.
+///
+/// # Safety
+/// The rules at the top of this header apply.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_txn_put_keeping_ttl(
+    txn: *const TxnHandle,
+    key: Slice,
+    value: Slice,
+    done: Done,
+    user: *mut c_void,
+    call: *mut *mut CallHandle,
+) {
+    // SAFETY: the caller follows the rules at the top of the header.
+    unsafe {
+        launch(done, user, call, || {
+            write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), Expiry::Kept))
         })
     }
 }

@@ -15,6 +15,7 @@ mod batch;
 mod call;
 mod entry;
 mod handle;
+mod lease;
 mod raw;
 mod result;
 mod run;
@@ -26,5 +27,5 @@ mod watch;
 /// Returns the ABI version, which increases with each addition.
 #[unsafe(no_mangle)]
 pub extern "C" fn ferrite_abi_version() -> u32 {
-    7
+    8
 }

@@ -7,6 +7,7 @@ use binding::{Applied, Class, CommitOutcome, Failure, Outcome, Reply};
 
 use crate::entry::EntryParts;
 use crate::handle::{boxed, free};
+use crate::lease::LeaseHandle;
 use crate::raw::RawHandle;
 use crate::txn::{TxnHandle, TxnsHandle};
 use crate::value::{Pair, Slice};
@@ -59,6 +60,8 @@ pub enum ClassCode {
     Internal = 14,
     /// The changes after a watch's checkpoint are no longer kept.
     TooOld = 15,
+    /// A lease that guards the transaction was not held at its commit.
+    LeaseLost = 16,
 }
 
 /// A key's remaining time to live (TTL).
@@ -104,6 +107,7 @@ impl ClassCode {
             Class::Closed => ClassCode::Closed,
             Class::Internal => ClassCode::Internal,
             Class::TooOld => ClassCode::TooOld,
+            Class::LeaseLost => ClassCode::LeaseLost,
         }
     }
 }
@@ -121,12 +125,12 @@ impl ResultHandle {
             _ => Vec::new(),
         };
         let entries = match &outcome {
-            Ok(Reply::Entries(entries)) => entries.iter().map(EntryParts::of).collect(),
+            Ok(Reply::Entries(entries)) => entries.iter().map(|exact| EntryParts::of(&exact.entry)).collect(),
             Ok(Reply::Applied(Applied::CheckFailed { current, .. })) => current.iter().map(EntryParts::of).collect(),
             _ => Vec::new(),
         };
         let changes = match &outcome {
-            Ok(Reply::Batch(batch)) => batch.changes.iter().map(ChangeParts::of).collect(),
+            Ok(Reply::Batch(changes)) => changes.batch.changes.iter().map(ChangeParts::of).collect(),
             _ => Vec::new(),
         };
         let (message, hint, token) = match &outcome {
@@ -329,6 +333,38 @@ pub unsafe extern "C" fn ferrite_result_changes(result: *const ResultHandle, cou
     changes.as_ptr()
 }
 
+/// Returns the expiry of the entry or change at `index`, in milliseconds since the Unix epoch; 0 for never. That of a failed
+/// check's entry is rounded up to a whole second.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_expires_at_ms(result: *const ResultHandle, index: usize) -> u64 {
+    // SAFETY: guaranteed by the caller.
+    let found = match unsafe { reply(result) } {
+        Some(Reply::Entries(entries)) => entries.get(index).and_then(|exact| exact.expires_at_ms),
+        Some(Reply::Batch(changes)) => changes.details.get(index).and_then(|details| details.expires_at_ms),
+        Some(Reply::Applied(Applied::CheckFailed { current, .. })) => {
+            current.as_slice().get(index).and_then(binding::rounded_expiry_ms)
+        }
+        _ => None,
+    };
+    found.unwrap_or(0)
+}
+
+/// Returns true if the change at `index` is the delete of a key that had expired.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_is_expiry(result: *const ResultHandle, index: usize) -> bool {
+    // SAFETY: guaranteed by the caller.
+    match unsafe { reply(result) } {
+        Some(Reply::Batch(changes)) => changes.details.get(index).is_some_and(|details| details.is_expiry),
+        _ => false,
+    }
+}
+
 /// Returns true if a watch's batch has initial values. The checkpoint is 0 in all such batches but the last.
 ///
 /// # Safety
@@ -336,7 +372,7 @@ pub unsafe extern "C" fn ferrite_result_changes(result: *const ResultHandle, cou
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_is_snapshot(result: *const ResultHandle) -> bool {
     // SAFETY: guaranteed by the caller.
-    matches!(unsafe { reply(result) }, Some(Reply::Batch(batch)) if batch.snapshot)
+    matches!(unsafe { reply(result) }, Some(Reply::Batch(changes)) if changes.batch.snapshot)
 }
 
 /// Returns the result of `ferrite_raw_ttl` and stores the remaining time in `seconds`.
@@ -373,7 +409,8 @@ pub unsafe extern "C" fn ferrite_result_number(result: *const ResultHandle, numb
             Some(commit_ts.0)
         }
         Some(Reply::Count(count)) => Some(*count),
-        Some(Reply::Batch(batch)) => Some(batch.checkpoint.0),
+        Some(Reply::Batch(changes)) => Some(changes.batch.checkpoint.0),
+        Some(Reply::Flag(flag)) => Some(u64::from(*flag)),
         _ => None,
     };
     // SAFETY: guaranteed by the caller.
@@ -455,6 +492,20 @@ pub unsafe extern "C" fn ferrite_result_take_watch(result: *mut ResultHandle) ->
     }
 }
 
+/// Takes the lease from a result of `ferrite_txns_lock`. Returns NULL on later calls and for other results. Free it with
+/// `ferrite_lease_free`.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_take_lease(result: *mut ResultHandle) -> *mut LeaseHandle {
+    // SAFETY: guaranteed by the caller.
+    match unsafe { result.as_mut() }.and_then(|result| result.take(|reply| matches!(reply, Reply::Lease(_)))) {
+        Some(Reply::Lease(lease)) => boxed(LeaseHandle(lease)),
+        _ => null_mut(),
+    }
+}
+
 /// Frees a result and the data read from it. Handles taken from it stay valid.
 ///
 /// # Safety
@@ -485,6 +536,7 @@ pub extern "C" fn ferrite_class_name(class: u32) -> *const c_char {
         c"closed",
         c"internal",
         c"too_old",
+        c"lease_lost",
     ];
     names.get(class as usize).map_or(c"unknown", |name| *name).as_ptr()
 }

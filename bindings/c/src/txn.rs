@@ -106,8 +106,8 @@ pub unsafe extern "C" fn ferrite_txns_with_deadline(txns: *const TxnsHandle, mil
 
 /// Creates a transaction: `ferrite_result_take_txn`. It begins with its first read, lock or commit. `options` is NULL or a
 /// comma-separated list of `name=value`: `pessimistic`, `lock-wait` (`no`, `deadline`, or a time as `50ms`), `async-commit`,
-/// `one-phase`, `causal`, `deadline`. In a pessimistic transaction, use `ferrite_txn_get_for_update` to read keys that you will
-/// write.
+/// `one-phase`, `causal`, `deadline`, `serializable`. In a pessimistic transaction, use `ferrite_txn_get_for_update` to read keys
+/// that you will write.
 ///
 /// # Safety
 /// The rules at the top of this header apply.

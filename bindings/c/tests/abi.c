@@ -297,7 +297,7 @@ static void faults(const char *endpoint) {
     ferrite_call_cancel(NULL);
     CHECK(strcmp(ferrite_class_name(FERRITE_CLASS_CONFLICT), "conflict") == 0);
     CHECK(strcmp(ferrite_class_name(99), "unknown") == 0);
-    CHECK(ferrite_abi_version() == 7);
+    CHECK(ferrite_abi_version() == 8);
 }
 
 /* A commit succeeds without a rejected write only if the program has looked at its error. */
@@ -351,7 +351,7 @@ static void runs(ferrite_txns *txns) {
     CHECK(count == 1 && equal(current->value, "function") && current->commit_ts == committed && current->expires_at == 0);
     done(result);
 
-    ferrite_mutation invalid[] = {{.kind = FERRITE_MUTATION_KIND_MAX + 1}, {.key = text("run"), .ttl_ms = 1, .expires_at = 1}};
+    ferrite_mutation invalid[] = {{.kind = 99}, {.key = text("run"), .ttl_ms = 1, .expires_at = 1}};
     fails(RUN(ferrite_txns_apply, txns, NULL, 0, &invalid[0], 1), FERRITE_CLASS_CONFIGURATION);
     fails(RUN(ferrite_txns_apply, txns, NULL, 0, &invalid[1], 1), FERRITE_CLASS_CONFIGURATION);
     fails(ferrite_txns_run(txns, NULL, NULL, NULL), FERRITE_CLASS_CONFIGURATION);

@@ -27,6 +27,7 @@ struct held {
     ferrite_txn *txn;
     ferrite_snapshot *snapshot;
     ferrite_watch *watch;
+    ferrite_lease *lease;
 };
 
 /* An operation in flight. */
@@ -36,7 +37,7 @@ struct operation {
     ferrite_call *call;
     /* The name for the handle that it returns. */
     char *as;
-    bool is_swap, is_ttl, is_batch, is_apply, has_entries;
+    bool is_swap, is_ttl, is_batch, is_apply, is_expiry, has_entries;
     /* For a scan: the number of pairs after which it stops, and the pairs read so far. */
     ferrite_scan *scan;
     size_t stop, found;
@@ -156,6 +157,7 @@ static void let_go(struct held *held) {
     ferrite_txn_free(held->txn);
     ferrite_snapshot_free(held->snapshot);
     ferrite_watch_free(held->watch);
+    ferrite_lease_free(held->lease);
     free(held->name);
     free(held);
 }
@@ -267,6 +269,9 @@ static void print_changes(const ferrite_result *result) {
         }
         printf("%s:%llu:%llu:%llu", change->has_old_value ? "" : "-", (unsigned long long)change->commit_ts,
                (unsigned long long)change->start_ts, (unsigned long long)change->expires_at);
+        size_t index = (size_t)(change - changes);
+        printf(":%llu:%d", (unsigned long long)ferrite_result_expires_at_ms(result, index),
+               ferrite_result_is_expiry(result, index));
     }
 }
 
@@ -298,6 +303,8 @@ static void tell(struct operation *operation, ferrite_result *result) {
         hex(stdout, value);
     } else if (ferrite_result_checksum(result, &checksum)) {
         printf(" number=%llu", (unsigned long long)checksum.pairs);
+    } else if (operation->is_expiry) {
+        printf(" number=%llu", (unsigned long long)ferrite_result_expires_at_ms(result, 0));
     } else if (operation->is_ttl) {
         switch (ferrite_result_ttl(result, &told)) {
             case FERRITE_TTL_KIND_MISSING: printf(" ttl=missing"); break;
@@ -366,7 +373,9 @@ static void done(void *user, ferrite_result *result) {
         held->txns = ferrite_result_take_txns(result);
         held->txn = ferrite_result_take_txn(result);
         held->watch = ferrite_result_take_watch(result);
-        say(operation->id, "ok number=%llu", (unsigned long long)ferrite_watch_start(held->watch));
+        held->lease = ferrite_result_take_lease(result);
+        uint64_t first = held->lease != NULL ? ferrite_lease_token(held->lease) : ferrite_watch_start(held->watch);
+        say(operation->id, "ok number=%llu", (unsigned long long)first);
     } else {
         tell(operation, result);
     }
@@ -441,7 +450,7 @@ static bool start_snapshot(struct operation *o, const ferrite_snapshot *snapshot
         ferrite_snapshot_get(snapshot, with->key, done, o, &o->call);
     } else if (strcmp(verb, "batch_get") == 0) {
         ferrite_snapshot_batch_get(snapshot, with->keys, with->key_count, done, o, &o->call);
-    } else if (strcmp(verb, "get_entry") == 0) {
+    } else if (strcmp(verb, "get_entry") == 0 || o->is_expiry) {
         ferrite_snapshot_get_entry(snapshot, with->key, done, o, &o->call);
     } else if (strcmp(verb, "batch_get_entries") == 0) {
         ferrite_snapshot_batch_get_entries(snapshot, with->keys, with->key_count, done, o, &o->call);
@@ -460,10 +469,18 @@ static bool start_txn(struct operation *o, const ferrite_txn *txn, const char *v
         ferrite_txn_get_for_update(txn, with->key, done, o, &o->call);
     } else if (strcmp(verb, "batch_get_for_update") == 0) {
         ferrite_txn_batch_get_for_update(txn, with->keys, with->key_count, done, o, &o->call);
-    } else if (strcmp(verb, "get_entry") == 0) {
+    } else if (strcmp(verb, "get_entry") == 0 || o->is_expiry) {
         ferrite_txn_get_entry(txn, with->key, done, o, &o->call);
     } else if (strcmp(verb, "delete_range") == 0) {
         ferrite_txn_delete_range(txn, with->start, with->end, done, o, &o->call);
+    } else if (strcmp(verb, "guard") == 0) {
+        ferrite_txn_guard(txn, find(get(line, "lease"))->lease, done, o, &o->call);
+    } else if (strcmp(verb, "put_keeping_ttl") == 0) {
+        ferrite_txn_put_keeping_ttl(txn, with->key, with->value, done, o, &o->call);
+    } else if (flag(line, "exact") && get(line, "ttl_ms") != NULL) {
+        ferrite_txn_put_with_ttl_ms(txn, with->key, with->value, number(line, "ttl_ms"), done, o, &o->call);
+    } else if (flag(line, "exact")) {
+        ferrite_txn_put_until_ms(txn, with->key, with->value, number(line, "expires_at"), done, o, &o->call);
     } else if (strcmp(verb, "put") == 0 && get(line, "ttl_ms") != NULL) {
         ferrite_txn_put_with_ttl(txn, with->key, with->value, number(line, "ttl_ms"), done, o, &o->call);
     } else if (strcmp(verb, "put") == 0 && get(line, "expires_at") != NULL) {
@@ -563,8 +580,8 @@ static uint64_t next_number(const char **text) {
 }
 
 static void start_apply(struct operation *operation, const ferrite_txns *txns, const struct line *line) {
-    static const char *const check_kinds[] = {"exists", "absent", "value", "commit_ts", NULL};
-    static const char *const mutation_kinds[] = {"put", "delete", "add", "min", "max", NULL};
+    static const char *const check_kinds[] = {"exists", "absent", "value", "commit_ts", "at_least", "at_most", NULL};
+    static const char *const mutation_kinds[] = {"put", "delete", "add", "min", "max", "keep", NULL};
     const char *check_text = get(line, "checks"), *mutation_text = get(line, "mutations");
     size_t check_count = items(check_text), mutation_count = items(mutation_text);
     ferrite_check *checks = must(calloc(check_count + 1, sizeof *checks));
@@ -582,9 +599,15 @@ static void start_apply(struct operation *operation, const ferrite_txns *txns, c
         mutations[at].operand = (int64_t)next_number(&mutation_text);
         mutations[at].ttl_ms = next_number(&mutation_text);
         mutations[at].expires_at = next_number(&mutation_text);
+        mutations[at].kind |= next_number(&mutation_text) ? FERRITE_MUTATION_EXACT : 0;
+    }
+    const struct held *guarding = find(get(line, "lease"));
+    if (guarding != NULL) {
+        checks[check_count] = ferrite_lease_guard(guarding->lease);
     }
     operation->is_apply = true;
-    ferrite_txns_apply(txns, checks, check_count, mutations, mutation_count, done, operation, &operation->call);
+    size_t all_checks = check_count + (guarding != NULL);
+    ferrite_txns_apply(txns, checks, all_checks, mutations, mutation_count, done, operation, &operation->call);
     for (size_t at = 0; at < check_count; at++) {
         drop(checks[at].key), drop(checks[at].value);
     }
@@ -703,6 +726,7 @@ static bool start(struct operation *operation, const struct line *line) {
         operation->as = must(strdup(as));
     }
     operation->has_entries = strstr(dot, "_entr") != NULL;
+    operation->is_expiry = strcmp(dot, ".expiry") == 0;
     if (strcmp(line->operation, "raw.connect") == 0) {
         ferrite_raw_connect(get(line, "endpoints"), get(line, "options"), done, operation, &operation->call);
     } else if (strcmp(line->operation, "txns.connect") == 0) {
@@ -716,6 +740,10 @@ static bool start(struct operation *operation, const struct line *line) {
     } else if (on->watch != NULL) {
         operation->is_batch = true;
         ferrite_watch_next(on->watch, done, operation, &operation->call);
+    } else if (strcmp(dot, ".lost") == 0) {
+        ferrite_lease_lost(on->lease, done, operation, &operation->call);
+    } else if (strcmp(dot, ".release") == 0) {
+        ferrite_lease_release(on->lease, done, operation, &operation->call);
     } else if (on->txns == NULL) {
         return start_on(operation, on, dot + 1, line);
     } else if (strcmp(dot, ".begin") == 0) {
@@ -724,6 +752,14 @@ static bool start(struct operation *operation, const struct line *line) {
         return start_run(operation, on->txns, line);
     } else if (strcmp(dot, ".apply") == 0) {
         start_apply(operation, on->txns, line);
+    } else if (strcmp(dot, ".lock") == 0) {
+        ferrite_bytes key = bytes(line, "key"), value = bytes(line, "value");
+        ferrite_txns_lock(on->txns, key, value, get(line, "options"), done, operation, &operation->call);
+        drop(key), drop(value);
+    } else if (strcmp(dot, ".holder") == 0) {
+        ferrite_bytes key = bytes(line, "key");
+        ferrite_txns_holder(on->txns, key, done, operation, &operation->call);
+        drop(key);
     } else if (strcmp(dot, ".outcome") == 0) {
         ferrite_txns_outcome(on->txns, get(line, "token"), done, operation, &operation->call);
     } else if (strcmp(dot, ".timestamp") == 0) {
@@ -767,6 +803,8 @@ static void serve(const struct line *line) {
     } else if (strcmp(line->operation, "drop") == 0) {
         forget(get(line, "on"));
         say(line->id, "ok");
+    } else if (strcmp(line->operation, "lease.is_held") == 0 && on != NULL) {
+        say(line->id, "ok number=%d", ferrite_lease_is_held(on->lease));
     } else if (strcmp(line->operation, "txns.snapshot") == 0 && on != NULL) {
         const char *from = get(line, "read_from");
         uint32_t read_from = from == NULL                   ? FERRITE_READ_FROM_LEADER

@@ -14,7 +14,7 @@ namespace {
 using line = std::map<std::string, std::string>;
 using handle = std::variant<std::shared_ptr<ferrite::raw_client>, std::shared_ptr<ferrite::txn_client>,
                             std::shared_ptr<ferrite::snapshot>, std::shared_ptr<ferrite::transaction>,
-                            std::shared_ptr<ferrite::watch>>;
+                            std::shared_ptr<ferrite::watch>, std::shared_ptr<ferrite::lease>>;
 
 // `for (auto pair : client.batch_get(keys).get().value())` must not refer to a destroyed result.
 using fleeting = ferrite::result<ferrite::pairs>;
@@ -147,6 +147,8 @@ std::string told(const std::vector<ferrite::entry>& entries) {
 std::string told(const std::optional<ferrite::entry>& entry) {
     return entry ? told(std::vector<ferrite::entry>(1, *entry)) : " entries=";
 }
+std::string millis(std::optional<ferrite::time_ms> time) { return std::to_string(time ? time->time_since_epoch().count() : 0); }
+std::string told(const std::optional<ferrite::exact_entry>& entry) { return " number=" + millis(entry.value().expires_at_ms); }
 std::string told(const ferrite::applied& applied) {
     if (!applied.committed) {
         return " failed=" + std::to_string(applied.failed_check) + told(applied.current);
@@ -166,11 +168,13 @@ std::string told(const ferrite::outcome& outcome) {
 std::string told(const ferrite::change_batch& batch) {
     static const char* const kinds[] = {"put", "delete", "delete_range", "ingest"};
     std::string text;
-    for (const ferrite::change_view& change : batch) {
+    for (std::size_t at = 0; const ferrite::change_view& change : batch) {
         auto expires_at = change.expires_at.value_or(std::chrono::sys_seconds{}).time_since_epoch().count();
         text += std::string(text.empty() ? "" : ",") + kinds[static_cast<int>(change.kind)] + ":" + hex(change.key) + ":" +
                 hex(change.end_key) + ":" + hex(change.value) + ":" + (change.old_value ? hex(*change.old_value) : "-") + ":" +
                 std::to_string(change.commit_ts) + ":" + std::to_string(change.start_ts) + ":" + std::to_string(expires_at);
+        text.append(":").append(millis(batch.expires_at_ms(at))).append(batch.is_expiry(at) ? ":1" : ":0");
+        at++;
     }
     return told(batch.checkpoint()) + " snapshot=" + (batch.is_snapshot() ? "true" : "false") + " changes=" + text;
 }
@@ -288,11 +292,20 @@ std::chrono::sys_seconds time_of(const std::string& text) {
     return std::chrono::sys_seconds(std::chrono::seconds(std::stoll(text)));
 }
 
+ferrite::time_ms time_ms_of(const std::string& text) { return ferrite::time_ms(std::chrono::milliseconds(std::stoll(text))); }
+
+std::shared_ptr<ferrite::lease> lease_of(const line& line) {
+    std::lock_guard lock(guard);
+    return std::get<std::shared_ptr<ferrite::lease>>(handles.at(get(line, "lease")));
+}
+
 ferrite::check check_of(const std::vector<std::string>& fields) {
     std::string kind = fields.at(0), key = unhex(fields.at(1));
     if (kind == "exists") return ferrite::check::exists(key);
     if (kind == "absent") return ferrite::check::absent(key);
     if (kind == "value") return ferrite::check::value(key, unhex(fields.at(2)));
+    if (kind == "at_least") return ferrite::check::at_least(key, std::stoll(unhex(fields.at(2))));
+    if (kind == "at_most") return ferrite::check::at_most(key, std::stoll(unhex(fields.at(2))));
     return ferrite::check::commit_ts(key, std::stoull(fields.at(3)));
 }
 
@@ -300,10 +313,13 @@ ferrite::mutation mutation_of(const std::vector<std::string>& fields) {
     std::string kind = fields.at(0), key = unhex(fields.at(1));
     std::int64_t operand = std::stoll(fields.at(3));
     ferrite::mutation mutation = kind == "put"      ? ferrite::mutation::put(key, unhex(fields.at(2)))
+                                 : kind == "keep"   ? ferrite::mutation::put_keeping_ttl(key, unhex(fields.at(2)))
                                  : kind == "delete" ? ferrite::mutation::remove(key)
                                  : kind == "add"    ? ferrite::mutation::add(key, operand)
                                  : kind == "min"    ? ferrite::mutation::min(key, operand)
                                                     : ferrite::mutation::max(key, operand);
+    if (fields.at(6) == "1" && fields.at(5) != "0") return std::move(mutation).until_ms(time_ms_of(fields.at(5)));
+    if (fields.at(6) == "1") return std::move(mutation).with_ttl_ms(std::chrono::milliseconds(std::stoll(fields.at(4))));
     if (fields.at(4) != "0") return std::move(mutation).with_ttl(std::chrono::milliseconds(std::stoll(fields.at(4))));
     if (fields.at(5) != "0") return std::move(mutation).until(time_of(fields.at(5)));
     return mutation;
@@ -317,6 +333,9 @@ ferrite::call<ferrite::applied> start_apply(const ferrite::txn_client& client, c
     }
     for (const std::string& text : list(get(line, "mutations"))) {
         mutations.push_back(mutation_of(list(text, ':')));
+    }
+    if (line.contains("lease")) {
+        checks.push_back(lease_of(line)->guard());
     }
     return client.apply(checks, mutations);
 }
@@ -451,6 +470,10 @@ bool operate(const std::string& id, const std::string& operation, const line& li
     if (auto* watch = std::get_if<std::shared_ptr<ferrite::watch>>(&on)) {
         return answer(id, (*watch)->next()), true;
     }
+    if (auto* lease = std::get_if<std::shared_ptr<ferrite::lease>>(&on)) {
+        if (verb == "is_held") return say(id + " ok" + told((*lease)->is_held())), true;
+        return answer(id, verb == "lost" ? (*lease)->lost() : (*lease)->release()), true;
+    }
     if (auto* raw = std::get_if<std::shared_ptr<ferrite::raw_client>>(&on)) {
         auto& client = **raw;
         using maybe = std::optional<ferrite::bytes_view>;
@@ -485,6 +508,14 @@ bool operate(const std::string& id, const std::string& operation, const line& li
         if (verb == "metrics") return say(id + " ok value=" + hex(client.metrics())), true;
         if (verb == "close") return client.close(), say(id + " ok"), true;
         if (verb == "apply") return answer(id, start_apply(client, line)), true;
+        if (verb == "holder") return answer(id, client.holder(with.key)), true;
+        if (verb == "lock") {
+            auto keep = [name = get(line, "as")](ferrite::lease& lease) {
+                std::uint64_t token = lease.token();
+                return keeping<ferrite::lease>(name)(lease) + told(token);
+            };
+            return answer(id, client.lock(with.key, get(line, "options"), with.value), keep), true;
+        }
         if (verb == "outcome") return answer(id, client.outcome(get(line, "token"))), true;
         if (verb == "run") {
             std::uint64_t conflicts = line.contains("conflicts") ? std::stoull(get(line, "conflicts")) : 0;
@@ -513,6 +544,7 @@ bool operate(const std::string& id, const std::string& operation, const line& li
         if (verb == "get") return answer(id, (*snapshot)->get(with.key)), true;
         if (verb == "batch_get") return answer(id, (*snapshot)->batch_get(with.keys)), true;
         if (verb == "get_entry") return answer(id, (*snapshot)->get_entry(with.key)), true;
+        if (verb == "expiry") return answer(id, (*snapshot)->get_exact_entry(with.key)), true;
         if (verb == "batch_get_entries") return answer(id, (*snapshot)->batch_get_entries(with.keys)), true;
         if (verb == "scan_entries") {
             std::uint64_t limit = line.contains("limit") ? std::stoull(get(line, "limit")) : 0;
@@ -526,6 +558,13 @@ bool operate(const std::string& id, const std::string& operation, const line& li
         if (verb == "batch_get") return answer(id, txn.batch_get(with.keys)), true;
         if (verb == "batch_get_for_update") return answer(id, txn.batch_get_for_update(with.keys)), true;
         if (verb == "get_entry") return answer(id, txn.get_entry(with.key)), true;
+        if (verb == "expiry") return answer(id, txn.get_exact_entry(with.key)), true;
+        if (verb == "guard") return answer(id, txn.guard(*lease_of(line))), true;
+        if (verb == "put_keeping_ttl") return answer(id, txn.put_keeping_ttl(with.key, with.value)), true;
+        if (verb == "put" && line.contains("exact")) {
+            if (with.ttl) return answer(id, txn.put_with_ttl_ms(with.key, with.value, *with.ttl)), true;
+            return answer(id, txn.put_until_ms(with.key, with.value, time_ms_of(get(line, "expires_at")))), true;
+        }
         if (verb == "put" && line.contains("expires_at")) {
             return answer(id, txn.put_until(with.key, with.value, time_of(get(line, "expires_at")))), true;
         }

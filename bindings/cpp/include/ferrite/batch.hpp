@@ -15,6 +15,14 @@ public:
     static check value(bytes_view key, bytes_view expected) { return check(FERRITE_CHECK_KIND_VALUE, key, expected, 0); }
     /// The key exists, and has not been written since the entry with this commit timestamp.
     static check commit_ts(bytes_view key, std::uint64_t ts) { return check(FERRITE_CHECK_KIND_COMMIT_TS, key, {}, ts); }
+    /// The key is a counter of at least `bound`. An absent key counts as 0.
+    static check at_least(bytes_view key, std::int64_t bound) {
+        return check(FERRITE_CHECK_KIND_AT_LEAST, key, std::to_string(bound), 0);
+    }
+    /// The key is a counter of at most `bound`. An absent key counts as 0.
+    static check at_most(bytes_view key, std::int64_t bound) {
+        return check(FERRITE_CHECK_KIND_AT_MOST, key, std::to_string(bound), 0);
+    }
 
     ferrite_check raw() const { return {kind_, bytes_view(key_).raw(), bytes_view(value_).raw(), commit_ts_}; }
 
@@ -33,6 +41,10 @@ private:
 class mutation {
 public:
     static mutation put(bytes_view key, bytes_view value) { return mutation(FERRITE_MUTATION_KIND_PUT, key, value, 0); }
+    /// A put that keeps the expiry of an existing key. Like a counter, it takes a TTL only if the key is absent.
+    static mutation put_keeping_ttl(bytes_view key, bytes_view value) {
+        return mutation(FERRITE_MUTATION_KIND_PUT_KEEPING_TTL, key, value, 0);
+    }
     static mutation remove(bytes_view key) { return mutation(FERRITE_MUTATION_KIND_DELETE, key, {}, 0); }
     /// Adds `amount`, which may be negative, to a counter.
     static mutation add(bytes_view key, std::int64_t amount) { return mutation(FERRITE_MUTATION_KIND_ADD, key, {}, amount); }
@@ -49,11 +61,24 @@ public:
     /// Like with_ttl(), with a time. Without one, the value does not expire.
     [[nodiscard]] mutation until(std::optional<std::chrono::sys_seconds> expires_at) && {
         expires_at_ = detail::unix_seconds(expires_at);
+        exact_ = 0;
+        return std::move(*this);
+    }
+    /// Like with_ttl(), without rounding.
+    [[nodiscard]] mutation with_ttl_ms(std::chrono::milliseconds ttl) && {
+        ttl_ms_ = detail::life(ttl);
+        exact_ = FERRITE_MUTATION_EXACT;
+        return std::move(*this);
+    }
+    /// Like until(), to the millisecond.
+    [[nodiscard]] mutation until_ms(std::optional<time_ms> expires_at) && {
+        expires_at_ = detail::unix_millis(expires_at);
+        exact_ = FERRITE_MUTATION_EXACT;
         return std::move(*this);
     }
 
     ferrite_mutation raw() const {
-        return {kind_, bytes_view(key_).raw(), bytes_view(value_).raw(), operand_, ttl_ms_, expires_at_};
+        return {kind_ | exact_, bytes_view(key_).raw(), bytes_view(value_).raw(), operand_, ttl_ms_, expires_at_};
     }
 
 private:
@@ -64,6 +89,7 @@ private:
     std::string key_, value_;
     std::int64_t operand_;
     std::uint64_t ttl_ms_ = 0, expires_at_ = 0;
+    std::uint32_t exact_ = 0;
 };
 
 /// The result of txn_client::apply().

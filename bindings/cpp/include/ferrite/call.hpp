@@ -69,6 +69,7 @@ enum class kind : std::uint8_t {
     closed = FERRITE_CLASS_CLOSED,
     internal = FERRITE_CLASS_INTERNAL,
     too_old = FERRITE_CLASS_TOO_OLD,
+    lease_lost = FERRITE_CLASS_LEASE_LOST,
 };
 
 /// Why a call failed.

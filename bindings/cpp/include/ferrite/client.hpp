@@ -9,6 +9,7 @@
 
 #include <ferrite/batch.hpp>
 #include <ferrite/call.hpp>
+#include <ferrite/lease.hpp>
 #include <ferrite/values.hpp>
 
 #include <type_traits>
@@ -135,6 +136,22 @@ public:
         return entry_scan(ferrite_snapshot_scan_entries(handle_.get(), &raw));
     }
 
+    /// These three also return the expiries in milliseconds.
+    call<std::optional<exact_entry>> get_exact_entry(bytes_view key) const {
+        return call<std::optional<exact_entry>>::begin(
+            detail::optional_exact_entry, [&](auto... to) { ferrite_snapshot_get_entry(handle_.get(), key.raw(), to...); });
+    }
+    call<std::vector<exact_entry>> batch_get_exact_entries(std::span<const bytes_view> keys) const {
+        auto raw = detail::raw(keys);
+        return call<std::vector<exact_entry>>::begin(detail::all_exact_entries, [&](auto... to) {
+            ferrite_snapshot_batch_get_entries(handle_.get(), raw.data(), raw.size(), to...);
+        });
+    }
+    exact_entry_scan scan_exact_entries(const range& range) const {
+        ferrite_range raw = range.raw();
+        return exact_entry_scan(ferrite_snapshot_scan_entries(handle_.get(), &raw));
+    }
+
 private:
     detail::unique<ferrite_snapshot, ferrite_snapshot_free> handle_;
 };
@@ -161,19 +178,38 @@ public:
         return call<std::optional<entry>>::begin(detail::optional_entry,
                                                  [&](auto... to) { ferrite_txn_get_entry(handle_.get(), key.raw(), to...); });
     }
+    /// Like get_entry(), with the expiry in milliseconds.
+    call<std::optional<exact_entry>> get_exact_entry(bytes_view key) const {
+        return call<std::optional<exact_entry>>::begin(
+            detail::optional_exact_entry, [&](auto... to) { ferrite_txn_get_entry(handle_.get(), key.raw(), to...); });
+    }
     /// Locks a key and reads it. A pessimistic transaction reads the latest value.
     call<std::optional<value>> get_for_update(bytes_view key) { return read(ferrite_txn_get_for_update, key); }
     call<pairs> batch_get(std::span<const bytes_view> keys) const { return read(ferrite_txn_batch_get, keys); }
     call<pairs> batch_get_for_update(std::span<const bytes_view> keys) { return read(ferrite_txn_batch_get_for_update, keys); }
-    /// Sets a key. A pessimistic transaction locks it now, as with all writes. The value expires `ttl` after the transaction's
-    /// start, rounded up to a whole second of the clock. Without it, the key becomes permanent.
+    /// Sets a key. A pessimistic transaction locks it now, as with all writes. The value expires `ttl` after the commit,
+    /// rounded up to a whole second of the clock. Without it, the key becomes permanent.
     call<done> put(bytes_view key, bytes_view value, std::optional<std::chrono::milliseconds> ttl = {}) {
         return write(ferrite_txn_put_with_ttl, key.raw(), value.raw(), detail::life(ttl));
     }
-    /// Like put(), with a time. Pass entry::expires_at to change a value and keep its expiry.
+    /// Like put(), with a time.
     call<done> put_until(bytes_view key, bytes_view value, std::optional<std::chrono::sys_seconds> expires_at) {
         return write(ferrite_txn_put_until, key.raw(), value.raw(), detail::unix_seconds(expires_at));
     }
+    /// Like put(), without rounding.
+    call<done> put_with_ttl_ms(bytes_view key, bytes_view value, std::chrono::milliseconds ttl) {
+        return write(ferrite_txn_put_with_ttl_ms, key.raw(), value.raw(), detail::life(ttl));
+    }
+    /// Like put_until(), to the millisecond.
+    call<done> put_until_ms(bytes_view key, bytes_view value, std::optional<time_ms> expires_at) {
+        return write(ferrite_txn_put_until_ms, key.raw(), value.raw(), detail::unix_millis(expires_at));
+    }
+    /// Like put(), but reads the key and keeps its expiry. An absent key becomes permanent.
+    call<done> put_keeping_ttl(bytes_view key, bytes_view value) {
+        return write(ferrite_txn_put_keeping_ttl, key.raw(), value.raw());
+    }
+    /// Lets the transaction commit only while the lease is held. Otherwise the commit fails with kind::lease_lost.
+    call<done> guard(const lease& held) { return write(ferrite_txn_guard, held.handle_.get()); }
     call<done> batch_put(std::span<const pair_view> pairs) {
         auto raw = detail::raw(pairs);
         return write(ferrite_txn_batch_put, raw.data(), raw.size());
@@ -403,7 +439,7 @@ public:
     /// Ends the client's watches, and fails later calls on this object with kind::closed. Calls in flight continue.
     void close() { ferrite_txns_close(handle_.get()); }
 
-    /// Begins a transaction. Options are a comma-separated list of `name=value`: `pessimistic`, `lock-wait=50ms`; see
+    /// Begins a transaction. Options are a comma-separated list of `name=value`: `pessimistic`, `serializable`; see
     /// ferrite_client.h. In a pessimistic transaction, use get_for_update() to read keys that you will write.
     call<transaction> begin(const std::string& options = {}) const {
         return call<transaction>::begin(
@@ -435,6 +471,18 @@ public:
         return call<applied>::begin(detail::applied_of, [&](auto... to) {
             ferrite_txns_apply(handle_.get(), conditions.data(), conditions.size(), changes.data(), changes.size(), to...);
         });
+    }
+    /// Waits until the lock at `key` is free, and acquires it. Options are those of ferrite_txns_lock(), such as `ttl=30s,wait=0`.
+    /// Others can read `value` with holder().
+    call<lease> lock(bytes_view key, const std::string& options = {}, bytes_view value = {}) const {
+        return call<lease>::begin(
+            [](detail::result_ptr result) { return lease(ferrite_result_take_lease(result.get())); },
+            [&](auto... to) { ferrite_txns_lock(handle_.get(), key.raw(), value.raw(), options.c_str(), to...); });
+    }
+    /// Returns the value of a lock's holder, unless the lock is free.
+    call<std::optional<value>> holder(bytes_view key) const {
+        return call<std::optional<value>>::begin(detail::optional_value,
+                                                 [&](auto... to) { ferrite_txns_holder(handle_.get(), key.raw(), to...); });
     }
     /// Settles a commit or batch by its error::token. Unless it is already committed, this rolls it back permanently. It is safe
     /// to repeat.

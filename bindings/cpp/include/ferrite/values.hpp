@@ -77,6 +77,13 @@ struct entry {
     }
 };
 
+using time_ms = std::chrono::sys_time<std::chrono::milliseconds>;
+
+/// An entry with its exact expiry. entry::expires_at is rounded up to a whole second.
+struct exact_entry : entry {
+    std::optional<time_ms> expires_at_ms;
+};
+
 /// The outcome of a compare-and-swap.
 struct swapped {
     bool done;
@@ -127,6 +134,29 @@ inline std::optional<entry> optional_entry(result_ptr result) {
     return entry(*first);
 }
 
+inline std::optional<time_ms> expiry_ms(const ferrite_result* result, std::size_t at) {
+    if (std::uint64_t time = ferrite_result_expires_at_ms(result, at)) {
+        return time_ms(std::chrono::milliseconds(time));
+    }
+    return std::nullopt;
+}
+
+inline std::vector<exact_entry> all_exact_entries(result_ptr result) {
+    std::size_t count = 0;
+    const ferrite_entry* first = ferrite_result_entries(result.get(), &count);
+    std::vector<exact_entry> entries;
+    entries.reserve(count);
+    for (std::size_t at = 0; at < count; at++) {
+        entries.push_back({entry(first[at]), expiry_ms(result.get(), at)});
+    }
+    return entries;
+}
+
+inline std::optional<exact_entry> optional_exact_entry(result_ptr result) {
+    std::vector<exact_entry> entries = all_exact_entries(std::move(result));
+    return entries.empty() ? std::nullopt : std::optional(std::move(entries.front()));
+}
+
 inline swapped swap(result_ptr result) {
     bool done = ferrite_result_swapped(result.get());
     return {done, optional_value(std::move(result))};
@@ -153,6 +183,8 @@ constexpr std::uint64_t life(std::optional<std::chrono::milliseconds> ttl) {
 constexpr std::uint64_t unix_seconds(std::optional<std::chrono::sys_seconds> time) {
     return time ? static_cast<std::uint64_t>(std::max<std::chrono::seconds::rep>(1, time->time_since_epoch().count())) : 0;
 }
+
+constexpr std::uint64_t unix_millis(std::optional<time_ms> time) { return time ? life(time->time_since_epoch()) : 0; }
 
 inline ferrite_checksum checksum(result_ptr result) {
     ferrite_checksum sum{};
@@ -260,6 +292,7 @@ public:
 
 /// A scan of entries.
 using entry_scan = basic_scan<std::vector<entry>, detail::all_entries>;
+using exact_entry_scan = basic_scan<std::vector<exact_entry>, detail::all_exact_entries>;
 
 /// The kind of a change.
 enum class change_kind : std::uint8_t {
@@ -316,6 +349,10 @@ public:
     std::size_t size() const { return changes_.size(); }
     bool empty() const { return changes_.empty(); }
     const change_view& operator[](std::size_t at) const { return changes_[at]; }
+    /// Whether the change at `at` is the delete of a key that had expired.
+    bool is_expiry(std::size_t at) const { return ferrite_result_is_expiry(result_.get(), at); }
+    /// The exact expiry of the change at `at`.
+    std::optional<time_ms> expires_at_ms(std::size_t at) const { return detail::expiry_ms(result_.get(), at); }
     auto begin() const { return changes_.begin(); }
     auto end() const { return changes_.end(); }
 
