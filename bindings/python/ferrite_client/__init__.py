@@ -33,6 +33,7 @@ from .errors import (
     DeadlockError,
     ExistsError,
     FerriteError,
+    LeaseLostError,
     LockedError,
     NotFoundError,
     RefusedError,
@@ -40,6 +41,7 @@ from .errors import (
     TooOldError,
     UndeterminedError,
 )
+from .leases import Lease, LeaseStart
 from .runs import Outcome, RunOptions
 from .watch import Change, ChangeBatch, Watch
 
@@ -62,6 +64,9 @@ __all__ = [
     "EntryScan",
     "ExistsError",
     "FerriteError",
+    "Lease",
+    "LeaseLostError",
+    "LeaseStart",
     "LockedError",
     "Mutation",
     "NotFoundError",

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass
 from typing import NamedTuple
 
 
-class Entry(NamedTuple):
-    """A key with its value and the value's metadata."""
-
+class _EntryFields(NamedTuple):
     key: bytes
     value: bytes
     #: When the value was committed. It is 0 for a transaction's own write.
     commit_ts: int
-    #: When the value expires, in seconds since the Unix epoch.
+    #: When the value expires, in seconds since the Unix epoch, rounded up.
     expires_at: int | None
+
+
+class Entry(_EntryFields):
+    """A key with its value and the value's metadata."""
+
+    #: The expiry in milliseconds. It is not an item of the tuple. In the entry of a failed check, it is rounded up too.
+    expires_at_ms: int | None = None
 
 
 @dataclass(frozen=True)
@@ -44,42 +50,85 @@ class Check:
         """The key exists, and has not been written since the :class:`Entry` with this commit timestamp."""
         return Check((3, key, b"", commit_ts))
 
+    @staticmethod
+    def at_least(key: bytes, bound: int) -> Check:
+        """The key is a counter of at least ``bound``. An absent key counts as 0."""
+        return Check((4, key, b"%d" % operator.index(bound), 0))
+
+    @staticmethod
+    def at_most(key: bytes, bound: int) -> Check:
+        """The key is a counter of at most ``bound``. An absent key counts as 0."""
+        return Check((5, key, b"%d" % operator.index(bound), 0))
+
 
 @dataclass(frozen=True)
 class Mutation:
     """A change of one key, for :meth:`TxnClient.apply`.
 
     A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and max store their operand.
-    ``ttl`` and ``expires_at`` are those of :meth:`Transaction.put`. A counter takes them only when it is created.
+    The TTLs and expiry times are those of :meth:`Transaction.put`. A counter takes them only when it is created.
     """
 
-    #: The kind, the key, the value, the operand, the TTL and the expiry time.
-    _fields: tuple[int, bytes, bytes, int, float | None, int | None]
+    #: The kind, the key, the value, the operand and the forms of the expiry.
+    _fields: tuple[int, bytes, bytes, int, tuple[float | None, int | None, int | None, int | None]]
 
     @staticmethod
-    def put(key: bytes, value: bytes, *, ttl: float | None = None, expires_at: int | None = None) -> Mutation:
-        """Sets the key."""
-        return Mutation((0, key, value, 0, ttl, expires_at))
+    def put(
+        key: bytes,
+        value: bytes,
+        *,
+        ttl: float | None = None,
+        expires_at: int | None = None,
+        ttl_ms: int | None = None,
+        expires_at_ms: int | None = None,
+        keep_ttl: bool = False,
+    ) -> Mutation:
+        """Sets the key. With ``keep_ttl``, an existing key keeps its expiry, as a counter does."""
+        return Mutation((5 if keep_ttl else 0, key, value, 0, (ttl, expires_at, ttl_ms, expires_at_ms)))
 
     @staticmethod
     def delete(key: bytes) -> Mutation:
         """Deletes the key if it exists."""
-        return Mutation((1, key, b"", 0, None, None))
+        return Mutation((1, key, b"", 0, (None, None, None, None)))
 
     @staticmethod
-    def add(key: bytes, amount: int, *, ttl: float | None = None, expires_at: int | None = None) -> Mutation:
+    def add(
+        key: bytes,
+        amount: int,
+        *,
+        ttl: float | None = None,
+        expires_at: int | None = None,
+        ttl_ms: int | None = None,
+        expires_at_ms: int | None = None,
+    ) -> Mutation:
         """Adds ``amount``, which may be negative, to a counter."""
-        return Mutation((2, key, b"", amount, ttl, expires_at))
+        return Mutation((2, key, b"", amount, (ttl, expires_at, ttl_ms, expires_at_ms)))
 
     @staticmethod
-    def min(key: bytes, limit: int, *, ttl: float | None = None, expires_at: int | None = None) -> Mutation:
+    def min(
+        key: bytes,
+        limit: int,
+        *,
+        ttl: float | None = None,
+        expires_at: int | None = None,
+        ttl_ms: int | None = None,
+        expires_at_ms: int | None = None,
+    ) -> Mutation:
         """Lowers a counter to ``limit`` if it is greater."""
-        return Mutation((3, key, b"", limit, ttl, expires_at))
+        return Mutation((3, key, b"", limit, (ttl, expires_at, ttl_ms, expires_at_ms)))
 
     @staticmethod
-    def max(key: bytes, limit: int, *, ttl: float | None = None, expires_at: int | None = None) -> Mutation:
+    def max(
+        key: bytes,
+        limit: int,
+        *,
+        ttl: float | None = None,
+        expires_at: int | None = None,
+        ttl_ms: int | None = None,
+        expires_at_ms: int | None = None,
+    ) -> Mutation:
         """Raises a counter to ``limit`` if it is less."""
-        return Mutation((4, key, b"", limit, ttl, expires_at))
+        return Mutation((4, key, b"", limit, (ttl, expires_at, ttl_ms, expires_at_ms)))
 
 
 class Applied(NamedTuple):

@@ -11,13 +11,15 @@ from typing import Any, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from . import greenlets
-from ._native import Hub, Operation, Started
+from ._native import Hub, Operation, Started, Txn
 from ._native import Scan as NativeScan
 from .batches import Entry
 
 T = TypeVar("T")
 
 _hubs: WeakKeyDictionary[asyncio.AbstractEventLoop, Hub] = WeakKeyDictionary()
+#: The transactions whose commits are held back until an event loop has run.
+held_commits: dict[Txn, asyncio.AbstractEventLoop] = {}
 
 
 def _hub(loop: asyncio.AbstractEventLoop) -> Hub:
@@ -71,6 +73,9 @@ class Call(Generic[T]):
         if loop is not None and loop in _hubs:
             # What tasks of this thread began before may be what this call waits for.
             _hubs[loop].hand_over()
+            for txn, owner in held_commits.copy().items():
+                if owner is loop:
+                    txn.resume()
         waiters = greenlets.current()
         answer = self._operation.wait() if waiters is None else waiters.wait(self._operation)
         return answer if self._shape is None else self._shape(answer)
@@ -79,10 +84,10 @@ class Call(Generic[T]):
 class _Pages(Generic[T]):
     """The items of a scan, page by page."""
 
-    def __init__(self, native: NativeScan, source: object) -> None:
+    def __init__(self, native: NativeScan, read: Callable[..., Call[Any]]) -> None:
         self._native = native
-        #: A transaction that is forgotten ends.
-        self._source = source
+        #: Creates a call of the scan's source. It also keeps that alive, because a transaction that is forgotten ends.
+        self._read = read
         #: Read, but not given yet.
         self._pairs: deque[T] = deque()
 
@@ -97,11 +102,11 @@ class _Pages(Generic[T]):
 
     def page(self, pairs_max: int = 0) -> Call[list[T]]:
         """Reads up to ``pairs_max`` pairs, or about 1 MiB if it is 0. The page is empty at the end."""
-        return Call(_Reading(self, pairs_max))
+        return self._read(_Reading(self, pairs_max))
 
     def _more(self) -> Call[bool]:
         """Reads on; whether there was more."""
-        return Call(_Reading(self, 0), self._keep)
+        return self._read(_Reading(self, 0), self._keep)
 
     def _keep(self, page: list[T]) -> bool:
         self._pairs.extend(page)

@@ -12,9 +12,10 @@ from . import _native as extension
 from .batches import Applied, Check, Entry, Mutation
 from .calls import Call, EntryScan, Scan
 from .errors import ClosedError, FerriteError
+from .leases import Lease, LeaseStart
 from .runs import Outcome, Run, RunOptions
 from .watch import Watch
-from .writes import Commit, Rejections, Write
+from .writes import Activity, Commit, Tracked
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -112,6 +113,10 @@ def _first(entries: list[Entry]) -> Entry | None:
     return entries[0] if entries else None
 
 
+def _encoded(text: str | bytes) -> bytes:
+    return text.encode() if isinstance(text, str) else text
+
+
 def _endpoints(endpoints: str | Iterable[str]) -> str:
     return endpoints if isinstance(endpoints, str) else ",".join(endpoints)
 
@@ -121,13 +126,16 @@ class _Reader:
 
     _native: extension.Raw | extension.Snapshot | extension.Txn
 
+    def _read(self, operation: extension.Operation, shape: Callable[[Any], T] | None = None) -> Call[T]:
+        return Call(operation, shape)
+
     def get(self, key: bytes) -> Call[bytes | None]:
         """Value of ``key``, None if there is none."""
-        return Call(self._native.get(key))
+        return self._read(self._native.get(key))
 
     def batch_get(self, keys: Iterable[bytes]) -> Call[list[Pair]]:
         """Returns the pairs of those ``keys`` that exist, in key order."""
-        return Call(self._native.batch_get(list(keys)))
+        return self._read(self._native.batch_get(list(keys)))
 
     def scan(
         self,
@@ -142,7 +150,7 @@ class _Reader:
         """Scans the pairs with a ``prefix``, or from ``start`` inclusive to ``end`` exclusive (empty: no bound). It returns at
         most ``limit`` pairs (0: all)."""
         start, end = _bounds("scan", start, end, prefix)
-        return Scan(self._native.scan(start, end, limit, reverse, keys_only), self)
+        return Scan(self._native.scan(start, end, limit, reverse, keys_only), self._read)
 
 
 class _Watchable:
@@ -151,7 +159,7 @@ class _Watchable:
     _native: extension.Raw | extension.Txns
 
     def close(self) -> None:
-        """Ends the client's watches and the loops over them. Later calls on this object raise ClosedError. Calls in flight,
+        """Ends the client's watches and its waits for locks. Later calls on this object raise ClosedError. Other calls, leases,
         transactions and snapshots continue. The end of a ``with`` or ``async with`` block also closes the client."""
         self._native.close()
 
@@ -234,7 +242,7 @@ class Snapshot(_Reader):
     ) -> EntryScan:
         """Like :meth:`scan`, with commit timestamps and expiries."""
         start, end = _bounds("scan_entries", start, end, prefix)
-        return EntryScan(self._native.scan_entries(start, end, limit, reverse, keys_only), self)
+        return EntryScan(self._native.scan_entries(start, end, limit, reverse, keys_only), self._read)
 
 
 class Transaction(_Reader):
@@ -250,75 +258,96 @@ class Transaction(_Reader):
     def __init__(self, native: extension.Txn) -> None:
         self._native = native
         self._given_up = False
-        self._rejections: Rejections = []
+        self._activity = Activity(native)
+
+    def _read(self, operation: extension.Operation, shape: Callable[[Any], T] | None = None) -> Call[T]:
+        return Tracked(operation, self._activity, shape, is_read=True)
+
+    def _commit_block(self) -> Call[int | None]:
+        return Commit(self._native.commit(), self._activity, has_returned=True)
 
     def start_ts(self) -> Call[int]:
         """Returns the start timestamp. Gets it from PD if nothing was read or locked yet."""
-        return Call(self._native.start_ts())
+        return Tracked(self._native.start_ts(), self._activity)
 
     def get_entry(self, key: bytes) -> Call[Entry | None]:
         """Like :meth:`get`, with the commit timestamp and the expiry."""
-        return Call(self._native.get_entry(key), _first)
+        return self._read(self._native.get_entry(key), _first)
 
     def get_for_update(self, key: bytes) -> Call[bytes | None]:
         """Locks ``key`` and reads it. A pessimistic transaction reads the latest value."""
-        return Write(self._native.get_for_update(key), self._rejections)
+        return self._read(self._native.get_for_update(key))
 
     def batch_get_for_update(self, keys: Iterable[bytes]) -> Call[list[Pair]]:
         """Locks keys and returns the pairs that exist."""
-        return Write(self._native.batch_get_for_update(list(keys)), self._rejections)
+        return self._read(self._native.batch_get_for_update(list(keys)))
 
-    def put(self, key: bytes, value: bytes, *, ttl: float | None = None, expires_at: int | None = None) -> Call[None]:
+    def put(
+        self,
+        key: bytes,
+        value: bytes,
+        *,
+        ttl: float | None = None,
+        expires_at: int | None = None,
+        ttl_ms: int | None = None,
+        expires_at_ms: int | None = None,
+        keep_ttl: bool = False,
+    ) -> Call[None]:
         """Sets ``key``. A pessimistic transaction locks it now, as with all writes.
 
-        The value expires ``ttl`` seconds after the transaction's start, or at ``expires_at`` in seconds since the Unix epoch.
-        Without either, the key becomes permanent."""
-        return Write(self._native.put(key, value, ttl, expires_at), self._rejections)
+        The value expires ``ttl`` seconds after the commit, rounded up to a whole second of the clock, or at ``expires_at`` in
+        seconds since the Unix epoch. ``ttl_ms`` and ``expires_at_ms`` are exact. ``keep_ttl`` reads the key and keeps its expiry.
+        Without any of these, the key becomes permanent."""
+        return Tracked(self._native.put(key, value, (ttl, expires_at, ttl_ms, expires_at_ms), keep_ttl), self._activity)
 
     def batch_put(self, pairs: Iterable[Pair]) -> Call[None]:
         """Sets all pairs."""
-        return Write(self._native.batch_put(list(pairs)), self._rejections)
+        return Tracked(self._native.batch_put(list(pairs)), self._activity)
 
     def insert(self, key: bytes, value: bytes) -> Call[None]:
         """Sets ``key``, which must not exist. Otherwise this call, or an optimistic transaction's commit, raises ExistsError."""
-        return Write(self._native.insert(key, value), self._rejections)
+        return Tracked(self._native.insert(key, value), self._activity)
 
     def delete(self, key: bytes) -> Call[None]:
         """Deletes ``key`` if it exists."""
-        return Write(self._native.delete(key), self._rejections)
+        return Tracked(self._native.delete(key), self._activity)
 
     def delete_range(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> Call[int]:
         """Deletes the keys that the transaction sees with a ``prefix``, or from ``start`` inclusive to ``end`` exclusive (empty:
         no bound). Returns their number. They are ordinary deletes, so older snapshots keep the values."""
         if prefix is None and (start is None or end is None):
             raise TypeError("delete_range() needs a start and an end, or a prefix")
-        return Write(self._native.delete_range(*_bounds("delete_range", start or b"", end or b"", prefix)), self._rejections)
+        return Tracked(self._native.delete_range(*_bounds("delete_range", start or b"", end or b"", prefix)), self._activity)
 
     def lock_keys(self, keys: Iterable[bytes]) -> Call[None]:
         """Locks ``keys`` against writes by other transactions, without changing them."""
-        return Write(self._native.lock_keys(list(keys)), self._rejections)
+        return Tracked(self._native.lock_keys(list(keys)), self._activity)
+
+    def guard(self, lease: Lease) -> Call[None]:
+        """Lets the transaction commit only while ``lease`` is held. Otherwise the commit raises LeaseLostError."""
+        return Tracked(self._native.guard(lease._native), self._activity)
 
     def savepoint(self) -> Call[int]:
         """Creates a savepoint."""
-        return Call(self._native.savepoint())
+        return Tracked(self._native.savepoint(), self._activity)
 
     def rollback_to(self, savepoint: int) -> Call[None]:
         """Undoes the writes since a savepoint, including those that failed. Locks are kept."""
-        return Write(self._native.rollback_to(savepoint), self._rejections)
+        return Tracked(self._native.rollback_to(savepoint), self._activity)
 
     def commit(self) -> Call[int | None]:
         """Commits and returns the commit timestamp, or None if there were no writes. A started commit continues if the call
         is cancelled, for example by ``asyncio.timeout``, and its outcome is then unknown.
 
         It fails if a write or lock was cancelled, timed out, was never awaited, or failed in a task whose exception was not
-        retrieved."""
-        return Commit(self._native.commit(), self._native, self._rejections)
+        retrieved. It also fails if a task that was not awaited still uses the transaction."""
+        return Commit(self._native.commit(), self._activity, has_returned=False)
 
     def rollback(self) -> Call[None]:
         """Discards the writes and releases the locks."""
         # A block whose rollback was forgotten must not commit at its end.
         self._given_up = True
-        self._rejections.clear()
+        self._activity.rejections.clear()
         return Call(self._native.rollback())
 
 
@@ -343,7 +372,7 @@ class TransactionStart(Call[Transaction]):
             # The block may have ended it itself.
             try:
                 with contextlib.suppress(ClosedError):
-                    await self._transaction.commit()
+                    await self._transaction._commit_block()
             except asyncio.CancelledError:
                 # Of a commit that has begun this changes nothing.
                 await self._give_up()
@@ -365,7 +394,7 @@ class TransactionStart(Call[Transaction]):
     ) -> None:
         if kind is None and not self._transaction._given_up:
             with contextlib.suppress(ClosedError):
-                self._transaction.commit().wait()
+                self._transaction._commit_block().wait()
         else:
             with contextlib.suppress(FerriteError):
                 self._transaction.rollback().wait()
@@ -399,6 +428,7 @@ class TxnClient(_Watchable):
         self,
         *,
         pessimistic: bool | None = None,
+        serializable: bool | None = None,
         lock_wait: float | None = None,
         async_commit: bool | None = None,
         one_phase: bool | None = None,
@@ -408,9 +438,10 @@ class TxnClient(_Watchable):
         """Creates a transaction. It begins with its first read, lock or commit. A ``pessimistic`` one locks keys when they
         are written or read for update, and must use ``get_for_update`` to read keys that it will write. ``lock_wait`` is the
         lock wait timeout in seconds: 0 fails immediately, and None waits until the deadline. ``deadline`` is the timeout of
-        each call in seconds."""
+        each call in seconds. A ``serializable`` one commits only if all that it has read is unchanged."""
         options: dict[str, Any] = {
             "pessimistic": pessimistic,
+            "serializable": serializable,
             "async_commit": async_commit,
             "one_phase": one_phase,
             "causal": causal,
@@ -444,6 +475,16 @@ class TxnClient(_Watchable):
         raises RefusedError."""
         operation = self._native.apply([check._fields for check in checks], [mutation._fields for mutation in mutations])
         return Call(operation, Applied._make)
+
+    def lock(self, key: str | bytes, *, ttl: float = 10, wait: float | None = None, value: str | bytes = b"") -> LeaseStart:
+        """Waits until the lock at ``key`` is free, and acquires it. It outlives a dead holder by up to ``ttl`` seconds. If it is
+        still taken after ``wait`` seconds, this raises LockedError. Others can read ``value`` with :meth:`holder`."""
+        options = _options({"ttl": float(ttl), "wait": None if wait is None else float(wait)})
+        return LeaseStart(self._native.lock(_encoded(key), _encoded(value), options))
+
+    def holder(self, key: str | bytes) -> Call[bytes | None]:
+        """Returns the ``value`` of a lock's holder, or None if the lock is free."""
+        return Call(self._native.holder(_encoded(key)))
 
     def outcome(self, token: str) -> Call[Outcome]:
         """Settles a commit or batch by the ``token`` of its UndeterminedError. Unless it is already committed, this rolls it

@@ -114,6 +114,12 @@ class TooOldError(FerriteError):
     kind = "too_old"
 
 
+class LeaseLostError(FerriteError):
+    """A lease was lost before the commit that it guards, or before the end of its ``with`` block."""
+
+    kind = "lease_lost"
+
+
 _KINDS: dict[str, type[FerriteError]] = {
     error.kind: error
     for error in (
@@ -131,6 +137,7 @@ _KINDS: dict[str, type[FerriteError]] = {
         CancelledError,
         ClosedError,
         TooOldError,
+        LeaseLostError,
     )
 }
 

@@ -27,6 +27,7 @@ class RunOptions(TypedDict, total=False):
     #: After this many conflicts, 3 by default, an attempt first locks the keys of the earlier ones.
     lock_after: int | Literal["never"] | None
     pessimistic: bool | None
+    serializable: bool | None
     lock_wait: float | None
     async_commit: bool | None
     one_phase: bool | None
@@ -85,7 +86,7 @@ class Run(Call[T]):
             if following is None:
                 raise
             return following, None
-        return await Commit(txn._native.commit_attempt(), txn._native, txn._rejections), result
+        return await Commit(txn._native.commit_attempt(), txn._activity, has_returned=True), result
 
     def wait(self) -> T:
         attempt = self._first.wait()
@@ -113,7 +114,7 @@ class Run(Call[T]):
             if following is None:
                 raise
             return following, None
-        return Commit(txn._native.commit_attempt(), txn._native, txn._rejections).wait(), result
+        return Commit(txn._native.commit_attempt(), txn._activity, has_returned=True).wait(), result
 
 
 def _waited(result: object) -> object:

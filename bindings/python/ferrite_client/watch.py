@@ -14,9 +14,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self  # noqa: UP035 - Python 3.10 lacks it
 
 
-class Change(NamedTuple):
-    """One change of a watched key or range."""
-
+class _ChangeFields(NamedTuple):
     #: ``delete_range`` deleted all keys from ``key`` up to ``end_key``. ``ingest`` wrote that range in bulk: read it again.
     kind: Literal["put", "delete", "delete_range", "ingest"]
     key: bytes
@@ -29,8 +27,17 @@ class Change(NamedTuple):
     commit_ts: int
     #: Identifies the transaction.
     start_ts: int
-    #: When the value expires, in seconds since the Unix epoch.
+    #: When the value expires, in seconds since the Unix epoch, rounded up.
     expires_at: int | None
+
+
+class Change(_ChangeFields):
+    """One change of a watched key or range. The two attributes below are not items of the tuple."""
+
+    #: The expiry in milliseconds.
+    expires_at_ms: int | None = None
+    #: Whether this is the delete of a key that had expired.
+    is_expiry: bool = False
 
 
 class ChangeBatch(NamedTuple):
@@ -82,7 +89,14 @@ class Watch:
 
     def _receive(self, fields: tuple[list[tuple[Any, ...]], int, bool]) -> ChangeBatch:
         changes, checkpoint, snapshot = fields
-        batch = ChangeBatch([Change._make(change) for change in changes], checkpoint, snapshot)
+        batch = ChangeBatch([_change(*change) for change in changes], checkpoint, snapshot)
         self._received += 1
         self.checkpoint = checkpoint
         return batch
+
+
+def _change(fields: tuple[Any, ...], expires_at_ms: int | None, is_expiry: bool) -> Change:
+    change = Change._make(fields)
+    if expires_at_ms is not None or is_expiry:
+        change.expires_at_ms, change.is_expiry = expires_at_ms, is_expiry
+    return change

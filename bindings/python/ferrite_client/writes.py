@@ -1,16 +1,19 @@
-"""The writes and the commit of a transaction, which fails if the program has not seen the rejection of a write."""
+"""The calls of a transaction, and its commit.
+
+The commit fails if the program has not seen the rejection of a write, or if a task that it has not awaited could still write.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import functools
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, TypeVar
 
 from . import greenlets
 from ._native import Operation, Receipt, Txn
-from .calls import Call
+from .calls import Call, held_commits
 from .errors import FerriteError
 
 T = TypeVar("T")
@@ -20,6 +23,8 @@ Rejections = list[tuple[set["asyncio.Future[Any]"], Receipt]]
 
 #: How often a commit yields to the tasks that are about to start its writes. Each wrapper, such as ``gather``, needs one turn.
 _TURNS_MAX = 8
+#: The turns in which a task starts or wakes, also through a ``gather``, and makes its next call.
+_TURNS_TO_CONTINUE = 3
 
 
 def _woken_by(callback: object) -> Iterator[object]:
@@ -50,59 +55,124 @@ def _current_waiters() -> set[asyncio.Future[Any]]:
     return found
 
 
-class Write(Call[T]):
-    """A write, a lock or a rollback to a savepoint."""
+class Activity:
+    """What the commit of a transaction must know about its other calls."""
 
-    __slots__ = ("_rejections",)
+    __slots__ = ("in_flight", "native", "on_end", "rejections")
 
-    def __init__(self, operation: Operation, rejections: Rejections) -> None:
-        super().__init__(operation)
-        self._rejections = rejections
+    def __init__(self, native: Txn) -> None:
+        self.native = native
+        self.rejections: Rejections = []
+        #: Each call, with the task that awaits it. A blocking call has none.
+        self.in_flight: dict[Tracked[Any], asyncio.Task[Any] | None] = {}
+        #: Called when a task's call has ended.
+        self.on_end: Callable[[], None] | None = None
+
+    def is_reading(self) -> bool:
+        """Returns whether something waits for the result of a read, and has not been cancelled."""
+        # Python 3.10 lacks `cancelling`.
+        return any(call.is_read and not getattr(task, "cancelling", int)() for call, task in self.in_flight.copy().items())
+
+    def acknowledge(self) -> None:
+        """Lets the commit succeed without the rejected writes whose errors the program has seen."""
+        for waiters, receipt in self.rejections:
+            # asyncio sets this flag on a future that failed, until its exception is retrieved.
+            if not any(getattr(waiter, "_log_traceback", False) for waiter in waiters):
+                receipt.acknowledge()
+        self.rejections.clear()
+
+
+class Tracked(Call[T]):
+    """A call of a transaction, other than its commit or rollback."""
+
+    __slots__ = ("_activity", "is_read")
+
+    def __init__(
+        self, operation: Operation, activity: Activity, shape: Callable[[Any], T] | None = None, *, is_read: bool = False
+    ) -> None:
+        super().__init__(operation, shape)
+        self._activity = activity
+        self.is_read = is_read
 
     def __await__(self) -> Generator[Any, None, T]:
+        activity = self._activity
+        activity.in_flight[self] = asyncio.current_task()
         try:
             return (yield from super().__await__())
         except FerriteError as error:
             if error._receipt is not None:
-                self._rejections.append((_current_waiters(), error._receipt))
+                activity.rejections.append((_current_waiters(), error._receipt))
             raise
+        finally:
+            activity.in_flight.pop(self, None)
+            if (on_end := activity.on_end) is not None:
+                on_end()
 
     def wait(self) -> T:
+        self._activity.in_flight[self] = None
         try:
             return super().wait()
         except FerriteError as error:
             if error._receipt is not None:
                 error._receipt.acknowledge()
             raise
+        finally:
+            self._activity.in_flight.pop(self, None)
 
 
 class Commit(Call[T]):
-    """A commit. It first starts the writes whose tasks are already scheduled."""
+    """A commit. It first starts the writes whose tasks are already scheduled.
 
-    __slots__ = ("_native", "_rejections")
+    The library then holds it back until the earlier calls have ended and their tasks have run, and fails it if they make another
+    call. ``has_returned`` means that the function or block which owns the transaction has ended. A read that is still in flight
+    then belongs to unfinished work, however long that takes to make its next call.
+    """
 
-    def __init__(self, operation: Operation, native: Txn, rejections: Rejections) -> None:
+    __slots__ = ("_activity", "_has_returned")
+
+    def __init__(self, operation: Operation, activity: Activity, *, has_returned: bool) -> None:
         super().__init__(operation)
-        self._native = native
-        self._rejections = rejections
+        self._activity = activity
+        self._has_returned = has_returned
 
     def __await__(self) -> Generator[Any, None, T]:
+        activity, native, loop = self._activity, self._activity.native, asyncio.get_running_loop()
         for _ in range(_TURNS_MAX):
-            if not self._native.has_unstarted():
+            if not native.has_unstarted():
                 break
             yield from asyncio.sleep(0).__await__()
-        self._acknowledge()
-        return (yield from super().__await__())
+        activity.acknowledge()
+        native.hold(self._has_returned and activity.is_reading())
+        held_commits[native] = loop
+        earlier = [call for call, task in activity.in_flight.copy().items() if task is not None and task.get_loop() is loop]
+
+        def maybe_resume() -> None:
+            while earlier and earlier[-1] not in activity.in_flight:
+                earlier.pop()
+            if not earlier:
+                activity.on_end = None
+                _call_after(loop, _TURNS_TO_CONTINUE, native.resume)
+
+        activity.on_end = maybe_resume
+        maybe_resume()
+        try:
+            return (yield from super().__await__())
+        finally:
+            activity.on_end = None
+            held_commits.pop(native, None)
+            native.resume()
 
     def wait(self) -> T:
-        if self._native.has_unstarted() and (waiters := greenlets.current()) is not None:
+        if (waiters := greenlets.current()) is not None:
             waiters.pause()
-        self._acknowledge()
+        self._activity.acknowledge()
+        if self._activity.is_reading():
+            self._activity.native.hold(True)
         return super().wait()
 
-    def _acknowledge(self) -> None:
-        for waiters, receipt in self._rejections:
-            # asyncio sets this flag on a future that failed, until its exception is retrieved.
-            if not any(getattr(waiter, "_log_traceback", False) for waiter in waiters):
-                receipt.acknowledge()
-        self._rejections.clear()
+
+def _call_after(loop: asyncio.AbstractEventLoop, turns: int, function: Callable[[], None]) -> None:
+    if turns == 0:
+        function()
+    else:
+        loop.call_soon(_call_after, loop, turns - 1, function)

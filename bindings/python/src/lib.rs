@@ -23,6 +23,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<objects::Snapshot>()?;
     module.add_class::<objects::Scan>()?;
     module.add_class::<objects::Watch>()?;
+    module.add_class::<objects::Lease>()?;
     module.add_function(wrap_pyfunction!(objects::prefix_end, module)?)?;
     module.add_function(wrap_pyfunction!(objects::connect_raw, module)?)?;
     module.add_function(wrap_pyfunction!(objects::connect_txns, module)?)?;

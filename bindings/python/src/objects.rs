@@ -12,8 +12,10 @@ use crate::values::{self, Blob};
 
 /// The arguments of [`binding::check`].
 type CheckFields = (u32, Blob, Blob, u64);
-/// The arguments of [`binding::mutation`], which end with a TTL in seconds and an expiry time.
-type MutationFields = (u32, Blob, Blob, i64, Option<f64>, Option<u64>);
+/// `ttl`, `expires_at`, `ttl_ms` and `expires_at_ms`.
+type ExpiryFields = (Option<f64>, Option<u64>, Option<u64>, Option<u64>);
+/// The arguments of [`binding::mutation`].
+type MutationFields = (u32, Blob, Blob, i64, ExpiryFields);
 
 #[pyfunction]
 pub fn connect_raw(endpoints: String, options: String) -> Operation {
@@ -138,13 +140,21 @@ impl Txns {
         let check = |(kind, key, value, commit_ts): CheckFields| {
             binding::check(kind, key.0, value.0, commit_ts).map_err(|failure| values::error(py, failure))
         };
-        let mutation = |(kind, key, value, operand, ttl, expires_at): MutationFields| {
-            let expiry = expiry(py, ttl, expires_at)?;
+        let mutation = |(kind, key, value, operand, times): MutationFields| {
+            let expiry = expiry(py, times, false)?;
             binding::mutation(kind, key.0, value.0, operand, expiry).map_err(|failure| values::error(py, failure))
         };
         let checks: PyResult<Vec<_>> = checks.into_iter().map(check).collect();
         let mutations: PyResult<Vec<_>> = mutations.into_iter().map(mutation).collect();
         Ok(Operation::new(self.0.apply(checks?, mutations?)))
+    }
+
+    fn lock(&self, key: Blob, value: Blob, options: String) -> Operation {
+        Operation::new(self.0.lock(key.0, value.0, options))
+    }
+
+    fn holder(&self, key: Blob) -> Operation {
+        Operation::new(self.0.holder(key.0))
     }
 
     fn outcome(&self, token: String) -> Operation {
@@ -227,9 +237,8 @@ impl Txn {
         self.write(|txn| txn.batch_get_for_update(bytes(keys)))
     }
 
-    #[pyo3(signature = (key, value, ttl, expires_at))]
-    fn put(&self, py: Python<'_>, key: Blob, value: Blob, ttl: Option<f64>, expires_at: Option<u64>) -> PyResult<Operation> {
-        let expiry = expiry(py, ttl, expires_at)?;
+    fn put(&self, py: Python<'_>, key: Blob, value: Blob, times: ExpiryFields, keep_ttl: bool) -> PyResult<Operation> {
+        let expiry = expiry(py, times, keep_ttl)?;
         Ok(self.write(move |txn| txn.put_expiring(key.0, value.0, expiry)).quick())
     }
 
@@ -251,6 +260,11 @@ impl Txn {
 
     fn lock_keys(&self, keys: Vec<Blob>) -> Operation {
         self.write(|txn| txn.lock_keys(bytes(keys))).quick()
+    }
+
+    fn guard(&self, lease: &Lease) -> Operation {
+        let (key, record) = (lease.0.key.clone(), lease.0.record.clone());
+        self.write(|txn| txn.guard(key, record)).quick()
     }
 
     fn savepoint(&self) -> Operation {
@@ -279,6 +293,14 @@ impl Txn {
 
     fn end_run(&self) -> Operation {
         self.call(|txn| txn.end_run())
+    }
+
+    fn hold(&self, is_unfinished: bool) {
+        self.0.hold(is_unfinished);
+    }
+
+    fn resume(&self) {
+        self.0.resume();
     }
 
     fn has_unstarted(&self) -> bool {
@@ -354,6 +376,38 @@ impl Watch {
     }
 }
 
+/// A lock that was acquired.
+#[pyclass(frozen, module = "ferrite_client._native")]
+pub struct Lease(pub binding::Lease);
+
+#[pymethods]
+impl Lease {
+    fn token(&self) -> u64 {
+        self.0.token
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.0.key
+    }
+
+    fn record(&self) -> &[u8] {
+        &self.0.record
+    }
+
+    fn is_held(&self) -> bool {
+        self.0.is_held()
+    }
+
+    fn lost(&self) -> Operation {
+        Operation::new(self.0.lost())
+    }
+
+    fn release(&self) -> Operation {
+        // The first poll stops the renewals, and must not depend on a task that may be cancelled.
+        Operation::new(self.0.release()).quick()
+    }
+}
+
 fn bytes(keys: Vec<Blob>) -> Vec<Bytes> {
     keys.into_iter().map(|key| key.0).collect()
 }
@@ -362,8 +416,15 @@ fn byte_pairs(pairs: Vec<(Blob, Blob)>) -> Vec<(Bytes, Bytes)> {
     pairs.into_iter().map(|(key, value)| (key.0, value.0)).collect()
 }
 
-fn expiry(py: Python<'_>, ttl: Option<f64>, expires_at: Option<u64>) -> PyResult<Expiry> {
-    Expiry::new(ttl.map(time).transpose()?, expires_at).map_err(|failure| values::error(py, failure))
+fn expiry(py: Python<'_>, (ttl, expires_at, ttl_ms, expires_at_ms): ExpiryFields, keep_ttl: bool) -> PyResult<Expiry> {
+    let forms = [
+        ttl.map(time).transpose()?.map(Expiry::After),
+        expires_at.map(Expiry::At),
+        ttl_ms.map(Expiry::AfterMs),
+        expires_at_ms.map(Expiry::AtMs),
+        keep_ttl.then_some(Expiry::Kept),
+    ];
+    Expiry::one_of(forms).map_err(|failure| values::error(py, failure))
 }
 
 fn time(seconds: f64) -> PyResult<Duration> {

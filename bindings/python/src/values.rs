@@ -1,12 +1,12 @@
 //! Conversions between Rust and Python values.
 
-use binding::{Applied, Bytes, Change, CommitOutcome, Entry, Failure, Outcome, Reply};
+use binding::{Applied, Bytes, Change, ChangeDetails, CommitOutcome, Entry, Failure, Outcome, Reply};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyList, PyTuple};
 
-use crate::objects::{Raw, Txn, Txns, Watch};
+use crate::objects::{Lease, Raw, Txn, Txns, Watch};
 
 /// Python's bytes are shared from this size on. Copying smaller ones is cheaper.
 const SHARED_BYTES: usize = 4096;
@@ -77,7 +77,10 @@ fn from_reply(py: Python<'_>, reply: Reply) -> PyResult<Py<PyAny>> {
             PyList::new(py, pairs)?.into_any().unbind()
         }
         Reply::Entries(entries) => {
-            let entries: PyResult<Vec<_>> = entries.iter().map(|entry| from_entry(py, entry)).collect();
+            let entries: PyResult<Vec<_>> = entries
+                .iter()
+                .map(|exact| from_entry(py, &exact.entry, exact.expires_at_ms))
+                .collect();
             PyList::new(py, entries?)?.into_any().unbind()
         }
         Reply::Applied(applied) => from_applied(py, applied)?.into_any().unbind(),
@@ -101,12 +104,16 @@ fn from_reply(py: Python<'_>, reply: Reply) -> PyResult<Py<PyAny>> {
         Reply::Checksum(sum) => (sum.crc64_xor, sum.pairs, sum.bytes).into_pyobject(py)?.into_any().unbind(),
         Reply::Ts(number) => number.into_pyobject(py)?.into_any().unbind(),
         Reply::Count(count) => count.into_pyobject(py)?.into_any().unbind(),
+        Reply::Flag(flag) => flag.into_pyobject(py)?.to_owned().into_any().unbind(),
+        Reply::Lease(lease) => Bound::new(py, Lease(lease))?.into_any().unbind(),
         Reply::Raw(raw) => Bound::new(py, Raw(raw))?.into_any().unbind(),
         Reply::Txns(txns) => Bound::new(py, Txns(txns))?.into_any().unbind(),
         Reply::Txn(txn) => Bound::new(py, Txn(txn))?.into_any().unbind(),
         Reply::Watch(watch) => Bound::new(py, Watch(watch))?.into_any().unbind(),
-        Reply::Batch(batch) => {
-            let changes: PyResult<Vec<_>> = batch.changes.iter().map(|change| from_change(py, change)).collect();
+        Reply::Batch(delivered) => {
+            let batch = &delivered.batch;
+            let changes = batch.changes.iter().zip(&delivered.details);
+            let changes: PyResult<Vec<_>> = changes.map(|(change, details)| from_change(py, change, details)).collect();
             let fields = (changes?, batch.checkpoint.0, batch.snapshot);
             fields.into_pyobject(py)?.into_any().unbind()
         }
@@ -115,13 +122,17 @@ fn from_reply(py: Python<'_>, reply: Reply) -> PyResult<Py<PyAny>> {
 }
 
 /// Creates a `ferrite_client.Entry`.
-fn from_entry<'py>(py: Python<'py>, entry: &Entry) -> PyResult<Bound<'py, PyAny>> {
+fn from_entry<'py>(py: Python<'py>, entry: &Entry, expires_at_ms: Option<u64>) -> PyResult<Bound<'py, PyAny>> {
     static CLASS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let class = CLASS.get_or_try_init(py, || {
         py.import("ferrite_client.batches")?.getattr("Entry").map(Bound::unbind)
     })?;
     let (key, value) = (PyBytes::new(py, &entry.key), PyBytes::new(py, &entry.value));
-    class.bind(py).call1((key, value, entry.commit_ts.0, entry.expires_at))
+    let created = class.bind(py).call1((key, value, entry.commit_ts.0, entry.expires_at))?;
+    if expires_at_ms.is_some() {
+        created.setattr("expires_at_ms", expires_at_ms)?;
+    }
+    Ok(created)
 }
 
 /// Returns the fields of `ferrite_client.Applied`.
@@ -129,15 +140,17 @@ fn from_applied(py: Python<'_>, applied: Applied) -> PyResult<Bound<'_, PyTuple>
     let fields = match applied {
         Applied::Committed { commit_ts, counters } => (true, Some(commit_ts.0), counters, None, None),
         Applied::CheckFailed { index, current } => {
-            let current = current.map(|entry| from_entry(py, &entry)).transpose()?;
+            let current = current
+                .map(|entry| from_entry(py, &entry, binding::rounded_expiry_ms(&entry)))
+                .transpose()?;
             (false, None, Vec::new(), Some(index), current)
         }
     };
     fields.into_pyobject(py)
 }
 
-/// Returns the fields of `ferrite_client.Change`.
-fn from_change<'py>(py: Python<'py>, change: &Change) -> PyResult<Bound<'py, PyTuple>> {
+/// Returns the fields of `ferrite_client.Change`, and then its two attributes.
+fn from_change<'py>(py: Python<'py>, change: &Change, details: &ChangeDetails) -> PyResult<Bound<'py, PyTuple>> {
     let fields = (
         change.kind.name(),
         PyBytes::new(py, &change.key),
@@ -148,7 +161,7 @@ fn from_change<'py>(py: Python<'py>, change: &Change) -> PyResult<Bound<'py, PyT
         change.start_ts.0,
         change.expires_at,
     );
-    fields.into_pyobject(py)
+    (fields, details.expires_at_ms, details.is_expiry).into_pyobject(py)
 }
 
 fn optional(py: Python<'_>, value: Option<Bytes>) -> Py<PyAny> {

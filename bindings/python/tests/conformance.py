@@ -66,26 +66,33 @@ async def ran(line: dict[str, str], txns: ferrite.TxnClient) -> str:
 def check_of(text: str) -> ferrite.Check:
     kind, key, value, commit_ts = text.split(":")
     operands: dict[str, list[object]] = {"value": [bytes.fromhex(value)], "commit_ts": [int(commit_ts)]}
+    if kind.startswith("at_"):
+        operands[kind] = [int(bytes.fromhex(value))]
     check: ferrite.Check = getattr(ferrite.Check, kind)(bytes.fromhex(key), *operands.get(kind, []))
     return check
 
 
+def expiry_of(ttl_ms: str, expires_at: str, exact: bool) -> dict[str, Any]:
+    if exact:
+        return {"ttl_ms": int(ttl_ms) or None, "expires_at_ms": int(expires_at) or None}
+    return {"ttl": int(ttl_ms) / 1000 or None, "expires_at": int(expires_at) or None}
+
+
 def mutation_of(text: str) -> ferrite.Mutation:
-    kind, key, value, operand, ttl_ms, expires_at = text.split(":")
+    kind, key, value, operand, ttl_ms, expires_at, exact = text.split(":")
     if kind == "delete":
         return ferrite.Mutation.delete(bytes.fromhex(key))
-    mutation: ferrite.Mutation = getattr(ferrite.Mutation, kind)(
-        bytes.fromhex(key),
-        bytes.fromhex(value) if kind == "put" else int(operand),
-        ttl=int(ttl_ms) / 1000 or None,
-        expires_at=int(expires_at) or None,
-    )
+    expiry = expiry_of(ttl_ms, expires_at, exact == "1")
+    if kind in ("put", "keep"):
+        return ferrite.Mutation.put(bytes.fromhex(key), bytes.fromhex(value), keep_ttl=kind == "keep", **expiry)
+    mutation: ferrite.Mutation = getattr(ferrite.Mutation, kind)(bytes.fromhex(key), int(operand), **expiry)
     return mutation
 
 
 async def applied(line: dict[str, str], txns: ferrite.TxnClient) -> str:
     checks, mutations = (filter(None, line.get(name, "").split(",")) for name in ("checks", "mutations"))
-    result = await txns.apply(map(check_of, checks), map(mutation_of, mutations))
+    guards = [handles[line["lease"]].guard()] if "lease" in line else []
+    result = await txns.apply([*map(check_of, checks), *guards], map(mutation_of, mutations))
     if result:
         return f"{number_text(result.commit_ts)} counters={','.join(map(str, result.counters))}"
     return f"failed={result.failed_check} {entries_text([result.current])}"
@@ -120,7 +127,8 @@ def batch_text(batch: ferrite.ChangeBatch) -> str:
     def text(change: ferrite.Change) -> str:
         old_value = "-" if change.old_value is None else change.old_value.hex()
         data = f"{change.key.hex()}:{change.end_key.hex()}:{change.value.hex()}:{old_value}"
-        return f"{change.kind}:{data}:{change.commit_ts}:{change.start_ts}:{change.expires_at or 0}"
+        expiry = f"{change.expires_at or 0}:{change.expires_at_ms or 0}:{int(change.is_expiry)}"
+        return f"{change.kind}:{data}:{change.commit_ts}:{change.start_ts}:{expiry}"
 
     return f"number={batch.checkpoint} snapshot={str(batch.snapshot).lower()} changes={','.join(map(text, batch.changes))}"
 
@@ -139,7 +147,7 @@ def options(text: str) -> dict[str, Any]:
             found[name] = value
         elif name in ("after", "buffer_bytes_max", "lock_after"):
             found[name] = int(value)
-        elif name in ("deadline", "progress_interval"):
+        elif name in ("deadline", "progress_interval", "ttl", "wait"):
             found[name] = seconds(value)
         elif name == "lock_wait":
             found[name] = 0 if value == "no" else seconds(value)
@@ -177,7 +185,9 @@ async def operate(operation: str, line: dict[str, str]) -> str:
     ttl = {"ttl": int(line["ttl_ms"]) / 1000} if "ttl_ms" in line else {}
     if "expires_at" in line:
         ttl["expires_at"] = int(line["expires_at"])
-    if verb in ("get", "get_for_update"):
+    if "exact" in line:
+        ttl = expiry_of(line.get("ttl_ms", "0"), line.get("expires_at", "0"), True)
+    if verb in ("get", "get_for_update", "holder"):
         return value_text(await getattr(on, verb)(key))
     if verb in ("batch_get", "batch_get_for_update"):
         return pairs_text(await getattr(on, verb)(keys))
@@ -199,6 +209,19 @@ async def operate(operation: str, line: dict[str, str]) -> str:
         start, end = bytes.fromhex(line["start"]), bytes.fromhex(line["end"])
         scan = on.scan_entries(start, end, limit=int(line.get("limit", "0")), reverse=line.get("reverse") == "true")
         return entries_text([entry async for entry in scan])
+    elif verb == "put_keeping_ttl":
+        await on.put(key, value, keep_ttl=True)
+    elif verb == "expiry":
+        return number_text((await on.get_entry(key)).expires_at_ms or 0)
+    elif verb == "lock":
+        lease = handles[line["as"]] = await on.lock(key, value=value, **options(line["options"]))
+        return number_text(lease.token)
+    elif verb == "is_held":
+        return number_text(int(on.is_held))
+    elif verb in ("lost", "release"):
+        return number_text(int(await getattr(on, verb)()))
+    elif verb == "guard":
+        await on.guard(handles[line["lease"]])
     elif verb == "run":
         return await ran(line, on)
     elif verb == "apply":

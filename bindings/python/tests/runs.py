@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import itertools
 import pickle
 import warnings
+import weakref
 from collections.abc import Callable, Iterator
 
 from ferrite_client import (
     AbortedError,
+    ClosedError,
     ConfigurationError,
     ExistsError,
+    LeaseLostError,
     Mutation,
     Transaction,
     TxnClient,
@@ -102,6 +107,50 @@ async def cancellation_releases_locks(txns: TxnClient) -> None:
     assert await txns.run(lambda txn: txn.get_for_update(KEY), pessimistic=True, lock_wait=0) is not None
 
 
+async def unfinished_task_fails_the_commit(txns: TxnClient) -> None:
+    key = KEY + b"/unfinished"
+
+    async def update(txn: Transaction, reads: bool) -> None:
+        with raises(ClosedError):
+            await (txn.get(KEY) if reads else txn.lock_keys([KEY]))
+            await txn.put(key, b"whole")
+
+    async def leave(reads: bool, lets_start: bool, tasks: list[asyncio.Task[None]], txn: Transaction) -> None:
+        await txn.put(key, b"half")
+        tasks.append(asyncio.create_task(update(txn, reads)))
+        if lets_start:
+            await asyncio.sleep(0)
+
+    for reads, lets_start in itertools.product([False, True], repeat=2):
+        tasks: list[asyncio.Task[None]] = []
+        function = functools.partial(leave, reads, lets_start, tasks)
+        with raises(AbortedError):
+            await txns.run(function, pessimistic=True)
+        with raises(AbortedError):
+            async with txns.begin(pessimistic=True) as txn:
+                await function(txn)
+        await function(txn := await txns.begin(pessimistic=True))
+        with raises(AbortedError):
+            await txn.commit()
+        await asyncio.gather(*tasks)
+    assert await txns.snapshot().get(key) is None
+
+
+async def lock_lasts_as_long_as_its_block(txns: TxnClient) -> None:
+    name = "idiom/lock"
+    with raises(KeyError), txns.lock(name, ttl=600, value="ada"):
+        assert await txns.holder(name) == b"ada"
+        raise KeyError
+    async with txns.lock(name, ttl=600, wait=0) as lock:
+        assert await lock.release()
+    with raises(LeaseLostError), txns.lock(name, ttl=600, wait=0):
+        await txns.apply([], [Mutation.delete(name.encode())])
+    with raises(LeaseLostError):
+        async with txns.lock(name, ttl=600, wait=0):
+            await txns.apply([], [Mutation.delete(name.encode())])
+    assert weakref.ref(await txns.lock(name, ttl=600, wait=0))() is not None, "the garbage collector has released a lock"
+
+
 def token_survives_pickling() -> None:
     error = UndeterminedError("message", "hint", False, None)
     error.token = "token"
@@ -114,4 +163,6 @@ def check(endpoint: str) -> None:
         misuse_commits_nothing(txns)
         asyncio.run(handled_rejection_does_not_fail_the_commit(txns))
         asyncio.run(cancellation_releases_locks(txns))
+        asyncio.run(unfinished_task_fails_the_commit(txns))
+        asyncio.run(lock_lasts_as_long_as_its_block(txns))
     token_survives_pickling()
