@@ -32,6 +32,7 @@ final class Attempts {
                     next = abort(txn, error);
                     continue;
                 }
+                txn.pending().beforeCommit(true, true);
                 next = txn.run(Op.COMMIT_ATTEMPT, Args.begin(), NEXT);
                 if (next == null) {
                     return result;
@@ -110,6 +111,9 @@ final class Attempts {
         private void end(Transaction txn, T result, Throwable error) {
             if (future.isDone()) {
                 return;
+            }
+            if (error == null) {
+                txn.pending().beforeCommit(true, false);
             }
             // Cancelling this call could discard the next attempt, which would keep its locks until it is collected.
             int operation = error == null ? Op.COMMIT_ATTEMPT : Op.ABORT_ATTEMPT;

@@ -35,7 +35,10 @@ final class Calls {
         long id = LAST.incrementAndGet();
         Call<T> call = new Call<>(id, owner, owner != null && owner.isWrite(operation), shape);
         UNDER_WAY.put(id, call);
-        if (Thread.currentThread() == ENDS && !isQuick) {
+        if (call.pending != null) {
+            call.pending.add(call, operation);
+        }
+        if (isCompletionThread() && !isQuick) {
             Together.add(handle, operation, args, call);
             return call;
         }
@@ -56,9 +59,13 @@ final class Calls {
         Native.submit(handle, (byte) operation, 0, args.buffer(), args.length());
     }
 
+    static boolean isCompletionThread() {
+        return Thread.currentThread() == ENDS;
+    }
+
     /** Throws if this is the completion thread and {@code future} is pending, because only that thread could complete it. */
     static void checkMayWait(Future<?> future) {
-        if (Thread.currentThread() == ENDS && !future.isDone()) {
+        if (isCompletionThread() && !future.isDone()) {
             throw new IllegalStateException("a callback must not block on another call: use thenCompose, or a callback with an executor");
         }
     }
@@ -95,6 +102,9 @@ final class Calls {
                 call.end(reply);
             } catch (Throwable error) {
                 call.fail(error);
+            }
+            if (call.pending != null) {
+                call.pending.remove(call);
             }
             frame.leave();
         }
@@ -144,6 +154,7 @@ final class Calls {
         private final long id;
         /** Keeps the garbage collector from freeing the handle before the call is submitted. */
         private final Held owner;
+        private final Pending pending;
         private final boolean isWrite;
         private final Function<Object, T> shape;
         private volatile boolean isStopped;
@@ -151,12 +162,17 @@ final class Calls {
         Call(long id, Held owner, boolean isWrite, Function<Object, T> shape) {
             this.id = id;
             this.owner = owner;
+            this.pending = owner == null ? null : owner.pending();
             this.isWrite = isWrite;
             this.shape = shape;
         }
 
         void end(Object reply) {
-            complete(shape.apply(reply));
+            T result = shape.apply(reply);
+            // The program has stopped waiting, so it would never release this lock.
+            if (!complete(result) && result instanceof Lease lease) {
+                lease.releaseAsync();
+            }
         }
 
         void fail(Throwable error) {
@@ -181,7 +197,7 @@ final class Calls {
             return cancelled;
         }
 
-        /** A transaction's write is also cancelled by {@code orTimeout}, so that later calls do not wait for it. */
+        /** A write or lock is also cancelled by {@code orTimeout}, so that later calls do not wait for it. */
         @Override
         public boolean completeExceptionally(Throwable error) {
             boolean completed = super.completeExceptionally(error);

@@ -13,6 +13,14 @@ import java.time.Instant;
  * @param expiresAt when the value expires, or null
  */
 public record Change(Kind kind, byte[] key, byte[] endKey, byte[] value, byte[] oldValue, long commitTs, long startTs, Instant expiresAt) {
+    /** The empty value of an expiry. Another component would break the programs that construct or match this record. */
+    static final byte[] EXPIRED = {};
+
+    /** Returns whether this is the delete of a key that had expired. */
+    public boolean isExpiry() {
+        return value == EXPIRED;
+    }
+
     /** The kind of a change. */
     public enum Kind {
         PUT,

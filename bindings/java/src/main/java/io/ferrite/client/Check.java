@@ -1,5 +1,6 @@
 package io.ferrite.client;
 
+import java.nio.charset.StandardCharsets;
 import java.util.Objects;
 
 /** A condition on one key, for {@link TxnClient#apply}. It sees the state before the mutations. An expired key is absent. */
@@ -11,7 +12,9 @@ public final class Check {
         EXISTS,
         ABSENT,
         VALUE,
-        COMMIT_TS
+        COMMIT_TS,
+        AT_LEAST,
+        AT_MOST
     }
 
     private final Type type;
@@ -44,6 +47,16 @@ public final class Check {
     /** The key exists, and has not been written since the {@link Entry} with this commit timestamp. */
     public static Check commitTs(byte[] key, long commitTs) {
         return new Check(Type.COMMIT_TS, key, EMPTY, commitTs);
+    }
+
+    /** The key is a counter of at least {@code bound}. An absent key counts as 0. */
+    public static Check atLeast(byte[] key, long bound) {
+        return new Check(Type.AT_LEAST, key, Long.toString(bound).getBytes(StandardCharsets.US_ASCII), 0);
+    }
+
+    /** The key is a counter of at most {@code bound}. An absent key counts as 0. */
+    public static Check atMost(byte[] key, long bound) {
+        return new Check(Type.AT_MOST, key, Long.toString(bound).getBytes(StandardCharsets.US_ASCII), 0);
     }
 
     void encode(Args args) {

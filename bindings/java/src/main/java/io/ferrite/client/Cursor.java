@@ -40,6 +40,11 @@ public abstract sealed class Cursor<T> extends Held implements Iterator<T> permi
         return true;
     }
 
+    @Override
+    Pending pending() {
+        return source.pending();
+    }
+
     /** Reads up to {@code itemsMax} items, or about 1 MiB if it is 0. The page is empty at the end. */
     public CompletableFuture<List<T>> nextPage(int itemsMax) {
         return read(itemsMax);

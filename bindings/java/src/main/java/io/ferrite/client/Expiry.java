@@ -6,6 +6,7 @@ import java.time.Instant;
 /** When a transactional value expires. The library rejects a number that is zero or too large. */
 record Expiry(Unit unit, long number) {
     static final Expiry NEVER = new Expiry(Unit.NONE, 0);
+    static final Expiry KEPT = new Expiry(Unit.KEPT, 0);
 
     private static final Duration TTL_MAX = Duration.ofMillis(Long.MAX_VALUE);
 
@@ -13,7 +14,10 @@ record Expiry(Unit unit, long number) {
     enum Unit {
         NONE,
         TTL_MILLISECONDS,
-        UNIX_SECONDS
+        UNIX_SECONDS,
+        EXACT_TTL_MILLISECONDS,
+        UNIX_MILLISECONDS,
+        KEPT
     }
 
     /** Rounds up to milliseconds. */
@@ -22,6 +26,14 @@ record Expiry(Unit unit, long number) {
             return new Expiry(Unit.TTL_MILLISECONDS, 0);
         }
         return new Expiry(Unit.TTL_MILLISECONDS, ttl.compareTo(TTL_MAX) > 0 ? Long.MAX_VALUE : ttl.plusNanos(999_999).toMillis());
+    }
+
+    static Expiry afterMs(long ttlMs) {
+        return new Expiry(Unit.EXACT_TTL_MILLISECONDS, Math.max(0, ttlMs));
+    }
+
+    static Expiry atMs(long expiresAtMs) {
+        return new Expiry(Unit.UNIX_MILLISECONDS, Math.max(0, expiresAtMs));
     }
 
     /** Rounds up to seconds. Null means never. */

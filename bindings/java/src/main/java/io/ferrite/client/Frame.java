@@ -85,6 +85,10 @@ final class Frame {
                 return applied();
             case 12:
                 return new Outcome(Outcome.State.values()[bytes.get()], bytes.getLong());
+            case 13:
+                return bytes.get() != 0;
+            case 14:
+                return new Acquired(bytes.getLong(), bytes.getLong(), take(), take());
             default:
                 throw new IllegalStateException("unknown response type: check that the native library and the jar have the same version");
         }
@@ -97,9 +101,18 @@ final class Frame {
         Change.Kind[] kinds = Change.Kind.values();
         List<Change> changes = new ArrayList<>(count);
         for (int at = 0; at < count; at++) {
-            changes.add(new Change(kinds[bytes.get()], take(), take(), take(), optional(), bytes.getLong(), bytes.getLong(), expiry()));
+            changes.add(change(kinds[bytes.get()]));
         }
         return new ChangeBatch(changes, checkpoint, snapshot);
+    }
+
+    private Change change(Change.Kind kind) {
+        Change change = new Change(kind, take(), take(), take(), optional(), bytes.getLong(), bytes.getLong(), expiry());
+        if (bytes.get() == 0) {
+            return change;
+        }
+        return new Change(
+                kind, change.key(), change.endKey(), Change.EXPIRED, change.oldValue(), change.commitTs(), change.startTs(), null);
     }
 
     private List<Entry> entries() {
@@ -126,6 +139,10 @@ final class Frame {
 
     private Instant expiry() {
         long seconds = bytes.getLong();
+        long millis = bytes.getLong();
+        if (millis > 0) {
+            return Instant.ofEpochMilli(millis);
+        }
         // An expiry can be further away than an Instant can express.
         long max = Instant.MAX.getEpochSecond();
         return seconds == 0 ? null : Instant.ofEpochSecond(seconds < 0 ? max : Math.min(seconds, max));
@@ -147,6 +164,9 @@ final class Frame {
 
     /** The handle of a client or transaction. */
     record Opened(long handle) {}
+
+    /** The handle of a lease, its fencing token, and what its key holds. */
+    record Acquired(long handle, long token, byte[] key, byte[] stored) {}
 
     /** The handle of a watch, and its first checkpoint. */
     record Watching(long handle, long checkpoint) {}

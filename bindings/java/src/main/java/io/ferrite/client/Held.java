@@ -39,9 +39,14 @@ abstract class Held implements AutoCloseable {
         return false;
     }
 
-    /** Returns whether an operation is a write or a lock of a transaction. */
+    /** Returns whether an operation is a write of a transaction, or takes a lock. */
     boolean isWrite(int operation) {
         return false;
+    }
+
+    /** Returns the pending calls of the transaction that this handle acts on, or null if there is none. */
+    Pending pending() {
+        return null;
     }
 
     /** Frees the handle. Later calls fail with {@link Kind#CLOSED}. */

@@ -31,7 +31,9 @@ public enum Kind {
     /** A bug in the library. */
     INTERNAL,
     /** The changes after a watch's checkpoint are no longer kept. */
-    TOO_OLD;
+    TOO_OLD,
+    /** A lease was lost before the commit that it guards, or before it was closed. */
+    LEASE_LOST;
 
     private static final Kind[] ALL = values();
 

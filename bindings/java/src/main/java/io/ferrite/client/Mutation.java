@@ -19,7 +19,8 @@ public final class Mutation {
         DELETE,
         ADD,
         MIN,
-        MAX
+        MAX,
+        PUT_KEEPING_TTL
     }
 
     private final Type type;
@@ -39,6 +40,11 @@ public final class Mutation {
     /** Sets the key. Without a TTL, that makes it permanent. */
     public static Mutation put(byte[] key, byte[] value) {
         return new Mutation(Type.PUT, key, value, 0, Expiry.NEVER);
+    }
+
+    /** A put that keeps the expiry of an existing key. Like a counter, it takes a TTL only if the key is absent. */
+    public static Mutation putKeepingTtl(byte[] key, byte[] value) {
+        return new Mutation(Type.PUT_KEEPING_TTL, key, value, 0, Expiry.NEVER);
     }
 
     /** Deletes the key if it exists. */
@@ -72,6 +78,16 @@ public final class Mutation {
     /** Like {@link #withTtl}, with a point in time. Null means never. */
     public Mutation until(Instant expiresAt) {
         return new Mutation(type, key, value, operand, Expiry.at(expiresAt));
+    }
+
+    /** Like {@link #withTtl}, without rounding. */
+    public Mutation withTtlMs(long ttlMs) {
+        return new Mutation(type, key, value, operand, Expiry.afterMs(ttlMs));
+    }
+
+    /** Like {@link #until}, in milliseconds since the Unix epoch and without rounding. */
+    public Mutation untilMs(long expiresAtMs) {
+        return new Mutation(type, key, value, operand, Expiry.atMs(expiresAtMs));
     }
 
     void encode(Args args) {

@@ -46,6 +46,14 @@ final class Op {
     static final int GET_ENTRY = 43;
     static final int BATCH_GET_ENTRIES = 44;
     static final int SCAN_ENTRIES = 45;
+    static final int HOLD = 46;
+    static final int RESUME = 47;
+    static final int LOCK = 48;
+    static final int HOLDER = 49;
+    static final int GUARD = 50;
+    static final int IS_HELD = 51;
+    static final int LOST = 52;
+    static final int RELEASE = 53;
 
     private Op() {}
 }

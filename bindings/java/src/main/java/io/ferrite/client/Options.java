@@ -11,8 +11,8 @@ import java.util.stream.Collectors;
  * <p>Client options: {@code deadline} (per call, default 5 s), {@code keyspace}, {@code keyspace-id}, {@code batch-commands},
  * {@code connections}, {@code retry-undetermined}, {@code answer-bytes-max}; for TLS {@code ca}, {@code cert} and {@code key},
  * each the path of a PEM file or PEM text. Transaction options: {@code pessimistic}, {@code lock-wait}, {@code async-commit},
- * {@code one-phase}, {@code causal}, {@code deadline}. {@link TxnClient#run} also takes {@code lock-after}, and its
- * {@code deadline} (default 30 s) applies to all attempts together.
+ * {@code one-phase}, {@code causal}, {@code deadline}, {@code serializable}. {@link TxnClient#run} also takes
+ * {@code lock-after}, and its {@code deadline} (default 30 s) applies to all attempts together.
  */
 public final class Options {
     private final Map<String, String> named = new LinkedHashMap<>();
@@ -28,6 +28,11 @@ public final class Options {
      */
     public static Options pessimistic() {
         return new Options().with("pessimistic", true);
+    }
+
+    /** A transaction that commits only if all that it has read is unchanged, including scans and absent keys. */
+    public static Options serializable() {
+        return new Options().with("serializable", true);
     }
 
     public Options with(String name, Object value) {

@@ -12,6 +12,8 @@ final class Shape {
     static final Function<Object, String> TEXT = reply -> new String((byte[]) reply, StandardCharsets.UTF_8);
     static final Function<Object, OptionalLong> OPTIONAL = reply -> (OptionalLong) reply;
     static final Function<Object, Long> NUMBER = reply -> ((OptionalLong) reply).getAsLong();
+    static final Function<Object, Boolean> FLAG = reply -> (Boolean) reply;
+    static final Function<Object, Lease> LEASE = reply -> new Lease((Frame.Acquired) reply);
     static final Function<Object, Swap> SWAP = reply -> (Swap) reply;
     static final Function<Object, Checksum> CHECKSUM = reply -> (Checksum) reply;
     static final Function<Object, Transaction> TRANSACTION = reply -> new Transaction((Frame.Opened) reply);

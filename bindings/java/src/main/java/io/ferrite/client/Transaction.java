@@ -11,16 +11,23 @@ import java.util.concurrent.CompletableFuture;
  * A transaction; may be used from any thread. Closing an unfinished transaction rolls it back.
  *
  * <p>Its calls take effect in the order in which they were started, and the commit waits for them. The commit fails if a write or
- * a lock was cancelled, interrupted or timed out, or if it was rejected and the program has not seen that exception.
+ * a lock was cancelled, interrupted or timed out, or if it was rejected and the program has not seen that exception. It also
+ * fails if a stage that the program has not waited for still uses the transaction.
  *
  * <p>In a pessimistic transaction, use {@link #getForUpdate} to read keys that you will write. Until the key is locked,
  * {@link #get} returns its value at the start timestamp, and a newer value causes no conflict.
  */
 public final class Transaction extends Reader {
+    private final Pending pending = new Pending(handle);
     private volatile boolean isEnded;
 
     Transaction(Frame.Opened opened) {
         super(opened.handle());
+    }
+
+    @Override
+    Pending pending() {
+        return pending;
     }
 
     @Override
@@ -90,24 +97,54 @@ public final class Transaction extends Reader {
         return start(Op.PUT, Args.begin().bytes(key).bytes(value), Shape.NOTHING);
     }
 
-    /** Sets a key with a TTL, which counts from the start of the transaction. The expiry is rounded up to a whole second. */
+    /** Sets a key with a TTL, which counts from the commit. The expiry is rounded up to a whole second. */
     public void put(byte[] key, byte[] value, Duration ttl) throws FerriteException {
         run(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.after(ttl)), Shape.NOTHING);
     }
 
-    /** Sets a key with a TTL, which counts from the start of the transaction. The expiry is rounded up to a whole second. */
+    /** Sets a key with a TTL, which counts from the commit. The expiry is rounded up to a whole second. */
     public CompletableFuture<Void> putAsync(byte[] key, byte[] value, Duration ttl) {
         return start(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.after(ttl)), Shape.NOTHING);
     }
 
-    /** Sets a key with an expiry (null: never). Pass {@link Entry#expiresAt} to change a value and keep its expiry. */
+    /** Sets a key with an expiry (null: never), which is rounded up to a whole second. */
     public void putUntil(byte[] key, byte[] value, Instant expiresAt) throws FerriteException {
         run(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.at(expiresAt)), Shape.NOTHING);
     }
 
-    /** Sets a key with an expiry (null: never). Pass {@link Entry#expiresAt} to change a value and keep its expiry. */
+    /** Sets a key with an expiry (null: never), which is rounded up to a whole second. */
     public CompletableFuture<Void> putUntilAsync(byte[] key, byte[] value, Instant expiresAt) {
         return start(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.at(expiresAt)), Shape.NOTHING);
+    }
+
+    /** Sets a key with an exact TTL, which counts from the commit. */
+    public void putWithTtlMs(byte[] key, byte[] value, long ttlMs) throws FerriteException {
+        run(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.afterMs(ttlMs)), Shape.NOTHING);
+    }
+
+    /** Sets a key with an exact TTL, which counts from the commit. */
+    public CompletableFuture<Void> putWithTtlMsAsync(byte[] key, byte[] value, long ttlMs) {
+        return start(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.afterMs(ttlMs)), Shape.NOTHING);
+    }
+
+    /** Sets a key with an expiry in milliseconds since the Unix epoch. */
+    public void putUntilMs(byte[] key, byte[] value, long expiresAtMs) throws FerriteException {
+        run(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.atMs(expiresAtMs)), Shape.NOTHING);
+    }
+
+    /** Sets a key with an expiry in milliseconds since the Unix epoch. */
+    public CompletableFuture<Void> putUntilMsAsync(byte[] key, byte[] value, long expiresAtMs) {
+        return start(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.atMs(expiresAtMs)), Shape.NOTHING);
+    }
+
+    /** Reads a key, and sets it with the same expiry. An absent key becomes permanent. */
+    public void putKeepingTtl(byte[] key, byte[] value) throws FerriteException {
+        run(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.KEPT), Shape.NOTHING);
+    }
+
+    /** Reads a key, and sets it with the same expiry. An absent key becomes permanent. */
+    public CompletableFuture<Void> putKeepingTtlAsync(byte[] key, byte[] value) {
+        return start(Op.PUT_EXPIRING, Args.begin().bytes(key).bytes(value).expiry(Expiry.KEPT), Shape.NOTHING);
     }
 
     /** Sets all pairs. */
@@ -166,6 +203,16 @@ public final class Transaction extends Reader {
         return start(Op.LOCK_KEYS, Args.begin().keys(keys), Shape.NOTHING);
     }
 
+    /** Lets the transaction commit only while the lease is held. Otherwise the commit fails with {@link Kind#LEASE_LOST}. */
+    public void guard(Lease lease) throws FerriteException {
+        run(Op.GUARD, lease.args(), Shape.NOTHING);
+    }
+
+    /** Lets the transaction commit only while the lease is held. Otherwise the commit fails with {@link Kind#LEASE_LOST}. */
+    public CompletableFuture<Void> guardAsync(Lease lease) {
+        return start(Op.GUARD, lease.args(), Shape.NOTHING);
+    }
+
     /** Creates a savepoint. */
     public long savepoint() throws FerriteException {
         return run(Op.SAVEPOINT, Args.begin(), Shape.NUMBER);
@@ -190,7 +237,13 @@ public final class Transaction extends Reader {
      * Commits and returns the commit timestamp, unless there were no writes. A started commit continues if the call is cancelled.
      */
     public OptionalLong commit() throws FerriteException {
+        return commit(false);
+    }
+
+    /** {@code hasReturned} is that of {@link Pending#beforeCommit}. */
+    OptionalLong commit(boolean hasReturned) throws FerriteException {
         isEnded = true;
+        pending.beforeCommit(hasReturned, true);
         return run(Op.COMMIT, Args.begin(), Shape.OPTIONAL);
     }
 
@@ -199,6 +252,7 @@ public final class Transaction extends Reader {
      */
     public CompletableFuture<OptionalLong> commitAsync() {
         isEnded = true;
+        pending.beforeCommit(false, false);
         return start(Op.COMMIT, Args.begin(), Shape.OPTIONAL);
     }
 

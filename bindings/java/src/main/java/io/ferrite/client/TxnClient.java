@@ -19,6 +19,11 @@ public final class TxnClient extends Held {
     }
 
     @Override
+    boolean isWrite(int operation) {
+        return operation == Op.LOCK;
+    }
+
+    @Override
     boolean isQuick(int operation) {
         return operation == Op.BEGIN || operation == Op.RUN;
     }
@@ -150,10 +155,30 @@ public final class TxnClient extends Held {
                 Attempts.awaitIfFuture(done);
             }
             if (!txn.isEnded()) {
-                txn.commit();
+                txn.commit(true);
             }
             return done;
         }
+    }
+
+    /** Waits until the lock at {@code key} is free, and acquires it. */
+    public Lease lock(byte[] key, LeaseOptions options) throws FerriteException {
+        return run(Op.LOCK, options.args(key), Shape.LEASE);
+    }
+
+    /** Waits until the lock at {@code key} is free, and acquires it. */
+    public CompletableFuture<Lease> lockAsync(byte[] key, LeaseOptions options) {
+        return start(Op.LOCK, options.args(key), Shape.LEASE);
+    }
+
+    /** Returns the {@link LeaseOptions#value} of a lock's holder, or null if the lock is free. */
+    public byte[] holder(byte[] key) throws FerriteException {
+        return run(Op.HOLDER, Args.begin().bytes(key), Shape.VALUE);
+    }
+
+    /** Returns the {@link LeaseOptions#value} of a lock's holder, or null if the lock is free. */
+    public CompletableFuture<byte[]> holderAsync(byte[] key) {
+        return start(Op.HOLDER, Args.begin().bytes(key), Shape.VALUE);
     }
 
     /** The body of a transaction. */

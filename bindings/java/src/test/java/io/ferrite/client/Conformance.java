@@ -26,6 +26,7 @@ import java.util.stream.Stream;
 public final class Conformance {
     private static final HexFormat HEX = HexFormat.of();
     private static final Map<String, Held> HANDLES = new ConcurrentHashMap<>();
+    private static final Map<String, Lease> LEASES = new ConcurrentHashMap<>();
     private static final Map<String, CompletableFuture<?>> CALLS = new ConcurrentHashMap<>();
     private static final ExecutorService BLOCKING = Executors.newCachedThreadPool(work -> {
         Thread thread = new Thread(work);
@@ -125,6 +126,9 @@ public final class Conformance {
         if (answer instanceof OptionalLong number) {
             return number.isPresent() ? "number=" + Long.toUnsignedString(number.getAsLong()) : "";
         }
+        if (answer instanceof Boolean flag) {
+            return flag ? "number=1" : "number=0";
+        }
         if (answer instanceof Long number) {
             return "number=" + Long.toUnsignedString(number);
         }
@@ -135,11 +139,15 @@ public final class Conformance {
         return String.join(":", change.kind().name().toLowerCase(Locale.ROOT), HEX.formatHex(change.key()), HEX.formatHex(change.endKey()),
                 HEX.formatHex(change.value()), change.oldValue() == null ? "-" : HEX.formatHex(change.oldValue()),
                 Long.toString(change.commitTs()), Long.toString(change.startTs()),
-                seconds(change.expiresAt()));
+                seconds(change.expiresAt()), Long.toString(millis(change.expiresAt())), change.isExpiry() ? "1" : "0");
     }
 
     private static String seconds(Instant expiresAt) {
-        return Long.toString(expiresAt == null ? 0 : expiresAt.getEpochSecond());
+        return Long.toString((millis(expiresAt) + 999) / 1000);
+    }
+
+    private static long millis(Instant expiresAt) {
+        return expiresAt == null ? 0 : expiresAt.toEpochMilli();
     }
 
     private static String entryText(Entry entry) {
@@ -162,6 +170,8 @@ public final class Conformance {
             case "exists" -> Check.exists(key);
             case "absent" -> Check.absent(key);
             case "value" -> Check.value(key, bytes(parts[2]));
+            case "at_least" -> Check.atLeast(key, Long.parseLong(new String(bytes(parts[2]), StandardCharsets.UTF_8)));
+            case "at_most" -> Check.atMost(key, Long.parseLong(new String(bytes(parts[2]), StandardCharsets.UTF_8)));
             case "commit_ts" -> Check.commitTs(key, Long.parseUnsignedLong(parts[3]));
             default -> throw new IllegalArgumentException("the runner does not know the check " + text);
         };
@@ -172,6 +182,7 @@ public final class Conformance {
         byte[] key = bytes(parts[1]);
         Mutation mutation = switch (parts[0]) {
             case "put" -> Mutation.put(key, bytes(parts[2]));
+            case "keep" -> Mutation.putKeepingTtl(key, bytes(parts[2]));
             case "delete" -> Mutation.delete(key);
             case "add" -> Mutation.add(key, Long.parseLong(parts[3]));
             case "min" -> Mutation.min(key, Long.parseLong(parts[3]));
@@ -180,6 +191,9 @@ public final class Conformance {
         };
         long ttlMs = Long.parseLong(parts[4]);
         long expiresAt = Long.parseLong(parts[5]);
+        if (parts[6].equals("1")) {
+            return ttlMs != 0 ? mutation.withTtlMs(ttlMs) : mutation.untilMs(expiresAt);
+        }
         if (ttlMs != 0) {
             return mutation.withTtl(Duration.ofMillis(ttlMs));
         }
@@ -232,6 +246,22 @@ public final class Conformance {
         });
     }
 
+    private static CompletableFuture<Long> lock(TxnClient txns, byte[] key, Map<String, String> line) {
+        Map<String, Duration> times = list(line.get("options")).map(option -> option.split("=|ms"))
+                .collect(Collectors.toMap(option -> option[0], option -> Duration.ofMillis(Long.parseLong(option[1]))));
+        LeaseOptions options = LeaseOptions.ttl(times.get("ttl")).value(bytes(line.getOrDefault("value", "")));
+        if (times.containsKey("wait")) {
+            options.waitAtMost(times.get("wait"));
+        }
+        CompletableFuture<Lease> call = txns.lockAsync(key, options);
+        CompletableFuture<Long> token = call.thenApply(lease -> {
+            LEASES.put(line.get("as"), lease);
+            return lease.token();
+        });
+        token.whenComplete((number, error) -> call.cancel(true));
+        return token;
+    }
+
     private static Options options(String text) {
         Options options = Options.none();
         list(text).map(option -> option.split("=", 2)).forEach(option -> options.with(option[0], option.length == 2 ? option[1] : "true"));
@@ -267,6 +297,9 @@ public final class Conformance {
                 return RawClient.connectAsync(line.get("endpoints"), options(line.get("options"))).thenApply(keep(line));
             case "txns.connect":
                 return TxnClient.connectAsync(line.get("endpoints"), options(line.get("options"))).thenApply(keep(line));
+            case "lease.is_held": return CompletableFuture.completedFuture(LEASES.get(line.get("on")).isHeld());
+            case "lease.lost": return LEASES.get(line.get("on")).lost();
+            case "lease.release": return LEASES.get(line.get("on")).releaseAsync();
             case "drop", "raw.close", "txns.close":
                 HANDLES.remove(line.get("on")).close();
                 return CompletableFuture.completedFuture(null);
@@ -289,6 +322,7 @@ public final class Conformance {
         }
         if (on instanceof Snapshot snapshot) {
             switch (operation) {
+                case "snapshot.expiry": return snapshot.getEntryAsync(key).thenApply(entry -> millis(entry.expiresAt()));
                 case "snapshot.get_entry": return snapshot.getEntryAsync(key).thenApply(Conformance::entryText);
                 case "snapshot.batch_get_entries": return snapshot.batchGetEntriesAsync(keys).thenApply(Conformance::entriesText);
                 case "snapshot.scan_entries":
@@ -320,8 +354,11 @@ public final class Conformance {
                 case "txns.begin": return txns.beginAsync(options(line.get("options"))).thenApply(keep(line));
                 case "txns.run": return CompletableFuture.supplyAsync(() -> increment(txns, key, line), BLOCKING);
                 case "txns.apply":
-                    return txns.applyAsync(list(line.get("checks")).map(Conformance::check).toList(),
+                    Stream<Check> guards = list(line.get("lease")).map(name -> LEASES.get(name).guard());
+                    return txns.applyAsync(Stream.concat(list(line.get("checks")).map(Conformance::check), guards).toList(),
                             list(line.get("mutations")).map(Conformance::mutation).toList());
+                case "txns.lock": return lock(txns, key, line);
+                case "txns.holder": return txns.holderAsync(key);
                 case "txns.outcome": return txns.outcomeAsync(line.getOrDefault("token", ""));
                 case "txns.metrics": return CompletableFuture.completedFuture(bytesOf(txns.metrics()));
                 case "txns.timestamp": return txns.timestampAsync();
@@ -339,7 +376,14 @@ public final class Conformance {
                 case "txn.get_for_update": return txn.getForUpdateAsync(key);
                 case "txn.batch_get_for_update": return txn.batchGetForUpdateAsync(keys);
                 case "txn.get_entry": return txn.getEntryAsync(key).thenApply(Conformance::entryText);
+                case "txn.expiry": return txn.getEntryAsync(key).thenApply(entry -> millis(entry.expiresAt()));
+                case "txn.guard": return txn.guardAsync(LEASES.get(line.get("lease")));
+                case "txn.put_keeping_ttl": return txn.putKeepingTtlAsync(key, value);
                 case "txn.put":
+                    if (line.containsKey("exact")) {
+                        return ttl != null ? txn.putWithTtlMsAsync(key, value, ttl.toMillis())
+                                : txn.putUntilMsAsync(key, value, Long.parseLong(line.get("expires_at")));
+                    }
                     if (line.containsKey("expires_at")) {
                         return txn.putUntilAsync(key, value, Instant.ofEpochSecond(Long.parseLong(line.get("expires_at"))));
                     }

@@ -24,6 +24,7 @@ public final class Idiom {
         txns = TxnClient.connect(args[0], Options.none().deadline(Duration.ofSeconds(20)));
         returnedFutureIsAwaited();
         rejectionMustBeSeen();
+        unfinishedStageFailsTheCommit();
         interruptedTransactionDoesNotCommit();
         callbackKeepsTheOrder();
         asyncRunRetries();
@@ -31,6 +32,7 @@ public final class Idiom {
         cancelledRunRollsBack();
         interruptEndsARun();
         expiriesAreRoundedUp();
+        lockLastsAsLongAsItsBlock();
         stoppedScanLosesNothing();
         stoppedWatchLosesNothing();
     }
@@ -64,6 +66,47 @@ public final class Idiom {
         check(exists("first") && exists("second"), "both writes of a chain are committed");
         Kind kind = failureOf(txn -> txn.putAsync(key("half"), key("")).thenCompose(done -> txn.insertAsync(key("first"), key(""))));
         check(kind == Kind.EXISTS && !exists("half"), "a failed chain is rolled back");
+    }
+
+    /** Another transaction's lock keeps the first call of each chain in flight until the commit has started. */
+    private static void unfinishedStageFailsTheCommit() throws Exception {
+        for (boolean reads : List.of(false, true)) {
+            try (Transaction holder = txns.begin(PESSIMISTIC); Transaction txn = txns.begin(PESSIMISTIC)) {
+                holder.lockKeys(List.of(key("gate")));
+                TxnClient.Work<CompletableFuture<Void>> leaving = open -> {
+                    CompletableFuture<?> first = reads ? open.getForUpdateAsync(key("gate")) : open.deleteAsync(key("gate"));
+                    first.thenCompose(done -> open.putAsync(key("unfinished"), key("whole")));
+                    open.putAsync(key("unfinished"), key("half"));
+                    return CompletableFuture.completedFuture(null);
+                };
+                leaving.apply(txn);
+                List<CompletableFuture<?>> commits = List.of(txn.commitAsync(), txns.runAsync(PESSIMISTIC, leaving));
+                holder.rollback();
+                for (CompletableFuture<?> commit : commits) {
+                    String outcome = commit.handle((result, error) -> String.valueOf(error)).get();
+                    check(outcome.contains("was unfinished"), "the commit fails, not " + outcome);
+                }
+            }
+        }
+        check(!exists("unfinished"), "nothing is committed");
+    }
+
+    private static void lockLastsAsLongAsItsBlock() throws Exception {
+        LeaseOptions options = LeaseOptions.ttl(Duration.ofMinutes(10));
+        try (Lease lease = txns.lock(key("lock"), options)) {
+            CompletableFuture<Lease> waiter = txns.lockAsync(key("lock"), options).orTimeout(20, TimeUnit.MILLISECONDS);
+            check(waiter.exceptionally(error -> null).get() == null, "a second caller waits");
+            Thread.currentThread().interrupt();
+            check(lease.isHeld(), "an interrupt does not end the lease");
+        }
+        check(Thread.interrupted(), "the thread stays interrupted");
+        Kind kind = null;
+        try (Lease lease = txns.lock(key("lock"), options.waitAtMost(Duration.ofSeconds(20)))) {
+            txns.apply(List.of(lease.guard()), List.of(Mutation.delete(key("lock"))));
+        } catch (FerriteException error) {
+            kind = error.kind();
+        }
+        check(kind == Kind.LEASE_LOST, "closing reports the loss, not " + kind);
     }
 
     private static void rejectionMustBeSeen() throws Exception {
