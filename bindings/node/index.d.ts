@@ -6,7 +6,7 @@ export type Pair = [key: Buffer, value: Buffer]
 
 export type Kind =
   | 'retryable' | 'deadline' | 'conflict' | 'locked' | 'deadlock' | 'aborted' | 'exists' | 'undetermined' | 'not_found' | 'configuration'
-  | 'refused' | 'cancelled' | 'closed' | 'internal' | 'too_old'
+  | 'refused' | 'cancelled' | 'closed' | 'internal' | 'too_old' | 'lease_lost' | 'check_failed'
 
 /** A call failed. */
 export class FerriteError extends Error {
@@ -22,6 +22,14 @@ export class FerriteError extends Error {
   readonly key?: Buffer
   /** The argument for `outcome` if a commit, `run` or `apply` ended as `undetermined`. It contains a key. */
   readonly token?: string
+}
+
+/** A check of `applyOrThrow` failed, and no mutation is ever applied. Its kind is `check_failed`. */
+export class CheckFailedError extends FerriteError {
+  /** The index of the first check that failed. */
+  readonly failedCheck: number
+  /** The entry of that check's key, if it exists. */
+  readonly current?: Entry
 }
 
 export interface CallOptions {
@@ -73,6 +81,8 @@ export interface PutOptions extends CallOptions {
 export interface TransactionOptions extends CallOptions {
   /** Locks keys when they are written or read for update; use `getForUpdate` to read keys that you will write. */
   pessimistic?: boolean
+  /** Commits only if all that the transaction has read is unchanged, including scans and absent keys. */
+  serializable?: boolean
   /** The lock wait timeout in milliseconds; 0 fails immediately. The default is to wait until the deadline. */
   lockWait?: number
   asyncCommit?: boolean
@@ -94,10 +104,25 @@ export interface RunOptions extends TransactionOptions {
 
 /** When a transactional value expires. Give at most one; by default, the value is permanent. */
 export interface Expiry {
-  /** Milliseconds from the start of the transaction. The expiry is rounded up to a whole second. */
+  /** Milliseconds from the commit. The expiry is rounded up to a whole second. */
   ttl?: number
-  /** Whole seconds since the Unix epoch. Pass an entry's `expiresAt` to change its value and keep its expiry. */
+  /** Whole seconds since the Unix epoch. */
   expiresAt?: number
+  /** Like `ttl`, without rounding. */
+  ttlMs?: number
+  /** Milliseconds since the Unix epoch. */
+  expiresAtMs?: number
+  /** An existing key keeps its expiry. In `Mutation.put`, another option can set the expiry of a new key. */
+  keepTtl?: boolean
+}
+
+export interface LockOptions extends CallOptions {
+  /** The milliseconds by which the lock outlives a dead holder, from 100 to a day; 10000 if not given. */
+  ttl?: number
+  /** If the lock is still taken after this many milliseconds, the call fails with the kind `locked`; no limit if not given. */
+  wait?: number
+  /** What `holder` returns, such as the address of a leader. */
+  value?: Bytes
 }
 
 export interface SnapshotOptions extends CallOptions {
@@ -147,8 +172,12 @@ export interface Change {
   commitTs: bigint
   /** Identifies the transaction. */
   startTs: bigint
-  /** When the value expires, in seconds since the Unix epoch. */
+  /** Whether this is the delete of a key that had expired. */
+  isExpiry?: boolean
+  /** When the value expires, in seconds since the Unix epoch, rounded up. */
   expiresAt?: number
+  /** The same in milliseconds. */
+  expiresAtMs?: number
 }
 
 /** Whole transactions in commit order. A batch without changes reports progress. */
@@ -166,8 +195,10 @@ export interface Entry {
   value: Buffer
   /** When the value was committed, or 0 for a transaction's own write. */
   commitTs: bigint
-  /** When the value expires, in seconds since the Unix epoch. */
+  /** When the value expires, in seconds since the Unix epoch, rounded up. */
   expiresAt?: number
+  /** The same in milliseconds. */
+  expiresAtMs?: number
 }
 
 /** A condition on one key, for `apply`. It sees the state before the mutations. An expired key is absent. */
@@ -179,6 +210,10 @@ export class Check {
   static value(key: Bytes, value: Bytes): Check
   /** The key exists, and has not been written since the entry with this commit timestamp. */
   static commitTs(key: Bytes, commitTs: bigint): Check
+  /** The key is a counter of at least `bound`. An absent key counts as 0. */
+  static atLeast(key: Bytes, bound: number | bigint): Check
+  /** The key is a counter of at most `bound`. An absent key counts as 0. */
+  static atMost(key: Bytes, bound: number | bigint): Check
 }
 
 /**
@@ -259,6 +294,26 @@ export class Watch extends Held implements AsyncIterable<ChangeBatch> {
   [Symbol.asyncIterator](): AsyncGenerator<ChangeBatch, void, void>
 }
 
+/**
+ * A lock that was acquired. It renews itself until it is released or lost. A process can pause at any moment, and so act after
+ * its lease has passed to another. Protect writes to the cluster with a guard, and those to other systems with `token`.
+ */
+export class Lease {
+  private constructor()
+  /** The fencing token, which is greater than that of every earlier holder. */
+  readonly token: bigint
+  /** False once the lease was released or may be lost. True is only advice. */
+  readonly isHeld: boolean
+  /** Is aborted when the lease ends. Once you have read this, it keeps the process alive until then. */
+  readonly signal: AbortSignal
+  /** Returns a check for `apply` that holds only while the lease is held. */
+  guard(): Check
+  /** Waits for the end of the lease, without a deadline. Returns false if it was released instead of lost. */
+  lost(options?: CallOptions): Promise<boolean>
+  /** Frees the lock. Returns false if the lease had been lost. After an error, the lock is free within its TTL. */
+  release(): Promise<boolean>
+}
+
 /** A raw (non-transactional) client. */
 export class RawClient extends Reader {
   private constructor()
@@ -331,13 +386,16 @@ export class Transaction extends Reader {
   deleteRange(start: Bytes, end: Bytes, options?: CallOptions): Promise<bigint>
   /** Locks keys against writes by other transactions, without changing them. */
   lockKeys(keys: Iterable<Bytes>, options?: CallOptions): Promise<void>
+  /** Lets the transaction commit only while the lease is held. Otherwise the commit fails with the kind `lease_lost`. */
+  guard(lease: Lease, options?: CallOptions): Promise<void>
   /** Creates a savepoint. */
   savepoint(options?: CallOptions): Promise<bigint>
   /** Undoes the writes since a savepoint, including those that failed. Locks are kept. */
   rollbackTo(savepoint: bigint, options?: CallOptions): Promise<void>
   /**
    * Commits and returns the commit timestamp, or undefined if there were no writes. A started commit continues if the call is
-   * cancelled. It fails if a write or lock was aborted or timed out, or if its rejection has not reached a handler.
+   * cancelled. It fails if a write or lock was aborted or timed out, or if its rejection has not reached a handler. It also
+   * fails if a function that was not awaited still uses the transaction.
    */
   commit(options?: CallOptions): Promise<bigint | undefined>
   rollback(options?: CallOptions): Promise<void>
@@ -364,9 +422,18 @@ export class TxnClient extends Held {
   run<T>(work: (txn: Transaction) => T | Promise<T>, options?: RunOptions): Promise<T>
   /**
    * Commits all mutations if all checks hold, atomically and at most once. A key can have only one mutation. A counter that
-   * overflows or is not a number fails the batch with the kind `refused`.
+   * overflows or is not a number fails the batch with the kind `refused`. The result is truthy even if a check has failed, so
+   * test its `committed`, or use `applyOrThrow`.
    */
   apply(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Applied>
+  /** Like `apply`, but a failed check rejects with a `CheckFailedError`. */
+  applyOrThrow(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Committed>
+  /** Waits until the lock at `key` is free, and acquires it. Limit the wait with `wait` or `signal`, and not with a race. */
+  lock(key: Bytes, options?: LockOptions): Promise<Lease>
+  /** Holds the lock while `work` runs. If `work` succeeds but the lease was lost, it fails with the kind `lease_lost`. */
+  withLock<T>(key: Bytes, work: (lease: Lease) => T | Promise<T>, options?: LockOptions): Promise<T>
+  /** Returns the `value` of a lock's holder, or undefined if the lock is free. */
+  holder(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
   /** Settles the commit of an error's `token`. It rolls the transaction back unless it is already committed. */
   outcome(token: string, options?: CallOptions): Promise<Outcome>
   /** Runs `work` in one transaction, without retries. It commits when `work` is done, and rolls back if it throws. */

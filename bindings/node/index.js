@@ -3,7 +3,9 @@
 const { op, Arguments } = require('./lib/wire')
 const { start, quick, now, Held } = require('./lib/calls')
 const { Check, Mutation, batchOf } = require('./lib/batch')
-const { FerriteError } = require('./lib/errors')
+const { commit } = require('./lib/commit')
+const { FerriteError, CheckFailedError } = require('./lib/errors')
+const { Lease } = require('./lib/lease')
 const { optionsOf, known, signalOf, expiryOf, text, EXPIRY } = require('./lib/options')
 const { ReadPromise } = require('./lib/reads')
 const { Scan } = require('./lib/scan')
@@ -58,7 +60,7 @@ async function attempt(txn, work, signal) {
     if (next === undefined) throw error
     return { next }
   }
-  const reply = await start(txn.handle, op.commitAttempt, none, signal)
+  const reply = await commit(txn.handle, op.commitAttempt, signal, true)
   return reply?.handle === undefined ? { result } : { next: reply }
 }
 
@@ -273,6 +275,10 @@ class Transaction extends Reader {
     return write(quick, this.handle, op.lockKeys, keysOf(keys), signalOf(rest))
   }
 
+  guard(lease, ...rest) {
+    return write(quick, this.handle, op.guard, Lease.argumentsOf(lease), signalOf(rest))
+  }
+
   savepoint(...rest) {
     return quick(this.handle, op.savepoint, none, signalOf(rest))
   }
@@ -284,7 +290,7 @@ class Transaction extends Reader {
   commit(...rest) {
     const signal = signalOf(rest)
     this.ended = true
-    return start(this.handle, op.commit, none, signal)
+    return commit(this.handle, op.commit, signal, false)
   }
 
   rollback(...rest) {
@@ -331,6 +337,26 @@ class TxnClient extends Held {
     return start(this.handle, op.apply, batchOf(checks, mutations), signalOf(rest))
   }
 
+  async applyOrThrow(checks, mutations, ...rest) {
+    const applied = await this.apply(checks, mutations, ...rest)
+    if (!applied.committed) throw new CheckFailedError(applied)
+    return applied
+  }
+
+  async lock(k, ...rest) {
+    const { value, ttl, wait, signal } = known(rest, ['ttl', 'wait', 'value'])
+    const args = key(k).bytes(value ?? '').bytes(text({ ttl, wait: wait === Infinity ? undefined : wait }))
+    return new Lease(await start(this.handle, op.lock, args, signal))
+  }
+
+  async withLock(k, work, ...rest) {
+    return Lease.during(await this.lock(k, ...rest), work)
+  }
+
+  holder(k, ...rest) {
+    return start(this.handle, op.holder, key(k), signalOf(rest))
+  }
+
   outcome(token, ...rest) {
     return start(this.handle, op.outcome, new Arguments().bytes(token), signalOf(rest))
   }
@@ -340,7 +366,9 @@ class TxnClient extends Held {
     const txn = await this.begin(options)
     try {
       const answer = await work(txn)
-      if (!txn.ended) await txn.commit({ signal: options.signal })
+      if (txn.ended) return answer
+      txn.ended = true
+      await commit(txn.handle, op.commit, options.signal, true)
       return answer
     } catch (error) {
       if (!txn.ended) await txn.rollback().catch(() => {})
@@ -373,4 +401,6 @@ class TxnClient extends Held {
   }
 }
 
-module.exports = { RawClient, TxnClient, Transaction, Snapshot, Watch, Check, Mutation, FerriteError, LATEST }
+module.exports = {
+  RawClient, TxnClient, Transaction, Snapshot, Watch, Lease, Check, Mutation, FerriteError, CheckFailedError, LATEST,
+}

@@ -7,8 +7,7 @@ async function main(endpoints = '127.0.0.1:2379') {
   const txns = await TxnClient.connect(endpoints, { deadline: 20_000 })
   const watch = await txns.watch({ prefix: 'settings/', snapshot: true })
 
-  const applied = await txns.apply([], [Mutation.put('settings/color', 'blue'), Mutation.delete('settings/size')])
-  const commitTs = applied.committed ? applied.commitTs : 0n
+  const { commitTs } = await txns.applyOrThrow([], [Mutation.put('settings/color', 'blue'), Mutation.delete('settings/size')])
 
   for await (const batch of watch) {
     for (const { kind, key, value } of batch.changes) console.log(kind === 'put' ? `${key} = ${value}` : `${key} was deleted`)

@@ -1,11 +1,11 @@
 'use strict'
 // The checks and mutations of `apply`. Each validates its arguments when it is created.
 
-const { Arguments, several } = require('./wire')
+const { Arguments, int64, several } = require('./wire')
 const { known, expiryOf, EXPIRY } = require('./options')
 
-const checkKinds = { exists: 0, absent: 1, value: 2, commitTs: 3 }
-const mutationKinds = { put: 0, delete: 1, add: 2, min: 3, max: 4 }
+const checkKinds = { exists: 0, absent: 1, value: 2, commitTs: 3, atLeast: 4, atMost: 5 }
+const mutationKinds = { put: 0, delete: 1, add: 2, min: 3, max: 4, putKeepingTtl: 5 }
 
 const encoded = Symbol('encoded')
 
@@ -31,6 +31,14 @@ class Check {
   static commitTs(key, commitTs, ...rest) {
     return new Check(checkKinds.commitTs, key, '', commitTs, rest)
   }
+
+  static atLeast(key, bound, ...rest) {
+    return new Check(checkKinds.atLeast, key, String(int64(bound)), 0, rest)
+  }
+
+  static atMost(key, bound, ...rest) {
+    return new Check(checkKinds.atMost, key, String(int64(bound)), 0, rest)
+  }
 }
 
 /** A change of one key. */
@@ -42,7 +50,8 @@ class Mutation {
   }
 
   static put(key, value, ...rest) {
-    return new Mutation(mutationKinds.put, key, value, 0, rest)
+    const { keepTtl, ...expiry } = known(rest, EXPIRY)
+    return new Mutation(keepTtl ? mutationKinds.putKeepingTtl : mutationKinds.put, key, value, 0, [expiry])
   }
 
   static delete(key, ...rest) {

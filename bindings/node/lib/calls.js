@@ -2,13 +2,15 @@
 // Starts calls and settles their promises. All queued results are fetched at once. Calls that are started in the same turn of the
 // event loop are submitted together.
 
-const { setImmediate } = require('node:timers')
-const native = require('../ferrite.node')
+const { setImmediate, setInterval } = require('node:timers')
+const { Library } = require('../ferrite.node')
 const { Frame, readNumber, writeNumber } = require('./wire')
 const { failure } = require('./errors')
 
 /** The calls in flight, by ID. */
 const calls = new Map()
+/** The same calls, by the handle that they act on. The reads of a scan count for its source. */
+const callsByOwner = new Map()
 let last = 0
 /** Keeps the process alive while calls are in flight, which the extension does not do. */
 const alive = setInterval(() => {}, 1 << 30).unref()
@@ -33,6 +35,7 @@ function finish(ends, end = ends.length) {
     const call = calls.get(id)
     if (call === undefined) continue
     calls.delete(id)
+    untrack(call)
     const status = frame.byte()
     if (status === 0) call.resolve(frame.reply())
     else call.reject(failure(status, frame, call.handle))
@@ -40,7 +43,7 @@ function finish(ends, end = ends.length) {
   if (calls.size === 0) alive.unref()
 }
 
-native.open(settle)
+const native = new Library(settle)
 
 /** The operations of this turn, encoded for bindings/core/src/packed. One that does not fit is submitted alone. */
 const together = Buffer.allocUnsafe(1 << 16)
@@ -95,12 +98,17 @@ function gather(handle, operation, id, args) {
  * the signal's reason.
  */
 function start(handle, operation, args, signal, Type = Promise) {
-  return promise(gather, handle, operation, args, signal, Type)
+  return promise(gather, handle, operation, args, signal, Type, handle)
 }
 
 /** Like `start`, but submits the operation now. Use it for operations that usually complete without waiting. */
-function quick(handle, operation, args, signal, Type = Promise) {
-  return promise(submit, handle, operation, args, signal, Type)
+function quick(handle, operation, args, signal, Type = Promise, owner = handle) {
+  return promise(submit, handle, operation, args, signal, Type, owner)
+}
+
+/** Like `start`, for an operation whose result is not needed. */
+function post(handle, operation, args) {
+  gather(handle, operation, 0, args)
 }
 
 /** Runs an operation that never waits, and returns its result or throws its error. */
@@ -117,40 +125,52 @@ function submit(handle, operation, id, args) {
   return native.submit(handle, operation, id, args.pack())
 }
 
-function promise(begin, handle, operation, args, signal, Type) {
+function promise(begin, handle, operation, args, signal, Type, owner) {
   if (signal?.aborted) return Promise.reject(signal.reason)
   const id = ++last
   return new Type((resolve, reject) => {
-    if (signal === undefined || signal === null) {
-      calls.set(id, { handle, resolve, reject })
-    } else {
+    const call = { handle, owner, operation, signal, resolve, reject, onEnd: undefined }
+    if (signal !== undefined && signal !== null) {
       const abort = () => {
         handOver()
         native.cancel(id)
       }
       signal.addEventListener('abort', abort, { once: true })
-      calls.set(id, {
-        handle,
-        resolve: (answer) => {
-          signal.removeEventListener('abort', abort)
-          resolve(answer)
-        },
-        reject: (error) => {
-          signal.removeEventListener('abort', abort)
-          reject(error.kind === 'cancelled' && signal.aborted ? signal.reason : error)
-        },
-      })
+      call.resolve = (answer) => {
+        signal.removeEventListener('abort', abort)
+        resolve(answer)
+      }
+      call.reject = (error) => {
+        signal.removeEventListener('abort', abort)
+        reject(error.kind === 'cancelled' && signal.aborted ? signal.reason : error)
+      }
     }
+    calls.set(id, call)
     try {
       const ended = begin(handle, operation, id, args)
       if (ended) finish(ended)
-      else if (calls.size === 1) alive.ref()
+      else track(call)
     } catch (error) {
       calls.delete(id)
       reject(error)
     }
   })
 }
+
+function track(call) {
+  if (!callsByOwner.has(call.owner)) callsByOwner.set(call.owner, new Set())
+  callsByOwner.get(call.owner).add(call)
+  if (calls.size === 1) alive.ref()
+}
+
+function untrack(call) {
+  const owned = callsByOwner.get(call.owner)
+  if (owned?.delete(call) && owned.size === 0) callsByOwner.delete(call.owner)
+  call.onEnd?.()
+}
+
+/** Returns a handle's calls in flight, each with its `operation` and `signal`. Set a call's `onEnd` to learn of its completion. */
+const inFlight = (handle) => Array.from(callsByOwner.get(handle) ?? [])
 
 /** Frees the handle of an object that is garbage collected without having been closed. */
 const handles = new FinalizationRegistry((handle) => native.free(handle))
@@ -182,4 +202,4 @@ class Held {
 /** Returns the number of live handles, for leak tests. */
 const held = () => Number(native.handles())
 
-module.exports = { start, quick, now, holdBack, overtake, Held, held }
+module.exports = { start, quick, now, post, inFlight, holdBack, overtake, Held, held }

@@ -14,10 +14,20 @@ class FerriteError extends Error {
   }
 }
 
+/** A check of `applyOrThrow` failed. */
+class CheckFailedError extends FerriteError {
+  constructor({ failedCheck, current }) {
+    super('check_failed', `check ${failedCheck} of the batch failed`, 'nothing was changed: `current` is what the key holds', false)
+    this.name = 'CheckFailedError'
+    this.failedCheck = failedCheck
+    this.current = current
+  }
+}
+
 /** The error kinds, indexed by status. */
 const kinds = [
   'ok', 'retryable', 'deadline', 'conflict', 'locked', 'deadlock', 'aborted', 'exists', 'undetermined', 'not_found', 'configuration', 'refused',
-  'cancelled', 'closed', 'internal', 'too_old',
+  'cancelled', 'closed', 'internal', 'too_old', 'lease_lost',
 ]
 
 /** For the error of each rejected write that the program has not seen: its transaction's handle, and its number there. */
@@ -36,4 +46,4 @@ function failure(status, frame, handle) {
   return error
 }
 
-module.exports = { FerriteError, failure, receipts }
+module.exports = { FerriteError, CheckFailedError, failure, receipts }

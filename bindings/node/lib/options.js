@@ -2,8 +2,9 @@
 // Validates the options of calls. An option that is ignored could silently change a call's meaning, as a misspelled bound would.
 
 const NONE = Object.freeze({})
-const DURATIONS = ['deadline', 'lockWait', 'progressInterval']
-const EXPIRY = ['ttl', 'expiresAt']
+const DURATIONS = ['deadline', 'lockWait', 'progressInterval', 'ttl', 'wait']
+/** The forms of an expiry, in the order of their kinds in the encoding. */
+const EXPIRY = ['ttl', 'expiresAt', 'ttlMs', 'expiresAtMs', 'keepTtl']
 
 /** Returns the options among a call's remaining arguments. Throws if they are not an object, or if more arguments follow. */
 function optionsOf(rest) {
@@ -31,13 +32,14 @@ function known(rest, names = []) {
 /** Returns the signal of a call that has no other option. */
 const signalOf = (rest) => (rest.length === 0 ? undefined : known(rest).signal)
 
-/** Returns `{ ttl }` in whole milliseconds or `{ expiresAt }` for a transactional value, or undefined if it does not expire. */
+/** Returns the `kind` and `number` of a transactional value's expiry, or undefined if it does not expire. */
 function expiryOf(options) {
-  const ttl = options.ttl ?? undefined
-  const expiresAt = options.expiresAt ?? undefined
-  if (ttl === undefined) return expiresAt === undefined ? undefined : { expiresAt }
-  if (expiresAt !== undefined) throw new TypeError('expected either `ttl` or `expiresAt`')
-  return { ttl: typeof ttl === 'number' ? Math.ceil(ttl) : ttl }
+  const [name, other] = EXPIRY.filter((name) => (name === 'keepTtl' ? options.keepTtl : (options[name] ?? null) !== null))
+  if (name === undefined) return undefined
+  if (other !== undefined) throw new TypeError(`expected either \`${name}\` or \`${other}\``)
+  const number = name === 'keepTtl' ? 0 : options[name]
+  const isDuration = name.startsWith('ttl') && typeof number === 'number'
+  return { kind: EXPIRY.indexOf(name) + 1, number: isDuration ? Math.ceil(number) : number }
 }
 
 /** Encodes options as text. The library validates their names and values. */

@@ -78,7 +78,7 @@ class Scan {
   async #read() {
     // Neither call is batched, so the first read keeps its place among the calls of a transaction.
     this.#held ??= new Held(Number(now(this.#source.handle, this.#operation, this.#args)))
-    const page = await quick(this.#held.handle, op.next, new Arguments().u32(0), this.#signal)
+    const page = await quick(this.#held.handle, op.next, new Arguments().u32(0), this.#signal, Promise, this.#source.handle)
     if (page.length === 0) this.#end()
     this.#page = page
     this.#at = 0

@@ -1,13 +1,16 @@
 'use strict'
 // Encodes arguments and decodes results in the format of bindings/core/src/packed/codec.rs. Numbers are little-endian.
 
+// Unlike `instanceof`, this recognizes a Buffer in the sandbox of a test runner.
+const { isUint8Array } = require('node:util').types
+
 const op = {
   rawConnect: 1, txnsConnect: 2, withDeadline: 3, get: 4, put: 5, delete: 6, batchGet: 7, batchPut: 8, batchDelete: 9, deleteRange: 10,
   compareAndSwap: 11, ttl: 12, checksum: 13, scan: 14, next: 15, begin: 16, timestamp: 17, snapshot: 18, gc: 19, resolveLocks: 20,
   getForUpdate: 21, batchGetForUpdate: 22, insert: 23, lockKeys: 24, savepoint: 25, rollbackTo: 26, commit: 27, rollback: 28, metrics: 29,
   withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33, close: 34, acknowledge: 35, abandon: 36, run: 37,
   commitAttempt: 38, abortAttempt: 39, outcome: 40, apply: 41, putExpiring: 42, getEntry: 43, batchGetEntries: 44,
-  scanEntries: 45,
+  scanEntries: 45, hold: 46, resume: 47, lock: 48, holder: 49, guard: 50, isHeld: 51, lost: 52, release: 53,
 }
 
 const changeKinds = ['put', 'delete', 'delete_range', 'ingest']
@@ -25,15 +28,22 @@ const readNumber = (buffer, at) => buffer.readUInt32LE(at) + HIGH * buffer.readU
 
 /** Accepts a Uint8Array, which includes a Buffer, or a string, which is encoded as UTF-8. */
 function bytes(value) {
-  if (value instanceof Uint8Array) return value
+  if (isUint8Array(value)) return value
   if (typeof value === 'string') return Buffer.from(value)
   throw new TypeError(`expected a Buffer, a Uint8Array or a string, not ${typeof value}`)
 }
 
+/** Accepts a signed 64-bit integer, and returns it as a BigInt. */
+function int64(value) {
+  const number = Number.isSafeInteger(value) ? BigInt(value) : value
+  if (typeof number === 'bigint' && BigInt.asIntN(64, number) === number) return number
+  throw new RangeError(`expected an exact integer, or a BigInt from -2^63 to 2^63 - 1, not ${value}`)
+}
+
 /** Returns the items of an iterable. Rejects a string or a Buffer, which would be split into characters or bytes. */
 function several(items, what) {
-  if (typeof items !== 'object' || items?.[Symbol.iterator] === undefined || items instanceof Uint8Array) {
-    throw new TypeError(`expected ${what} in an array or another iterable, not ${items instanceof Uint8Array ? 'bytes' : typeof items}`)
+  if (typeof items !== 'object' || items?.[Symbol.iterator] === undefined || isUint8Array(items)) {
+    throw new TypeError(`expected ${what} in an array or another iterable, not ${isUint8Array(items) ? 'bytes' : typeof items}`)
   }
   return Array.from(items)
 }
@@ -77,15 +87,12 @@ class Arguments {
   }
 
   i64(value) {
-    const number = Number.isSafeInteger(value) ? BigInt(value) : value
-    if (typeof number === 'bigint' && BigInt.asIntN(64, number) === number) return this.add(BigInt.asUintN(64, number), 8)
-    throw new RangeError(`expected an exact integer, or a BigInt from -2^63 to 2^63 - 1, not ${value}`)
+    return this.add(BigInt.asUintN(64, int64(value)), 8)
   }
 
   /** Adds a result of `expiryOf`. */
   expiry(expiry) {
-    if (expiry === undefined) return this.byte(0).u64(0)
-    return expiry.ttl === undefined ? this.byte(2).u64(expiry.expiresAt) : this.byte(1).u64(expiry.ttl)
+    return this.byte(expiry?.kind ?? 0).u64(expiry?.number ?? 0)
   }
 
   /** Adds a 32-bit number, such as a count of items. */
@@ -123,7 +130,7 @@ class Arguments {
   /** Writes the arguments at offset `at`, and returns the offset after them. */
   write(to, at) {
     for (const part of this.parts) {
-      if (part instanceof Uint8Array) {
+      if (isUint8Array(part)) {
         at = to.writeUInt32LE(part.length, at)
         to.set(part, at)
         at += part.length
@@ -185,11 +192,11 @@ class Frame {
 
   change() {
     const change = { kind: changeKinds[this.byte()], key: this.bytes(), endKey: this.bytes(), value: this.bytes(), oldValue: this.optional() }
-    return { ...change, commitTs: this.u64(), startTs: this.u64(), expiresAt: this.expiry() }
+    return { ...change, commitTs: this.u64(), startTs: this.u64(), ...this.expiry(), isExpiry: this.byte() === 1 }
   }
 
   expiry() {
-    return Number(this.u64()) || undefined
+    return { expiresAt: Number(this.u64()) || undefined, expiresAtMs: Number(this.u64()) || undefined }
   }
 
   list(item) {
@@ -197,7 +204,7 @@ class Frame {
   }
 
   entries() {
-    return this.list(() => ({ key: this.bytes(), value: this.bytes(), commitTs: this.u64(), expiresAt: this.expiry() }))
+    return this.list(() => ({ key: this.bytes(), value: this.bytes(), commitTs: this.u64(), ...this.expiry() }))
   }
 
   applied() {
@@ -249,10 +256,14 @@ class Frame {
         return this.applied()
       case 12:
         return this.outcome()
+      case 13:
+        return this.byte() === 1
+      case 14:
+        return { handle: Number(this.u64()), token: this.u64(), key: this.bytes(), record: this.bytes() }
       default:
         throw new Error('unknown response type: check that the extension and the package have the same version')
     }
   }
 }
 
-module.exports = { op, bytes, several, Arguments, Frame, readNumber, writeNumber }
+module.exports = { op, bytes, int64, several, Arguments, Frame, readNumber, writeNumber }

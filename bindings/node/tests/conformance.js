@@ -15,8 +15,10 @@ const numberText = (number) => (number === undefined ? '' : `number=${number}`)
 const pairsText = (pairs) => `pairs=${pairs.map(([key, value]) => `${key.toString('hex')}:${value.toString('hex')}`).join(',')}`
 
 function batchText({ changes, checkpoint, snapshot }) {
-  const text = ({ kind, key, endKey, value, oldValue, commitTs, startTs, expiresAt }) =>
-    [kind, ...[key, endKey, value, oldValue].map((data) => data?.toString('hex') ?? '-'), commitTs, startTs, expiresAt ?? 0].join(':')
+  const text = ({ kind, key, endKey, value, oldValue, commitTs, startTs, expiresAt, expiresAtMs, isExpiry }) => {
+    const data = [key, endKey, value, oldValue].map((data) => data?.toString('hex') ?? '-')
+    return [kind, ...data, commitTs, startTs, expiresAt ?? 0, expiresAtMs ?? 0, Number(isExpiry)].join(':')
+  }
   return `number=${checkpoint} snapshot=${snapshot} changes=${changes.map(text).join(',')}`
 }
 
@@ -29,12 +31,16 @@ function entriesText(entries) {
 function check(text) {
   const [kind, key, value, commitTs] = text.split(':')
   if (kind === 'commit_ts') return Check.commitTs(bytes(key), BigInt(commitTs))
+  if (kind === 'at_least') return Check.atLeast(bytes(key), BigInt(String(bytes(value))))
+  if (kind === 'at_most') return Check.atMost(bytes(key), BigInt(String(bytes(value))))
   return kind === 'value' ? Check.value(bytes(key), bytes(value)) : Check[kind](bytes(key))
 }
 
 function mutation(text) {
-  const [kind, key, value, operand, ttl, expiresAt] = text.split(':')
-  const expiry = { ttl: Number(ttl) || undefined, expiresAt: Number(expiresAt) || undefined }
+  const [kind, key, value, operand, ttl, expiresAt, exact] = text.split(':')
+  const unit = exact === '1' ? 'Ms' : ''
+  const expiry = { [`ttl${unit}`]: Number(ttl) || undefined, [`expiresAt${unit}`]: Number(expiresAt) || undefined }
+  if (kind === 'keep') return Mutation.put(bytes(key), bytes(value), { ...expiry, keepTtl: true })
   if (kind === 'delete') return Mutation.delete(bytes(key), expiry)
   return Mutation[kind](bytes(key), kind === 'put' ? bytes(value) : BigInt(operand), expiry)
 }
@@ -90,8 +96,8 @@ async function operate(operation, line, signal) {
   const [object, verb] = operation.split('.')
   const keys = list(line.keys).map(bytes)
   const pairs = list(line.pairs).map((pair) => pair.split(':').map(bytes))
-  if (line.ttl_ms !== undefined) given.ttl = Number(line.ttl_ms)
-  if (line.expires_at !== undefined) given.expiresAt = Number(line.expires_at)
+  if (line.ttl_ms !== undefined) given[line.exact ? 'ttlMs' : 'ttl'] = Number(line.ttl_ms)
+  if (line.expires_at !== undefined) given[line.exact ? 'expiresAtMs' : 'expiresAt'] = Number(line.expires_at)
   switch (verb) {
     case 'get':
       return valueText(await on.get(bytes(line.key), given))
@@ -161,10 +167,29 @@ async function operate(operation, line, signal) {
     case 'begin':
       handles.set(line.as, await on.begin(options(line.options, signal)))
       return ''
+    case 'put_keeping_ttl':
+      await on.put(bytes(line.key), bytes(line.value), { keepTtl: true, signal })
+      return ''
+    case 'expiry':
+      return numberText((await on.getEntry(bytes(line.key), given)).expiresAtMs ?? 0)
+    case 'lock':
+      handles.set(line.as, await on.lock(bytes(line.key), { value: bytes(line.value), ...options(line.options, signal) }))
+      return numberText(handles.get(line.as).token)
+    case 'holder':
+      return valueText(await on.holder(bytes(line.key), given))
+    case 'is_held':
+      return numberText(Number(on.isHeld))
+    case 'lost':
+    case 'release':
+      return numberText(Number(await on[verb]()))
+    case 'guard':
+      await on.guard(handles.get(line.lease), given)
+      return ''
     case 'run':
       return increment(on, line, signal)
     case 'apply': {
-      const applied = await on.apply(list(line.checks).map(check), list(line.mutations).map(mutation), given)
+      const checks = [...list(line.checks).map(check), ...list(line.lease).map((name) => handles.get(name).guard())]
+      const applied = await on.apply(checks, list(line.mutations).map(mutation), given)
       if (applied.committed) return `number=${applied.commitTs} counters=${applied.counters}`
       return `failed=${applied.failedCheck} ${entriesText([applied.current])}`
     }

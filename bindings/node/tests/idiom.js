@@ -46,7 +46,9 @@ async function mistakenBatches(endpoint) {
     () => Check.absent('a', 'b'),
     () => Mutation.delete('a', 'b'),
     () => Mutation.put('a', 'b', 1000),
-    () => Mutation.add('a', 1, { ttlMs: 1000 }),
+    () => Mutation.add('a', 1, { ttlSeconds: 1 }),
+    () => txn.put('a', 'b', { ttlMs: 1000, keepTtl: true }),
+    () => txn.guard('lock'),
     () => txn.put('a', 'b', { ttl: 1000, expiresAt: 1 }),
     () => txn.deleteRange('a'),
   ]
@@ -89,6 +91,70 @@ async function unawaitedInRun(endpoint) {
   }
   await assert.rejects(txns.run(work), { kind: 'exists' })
   assert.equal(String(await (await txns.snapshot()).get(key)), 'first')
+}
+
+/** No form of commit succeeds while a callback that nobody awaits could still write. */
+async function unfinishedWork(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const key = 'idiom/unfinished'
+  const explicit = async (work, options) => {
+    const txn = await txns.begin(options)
+    await work(txn)
+    await txn.commit()
+  }
+  const callbacks = [
+    (txn) => txn.get(`${key}/other`),
+    (txn) => txn.scan({ prefix: key }).next(),
+    async (txn) => {
+      for (let item = 0; item < 20; item++) await txn.put(`${key}/${item}`, 'half')
+    },
+  ]
+  const leaving = (callback) => async (txn) => {
+    await txn.put(key, 'half')
+    callback(txn).then(() => txn.put(key, 'whole')).catch((error) => assert.equal(error.kind, 'closed'))
+  }
+  const unfinished = { kind: 'aborted', retryable: false, message: /unfinished/ }
+  for (const transact of [txns.run.bind(txns), txns.transaction.bind(txns), explicit]) {
+    for (const pessimistic of [false, true]) {
+      for (const callback of callbacks) await assert.rejects(transact(leaving(callback), { pessimistic }), unfinished)
+    }
+  }
+  await assert.rejects(txns.run(leaving((txn) => txn.get(key).then(() => new Promise(() => {})))), unfinished)
+  assert.equal(await (await txns.snapshot()).get(key), undefined)
+
+  const txn = await txns.begin({ pessimistic: true })
+  const pipelined = Promise.all([txn.get(key), txn.put(key, 'whole'), txn.commit()])
+  txn.close()
+  await pipelined
+  assert.equal(String(await (await txns.snapshot()).get(key)), 'whole')
+}
+
+/** `withLock` releases its lock in any case, and reports a loss. So does a guard in `applyOrThrow`. */
+async function scopedLocks(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const withLock = (work) => txns.withLock('idiom/lock', work, { ttl: 600_000, wait: 0 })
+  await assert.rejects(withLock(() => Promise.reject(new RangeError('own'))), RangeError)
+  const count = (lease) => txns.applyOrThrow([lease.guard()], [Mutation.add('idiom/guarded', 1)])
+  assert.deepEqual((await withLock(count)).counters, [1n])
+  assert.ok((await withLock((lease) => lease.signal)).aborted)
+  const lose = async (lease) => {
+    await txns.applyOrThrow([], [Mutation.delete('idiom/lock')])
+    await assert.rejects(count(lease), { name: 'CheckFailedError', kind: 'check_failed', failedCheck: 0, current: undefined })
+  }
+  await assert.rejects(withLock(lose), { kind: 'lease_lost' })
+}
+
+/** A second load of the package shares the extension with the first, and both work at once. */
+async function reloaded(endpoint) {
+  for (const path of Object.keys(require.cache).filter((path) => path.endsWith('.js'))) delete require.cache[path]
+  const again = require('..')
+  assert.notEqual(again.RawClient, RawClient)
+  const roundTrip = async (Client, at) => {
+    const client = await Client.connect(endpoint, { deadline: 60_000 })
+    await client.put(`idiom/load/${at}`, String(at))
+    return String(await client.get(`idiom/load/${at}`))
+  }
+  assert.deepEqual(await Promise.all([RawClient, again.RawClient].map(roundTrip)), ['0', '1'])
 }
 
 /** The calls of a transaction wait for each other, but their deadlines do not add up. */
@@ -250,6 +316,7 @@ async function workers(endpoint) {
 async function main(endpoint) {
   const tests = [
     mistaken, mistakenBatches, abortedRuns, unawaitedInRun, inLine, inOrder, failedScans, combined, unhandled, raced, workers,
+    unfinishedWork, scopedLocks, reloaded,
   ]
   for (const test of tests) await test(endpoint)
 }

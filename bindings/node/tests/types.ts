@@ -25,6 +25,11 @@ export async function use(): Promise<number> {
   }, { deadline: 1000, lockAfter: 1 })
   const applied = await txns.apply([Check.commitTs('a', 1n)], [Mutation.add('n', deleted), Mutation.put('a', 'b', { ttl: 1000 })])
   const number: bigint | undefined = applied.committed ? applied.counters[0] : applied.current?.commitTs
+  const counters: bigint[] = await txns.withLock('lock', async (lease) => {
+    await txns.run((txn) => txn.guard(lease), { serializable: true, signal: lease.signal })
+    return (await txns.applyOrThrow([lease.guard(), Check.atLeast('n', 1)], [Mutation.add('n', -1, { ttlMs: 1 })])).counters
+  }, { ttl: 30_000, value: 'ada' })
+  pairs += counters.length
   // @ts-expect-error: checks come first
   await txns.apply([Mutation.delete('a')], [])
   for await (const entry of (await txns.snapshot(number)).scanEntries({ prefix: 'a' })) pairs += entry.value.length
