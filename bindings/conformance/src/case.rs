@@ -73,9 +73,12 @@ pub struct Step {
     pub prefix: Option<String>,
     /// In seconds since the Unix epoch.
     pub expires_at: Option<u64>,
-    /// Each is `exists a`, `absent a`, `value a=1` or `commit_ts a=NUMBER`, with a number as in `ts`.
+    pub exact: Option<bool>,
+    pub lease: Option<String>,
+    /// Each is `exists a`, `absent a`, `value a=1`, `at_least a=1`, `at_most a=1` or `commit_ts a=NUMBER`, as in `ts`.
     pub checks: Option<Vec<String>>,
-    /// Each is `put a=1`, `delete a`, `add a=1`, `min a=1` or `max a=1`, and may end with `ttl_ms=N` or `expires_at=N`.
+    /// Each is `put a=1`, `delete a`, `add a=1`, `min a=1` or `max a=1`, and may end with `ttl_ms=N` or `expires_at=N`, and
+    /// `exact=1`. `keep a=1` is a put that keeps the TTL.
     pub mutations: Option<Vec<String>>,
     pub conflicts: Option<u64>,
     pub then: Option<String>,
@@ -85,6 +88,10 @@ pub struct Step {
     /// Each is `a=1`, and may continue with `commit_ts=NUMBER`, and with `expires_at=N` or the approximate `ttl_ms=N`.
     pub gives_entries: Option<Vec<String>>,
     pub gives_counters: Option<Vec<i64>>,
+    /// The returned number must exceed this one, which is given as in `ts`.
+    pub gives_above: Option<String>,
+    /// A saved commit timestamp, and the milliseconds from it to the returned expiry.
+    pub gives_expiry: Option<(String, u64)>,
     /// The index of the check that must fail. Without it, a batch must commit.
     pub fails_check: Option<u64>,
     /// The name of a saved outcome. If that was a rollback, the step expects no value instead of `gives`.

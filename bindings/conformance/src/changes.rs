@@ -1,7 +1,7 @@
 //! Checks the batches of a watch, and describes their changes as the cases do.
 //!
 //! A description is `put a=1`, `delete a`, `delete_range a..m` or `snapshot a=1`. An old value adds ` was 0`, and an expiry adds
-//! ` expires`.
+//! ` expires`, or ` expires at MS` unless it is a whole second. The delete of an expired key is `expiry a`.
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -22,12 +22,29 @@ pub fn describe(batch: &Line, prefix: &str, checkpoint: &mut u64) -> Result<Vec<
     };
     let (mut descriptions, mut last) = (Vec::new(), (0, 0));
     for change in batch.text("changes").split(',').filter(|change| !change.is_empty()) {
-        let [kind, start, end, value, old_value, commit_ts, start_ts, expires_at] = Vec::from_iter(change.split(':'))[..] else {
+        let fields = Vec::from_iter(change.split(':'));
+        let [
+            kind,
+            start,
+            end,
+            value,
+            old_value,
+            commit_ts,
+            start_ts,
+            expires_at,
+            expires_at_ms,
+            is_expiry,
+        ] = fields[..]
+        else {
             bail!("`{change}` is not a change");
         };
         let (commit_ts, start_ts): (u64, u64) = (commit_ts.parse()?, start_ts.parse()?);
         ensure!(0 < start_ts && start_ts <= commit_ts, "invalid timestamps: {change}");
-        ensure!(last <= (commit_ts, start_ts), "changes are out of order: {batch}");
+        // Initial values are in key order.
+        ensure!(
+            batch.flag("snapshot") || last <= (commit_ts, start_ts),
+            "changes are out of order: {batch}"
+        );
         last = (commit_ts, start_ts);
         // This also fails if a transaction continues in the next batch.
         ensure!(
@@ -37,6 +54,7 @@ pub fn describe(batch: &Line, prefix: &str, checkpoint: &mut u64) -> Result<Vec<
         let mut description = match kind {
             "put" if batch.flag("snapshot") => format!("snapshot {}={}", key(start)?, text(value)?),
             "put" => format!("put {}={}", key(start)?, text(value)?),
+            "delete" if is_expiry == "1" => format!("expiry {}", key(start)?),
             "delete" => format!("delete {}", key(start)?),
             _ => format!("{kind} {}..{}", key(start)?, key(end)?),
         };
@@ -45,6 +63,14 @@ pub fn describe(batch: &Line, prefix: &str, checkpoint: &mut u64) -> Result<Vec<
         }
         if expires_at != "0" {
             description += " expires";
+        }
+        let expires_at_ms: u64 = expires_at_ms.parse()?;
+        ensure!(
+            expires_at == expires_at_ms.div_ceil(1000).to_string(),
+            "the expiries differ: {change}"
+        );
+        if !expires_at_ms.is_multiple_of(1000) {
+            description += &format!(" at {expires_at_ms}");
         }
         descriptions.push(description);
     }

@@ -39,7 +39,10 @@ impl Cluster {
             .collect();
         std::fs::write(
             &config,
-            format!("[pd]\nsplit-txn-keys = {}\n", serde_json::to_string(&boundaries)?),
+            format!(
+                "[server]\nexpired-sweep = \"1s\"\n[pd]\nsplit-txn-keys = {}\n",
+                serde_json::to_string(&boundaries)?
+            ),
         )?;
         let config = config.display().to_string();
         // Only API V2 supports both TTLs and transactions.

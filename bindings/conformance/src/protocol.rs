@@ -25,7 +25,13 @@
 //! | `txns.snapshot` | `on as [ts] [read_from]`, with `replica` or `stale`; without `ts` it gets a new timestamp |
 //! | `snapshot.get`, `snapshot.batch_get`, `txn.get`, `txn.batch_get` | `on key`, `on keys` |
 //! | `txn.get_for_update`, `txn.batch_get_for_update`, `txn.delete`, `txn.lock_keys` | `on key`, `on keys` |
-//! | `txn.put` | `on key value [ttl_ms] [expires_at]` |
+//! | `txn.put` | `on key value [ttl_ms] [expires_at] [exact]`; `exact` disables rounding, and makes `expires_at` milliseconds |
+//! | `txn.put_keeping_ttl` | `on key value` |
+//! | `snapshot.expiry`, `txn.expiry` | `on key`; returns the exact expiry of its entry in milliseconds, or 0 |
+//! | `txns.lock` | `on as key [value] options`, with `ttl` and `wait` in `ms`; returns the fencing token |
+//! | `txns.holder` | `on key` |
+//! | `lease.is_held`, `lease.lost`, `lease.release` | `on`; returns the number 0 or 1 |
+//! | `txn.guard` | `on lease`. In `txns.apply`, a `lease` adds its guard as the last check |
 //! | `txn.insert` | `on key value` |
 //! | `txn.delete_range` | `on start end`; returns the number of keys |
 //! | `snapshot.get_entry`, `txn.get_entry`, `snapshot.batch_get_entries` | `on key`, `on keys`; returns `entries` |
@@ -47,11 +53,11 @@
 //! continue a scan in a second loop, such as C++ and Python, break out of the first one after `leave` pairs.
 //!
 //! A response can have `value` (omitted for an absent key), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds) and
-//! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at`, with `-` for no old value and 0 for no
-//! expiry. An undetermined error can have a `token`, which is text.
+//! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at:expires_at_ms:is_expiry`, with `-` for no
+//! old value and 0 for no expiry. An undetermined error can have a `token`, which is text.
 //!
 //! An entry is `key:value:commit_ts:expires_at`, a check is `kind:key:value:commit_ts`, and a mutation is
-//! `kind:key:value:operand:ttl_ms:expires_at`. Unused fields are empty or 0.
+//! `kind:key:value:operand:ttl_ms:expires_at:exact`. Unused fields are empty or 0. The bound of a check is its value.
 //!
 //! The function of `txns.run` reads the counter at `key` for update, and writes and returns the next number. In its first
 //! `conflicts` calls, it also adds 100 to the key with a batch in between. With `then=fail` it finally fails with an error of its

@@ -10,8 +10,8 @@ use anyhow::{Context, Result, bail};
 use base::Ts;
 use bytes::Bytes;
 use client::{
-    Api, Change, ClientOptions, Error, Hint, KeyRange, LockWait, Pair, RawClient, ReadFrom, Savepoint, ScanOptions, Snapshot,
-    Transaction, Ttl, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
+    AbortKind, Api, Change, ChangeDetails, ClientOptions, Error, Hint, Isolation, KeyRange, Lease, LockWait, Pair, RawClient,
+    ReadFrom, Savepoint, ScanOptions, Snapshot, Transaction, Ttl, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
 };
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable};
@@ -27,6 +27,7 @@ enum Handle {
     Snapshot(Snapshot),
     Txn(Arc<tokio::sync::Mutex<Option<Open>>>),
     Watch(Arc<tokio::sync::Mutex<Watch>>),
+    Lease(Arc<Lease>),
 }
 
 struct Open {
@@ -146,6 +147,7 @@ pub(crate) fn class(error: &Error) -> &'static str {
         Error::RolledBack { .. } | Error::Aborted { .. } => "aborted",
         Error::AlreadyExists { .. } => "exists",
         Error::Undetermined { .. } => "undetermined",
+        _ if error.abort_kind() == Some(AbortKind::GuardFailed) => "lease_lost",
         other => match other.hint() {
             Hint::Retry | Hint::RetryTransaction => "retryable",
             Hint::Configuration => "configuration",
@@ -167,6 +169,10 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
     let keep = |handle| {
         state.handles.lock().unwrap().insert(line.text("as").to_owned(), handle);
         Ok(Line::new(line.id, "ok"))
+    };
+    let guard = match state.handles.lock().unwrap().get(line.text("lease")) {
+        Some(Handle::Lease(lease)) => Some(lease.guard()),
+        _ => None,
     };
     match (object, verb) {
         ("raw", "connect") => {
@@ -201,11 +207,18 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
         }
         ("watch", "next") => match on()? {
             Handle::Watch(watch) => {
-                let batch = watch.lock().await.next().await.ok_or(Failure::Used)??;
-                let changes = Vec::from_iter(batch.changes.iter().map(change_text)).join(",");
+                let mut watch = watch.lock().await;
+                let batch = watch.next().await.ok_or(Failure::Used)??;
+                let changes = Vec::from_iter(batch.changes.iter().zip(watch.details()).map(change_text)).join(",");
                 let answer = number(line, batch.checkpoint.0).with("changes", changes);
                 Ok(answer.with("snapshot", batch.snapshot.to_string()))
             }
+            _ => Err(wrong(line)),
+        },
+        ("lease", verb) => match (on()?, verb) {
+            (Handle::Lease(lease), "is_held") => Ok(number(line, lease.is_held().into())),
+            (Handle::Lease(lease), "lost") => Ok(number(line, lease.lost().await.into())),
+            (Handle::Lease(lease), "release") => Ok(number(line, lease.release().await?.into())),
             _ => Err(wrong(line)),
         },
         ("raw", verb) => match on()? {
@@ -220,14 +233,20 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
         },
         ("txns", verb) => match (on()?, verb) {
             (Handle::Txns(client), "begin") => {
-                let transaction = client.begin(txn_options(line)?);
+                let transaction = client.with_isolation(isolation(line)).begin(txn_options(line)?);
                 keep(Handle::Txn(Arc::new(tokio::sync::Mutex::new(Some(Open {
                     transaction,
                     savepoints: Vec::new(),
                 })))))
             }
-            (Handle::Txns(client), "run") => applications::run(client, line).await,
-            (Handle::Txns(client), "apply") => applications::apply(&client, line).await,
+            (Handle::Txns(client), "run") => applications::run(client.with_isolation(isolation(line)), line).await,
+            (Handle::Txns(client), "apply") => applications::apply(&client, guard, line).await,
+            (Handle::Txns(client), "lock") => {
+                let lease = client.lock(line.bytes("key")?, applications::lease_options(line)?).await?;
+                let token = number(line, lease.token().0);
+                keep(Handle::Lease(Arc::new(lease))).and(Ok(token))
+            }
+            (Handle::Txns(client), "holder") => Ok(value(line, client.holder(line.bytes("key")?).await?)),
             (Handle::Txns(client), "outcome") => applications::outcome(&client, line).await,
             (Handle::Txns(client), "metrics") => Ok(value(line, Some(client.metrics().to_string().into()))),
             (Handle::Txns(client), "with_deadline") => keep(Handle::Txns(client.with_deadline(deadline(line)?))),
@@ -252,7 +271,7 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
             _ => Err(wrong(line)),
         },
         ("txn", verb) => match on()? {
-            Handle::Txn(open) => transact(&open, verb, line).await,
+            Handle::Txn(open) => transact(&open, verb, guard, line).await,
             _ => Err(wrong(line)),
         },
         _ => Err(wrong(line)),
@@ -299,11 +318,20 @@ async fn read_snapshot(snapshot: &Snapshot, verb: &str, line: &Line) -> Result<L
         "get" => Ok(value(line, snapshot.get(line.bytes("key")?).await?)),
         "batch_get" => Ok(pairs(line, snapshot.batch_get(line.keys("keys")?).await?)),
         "scan" => read(line, snapshot.scan(scanned_range(line)?, scan_options(line)?)).await,
+        "expiry" => Ok(applications::expiry(
+            line,
+            snapshot.get_exact_entry(line.bytes("key")?).await?,
+        )),
         _ => applications::read_entries(snapshot, verb, line).await,
     }
 }
 
-async fn transact(open: &tokio::sync::Mutex<Option<Open>>, verb: &str, line: &Line) -> Result<Line, Failure> {
+async fn transact(
+    open: &tokio::sync::Mutex<Option<Open>>,
+    verb: &str,
+    guard: Option<client::Check>,
+    line: &Line,
+) -> Result<Line, Failure> {
     let mut open = open.lock().await;
     if let "commit" | "rollback" = verb {
         let transaction = open.take().ok_or(Failure::Used)?.transaction;
@@ -325,6 +353,14 @@ async fn transact(open: &tokio::sync::Mutex<Option<Open>>, verb: &str, line: &Li
         "get_for_update" => return Ok(value(line, transaction.get_for_update(line.bytes("key")?).await?)),
         "batch_get_for_update" => return Ok(pairs(line, transaction.batch_get_for_update(line.keys("keys")?).await?)),
         "get_entry" => return Ok(applications::entries(line, transaction.get_entry(line.bytes("key")?).await?)),
+        "expiry" => {
+            return Ok(applications::expiry(
+                line,
+                transaction.get_exact_entry(line.bytes("key")?).await?,
+            ));
+        }
+        "guard" => transaction.guard(guard.context("there is no such lease")?),
+        "put_keeping_ttl" => transaction.put_keeping_ttl(line.bytes("key")?, line.bytes("value")?).await?,
         "put" => applications::put(transaction, line).await?,
         "delete_range" => return Ok(number(line, transaction.delete_range(range(line)?).await? as u64)),
         "batch_put" => transaction.batch_put(line.pairs("pairs")?).await?,
@@ -375,13 +411,16 @@ fn number(line: &Line, number: u64) -> Line {
     Line::new(line.id, "ok").with("number", number.to_string())
 }
 
-fn change_text(change: &Change) -> String {
+fn change_text((change, details): (&Change, &ChangeDetails)) -> String {
     let [key, end_key, value] = [&change.key, &change.end_key, &change.value].map(|bytes| hex(bytes));
     let old_value = change.old_value.as_deref().map_or_else(|| "-".into(), hex);
     let (kind, expires_at) = (change.kind.name(), change.expires_at.unwrap_or(0));
     format!(
-        "{kind}:{key}:{end_key}:{value}:{old_value}:{}:{}:{expires_at}",
-        change.commit_ts, change.start_ts
+        "{kind}:{key}:{end_key}:{value}:{old_value}:{}:{}:{expires_at}:{}:{}",
+        change.commit_ts,
+        change.start_ts,
+        details.expires_at_ms.unwrap_or(0),
+        u8::from(details.is_expiry)
     )
 }
 
@@ -470,6 +509,7 @@ fn txn_options(line: &Line) -> Result<TxnOptions> {
     for (name, value) in named(line) {
         match name {
             "pessimistic" => options.pessimistic = value == "true",
+            "serializable" => {}
             "async-commit" => options.async_commit = value == "true",
             "one-phase" => options.one_phase = value == "true",
             "lock-wait" if value == "no" => options.lock_wait = LockWait::No,
@@ -479,6 +519,14 @@ fn txn_options(line: &Line) -> Result<TxnOptions> {
         }
     }
     Ok(options)
+}
+
+fn isolation(line: &Line) -> Isolation {
+    if named(line).any(|option| option == ("serializable", "true")) {
+        Isolation::Serializable
+    } else {
+        Isolation::Snapshot
+    }
 }
 
 fn named(line: &Line) -> impl Iterator<Item = (&str, &str)> {

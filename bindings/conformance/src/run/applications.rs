@@ -1,7 +1,7 @@
 //! The arguments and expectations of runs, batches, outcomes and entries.
 
 use anyhow::{Context, Result, bail, ensure};
-use base::WallTime;
+use base::{Ts, WallTime};
 
 use super::{Participant, bytes};
 use crate::case::Step;
@@ -34,6 +34,8 @@ pub(super) fn with_arguments(mut line: Line, participant: &Participant, step: &S
         ("expires_at", step.expires_at.map(|time| time.to_string())),
         ("conflicts", step.conflicts.map(|count| count.to_string())),
         ("then", step.then.clone()),
+        ("exact", step.exact.map(|exact| exact.to_string())),
+        ("lease", step.lease.clone()),
         ("token", token),
     ];
     for (name, value) in parts {
@@ -69,6 +71,14 @@ pub(super) fn save_outcome(participant: &mut Participant, step: &Step, answer: &
 pub(super) fn check(participant: &Participant, step: &Step, answer: &Line) -> Result<()> {
     let failed = step.fails_check.map(|index| index.to_string()).unwrap_or_default();
     ensure!(answer.text("failed") == failed, "expected failed={failed}: {answer}");
+    if let Some(name) = &step.gives_above {
+        let bound = participant.number(name)?;
+        ensure!(answer.number("number")? > bound, "expected more than {bound}: {answer}");
+    }
+    if let Some((name, ttl_ms)) = &step.gives_expiry {
+        let expiry = Ts(participant.number(name)?).physical_ms() + ttl_ms;
+        ensure!(answer.number("number")? == expiry, "expected number={expiry}: {answer}");
+    }
     if let Some(counters) = &step.gives_counters {
         let counters = Vec::from_iter(counters.iter().map(i64::to_string)).join(",");
         ensure!(answer.text("counters") == counters, "expected counters={counters}: {answer}");
@@ -115,7 +125,7 @@ fn mutation_text(participant: &Participant, description: &str) -> Result<String>
     let (kind, rest) = description.split_once(' ').context("a mutation has a kind and a key")?;
     let (key, operand, options) = parse(rest)?;
     let (value, operand) = match kind {
-        "put" | "delete" => (hex(&bytes(operand)?), 0),
+        "put" | "keep" | "delete" => (hex(&bytes(operand)?), 0),
         _ => (String::new(), operand.parse::<i64>()?),
     };
     let (key, ttl_ms, expires_at) = (
@@ -123,7 +133,8 @@ fn mutation_text(participant: &Participant, description: &str) -> Result<String>
         options.number("ttl_ms")?,
         options.number("expires_at")?,
     );
-    Ok(format!("{kind}:{key}:{value}:{operand}:{ttl_ms}:{expires_at}"))
+    let exact = options.number("exact")?;
+    Ok(format!("{kind}:{key}:{value}:{operand}:{ttl_ms}:{expires_at}:{exact}"))
 }
 
 /// Splits `key[=value] [name=value ...]` into the key, its value and the options.

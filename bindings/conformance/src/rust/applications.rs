@@ -6,8 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use base::Ts;
+use base::apply::decode_counter;
 use bytes::Bytes;
-use client::{Applied, Check, CommitToken, Entry, Error, Mutation, Outcome, RunOptions, Snapshot, Transaction, TxnClient};
+use client::{
+    Applied, Check, CommitToken, Entry, Error, ExactEntry, LeaseOptions, Mutation, Outcome, RunOptions, Snapshot, Transaction,
+    TxnClient,
+};
 use futures::TryStreamExt;
 
 use super::{Failure, named, number, range, scan_options, span, wrong};
@@ -74,8 +78,11 @@ pub(super) async fn run(client: TxnClient, line: &Line) -> Result<Line, Failure>
     }
 }
 
-pub(super) async fn apply(client: &TxnClient, line: &Line) -> Result<Line, Failure> {
-    let checks = list(line.text("checks")).map(check).collect::<Result<Vec<_>>>()?;
+pub(super) async fn apply(client: &TxnClient, guard: Option<Check>, line: &Line) -> Result<Line, Failure> {
+    let checks = list(line.text("checks"))
+        .map(check)
+        .chain(guard.map(Ok))
+        .collect::<Result<Vec<_>>>()?;
     let mutations = list(line.text("mutations")).map(mutation).collect::<Result<Vec<_>>>()?;
     Ok(match client.apply(checks, mutations).await? {
         Applied::Committed { commit_ts, counters } => {
@@ -99,6 +106,8 @@ pub(super) async fn put(txn: &mut Transaction, line: &Line) -> Result<(), Failur
     let times = (line.number("ttl_ms")?, line.number("expires_at")?);
     match times {
         (0, 0) => txn.put(key, value).await?,
+        (0, time_ms) if line.flag("exact") => txn.put_until_ms(key, value, time_ms).await?,
+        (ttl_ms, _) if line.flag("exact") => txn.put_with_ttl_ms(key, value, ttl_ms).await?,
         (0, expires_at) => txn.put_until(key, value, expires_at).await?,
         (ttl_ms, _) => txn.put_with_ttl(key, value, Duration::from_millis(ttl_ms)).await?,
     }
@@ -128,6 +137,21 @@ pub(super) fn entries(line: &Line, entries: impl IntoIterator<Item = Entry>) -> 
     Line::new(line.id, "ok").with("entries", Vec::from_iter(entries.into_iter().map(text)).join(","))
 }
 
+pub(super) fn expiry(line: &Line, entry: Option<ExactEntry>) -> Line {
+    number(line, entry.and_then(|entry| entry.expires_at_ms).unwrap_or(0))
+}
+
+pub(super) fn lease_options(line: &Line) -> Result<LeaseOptions> {
+    let time = |wanted| {
+        named(line)
+            .find(|(name, _)| *name == wanted)
+            .map_or(Ok(Duration::MAX), |(_, value)| span(value))
+    };
+    Ok(LeaseOptions::new(time("ttl")?)
+        .wait(time("wait")?)
+        .value(line.bytes("value")?))
+}
+
 pub(super) fn with_token(line: Line, error: &Error) -> Line {
     match error.token() {
         Some(token) => line.with("token", token.to_string()),
@@ -140,18 +164,21 @@ fn check(text: &str) -> Result<Check> {
         ["exists", key, _, _] => Check::exists(unhex(key)?),
         ["absent", key, _, _] => Check::absent(unhex(key)?),
         ["value", key, value, _] => Check::value(unhex(key)?, unhex(value)?),
+        ["at_least", key, bound, _] => Check::at_least(unhex(key)?, decode_counter(&unhex(bound)?)?),
+        ["at_most", key, bound, _] => Check::at_most(unhex(key)?, decode_counter(&unhex(bound)?)?),
         ["commit_ts", key, _, commit_ts] => Check::commit_ts(unhex(key)?, Ts(commit_ts.parse()?)),
         _ => bail!("`{text}` is not a check"),
     })
 }
 
 fn mutation(text: &str) -> Result<Mutation> {
-    let [kind, key, value, operand, ttl_ms, expires_at] = Vec::from_iter(text.split(':'))[..] else {
+    let [kind, key, value, operand, ttl_ms, expires_at, exact] = Vec::from_iter(text.split(':'))[..] else {
         bail!("`{text}` is not a mutation");
     };
     let (key, operand) = (unhex(key)?, operand.parse::<i64>()?);
     let mutation = match kind {
         "put" => Mutation::put(key, unhex(value)?),
+        "keep" => Mutation::put(key, unhex(value)?).keep_ttl(),
         "delete" => Mutation::delete(key),
         "add" => Mutation::add(key, operand),
         "min" => Mutation::min(key, operand),
@@ -160,6 +187,8 @@ fn mutation(text: &str) -> Result<Mutation> {
     };
     Ok(match (ttl_ms.parse::<u64>()?, expires_at.parse::<u64>()?) {
         (0, 0) => mutation,
+        (0, time_ms) if exact == "1" => mutation.until_ms(time_ms),
+        (ttl_ms, _) if exact == "1" => mutation.with_ttl_ms(ttl_ms),
         (0, expires_at) => mutation.until(expires_at),
         (ttl_ms, _) => mutation.with_ttl(Duration::from_millis(ttl_ms)),
     })
@@ -170,6 +199,7 @@ fn run_options(line: &Line) -> Result<RunOptions> {
     for (name, value) in named(line) {
         match name {
             "pessimistic" => options.txn.pessimistic = value == "true",
+            "serializable" => {}
             "deadline" => options.deadline = span(value)?,
             "lock-after" => options.lock_after = value.parse()?,
             other => bail!("the runner does not know the option `{other}`"),
