@@ -26,6 +26,12 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     check_cycles(operations, MODEL)
 }
 
+/// Like [`check`], for serializable transactions. They allow no dependency cycle at all.
+pub fn check_serializable(operations: &[Operation]) -> Result<(), Violation> {
+    append::check(&single_operations(operations))?;
+    check_cycles(operations, "strict-serializable")
+}
+
 /// Returns the elements that a write adds to the list that its transaction read.
 fn appended<'a>(txn: &'a Txn, write: &'a Write) -> Vec<&'a str> {
     let before = txn.read(&write.key).map_or(0, |read| elements(read.value.as_deref()).len());

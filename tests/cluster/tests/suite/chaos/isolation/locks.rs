@@ -1,0 +1,121 @@
+//! Clients take turns on one lock. Each keeps making guarded writes until one is rejected, whatever its lease reports.
+//!
+//! Every write that the cluster holds must have committed between its holder's token and the next one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use base::Ts;
+use client::{AbortKind, Applied, Entry, Error, KeyRange, Lease, LeaseOptions, Mutation, ScanOptions, TxnClient, TxnOptions};
+use futures::TryStreamExt;
+use history::Outcome;
+use parking_lot::Mutex;
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use super::outcome_of;
+
+const LOCK: &str = "lock";
+const LOG: &str = "written/";
+const TTL: Duration = Duration::from_secs(1);
+const HOLD_MS: std::ops::Range<u64> = 0..500;
+
+#[derive(Default)]
+pub struct Locks {
+    tokens: Mutex<BTreeSet<Ts>>,
+    /// The outcome of each guarded write, by its key.
+    writes: Mutex<BTreeMap<String, Outcome>>,
+    lost: AtomicU64,
+}
+
+impl Locks {
+    pub async fn work(self: Arc<Self>, client: TxnClient, mut random: StdRng, is_over: Arc<AtomicBool>) -> Result<()> {
+        while !is_over.load(SeqCst) {
+            let lease = match client.lock(LOCK, LeaseOptions::new(TTL).wait(TTL / 4)).await {
+                Ok(lease) => lease,
+                Err(error) => {
+                    ensure!(outcome_of(error)? == Outcome::Failed, "an acquisition has an unknown outcome");
+                    continue;
+                }
+            };
+            ensure!(self.tokens.lock().insert(lease.token()), "{lease:?} has the token of another");
+            let hold = Duration::from_millis(random.random_range(HOLD_MS));
+            let release = async {
+                tokio::time::sleep(hold).await;
+                if !matches!(lease.release().await, Ok(true)) {
+                    self.lost.fetch_add(1, SeqCst);
+                }
+            };
+            tokio::join!(self.write_until_rejected(&client, &lease), release).0?;
+        }
+        Ok(())
+    }
+
+    pub fn commits(&self) -> usize {
+        self.writes.lock().values().filter(|outcome| **outcome == Outcome::Ok).count()
+    }
+
+    pub async fn check(&self, client: &TxnClient) -> Result<()> {
+        let scan = client
+            .snapshot(client.timestamp().await?)
+            .scan_entries(KeyRange::prefix(LOG), ScanOptions::default());
+        let entries: Vec<Entry> = scan.try_collect().await?;
+        let (tokens, mut writes) = (self.tokens.lock(), self.writes.lock());
+        let (holders, lost) = (tokens.len(), self.lost.load(SeqCst));
+        println!(
+            "locks: {holders} holders, {lost} without a clean release, {} guarded writes",
+            entries.len()
+        );
+        for entry in entries {
+            let holder = tokens.range(..=entry.commit_ts).next_back().map(|token| token.0.to_string());
+            ensure!(
+                holder.as_ref().is_some_and(|token| entry.value == *token),
+                "{entry:?} committed under the token {holder:?}"
+            );
+            let outcome = writes.remove(std::str::from_utf8(&entry.key)?);
+            ensure!(outcome != Some(Outcome::Failed), "{entry:?} was reported as failed");
+        }
+        writes.retain(|_, outcome| *outcome == Outcome::Ok);
+        ensure!(writes.is_empty(), "acknowledged writes are missing: {writes:?}");
+        Ok(())
+    }
+
+    async fn write_until_rejected(&self, client: &TxnClient, lease: &Lease) -> Result<()> {
+        for number in 0.. {
+            let key = format!("{LOG}{}/{number}", lease.token().0);
+            let (outcome, is_rejected) = match guarded_write(client, lease, key.clone(), number).await {
+                Ok(true) => (Outcome::Ok, false),
+                Ok(false) => (Outcome::Failed, true),
+                Err(error) if error.hint() == client::Hint::Refused && error.abort_kind() == Some(AbortKind::GuardFailed) => {
+                    (Outcome::Failed, true)
+                }
+                Err(error) => (outcome_of(error)?, false),
+            };
+            self.writes.lock().insert(key, outcome);
+            if is_rejected {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Uses a transaction, a batch, or a batch with a counter, because each checks its guard in another way.
+async fn guarded_write(client: &TxnClient, lease: &Lease, key: String, number: u64) -> Result<bool, Error> {
+    let token = lease.token().0.to_string();
+    if number.is_multiple_of(3) {
+        let mut txn = client.begin(TxnOptions::default());
+        txn.guard(lease.guard());
+        txn.put(key, token).await?;
+        return txn.commit().await.map(|_| true);
+    }
+    let mut mutations = vec![Mutation::put(key, token)];
+    mutations.extend((number % 3 == 1).then(|| Mutation::add("count", 1)));
+    Ok(matches!(
+        client.apply(vec![lease.guard()], mutations).await?,
+        Applied::Committed { .. }
+    ))
+}
