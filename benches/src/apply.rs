@@ -1,4 +1,5 @@
 //! `ferrite-bench apply`: atomic batches on three stores, each compared with the transaction that has the same effect.
+//! It compares serializable transactions with snapshot isolation in the same way.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base::apply::{decode_counter, encode_counter};
 use bytes::Bytes;
-use client::{Applied, Check, ClientOptions, Mutation, TxnClient, TxnOptions};
+use client::{Applied, Check, ClientOptions, Isolation, Mutation, TxnClient, TxnOptions};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -19,6 +20,7 @@ use crate::spread::{self, Spread};
 
 const COUNTER_SPEEDUP_MIN: f64 = 10.0;
 const CONDITIONAL_PUT_CPU_MAX: f64 = 0.6;
+const SERIALIZABLE_CPU_MAX: f64 = 1.5;
 
 const COUNTER: &str = "counter";
 const KEYS_PER_CLIENT: u64 = 1000;
@@ -57,12 +59,14 @@ enum Work {
     ConditionalPut,
     /// Each client puts new keys if they are absent. The transaction inserts them, and needs no read.
     Insert,
+    /// Each client gets four of its own keys and puts two of them with 2PC, serializably and under snapshot isolation.
+    Serializable,
 }
 
 /// The measurements of one round.
 struct Round {
-    batch: Sample,
-    txn: Sample,
+    subject: Sample,
+    baseline: Sample,
 }
 
 /// The operations of all clients, including those of warm-ups.
@@ -75,7 +79,7 @@ struct Totals {
 struct Client {
     txns: TxnClient,
     work: Work,
-    uses_batches: bool,
+    is_subject: bool,
     number: u64,
     totals: Arc<Totals>,
 }
@@ -89,7 +93,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Table::new(&["Workload", "Per second", "p99 µs", "Server CPU µs"]),
         Vec::<Goal>::new(),
     );
-    for work in [Work::Counter, Work::ConditionalPut, Work::Insert] {
+    for work in [Work::Counter, Work::ConditionalPut, Work::Insert, Work::Serializable] {
         if args.only.is_empty() || args.only.contains(&work) {
             let rounds = runtime.block_on(measure(args, work)).context(work.name())?;
             add_rows(&mut table, work, &rounds);
@@ -101,7 +105,7 @@ pub fn run(args: &Args) -> Result<bool> {
     Ok(goals.iter().all(Goal::is_met))
 }
 
-/// Starts a cluster, on which batches and transactions take turns.
+/// Starts a cluster, on which the subject and its baseline take turns.
 async fn measure(args: &Args, work: Work) -> Result<Vec<Round>> {
     let dir = tempfile::tempdir_in(&args.dir)?;
     let cluster = Cluster::start(&args.ferrite, dir.path()).await?;
@@ -110,7 +114,7 @@ async fn measure(args: &Args, work: Work) -> Result<Vec<Round>> {
         ..ClientOptions::default()
     };
     let txns = TxnClient::connect(&[&cluster.pd_address], options).await?;
-    if work == Work::ConditionalPut {
+    if matches!(work, Work::ConditionalPut | Work::Serializable) {
         load_keys(&txns, args.clients).await?;
     }
     let plan = Plan {
@@ -118,11 +122,11 @@ async fn measure(args: &Args, work: Work) -> Result<Vec<Round>> {
         span: args.duration.0,
     };
     let totals = Arc::new(Totals::default());
-    let sample = async |uses_batches: bool| {
+    let sample = async |is_subject: bool| {
         let client = |number: u64| Client {
             txns: txns.clone(),
             work,
-            uses_batches,
+            is_subject,
             number,
             totals: totals.clone(),
         };
@@ -130,10 +134,10 @@ async fn measure(args: &Args, work: Work) -> Result<Vec<Round>> {
     };
     let mut rounds = Vec::new();
     for round in 0..args.rounds {
-        let batches_first = round.is_multiple_of(2);
-        let (first, second) = (sample(batches_first).await?, sample(!batches_first).await?);
-        let (batch, txn) = if batches_first { (first, second) } else { (second, first) };
-        rounds.push(Round { batch, txn });
+        let subject_first = round.is_multiple_of(2);
+        let (first, second) = (sample(subject_first).await?, sample(!subject_first).await?);
+        let (subject, baseline) = if subject_first { (first, second) } else { (second, first) };
+        rounds.push(Round { subject, baseline });
     }
     if work == Work::Counter {
         check_counter(&txns, &totals).await?;
@@ -162,18 +166,25 @@ fn add_rows(table: &mut Table, work: Work, rounds: &[Round]) {
         |sample| f64::from(sample.p99_us),
         |sample| sample.cpu_us,
     ];
-    let mut rows = ["batch", "transaction", "ratio"].map(|label| vec![format!("{}: {label}", work.name())]);
+    let labels = match work {
+        Work::Serializable => ["serializable", "snapshot isolation", "ratio"],
+        _ => ["batch", "transaction", "ratio"],
+    };
+    let mut rows = labels.map(|label| vec![format!("{}: {label}", work.name())]);
     for figure in figures {
-        rows[0].push(spread::cell(rounds.iter().map(|round| figure(&round.batch))));
-        rows[1].push(spread::cell(rounds.iter().map(|round| figure(&round.txn))));
+        rows[0].push(spread::cell(rounds.iter().map(|round| figure(&round.subject))));
+        rows[1].push(spread::cell(rounds.iter().map(|round| figure(&round.baseline))));
         rows[2].push(spread::cell(ratios(rounds, figure)));
     }
     rows.into_iter().for_each(|row| table.row(row));
 }
 
-/// Divides the batches' figure by the transactions' within each round, which cancels slow periods of the machine.
+/// Divides the subject's figure by the baseline's within each round, which cancels slow periods of the machine.
 fn ratios(rounds: &[Round], figure: fn(&Sample) -> f64) -> Vec<f64> {
-    rounds.iter().map(|round| figure(&round.batch) / figure(&round.txn)).collect()
+    rounds
+        .iter()
+        .map(|round| figure(&round.subject) / figure(&round.baseline))
+        .collect()
 }
 
 fn key(client: u64, number: u64) -> Bytes {
@@ -191,6 +202,7 @@ impl Work {
             Work::Counter => "Hot counter",
             Work::ConditionalPut => "Conditional put",
             Work::Insert => "Insert",
+            Work::Serializable => "Four reads and two writes",
         }
     }
 
@@ -210,6 +222,14 @@ impl Work {
                 ))
             }
             Work::Insert => None,
+            Work::Serializable => {
+                let cpu = median(|sample| sample.cpu_us);
+                Some(Goal::at_most(
+                    "serializable CPU vs snapshot isolation",
+                    cpu,
+                    SERIALIZABLE_CPU_MAX,
+                ))
+            }
         }
     }
 }
@@ -221,8 +241,9 @@ impl Worker for Client {
             Work::Counter => Bytes::from(COUNTER),
             Work::ConditionalPut => key(self.number, rng.random_range(0..KEYS_PER_CLIENT)),
             Work::Insert => key(self.number, started),
+            Work::Serializable => return self.read_and_write(rng.random_range(0..KEYS_PER_CLIENT - 3)).await,
         };
-        if self.uses_batches {
+        if self.is_subject {
             self.apply(key).await?;
         } else {
             self.transact(key).await?;
@@ -233,11 +254,28 @@ impl Worker for Client {
 }
 
 impl Client {
+    async fn read_and_write(&self, first: u64) -> Result<()> {
+        let isolation = if self.is_subject {
+            Isolation::Serializable
+        } else {
+            Isolation::Snapshot
+        };
+        let mut txn = self.txns.with_isolation(isolation).begin(TxnOptions::two_phase());
+        for number in first..first + 4 {
+            ensure!(txn.get(key(self.number, number)).await?.is_some(), "a key is missing");
+        }
+        txn.batch_put([first, first + 1].map(|number| (key(self.number, number), VALUE)))
+            .await?;
+        txn.commit().await?;
+        Ok(())
+    }
+
     async fn apply(&self, key: Bytes) -> Result<()> {
         let (checks, mutation) = match self.work {
             Work::Counter => (Vec::new(), Mutation::add(key, 1)),
             Work::ConditionalPut => (vec![Check::value(key.clone(), VALUE)], Mutation::put(key, VALUE)),
             Work::Insert => (vec![Check::absent(key.clone())], Mutation::put(key, VALUE)),
+            Work::Serializable => unreachable!("it has no batch"),
         };
         let applied = self.txns.apply(checks, vec![mutation]).await?;
         ensure!(matches!(applied, Applied::Committed { .. }), "a check failed: {applied:?}");
@@ -261,6 +299,7 @@ impl Client {
                 txn.put(key, VALUE).await?;
             }
             Work::Insert => txn.insert(key, VALUE).await?,
+            Work::Serializable => unreachable!("it has its own transaction"),
         }
         txn.commit().await?;
         Ok(())
@@ -281,8 +320,8 @@ mod tests {
             errors: 0,
         };
         let rounds = [(4000.0, 1000.0), (800.0, 100.0), (6000.0, 200.0)].map(|(batch, txn)| Round {
-            batch: sample(batch),
-            txn: sample(txn),
+            subject: sample(batch),
+            baseline: sample(txn),
         });
         let [counter, put] = [Work::Counter, Work::ConditionalPut].map(|work| work.goal(&rounds).unwrap());
         assert_eq!((counter.value, counter.is_met()), (8.0, false));
