@@ -59,7 +59,8 @@ enum Action {
         #[arg(long, value_name = "N", group = "quota")]
         rate: Option<u64>,
     },
-    /// Reject all reads and writes of a keyspace, and keep its data. Exit code 1 if a node has not confirmed it.
+    /// Reject all reads and writes of a keyspace, and keep its data. Exit code 1 if a node that may be running has not
+    /// confirmed it.
     Disable { name: String },
     /// Serve a disabled keyspace again.
     Enable { name: String },
@@ -147,7 +148,8 @@ async fn usage(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<()> 
 async fn set_state(args: &Args, name: &str, state: KeyspaceState) -> anyhow::Result<bool> {
     let mut link = Link::connect(args).await?;
     let keyspace = link.keyspace(name).await?.id;
-    link.change(state_change(keyspace, state)).await
+    link.change(state_change(keyspace, state)).await?;
+    Ok(!link.is_node_cut_off)
 }
 
 async fn delete(args: &Args, name: &str) -> anyhow::Result<()> {

@@ -99,6 +99,8 @@ pub(crate) struct Link {
     timeout: Duration,
     /// The nodes that a warning has named. A command may make several changes.
     warned: BTreeSet<String>,
+    /// A node that may be running has not confirmed a change.
+    pub is_node_cut_off: bool,
 }
 
 pub async fn grant(args: &Args, form: Form, grant: &GrantArgs) -> anyhow::Result<bool> {
@@ -196,6 +198,7 @@ impl Link {
             cluster_id: pd.cluster_id(),
             timeout: args.timeout.0,
             warned: BTreeSet::new(),
+            is_node_cut_off: false,
         })
     }
 
@@ -220,6 +223,7 @@ impl Link {
                  only cut off from PD, it keeps the previous rules until it reconnects."
             );
         }
+        self.is_node_cut_off |= changed.stopped.len() < changed.unconfirmed.len();
         Ok(changed.unconfirmed.is_empty())
     }
 
