@@ -9,6 +9,7 @@ use backup::Progress;
 use backup::job::Connections;
 use backup::job::lease::{Describe, Lease};
 use base::{MonoTime, Ts};
+use bytes::Bytes;
 use client::{ClientOptions, KeyRange};
 use futures::TryStreamExt;
 
@@ -32,7 +33,8 @@ Examples:
   ferrite ctl migrate --from old-pd:2379 --txn
   ferrite ctl migrate --from old-pd:2379 --prefix user:
   ferrite ctl migrate --from old-pd:2379 --from-keyspace shop --keyspace shop
-  ferrite ctl migrate --from old-pd:2379 --txn --follow";
+  ferrite ctl migrate --from old-pd:2379 --txn --follow
+  ferrite ctl migrate --from old-pd:2379 --all --follow";
 
 /// Copy data from a TiKV or Ferrite cluster into this one, then compare them; exit code 1 if they differ.
 ///
@@ -44,26 +46,40 @@ pub struct MigrateArgs {
     #[command(flatten)]
     selection: Selection,
     /// After the copy, apply the source's changes until SIGINT or SIGTERM. Then run `promote`.
-    #[arg(long, conflicts_with = "checkpoint")]
+    #[arg(long, group = "standby", conflicts_with = "checkpoint")]
     follow: bool,
     /// Only compare the standby of --follow with its source. It may be running, stopped or promoted.
-    #[arg(long, conflicts_with_all = ["follow", "checkpoint", "yes"])]
+    #[arg(long, group = "standby", conflicts_with_all = ["follow", "checkpoint", "yes"])]
     compare: bool,
+    /// With --follow or --compare, select a whole Ferrite cluster: the raw and transactional keys of all present and future
+    /// keyspaces.
+    #[arg(long, requires = "standby", conflicts_with_all = ["txn", "start", "end", "prefix", "ttl", "from_keyspace"])]
+    pub(super) all: bool,
+    /// With --follow, do not copy the source's grants and quotas.
+    #[arg(long, requires = "follow")]
+    pub(super) skip_grants: bool,
     /// The file that records progress. It is deleted at the end.
     #[arg(long, value_name = "FILE", default_value = "ferrite-migrate.json")]
     checkpoint: PathBuf,
     /// Copy into a range that is not empty, overwriting keys that exist in both clusters. --follow also deletes the others.
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Succeed even if the source has no data in the range.
     #[arg(long)]
     allow_empty: bool,
-    /// PD addresses of the source, as comma-separated `host:port`.
-    #[arg(long, value_name = "ADDR", help_heading = "Source")]
-    from: String,
+    #[command(flatten)]
+    source: SourceArgs,
     /// Read this keyspace of an API V2 source [default: API V1].
     #[arg(long, value_name = "NAME|ID", help_heading = "Source")]
     from_keyspace: Option<String>,
+}
+
+// The flags that name another cluster.
+#[derive(Debug, clap::Args)]
+pub(super) struct SourceArgs {
+    /// PD addresses of the source, as comma-separated `host:port`.
+    #[arg(long, value_name = "ADDR", help_heading = "Source")]
+    from: String,
     /// CA certificate of the source (PEM). Enables TLS.
     #[arg(long, value_name = "FILE", help_heading = "Source")]
     from_ca_path: Option<PathBuf>,
@@ -119,13 +135,35 @@ impl Describe for Failure {
     }
 }
 
+impl SourceArgs {
+    pub fn endpoints(&self) -> Vec<&str> {
+        self.from.split(',').map(str::trim).collect()
+    }
+
+    pub fn options(&self, global: &crate::Args) -> ClientOptions {
+        ClientOptions {
+            tls: crate::tls_options(&self.from_ca_path, &self.from_cert_path, &self.from_key_path),
+            deadline: global.timeout.0,
+            ..ClientOptions::default()
+        }
+    }
+
+    /// Connects to a source that must run Ferrite.
+    pub async fn connect_for_job(&self, global: &crate::Args) -> anyhow::Result<backup::job::Cluster> {
+        let connected = backup::job::Cluster::connect(&self.endpoints(), self.options(global)).await;
+        Ok(connected
+            .map_err(|error| source_error(&error, "--from and --from-ca-path"))?
+            .with_timings(global.timings))
+    }
+}
+
 impl MigrateArgs {
     pub(super) fn ttl_policy(&self) -> Option<TtlPolicy> {
         self.selection.ttl
     }
 
-    /// The checks before the first write of a new migration.
-    pub(super) async fn check_ranges(&self, source: &Source<'_>, to: &Cluster, range: &KeyRange) -> anyhow::Result<()> {
+    /// Checks that the source has data, and that the target can store its TTLs.
+    pub(super) async fn check_source(&self, source: &Source<'_>, to: &Cluster, range: &KeyRange) -> anyhow::Result<()> {
         ensure!(
             !source.reads_ttl || to.supports_ttl().await? != Some(false),
             "the source supports TTLs, but the target does not: create it with --api-version v1ttl or v2, or pass `--ttl drop`"
@@ -134,7 +172,7 @@ impl MigrateArgs {
             let mut records = source.scan(range.clone());
             while let Some(record) = records.try_next().await.context("read the source")? {
                 ensure!(
-                    record.expires_at.is_none(),
+                    !record.expires_at.is_some(),
                     "key {} has a TTL, which requires cluster level 4 in the target: run `ferrite ctl upgrade finish` there",
                     excerpt(&record.key)
                 );
@@ -146,29 +184,25 @@ impl MigrateArgs {
             .await
             .context("read the source")?
             .is_none()
-            && !self.allow_empty
+            && !(self.allow_empty || self.all)
         {
             self.selection.report_empty();
             bail!("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty");
-        }
-        let mut existing = Source::new(to, Some(TtlPolicy::Drop)).await?.scan(range.clone());
-        if let Some(Record { key, .. }) = existing.try_next().await.context("read the target")?
-            && !self.yes
-        {
-            let effect = if self.follow { "overwrite or delete" } else { "overwrite" };
-            bail!(
-                "the target range already contains key {}: pass --yes to {effect} existing keys",
-                excerpt(&key)
-            );
         }
         Ok(())
     }
 }
 
 pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &MigrateArgs) -> anyhow::Result<bool> {
+    if args.all {
+        let pairs = standby::whole::connect(global, &args.source).await?;
+        let range = KeyRange::default();
+        let routes = Vec::from_iter(pairs.iter().map(|(from, to)| Route::new(from, to, &range)));
+        return Box::pin(run_standby(global, out, args, &routes)).await;
+    }
     let (started, range) = (MonoTime::now(), args.selection.range(out.form)?);
     let to = Cluster::from_args(global, args.selection.txn).await?;
-    let from = connect_source(args, global.timeout.0).await?;
+    let from = connect_source(global, args).await?;
     check_source_keyspace(&from, &to, &range).await?;
     let span = backup::job::Selection::client_span(to.keyspace_id, &range, args.selection.txn);
     ensure!(
@@ -176,17 +210,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
         "the source and the target are the same: --from names the source, and --pd-addr the target"
     );
     if args.follow || args.compare {
-        let route = Route {
-            from: &from,
-            to: &to,
-            range: &range,
-            span,
-        };
-        return if args.follow {
-            Box::pin(standby::follow::run(out, args, &route, global.timings)).await
-        } else {
-            standby::compare::run(out, &route).await
-        };
+        return Box::pin(run_standby(global, out, args, &[Route::new(&from, &to, &range)])).await;
     }
     let connections = Connections::new(to.pd()).with_timings(global.timings);
     let subject = format!("cluster {}", from.pd().cluster_id());
@@ -226,6 +250,35 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
     summary.extend(migrated.comparison.summary());
     out.card(summary)?;
     Ok(migrated.comparison.differences == 0)
+}
+
+pub(super) async fn first_key(target: &Cluster, range: &KeyRange) -> anyhow::Result<Option<Bytes>> {
+    let mut existing = Source::new(target, Some(TtlPolicy::Drop)).await?.scan(range.clone());
+    Ok(existing.try_next().await.context("read the target")?.map(|record| record.key))
+}
+
+async fn run_standby(
+    global: &crate::Args,
+    out: &mut Output<impl Write>,
+    args: &MigrateArgs,
+    routes: &[Route<'_>],
+) -> anyhow::Result<bool> {
+    let mut results = if args.follow {
+        Box::pin(standby::follow::run(args, routes, global.timings)).await?
+    } else {
+        Box::pin(standby::compare::run(routes)).await?
+    };
+    let is_success = results.iter().all(|(_, is_success)| *is_success);
+    if args.all {
+        let rows = routes
+            .iter()
+            .zip(results)
+            .map(|(route, (fields, _))| [vec![standby::data_field(&route.span)], fields].concat());
+        out.table(rows.collect())?;
+    } else {
+        out.card(results.remove(0).0)?;
+    }
+    Ok(is_success)
 }
 
 async fn migrate(
@@ -286,21 +339,18 @@ async fn migrate(
     })
 }
 
-async fn connect_source(args: &MigrateArgs, deadline: Duration) -> anyhow::Result<Cluster> {
+async fn connect_source(global: &crate::Args, args: &MigrateArgs) -> anyhow::Result<Cluster> {
     let options = ClientOptions {
         api: crate::api(args.from_keyspace.as_deref()),
-        tls: crate::tls_options(&args.from_ca_path, &args.from_cert_path, &args.from_key_path),
-        deadline,
-        ..ClientOptions::default()
+        ..args.source.options(global)
     };
-    let endpoints: Vec<&str> = args.from.split(',').map(str::trim).collect();
-    // The error becomes text, so that it gets no advice about the target's flags.
-    Cluster::connect(&endpoints, options, args.selection.txn)
-        .await
-        .map_err(|error| {
-            let cause = base::log::chain(&error);
-            anyhow!("cannot connect to the source; check --from, --from-keyspace and --from-ca-path: {cause}")
-        })
+    let connected = Cluster::connect(&args.source.endpoints(), options, args.selection.txn).await;
+    connected.map_err(|error| source_error(&error, "--from, --from-keyspace and --from-ca-path"))
+}
+
+/// The error becomes text, so that it gets no advice about the target's flags.
+fn source_error(error: &(impl std::error::Error + 'static), flags: &str) -> anyhow::Error {
+    anyhow!("cannot connect to the source; check {flags}: {}", base::log::chain(error))
 }
 
 /// Fails if the source requires `--from-keyspace`. In API V2, only TiDB's transactional keys are outside of keyspaces.
@@ -337,7 +387,13 @@ async fn start_or_resume(
         eprintln!("resuming from {}", args.checkpoint.display());
         return Ok((checkpoint, true));
     }
-    args.check_ranges(source, to, range).await?;
+    args.check_source(source, to, range).await?;
+    if let Some(key) = first_key(to, range).await?.filter(|_| !args.yes) {
+        bail!(
+            "the target range already contains key {}: pass --yes to overwrite existing keys",
+            excerpt(&key)
+        );
+    }
     let checkpoint = Checkpoint {
         snapshot_ts: source.ts.0,
         next_key: job.start.clone(),

@@ -9,6 +9,7 @@ mod file;
 pub mod import;
 pub mod migrate;
 mod origin;
+mod replica;
 mod safe_point;
 mod source;
 pub mod standby;
@@ -17,10 +18,10 @@ mod verify;
 
 use std::time::Duration;
 
-use base::expiry::ExpiryClock;
+use base::expiry::{Expiry, ExpiryClock};
 use base::{ClusterLevel, MonoTime, Ts};
 use bytes::Bytes;
-use client::{Api, ClientOptions, Entry, KeyRange, Keyspace, Pd, RawClient, TxnClient};
+use client::{Api, ClientOptions, ExactEntry, KeyRange, Keyspace, Pd, RawClient, TxnClient};
 
 use crate::output::Field;
 use crate::range::RangeFlags;
@@ -37,15 +38,15 @@ struct Record {
     value: Bytes,
     /// The remaining time to live, which is never zero.
     ttl: Option<Duration>,
-    /// The expiry of a transactional key that comes from a cluster, in Unix seconds. A copy gets this one instead of `ttl`.
-    expires_at: Option<u64>,
+    /// The expiry of a transactional key that comes from a cluster. A copy gets this one instead of `ttl`.
+    expires_at: Expiry,
 }
 
-impl From<Entry> for Record {
-    fn from(entry: Entry) -> Record {
+impl From<ExactEntry> for Record {
+    fn from(exact: ExactEntry) -> Record {
         Record {
-            expires_at: entry.expires_at,
-            ..Record::new(entry.key, entry.value)
+            expires_at: exact.expires_at_ms.map_or(Expiry::NEVER, Expiry::from_ms),
+            ..Record::new(exact.entry.key, exact.entry.value)
         }
     }
 }
@@ -57,7 +58,7 @@ impl Record {
             key,
             value,
             ttl: None,
-            expires_at: None,
+            expires_at: Expiry::NEVER,
         }
     }
 
@@ -147,11 +148,13 @@ impl Selection {
     }
 }
 
-/// The raw or the transactional data of one keyspace.
+/// The raw or the transactional data of one keyspace, or of all.
 struct Cluster {
     client: Client,
-    /// `None` on API V1.
+    /// `None` on API V1, and for all keyspaces.
     keyspace_id: Option<u32>,
+    /// The keys include the prefixes of their keyspaces.
+    has_all_keyspaces: bool,
     /// The time limit of one request or batch, including its retries.
     deadline: Duration,
 }
@@ -173,6 +176,7 @@ impl Cluster {
         let mut cluster = Cluster {
             client,
             keyspace_id: None,
+            has_all_keyspaces: false,
             deadline,
         };
         cluster.keyspace_id = match api {
@@ -181,6 +185,31 @@ impl Cluster {
             Api::V2(Keyspace::Name(name)) => Some(cluster.pd().keyspace_id(&name).await?),
         };
         Ok(cluster)
+    }
+
+    /// Connects to all keyspaces of API V2.
+    async fn connect_to_all(endpoints: &[&str], mut options: ClientOptions, txn: bool) -> Result<Cluster, client::Error> {
+        (options.api, options.batch_commands) = (Api::V1, true);
+        let deadline = options.deadline.max(DEADLINE_MIN);
+        let client = if txn {
+            Client::Txn(
+                TxnClient::connect_to_all_keyspaces(endpoints, options)
+                    .await?
+                    .with_deadline(deadline),
+            )
+        } else {
+            Client::Raw(
+                RawClient::connect_to_all_keyspaces(endpoints, options)
+                    .await?
+                    .with_deadline(deadline),
+            )
+        };
+        Ok(Cluster {
+            client,
+            keyspace_id: None,
+            has_all_keyspaces: true,
+            deadline,
+        })
     }
 
     /// Connects to the cluster that the global flags name.

@@ -3,7 +3,10 @@
 //! Some states are readable, but no application has produced them: those during a restore, and those of a standby between its
 //! recovery points. PD's job records show both at every cluster level. The stores' breaks and fences show them even if PD was
 //! lost, but listing those asks every region.
+//!
+//! A copy of all keyspaces does not wait for a job on one of them. It takes that keyspace as it is, and knows it to be incomplete.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use anyhow::{Result, ensure};
@@ -19,13 +22,14 @@ use tonic::Code;
 
 use super::Cluster;
 use super::standby::damage::{checked_ts, find_damage};
-use super::standby::{is_standby, latest_checkpoint};
+use super::standby::{checkpoint_of, is_standby, latest_checkpoint};
 
 /// A range of a cluster. TiKV has no jobs and breaks, and a tenant may not list them, so all of their states count as valid.
 pub(super) struct Origin {
     connections: Connections,
     span: Span,
     is_ferrite: bool,
+    has_all_keyspaces: bool,
 }
 
 /// The jobs on a range at one moment.
@@ -36,6 +40,11 @@ pub(super) struct Survey {
     /// These are running, and have changed nothing yet.
     pub starting: Vec<Job>,
     succeeded: Vec<Job>,
+    /// The records of switchovers. Their keys are fenced, and valid at every time.
+    switched_over: Vec<Job>,
+    /// For all keyspaces, the begun and the succeeded jobs on only one of them. The lists above lack these.
+    pub confined: Vec<Job>,
+    confined_succeeded: Vec<Job>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +73,7 @@ impl Origin {
             connections: Connections::new(cluster.pd()),
             span: Selection::client_span(cluster.keyspace_id, range, cluster.is_txn()),
             is_ferrite: crate::inspect::api_version(cluster.pd()).await?.is_some(),
+            has_all_keyspaces: cluster.has_all_keyspaces,
         })
     }
 
@@ -78,14 +88,20 @@ impl Origin {
             let range = async |channel| KvClient::new(channel).range(Jobs::request()).await;
             records = or_empty(self.connections.call_pd(range).await)?.kvs;
         }
-        Ok(Survey::new(records, &self.span))
+        let mut survey = Survey::new(records, &self.span);
+        if self.has_all_keyspaces {
+            let is_confined = |job: &mut Job| Selection::keyspace_of(&job.spans).is_some();
+            survey.confined = survey.begun.extract_if(.., is_confined).collect();
+            survey.confined_succeeded = survey.succeeded.extract_if(.., is_confined).collect();
+        }
+        Ok(survey)
     }
 
     /// Returns the latest valid state, or fails with [`Unready`]. Call [`Origin::check_since`] after reading it.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let now = self.connections.pd().timestamp().await?;
         let survey = self.survey().await?;
-        let (snapshot, history) = (survey.snapshot(now)?, self.history().await?);
+        let (snapshot, history) = (survey.snapshot(now)?, survey.relevant(self.history().await?));
         check_history(&history, now)?;
         let reason = match survey.standby()? {
             Some(state) => find_damage(&history, &state, survey.is_txn).map(|found| {
@@ -101,8 +117,9 @@ impl Origin {
 
     /// Fails with [`Unready`] if reads that began at `ts` may have returned a part of a restore, or lost writes.
     pub async fn check_since(&self, ts: Ts) -> Result<()> {
-        self.survey().await?.check_since(ts)?;
-        Ok(check_history(&self.history().await?, ts)?)
+        let survey = self.survey().await?;
+        survey.check_since(ts)?;
+        Ok(check_history(&survey.relevant(self.history().await?), ts)?)
     }
 
     /// Checks a range that a job is about to write. The job would replace the restore's record, but could not end its break.
@@ -133,9 +150,13 @@ impl Survey {
         let overlaps =
             |other: &Span| other.family == span.family && KeyRange::new(&other.start, &other.end).intersection(&range).is_some();
         let on_span = |jobs: Vec<Job>| Vec::from_iter(jobs.into_iter().filter(|job| job.spans.iter().any(overlaps)));
+        let (switched_over, begun) = on_span(stored.unfinished).into_iter().partition(Job::is_switched_over);
         Survey {
             is_txn: span.family() == Family::Txn,
-            begun: on_span(stored.unfinished),
+            begun,
+            switched_over,
+            confined: Vec::new(),
+            confined_succeeded: Vec::new(),
             starting: on_span(starting),
             succeeded: on_span(stored.succeeded),
         }
@@ -175,6 +196,37 @@ impl Survey {
             ))),
             None => Ok(()),
         }
+    }
+
+    /// Returns the keyspaces that a job may have written only in part at `ts`, which is before the survey.
+    pub fn incomplete_keyspaces(&self, ts: Ts) -> Vec<u32> {
+        let since = self.confined_succeeded.iter().filter(|job| job.ended_ms > ts.physical_ms());
+        let jobs = self
+            .confined
+            .iter()
+            .chain(since)
+            .filter(|job| job.kind == RESTORE || is_standby(job));
+        Vec::from_iter(BTreeSet::from_iter(jobs.filter_map(|job| Selection::keyspace_of(&job.spans))))
+    }
+
+    /// Returns the timestamp after the last write, if the keys were fenced for a switchover to the standby with this id.
+    pub fn final_ts(&self, standby_id: &str) -> Option<Ts> {
+        let own = self.switched_over.iter().filter(|job| checkpoint_of(job).id == standby_id);
+        own.map(|job| Ts(job.snapshot_ts)).find(|ts| *ts > Ts(0))
+    }
+
+    /// Returns the last states of the standbys that were promoted.
+    pub fn promotions(&self) -> impl Iterator<Item = StandbyCheckpoint> {
+        self.succeeded.iter().filter(|job| job.kind == PROMOTE).map(checkpoint_of)
+    }
+
+    /// Drops the claims of the jobs that do not hold a copy up.
+    fn relevant(&self, mut history: History) -> History {
+        self.switched_over
+            .iter()
+            .chain(&self.confined)
+            .for_each(|job| history.ignore_claims(&job.spans));
+        history
     }
 
     /// Returns the state of the range's standby. Of several raw ones, returns the one that was checked first.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use backup::job::{Connections, barrier};
 use base::Ts;
 
 use super::source::Source;
@@ -66,20 +67,36 @@ impl<'a> SafePoint<'a> {
     }
 
     /// Returns the timestamp that GC may have reached.
-    async fn update(&self, ttl: Duration) -> Result<Ts, client::Error> {
+    async fn update(&self, ttl: Duration) -> anyhow::Result<Ts> {
         let Source { cluster, ts, .. } = *self.source;
         if let Client::Raw(_) = cluster.client {
             return Ok(ts);
         }
         match update(cluster, &self.service, ts, ttl).await {
-            Err(error) if is_denial(&error) && cluster.keyspace_id.is_none() => Ok(ts),
+            Err(error) if error.downcast_ref().is_some_and(is_denial) && cluster.keyspace_id.is_none() => Ok(ts),
             outcome => outcome,
         }
     }
 }
 
 /// Sets a service safe point, or with a zero `ttl` removes it. Returns the timestamp that GC may have reached.
-pub(super) async fn update(cluster: &Cluster, service: &str, ts: Ts, ttl: Duration) -> Result<Ts, client::Error> {
+pub(super) async fn update(cluster: &Cluster, service: &str, ts: Ts, ttl: Duration) -> anyhow::Result<Ts> {
+    if !cluster.has_all_keyspaces {
+        return Ok(update_service(cluster, service, ts, ttl).await?);
+    }
+    // Only a global barrier covers the keyspaces that have their own GC.
+    let connections = Connections::new(cluster.pd());
+    if ttl.is_zero() {
+        barrier::release(&connections, service).await;
+        return Ok(ts);
+    }
+    match barrier::hold(&connections, service, ts, ttl).await {
+        Err(backup::Error::Collected(_)) => Ok(connections.timestamp().await?),
+        held => Ok(held.map(|()| ts)?),
+    }
+}
+
+async fn update_service(cluster: &Cluster, service: &str, ts: Ts, ttl: Duration) -> Result<Ts, client::Error> {
     let update = |keyspace_id| cluster.pd().update_service_safe_point(service, keyspace_id, ts, ttl);
     let global = match update(None).await {
         global if cluster.keyspace_id.is_none() => return global,

@@ -25,10 +25,13 @@ pub(super) mod damage;
 mod fence;
 pub mod follow;
 pub(super) mod key_set;
+mod losses;
 pub mod promote;
 mod source_clock;
+pub mod switch_over;
 mod undo;
 mod unlisted;
+pub(super) mod whole;
 mod writes;
 
 use std::time::Duration;
@@ -36,10 +39,11 @@ use std::time::Duration;
 use backup::Coverage;
 use backup::job::lease::Lease;
 use base::{Ts, WallTime};
-use client::{KeyRange, Watch, WatchError, WatchOptions};
+use client::{Api, ClientOptions, KeyRange, Keyspace, Watch, WatchError, WatchOptions};
 use prost::Message;
 use proto::cdcpb::Follower;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
+use storage::ApiVersion;
 
 use super::{Client, Cluster};
 use crate::output::{Field, precise_time};
@@ -53,7 +57,12 @@ pub(super) struct Route<'a> {
     pub span: Span,
 }
 
-impl Route<'_> {
+impl<'a> Route<'a> {
+    pub fn new(from: &'a Cluster, to: &'a Cluster, range: &'a KeyRange) -> Route<'a> {
+        let span = backup::job::Selection::client_span(to.keyspace_id, range, to.is_txn());
+        Route { from, to, range, span }
+    }
+
     /// The subject of the standby's job.
     fn subject(&self) -> String {
         format!("cluster {}", self.from.pd().cluster_id())
@@ -72,8 +81,27 @@ pub(super) fn latest_checkpoint<'j>(jobs: impl IntoIterator<Item = &'j Job>, spa
         .into_iter()
         .filter(|job| is_standby(job) && job.spans == std::slice::from_ref(span));
     let latest = on_span.max_by_key(|job| job.started_ms)?;
-    let checkpoint = StandbyCheckpoint::decode(latest.checkpoint.clone()).ok()?;
-    (!checkpoint.id.is_empty()).then_some(checkpoint)
+    Some(checkpoint_of(latest)).filter(|checkpoint| !checkpoint.id.is_empty())
+}
+
+/// The result has no id if the job has no checkpoint.
+pub(super) fn checkpoint_of(job: &Job) -> StandbyCheckpoint {
+    StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default()
+}
+
+/// Connects to the keys of a standby, or to those of its source, in a cluster with this API version.
+async fn connect(
+    endpoints: &[&str],
+    options: ClientOptions,
+    api: ApiVersion,
+    keys: &Coverage,
+    is_txn: bool,
+) -> Result<Cluster, client::Error> {
+    if api == ApiVersion::V2 && *keys == Coverage::default() {
+        return Cluster::connect_to_all(endpoints, options, is_txn).await;
+    }
+    let api = keys.keyspace_id.map(Keyspace::Id).map_or(Api::V1, Api::V2);
+    Cluster::connect(endpoints, ClientOptions { api, ..options }, is_txn).await
 }
 
 /// Lists the jobs, without the commands that have only just started. The records of their predecessors still have the state.
@@ -105,8 +133,11 @@ fn invalidate(state: &mut StandbyCheckpoint, range: &KeyRange) {
 
 fn span_fields(cluster: &backup::job::Cluster, span: &Span) -> Vec<Field> {
     let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
-    let data = if span.family() == Family::Txn { "txn" } else { "raw" };
-    vec![("keys", keys.to_string().into()), ("data", data.into())]
+    vec![("keys", keys.to_string().into()), data_field(span)]
+}
+
+pub(super) fn data_field(span: &Span) -> Field {
+    ("data", if span.family() == Family::Txn { "txn" } else { "raw" }.into())
 }
 
 fn point_fields(checkpoint: &StandbyCheckpoint) -> Vec<Field> {
@@ -135,7 +166,8 @@ fn watch_options(after: Option<Ts>, progress_interval: Duration) -> WatchOptions
     }
 }
 
-async fn watch(cluster: &Cluster, range: &KeyRange, options: WatchOptions) -> Result<Watch, WatchError> {
+async fn watch(cluster: &Cluster, range: &KeyRange, mut options: WatchOptions) -> Result<Watch, WatchError> {
+    options.all_keyspaces = cluster.has_all_keyspaces;
     match &cluster.client {
         Client::Raw(client) => {
             client.watch_as(Follower::Standby);

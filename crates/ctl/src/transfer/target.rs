@@ -19,6 +19,8 @@ use crate::txn_data::run_options;
 const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_RECORDS_MAX: usize = 1024;
 const BATCHES_IN_FLIGHT: usize = 16;
+/// The mode byte and the keyspace id, which start every key in API V2.
+const PREFIX_BYTES: usize = 4;
 /// How often a write with an unknown outcome is repeated. That is safe because it reads nothing.
 const RETRIES_MAX: usize = 3;
 
@@ -56,7 +58,9 @@ async fn apply(
     write_batch: impl AsyncFn(&[&Record]) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let write_batch = &write_batch;
-    let writes = stream::iter(batches(records)).map(|batch| async move {
+    // Each keyspace has its own GC and its own tenants, so no lock may have its primary key in another one.
+    let is_same_keyspace = |a: &Record, b: &Record| !cluster.has_all_keyspaces || a.key.get(..PREFIX_BYTES) == b.key.get(..PREFIX_BYTES);
+    let writes = stream::iter(records.chunk_by(is_same_keyspace).flat_map(batches)).map(|batch| async move {
         write_batch(&batch).await.with_context(|| {
             let bytes = batch.iter().map(|record| record.size() as u64).sum();
             format!(
@@ -156,8 +160,8 @@ async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Opera
 
 async fn put_record(txn: &mut Transaction, record: &Record) -> Result<(), client::Error> {
     let (key, value) = (record.key.clone(), record.value.clone());
-    match (record.expires_at, record.ttl) {
-        (Some(expires_at), _) => txn.put_until(key, value, expires_at).await,
+    match (record.expires_at.ms(), record.ttl) {
+        (Some(expires_at_ms), _) => txn.put_until_ms(key, value, expires_at_ms).await,
         (None, Some(ttl)) => txn.put_with_ttl(key, value, ttl).await,
         (None, None) => txn.put(key, value).await,
     }

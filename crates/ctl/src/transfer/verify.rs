@@ -7,7 +7,6 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use base::WallTime;
-use base::expiry::is_expired;
 use bytes::Bytes;
 use client::{KeyRange, Ttl};
 use crc::{CRC_64_XZ, Crc, Table};
@@ -31,6 +30,9 @@ pub(super) struct Comparison {
     /// Keys that have expired on one side and are about to on the other. The digests exclude them.
     expired: u64,
     pub differences: u64,
+    /// Of the differences, the keys that only the target has, and those that have another value or expiry there.
+    pub extra: u64,
+    pub changed: u64,
     pub first_difference: Option<(Bytes, &'static str)>,
 }
 
@@ -75,6 +77,8 @@ impl Comparison {
             _ => return,
         };
         self.differences += 1;
+        self.extra += u64::from(source.is_none());
+        self.changed += u64::from(source.is_some() && target.is_some());
         self.first_difference.get_or_insert_with(|| (key.clone(), difference));
     }
 }
@@ -119,14 +123,14 @@ pub(super) async fn compare(source: &Source<'_>, target: &Source<'_>, range: &Ke
 
 /// Returns true if a transactional key has expired by the snapshot of `side`, whose time is cached in `time`.
 async fn has_expired_on(side: &Source<'_>, time: &mut Option<WallTime>, record: &Record) -> anyhow::Result<bool> {
-    let Some(expires_at) = record.expires_at else {
+    if !record.expires_at.is_some() {
         return Ok(false);
-    };
+    }
     let now = match *time {
         Some(now) => now,
         None => *time.insert(side.time().await?),
     };
-    Ok(is_expired(expires_at, now))
+    Ok(record.expires_at.has_passed(now))
 }
 
 async fn expires_within(side: &Source<'_>, key: &Bytes, slack: Duration) -> anyhow::Result<bool> {

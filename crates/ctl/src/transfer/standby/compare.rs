@@ -1,18 +1,18 @@
 //! Compares a standby with its source: for `migrate --compare` while both run, and when a follower of TiKV stops.
 
-use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use backup::job::Connections;
 use backup::job::lease::Lease;
 use base::Ts;
+use client::KeyRange;
 use proto::ferrite_backup::StandbyCheckpoint;
 use proto::jobs::STANDBY;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Route, begun_jobs, invalidate, point_fields, safe_point_name, set_state};
-use crate::output::Output;
+use crate::output::Field;
 use crate::text::excerpt;
 use crate::transfer::migrate::JobError;
 use crate::transfer::origin::Origin;
@@ -22,16 +22,32 @@ use crate::transfer::verify::{self, Comparison};
 
 const SAFE_POINT_TTL: Duration = Duration::from_secs(600);
 
-/// Returns true if the two snapshots of the recovery point are equal. Raw data is compared as it is now.
-pub(in crate::transfer) async fn run(out: &mut Output<impl Write>, route: &Route<'_>) -> Result<bool> {
-    let jobs = begun_jobs(&Connections::new(route.to.pd())).await?;
-    let state = route
-        .find_checkpoint(jobs.running.iter().chain(&jobs.unfinished).chain(&jobs.succeeded))
-        .filter(|state| state.source_ts > 0)
-        .context("no standby of this source has a complete copy of exactly these keys; see `ferrite ctl job`")?;
-    let comparison = Box::pin(compare(route, &state)).await?;
-    out.card([point_fields(&state), comparison.summary()].concat())?;
-    Ok(comparison.differences == 0)
+/// Describes each standby, and returns whether the two snapshots of its recovery point are equal. Raw data is compared as it is.
+pub(in crate::transfer) async fn run(routes: &[Route<'_>]) -> Result<Vec<(Vec<Field>, bool)>> {
+    let mut results = Vec::new();
+    for route in routes {
+        let jobs = begun_jobs(&Connections::new(route.to.pd())).await?;
+        let state = route
+            .find_checkpoint(jobs.running.iter().chain(&jobs.unfinished).chain(&jobs.succeeded))
+            .filter(|state| state.source_ts > 0)
+            .context("no standby of this source has a complete copy of exactly these keys; see `ferrite ctl job`")?;
+        let comparison = Box::pin(compare(route, &state)).await?;
+        results.push((
+            [point_fields(&state), comparison.summary()].concat(),
+            comparison.differences == 0,
+        ));
+    }
+    Ok(results)
+}
+
+/// Compares two snapshots while GC spares them.
+pub(super) async fn snapshots(source: &Source<'_>, target: &Source<'_>, range: &KeyRange) -> Result<Comparison> {
+    let [of_source, of_target] = [source, target].map(|side| SafePoint::new(side, "compare", SAFE_POINT_TTL));
+    let compared = of_source
+        .hold(of_target.hold(Box::pin(verify::compare(source, target, range))))
+        .await;
+    futures::join!(of_source.release(), of_target.release());
+    compared
 }
 
 /// Compares the recovery point at which the follower has just stopped, and stores the result in the job's record.
@@ -90,12 +106,7 @@ async fn compare(route: &Route<'_>, state: &StandbyCheckpoint) -> Result<Compari
         ts: Ts(ts),
         reads_ttl: state.keeps_ttl,
     });
-    let [of_source, of_target] = [&source, &target].map(|side| SafePoint::new(side, "compare", SAFE_POINT_TTL));
-    let compared = of_source
-        .hold(of_target.hold(verify::compare(&source, &target, route.range)))
-        .await;
-    futures::join!(of_source.release(), of_target.release());
-    let comparison = compared?;
+    let comparison = snapshots(&source, &target, route.range).await?;
     origin.check_since(read_ts).await.context("cannot compare with the source")?;
     if let Some((key, difference)) = &comparison.first_difference {
         eprintln!("the clusters differ: key {} {difference}", excerpt(key));

@@ -1,17 +1,17 @@
 //! `migrate --follow`: keeps the standby up to date.
 //!
-//! After `start`, the follower makes attempts until it is stopped. Each one prepares the `target`, copies what remains to be
-//! copied, and then runs the `replay` of the feed.
+//! After `start`, the follower makes attempts until it is stopped. Each one prepares the `target` and its `tenants`, copies what
+//! remains to be copied, and then runs the `replay` of the feed.
 
 mod backlog;
 mod lineage;
 mod replay;
 mod start;
 mod target;
+mod tenants;
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
-use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -21,14 +21,15 @@ use backup::job::lease::Lease;
 use base::{Timings, Ts};
 use bytes::Bytes;
 use client::{KeyRange, WatchError};
-use futures::StreamExt;
+use futures::future::{OptionFuture, join_all};
+use futures::{StreamExt, TryFutureExt};
 use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
 
 use self::lineage::Cycle;
 use super::fence::Fence;
 use super::writes::Writes;
 use super::{Route, compare, point_fields, safe_point_name, set_state, source_clock, watch, watch_options};
-use crate::output::Output;
+use crate::output::Field;
 use crate::signals::stop_at_signal;
 use crate::transfer::migrate::{JobError, MigrateArgs, SEE_OUTPUT};
 use crate::transfer::origin::{Origin, Snapshot, Survey, Unready};
@@ -66,7 +67,22 @@ impl std::error::Error for Collected {}
 
 impl std::error::Error for Recopy {}
 
+/// What the followers of one command share. There are two for a whole cluster.
+struct Group<'a> {
+    args: &'a MigrateArgs,
+    /// The follower of the first one also copies the keyspaces, grants and quotas.
+    routes: &'a [Route<'a>],
+    /// To the target.
+    connections: Connections,
+    stop: Stop,
+    /// The target has the source's tenants as they were at this timestamp, or later. Zero before their first copy.
+    tenants_ts: Cell<Ts>,
+    /// The job of the last route is stored. A promotion before that would miss its keys.
+    have_all_begun: Cell<bool>,
+}
+
 struct Follower<'a> {
+    group: &'a Group<'a>,
     route: &'a Route<'a>,
     origin: &'a Origin,
     /// To the target.
@@ -81,15 +97,15 @@ struct Follower<'a> {
     was_unsettled: Cell<bool>,
 }
 
-/// Returns true if the standby had caught up when it was stopped.
+/// Describes each standby, and returns whether it had caught up when it was stopped.
 pub(in crate::transfer) async fn run(
-    out: &mut Output<impl Write>,
     args: &MigrateArgs,
-    route: &Route<'_>,
+    routes: &[Route<'_>],
     timings: Timings,
-) -> Result<bool> {
-    let origin = Origin::new(route.from, route.range).await?;
-    if !origin.is_ferrite() {
+) -> Result<Vec<(Vec<Field>, bool)>> {
+    let route = &routes[0];
+    let is_ferrite = Origin::new(route.from, route.range).await?.is_ferrite();
+    if !is_ferrite {
         ensure!(
             route.from.is_txn(),
             "TiKV's raw data cannot be followed; stop its writers, and migrate without --follow"
@@ -99,30 +115,49 @@ pub(in crate::transfer) async fn run(
              that start with `r`, so this command compares all data when it stops"
         );
     }
-    let (connections, stop) = (Connections::new(route.to.pd()).with_timings(timings), Stop::default());
-    let (state, mut is_caught_up) = stop_at_signal(&stop, hold_lease(args, route, &origin, &connections, &stop)).await?;
-    let (mut fields, mut compared) = (point_fields(&state), Vec::new());
-    if is_caught_up && !origin.is_ferrite() {
-        let comparison = Box::pin(compare::record(route, &connections, state)).await?;
-        (is_caught_up, compared) = (comparison.differences == 0, comparison.summary());
+    let group = Group {
+        args,
+        routes,
+        connections: Connections::new(route.to.pd()).with_timings(timings),
+        stop: Stop::default(),
+        tenants_ts: Cell::default(),
+        have_all_begun: Cell::new(false),
+    };
+    if args.all {
+        Box::pin(group.check_all()).await?;
     }
-    fields.push(("caught_up", is_caught_up.into()));
-    out.card([fields, compared].concat())?;
-    Ok(is_caught_up)
+    let followers = routes
+        .iter()
+        .map(|route| Box::pin(hold_lease(&group, route)).inspect_err(|_| group.stop.request()));
+    let followed = async { Result::<Vec<_>>::from_iter(join_all(followers).await) };
+    let mut results = Vec::new();
+    for (state, mut is_caught_up) in stop_at_signal(&group.stop, followed).await? {
+        let (mut fields, mut compared) = (point_fields(&state), Vec::new());
+        if is_caught_up && !is_ferrite {
+            let comparison = Box::pin(compare::record(route, &group.connections, state)).await?;
+            (is_caught_up, compared) = (comparison.differences == 0, comparison.summary());
+        }
+        fields.push(("caught_up", is_caught_up.into()));
+        results.push(([fields, compared].concat(), is_caught_up));
+    }
+    Ok(results)
 }
 
 /// Takes the lease again whenever the target's PD was unreachable for long.
-async fn hold_lease(
-    args: &MigrateArgs,
-    route: &Route<'_>,
-    origin: &Origin,
-    connections: &Connections,
-    stop: &Stop,
-) -> Result<(StandbyCheckpoint, bool)> {
+async fn hold_lease(group: &Group<'_>, route: &Route<'_>) -> Result<(StandbyCheckpoint, bool)> {
+    let (Group { connections, stop, .. }, origin) = (group, &Origin::new(route.from, route.range).await?);
+    while !group.is_first(route) && group.tenants_ts.get() == Ts(0) {
+        ensure!(
+            !stop.is_requested(),
+            "stopped before the grants were copied; repeat the command to resume"
+        );
+        tokio::time::sleep(WAIT_MIN).await;
+    }
     loop {
         let (subject, spans) = (route.subject(), vec![route.span.clone()]);
         let job = Lease::hold(connections, proto::jobs::STANDBY, subject, spans, async |lease| {
             let follower = Follower {
+                group,
                 route,
                 origin,
                 connections,
@@ -133,7 +168,10 @@ async fn hold_lease(
                 fence: Cell::new(None),
                 was_unsettled: Cell::new(false),
             };
-            Box::pin(follower.begin(args)).await?;
+            Box::pin(follower.begin()).await?;
+            if group.routes.last().is_some_and(|last| last.span == route.span) {
+                group.have_all_begun.set(true);
+            }
             let is_caught_up = stop.drain(route.from.pd(), Box::pin(follower.run())).await?;
             Ok::<_, JobError>((follower.state.take(), is_caught_up))
         });
@@ -143,6 +181,12 @@ async fn hold_lease(
             }
             outcome => return outcome.map_err(|JobError(error)| error),
         }
+    }
+}
+
+impl Group<'_> {
+    fn is_first(&self, route: &Route<'_>) -> bool {
+        self.routes[0].span == route.span
     }
 }
 
@@ -179,12 +223,14 @@ impl Follower<'_> {
     async fn attempt(&self) -> Result<()> {
         Box::pin(self.prepare_target()).await?;
         self.hold_source().await?;
+        let tenants = Box::pin(self.copy_tenants()).await?;
         let work = async {
             let copied = Box::pin(self.copy()).await?;
             replay::run(self, copied).await
         };
         tokio::select! {
             outcome = Box::pin(work) => outcome?,
+            Some(error) = OptionFuture::from(tenants.map(|tenants| Box::pin(tenants.keep_copying()))) => return Err(error),
             error = Box::pin(self.keep_safe_points()) => return Err(error),
             error = Box::pin(self.keep_checking_target()) => return Err(error),
         }
@@ -195,7 +241,12 @@ impl Follower<'_> {
     async fn restart_copy(&self) -> Result<()> {
         let Route { from, range, .. } = *self.route;
         if let Client::Raw(client) = &from.client {
-            let enabled = crate::feed::set_raw_feed(client, range.clone(), true).await;
+            let keys = if from.has_all_keyspaces {
+                KeyRange::prefix("r")
+            } else {
+                range.clone()
+            };
+            let enabled = crate::feed::set_raw_feed(client, keys, true).await;
             enabled.context("enable the raw feed of the source")?;
         }
         // This proves that the source has a feed. Its first batch also proves that no earlier raw write is still in flight.
@@ -259,7 +310,7 @@ impl Follower<'_> {
     /// Reads the source's jobs. Fails with [`Cycle`] if they follow the target.
     async fn survey(&self) -> Result<Survey> {
         let survey = self.origin.survey().await?;
-        self.store_upstream(&survey.begun).await?;
+        self.store_upstream(survey.begun.iter().chain(&survey.confined)).await?;
         if !survey.is_settled() {
             self.was_unsettled.set(true);
         }
@@ -272,6 +323,13 @@ impl Follower<'_> {
             keyspace_id: self.route.to.keyspace_id,
         };
         let upstream = lineage::upstream(jobs, &target)?;
+        // A standby of all keyspaces includes each single one.
+        let Route { from, to, .. } = self.route;
+        let is_between_keyspaces = from.keyspace_id.is_some() && to.keyspace_id.is_some();
+        let mut of_target = upstream.iter().filter(|source| source.cluster_id == target.cluster_id);
+        if of_target.any(|source| to.has_all_keyspaces || (is_between_keyspaces && source.keyspace_id.is_none())) {
+            return Err(Cycle.into());
+        }
         let has_changed = self.state.borrow().upstream != upstream;
         if has_changed {
             self.update(|state| state.upstream = upstream);

@@ -3,22 +3,29 @@
 //! It takes the fence over, undoes the changes after the point, records the promotion as a break, and lifts the fence. The break
 //! makes the point unreadable, so a repetition that finds it skips the undo. Applications may have written by then.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use backup::Coverage;
 use backup::job::breaks::{self, Break, Cause, History};
 use backup::job::lease::Lease;
+use backup::job::tenants::{self, Tenants};
 use backup::job::{barrier, raise_tso};
 use base::Ts;
-use client::{Api, ClientOptions, KeyRange, Keyspace};
+use client::KeyRange;
+use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
+use proto::ferrite_tenant::SetState;
+use proto::ferrite_tenant::change::Kind;
 use proto::jobs::{PROMOTE, STANDBY};
+use proto::keyspacepb::KeyspaceState;
 
 use super::damage::{checked_ts, find_damage};
 use super::{begun_jobs, fence, is_standby, latest_checkpoint, point_fields, safe_point_name, span_fields, undo, unlisted};
+use crate::backups::schedule::end_standbys;
 use crate::output::{Field, Output};
 use crate::transfer::Cluster;
 use crate::transfer::migrate::JobError;
@@ -28,6 +35,7 @@ use crate::{Args, endpoints, keyspace_id, options};
 const LATE_WRITES_GRACE: Duration = Duration::from_secs(3);
 /// The lower limit of `--timeout` for the preview's count. The locks of a killed follower must expire first.
 const COUNT_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+const REMOVALS_AT_ONCE: usize = 32;
 
 /// Make a standby a consistent snapshot of its source, and end its job; exit code 1 if there is no standby.
 ///
@@ -63,6 +71,9 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
         eprintln!("this {scope} has no standby; see `ferrite ctl job`");
         return Ok(false);
     }
+    for id in BTreeSet::from_iter(standbys.iter().flat_map(|(_, state)| &state.incomplete_keyspaces)) {
+        eprintln!("warning: keyspace {id} is incomplete, because a restore or a standby was writing it in the source");
+    }
     let mut rows = Vec::new();
     if !args.yes {
         for (span, state) in &standbys {
@@ -77,8 +88,15 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
     for (span, state) in &standbys {
         check_point(&cluster, span, state).await.context("nothing was promoted")?;
     }
+    end_schedules(global, &cluster, &standbys).await?;
     for (span, _) in &standbys {
-        let (state, undone) = promote(global, &cluster, span).await?;
+        let promoted = Box::pin(promote(global, &cluster, span)).await;
+        ensure!(
+            !promoted.as_ref().is_err_and(is_still_following),
+            "the standby of {} is still following its source: stop `ferrite ctl migrate --follow` first",
+            Coverage::of(cluster.api(), std::slice::from_ref(span))
+        );
+        let (state, undone) = promoted?;
         let name = safe_point_name(&state);
         eprintln!("if the source stays in use, let its GC continue: `ferrite ctl gc remove {name} --yes` there");
         if span.family() != Family::Txn {
@@ -91,7 +109,11 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
 }
 
 /// Returns the standbys of the jobs with these IDs, or all of them if there is no ID. A `keyspace` limits both.
-async fn select(cluster: &backup::job::Cluster, ids: &[String], keyspace: Option<u32>) -> Result<Vec<(Span, StandbyCheckpoint)>> {
+pub(super) async fn select(
+    cluster: &backup::job::Cluster,
+    ids: &[String],
+    keyspace: Option<u32>,
+) -> Result<Vec<(Span, StandbyCheckpoint)>> {
     let jobs = begun_jobs(cluster).await?;
     let mut jobs = [jobs.running, jobs.unfinished].concat();
     jobs.retain(|job| is_standby(job) && (ids.is_empty() || ids.contains(&job.id)));
@@ -99,10 +121,22 @@ async fn select(cluster: &backup::job::Cluster, ids: &[String], keyspace: Option
         bail!("there is no standby job {id}; each run of its command has a new id, see `ferrite ctl job`");
     }
     if keyspace.is_some() {
+        ensure!(
+            jobs.iter()
+                .all(|job| job.is_switched_over() || Coverage::of(cluster.api(), &job.spans) != Coverage::default()),
+            "nothing was promoted: this cluster is one standby of all keyspaces; omit --keyspace"
+        );
         jobs.retain(|job| Coverage::of(cluster.api(), &job.spans).keyspace_id == keyspace);
         if let Some(id) = ids.iter().find(|id| jobs.iter().all(|job| job.id != **id)) {
             bail!("nothing was promoted: standby job {id} is in another keyspace than --keyspace");
         }
+    }
+    for job in jobs.extract_if(.., |job| job.is_switched_over()) {
+        let (keys, subject) = (Coverage::of(cluster.api(), &job.spans), job.subject.escape_debug());
+        eprintln!(
+            "{keys} were switched over to {subject}; `ferrite ctl job remove {}` opens them again",
+            job.id.escape_debug()
+        );
     }
     let mut standbys: Vec<(Span, StandbyCheckpoint)> = Vec::new();
     for span in jobs.iter().flat_map(|job| &job.spans) {
@@ -111,6 +145,25 @@ async fn select(cluster: &backup::job::Cluster, ids: &[String], keyspace: Option
         }
     }
     Ok(standbys)
+}
+
+/// Removes the schedules that would start the followers again.
+pub(super) async fn end_schedules(
+    global: &Args,
+    cluster: &backup::job::Cluster,
+    standbys: &[(Span, StandbyCheckpoint)],
+) -> Result<()> {
+    let keyspaces = standbys
+        .iter()
+        .map(|(span, _)| Coverage::of(cluster.api(), std::slice::from_ref(span)).keyspace_id);
+    for keyspace in BTreeSet::from_iter(keyspaces) {
+        Box::pin(end_standbys(global, keyspace)).await?;
+    }
+    Ok(())
+}
+
+pub(super) fn is_still_following(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(backup::Error::Busy { kind, .. }) if kind == STANDBY)
 }
 
 /// The preview's times need only PD, so an unavailable region must not hold it up for long.
@@ -127,20 +180,12 @@ async fn count_undo(global: &Args, cluster: &backup::job::Cluster, span: &Span, 
 }
 
 /// Returns the standby's last state, and the number of keys that were returned to it.
-async fn promote(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> Result<(StandbyCheckpoint, u64)> {
+pub(super) async fn promote(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> Result<(StandbyCheckpoint, u64)> {
     let (target, range) = connect(global, cluster, span).await?;
     let job = Lease::hold(cluster, PROMOTE, String::new(), vec![span.clone()], async |lease| {
         Ok::<_, JobError>(promote_with_lease(cluster, &target, span, &range, lease).await?)
     });
-    let (state, undone) = job
-        .await
-        .map_err(|JobError(error)| match error.downcast_ref::<backup::Error>() {
-            Some(backup::Error::Busy { kind, .. }) if kind == STANDBY => {
-                let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
-                anyhow!("the standby of {keys} is still following its source: stop `ferrite ctl migrate --follow` first")
-            }
-            _ => error,
-        })?;
+    let (state, undone) = job.await.map_err(|JobError(error)| error)?;
     barrier::release(cluster, &safe_point_name(&state)).await;
     Ok((state, undone))
 }
@@ -183,11 +228,25 @@ async fn promote_with_lease(
         }
     }
     breaks::unfence(cluster, spans, fence::new_owner(cluster, lease).await?).await?;
+    remove_keyspaces(cluster, &state.removed_keyspaces).await?;
     Ok((state, undone))
 }
 
+/// Removes those of the source's removed keyspaces that the follower has archived. `ids` ascend.
+async fn remove_keyspaces(cluster: &backup::job::Cluster, ids: &[u32]) -> backup::Result<()> {
+    let mut keyspaces = Tenants::read(cluster).await?.unwrap_or_default().keyspaces;
+    keyspaces.retain(|keyspace| keyspace.state() == KeyspaceState::Archived && ids.binary_search(&keyspace.id).is_ok());
+    let removals = stream::iter(keyspaces).map(async |archived| {
+        let (keyspace, state) = (archived.id, KeyspaceState::Tombstone.into());
+        tenants::change(cluster, Kind::SetState(SetState { keyspace, state }))
+            .await
+            .map(drop)
+    });
+    removals.buffer_unordered(REMOVALS_AT_ONCE).try_collect().await
+}
+
 /// Fails unless the standby can be promoted. Returns the history of its keys.
-async fn check_point(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<History> {
+pub(super) async fn check_point(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<History> {
     const ADVICE: &str = "let `migrate --follow` catch up, or use the keys as they are with `ferrite ctl job remove`";
     let spans = std::slice::from_ref(span);
     let keys = Coverage::of(cluster.api(), spans);
@@ -216,15 +275,18 @@ fn promoted_at(history: &History, state: &StandbyCheckpoint) -> Option<Ts> {
 /// Returns a client for the span, and its user keys.
 async fn connect(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> Result<(Cluster, KeyRange)> {
     let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
-    let options = ClientOptions {
-        api: keys.keyspace_id.map(Keyspace::Id).map_or(Api::V1, Api::V2),
-        ..options(global)
-    };
-    let target = Cluster::connect(&endpoints(global), options, span.family() == Family::Txn).await?;
+    let target = super::connect(
+        &endpoints(global),
+        options(global),
+        cluster.api(),
+        &keys,
+        span.family() == Family::Txn,
+    )
+    .await?;
     Ok((target, keys.range))
 }
 
-fn fields(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Vec<Field> {
+pub(super) fn fields(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Vec<Field> {
     let is_compared = state.compared_ts > 0 && state.compared_ts == state.source_ts;
     let compared: Vec<Field> = vec![("compared", is_compared.into())];
     [span_fields(cluster, span), point_fields(state), compared].concat()

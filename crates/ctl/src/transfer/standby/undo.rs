@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use backup::job::lease::Lease;
 use base::Ts;
-use base::expiry::is_expired;
 use bytes::Bytes;
 use client::{Change, ChangeKind, KeyRange, TxnClient, Watch, WatchOptions};
 use futures::StreamExt;
@@ -34,7 +33,7 @@ pub(super) async fn run(target: &Cluster, range: &KeyRange, ts: Ts, lease: &Leas
                 writes.flush().await?;
                 let latest = client.timestamp().await?;
                 let (mut old, current) = futures::try_join!(read(client, keys, ts), read(client, keys, latest))?;
-                old.retain(|_, record| !is_expired(record.expires_at.unwrap_or(0), clock.time_of(latest)));
+                old.retain(|_, record| !record.expires_at.has_passed(clock.time_of(latest)));
                 for key in keys {
                     let record = old.remove(key);
                     if record.as_ref() == current.get(key) {
@@ -96,6 +95,7 @@ fn keys_of(changes: &[Change]) -> Vec<Bytes> {
 }
 
 async fn read(client: &TxnClient, keys: &[Bytes], ts: Ts) -> Result<BTreeMap<Bytes, Record>> {
-    let entries = client.snapshot(ts).batch_get_entries(keys.to_vec()).await?;
-    Ok(entries.into_iter().map(|entry| (entry.key.clone(), entry.into())).collect())
+    let entries = client.snapshot(ts).batch_get_exact_entries(keys.to_vec()).await?;
+    let records = entries.into_iter().map(Record::from);
+    Ok(records.map(|record| (record.key.clone(), record)).collect())
 }

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use base::Ts;
-use client::{Break, Change, ChangeBatch};
+use client::{Break, Change, ChangeBatch, ChangeDetails};
 
 #[derive(Debug)]
 pub(super) enum Event {
-    Change(Change),
+    Change(Change, ChangeDetails),
     Break(Break),
 }
 
@@ -20,7 +20,7 @@ pub(super) struct Backlog {
 impl Event {
     pub fn ts(&self) -> Ts {
         match self {
-            Event::Change(change) => change.commit_ts,
+            Event::Change(change, _) => change.commit_ts,
             Event::Break(found) => found.ts,
         }
     }
@@ -29,7 +29,7 @@ impl Event {
     fn rank(&self) -> u8 {
         match self {
             Event::Break(Break { has_ended: false, .. }) => 0,
-            Event::Change(_) => 1,
+            Event::Change(..) => 1,
             Event::Break(_) => 2,
         }
     }
@@ -47,8 +47,8 @@ impl Backlog {
         self.events.is_empty()
     }
 
-    pub fn push(&mut self, batch: ChangeBatch, breaks: &[Break]) {
-        let changes = batch.changes.into_iter().map(Event::Change);
+    pub fn push(&mut self, batch: ChangeBatch, details: &[ChangeDetails], breaks: &[Break]) {
+        let changes = std::iter::zip(batch.changes, details).map(|(change, details)| Event::Change(change, *details));
         let mut events = Vec::from_iter(changes.chain(breaks.iter().cloned().map(Event::Break)));
         events.sort_by_key(|event| (event.ts(), event.rank()));
         self.events.extend(events);
@@ -102,7 +102,7 @@ mod tests {
             snapshot: false,
         };
         let mut backlog = Backlog::new(Ts(5));
-        backlog.push(batch, &[restore(false), restore(true)]);
+        backlog.push(batch, &[ChangeDetails::default(); 2], &[restore(false), restore(true)]);
         let mut drain = |limit| {
             let events = std::iter::from_fn(|| backlog.pop(Ts(limit)));
             let ranks = Vec::from_iter(events.map(|event| event.rank()));

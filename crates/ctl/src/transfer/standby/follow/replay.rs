@@ -5,14 +5,16 @@
 //!
 //! - The changes of an unfinished restore are skipped, and its keys are copied when it has ended. No point lies in between.
 //! - If the source is a transactional standby, the changes after its recovery point wait, so that both have the same points.
+//! - A standby of all keyspaces skips nothing, so that a restore of one keyspace does not hold up the points of the others.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use backup::job::breaks::Cause;
 use backup::job::follower::{PROGRESS_INTERVAL, Pending};
+use base::expiry::Expiry;
 use base::{MonoTime, Ts, WallTime};
-use client::{Break, Change, ChangeKind, KeyRange, Watch};
+use client::{Break, Change, ChangeDetails, ChangeKind, KeyRange, Watch};
 use futures::{FutureExt, StreamExt};
 
 use super::backlog::{Backlog, Event};
@@ -35,8 +37,10 @@ struct Replay<'a> {
     backlog: Backlog,
     writes: Writes<'a>,
     clock: SourceClock<'a>,
-    /// Timestamps of the source and of the target.
-    pending: Pending<(Ts, Ts)>,
+    /// Timestamps of the source and of the target, and the keyspaces that are incomplete there.
+    pending: Pending<(Ts, Ts, Vec<u32>)>,
+    /// The source has no later writes, because it was fenced for a switchover.
+    final_ts: Option<Ts>,
     /// No earlier state of the source can be a recovery point, usually because the target has later changes.
     earliest: Ts,
     /// The keys of the restores that have begun and not ended.
@@ -49,7 +53,8 @@ struct Replay<'a> {
     is_announced: bool,
 }
 
-/// Returns once a request to stop is fulfilled. `copied` is the snapshot of which the target has just become a whole copy.
+/// Returns once a request to stop or a switchover is fulfilled. `copied` is the snapshot of which the target has just become a
+/// whole copy.
 pub(super) async fn run(follower: &Follower<'_>, copied: Option<Snapshot>) -> Result<()> {
     let (route, applied) = (follower.route, Ts(follower.state.borrow().applied_ts));
     follower.set_phase("follow");
@@ -62,6 +67,7 @@ pub(super) async fn run(follower: &Follower<'_>, copied: Option<Snapshot>) -> Re
         writes: Writes::new(route.to, follower.lease),
         clock: SourceClock::new(route.from.pd()).await?,
         pending: Pending::default(),
+        final_ts: None,
         restoring: KeySet::default(),
         stale: KeySet::default(),
         is_recovered: false,
@@ -71,6 +77,10 @@ pub(super) async fn run(follower: &Follower<'_>, copied: Option<Snapshot>) -> Re
     while !follower.stop.is_reached(follower.source_ts()) {
         let source_point = replay.round().await?;
         follower.lease.set_retrying(None);
+        if replay.final_ts.is_some_and(|ts| ts <= follower.source_ts()) {
+            eprintln!("the source is fenced for a switchover, and the standby has all its writes");
+            break;
+        }
         if let Some(ts) = source_point
             && replay.settle(ts).await?
             && follower.stop.is_requested()
@@ -101,6 +111,7 @@ impl Replay<'_> {
             anyhow::Ok((survey, source_point))
         };
         let (survey, source_point) = follower.wait_for(read_jobs).await?;
+        self.final_ts = survey.final_ts(&follower.state.borrow().id);
         // A job that was forgotten leaves no record of its end.
         if survey.is_settled() && follower.was_unsettled.take() {
             self.earliest = self.earliest.max(follower.route.from.pd().timestamp().await?);
@@ -108,8 +119,8 @@ impl Replay<'_> {
         while let Some(event) = self.backlog.pop(source_point.unwrap_or(Ts::MAX)) {
             self.earliest = self.earliest.max(event.ts());
             match event {
-                Event::Change(change) if change.kind.is_range() => self.apply_range(change, &survey).await?,
-                Event::Change(change) => self.apply_key(change).await?,
+                Event::Change(change, _) if change.kind.is_range() => self.apply_range(change, &survey).await?,
+                Event::Change(change, details) => self.apply_key(change, details).await?,
                 Event::Break(found) => self.on_break(&found),
             }
         }
@@ -117,14 +128,14 @@ impl Replay<'_> {
         self.copy_stale().await?;
         let position = self.backlog.position();
         follower.update(|state| state.applied_ts = position.0);
-        if let Some(point) = self.pending.confirm(position) {
+        if let Some(point) = self.pending.confirm(position.min(follower.point_limit())) {
             self.publish(point).await?;
         }
         let ts = source_point.unwrap_or(position);
         let is_exact = (self.earliest..=position).contains(&ts) && self.restoring.is_empty() && survey.check_since(ts).is_ok();
         let (from, to) = (follower.route.from.pd(), follower.route.to.pd());
         if is_exact && let Ok((read_ts, target_ts)) = futures::try_join!(from.timestamp(), to.timestamp()) {
-            self.pending.push((ts, target_ts), read_ts);
+            self.pending.push((ts, target_ts, survey.incomplete_keyspaces(ts)), read_ts);
         }
         Ok(source_point)
     }
@@ -136,7 +147,8 @@ impl Replay<'_> {
         }
         let (mut next, mut batches) = (Some(self.feed.next().await), 0);
         while let Some(batch) = next {
-            self.backlog.push(batch.context("the feed has ended")??, self.feed.breaks());
+            let batch = batch.context("the feed has ended")??;
+            self.backlog.push(batch, self.feed.details(), self.feed.breaks());
             batches += 1;
             next = (batches < BATCHES_PER_ROUND)
                 .then(|| self.feed.next().now_or_never())
@@ -145,7 +157,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    async fn apply_key(&mut self, change: Change) -> Result<()> {
+    async fn apply_key(&mut self, change: Change, details: ChangeDetails) -> Result<()> {
         let Change { key, value, .. } = change;
         if self.restoring.contains(&key) {
             return Ok(());
@@ -153,7 +165,7 @@ impl Replay<'_> {
         let expiry = change.expires_at.filter(|_| self.follower.state.borrow().keeps_ttl);
         let ttl = expiry.map(|expiry| Duration::from_secs(expiry.saturating_sub(WallTime::now().seconds())));
         // A transactional key keeps its exact expiry, even one that has passed, and the source's sweep deletes it.
-        let expires_at = change.expires_at.filter(|_| self.follower.route.to.is_txn());
+        let expires_at = Expiry::from_ms(details.expires_at_ms.filter(|_| self.follower.route.to.is_txn()).unwrap_or(0));
         if change.kind == ChangeKind::Put && ttl != Some(Duration::ZERO) {
             let record = Record {
                 key,
@@ -180,6 +192,9 @@ impl Replay<'_> {
         for range in self.restoring.outside(KeyRange::new(&change.key, &change.end_key)) {
             if change.kind == ChangeKind::DeleteRange {
                 self.writes.clear(range).await?;
+            } else if follower.route.to.has_all_keyspaces {
+                // The later steps of a restore make the time of this one unreadable.
+                self.stale.insert(&range);
             } else {
                 follower
                     .copy_range(&mut self.writes, change.commit_ts, range, None, |_| {})
@@ -194,7 +209,10 @@ impl Replay<'_> {
         self.pending = Pending::default();
         let range = KeyRange::new(&found.key, &found.end_key);
         if !found.has_ended {
-            return self.restoring.insert(&range);
+            if !self.follower.route.to.has_all_keyspaces {
+                self.restoring.insert(&range);
+            }
+            return;
         }
         self.stale.insert(&range);
         if found.cause == Cause::Restore {
@@ -247,20 +265,25 @@ impl Replay<'_> {
                 return Ok(false);
             }
             let target_ts = follower.route.to.pd().timestamp().await?;
-            self.publish((ts, target_ts)).await?;
+            self.publish((ts, target_ts, Vec::new())).await?;
         }
         Ok(true)
     }
 
-    async fn publish(&mut self, (source_ts, target_ts): (Ts, Ts)) -> Result<()> {
+    async fn publish(&mut self, (source_ts, target_ts, incomplete): (Ts, Ts, Vec<u32>)) -> Result<()> {
         let time = self.clock.time_of(source_ts).await;
         let target_ts = if self.follower.route.to.is_txn() { target_ts } else { Ts(0) };
         self.follower.update(|state| {
             (state.source_ts, state.source_time_ms, state.target_ts) = (source_ts.0, time.0, target_ts.0);
+            state.incomplete_keyspaces = incomplete;
         });
         if !std::mem::replace(&mut self.is_announced, true) {
             self.follower.lease.save().await?;
-            eprintln!("following the source; stop this command and run `ferrite ctl promote` to switch over");
+            if self.follower.group.is_first(self.follower.route) {
+                eprintln!(
+                    "following the source; run `ferrite ctl switch-over`, or stop this command and run `ferrite ctl promote`"
+                );
+            }
         }
         Ok(())
     }

@@ -3,18 +3,38 @@
 use anyhow::{Context, Result, bail};
 use backup::job::lease;
 use base::Ts;
-use proto::ferrite_backup::StandbyCheckpoint;
+use proto::ferrite_backup::{Job, StandbyCheckpoint};
 
-use super::Follower;
-use crate::transfer::migrate::MigrateArgs;
+use super::{Follower, Group, tenants};
 use crate::transfer::origin::{Origin, Snapshot, Unready};
 use crate::transfer::source::Source;
-use crate::transfer::standby::{is_standby, safe_point_name, source_clock};
+use crate::transfer::standby::losses::Losses;
+use crate::transfer::standby::{Route, checkpoint_of, is_standby, safe_point_name, source_clock};
 
-impl Follower<'_> {
-    pub(super) async fn begin(&self, args: &MigrateArgs) -> Result<()> {
-        // A supervisor may restart this command after a failover. Even --yes must not overwrite the new primary.
-        let promotions = lease::promotions(self.connections, std::slice::from_ref(&self.route.span)).await?;
+impl Group<'_> {
+    /// Checks every route of a whole cluster, so that no follower begins if another one would be rejected.
+    pub(super) async fn check_all(&self) -> Result<()> {
+        let (jobs, mut losses) = (lease::list(&self.connections).await?, Losses::default());
+        let (jobs, mut new) = ([jobs.running, jobs.unfinished].concat(), Vec::new());
+        for route in self.routes {
+            if successor(route, &jobs).await?.is_none() {
+                self.check_not_promoted(route).await?;
+                new.extend(route.find_checkpoint(&jobs).is_none().then_some(route));
+            }
+        }
+        tenants::check_keyspaces(self).await?;
+        for route in new {
+            check_no_other_standby(lease::unfinished(&self.connections, std::slice::from_ref(&route.span)).await?)?;
+            if !self.args.yes {
+                losses.count(route, &Source::new(route.from, None).await?).await?;
+            }
+        }
+        losses.confirm(false)
+    }
+
+    /// A supervisor may restart this command after a failover. Even --yes must not overwrite the new primary.
+    async fn check_not_promoted(&self, route: &Route<'_>) -> Result<()> {
+        let promotions = lease::promotions(&self.connections, std::slice::from_ref(&route.span)).await?;
         if let Some(promotion) = promotions.first() {
             bail!(
                 "these keys were promoted, and no longer follow a source; to make them a standby again, run \
@@ -22,21 +42,31 @@ impl Follower<'_> {
                 promotion.id
             );
         }
+        Ok(())
+    }
+}
+
+impl Follower<'_> {
+    pub(super) async fn begin(&self) -> Result<()> {
         let predecessors = self.lease.predecessors().await?;
+        let successor = successor(self.route, &predecessors).await?;
+        if successor.is_none() {
+            self.group.check_not_promoted(self.route).await?;
+        }
         if let Some(resumed) = self.route.find_checkpoint(&predecessors) {
             let since = source_clock::describe(self.route.from.pd(), Ts(resumed.applied_ts)).await;
             eprintln!("resuming at {since}");
             self.update(|state| *state = resumed);
         } else {
-            // Nor may it overwrite the standby with an empty cluster that has taken the address of the lost source.
-            lease::check_no_recovery_point(&predecessors).context("the standby follows another source or key range")?;
-            self.create(args).await?;
+            check_no_other_standby(predecessors)?;
+            self.create(successor).await?;
         }
         self.lease.set_gc_barrier(safe_point_name(&self.state.borrow()));
         Ok(self.lease.begin().await?)
     }
 
-    async fn create(&self, args: &MigrateArgs) -> Result<()> {
+    async fn create(&self, successor: Option<StandbyCheckpoint>) -> Result<()> {
+        let args = self.group.args;
         let (from, to, range) = (self.route.from, self.route.to, self.route.range);
         Origin::new(to, range).await?.check_no_open_restore().await?;
         let (mut source, now) = (Source::new(from, args.ttl_policy()).await?, to.pd().timestamp().await?);
@@ -52,21 +82,62 @@ impl Follower<'_> {
         });
         // A follower in the other direction must be able to see this one before this one looks for it.
         self.lease.save().await?;
-        source.ts = tokio::select! {
-            snapshot = Box::pin(self.wait_for(async || self.first_snapshot().await)) => snapshot?.ts,
-            () = self.stop.requested() => bail!("stopped before the standby was created; nothing was changed"),
+        let check = async {
+            source.ts = self.wait_for(async || self.first_snapshot().await).await?.ts;
+            args.check_source(&source, to, range).await?;
+            let mut losses = Losses::default();
+            if successor.is_none() {
+                losses.count(self.route, &source).await?;
+            }
+            losses.confirm(args.yes)
         };
-        args.check_ranges(&source, to, range).await?;
-        self.restart_copy().await
+        tokio::select! {
+            checked = Box::pin(check) => checked?,
+            () = self.stop.requested() => bail!("stopped before the standby was created; nothing was changed"),
+        }
+        self.restart_copy().await?;
+        let Some(promoted) = successor else { return Ok(()) };
+        for earlier in lease::promotions(self.connections, std::slice::from_ref(&self.route.span)).await? {
+            lease::forget(self.connections, &earlier).await?;
+        }
+        // The keys still equal the source's at its promotion, so they have a recovery point during the copy.
+        let target_ts = if to.is_txn() { now.0 } else { 0 };
+        self.update(|state| {
+            (state.source_ts, state.source_time_ms, state.target_ts) = (promoted.target_ts, promoted.source_time_ms, target_ts);
+        });
+        Ok(())
     }
 
     /// Also considers the source's followers that are only starting, which may close a cycle with this one.
     async fn first_snapshot(&self) -> Result<Snapshot> {
         let survey = self.origin.survey().await?;
-        self.store_upstream(survey.begun.iter().chain(&survey.starting)).await?;
+        self.store_upstream(survey.begun.iter().chain(&survey.confined).chain(&survey.starting))
+            .await?;
         if let Some(job) = survey.starting.iter().find(|job| is_standby(job)) {
             return Err(Unready(format!("{} job {} is starting in the source", job.kind, job.id)).into());
         }
         self.origin.snapshot().await
     }
+}
+
+/// Returns the source's promotion if the target's `jobs` show that it has switched over to that source. Following loses nothing
+/// then.
+async fn successor(route: &Route<'_>, jobs: &[Job]) -> Result<Option<StandbyCheckpoint>> {
+    let is_own = |job: &&Job| job.is_switched_over() && job.snapshot_ts > 0 && job.spans == std::slice::from_ref(&route.span);
+    let Some(job) = jobs.iter().find(is_own) else {
+        return Ok(None);
+    };
+    let (id, survey) = (
+        checkpoint_of(job).id,
+        Origin::new(route.from, route.range).await?.survey().await?,
+    );
+    Ok(survey
+        .promotions()
+        .find(|promoted| promoted.id == id && promoted.source_ts >= job.snapshot_ts))
+}
+
+/// A follower must not overwrite a standby with an empty cluster that has taken the address of the lost source.
+fn check_no_other_standby(mut unfinished: Vec<Job>) -> Result<()> {
+    unfinished.retain(|job| !job.is_switched_over());
+    lease::check_no_recovery_point(&unfinished).context("the standby follows another source or key range")
 }

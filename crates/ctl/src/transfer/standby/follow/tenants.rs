@@ -1,0 +1,298 @@
+//! Copies the source's grants and quotas, and for a whole cluster its keyspaces, before any data and then continuously.
+//!
+//! A recovery point waits for a copy that is at least as new, so a promotion brings back no grant that was revoked by its time.
+//!
+//! A standby of a whole cluster, and an old primary that follows its successor, get exactly the source's grants. Any other target
+//! also keeps its own. The job records which ones came from the source before it grants them, so no kill leaves one behind.
+
+mod changes;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use backup::job::tenants::{self, Tenants};
+use backup::job::{Connections, Selection};
+use backup::policy;
+use base::{MonoTime, Ts};
+use client::KeyRange;
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::Span;
+use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::grant::Scope;
+use proto::ferrite_tenant::{Enforcement, Policy, SetState};
+use proto::keyspacepb::KeyspaceState;
+use tonic::Code;
+
+use super::{Follower, Group};
+use crate::transfer::Cluster;
+
+/// The pause between two copies is this multiple of the time that it takes to read the tenants, within the following limits.
+const PAUSE_FACTOR: u32 = 10;
+const PAUSE_MIN: Duration = Duration::from_millis(300);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Each change waits about a second for the stores.
+const CHANGES_AT_ONCE: usize = 32;
+
+pub(super) struct Copier<'a> {
+    follower: &'a Follower<'a>,
+    source: Connections,
+    /// The operator has been warned that the target enforces no grants.
+    is_open: bool,
+    pause: Duration,
+}
+
+/// Fails if the target of a whole cluster cannot take the source's keyspaces, or if the command lacks the admin role.
+pub(super) async fn check_keyspaces(group: &Group<'_>) -> Result<()> {
+    let source = Tenants::read(&Connections::new(group.routes[0].from.pd()))
+        .await?
+        .unwrap_or_default();
+    let target = Tenants::read(&group.connections).await?.unwrap_or_default();
+    changes::missing_keyspaces(&source.keyspaces, &target.keyspaces).map(drop)
+}
+
+impl Follower<'_> {
+    /// Makes the first copy of an attempt. Returns `None` if this follower copies no tenants.
+    pub(super) async fn copy_tenants(&self) -> Result<Option<Copier<'_>>> {
+        let Group { args, tenants_ts, .. } = self.group;
+        if !self.group.is_first(self.route) || tenants_ts.get() == Ts::MAX {
+            return Ok(None);
+        }
+        if self.origin.is_ferrite() && (args.all || !args.skip_grants) {
+            let source = Connections::new(self.route.from.pd());
+            let mut copier = Copier {
+                follower: self,
+                source,
+                is_open: false,
+                pause: PAUSE_MIN,
+            };
+            let Err(error) = copier.copy().await else {
+                return Ok(Some(copier));
+            };
+            if args.all
+                || !matches!(
+                    error.downcast_ref(),
+                    Some(backup::Error::Rpc {
+                        code: Code::PermissionDenied,
+                        ..
+                    })
+                )
+            {
+                return Err(error);
+            }
+            eprintln!("warning: the standby gets no grants or quotas, because that requires the admin role in both clusters");
+        }
+        tenants_ts.set(Ts::MAX);
+        Ok(None)
+    }
+
+    /// Returns the source's timestamp up to which recovery points may be published.
+    pub(super) fn point_limit(&self) -> Ts {
+        if !self.group.is_first(self.route) {
+            Ts::MAX
+        } else if self.group.have_all_begun.get() {
+            self.group.tenants_ts.get()
+        } else {
+            Ts(0)
+        }
+    }
+}
+
+impl Copier<'_> {
+    /// Returns only if a new attempt is needed.
+    pub async fn keep_copying(mut self) -> anyhow::Error {
+        loop {
+            tokio::time::sleep(self.pause).await;
+            if let Err(error) = self.copy().await {
+                return error;
+            }
+        }
+    }
+
+    async fn copy(&mut self) -> Result<()> {
+        let (
+            Follower {
+                group,
+                route,
+                connections,
+                ..
+            },
+            now,
+        ) = (self.follower, self.source.timestamp().await?);
+        // In this order, the follower of the other kind of data cannot have made the target newer than what is read of the source.
+        let started = MonoTime::now();
+        let both = Tenants::read(connections).await?.zip(Tenants::read(&self.source).await?);
+        self.pause = (MonoTime::now().since(started) * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+        if let Some((target, source)) = both {
+            if route.to.has_all_keyspaces {
+                Box::pin(self.copy_keyspaces(&source, &target)).await?;
+            }
+            // The removal of a keyspace that has moved away drops its grants, which its new home still needs.
+            let own = source
+                .keyspaces
+                .iter()
+                .find(|keyspace| Some(keyspace.id) == route.from.keyspace_id);
+            if !group.args.skip_grants && own.is_none_or(|keyspace| keyspace.state() != KeyspaceState::Tombstone) {
+                let copied = Box::pin(self.copy_policy(&source.policy, &target)).await;
+                copied.context("cannot copy the grants and quotas, which --skip-grants leaves out")?;
+            }
+        }
+        group.tenants_ts.set(now);
+        Ok(())
+    }
+
+    /// A removal would destroy history that the recovery point needs, so a removed keyspace is only archived. The feed deletes
+    /// its keys, and the promotion removes it.
+    async fn copy_keyspaces(&self, source: &Tenants, target: &Tenants) -> Result<()> {
+        let follower = self.follower;
+        let missing = changes::missing_keyspaces(&source.keyspaces, &target.keyspaces)?;
+        let removed = source
+            .keyspaces
+            .iter()
+            .filter(|keyspace| keyspace.state() == KeyspaceState::Tombstone);
+        let removed = Vec::from_iter(removed.map(|keyspace| keyspace.id));
+        let is_recorded = follower.state.borrow().removed_keyspaces == removed;
+        if !is_recorded {
+            follower.update(|state| state.removed_keyspaces = removed);
+            follower.lease.save().await?;
+        }
+        for keyspace in missing {
+            follower.lease.check().await?;
+            tenants::create_keyspace(follower.connections, keyspace).await?;
+        }
+        self.apply(changes::of_configs(&source.keyspaces, &target.keyspaces)).await?;
+        for state in [KeyspaceState::Enabled, KeyspaceState::Disabled, KeyspaceState::Archived] {
+            let ids = changes::passing_through(state, &source.keyspaces, &target.keyspaces);
+            let change = |keyspace| {
+                Kind::SetState(SetState {
+                    keyspace,
+                    state: state.into(),
+                })
+            };
+            self.apply(ids.into_iter().map(change).collect()).await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_policy(&mut self, source: &Policy, target: &Tenants) -> Result<()> {
+        let (
+            Follower {
+                route,
+                group,
+                state,
+                origin,
+                ..
+            },
+            mut wanted,
+        ) = (self.follower, self.translate(source, target));
+        if !self.copy_enforcement(source.enforcement(), target).await? {
+            wanted.grants.clear();
+        }
+        let mut current = target.policy.clone();
+        if source.enforcement() == Enforcement::Unset {
+            // The source has never had a grant, so it has revoked none.
+            current.grants.clear();
+        }
+        if group.args.all {
+            return self.apply(changes::of_policy(&wanted, &current, &current)).await;
+        }
+        let (recorded, id) = (state.borrow().carried.clone(), route.to.pd().cluster_id());
+        let mut carried = match recorded {
+            Some(carried) => carried,
+            None if origin
+                .survey()
+                .await?
+                .promotions()
+                .any(|promoted| promoted.source_cluster_id == id) =>
+            {
+                self.select(&current, route.to)
+            }
+            None => Policy::default(),
+        };
+        let changes = changes::of_policy(&wanted, &carried, &current);
+        if !changes.is_empty() {
+            changes::extend(&mut carried, &wanted);
+            self.follower.update(|state| state.carried = Some(carried));
+            self.follower.lease.save().await?;
+            self.apply(changes).await?;
+        }
+        self.follower.update(|state| state.carried = Some(wanted));
+        Ok(())
+    }
+
+    /// Returns false if the target must get no grant, because the first one would start enforcement.
+    async fn copy_enforcement(&mut self, wanted: Enforcement, target: &Tenants) -> Result<bool> {
+        let (
+            Follower {
+                route,
+                group,
+                connections,
+                lease,
+                ..
+            },
+            current,
+        ) = (self.follower, target.policy.enforcement());
+        let may_change = current == Enforcement::Unset || group.args.all;
+        if wanted == current || wanted == Enforcement::Unset || self.is_open {
+            return Ok(current != Enforcement::Unset);
+        }
+        let reason = if may_change {
+            target.reason_to_stay_open(connections, &spans(route.to, route.range)).await?
+        } else {
+            Some("its grants were turned off".to_owned())
+        };
+        let Some(reason) = reason else {
+            lease.check().await?;
+            tenants::enforce(connections, Kind::Enforce(wanted.into())).await?;
+            return Ok(true);
+        };
+        if wanted == Enforcement::On {
+            eprintln!("warning: {}", tenants::open_warning(&reason));
+            self.is_open = true;
+        }
+        Ok(current != Enforcement::Unset)
+    }
+
+    /// Returns the source's grants and quotas for the followed keys, as the target names them.
+    fn translate(&self, source: &Policy, target: &Tenants) -> Policy {
+        let route = self.follower.route;
+        let mut own = self.select(source, route.from);
+        match (route.from.keyspace_id, route.to.keyspace_id) {
+            (None, None) => {}
+            (Some(_), Some(id)) if target.keyspaces.iter().any(|keyspace| keyspace.id == id) => {
+                own.grants
+                    .iter_mut()
+                    .for_each(|grant| grant.scope = Some(Scope::Keyspace(id)));
+                own.keyspaces.iter_mut().for_each(|limited| limited.id = id);
+            }
+            _ => own = Policy::default(),
+        }
+        own
+    }
+
+    /// Returns the entries that concern only followed keys of `cluster`.
+    fn select(&self, all: &Policy, cluster: &Cluster) -> Policy {
+        let (range, is_whole) = (self.follower.route.range, self.follower.group.args.all);
+        if cluster.keyspace_id.is_some() && *range != KeyRange::default() {
+            return Policy::default();
+        }
+        let mut own = policy::narrow(all, &spans(cluster, range));
+        own.grants
+            .retain(|grant| is_whole || !matches!(grant.scope, Some(Scope::EtcdPrefix(_))));
+        own.keyspaces.retain(|limited| limited.quota.is_some());
+        own
+    }
+
+    async fn apply(&self, changes: Vec<Kind>) -> Result<()> {
+        let Follower { connections, lease, .. } = self.follower;
+        let applied = stream::iter(changes).map(async |change| {
+            lease.check().await?;
+            tenants::change(connections, change).await.map(drop)
+        });
+        Ok(applied.buffer_unordered(CHANGES_AT_ONCE).try_collect::<()>().await?)
+    }
+}
+
+/// A grant covers both kinds of data.
+fn spans(cluster: &Cluster, range: &KeyRange) -> [Span; 2] {
+    [true, false].map(|is_txn| Selection::client_span(cluster.keyspace_id, range, is_txn))
+}
