@@ -14,7 +14,7 @@ use_default_keyspace() {
   [[ $API == v2 ]] || return 0
   install_command ferrite <<EOF
 case \$2 in
-  migrate) set -- "\$@" --from-keyspace DEFAULT --keyspace DEFAULT ;;
+  migrate) [[ \$* == *--all* ]] || set -- "\$@" --from-keyspace DEFAULT --keyspace DEFAULT ;;
   get | put | scan | apply | import | export | flashback | restore) set -- "\$@" --keyspace DEFAULT ;;
 esac
 exec '$(command -v ferrite)' "\$@"
