@@ -174,7 +174,7 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
                 "ferrite_server_certificate_end_timestamp_seconds" if level > 0.0 => {
                     gauges.certificate_expiry = Some(level as u64)
                 }
-                "ferrite_pd_tso_ahead_seconds" => gauges.tso_ahead_seconds = level as u64,
+                "ferrite_pd_clock_behind_seconds" => gauges.tso_ahead_seconds = level as u64,
                 "ferrite_server_ca_end_timestamp_seconds" if level > 0.0 => gauges.ca_expiry = Some(level as u64),
                 "ferrite_raftstore_queued_regions" => gauges.queued_regions = level as u64,
                 "ferrite_txn_flashback_steps_total" => gauges.flashback_steps = count as u64,
