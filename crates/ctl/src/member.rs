@@ -32,7 +32,7 @@ pub struct MemberArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// List members (the default). A learner does not vote yet.
+    /// List members (the default). A learner does not vote yet, and a member that does not respond is down.
     List,
     /// Remove a member permanently. A leader transfers leadership first. A majority of the other members must be up.
     Remove {
@@ -80,21 +80,37 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
     let answer = client.pd().members().await?;
     let leads = answer.leader.map_or(0, |leader| leader.member_id);
     let learners = learners(client).await?;
-    let rows = answer.members.iter().map(|member| {
+    let (probes, is_json) = (dashboard::Client::new(client.pd().dialer().clone()), out.is_json());
+    let states = futures::future::join_all(answer.members.iter().map(|member| state(&probes, member))).await;
+    let rows = answer.members.iter().zip(states).map(|(member, state)| {
         let role = match member.member_id {
+            // JSON keeps the released roles, and has the state in a field of its own.
+            _ if state != "up" && !is_json => state,
             id if id == leads => "leader",
             id if learners.contains(&id) => "learner",
             _ => "follower",
         };
-        vec![
+        let mut row = vec![
             ("id", member.member_id.into()),
             ("name", member.name.as_str().into()),
             ("role", role.into()),
             ("urls", json!(member.client_urls)),
-        ]
+        ];
+        row.extend(is_json.then(|| ("state", state.into())));
+        row
     });
     out.table(rows.collect())?;
     Ok(true)
+}
+
+async fn state(probes: &dashboard::Client, member: &Member) -> &'static str {
+    let address = member.client_urls.first().map_or("", |url| net::addr::strip_scheme(url));
+    match probes.node_state(address).await {
+        Ok(state) if state.writes.get(address).is_some_and(|writes| writes.forked_replicas > 0) => "forked",
+        Err(error) if error.status().is_server_error() => "down",
+        // A member that denies the request has responded too.
+        _ => "up",
+    }
 }
 
 /// Returns the IDs of the members that do not vote yet. The list is empty while there is no leader.
