@@ -226,8 +226,8 @@ pub struct Applier {
     /// What the region's observer must learn with the next batch.
     range_events: Vec<RangeEvent>,
     is_feed_reset: bool,
-    /// The earliest expiry that the sweep must learn of after the next batch.
-    expires_at: Option<u64>,
+    /// What the sweep must learn of after the next batch.
+    expiring: feed::Expiring,
     /// The changes that the injected bug `ApplyTwiceAfterSnapshot` repeats.
     replay: Vec<Modify>,
 }
@@ -266,7 +266,7 @@ impl Applier {
             feed_state: Arc::default(),
             range_events: Vec::new(),
             is_feed_reset: false,
-            expires_at: None,
+            expiring: feed::Expiring::default(),
             replay: Vec::new(),
         }
     }
@@ -514,10 +514,8 @@ impl Applier {
             Modify::Put { cf, key, value } => {
                 self.put_bytes += (key.len() + value.len() + 1) as u64;
                 self.put_keys += u64::from(cf != Cf::Lock);
-                if cf == Cf::Write
-                    && let Some(expires_at) = engine::kv::expiries::of_record(&value)
-                {
-                    self.note_expiry(expires_at);
+                if cf == Cf::Write {
+                    self.note_record(&key, &value);
                 }
                 self.batch.put(cf, data_keys.split_to(key.len() + 1), value);
             }

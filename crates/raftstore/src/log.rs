@@ -6,13 +6,14 @@
 mod engine;
 mod files;
 pub mod ledger;
+pub mod lineage;
 mod memory;
 mod synced_marker;
 
 use std::path::PathBuf;
 
 use base::RegionId;
-use proto::ferrite_raft::{ApplyState, RaftState};
+use proto::ferrite_raft::{ApplyState, Lineage, RaftState};
 pub use raft::eraftpb::Entry;
 
 pub use self::engine::{EngineLog, LogConfig};
@@ -67,6 +68,8 @@ pub struct RaftWrite {
     /// These replace any entries at the same or a higher index.
     pub entries: Vec<Entry>,
     pub state: Option<RaftState>,
+    /// Only together with `state`. A reset deletes the stored lineage too.
+    pub lineage: Option<Lineage>,
     /// Delete the entries up to and including this index.
     pub compact_to: Option<u64>,
     /// The write must be durable before `send_after` is sent and `Persisted` is delivered.
@@ -100,6 +103,9 @@ pub trait RaftLog: Send + Sync {
     /// Returns the state and extent of a region's log, or `None` if it has no log.
     fn find(&self, region: RegionId) -> Result<Option<Found>>;
 
+    /// Returns a region's lineage, which is empty if none was written. Uses no I/O.
+    fn lineage(&self, region: RegionId) -> Lineage;
+
     /// A region's state and last index, for reports. Unlike [`find`](RaftLog::find), it tolerates concurrent writes and repairs
     /// nothing.
     fn peek(&self, region: RegionId) -> Option<(RaftState, u64)> {
@@ -118,6 +124,11 @@ pub trait RaftLog: Send + Sync {
     /// Replaces all files, so that none contains a compacted entry. This copies the other entries, and is slow.
     fn erase_compacted(&self) -> Result<()> {
         self.purge()
+    }
+
+    /// As [`RaftLog::erase_compacted`], if that frees much more than it writes, and writes at most `room_bytes`.
+    fn shrink(&self, _room_bytes: u64) -> Result<()> {
+        Ok(())
     }
 
     /// Returns the size on disk, for reports.

@@ -209,6 +209,16 @@ pub(crate) fn is_snapshot_request(message: &wire::RaftMessage) -> bool {
     message.kind == eraftpb::MessageType::MsgAppendResponse as u32 && message.reject && message.request_snapshot != 0
 }
 
+/// Returns true if the message shows that `peer` was removed from its region, or was replaced by a newer peer on its store.
+pub(crate) fn removes(message: &wire::RaftMessage, peer: base::PeerId) -> bool {
+    let to = message.to.map_or(0, |to| to.id);
+    if message.is_tombstone {
+        to == peer.0
+    } else {
+        to > peer.0 && !message.asks_membership
+    }
+}
+
 /// Returns true for appends.
 pub(crate) fn is_append(kind: u32) -> bool {
     kind == eraftpb::MessageType::MsgAppend as u32

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 
 use base::{PeerId, RegionId, StoreId};
 use engine::{Engine, keys};
-use proto::ferrite_raft::{ApplyState, region_state};
+use prost::Message;
+use proto::ferrite_raft::{ApplyState, Command, region_state};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
 use crate::command::membership;
 use crate::data::records;
-use crate::log::{Found, INITIAL, LogPosition, RaftLog, continued_log, initial_log};
+use crate::log::lineage::{self, Branch, Lineage};
+use crate::log::{Entry, Found, INITIAL, LogPosition, RaftLog, continued_log, initial_log};
 use crate::region::merge::{Merging, merging_of};
 use crate::snapshot::{Key, Snapshots};
 use crate::{Error, Result, region};
@@ -79,6 +81,10 @@ pub struct Facts {
     pub log: LogFacts,
     /// The first entry of each term that starts after the applied entry, in ascending order. Empty in reports of release 0.3.0.
     pub later_terms: Vec<LogPosition>,
+    /// Empty in reports of release 0.4.0.
+    pub lineage: Lineage,
+    /// At least this many entries at the end of the log change neither data nor the range.
+    pub idle_entries: u64,
 }
 
 impl Facts {
@@ -99,6 +105,15 @@ impl Facts {
     /// Returns the commit index with which the peer would start.
     pub fn commit(&self) -> u64 {
         self.log.commit.max(self.applied.index).min(self.log.last.index)
+    }
+
+    /// Returns true if a fork keeps the replica out of Raft.
+    pub fn is_forked(&self) -> bool {
+        lineage::is_forked(&self.lineage)
+    }
+
+    pub(crate) fn branch(&self) -> Branch {
+        lineage::branch(&self.lineage, self.log.last, self.commit())
     }
 
     /// Returns the term of the entry at `index`, if the log has it after its data and the term is known.
@@ -141,6 +156,7 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
             region_state::State::Merging => State::Merging,
             region_state::State::Normal => State::Normal,
         };
+        let lineage = entries.lineage(id);
         all.push(Facts {
             store,
             region,
@@ -153,6 +169,8 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
             applied,
             log,
             later_terms: found.term_runs.into_iter().filter(is_later).collect(),
+            idle_entries: count_idle_entries(entries, id, &lineage::branch(&lineage, log.last, commit)),
+            lineage,
         });
     }
     for id in log.regions().into_iter().filter(|id| !seen.contains(id)) {
@@ -172,10 +190,30 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
             applied: LogPosition::default(),
             log: log_facts(&find(log, id, LogPosition::default())?),
             later_terms: Vec::new(),
+            lineage: Lineage::default(),
+            idle_entries: 0,
         });
     }
     all.sort_by_key(Facts::id);
     Ok(all)
+}
+
+/// The search for a log's last write ends after this many entries.
+const IDLE_ENTRIES_MAX: usize = 256;
+
+/// Counts the elections, membership changes and digests at the end of a log. An entry that cannot be read counts as a write.
+fn count_idle_entries(log: &dyn RaftLog, id: RegionId, branch: &Branch) -> u64 {
+    let is_digest = |entry: &Entry| Command::decode(entry.data.clone()).is_ok_and(|command| command.digest != 0);
+    let is_idle = |entry: &Entry| entry.data.is_empty() || membership::changes_conf(entry) || is_digest(entry);
+    let indexes = (1..=branch.last_index).rev().take(IDLE_ENTRIES_MAX);
+    let idle = indexes.take_while(|&index| {
+        let starts_term = branch.starts.iter().any(|start| start.index == index);
+        starts_term
+            || log
+                .entries(id, index, index + 1, READ_BYTES)
+                .is_ok_and(|read| read.first().is_some_and(is_idle))
+    });
+    idle.count() as u64
 }
 
 /// Applies the membership changes in the entries `(applied, commit]` to `region`. It stops at a gap in the log.

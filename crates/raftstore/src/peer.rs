@@ -44,6 +44,7 @@ pub mod delegate;
 mod election;
 mod event;
 mod flashback;
+mod fork;
 mod hibernate;
 mod invariants;
 pub mod lease;
@@ -80,8 +81,8 @@ use crate::injected_bugs::{self, Bug};
 use crate::log::LogPosition;
 use crate::peer::lease::Lease;
 use crate::peer::log_cache::LogCache;
-use crate::region::AdminReply;
 use crate::region::quarantine::Quarantine;
+use crate::region::{AdminError, AdminReply};
 
 pub use compaction::MemoryPressure;
 pub use event::{Activity, Effects, Event, ServeRead, Transition};
@@ -133,6 +134,7 @@ pub struct Peer {
     snapshots: snapshot::Snapshots,
     rebuild: rebuild::Rebuild,
     quarantine: Quarantine,
+    fork: fork::Fork,
     compaction: compaction::Compaction,
     merge: merge::Merge,
     hibernation: hibernate::Hibernation,
@@ -196,6 +198,7 @@ impl Peer {
             snapshots: snapshot::Snapshots::default(),
             rebuild: rebuild::Rebuild::default(),
             quarantine: Quarantine::default(),
+            fork: fork::Fork::default(),
             compaction: compaction::Compaction::default(),
             merge: merge::Merge::default(),
             hibernation: hibernate::Hibernation::default(),
@@ -220,12 +223,14 @@ impl Peer {
             self.on_event(now, event, &mut fx);
             // Do this after each event, so that later proposals follow the empty entry with which a leader starts its term.
             self.observe_role(now, &mut fx);
+            self.fork.guard.observe(&self.node.raft);
             self.maybe_finish_merge_probe(now, &mut fx);
         }
         self.maybe_apply_ahead();
         self.maybe_flush_writes(now, &mut fx);
         self.flush_reads(now, &mut fx);
         self.collect_ready(now, &mut fx);
+        self.attach_lineage(&mut fx);
         self.pace_applier(now, &mut fx);
         // Block local reads before followers can learn what this step committed.
         self.lease.end().set_behind(self.is_behind());
@@ -250,6 +255,13 @@ impl Peer {
             } => self.on_write(now, ctx, changes, deadline, reply, fx),
             Event::FeedState { ctx, change, reply } => self.on_feed_state(now, &ctx, *change, reply, fx),
             Event::Ingest { ctx, ingest, reply } => self.on_ingest(now, &ctx, ingest, reply, fx),
+            Event::Read { reply, .. } if self.is_forked() => fx.read_errors.push((reply, self.not_leader())),
+            Event::ConfChange { reply, .. } | Event::Split { reply, .. } | Event::Merge { reply, .. }
+                if self.has_forked_peer(now) =>
+            {
+                let (region, reason) = (self.region_id(), "it has forked: see `ferrite ctl status`");
+                fx.admin_results.push((reply, Err(AdminError::Rejected { region, reason })));
+            }
             Event::Read { ctx, at, reply } => self.on_read(now, ctx, at, reply, fx),
             Event::ConfChange { epoch, changes, reply } => self.on_conf_change(now, epoch, changes, reply, fx),
             Event::Split { epoch, parts, reply } => self.on_split(now, epoch, parts, reply, fx),
@@ -281,10 +293,14 @@ impl Peer {
             Event::Measured(measured) => self.on_measured(measured, fx),
             Event::Durable { applied } => self.on_durable(applied, fx),
             Event::TrimLog => self.on_trim_log(fx),
+            Event::DiscardLog => self.on_discard_log(fx),
         }
     }
 
     fn on_message(&mut self, now: MonoTime, mut message: RaftMessage, fx: &mut Effects) {
+        if !self.check_for_fork(now, &message, fx) {
+            return;
+        }
         if self.is_quarantined() {
             return self.on_message_in_quarantine(&message, fx);
         }
@@ -304,6 +320,7 @@ impl Peer {
         let Some(from) = message.from else { return };
         self.remotes.on_message(now, &self.region, from, message.epoch);
         self.merge.on_response(from.id);
+        self.election.sync_times.on_message(from.id, &message);
         let asks_for_vote = crate::message::is_vote_request(message.kind);
         if asks_for_vote && self.must_withhold_vote(now) {
             return;

@@ -119,6 +119,8 @@ pub struct NewSplitPeer {
 struct Inner {
     held: BTreeMap<RegionId, RegionEntry>,
     tombstones: BTreeMap<RegionId, Tombstone>,
+    /// The regions in `held` whose peers are forked.
+    forked: BTreeSet<RegionId>,
     early: VecDeque<RaftMessage>,
     /// Ranges of engine keys that belong to no region and are being deleted.
     clearing: Vec<(Bytes, Bytes)>,
@@ -288,6 +290,26 @@ impl Registry {
         self.inner.lock().held.values().filter(is_covered).count()
     }
 
+    /// Records whether a region's peer is forked.
+    pub fn set_forked(&self, id: RegionId, is_forked: bool) {
+        let inner = &mut *self.inner.lock();
+        if let Some(held) = inner.held.get_mut(&id).filter(|_| is_forked) {
+            // Only the other side may have merged the region.
+            held.is_merged_away = false;
+            inner.forked.insert(id);
+        } else {
+            inner.forked.remove(&id);
+        }
+    }
+
+    pub(crate) fn is_forked(&self, id: RegionId) -> bool {
+        self.inner.lock().forked.contains(&id)
+    }
+
+    pub(crate) fn count_forked(&self) -> usize {
+        self.inner.lock().forked.len()
+    }
+
     /// Returns a region's peer ID, and the region if the peer is initialized.
     pub fn held(&self, id: RegionId) -> Option<(PeerId, Option<Region>)> {
         let inner = self.inner.lock();
@@ -381,6 +403,7 @@ impl Registry {
     pub fn free(&self, id: RegionId) {
         let mut inner = self.change();
         inner.held.remove(&id);
+        inner.forked.remove(&id);
         inner.still_read.retain(|old| old.id != id.0);
         self.peers.remove(id);
     }
@@ -528,6 +551,7 @@ impl Registry {
         let _transfer = self.transfer.lock();
         let mut inner = self.change();
         let gone = inner.held.remove(&source)?;
+        inner.forked.remove(&source);
         self.peers.remove(source);
         let tombstone = Tombstone {
             peer: gone.peer,

@@ -3,6 +3,7 @@
 //! [`Store`] makes the decisions and a shell executes them. It owns no peers, so a shell can distribute them over threads.
 //! [`liveness`], [`pacer`], [`repair`] and [`sweep`] make the other decisions that concern many peers at once.
 
+mod fork;
 pub mod liveness;
 pub mod pacer;
 pub mod repair;
@@ -279,6 +280,8 @@ impl Store {
         let mut peer = Peer::new(self.config.clone(), start);
         peer.restore_merging(past.merging);
         peer.set_quarantine(self.registry.quarantine());
+        peer.set_lineage(self.log.lineage(id), self.seed);
+        self.registry.set_forked(id, peer.is_forked());
         Ok((peer, applier))
     }
 
@@ -376,6 +379,7 @@ impl Store {
         if to.store_id != self.id.0 || !id.is_some() || to.id == 0 || from.id == 0 {
             return Ok(Decision::Drop);
         }
+        self.maybe_forget_merge(message);
         if message.asks_membership {
             return Ok(self.on_membership_query(message));
         }
@@ -384,6 +388,9 @@ impl Store {
         };
         if self.registry.is_destroying(id) {
             return Ok(Decision::Drop);
+        }
+        if let Some(decision) = range.as_ref().and_then(|region| self.guard_replica(peer, region, message)) {
+            return Ok(decision);
         }
         if message.is_tombstone {
             let is_over = match message.merged_into {
@@ -397,7 +404,7 @@ impl Store {
             std::cmp::Ordering::Greater => Ok(Decision::Destroy(peer)), // The sender's retry creates the new peer.
             std::cmp::Ordering::Equal => match &range {
                 Some(region) if is_removed(region, message) => {
-                    Ok(Decision::Respond(removed_response(message, region.region_epoch)))
+                    Ok(self.removal_notice(message, region).map_or(Decision::Drop, Decision::Respond))
                 }
                 // The snapshot would overwrite another region's data.
                 _ if !self.reserve_snapshot_range(message) => {
@@ -418,14 +425,14 @@ impl Store {
     fn on_membership_query(&self, question: &RaftMessage) -> Decision {
         let id = RegionId(question.region_id);
         let answer = match self.registry.held(id) {
-            Some((_, Some(region))) if is_removed(&region, question) => Some(removed_response(question, region.region_epoch)),
+            Some((_, Some(region))) if is_removed(&region, question) => self.removal_notice(question, &region),
             // The sender is awake and has no leader. This peer may be the leader, and hibernated.
             Some(_) if question.hibernate.is_none() => return Decision::Deliver,
             Some(_) => None,
             None => match self
                 .registry
                 .tombstone(id)
-                .filter(|tombstone| tombstone.merged_into.is_some())
+                .filter(|tombstone| tombstone.merged_into.is_some() && !self.registry.is_forked(tombstone.merged_into))
             {
                 Some(tombstone) => Some(merged_response(question, &tombstone)),
                 // A hibernated sender takes a peer that has left this store for its leader.
@@ -443,7 +450,7 @@ impl Store {
         let tombstone = self.registry.tombstone(id);
         if let Some(tombstone) = tombstone.as_ref().filter(|tombstone| tombstone.merged_into.is_some()) {
             // The sender waits for a leader of a region that no longer exists.
-            return Ok(if lacks_leader(message) {
+            return Ok(if lacks_leader(message) && !self.registry.is_forked(tombstone.merged_into) {
                 Decision::Respond(merged_response(message, tombstone))
             } else {
                 Decision::Drop

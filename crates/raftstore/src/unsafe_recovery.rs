@@ -25,10 +25,11 @@ use proto::ferrite_raft::{Cause, RaftState, RegionState, region_state};
 use proto::metapb::{Region, RegionEpoch};
 use raft::eraftpb::Entry;
 
-pub use self::plan::{Choice, Plan, PlanError, Quarantines, Step, lost_voters, plan};
+pub use self::plan::{Choice, Fork, Plan, PlanError, Quarantines, Side, Step, lost_voters, plan};
 use crate::apply::{Applier, ApplyTask, Committed, Outcome, Wait};
 use crate::command::membership::{changes_conf, removes};
 use crate::config::Config;
+use crate::log::lineage::{self, Lineage};
 use crate::log::{INITIAL, LogPosition, RaftLog, RaftWrite};
 use crate::offline::{Facts, find, last_position};
 pub use crate::region::recovery::{OFFLINE_IDS, RecoveryStep};
@@ -163,11 +164,21 @@ impl UnsafeRecovery {
             .write(batch)
             .map_err(|source| Error::Engine { act: "write", source })?;
         self.sync()?;
+        self.write_log(id, state, Some(lineage::released(&self.log.lineage(id))))?;
         self.store.on_region_changed(&region);
         self.store.registry().set_merging(id, None);
         // The applier's state is stale. The next start loads the region again.
         self.appliers.remove(&id);
         Ok(region)
+    }
+
+    /// Keeps a replica of a forked region out of Raft until it is recovered.
+    pub fn stop(&mut self, facts: &Facts) -> Result<()> {
+        let lineage = Lineage {
+            is_stopped: true,
+            ..self.log.lineage(facts.id())
+        };
+        self.write_log(facts.id(), find(&*self.log, facts.id(), facts.applied)?.state, Some(lineage))
     }
 
     /// Destroys a replica: its data, then its log.
@@ -370,9 +381,14 @@ impl UnsafeRecovery {
     }
 
     fn write_state(&self, id: RegionId, state: RaftState) -> Result<()> {
+        self.write_log(id, state, None)
+    }
+
+    fn write_log(&self, id: RegionId, state: RaftState, lineage: Option<Lineage>) -> Result<()> {
         let write = RaftWrite {
             region: id,
             state: Some(state),
+            lineage,
             ..RaftWrite::default()
         };
         let written = self.log.write(&[write], true);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base::RegionId;
 use parking_lot::Mutex;
-use proto::ferrite_raft::RaftState;
+use proto::ferrite_raft::{Lineage, RaftState};
 use raft::eraftpb::Entry;
 
 use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result};
@@ -12,6 +12,7 @@ use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result};
 #[derive(Clone, Debug, Default)]
 struct RegionLog {
     state: RaftState,
+    lineage: Lineage,
     entries: BTreeMap<u64, Entry>,
 }
 
@@ -23,6 +24,7 @@ enum Change {
         reset: bool,
         entries: Vec<Entry>,
         state: Option<RaftState>,
+        lineage: Option<Lineage>,
         compact_to: Option<u64>,
     },
     Remove(RegionId),
@@ -51,11 +53,16 @@ fn apply(regions: &mut Regions, change: &Change) {
             reset,
             entries,
             state,
+            lineage,
             compact_to,
         } => {
             let log = regions.entry(*region).or_default();
             if *reset {
                 log.entries.clear();
+                log.lineage = Lineage::default();
+            }
+            if let Some(lineage) = lineage {
+                log.lineage.clone_from(lineage);
             }
             if let Some(first) = entries.first() {
                 log.entries.split_off(&first.index);
@@ -144,6 +151,7 @@ impl RaftLog for MemLog {
                 reset: write.reset,
                 entries: write.entries.clone(),
                 state: write.state,
+                lineage: write.lineage.clone(),
                 compact_to: write.compact_to,
             });
         }
@@ -187,6 +195,15 @@ impl RaftLog for MemLog {
             }
         };
         Ok(inner.now.get(&region).map(found))
+    }
+
+    fn lineage(&self, region: RegionId) -> Lineage {
+        self.0
+            .lock()
+            .now
+            .get(&region)
+            .map(|log| log.lineage.clone())
+            .unwrap_or_default()
     }
 
     fn entries(&self, region: RegionId, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>> {

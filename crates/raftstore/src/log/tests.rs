@@ -371,3 +371,27 @@ fn a_read_survives_a_purge_that_moves_its_entries() {
     assert!(rewritten() != before, "the purge must move the entries");
     assert_eq!(read, (6..11).map(|index| entry(index, 5)).collect::<Vec<_>>());
 }
+
+#[test]
+fn a_log_shrinks_only_if_its_remaining_entries_fit_into_the_room() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let open = || EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).expect("opens");
+    let large = |index| Entry {
+        data: vec![1; 1 << 20].into(),
+        ..entry(index, 5)
+    };
+    let (log, mut compaction) = (open(), append(1, &[]));
+    log.write(&[append(1, &Vec::from_iter((6..16).map(large)))], true)
+        .expect("write");
+    (
+        compaction.compact_to,
+        compaction.state.get_or_insert_default().truncated_index,
+    ) = (Some(14), 14);
+    let mib_after = |room_bytes| log.shrink(room_bytes).map(|()| log.disk_bytes() >> 20).expect("shrinks");
+    assert!(mib_after(u64::MAX) >= 10);
+    log.write(&[compaction], true).expect("write");
+    assert!(mib_after(1 << 19) >= 10);
+    assert!(mib_after(2 << 20) <= 5);
+    drop(log);
+    assert_eq!(indexes(&open(), 1, 15, 16), [(15, 5)]);
+}

@@ -146,6 +146,8 @@ pub enum Event {
     },
     /// Compact the log as far as possible, whatever its size. It may hold data that must leave the disk.
     TrimLog,
+    /// As `TrimLog`, but a leader keeps no entries for its followers, because its disk is full.
+    DiscardLog,
 }
 
 /// Whether a peer needs ticks.
@@ -203,6 +205,8 @@ pub enum Transition {
         start_ts: u64,
     },
     FlashbackEnded,
+    /// The peer has become forked, or is no longer.
+    Forked(bool),
     SnapshotSent {
         to_store: Option<u64>,
         ok: bool,
@@ -256,6 +260,8 @@ pub struct Effects {
     pub transitions: Vec<Transition>,
     /// This peer is no longer a member. Destroy it and its data.
     pub destroy: bool,
+    /// The peer has become forked, or is no longer. The shell tells the registry.
+    pub is_forked: Option<bool>,
     /// This peer once acknowledged this index, which its log no longer has. The store must stop.
     pub lost_index: Option<u64>,
 }

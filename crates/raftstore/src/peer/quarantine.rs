@@ -36,21 +36,25 @@ impl Peer {
         self.quarantine = quarantine;
     }
 
+    /// Returns true if the peer takes no part in Raft. A [forked](super::fork) one does not either.
     pub(super) fn is_quarantined(&self) -> bool {
-        self.quarantine.covers(self.peer_id(), region::epoch(&self.region))
+        self.is_forked() || self.asks_for_removal()
+    }
+
+    pub(super) fn asks_for_removal(&self) -> bool {
+        !self.is_forked() && self.quarantine.covers(self.peer_id(), region::epoch(&self.region))
     }
 
     pub(super) fn on_message_in_quarantine(&self, message: &RaftMessage, fx: &mut Effects) {
-        if crate::message::is_snapshot(message) {
-            self.reject_snapshot(crate::message::snapshot_position(message), fx);
-        }
+        self.maybe_reject_snapshot(message, fx);
         fx.send.extend(removal_request(message));
     }
 
     /// Proposes the removal of a quarantined peer. If that fails, the next heartbeat causes another request.
     pub(super) fn on_removal_request(&mut self, now: MonoTime, from: metapb::Peer, fx: &mut Effects) {
         let listed = region::peer_of(&self.region, base::PeerId(from.id)).copied();
-        if !self.is_leader() || listed.is_none() || from.id == self.me.id || self.node.raft.has_pending_conf() {
+        let must_wait = self.node.raft.has_pending_conf() || self.has_forked_peer(now);
+        if !self.is_leader() || listed.is_none() || from.id == self.me.id || must_wait {
             return;
         }
         let removal = ConfOne {

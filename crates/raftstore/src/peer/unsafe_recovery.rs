@@ -18,10 +18,23 @@ use crate::region::{self, AdminError, AdminReply};
 
 impl Peer {
     pub(super) fn on_unsafe_recovery(&mut self, order: RecoveryStep, reply: AdminReply, fx: &mut Effects) {
-        let done = self.check_recovery().and_then(|()| match order {
-            RecoveryStep::ApplyLog => self.commit_all().map(|()| None),
-            RecoveryStep::OnlyVoter { above, rolls_back } => self.only_voter(above, rolls_back).map(Some),
-        });
+        let done = match order {
+            RecoveryStep::ApplyLog => self.check_recovery().and_then(|()| self.commit_all()).map(|()| None),
+            RecoveryStep::OnlyVoter { above, rolls_back } => self
+                .check_recovery()
+                .and_then(|()| self.only_voter(above, rolls_back))
+                .map(Some),
+            RecoveryStep::Stop => {
+                self.fork.guard.stop(&mut self.node.raft);
+                self.save_fork(fx);
+                Ok(None)
+            }
+            RecoveryStep::Discard if self.fork.guard.lineage().is_stopped => {
+                self.destroy(fx);
+                Ok(None)
+            }
+            RecoveryStep::Discard => self.reject_recovery("this store's replica has not stopped"),
+        };
         match done {
             Ok(None) => fx.admin_results.push((reply, Ok(()))),
             Ok(Some(region)) => {
@@ -100,6 +113,7 @@ impl Peer {
             is_new: false,
         };
         let mut next = Peer::new(self.config.clone(), start);
+        next.fork.guard = std::mem::take(&mut self.fork.guard);
         let number = self.writes.reserve();
         next.writes = self.writes.take_for_replacement();
         (next.compaction.log_bytes, next.size) = (self.compaction.log_bytes, std::mem::take(&mut self.size));
@@ -116,6 +130,10 @@ impl Peer {
             ..RaftWrite::default()
         };
         self.submit_write(write, fx);
+        if self.is_forked() {
+            self.fork.guard.release();
+            self.save_fork(fx);
+        }
         self.on_campaign();
     }
 }

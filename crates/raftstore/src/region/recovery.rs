@@ -19,6 +19,16 @@ pub enum RecoveryStep {
     ApplyLog,
     /// Become the only voter, with an epoch higher than `above`. If `rolls_back` is set, roll back a prepared merge.
     OnlyVoter { above: RegionEpoch, rolls_back: bool },
+    /// Take no further part in Raft, so that the sides of a fork stop changing.
+    Stop,
+    /// Destroy the replica, which must have stopped.
+    Discard,
+}
+
+/// Returns true if a recovery lies between the epochs `later` and `earlier` of one region. The replicas that did not take part in
+/// it are obsolete, whatever their logs have.
+pub fn is_recovered_since(later: RegionEpoch, earlier: RegionEpoch) -> bool {
+    later.conf_ver.saturating_sub(earlier.conf_ver) >= RAISE / 2
 }
 
 /// Returns the region with `me` as its only voter, and an epoch above both its own and `above`.

@@ -2,7 +2,7 @@
 
 use base::RegionId;
 use base::log::Throttle;
-use tracing::info;
+use tracing::{error, info};
 
 use crate::metrics;
 use crate::peer::Transition;
@@ -41,6 +41,8 @@ fn kind(transition: &Transition) -> &'static str {
         Transition::MergeRolledBack => "merge_rolled_back",
         Transition::FlashbackStarted { .. } => "flashback_started",
         Transition::FlashbackEnded => "flashback_ended",
+        Transition::Forked(true) => "forked",
+        Transition::Forked(false) => "fork_ended",
         Transition::SnapshotSent { ok: true, .. } => "snapshot_sent",
         Transition::SnapshotSent { ok: false, .. } => "snapshot_failed",
         Transition::SnapshotInstalled { .. } => "snapshot_installed",
@@ -76,6 +78,11 @@ fn log(region_id: u64, transition: Transition) {
         Transition::MergeCommitted => info!(region_id, "merged a neighbor into this region"),
         Transition::MergeRolledBack => info!(region_id, "merge rolled back"),
         Transition::FlashbackStarted { start_ts } => info!(region_id, start_ts, "closed for a flashback"),
+        Transition::Forked(true) => error!(
+            region_id,
+            "the region has forked, so this replica stops; see `ferrite ctl status`"
+        ),
+        Transition::Forked(false) => info!(region_id, "the region continues from this replica's side of a fork"),
         Transition::FlashbackEnded => info!(region_id, "reopened after a flashback"),
         Transition::SnapshotSent { to_store, ok: true } => info!(region_id, to_store, "sent a Raft snapshot"),
         Transition::SnapshotSent { to_store, ok: false } => info!(region_id, to_store, "failed to send a Raft snapshot"),

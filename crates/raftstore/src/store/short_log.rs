@@ -48,6 +48,7 @@ impl Store {
             region,
             reset: true,
             state: Some(continued.state),
+            lineage: Some(self.log.lineage(region)),
             sync: true,
             ..RaftWrite::default()
         }))

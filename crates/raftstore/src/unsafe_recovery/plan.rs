@@ -1,6 +1,8 @@
 //! Plans unsafe recovery: which replica each region continues from, and which regions must wait. The plan is a pure function of
 //! the surviving stores' state.
 
+mod fork;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +10,11 @@ use base::{PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 
+pub use self::fork::{Fork, Side};
 use super::log_order;
 use crate::offline::{Facts, State};
 use crate::region::quarantine::Quarantine;
-use crate::region::recovery::RAISE;
+use crate::region::recovery::{RecoveryStep, is_recovered_since};
 use crate::region::{self, merge};
 
 /// The quarantines of the stores that were rolled back.
@@ -40,14 +43,18 @@ pub enum Choice {
         /// The replica rolls back its prepared merge.
         rolls_back: bool,
     },
+    /// The replica on this store stops, because its region has forked.
+    Stop { store: StoreId },
+    /// The replica on this store is destroyed, because its side of a fork is given up.
+    Discard { store: StoreId },
     /// The region cannot be recovered now, for this reason.
     Rejected(String),
 }
 
-/// A region that lost the majority of its voters.
+/// A step for a region that has lost the majority of its voters, or has forked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
-    /// The surviving replica with the most up-to-date log.
+    /// The surviving replica with the most up-to-date log, or the one to stop or discard.
     pub best: Facts,
     /// The stores of the lost voters.
     pub lost: Vec<StoreId>,
@@ -57,6 +64,26 @@ pub struct Step {
 }
 
 impl Step {
+    fn on(replica: &Facts, choice: impl FnOnce(StoreId) -> Choice) -> Step {
+        Step {
+            best: replica.clone(),
+            lost: Vec::new(),
+            others: Vec::new(),
+            choice: choice(replica.store),
+        }
+    }
+
+    /// Returns what the replica `best` must do, or the reason for a rejection.
+    pub fn order(&self) -> Result<RecoveryStep, &str> {
+        match self.choice {
+            Choice::ApplyLog { .. } => Ok(RecoveryStep::ApplyLog),
+            Choice::OnlyVoter { above, rolls_back, .. } => Ok(RecoveryStep::OnlyVoter { above, rolls_back }),
+            Choice::Stop { .. } => Ok(RecoveryStep::Stop),
+            Choice::Discard { .. } => Ok(RecoveryStep::Discard),
+            Choice::Rejected(ref reason) => Err(reason),
+        }
+    }
+
     /// Returns the number of entries that recovery commits, although they may never have been acknowledged.
     pub fn doubtful_entries(&self) -> u64 {
         self.best.log.last.index.saturating_sub(self.best.commit())
@@ -72,6 +99,27 @@ pub struct Plan {
     pub healthy: usize,
     /// The ranges that no given store has a replica of.
     pub holes: Vec<(Bytes, Bytes)>,
+    /// Their regions are neither in `steps` nor healthy.
+    pub forks: Vec<Fork>,
+    /// The healthy regions that this or an earlier recovery has restored.
+    pub recovered: Vec<Region>,
+}
+
+impl Plan {
+    pub fn is_finished(&self) -> bool {
+        self.steps.is_empty() && self.forks.is_empty()
+    }
+
+    /// Returns the steps to execute before the next plan. See [`Fork::choose`] for `keep`.
+    pub fn next_round(&self, keep: &[StoreId]) -> Vec<Step> {
+        let mut steps = self.steps.clone();
+        steps.extend(self.forks.iter().flat_map(|fork| fork.steps(keep)));
+        // A log may contain a split, so the regions' ranges are known only after all logs are applied.
+        if steps.iter().any(|step| matches!(step.choice, Choice::ApplyLog { .. })) {
+            steps.retain(|step| !matches!(step.choice, Choice::OnlyVoter { .. }));
+        }
+        steps
+    }
 }
 
 /// Plans the recovery from the permanent loss of the stores in `lost`. `stores` holds the state of the surviving stores. If
@@ -84,9 +132,6 @@ pub fn plan(
     quarantines: &Quarantines,
     gives_up_merges: bool,
 ) -> Result<Plan, PlanError> {
-    if lost.is_empty() && quarantines.is_empty() {
-        return Err(PlanError::NothingLost);
-    }
     let given = check_stores(stores, lost)?;
     let mut replicas: BTreeMap<RegionId, Vec<&Facts>> = BTreeMap::new();
     for facts in stores
@@ -108,16 +153,28 @@ pub fn plan(
         best: &best,
         gives_up_merges,
     };
-    for facts in best.values() {
+    let forked;
+    (plan.forks, forked) = fork::find(&view, quarantines);
+    for facts in best.values().filter(|facts| !forked.contains(&facts.id())) {
+        let all = || living(&replicas[&facts.id()]);
+        let is_forked = all().any(Facts::is_forked);
         match lost_voters(&facts.known, lost, quarantines) {
-            None => plan.healthy += 1,
-            Some(gone) => plan.steps.push(Step {
+            _ if is_forked && !all().all(|facts| facts.lineage.is_stopped) => plan.steps.extend(fork::stop(all())),
+            None if !is_forked => {
+                plan.healthy += 1;
+                let is_recovered = is_recovered_since(region::epoch(&facts.region), RegionEpoch::default());
+                plan.recovered.extend(is_recovered.then(|| facts.region.clone()));
+            }
+            gone => plan.steps.push(Step {
                 best: (*facts).clone(),
-                lost: gone,
+                lost: gone.unwrap_or_default(),
                 others: view.others(facts),
                 choice: view.choose(facts).unwrap_or_else(Choice::Rejected),
             }),
         }
+    }
+    if lost.is_empty() && quarantines.is_empty() && plan.is_finished() && plan.recovered.is_empty() {
+        return Err(PlanError::NothingLost);
     }
     Ok(plan)
 }
@@ -141,12 +198,8 @@ fn check_stores(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>) -> R
 /// covers every surviving entry that was committed in its own term. A higher commit index must not decide, because a more
 /// up-to-date log usually has those entries and further acknowledged ones.
 fn best_of<'a>(all: &[&'a Facts]) -> &'a Facts {
-    // A replica from an earlier recovery replaces those that did not take part in it, regardless of their logs.
-    let conf_ver = |facts: &Facts| region::epoch(&facts.region).conf_ver;
-    let newest = all.iter().map(|facts| conf_ver(facts)).max().unwrap_or_default();
-    let living = || all.iter().copied().filter(|facts| conf_ver(facts) + RAISE / 2 > newest);
     let rank = |facts: &&Facts| {
-        let is_current = !living().any(|other| supersedes(other, facts));
+        let is_current = !living(all).any(|other| supersedes(other, facts));
         (
             is_current,
             log_order(facts.log.last),
@@ -154,7 +207,17 @@ fn best_of<'a>(all: &[&'a Facts]) -> &'a Facts {
             Reverse(facts.store),
         )
     };
-    living().max_by_key(rank).expect("a region is noted with its first replica")
+    living(all)
+        .max_by_key(rank)
+        .expect("a region is noted with its first replica")
+}
+
+/// Returns the replicas of a region that no earlier recovery has made obsolete.
+fn living<'a>(all: &[&'a Facts]) -> impl Iterator<Item = &'a Facts> {
+    let epoch = |facts: &Facts| region::epoch(&facts.region);
+    all.iter()
+        .copied()
+        .filter(move |facts| !all.iter().any(|other| is_recovered_since(epoch(other), epoch(facts))))
 }
 
 /// Returns true if `other` knows of a committed entry that the log of `facts` lacks.

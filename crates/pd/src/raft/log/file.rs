@@ -172,7 +172,11 @@ impl FileLog {
                 result => return result,
             }
         }
-        let payload = log_write(self.stored.hard_state, None, write.entries.clone()).encode_to_vec();
+        let record = LogWrite {
+            lineage: write.lineage.clone(),
+            ..log_write(self.stored.hard_state, None, write.entries.clone())
+        };
+        let payload = record.encode_to_vec();
         let frame = seal::frame(&self.key, Purpose::PdLog, self.writes + 1, &payload);
         let path = self.dir.join("log");
         let file = self.file.as_mut().expect("a member begins before it writes");
@@ -266,7 +270,10 @@ fn write_whole(dir: &Path, stored: &Stored, key: &Key) -> Result<(), Error> {
 /// Rewrites the log file.
 fn write_log(dir: &Path, stored: &Stored, key: &Key) -> Result<(), Error> {
     let position = stored.snapshot.position;
-    let write = log_write(stored.hard_state, Some(position), stored.entries.iter().cloned().collect());
+    let write = LogWrite {
+        lineage: Some(stored.lineage.clone()).filter(|lineage| *lineage != Default::default()),
+        ..log_write(stored.hard_state, Some(position), stored.entries.iter().cloned().collect())
+    };
     let mut bytes = frame::head(LOG_MAGIC, seal::format(key));
     bytes.extend(seal::frame(key, Purpose::PdLog, 1, &write.encode_to_vec()));
     write_new(dir, "log", &bytes)
@@ -282,6 +289,7 @@ fn log_write(hard_state: HardState, after: Option<LogPosition>, entries: Vec<pro
         entries,
         after_index: after.index,
         after_term: after.term,
+        lineage: None,
     }
 }
 
@@ -355,7 +363,7 @@ fn read_snapshot(opener: &Opener<'_>, bytes: &[u8]) -> Result<Stored, Error> {
             vote: 0,
             commit: position.index,
         },
-        entries: Default::default(),
+        ..Stored::default()
     })
 }
 
@@ -388,6 +396,7 @@ fn read_log(opener: &Opener<'_>, bytes: &[u8], mut stored: Stored) -> Result<Fou
         }
         stored.apply(&Write {
             entries: write.entries,
+            lineage: write.lineage,
             hard_state: Some(HardState {
                 term: write.term,
                 vote: write.vote,

@@ -20,7 +20,7 @@ use raft::eraftpb::Entry;
 use raft_engine::LogBatch;
 use raft_engine::internals::LogQueue;
 
-use super::{EngineLog, Entries, STATE, STORE_GROUP, describe};
+use super::{EngineLog, Entries, LINEAGE, STATE, STORE_GROUP, describe};
 use crate::log::{Error, RaftLog, Result};
 
 /// The key of the epoch in [`STORE_GROUP`].
@@ -172,8 +172,10 @@ impl EngineLog {
             let entries = self.unseal(region, stored)?;
             (batch.add_entries::<Entries>(region.0, &seal(&self.keyring.current(), region, &entries))).map_err(failed)?;
         }
-        if let Some(state) = self.engine.get(region.0, STATE) {
-            batch.put(region.0, STATE.to_vec(), state).map_err(failed)?;
+        for key in [STATE, LINEAGE] {
+            if let Some(value) = self.engine.get(region.0, key) {
+                batch.put(region.0, key.to_vec(), value).map_err(failed)?;
+            }
         }
         self.write_batch(batch, false)
     }

@@ -2,6 +2,7 @@ use super::*;
 use crate::log::LogPosition;
 use crate::offline::LogFacts;
 use crate::region::merge::Merging;
+use crate::region::recovery::RAISE;
 
 fn peers(stores: &[u64]) -> Vec<Peer> {
     let peer = |&store_id: &u64| Peer {
@@ -42,6 +43,8 @@ fn facts(store: u64, id: u64, range: (&str, &str), version: u64, stores: &[u64],
             ..LogFacts::default()
         },
         later_terms: Vec::new(),
+        lineage: Default::default(),
+        idle_entries: 0,
     };
     facts.known = facts.region.clone();
     facts
@@ -268,4 +271,42 @@ fn membership_includes_committed_changes() {
     let plan = planned(vec![behind], &[1], &[2, 3]);
     assert_eq!(choices(&plan), [(1, Choice::ApplyLog { store: StoreId(1) })]);
     assert_eq!(plan.steps[0].lost, [StoreId(2), StoreId(3)]);
+}
+
+/// Returns a replica that ends at `last`, in a term that follows entry 10 of term 6. The term's first entry is empty.
+fn after_entry_ten(store: u64, last: (u64, u64)) -> Facts {
+    let mut facts = whole(store, &[1, 2, 3], last);
+    facts.lineage.starts.push(crate::log::lineage::TermStart {
+        term: last.0,
+        index: 11,
+        previous_term: 6,
+        leader_run: store,
+    });
+    facts.idle_entries = u64::from(last.1 == 11);
+    facts
+}
+
+#[test]
+fn a_fork_is_decided_only_if_one_side_has_no_writes_of_its_own() {
+    let kept = |first: Facts, second: Facts, keep: &[StoreId]| {
+        let plan = planned(vec![first, second, whole(3, &[1, 2, 3], (6, 9))], &[1, 2, 3], &[]);
+        assert_eq!((plan.forks.len(), plan.steps.len(), plan.healthy), (1, 0, 0));
+        plan.forks[0].choose(keep).ok().map(|side| side.best.store.0)
+    };
+    let intact = || whole(1, &[1, 2, 3], (6, 30));
+    assert_eq!(kept(intact(), after_entry_ten(2, (7, 11)), &[]), Some(1));
+    assert_eq!(kept(intact(), after_entry_ten(2, (7, 12)), &[]), None);
+    assert_eq!(kept(intact(), after_entry_ten(2, (7, 12)), &[StoreId(3)]), None);
+    assert_eq!(kept(intact(), after_entry_ten(2, (7, 12)), &[StoreId(2)]), Some(2));
+    assert_eq!(kept(after_entry_ten(1, (9, 11)), after_entry_ten(2, (7, 12)), &[]), Some(2));
+    assert_eq!(kept(after_entry_ten(1, (7, 12)), after_entry_ten(2, (7, 12)), &[]), None);
+}
+
+#[test]
+fn a_rolled_back_replica_without_a_lineage_does_not_win_by_its_term() {
+    let replica = |store, last| (StoreId(store), vec![whole(store, &[1, 2, 3], last)]);
+    let stores = [replica(1, (6, 30)), replica(2, (7, 11)), replica(3, (7, 11))];
+    let quarantines = [2, 3].map(|store| (StoreId(store), Quarantine(50))).into();
+    let steps = plan(&stores, &BTreeSet::new(), &quarantines, false).unwrap().next_round(&[]);
+    assert!(matches!(&steps[..], [step] if step.order().is_err()), "{steps:?}");
 }

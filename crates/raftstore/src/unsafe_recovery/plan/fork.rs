@@ -1,0 +1,284 @@
+//! Finds the forks among the surviving replicas, and plans how one side replaces the others.
+//!
+//! Each side may have split and merged its regions, so a fork covers a key range. One store represents each side, and its
+//! replicas decide which regions that side has. A fork is resolved in rounds, each planned from new reports:
+//!
+//! 1. All replicas in the range stop, so that no side gets further writes or holds a lease.
+//! 2. The kept replicas apply their logs, which can still change their ranges.
+//! 3. The other sides are discarded. The replicas that prove the fork go last, so an interrupted recovery finds it again.
+//! 4. Stopped replicas remain, and [`plan`](super::plan) recovers their regions like any that has lost its majority.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::{RegionId, StoreId};
+
+use super::{Choice, Quarantines, Step, View, best_of, holes, living, log_order};
+use crate::log::lineage::{contradict, shared};
+use crate::offline::Facts;
+use crate::region::{self, overlap};
+
+/// A key range whose replicas have contradicting histories.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Fork {
+    /// At least two.
+    pub sides: Vec<Side>,
+    /// All replicas of the regions in the range, by their distance from the region in which the fork was found.
+    pub replicas: Vec<Facts>,
+}
+
+/// One history of a fork.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Side {
+    /// Its most recent replica of the region in which the fork was found. That replica's store represents the side.
+    pub best: Facts,
+    pub stores: Vec<StoreId>,
+    /// Those of `stores` that have noticed a rollback.
+    pub rolled_back: Vec<StoreId>,
+    /// The side may have writes that another lacks.
+    pub has_own_writes: bool,
+    /// The replicas from which the range continues if this side is kept, and those that are then destroyed.
+    kept: Vec<Facts>,
+    discarded: Vec<Facts>,
+    /// Why the side cannot be kept.
+    obstacle: Option<String>,
+}
+
+impl Fork {
+    /// Returns the side to keep, or the reason why there is none. If several sides have writes of their own, that is the side of
+    /// the first store in `keep` that has one.
+    pub fn choose(&self, keep: &[StoreId]) -> Result<&Side, String> {
+        let side = if self.sides.iter().filter(|side| side.has_own_writes).count() > 1 {
+            keep.iter()
+                .find_map(|store| self.sides.iter().find(|side| side.stores.contains(store)))
+        } else {
+            self.sides
+                .iter()
+                .max_by_key(|side| (side.has_own_writes, side.rolled_back.is_empty()))
+        };
+        let side = side.ok_or("several sides have writes of their own: choose one with --keep-stores")?;
+        side.obstacle.clone().map_or(Ok(side), Err)
+    }
+
+    /// Returns the steps of the next round.
+    pub fn steps(&self, keep: &[StoreId]) -> Vec<Step> {
+        let side = match self.choose(keep) {
+            Ok(side) => side,
+            Err(reason) => return vec![Step::on(&self.sides[0].best, |_| Choice::Rejected(reason))],
+        };
+        let unapplied = side.kept.iter().filter(|facts| facts.applied != facts.log.last);
+        let represents = |facts: &&Facts| self.sides.iter().any(|side| side.best.store == facts.store);
+        let (proofs, copies): (Vec<_>, Vec<_>) = side.discarded.iter().partition(represents);
+        let discard = |facts| Step::on(facts, |store| Choice::Discard { store });
+        let rounds = [
+            stop(&self.replicas),
+            unapplied
+                .map(|facts| Step::on(facts, |store| Choice::ApplyLog { store }))
+                .collect(),
+            copies.into_iter().map(discard).collect(),
+            proofs.into_iter().rev().take(1).map(discard).collect(),
+        ];
+        rounds.into_iter().find(|steps| !steps.is_empty()).unwrap_or_default()
+    }
+}
+
+/// Returns the steps that stop those of `replicas` that still run.
+pub(super) fn stop<'a>(replicas: impl IntoIterator<Item = &'a Facts>) -> Vec<Step> {
+    let running = replicas.into_iter().filter(|facts| !facts.lineage.is_stopped);
+    running.map(|facts| Step::on(facts, |store| Choice::Stop { store })).collect()
+}
+
+/// Returns forks that have no region in common. One that shares a region with these is found when they are resolved.
+/// Also returns the regions of all forks.
+pub(super) fn find(view: &View<'_>, quarantines: &Quarantines) -> (Vec<Fork>, BTreeSet<RegionId>) {
+    let mut by_store: BTreeMap<StoreId, Vec<&Facts>> = BTreeMap::new();
+    for facts in view.replicas.values().flat_map(|all| living(all)) {
+        by_store.entry(facts.store).or_default().push(facts);
+    }
+    by_store
+        .values_mut()
+        .for_each(|all| all.sort_by_key(|facts| &facts.region.start_key));
+    let search = Search {
+        view,
+        quarantines,
+        by_store,
+    };
+    let (mut forks, mut taken) = (Vec::new(), BTreeSet::new());
+    for id in view.replicas.keys() {
+        if !taken.contains(id)
+            && let Some(fork) = search.fork_at(*id)
+        {
+            let is_separate = fork.replicas.iter().all(|facts| !taken.contains(&facts.id()));
+            taken.extend(fork.replicas.iter().map(Facts::id));
+            forks.extend(is_separate.then_some(fork));
+        }
+    }
+    (forks, taken)
+}
+
+struct Search<'a> {
+    view: &'a View<'a>,
+    quarantines: &'a Quarantines,
+    /// In key order.
+    by_store: BTreeMap<StoreId, Vec<&'a Facts>>,
+}
+
+impl<'a> Search<'a> {
+    fn fork_at(&self, id: RegionId) -> Option<Fork> {
+        let groups = self.group_by_side(&self.replicas(id));
+        let stores = Vec::from_iter(groups.iter().map(|group| best_of(group).store));
+        if stores.is_empty() {
+            return None;
+        }
+        let ids = self.regions_around(id, &stores);
+        let mut sides = Vec::from_iter(groups.iter().map(|group| self.side(group, &stores, &ids)));
+        for at in 0..sides.len() {
+            let (own, others) = (&sides[at], sides.iter().filter(|other| other.best.store != stores[at]));
+            let mut losses = others.flat_map(|other| other.discarded.iter().filter(|facts| loses_writes(facts, &other.kept)));
+            sides[at].has_own_writes = losses.any(|facts| !own.discarded.contains(facts));
+        }
+        let replicas = ids.iter().flat_map(|id| self.replicas(*id)).cloned().collect();
+        Some(Fork { sides, replicas })
+    }
+
+    fn replicas(&self, id: RegionId) -> Vec<&'a Facts> {
+        living(&self.view.replicas[&id]).collect()
+    }
+
+    /// Leaves out the replicas that agree with all others, such as those that end before the fork.
+    fn group_by_side(&self, all: &[&'a Facts]) -> Vec<Vec<&'a Facts>> {
+        let mut groups: Vec<Vec<&Facts>> = Vec::new();
+        for &facts in all {
+            let agrees = |others: &[&Facts]| !others.iter().any(|other| self.conflict(facts, other));
+            match groups.iter_mut().find(|group| agrees(group)) {
+                _ if agrees(all) => {}
+                Some(group) => group.push(facts),
+                None => groups.push(vec![facts]),
+            }
+        }
+        groups
+    }
+
+    /// Returns true if two replicas of a region are on different sides.
+    fn conflict(&self, a: &Facts, b: &Facts) -> bool {
+        // Without such evidence, a commit index may come from an interrupted recovery.
+        let has_evidence = |facts: &Facts| facts.lineage != Default::default() || self.is_rolled_back(facts);
+        if a.store == b.store || !(has_evidence(a) || has_evidence(b)) {
+            return false;
+        }
+        let branches = (a.branch(), b.branch());
+        let (at_least, at_most) = shared(&branches.0, &branches.1).into_inner();
+        let (older, newer) = if log_order(a.log.last) <= log_order(b.log.last) {
+            (a, b)
+        } else {
+            (b, a)
+        };
+        // Raft prefers the newer log, which is right only if the rest of the older one was never acknowledged.
+        let lacks_committed = older.commit() > at_most && (newer.log.last.term >= older.log.term || older.is_forked());
+        let may_have_forgotten = self.is_rolled_back(newer) && !self.is_rolled_back(older) && older.log.last.index > at_most;
+        // A replica can have found a fork that is older than the lineages.
+        let is_contradicted = a.lineage.contradicted_in > 0 || b.lineage.contradicted_in > 0;
+        contradict(&branches.0, &branches.1)
+            || lacks_committed
+            || may_have_forgotten
+            || (is_contradicted && older.commit() > at_least)
+    }
+
+    fn is_rolled_back(&self, facts: &Facts) -> bool {
+        let quarantine = self.quarantines.get(&facts.store);
+        quarantine.is_some_and(|quarantine| quarantine.covers(facts.peer, region::epoch(&facts.region)))
+    }
+
+    /// Returns `first`, the regions around it in which `stores` differ, and the regions that have moved away from that range.
+    fn regions_around(&self, first: RegionId, stores: &[StoreId]) -> Vec<RegionId> {
+        let is_disputed = |facts: &Facts| {
+            let mut near = stores.iter().flat_map(|store| self.touching(*store, facts));
+            near.any(|other| other.id() != facts.id() && overlap(&other.region, &facts.region))
+        };
+        let (mut ids, mut visited) = (vec![first], 0);
+        while let Some(&id) = ids.get(visited) {
+            visited += 1;
+            for facts in self.replicas(id).into_iter().filter(|facts| stores.contains(&facts.store)) {
+                for other in self.by_store.keys().flat_map(|store| self.touching(*store, facts)) {
+                    let belongs = if stores.contains(&other.store) {
+                        is_disputed(other)
+                    } else {
+                        overlap(&self.view.best[&other.id()].region, &facts.region)
+                    };
+                    if belongs && !ids.contains(&other.id()) {
+                        ids.push(other.id());
+                    }
+                }
+            }
+        }
+        ids
+    }
+
+    /// Returns the replicas on `store` that overlap or adjoin `facts`.
+    fn touching(&self, store: StoreId, facts: &Facts) -> impl Iterator<Item = &'a Facts> {
+        let is_before = |a: &Facts, b: &Facts| !a.region.end_key.is_empty() && a.region.end_key < b.region.start_key;
+        let all = &self.by_store[&store];
+        let rest = &all[all.partition_point(|other| is_before(other, facts))..];
+        rest.iter().copied().take_while(move |other| !is_before(facts, other))
+    }
+
+    /// Describes the side of `group`. `stores` represent all sides, and `ids` are the fork's regions.
+    fn side(&self, group: &[&'a Facts], stores: &[StoreId], ids: &[RegionId]) -> Side {
+        let best = best_of(group);
+        // Where regions overlap, prefer those on this side's store, then those on no other side's store, then the newest.
+        let mut candidates = Vec::from_iter(ids.iter().map(|id| {
+            let mut all = self.replicas(*id);
+            let own = all.iter().copied().find(|facts| facts.store == best.store);
+            let is_foreign = own.is_none() && all.iter().any(|facts| stores.contains(&facts.store));
+            all.retain(|facts| own.is_none_or(|own| !self.conflict(own, facts)));
+            let candidate = if *id == best.id() { best } else { best_of(&all) };
+            (
+                (own.is_none(), is_foreign, Reverse(region::epoch(&candidate.region).version)),
+                candidate,
+            )
+        }));
+        candidates.sort_by_key(|(rank, _)| *rank);
+        let mut kept = BTreeMap::<RegionId, &Facts>::new();
+        for (_, facts) in candidates {
+            if !kept.values().any(|other| overlap(&other.region, &facts.region)) {
+                kept.insert(facts.id(), facts);
+            }
+        }
+        let all = ids.iter().flat_map(|id| self.replicas(*id));
+        let discarded = all.filter(|facts| kept.get(&facts.id()).is_none_or(|kept| self.conflict(kept, facts)));
+        let discarded = Vec::from_iter(discarded.cloned());
+        let unseen = kept.values().find_map(|facts| self.view.check_replicas(facts).err());
+        let uncovered = discarded
+            .iter()
+            .find(|facts| stores.contains(&facts.store) && !covers(&kept, facts));
+        let uncovered = uncovered.map(|facts| format!("store {}'s side lacks a part of region {}", best.store, facts.id()));
+        Side {
+            best: best.clone(),
+            stores: group.iter().map(|facts| facts.store).collect(),
+            rolled_back: group
+                .iter()
+                .filter(|facts| self.is_rolled_back(facts))
+                .map(|facts| facts.store)
+                .collect(),
+            has_own_writes: false,
+            kept: kept.into_values().cloned().collect(),
+            discarded,
+            obstacle: unseen.or(uncovered),
+        }
+    }
+}
+
+/// Returns true if `kept` has every key in the range of `facts`.
+fn covers(kept: &BTreeMap<RegionId, &Facts>, facts: &Facts) -> bool {
+    let is_before = |end: &[u8], start: &[u8]| !end.is_empty() && end <= start;
+    holes(kept)
+        .iter()
+        .all(|(start, end)| is_before(end, &facts.region.start_key) || is_before(&facts.region.end_key, start))
+}
+
+/// Returns true if the replica `discarded` may have a write that `kept` lacks.
+fn loses_writes(discarded: &Facts, kept: &[Facts]) -> bool {
+    let last_write = discarded.log.last.index.saturating_sub(discarded.idle_entries);
+    let same_region = kept.iter().find(|facts| facts.id() == discarded.id());
+    same_region.is_none_or(|kept| last_write > *shared(&kept.branch(), &discarded.branch()).start())
+}
