@@ -87,6 +87,7 @@ struct Verdict {
     /// The leader's digest, or a follower's if the leader has none.
     reference: DigestAnswer,
     equal: Vec<u64>,
+    /// These include the replicas on another side of a fork.
     differ: Vec<u64>,
     corrupt: Vec<u64>,
     /// These stores are down, or their replica is too far behind.
@@ -100,6 +101,7 @@ impl Verdict {
     fn add(&mut self, store: u64, answer: Option<DigestAnswer>) {
         let list = match answer {
             None => &mut self.unchecked,
+            Some(answer) if answer.is_forked => &mut self.differ,
             Some(answer) if answer.is_corrupt => &mut self.corrupt,
             Some(answer) if self.equal.is_empty() || answer == self.reference => {
                 self.reference = answer;
@@ -162,6 +164,7 @@ impl Work<'_> {
                 number: random_id(),
                 begins: true,
                 safe_point: safe_point.0,
+                is_probe: false,
             };
             let leader = region.leader.map_or(0, |leader| leader.store_id);
             let refused = match self.ask(leader, request).await {
@@ -169,6 +172,9 @@ impl Work<'_> {
                 Ok(answer) => answer.refused,
                 Err(error) => format!("{error:#}"),
             };
+            if let Some(verdict) = self.find_fork(&region, request).await {
+                return Ok(Some(verdict));
+            }
             anyhow::ensure!(MonoTime::now() < until, "no leader accepted the request: {refused}");
             tokio::time::sleep(10 * PAUSE).await;
             match found(self.client.pd().region_by_id(RegionId(id)).await)? {
@@ -192,11 +198,30 @@ impl Work<'_> {
         Ok(Some(verdict))
     }
 
+    /// Returns the verdict on a region without a leader, if it has forked. It may then never elect one.
+    async fn find_fork(&mut self, region: &pdpb::Region, request: DigestRequest) -> Option<Verdict> {
+        let (mut verdict, request) = (
+            Verdict::default(),
+            DigestRequest {
+                begins: false,
+                ..request
+            },
+        );
+        for peer in &region.region.as_ref()?.peers {
+            let answer = tokio::time::timeout(super::CONNECT_TIMEOUT, self.ask(peer.store_id, request)).await;
+            verdict.add(
+                peer.store_id,
+                answer.ok().and_then(Result::ok).filter(|answer| answer.is_forked),
+            );
+        }
+        (!verdict.differ.is_empty()).then_some(verdict)
+    }
+
     /// Waits for a store's digest. Returns `None` if the store does not respond or the deadline passes.
     async fn digest(&mut self, store: u64, request: DigestRequest, until: MonoTime) -> Option<DigestAnswer> {
         loop {
             match self.ask(store, request).await {
-                Ok(answer) if answer.index != 0 || answer.is_corrupt => return Some(answer),
+                Ok(answer) if answer.index != 0 || answer.is_corrupt || answer.is_forked => return Some(answer),
                 Ok(_) if MonoTime::now() < until => tokio::time::sleep(PAUSE).await,
                 Ok(_) => return None,
                 Err(error) => {
@@ -212,7 +237,7 @@ impl Work<'_> {
             Some(link) => link,
             None => {
                 let known = self.stores.get(&store).context("PD does not know this store")?;
-                let link = dial(self.client, known).await?;
+                let link = dial(self.client.pd(), known).await?;
                 self.links.entry(store).or_insert(link)
             }
         };

@@ -1,4 +1,4 @@
-//! `unsafe-recover`: recovers regions that have lost a majority of their voters, in a running cluster.
+//! `unsafe-recover`: recovers regions that have lost a majority of their voters or have forked, in a running cluster.
 //!
 //! The command queries every surviving store, makes a plan, and sends it to the stores. It keeps no state, so it can be
 //! interrupted and repeated.
@@ -9,18 +9,20 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use base::{MonoTime, RegionId, StoreId};
-use client::RawClient;
+use client::{Pd, RawClient};
+use futures::StreamExt;
 use kv_server::service::unsafe_recovery::from_wire;
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_rescue::rescue_client::RescueClient;
-use proto::ferrite_rescue::{GoOnRequest, ReportRequest};
-use proto::metapb::{Store, StoreState};
+use proto::ferrite_rescue::{DigestRequest, GoOnRequest, ReportRequest, ResolveForkRequest};
+use proto::metapb::{Region, Store, StoreState};
 use raftstore::offline::Facts;
+use raftstore::region;
 use raftstore::region::quarantine::Quarantine;
-use raftstore::unsafe_recovery::{Choice, Plan, Quarantines, Step};
+use raftstore::unsafe_recovery::{Plan, Quarantines, RecoveryStep, Step};
 use tonic::transport::Channel;
 
-use super::offline::recover::{Loss, print_notes, row};
+use super::offline::recover::{Loss, print_notes};
 use super::output::Output;
 use super::schedule;
 
@@ -30,11 +32,13 @@ const PAUSE: Duration = Duration::from_millis(500);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of one request when the recovery runs inside PD.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const PROBES_IN_FLIGHT: usize = 16;
 
-/// Recover regions that have permanently lost a majority of their replicas, while the other stores run.
+/// Recover regions that have permanently lost a majority of their replicas or have forked, while the other stores run.
 ///
 /// Each region continues from the surviving replica with the most recent log. Writes that only the lost stores had are lost.
 /// A replica on a rolled-back disk counts as lost, but can still be the one with the most recent log.
+/// After a fork, a side is discarded only if it has no writes of its own, or if --keep-stores chooses another.
 /// Prints the plan; --yes applies it and removes the lost stores. See docs/operate/recover.md.
 #[derive(Debug, clap::Args)]
 pub struct UnsafeRecoverArgs {
@@ -56,8 +60,9 @@ pub async fn run(
         progress: &|line| eprintln!("{line}"),
     };
     let (first, _) = work.plan().await?;
-    out.table(first.steps.iter().map(|step| row(step, out.form)).collect())?;
-    print_notes(&first, out.form);
+    if !args.loss.show(&first, out)? {
+        return Ok(!args.loss.yes);
+    }
     if let Some(warning) = removal_warning(&args.loss) {
         eprintln!("{warning}");
     }
@@ -67,11 +72,33 @@ pub async fn run(
     }
     work.remove_lost().await?;
     let left = work.recover().await?;
-    if left.steps.is_empty() {
-        print_notes(&left, out.form);
-        eprintln!("done: PD restores the number of replicas once there are enough stores");
+    print_notes(&left, out.form);
+    let remainder = remainder(&left);
+    match &remainder {
+        Some(remainder) => eprintln!("unfinished: {remainder}"),
+        None => eprintln!("done: PD restores the number of replicas once there are enough stores"),
     }
-    Ok(left.steps.is_empty() && left.holes.is_empty())
+    Ok(remainder.is_none())
+}
+
+/// Describes what [`Work::recover`] has left to do.
+fn remainder(left: &Plan) -> Option<String> {
+    let parts = [
+        (left.steps.len(), "regions were not recovered"),
+        (left.forks.len(), "key ranges have forked; see `ferrite ctl unsafe-recover`"),
+        (
+            left.recovered.len(),
+            "regions have not committed a write; see `ferrite ctl status`, and repeat the command",
+        ),
+        (
+            left.holes.len(),
+            "key ranges have no replica left; `ferrite ctl offline create-region` replaces them with empty regions",
+        ),
+    ];
+    parts
+        .iter()
+        .find(|(count, _)| *count > 0)
+        .map(|(count, what)| format!("{count} {what}"))
 }
 
 /// The stores are removed even if the plan has no step.
@@ -114,20 +141,13 @@ pub async fn remove_failed_stores(
     } else {
         work.remove_lost().await?;
     }
-    let left = work.recover().await?;
-    ensure!(left.steps.is_empty(), "{} regions were not recovered", left.steps.len());
-    ensure!(
-        left.holes.is_empty(),
-        "{} key ranges have no replica left; `ferrite ctl offline create-region` replaces them with empty regions",
-        left.holes.len()
-    );
-    Ok(())
+    remainder(&work.recover().await?).map_or(Ok(()), |remainder| bail!(remainder))
 }
 
 async fn unlisted_stores(client: &RawClient, time: Duration) -> anyhow::Result<Vec<u64>> {
     let (listed, mut named) = (client.pd().stores(true).await?, BTreeSet::new());
     for store in &listed {
-        let facts = report(client, store, time).await;
+        let facts = report(client.pd(), store, time).await;
         let (facts, _) = facts.with_context(|| format!("store {} does not respond: start it, or name it as failed", store.id))?;
         named.extend(facts.iter().flat_map(|facts| &facts.known.peers).map(|peer| peer.store_id));
     }
@@ -136,16 +156,16 @@ async fn unlisted_stores(client: &RawClient, time: Duration) -> anyhow::Result<V
 }
 
 /// Connects to a store's recovery service.
-pub async fn dial(client: &RawClient, store: &Store) -> anyhow::Result<RescueClient<Channel>> {
-    let dialer = client.pd().dialer();
+pub async fn dial(pd: &Pd, store: &Store) -> anyhow::Result<RescueClient<Channel>> {
+    let dialer = pd.dialer();
     let endpoint = dialer.endpoint(&store.address)?.connect_timeout(super::CONNECT_TIMEOUT);
     Ok(RescueClient::new(dialer.connect(endpoint).await?))
 }
 
 /// Returns the state of all replicas on a store, and its quarantine.
-async fn report(client: &RawClient, store: &Store, time: Duration) -> anyhow::Result<(Vec<Facts>, Quarantine)> {
-    let mut link = dial(client, store).await?;
-    let (cluster_id, mut facts, mut after_region) = (client.pd().cluster_id(), Vec::<Facts>::new(), 0);
+pub async fn report(pd: &Pd, store: &Store, time: Duration) -> anyhow::Result<(Vec<Facts>, Quarantine)> {
+    let mut link = dial(pd, store).await?;
+    let (cluster_id, mut facts, mut after_region) = (pd.cluster_id(), Vec::<Facts>::new(), 0);
     loop {
         let request = ReportRequest {
             cluster_id,
@@ -194,7 +214,7 @@ impl Work<'_> {
         let (mut stores, mut quarantines) = (Vec::new(), Quarantines::new());
         for store in all.iter().filter(|store| !lost.contains(&StoreId(store.id))) {
             let id = store.id;
-            let facts = report(self.client, store, self.time).await;
+            let facts = report(self.client.pd(), store, self.time).await;
             let (facts, quarantine) =
                 facts.with_context(|| format!("store {id} does not respond: start it, or add it to --lost-stores"))?;
             stores.push((StoreId(id), facts));
@@ -205,75 +225,88 @@ impl Work<'_> {
         Ok((self.loss.plan(&stores, &quarantines)?, quarantines))
     }
 
-    /// Plans and executes steps until none is left or none makes progress. Returns the last plan.
+    /// Plans and executes steps until none is left or none makes progress. Returns the last plan, whose `recovered` has only
+    /// the regions that have not committed an entry since.
     async fn recover(&self) -> anyhow::Result<Plan> {
-        let (mut last_progress, mut rejections) = (MonoTime::now(), BTreeMap::new());
+        let (mut last_progress, mut seen, mut committed) = (MonoTime::now(), BTreeSet::new(), BTreeSet::new());
         loop {
-            let (plan, quarantines) = self.plan().await?;
-            if plan.steps.is_empty() {
-                return Ok(plan);
+            let (mut plan, quarantines) = self.plan().await?;
+            let (round, stores) = (plan.next_round(&self.loss.keep()), self.client.pd().stores(true).await?);
+            let (mut rejections, before) = (BTreeMap::new(), seen.len() + committed.len());
+            for step in &round {
+                let (id, store) = (step.best.id(), step.best.store);
+                let outcome = self.order(find(&stores, store.0)?, step, &quarantines).await?;
+                let is_new = seen.insert((id, store, outcome.clone()));
+                match outcome {
+                    Ok(done) if is_new => (self.progress)(format!("region {id} on store {store}: {done}")),
+                    Ok(_) => {}
+                    Err(reason) => drop(rejections.insert(id, reason)),
+                }
             }
-            if self.execute(&plan, &quarantines, &mut rejections).await? {
+            if plan.is_finished() {
+                plan.recovered.retain(|region| !committed.contains(&region.id));
+                let probes = Vec::from_iter(plan.recovered.iter().map(|region| self.probe(region, &stores)));
+                let outcomes: Vec<_> = futures::stream::iter(probes).buffered(PROBES_IN_FLIGHT).collect().await;
+                for (region, outcome) in plan.recovered.iter().zip(outcomes) {
+                    match outcome {
+                        Ok(()) => committed.extend([region.id]),
+                        Err(error) => drop(rejections.insert(RegionId(region.id), format!("{error:#}"))),
+                    }
+                }
+                plan.recovered.retain(|region| !committed.contains(&region.id));
+                if plan.recovered.is_empty() {
+                    return Ok(plan);
+                }
+            }
+            if seen.len() + committed.len() > before {
                 last_progress = MonoTime::now();
             }
-            let is_hopeless = plan.steps.iter().all(|step| matches!(step.choice, Choice::Rejected(_)));
+            let is_hopeless = !round.is_empty() && round.iter().all(|step| step.order().is_err());
             let timeout = if is_hopeless { RETRY_TIMEOUT / 12 } else { RETRY_TIMEOUT };
             if MonoTime::now().since(last_progress) >= timeout {
                 for (region, reason) in &rejections {
                     (self.progress)(format!("region {region}: {reason}"));
                 }
-                (self.progress)(format!("{} regions are left unchanged", plan.steps.len()));
                 return Ok(plan);
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Sends the steps of a plan. Returns true if anything has changed. Each rejection is printed once, and recorded in
-    /// `rejections`.
-    async fn execute(
-        &self,
-        plan: &Plan,
-        quarantines: &Quarantines,
-        rejections: &mut BTreeMap<RegionId, String>,
-    ) -> anyhow::Result<bool> {
-        let all = self.client.pd().stores(true).await?;
-        let waits = plan.steps.iter().any(|step| matches!(step.choice, Choice::ApplyLog { .. }));
-        let mut is_new = false;
-        for step in &plan.steps {
-            let id = step.best.id();
-            let outcome = match &step.choice {
-                Choice::Rejected(reason) => Err(reason.clone()),
-                // A log may contain a split, so the regions' ranges are known only after all logs are applied.
-                Choice::OnlyVoter { .. } if waits => continue,
-                Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } => {
-                    let store = all
-                        .iter()
-                        .find(|one| one.id == store.0)
-                        .context("a store disappeared during recovery")?;
-                    self.order(store, step, quarantines).await?
-                }
-            };
-            match outcome {
-                Ok(done) => {
-                    (self.progress)(format!("region {id} on store {}: {done}", step.best.store));
-                    rejections.remove(&id);
-                    is_new = true;
-                }
-                Err(reason) => is_new |= rejections.insert(id, reason.clone()).as_ref() != Some(&reason),
-            }
-        }
-        Ok(is_new)
+    /// Commits an entry that changes no data, through the leader to which PD sends clients.
+    async fn probe(&self, recovered: &Region, stores: &[Store]) -> anyhow::Result<()> {
+        let pd = self.client.pd();
+        let routed = pd.region_by_id(RegionId(recovered.id)).await?;
+        let is_current = |known: &Region| region::epoch(known).version >= region::epoch(recovered).version;
+        let leader = routed.leader.filter(|_| routed.region.as_ref().is_some_and(is_current));
+        let mut link = dial(pd, find(stores, leader.context("PD does not know its leader")?.store_id)?).await?;
+        let request = DigestRequest {
+            cluster_id: pd.cluster_id(),
+            region_id: recovered.id,
+            number: net::random_id(),
+            begins: true,
+            safe_point: 0,
+            is_probe: true,
+        };
+        let refused = tokio::time::timeout(REQUEST_TIMEOUT, link.digest(request))
+            .await??
+            .into_inner()
+            .refused;
+        ensure!(refused.is_empty(), refused);
+        Ok(())
     }
 
+    /// Sends a step to its store. Returns what the replica has done, or the reason for a rejection.
     async fn order(&self, store: &Store, step: &Step, quarantines: &Quarantines) -> anyhow::Result<Result<&'static str, String>> {
-        let (above, rolls_back, done) = match step.choice {
-            Choice::OnlyVoter { above, rolls_back, .. } => (Some(above), rolls_back, "is the only voter"),
-            _ => (None, false, "applies its log"),
+        let (cluster_id, region_id) = (self.client.pd().cluster_id(), step.best.region.id);
+        let resolve = |discards| ResolveForkRequest {
+            cluster_id,
+            region_id,
+            discards,
         };
-        let request = GoOnRequest {
-            cluster_id: self.client.pd().cluster_id(),
-            region_id: step.best.region.id,
+        let go_on = |above, rolls_back| GoOnRequest {
+            cluster_id,
+            region_id,
             lost_stores: self.loss.lost_stores.clone(),
             above,
             rolls_back,
@@ -282,14 +315,47 @@ impl Work<'_> {
                 .map(|(store, quarantine)| (store.0, quarantine.0))
                 .collect(),
         };
-        let refused = dial(self.client, store).await?.go_on(request).await?.into_inner().refused;
+        let mut link = dial(self.client.pd(), store).await?;
+        let (answer, done) = match step.order() {
+            Err(reason) => return Ok(Err(reason.to_owned())),
+            Ok(RecoveryStep::ApplyLog) => (link.go_on(go_on(None, false)).await, "applies its log"),
+            Ok(RecoveryStep::OnlyVoter { above, rolls_back }) => {
+                (link.go_on(go_on(Some(above), rolls_back)).await, "is the only voter")
+            }
+            Ok(RecoveryStep::Stop) => (link.resolve_fork(resolve(false)).await, "has stopped"),
+            Ok(RecoveryStep::Discard) => (link.resolve_fork(resolve(true)).await, "is discarded"),
+        };
+        let advice = || {
+            format!(
+                "store {} has failed a step; start or upgrade it, and repeat the command",
+                store.id
+            )
+        };
+        let refused = answer.with_context(advice)?.into_inner().refused;
         Ok(if refused.is_empty() { Ok(done) } else { Err(refused) })
     }
+}
+
+fn find(stores: &[Store], id: u64) -> anyhow::Result<&Store> {
+    stores
+        .iter()
+        .find(|store| store.id == id)
+        .with_context(|| format!("store {id} was removed"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_range_without_a_replica_or_a_commit_is_not_done() {
+        let mut left = Plan::default();
+        assert_eq!(remainder(&left), None);
+        left.holes.push(Default::default());
+        assert!(remainder(&left).unwrap().contains("no replica left"));
+        left.recovered.push(Region::default());
+        assert!(remainder(&left).unwrap().contains("not committed"));
+    }
 
     #[test]
     fn the_plan_warns_that_lost_stores_cannot_rejoin() {

@@ -8,6 +8,7 @@ use base::WallTime;
 use net::random_id;
 use pd::log::file::FileLog;
 use pd::{MemberId, recovery};
+use prost::Message;
 use serde_json::json;
 
 use super::hold;
@@ -17,6 +18,7 @@ use crate::output::Output;
 /// Make one PD member the only member, after half or more of the members are permanently lost.
 ///
 /// Choose the survivor with the highest last term, then the highest last index. Never start the others with their old data.
+/// After a fork, neither shows which side to keep: see docs/operate/recover/fork.md.
 #[derive(Debug, clap::Args)]
 pub struct MemberArgs {
     data_dir: PathBuf,
@@ -42,7 +44,7 @@ pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs, keys: &Keys) -> 
     }
     let alone = recovery::alone(stored, WallTime::now())?;
     let alone = alone.context("this member's log shows that it was removed: use another member's data")?;
-    let last = recovery::last(stored);
+    let (last, state) = (recovery::last(stored), recovery::state(stored)?);
     let me = alone.identity.founders.first().map_or("", |me| me.name.as_str());
     out.card(vec![
         ("name", me.into()),
@@ -50,6 +52,9 @@ pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs, keys: &Keys) -> 
         ("last_term", last.term.into()),
         ("last", last.index.into()),
         ("voters", json!(stored.snapshot.conf_state.voters)),
+        ("forked", raftstore::log::lineage::is_forked(&stored.lineage).into()),
+        ("stores", json!(Vec::from_iter(state.stores.keys().map(|store| store.0)))),
+        ("settings_digest", settings_digest(&state).into()),
     ])?;
     if !args.yes {
         eprintln!("nothing was changed: pass --yes to make it the only member");
@@ -58,4 +63,14 @@ pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs, keys: &Keys) -> 
     log.begin(alone).context("write the recovered state")?;
     eprintln!("done: start it as before, and add others with empty data directories (`ferrite server --role pd --join ..`)");
     Ok(true)
+}
+
+/// Returns a digest of what operators and clients have stored in PD. It leaves out what a running cluster changes by itself.
+fn settings_digest(state: &pd::State) -> String {
+    let mut settings = pd::State::default();
+    (settings.scheduling, settings.keyspaces) = (state.scheduling.clone(), state.keyspaces.clone());
+    (settings.tenants, settings.etcd) = (state.tenants.clone(), state.etcd.clone());
+    (settings.max_peer_count, settings.feature_level) = (state.max_peer_count, state.feature_level);
+    let crc = crc::Crc::<u64>::new(&crc::CRC_64_XZ);
+    format!("{:016x}", crc.checksum(&settings.to_record().encode_to_vec()))
 }

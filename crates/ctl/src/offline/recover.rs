@@ -11,7 +11,7 @@ use net::random_id;
 use proto::metapb::{Peer, Region};
 use raftstore::offline::Facts;
 use raftstore::region;
-use raftstore::unsafe_recovery::{Choice, Plan, Quarantines, Step, UnsafeRecovery, UnsafeRecoveryError, plan};
+use raftstore::unsafe_recovery::{Choice, Fork, Plan, Quarantines, Side, Step, UnsafeRecovery, UnsafeRecoveryError, plan};
 use serde_json::json;
 
 use super::report::{Report, reported};
@@ -21,7 +21,7 @@ use crate::output::{Field, Output};
 use crate::text::Form;
 
 /// The disks are read again after each change. This many rounds suffice, because each region applies its log once and changes
-/// once.
+/// once. A fork needs one more for each of its replicas.
 const ROUNDS_MAX: usize = 16;
 
 /// Recover regions that have permanently lost a majority of their replicas.
@@ -47,6 +47,9 @@ pub struct Loss {
     /// can be omitted if a store's disk was rolled back.
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     pub lost_stores: Vec<u64>,
+    /// Where several sides of a fork have writes of their own, keep the side of the first of these stores that is on one.
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    keep_stores: Vec<u64>,
     /// Abort pending merges even if the state of the target region is unknown.
     #[arg(long)]
     give_up_merges: bool,
@@ -63,6 +66,7 @@ impl Loss {
     pub fn confirmed(lost_stores: Vec<u64>) -> Loss {
         Loss {
             lost_stores,
+            keep_stores: Vec::new(),
             give_up_merges: false,
             leave_out: Vec::new(),
             yes: true,
@@ -78,7 +82,40 @@ impl Loss {
     pub fn plan(&self, left: &[(StoreId, Vec<Facts>)], quarantines: &Quarantines) -> anyhow::Result<Plan> {
         let mut plan = plan(left, &self.stores(), quarantines, self.give_up_merges)?;
         plan.steps.retain(|step| !self.leave_out.contains(&step.best.region.id));
+        plan.forks
+            .retain(|fork| !fork.replicas.iter().any(|facts| self.leave_out.contains(&facts.region.id)));
+        plan.recovered.retain(|region| !self.leave_out.contains(&region.id));
         Ok(plan)
+    }
+
+    pub fn keep(&self) -> Vec<StoreId> {
+        self.keep_stores.iter().copied().map(StoreId).collect()
+    }
+
+    /// Prints the plan. Returns false if a fork has no side to keep, in which case nothing must be changed.
+    pub fn show(&self, plan: &Plan, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
+        let (form, keep) = (out.form, &self.keep());
+        out.table(plan.steps.iter().map(|step| row(step, form)).collect())?;
+        out.table(plan.forks.iter().flat_map(|fork| fork_rows(fork, keep, form)).collect())?;
+        print_notes(plan, form);
+        let mut is_decided = true;
+        for fork in &plan.forks {
+            let (region, chosen) = (fork.sides[0].best.id(), fork.choose(keep));
+            for side in fork.sides.iter().filter(|side| side.has_own_writes && chosen != Ok(*side)) {
+                eprintln!(
+                    "region {region}: discarding store {0}'s side loses its writes; `ferrite ctl export --from-store {0}` saves them",
+                    side.best.store
+                );
+            }
+            if let Err(reason) = chosen {
+                eprintln!("region {region}: {reason}");
+                is_decided = false;
+            }
+        }
+        if !is_decided {
+            eprintln!("nothing was changed: see docs/operate/recover/fork.md");
+        }
+        Ok(is_decided)
     }
 }
 
@@ -181,36 +218,35 @@ pub fn recover(
 ) -> anyhow::Result<bool> {
     let survivors = Survivors::open(args, open)?;
     let first = survivors.plan(args)?;
-    out.table(first.steps.iter().map(|step| row(step, out.form)).collect())?;
-    print_notes(&first, out.form);
-    if first.steps.is_empty() {
-        return Ok(true);
+    if !args.loss.show(&first, out)? {
+        return Ok(!args.loss.yes);
+    }
+    if first.is_finished() {
+        return Ok(!args.loss.yes || first.holes.is_empty());
     }
     if !args.loss.yes {
         eprintln!("nothing was changed: pass --yes to confirm");
         return Ok(true);
     }
     let mut failed = BTreeSet::new();
-    for _ in 0..ROUNDS_MAX {
+    let rounds = ROUNDS_MAX + first.forks.iter().map(|fork| fork.replicas.len()).sum::<usize>();
+    for _ in 0..rounds {
         let mut plan = survivors.plan(args)?;
         plan.steps.retain(|step| !failed.contains(&step.best.id()));
-        let waits = plan.steps.iter().any(|step| matches!(step.choice, Choice::ApplyLog { .. }));
-        // A log may contain a split, so the regions' ranges are known only after all logs are applied.
-        plan.steps
-            .retain(|step| !waits || matches!(step.choice, Choice::ApplyLog { .. }));
-        if !execute(&survivors, &plan, &mut failed)? {
-            return Ok(report_remaining(&survivors.plan(args)?, out.form));
+        plan.forks
+            .retain(|fork| !fork.replicas.iter().any(|facts| failed.contains(&facts.id())));
+        if !execute(&survivors, &plan.next_round(&args.loss.keep()), &mut failed)? {
+            return Ok(report_remaining(&survivors.plan(args)?, &args.loss, out.form));
         }
     }
-    bail!("not finished after {ROUNDS_MAX} rounds; run `ferrite ctl offline check`")
+    bail!("not finished after {rounds} rounds; run `ferrite ctl offline check`")
 }
 
 /// Applies the plan's steps to the stores on this machine. Returns true if anything has changed.
-fn execute(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>) -> anyhow::Result<bool> {
+fn execute(survivors: &Survivors, round: &[Step], failed: &mut BTreeSet<RegionId>) -> anyhow::Result<bool> {
     let mut changed = false;
     for disk in &survivors.here {
-        let mine = |step: &&Step| matches!(step.choice, Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } if store == disk.id);
-        let steps: Vec<&Step> = plan.steps.iter().filter(mine).collect();
+        let steps = Vec::from_iter(round.iter().filter(|step| step.best.store == disk.id && step.order().is_ok()));
         if steps.is_empty() {
             continue;
         }
@@ -246,18 +282,51 @@ fn execute_step(unsafe_recovery: &mut UnsafeRecovery, step: &Step) -> Result<Str
             ))
         }
         Choice::ApplyLog { .. } => Ok(format!("applied its log up to entry {}", unsafe_recovery.apply_log(id)?)),
+        Choice::Stop { .. } => unsafe_recovery.stop(&step.best).map(|()| "has stopped".to_owned()),
+        Choice::Discard { .. } => unsafe_recovery.destroy(&step.best).map(|()| "is discarded".to_owned()),
         Choice::Rejected(_) => Ok("left unchanged".to_owned()),
     }
 }
 
-pub(crate) fn row(step: &Step, form: Form) -> Vec<Field> {
-    let (best, ids) = (&step.best, |stores: &[StoreId]| {
-        json!(stores.iter().map(|store| store.0).collect::<Vec<_>>())
-    });
+fn ids(stores: &[StoreId]) -> serde_json::Value {
+    json!(Vec::from_iter(stores.iter().map(|store| store.0)))
+}
+
+/// Returns a row for each side. The range is that of the whole fork.
+fn fork_rows(fork: &Fork, keep: &[StoreId], form: Form) -> Vec<Vec<Field>> {
+    let regions = || fork.replicas.iter().map(|facts| &facts.region);
+    let start = regions().map(|region| &region.start_key[..]).min();
+    let end = regions()
+        .map(|region| &region.end_key[..])
+        .max_by_key(|end| (end.is_empty(), *end));
+    let row = |side: &Side| -> Vec<Field> {
+        let action = fork
+            .choose(keep)
+            .map_or("none", |kept| if kept == side { "keep" } else { "discard" });
+        vec![
+            ("region", side.best.region.id.into()),
+            ("start", boundary(form, start.unwrap_or_default())),
+            ("end", boundary(form, end.unwrap_or_default())),
+            ("store", side.best.store.0.into()),
+            ("stores", ids(&side.stores)),
+            ("rolled_back", (!side.rolled_back.is_empty()).into()),
+            ("last_term", side.best.log.last.term.into()),
+            ("last", side.best.log.last.index.into()),
+            ("own_writes", side.has_own_writes.into()),
+            ("action", action.into()),
+        ]
+    };
+    fork.sides.iter().map(row).collect()
+}
+
+fn row(step: &Step, form: Form) -> Vec<Field> {
+    let best = &step.best;
     let (action, reason) = match &step.choice {
         Choice::ApplyLog { .. } => ("apply its log, then check again", None),
         Choice::OnlyVoter { rolls_back: true, .. } => ("abort its merge, make it the only voter", None),
         Choice::OnlyVoter { .. } => ("make it the only voter", None),
+        Choice::Stop { .. } => ("stop it, then check again", None),
+        Choice::Discard { .. } => ("discard it", None),
         Choice::Rejected(reason) => ("none", Some(reason.as_str())),
     };
     vec![
@@ -282,6 +351,9 @@ pub(crate) fn print_notes(plan: &Plan, form: Form) {
         plan.healthy,
         plan.steps.len()
     );
+    if !plan.forks.is_empty() {
+        eprintln!("{} key ranges have forked", plan.forks.len());
+    }
     if !plan.steps.is_empty() {
         eprintln!(
             "writes that only the lost stores had are lost; `unconfirmed` entries become committed, even if they were never acknowledged"
@@ -298,11 +370,11 @@ pub(crate) fn print_notes(plan: &Plan, form: Form) {
 }
 
 /// Reports the steps that cannot be done on this machine. Returns true if there are none.
-fn report_remaining(left: &Plan, form: Form) -> bool {
-    for step in &left.steps {
+fn report_remaining(left: &Plan, loss: &Loss, form: Form) -> bool {
+    for step in &left.next_round(&loss.keep()) {
         let what = match &step.choice {
             Choice::Rejected(reason) => reason.clone(),
-            Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } => {
+            Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } | Choice::Stop { store } | Choice::Discard { store } => {
                 format!(
                     "must be done on the machine of store {store}; then regenerate all reports and repeat this command on every machine"
                 )
@@ -311,10 +383,10 @@ fn report_remaining(left: &Plan, form: Form) -> bool {
         eprintln!("region {}: {what}", step.best.id());
     }
     print_notes(left, form);
-    if left.steps.is_empty() && left.holes.is_empty() {
+    if left.is_finished() && left.holes.is_empty() {
         eprintln!("done: start the stores, remove the lost ones with `ferrite ctl store remove ID --yes`, and add new ones");
     }
-    left.steps.is_empty() && left.holes.is_empty()
+    left.is_finished() && left.holes.is_empty()
 }
 
 impl Disk {

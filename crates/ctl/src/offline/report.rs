@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use base::{PeerId, RegionId, StoreId};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raftstore::log::LogPosition;
+use raftstore::log::lineage::{Lineage, TermStart};
 use raftstore::offline::{Facts, LogFacts, State};
 use raftstore::region::merge::Merging;
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,7 @@ use crate::text::Form;
 
 /// The version of the file format. Other versions are rejected.
 const FORMAT: u32 = 1;
-/// Larger files are rejected. A region takes about 400 bytes.
+/// Larger files are rejected. A region takes up to 4 KiB.
 const BYTES_MAX: u64 = 1 << 30;
 
 /// The content of the file.
@@ -58,6 +59,15 @@ struct RegionReport {
     term: u64,
     vote: u64,
     commit: u64,
+    /// The term, index, previous term and run of each. Release 0.4.0, which would overlook a fork, rejects these four fields.
+    #[serde(default)]
+    term_starts: Vec<[u64; 4]>,
+    #[serde(default)]
+    contradicted_in: u64,
+    #[serde(default)]
+    is_stopped: bool,
+    #[serde(default)]
+    idle_entries: u64,
 }
 
 /// A region, with hexadecimal keys.
@@ -123,6 +133,7 @@ impl Range {
 
 impl RegionReport {
     fn of(facts: &Facts) -> RegionReport {
+        let start = |start: &TermStart| [start.term, start.index, start.previous_term, start.leader_run];
         RegionReport {
             region: Range::of(&facts.region),
             known: Range::of(&facts.known),
@@ -138,6 +149,10 @@ impl RegionReport {
             term: facts.log.term,
             vote: facts.log.vote,
             commit: facts.log.commit,
+            term_starts: facts.lineage.starts.iter().map(start).collect(),
+            contradicted_in: facts.lineage.contradicted_in,
+            is_stopped: facts.lineage.is_stopped,
+            idle_entries: facts.idle_entries,
         }
     }
 
@@ -150,6 +165,12 @@ impl RegionReport {
                 at: position(at),
             }),
             _ => None,
+        };
+        let start = |&[term, index, previous_term, leader_run]: &[u64; 4]| TermStart {
+            term,
+            index,
+            previous_term,
+            leader_run,
         };
         Ok(Facts {
             store,
@@ -169,6 +190,12 @@ impl RegionReport {
                 last: position(self.last),
             },
             later_terms: self.later_terms.iter().copied().map(position).collect(),
+            lineage: Lineage {
+                starts: self.term_starts.iter().map(start).collect(),
+                contradicted_in: self.contradicted_in,
+                is_stopped: self.is_stopped,
+            },
+            idle_entries: self.idle_entries,
         })
     }
 }

@@ -58,6 +58,12 @@ impl Node {
         is_lost.then(|| format!("{} cannot load its master key, so it would not start again", self.address))
     }
 
+    /// Describes a node on one side of a fork. The recovery needs all sides, whichever node stops.
+    fn fork(&self) -> Option<String> {
+        let is_forked = self.state.as_ref()?.writes.get(&self.address)?.forked_replicas > 0;
+        is_forked.then(|| format!("{} has found a fork; see `ferrite ctl status`", self.address))
+    }
+
     /// Returns why a quorum cannot rely on this node.
     fn problem(&self) -> Option<String> {
         let problem = match &self.state {
@@ -115,6 +121,7 @@ impl Check {
         };
         let mut reasons = check_pd(&stopping, &others);
         reasons.extend(stopping.iter().find_map(|node| node.lost_key()));
+        reasons.extend(nodes.iter().filter_map(Node::fork));
         if stopping.iter().any(|node| store_id(node).is_some()) {
             reasons.extend(nodes.iter().filter_map(Node::recovery));
         }

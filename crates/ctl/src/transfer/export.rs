@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use base::MonoTime;
+use base::{MonoTime, Ts};
+use client::KeyRange;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 
@@ -15,7 +16,7 @@ use super::file::{self, Format};
 use super::origin::{Origin, Unready};
 use super::safe_point::SafePoint;
 use super::source::{Source, is_snapshot_broken};
-use super::{Cluster, Record, Selection};
+use super::{Cluster, Record, Selection, Totals, TtlPolicy, replica};
 use crate::output::Output;
 
 /// How long a killed export delays GC.
@@ -43,6 +44,11 @@ pub struct ExportArgs {
     format: Option<Format>,
     #[command(flatten)]
     selection: Selection,
+    /// Read only the replicas on this store, to save one side of a fork or a region without a quorum.
+    ///
+    /// The result is no snapshot, and lacks the regions that have no replica there.
+    #[arg(long, value_name = "ID")]
+    from_store: Option<u64>,
     /// Replace the file if it exists.
     #[arg(long)]
     yes: bool,
@@ -61,24 +67,62 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
         }
     };
     let cluster = Cluster::from_args(global, args.selection.txn).await?;
-    let origin = Origin::new(&cluster, &range).await?;
-    let mut source = Source::new(&cluster, args.selection.ttl).await?;
-    let was_complete = warn_if_incomplete(&origin).await?;
     let mut destination = if is_stdout {
         Destination::stdout()?
     } else {
         Destination::create(&args.file, args.yes).map_err(failed)?
     };
-    destination.write(file::header(format)).await.map_err(failed)?;
+    // A command that fails before its first record prints nothing.
+    let mut header = file::header(format);
+    let write = async |records: &[Record]| {
+        destination.write(std::mem::take(&mut header)).await.map_err(failed)?;
+        destination
+            .write(&file::print(records, format, global.hex))
+            .await
+            .map_err(failed)
+    };
 
     // A progress bar would mix with data that goes to the terminal.
     let label = (!is_stdout || !io::stdout().is_terminal()).then_some("export");
+    let (totals, ts) = match args.from_store {
+        Some(store) => {
+            let keeps_ttl = args.selection.ttl != Some(TtlPolicy::Drop);
+            (replica::copy(&cluster, store, range, keeps_ttl, write).await?, None)
+        }
+        None => copy_snapshot(&cluster, &args.selection, range, label, write).await?,
+    };
+    destination.write(header).await.map_err(failed)?;
+    destination.finish(args.yes).await.map_err(failed)?;
+
+    if totals.pairs == 0 && !out.is_json() {
+        args.selection.report_empty();
+    }
+    let mut summary = totals.summary(started);
+    summary.extend(ts.map(|ts| ("snapshot_ts", ts.0.into())));
+    if is_stdout {
+        out.redirect(io::stderr()).card(summary)?
+    } else {
+        out.card(summary)?
+    }
+    Ok(true)
+}
+
+/// Reads through the regions' leaders. Also returns the snapshot of transactional data.
+async fn copy_snapshot(
+    cluster: &Cluster,
+    selection: &Selection,
+    range: KeyRange,
+    label: Option<&str>,
+    mut write: impl AsyncFnMut(&[Record]) -> anyhow::Result<()>,
+) -> anyhow::Result<(Totals, Option<Ts>)> {
+    let origin = Origin::new(cluster, &range).await?;
+    let mut source = Source::new(cluster, selection.ttl).await?;
+    let was_complete = warn_if_incomplete(&origin).await?;
     let (mut snapshots, mut has_written) = (1, false);
     let totals = loop {
         let write = async |records: &[Record]| {
             has_written = true;
-            let text = file::print(records, format, global.hex);
-            destination.write(&text).await.map_err(failed)
+            write(records).await
         };
         let safe_point = SafePoint::new(&source, "export", SAFE_POINT_TTL);
         let outcome = safe_point.hold(source.copy(label, range.clone(), write)).await;
@@ -92,23 +136,11 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     if was_complete {
         match origin.check_since(source.ts).await {
             // The stores reject the reads of a snapshot that has changed, unless they are of release 0.3.0.
-            Err(error) if args.selection.txn => eprintln!("warning: the export may be incomplete: {error:#}"),
+            Err(error) if selection.txn => eprintln!("warning: the export may be incomplete: {error:#}"),
             checked => checked.context("the exported data may be wrong; repeat the command")?,
         }
     }
-    destination.finish(args.yes).await.map_err(failed)?;
-
-    if totals.pairs == 0 && !out.is_json() {
-        args.selection.report_empty();
-    }
-    let mut summary = totals.summary(started);
-    summary.extend(args.selection.txn.then(|| ("snapshot_ts", source.ts.0.into())));
-    if is_stdout {
-        out.redirect(io::stderr()).card(summary)?
-    } else {
-        out.card(summary)?
-    }
-    Ok(true)
+    Ok((totals, selection.txn.then_some(source.ts)))
 }
 
 /// Returns true if there was nothing to warn about. An export is also how an operator saves what is left, so it does not fail.

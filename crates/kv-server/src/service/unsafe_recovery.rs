@@ -5,10 +5,12 @@
 //! The store checks two conditions before it executes a step:
 //!
 //! - PD has removed the stores that are listed as lost, so they can never return.
-//! - The region has no majority without them and without the quarantined peers that the command lists.
+//! - The region has no majority without them and without the quarantined peers that the command lists, or it has forked.
 //!
 //! Before a replica becomes the only voter, the store records a break in the history of its range. Every other replica is then
 //! created from this store's Raft snapshots, which pass the break on.
+
+mod scan;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +22,7 @@ use proto::ferrite_raft::{ApplyState, Cause, RaftState, RegionState, region_stat
 use proto::ferrite_rescue::rescue_server::{Rescue, RescueServer};
 use proto::ferrite_rescue::{
     DigestAnswer, DigestRequest, FamilyDigest, GoOnAnswer, GoOnRequest, Ledger, LedgerRequest, RegionFacts, ReportAnswer,
-    ReportRequest,
+    ReportRequest, ResolveForkRequest, ScanReplicaAnswer, ScanReplicaRequest,
 };
 use proto::metapb::StoreState;
 use raftstore::data::digest;
@@ -30,6 +32,7 @@ use raftstore::region::merge::Merging;
 use raftstore::region::quarantine::Quarantine;
 use raftstore::shell::RaftStore;
 use raftstore::unsafe_recovery::{RecoveryStep, lost_voters};
+use storage::ApiVersion;
 use storage::feed::Feeds;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, async_trait};
@@ -49,15 +52,23 @@ pub struct UnsafeRecoveryService {
     link: Arc<dyn PdLink>,
     feeds: Arc<Feeds>,
     marks: Marks,
+    api: ApiVersion,
 }
 
 impl UnsafeRecoveryService {
-    pub fn new(raft: RaftStore, link: Arc<dyn PdLink>, feeds: Arc<Feeds>, marks: Marks) -> UnsafeRecoveryService {
+    pub fn new(
+        raft: RaftStore,
+        link: Arc<dyn PdLink>,
+        feeds: Arc<Feeds>,
+        marks: Marks,
+        api: ApiVersion,
+    ) -> UnsafeRecoveryService {
         UnsafeRecoveryService {
             raft,
             link,
             feeds,
             marks,
+            api,
         }
     }
 
@@ -103,8 +114,8 @@ impl UnsafeRecoveryService {
             .iter()
             .map(|(store, id)| (StoreId(*store), Quarantine(*id)));
         match lost_voters(&facts.known, &lost, &quarantines.collect()) {
-            Some(_) => Ok(facts.clone()),
-            None => Err("the region still has a majority of its voters".to_owned()),
+            None if !facts.lineage.is_stopped => Err("the region still has a majority of its voters".to_owned()),
+            _ => Ok(facts.clone()),
         }
     }
 
@@ -134,12 +145,13 @@ impl UnsafeRecoveryService {
             },
         };
         warn!(region_id = request.region_id, ?step, lost_stores = ?request.lost_stores, "region recovered without its lost voters");
+        self.order(RegionId(request.region_id), step).await
+    }
+
+    async fn order(&self, region: RegionId, step: RecoveryStep) -> Result<(), String> {
         let (sender, receiver) = oneshot::channel();
-        self.raft.unsafe_recovery(
-            RegionId(request.region_id),
-            step,
-            Box::new(move |done| drop(sender.send(done))),
-        );
+        self.raft
+            .unsafe_recovery(region, step, Box::new(move |done| drop(sender.send(done))));
         match tokio::time::timeout(TIMEOUT, receiver).await {
             Ok(Ok(Ok(()))) => Ok(()),
             Ok(Ok(Err(refused))) => Err(refused.to_string()),
@@ -183,6 +195,28 @@ impl Rescue for UnsafeRecoveryService {
         Ok(Response::new(GoOnAnswer { refused }))
     }
 
+    async fn resolve_fork(&self, request: Request<ResolveForkRequest>) -> Result<Response<GoOnAnswer>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(request.cluster_id)?;
+        let step = if request.discards {
+            RecoveryStep::Discard
+        } else {
+            RecoveryStep::Stop
+        };
+        warn!(region_id = request.region_id, ?step, "resolving a fork");
+        let refused = self.order(RegionId(request.region_id), step).await.err().unwrap_or_default();
+        Ok(Response::new(GoOnAnswer { refused }))
+    }
+
+    async fn scan_replica(&self, request: Request<ScanReplicaRequest>) -> Result<Response<ScanReplicaAnswer>, Status> {
+        let (request, raft, api) = (request.into_inner(), self.raft.clone(), self.api);
+        self.check_cluster(request.cluster_id)?;
+        let page = tokio::task::spawn_blocking(move || scan::page(&raft, api, &request)).await;
+        let page = page.map_err(|_| Status::unavailable("the store is shutting down"))?;
+        page.map(Response::new)
+            .map_err(|error| Status::failed_precondition(format!("{error:#}")))
+    }
+
     async fn digest(&self, request: Request<DigestRequest>) -> Result<Response<DigestAnswer>, Status> {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
@@ -191,7 +225,8 @@ impl Rescue for UnsafeRecoveryService {
         }
         let region = RegionId(request.region_id);
         let selected = digest::Request {
-            number: request.number,
+            // An entry without a number changes nothing.
+            number: if request.is_probe { 0 } else { request.number },
             safe_point: Ts(request.safe_point),
         };
         if request.begins
@@ -212,7 +247,7 @@ impl Rescue for UnsafeRecoveryService {
         match self.raft.digest(region, request.number) {
             Some(Ok(digest)) => (answer.index, answer.families) = (digest.index, digest.families.iter().map(family).collect()),
             Some(Err(digest::Corrupt)) => answer.is_corrupt = true,
-            None => {}
+            None => answer.is_forked = self.raft.is_forked(region),
         }
         Ok(Response::new(answer))
     }
@@ -264,6 +299,8 @@ fn to_wire(facts: &Facts) -> RegionFacts {
         last_term: log.last.term,
         known: Some(facts.known.clone()),
         later_terms: facts.later_terms.iter().map(|run| (run.term, run.index)).collect(),
+        lineage: Some(facts.lineage.clone()),
+        idle_entries: facts.idle_entries,
     }
 }
 
@@ -305,6 +342,8 @@ pub fn from_wire(store: StoreId, wire: RegionFacts) -> Facts {
             last: position(wire.last_index, wire.last_term),
         },
         later_terms,
+        lineage: wire.lineage.unwrap_or_default(),
+        idle_entries: wire.idle_entries,
     }
 }
 
@@ -339,6 +378,11 @@ mod tests {
                 last: LogPosition { index: 12, term: 9 },
             },
             later_terms: vec![LogPosition { index: 9, term: 7 }, LogPosition { index: 11, term: 9 }],
+            lineage: proto::ferrite_raft::Lineage {
+                contradicted_in: 9,
+                ..Default::default()
+            },
+            idle_entries: 2,
         };
         assert_eq!(from_wire(StoreId(3), to_wire(&facts)), facts);
         facts.state = State::Merging;

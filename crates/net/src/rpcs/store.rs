@@ -43,6 +43,9 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("GoOn",   Admin,  Denied,   Rare(message::<ferrite_rescue::GoOnRequest>, message::<ferrite_rescue::GoOnAnswer>)),
         rpc("Digest", Admin,  Denied,   Unlogged),
         rpc("ReadLedger", Peer, Denied, Unlogged),
+        rpc("ResolveFork", Admin, Denied,
+            Rare(message::<ferrite_rescue::ResolveForkRequest>, message::<ferrite_rescue::GoOnAnswer>)),
+        rpc("ScanReplica", Admin, Denied, Unlogged),
     ]),
     // Backups, downloads and staged files name an object store and its credentials, so their requests are opaque.
     ("import_sstpb.ImportSST", &[

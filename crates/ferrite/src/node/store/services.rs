@@ -36,7 +36,8 @@ pub(super) fn serve(
     } = base;
     let (Replication { raft, receiver, .. }, link) = (replication, &base.pd.link);
     let tikv = tikv_service(base, replication, requests, enforcer);
-    let unsafe_recovery = UnsafeRecoveryService::new(raft.clone(), link.clone(), feeds.clone(), base.registration.marks.clone());
+    let (marks, api) = (base.registration.marks.clone(), config.server.api_version);
+    let unsafe_recovery = UnsafeRecoveryService::new(raft.clone(), link.clone(), feeds.clone(), marks, api);
     let feeds = FeedService::new(feeds.clone(), link.clone(), base.identity());
     let routes = tonic::service::Routes::new(tikv.replica_reads())
         .add_service(receiver.clone().into_service())
