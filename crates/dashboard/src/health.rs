@@ -10,8 +10,9 @@
 //!                        └─> Journal ─> events, and since when a condition holds
 //! ```
 //!
-//! To add a condition, add a row to `condition.rs`, a check to `checks.rs`, a rule to `docs/alerts.yml` and a row to
-//! `docs/reference/health-codes.md`. The tests fail until all four agree. Messages must not contain keys.
+//! To add a condition, add a row to `condition.rs`, a check to `checks.rs`, a rule to `docs/alerts.yml`, a row to
+//! `docs/reference/health-codes.md` and a case to `tests/cluster/tests/suite/remedies`. The tests fail until all agree. Messages
+//! must not contain keys.
 
 mod checks;
 mod condition;

@@ -32,6 +32,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
         check_stores,
         check_hung_disks,
         check_rollbacks,
+        check_forks,
         check_requests,
         check_quotas,
         check_drains,
@@ -124,6 +125,20 @@ fn check_rollbacks(cluster: &Cluster, found: &mut Vec<Finding>) {
     }
 }
 
+/// Uses the latest report also of a node that is down, because stopping it does not end a fork.
+fn check_forks(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let forked = |address: &String| {
+        let state = cluster.nodes.get(address)?.report.as_ref()?.state.as_ref()?;
+        Some(state.writes.get(address)?.forked_replicas).filter(|replicas| *replicas > 0)
+    };
+    for store in &cluster.topology.stores {
+        let text = forked(&store.address).map(|replicas| format!("{} on {}", count(replicas, "replica"), store.label()));
+        found.extend(text.map(|text| Finding::on_node(RegionsForked, &store.address, text)));
+    }
+    let members = cluster.members.iter().filter(|member| forked(&member.address).is_some());
+    found.extend(members.map(|member| Finding::on_node(PdForked, &member.address, member.label())));
+}
+
 /// Returns true if a region has a voter on a store that is behind, and no majority on the other stores that are up. As in
 /// `safe-to-stop`, no replica of such a store counts until all are rebuilt.
 fn has_rollback_lost_quorum(cluster: &Cluster) -> bool {
@@ -211,7 +226,11 @@ fn check_regions(cluster: &Cluster, found: &mut Vec<Finding>) {
         });
     } else if topology.regions_down > 0 {
         let message = regions_have(topology.regions_down) + " no quorum";
-        found.push(Finding::with_message(RegionsUnavailable, message));
+        let is_any_down = topology.stores.iter().any(|store| !cluster.is_up(store));
+        found.push(Finding {
+            action: is_any_down.then(|| recovery_advice(cluster)),
+            ..Finding::with_message(RegionsUnavailable, message)
+        });
     }
     if topology.stores.len() == 1 {
         found.push(Finding::new(SingleStore));

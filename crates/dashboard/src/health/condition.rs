@@ -56,13 +56,18 @@ conditions! {
         "Start one with `ferrite server --join`.";
     AllStoresDown: "store_down", Critical, Cluster, "Store down",
         "No store is up. Start them.";
+    RegionsForked: "regions_forked", Critical, Node, "Replicas contradict each other, so acknowledged writes may be missing",
+        "Stop the applications, and delete no data. `ferrite ctl unsafe-recover` shows both sides of the fork.";
+    PdForked: "pd_forked", Critical, Cluster, "A PD member contradicts its leader",
+        "Stop all PD members, and continue from one with `ferrite ctl offline unsafe-recover-pd`. \
+         See docs/operate/recover/fork.md.";
     RegionsUnavailable: "regions_unavailable", Critical, Cluster, "Regions without a quorum",
         "Start the stores that are down. See `ferrite ctl rule check`.";
     RegionsClosed: "regions_closed", Critical, Cluster, "Regions are closed by a flashback that makes no progress",
         "If TiDB's FLASHBACK CLUSTER closed them, start a TiDB server, which finishes it. \
          Only if none ever will, reopen them with `ferrite ctl flashback --cancel --yes`.";
     DiskFull: "disk_full", Critical, Node, "Disk full",
-        "Free up space, enlarge the disk or add a store.";
+        "Enlarge the disk, add a store, or delete data. `ferrite ctl gc advance` frees old and deleted versions.";
     WritesBlocked: "disk_hung", Critical, Cluster, "Disk does not complete writes",
         "Too few other nodes can write. Check the kernel log and the free space, and start the nodes that are down.";
     RequestsFailing: "requests_failing", Critical, Node, "Requests fail",
@@ -74,7 +79,7 @@ conditions! {
     CertificateExpired: "certificate_expired", Critical, Node, "Certificate expired",
         "Replace the files. The process reloads them.";
     CaExpired: "ca_expired", Critical, Node, "CA certificate expired",
-        "Create a new CA, and issue new certificates with it.";
+        "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
 
     PdOutdated: "pd_outdated", Warning, Cluster, "PD runs a release that does not report the cluster's health",
         "Upgrade the PD members.";
@@ -105,19 +110,20 @@ conditions! {
     RuleUnsatisfiable: "rule_unsatisfiable", Warning, Cluster, "Placement rules cannot be met",
         "Add stores with matching labels, or change the rule. See `ferrite ctl rule list`.";
     RegionsUnderReplicated: "regions_under_replicated", Warning, Cluster, "Regions with a missing or lagging replica",
-        "See `ferrite ctl rule check`.";
+        "Start or replace the stores that are down, or add one. See `ferrite ctl rule check`.";
     SingleReplica: "single_replica", Warning, Cluster, "Data has only one replica, although there are several stores",
         "The loss of one disk loses data. With three stores, raise the count to 3. See `ferrite ctl rule list`.";
     EtcdAlmostFull: "etcd_full", Warning, Cluster, "PD's etcd store is more than 90% full",
         "Delete keys or leases with etcdctl. Elections, sessions and jobs need space in it.";
     KeyspaceFull: "keyspace_full", Warning, Cluster, "Keyspaces at their space quota reject writes",
-        "Raise the quota, or delete data. See `ferrite ctl keyspace usage`.";
+        "Raise the quota, or delete data and run `ferrite ctl gc advance`. See `ferrite ctl keyspace usage`.";
     DiskLow: "disk_low", Warning, Node, "Less than 20% of the disk is free",
-        "Free up space, enlarge the disk or add a store.";
+        "Enlarge the disk, add a store, or delete data. `ferrite ctl gc advance` frees old and deleted versions.";
     WriteStall: "write_stall", Warning, Node, "Writes outpace compaction",
         "Check the disk, or add stores.";
     GcStalled: "gc_stalled", Warning, Cluster, "GC is stalled",
-        "Old versions accumulate. See `ferrite ctl gc` and the PD leader's log.";
+        "Old versions accumulate. See `ferrite ctl gc` and the PD leader's log. \
+         `ferrite ctl gc remove` removes a barrier that nothing needs.";
     ClockSkew: "clock_skew", Warning, Node, "Clock skew",
         "Check NTP. TTLs and GC depend on the clocks.";
     CertificateExpiring: "certificate_expiring", Warning, Node, "Certificate expires soon",
@@ -125,7 +131,17 @@ conditions! {
     CaExpiring: "ca_expiring", Warning, Node, "CA certificate expires soon",
         "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
     NodeUnencrypted: "node_unencrypted", Warning, Node, "Writes plain text, while other nodes encrypt",
-        "Give it a master key in `[security.encryption]`. See `ferrite ctl encryption`.";
+        "Give it a master key in `[security.encryption]`, and restart it. See `ferrite ctl encryption`.";
+    BackupFailed: "backup_failed", Warning, Cluster, "A backup has failed",
+        "Fix the cause. See `ferrite ctl job`.";
+    BackupOverdue: "backup_overdue", Warning, Cluster, "A scheduled backup is overdue",
+        "Start an agent, or fix its failures. If the agents are busy, add one or raise --every. See `ferrite ctl backup schedule`.";
+    AgentMissing: "agent_missing", Warning, Cluster, "No agent can run a backup schedule",
+        "Start `ferrite agent` with that name in its configuration. See `ferrite ctl backup schedule agents`.";
+    AgentsDisagree: "agents_disagree", Warning, Cluster, "An agent has another location or key for a destination",
+        "Correct that agent's configuration, and restart it. To change the location or the key, replace the schedule.";
+    AgentsIdle: "agents_idle", Warning, Cluster, "Agents are running, but there is no backup schedule",
+        "Run `ferrite ctl backup schedule create`, or stop the agents. A restored cluster and a rebuilt PD have no schedules.";
     JobUnfinished: "job_unfinished", Warning, Cluster, "A job is unfinished",
         "Repeat its command, or run `ferrite ctl job remove`. See `ferrite ctl job`.";
     JobRetrying: "job_retrying", Warning, Cluster, "A continuous backup or a standby is retrying",
@@ -136,11 +152,12 @@ conditions! {
     CorruptionRepaired: "corruption_repaired", Notice, Node, "Corruption was repaired",
         "Check the disk, and replace it if this repeats.";
     StoreDraining: "store_draining", Notice, Cluster, "Draining",
-        "Stop it once `ferrite ctl store` shows it as removed.";
+        "Stop it once `ferrite ctl store` shows it as removed. If its node runs a PD member, remove that first.";
     MixedVersions: "mixed_versions", Notice, Cluster, "Nodes run different versions",
         "Upgrade the remaining nodes. See `ferrite ctl store`.";
     UpgradeUnfinished: "upgrade_unfinished", Notice, Cluster, "The upgrade is unfinished",
-        "Run `ferrite ctl upgrade finish` to enable the new features. Nodes cannot return to the previous release after that.";
+        "Run `ferrite ctl upgrade finish --yes` to enable the new features. \
+         Nodes cannot return to the previous release after that.";
     SingleStore: "single_store", Notice, Cluster, "The data is on a single store",
         "Add two more to tolerate a failure.";
     JobRunning: "job_running", Notice, Cluster, "A job is running",

@@ -104,6 +104,8 @@ fn health_with(condition: Condition) -> Health {
         NoStores => c.topology.stores.clear(),
         AllStoresDown => (1..=3).for_each(|id| node(c, id).failures = 2),
         RegionsUnavailable => c.topology.regions_down = 1,
+        RegionsForked => writes(c, 1).forked_replicas = 1,
+        PdForked => writes(c, 0).forked_replicas = 1,
         RegionsClosed => close_regions(c, 15),
         DiskFull => report(c).gauges.is_disk_full = true,
         WritesBlocked => writes(c, 0).is_disk_hung = true,
@@ -140,6 +142,9 @@ fn health_with(condition: Condition) -> Health {
         CertificateExpiring => report(c).gauges.certificate_expiry = Some(2000),
         CaExpiring => report(c).gauges.ca_expiry = Some(2000),
         NodeUnencrypted => (1..=3).for_each(|id| set_data_key(c, id, (id > 1).then_some("key"))),
+        BackupFailed | BackupOverdue | AgentMissing | AgentsDisagree | AgentsIdle => {
+            c.topology.jobs = serde_json::from_value(serde_json::json!({ "backups": [{ "code": condition.code() }] })).unwrap();
+        }
         JobUnfinished => add_job(c, "unfinished", "restore"),
         JobRetrying => {
             let jobs = serde_json::json!({ "running": [{ "id": "1", "kind": "standby", "retrying": "no route" }] });

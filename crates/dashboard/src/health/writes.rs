@@ -22,6 +22,8 @@ pub struct WriteState {
     pub is_disk_full: bool,
     /// Replicas that do not vote, because the store started from an old copy of its disk.
     pub quarantined_replicas: usize,
+    /// Replicas that have stopped because of a fork. A PD member counts as one.
+    pub forked_replicas: usize,
 }
 
 impl WriteState {
@@ -33,12 +35,14 @@ impl WriteState {
             is_disk_slow: disk == DiskState::Slow,
             is_disk_full: space != DiskSpace::Enough,
             quarantined_replicas: raft.quarantined_replicas(),
+            forked_replicas: raft.forked_replicas(),
         }
     }
 
     pub(crate) fn of_member(pd: &pd::Handle) -> WriteState {
         WriteState {
             is_disk_hung: pd.log_latency() >= MEMBER_HUNG_AFTER,
+            forked_replicas: pd.is_forked().into(),
             ..WriteState::default()
         }
     }
@@ -48,6 +52,7 @@ impl WriteState {
         let obstacles = [
             (self.is_disk_hung, "has a disk that does not complete writes"),
             (self.is_disk_full, "has a full disk"),
+            (self.forked_replicas > 0, "is on one side of a fork"),
             (self.quarantined_replicas > 0, "started from an old copy of its disk"),
         ];
         obstacles.into_iter().find_map(|(holds, text)| holds.then_some(text))
