@@ -1,0 +1,261 @@
+//! Forks a cluster by rolling back disks, and recovers it with the production plan.
+//!
+//! Three nodes each run a store and a PD member. The first takes writes with the second, and stops. The second returns to an old
+//! copy of its disk, and takes other writes with the third. Both sides split, merge and elect at random. When the first returns:
+//!
+//! - No acknowledged write may be destroyed, and the fork must be reported.
+//! - A recovery that needs no choice keeps all writes, and any other keeps those of the chosen side, despite interruptions.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use base::StoreId;
+use bytes::Bytes;
+use engine::kv::{Context, Modify, region_range};
+use engine::{Cf, keys};
+use raftstore::log::lineage;
+use raftstore::peer::{Event, Peer};
+use raftstore::region::quarantine::Quarantine;
+use raftstore::unsafe_recovery::{Plan, plan};
+use raftstore::{offline, region, store};
+
+use super::{Failure, State, World};
+use crate::options::{Options, Workload};
+use crate::rng::Rng;
+use crate::store::Data;
+use crate::workload::LETTERS;
+
+const NODES: [u64; 3] = [1, 2, 3];
+/// The clients of the final checks do not read this column family.
+const CF: Cf = Cf::RawWrite;
+const SECOND: Duration = Duration::from_secs(1);
+const ROUNDS_MAX: usize = 200;
+
+/// Runs the scenario of a seed, and returns the recovered cluster. Panics if a check fails.
+pub fn run(seed: u64, print: bool) -> Result<World, Failure> {
+    let mut rng = Rng::stream(seed, "rollback");
+    let options = Options {
+        regions: rng.between(1, 3),
+        members: 3,
+        // Only its files can be copied.
+        real_engine: true,
+        executes_operators: true,
+        log_entries_max: *rng.pick(&[2, 10_000]),
+        flush_interval: SECOND / 4,
+        hibernate_after: *rng.pick(&[Duration::ZERO, SECOND]),
+        ..Options::quiet()
+    };
+    let mut world = World::new(seed, options, Workload::Register, print);
+    world.stop_clients();
+    let common = world.make_history("common")?;
+    let rolled_back = &NODES[1..rng.between(2, 3) as usize];
+    let copies = Vec::from_iter(rolled_back.iter().map(|&node| {
+        let mut data = world.stop_node(node).crash(&mut rng, &mut Default::default());
+        data.snapshots = Arc::default();
+        (node, data, world.members.disk(node).clone())
+    }));
+    world.stop_node(3);
+    rolled_back.iter().for_each(|&node| world.start_node(node));
+    let intact = world.make_history("intact")?;
+
+    NODES.into_iter().for_each(|node| drop(world.stop_node(node)));
+    // A real connection ends with its process.
+    world.run_for(SECOND)?;
+    for (node, data, member) in copies {
+        world.set_disk(node, data);
+        *world.members.disk(node) = member;
+    }
+    world.observer = Default::default();
+    NODES[1..].iter().for_each(|&node| world.start_node(node));
+    let forked = world.make_history("forked")?;
+
+    let all = [&common[..], &intact, &forked].concat();
+    world.reunite(rolled_back)?;
+    world.must_have(&all, 1);
+    let is_reported = |node| world.running(node).is_some_and(|store| store.peers().any(Peer::is_forked));
+    if !NODES.into_iter().any(is_reported) {
+        assert!(world.plan().forks.is_empty(), "no replica has noticed the fork");
+    }
+    let needs_choice = world.plan().forks.iter().any(|fork| fork.choose(&[]).is_err());
+    let (keep, kept) = match rng.chance(0.5) {
+        _ if !needs_choice => (Vec::new(), all),
+        true => (vec![StoreId(1)], [common, intact].concat()),
+        false => (vec![StoreId(3), StoreId(2)], [common, forked].concat()),
+    };
+    world
+        .counts
+        .add(if needs_choice { "fork_chosen" } else { "fork_without_loss" });
+    world.recover(&keep)?;
+    crate::run::finish(&mut world)?;
+    world.must_have(&kept, NODES.len());
+    Ok(world)
+}
+
+impl World {
+    fn stop_node(&mut self, node: u64) -> Data {
+        self.crash(node);
+        self.members.crash(node);
+        let State::Down(data) = &self.stores[&node].state else {
+            unreachable!("it has just crashed")
+        };
+        data.clone()
+    }
+
+    fn set_disk(&mut self, node: u64, data: Data) {
+        self.stores.get_mut(&node).expect("stores are never removed").state = State::Down(data);
+    }
+
+    fn start_node(&mut self, node: u64) {
+        self.restart(node);
+        self.with_members(|members, now, _, out| members.start(now, node, out));
+    }
+
+    /// Changes the running nodes at random, and returns the keys that they have acknowledged.
+    fn make_history(&mut self, name: &str) -> Result<Vec<Bytes>, Failure> {
+        let mut keys = Vec::new();
+        self.run_for(4 * SECOND)?;
+        for number in 0..*self.rng_faults.pick(&[0, 3, 15]) {
+            let region = self.pick_region();
+            match self.rng_faults.below(8) {
+                0 => self.split_region(region),
+                1 => self.merge_some(),
+                2 => {
+                    let leader = self.leader(region).map(|(store, _)| store);
+                    leader.into_iter().for_each(|store| self.crash_and_restart(store));
+                    self.run_for(2 * SECOND)?;
+                }
+                _ => {
+                    let key = Bytes::from(format!("{}-{name}-{number}", self.rng_faults.pick(&LETTERS)));
+                    keys.extend(self.put(&key)?.then_some(key));
+                }
+            }
+            self.run_for(SECOND / 10)?;
+        }
+        // PD commits something on every side, and learns that it has.
+        for _ in 0..5 {
+            self.take_ids(10_000);
+            self.run_for(SECOND)?;
+        }
+        Ok(keys)
+    }
+
+    /// Returns true if the write was acknowledged.
+    fn put(&mut self, key: &Bytes) -> Result<bool, Failure> {
+        let mut leaders = self.region_ids().into_iter().filter_map(|region| self.leader(region));
+        let Some((store, leader)) = leaders.find(|(_, peer)| region_range(peer.region()).contains(key)) else {
+            return Ok(false);
+        };
+        let (region, epoch, is_done) = (
+            leader.region_id(),
+            region::epoch(leader.region()),
+            Arc::new(AtomicBool::new(false)),
+        );
+        let done = is_done.clone();
+        let write = Event::Write {
+            ctx: Context {
+                region,
+                epoch,
+                ..Context::default()
+            },
+            changes: vec![Modify::Put {
+                cf: CF,
+                key: key.clone(),
+                value: key.clone(),
+            }],
+            deadline: self.now() + SECOND,
+            reply: Box::new(move |result| done.store(result.is_ok(), Ordering::Relaxed)),
+        };
+        self.post(store, region, write);
+        self.run_until(SECOND, |_| is_done.load(Ordering::Relaxed))
+    }
+
+    /// Starts the intact node, and recovers PD. The other stores notice their rollback early, late or never.
+    fn reunite(&mut self, rolled_back: &[u64]) -> Result<(), Failure> {
+        let quarantine = self.members.states().map(|state| state.id_next).max().map(Quarantine);
+        self.start_node(1);
+        if let Some(delay) = *self.rng_faults.pick(&[None, Some(Duration::ZERO), Some(3 * SECOND)]) {
+            self.run_for(delay)?;
+            for &node in rolled_back {
+                store::write_quarantine(&*self.stop_node(node).engine, quarantine.expect("PD runs")).expect("the disk works");
+                self.start_node(node);
+            }
+        }
+        self.run_for(10 * SECOND)?;
+        let forked = NODES.map(|node| lineage::is_forked(&self.members.disk(node).lineage));
+        assert!(forked.contains(&true), "no PD member has noticed the fork");
+        self.run_for(SECOND)?;
+        let survivor = *self.rng_faults.pick(&NODES);
+        self.with_members(|members, now, _, out| members.continue_from(now, survivor, out));
+        self.run_for(3 * SECOND)
+    }
+
+    fn plan(&self) -> Plan {
+        let data = |node| self.running(node).expect("all stores run").data();
+        let facts = |node| offline::read(StoreId(node), &*data(node).engine, &*data(node).log).expect("the disk works");
+        let quarantine = |node| store::read_quarantine(&*data(node).engine).expect("the disk works");
+        let quarantines = NODES.map(|node| (StoreId(node), quarantine(node))).into();
+        plan(
+            &NODES.map(|node| (StoreId(node), facts(node))),
+            &BTreeSet::new(),
+            &quarantines,
+            false,
+        )
+        .expect("a plan")
+    }
+
+    /// Does what `ferrite ctl unsafe-recover` does, while steps get lost and stores crash.
+    fn recover(&mut self, keep: &[StoreId]) -> Result<(), Failure> {
+        for _ in 0..ROUNDS_MAX {
+            let plan = self.plan();
+            if plan.is_finished() {
+                assert!(plan.holes.is_empty(), "the recovery has left holes: {:?}", plan.holes);
+                return Ok(());
+            }
+            for step in plan.next_round(keep) {
+                if let Some(order) = step.order().ok().filter(|_| self.rng_faults.chance(0.8)) {
+                    self.post(
+                        step.best.store.0,
+                        step.best.id(),
+                        Event::UnsafeRecovery {
+                            order,
+                            reply: Box::new(drop),
+                        },
+                    );
+                }
+            }
+            if self.rng_faults.chance(0.2) {
+                let (delay, store) = (self.rng_faults.exponential(SECOND / 1000), *self.rng_faults.pick(&NODES));
+                self.run_for(delay)?;
+                self.crash(store);
+                self.restart(store);
+            }
+            self.run_for(SECOND / 2)?;
+        }
+        panic!("the recovery does not end: {:?}", self.plan().next_round(keep));
+    }
+
+    /// Requires each key to be in the replicas of at least `copies` stores.
+    #[track_caller]
+    fn must_have(&self, acknowledged: &[Bytes], copies: usize) {
+        for key in acknowledged {
+            let holders = NODES.iter().filter_map(|&node| self.running(node)).filter(|store| {
+                let is_held = store
+                    .peers()
+                    .any(|peer| peer.is_initialized() && region_range(peer.region()).contains(key));
+                is_held
+                    && store
+                        .data()
+                        .engine
+                        .get(CF, &keys::data_key(key))
+                        .expect("the disk works")
+                        .is_some()
+            });
+            assert!(
+                holders.count() >= copies,
+                "fewer than {copies} stores have the acknowledged key {key:?}"
+            );
+        }
+    }
+}
