@@ -72,6 +72,15 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
+    /// Run serializable transactions and locks through kills, pauses and splits. Only snapshot isolation may show a cycle.
+    Isolation {
+        /// How many faults.
+        #[arg(long, default_value_t = 40)]
+        faults: u32,
+        /// Use the debug build.
+        #[arg(long)]
+        dev: bool,
+    },
     /// Watch the bank and raw keys while processes are killed and regions split and merge. No change may be lost or repeated.
     Watch {
         /// How long, in seconds.
@@ -135,8 +144,11 @@ enum Chaos {
         #[arg(long, default_value_t = 1800)]
         seconds: u32,
         /// How many independent pairs of clusters run at once.
-        #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
+        #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(0..=64))]
         worlds: u32,
+        /// How many more pairs have API V2 and tenants.
+        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(0..=64), conflicts_with = "replay")]
+        tenant_worlds: u32,
         /// Run only these steps, such as `backup,delete-txn:keys=a,restore`. Repeat it to run several sequences at once.
         #[arg(long, value_name = "STEPS", conflicts_with_all = ["seconds", "worlds", "shrink_seconds", "keep_going"])]
         replay: Vec<String>,
@@ -154,6 +166,14 @@ enum Chaos {
     ///
     /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
     Upgrade,
+    /// Produce each health condition, do what the status recommends, and require a healthy cluster with all acknowledged writes.
+    ///
+    /// Runs one case per core. Full disks require root, and two cases build a release from git once.
+    Remedies {
+        /// Run only the cases whose names contain one of these, such as `disk_full` or `forks`.
+        #[arg(value_name = "NAME")]
+        only: Vec<String>,
+    },
     /// Run the clients' suites and TiDB through entry ports, from a network namespace that reaches no node's own address.
     ///
     /// The suites kill stores and PD members, each of which is an entry node. Requires root. See docs/internals/testing.md.
@@ -203,7 +223,7 @@ impl Chaos {
     fn has_seed(&self) -> bool {
         !matches!(
             self,
-            Chaos::Upgrade | Chaos::Entry { .. } | Chaos::LargeTxn { .. } | Chaos::Elastic { .. }
+            Chaos::Upgrade | Chaos::Remedies { .. } | Chaos::Entry { .. } | Chaos::LargeTxn { .. } | Chaos::Elastic { .. }
         )
     }
 }
@@ -221,6 +241,7 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     let (name, dev, variables) = match &args.chaos {
         Chaos::Upgrade => return upgrade(args),
+        Chaos::Remedies { only } => return remedies(args, only),
         Chaos::Entry { only } => {
             ensure!(!args.rocksdb, "the entry port's test does not support --rocksdb");
             return entry::run(only);
@@ -239,6 +260,10 @@ pub fn run(args: &Args) -> Result<bool> {
         } => {
             let pause = ("FERRITE_CHAOS_BANK_KILL_EVERY_MS", *kill_every_ms);
             ("bank::bank", *dev, vec![("FERRITE_CHAOS_BANK_SECONDS", *seconds), pause])
+        }
+        Chaos::Isolation { faults, dev } => {
+            let variables = vec![("FERRITE_CHAOS_ISOLATION_FAULTS", *faults)];
+            ("isolation::isolation", *dev, variables)
         }
         Chaos::Watch { seconds, dev } => ("watch::watch", *dev, vec![("FERRITE_CHAOS_WATCH_SECONDS", *seconds)]),
         Chaos::LargeTxn { mib, dev } => {
@@ -268,6 +293,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Chaos::Recovery {
             seconds,
             worlds,
+            tenant_worlds,
             shrink_seconds,
             keep_going,
             dev,
@@ -276,6 +302,7 @@ pub fn run(args: &Args) -> Result<bool> {
             let variables = vec![
                 ("FERRITE_CHAOS_RECOVERY_SECONDS", *seconds),
                 ("FERRITE_CHAOS_WORLDS", *worlds),
+                ("FERRITE_CHAOS_TENANT_WORLDS", *tenant_worlds),
                 ("FERRITE_CHAOS_SHRINK_SECONDS", *shrink_seconds),
                 ("FERRITE_CHAOS_KEEP_GOING", u32::from(*keep_going)),
             ];
@@ -336,6 +363,50 @@ fn build_go_client() -> Result<PathBuf> {
     build.arg("-o").arg(&program).arg("./histories");
     stage::must(build.current_dir(workspace::root().join("tests/ecosystem/go")))?;
     Ok(program)
+}
+
+/// Uses the debug build, because only that has the short timers.
+fn remedies(args: &Args, only: &[String]) -> Result<bool> {
+    ensure!(!args.rocksdb, "the test of remedies does not support --rocksdb");
+    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
+    let suite = || {
+        let mut test = workspace::cargo(&["test", "--locked", "--package", CLUSTER_TESTS, "--test", "suite"]);
+        test.args(Profile::Dev.flags()).args(["--", "--include-ignored"]);
+        test
+    };
+    let listed = suite()
+        .args(["--list", "remedies::"])
+        .stderr(std::process::Stdio::inherit())
+        .output()?;
+    ensure!(listed.status.success(), "cannot list the cases");
+    let listed = String::from_utf8(listed.stdout)?;
+    let mut cases = Vec::from_iter(listed.lines().filter_map(|line| line.strip_suffix(": test")));
+    for name in only {
+        ensure!(
+            cases.iter().any(|case| case.contains(name)),
+            "no case matches {name:?}:\n{}",
+            cases.join("\n")
+        );
+    }
+    cases.retain(|case| only.is_empty() || only.iter().any(|name| case.contains(name)));
+    let (mut test, mut report) = (suite(), Report::new("cluster"));
+    let ([(_, first), .., (_, last)], target) = (RELEASES, workspace::cache().join("released-target"));
+    for (name, variable, commit) in [
+        ("pd_outdated", "FERRITE_FIRST_RELEASE", first),
+        ("mixed_versions", "FERRITE_RELEASED", last),
+    ] {
+        if cases.iter().any(|case| case.ends_with(name)) {
+            test.env(
+                variable,
+                workspace::file_from_env(variable)?.map_or_else(|| build_released(commit, &target), Ok)?,
+            );
+        }
+    }
+    if target.exists() {
+        std::fs::remove_dir_all(&target)?;
+    }
+    output::stage(&mut report, "remedies", test.arg("--exact").args(cases));
+    Ok(report.finish())
 }
 
 fn upgrade(args: &Args) -> Result<bool> {

@@ -92,9 +92,14 @@ impl Node {
 
     /// Sets the data directory for later starts. The log stays in the cluster's directory.
     pub fn set_data_dir(&mut self, dir: &Path) {
-        let flag = self.line.iter().position(|word| word == "--data-dir");
-        self.line[flag.expect("every command line has it") + 1] = dir.display().to_string();
+        self.set_flag("--data-dir", dir);
         self.data_dir = dir.to_owned();
+    }
+
+    /// Replaces the path after `flag` for later starts.
+    pub fn set_flag(&mut self, flag: &str, path: &Path) {
+        let at = self.line.iter().position(|word| word == flag);
+        self.line[at.expect("the command line has the flag") + 1] = path.display().to_string();
     }
 
     /// Returns the directory passed as `--data-dir`.

@@ -73,9 +73,19 @@ impl Authority {
         replace(&dir.join("ca.key"), &self.0.key().serialize_pem(), KEY_MODE)
     }
 
+    /// Like [`Authority::new`], but the CA's own certificate expires after `valid`.
+    pub fn expiring(name: &str, valid: Duration) -> Authority {
+        let mut params = params_for(name);
+        params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(WallTime::now().seconds()) + valid;
+        Authority::self_signed(params, new_key())
+    }
+
     /// A certificate identifies its issuer by name and key, so the same name and key give the same CA.
     fn with_key(name: &str, key: KeyPair) -> Authority {
-        let mut params = params_for(name);
+        Authority::self_signed(params_for(name), key)
+    }
+
+    fn self_signed(mut params: CertificateParams, key: KeyPair) -> Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         Authority(CertifiedIssuer::self_signed(params, key).expect("the key can sign"))

@@ -6,5 +6,6 @@ mod etcd;
 mod pd_members;
 mod process;
 mod rejected_start;
+mod remedies;
 mod txn_client;
 mod upgrade;

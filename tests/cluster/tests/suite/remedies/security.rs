@@ -1,0 +1,125 @@
+//! Certificates and master keys.
+
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use dashboard::Condition::{self, *};
+use rustix::process::Signal;
+use tls::authority::{Authority, Files};
+
+use super::{Outcome, Site};
+
+cases! {
+    long certificate_expiring: CertificateExpiring;
+    long certificate_expired: CertificateExpired;
+    long ca_expiring: CaExpiring;
+    long ca_expired: CaExpired;
+    long node_unencrypted_and_master_key_lost: NodeUnencrypted, MasterKeyLost;
+}
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// A node does not load files that have expired, so it needs this long to notice them.
+const BRIEFLY: Duration = Duration::from_secs(15);
+
+/// Starts nodes with TLS. Returns the files of the third node, and those that the others share with `ferrite ctl`.
+fn secure_site(authority: &Authority) -> (Site, [Files; 2]) {
+    let flags = |files: &Files| {
+        let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| file.display());
+        format!("--ca-path {ca} --cert-path {cert} --key-path {key}")
+    };
+    let mut site = Site::stopped("", |launch, dir| {
+        launch
+            .args
+            .extend(flags(&Files::new(dir, "shared")).split(' ').map(String::from))
+    });
+    let all = ["third", "shared"].map(|name| Files::new(site.dir(), name));
+    for files in &all {
+        files.write(&[authority], &authority.issue("node")).expect("write the files");
+    }
+    site.cluster.nodes[2].set_flag("--cert-path", &all[0].cert);
+    site.cluster.nodes[2].set_flag("--key-path", &all[0].key);
+    site.boot();
+    (site, all)
+}
+
+fn certificate_expiring() -> Outcome {
+    renew_certificate(DAY, CertificateExpiring)
+}
+
+fn certificate_expired() -> Outcome {
+    renew_certificate(BRIEFLY, CertificateExpired)
+}
+
+fn renew_certificate(valid: Duration, condition: Condition) -> Outcome {
+    let authority = Authority::new("ca");
+    let (mut site, [third, _]) = secure_site(&authority);
+    site.must_be_healthy();
+    third
+        .write_identity(&authority.issue_for("node", &[], valid).expect("a certificate"))
+        .expect("write the files");
+    site.must_report(condition, "Replace the files");
+    third.write_identity(&authority.issue("node")).expect("write the files");
+    site.finish()
+}
+
+fn ca_expiring() -> Outcome {
+    replace_ca(DAY, CaExpiring)
+}
+
+fn ca_expired() -> Outcome {
+    replace_ca(BRIEFLY, CaExpired)
+}
+
+fn replace_ca(valid: Duration, condition: Condition) -> Outcome {
+    let first = Authority::new("first");
+    let (mut site, [third, shared]) = secure_site(&first);
+    let (old, new) = (Authority::expiring("old", valid), Authority::new("new"));
+    shared.write(&[&first, &old], &first.issue("node")).expect("write the files");
+    third.write_identity(&old.issue("node")).expect("write the files");
+    site.must_report(
+        condition,
+        "Add a new CA to the CA file of every node and client, and then issue new certificates",
+    );
+    shared
+        .write(&[&first, &old, &new], &first.issue("node"))
+        .expect("write the files");
+    third.write_identity(&new.issue("node")).expect("write the files");
+    site.finish()
+}
+
+fn write_key(path: &Path, digit: &str) {
+    std::fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .expect("create the key");
+    std::fs::write(path, digit.repeat(64)).expect("write the key");
+}
+
+fn node_unencrypted_and_master_key_lost() -> Outcome {
+    let mut site = Site::start("");
+    let key = site.dir().join("master.key");
+    write_key(&key, "1");
+    let config = format!("[security.encryption]\nmaster-key = {{ type = \"file\", path = {key:?} }}");
+    std::fs::write(site.config(), config).expect("write the configuration");
+    site.restart(0, &[]);
+    site.must_report(
+        NodeUnencrypted,
+        "Give it a master key in `[security.encryption]`, and restart it",
+    );
+    (1..3).for_each(|node| site.restart(node, &[]));
+    site.must_be_healthy();
+    site.write();
+
+    std::fs::remove_file(&key).expect("remove the key");
+    site.must_report(MasterKeyLost, "configure a new one and send SIGHUP");
+    write_key(&key, "2");
+    for node in &site.cluster.nodes {
+        rustix::process::kill_process(node.pid(), Signal::HUP).expect("a child takes signals");
+    }
+    site.must_be_healthy();
+    (0..3).for_each(|node| site.restart(node, &[]));
+    site.finish()
+}

@@ -1,0 +1,55 @@
+//! Upgrades that have begun. `cargo xtask cluster remedies` builds the releases that two of the cases start from.
+
+use dashboard::Condition::*;
+
+use super::{Outcome, Site};
+
+cases! {
+    quick upgrade_unfinished: UpgradeUnfinished;
+    long mixed_versions: MixedVersions;
+    long pd_outdated: PdOutdated;
+}
+
+fn upgrade_unfinished() -> Outcome {
+    let mut site = Site::stopped("", |launch, _| {
+        launch
+            .wrapper
+            .extend(["env", "FERRITE_TEST_PREVIOUS_LEVEL=1"].map(String::from))
+    });
+    site.boot();
+    let reason = site.must_report(UpgradeUnfinished, "Run");
+    site.follow(&reason, "upgrade finish", &[]);
+    site.finish()
+}
+
+/// Starts the binary that the environment variable `variable` names.
+fn released_site(variable: &str) -> Site {
+    let binary = std::env::var(variable).unwrap_or_else(|_| panic!("set {variable}, or run `cargo xtask cluster remedies`"));
+    let mut site = Site::stopped("", |_, _| {});
+    site.cluster.nodes.iter_mut().for_each(|node| node.set_binary(&binary));
+    site.boot();
+    site
+}
+
+fn upgrade(site: &mut Site, node: usize) {
+    site.cluster.nodes[node].set_binary(test_cluster::ferrite());
+    site.restart(node, &[]);
+    site.write();
+}
+
+fn mixed_versions() -> Outcome {
+    let mut site = released_site("FERRITE_RELEASED");
+    upgrade(&mut site, 0);
+    site.must_report(MixedVersions, "Upgrade the remaining nodes");
+    (1..3).for_each(|node| upgrade(&mut site, node));
+    site.finish()
+}
+
+fn pd_outdated() -> Outcome {
+    let mut site = released_site("FERRITE_FIRST_RELEASE");
+    upgrade(&mut site, 0);
+    site.retry(&["member", "transfer-leader", "pd-3"]);
+    site.must_report(PdOutdated, "Upgrade the PD members");
+    (1..3).for_each(|node| upgrade(&mut site, node));
+    site.finish()
+}
