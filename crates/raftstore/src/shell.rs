@@ -6,8 +6,9 @@
 //! | `raft-inbox` | Handles the messages that need the store lock, such as those that create peers |
 //! | `apply-N` | Apply large entries and admin commands, and all entries while the engine is behind |
 //! | `apply-snapshot`, `apply-ranges` | Run the slow apply tasks: snapshots, range deletions and ingestions |
+//! | `raft-admit` | Submits the large writes that have waited for memory |
 //! | `raft-control` | Destroys peers |
-//! | `raft-tick` | Sends ticks and store heartbeats |
+//! | `raft-tick` | Sends ticks, and store heartbeats while the Raft threads make progress (`watchdog`) |
 //! | `raft-back` | Scans regions, syncs the engine and purges the log |
 //! | `raft-repair` | Watches for corruption, and deletes data that no replica owns |
 //!
@@ -16,13 +17,13 @@
 
 mod applying;
 mod background;
-mod ballast;
 mod control;
 mod crew;
 mod erasure;
 mod feed;
 mod full_disk;
 mod io;
+mod large_writes;
 mod log_queue;
 pub mod mailbox;
 mod memory;
@@ -37,6 +38,7 @@ mod timed;
 mod transitions;
 pub(crate) mod transport;
 mod wakes;
+mod watchdog;
 mod worker;
 mod write_limit;
 
@@ -48,6 +50,7 @@ use std::thread::JoinHandle;
 use base::shutdown::Shutdown;
 use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, SharedLevel, StoreId};
 use crossbeam_channel::Sender;
+pub use engine::disk::Ballast;
 use engine::kv::{Context, Error as KvError, Kv, Modify, RegionView, Reply, SnapshotRef};
 use engine::staging::Staging;
 use engine::{Engine, Resources};
@@ -55,7 +58,6 @@ use parking_lot::{Mutex, RwLock};
 use proto::ferrite_raft::Ingest;
 use proto::metapb;
 
-pub use self::ballast::Ballast;
 use self::crew::Crew;
 use self::log_queue::LogQueue;
 use self::mailbox::{Rejected, Router};
@@ -144,16 +146,20 @@ pub(crate) struct Shared {
     write_limits: write_limit::WriteLimits,
     /// Whether `liveness` knows of a store that lacks disk space. Every write checks this.
     any_full: AtomicBool,
+    /// See [`RaftStore::set_ballast_low`].
+    is_ballast_low: AtomicBool,
     registry: Arc<Registry>,
     peers: PeerRouter,
     appliers: ApplyRouter,
     memory: memory::EntryMemory,
+    large_writes: Arc<large_writes::LargeWrites>,
     crew: Arc<Crew>,
     log_queue: LogQueue,
     /// Bytes of entries written since the last request for a flush.
     unflushed_bytes: AtomicU64,
     inbox: messages::Inbox,
     stall: stall::Stall,
+    watchdog: watchdog::Watchdog,
     delegates: RegionMap<Delegate>,
     /// The terms of the delegates whose regions start at the empty key. There can be two during a split.
     first_regions: RwLock<BTreeMap<RegionId, u64>>,
@@ -208,6 +214,7 @@ impl RaftStore {
         )
         .with_space(parts.space);
         let liveness = StoreLiveness::new(parts.store, &config);
+        let large_writes = large_writes::LargeWrites::new(parts.entry_memory, config.entry_max);
         let shared = Arc::new(Shared {
             store_id: parts.store,
             cluster: parts.cluster,
@@ -227,9 +234,12 @@ impl RaftStore {
             wakes: TimedMutex::new("wakes", wakes::WakeLog::new(parts.seed)),
             write_limits: write_limit::WriteLimits::default(),
             any_full: AtomicBool::new(false),
+            is_ballast_low: AtomicBool::new(false),
             peers,
             appliers,
             memory: memory::EntryMemory::new(parts.entry_memory),
+            large_writes,
+            watchdog: watchdog::Watchdog::new(crew.threads(), MonoTime::now()),
             crew,
             log_queue: LogQueue::new(poller),
             unflushed_bytes: AtomicU64::new(0),
@@ -255,6 +265,7 @@ impl RaftStore {
             control::start_ticks(shared.clone()),
             background::start(shared.clone(), background_inbox),
             repair::start(shared.clone()),
+            large_writes::start(shared.clone()),
         ];
         threads.extend((0..shared.crew.threads()).map(|number| worker::start(number, shared.clone(), ready_peers.clone())));
         threads.extend(applying::start_threads(&shared, ready_appliers));
@@ -403,6 +414,7 @@ impl RaftStore {
     pub fn begin_stop(&self) {
         self.shared.shutdown.stop();
         self.shared.crew.poller.ring();
+        self.shared.large_writes.close();
     }
 
     /// Stops all threads and syncs the engine and the log. The callbacks of pending requests are dropped without being called.
@@ -625,21 +637,15 @@ impl Kv for RaftStore {
         let Ok(checked_fences) = self.tap().check_fences(ctx, changes.iter().map(Modify::target)) else {
             return self.reject_fenced(ctx, changes, reply);
         };
-        let Some(reply) = self.shared.memory.admit_write(&changes, reply) else {
-            return;
-        };
-        self.shared.send_request(
-            ctx.region,
-            Event::Write {
-                ctx: Context {
-                    checked_fences,
-                    ..ctx.clone()
-                },
-                changes,
-                deadline,
-                reply,
+        self.shared.submit_write(large_writes::Write {
+            ctx: Context {
+                checked_fences,
+                ..ctx.clone()
             },
-        );
+            changes,
+            deadline,
+            reply,
+        });
     }
 }
 

@@ -1,10 +1,10 @@
 //! Store heartbeats, which report liveness, the usage and health of the disks, and an imminent shutdown to PD.
 
-use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::{ByteSize, MonoTime, Timings, WallTime};
+use engine::disk::Disk;
 use pd::stores::{SCORE_HEALTHY, SCORE_HUNG, SCORE_SLOW};
 use prometheus::{IntGauge, IntGaugeVec};
 use proto::pdpb::{StoreStats, TimeInterval};
@@ -54,8 +54,7 @@ struct UsageMeter {
 pub struct StoreHeartbeat {
     pub link: Arc<dyn PdLink>,
     pub raft: RaftStore,
-    /// The store's data directory.
-    pub dir: PathBuf,
+    pub disk: Disk,
     /// `server.capacity`.
     pub capacity: ByteSize,
     /// `server.disk-reserve`.
@@ -66,12 +65,15 @@ pub struct StoreHeartbeat {
 }
 
 impl StoreHeartbeat {
-    /// Sends heartbeats until aborted.
+    /// Sends heartbeats until aborted. A store whose Raft threads are stuck sends none, so that PD reports it as down.
     pub async fn run(self) {
         let changed = Notify::new();
         let heartbeats = async {
             let mut meter = UsageMeter::default();
             loop {
+                while self.raft.is_stuck() {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
                 let due = MonoTime::now() + self.timings.store_heartbeat;
                 let usage = self.measure(&mut meter, USAGE_TIMEOUT).await;
                 self.send(usage, false, deadline()).await;
@@ -99,6 +101,7 @@ impl StoreHeartbeat {
             let state = new_disks.worst().state;
             if (state, new_space) != (disks.worst().state, space) {
                 self.raft.set_disk_hung(state == DiskState::Hung);
+                self.raft.set_disk_slow(state == DiskState::Slow);
                 changed.notify_one();
             }
             (disks, space) = (new_disks, new_space);
@@ -109,8 +112,8 @@ impl StoreHeartbeat {
     /// Returns the disk usage, or the last known one if the disk does not answer in time. At most one thread waits for the disk.
     async fn measure<'a>(&self, meter: &'a mut UsageMeter, timeout: Duration) -> &'a Usage {
         let in_flight = meter.in_flight.get_or_insert_with(|| {
-            let (raft, dir, capacity) = (self.raft.clone(), self.dir.clone(), self.capacity);
-            tokio::task::spawn_blocking(move || usage(&raft, &dir, capacity))
+            let (raft, disk, capacity) = (self.raft.clone(), self.disk.clone(), self.capacity);
+            tokio::task::spawn_blocking(move || usage(&raft, &disk, capacity))
         });
         let outcome = tokio::time::timeout(timeout, in_flight).await;
         if let Ok(measured) = outcome {
@@ -169,6 +172,10 @@ fn publish(disk: &str, before: DiskState, health: DiskHealth) {
         state if state == before => {}
         DiskState::Healthy => info!(disk, "disk is healthy again"),
         DiskState::Slow => warn!(disk, ?latency, "disk is slow: leaders move to faster stores"),
-        DiskState::Hung => warn!(disk, ?latency, "disk cannot commit writes: giving up leaderships"),
+        DiskState::Hung => warn!(
+            disk,
+            ?latency,
+            "disk cannot commit writes or serve reads: giving up leaderships"
+        ),
     }
 }

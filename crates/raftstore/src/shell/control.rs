@@ -10,12 +10,13 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use engine::kv::Error as KvError;
 use tracing::info;
 
-use super::{Shared, answer_error, background, complete_requests, io, stall};
+use super::{Shared, answer_error, background, complete_requests, io};
 use crate::Result;
 use crate::apply::ApplyTask;
 use crate::metrics;
 use crate::peer::{Effects, Event, Peer};
 use crate::registry::Registry;
+use crate::sync_times::HUNG_ELECTIONS;
 
 pub(super) enum Control {
     /// This peer was removed from the region. The request can repeat, and can arrive after a newer peer has been created.
@@ -154,8 +155,13 @@ impl Shared {
             )
         });
         crate::metrics::SILENT.set(unreachable as i64);
-        self.stall.on_tick(stall::ELECTIONS_MAX * self.config.election_ticks);
-        self.send(beat.send);
+        self.stall.on_tick(HUNG_ELECTIONS * self.config.election_ticks);
+        if self
+            .watchdog
+            .on_tick(now, self.config.election_ticks, self.log_queue.is_full())
+        {
+            self.send(beat.send);
+        }
         if let Some((region, to)) = beat.offer {
             self.send_request(region, Event::OfferSnapshot { to });
         }

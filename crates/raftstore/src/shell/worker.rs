@@ -31,13 +31,14 @@ use crate::{RaftMessage, Result};
 const ROUNDS_MAX: usize = 2;
 
 struct Worker {
+    number: usize,
     shared: Arc<Shared>,
     ready: Ready<Peer, Event>,
 }
 
 pub(super) fn start(number: usize, shared: Arc<Shared>, ready: Ready<Peer, Event>) -> JoinHandle<()> {
     base::thread::spawn(&format!("raft-{number}"), move || {
-        let worker = Worker { shared, ready };
+        let worker = Worker { number, shared, ready };
         if let Err(error) = worker.run() {
             // After a failed write or sync, no written data can be trusted. The store must restart and recover.
             worker.shared.die(&error);
@@ -70,11 +71,13 @@ impl Worker {
     fn receive(&self, events: &mut Events, has_unsent: bool) {
         let Shared { crew, log_queue, .. } = &*self.shared;
         let has_work = || self.peers_to_step() > 0 || log_queue.needs_writer();
-        if has_unsent || has_work() {
-            crew.poller.wait(events, false);
-        } else {
-            crew.away(|| crew.poller.wait(events, !has_work()));
-        }
+        self.shared.watchdog.pulse(self.number).waiting(|| {
+            if has_unsent || has_work() {
+                crew.poller.wait(events, false);
+            } else {
+                crew.away(|| crew.poller.wait(events, !has_work()));
+            }
+        });
         if events.has_bell() {
             crew.on_bell();
         }
@@ -146,7 +149,7 @@ impl Worker {
         crew.away(|| {
             crew.on_work(self.peers_to_step());
             log_queue.postpone();
-            work()
+            self.shared.watchdog.pulse(self.number).waiting(work)
         })
     }
 

@@ -230,3 +230,27 @@ fn posting_a_message_does_not_wait_for_the_store_lock() {
         (!follower.regions().contains(&RegionId(2))).then_some(())
     });
 }
+
+#[test]
+fn an_idle_region_leaves_a_store_whose_raft_thread_is_stuck() {
+    let cluster = Cluster::new(3, 3);
+    let stuck = must("hibernation", || {
+        let leader = small_leader(&cluster);
+        must("hibernation", || {
+            cluster.stores().iter().all(|store| store.hibernating() == 2).then_some(())
+        });
+        leader.led(RegionId(1)).map(|_| leader)
+    });
+    // The thread that steps the other region calls this reply.
+    let (release, released) = crossbeam_channel::bounded::<()>(0);
+    let reply = move |_| assert!(released.recv().is_err(), "it waits until the other end is dropped");
+    stuck.snapshot_at(&cluster.ctx(&regions(3)[1]), 1, Box::new(reply));
+    must("another leader", || {
+        cluster.stores()[1..].iter().find_map(|store| store.led(RegionId(1)))
+    });
+    drop(release);
+    must("the store's return", || {
+        (!cluster.stores()[1].is_unreachable(stuck.store_id())).then_some(())
+    });
+    cluster.must_put("b", "2");
+}
