@@ -30,6 +30,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Overload => OVERLOAD.to_vec(),
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
+        Workload::Progress => PROGRESS.to_vec(),
         Workload::Feeds => FEEDS.to_vec(),
         Workload::Apps => APPS.to_vec(),
         Workload::Flashback => FLASHBACK.to_vec(),
@@ -69,6 +70,11 @@ const APPS: &[&str] = &[
     "settled_by_secondaries",
     "batch_in_transaction",
     "batch_settled",
+    "batch_with_hot_counter",
+    "commit_missed_expiry",
+    "guard_failed",
+    "read_invalidated",
+    "pushes_stopped",
     "batches_grouped",
 ];
 
@@ -228,6 +234,19 @@ const OVERLOAD: [&str; 7] = [
     "hibernates_on_quorum",
     "leader_queued",
     "follower_queued",
+];
+
+/// Sites of the `progress` workload.
+const PROGRESS: &[&str] = &[
+    "lasting_slow_majority",
+    "lasting_idleness",
+    "lasting_crash",
+    "lasting_pause",
+    "lasting_cut_of_incoming",
+    "lasting_cut_of_outgoing",
+    "lasting_cut_from_all_but_one",
+    "lasting_earlier_faults",
+    "range_progressed",
 ];
 
 /// Sites of the `members` workload.

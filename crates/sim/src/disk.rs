@@ -1,4 +1,5 @@
 //! Models disk latency. Each disk has one queue of syncs. Slow phases multiply the latency, and a stall delays the whole queue.
+//! A throttled volume then completes the syncs in groups, of which each takes a long time.
 //!
 //! `store::data` decides what a crash loses, and [`crate::fail`] decides which calls fail.
 
@@ -8,7 +9,7 @@ use base::MonoTime;
 
 use crate::rng::Rng;
 
-/// The maximum latency of a sync, including queueing. A disk that hangs for longer would count as failed.
+/// The maximum latency of a sync, including queueing but not throttling. A disk that hangs for longer would count as failed.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The latency and stall parameters of disks.
@@ -38,7 +39,11 @@ pub struct Disk {
     pub options: DiskOptions,
     /// Multiplies the latency. Greater than one while the disk is slow.
     pub slowness: u32,
+    /// The longest time that a group of syncs takes in addition. Zero unless the volume is throttled.
+    pub throttle: Duration,
     free_at: MonoTime,
+    /// The start and the end of the last such group.
+    group: (MonoTime, MonoTime),
 }
 
 impl Disk {
@@ -47,7 +52,9 @@ impl Disk {
             rng,
             options,
             slowness: 1,
+            throttle: Duration::ZERO,
             free_at: MonoTime::default(),
+            group: Default::default(),
         }
     }
 
@@ -58,12 +65,21 @@ impl Disk {
             took += self.rng.exponential(self.options.stall_mean);
         }
         self.free_at = (self.free_at.max(now) + took).min(now + WAIT_MAX);
-        self.free_at
+        if !self.throttle.is_zero() && self.group.0 < self.free_at {
+            let start = self.group.1.max(self.free_at);
+            self.group = (start, start + self.rng.span(self.throttle * 3 / 4, self.throttle));
+        }
+        self.free_at.max(self.group.1)
+    }
+
+    /// Ends all faults.
+    pub fn heal(&mut self) {
+        (self.options, self.slowness, self.throttle) = (DiskOptions::healthy(), 1, Duration::ZERO);
     }
 
     /// Clears the queue after a crash.
     pub fn reset(&mut self) {
-        self.free_at = MonoTime::default();
+        (self.free_at, self.group) = Default::default();
     }
 }
 

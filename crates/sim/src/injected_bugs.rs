@@ -89,12 +89,16 @@ impl Bug {
             | Bug::Pd(pd::injected_bugs::Bug::IdsNotBatched) => Workload::Overload,
             Bug::Raft(raftstore::injected_bugs::Bug::SplitReopensRegion)
             | Bug::Txn(txn::injected_bugs::Bug::ReadDuringFlashback) => Workload::Flashback,
+            Bug::Raft(
+                raftstore::injected_bugs::Bug::HeartbeatWaitsForSync | raftstore::injected_bugs::Bug::ElectionIgnoresSyncTime,
+            ) => Workload::Progress,
             Bug::Raft(_) => Workload::All,
             Bug::Feed(_) => Workload::Feeds,
             Bug::Client(_)
             | Bug::Txn(
                 txn::injected_bugs::Bug::BatchAppliedTwice
                 | txn::injected_bugs::Bug::FailedBatchForgotten
+                | txn::injected_bugs::Bug::CommitAfterExpiry
                 | txn::injected_bugs::Bug::ExpiryUncoversOlderValue,
             ) => Workload::Apps,
             Bug::Engine(_) => Workload::Combined,

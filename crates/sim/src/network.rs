@@ -181,6 +181,11 @@ impl Network {
         self.cut.retain(|(from, to)| !end(*from) && !end(*to));
     }
 
+    /// Restores the links between `nodes`.
+    pub fn reconnect_among(&mut self, nodes: &[Node]) {
+        self.cut.retain(|(from, to)| !nodes.contains(from) || !nodes.contains(to));
+    }
+
     /// Restores all links, and returns whether any was cut.
     pub fn reconnect_all(&mut self) -> bool {
         !std::mem::take(&mut self.cut).is_empty()

@@ -1,8 +1,9 @@
-//! The parameters of a run. `swarm`, `combined` and `apps` draw them from a seed.
+//! The parameters of a run. `swarm`, `combined`, `apps` and `progress` draw them from a seed.
 
 mod apps;
 mod combined;
 mod display;
+mod progress;
 mod swarm;
 mod workload;
 
@@ -144,6 +145,10 @@ pub struct Options {
     /// Whether partitioned links recover one at a time.
     pub swizzle: bool,
     pub slow_disks: Option<Recurring>,
+    /// Whether some disks take seconds for each sync, for as long as faults are injected.
+    pub throttles_disks: bool,
+    /// Whether the cluster must make progress before it is healed.
+    pub has_lasting_faults: bool,
     pub clock_jumps: Option<Recurring>,
     pub transfers: Option<Recurring>,
     pub campaigns: Option<Recurring>,
@@ -238,6 +243,8 @@ impl Options {
             partitions: None,
             swizzle: false,
             slow_disks: None,
+            throttles_disks: false,
+            has_lasting_faults: false,
             clock_jumps: None,
             transfers: None,
             campaigns: None,

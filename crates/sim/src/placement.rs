@@ -11,6 +11,7 @@ pub mod faults;
 pub mod link;
 mod member;
 mod replace;
+mod rollback;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -123,6 +124,8 @@ pub struct Members {
     rng: Rng,
     /// How many times a leader has lost its leadership.
     pub leaders_lost: u64,
+    /// How many requests of [`Members::ask_leader`] got their timestamps after it had returned.
+    pub late_timestamps: u64,
     pub counts: Counts,
 }
 
@@ -201,6 +204,7 @@ impl Members {
             merge_after,
             rng: Rng::stream(seed, "members"),
             leaders_lost: 0,
+            late_timestamps: 0,
             counts: Counts::default(),
         };
         (1..=count).for_each(|id| members.start(BEGIN, id, out));
@@ -291,6 +295,13 @@ impl Members {
         out.send
             .extend(sent.into_iter().map(|(to, message)| (Node::Member(member), to, message)));
         for (_, message) in to_admin {
+            if let Message::Answer {
+                reply: Ok(Reply::Timestamps { .. }),
+                ..
+            } = message
+            {
+                self.late_timestamps += 1;
+            }
             self.on_admin_response(now, message, out);
         }
     }

@@ -112,13 +112,16 @@ fn run_world(task: Task, options: Options) -> (Report, History) {
     )
 }
 
-/// Checks safety while faults are injected, and then liveness after healing.
+/// Checks safety while faults are injected, and then liveness: with lasting faults if there are any, and after healing.
 fn run_phases(world: &mut World) -> Result<(), Failure> {
     world.begin_chaos();
     let end = world.options.chaos;
     while world.elapsed() < end {
         advance(world, Duration::from_millis(500))?;
         world.check_replicas()?;
+    }
+    if world.options.has_lasting_faults {
+        world.check_progress()?;
     }
     world.heal();
     finish(world)

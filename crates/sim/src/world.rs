@@ -9,8 +9,10 @@ mod disks;
 mod faults;
 mod feeds;
 mod inspect;
+pub mod rollback;
 mod members;
 mod overload;
+mod progress;
 mod ranges;
 mod records;
 mod tables;
@@ -123,6 +125,8 @@ pub enum Failure {
     History(#[from] history::Error),
     #[error("no progress: {what} within {bound:?} after healing")]
     NoProgress { what: String, bound: Duration },
+    #[error("no progress: {what} within {bound:?}, although a majority works")]
+    Stuck { what: String, bound: Duration },
     #[error("replicas of region {region} differ: {what}")]
     ReplicasDiffer { region: u64, what: String },
     #[error("client {client} observed a violation: {what}")]
@@ -166,6 +170,8 @@ pub struct World {
     rng_faults: Rng,
     /// Whether random faults are injected.
     chaos: bool,
+    /// Whether the faults of stores and their links stay in place instead of ending.
+    are_faults_lasting: bool,
     /// No client starts an operation before this time.
     idle_until: MonoTime,
     regions: Vec<Region>,
@@ -290,6 +296,7 @@ impl World {
             admin_outcomes: Arc::default(),
             rng_faults: Rng::stream(seed, "faults"),
             chaos: false,
+            are_faults_lasting: false,
             idle_until: MonoTime::default(),
             regions,
             unsplit_region,

@@ -17,8 +17,8 @@ use crate::stage::{self, Report};
 use crate::workspace::{self, Profile};
 use crate::{bindings, codegen, dpdk, needs, sim, system};
 
-/// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds` and `apps` would need 100 for that.
-const SIMULATIONS: [(&str, &[&str], &str); 7] = [
+/// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds`, `apps` and `progress` would need 100.
+const SIMULATIONS: [(&str, &[&str], &str); 8] = [
     ("simulation: raw operations", &[], "200"),
     ("simulation: transactions", &["txn"], "1000"),
     ("simulation: splits, merges and moves", &["elastic"], "300"),
@@ -26,6 +26,7 @@ const SIMULATIONS: [(&str, &[&str], &str); 7] = [
     ("simulation: change feeds", &["feeds"], "28"),
     ("simulation: the Rust client", &["apps"], "15"),
     ("simulation: overload", &["overload"], "16"),
+    ("simulation: progress under lasting faults", &["progress"], "32"),
 ];
 const QUICK_SEEDS: &str = "4";
 

@@ -23,6 +23,7 @@ impl fmt::Display for Options {
             net.loss, net.delay_mean, net.reorder, net.late, net.duplicate
         )?;
         write!(f, " sync={:?} stall={}", self.disk.sync_mean, self.disk.stall)?;
+        write!(f, " throttles_disks={}", self.throttles_disks)?;
         write!(f, " real_engine={} failing_calls={}", self.real_engine, self.failing_calls)?;
         write!(f, " encrypted={}", self.real_engine && self.encrypted)?;
         write!(f, " memtable={} cache={}", self.engine.memtable_size, self.engine.cache_size)?;

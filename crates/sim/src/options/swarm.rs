@@ -53,6 +53,7 @@ impl Options {
                 ..Options::swarm_of(seed, Workload::under_feeds(seed))
             },
             Workload::Apps => Options::swarm_apps(seed),
+            Workload::Progress => Options::swarm_progress(seed),
             Workload::Elastic => Options::swarm_elastic(seed),
             Workload::Combined => Options::swarm_combined(seed),
             Workload::Overload => Options::swarm_overload(seed),

@@ -40,6 +40,8 @@ pub enum Workload {
     Feeds,
     /// The real Rust client uses `run`, `apply` and TTLs, beside the clients and the faults of a transactional workload.
     Apps,
+    /// Each seed runs `all`, `elastic`, `txn` or `combined`. Faults and slow disks then stay, and every majority must serve.
+    Progress,
 }
 
 impl Workload {
@@ -62,6 +64,7 @@ impl Workload {
             Workload::Overload => "overload",
             Workload::Feeds => "feeds",
             Workload::Apps => "apps",
+            Workload::Progress => "progress",
         }
     }
 
@@ -72,6 +75,7 @@ impl Workload {
             Workload::Overload => Workload::Register,
             Workload::Feeds => Workload::under_feeds(seed).of_seed(seed),
             Workload::Apps => Workload::under_apps(seed).of_seed(seed),
+            Workload::Progress => Workload::under_progress(seed).of_seed(seed),
             one => one,
         }
     }
@@ -94,6 +98,7 @@ impl Workload {
                 | Workload::Members
                 | Workload::Overload
                 | Workload::Feeds
+                | Workload::Progress
         )
     }
 }

@@ -6,7 +6,6 @@ use base::MonoTime;
 use pd::{MemberId, Request};
 
 use super::{Members, Message, Out, Timer};
-use crate::disk::DiskOptions;
 use crate::network::{Cut, Network, Node};
 
 /// A scheduled step of a fault, usually its end.
@@ -115,6 +114,11 @@ impl Members {
         self.slots.values_mut().for_each(|slot| slot.disk.slowness = slowness);
     }
 
+    /// Throttles a member's disk, until [`Members::heal`].
+    pub fn throttle_disk(&mut self, id: u64, throttle: Duration) {
+        self.slots.get_mut(&id).expect("slots are never removed").disk.throttle = throttle;
+    }
+
     /// Crashes the leader, and restarts it after a delay.
     pub fn crash_leader(&mut self, now: MonoTime, out: &mut Out) {
         let Some(id) = self.leader() else { return };
@@ -198,7 +202,7 @@ impl Members {
             let behind = bound.saturating_sub(self.wall(now, id).0) as i64;
             let slot = self.slots.get_mut(&id).expect("slots are never removed");
             slot.wall_offset_ms += behind;
-            (slot.disk.options, slot.disk.slowness) = (DiskOptions::healthy(), 1);
+            slot.disk.heal();
             self.restart(now, id, out);
             self.resume(now, id, out);
         }

@@ -11,7 +11,6 @@ use raftstore::region::AdminReply;
 
 use super::{Event, Failure, Input, State, World};
 use crate::counts::Counts;
-use crate::disk::DiskOptions;
 use crate::message::Message;
 use crate::network::{Cut, NetworkOptions, Node};
 use crate::observer::kind;
@@ -75,6 +74,9 @@ impl World {
     /// Starts injecting random faults.
     pub fn begin_chaos(&mut self) {
         self.chaos = true;
+        if self.options.throttles_disks {
+            self.throttle_some_disks();
+        }
         for slot in self.stores.values() {
             slot.fail_points.set_share(self.options.failing_calls);
         }
@@ -139,7 +141,7 @@ impl World {
 
     /// Ends all faults: stores run, and links, disks and clocks are healthy.
     pub fn heal(&mut self) {
-        self.chaos = false;
+        (self.chaos, self.are_faults_lasting) = (false, false);
         self.idle_until = MonoTime::default();
         self.network.reconnect_all();
         self.network.options = NetworkOptions::healthy();
@@ -148,21 +150,26 @@ impl World {
         self.note("heal");
         self.with_members(|members, now, _, out| members.heal(now, out));
         for id in self.store_ids() {
-            let slot = self.stores.get_mut(&id).expect("listed above");
-            (slot.disk.options, slot.disk.slowness) = (DiskOptions::healthy(), 1);
-            slot.fail_points.set_share(0.0);
-            self.set_free_bytes(id, None);
-            self.restart(id);
-            self.resume(id).expect("resuming a store violates no invariant");
+            self.heal_store(id).expect("resuming a store violates no invariant");
         }
     }
 
-    fn note(&mut self, what: &str) {
+    pub(super) fn heal_store(&mut self, id: u64) -> Result<(), Failure> {
+        let slot = self.stores.get_mut(&id).expect("stores are never removed");
+        slot.disk.heal();
+        slot.fail_points.set_share(0.0);
+        self.set_free_bytes(id, None);
+        self.restart(id);
+        self.resume(id)
+    }
+
+    pub(super) fn note(&mut self, what: &str) {
         self.trace.note(self.queue.now(), format_args!("{what}"));
     }
 
     pub(super) fn on_fault(&mut self, fault: Fault) -> Result<(), Failure> {
         match fault {
+            _ if self.are_faults_lasting => {}
             Fault::Recurring(kind) if self.chaos => {
                 self.schedule(kind);
                 self.on_recurring(kind);

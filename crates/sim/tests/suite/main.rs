@@ -2,5 +2,7 @@
 
 mod common;
 mod meta;
+mod progress;
+mod rollback;
 mod scenarios;
 mod seeds;

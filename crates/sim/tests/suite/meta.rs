@@ -26,7 +26,7 @@ fn plan(workload: Workload, seeds: u64) -> Plan {
 fn must_be_deterministic(workload: Workload) {
     let seeds = match workload {
         Workload::Overload => 1,
-        Workload::Combined => 4,
+        Workload::Combined | Workload::Progress => 4,
         Workload::Flashback => 10,
         Workload::Feeds => 7,
         Workload::Apps => 5,
@@ -87,6 +87,11 @@ fn apps_seeds_are_deterministic() {
 #[test]
 fn overload_seeds_are_deterministic() {
     must_be_deterministic(Workload::Overload);
+}
+
+#[test]
+fn progress_seeds_are_deterministic() {
+    must_be_deterministic(Workload::Progress);
 }
 
 /// Checks that a seed fails with the bug, and that the same seed passes without it.
@@ -310,6 +315,16 @@ fn elections_not_paced_is_caught() {
 }
 
 #[test]
+fn heartbeat_waits_for_sync_is_caught() {
+    must_catch("heartbeat-waits-for-sync");
+}
+
+#[test]
+fn election_ignores_sync_time_is_caught() {
+    must_catch("election-ignores-sync-time");
+}
+
+#[test]
 fn hibernation_needs_all_is_caught() {
     must_catch("hibernation-needs-all");
 }
@@ -382,6 +397,21 @@ fn feed_resolves_past_locks_is_caught() {
 #[test]
 fn unknown_commit_retried_is_caught() {
     must_catch("unknown-commit-retried");
+}
+
+#[test]
+fn commit_after_expiry_is_caught() {
+    must_catch("commit-after-expiry");
+}
+
+#[test]
+fn pushed_commit_not_validated_is_caught() {
+    must_catch("pushed-commit-not-validated");
+}
+
+#[test]
+fn unsettled_batch_released_is_caught() {
+    must_catch("unsettled-batch-released");
 }
 
 #[test]
