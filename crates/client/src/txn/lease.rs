@@ -21,6 +21,7 @@ mod keeper;
 
 use std::time::Duration;
 
+use base::apply::Condition;
 use base::{Ts, runtime};
 use bytes::Bytes;
 
@@ -207,6 +208,11 @@ impl std::fmt::Debug for Lease {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Lease").field("token", &self.token).finish_non_exhaustive()
     }
+}
+
+/// Returns true for a [`Lease::guard`], also if another process has made it from the record.
+pub(super) fn is_guard(check: &Check) -> bool {
+    matches!(&check.condition, Condition::Value(value) if value.starts_with(RECORD_PREFIX.as_bytes()))
 }
 
 fn encode_record(id: Ts, value: &[u8]) -> Bytes {

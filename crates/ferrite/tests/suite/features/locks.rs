@@ -4,7 +4,8 @@ use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use client::{Applied, Check, ClientOptions, LeaseOptions, TxnClient};
+use client::{Applied, Check, ClientOptions, LeaseOptions, Mutation, TxnClient};
+use futures::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use test_cluster::{Cluster, TIMEOUT};
 
@@ -65,6 +66,7 @@ async fn a_lock_has_one_holder_at_a_time() {
     check_scripts(&cluster);
     check_paused_holder(&cluster, &client).await;
     check_renewal(&client).await;
+    check_guarded_counter(&cluster, &client).await;
 }
 
 fn check_scripts(cluster: &Cluster) {
@@ -115,4 +117,20 @@ async fn check_renewal(client: &TxnClient) {
         }
     }
     panic!("no lease has outlived its TTL");
+}
+
+/// Concurrent guarded batches must not queue on the lease's key, where they would delay its renewals.
+async fn check_guarded_counter(cluster: &Cluster, client: &TxnClient) {
+    const BATCHES: usize = 12;
+    client.pd().split_regions(vec![client.border("m")]).await.unwrap();
+    let lease = client
+        .lock("busy", LeaseOptions::new(Duration::from_secs(3600)))
+        .await
+        .unwrap();
+    let batches = (0..BATCHES).map(|_| client.apply(vec![lease.guard()], vec![Mutation::add("total", 1)]));
+    try_join_all(batches).await.unwrap();
+    client.settled().await;
+    assert_eq!(ctl(cluster, "get --txn total"), format!("{BATCHES}\n"));
+    let records = ctl(cluster, "mvcc busy --json");
+    assert!(records.matches(r#":"lock""#).count() < BATCHES, "{records}");
 }
