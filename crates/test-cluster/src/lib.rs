@@ -8,6 +8,7 @@
 //! their cluster with a [`Launch`], and use the methods that return a `Result`. A test that needs only a database can use a
 //! [`Playground`].
 
+mod agent;
 mod cluster;
 pub mod compat;
 mod http;
@@ -17,6 +18,7 @@ mod small_disk;
 
 use std::time::Duration;
 
+pub use agent::Agent;
 pub use cluster::{Cluster, rows};
 pub use http::get;
 pub use launch::{Host, Launch, Part, binary, ferrite, free_ports, releases};

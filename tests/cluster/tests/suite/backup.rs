@@ -20,6 +20,7 @@ mod rejections;
 mod restore_checks;
 mod roles;
 mod s3;
+mod schedules;
 mod snapshots;
 mod standby;
 mod tidb_flashback;

@@ -1,0 +1,169 @@
+//! The remedies for jobs, backups and their agents.
+
+use std::process::Command;
+
+use client::{ClientOptions, RawClient};
+use dashboard::Condition::*;
+use test_cluster::Agent;
+use testkit::Process;
+
+use super::{Outcome, Site};
+
+cases! {
+    long backup_failed: BackupFailed;
+    long backup_overdue: BackupOverdue, AgentMissing;
+    long agents_disagree: AgentsIdle, AgentsDisagree;
+    long job_lagging: JobRunning, JobRetrying, JobLagging;
+    long job_unfinished: JobUnfinished;
+}
+
+fn backup_failed() -> Outcome {
+    let mut site = Site::start("");
+    // A file is in the way of each directory.
+    let [manual, scheduled] = ["manual", "scheduled"].map(|name| path(&site, name));
+    [&manual, &scheduled]
+        .into_iter()
+        .for_each(|path| std::fs::write(path, "").unwrap());
+    let create = ["backup", "create", "--to", &format!("{manual}/full")];
+    assert!(!site.cluster.ctl(&create).status.success());
+    site.must_report(BackupFailed, "Fix the cause and repeat its command");
+    std::fs::remove_file(&manual).unwrap();
+    site.ctl(&create);
+    site.must_be_healthy();
+
+    assert!(!site.cluster.ctl(&create).status.success());
+    let reason = site.must_report(BackupFailed, "job remove");
+    site.follow(&reason, "job remove", &["--yes"]);
+    site.must_be_healthy();
+
+    let _agent = agent(&site, "a", "scheduled");
+    site.ctl(&["backup", "schedule", "create", "daily", "--to", "far", "--every", "1d"]);
+    let reason = site.must_report(BackupFailed, "The agents try again");
+    std::fs::remove_file(&scheduled).unwrap();
+    site.follow(&reason, "backup schedule run", &[]);
+    site.finish()
+}
+
+fn backup_overdue() -> Outcome {
+    let mut site = Site::start("");
+    site.ctl(&[
+        "backup",
+        "schedule",
+        "create",
+        "often",
+        "--to",
+        "far",
+        "--every",
+        "1s",
+        "--continuous",
+    ]);
+    site.must_report(AgentMissing, "Start `ferrite agent`");
+    site.must_report(BackupOverdue, "Start an agent");
+    assert!(site.ctl(&["job"]).contains("none has ever succeeded"));
+    let _agent = agent(&site, "a", "far");
+    site.retry(&["backup", "schedule", "windows"]);
+    // On a busy machine, a backup takes longer than the interval. The advice for that is to raise it.
+    let set_interval = |site: &Site, span| site.ctl(&["backup", "schedule", "set", "often", "--every", span]);
+    set_interval(&site, "1d");
+    site.must_be_healthy();
+
+    site.ctl(&["backup", "schedule", "pause", "often"]);
+    set_interval(&site, "1s");
+    let backups = |site: &Site| site.ctl(&["backup", "schedule", "windows"]).matches(" backup ").count();
+    let before = backups(&site);
+    let reason = site.must_report(BackupOverdue, "schedule resume");
+    site.follow(&reason, "backup schedule resume", &[]);
+    site.until("the missed backup is taken", |site| (backups(site) > before).then_some(()));
+    set_interval(&site, "1d");
+    site.finish()
+}
+
+fn agents_disagree() -> Outcome {
+    let mut site = Site::start("");
+    let _first = agent(&site, "a", "far");
+    let reason = site.must_report(AgentsIdle, "schedule create");
+    site.follow(&reason, "backup schedule create", &["daily", "--to", "far", "--every", "1d"]);
+    site.retry(&["backup", "schedule", "windows"]);
+    let second = agent(&site, "b", "mistyped");
+    let reason = site.must_report(AgentsDisagree, "Correct that agent's configuration, and restart it");
+    assert!(reason.message.contains("agent b has"), "{reason:?}");
+    second.stop().unwrap();
+    let _second = agent(&site, "b", "far");
+    site.finish()
+}
+
+fn job_lagging() -> Outcome {
+    let mut site = Site::start("");
+    let [log, moved] = ["log", "moved"].map(|name| path(&site, name));
+    let follow = ["backup", "follow", "--to", &log, "--interval", "500ms"];
+    let follower = background(&site, &follow);
+    let reason = site.must_report(JobRunning, "for its lag");
+    site.until("the log has a base", |site| {
+        site.follow(&reason, "job", &[]).contains(" follow ").then_some(())
+    });
+
+    // The follower would create a missing directory again.
+    follower.pause().unwrap();
+    std::fs::rename(&log, &moved).unwrap();
+    std::fs::write(&log, "").unwrap();
+    follower.resume().unwrap();
+    site.must_report(JobRetrying, "Fix the cause");
+    follower.pause().unwrap();
+    std::fs::remove_file(&log).unwrap();
+    std::fs::rename(&moved, &log).unwrap();
+    follower.resume().unwrap();
+    site.retry(&["status"]);
+
+    drop(follower);
+    site.must_report(JobLagging, "Repeat its command");
+    let follower = background(&site, &follow);
+    site.until("the log continues", |site| {
+        (!site.ctl(&["job"]).contains("unfinished")).then_some(())
+    });
+    site.retry(&["status"]);
+    drop(follower);
+    let reason = site.must_report(JobLagging, "job remove");
+    site.follow(&reason, "job remove", &["--yes"]);
+    site.finish()
+}
+
+fn job_unfinished() -> Outcome {
+    let mut site = Site::start("");
+    let backup = path(&site, "full");
+    site.retry(&["backup", "create", "--to", &backup]);
+    let restore = ["restore", "--from", &backup, "--yes"];
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = site.until("a client connects", |site| {
+        runtime
+            .block_on(RawClient::connect(&site.cluster.endpoints(), ClientOptions::default()))
+            .ok()
+    });
+    site.until("a restore is killed after it has deleted the data", |site| {
+        let is_deleted = || matches!(runtime.block_on(client.get("remedy/0001")), Ok(None));
+        let mut process = background(site, &restore);
+        while process.try_wait().unwrap().is_none() && !is_deleted() {}
+        process.kill();
+        is_deleted().then_some(())
+    });
+    site.must_report(JobUnfinished, "Repeat its command");
+    site.ctl(&restore);
+    site.finish()
+}
+
+fn path(site: &Site, name: &str) -> String {
+    site.dir().join(name).to_str().unwrap().to_owned()
+}
+
+/// Starts an agent whose destination `far` is the given directory.
+fn agent(site: &Site, name: &str, directory: &str) -> Agent {
+    let config = format!("[[destinations]]\nname = 'far'\nurl = {:?}", path(site, directory));
+    Agent::start(name, site.dir(), &site.cluster.endpoints(), &config).unwrap()
+}
+
+fn background(site: &Site, args: &[&str]) -> Process {
+    let mut command = Command::new(test_cluster::ferrite());
+    command
+        .args(["ctl", "--pd-addr", &site.cluster.endpoints().join(",")])
+        .args(args);
+    Process::start("ctl", command.envs(site.cluster.timings_env()), site.dir()).unwrap()
+}
