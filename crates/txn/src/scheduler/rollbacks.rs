@@ -4,36 +4,24 @@
 //! arrives afterwards would therefore take a lock that no client releases. The store remembers recent rollbacks in memory,
 //! regardless of terms and epochs. If it has forgotten one or never received it, the late lock only delays other writers until it
 //! is resolved.
+//!
+//! A rollback without keys covers only the locks that it finds. Its transaction may go on to lock other keys of the region with
+//! the same `for_update_ts`, and such a request cannot be told from a late one.
 
-use base::{RegionId, Ts};
+use base::Ts;
 use parking_lot::Mutex;
 
 use crate::command::Command;
 use crate::error::{ConflictReason, Error, Result};
 use crate::injected_bugs::{self, Bug};
-use crate::key::Key;
 use crate::recent::Recent;
 
 /// About 6 MiB when full.
 const ROLLBACKS_MAX: usize = 65_536;
 const TABLES: usize = 32;
 
-/// What a rollback covers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Scope {
-    KeyHash(u64),
-    /// A pessimistic rollback without keys.
-    Region(RegionId),
-}
-
-impl Scope {
-    fn of(key: &Key) -> Scope {
-        Scope::KeyHash(key.fingerprint())
-    }
-}
-
-/// The greatest `for_update_ts` that was rolled back, by `start_ts` and scope. [`Ts::MAX`] means that the transaction has ended.
-type Table = Mutex<Recent<(Ts, Scope), Ts>>;
+/// The greatest `for_update_ts` that was rolled back, by `start_ts` and key hash. [`Ts::MAX`] ends the transaction.
+type Table = Mutex<Recent<(Ts, u64), Ts>>;
 
 /// The recent rollbacks of a store. All schedulers share them, because a key can move to another one. A table is locked after a
 /// scheduler.
@@ -47,7 +35,7 @@ impl Default for Rollbacks {
 
 impl Rollbacks {
     /// Remembers `command` if it is a rollback. Its outcome does not matter: the client has abandoned these locks in any case.
-    pub fn record(&self, region: RegionId, command: &Command) {
+    pub fn record(&self, command: &Command) {
         let (keys, start_ts, for_update_ts) = match command {
             Command::PessimisticRollback {
                 keys,
@@ -56,25 +44,25 @@ impl Rollbacks {
                 ..
             } => (keys, *start_ts, *for_update_ts),
             // Its record may be replaced by that of a later rollback.
-            Command::Rollback { keys, start_ts } if !keys.is_empty() => (keys, *start_ts, Ts::MAX),
+            Command::Rollback { keys, start_ts } => (keys, *start_ts, Ts::MAX),
             _ => return,
         };
-        let whole_region = keys.is_empty().then_some(Scope::Region(region));
-        for scope in keys.iter().map(Scope::of).chain(whole_region) {
-            self.table(start_ts, scope).lock().raise((start_ts, scope), for_update_ts);
+        for key in keys {
+            let id = (start_ts, key.fingerprint());
+            self.table(id).lock().raise(id, for_update_ts);
         }
     }
 
     /// Fails if `command` requests a lock that was already rolled back.
-    pub fn check(&self, region: RegionId, command: &Command) -> Result<()> {
+    pub fn check(&self, command: &Command) -> Result<()> {
         let request = match command {
             Command::PessimisticLock(request) if !injected_bugs::on(Bug::LockGrantedAfterRollback) => request,
             _ => return Ok(()),
         };
         let start_ts = request.start_ts;
-        let in_region = self.get(start_ts, Scope::Region(region));
         for key in command.keys() {
-            match self.get(start_ts, Scope::of(key)).max(in_region) {
+            let id = (start_ts, key.fingerprint());
+            match self.table(id).lock().get(&id) {
                 Some(Ts::MAX) => {
                     let key = key.clone();
                     return Err(Error::PessimisticLockRolledBack { start_ts, key });
@@ -96,13 +84,8 @@ impl Rollbacks {
         Ok(())
     }
 
-    fn get(&self, start_ts: Ts, scope: Scope) -> Option<Ts> {
-        self.table(start_ts, scope).lock().get(&(start_ts, scope))
-    }
-
-    fn table(&self, start_ts: Ts, scope: Scope) -> &Table {
-        let (Scope::KeyHash(bits) | Scope::Region(RegionId(bits))) = scope;
-        let hash = (bits ^ start_ts.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    fn table(&self, (start_ts, key_hash): (Ts, u64)) -> &Table {
+        let hash = (key_hash ^ start_ts.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         &self.0[hash as usize % TABLES]
     }
 }

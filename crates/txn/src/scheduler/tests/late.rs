@@ -22,6 +22,9 @@ fn release(users: &[&str], for_update_ts: Ts) -> Command {
 fn a_lock_that_arrives_after_its_rollback_is_rejected_in_any_term() {
     for released in [&["a"][..], &[]] {
         let mut driver = driver();
+        if released.is_empty() {
+            driver.must(lock_at(10, 20, &["a"]));
+        }
         driver.must(release(released, Ts(20)));
         driver.term += 2;
         for for_update_ts in [10, 20] {
@@ -34,11 +37,14 @@ fn a_lock_that_arrives_after_its_rollback_is_rejected_in_any_term() {
 }
 
 #[test]
-fn a_rollback_covers_only_its_own_keys_and_transaction() {
-    let mut driver = driver();
-    driver.must(release(&["a"], Ts(20)));
-    driver.must(lock_at(10, 10, &["b"]));
-    driver.must(lock_at(11, 11, &["a"]));
+fn a_rollback_covers_only_the_released_keys_of_its_own_transaction() {
+    for released in [&["a"][..], &[]] {
+        let mut driver = driver();
+        driver.must(lock_at(10, 10, &["a"]));
+        driver.must(release(released, Ts(20)));
+        driver.must(lock_at(10, 10, &["b"]));
+        driver.must(lock_at(11, 11, &["a"]));
+    }
 }
 
 #[test]
