@@ -1,61 +1,160 @@
-//! [`Expiries`]: when each region of a store next has an expired transactional key. Appliers write it, and the sweep reads it.
+//! [`Expiries`]: the transactional keys of a store that expire next. Appliers write it, and the sweep reads it.
 //!
 //! # Rule
 //!
-//! A region that applies or ingests a put with an expiry says so in its [`FeedState`](super::FeedState), permanently. Other
-//! regions have no entry here, and are never searched. The entry of such a region is a lower bound for the expiries of its keys:
+//! Each key with an expiry is either *listed* with a time, or covered by its region's *horizon*. Both are lower bounds for the
+//! expiry. The sweep reads a listed key when its time has passed, and searches a whole region only when the horizon has.
 //!
-//! - It is [`UNKNOWN`] whenever the replica gets data other than from its log: at a start, a split, a merge or a Raft snapshot.
-//! - The applier lowers it *after* it has written a batch.
-//! - The sweep takes it *before* its first snapshot, and then adds the earliest expiry that it has seen.
+//! - The applier lists a key *after* it has written the put.
+//! - The sweep takes what is due *before* its first snapshot, and lists the keys again that still have an expiry.
+//! - A full list drops its latest key, and lowers the horizon to that key's time.
+//! - The horizon is [`UNKNOWN`] when a replica gets data other than from its log: at a start, a split, a merge or a Raft snapshot.
 //!
-//! So each put is in the sweep's snapshots, or lowers the entry afterwards. Followers keep their entries too, for when they lead.
+//! So each put is in the sweep's snapshots, or is noted afterwards. A region that applies or ingests a put with an expiry says so
+//! in its [`FeedState`](super::FeedState), permanently. Other regions have no horizon, and are never searched.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::expiry::is_expired;
+use base::expiry::Expiry;
 use base::{RegionId, WallTime};
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 /// An expiry that has always passed.
-pub const UNKNOWN: u64 = 1;
+pub const UNKNOWN: Expiry = Expiry::from_ms(1);
 
-/// One per store. It has at most one entry for each region.
+/// The memory of the list, which is enough for about 150,000 short keys.
+const BYTES_MAX: usize = 32 << 20;
+/// What a key takes in both trees, besides its bytes.
+const KEY_OVERHEAD_BYTES: usize = 176;
+
+/// One per store.
 #[derive(Default)]
-pub struct Expiries(Mutex<BTreeMap<RegionId, u64>>);
+pub struct Expiries(Mutex<State>);
 
-/// Returns the expiry of a commit record, if it is a put that has one. The format is that of `txn::Write`.
-#[inline]
-pub fn of_record(record: &[u8]) -> Option<u64> {
-    match record {
-        [b'P', _, _, _, _, _, _, _, _, b'e', rest @ ..] => rest.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)),
-        _ => None,
-    }
+/// What the sweep must read in a region.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Due {
+    All,
+    /// Encoded keys, in any order. They may have changed, or have left the region.
+    Keys(Vec<Bytes>),
 }
 
-/// Returns the earlier of two expiries.
+#[derive(Default)]
+struct State {
+    regions: BTreeMap<RegionId, Region>,
+    /// The listed keys of all regions.
+    by_time: BTreeSet<(Expiry, RegionId, Bytes)>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct Region {
+    horizon: Expiry,
+    listed: BTreeMap<Bytes, Expiry>,
+}
+
+/// Returns the expiry of a commit record. The format is that of `txn::Write`.
 #[inline]
-pub fn earliest(left: Option<u64>, right: Option<u64>) -> Option<u64> {
-    left.into_iter().chain(right).min()
+pub fn of_record(record: &[u8]) -> Expiry {
+    let number = |rest: &[u8]| rest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+    match record {
+        [b'P', _, _, _, _, _, _, _, _, b'd', rest @ ..] => Expiry::from_ms(number(rest)),
+        [b'P', _, _, _, _, _, _, _, _, b'e', rest @ ..] => Expiry::from_seconds(number(rest)),
+        _ => Expiry::NEVER,
+    }
 }
 
 impl Expiries {
-    /// Notes that a key of `region` may expire at `expires_at`.
-    pub fn note(&self, region: RegionId, expires_at: u64) {
-        let mut regions = self.0.lock();
-        let earliest = regions.entry(region).or_insert(expires_at);
-        *earliest = expires_at.min(*earliest);
+    /// Notes that any key of `region` may expire at `time`.
+    pub fn lower_horizon(&self, region: RegionId, time: Expiry) {
+        self.0.lock().lower_horizon(region, time);
     }
 
-    /// Removes the entry of a region that is about to be swept, or whose replica is gone.
+    /// Notes that an encoded key may expire at `time`. A key keeps its earliest time, so a renewal costs only a lookup.
+    pub fn list(&self, region: RegionId, key: &[u8], time: Expiry) {
+        let state = &mut *self.0.lock();
+        let Region { horizon, listed } = state.regions.entry(region).or_default();
+        if *horizon <= time || listed.get(key).is_some_and(|earlier| *earlier <= time) {
+            return;
+        }
+        state.unlist(region, key);
+        let key = Bytes::copy_from_slice(key);
+        state.bytes += key.len() + KEY_OVERHEAD_BYTES;
+        state.by_time.insert((time, region, key.clone()));
+        state.regions.entry(region).or_default().listed.insert(key, time);
+        while state.bytes > BYTES_MAX
+            && let Some((time, region, key)) = state.by_time.last().cloned()
+        {
+            state.unlist(region, &key);
+            state.lower_horizon(region, time);
+        }
+    }
+
+    /// Forgets a region whose replica is gone.
     pub fn remove(&self, region: RegionId) {
-        self.0.lock().remove(&region);
+        let mut state = self.0.lock();
+        for (key, time) in state.regions.remove(&region).unwrap_or_default().listed {
+            state.bytes -= key.len() + KEY_OVERHEAD_BYTES;
+            state.by_time.remove(&(time, region, key));
+        }
     }
 
-    /// Returns the regions that may have an expired key at `now`.
-    pub fn due(&self, now: WallTime) -> BTreeSet<RegionId> {
-        let regions = self.0.lock();
-        let due = regions.iter().filter(|(_, earliest)| is_expired(**earliest, now));
-        due.map(|(region, _)| *region).collect()
+    /// Removes and returns what may have expired at `now`. The caller must note again what it does not delete.
+    pub fn take_due(&self, now: WallTime) -> BTreeMap<RegionId, Due> {
+        let mut keys: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
+        while let Some((region, key)) = self.take_key(now) {
+            keys.entry(region).or_default().push(key);
+        }
+        let mut due = BTreeMap::from_iter(keys.into_iter().map(|(region, keys)| (region, Due::Keys(keys))));
+        for (id, region) in &mut self.0.lock().regions {
+            if region.horizon.has_passed(now) {
+                region.horizon = Expiry::NEVER;
+                due.insert(*id, Due::All);
+            }
+        }
+        due
+    }
+
+    /// Takes one key at a time, so that appliers do not wait for the lock.
+    fn take_key(&self, now: WallTime) -> Option<(RegionId, Bytes)> {
+        let mut state = self.0.lock();
+        let (_, region, key) = state.by_time.first().filter(|(time, ..)| time.has_passed(now))?.clone();
+        state.unlist(region, &key);
+        Some((region, key))
+    }
+}
+
+impl State {
+    fn lower_horizon(&mut self, region: RegionId, time: Expiry) {
+        let horizon = &mut self.regions.entry(region).or_default().horizon;
+        *horizon = time.min(*horizon);
+    }
+
+    fn unlist(&mut self, region: RegionId, key: &[u8]) {
+        if let Some((key, time)) = self.regions.get_mut(&region).and_then(|it| it.listed.remove_entry(key)) {
+            self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
+            self.by_time.remove(&(time, region, key));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_list_keeps_the_earliest_keys_and_leaves_the_others_to_a_search() {
+        let (expiries, region) = (Expiries::default(), RegionId(1));
+        let key = |byte: u8| Bytes::from(vec![byte; BYTES_MAX / 3]);
+        for (byte, ms) in [(3, 30), (1, 50), (1, 10), (1, 60), (2, 20)] {
+            expiries.list(region, &key(byte), Expiry::from_ms(ms));
+        }
+        let due = |ms| expiries.take_due(WallTime(ms)).remove(&region);
+        assert!(due(9).is_none());
+        assert!(due(29) == Some(Due::Keys(vec![key(1), key(2)])));
+        assert!(due(30) == Some(Due::All));
+        assert!(due(99).is_none());
+        assert_eq!(expiries.0.lock().bytes, 0);
     }
 }

@@ -145,7 +145,7 @@ pub struct Loaded {
     /// From the first to the last key of its raw puts and deletes that feeds report.
     pub raw_range: Option<Range>,
     /// The earliest expiry of its transactional puts.
-    pub expires_at: Option<u64>,
+    pub expires_at: base::expiry::Expiry,
 }
 
 /// Why a pinned file was not loaded, or only in part.
@@ -205,7 +205,7 @@ pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engi
                 loaded.keys += 1;
                 loaded.bytes += (key.len() + value.len()) as u64;
                 if cf == Cf::Write {
-                    loaded.expires_at = expiries::earliest(loaded.expires_at, expiries::of_record(value));
+                    loaded.expires_at = loaded.expires_at.min(expiries::of_record(value));
                 }
             });
             engine.ingest(cf, &mut pairs)?;

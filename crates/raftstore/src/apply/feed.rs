@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use base::expiry::Expiry;
 use base::{RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, breaks, claims, expiries, journal, region_range};
@@ -27,6 +28,13 @@ pub(super) struct FeedRecords {
     events: Vec<RangeEvent>,
 }
 
+/// The [`expiries`] of a batch.
+#[derive(Default)]
+pub(super) struct Expiring {
+    horizon: Expiry,
+    keys: Vec<(Bytes, Expiry)>,
+}
+
 impl Applier {
     /// Reads the region's state from the engine.
     pub(crate) fn load_feed_state(&mut self) -> Result<()> {
@@ -37,25 +45,46 @@ impl Applier {
         Ok(())
     }
 
-    /// Records in the batch that the region has a put with this expiry.
-    pub(super) fn note_expiry(&mut self, expires_at: u64) {
+    /// Notes the expiry of a commit record in the batch, if it has one.
+    pub(super) fn note_record(&mut self, versioned_key: &Bytes, record: &[u8]) {
+        let expires_at = expiries::of_record(record);
+        if expires_at.is_some() {
+            self.set_has_expiries();
+            let key = versioned_key.slice(..versioned_key.len().saturating_sub(size_of::<Ts>()));
+            self.expiring.keys.push((key, expires_at));
+        }
+    }
+
+    /// Notes the earliest expiry of ingested files.
+    pub(super) fn note_ingested_expiry(&mut self, expires_at: Expiry) {
+        if expires_at.is_some() {
+            self.set_has_expiries();
+            self.expiring.horizon = self.expiring.horizon.min(expires_at);
+        }
+    }
+
+    fn set_has_expiries(&mut self) {
         if !self.feed_state.has_expiries() {
             self.change_feed_state(FeedState::set_has_expiries);
         }
-        self.expires_at = expiries::earliest(self.expires_at, Some(expires_at));
     }
 
     /// Makes the sweep search the region after the next batch, if it can have expired keys.
     fn forget_expiries(&mut self) {
         if self.feed_state.has_expiries() {
-            self.expires_at = Some(expiries::UNKNOWN);
+            self.expiring.horizon = expiries::UNKNOWN;
         }
     }
 
     /// Publishes the expiries of the batch that has just been written.
     pub(super) fn notify_sweep(&mut self) {
-        if let Some(expires_at) = self.expires_at.take() {
-            self.registry.tap().expiries().note(self.region_id(), expires_at);
+        let Expiring { horizon, keys } = std::mem::take(&mut self.expiring);
+        let expiries = self.registry.tap().expiries();
+        if horizon.is_some() {
+            expiries.lower_horizon(self.region_id(), horizon);
+        }
+        for (key, expires_at) in keys {
+            expiries.list(self.region_id(), &key, expires_at);
         }
     }
 

@@ -50,9 +50,7 @@ impl Applier {
             Ok((files, records)) => {
                 self.put_bytes += files.iter().map(|file| file.bytes).sum::<u64>();
                 self.put_keys += files.iter().map(|file| file.keys).sum::<u64>();
-                if let Some(expires_at) = files.iter().filter_map(|file| file.expires_at).min() {
-                    self.note_expiry(expires_at);
-                }
+                self.note_ingested_expiry(files.iter().map(|file| file.expires_at).min().unwrap_or_default());
                 self.put_feed_records(records);
                 self.put_feed_records(self.raw_ingestion_records(&files, ts));
             }

@@ -1,10 +1,9 @@
 //! Deletes the expired keys of the regions that this store leads. Reads already ignore them. The deletes let watches see the
 //! expiry, and let GC free the space.
 //!
-//! Each round searches the regions that [`expiries`] reports, one slice at a time. The expired keys of a slice are deleted by an
-//! ordinary 1PC transaction of [`Op::Expire`], which checks each key again under its latch. So a key that was written meanwhile
-//! stays. So does a locked one, unless its lock is abandoned and can be resolved.
-//! The next round searches the region again if this one found an expired key or failed.
+//! Each round reads the keys and regions that [`expiries`] reports, one slice at a time. The expired keys of a slice are deleted
+//! by an ordinary 1PC transaction of [`Op::Expire`], which checks each key again under its latch. So a key that was written
+//! meanwhile stays. So does a locked one, unless its lock is abandoned and can be resolved. The next round reads those again.
 //!
 //! The keys of a standby or of an unfinished restore are left alone. A standby gets its deletes from its source, and a restore
 //! compares its keys with the backup.
@@ -17,9 +16,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::expiry::Ttl;
-use base::{Ts, runtime};
+use base::{ClusterLevel, Ts, runtime};
 use bytes::Bytes;
-use engine::kv::{self, Tap, expiries};
+use engine::kv::expiries::{self, Due};
+use engine::kv::{self, Tap};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use proto::kvrpcpb::LockInfo;
@@ -55,6 +55,9 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Releases a lock if its transaction has ended or has expired at the timestamp.
 pub type ResolveLock = Arc<dyn Fn(LockInfo, Ts) -> BoxFuture<'static, ()> + Send + Sync>;
 
+/// Encoded keys in order, or `None` for all keys of a region.
+type Selection = Option<Arc<[Bytes]>>;
+
 /// The sweep of one store.
 pub struct Sweep {
     pub txn: Arc<Txn>,
@@ -69,53 +72,81 @@ impl Sweep {
         loop {
             runtime::sleep(next_round.since(runtime::now())).await;
             next_round = runtime::now() + interval;
-            let due = self.tap.expiries().due(self.txn.expiry_time(runtime::now()));
-            if !due.is_empty() {
-                let led = source.regions().into_iter().map(|led| led.ctx);
-                let regions = Vec::from_iter(led.filter(|ctx| due.contains(&ctx.region)));
-                self.round(regions).await;
-            }
+            self.round(|| source.regions().into_iter().map(|led| led.ctx).collect()).await;
         }
     }
 
-    async fn round(&self, regions: Vec<kv::Context>) {
-        let queue = Mutex::new(regions);
+    /// `led` returns the regions that this store leads.
+    async fn round(&self, led: impl FnOnce() -> Vec<kv::Context>) {
+        let mut due = self.tap.expiries().take_due(self.txn.expiry_time(runtime::now()));
+        if due.is_empty() {
+            return;
+        }
+        let queue = Mutex::new(Vec::from_iter(
+            led().into_iter().filter_map(|ctx| Some((due.remove(&ctx.region)?, ctx))),
+        ));
+        // A follower stops listing keys, and searches its region once it leads.
+        for region in due.into_keys() {
+            self.tap.expiries().lower_horizon(region, expiries::UNKNOWN);
+        }
         let workers = Vec::from_iter((0..CONCURRENCY).map(|_| self.drain(&queue)));
         join_all(workers).await;
     }
 
-    async fn drain(&self, queue: &Mutex<Vec<kv::Context>>) {
+    async fn drain(&self, queue: &Mutex<Vec<(Due, kv::Context)>>) {
         loop {
-            let Some(ctx) = queue.lock().pop() else { return };
-            self.tap.expiries().remove(ctx.region);
-            let earliest = self.sweep_region(&ctx).await.unwrap_or_else(|error| {
+            let Some((due, ctx)) = queue.lock().pop() else { return };
+            let keys: Selection = match due {
+                Due::All => None,
+                Due::Keys(keys) => Some(BTreeSet::from_iter(keys).into_iter().collect()),
+            };
+            if let Err(error) = self.sweep_region(&ctx, &keys).await {
                 debug!(region_id = ctx.region.0, error = %base::log::chain(&error), "sweep of expired keys failed");
-                Some(expiries::UNKNOWN)
-            });
-            if let Some(expires_at) = earliest {
-                self.tap.expiries().note(ctx.region, expires_at);
+                let noted = self.tap.expiries();
+                match keys {
+                    None => noted.lower_horizon(ctx.region, expiries::UNKNOWN),
+                    Some(keys) => keys.iter().for_each(|key| noted.list(ctx.region, key, expiries::UNKNOWN)),
+                }
             }
         }
     }
 
-    /// Returns the earliest expiry that it has seen, including those of the deleted keys.
-    async fn sweep_region(&self, ctx: &kv::Context) -> Result<Option<u64>> {
-        let (mut earliest, mut next) = (None, Some(Bytes::new()));
+    async fn sweep_region(&self, ctx: &kv::Context, keys: &Selection) -> Result<()> {
+        let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let call = internal_call(ctx.clone(), runtime::now() + SLICE_TIMEOUT);
-            let snapshot = self.txn.snapshot(&call).await?;
-            let now = self.txn.expiry_time(call.now);
-            let slice = run_blocking_read(move || Ok(ExpiredSlice::read(&*snapshot, from, now)?)).await?;
+            let slice = self.read_slice(&call, keys.clone(), from).await?;
             if !slice.expired.is_empty() {
                 FOUND.inc_by(slice.expired.len() as u64);
                 let start_ts = (self.txn.timestamps)(call.deadline).await;
                 let start_ts = start_ts.ok_or_else(|| region(NO_TIMESTAMP))?;
                 self.resolve_abandoned_locks(&call, &slice.expired, start_ts).await?;
+                let found = slice.expired.iter().map(|(key, _)| key.encoded().clone()).collect();
                 self.delete(&call, slice.expired, start_ts).await?;
+                for (left, _) in self.read_slice(&call, Some(found), Bytes::new()).await?.expired {
+                    self.tap.expiries().list(ctx.region, left.encoded(), expiries::UNKNOWN);
+                }
             }
-            (earliest, next) = (expiries::earliest(earliest, slice.earliest), slice.next);
+            next = slice.next;
         }
-        Ok(earliest)
+        Ok(())
+    }
+
+    /// Also lists the keys of the slice that expire later.
+    async fn read_slice(&self, call: &Call, keys: Selection, from: Bytes) -> Result<ExpiredSlice> {
+        let snapshot = self.txn.snapshot(call).await?;
+        let (now, tap, region) = (self.txn.expiry_time(call.now), self.tap.clone(), call.ctx.region);
+        run_blocking_read(move || {
+            let slice = match keys {
+                None => ExpiredSlice::read(&*snapshot, from, now)?,
+                Some(keys) => ExpiredSlice::read_keys(&*snapshot, &keys, from, now)?,
+            };
+            for (key, expires_at) in &slice.later {
+                tap.expiries().list(region, key.encoded(), *expires_at);
+            }
+            Ok(slice)
+        })
+        .await
     }
 
     /// Resolves the expired locks on the sorted `keys`. No client may ever read those keys again.
@@ -136,10 +167,12 @@ impl Sweep {
 
     /// `expired` must not be empty.
     async fn delete(&self, call: &Call, expired: Vec<(Key, Ts)>, start_ts: Ts) -> Result<()> {
+        let is_marked = self.txn.cluster_level() >= ClusterLevel::V0_5;
         let mutation = |(key, commit_ts)| Mutation {
             key,
-            op: Op::Expire(commit_ts),
+            op: Op::Expire { commit_ts, is_marked },
             ttl: Ttl::Never,
+            read_ts: Ts(0),
             assertion: Assertion::None,
             check: PessimisticCheck::Skip,
             expected_for_update_ts: None,

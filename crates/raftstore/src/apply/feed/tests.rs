@@ -236,8 +236,8 @@ fn the_sweep_learns_of_expiries_and_searches_again_after_a_restart_or_a_promotio
         registry
             .tap()
             .expiries()
-            .due(base::WallTime(seconds * 1000))
-            .contains(&REGION)
+            .take_due(base::WallTime(seconds * 1000))
+            .contains_key(&REGION)
     };
     let commit = |fixture: &mut Fixture, fields: &[u8]| {
         let put = Modify::Put {
@@ -254,10 +254,8 @@ fn the_sweep_learns_of_expiries_and_searches_again_after_a_restart_or_a_promotio
 
     commit(&mut fixture, b"e\0\0\0\0\0\0\0\x09");
     assert_eq!([8, 9].map(is_due), [false, true]);
-    registry.tap().expiries().remove(REGION);
     fixture.applier.load_feed_state().expect("memory");
     assert!(is_due(1));
-    registry.tap().expiries().remove(REGION);
     fixture.update_breaks(Action::Unfence, 20, 21);
     assert!(is_due(1));
 }

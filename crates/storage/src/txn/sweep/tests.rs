@@ -4,6 +4,7 @@ use std::future::ready;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use base::clock_map::{Jump, JumpCause};
+use base::expiry::Expiry;
 use base::{ClockMap, ClusterLevel, RegionId, SharedLevel, WallTime};
 use engine::Batch;
 use engine::kv::{FeedState, MemKv, memory};
@@ -27,6 +28,10 @@ struct Store {
 
 fn call() -> Call {
     tests::call(Duration::from_secs(20))
+}
+
+fn until(second: u64) -> Ttl {
+    Expiry::from_seconds(second).into()
 }
 
 impl Store {
@@ -87,17 +92,25 @@ impl Store {
     /// Returns the expiry of `key` if it exists at `ts`.
     async fn get(&self, key: &'static str, ts: Ts) -> Option<u64> {
         let found = self.txn.get(&call(), key.into(), ReadOptions::snapshot(ts)).await;
-        found.expect("no locks").map(|found| found.expires_at)
+        found.expect("no locks").map(|found| found.expires_at.seconds())
     }
 
     async fn records(&self, key: &'static str) -> usize {
         self.txn.history(&call(), key.into()).await.expect("memory").writes.len()
     }
 
-    /// Runs a round, and returns whether the region is due again at `second`.
-    async fn sweep(&self, second: u64) -> bool {
-        self.sweep.round(vec![memory::context(1)]).await;
-        self.sweep.tap.expiries().due(WallTime(second * 1000)).contains(&REGION)
+    /// Searches the whole region, as after a start.
+    async fn search(&self) {
+        self.sweep.tap.expiries().lower_horizon(REGION, expiries::UNKNOWN);
+        self.round().await;
+    }
+
+    async fn round(&self) {
+        self.sweep.round(|| vec![memory::context(1)]).await;
+    }
+
+    fn take_due(&self, second: u64) -> Option<Due> {
+        self.sweep.tap.expiries().take_due(WallTime(second * 1000)).remove(&REGION)
     }
 }
 
@@ -107,6 +120,11 @@ async fn a_ttl_waits_for_the_cluster_level() {
     let rejected = store.put("k", Ttl::For(1)).await;
     assert!(matches!(rejected, Err(Error::Level(_))), "{rejected:?}");
     assert_eq!(store.records("k").await, 0);
+    store.level.raise(ClusterLevel::V0_4);
+    let rejected = store.put("k", Ttl::Exactly(1)).await;
+    assert!(matches!(rejected, Err(Error::Level(_))), "{rejected:?}");
+    store.level.raise(ClusterLevel::V0_5);
+    store.put("k", Ttl::Exactly(1)).await.unwrap();
 }
 
 #[tokio::test]
@@ -122,7 +140,7 @@ async fn every_read_reports_the_expiry_and_obeys_it() {
             .txn
             .share_snapshot(&call(), [(&b"k"[..], options())].into_iter())
             .unwrap();
-        assert_eq!(shared.get(0).unwrap().0.map(|found| found.expires_at), expected);
+        assert_eq!(shared.get(0).unwrap().0.map(|found| found.expires_at.seconds()), expected);
         let scan = read::Scan {
             start: "a".into(),
             end: "z".into(),
@@ -146,7 +164,7 @@ async fn every_read_reports_the_expiry_and_obeys_it() {
 #[tokio::test]
 async fn a_get_of_the_latest_version_asks_pd_close_to_the_expiry() {
     let store = Store::upgraded().await;
-    store.put("k", Ttl::Until(1_009)).await.unwrap();
+    store.put("k", until(1_009)).await.unwrap();
     store.tso.store(Ts::compose(1_009_000, 0).0, SeqCst);
     assert_eq!(store.get("k", Ts::MAX).await, None);
 }
@@ -163,7 +181,8 @@ async fn a_recovery_of_pd_expires_nothing_early() {
     }]));
     store.advance_to(4_610).await;
     store.put("new", Ttl::For(600_000)).await.unwrap();
-    assert!(!store.sweep(1_599).await);
+    store.search().await;
+    assert_eq!(store.take_due(1_599), None);
     assert_eq!(store.get("old", store.timestamp()).await, Some(1_600));
     assert_eq!(store.get("new", Ts::MAX).await, Some(1_610));
 }
@@ -171,15 +190,20 @@ async fn a_recovery_of_pd_expires_nothing_early() {
 #[tokio::test]
 async fn a_round_deletes_the_expired_keys_once_and_learns_the_next_expiry() {
     let store = Store::upgraded().await;
-    for (key, ttl) in [("a", Ttl::Until(1_050)), ("b", Ttl::Until(2_000)), ("c", Ttl::Never)] {
+    for (key, ttl) in [("a", until(1_050)), ("b", until(2_000)), ("c", Ttl::Never)] {
         store.put(key, ttl).await.unwrap();
     }
     store.advance_to(1_100).await;
     store.kv.fail_next([kv::Error::StaleCommand]);
-    assert!(store.sweep(1).await, "a failed sweep is repeated");
-    assert!(store.sweep(1_100).await, "a key may have been locked");
-    assert!(!store.sweep(1_999).await);
-    assert!(store.sweep(2_000).await);
+    store.search().await;
+    assert_eq!(store.records("a").await, 1);
+    // The failed search is repeated.
+    store.round().await;
+    assert_eq!(store.take_due(1_999), None);
+    assert_eq!(
+        store.take_due(2_000),
+        Some(Due::Keys(vec![Key::from_user(b"b").encoded().clone()]))
+    );
     let records = [store.records("a").await, store.records("b").await, store.records("c").await];
     assert_eq!(records, [2, 1, 1]);
 }
@@ -189,7 +213,7 @@ async fn the_keys_of_a_standby_or_a_restore_are_not_swept() {
     for action in [Action::Fence, Action::OpenRestore] {
         let store = Store::upgraded().await;
         for key in ["a", "m", "z"] {
-            store.put(key, Ttl::Until(1)).await.unwrap();
+            store.put(key, until(1)).await.unwrap();
         }
         let claim = BreakUpdate {
             action: action.into(),
@@ -202,7 +226,13 @@ async fn the_keys_of_a_standby_or_a_restore_are_not_swept() {
         state.update(&claim, Ts(6));
         state.write(REGION, &mut batch);
         store.kv.engine().write(batch).unwrap();
-        store.sweep(1).await;
+        store.search().await;
+        store
+            .sweep
+            .tap
+            .expiries()
+            .list(REGION, Key::from_user(b"m").encoded(), expiries::UNKNOWN);
+        store.round().await;
         let records = [store.records("a").await, store.records("m").await, store.records("z").await];
         assert_eq!(records, [2, 1, 2], "{action:?}");
     }
@@ -211,12 +241,31 @@ async fn the_keys_of_a_standby_or_a_restore_are_not_swept() {
 #[tokio::test]
 async fn only_a_live_lock_keeps_an_expired_key() {
     let store = Store::upgraded().await;
-    store.put("k", Ttl::Until(1)).await.unwrap();
+    store.put("k", until(1)).await.unwrap();
     let prewrite = fixture::put("k", "never committed", store.timestamp());
     store.txn.run(&call(), Command::Prewrite(prewrite)).await.unwrap();
-    assert!(store.sweep(1).await);
+    store.search().await;
     assert_eq!(store.records("k").await, 1);
     store.advance_to(1_100).await;
-    store.sweep(1).await;
-    assert!(!store.sweep(1).await, "the key is deleted");
+    store.round().await;
+    assert_eq!(store.records("k").await, 3, "a rollback and a delete");
+    assert_eq!(store.take_due(1_100), None);
+}
+
+#[tokio::test]
+async fn a_round_reads_only_the_listed_keys_and_follows_their_renewals() {
+    let store = Store::upgraded().await;
+    store.put("renewed", until(1_050)).await.unwrap();
+    store.search().await;
+    // No applier lists these puts.
+    store.put("renewed", until(1_150)).await.unwrap();
+    store.put("unlisted", until(1)).await.unwrap();
+    for (second, records) in [(1_100, 2), (1_200, 3)] {
+        store.advance_to(second).await;
+        store.round().await;
+        assert_eq!(
+            [store.records("renewed").await, store.records("unlisted").await],
+            [records, 1]
+        );
+    }
 }
