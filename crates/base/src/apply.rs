@@ -15,6 +15,9 @@ pub enum Condition {
     Value(Bytes),
     /// The key exists, and its value was committed at this timestamp.
     CommitTs(Ts),
+    /// The key is a counter within this bound. An absent key counts as zero.
+    AtLeast(i64),
+    AtMost(i64),
 }
 
 /// A change of a counter. A counter is stored as a signed 64-bit integer in decimal digits, such as `-42`.
@@ -35,14 +38,26 @@ pub enum CounterError {
 }
 
 impl Condition {
-    /// `current` is the key's value and its commit timestamp. Only [`Condition::Value`] reads the value.
+    /// `current` is the key's value and its commit timestamp. The value may be left out unless [`Condition::reads_value`].
     pub fn holds(&self, current: Option<(&[u8], Ts)>) -> bool {
+        let counter = || current.map_or(Ok(0), |(value, _)| decode_counter(value));
         match self {
             Condition::Exists => current.is_some(),
             Condition::Absent => current.is_none(),
             Condition::Value(expected) => current.is_some_and(|(value, _)| *value == expected[..]),
             Condition::CommitTs(expected) => current.is_some_and(|(_, commit_ts)| commit_ts == *expected),
+            Condition::AtLeast(bound) => counter().is_ok_and(|counter| counter >= *bound),
+            Condition::AtMost(bound) => counter().is_ok_and(|counter| counter <= *bound),
         }
+    }
+
+    pub fn reads_value(&self) -> bool {
+        matches!(self, Condition::Value(_) | Condition::AtLeast(_) | Condition::AtMost(_))
+    }
+
+    /// Returns the size of the value that the condition contains.
+    pub fn value_bytes(&self) -> usize {
+        if let Condition::Value(value) = self { value.len() } else { 0 }
     }
 }
 
@@ -93,6 +108,23 @@ mod tests {
             assert_eq!(op.apply(current.map(str::as_bytes)), expected, "{op:?} on {current:?}");
         }
         assert_eq!(decode_counter(&encode_counter(i64::MIN)), Ok(i64::MIN));
+    }
+
+    #[test]
+    fn bounds_are_inclusive_and_an_absent_counter_is_zero() {
+        let cases = [
+            (None, [false, true]),
+            (Some("3"), [true, true]),
+            (Some("4"), [true, false]),
+            (Some("x"), [false, false]),
+        ];
+        for (value, expected) in cases {
+            let current = value.map(|value| (value.as_bytes(), Ts(5)));
+            assert_eq!(
+                [Condition::AtLeast(3), Condition::AtMost(3)].map(|bound| bound.holds(current)),
+                expected
+            );
+        }
     }
 
     #[test]

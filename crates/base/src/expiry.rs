@@ -7,7 +7,7 @@
 //!
 //! # Rule
 //!
-//! An expiry is a time in Unix seconds, and zero means never. [`ExpiryClock`] gives each timestamp a time: its physical part,
+//! An [`Expiry`] is a time in Unix milliseconds. [`ExpiryClock`] gives each timestamp a time: its physical part,
 //! less the lead that the [breaks](Jump::is_break) among the TSO's jumps have caused. A key is absent from its expiry on.
 //!
 //! # Why it is safe
@@ -20,7 +20,7 @@
 //!
 //! ```
 //! use base::clock_map::{ClockMap, Jump, JumpCause};
-//! use base::expiry::{ExpiryClock, Ttl, is_expired};
+//! use base::expiry::{ExpiryClock, Ttl};
 //! use base::{Ts, WallTime};
 //!
 //! let expires_at = Ttl::For(60_000).expires_at(WallTime(5_000));
@@ -31,28 +31,36 @@
 //!     time: WallTime(10_000),
 //!     cause: JumpCause::Recovery,
 //! }]));
-//! assert!(!is_expired(expires_at, clock.time_of(Ts::compose(3_610_000, 0))));
-//! assert!(is_expired(expires_at, clock.time_of(Ts::compose(3_670_000, 0))));
+//! assert!(!expires_at.has_passed(clock.time_of(Ts::compose(3_610_000, 0))));
+//! assert!(expires_at.has_passed(clock.time_of(Ts::compose(3_670_000, 0))));
 //! ```
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::clock_map::{Jump, STEP_CLOCK_MS, STEP_TS_MS};
-use crate::{ClockMap, Ts, WallTime};
+use crate::{ClockMap, ClusterLevel, Ts, WallTime};
 
 /// The limit of an expiry and of a TTL, which is more than 2,000 years.
 pub const SECONDS_MAX: u64 = 1 << 36;
+
+/// The time from which a put is absent. [`Expiry::NEVER`] is the default, and is later than any other.
+///
+/// A whole second is stored and sent in the forms of cluster level 4. Only an expiry with a fraction needs level 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Expiry(u64);
 
 /// How long a put is visible.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ttl {
     #[default]
     Never,
-    /// Milliseconds from the start of the transaction.
+    /// Milliseconds from the commit. The expiry is rounded up to a whole second.
     For(u64),
-    /// An expiry in Unix seconds, which may have passed.
-    Until(u64),
+    /// Milliseconds from the commit, without rounding.
+    Exactly(u64),
+    /// An expiry, which may have passed.
+    Until(Expiry),
 }
 
 /// Gives timestamps the times that expiries are compared with. The default has no jumps.
@@ -73,29 +81,125 @@ struct Shared {
     clock: RwLock<ExpiryClock>,
 }
 
-/// Returns true if a put with the expiry `expires_at` is absent at `now`.
-#[inline]
-pub fn is_expired(expires_at: u64, now: WallTime) -> bool {
-    expires_at != 0 && expires_at <= now.seconds()
+impl Expiry {
+    pub const NEVER: Expiry = Expiry(u64::MAX);
+
+    /// Converts Unix milliseconds, where zero means never.
+    #[inline]
+    pub const fn from_ms(ms: u64) -> Expiry {
+        if ms == 0 { Expiry::NEVER } else { Expiry(ms) }
+    }
+
+    /// Converts Unix seconds, where zero means never.
+    #[inline]
+    pub const fn from_seconds(seconds: u64) -> Expiry {
+        Expiry::from_ms(seconds.saturating_mul(1000))
+    }
+
+    /// The inverse of [`Expiry::to_wire`].
+    pub fn from_wire(seconds: u64, ms: u64) -> Expiry {
+        Expiry::from_seconds(seconds).min(Expiry::from_ms(ms))
+    }
+
+    /// Returns the fields of a response: [`Expiry::seconds`], and the milliseconds if that has rounded them, or else zero.
+    #[inline]
+    pub fn to_wire(self) -> (u64, u64) {
+        (self.seconds(), if self.has_fraction() { self.0 } else { 0 })
+    }
+
+    #[inline]
+    pub fn ms(self) -> Option<u64> {
+        self.is_some().then_some(self.0)
+    }
+
+    /// Returns Unix seconds, rounded up. Zero means never.
+    #[inline]
+    pub fn seconds(self) -> u64 {
+        self.ms().map_or(0, |ms| ms.div_ceil(1000))
+    }
+
+    #[inline]
+    pub fn is_some(self) -> bool {
+        self.0 != Expiry::NEVER.0
+    }
+
+    /// Returns true for a time between two whole seconds.
+    #[inline]
+    pub fn has_fraction(self) -> bool {
+        self.is_some() && !self.0.is_multiple_of(1000)
+    }
+
+    /// Returns true if the put is absent at `now`.
+    #[inline]
+    pub fn has_passed(self, now: WallTime) -> bool {
+        self.0 <= now.0 && self.is_some()
+    }
+}
+
+impl Default for Expiry {
+    fn default() -> Expiry {
+        Expiry::NEVER
+    }
+}
+
+impl From<Expiry> for Ttl {
+    fn from(expiry: Expiry) -> Ttl {
+        if expiry.is_some() { Ttl::Until(expiry) } else { Ttl::Never }
+    }
 }
 
 impl Ttl {
-    /// Converts the two fields of a request, where zero means absent. Returns `None` if both are set or one is too large.
-    pub fn from_wire(ttl_ms: u64, expires_at: u64) -> Option<Ttl> {
-        match (ttl_ms, expires_at) {
-            (0, 0) => Some(Ttl::Never),
-            (_, 0) => (ttl_ms / 1000 <= SECONDS_MAX).then_some(Ttl::For(ttl_ms)),
-            (0, _) => (expires_at <= SECONDS_MAX).then_some(Ttl::Until(expires_at)),
-            _ => None,
+    /// Converts the fields of a request, where zero means absent. `expires_at` is in milliseconds if `is_exact`, and otherwise in
+    /// seconds. Returns `None` if both numbers are set or one is too large.
+    pub fn from_wire(ttl_ms: u64, expires_at: u64, is_exact: bool) -> Option<Ttl> {
+        let (ttl, seconds) = match (ttl_ms, expires_at, is_exact) {
+            (0, 0, _) => (Ttl::Never, 0),
+            (_, 0, false) => (Ttl::For(ttl_ms), ttl_ms / 1000),
+            (_, 0, true) => (Ttl::Exactly(ttl_ms), ttl_ms / 1000),
+            (0, _, false) => (Ttl::Until(Expiry::from_seconds(expires_at)), expires_at),
+            (0, _, true) => (Ttl::Until(Expiry::from_ms(expires_at)), expires_at.div_ceil(1000)),
+            _ => return None,
+        };
+        (seconds <= SECONDS_MAX).then_some(ttl)
+    }
+
+    /// The inverse of [`Ttl::from_wire`].
+    pub fn to_wire(self) -> (u64, u64, bool) {
+        match self {
+            Ttl::Never => (0, 0, false),
+            Ttl::For(ms) => (ms, 0, false),
+            Ttl::Exactly(ms) => (ms, 0, true),
+            Ttl::Until(expiry) if expiry.has_fraction() => (0, expiry.0, true),
+            Ttl::Until(expiry) => (0, expiry.seconds(), false),
         }
     }
 
-    /// Returns the expiry of a put whose transaction started at `start`. It is rounded up, so that no key expires early.
-    pub fn expires_at(self, start: WallTime) -> u64 {
+    /// Returns the cluster level that a put with this TTL needs, and its name for [`ClusterLevel::require`].
+    pub fn requirement(self) -> (ClusterLevel, &'static str) {
+        match self.to_wire() {
+            (0, 0, _) => (ClusterLevel::V0_3, "a put"),
+            (_, _, false) => (ClusterLevel::V0_4, "a TTL on a transactional key"),
+            (_, _, true) => (ClusterLevel::V0_5, "a TTL in milliseconds"),
+        }
+    }
+
+    /// Returns the expiry of a put that commits at `time`.
+    pub fn expires_at(self, time: WallTime) -> Expiry {
+        let after = |ms| time.0.saturating_add(ms).min(SECONDS_MAX * 1000);
         match self {
-            Ttl::Never => 0,
-            Ttl::For(ms) => start.0.saturating_add(ms).div_ceil(1000).min(SECONDS_MAX),
-            Ttl::Until(seconds) => seconds,
+            Ttl::Never => Expiry::NEVER,
+            Ttl::For(ms) => Expiry::from_seconds(after(ms).div_ceil(1000)),
+            Ttl::Exactly(ms) => Expiry::from_ms(after(ms)),
+            Ttl::Until(expiry) => expiry,
+        }
+    }
+
+    /// Returns the expiry, unless it depends on the time of the commit.
+    pub fn fixed(self) -> Option<Expiry> {
+        match self {
+            Ttl::Never => Some(Expiry::NEVER),
+            Ttl::Until(expiry) => Some(expiry),
+            Ttl::For(_) | Ttl::Exactly(_) => None,
         }
     }
 }
@@ -143,6 +247,20 @@ impl SharedExpiryClock {
         }
         self.0.clock.read().unwrap_or_else(PoisonError::into_inner).time_of(ts)
     }
+
+    /// Returns the last timestamp at which `expiry` has not passed.
+    pub fn last_ts_before(&self, expiry: Expiry) -> Ts {
+        let (mut first, mut end) = (0_u64, Ts::MAX.physical_ms());
+        while first < end {
+            let middle = first.midpoint(end);
+            if expiry.has_passed(self.time_of(Ts::compose(middle, 0))) {
+                end = middle;
+            } else {
+                first = middle + 1;
+            }
+        }
+        Ts(Ts::compose(first, 0).0.saturating_sub(1))
+    }
 }
 
 #[cfg(test)]
@@ -188,11 +306,36 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_is_validated_and_rounded_up() {
-        let expiry = |ttl_ms, expires_at| Some(Ttl::from_wire(ttl_ms, expires_at)?.expires_at(WallTime(5_000)));
-        let valid = [expiry(0, 0), expiry(1, 0), expiry(2_000, 0), expiry(0, 3)];
-        assert_eq!(valid, [0, 6, 7, 3].map(Some));
-        assert_eq!([expiry(1, 1), expiry(u64::MAX, 0), expiry(0, u64::MAX)], [None; 3]);
-        assert!(is_expired(7, WallTime(7_000)) && !is_expired(7, WallTime(6_999)) && !is_expired(0, WallTime(7_000)));
+    fn the_last_timestamp_of_a_value_follows_a_recovery() {
+        let clock = SharedExpiryClock::default();
+        clock.follow(&ClockMap::new([jump(JumpCause::Recovery, [10, 70, 10])]));
+        for (expiry, ts) in [(5, 5), (18, 77), (600, 600)] {
+            let last = clock.last_ts_before(Expiry::from_ms(expiry * MINUTE));
+            assert_eq!(last.0 + 1, Ts::compose(ts * MINUTE, 0).0);
+        }
+    }
+
+    #[test]
+    fn a_ttl_is_validated_and_rounded_up_unless_it_is_exact() {
+        for (fields, expected_ms) in [
+            ((0, 0, false), None),
+            ((1, 0, false), Some(6_000)),
+            ((2_000, 0, false), Some(7_000)),
+            ((0, 3, false), Some(3_000)),
+            ((1, 0, true), Some(5_001)),
+            ((0, 3, true), Some(3)),
+        ] {
+            let ttl = Ttl::from_wire(fields.0, fields.1, fields.2).expect("valid");
+            assert_eq!((ttl.to_wire(), ttl.expires_at(WallTime(5_000)).ms()), (fields, expected_ms));
+        }
+        for (ttl_ms, expires_at) in [(1, 1), (u64::MAX, 0), (0, u64::MAX)] {
+            assert_eq!(
+                [false, true].map(|is_exact| Ttl::from_wire(ttl_ms, expires_at, is_exact)),
+                [None; 2]
+            );
+        }
+        let expiry = Expiry::from_ms(6_500);
+        assert_eq!([6_499, 6_500].map(|now| expiry.has_passed(WallTime(now))), [false, true]);
+        assert_eq!((expiry.to_wire(), Expiry::from_wire(7, 6_500)), ((7, 6_500), expiry));
     }
 }

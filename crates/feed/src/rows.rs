@@ -36,10 +36,13 @@ pub fn of_commit(snapshot: &dyn RegionSnapshot, key: &Key, commit_ts: Ts, write:
             .ok_or_else(|| corrupt("value"))?,
         short => short.clone().unwrap_or_default(),
     };
+    let (expire_ts_unix_secs, expire_ts_unix_ms) = write.expires_at.to_wire();
     Ok(Row {
         start_ts: write.start_ts.0,
         txn_source: write.txn_source,
-        expire_ts_unix_secs: write.expires_at,
+        expire_ts_unix_secs,
+        expire_ts_unix_ms,
+        is_expiry: write.is_expiry,
         key: key.user()?,
         value: Bytes::copy_from_slice(&value),
         ..committed(if is_put { OpType::Put } else { OpType::Delete }, commit_ts)

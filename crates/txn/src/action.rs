@@ -5,6 +5,7 @@
 
 mod apply;
 mod commit;
+mod expiry;
 mod gc;
 mod lock;
 mod prewrite;
@@ -108,6 +109,8 @@ struct Action<'a> {
     memory: Vec<(Key, Option<Lock>)>,
     /// The timestamp of the newest record, or zero, for each key whose records this action has read.
     newest_record_ts: BTreeMap<Key, Ts>,
+    /// For a prewrite: see [`Prewritten::commit_ts_limit`](crate::command::Prewritten::commit_ts_limit).
+    commit_ts_limit: Option<(Ts, Key)>,
     guard: Option<Guard>,
     followers: Vec<Result<Output>>,
     released: Vec<Released>,
@@ -132,6 +135,7 @@ impl<'a> Action<'a> {
             changes: Vec::new(),
             memory: Vec::new(),
             newest_record_ts: BTreeMap::new(),
+            commit_ts_limit: None,
             guard: None,
             followers: Vec::new(),
             released: Vec::new(),
@@ -165,7 +169,8 @@ impl<'a> Action<'a> {
                 start_ts,
                 advise_ttl_ms,
                 min_commit_ts,
-            } => self.heart_beat(primary, *start_ts, *advise_ttl_ms, *min_commit_ts),
+                stops_pushes,
+            } => self.heart_beat(primary, *start_ts, *advise_ttl_ms, *min_commit_ts, *stops_pushes),
             Command::CheckTxnStatus(check) => self.check_txn_status(check),
             Command::CheckSecondaryLocks { keys, start_ts } => self.check_secondary_locks(keys, *start_ts),
             Command::ResolveLock(ResolveLock::Lite {

@@ -2,11 +2,12 @@
 //!
 //! `action::apply` evaluates them. `scheduler::group` collects those that wait for one key, and gets their timestamps.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use base::Ts;
 use base::apply::{Condition, CounterError, CounterOp};
-use base::expiry::Ttl;
+use base::expiry::{Expiry, Ttl};
 use bytes::Bytes;
 use proto::ferrite_raft::Cause;
 
@@ -37,6 +38,8 @@ pub struct Batch {
     pub updates: Vec<Update>,
     /// See [`Prewrite::txn_source`](crate::command::Prewrite::txn_source).
     pub txn_source: u64,
+    /// The commit timestamps that the keys allow which the batch has prewritten elsewhere. With any other, it is rolled back.
+    pub commit_ts_range: RangeInclusive<Ts>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -50,8 +53,9 @@ pub struct Check {
 pub struct Update {
     pub key: Key,
     pub op: UpdateOp,
-    /// Of a put, or of a counter that does not exist yet.
     pub ttl: Ttl,
+    /// An existing key keeps its expiry instead of getting `ttl`. A counter does that in any case.
+    pub keeps_ttl: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -73,7 +77,7 @@ pub enum Verdict {
         error: Option<CounterError>,
         current: Option<Current>,
     },
-    /// A status check rolled the batch back before it ran.
+    /// A status check rolled the batch back before it ran, or it has missed [`Batch::commit_ts_range`].
     RolledBack,
     /// A break in history may have erased the record of an earlier attempt.
     Unknown { cause: Cause, at: Ts },
@@ -84,8 +88,7 @@ pub enum Verdict {
 pub struct Current {
     pub value: Bytes,
     pub commit_ts: Ts,
-    /// In Unix seconds, or zero.
-    pub expires_at: u64,
+    pub expires_at: Expiry,
 }
 
 impl Apply {
@@ -150,10 +153,7 @@ impl Apply {
     /// Returns the size of the values in the puts and checks.
     pub(crate) fn value_bytes(&self) -> usize {
         let checks = self.batches.iter().flat_map(|batch| &batch.checks);
-        let expected = checks.map(|check| match &check.condition {
-            Condition::Value(value) => value.len(),
-            Condition::Exists | Condition::Absent | Condition::CommitTs(_) => 0,
-        });
+        let expected = checks.map(|check| check.condition.value_bytes());
         let put = self.updates().map(|update| match &update.op {
             UpdateOp::Put(value) => value.len(),
             UpdateOp::Delete | UpdateOp::Counter(_) => 0,

@@ -46,6 +46,8 @@ pub enum Command {
         advise_ttl_ms: u64,
         /// Raises the lock's `min_commit_ts`, unless it is zero.
         min_commit_ts: Ts,
+        /// Sets [`Lock::stops_pushes`](crate::Lock::stops_pushes).
+        stops_pushes: bool,
     },
     CheckTxnStatus(CheckTxnStatus),
     /// Returns the status of the secondary keys of an async commit. Rolls back a key that is neither prewritten nor committed.
@@ -114,6 +116,21 @@ impl Command {
             Command::PessimisticLock(_) => true,
             _ => false,
         }
+    }
+
+    /// Whether the command removes garbage, or locks that keep GC from advancing. Only such commands run on a full disk. A client's
+    /// rollback does not, because each rejected prewrite would leave records.
+    pub fn serves_gc(&self) -> bool {
+        matches!(
+            self,
+            Command::Gc { .. }
+                | Command::Commit(_)
+                | Command::Cleanup { .. }
+                | Command::PessimisticRollback { .. }
+                | Command::CheckTxnStatus(_)
+                | Command::CheckSecondaryLocks { .. }
+                | Command::ResolveLock(_)
+        )
     }
 
     /// Whether the command starts new work. The others only end transactions or remove garbage, which a flashback or a write
@@ -240,7 +257,11 @@ pub enum Op {
     CheckNotExists,
     /// The sweep's delete of the put with this commit timestamp. It does nothing unless that put has expired, is still the newest
     /// version, and has no lock or conflicting record above it. So it never fails a prewrite.
-    Expire(Ts),
+    Expire {
+        commit_ts: Ts,
+        /// Whether the cluster level allows [`Write::is_expiry`](crate::Write::is_expiry).
+        is_marked: bool,
+    },
 }
 
 impl Op {
@@ -248,7 +269,7 @@ impl Op {
     pub fn value(&self) -> Option<&Bytes> {
         match self {
             Op::Put(value) | Op::Insert(value) => Some(value),
-            Op::Delete | Op::Lock | Op::CheckNotExists | Op::Expire(_) => None,
+            Op::Delete | Op::Lock | Op::CheckNotExists | Op::Expire { .. } => None,
         }
     }
 
@@ -263,6 +284,8 @@ pub struct Mutation {
     pub op: Op,
     /// Only a put or an insert has one, and only from cluster level 4 on.
     pub ttl: Ttl,
+    /// Unless this is zero, the transaction relies on the value that the key had then, and must commit before that expires.
+    pub read_ts: Ts,
     pub assertion: Assertion,
     pub check: PessimisticCheck,
     /// The pessimistic lock must have exactly this `for_update_ts`.
@@ -416,6 +439,8 @@ pub struct Prewritten {
     pub min_commit_ts: Ts,
     /// Not zero exactly when the transaction was committed with 1PC.
     pub one_phase_commit_ts: Ts,
+    /// The last timestamp at which the transaction may commit, and the key that then expires; see [`Mutation::read_ts`].
+    pub commit_ts_limit: Option<(Ts, Key)>,
 }
 
 /// The result of locking one key.
@@ -425,6 +450,8 @@ pub struct LockResult {
     pub value: Option<Bytes>,
     /// Valid only if the request asked for values or existence.
     pub exists: bool,
+    /// Whether the existing value will expire.
+    pub has_expiry: bool,
     /// If not zero, the lock was granted despite a record at this timestamp, above `for_update_ts`. `value` is as of that record.
     pub conflict_ts: Ts,
 }

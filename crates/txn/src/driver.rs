@@ -298,6 +298,7 @@ pub fn prewrite(start_ts: u64, users: &[&str]) -> Prewrite {
         op: Op::Put(format!("v{start_ts}").into()),
         assertion: Assertion::None,
         check: PessimisticCheck::Skip,
+        read_ts: Ts(0),
         expected_for_update_ts: None,
         ttl: Default::default(),
     };

@@ -2,9 +2,25 @@
 //! `docs/reference/formats.md` shows the layout.
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::error::{Error, Result};
+
+/// The tags of an expiry. They must stay the lowest of a record, because [`engine::kv::expiries`] reads them at a fixed offset.
+pub const EXPIRES_AT_MS: u8 = b'd';
+pub const EXPIRES_AT: u8 = b'e';
+
+/// Appends an expiry with its tag, if there is one.
+pub fn put_expiry(out: &mut Vec<u8>, expiry: Expiry) {
+    let (tag, number) = match expiry.to_wire() {
+        (0, _) => return,
+        (seconds, 0) => (EXPIRES_AT, seconds),
+        (_, ms) => (EXPIRES_AT_MS, ms),
+    };
+    out.push(tag);
+    put_u64(out, number);
+}
 
 /// Appends a varint: seven bits per byte, least significant first. Bit 7 is set if more bytes follow.
 pub fn put_number(out: &mut Vec<u8>, mut number: u64) {

@@ -33,6 +33,7 @@
 //! ```
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::Bytes;
 use engine::kv::{self, Modify, RegionSnapshot, view};
 use engine::{Cf, Cursor};
@@ -123,7 +124,7 @@ impl Flashback {
         let Some(current) = current.filter(is_changed) else {
             return Ok(Vec::new());
         };
-        let value_of = |(ts, write)| -> Result<Option<(Bytes, u64)>> {
+        let value_of = |(ts, write)| -> Result<Option<(Bytes, Expiry)>> {
             Ok(value_of_write(snapshot, key, ts, write)?.map(|found| (found.value, found.expires_at)))
         };
         let old = records.version(key, self.to_ts)?.map(value_of).transpose()?.flatten();
@@ -135,7 +136,7 @@ impl Flashback {
     }
 
     /// Returns the changes that a 1PC transaction would make to give `key` a value and an expiry, or to delete it.
-    fn write(&self, key: &Key, state: Option<(Bytes, u64)>) -> Vec<Modify> {
+    fn write(&self, key: &Key, state: Option<(Bytes, Expiry)>) -> Vec<Modify> {
         let (value, expires_at) = state.unzip();
         let put = |cf, ts, value| Modify::Put {
             cf,
@@ -144,7 +145,7 @@ impl Flashback {
         };
         let record = |kind, value| {
             let write = Write {
-                expires_at: expires_at.unwrap_or(0),
+                expires_at: expires_at.unwrap_or_default(),
                 ..Write::new(kind, self.start_ts, value)
             };
             put(Cf::Write, self.commit_ts, write.encode())

@@ -80,6 +80,8 @@ pub enum Event {
         safe_point: SafePoints,
         regions: Vec<LeaderRegion>,
     },
+    /// The regions that this store leads. Repeats the last round for those that it has missed or abandoned.
+    Resume { regions: Vec<LeaderRegion> },
     /// The response to [`Effects::submit`].
     Finished(Result<Output>),
     /// The timer event, due at [`Effects::wake_at`].
@@ -130,6 +132,18 @@ struct Round {
     failures: u32,
     /// The `due` of [`Clean`] for the scanned part of the first region.
     due: Ts,
+}
+
+impl Round {
+    fn new(safe_point: SafePoints, regions: VecDeque<LeaderRegion>) -> Round {
+        Round {
+            safe_point,
+            regions,
+            from: Bytes::new(),
+            failures: 0,
+            due: Ts::MAX,
+        }
+    }
 }
 
 enum State {
@@ -183,14 +197,13 @@ impl Worker {
         let state = std::mem::replace(&mut self.state, State::Idle);
         let (state, submit) = match (state, event) {
             (State::Idle, Event::SafePoint { safe_point, regions }) if safe_point.exceeds(&self.done) => {
-                let round = Round {
-                    regions: self.skip_clean_regions(safe_point.highest(), regions),
-                    safe_point,
-                    from: Bytes::new(),
-                    failures: 0,
-                    due: Ts::MAX,
-                };
-                self.submit(now, round)
+                let regions = self.skip_clean_regions(safe_point.highest(), regions);
+                self.submit(now, Round::new(safe_point, regions))
+            }
+            (State::Idle, Event::Resume { mut regions }) => {
+                let scanned_version = |led: &LeaderRegion| self.clean.get(&led.ctx.region).map(|clean| clean.version);
+                regions.retain(|led| scanned_version(led) != Some(led.ctx.epoch.version));
+                self.submit(now, Round::new(self.done.clone(), regions.into()))
             }
             (State::Busy { round, since }, Event::Finished(result)) => self.on_result(now, round, now.since(since), result),
             (State::Sleeping { round, until }, Event::Tick) if now >= until => self.submit(now, round),

@@ -43,5 +43,7 @@ base::injected_bugs! {
         BatchAppliedTwice = "batch-applied-twice",
         /// An atomic batch that fails leaves no record.
         FailedBatchForgotten = "failed-batch-forgotten",
+        /// A prewrite ignores the expiry of a value that its transaction has read.
+        CommitAfterExpiry = "commit-after-expiry",
     }
 }

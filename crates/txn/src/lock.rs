@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use base::Ts;
+use base::expiry::{Expiry, Ttl};
 use bytes::Bytes;
 
 use crate::error::Result;
-use crate::fields::{self, Fields};
+use crate::fields::{self, EXPIRES_AT, EXPIRES_AT_MS, Fields};
 use crate::key::Key;
 
 /// What the transaction will do with the key.
@@ -31,14 +32,16 @@ pub struct Lock {
     pub ttl_ms: u64,
     /// The value of a put, if it is short.
     pub short_value: Option<Bytes>,
-    /// When the value of a put [expires](base::expiry), or zero. The commit record inherits it.
-    pub expires_at: u64,
+    /// The commit converts this to the [expiry](base::expiry) of a put. It can be a duration only from cluster level 5 on.
+    pub value_ttl: Ttl,
     /// Zero in optimistic transactions.
     pub for_update_ts: Ts,
     /// The number of keys in the transaction, as reported by the client. Other clients choose how to resolve the lock by it.
     pub txn_size: u64,
     /// The transaction cannot commit below this timestamp. Zero if not set.
     pub min_commit_ts: Ts,
+    /// Readers wait instead of pushing `min_commit_ts`. Only from cluster level 5 on.
+    pub stops_pushes: bool,
     pub use_async_commit: bool,
     /// The user keys of the other locks. Only the primary lock of an async commit has them.
     pub secondaries: Vec<Bytes>,
@@ -63,10 +66,11 @@ impl Lock {
             start_ts,
             ttl_ms,
             short_value: None,
-            expires_at: 0,
+            value_ttl: Ttl::Never,
             for_update_ts: Ts(0),
             txn_size: 0,
             min_commit_ts: Ts(0),
+            stops_pushes: false,
             use_async_commit: false,
             secondaries: Vec::new(),
             locked_with_conflict: false,
@@ -121,9 +125,17 @@ impl Lock {
             fields::put_number(&mut out, self.secondaries.len() as u64);
             self.secondaries.iter().for_each(|key| fields::put_bytes(&mut out, key));
         }
-        if self.expires_at > 0 {
-            out.push(EXPIRES_AT);
-            fields::put_u64(&mut out, self.expires_at);
+        match self.value_ttl {
+            Ttl::Never => {}
+            Ttl::For(ms) => {
+                out.push(ROUNDED_TTL);
+                fields::put_number(&mut out, ms);
+            }
+            Ttl::Exactly(ms) => {
+                out.push(EXACT_TTL);
+                fields::put_number(&mut out, ms);
+            }
+            Ttl::Until(expiry) => fields::put_expiry(&mut out, expiry),
         }
         if self.for_update_ts.is_some() {
             out.push(FOR_UPDATE_TS);
@@ -136,6 +148,9 @@ impl Lock {
         if self.min_commit_ts.is_some() {
             out.push(MIN_COMMIT_TS);
             fields::put_ts(&mut out, self.min_commit_ts);
+        }
+        if self.stops_pushes {
+            out.push(STOPS_PUSHES);
         }
         if self.txn_size > 0 {
             out.push(TXN_SIZE);
@@ -180,10 +195,14 @@ impl Lock {
                     lock.use_async_commit = true;
                     lock.secondaries = fields.list(Fields::bytes)?;
                 }
-                EXPIRES_AT => lock.expires_at = fields.u64()?,
+                ROUNDED_TTL => lock.value_ttl = Ttl::For(fields.number()?),
+                EXACT_TTL => lock.value_ttl = Ttl::Exactly(fields.number()?),
+                EXPIRES_AT_MS => lock.value_ttl = Expiry::from_ms(fields.u64()?).into(),
+                EXPIRES_AT => lock.value_ttl = Expiry::from_seconds(fields.u64()?).into(),
                 FOR_UPDATE_TS => lock.for_update_ts = fields.ts()?,
                 GENERATION => lock.generation = fields.number()?,
                 MIN_COMMIT_TS => lock.min_commit_ts = fields.ts()?,
+                STOPS_PUSHES => lock.stops_pushes = true,
                 TXN_SIZE => lock.txn_size = fields.number()?,
                 TXN_SOURCE => lock.txn_source = fields.number()?,
                 SHORT_VALUE => lock.short_value = Some(fields.bytes()?),
@@ -197,10 +216,12 @@ impl Lock {
 }
 
 const ASYNC_COMMIT: u8 = b'a';
-const EXPIRES_AT: u8 = b'e';
+const ROUNDED_TTL: u8 = b'b';
+const EXACT_TTL: u8 = b'c';
 const FOR_UPDATE_TS: u8 = b'f';
 const GENERATION: u8 = b'g';
 const MIN_COMMIT_TS: u8 = b'm';
+const STOPS_PUSHES: u8 = b'n';
 const TXN_SIZE: u8 = b's';
 const TXN_SOURCE: u8 = b't';
 const SHORT_VALUE: u8 = b'v';
@@ -273,6 +294,7 @@ mod tests {
     /// Checks the encodings in `docs/reference/formats.md`. After any change, data from older versions must remain readable.
     #[test]
     fn golden_bytes() {
+        let expiring = |value_ttl| Lock { value_ttl, ..put() };
         let locks = [
             put(),
             Lock::new(LockKind::Delete, "pk".into(), Ts(5), 3000),
@@ -293,8 +315,12 @@ mod tests {
                 txn_source: 256,
                 ..put()
             },
+            expiring(Expiry::from_seconds(1 << 31).into()),
+            expiring(Ttl::For(3000)),
+            expiring(Ttl::Exactly(3000)),
+            expiring(Expiry::from_ms(1 << 41).into()),
             Lock {
-                expires_at: 1 << 31,
+                stops_pushes: true,
                 ..put()
             },
         ];

@@ -21,6 +21,7 @@ mod visibility;
 
 use std::collections::BTreeSet;
 
+use base::expiry::Expiry;
 use base::{Ts, WallTime};
 use bytes::Bytes;
 
@@ -91,6 +92,5 @@ pub struct Found {
     pub value: Bytes,
     /// Zero for a value that was read from a lock in `access_locks`, which has no commit record yet.
     pub commit_ts: Ts,
-    /// In Unix seconds. Zero means never.
-    pub expires_at: u64,
+    pub expires_at: Expiry,
 }

@@ -167,6 +167,7 @@ mod tests {
             start_ts: Ts(10),
             advise_ttl_ms: 0,
             min_commit_ts: Ts(50),
+            stops_pushes: false,
         });
         assert_eq!(safe_ts(&driver), Ts(49), "the primary lock binds the secondaries");
 
@@ -192,6 +193,7 @@ mod tests {
             start_ts: Ts(10),
             advise_ttl_ms: 0,
             min_commit_ts: Ts(50),
+            stops_pushes: false,
         });
         let resolved = ResolvedTs::of(&*driver.view(), Ts(100), &MinCommitTsCache::default());
         assert_eq!(resolved.expect("memory").safe_ts, Ts(9));

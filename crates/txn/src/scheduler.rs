@@ -265,8 +265,8 @@ pub struct Scheduler {
     versions: FastMap<RegionId, u64>,
     /// The requests that wait for other transactions' locks.
     waits: WaitQueues,
-    /// The optimistic transactions whose prewrite met a lock or a conflict.
-    contended: Recent<Ts, ()>,
+    /// The optimistic transactions whose prewrite met a lock or a conflict, and whether that prewrite had the primary key.
+    contended: Recent<Ts, bool>,
     /// The expired locks that were reported without a wait, by the `start_ts` of waiter and holder and the hash of the key.
     reported_expired: Recent<(Ts, Ts, u64), ()>,
     /// The number of commands that wait for admission.

@@ -1,12 +1,12 @@
 //! [`Write`]: a commit or rollback record. It is stored in the write column family, at `commit_ts` for a commit and at `start_ts`
 //! for a rollback.
 
-use base::expiry::is_expired;
+use base::expiry::Expiry;
 use base::{Ts, WallTime};
 use bytes::Bytes;
 
 use crate::error::Result;
-use crate::fields::{self, Fields};
+use crate::fields::{self, EXPIRES_AT, EXPIRES_AT_MS, Fields};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteKind {
@@ -36,8 +36,10 @@ pub struct Write {
     pub protected: bool,
     /// See [`Prewrite::txn_source`](crate::command::Prewrite::txn_source). Zero in a rollback record.
     pub txn_source: u64,
-    /// When a put [expires](base::expiry), or zero. It must be zero below cluster level 4.
-    pub expires_at: u64,
+    /// Only a put has one, and only from cluster level 4 on.
+    pub expires_at: Expiry,
+    /// Marks the sweep's delete of an expired value, from cluster level 5 on.
+    pub is_expiry: bool,
 }
 
 impl Write {
@@ -50,7 +52,8 @@ impl Write {
             overlapped_rollback: false,
             protected: false,
             txn_source: 0,
-            expires_at: 0,
+            expires_at: Expiry::NEVER,
+            is_expiry: false,
         }
     }
 
@@ -68,7 +71,7 @@ impl Write {
 
     /// Returns true for a put that has not expired at `now`.
     pub fn is_live(&self, now: WallTime) -> bool {
-        self.kind == WriteKind::Put && !is_expired(self.expires_at, now)
+        self.kind == WriteKind::Put && !self.expires_at.has_passed(now)
     }
 
     pub fn is_rollback(&self) -> bool {
@@ -82,14 +85,11 @@ impl Write {
 
     /// Encodes the record for storage.
     pub fn encode(&self) -> Bytes {
-        let expiry_bytes = if self.expires_at > 0 { 9 } else { 0 };
+        let expiry_bytes = if self.expires_at.is_some() { 9 } else { 0 };
         let mut out = Vec::with_capacity(13 + expiry_bytes + self.short_value.as_ref().map_or(0, Bytes::len));
         out.push(self.kind.byte());
         fields::put_ts(&mut out, self.start_ts);
-        if self.expires_at > 0 {
-            out.push(EXPIRES_AT);
-            fields::put_u64(&mut out, self.expires_at);
-        }
+        fields::put_expiry(&mut out, self.expires_at);
         if let Some(ts) = self.last_version {
             out.push(LAST_VERSION);
             fields::put_ts(&mut out, ts);
@@ -108,6 +108,9 @@ impl Write {
             out.push(SHORT_VALUE);
             fields::put_bytes(&mut out, value);
         }
+        if self.is_expiry {
+            out.push(IS_EXPIRY);
+        }
         out.into()
     }
 
@@ -118,12 +121,14 @@ impl Write {
         let mut write = Write::new(kind, fields.ts()?, None);
         while let Some(tag) = fields.tag()? {
             match tag {
-                EXPIRES_AT => write.expires_at = fields.u64()?,
+                EXPIRES_AT_MS => write.expires_at = Expiry::from_ms(fields.u64()?),
+                EXPIRES_AT => write.expires_at = Expiry::from_seconds(fields.u64()?),
                 LAST_VERSION => write.last_version = Some(fields.ts()?),
                 OVERLAPPED_ROLLBACK => write.overlapped_rollback = true,
                 PROTECTED => write.protected = true,
                 TXN_SOURCE => write.txn_source = fields.number()?,
                 SHORT_VALUE => write.short_value = Some(fields.bytes()?),
+                IS_EXPIRY => write.is_expiry = true,
                 _ => return Err(fields.corrupt()),
             }
         }
@@ -131,13 +136,12 @@ impl Write {
     }
 }
 
-/// It must stay the lowest tag, because [`engine::kv::expiries`] reads it at a fixed offset.
-const EXPIRES_AT: u8 = b'e';
 const LAST_VERSION: u8 = b'l';
 const OVERLAPPED_ROLLBACK: u8 = b'o';
 const PROTECTED: u8 = b'p';
 const TXN_SOURCE: u8 = b't';
 const SHORT_VALUE: u8 = b'v';
+const IS_EXPIRY: u8 = b'x';
 
 impl WriteKind {
     fn byte(self) -> u8 {
@@ -177,7 +181,7 @@ mod tests {
             ..Write::new(WriteKind::Lock, Ts(5), None)
         };
         let expiring = Write {
-            expires_at: 1 << 31,
+            expires_at: Expiry::from_seconds(1 << 31),
             ..with_source.clone()
         };
         let records = [
@@ -192,6 +196,14 @@ mod tests {
             Write::rollback(Ts(5), true),
             with_source,
             expiring,
+            Write {
+                expires_at: Expiry::from_ms(1 << 41),
+                ..Write::new(WriteKind::Put, Ts(5), None)
+            },
+            Write {
+                is_expiry: true,
+                ..Write::new(WriteKind::Delete, Ts(5), None)
+            },
         ];
         let golden = crate::golden::lines(include_str!("../golden/records.hex"));
         assert_eq!(golden, records.each_ref().map(Write::encode));
@@ -201,7 +213,7 @@ mod tests {
             .collect();
         assert_eq!(read, records);
         for (bytes, record) in golden.iter().zip(&records) {
-            assert_eq!(engine::kv::expiries::of_record(bytes).unwrap_or(0), record.expires_at);
+            assert_eq!(engine::kv::expiries::of_record(bytes), record.expires_at);
         }
     }
 
@@ -212,7 +224,7 @@ mod tests {
             .filter(|len| Write::decode(&bytes.slice(..*len)).is_ok())
             .collect();
         assert_eq!(whole, [9], "the value may miss as a whole");
-        let foreign: [&[u8]; 4] = [b"", b"S\0\0\0\0\0\0\0\x05", b"P\0\0\0\0\0\0\0\x05x", b"P\0\0\0\0\0\0\0\x05pp"];
+        let foreign: [&[u8]; 4] = [b"", b"S\0\0\0\0\0\0\0\x05", b"P\0\0\0\0\0\0\0\x05z", b"P\0\0\0\0\0\0\0\x05pp"];
         for bytes in foreign {
             assert!(Write::decode(&Bytes::from_static(bytes)).is_err(), "{bytes:?}");
         }

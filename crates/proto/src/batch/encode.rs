@@ -55,15 +55,16 @@ impl Pairs {
         self.chunks.iter().map(Vec::len).sum()
     }
 
-    /// Appends a `KvPair` without an error. A `commit_ts` or an `expires_at` of zero is absent.
+    /// Appends a `KvPair` without an error. The last argument has the two fields of its expiry. Zero is absent.
     #[inline]
-    pub fn push(&mut self, key: &[u8], value: &[u8], commit_ts: u64, expires_at: u64) {
+    pub fn push(&mut self, key: &[u8], value: &[u8], commit_ts: u64, (seconds, ms): (u64, u64)) {
         let bytes_len = |tag, bytes: &[u8]| if bytes.is_empty() { 0 } else { field_len(tag, bytes.len()) };
         let number_len = |tag, number: u64| match number {
             0 => 0,
             _ => key_len(tag) + encoded_len_varint(number),
         };
-        let length = bytes_len(2, key) + bytes_len(3, value) + number_len(4, commit_ts) + number_len(1000, expires_at);
+        let numbers_len = number_len(4, commit_ts) + number_len(1000, seconds) + number_len(1001, ms);
+        let length = bytes_len(2, key) + bytes_len(3, value) + numbers_len;
         let chunk = self.chunk_for_pair(field_len(PAIRS, length));
         begin_field(PAIRS, length, chunk);
         for (tag, bytes) in [(2, key), (3, value)] {
@@ -72,7 +73,7 @@ impl Pairs {
                 chunk.extend_from_slice(bytes);
             }
         }
-        for (tag, number) in [(4, commit_ts), (1000, expires_at)] {
+        for (tag, number) in [(4, commit_ts), (1000, seconds), (1001, ms)] {
             if number != 0 {
                 encode_key(tag, WireType::Varint, chunk);
                 encode_varint(number, chunk);

@@ -264,11 +264,17 @@ fn pairs_of_all_sizes_reach_both_kinds_of_scan_response() {
             key: vec![b'k'; generator.below(3) * 70].into(),
             value: vec![index as u8; if index == 100 { 100_000 } else { generator.below(3) * 100 }].into(),
             ferrite_expires_at: (generator.below(2) as u64) << 31,
+            ferrite_expires_at_ms: (generator.below(2) as u64) << 40,
             commit_ts: generator.below(2) as u64 * generator.random(),
         };
         match pair.error {
             Some(_) => pairs.push_pair(&pair),
-            None => pairs.push(&pair.key, &pair.value, pair.commit_ts, pair.ferrite_expires_at),
+            None => pairs.push(
+                &pair.key,
+                &pair.value,
+                pair.commit_ts,
+                (pair.ferrite_expires_at, pair.ferrite_expires_at_ms),
+            ),
         }
         expected.push(pair);
     }

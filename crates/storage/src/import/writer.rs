@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use base::expiry::Expiry;
 use base::{RegionId, StoreId, Ts, codec, runtime};
 use bytes::Bytes;
 use engine::staging::{Encoder, Value};
@@ -65,16 +66,16 @@ impl Writer {
 
     /// Adds a committed version of a transactional key. `None` is a delete. The versions of one key go from new to old.
     pub fn put_txn(&mut self, key: &[u8], value: Option<&[u8]>, start_ts: Ts, commit_ts: Ts) -> Result<()> {
-        self.put_txn_until(key, value, (start_ts, commit_ts), 0)
+        self.put_txn_until(key, value, (start_ts, commit_ts), Expiry::NEVER)
     }
 
-    /// Like [`Writer::put_txn`], with an expiry unless that is zero. The caller must have checked the cluster level.
+    /// Like [`Writer::put_txn`], with an expiry. The caller must have checked the cluster level.
     pub fn put_txn_until(
         &mut self,
         key: &[u8],
         value: Option<&[u8]>,
         (start_ts, commit_ts): (Ts, Ts),
-        expires_at: u64,
+        expires_at: Expiry,
     ) -> Result<()> {
         self.admit_version(key, start_ts, commit_ts)?;
         let mut record = match value {
@@ -87,7 +88,7 @@ impl Writer {
                 Write::new(WriteKind::Put, start_ts, None)
             }
         };
-        record.expires_at = value.map_or(0, |_| expires_at);
+        record.expires_at = value.map_or(Expiry::NEVER, |_| expires_at);
         self.count(key, value);
         self.add_version(Cf::Write, key, commit_ts, &record.encode())
     }

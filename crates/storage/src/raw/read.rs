@@ -159,7 +159,7 @@ impl Raw {
                     let has_more = rows.read_batch(api, wall, |key, value| {
                         let value: &[u8] = if scan.key_only { &[] } else { value };
                         quota.take(key.len() + value.len())?;
-                        pairs.push(key, value, 0, 0);
+                        pairs.push(key, value, 0, (0, 0));
                         Ok(pairs.len() < end)
                     })?;
                     if !has_more {

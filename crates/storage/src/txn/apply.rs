@@ -23,7 +23,9 @@ impl Txn {
     pub async fn apply(&self, call: &Call, request: ApplyRequest) -> Result<ApplyResponse> {
         self.cluster_level().require(ClusterLevel::V0_4, "an atomic batch")?;
         let start_ts = Ts(request.start_ts);
-        let command = Arc::new(Command::Apply(Apply::new(batch_of(request, self.keys(call)?)?)?));
+        let apply = Apply::new(batch_of(request, self.keys(call)?)?)?;
+        apply.updates().try_for_each(|update| self.check_ttl_level(update.ttl))?;
+        let command = Arc::new(Command::Apply(apply));
         self.check_issued(start_ts).await?;
         let cost = || throttle::command_cost(&command);
         self.throttle.admit(call, cost).await.map_err(read::region)?;
@@ -66,11 +68,17 @@ fn invalid(reason: &'static str) -> Error {
 fn batch_of(request: ApplyRequest, keys: Keys) -> Result<Batch> {
     let checks = request.checks.into_iter().map(|check| check_of(check, keys));
     let updates = request.mutations.into_iter().map(|mutation| update_of(mutation, keys));
+    let commit_ts_max = if request.max_commit_ts == 0 {
+        Ts::MAX
+    } else {
+        Ts(request.max_commit_ts)
+    };
     Ok(Batch {
         start_ts: Ts(request.start_ts),
         checks: checks.collect::<Result<_>>()?,
         updates: updates.collect::<Result<_>>()?,
         txn_source: request.context.map_or(0, |context| context.txn_source),
+        commit_ts_range: Ts(request.min_commit_ts)..=commit_ts_max,
     })
 }
 
@@ -81,6 +89,8 @@ fn check_of(check: ApplyCheck, keys: Keys) -> Result<Check> {
         Ok(Kind::Absent) => Condition::Absent,
         Ok(Kind::Value) => Condition::Value(check.value),
         Ok(Kind::CommitTs) => Condition::CommitTs(Ts(check.commit_ts)),
+        Ok(Kind::AtLeast) => Condition::AtLeast(check.bound),
+        Ok(Kind::AtMost) => Condition::AtMost(check.bound),
         Err(_) => return Err(invalid("unknown kind of check in an atomic batch")),
     };
     let key = keys.key(&check.key)?;
@@ -89,10 +99,11 @@ fn check_of(check: ApplyCheck, keys: Keys) -> Result<Check> {
 
 fn update_of(mutation: ApplyMutation, keys: Keys) -> Result<Update> {
     use apply_mutation::Kind;
-    let ttl = wire::ttl_of(mutation.ttl_ms, mutation.expires_at)?;
+    let ttl = wire::ttl_of(mutation.ttl_ms, mutation.expires_at, mutation.exact_ttl)?;
+    let keeps_ttl = mutation.keep_ttl;
     let op = match Kind::try_from(mutation.kind) {
         Ok(Kind::Put) => UpdateOp::Put(mutation.value),
-        Ok(Kind::Delete) if ttl == Ttl::Never => UpdateOp::Delete,
+        Ok(Kind::Delete) if ttl == Ttl::Never && !keeps_ttl => UpdateOp::Delete,
         Ok(Kind::Delete) => return Err(invalid("a delete cannot have a TTL")),
         Ok(Kind::Add) => UpdateOp::Counter(CounterOp::Add(mutation.operand)),
         Ok(Kind::Min) => UpdateOp::Counter(CounterOp::Min(mutation.operand)),
@@ -100,7 +111,7 @@ fn update_of(mutation: ApplyMutation, keys: Keys) -> Result<Update> {
         Err(_) => return Err(invalid("unknown kind of mutation in an atomic batch")),
     };
     let key = keys.key(&mutation.key)?;
-    Ok(Update { key, op, ttl })
+    Ok(Update { key, op, ttl, keeps_ttl })
 }
 
 fn response_of(verdict: Verdict, start_ts: Ts) -> Result<ApplyResponse> {
@@ -126,7 +137,7 @@ fn failure_of(index: usize, error: Option<CounterError>, current: Option<Current
         current: current.map(|current| ApplyValue {
             value: current.value,
             commit_ts: current.commit_ts.0,
-            expires_at: current.expires_at,
+            expires_at: current.expires_at.seconds(),
         }),
     }
 }

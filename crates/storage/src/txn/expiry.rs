@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
-use base::expiry::{SharedExpiryClock, is_expired};
+use base::expiry::{SharedExpiryClock, Ttl};
 use base::{ClusterLevel, MonoTime, Ts, WallTime};
+use txn::Command;
 use txn::mvcc::{Cutoff, Found, ReadOptions};
 
 use super::{Result, Txn};
@@ -21,11 +22,33 @@ impl Txn {
         self.concurrency.expiry_clock()
     }
 
-    /// Fails unless the cluster level allows expiries in locks and commit records.
-    pub fn check_ttl_level(&self) -> Result<()> {
-        Ok(self
-            .cluster_level()
-            .require(ClusterLevel::V0_4, "a TTL on a transactional key")?)
+    /// Fails unless the cluster level allows a put with this TTL.
+    pub fn check_ttl_level(&self, ttl: Ttl) -> Result<()> {
+        let (level, feature) = ttl.requirement();
+        Ok(self.cluster_level().require(level, feature)?)
+    }
+
+    /// Changes or rejects a command whose locks or records the previous release could not read. Its timestamps must have been
+    /// validated.
+    pub(super) fn fit_to_level(&self, command: &mut Command) -> Result<()> {
+        let level = self.cluster_level();
+        match command {
+            _ if level >= ClusterLevel::V0_5 => {}
+            Command::Prewrite(prewrite) => {
+                if level < ClusterLevel::V0_4 {
+                    prewrite.txn_source = 0;
+                }
+                // A lock cannot store a duration yet, so a TTL counts from the start.
+                let start = self.expiry_clock().time_of(prewrite.start_ts);
+                for mutation in &mut prewrite.mutations {
+                    self.check_ttl_level(mutation.ttl)?;
+                    mutation.ttl = mutation.ttl.expires_at(start).into();
+                }
+            }
+            Command::HeartBeat { stops_pushes, .. } => *stops_pushes = false,
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Returns a recent time that snapshots have reached at `now`. It does not ask PD.
@@ -50,5 +73,5 @@ impl Txn {
 /// Returns true if a read of the latest version has found a value that may have expired by the time of the TSO.
 pub(super) fn may_have_expired(found: Option<&Found>, options: &ReadOptions) -> bool {
     let latest = WallTime(options.cutoff.time.0 + ESTIMATE_ERROR_MAX.as_millis() as u64);
-    options.ts == Ts::MAX && found.is_some_and(|found| is_expired(found.expires_at, latest))
+    options.ts == Ts::MAX && found.is_some_and(|found| found.expires_at.has_passed(latest))
 }

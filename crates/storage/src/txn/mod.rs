@@ -34,7 +34,6 @@ pub mod wire;
 
 use std::sync::{Arc, OnceLock};
 
-use base::expiry::Ttl;
 use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts, runtime};
 use engine::Engine;
 use engine::kv::{self, Kv};
@@ -218,16 +217,8 @@ impl Txn {
 
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
     pub async fn run(&self, call: &Call, mut command: Command) -> Result<Output> {
-        // Release 0.3.0 cannot read a lock or a record that has a source or an expiry.
-        if let Command::Prewrite(prewrite) = &mut command {
-            if prewrite.txn_source > 0 && self.cluster_level() < ClusterLevel::V0_4 {
-                prewrite.txn_source = 0;
-            }
-            if prewrite.mutations.iter().any(|mutation| mutation.ttl != Ttl::Never) {
-                self.check_ttl_level()?;
-            }
-        }
         self.ts_validator.validate(command.max_ts()).await?;
+        self.fit_to_level(&mut command)?;
         if let Some(targets) = self.fenced_lock_keys(call, &command) {
             Box::pin(self.check_fences(call, targets)).await.map_err(read::region)?;
         }

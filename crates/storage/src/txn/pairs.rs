@@ -77,11 +77,13 @@ impl PairCollector {
     }
 
     pub fn push(&mut self, key: Bytes, found: Found) -> Result<()> {
+        let (ferrite_expires_at, ferrite_expires_at_ms) = found.expires_at.to_wire();
         self.add(KvPair {
             key,
             value: found.value,
             commit_ts: if self.with_ts { found.commit_ts.0 } else { 0 },
-            ferrite_expires_at: found.expires_at,
+            ferrite_expires_at,
+            ferrite_expires_at_ms,
             error: None,
         })
     }
@@ -151,7 +153,7 @@ impl ScanCollector {
     fn add(&mut self, key: &[u8], value: &[u8], times: Times) -> Result<()> {
         if self.sample_step <= 1 || self.rows.is_multiple_of(self.sample_step) {
             self.quota.take(key.len() + value.len())?;
-            self.pairs.push(key, value, times.commit_ts.0, times.expires_at);
+            self.pairs.push(key, value, times.commit_ts.0, times.expires_at.to_wire());
             self.stats.keys += 1;
             self.stats.bytes += (codec::encoded_len(key.len()) + value.len()) as u64;
         }

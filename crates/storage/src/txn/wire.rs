@@ -139,9 +139,10 @@ fn pessimistic_check(action: i32) -> Result<PessimisticCheck> {
     }
 }
 
-/// Converts the two fields with which a put can expire.
-pub fn ttl_of(ttl_ms: u64, expires_at: u64) -> Result<Ttl> {
-    Ttl::from_wire(ttl_ms, expires_at).ok_or_else(|| invalid("a put may have a TTL or an expiry, of at most 2^36 seconds"))
+/// Converts the fields with which a put can expire.
+pub fn ttl_of(ttl_ms: u64, expires_at: u64, is_exact: bool) -> Result<Ttl> {
+    Ttl::from_wire(ttl_ms, expires_at, is_exact)
+        .ok_or_else(|| invalid("a put may have a TTL or an expiry, of at most 2^36 seconds"))
 }
 
 fn mutation_of(mutation: wire::Mutation, keys: Keys, check: PessimisticCheck) -> Result<Mutation> {
@@ -161,7 +162,11 @@ fn mutation_of(mutation: wire::Mutation, keys: Keys, check: PessimisticCheck) ->
             return Err(invalid("unsupported mutation type in a prewrite"));
         }
     };
-    let ttl = ttl_of(mutation.ferrite_ttl_ms, mutation.ferrite_expires_at)?;
+    let ttl = ttl_of(
+        mutation.ferrite_ttl_ms,
+        mutation.ferrite_expires_at,
+        mutation.ferrite_exact_ttl,
+    )?;
     if ttl != Ttl::Never && op.value().is_none() {
         return Err(invalid("only a put or an insert can have a TTL"));
     }
@@ -169,6 +174,7 @@ fn mutation_of(mutation: wire::Mutation, keys: Keys, check: PessimisticCheck) ->
         key: keys.key(&mutation.key)?,
         op,
         ttl,
+        read_ts: Ts(mutation.ferrite_read_ts),
         assertion,
         check,
         expected_for_update_ts: None,
@@ -266,10 +272,16 @@ pub fn committed(output: Output) -> Result<wire::CommitResponse> {
 pub fn prewritten(output: Output) -> Result<wire::PrewriteResponse> {
     let Output::Prewritten(done) = output else { mismatch(output) };
     let locked = |locked: Locked| key_error(txn::Error::Locked(Box::new(locked)));
+    let (limit, expiring_key) = match done.commit_ts_limit {
+        Some((limit, key)) => (limit, key.user()?),
+        None => (Ts(0), Bytes::new()),
+    };
     Ok(wire::PrewriteResponse {
         errors: done.locked.into_iter().map(locked).collect(),
         min_commit_ts: done.min_commit_ts.0,
         one_pc_commit_ts: done.one_phase_commit_ts.0,
+        ferrite_commit_ts_limit: limit.0,
+        ferrite_expiring_key: expiring_key,
         ..Default::default()
     })
 }
@@ -306,7 +318,10 @@ pub fn pessimistic_locked(output: Output, options: LockResponseOptions) -> Resul
     let Output::PessimisticLocked(results) = output else {
         mismatch(output)
     };
-    let mut response = wire::PessimisticLockResponse::default();
+    let mut response = wire::PessimisticLockResponse {
+        ferrite_has_expiry: results.iter().any(|result| result.has_expiry),
+        ..Default::default()
+    };
     if options.results {
         response.results = results.into_iter().map(key_result).collect();
         return Ok(response);

@@ -32,7 +32,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::Ts;
-use base::apply::{Condition, decode_counter, encode_counter};
+use base::apply::{decode_counter, encode_counter};
 use bytes::Bytes;
 use engine::kv::{self, FeedState, Range};
 
@@ -191,14 +191,15 @@ impl Action<'_> {
 
     /// `version_of` returns a key's newest version below `commit_ts`. Long values are read only where they matter.
     fn evaluate(&self, batch: &Batch, commit_ts: Ts, version_of: impl Fn(&Key) -> Result<Option<Version>>) -> Result<Evaluation> {
+        if !batch.commit_ts_range.contains(&commit_ts) {
+            return Ok(Err(Verdict::RolledBack));
+        }
         let now = self.time_of(commit_ts);
         let live = |key: &Key| version_of(key).map(|version| version.filter(|(_, write)| write.is_live(now)));
         for (index, check) in batch.checks.iter().enumerate() {
             let version = live(&check.key)?;
-            let value = match check.condition {
-                Condition::Value(_) => self.current(&check.key, version.clone())?.map(|current| current.value),
-                Condition::Exists | Condition::Absent | Condition::CommitTs(_) => None,
-            };
+            let compared = version.as_ref().filter(|_| check.condition.reads_value()).cloned();
+            let value = self.current(&check.key, compared)?.map(|current| current.value);
             let found = version.as_ref().map(|(ts, _)| (value.as_deref().unwrap_or_default(), *ts));
             if !check.condition.holds(found) {
                 let (error, current) = (None, self.current(&check.key, version)?);
@@ -221,17 +222,17 @@ impl Action<'_> {
     }
 
     fn commit_batch(&mut self, group: &mut Group<'_>, batch: &Batch, commit_ts: Ts, counters: &[i64]) {
-        let (started, now) = (self.time_of(batch.start_ts), self.time_of(commit_ts));
+        let now = self.time_of(commit_ts);
         let mut counters = counters.iter().copied().map(encode_counter);
-        for Update { key, op, ttl } in &batch.updates {
+        for Update { key, op, ttl, keeps_ttl } in &batch.updates {
             let state = group.keys.get_mut(key).expect("the group has loaded its keys");
             let live = state.version.as_ref().filter(|(_, write)| write.is_live(now));
-            let (kind, value, expires_at) = match (op, live) {
-                (UpdateOp::Put(value), _) => (WriteKind::Put, Some(value.clone()), ttl.expires_at(started)),
-                (UpdateOp::Delete, _) => (WriteKind::Delete, None, 0),
-                (UpdateOp::Counter(_), Some((_, old))) => (WriteKind::Put, counters.next(), old.expires_at),
-                (UpdateOp::Counter(_), None) => (WriteKind::Put, counters.next(), ttl.expires_at(started)),
+            let (kind, value, kept) = match op {
+                UpdateOp::Put(value) => (WriteKind::Put, Some(value.clone()), live.filter(|_| *keeps_ttl)),
+                UpdateOp::Delete => (WriteKind::Delete, None, None),
+                UpdateOp::Counter(_) => (WriteKind::Put, counters.next(), live),
             };
+            let expires_at = kept.map_or_else(|| ttl.expires_at(now), |(_, old)| old.expires_at);
             let short_value = value.as_ref().and_then(|value| self.put_value(key, batch.start_ts, value));
             let mut write = Write {
                 txn_source: batch.txn_source,

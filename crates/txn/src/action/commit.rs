@@ -64,7 +64,7 @@ impl Action<'_> {
         }
         let write = Write {
             txn_source: lock.txn_source,
-            expires_at: lock.expires_at,
+            expires_at: lock.value_ttl.expires_at(self.time_of(commit_ts)),
             ..Write::new(record_kind(lock.kind), start_ts, lock.short_value)
         };
         self.put_commit(key, commit_ts, write, lock.use_async_commit)?;

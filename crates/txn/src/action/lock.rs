@@ -61,6 +61,7 @@ impl Action<'_> {
         if takes_lock {
             self.grant(request, target, held, conflict_ts);
         }
+        let has_expiry = exists && version.as_ref().is_some_and(|(_, write)| write.expires_at.is_some());
         let value = match version {
             Some((commit_ts, write)) if needs_value && exists => self.reader.value(key, commit_ts, write)?,
             _ => None,
@@ -68,6 +69,7 @@ impl Action<'_> {
         Ok(LockResult {
             value,
             exists,
+            has_expiry,
             conflict_ts,
         })
     }

@@ -23,7 +23,6 @@
 //! ```
 
 use base::Ts;
-use base::expiry::is_expired;
 
 use super::Action;
 use super::commit::record_kind;
@@ -71,7 +70,7 @@ impl<'a> Planned<'a> {
     fn new(prewrite: &Prewrite, mutation: &'a Mutation, held: Option<Lock>) -> Planned<'a> {
         let kind = match mutation.op {
             Op::Put(_) | Op::Insert(_) => LockKind::Put,
-            Op::Delete | Op::Expire(_) => LockKind::Delete,
+            Op::Delete | Op::Expire { .. } => LockKind::Delete,
             Op::Lock | Op::CheckNotExists => LockKind::Lock,
         };
         let mut lock = Lock::new(kind, prewrite.primary.clone(), prewrite.start_ts, prewrite.ttl_ms);
@@ -80,6 +79,7 @@ impl<'a> Planned<'a> {
         lock.min_commit_ts = prewrite.min_commit_ts;
         lock.generation = prewrite.generation;
         lock.txn_source = prewrite.txn_source;
+        lock.value_ttl = mutation.ttl;
         if let Some(held) = &held {
             lock.is_shared = held.is_shared;
             lock.ttl_ms = lock.ttl_ms.max(held.ttl_ms);
@@ -239,6 +239,7 @@ impl Action<'_> {
         match self.reader.txn_commit_record(&probe.key, prewrite.start_ts)? {
             TxnCommitRecord::Committed { commit_ts } => Ok(Output::Prewritten(Prewritten {
                 locked: Vec::new(),
+                commit_ts_limit: None,
                 min_commit_ts: if prewrite.secondaries.is_some() {
                     commit_ts
                 } else {
@@ -253,7 +254,7 @@ impl Action<'_> {
     fn check_mutation(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Step> {
         let start_ts = prewrite.start_ts;
         let key = &mutation.key;
-        if let Op::Expire(commit_ts) = mutation.op {
+        if let Op::Expire { commit_ts, .. } = mutation.op {
             return self.check_expired(key, commit_ts, start_ts);
         }
         if mutation.op.must_not_exist() {
@@ -267,7 +268,7 @@ impl Action<'_> {
                 None
             }
             Some(lock) if (1..prewrite.generation).contains(&lock.generation) => return self.check_reflush(mutation, lock),
-            Some(lock) if !lock.is_pessimistic() => return Ok(Step::Done(lock)),
+            Some(lock) if !lock.is_pessimistic() => return self.limit_by_expiry(mutation, None).map(|()| Step::Done(lock)),
             held => held,
         };
         let is_unchecked = prewrite.skips_constraints() || prewrite.ignores_other_writers(mutation);
@@ -293,6 +294,7 @@ impl Action<'_> {
         if mutation.op == Op::CheckNotExists {
             return Ok(Step::Nothing);
         }
+        self.limit_by_expiry(mutation, newest.as_ref())?;
         Ok(Step::Lock(held))
     }
 
@@ -303,7 +305,7 @@ impl Action<'_> {
             return Ok(Step::Nothing);
         }
         Ok(match self.newest_version(key, newest.as_ref())? {
-            Some((ts, write)) if ts == commit_ts && is_expired(write.expires_at, self.time_of(start_ts)) => Step::Lock(None),
+            Some((ts, write)) if ts == commit_ts && write.expires_at.has_passed(self.time_of(start_ts)) => Step::Lock(None),
             _ => Step::Nothing,
         })
     }
@@ -313,7 +315,11 @@ impl Action<'_> {
     /// own write.
     fn check_reflush(&self, mutation: &Mutation, flushed: Lock) -> Result<Step> {
         let key_exists = || match flushed.kind {
-            LockKind::Put => Ok(!is_expired(flushed.expires_at, self.time_of(flushed.start_ts))),
+            LockKind::Put => Ok(!flushed
+                .value_ttl
+                .fixed()
+                .unwrap_or_default()
+                .has_passed(self.time_of(flushed.start_ts))),
             LockKind::Delete => Ok(false),
             LockKind::Lock | LockKind::Pessimistic => self
                 .reader
@@ -325,7 +331,7 @@ impl Action<'_> {
         }
         Ok(match mutation.op {
             // The key is already locked, and the earlier write must stay.
-            Op::Lock | Op::CheckNotExists | Op::Expire(_) => Step::Nothing,
+            Op::Lock | Op::CheckNotExists | Op::Expire { .. } => Step::Nothing,
             Op::Put(_) | Op::Insert(_) | Op::Delete => Step::Replace(flushed),
         })
     }
@@ -458,14 +464,15 @@ impl Action<'_> {
         for (key, flushed) in &plan.replaced {
             self.drop_value(key, flushed);
         }
-        let start = self.time_of(prewrite.start_ts);
-        for Planned { mutation, lock, .. } in &mut plan.locks {
-            lock.expires_at = mutation.ttl.expires_at(start);
-        }
         let one_phase = prewrite.one_phase && plan.done.is_empty();
         // If an earlier request prewrote keys for 2PC, the transaction stays with 2PC.
-        let async_commit = prewrite.secondaries.is_some() && plan.done.iter().all(|lock| lock.use_async_commit);
-        let mut result = Prewritten::default();
+        let async_commit = prewrite.secondaries.is_some()
+            && plan.done.iter().all(|lock| lock.use_async_commit)
+            && self.is_async_commit_within_limit(prewrite);
+        let mut result = Prewritten {
+            commit_ts_limit: self.commit_ts_limit.clone(),
+            ..Prewritten::default()
+        };
         // Two holders of a shared lock could compute the same `commit_ts`, so they fall back to 2PC.
         if (one_phase || async_commit)
             && !plan.locks.iter().any(|planned| planned.lock.is_shared)
@@ -485,7 +492,7 @@ impl Action<'_> {
     }
 
     /// Returns the lowest timestamp at which the transaction may commit. It is above all earlier reads, and in-memory locks block
-    /// later reads from here on. Returns `None` to fall back to 2PC if it exceeds the client's `max_commit_ts`.
+    /// later reads from here on. Returns `None` to fall back to 2PC if it exceeds the client's `max_commit_ts` or an expiry.
     fn compute_commit_ts(&mut self, prewrite: &Prewrite, plan: &mut Plan, async_commit: bool) -> Option<Ts> {
         let done = plan.done.iter().map(|lock| lock.min_commit_ts).max().unwrap_or_default();
         let mut commit_ts = done;
@@ -508,7 +515,7 @@ impl Action<'_> {
             self.guard = Some(guard);
             commit_ts = min_commit_ts;
         }
-        if prewrite.max_commit_ts.is_some() && commit_ts > prewrite.max_commit_ts {
+        if (prewrite.max_commit_ts.is_some() && commit_ts > prewrite.max_commit_ts) || !self.is_within_limit(commit_ts) {
             self.guard = None;
             return None;
         }
@@ -528,7 +535,8 @@ impl Action<'_> {
             let value = self.write_value(mutation, lock.start_ts);
             let write = Write {
                 txn_source: lock.txn_source,
-                expires_at: lock.expires_at,
+                expires_at: lock.value_ttl.expires_at(self.time_of(commit_ts)),
+                is_expiry: matches!(mutation.op, Op::Expire { is_marked: true, .. }),
                 ..Write::new(record_kind(lock.kind), lock.start_ts, value)
             };
             self.put_commit(&mutation.key, commit_ts, write, true)?;

@@ -11,7 +11,14 @@ use crate::lock::{Lock, Locked};
 use crate::mvcc::TxnCommitRecord;
 
 impl Action<'_> {
-    pub(super) fn heart_beat(&mut self, primary: &Key, start_ts: Ts, advise_ttl_ms: u64, min_commit_ts: Ts) -> Result<Output> {
+    pub(super) fn heart_beat(
+        &mut self,
+        primary: &Key,
+        start_ts: Ts,
+        advise_ttl_ms: u64,
+        min_commit_ts: Ts,
+        stops_pushes: bool,
+    ) -> Result<Output> {
         let Some(mut lock) = self.own_lock(primary, start_ts)? else {
             let key = primary.clone();
             return Err(Error::TxnNotFound { start_ts, key });
@@ -23,8 +30,9 @@ impl Action<'_> {
         } else {
             lock.min_commit_ts.max(min_commit_ts)
         };
-        if (ttl_ms, min_commit_ts) != (lock.ttl_ms, lock.min_commit_ts) {
-            (lock.ttl_ms, lock.min_commit_ts) = (ttl_ms, min_commit_ts);
+        let stops_pushes = stops_pushes || lock.stops_pushes;
+        if (ttl_ms, min_commit_ts, stops_pushes) != (lock.ttl_ms, lock.min_commit_ts, lock.stops_pushes) {
+            (lock.ttl_ms, lock.min_commit_ts, lock.stops_pushes) = (ttl_ms, min_commit_ts, stops_pushes);
             self.put_lock(primary, lock);
         }
         Ok(Output::HeartBeat { ttl_ms })
@@ -70,14 +78,16 @@ impl Action<'_> {
         Ok(TxnStatus::TtlExpired)
     }
 
-    /// Pushes `min_commit_ts` above the calling reader, so that the reader need not wait. Two kinds of lock are not pushed: that
-    /// of an async commit, and one without `min_commit_ts`, whose client could not handle a rejected commit.
+    /// Pushes `min_commit_ts` above the calling reader, so that the reader need not wait. Three kinds of lock are not pushed:
+    /// that of an async commit, one whose client has stopped pushes, and one without `min_commit_ts`, whose client could not
+    /// handle a rejected commit.
     fn push(&mut self, check: &CheckTxnStatus, mut lock: Lock) -> TxnStatus {
         let caller = check.caller_start_ts;
         if caller == Ts::MAX {
             return still_locked(&check.primary, lock, true);
         }
-        let pushable = lock.min_commit_ts.is_some() && caller.is_some() && !lock.use_async_commit;
+        let must_wait = lock.use_async_commit || (lock.stops_pushes && caller >= lock.min_commit_ts);
+        let pushable = lock.min_commit_ts.is_some() && caller.is_some() && !must_wait;
         if pushable && caller >= lock.min_commit_ts {
             let now = if check.current_ts == Ts::MAX {
                 Ts::default()

@@ -48,6 +48,7 @@ fn mutation(user: &str, op: Op) -> Mutation {
         op,
         assertion: Assertion::None,
         check: PessimisticCheck::Skip,
+        read_ts: Ts(0),
         expected_for_update_ts: None,
         ttl: Default::default(),
     }

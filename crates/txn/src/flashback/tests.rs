@@ -155,7 +155,7 @@ fn a_value_returns_with_its_expiry() {
         cf: Cf::Write,
         key: key(0).at(Ts(ts)),
         value: Write {
-            expires_at,
+            expires_at: Expiry::from_ms(expires_at),
             ..Write::new(WriteKind::Put, Ts(ts - 1), Some("same".into()))
         }
         .encode(),
@@ -163,5 +163,8 @@ fn a_value_returns_with_its_expiry() {
     apply(&engine, vec![put(10, 7), put(30, 0)]);
     revert_all(&engine, flashback(20));
     let found = mvcc::get(&view(&engine), &key(0), &ReadOptions::snapshot(COMMIT_TS)).expect("no locks");
-    assert_eq!(found.map(|found| (found.commit_ts, found.expires_at)), Some((COMMIT_TS, 7)));
+    assert_eq!(
+        found.map(|found| (found.commit_ts, found.expires_at)),
+        Some((COMMIT_TS, Expiry::from_ms(7)))
+    );
 }

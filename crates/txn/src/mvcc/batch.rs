@@ -11,6 +11,7 @@
 mod tests;
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::Bytes;
 use engine::dead_ranges::DeadRun;
 use engine::kv::SnapshotRef;
@@ -40,8 +41,7 @@ pub type Visit<'a> = dyn FnMut(&[u8], &[u8], Times) -> bool + 'a;
 pub struct Times {
     /// Zero for a value that was read from a lock of [`ReadOptions::access_locks`].
     pub commit_ts: Ts,
-    /// In Unix seconds. Zero means never.
-    pub expires_at: u64,
+    pub expires_at: Expiry,
 }
 
 /// Scans ranges at one timestamp. It owns its snapshot, so it can move between threads.

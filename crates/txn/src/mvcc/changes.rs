@@ -2,6 +2,7 @@
 //!
 //! It reports puts with their expiry, even if that has passed. A key changes only when the sweep commits its delete.
 
+use base::expiry::Expiry;
 use base::{Ts, codec};
 use bytes::Bytes;
 use engine::kv::RegionSnapshot;
@@ -20,8 +21,8 @@ pub struct Version<'a> {
     pub value: Option<&'a [u8]>,
     pub start_ts: Ts,
     pub commit_ts: Ts,
-    /// When a transactional put expires, in Unix seconds. Zero means never.
-    pub expires_at: u64,
+    /// Of a transactional put.
+    pub expires_at: Expiry,
 }
 
 /// Receives the results of [`scan_changes`].

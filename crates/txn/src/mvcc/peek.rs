@@ -1,9 +1,11 @@
 //! Reads commit records for scans, without an allocation for the ordinary ones. The format is [`Write::encode`]'s.
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::Bytes;
 
 use crate::error::Result;
+use crate::fields::{EXPIRES_AT, EXPIRES_AT_MS};
 use crate::write::{Write, WriteKind};
 
 /// The fields of a [`Write`] that scans use.
@@ -11,7 +13,7 @@ use crate::write::{Write, WriteKind};
 pub struct Peeked<'a> {
     pub kind: WriteKind,
     pub start_ts: Ts,
-    pub expires_at: u64,
+    pub expires_at: Expiry,
     pub short_value: Option<&'a [u8]>,
 }
 
@@ -26,8 +28,8 @@ impl<'a> Peeked<'a> {
     }
 }
 
-/// Reads a put or a delete whose only optional fields are an expiry, a source of up to three bytes and a short value, which
-/// nearly all are.
+/// Reads a put or a delete whose only optional fields are an expiry, a source of up to three bytes and a short value or the
+/// sweep's mark, which nearly all are.
 #[inline]
 pub fn peek(record: &[u8]) -> Option<Peeked<'_>> {
     let (kind, rest) = match record {
@@ -37,11 +39,15 @@ pub fn peek(record: &[u8]) -> Option<Peeked<'_>> {
     };
     let (start_ts, fields) = rest.split_first_chunk()?;
     let (expires_at, fields) = match fields {
-        [b'e', rest @ ..] => {
-            let (expires_at, rest) = rest.split_first_chunk()?;
-            (u64::from_be_bytes(*expires_at), rest)
+        [EXPIRES_AT, rest @ ..] => {
+            let (seconds, rest) = rest.split_first_chunk()?;
+            (Expiry::from_seconds(u64::from_be_bytes(*seconds)), rest)
         }
-        _ => (0, fields),
+        [EXPIRES_AT_MS, rest @ ..] => {
+            let (ms, rest) = rest.split_first_chunk()?;
+            (Expiry::from_ms(u64::from_be_bytes(*ms)), rest)
+        }
+        _ => (Expiry::NEVER, fields),
     };
     let fields = match fields {
         [b't', 0..0x80, rest @ ..]
@@ -50,7 +56,7 @@ pub fn peek(record: &[u8]) -> Option<Peeked<'_>> {
         _ => fields,
     };
     let short_value = match fields {
-        [] => None,
+        [] | [b'x'] => None,
         [b'v', len @ 0..0x80, value @ ..] if value.len() == usize::from(*len) => Some(value),
         [b'v', low @ 0x80..=0xFF, 1, value @ ..] if value.len() == usize::from(*low) => Some(value),
         _ => return None,
@@ -65,7 +71,7 @@ pub fn peek(record: &[u8]) -> Option<Peeked<'_>> {
 
 /// Returns the kind, the `start_ts` and the expiry of any record.
 #[inline]
-pub fn header(record: &[u8]) -> Result<(WriteKind, Ts, u64)> {
+pub fn header(record: &[u8]) -> Result<(WriteKind, Ts, Expiry)> {
     match peek(record) {
         Some(peeked) => Ok((peeked.kind, peeked.start_ts, peeked.expires_at)),
         None => decode(record).map(|write| (write.kind, write.start_ts, write.expires_at)),
@@ -86,7 +92,7 @@ mod tests {
         let with_source = [1, 1 << 8, 1 << 16].map(|txn_source| Write { txn_source, ..put(1) });
         let without_value = [WriteKind::Put, WriteKind::Delete].map(|kind| Write::new(kind, Ts(5), None));
         for write in (0..=255).map(put).chain(with_source).chain(without_value) {
-            for expires_at in [0, 1 << 31] {
+            for expires_at in [0, 7_000, 7_001].map(Expiry::from_ms) {
                 let write = Write {
                     expires_at,
                     ..write.clone()

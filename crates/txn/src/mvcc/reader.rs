@@ -102,7 +102,7 @@ pub fn value_of_write(snapshot: &dyn RegionSnapshot, key: &Key, commit_ts: Ts, w
     }))
 }
 
-/// Returns the value of a put lock, or `None` for any other lock.
+/// Returns the value of a put lock, or `None` for any other lock. It has no expiry yet if that depends on the commit.
 pub fn value_of_lock(snapshot: &dyn RegionSnapshot, key: &Key, lock: &Lock) -> Result<Option<Found>> {
     if lock.kind != LockKind::Put {
         return Ok(None);
@@ -114,7 +114,7 @@ pub fn value_of_lock(snapshot: &dyn RegionSnapshot, key: &Key, lock: &Lock) -> R
     Ok(Some(Found {
         value,
         commit_ts: Ts::default(),
-        expires_at: lock.expires_at,
+        expires_at: lock.value_ttl.fixed().unwrap_or_default(),
     }))
 }
 

@@ -14,7 +14,7 @@
 //! A put that has expired is the result too, and counts as a delete. So it hides the older values until GC has removed them.
 
 use base::Ts;
-use base::expiry::is_expired;
+use base::expiry::Expiry;
 use bytes::Bytes;
 
 use super::{Isolation, ReadOptions};
@@ -34,7 +34,7 @@ pub(super) enum Entry<'a> {
         commit_ts: Ts,
         start_ts: Ts,
         kind: WriteKind,
-        expires_at: u64,
+        expires_at: Expiry,
     },
 }
 
@@ -73,7 +73,11 @@ impl ReadOptions {
                 Ok(()) => Ok(Visibility::Hidden),
                 Err(blocked) if !self.access_locks.contains(&lock.start_ts) => Err(blocked),
                 // The transaction is known to have committed, so its lock counts as a commit record.
-                Err(_) if lock.kind == LockKind::Put => Ok(self.visibility_of_put(self.ts, lock.expires_at)),
+                Err(blocked) if lock.kind == LockKind::Put => {
+                    // A duration counts from the commit timestamp, which the read does not know.
+                    let expires_at = lock.value_ttl.fixed().ok_or(blocked)?;
+                    Ok(self.visibility_of_put(self.ts, expires_at))
+                }
                 Err(_) => Ok(Visibility::Delete { since: self.ts }),
             },
             Entry::Record {
@@ -95,8 +99,8 @@ impl ReadOptions {
 
     /// Decides what a put means that is committed at or before `ts`.
     #[inline(always)]
-    fn visibility_of_put(&self, commit_ts: Ts, expires_at: u64) -> Visibility {
-        if !is_expired(expires_at, self.cutoff.time) {
+    fn visibility_of_put(&self, commit_ts: Ts, expires_at: Expiry) -> Visibility {
+        if !expires_at.has_passed(self.cutoff.time) {
             Visibility::Put
         } else if injected_bugs::on(injected_bugs::Bug::ExpiryUncoversOlderValue) {
             Visibility::Hidden

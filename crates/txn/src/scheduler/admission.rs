@@ -72,6 +72,11 @@ impl Admission {
         self.queued.load(SeqCst) == 0 && self.try_acquire(bytes)
     }
 
+    /// Returns true if the queued commands wait for the size of the admitted ones, and not for their number.
+    pub fn lacks_only_memory(&self) -> bool {
+        self.used.load(SeqCst) >> COMMANDS_SHIFT < self.commands_max
+    }
+
     /// Takes quota even if that exceeds the budget.
     pub fn acquire(&self, bytes: u64) {
         self.used.fetch_add(weight(bytes), SeqCst);

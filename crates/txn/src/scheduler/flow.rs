@@ -23,14 +23,18 @@ impl Scheduler {
     pub(super) fn on_submit(&mut self, now: MonoTime, task: Box<Task>, fx: &mut Effects) {
         let id = TaskId(self.next_task);
         self.next_task += 1;
-        self.shared.rollbacks.record(task.ctx.region, &task.command);
+        self.shared.rollbacks.record(&task.command);
         let (bytes, priority) = (task.bytes, task.ctx.priority);
         self.tasks.insert(id, task);
         if self.shared.admission.try_admit(bytes) {
             self.hold_quota(id);
             return self.start(now, id, false, fx);
         }
-        let (stripe, until) = (self.index, now + self.config.busy_wait);
+        let mut wait = self.config.busy_wait;
+        if self.shared.admission.lacks_only_memory() {
+            wait = wait.max(kv::memory_wait(now, self.task(id).deadline));
+        }
+        let (stripe, until) = (self.index, now + wait);
         let Some(ticket) = self.shared.admission.enqueue(priority, Applicant { stripe, task: id, bytes }) else {
             return self.fail(now, id, busy("too many commands are queued"), fx);
         };
@@ -166,7 +170,7 @@ impl Scheduler {
 
     pub(super) fn run(&mut self, now: MonoTime, id: TaskId, snapshot: SnapshotRef, fx: &mut Effects) {
         let task = &self.tasks[&id];
-        if let Err(error) = self.shared.rollbacks.check(task.ctx.region, &task.command) {
+        if let Err(error) = self.shared.rollbacks.check(&task.command) {
             return self.fail(now, id, error, fx);
         }
         self.set_state(now, id, State::Running);
@@ -182,9 +186,9 @@ impl Scheduler {
             _ => std::mem::take(&mut task.memory).valid_for(&*snapshot),
         };
         let is_known_optimistic = match &*task.command {
-            Command::Rollback { start_ts, .. } | Command::CheckTxnStatus(CheckTxnStatus { start_ts, .. }) => {
-                self.contended.get(start_ts).is_some()
-            }
+            Command::Rollback { start_ts, .. } => self.contended.get(start_ts).is_some(),
+            // A batch with a hot counter never prewrites its primary key, so newer records there do not stop it.
+            Command::CheckTxnStatus(CheckTxnStatus { start_ts, .. }) => self.contended.get(start_ts) == Some(true),
             _ => false,
         };
         fx.jobs.push(Job {
@@ -254,6 +258,7 @@ impl Scheduler {
             ctx: kv::Context {
                 term: term_epoch.term,
                 allow_almost_full: task.ctx.allow_almost_full || !task.command.adds_data(),
+                allow_full: task.command.serves_gc(),
                 passes_fences: !task.command.starts_work(),
                 ..task.ctx.clone()
             },
@@ -350,6 +355,7 @@ impl Scheduler {
 
     /// Continues with `command`, the next batch.
     fn run_next(&mut self, now: MonoTime, id: TaskId, command: Command, fx: &mut Effects) {
+        self.shared.rollbacks.record(&command);
         let task = self.task(id);
         task.command = command.into();
         task.backoff = None;
@@ -419,7 +425,11 @@ impl Scheduler {
                 && prewrite.rejects_newer_records()
                 && is_contended(&result)
             {
-                self.contended.raise(prewrite.start_ts, ());
+                let has_primary = prewrite
+                    .mutations
+                    .iter()
+                    .any(|mutation| mutation.key.is_of(&prewrite.primary));
+                self.contended.raise(prewrite.start_ts, has_primary);
             }
             // After a conflict, the client retries with a newer timestamp. It is the oldest waiter, so the next one pauses for
             // it.

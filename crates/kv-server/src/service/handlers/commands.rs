@@ -180,6 +180,7 @@ impl Handler for TxnHeartBeatRequest {
                 start_ts: Ts(self.start_version),
                 advise_ttl_ms: self.advise_lock_ttl,
                 min_commit_ts: Ts(self.min_commit_ts),
+                stops_pushes: self.ferrite_stop_pushes,
             })
         };
         handlers.command(context, arrival, command, wire::heart_beat).await

@@ -221,7 +221,7 @@ pub(super) fn get_response(found: Option<Found>, need_commit_ts: bool) -> GetRes
     match found {
         Some(found) => {
             response.value = found.value;
-            response.ferrite_expires_at = found.expires_at;
+            response.ferrite_expires_at = found.expires_at.seconds();
             response.commit_ts = if need_commit_ts { found.commit_ts.0 } else { 0 };
         }
         None => response.not_found = true,

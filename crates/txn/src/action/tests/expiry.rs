@@ -1,7 +1,7 @@
 //! Puts with a TTL, and the sweep's deletes.
 
 use base::WallTime;
-use base::expiry::Ttl;
+use base::expiry::{Expiry, Ttl};
 
 use super::*;
 use crate::mvcc::{Cutoff, ExpiredSlice};
@@ -13,7 +13,7 @@ fn expiry() -> u64 {
 
 fn expiring(user: &str, value: impl Into<Bytes>) -> Mutation {
     Mutation {
-        ttl: Ttl::For(4_001),
+        ttl: Ttl::Until(Expiry::from_seconds(5)),
         ..put(user, value)
     }
 }
@@ -45,7 +45,16 @@ impl Store {
         let before = self.records("k").len();
         let request = Prewrite {
             one_phase: true,
-            ..prewrite(start_ts, vec![mutation("k", Op::Expire(Ts(11)))])
+            ..prewrite(
+                start_ts,
+                vec![mutation(
+                    "k",
+                    Op::Expire {
+                        commit_ts: Ts(11),
+                        is_marked: true,
+                    },
+                )],
+            )
         };
         assert!(self.prewrite(request).expect("never fails").locked.is_empty());
         self.records("k").len() > before
@@ -73,6 +82,56 @@ fn a_value_that_is_read_from_its_lock_expires_too() {
     store.must_prewrite(20, vec![expiring("k", "new")]);
     assert_eq!(store.get_unexpired("k", expiry() - 1), Some("new".into()));
     assert_eq!(store.get_unexpired("k", expiry()), None);
+}
+
+#[test]
+fn a_ttl_counts_from_the_commit_so_its_lock_cannot_be_read() {
+    for (ttl, expected_ms) in [(Ttl::For(1_500), 11_000), (Ttl::Exactly(1_500), 10_500)] {
+        let mut store = Store::new();
+        store.must_prewrite(20, vec![Mutation { ttl, ..put("k", "v") }]);
+        let through_lock = ReadOptions {
+            access_locks: [Ts(20)].into(),
+            ..ReadOptions::snapshot(at_ms(9_000))
+        };
+        assert_eq!(blocking(store.get_with("k", &through_lock)), 20);
+        store.must_commit(&["k"], 20, at_ms(9_000).0);
+        assert_eq!(store.records("k")[0].1.expires_at.ms(), Some(expected_ms));
+    }
+}
+
+#[test]
+fn no_protocol_commits_after_the_expiry_of_a_value_that_was_read() {
+    let last = expiry() - 1;
+    // When the key was read, the bounds of the commit timestamp, and whether 1PC and async commit are accepted.
+    for (read_ts, [min, max], accepted) in [
+        (20, [last, last], [true, true]),
+        (20, [last, expiry()], [true, false]),
+        (20, [last, 0], [true, false]),
+        (20, [expiry(), 0], [false, false]),
+        (0, [expiry(), 0], [true, true]),
+        (expiry(), [expiry(), 0], [true, true]),
+    ] {
+        for (one_phase, is_accepted) in [true, false].into_iter().zip(accepted) {
+            let mut request = Prewrite {
+                one_phase,
+                secondaries: Some(Vec::new()),
+                min_commit_ts: Ts(min),
+                max_commit_ts: Ts(max),
+                ..prewrite(20, vec![put("k", "renewed")])
+            };
+            request.mutations[0].read_ts = Ts(read_ts);
+            let mut store = Store::with_expiring_key();
+            for _repeated in 0..2 {
+                let done = store.prewrite(request.clone()).expect("no conflict");
+                assert_eq!(
+                    done.min_commit_ts.max(done.one_phase_commit_ts).is_some(),
+                    is_accepted,
+                    "{request:?}"
+                );
+                assert!(is_accepted || done.commit_ts_limit == Some((Ts(last), key("k"))), "{done:?}");
+            }
+        }
+    }
 }
 
 #[test]

@@ -59,6 +59,7 @@ fn all_commands(commit_ts: u64) -> Vec<Command> {
                 start_ts,
                 advise_ttl_ms: 9000,
                 min_commit_ts: Ts(12),
+                stops_pushes: false,
             },
             Command::CheckTxnStatus(CheckTxnStatus {
                 rollback_if_not_exist: true,

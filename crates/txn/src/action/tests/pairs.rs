@@ -121,6 +121,7 @@ const SECOND: [(&str, Second); 20] = [
             start_ts: Ts(ts),
             advise_ttl_ms: 1,
             min_commit_ts: Ts(0),
+            stops_pushes: false,
         };
         store.run(beat).map(|_| "ok".into())
     }),

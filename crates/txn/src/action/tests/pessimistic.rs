@@ -154,6 +154,7 @@ fn a_fair_lock_reports_the_conflicting_version() {
             ..pessimistic_lock(&["k"], 5, 15)
         };
         let reported = LockResult {
+            has_expiry: false,
             value: Some("1".into()),
             exists: true,
             conflict_ts: Ts(20),

@@ -105,6 +105,7 @@ fn rewriting_the_primary_keeps_its_ttl_and_min_commit_ts() {
         start_ts: Ts(START),
         advise_ttl_ms: 9000,
         min_commit_ts: Ts(50),
+        stops_pushes: false,
     };
     store.run(beat).unwrap();
     store.prewrite(flush(2, Op::Delete)).unwrap();

@@ -9,6 +9,7 @@ fn beat(start_ts: u64, advise_ttl_ms: u64, min_commit_ts: u64) -> Command {
         start_ts: Ts(start_ts),
         advise_ttl_ms,
         min_commit_ts: Ts(min_commit_ts),
+        stops_pushes: false,
     }
 }
 
@@ -328,4 +329,37 @@ fn a_stale_pessimistic_lock_does_not_decide_a_prewritten_transaction() {
             "the transaction is rolled back"
         );
     }
+}
+
+#[test]
+fn readers_wait_once_a_transaction_has_stopped_pushes() {
+    let mut store = Store::new();
+    let request = Prewrite {
+        min_commit_ts: Ts(11),
+        ..prewrite(10, vec![put("k", "v")])
+    };
+    store.prewrite(request).expect("no conflict");
+    for (stops_pushes, reader, may_bypass) in [(false, 20, true), (true, 30, false), (false, 40, false), (false, 15, true)] {
+        let beat = Command::HeartBeat {
+            primary: key("k"),
+            start_ts: Ts(10),
+            advise_ttl_ms: 0,
+            min_commit_ts: Ts(0),
+            stops_pushes,
+        };
+        store.run(beat).expect("locked");
+        let status = store.status(CheckTxnStatus {
+            caller_start_ts: Ts(reader),
+            ..check_status("k", 10, Ts(reader))
+        });
+        assert!(
+            matches!(status, Ok(TxnStatus::Locked { pushed, .. }) if pushed == may_bypass),
+            "{status:?}"
+        );
+    }
+    assert!(matches!(
+        store.run(commit(&["k"], 10, 20)),
+        Err(Error::CommitTsExpired { .. })
+    ));
+    store.must_commit(&["k"], 10, 21);
 }

@@ -45,7 +45,7 @@ fn snapshot(records: &[(usize, u64, u8, usize)], locks: &[(usize, u64, u8)]) -> 
         let value = Bytes::from(vec![ts as u8; len]);
         let mut write = Write::new(kind, Ts(ts - 1), (kind == WriteKind::Put && len < 300).then(|| value.clone()));
         write.overlapped_rollback = len % 7 == 0;
-        write.expires_at = u64::from(kind == WriteKind::Put && len % 3 == 0) * (len as u64 % 37);
+        write.expires_at = Expiry::from_seconds(u64::from(kind == WriteKind::Put && len % 3 == 0) * (len as u64 % 37));
         put(Cf::Default, &key(number).at(Ts(ts - 1)), value);
         put(Cf::Write, &key(number).at(Ts(ts)), write.encode());
     }
@@ -53,7 +53,7 @@ fn snapshot(records: &[(usize, u64, u8, usize)], locks: &[(usize, u64, u8)]) -> 
         let kind = [LockKind::Put, LockKind::Delete, LockKind::Pessimistic][kind as usize];
         let mut lock = Lock::new(kind, Bytes::from_static(b"primary"), Ts(ts), 1000);
         lock.short_value = (kind == LockKind::Put).then(|| Bytes::from_static(b"locked"));
-        lock.expires_at = u64::from(kind == LockKind::Put) * number as u64;
+        lock.value_ttl = Expiry::from_seconds(u64::from(kind == LockKind::Put) * number as u64).into();
         put(Cf::Lock, key(number).encoded(), lock.encode());
     }
     let engine = MemEngine::new();

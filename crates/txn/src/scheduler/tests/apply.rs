@@ -1,7 +1,7 @@
 //! What one atomic batch does, and what its duplicates get.
 
 use base::apply::{Condition, CounterError, CounterOp};
-use base::expiry::Ttl;
+use base::expiry::{Expiry, Ttl};
 use engine::kv::{FeedState, Range, breaks};
 use proto::ferrite_raft::Cause;
 
@@ -17,8 +17,8 @@ pub(super) fn put(user: &str, value: &str) -> Update {
 }
 
 fn update(user: &str, op: UpdateOp) -> Update {
-    let (key, ttl) = (key(user), Ttl::Never);
-    Update { key, op, ttl }
+    let (key, ttl, keeps_ttl) = (key(user), Ttl::Never, false);
+    Update { key, op, ttl, keeps_ttl }
 }
 
 pub(super) fn batch(start_ts: u64, checks: &[(&str, Condition)], updates: &[Update]) -> Command {
@@ -31,6 +31,7 @@ pub(super) fn batch(start_ts: u64, checks: &[(&str, Condition)], updates: &[Upda
         checks: checks.iter().map(check).collect(),
         updates: updates.to_vec(),
         txn_source: 0,
+        commit_ts_range: Ts(0)..=Ts::MAX,
     };
     Command::Apply(Apply::new(batch).expect("the batch is valid"))
 }
@@ -44,7 +45,7 @@ pub(super) fn failed(index: usize, error: Option<CounterError>, current: Option<
     let current = current.map(|(value, commit_ts)| Current {
         value: value.to_owned().into(),
         commit_ts: Ts(commit_ts),
-        expires_at: 0,
+        expires_at: Expiry::NEVER,
     });
     Verdict::Failed { index, error, current }
 }
@@ -213,4 +214,65 @@ fn a_counter_keeps_its_expiry_and_starts_again_after_it() {
     let start_ts = Ts::compose(31_000, 0).0;
     let create = batch(start_ts, &[("n", Condition::Absent)], &[put("n", "v")]);
     assert_eq!(run(&mut driver, &create, start_ts + 1), committed(start_ts + 1, &[]));
+}
+
+#[test]
+fn only_one_of_the_batches_that_a_stall_has_delayed_wins_a_lock() {
+    let (mut driver, late) = (driver(), Ts::compose(3_500, 0).0);
+    let lock = [Update {
+        ttl: Ttl::For(2_000),
+        ..put("lock", "mine")
+    }];
+    let wins = [1, 2].map(|worker| {
+        let verdict = run(
+            &mut driver,
+            &batch(worker, &[("lock", Condition::Absent)], &lock),
+            late + 10 * worker,
+        );
+        matches!(verdict, Verdict::Committed { .. })
+    });
+    assert_eq!(wins, [true, false]);
+}
+
+#[test]
+fn a_batch_that_misses_its_timestamps_is_rolled_back_permanently() {
+    let bounded = Batch {
+        start_ts: Ts(10),
+        checks: Vec::new(),
+        updates: vec![add("n", 1)],
+        txn_source: 0,
+        commit_ts_range: Ts(20)..=Ts(30),
+    };
+    let command = Command::Apply(Apply::new(bounded).expect("the batch is valid"));
+    for (commit_ts, expected) in [
+        (19, Verdict::RolledBack),
+        (30, committed(30, &[1])),
+        (31, Verdict::RolledBack),
+    ] {
+        let mut driver = driver();
+        assert_eq!(run(&mut driver, &command, commit_ts), expected);
+        assert_eq!(run(&mut driver, &command, commit_ts + 5), expected);
+    }
+}
+
+#[test]
+fn a_contended_secondary_does_not_end_a_batch_whose_counter_has_newer_records() {
+    let mut driver = driver();
+    driver.must(Command::Prewrite(prewrite(5, &["far"])));
+    driver.must(Command::Prewrite(Prewrite {
+        primary: "n".into(),
+        ..prewrite(10, &["far"])
+    }));
+    run(&mut driver, &batch(11, &[], &[add("n", 1)]), 20);
+    let status = driver.try_run(Command::CheckTxnStatus(crate::command::CheckTxnStatus {
+        primary: key("n"),
+        start_ts: Ts(10),
+        caller_start_ts: Ts(0),
+        current_ts: Ts(21),
+        rollback_if_not_exist: false,
+        force_sync_commit: false,
+        resolving_pessimistic_lock: false,
+        verify_is_primary: true,
+    }));
+    assert!(matches!(status, Err(Error::TxnNotFound { .. })), "{status:?}");
 }

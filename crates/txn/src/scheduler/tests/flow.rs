@@ -341,6 +341,7 @@ fn only_new_values_are_subject_to_the_disk_reserve() {
         start_ts: Ts(10),
         advise_ttl_ms: 1 << 30,
         min_commit_ts: Ts(0),
+        stops_pushes: false,
     };
     let rollback = Command::Rollback {
         keys: vec![key("c")],

@@ -66,7 +66,7 @@ fn commit(engine: &dyn Engine, keys: impl IntoIterator<Item = Key>, ts: u64, kin
 
 fn commit_expiring(engine: &dyn Engine, keys: impl IntoIterator<Item = Key>, ts: u64, expires_at: u64) {
     let write = Write {
-        expires_at,
+        expires_at: base::expiry::Expiry::from_seconds(expires_at),
         ..Write::new(WriteKind::Put, Ts(ts - 1), Some("v".into()))
     };
     let mut batch = Batch::new();
