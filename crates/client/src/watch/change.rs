@@ -47,41 +47,30 @@ pub struct Change {
     /// The value before a put or a delete, if the watch asked for it. `None` if the key was absent. TiKV also reports
     /// an empty value as absent.
     pub old_value: Option<Bytes>,
+    /// An initial value has the timestamp of its own commit. For raw keys and with TiKV, it has that of the snapshot.
     pub commit_ts: Ts,
     /// Identifies the transaction. Equals `commit_ts` for raw keys, ranges and snapshots.
     pub start_ts: Ts,
-    /// When the value expires, in seconds since the Unix epoch. The expiry of a transactional key is reported as a delete, within
-    /// a minute. That of a raw key is not reported.
+    /// When the value expires, in seconds since the Unix epoch, rounded up. The expiry of a transactional key is reported as a
+    /// delete, within a minute. That of a raw key is not reported.
     pub expires_at: Option<u64>,
 }
 
-impl Change {
-    /// Creates a change without values.
-    pub(crate) fn new(kind: ChangeKind, key: Bytes, ts: Ts) -> Change {
-        Change {
-            kind,
-            key,
-            end_key: Bytes::new(),
-            value: Bytes::new(),
-            old_value: None,
-            commit_ts: ts,
-            start_ts: ts,
-            expires_at: None,
-        }
-    }
-
-    /// Estimates the memory that the change occupies in a buffer.
-    pub(super) fn size(&self) -> usize {
-        let old_value = self.old_value.as_ref().map_or(0, Bytes::len);
-        2 * size_of::<Change>() + self.key.len() + self.end_key.len() + self.value.len() + old_value
-    }
+/// More about a [`Change`]; see [`Watch::details`](super::Watch::details).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChangeDetails {
+    /// When the value expires, in milliseconds since the Unix epoch.
+    pub expires_at_ms: Option<u64>,
+    /// True for the delete with which a store removes an expired value. It requires cluster level 5.
+    pub is_expiry: bool,
 }
 
 /// Consecutive changes and the position after them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeBatch {
     /// Whole transactions, ordered by commit timestamp, start timestamp and key. A range follows the keys of its
-    /// timestamp. Empty if the batch only reports progress.
+    /// timestamp. Initial values are in key order. Empty if the batch only reports progress.
     pub changes: Vec<Change>,
     /// Every change up to this timestamp has been delivered. Pass it as [`WatchOptions::after`](super::WatchOptions::after) to
     /// resume. It is zero in every batch of a snapshot but the last.

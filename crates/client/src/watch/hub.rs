@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use super::order::{Effect, Machine, SpanId, SpillJob, WatchId};
 use super::spill_file::SpillFile;
 use super::wire::{self, Ending};
-use super::{Break, ChangeBatch, Source, WatchError, WatchOptions};
+use super::{Break, RecordBatch, Source, WatchError, WatchOptions};
 use crate::cache::Region;
 use crate::error::is_rejection;
 use crate::keys::KeyRange;
@@ -132,7 +132,7 @@ impl Subscription {
     }
 
     /// Waits for the next batch, and returns it with the breaks that follow its changes. Keys are wire keys. It is cancel-safe.
-    pub async fn next(&self) -> Result<(ChangeBatch, Vec<Break>), WatchError> {
+    pub async fn next(&self) -> Result<(RecordBatch, Vec<Break>), WatchError> {
         let take = |state: &mut State| {
             let next = state.machine.take(MonoTime::now(), self.id)?;
             Some(next.map(|batch| (batch, state.machine.take_breaks(self.id))))

@@ -8,6 +8,7 @@ mod change;
 mod closer;
 mod hub;
 mod order;
+mod record;
 mod snapshot;
 mod spill_file;
 mod wire;
@@ -23,10 +24,12 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
 
-pub use change::{Break, Change, ChangeBatch, ChangeKind};
+pub use change::{Break, Change, ChangeBatch, ChangeDetails, ChangeKind};
 pub(crate) use closer::Closer;
 pub(crate) use hub::HubSlot;
 use hub::Subscription;
+pub(crate) use record::Record;
+use record::RecordBatch;
 
 use crate::cache::Region;
 use crate::call::Call;
@@ -146,11 +149,12 @@ pub struct Watch {
     /// `None` after an error.
     batches: Option<BoxStream<'static, Result<Delivery, WatchError>>>,
     checkpoint: Ts,
+    details: Vec<ChangeDetails>,
     breaks: Vec<Break>,
 }
 
 /// A batch, and the breaks that follow its changes.
-type Delivery = (ChangeBatch, Vec<Break>);
+type Delivery = (RecordBatch, Vec<Break>);
 
 /// The client that a watch belongs to.
 pub(crate) trait Source: Send + Sync {
@@ -164,12 +168,17 @@ pub(crate) trait Source: Send + Sync {
     fn resolve_old_locks<'a>(&'a self, region: &'a Region) -> BoxFuture<'a, Result<(), Error>>;
 }
 
-pub(crate) type Puts = BoxStream<'static, Result<Change, Error>>;
+pub(crate) type Puts = BoxStream<'static, Result<Record, Error>>;
 
 impl Watch {
     /// Returns the checkpoint of the last batch. Before the first, it is the start timestamp, or zero if a snapshot comes first.
     pub fn checkpoint(&self) -> Ts {
         self.checkpoint
+    }
+
+    /// Returns the details of the last batch: one for each of its changes, in the same order.
+    pub fn details(&self) -> &[ChangeDetails] {
+        &self.details
     }
 
     /// For Ferrite's own tools, after `watch_as`: returns the breaks that follow the changes of the last batch, in order. Handle
@@ -219,6 +228,7 @@ impl Watch {
         Ok(Watch {
             checkpoint: if snapshot.is_some() { Ts(0) } else { start },
             batches: Some(stream::iter(snapshot).flatten().chain(changes).take_until(closed).boxed()),
+            details: Vec::new(),
             breaks: Vec::new(),
         })
     }
@@ -234,11 +244,13 @@ impl Stream for Watch {
         Poll::Ready(match ready!(batches.poll_next_unpin(context)) {
             Some(Ok((batch, breaks))) => {
                 self.checkpoint = batch.checkpoint;
-                self.breaks = breaks;
+                let (batch, details) = batch.into_public();
+                (self.details, self.breaks) = (details, breaks);
                 Some(Ok(batch))
             }
             end => {
                 self.batches = None;
+                self.details.clear();
                 self.breaks.clear();
                 end.and_then(Result::err).map(Err)
             }

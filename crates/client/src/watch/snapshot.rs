@@ -7,7 +7,7 @@ use base::Ts;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 
-use super::{BATCH_BYTES, Change, ChangeBatch, Puts, Source, WatchError};
+use super::{BATCH_BYTES, Puts, Record, RecordBatch, Source, WatchError};
 use crate::route::Router;
 use crate::{AbortKind, Error, Hint, KeyRange};
 
@@ -15,7 +15,7 @@ use crate::{AbortKind, Error, Hint, KeyRange};
 const BACKOFF: Duration = Duration::from_millis(100);
 
 /// Streams the pairs of a range at `ts` as batches of puts. There is at least one batch, and only the last has a checkpoint.
-pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxStream<'static, Result<ChangeBatch, WatchError>> {
+pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxStream<'static, Result<RecordBatch, WatchError>> {
     let pairs = source.puts(range, ts);
     let read = move |(source, pairs): (Arc<dyn Source>, Option<Puts>)| async move {
         let Some(mut pairs) = pairs else { return Ok(None) };
@@ -23,7 +23,7 @@ pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxS
             Ok(read) => read,
             Err(error) => return Err(explain(&*source, ts, error).await),
         };
-        let batch = ChangeBatch {
+        let batch = RecordBatch {
             changes,
             checkpoint: if is_last { ts } else { Ts(0) },
             snapshot: true,
@@ -34,7 +34,7 @@ pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxS
 }
 
 /// Reads the changes of one batch, and returns whether the scan has ended.
-async fn read_batch(pairs: &mut Puts) -> Result<(Vec<Change>, bool), Error> {
+async fn read_batch(pairs: &mut Puts) -> Result<(Vec<Record>, bool), Error> {
     let (mut changes, mut bytes) = (Vec::new(), 0);
     while bytes < BATCH_BYTES {
         match pairs.next().await {

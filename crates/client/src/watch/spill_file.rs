@@ -159,20 +159,21 @@ mod tests {
     use base::Ts;
 
     use super::*;
-    use crate::watch::{Change, ChangeKind};
+    use crate::watch::{ChangeKind, Record};
 
     /// Returns a chunk of two blocks.
     fn chunk(id: u64) -> Chunk {
-        let put = Change {
+        let put = Record {
             value: "secret".repeat(3000).into(),
             old_value: Some(Bytes::new()),
             start_ts: Ts(4),
-            expires_at: Some(9),
-            ..Change::new(ChangeKind::Put, "a".into(), Ts(5))
+            expiry: base::expiry::Expiry::from_ms(9),
+            is_expiry: true,
+            ..Record::new(ChangeKind::Put, "a".into(), Ts(5))
         };
         Chunk {
             id: ChunkId(id),
-            changes: vec![put, Change::new(ChangeKind::Delete, "b".into(), Ts(6))],
+            changes: vec![put, Record::new(ChangeKind::Delete, "b".into(), Ts(6))],
         }
     }
 

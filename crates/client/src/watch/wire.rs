@@ -1,6 +1,7 @@
 //! Converts between the `cdcpb` messages and the state machine's requests and rows.
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::Bytes;
 use proto::cdcpb::change_data_request::{self as request, KvApi};
 use proto::cdcpb::event::LogType;
@@ -9,7 +10,7 @@ use proto::cdcpb::{self, ChangeDataRequest};
 use proto::{errorpb, kvrpcpb};
 
 use super::order::{Outcome, Request, Row, SpanId};
-use super::{Break, Change, ChangeKind, Source, WatchError};
+use super::{Break, ChangeKind, Record, Source, WatchError};
 use crate::Error;
 use crate::cache::Region;
 
@@ -85,13 +86,14 @@ pub(super) fn rows(rows: &[cdcpb::event::Row]) -> Result<Vec<Row>, String> {
 }
 
 /// Encodes a change as the row that [`change`] decodes.
-pub(super) fn committed(change: &Change) -> cdcpb::event::Row {
+pub(super) fn committed(change: &Record) -> cdcpb::event::Row {
     let op_type = match change.kind {
         ChangeKind::Put => OpType::Put,
         ChangeKind::Delete => OpType::Delete,
         ChangeKind::DeleteRange => OpType::DeleteRange,
         ChangeKind::Ingest => OpType::Ingest,
     };
+    let (expire_ts_unix_secs, expire_ts_unix_ms) = change.expiry.to_wire();
     cdcpb::event::Row {
         r#type: LogType::Committed.into(),
         op_type: op_type.into(),
@@ -102,7 +104,9 @@ pub(super) fn committed(change: &Change) -> cdcpb::event::Row {
         old_value: change.old_value.clone().unwrap_or_default(),
         commit_ts: change.commit_ts.0,
         start_ts: change.start_ts.0,
-        expire_ts_unix_secs: change.expires_at.unwrap_or(0),
+        expire_ts_unix_secs,
+        expire_ts_unix_ms,
+        is_expiry: change.is_expiry,
         ..Default::default()
     }
 }
@@ -180,7 +184,7 @@ fn envelope(source: &dyn Source, request: request::Request) -> ChangeDataRequest
     }
 }
 
-pub(super) fn change(row: &cdcpb::event::Row) -> Result<Change, String> {
+pub(super) fn change(row: &cdcpb::event::Row) -> Result<Record, String> {
     let kind = match row.op_type() {
         OpType::Put => ChangeKind::Put,
         OpType::Delete => ChangeKind::Delete,
@@ -190,7 +194,7 @@ pub(super) fn change(row: &cdcpb::event::Row) -> Result<Change, String> {
             return Err(format!("a change feed sent a change of unknown kind {}", row.op_type));
         }
     };
-    Ok(Change {
+    Ok(Record {
         kind,
         key: copy(&row.key),
         end_key: copy(&row.end_key),
@@ -198,7 +202,8 @@ pub(super) fn change(row: &cdcpb::event::Row) -> Result<Change, String> {
         old_value: (row.has_old_value || !row.old_value.is_empty()).then(|| copy(&row.old_value)),
         commit_ts: Ts(row.commit_ts),
         start_ts: Ts(if kind.is_range() { row.commit_ts } else { row.start_ts }),
-        expires_at: Some(row.expire_ts_unix_secs).filter(|seconds| *seconds > 0),
+        expiry: Expiry::from_wire(row.expire_ts_unix_secs, row.expire_ts_unix_ms),
+        is_expiry: row.is_expiry,
     })
 }
 

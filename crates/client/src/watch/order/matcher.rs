@@ -11,19 +11,19 @@ use base::Ts;
 use bytes::Bytes;
 
 use super::sorter::{Sorter, TooLarge};
-use crate::watch::{Break, Change, ChangeKind};
+use crate::watch::{Break, ChangeKind, Record};
 
 /// A row that a store sent for a registration.
 #[derive(Clone, Debug)]
 pub(in crate::watch) enum Row {
     /// The first phase of a change, without its commit timestamp. A higher generation replaces a lower one.
-    Prewrite { change: Change, generation: u64 },
+    Prewrite { change: Record, generation: u64 },
     /// The end of a prewrite.
     Outcome(Outcome),
     /// A complete change.
-    Committed(Change),
+    Committed(Record),
     /// A range deletion that may have removed changes before the registration could send them.
-    Erasure(Change),
+    Erasure(Record),
     /// A break in history, which bypasses the sorter.
     Break(Break),
     /// The incremental scan has ended.
@@ -36,7 +36,7 @@ pub(in crate::watch) struct Outcome {
     pub key: Bytes,
     pub start_ts: Ts,
     /// It has no old value, and its value is empty unless that is short.
-    pub commit: Option<Change>,
+    pub commit: Option<Record>,
 }
 
 impl Outcome {
@@ -46,7 +46,7 @@ impl Outcome {
 }
 
 struct Prewrite {
-    change: Change,
+    change: Record,
     generation: u64,
     /// False if an earlier row of the key may have had the value that commits.
     is_certain: bool,
@@ -54,14 +54,14 @@ struct Prewrite {
 
 impl Prewrite {
     /// Returns the committed change, unless its value is unknown.
-    fn complete(self, commit: &Change) -> Option<Change> {
+    fn complete(self, commit: &Record) -> Option<Record> {
         if commit.kind == ChangeKind::Delete || !commit.value.is_empty() {
-            return Some(Change {
+            return Some(Record {
                 old_value: self.change.old_value,
                 ..commit.clone()
             });
         }
-        (self.is_certain && self.change.kind == commit.kind).then_some(Change {
+        (self.is_certain && self.change.kind == commit.kind).then_some(Record {
             commit_ts: commit.commit_ts,
             ..self.change
         })
@@ -124,7 +124,7 @@ impl Matcher {
         Ok(())
     }
 
-    fn on_prewrite(&mut self, change: Change, generation: u64) {
+    fn on_prewrite(&mut self, change: Record, generation: u64) {
         if self.dropped.contains(&change.start_ts) {
             return;
         }

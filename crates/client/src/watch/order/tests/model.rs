@@ -40,7 +40,7 @@ struct Consumer {
     id: WatchId,
     range: KeyRange,
     may_split: bool,
-    delivered: Vec<Change>,
+    delivered: Vec<Record>,
     checkpoint: Ts,
 }
 
@@ -49,7 +49,7 @@ struct Model {
     machine: Machine,
     now: MonoTime,
     ts: Ts,
-    log: Vec<Change>,
+    log: Vec<Record>,
     /// By start key.
     regions: BTreeMap<Bytes, Arc<Region>>,
     last_region_id: u64,
@@ -58,7 +58,7 @@ struct Model {
     lookups: Vec<(SpanId, Bytes)>,
     consumers: Vec<Consumer>,
     /// The locks of the pipelined transaction in flight.
-    flushed: BTreeMap<Bytes, Change>,
+    flushed: BTreeMap<Bytes, Record>,
     disk: Disk,
     /// The number of changes that the scans have read.
     scanned: usize,
@@ -100,7 +100,7 @@ impl Disk {
     }
 }
 
-fn prewrite_row(change: &Change) -> WireRow {
+fn prewrite_row(change: &Record) -> WireRow {
     WireRow {
         r#type: LogType::Prewrite.into(),
         commit_ts: 0,
@@ -108,7 +108,7 @@ fn prewrite_row(change: &Change) -> WireRow {
     }
 }
 
-fn commit_row(change: &Change) -> WireRow {
+fn commit_row(change: &Record) -> WireRow {
     let is_short = change.value.len() <= SHORT_VALUE_MAX;
     WireRow {
         r#type: LogType::Commit.into(),
@@ -200,10 +200,10 @@ impl Model {
         } else {
             ChangeKind::Delete
         };
-        let change = Change {
+        let change = Record {
             value: value.unwrap_or_default().into(),
             start_ts: self.flushed.values().next().map_or(self.ts, |lock| lock.start_ts),
-            ..Change::new(kind, key.clone(), Ts(0))
+            ..Record::new(kind, key.clone(), Ts(0))
         };
         self.publish(&key, &prewrite_row(&change));
         self.flushed.insert(key, change);
@@ -215,7 +215,7 @@ impl Model {
         let (locked, commit_ts) = (self.key(), self.ts);
         self.publish(&locked, &WireRow::default());
         for (key, lock) in std::mem::take(&mut self.flushed) {
-            let change = Change { commit_ts, ..lock };
+            let change = Record { commit_ts, ..lock };
             self.publish(&key, &commit_row(&change));
             self.log.push(change);
         }
@@ -224,7 +224,7 @@ impl Model {
     fn commit(&mut self) {
         self.advance_ts();
         let keys: BTreeSet<_> = (0..self.random.random_range(1..=TXN_KEYS_MAX)).map(|_| self.key()).collect();
-        let changes = keys.into_iter().map(|key| Change {
+        let changes = keys.into_iter().map(|key| Record {
             key,
             ..put("", self.ts.0)
         });
@@ -232,7 +232,7 @@ impl Model {
         let is_two_phase = self.random.random_bool(0.5);
         for served in self.served.values() {
             let request = &served.request;
-            let is_served = |change: &&Change| {
+            let is_served = |change: &&Record| {
                 contains(&request.range, &change.key) && request.end_ts.is_none_or(|end_ts| change.commit_ts <= end_ts)
             };
             let changes = changes.iter().filter(is_served);
@@ -348,7 +348,7 @@ impl Model {
     }
 
     fn register(&mut self, request: Request) {
-        let is_read = |change: &&Change| change.commit_ts > request.checkpoint && contains(&request.range, &change.key);
+        let is_read = |change: &&Record| change.commit_ts > request.checkpoint && contains(&request.range, &change.key);
         let read = Vec::from_iter(self.log.iter().filter(is_read));
         self.scanned += read.len();
         let end_ts = request.end_ts.unwrap_or(Ts::MAX);
