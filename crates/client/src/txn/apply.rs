@@ -1,9 +1,11 @@
 //! Conditional batches (RFC 28): checks and mutations that take effect at one timestamp.
 //!
-//! A batch has two ways to run, with the same meaning ([`base::apply`]). If one region has all its keys, the store evaluates it
-//! (`in_store`). Otherwise the client does, in a transaction that locks all its keys (`in_transaction`).
+//! A batch has three ways to run, with the same meaning ([`base::apply`]). If one region has all its keys, the store evaluates it
+//! (`in_store`). If it has a counter, that counter's store evaluates a part, and decides the outcome (`hot_counter`). Otherwise the
+//! client evaluates it, in a transaction that locks the mutated keys (`in_transaction`).
 
 mod batch;
+mod hot_counter;
 mod in_store;
 mod in_transaction;
 
@@ -12,7 +14,7 @@ use base::{ClusterLevel, Ts};
 
 use self::batch::Batch;
 pub use self::batch::{Check, Mutation};
-use super::{Entry, TxnClient};
+use super::{Entry, Isolation, TxnClient};
 use crate::Error;
 
 /// The result of [`TxnClient::apply`].
@@ -40,8 +42,8 @@ impl TxnClient {
     /// A key can have several checks, and one mutation.
     ///
     /// Concurrent batches do not conflict. If one region has all keys, this takes one request to a store, which serves all
-    /// batches that wait for a key with one write. Otherwise it is a pessimistic transaction, whose last attempt may end after
-    /// the deadline, as in [`TxnClient::write`].
+    /// batches that wait for a key with one write. Otherwise it is a transaction, whose last attempt may end after the deadline,
+    /// as in [`TxnClient::write`]. That does not lock the first counter, so list the busiest one first.
     ///
     /// # Errors
     /// After [`Error::Undetermined`], pass [`Error::token`] to [`TxnClient::outcome`]. After any other error, the batch never
@@ -53,16 +55,30 @@ impl TxnClient {
         if batch.mutations.is_empty() {
             return Box::pin(self.check_only(&mut call, &batch)).await;
         }
-        if batch.has_ttl() {
-            core.require_ttl(&mut call).await?;
+        if let Some(requirement) = batch.mutations.iter().map(|mutation| mutation.ttl.requirement()).max() {
+            core.require(&mut call, requirement).await?;
         }
-        if batch.fits_one_request()
-            && core.level(&mut call, ClusterLevel::V0_4).await? >= ClusterLevel::V0_4
+        let (is_small, level) = (batch.fits_one_request(), batch.level_in_store());
+        if is_small
+            && core.level(&mut call, level).await? >= level
             && let Some(applied) = core.apply_in_store(&mut call, &batch).await?
         {
             return Ok(applied);
         }
-        Box::pin(self.apply_in_transaction(&batch, call.left())).await
+        let client = TxnClient {
+            isolation: Isolation::Snapshot,
+            ..self.clone()
+        };
+        let has_counter = is_small && !batch.counter_keys().is_empty();
+        let is_upgraded = (has_counter || !batch.only_checked().is_empty())
+            && core.level(&mut call, ClusterLevel::V0_5).await? >= ClusterLevel::V0_5;
+        if has_counter
+            && is_upgraded
+            && let Some(applied) = Box::pin(client.apply_with_hot_counter(&mut call, &batch)).await?
+        {
+            return Ok(applied);
+        }
+        Box::pin(client.apply_in_transaction(&batch, call.left(), is_upgraded)).await
     }
 }
 

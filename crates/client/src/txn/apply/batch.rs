@@ -3,21 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::Ts;
 use base::apply::{Condition, CounterOp, encode_counter};
-use base::expiry::Ttl;
+use base::expiry::{Expiry, Ttl};
+use base::{ClusterLevel, Ts};
 use bytes::Bytes;
 
 use super::counter_error;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 use crate::txn::transaction::writes::{check_ttl, ttl_of};
-use crate::{Entry, Error};
+use crate::{Entry, Error, ExactEntry};
 
-/// A condition on one key, for [`TxnClient::apply`](crate::TxnClient::apply). An expired key is absent.
+/// A condition on one key, for [`TxnClient::apply`](crate::TxnClient::apply) and [`Transaction::guard`](crate::Transaction::guard).
+/// An expired key is absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    pub(super) key: Bytes,
-    pub(super) condition: Condition,
+    pub(in crate::txn) key: Bytes,
+    pub(in crate::txn) condition: Condition,
 }
 
 /// A change of one key, for [`TxnClient::apply`](crate::TxnClient::apply).
@@ -29,6 +30,7 @@ pub struct Mutation {
     pub(super) key: Bytes,
     pub(super) op: Op,
     pub(super) ttl: Ttl,
+    pub(super) keeps_ttl: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +41,7 @@ pub(super) enum Op {
 }
 
 /// Valid checks and mutations.
+#[derive(Clone)]
 pub(super) struct Batch {
     pub checks: Vec<Check>,
     pub mutations: Vec<Mutation>,
@@ -79,6 +82,16 @@ impl Check {
         Check::new(key, Condition::CommitTs(commit_ts))
     }
 
+    /// The key is a counter of at least `bound`. An absent key counts as zero.
+    pub fn at_least(key: impl Into<Bytes>, bound: i64) -> Check {
+        Check::new(key, Condition::AtLeast(bound))
+    }
+
+    /// The key is a counter of at most `bound`. An absent key counts as zero.
+    pub fn at_most(key: impl Into<Bytes>, bound: i64) -> Check {
+        Check::new(key, Condition::AtMost(bound))
+    }
+
     fn new(key: impl Into<Bytes>, condition: Condition) -> Check {
         let key = key.into();
         Check { key, condition }
@@ -111,24 +124,58 @@ impl Mutation {
         Mutation::new(key, Op::Counter(CounterOp::Max(limit)))
     }
 
-    /// Makes the value expire after `ttl`, rounded up to a whole second of the clock. A counter takes it only when it is created,
-    /// and otherwise keeps its expiry. A delete cannot have one.
+    /// Makes the value expire `ttl` after the commit, rounded up to a whole second of the clock. A counter takes it only when it
+    /// is created, and otherwise keeps its expiry. A delete cannot have one.
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Mutation {
         self.ttl = ttl_of(ttl);
         self
     }
 
+    /// Like [`Mutation::with_ttl`], in milliseconds and without rounding. It requires cluster level 5.
+    #[must_use]
+    pub fn with_ttl_ms(mut self, ttl_ms: u64) -> Mutation {
+        self.ttl = Ttl::Exactly(ttl_ms);
+        self
+    }
+
     /// Like [`Mutation::with_ttl`], with a time in seconds since the Unix epoch.
     #[must_use]
     pub fn until(mut self, expires_at: u64) -> Mutation {
-        self.ttl = Ttl::Until(expires_at);
+        self.ttl = Ttl::Until(Expiry::from_seconds(expires_at));
+        self
+    }
+
+    /// Like [`Mutation::until`], in milliseconds. A time between two whole seconds requires cluster level 5.
+    #[must_use]
+    pub fn until_ms(mut self, expires_at_ms: u64) -> Mutation {
+        self.ttl = Ttl::Until(Expiry::from_ms(expires_at_ms));
+        self
+    }
+
+    /// Makes a put keep the expiry of an existing key, as a counter does. A TTL then applies only if the key is absent.
+    #[must_use]
+    pub fn keep_ttl(mut self) -> Mutation {
+        self.keeps_ttl = true;
         self
     }
 
     fn new(key: impl Into<Bytes>, op: Op) -> Mutation {
-        let (key, ttl) = (key.into(), Ttl::Never);
-        Mutation { key, op, ttl }
+        Mutation {
+            key: key.into(),
+            op,
+            ttl: Ttl::Never,
+            keeps_ttl: false,
+        }
+    }
+
+    pub(super) fn is_counter(&self) -> bool {
+        matches!(self.op, Op::Counter(_))
+    }
+
+    /// Returns true if the mutation depends on the key's current value.
+    fn reads(&self) -> bool {
+        self.is_counter() || self.keeps_ttl
     }
 }
 
@@ -139,7 +186,7 @@ impl Batch {
             check_ttl(mutation.ttl)?;
             let problem = if !keys.insert(&mutation.key) {
                 "repeats the key of an earlier one: combine them"
-            } else if mutation.op == Op::Delete && mutation.ttl != Ttl::Never {
+            } else if mutation.op == Op::Delete && (mutation.ttl != Ttl::Never || mutation.keeps_ttl) {
                 "is a delete, which cannot have a TTL"
             } else {
                 continue;
@@ -159,24 +206,41 @@ impl Batch {
     /// Returns the keys whose current value matters.
     pub fn read_keys(&self) -> Vec<&Bytes> {
         let checked = self.checks.iter().map(|check| &check.key);
-        checked.chain(self.counter_keys()).collect()
+        let reading = self.mutations.iter().filter(|mutation| mutation.reads());
+        checked.chain(reading.map(|mutation| &mutation.key)).collect()
     }
 
     /// Returns the keys of the adds, mins and maxes, in order.
     pub fn counter_keys(&self) -> Vec<&Bytes> {
-        let counters = self.mutations.iter().filter(|mutation| matches!(mutation.op, Op::Counter(_)));
+        let counters = self.mutations.iter().filter(|mutation| mutation.is_counter());
         counters.map(|mutation| &mutation.key).collect()
     }
 
-    pub fn has_ttl(&self) -> bool {
-        self.mutations.iter().any(|mutation| mutation.ttl != Ttl::Never)
+    pub fn mutated_keys(&self) -> Vec<&Bytes> {
+        self.mutations.iter().map(|mutation| &mutation.key).collect()
+    }
+
+    /// Returns the checks of the keys that are not mutated.
+    pub fn only_checked(&self) -> Vec<&Check> {
+        let mutated = BTreeSet::from_iter(self.mutated_keys());
+        self.checks.iter().filter(|check| !mutated.contains(&check.key)).collect()
+    }
+
+    /// Returns the cluster level from which a store can evaluate the batch.
+    pub fn level_in_store(&self) -> ClusterLevel {
+        let is_bound = |check: &Check| matches!(check.condition, Condition::AtLeast(_) | Condition::AtMost(_));
+        if self.checks.iter().any(is_bound) || self.mutations.iter().any(|mutation| mutation.keeps_ttl) {
+            ClusterLevel::V0_5
+        } else {
+            ClusterLevel::V0_4
+        }
     }
 
     pub fn fits_one_request(&self) -> bool {
-        let compared = self.checks.iter().map(|check| match &check.condition {
-            Condition::Value(value) => check.key.len() + value.len(),
-            Condition::Exists | Condition::Absent | Condition::CommitTs(_) => check.key.len(),
-        });
+        let compared = self
+            .checks
+            .iter()
+            .map(|check| check.key.len() + check.condition.value_bytes());
         let written = self.mutations.iter().map(|mutation| match &mutation.op {
             Op::Put(value) => mutation.key.len() + value.len(),
             Op::Delete | Op::Counter(_) => mutation.key.len(),
@@ -185,10 +249,10 @@ impl Batch {
     }
 
     /// Evaluates the batch as a store does. `entries` are those of the [`Batch::read_keys`] that exist.
-    pub fn evaluate(&self, entries: &[Entry]) -> Result<Verdict, Error> {
-        let entries: BTreeMap<&Bytes, &Entry> = entries.iter().map(|entry| (&entry.key, entry)).collect();
+    pub fn evaluate(&self, entries: &[ExactEntry]) -> Result<Verdict, Error> {
+        let entries: BTreeMap<&Bytes, &ExactEntry> = entries.iter().map(|exact| (&exact.entry.key, exact)).collect();
         for (index, check) in self.checks.iter().enumerate() {
-            let current = entries.get(&check.key).copied();
+            let current = entries.get(&check.key).map(|exact| &exact.entry);
             if matches!(check.condition, Condition::CommitTs(_)) && current.is_some_and(|entry| entry.commit_ts == Ts(0)) {
                 let message =
                     format!("check {index} needs a commit timestamp, which this store does not report: compare the value");
@@ -204,15 +268,15 @@ impl Batch {
         }
         let (mut writes, mut counters) = (Vec::new(), Vec::new());
         for (index, mutation) in self.mutations.iter().enumerate() {
+            let current = entries.get(&mutation.key).filter(|_| mutation.reads());
+            let ttl = current.map_or(mutation.ttl, |exact| exact.expiry().into());
             writes.push(match &mutation.op {
-                Op::Put(value) => Some((value.clone(), mutation.ttl)),
+                Op::Put(value) => Some((value.clone(), ttl)),
                 Op::Delete => None,
                 Op::Counter(op) => {
-                    let current = entries.get(&mutation.key);
-                    let counter = op.apply(current.map(|entry| &entry.value[..]));
+                    let counter = op.apply(current.map(|exact| &exact.entry.value[..]));
                     let counter = counter.map_err(|error| counter_error(index, error))?;
                     counters.push(counter);
-                    let ttl = current.map_or(mutation.ttl, |entry| entry.expires_at.map_or(Ttl::Never, Ttl::Until));
                     Some((encode_counter(counter), ttl))
                 }
             });
@@ -229,24 +293,22 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     fn evaluate(checks: Vec<Check>, mutations: Vec<Mutation>) -> Result<Verdict, Error> {
-        let entries = [entry("hits", "41", Some(9)), entry("name", "ada", None)];
+        let entries = [entry("hits", "41", 9), entry("name", "ada", 0)];
         Batch::new(checks, mutations)?.evaluate(&entries)
     }
 
-    fn entry(key: &'static str, value: &'static str, expires_at: Option<u64>) -> Entry {
-        Entry {
-            key: key.into(),
-            value: value.into(),
-            commit_ts: Ts(7),
-            expires_at,
-        }
+    fn entry(key: &'static str, value: &'static str, expires_at_ms: u64) -> ExactEntry {
+        ExactEntry::new(key.into(), value.into(), Ts(7), Expiry::from_ms(expires_at_ms))
     }
 
     #[test]
     fn a_counter_takes_a_ttl_only_when_it_is_created() {
         let mutations = ["hits", "new"].map(|key| Mutation::add(key, 1).with_ttl(MINUTE));
         let expected = Verdict::Passed {
-            writes: vec![Some(("42".into(), Ttl::Until(9))), Some(("1".into(), Ttl::For(60_000)))],
+            writes: vec![
+                Some(("42".into(), Ttl::Until(Expiry::from_ms(9)))),
+                Some(("1".into(), Ttl::For(60_000))),
+            ],
             counters: vec![42, 1],
         };
         assert_eq!(evaluate(vec![], mutations.into()).expect("valid"), expected);
@@ -257,7 +319,7 @@ mod tests {
         let checks = vec![Check::commit_ts("name", Ts(7)), Check::absent("name"), Check::exists("new")];
         let expected = Verdict::CheckFailed {
             index: 1,
-            current: Some(entry("name", "ada", None)),
+            current: Some(entry("name", "ada", 0).entry),
         };
         assert_eq!(evaluate(checks, vec![Mutation::add("name", 1)]).expect("valid"), expected);
     }
@@ -270,6 +332,8 @@ mod tests {
             (vec![Mutation::add("hits", 1), Mutation::delete("hits")], AbortKind::Other),
             (vec![Mutation::delete("hits").with_ttl(MINUTE)], AbortKind::Other),
             (vec![Mutation::put("hits", "1").with_ttl(Duration::ZERO)], AbortKind::Other),
+            (vec![Mutation::delete("hits").keep_ttl()], AbortKind::Other),
+            (vec![Mutation::put("hits", "1").with_ttl_ms(0)], AbortKind::Other),
             (vec![Mutation::put("hits", "1").until(0)], AbortKind::Other),
         ];
         for (mutations, kind) in cases {

@@ -6,20 +6,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::apply::{Condition, CounterError, CounterOp, decode_counter};
 use base::{Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::apply_failure::Reason;
-use proto::kvrpcpb::{ApplyCheck, ApplyFailure, ApplyMutation, ApplyRequest, ApplyResponse, apply_check, apply_mutation};
+use proto::kvrpcpb::{
+    ApplyCheck, ApplyFailure, ApplyMutation, ApplyRequest, ApplyResponse, LockInfo, apply_check, apply_mutation,
+};
 
 use super::batch::{Batch, Check, Mutation, Op};
 use super::{Applied, counter_error};
 use crate::cache::Region;
 use crate::call::Call;
+use crate::injected_bugs::{self, Bug};
 use crate::keys::KeyForm;
 use crate::retry::Cause;
-use crate::txn::buffer::ttl_fields;
 use crate::txn::key_error::{KeyFailure, locked};
 use crate::txn::outcome::unsettled;
 use crate::txn::resolve::Purpose;
@@ -30,78 +33,113 @@ use crate::{AbortKind, CommitToken, Error, Hint};
 /// less, the transactions of waiting batches would keep a hot key locked, and no batch would return to the fast way.
 const LOCK_WAITS_MAX: u32 = 8;
 
+/// How a batch has ended under one start timestamp. Only with a response can it have applied.
+pub(super) enum Sent {
+    /// It has a commit timestamp or a failure.
+    Response(ApplyResponse),
+    RolledBack(Ts),
+    Locked(LockInfo),
+    /// Its keys are in several regions.
+    Split,
+    /// PD has finished the upgrade, but the store has not learned that yet.
+    LevelTooLow,
+}
+
+/// How long a batch keeps its start timestamp.
+#[derive(Clone, Copy)]
+pub(super) struct Patience {
+    /// The number of backoffs for locks.
+    pub lock_waits: u32,
+    /// The time for settling an unknown outcome, even after the deadline.
+    pub settling: Duration,
+}
+
 impl Core {
     /// Returns `None` if the batch has not applied and needs a transaction.
     pub(super) async fn apply_in_store(self: &Arc<Self>, call: &mut Call, batch: &Batch) -> Result<Option<Applied>, Error> {
-        let form = &self.router.form;
-        let mut request = ApplyRequest {
-            checks: batch.checks.iter().map(|check| wire_check(form, check)).collect(),
-            mutations: batch.mutations.iter().map(|mutation| wire_mutation(form, mutation)).collect(),
-            ..Default::default()
+        let (mut request, bounds) = request_of(&self.router.form, batch);
+        let patience = Patience {
+            lock_waits: LOCK_WAITS_MAX,
+            settling: Duration::ZERO,
         };
-        let bounds = bounds(form, batch);
         while self.region_of(call, &bounds).await?.is_some() {
-            let start_ts = self.router.pd.timestamp_within(call).await?;
-            request.start_ts = start_ts.0;
-            // It remembers only whether a request with this timestamp is unanswered.
-            let mut attempts = call.part(&self.router.jitter);
-            let mut error = match self.send_batch(&mut attempts, &request, &bounds).await {
-                Ok(Some(response)) if response.rolled_back => {
-                    call.again(Error::RolledBack { start_ts }).await?;
-                    continue;
-                }
-                Ok(Some(response)) => return self.applied(batch, response).map(Some),
-                Ok(None) => None,
-                Err(error) => Some(error),
-            };
-            if attempts.is_undetermined() {
-                let token = self.token(start_ts, request.mutations[0].key.clone());
-                match Box::pin(self.settle_batch(call, batch, &token)).await {
-                    Ok(Some(applied)) => return Ok(Some(applied)),
-                    Ok(None) => error = error.map(|_| Error::RolledBack { start_ts }),
-                    Err(cause) => return Err(unsettled(error.filter(|_| call.left().is_zero()).unwrap_or(cause), token)),
-                }
-            }
-            match error {
-                None => break,
-                Some(error) if error.hint() == Hint::RetryTransaction => call.pause(Cause::Stale, 0, error).await?,
-                Some(error) => return Err(error),
+            request.start_ts = self.router.pd.timestamp_within(call).await?.0;
+            match self.decide_batch(call, batch, &request, &bounds, patience).await {
+                Ok(Sent::Response(response)) => return self.applied(batch, response).map(Some),
+                Ok(Sent::RolledBack(start_ts)) => call.again(Error::RolledBack { start_ts }).await?,
+                Ok(Sent::Locked(_) | Sent::Split | Sent::LevelTooLow) => break,
+                Err(error) if error.hint() == Hint::RetryTransaction => call.pause(Cause::Stale, 0, error).await?,
+                Err(error) => return Err(error),
             }
         }
         Ok(None)
     }
 
-    /// Repeats the request until its response is final. Returns `None` if a split, a lock or the store's level prevents that.
+    /// Sends the request of `batch`, and settles a lost response. After any error but [`Error::Undetermined`], it never applies.
+    pub(super) async fn decide_batch(
+        self: &Arc<Self>,
+        call: &Call,
+        batch: &Batch,
+        request: &ApplyRequest,
+        bounds: &[Bytes; 2],
+        patience: Patience,
+    ) -> Result<Sent, Error> {
+        // It remembers only whether a request with this timestamp is unanswered.
+        let mut attempts = call.part(&self.router.jitter);
+        let sent = self.send_batch(&mut attempts, request, bounds, patience.lock_waits).await;
+        if !attempts.is_undetermined() || matches!(sent, Ok(Sent::Response(_) | Sent::RolledBack(_))) {
+            return sent;
+        }
+        let start_ts = Ts(request.start_ts);
+        let token = self.token(start_ts, request.mutations[0].key.clone());
+        let mut settling = Call::begin(call.left().max(patience.settling), &self.router.jitter);
+        match Box::pin(self.settle_batch(&mut settling, batch, &token)).await {
+            Ok(Some(response)) => Ok(Sent::Response(response)),
+            Ok(None) => sent.or(Err(Error::RolledBack { start_ts })),
+            Err(cause) => Err(unsettled(
+                sent.err().filter(|_| call.left().is_zero()).unwrap_or(cause),
+                token,
+            )),
+        }
+    }
+
+    /// Repeats the request until its response is final, or something prevents that. An unanswered attempt may still apply.
     async fn send_batch(
         &self,
         call: &mut Call,
         request: &ApplyRequest,
         bounds: &[Bytes; 2],
-    ) -> Result<Option<ApplyResponse>, Error> {
-        let (form, mut lock_waits) = (&self.router.form, 0);
-        while lock_waits < LOCK_WAITS_MAX
-            && let Some(region) = self.region_of(call, bounds).await?
-        {
+        mut lock_waits: u32,
+    ) -> Result<Sent, Error> {
+        let form = &self.router.form;
+        while let Some(region) = self.region_of(call, bounds).await? {
             let Some(mut response) = self.router.one_try(call, &region, request.clone()).await? else {
+                if injected_bugs::on(Bug::UnsettledBatchReleased) && request.min_commit_ts > 0 {
+                    return Ok(Sent::RolledBack(Ts(request.start_ts)));
+                }
                 continue;
             };
             let lock = match response.error.take().map(|error| KeyFailure::of(*error)) {
-                None => return Ok(Some(response)),
+                None if response.rolled_back => return Ok(Sent::RolledBack(Ts(request.start_ts))),
+                None => return Ok(Sent::Response(response)),
                 Some(KeyFailure::Locked(lock)) => *lock,
-                // PD has finished the upgrade, but this store has not learned that yet.
-                Some(KeyFailure::Refused(text)) if AbortKind::decode(&text) == AbortKind::LevelTooLow => break,
+                Some(KeyFailure::Refused(text)) if AbortKind::decode(&text) == AbortKind::LevelTooLow => {
+                    return Ok(Sent::LevelTooLow);
+                }
                 Some(failure) => return Err(failure.into_error(Ts(request.start_ts), form)),
             };
             let last = locked(&lock, form);
             let resolved = Box::pin(self.resolve(call, vec![lock], Purpose::Write)).await?;
-            if resolved.waiting.is_some() {
-                lock_waits += 1;
-                call.pause(Cause::Locked, 0, last).await?;
-            } else {
-                call.again(last).await?;
+            match resolved.waiting {
+                None => call.again(last).await?,
+                Some(lock) if lock_waits == 0 => return Ok(Sent::Locked(lock)),
+                Some(_) => {
+                    lock_waits -= 1;
+                    call.pause(Cause::Locked, 0, last).await?;
+                }
             }
         }
-        Ok(None)
+        Ok(Sent::Split)
     }
 
     /// Returns the region that contains both boundaries, if one does.
@@ -116,7 +154,7 @@ impl Core {
         call: &mut Call,
         batch: &Batch,
         token: &CommitToken,
-    ) -> Result<Option<Applied>, Error> {
+    ) -> Result<Option<ApplyResponse>, Error> {
         runtime::reach("batch_settled");
         let commit_ts = match self.settle(call, token, &[]).await? {
             Outcome::Committed(commit_ts) => commit_ts,
@@ -132,11 +170,15 @@ impl Core {
         let counters = counters.ok_or_else(|| Error::Refused {
             message: format!("the batch was committed at {commit_ts}, but one of its counters had already expired"),
         })?;
-        Ok(Some(Applied::Committed { commit_ts, counters }))
+        Ok(Some(ApplyResponse {
+            commit_ts: commit_ts.0,
+            counters,
+            ..Default::default()
+        }))
     }
 
     /// Converts a response that has a commit timestamp or a failure.
-    fn applied(&self, batch: &Batch, response: ApplyResponse) -> Result<Applied, Error> {
+    pub(super) fn applied(&self, batch: &Batch, response: ApplyResponse) -> Result<Applied, Error> {
         let protocol = || Error::Protocol {
             address: self.router.pd.leader_url(),
             what: "the response to a batch does not match its checks and mutations".into(),
@@ -169,27 +211,36 @@ fn check_failed(check: &Check, failure: ApplyFailure) -> Applied {
     }
 }
 
-/// Returns the lowest and the highest key as region boundaries.
-fn bounds(form: &KeyForm, batch: &Batch) -> [Bytes; 2] {
+/// Returns the request without its timestamps, and the lowest and the highest key as region boundaries.
+pub(super) fn request_of(form: &KeyForm, batch: &Batch) -> (ApplyRequest, [Bytes; 2]) {
+    let request = ApplyRequest {
+        checks: batch.checks.iter().map(|check| wire_check(form, check)).collect(),
+        mutations: batch.mutations.iter().map(|mutation| wire_mutation(form, mutation)).collect(),
+        ..Default::default()
+    };
     let keys = batch.keys();
-    [keys.iter().min(), keys.iter().max()].map(|key| {
+    let bounds = [keys.iter().min(), keys.iter().max()].map(|key| {
         let key: &Bytes = key.expect("the batch has a mutation");
         form.boundary(&form.wire(key.clone()))
-    })
+    });
+    (request, bounds)
 }
 
 fn wire_check(form: &KeyForm, check: &Check) -> ApplyCheck {
-    let (kind, value, commit_ts) = match &check.condition {
-        Condition::Exists => (apply_check::Kind::Exists, Bytes::new(), 0),
-        Condition::Absent => (apply_check::Kind::Absent, Bytes::new(), 0),
-        Condition::Value(value) => (apply_check::Kind::Value, value.clone(), 0),
-        Condition::CommitTs(commit_ts) => (apply_check::Kind::CommitTs, Bytes::new(), commit_ts.0),
+    let (kind, value, commit_ts, bound) = match &check.condition {
+        Condition::Exists => (apply_check::Kind::Exists, Bytes::new(), 0, 0),
+        Condition::Absent => (apply_check::Kind::Absent, Bytes::new(), 0, 0),
+        Condition::Value(value) => (apply_check::Kind::Value, value.clone(), 0, 0),
+        Condition::CommitTs(commit_ts) => (apply_check::Kind::CommitTs, Bytes::new(), commit_ts.0, 0),
+        Condition::AtLeast(bound) => (apply_check::Kind::AtLeast, Bytes::new(), 0, *bound),
+        Condition::AtMost(bound) => (apply_check::Kind::AtMost, Bytes::new(), 0, *bound),
     };
     ApplyCheck {
         kind: kind.into(),
         key: form.wire(check.key.clone()),
         value,
         commit_ts,
+        bound,
     }
 }
 
@@ -201,7 +252,7 @@ fn wire_mutation(form: &KeyForm, mutation: &Mutation) -> ApplyMutation {
         Op::Counter(CounterOp::Min(operand)) => (apply_mutation::Kind::Min, Bytes::new(), *operand),
         Op::Counter(CounterOp::Max(operand)) => (apply_mutation::Kind::Max, Bytes::new(), *operand),
     };
-    let (ttl_ms, expires_at) = ttl_fields(mutation.ttl);
+    let (ttl_ms, expires_at, exact_ttl) = mutation.ttl.to_wire();
     ApplyMutation {
         kind: kind.into(),
         key: form.wire(mutation.key.clone()),
@@ -209,5 +260,7 @@ fn wire_mutation(form: &KeyForm, mutation: &Mutation) -> ApplyMutation {
         operand,
         ttl_ms,
         expires_at,
+        exact_ttl,
+        keep_ttl: mutation.keeps_ttl,
     }
 }

@@ -1,5 +1,5 @@
-//! Evaluates a batch in the client. A transaction locks all its keys before it reads them, so they cannot change until the
-//! commit.
+//! Evaluates a batch in the client. A transaction locks the mutated keys before it reads them, so they cannot change until the
+//! commit. The checks of other keys become guards. Below cluster level 5, those keys are locked too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use bytes::Bytes;
 
 use super::Applied;
 use super::batch::{Batch, Verdict};
-use crate::Error;
 use crate::call::Call;
 use crate::txn::{RunOptions, RunStep, Transaction, TxnClient};
+use crate::{AbortKind, Error};
 
 impl TxnClient {
     /// Evaluates a batch without mutations on one snapshot.
@@ -26,7 +26,12 @@ impl TxnClient {
         })
     }
 
-    pub(super) async fn apply_in_transaction(&self, batch: &Batch, deadline: Duration) -> Result<Applied, Error> {
+    pub(super) async fn apply_in_transaction(
+        &self,
+        batch: &Batch,
+        deadline: Duration,
+        uses_guards: bool,
+    ) -> Result<Applied, Error> {
         runtime::reach("batch_in_transaction");
         let mut run = self.start_run(RunOptions {
             deadline,
@@ -35,11 +40,20 @@ impl TxnClient {
         });
         loop {
             let mut txn = run.begin().await?;
-            match self.lock_and_write(&mut txn, batch).await {
+            match self.lock_and_write(&mut txn, batch, uses_guards).await {
                 Ok(Verdict::Passed { counters, .. }) => {
-                    if let RunStep::Committed(commit_ts) = run.commit(txn).await? {
-                        let commit_ts = commit_ts.expect("the batch has a mutation");
-                        return Ok(Applied::Committed { commit_ts, counters });
+                    let start_ts = txn.start_ts().await?;
+                    match run.commit(txn).await {
+                        Ok(RunStep::Committed(commit_ts)) => {
+                            let commit_ts = commit_ts.expect("the batch has a mutation");
+                            return Ok(Applied::Committed { commit_ts, counters });
+                        }
+                        Ok(RunStep::Retry) => {}
+                        // The next attempt finds the first check that fails, and its value.
+                        Err(error) if error.is_rejection() && error.abort_kind() == Some(AbortKind::GuardFailed) => {
+                            run.retry_after(Error::RolledBack { start_ts }).await?;
+                        }
+                        Err(error) => return Err(error),
                     }
                 }
                 // Dropping the transaction releases its locks.
@@ -53,26 +67,34 @@ impl TxnClient {
     }
 
     /// Buffers the writes if the batch passes.
-    async fn lock_and_write(&self, txn: &mut Transaction, batch: &Batch) -> Result<Verdict, Error> {
-        txn.lock_in_advance(self.wire_keys(batch.keys())).await?;
-        let (snapshot, keys) = (self.snapshot(txn.read_ts().await?), self.wire_keys(batch.read_keys()));
-        let mut call = Call::begin(txn.deadline(), &self.core.router.jitter);
-        let entries = snapshot.entries_wire(&mut call, keys).await?;
-        let verdict = batch.evaluate(&entries)?;
+    async fn lock_and_write(&self, txn: &mut Transaction, batch: &Batch, uses_guards: bool) -> Result<Verdict, Error> {
+        let locked = if uses_guards {
+            batch.only_checked().into_iter().for_each(|check| txn.guard(check.clone()));
+            batch.mutated_keys()
+        } else {
+            batch.keys()
+        };
+        txn.lock_in_advance(self.wire_keys(locked), None).await?;
+        let verdict = batch.evaluate(&txn.stored_entries(self.wire_keys(batch.read_keys())).await?)?;
         if let Verdict::Passed { writes, .. } = &verdict {
-            for (mutation, write) in batch.mutations.iter().zip(writes) {
-                let key = mutation.key.clone();
-                match write.clone() {
-                    None => txn.delete(key).await?,
-                    Some((value, Ttl::Never)) => txn.put(key, value).await?,
-                    Some((value, ttl)) => txn.put_expiring(key, value, ttl).await?,
-                }
-            }
+            buffer(txn, batch, writes).await?;
         }
         Ok(verdict)
     }
 
-    fn wire_keys(&self, keys: Vec<&Bytes>) -> BTreeSet<Bytes> {
+    pub(super) fn wire_keys(&self, keys: Vec<&Bytes>) -> BTreeSet<Bytes> {
         keys.into_iter().map(|key| self.core.router.form.wire(key.clone())).collect()
     }
+}
+
+/// Adds the `writes` of a batch that has passed to an optimistic transaction.
+pub(super) async fn buffer(txn: &mut Transaction, batch: &Batch, writes: &[Option<(Bytes, Ttl)>]) -> Result<(), Error> {
+    for (mutation, write) in batch.mutations.iter().zip(writes) {
+        let key = mutation.key.clone();
+        match write.clone() {
+            None => txn.delete(key).await?,
+            Some((value, ttl)) => txn.put_expiring(key, value, Some(ttl)).await?,
+        }
+    }
+    Ok(())
 }
