@@ -75,6 +75,11 @@ impl Call {
         }
     }
 
+    /// Starts the deadline again, for work that has one per page.
+    pub fn renew(&mut self) {
+        self.retry.deadline = runtime::now() + self.given;
+    }
+
     /// Merges what another sub-call has recorded about its requests.
     pub fn inherit(&mut self, other: &Call) {
         self.undetermined |= other.undetermined;

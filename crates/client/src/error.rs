@@ -88,7 +88,7 @@ pub enum Error {
         last: Option<Box<Error>>,
     },
     /// It is unknown whether a write took effect. If it was a transaction's commit, [`Error::token`] can settle that.
-    #[error("it is unknown whether the write was applied: read before writing again")]
+    #[error("it is unknown whether the write was applied: {}", undetermined_advice(.last.as_deref()))]
     Undetermined {
         #[source]
         last: Option<Box<Error>>,
@@ -100,7 +100,10 @@ pub enum Error {
     #[error("store rejected the request: {message}{}", keyspace_advice(.message))]
     Refused { message: String },
     /// Another transaction wrote a key of this one after it began. Nothing was committed.
-    #[error("transaction {start_ts} conflicts with {conflict_ts}, which was committed at {conflict_commit_ts}")]
+    ///
+    /// If `conflict_ts` is zero, a value that this one has read had changed or expired by `conflict_commit_ts`. For a key that is
+    /// missing from a scan, `key` is the start of the range.
+    #[error("transaction {start_ts} conflicts with {}", describe_conflict(*.conflict_ts, *.conflict_commit_ts))]
     WriteConflict {
         start_ts: Ts,
         conflict_ts: Ts,
@@ -197,8 +200,7 @@ impl Error {
         let Error::Undetermined { last: Some(last) } = self else {
             return None;
         };
-        let Error::Rpc { status, .. } = &**last else { return None };
-        std::error::Error::source(&**status)?.downcast_ref()
+        Unsettled::within(last)
     }
 
     /// Returns how the caller should handle this error.
@@ -283,6 +285,21 @@ fn describe(status: &tonic::Status) -> &str {
     }
 }
 
+fn describe_conflict(conflict_ts: Ts, commit_ts: Ts) -> String {
+    if conflict_ts.is_some() {
+        format!("{conflict_ts}, which was committed at {commit_ts}")
+    } else {
+        format!("a change or an expiry up to {commit_ts}, of a value that it has read")
+    }
+}
+
+fn undetermined_advice(cause: Option<&Error>) -> &'static str {
+    match cause.and_then(Unsettled::within) {
+        Some(_) => "pass this error's token to `outcome` before writing again",
+        None => "read before writing again",
+    }
+}
+
 /// Names the option to change if a store's `message` can mean that the keyspace is missing or wrong.
 fn keyspace_advice(message: &str) -> &'static str {
     match AbortKind::decode(message) {
@@ -313,6 +330,14 @@ pub(crate) struct Unsettled {
     token: CommitToken,
     #[source]
     pub last: Option<Box<Error>>,
+}
+
+impl Unsettled {
+    /// Looks into the cause of an [`Error::Undetermined`].
+    fn within(cause: &Error) -> Option<&Unsettled> {
+        let Error::Rpc { status, .. } = cause else { return None };
+        std::error::Error::source(&**status)?.downcast_ref()
+    }
 }
 
 /// Marks the failure of a request that waited for a stream which ended before it was sent.

@@ -5,5 +5,9 @@ base::injected_bugs! {
     pub enum Bug {
         /// `run` repeats the function after a commit with an unknown outcome, without settling it.
         UnknownCommitRetried = "unknown-commit-retried",
+        /// A commit that a reader has pushed does not validate its reads and guards again.
+        PushedCommitNotValidated = "pushed-commit-not-validated",
+        /// A batch with a hot counter rolls its other keys back after a lost response, without settling its outcome.
+        UnsettledBatchReleased = "unsettled-batch-released",
     }
 }

@@ -61,9 +61,9 @@ pub use scan::ScanOptions;
 pub use simulator as runtime;
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
 pub use txn::{
-    Applied, Check, Entry, GcPolicy, LockWait, Mutation, Outcome, Run, RunOptions, RunStep, Savepoint, Snapshot, Transaction,
-    TxnClient, TxnOptions,
+    Applied, Check, Entry, ExactEntry, GcPolicy, Isolation, Lease, LeaseOptions, LockWait, Mutation, Outcome, Run, RunOptions,
+    RunStep, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions,
 };
 #[doc(hidden)]
 pub use watch::Break;
-pub use watch::{Change, ChangeBatch, ChangeKind, Watch, WatchError, WatchOptions};
+pub use watch::{Change, ChangeBatch, ChangeDetails, ChangeKind, Watch, WatchError, WatchOptions};

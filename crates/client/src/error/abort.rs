@@ -38,9 +38,11 @@ pub enum AbortKind {
     MissingKeyspace,
     /// The client's certificate has no grant for the request. A tenant that omits its keyspace gets this too.
     NoGrant,
+    /// A [guard](crate::Transaction::guard) did not hold at the commit timestamp.
+    GuardFailed,
 }
 
-const MARKERS: [(&str, AbortKind); 15] = [
+const MARKERS: [(&str, AbortKind); 16] = [
     ("PessimisticLock", AbortKind::LockLost),
     ("LockTypeNotMatch", AbortKind::LockLost),
     ("changed their history", AbortKind::BrokenHistory),
@@ -56,6 +58,7 @@ const MARKERS: [(&str, AbortKind); 15] = [
     ("would overflow its counter", AbortKind::Overflow),
     ("requires cluster level", AbortKind::LevelTooLow),
     ("has no grant to", AbortKind::NoGrant),
+    ("does not hold at the commit", AbortKind::GuardFailed),
 ];
 
 impl AbortKind {

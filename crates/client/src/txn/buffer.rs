@@ -46,12 +46,9 @@ impl Buffer {
         self.ttls.insert(key, ttl);
     }
 
-    /// Returns the expiry of a buffered put, unless the store will compute it.
-    pub fn expires_at(&self, key: &Bytes) -> Option<u64> {
-        match self.ttls.get(key)? {
-            Ttl::Until(seconds) => Some(*seconds),
-            Ttl::Never | Ttl::For(_) => None,
-        }
+    /// Returns the TTL of a buffered put.
+    pub fn ttl(&self, key: &Bytes) -> Ttl {
+        self.ttls.get(key).copied().unwrap_or_default()
     }
 
     /// Fails if this transaction has already written the key. The commit detects other transactions' writes.
@@ -109,7 +106,7 @@ impl Buffer {
     pub fn mutations(self) -> impl Iterator<Item = kvrpcpb::Mutation> {
         let Buffer { ops, ttls, .. } = self;
         ops.into_iter().map(move |(key, op)| {
-            let (ferrite_ttl_ms, ferrite_expires_at) = ttl_fields(ttls.get(&key).copied().unwrap_or_default());
+            let (ferrite_ttl_ms, ferrite_expires_at, ferrite_exact_ttl) = ttls.get(&key).copied().unwrap_or_default().to_wire();
             let (op, value) = match op {
                 Op::Put(value) => (kvrpcpb::Op::Put, value),
                 Op::Insert(value) => (kvrpcpb::Op::Insert, value),
@@ -123,6 +120,7 @@ impl Buffer {
                 value,
                 ferrite_ttl_ms,
                 ferrite_expires_at,
+                ferrite_exact_ttl,
                 ..Default::default()
             }
         })
@@ -134,15 +132,6 @@ impl Buffer {
 
     pub fn len(&self) -> usize {
         self.ops.len()
-    }
-}
-
-/// Returns the wire form of a TTL: its duration and its expiry, of which at most one is not zero.
-pub(super) fn ttl_fields(ttl: Ttl) -> (u64, u64) {
-    match ttl {
-        Ttl::Never => (0, 0),
-        Ttl::For(millis) => (millis, 0),
-        Ttl::Until(seconds) => (0, seconds),
     }
 }
 

@@ -27,22 +27,35 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
 use super::Core;
 use super::background::CLEAN_UP;
 use super::heartbeat::{CommitHeartbeat, LockTtl};
-use super::key_error::{KeyFailure, check, locked};
+use super::key_error::{KeyFailure, check, locked, yielded};
 use super::plan::{Next, Plan, Step};
 use super::resolve::Purpose;
 use super::txn_status::TxnOutcome;
 use crate::Error;
 use crate::call::Call;
 use crate::error::CommitToken;
+use crate::injected_bugs::{self, Bug};
 use crate::retry::Cause;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
+
+/// A validated commit that was pushed this often makes readers wait, so that they cannot starve it.
+const PUSHES_MAX: u32 = 2;
+
+/// What a prewrite has learned besides its result.
+#[derive(Default)]
+struct Findings {
+    /// The lock to which the transaction has yielded.
+    winner: Option<LockInfo>,
+    /// The last timestamp at which all values that the transaction relies on are alive, and the key that expires first.
+    expiry: Option<(Ts, Bytes)>,
+}
 
 /// The failure of a commit.
 pub(crate) struct Failed {
@@ -90,10 +103,10 @@ impl Doubt {
 pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut call: Call) -> Result<Ts, Failed> {
     plan.assert_invariants();
     let (heartbeat, ttl) = (CommitHeartbeat::new(), LockTtl::new(begun, plan.parts()));
-    let mut winner = None;
+    let mut findings = Findings::default();
     let decide = async {
-        match core.prewrite(&plan, ttl, &heartbeat, &mut winner, &mut call).await {
-            Ok(Next::CommitPrimary) => Box::pin(core.commit_primary(&plan, &mut call)).await,
+        match core.prewrite(&plan, ttl, &heartbeat, &mut findings, &mut call).await {
+            Ok(Next::CommitPrimary) => Box::pin(core.commit_primary(&plan, findings.expiry.take(), &mut call)).await,
             Ok(Next::Committed(ts)) => Ok((ts, plan.keys().cloned().collect())),
             Ok(Next::Done(ts)) => Ok((ts, Vec::new())),
             Err(error) => Err(error),
@@ -126,7 +139,7 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
                 Box::pin(core.roll_back_later(plan.start_ts, keys, call.left())).await;
             }
             // An immediate retry of the transaction would hit the same lock.
-            if let Some(winner) = winner {
+            if let Some(winner) = findings.winner {
                 Box::pin(core.await_lock(&mut call, winner)).await;
             }
             Err(Failed { error, doubt })
@@ -139,7 +152,7 @@ impl Core {
     ///
     /// Stores do not detect deadlocks between prewrites, so a cycle would last until a lock expires. An optimistic transaction
     /// that holds locks therefore waits only for younger optimistic ones (wait-die: Rosenkrantz, Stearns and Lewis, TODS 1978).
-    /// It aborts if it meets an older one, or a pessimistic one, which may wait, and stores that lock in `winner`. This costs
+    /// It aborts if it meets an older one, or a pessimistic one, which may wait, and stores that lock in `findings`. This costs
     /// little, because the other transaction's commit would conflict anyway. Other clients may not follow this rule, so heartbeats
     /// pause during a wait, which lets the locks expire.
     async fn prewrite(
@@ -147,7 +160,7 @@ impl Core {
         plan: &Plan,
         ttl: LockTtl,
         heartbeat: &CommitHeartbeat,
-        winner: &mut Option<LockInfo>,
+        findings: &mut Findings,
         call: &mut Call,
     ) -> Result<Next, Error> {
         let (mut unlocked, mut later) = plan.order();
@@ -163,6 +176,10 @@ impl Core {
             for (steps, mut response) in parts {
                 if response.errors.is_empty() {
                     prewritten += steps.len();
+                    if response.ferrite_commit_ts_limit > 0 {
+                        let expiry = (Ts(response.ferrite_commit_ts_limit), response.ferrite_expiring_key.clone());
+                        findings.expiry = findings.expiry.take().into_iter().chain([expiry]).min();
+                    }
                     responses.push(response);
                     continue;
                 }
@@ -186,12 +203,7 @@ impl Core {
             let last = locked(&locks[0], &self.router.form);
             match Box::pin(self.resolve(call, locks, Purpose::Write)).await?.waiting {
                 Some(lock) if plan.must_yield_to(&lock, !responses.is_empty()) && !call.is_undetermined() => {
-                    let holder = lock.lock_version;
-                    *winner = Some(lock);
-                    return Err(Error::Aborted {
-                        start_ts: plan.start_ts,
-                        message: format!("yielded to transaction {holder}, which holds a lock"),
-                    });
+                    return Err(yielded(plan.start_ts, findings.winner.insert(lock)));
                 }
                 Some(lock) => {
                     heartbeat.set(false);
@@ -201,6 +213,18 @@ impl Core {
             }
             unlocked = again;
         }
+    }
+
+    /// Prewrites a plan that lacks its primary key. Returns the last timestamp at which it may commit.
+    pub(super) async fn prewrite_secondaries(
+        self: &Arc<Self>,
+        plan: &Plan,
+        begun: MonoTime,
+        call: &mut Call,
+    ) -> Result<Ts, Error> {
+        let (ttl, mut findings) = (LockTtl::new(begun, plan.parts()), Findings::default());
+        self.prewrite(plan, ttl, &CommitHeartbeat::new(), &mut findings, call).await?;
+        Ok(findings.expiry.map_or(Ts::MAX, |(limit, _)| limit))
     }
 
     /// Waits until a lock is released or the deadline passes. The caller no longer needs its own locks.
@@ -235,19 +259,19 @@ impl Core {
     }
 
     /// Commits the primary together with the keys in its region. Returns the commit timestamp and the remaining keys.
-    async fn commit_primary(&self, plan: &Plan, call: &mut Call) -> Result<(Ts, Vec<Bytes>), Error> {
+    async fn commit_primary(
+        self: &Arc<Self>,
+        plan: &Plan,
+        expiry: Option<(Ts, Bytes)>,
+        call: &mut Call,
+    ) -> Result<(Ts, Vec<Bytes>), Error> {
         if plan.keys().next().is_none() {
             return Ok((plan.commit_ts_min, Vec::new()));
         }
-        let mut commit_ts = self.router.pd.timestamp_within(call).await?;
+        let mut pushes = 0;
+        let mut commit_ts = self.take_commit_ts(plan, expiry.as_ref(), pushes, call).await?;
         let boundary = self.router.form.boundary(&plan.primary);
         loop {
-            if commit_ts > plan.commit_ts_limit {
-                return Err(Error::Aborted {
-                    start_ts: plan.start_ts,
-                    message: format!("commit timestamp {commit_ts} is above the limit {}", plan.commit_ts_limit),
-                });
-            }
             let region = self.router.region(call, &boundary).await?;
             let is_near = |key: &Bytes| *key == plan.primary || region.contains(&self.router.form.boundary(key));
             let (mut near, mut rest): (Vec<_>, Vec<_>) = plan.keys().cloned().partition(is_near);
@@ -272,10 +296,47 @@ impl Core {
                 Ok(()) if response.commit_version != 0 => return Ok((Ts(response.commit_version), rest)),
                 Ok(()) => return Ok((commit_ts, rest)),
                 // A reader has pushed `min_commit_ts` forward.
-                Err(KeyFailure::CommitTsExpired) => commit_ts = self.router.pd.timestamp_within(call).await?,
+                Err(KeyFailure::CommitTsExpired) => {
+                    pushes += 1;
+                    commit_ts = self.take_commit_ts(plan, expiry.as_ref(), pushes, call).await?;
+                }
                 Err(failure) => return Err(failure.into_error(plan.start_ts, &self.router.form)),
             }
         }
+    }
+
+    /// Returns a new timestamp, if the prewritten transaction may commit at it.
+    async fn take_commit_ts(
+        self: &Arc<Self>,
+        plan: &Plan,
+        expiry: Option<&(Ts, Bytes)>,
+        pushes: u32,
+        call: &mut Call,
+    ) -> Result<Ts, Error> {
+        let is_skipped = plan.validation.is_empty() || (pushes > 0 && injected_bugs::on(Bug::PushedCommitNotValidated));
+        if !is_skipped && pushes >= PUSHES_MAX {
+            Box::pin(self.stop_pushes(call, &plan.primary, plan.start_ts)).await?;
+        }
+        let commit_ts = self.router.pd.timestamp_within(call).await?;
+        if commit_ts > plan.commit_ts_limit {
+            return Err(Error::Aborted {
+                start_ts: plan.start_ts,
+                message: format!("commit timestamp {commit_ts} is above the limit {}", plan.commit_ts_limit),
+            });
+        }
+        if let Some((limit, key)) = expiry
+            && commit_ts > *limit
+        {
+            runtime::reach("commit_missed_expiry");
+            return Err(self.stale_read(plan.start_ts, key, commit_ts));
+        }
+        if !is_skipped {
+            Box::pin(self.validate(call, &plan.validation, plan.start_ts, commit_ts)).await?;
+            if !plan.validation.ranges.is_empty() && pushes <= PUSHES_MAX {
+                call.renew();
+            }
+        }
+        Ok(commit_ts)
     }
 
     /// Commits the remaining keys of a committed transaction in the background.

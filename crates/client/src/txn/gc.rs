@@ -28,6 +28,9 @@ pub trait GcPolicy: Sync {
     /// Returns true to go on although the locks of the transaction `start_ts` could not be resolved.
     fn may_skip(&self, start_ts: Ts, error: &Error) -> bool;
 
+    /// Sees each lock that the scan finds, also those that are left alone.
+    fn on_lock(&self, _lock: &LockInfo) {}
+
     /// The ranges that may have locks, as region boundaries. Only the regions that overlap them are scanned.
     fn ranges(&self) -> Vec<KeyRange> {
         vec![KeyRange::default()]
@@ -171,6 +174,7 @@ impl TxnClient {
                 checked => checked.map_err(|failure| failure.into_error(up_to, &router.form))?,
             }
             let next = response.locks.get(limit as usize - 1).map(|lock| after(&lock.key));
+            response.locks.iter().for_each(|lock| policy.on_lock(lock));
             // The primary key's commit record must outlive the lock, even if it is in another keyspace.
             let is_due = |lock: &LockInfo| {
                 Ts(lock.lock_version) <= policy.safe_point(&lock.key).max(policy.safe_point(&lock.primary_lock))

@@ -13,6 +13,7 @@ use proto::kvrpcpb;
 
 use super::Core;
 use super::key_error::check;
+use crate::Error;
 use crate::call::Call;
 use crate::route::PARTS_AT_ONCE;
 
@@ -49,10 +50,14 @@ impl LockTtl {
 pub(crate) struct TtlManager(AbortHandle);
 
 impl TtlManager {
-    pub fn start(core: Arc<Core>, primary: Bytes, start_ts: Ts, ttl: LockTtl) -> TtlManager {
+    /// With `until`, the heartbeats also end at that time.
+    pub fn start(core: Arc<Core>, primary: Bytes, start_ts: Ts, ttl: LockTtl, until: Option<MonoTime>) -> TtlManager {
         let (beats, handle) = abortable(async move {
             loop {
                 runtime::sleep(HEARTBEAT_INTERVAL).await;
+                if until.is_some_and(|until| runtime::now() >= until) {
+                    return;
+                }
                 // Boxed: most transactions end before the first beat.
                 Box::pin(core.beat(&primary, start_ts, ttl)).await;
             }
@@ -93,6 +98,18 @@ impl Drop for TtlManager {
 }
 
 impl Core {
+    /// Makes readers wait for the transaction instead of pushing its commit timestamp. The commit notices a missing lock.
+    pub(super) async fn stop_pushes(&self, call: &mut Call, primary: &Bytes, start_ts: Ts) -> Result<(), Error> {
+        runtime::reach("pushes_stopped");
+        let request = kvrpcpb::TxnHeartBeatRequest {
+            primary_lock: primary.clone(),
+            start_version: start_ts.0,
+            ferrite_stop_pushes: true,
+            ..Default::default()
+        };
+        self.router.single(call, primary, request).await.map(drop)
+    }
+
     async fn beat(&self, primary: &Bytes, start_ts: Ts, ttl: LockTtl) {
         let request = kvrpcpb::TxnHeartBeatRequest {
             primary_lock: primary.clone(),

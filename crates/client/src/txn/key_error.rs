@@ -109,6 +109,14 @@ fn aborted(start_ts: Ts, message: &str) -> Error {
     }
 }
 
+/// Returns the error of a commit that aborts because waiting for `lock` could deadlock.
+pub(crate) fn yielded(start_ts: Ts, lock: &kvrpcpb::LockInfo) -> Error {
+    aborted(
+        start_ts,
+        &format!("yielded to transaction {}, which holds a lock", lock.lock_version),
+    )
+}
+
 /// Returns the error for being blocked by `lock`.
 pub(crate) fn locked(lock: &kvrpcpb::LockInfo, form: &KeyForm) -> Error {
     Error::Locked {

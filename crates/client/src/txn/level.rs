@@ -17,15 +17,14 @@ impl Core {
         Ok(self.known_level.get())
     }
 
-    /// Fails unless the stores support a TTL on transactional keys.
-    pub(super) async fn require_ttl(&self, call: &mut Call) -> Result<(), Error> {
-        let level = self.level(call, ClusterLevel::V0_4).await?;
-        let required = level.require(ClusterLevel::V0_4, "a TTL on a transactional key");
+    /// Fails unless the cluster has the level that `feature` needs.
+    pub(super) async fn require(&self, call: &mut Call, (level, feature): (ClusterLevel, &'static str)) -> Result<(), Error> {
+        let required = self.level(call, level).await?.require(level, feature);
         required.map_err(|error| Error::Refused {
             message: if self.router.pd.is_ferrite() {
                 error.to_string()
             } else {
-                "only Ferrite supports a TTL on a transactional key".into()
+                format!("only Ferrite supports {feature}")
             },
         })
     }

@@ -41,7 +41,11 @@ pub(crate) struct Locks {
     /// The `for_update_ts` of each fair lock. Prewrite checks it, because a delayed duplicate of the request could replace a
     /// lost lock after another transaction's commit.
     pub fair: BTreeMap<Bytes, Ts>,
+    /// When the keys were locked whose values may expire.
+    pub expiring: BTreeMap<Bytes, Ts>,
     pub heartbeat: Option<TtlManager>,
+    /// The heartbeats end at this time even if the transaction is still open.
+    pub heartbeat_until: Option<MonoTime>,
 }
 
 /// The options of a lock request.
@@ -78,7 +82,8 @@ impl Locks {
         let new: BTreeSet<Bytes> = keys.difference(&self.keys).cloned().collect();
         self.asked.extend(new.iter().cloned());
         // Start heartbeats now, or the acquired locks could expire during the wait for the others.
-        let start = || TtlManager::start(attempt.core.clone(), primary.clone(), attempt.start_ts, attempt.ttl);
+        let until = self.heartbeat_until;
+        let start = || TtlManager::start(attempt.core.clone(), primary.clone(), attempt.start_ts, attempt.ttl, until);
         let heartbeat = self.heartbeat.is_none().then(start);
         let outcome = attempt.run(&mut call, &primary, self, &keys).await;
         self.asked.retain(|key| !new.contains(key));
@@ -93,6 +98,7 @@ impl Locks {
             }
             Err(error) => {
                 self.fair.retain(|key, _| !new.contains(key));
+                self.expiring.retain(|key, _| !new.contains(key));
                 attempt
                     .core
                     .release_later(new.into_iter().collect(), attempt.start_ts, self.for_update_ts, call.left())
@@ -187,6 +193,11 @@ impl Attempt<'_> {
     ) -> Result<(Vec<Bytes>, Vec<KeyFailure>), Error> {
         let (mut unlocked, mut failures) = (Vec::new(), Vec::new());
         for (keys, response) in parts {
+            if response.ferrite_has_expiry {
+                locks
+                    .expiring
+                    .extend(keys.iter().map(|key| (key.clone(), locks.for_update_ts)));
+            }
             if !response.errors.is_empty() {
                 failures.extend(response.errors.into_iter().map(KeyFailure::of));
                 if keys.len() <= FAIR_KEYS_MAX {
@@ -263,6 +274,8 @@ impl Attempt<'_> {
                 kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeNormal.into()
             },
             return_values: self.options.values,
+            // The response then says whether a value expires.
+            check_existence: !self.options.values,
             min_commit_ts: locks.for_update_ts.0 + 1,
             ..Default::default()
         }

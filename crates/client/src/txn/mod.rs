@@ -3,6 +3,7 @@
 //! A [`Transaction`] reads through its [`Snapshot`], keeps writes in `buffer` and, if pessimistic, takes `locks`. At commit it
 //! becomes a `plan`, which `commit` executes. `resolve` handles other transactions' locks according to their `txn_status`.
 //! `losses` prevents the commit after a lost write. `buffer`, `losses`, `plan`, `key_error` and `txn_status` perform no I/O.
+//! `reads` notes what the commit depends on, and `validate` checks that at the commit timestamp.
 //! `run` repeats a transaction until it commits, and settles an unknown commit with `outcome`. `apply` runs conditional batches.
 //!
 //! Invariants:
@@ -13,6 +14,7 @@
 //! - `run` starts an attempt only when no earlier one can commit.
 //! - Secondary commits and rollbacks continue after the caller stops waiting.
 
+mod advance;
 mod apply;
 mod background;
 mod buffer;
@@ -22,6 +24,7 @@ mod entry;
 mod gc;
 mod heartbeat;
 mod key_error;
+mod lease;
 mod level;
 mod locks;
 mod losses;
@@ -30,12 +33,14 @@ mod options;
 mod outbox;
 mod outcome;
 mod plan;
+mod reads;
 mod resolve;
 mod run;
 mod snapshot;
 mod start;
 mod transaction;
 mod txn_status;
+mod validate;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,9 +51,10 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 
 pub use apply::{Applied, Check, Mutation};
-pub use entry::Entry;
+pub use entry::{Entry, ExactEntry};
 pub use gc::GcPolicy;
-pub use options::{LockWait, TxnOptions};
+pub use lease::{Lease, LeaseOptions};
+pub use options::{Isolation, LockWait, TxnOptions};
 pub use outcome::Outcome;
 pub use run::{Run, RunOptions, RunStep};
 pub use snapshot::Snapshot;
@@ -60,7 +66,7 @@ use crate::keys::{KeyRange, Mode};
 use crate::pd::Pd;
 use crate::retry::Cause;
 use crate::route::Router;
-use crate::watch::{Change, ChangeKind, Closer, HubSlot, Puts, Source};
+use crate::watch::{ChangeKind, Closer, HubSlot, Puts, Record, Source};
 use crate::{ClientOptions, Error, Hint, Metrics, ScanOptions, Watch, WatchError, WatchOptions};
 
 /// A transactional client. Clones share connections, the region cache and the transaction status cache.
@@ -72,6 +78,7 @@ pub struct TxnClient {
     core: Arc<Core>,
     /// The time limit for each call.
     deadline: Duration,
+    isolation: Isolation,
     watches: Arc<HubSlot>,
     closer: Closer,
 }
@@ -83,6 +90,8 @@ pub(crate) struct Core {
     background: background::Background,
     outbox: outbox::Outbox,
     contention: contention::Contention,
+    /// The keys that batches have checked, and recently were not allowed to lock.
+    unlockable: contention::Contention,
     known_level: base::SharedLevel,
 }
 
@@ -91,6 +100,7 @@ impl TxnClient {
     pub async fn connect(endpoints: &[impl AsRef<str>], options: ClientOptions) -> Result<TxnClient, Error> {
         Ok(TxnClient {
             deadline: options.deadline,
+            isolation: Isolation::Snapshot,
             watches: Arc::default(),
             closer: Closer::default(),
             core: Arc::new(Core {
@@ -99,9 +109,19 @@ impl TxnClient {
                 background: Default::default(),
                 outbox: Default::default(),
                 contention: Default::default(),
+                unlockable: Default::default(),
                 known_level: Default::default(),
             }),
         })
+    }
+
+    /// Connects to all keyspaces of API V2, for a standby. Keys include their prefix.
+    #[doc(hidden)]
+    pub async fn connect_to_all_keyspaces(endpoints: &[impl AsRef<str>], options: ClientOptions) -> Result<TxnClient, Error> {
+        let mut client = TxnClient::connect(endpoints, options).await?;
+        let router = &mut Arc::get_mut(&mut client.core).expect("it is new").router;
+        router.form = crate::keys::KeyForm::Prefixed(b'x');
+        Ok(client)
     }
 
     /// Returns a clone with a different deadline, which its transactions and snapshots inherit.
@@ -109,8 +129,17 @@ impl TxnClient {
         TxnClient {
             core: self.core.clone(),
             deadline,
+            isolation: self.isolation,
             watches: self.watches.clone(),
             closer: self.closer.derive(),
+        }
+    }
+
+    /// Returns a clone whose transactions and runs have this isolation. Batches are serializable in any case.
+    pub fn with_isolation(&self, isolation: Isolation) -> TxnClient {
+        TxnClient {
+            isolation,
+            ..self.with_deadline(self.deadline)
         }
     }
 
@@ -150,7 +179,7 @@ impl TxnClient {
     /// Creates a transaction without contacting the cluster. Its first read, lock or commit takes the start timestamp.
     pub fn begin(&self, mut options: TxnOptions) -> Transaction {
         let deadline = *options.deadline.get_or_insert(self.deadline);
-        Transaction::new(self.core.clone(), options, deadline)
+        Transaction::new(self.core.clone(), options, self.isolation, deadline)
     }
 
     /// Applies `changes` atomically and returns the commit timestamp, or `None` if `changes` is empty. A value of `None`
@@ -239,12 +268,17 @@ impl Source for TxnClient {
     }
 
     fn puts(&self, range: KeyRange, ts: Ts) -> Puts {
-        let put = move |entry: Entry| Change {
-            value: entry.value,
-            expires_at: entry.expires_at,
-            ..Change::new(ChangeKind::Put, entry.key, ts)
+        let put = move |exact: ExactEntry| {
+            let (expiry, entry) = (exact.expiry(), exact.entry);
+            // TiKV does not report when a value was committed.
+            let ts = if entry.commit_ts.is_some() { entry.commit_ts } else { ts };
+            Record {
+                value: entry.value,
+                expiry,
+                ..Record::new(ChangeKind::Put, entry.key, ts)
+            }
         };
-        let entries = self.snapshot(ts).scan_entries(range, ScanOptions::default());
+        let entries = self.snapshot(ts).scan_exact_entries(range, ScanOptions::default());
         entries.map_ok(put).boxed()
     }
 

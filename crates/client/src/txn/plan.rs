@@ -7,6 +7,7 @@ use base::Ts;
 use bytes::Bytes;
 use proto::kvrpcpb::{self, prewrite_request::PessimisticAction};
 
+use super::reads::Validation;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 
 /// The limits of async commit, whose primary lock lists all keys.
@@ -37,6 +38,8 @@ pub(crate) struct Plan {
     /// The `for_update_ts` that each fair lock must still have.
     pub fair_locks: BTreeMap<Bytes, Ts>,
     pub allow_almost_full: bool,
+    /// Unless it is empty, the commit uses 2PC.
+    pub validation: Validation,
 }
 
 /// One key of a plan.
@@ -109,6 +112,7 @@ impl Plan {
             commit_ts_min: Ts(start_ts.max(for_update_ts).0 + 1),
             fair_locks: BTreeMap::new(),
             allow_almost_full: false,
+            validation: Validation::default(),
         })
     }
 
@@ -138,6 +142,10 @@ impl Plan {
             !self.async_commit || self.may_commit_async(),
             "the primary lock must be able to list every key"
         );
+        assert!(
+            self.validation.is_empty() || !(self.async_commit || self.one_phase),
+            "validation must precede the commit point"
+        );
         debug_assert!(
             self.steps.is_sorted_by(|a, b| a.mutation.key < b.mutation.key),
             "keys must be sorted and unique"
@@ -151,6 +159,12 @@ impl Plan {
             .iter()
             .filter(|step| step.mutation.op() != kvrpcpb::Op::CheckNotExists);
         written.map(|step| &step.mutation.key)
+    }
+
+    /// Returns true if `key` is one of [`Plan::keys`].
+    pub fn locks(&self, key: &Bytes) -> bool {
+        let at = self.steps.binary_search_by(|step| step.mutation.key.cmp(key));
+        at.is_ok_and(|at| self.steps[at].mutation.op() != kvrpcpb::Op::CheckNotExists)
     }
 
     /// Returns the number of full requests that the steps need, by size or by count.

@@ -6,12 +6,11 @@
 //! An attempt is followed by another one only if it can never commit: it did not start its commit, the commit failed with a
 //! definite error, or `outcome` has made its rollback durable.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::{Ts, runtime};
-use bytes::Bytes;
 
+use super::advance::AdvanceLocks;
 use super::commit::{Doubt, Failed};
 use super::locks::FAIR_KEYS_MAX;
 use super::outcome::unsettled;
@@ -21,11 +20,6 @@ use crate::injected_bugs::{self, Bug};
 use crate::retry::Cause;
 use crate::{Error, Hint};
 
-/// After a conflict in a larger transaction, later attempts lock only the key of that conflict in advance.
-const SMALL_KEYS_MAX: usize = 64;
-/// The most keys that an attempt locks in advance.
-const CONTENDED_KEYS_MAX: usize = 256;
-
 /// The settings of [`TxnClient::run_with`].
 #[derive(Clone, Debug)]
 pub struct RunOptions {
@@ -34,8 +28,8 @@ pub struct RunOptions {
     /// No attempt starts after this time. The last one can end later, because each of its calls has its own deadline, which is at
     /// most this long too. Default 30 s.
     pub deadline: Duration,
-    /// After this many conflicts, optimistic attempts first lock the keys of the earlier ones, and so queue instead of failing.
-    /// [`u32::MAX`] means never. Default 3.
+    /// After this many conflicts, optimistic attempts first lock the keys of the previous one, and so queue instead of failing.
+    /// If the function hangs, those locks expire a few seconds after `deadline`. [`u32::MAX`] means never. Default 3.
     pub lock_after: u32,
 }
 
@@ -79,8 +73,7 @@ pub struct Run {
     /// True if no earlier attempt can commit, and there is time for another.
     may_begin: bool,
     conflicts: u32,
-    /// The wire keys that attempts lock in advance.
-    contended: BTreeSet<Bytes>,
+    advance: AdvanceLocks,
 }
 
 /// What follows an attempt's commit.
@@ -145,7 +138,7 @@ impl TxnClient {
             options,
             may_begin: true,
             conflicts: 0,
-            contended: BTreeSet::new(),
+            advance: AdvanceLocks::default(),
         }
     }
 }
@@ -163,19 +156,23 @@ impl Run {
         loop {
             self.call.on_try();
             let mut txn = self.client.begin(self.options.txn.clone());
-            if self.contended.is_empty() {
+            let keys = self.advance.keys();
+            if keys.is_empty() || self.conflicts < self.options.lock_after {
                 return Ok(txn);
             }
             runtime::reach("run_locked_in_advance");
             // This selects fair locking, which queues for the locks.
-            for key in self.contended.iter().take(FAIR_KEYS_MAX) {
+            for key in keys.iter().take(FAIR_KEYS_MAX) {
                 self.client.core.contention.record(key, runtime::now());
             }
-            let Err(error) = Box::pin(txn.lock_in_advance(self.contended.clone())).await else {
+            let deadline = runtime::now() + self.call.left();
+            let Err(error) = Box::pin(txn.lock_in_advance(keys, Some(deadline))).await else {
                 return Ok(txn);
             };
             drop(txn);
-            self.back_off(error).await?;
+            if !(error.hint() == Hint::Refused && self.advance.skip_read_keys()) {
+                self.back_off(error).await?;
+            }
         }
     }
 
@@ -185,12 +182,9 @@ impl Run {
     /// # Errors
     /// The run has ended. Only after [`Error::Undetermined`] may it be committed.
     pub async fn commit(&mut self, txn: Transaction) -> Result<RunStep, Error> {
-        let locks_next = !self.options.txn.pessimistic && self.conflicts.saturating_add(1) >= self.options.lock_after;
-        let keys = if locks_next && txn.len() <= SMALL_KEYS_MAX {
-            txn.wire_keys()
-        } else {
-            Vec::new()
-        };
+        // The locks depend on the last two attempts.
+        let locks_soon = !self.options.txn.pessimistic && self.conflicts.saturating_add(2) >= self.options.lock_after;
+        let keys = locks_soon.then(|| txn.wire_keys());
         let Failed { mut error, doubt } = match txn.try_commit().await {
             Ok(commit_ts) => return Ok(RunStep::Committed(commit_ts)),
             Err(failed) => failed,
@@ -205,8 +199,12 @@ impl Run {
         }
         if error.hint() == Hint::RetryTransaction {
             self.conflicts = self.conflicts.saturating_add(1);
-            if locks_next {
-                self.note_contended(&error, keys);
+            if let Some(keys) = keys {
+                let conflict = match &error {
+                    Error::WriteConflict { key, .. } => Some(self.client.core.router.form.wire(key.clone())),
+                    _ => None,
+                };
+                self.advance.on_conflict(keys, conflict);
             }
         }
         self.retry_after(error).await?;
@@ -253,18 +251,6 @@ impl Run {
             Hint::RetryTransaction => self.call.pause(Cause::Locked, 0, error).await,
             Hint::Retry => self.call.pause(Cause::Unreachable, 0, error).await,
             Hint::Undetermined | Hint::Configuration | Hint::Refused => Err(error),
-        }
-    }
-
-    fn note_contended(&mut self, error: &Error, keys: Vec<Bytes>) {
-        let conflict = match error {
-            Error::WriteConflict { key, .. } => Some(self.client.core.router.form.wire(key.clone())),
-            _ => None,
-        };
-        for key in conflict.into_iter().chain(keys) {
-            if self.contended.len() < CONTENDED_KEYS_MAX {
-                self.contended.insert(key);
-            }
         }
     }
 }

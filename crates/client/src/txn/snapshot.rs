@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use proto::kvrpcpb::{self, KvPair, LockInfo};
 
 use super::Core;
-use super::key_error::{KeyFailure, locked};
+use super::key_error::{KeyFailure, locked, yielded};
 use super::resolve::Purpose;
 use crate::Error;
 use crate::call::Call;
@@ -33,6 +33,8 @@ pub struct Snapshot {
     from: ReadFrom,
     /// Whether batch gets and scans ask for commit timestamps.
     needs_commit_ts: bool,
+    /// The transaction whose commit these reads validate. They bypass its locks, and push no other transaction.
+    validated: Option<Ts>,
     /// Transactions whose locks reads bypass, because they will commit later. At [`Ts::MAX`], this holds for one call only.
     passed: Arc<Mutex<BTreeSet<u64>>>,
 }
@@ -48,6 +50,7 @@ impl Snapshot {
             deadline,
             from: ReadFrom::Leader,
             needs_commit_ts: false,
+            validated: None,
             passed: Arc::default(),
         }
     }
@@ -66,10 +69,13 @@ impl Snapshot {
 
     /// Returns the value of `key`, or `None` if it does not exist.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
-        self.get_wire(&mut self.begin(), self.core.router.form.wire(key.into())).await
+        let pair = self
+            .get_wire(&mut self.begin(), self.core.router.form.wire(key.into()))
+            .await?;
+        Ok(pair.map(|pair| pair.value))
     }
 
-    pub(crate) async fn get_wire(&self, call: &mut Call, key: Bytes) -> Result<Option<Bytes>, Error> {
+    pub(crate) async fn get_wire(&self, call: &mut Call, key: Bytes) -> Result<Option<KvPair>, Error> {
         loop {
             let request = kvrpcpb::GetRequest {
                 context: Some(self.context().into()),
@@ -79,7 +85,15 @@ impl Snapshot {
             };
             let response = self.core.router.single(call, &key, request).await?;
             match response.error {
-                None => return Ok((!response.not_found).then_some(response.value)),
+                None if response.not_found => return Ok(None),
+                None => {
+                    return Ok(Some(KvPair {
+                        key,
+                        value: response.value,
+                        ferrite_expires_at: response.ferrite_expires_at,
+                        ..KvPair::default()
+                    }));
+                }
                 Some(error) => {
                     let lock = self.lock(*error)?;
                     self.on_locks(call, vec![lock]).await?;
@@ -150,11 +164,17 @@ impl Snapshot {
         scan::pairs(self.clone(), cursor)
     }
 
-    pub(super) fn with_commit_ts(&self) -> Snapshot {
+    pub(super) fn with_commit_ts(&self, needs_commit_ts: bool) -> Snapshot {
         Snapshot {
-            needs_commit_ts: true,
+            needs_commit_ts,
             ..self.clone()
         }
+    }
+
+    pub(super) fn validating(mut self, start_ts: Ts) -> Snapshot {
+        self.passed.lock().insert(start_ts.0);
+        (self.validated, self.needs_commit_ts) = (Some(start_ts), true);
+        self
     }
 
     pub(super) fn router(&self) -> &Router {
@@ -187,7 +207,17 @@ impl Snapshot {
     /// Resolves `locks`, and returns when the read should be retried.
     async fn on_locks(&self, call: &mut Call, locks: Vec<LockInfo>) -> Result<(), Error> {
         let last = locked(&locks[0], &self.core.router.form);
-        let resolved = self.core.resolve(call, locks, Purpose::Read(self.ts)).await?;
+        let purpose = if self.validated.is_some() {
+            Purpose::Write
+        } else {
+            Purpose::Read(self.ts)
+        };
+        let resolved = self.core.resolve(call, locks, purpose).await?;
+        if let (Some(start_ts), Some(lock)) = (self.validated, &resolved.waiting)
+            && lock.lock_version < start_ts.0
+        {
+            return Err(yielded(start_ts, lock));
+        }
         if !resolved.pushed.is_empty() {
             let mut passed = self.passed.lock();
             // Evict before inserting, so that the currently blocking transactions stay even if they are the oldest.
@@ -203,17 +233,13 @@ impl Snapshot {
 
 impl Pages for Snapshot {
     async fn next_page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
-        self.page(&mut self.begin(), cursor).await
+        let pairs = self.page_wire(&mut self.begin(), cursor).await?;
+        self.core.router.user_pairs(pairs)
     }
 }
 
 impl Snapshot {
     /// Reads the page at the cursor and advances the cursor.
-    pub(crate) async fn page(&self, call: &mut Call, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
-        let pairs = self.page_wire(call, cursor).await?;
-        self.core.router.user_pairs(pairs)
-    }
-
     pub(super) async fn page_wire(&self, call: &mut Call, cursor: &mut Cursor) -> Result<Vec<KvPair>, Error> {
         let router = &self.core.router;
         loop {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base::{MonoTime, Ts, runtime};
 
+use super::reads::Reads;
 use super::{Core, Snapshot};
 use crate::Error;
 use crate::call::Call;
@@ -68,10 +69,22 @@ impl Start {
     }
 }
 
-impl Pages for Start {
+/// The pages of a transaction's snapshot.
+pub(super) struct StoredPages {
+    pub start: Start,
+    /// Learns of the values that expire.
+    pub reads: Option<Reads>,
+}
+
+impl Pages for StoredPages {
     async fn next_page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
-        let mut call = Call::begin(self.deadline, &self.core.router.jitter);
-        let begun = self.take(&mut call).await?;
-        begun.snapshot.page(&mut call, cursor).await
+        let router = &self.start.core.router;
+        let mut call = Call::begin(self.start.deadline, &router.jitter);
+        let snapshot = &self.start.take(&mut call).await?.snapshot;
+        let pairs = snapshot.page_wire(&mut call, cursor).await?;
+        if let Some(reads) = &self.reads {
+            reads.on_pairs(&pairs, snapshot.ts());
+        }
+        router.user_pairs(pairs)
     }
 }

@@ -1,6 +1,7 @@
 //! The transaction API.
 
 mod finish;
+mod reading;
 mod retry;
 pub(super) mod writes;
 
@@ -9,22 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
+use base::apply::Condition;
 use bytes::Bytes;
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryFutureExt, TryStreamExt};
-use proto::kvrpcpb::KvPair;
+use futures::TryFutureExt;
 
 use super::buffer::Buffer;
 use super::heartbeat::LockTtl;
 use super::locks::{Attempt, LockOptions, Locks, Values};
 use super::losses::{Losses, Write};
-use super::merge::{Merge, Own};
+use super::reads::{Reads, Seen};
 use super::start::{Begun, Start};
-use super::{Core, Entry, Snapshot, TxnOptions};
+use super::{Check, Core, Isolation, TxnOptions};
 use crate::Error;
 use crate::call::Call;
-use crate::keys::{KeyForm, KeyRange, Pair};
-use crate::scan::{self, Cursor, ScanOptions};
+use crate::keys::{KeyForm, Pair};
 
 /// A saved state of a transaction's writes; see [`Transaction::savepoint`].
 #[derive(Clone)]
@@ -33,12 +32,15 @@ pub struct Savepoint {
     losses: Losses,
 }
 
-/// A transaction with snapshot isolation. Reads see the data committed before its start timestamp, plus its own writes.
-/// Dropping it without a commit rolls it back.
+/// A transaction, by default with snapshot [`Isolation`]. Reads see the data committed before its start timestamp, plus its own
+/// writes. Dropping it without a commit rolls it back.
 ///
 /// An optimistic transaction detects write conflicts at commit. A pessimistic one locks keys as it writes them. To avoid
 /// lost updates, it must read those keys with [`Transaction::get_for_update`] or after locking them; both return the latest
 /// value.
+///
+/// The commit fails with [`Error::WriteConflict`] after the expiry of a value that the transaction has locked, or has read and
+/// then written.
 ///
 /// # Lost writes
 ///
@@ -53,13 +55,16 @@ pub struct Transaction {
     buffer: Buffer,
     locks: Locks,
     losses: Losses,
+    reads: Reads,
+    /// With wire keys.
+    guards: Vec<(Bytes, Condition)>,
     allow_almost_full: bool,
     commit_ts_limit: Ts,
 }
 
 impl Transaction {
     /// Creates a transaction in which each call is limited to `deadline`.
-    pub(crate) fn new(core: Arc<Core>, options: TxnOptions, deadline: Duration) -> Transaction {
+    pub(crate) fn new(core: Arc<Core>, options: TxnOptions, isolation: Isolation, deadline: Duration) -> Transaction {
         Transaction {
             start: Start::new(core.clone(), deadline),
             core,
@@ -68,6 +73,8 @@ impl Transaction {
             buffer: Buffer::default(),
             locks: Locks::default(),
             losses: Losses::default(),
+            reads: Reads::new(isolation),
+            guards: Vec::new(),
             allow_almost_full: false,
             commit_ts_limit: Ts::MAX,
         }
@@ -102,119 +109,6 @@ impl Transaction {
 
     pub fn is_empty(&self) -> bool {
         self.buffer.len() == 0
-    }
-
-    /// Returns the value of `key`, or `None` if it does not exist.
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
-        let key = self.wire(key);
-        match self.buffer.get(&key) {
-            Some(own) => Ok(own),
-            None => {
-                let mut call = self.begin();
-                let value = match self.start.take(&mut call).await {
-                    Ok(_) if self.locks.keys.contains(&key) => self.under_locks().get_wire(&mut call, key).await,
-                    Ok(begun) => begun.snapshot.get_wire(&mut call, key).await,
-                    Err(error) => Err(error),
-                };
-                value.inspect_err(|error| self.losses.end.on_error(error))
-            }
-        }
-    }
-
-    /// Like [`Transaction::get`], with the commit timestamp and the expiry. The transaction's own write has a zero commit
-    /// timestamp, and an expiry only after [`Transaction::put_until`].
-    pub async fn get_entry(&self, key: impl Into<Bytes>) -> Result<Option<Entry>, Error> {
-        let key: Bytes = key.into();
-        let wire = self.wire(key.clone());
-        if let Some(own) = self.buffer.get(&wire) {
-            return Ok(own.map(|value| Entry {
-                key,
-                value,
-                commit_ts: Ts(0),
-                expires_at: self.buffer.expires_at(&wire),
-            }));
-        }
-        let mut call = self.begin();
-        let entries = match self.start.take(&mut call).await {
-            Ok(_) if self.locks.keys.contains(&wire) => self.under_locks().entries_wire(&mut call, [wire].into()).await,
-            Ok(begun) => begun.snapshot.entries_wire(&mut call, [wire].into()).await,
-            Err(error) => Err(error),
-        };
-        Ok(entries.inspect_err(|error| self.losses.end.on_error(error))?.pop())
-    }
-
-    /// Whether `key` has a value.
-    pub async fn exists(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
-        Ok(self.get(key).await?.is_some())
-    }
-
-    /// Returns a snapshot at `for_update_ts`. It has the latest values of the locked keys, because no other transaction can write
-    /// them.
-    fn under_locks(&self) -> Snapshot {
-        Snapshot::new(self.core.clone(), self.locks.for_update_ts, self.deadline)
-    }
-
-    /// Returns the pairs that exist, in key order.
-    pub async fn batch_get(&self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<Vec<Pair>, Error> {
-        let (mut own, mut others) = (Vec::new(), BTreeSet::new());
-        for key in keys {
-            let key = self.wire(key);
-            match self.buffer.get(&key) {
-                Some(value) => own.extend(value.map(|value| (key, value))),
-                None => drop(others.insert(key)),
-            }
-        }
-        let stored = self.stored(others).await;
-        let stored = stored.inspect_err(|error| self.losses.end.on_error(error))?;
-        own.extend(stored.into_iter().map(|pair| (pair.key, pair.value)));
-        own.sort();
-        own.dedup();
-        Ok(own
-            .into_iter()
-            .filter_map(|(key, value)| Some((self.form().user(&key)?, value)))
-            .collect())
-    }
-
-    async fn stored(&self, keys: BTreeSet<Bytes>) -> Result<Vec<KvPair>, Error> {
-        if keys.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut call = self.begin();
-        let begun = self.start.take(&mut call).await?;
-        let (locked, others): (BTreeSet<Bytes>, _) = keys.into_iter().partition(|key| self.locks.keys.contains(key));
-        let mut pairs = begun.snapshot.batch_get_wire(&mut call, others).await?;
-        if !locked.is_empty() {
-            pairs.extend(self.under_locks().batch_get_wire(&mut call, locked).await?);
-        }
-        Ok(pairs)
-    }
-
-    /// Streams the pairs of a range in order. Includes the transaction's writes so far and the latest values of the keys it
-    /// has locked.
-    pub fn scan(&self, range: impl Into<KeyRange>, options: ScanOptions) -> BoxStream<'static, Result<Pair, Error>> {
-        let form = self.form();
-        let wire_range = form.wire_range(range.into());
-        let own = self.buffer.range(&wire_range).into_iter();
-        let own: Own = own.filter_map(|(key, value)| Some((form.user(&key)?, value))).collect();
-        let is_within = |key: &&Bytes| wire_range.end.is_empty() || **key < wire_range.end;
-        let locked = self.locks.keys.range::<Bytes, _>(&wire_range.start..).take_while(is_within);
-        let locked = locked.filter_map(|key| form.user(key)).filter(|key| !own.contains_key(key));
-        let locked: Vec<Bytes> = locked.collect();
-        // Stored pairs that turn out to be deleted must not count towards the limit.
-        let may_be_deleted = own.values().filter(|value| value.is_none()).count() + locked.len();
-        let limit = options.limit.saturating_add(may_be_deleted);
-        let stored = scan::pairs(self.start.clone(), Cursor::new(wire_range, ScanOptions { limit, ..options }));
-        let locked = (!locked.is_empty()).then(|| (locked, self.under_locks()));
-        let merge = Merge::new(own, locked, stored, options);
-        let end = self.losses.end.clone();
-        // An error does not count towards the limit, because the scan can resume.
-        stream::unfold((merge, options.limit), |(mut merge, left)| async move {
-            let pair = if left > 0 { merge.next().await? } else { return None };
-            let left = left - usize::from(pair.is_ok());
-            Some((pair, (merge, left)))
-        })
-        .inspect_err(move |error| end.on_error(error))
-        .boxed()
     }
 
     /// Sets `key` to `value`. A pessimistic transaction locks it now.
@@ -272,9 +166,11 @@ impl Transaction {
         self.losses.on_start(Write::Lock(keys.clone()));
         async move {
             let locked = if self.options.pessimistic {
-                self.lock_to_write(keys.clone(), false).await
+                let locked = self.lock_to_write(keys.clone(), false).await;
+                locked.map(|()| keys.iter().for_each(|key| self.rely_on_locked(key)))
             } else {
-                self.start_ts().await.map(drop)
+                let read_ts = self.read_ts().await;
+                read_ts.map(|ts| keys.iter().for_each(|key| self.reads.rely_on(key, ts)))
             };
             self.losses.on_outcome(locked)?;
             keys.into_iter().for_each(|key| self.buffer.lock(key));
@@ -328,12 +224,25 @@ impl Transaction {
         self.commit_ts_limit = limit;
     }
 
+    /// Makes the commit depend on `check`, which must hold at the commit timestamp, apart from the transaction's own writes. A
+    /// guard takes no lock, so it needs only a read grant and does not conflict with a write that leaves the check true. A
+    /// rollback to a savepoint keeps it. It requires cluster level 5.
+    ///
+    /// If it does not hold, the commit fails with [`Error::Refused`] and [`AbortKind::GuardFailed`](crate::AbortKind::GuardFailed).
+    pub fn guard(&mut self, check: Check) {
+        self.guards.push((self.wire(check.key), check.condition));
+    }
+
     async fn run_insert(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
         let must_not_exist = self.buffer.get(&key).is_none();
         let is_there = if must_not_exist && self.locks.keys.contains(&key) {
-            !self.stored([key.clone()].into()).await?.is_empty()
+            !self.stored([key.clone()].into(), false).await?.is_empty()
         } else {
-            self.lock_to_write([key.clone()].into(), must_not_exist).await?;
+            let locked = self.lock_to_write([key.clone()].into(), must_not_exist).await;
+            if matches!(locked, Err(Error::AlreadyExists { .. })) {
+                self.reads.on_key(&key, Seen::Exists);
+            }
+            locked?;
             false
         };
         let inserted = if is_there {
@@ -357,8 +266,12 @@ impl Transaction {
             let free: BTreeSet<Bytes> = keys.difference(&self.locks.keys).cloned().collect();
             read.retain(|key| !free.contains(key));
             values = self.lock(free, true, false).await?;
+            for key in values.keys() {
+                self.reads.stop_relying_on(key);
+                self.rely_on_locked(key);
+            }
         }
-        let stored = self.stored(read).await?;
+        let stored = self.stored(read, false).await?;
         values.extend(stored.into_iter().map(|pair| (pair.key, Some(pair.value))));
         let mut pairs = Vec::new();
         for key in keys {
@@ -367,6 +280,13 @@ impl Transaction {
             self.buffer.lock(key);
         }
         Ok(pairs)
+    }
+
+    /// Notes that the transaction relies on the value that `key` had when it was locked pessimistically.
+    fn rely_on_locked(&self, key: &Bytes) {
+        if let Some(locked_at) = self.locks.expiring.get(key) {
+            self.reads.rely_on(key, *locked_at);
+        }
     }
 
     async fn lock_to_write(&mut self, mut keys: BTreeSet<Bytes>, must_not_exist: bool) -> Result<(), Error> {

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use base::{Ts, runtime};
+use base::{ClusterLevel, MonoTime, Ts, runtime};
 use bytes::Bytes;
 
 use super::Transaction;
 use crate::Error;
+use crate::call::Call;
 use crate::txn::LockWait;
 use crate::txn::background::SpawnOnDrop;
 use crate::txn::commit::{Failed, commit};
 use crate::txn::locks::FAIR_KEYS_MAX;
 use crate::txn::plan::Plan;
+use crate::txn::reads::{Seen, Validation};
 
 impl Transaction {
     /// Commits and returns the commit timestamp, or `None` if there was nothing to commit. The commit continues if the
@@ -30,7 +32,7 @@ impl Transaction {
             let start_ts = self.start.begun().map_or(Ts(0), |begun| begun.start_ts);
             return Err(Error::Aborted { start_ts, message }.into());
         }
-        if self.buffer.len() == 0 && self.start.begun().is_none() {
+        if self.buffer.len() == 0 && self.start.begun().is_none() && self.guards.is_empty() {
             return Ok(None);
         }
         SpawnOnDrop::new(self.run_commit()).await
@@ -40,47 +42,95 @@ impl Transaction {
         let mut call = self.begin();
         // A start timestamp taken now is above all earlier commits, so `commit_ts_min` needs no second timestamp.
         let is_fresh = self.start.begun().is_none();
-        let begun = self.start.take(&mut call).await?;
+        let (plan, begun) = self.plan(&mut call).await?;
+        let mut validation = Validation::default();
+        if self.reads.is_serializable || !self.guards.is_empty() {
+            validation = Box::pin(self.validation(&mut call, plan.as_ref())).await?;
+        }
+        let Some(mut plan) = plan else { return Ok(None) };
+        plan.async_commit = self.options.async_commit && validation.is_empty() && plan.may_commit_async();
+        plan.one_phase = self.options.one_phase && validation.is_empty();
+        plan.validation = validation;
+        if (plan.async_commit || plan.one_phase) && !is_fresh && !self.options.causal {
+            plan.commit_ts_min = Ts(self.core.router.pd.timestamp_within(&mut call).await?.0 + 1);
+        }
+        let age = runtime::now().since(begun);
+        let bound = self.options.commit_ts_max.unwrap_or_else(|| plan.default_commit_ts_max(age));
+        plan.limit_commit_ts(bound, self.commit_ts_limit);
+        // The commit takes the locks over. Their heartbeats continue, and overlap with its own.
+        self.locks.keys.clear();
+        commit(self.core.clone(), plan, begun, call).await.map(Some)
+    }
+
+    /// Returns a plan for 2PC, if there is anything to commit, and when the transaction began. The caller must end its locks.
+    pub(in crate::txn) async fn into_plan(mut self, call: &mut Call) -> Result<(Option<Plan>, MonoTime), Error> {
+        let planned = self.plan(call).await?;
+        self.locks.keys.clear();
+        Ok(planned)
+    }
+
+    async fn plan(&mut self, call: &mut Call) -> Result<(Option<Plan>, MonoTime), Error> {
+        let begun = self.start.take(call).await?;
         let unproven = if self.options.pessimistic {
             BTreeSet::new()
         } else {
+            self.locks.keys.iter().for_each(|key| self.buffer.lock(key.clone()));
             self.buffer.prefer_locks_to_checks()
         };
         // Check these keys in the snapshot. The prewrite then detects any later write.
         if !unproven.is_empty()
-            && let Some(there) = Box::pin(begun.snapshot.batch_get_wire(&mut call, unproven)).await?.pop()
+            && let Some(there) = Box::pin(begun.snapshot.batch_get_wire(call, unproven)).await?.pop()
         {
             let key = self.form().user(&there.key).unwrap_or(there.key);
-            return Err(Error::AlreadyExists { key }.into());
+            return Err(Error::AlreadyExists { key });
         }
         let (start_ts, begun) = (begun.start_ts, begun.at);
-        let mut locks = std::mem::take(&mut self.locks);
+        let locks = &mut self.locks;
         if !locks.asked.is_empty() {
             // The lock requests for these keys were cancelled.
             let asked = std::mem::take(&mut locks.asked).into_iter().collect();
             self.core.try_release(asked, start_ts);
         }
-        let mutations = std::mem::take(&mut self.buffer).mutations().collect();
-        let plan = Plan::new(start_ts, locks.for_update_ts, locks.primary.clone(), mutations, &locks.keys);
-        let Some(mut plan) = plan else { return Ok(None) };
-        plan.fair_locks = std::mem::take(&mut locks.fair);
-        plan.async_commit = self.options.async_commit && plan.may_commit_async();
-        plan.one_phase = self.options.one_phase;
-        plan.allow_almost_full = self.allow_almost_full;
-        if (plan.async_commit || plan.one_phase) && !is_fresh && !self.options.causal {
-            match self.core.router.pd.timestamp_within(&mut call).await {
-                Ok(now) => plan.commit_ts_min = Ts(now.0 + 1),
-                Err(error) => {
-                    self.locks = locks;
-                    return Err(error.into());
-                }
-            }
+        let mut mutations = Vec::from_iter(std::mem::take(&mut self.buffer).mutations());
+        for mutation in &mut mutations {
+            mutation.ferrite_read_ts = self.reads.relied_on_at(&mutation.key).0;
         }
-        let age = runtime::now().since(begun);
-        let bound = self.options.commit_ts_max.unwrap_or_else(|| plan.default_commit_ts_max(age));
-        plan.limit_commit_ts(bound, self.commit_ts_limit);
-        // `locks` stays alive, so its heartbeats overlap with those of the commit.
-        commit(self.core.clone(), plan, begun, call).await.map(Some)
+        let mut plan = Plan::new(start_ts, locks.for_update_ts, locks.primary.clone(), mutations, &locks.keys);
+        if let Some(plan) = &mut plan {
+            plan.fair_locks = std::mem::take(&mut locks.fair);
+            plan.allow_almost_full = self.allow_almost_full;
+        }
+        Ok((plan, begun))
+    }
+
+    /// Returns what the commit must validate. A transaction that changes nothing has its guards checked now.
+    async fn validation(&mut self, call: &mut Call, plan: Option<&Plan>) -> Result<Validation, Error> {
+        let (guards, begun) = (std::mem::take(&mut self.guards), self.start.take(call).await?);
+        if !guards.is_empty() {
+            self.core.require(call, (ClusterLevel::V0_5, "a guard")).await?;
+        }
+        let Some(plan) = plan.filter(|plan| plan.keys().next().is_some()) else {
+            if !guards.is_empty() {
+                let now = self.core.router.pd.timestamp_within(call).await?;
+                let validation = Validation {
+                    guards,
+                    ..Validation::default()
+                };
+                self.core.validate(call, &validation, begun.start_ts, now).await?;
+            }
+            return Ok(Validation::default());
+        };
+        self.core
+            .require(call, (ClusterLevel::V0_5, "a serializable transaction"))
+            .await?;
+        // An insert that was deleted again has found its key absent, and leaves no lock.
+        for step in plan.steps.iter().filter(|step| !plan.locks(&step.mutation.key)) {
+            self.reads.on_key(&step.mutation.key, Seen::Absent);
+        }
+        // A pessimistic lock does not notice a write between the snapshot and itself.
+        let is_protected = |key: &Bytes| !self.options.pessimistic && plan.locks(key);
+        let reads = self.reads.validation(self.form(), begun.snapshot.ts(), is_protected);
+        Ok(Validation { guards, ..reads })
     }
 
     /// Applies `changes` and commits.

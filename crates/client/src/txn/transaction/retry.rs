@@ -13,24 +13,34 @@
 
 use std::collections::BTreeSet;
 
+use base::MonoTime;
 use bytes::Bytes;
 
 use super::Transaction;
 use crate::Error;
+use crate::txn::buffer::Buffer;
 
 impl Transaction {
-    /// Locks wire keys as the first step of an optimistic transaction.
-    pub(in crate::txn) async fn lock_in_advance(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
+    /// Locks wire keys as the first step of an optimistic transaction. Their heartbeats end at `until`, if that is given.
+    pub(in crate::txn) async fn lock_in_advance(&mut self, keys: BTreeSet<Bytes>, until: Option<MonoTime>) -> Result<(), Error> {
         assert!(self.start.begun().is_none(), "the transaction has not read anything");
+        self.locks.heartbeat_until = until;
         self.lock(keys, false, false).await?;
+        // The commit adds these keys. Until then, the buffer has only those that the caller uses.
+        self.buffer = Buffer::default();
         let now = self.core.router.pd.timestamp_within(&mut self.begin()).await?;
         self.locks.for_update_ts = self.locks.for_update_ts.max(now);
         self.start = self.start.reading_at(self.locks.for_update_ts);
         Ok(())
     }
 
-    /// Returns the keys that are written or locked.
-    pub(in crate::txn) fn wire_keys(&self) -> Vec<Bytes> {
+    /// Names a wire key as the primary that the transaction neither locks nor writes. It cannot commit by itself.
+    pub(in crate::txn) fn delegate_commit(&mut self, primary: Bytes) {
+        self.locks.primary = Some(primary);
+    }
+
+    /// Returns the keys that the caller has written or locked.
+    pub(in crate::txn) fn wire_keys(&self) -> BTreeSet<Bytes> {
         self.buffer.keys().cloned().collect()
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use base::expiry::Ttl;
+use base::expiry::{Expiry, Ttl};
 use bytes::Bytes;
 use futures::TryStreamExt;
 
@@ -11,11 +11,10 @@ use super::Transaction;
 use crate::Error;
 use crate::keys::KeyRange;
 use crate::scan::ScanOptions;
-use crate::txn::buffer::ttl_fields;
 use crate::txn::losses::Write;
 
 impl Transaction {
-    /// Like [`Transaction::put`], for a value that expires `ttl` after the transaction's start, rounded up to a whole second
+    /// Like [`Transaction::put`], for a value that expires `ttl` after the transaction's commit, rounded up to a whole second
     /// of the clock. The key is absent in every snapshot from then on. A later put without a TTL makes it permanent.
     ///
     /// # Errors
@@ -26,18 +25,42 @@ impl Transaction {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> impl Future<Output = Result<(), Error>> {
-        self.put_expiring(key.into(), value.into(), ttl_of(ttl))
+        self.put_expiring(key.into(), value.into(), Some(ttl_of(ttl)))
     }
 
-    /// Like [`Transaction::put_with_ttl`], with a time in seconds since the Unix epoch. Pass
-    /// [`Entry::expires_at`](crate::Entry::expires_at) to change a value and keep its expiry.
+    /// Like [`Transaction::put_with_ttl`], in milliseconds and without rounding. It requires cluster level 5.
+    pub fn put_with_ttl_ms(
+        &mut self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl_ms: u64,
+    ) -> impl Future<Output = Result<(), Error>> {
+        self.put_expiring(key.into(), value.into(), Some(Ttl::Exactly(ttl_ms)))
+    }
+
+    /// Like [`Transaction::put_with_ttl`], with a time in seconds since the Unix epoch.
     pub fn put_until(
         &mut self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
         expires_at: u64,
     ) -> impl Future<Output = Result<(), Error>> {
-        self.put_expiring(key.into(), value.into(), Ttl::Until(expires_at))
+        self.put_expiring(key.into(), value.into(), Some(Ttl::Until(Expiry::from_seconds(expires_at))))
+    }
+
+    /// Like [`Transaction::put_until`], in milliseconds. A time between two whole seconds requires cluster level 5.
+    pub fn put_until_ms(
+        &mut self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        expires_at_ms: u64,
+    ) -> impl Future<Output = Result<(), Error>> {
+        self.put_expiring(key.into(), value.into(), Some(Ttl::Until(Expiry::from_ms(expires_at_ms))))
+    }
+
+    /// Like [`Transaction::put`], but an existing key keeps its expiry. This reads the key.
+    pub fn put_keeping_ttl(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> impl Future<Output = Result<(), Error>> {
+        self.put_expiring(key.into(), value.into(), None)
     }
 
     /// Deletes the keys of a range that the transaction sees, including its own writes, and returns their number. A pessimistic
@@ -45,7 +68,7 @@ impl Transaction {
     ///
     /// These are ordinary deletes: they commit atomically with the other writes, older snapshots keep the values, and a watch
     /// reports each key. All keys are kept in memory until the commit. A key that another transaction adds after this one's
-    /// snapshot is not deleted, and is no conflict.
+    /// snapshot is not deleted, and is a conflict only for a serializable transaction.
     pub fn delete_range(&mut self, range: impl Into<KeyRange>) -> impl Future<Output = Result<usize, Error>> {
         let range: KeyRange = range.into();
         self.losses.on_start(Write::DeleteRange(range.clone()));
@@ -55,22 +78,35 @@ impl Transaction {
         }
     }
 
-    pub(in crate::txn) fn put_expiring(&mut self, key: Bytes, value: Bytes, ttl: Ttl) -> impl Future<Output = Result<(), Error>> {
+    /// Without `ttl`, the key keeps its own.
+    pub(in crate::txn) fn put_expiring(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<Ttl>,
+    ) -> impl Future<Output = Result<(), Error>> {
         let key = self.wire(key);
         self.losses.on_start(Write::Put(key.clone(), value.clone()));
         async move {
             let prepared = self.prepare_expiring(key.clone(), ttl).await;
-            self.losses.on_outcome(prepared)?;
+            let ttl = self.losses.on_outcome(prepared)?;
             self.buffer.put(key.clone(), value);
             self.buffer.set_ttl(key, ttl);
             Ok(())
         }
     }
 
-    async fn prepare_expiring(&mut self, key: Bytes, ttl: Ttl) -> Result<(), Error> {
-        check_ttl(ttl)?;
-        self.core.require_ttl(&mut self.begin()).await?;
-        self.lock_to_write([key].into(), false).await
+    async fn prepare_expiring(&mut self, key: Bytes, ttl: Option<Ttl>) -> Result<Ttl, Error> {
+        if let Some(ttl) = ttl {
+            check_ttl(ttl)?;
+            self.core.require(&mut self.begin(), ttl.requirement()).await?;
+        }
+        self.lock_to_write([key.clone()].into(), false).await?;
+        if let Some(known) = ttl.or_else(|| self.buffer.get(&key).map(|_| self.buffer.ttl(&key))) {
+            return Ok(known);
+        }
+        let current = self.stored_entries([key].into()).await?.pop();
+        Ok(current.map_or(Ttl::Never, |entry| entry.expiry().into()))
     }
 
     /// Changes the buffer only after all keys are read and locked.
@@ -79,7 +115,7 @@ impl Transaction {
             keys_only: true,
             ..ScanOptions::default()
         };
-        let (mut pairs, mut keys) = (self.scan(range, options), BTreeSet::new());
+        let (mut pairs, mut keys) = (self.scan_range(range, options, false), BTreeSet::new());
         while let Some((key, _)) = pairs.try_next().await? {
             // A slice would keep the whole response allocated.
             keys.insert(self.wire(Bytes::copy_from_slice(&key)));
@@ -100,13 +136,14 @@ pub(in crate::txn) fn ttl_of(ttl: Duration) -> Ttl {
 
 /// Rejects what a store would reject, and zero, which on the wire means that a value never expires.
 pub(in crate::txn) fn check_ttl(ttl: Ttl) -> Result<(), Error> {
-    let (ttl_ms, expires_at) = ttl_fields(ttl);
-    if Ttl::from_wire(ttl_ms, expires_at) == Some(ttl) {
+    let (ttl_ms, expires_at, is_exact) = ttl.to_wire();
+    if Ttl::from_wire(ttl_ms, expires_at, is_exact) == Some(ttl) {
         return Ok(());
     }
     let what = match ttl {
+        Ttl::Until(Expiry::NEVER) => "the expiry".to_owned(),
         Ttl::Until(_) => format!("the expiry {expires_at}"),
-        Ttl::Never | Ttl::For(_) => format!("a TTL of {ttl_ms} ms"),
+        Ttl::Never | Ttl::For(_) | Ttl::Exactly(_) => format!("a TTL of {ttl_ms} ms"),
     };
     let message = format!("{what} is out of range: expected more than zero, and at most 2^36 seconds");
     Err(Error::Refused { message })

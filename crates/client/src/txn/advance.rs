@@ -1,0 +1,86 @@
+//! Chooses the wire keys that the next attempt of a `run` locks in advance, without I/O.
+//!
+//! A lock helps only if the attempt uses its key again. A worker of a queue loses each item to another worker, and then takes
+//! the next one. Waiting for the lost items would only make its transaction older, and so more likely to conflict.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+/// The most keys that are remembered because a read of them has conflicted.
+const READ_KEYS_MAX: usize = 256;
+
+#[derive(Default)]
+pub(super) struct AdvanceLocks {
+    /// The keys that the last failed attempt has written or locked.
+    previous: Option<BTreeSet<Bytes>>,
+    written: BTreeSet<Bytes>,
+    /// The conflicts of a serializable transaction on keys that it only reads, and whether they have recurred.
+    read: BTreeMap<Bytes, bool>,
+    skips_read_keys: bool,
+}
+
+impl AdvanceLocks {
+    /// Notes the keys of an attempt whose commit has failed, and the key of its conflict if that is known.
+    pub fn on_conflict(&mut self, keys: BTreeSet<Bytes>, conflict: Option<Bytes>) {
+        self.written = match &self.previous {
+            Some(previous) if conflict.as_ref().is_none_or(|key| !previous.contains(key)) => previous & &keys,
+            _ => keys.clone(),
+        };
+        if let Some(key) = conflict.filter(|key| !keys.contains(key) && self.read.len() < READ_KEYS_MAX) {
+            self.read
+                .entry(key)
+                .and_modify(|has_recurred| *has_recurred = true)
+                .or_default();
+        }
+        self.previous = Some(keys);
+    }
+
+    pub fn keys(&self) -> BTreeSet<Bytes> {
+        self.written.iter().chain(self.read_keys()).cloned().collect()
+    }
+
+    /// Stops locking keys that are only read, for which the client may lack a write grant. Returns false if there were none.
+    pub fn skip_read_keys(&mut self) -> bool {
+        let had_some = self.read_keys().next().is_some();
+        self.skips_read_keys = true;
+        had_some
+    }
+
+    fn read_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let recurring = self
+            .read
+            .iter()
+            .filter(|(_, has_recurred)| **has_recurred && !self.skips_read_keys);
+        recurring.map(|(key, _)| key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes the keys and the conflict of each attempt. Each letter is a key.
+    fn locked_after(attempts: &[(&str, &str)]) -> String {
+        let keys = |letters: &str| BTreeSet::from_iter(letters.bytes().map(|letter| Bytes::from(vec![letter])));
+        let mut locks = AdvanceLocks::default();
+        for (written, conflict) in attempts {
+            locks.on_conflict(keys(written), keys(conflict).pop_first());
+        }
+        locks.keys().iter().map(|key| char::from(key[0])).collect()
+    }
+
+    #[test]
+    fn the_last_write_set_is_locked_unless_its_keys_keep_changing() {
+        assert_eq!(locked_after(&[("abc", "a")]), "abc");
+        assert_eq!(locked_after(&[("abc", "a"), ("bcd", "b")]), "bcd");
+        assert_eq!(locked_after(&[("a", "a"), ("b", "b")]), "");
+        assert_eq!(locked_after(&[("an", "a"), ("bn", "")]), "n");
+    }
+
+    #[test]
+    fn a_key_that_is_only_read_is_locked_after_its_second_conflict() {
+        assert_eq!(locked_after(&[("a", "r"), ("a", "s")]), "a");
+        assert_eq!(locked_after(&[("a", "r"), ("a", "s"), ("a", "r")]), "ar");
+    }
+}
