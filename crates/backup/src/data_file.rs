@@ -1,6 +1,7 @@
 //! Data files: the ascending pairs of one family, in zstd blocks. Raw pairs have no timestamps.
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::Bytes;
 use proto::ferrite_backup::{DataFile, Family};
 use txn::mvcc::Version;
@@ -15,6 +16,8 @@ const BLOCK_BYTES: usize = 248 << 10;
 const BLOCK_BYTES_MAX: usize = 128 << 20;
 /// Precedes the expiry of a record that has one. It is no possible length of a shared prefix, so release 0.3.0 rejects the file.
 const EXPIRY_MARK: u64 = 0xFFFF_FFFF;
+/// The same for an expiry in milliseconds, which release 0.4.0 rejects.
+const EXACT_EXPIRY_MARK: u64 = 0xFFFF_FFFE;
 const ZSTD_LEVEL: i32 = 1;
 
 /// The name and size of each stored file that `file` stands for, in either format.
@@ -37,6 +40,7 @@ pub struct Encoder {
     pairs: u64,
     bytes: u64,
     has_expiries: bool,
+    has_exact_expiries: bool,
 }
 
 impl Encoder {
@@ -54,6 +58,7 @@ impl Encoder {
             pairs: 0,
             bytes: 0,
             has_expiries: false,
+            has_exact_expiries: false,
         }
     }
 
@@ -75,9 +80,14 @@ impl Encoder {
     ) {
         let shared = key.iter().zip(&self.last_key).take_while(|(a, b)| a == b).count();
         let block = &mut self.block;
-        if expires_at > 0 {
-            put_varint(block, EXPIRY_MARK);
-            put_varint(block, expires_at);
+        if expires_at.is_some() {
+            let (mark, number) = match expires_at.to_wire() {
+                (seconds, 0) => (EXPIRY_MARK, seconds),
+                (_, ms) => (EXACT_EXPIRY_MARK, ms),
+            };
+            put_varint(block, mark);
+            put_varint(block, number);
+            self.has_exact_expiries |= expires_at.has_fraction();
             self.has_expiries = true;
         }
         put_varint(block, shared as u64);
@@ -112,6 +122,7 @@ impl Encoder {
             pairs: self.pairs,
             bytes: self.bytes,
             has_expiries: self.has_expiries,
+            has_exact_expiries: self.has_exact_expiries,
             ..DataFile::default()
         };
         (self.pairs > 0).then(|| (file, self.file.into()))
@@ -192,8 +203,9 @@ impl<'a> Decoder<'a> {
     fn read_record(&mut self) -> Option<Version<'_>> {
         let rest = &mut &self.block[self.position..];
         let (expires_at, shared) = match take_varint(rest)? {
-            EXPIRY_MARK => (take_varint(rest)?, take_len(rest)?),
-            shared => (0, usize::try_from(shared).ok()?),
+            EXPIRY_MARK => (Expiry::from_seconds(take_varint(rest)?), take_len(rest)?),
+            EXACT_EXPIRY_MARK => (Expiry::from_ms(take_varint(rest)?), take_len(rest)?),
+            shared => (Expiry::NEVER, usize::try_from(shared).ok()?),
         };
         let (suffix_len, value_len) = (take_len(rest)?, take_len(rest)?.checked_sub(1));
         let mut start_ts = Ts(0);
@@ -260,7 +272,7 @@ mod tests {
             value,
             start_ts: Ts(ts / 2),
             commit_ts: Ts(ts),
-            expires_at: 0,
+            expires_at: Expiry::NEVER,
         }
     }
 
@@ -288,7 +300,7 @@ mod tests {
             version(b"ab", None, 300),
             version(b"b", Some(&large), 300),
             Version {
-                expires_at: 1 << 31,
+                expires_at: Expiry::from_seconds(1 << 31),
                 ..version(b"ba", Some(b"expires"), 300)
             },
             version(b"bb", Some(b"stays"), 300),

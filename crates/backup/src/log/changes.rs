@@ -1,6 +1,7 @@
 //! Change files: data files in the transactional layout, in which a key repeats for each of its changes.
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::Bytes;
 use proto::ferrite_backup::{DataFile, Family};
 use txn::mvcc::Version;
@@ -19,7 +20,7 @@ pub struct Change {
     pub start_ts: Ts,
     pub commit_ts: Ts,
     /// Of a transactional put. A raw value includes its own.
-    pub expires_at: u64,
+    pub expires_at: Expiry,
 }
 
 impl Change {
@@ -71,7 +72,7 @@ impl Change {
             value: value.map(|value| value.to_owned().into()),
             start_ts: Ts(ts - 1),
             commit_ts: Ts(ts),
-            expires_at: value.map_or(0, |_| ts % 2 * ts),
+            expires_at: Expiry::from_ms(value.map_or(0, |_| ts % 2 * ts)),
         }
     }
 }

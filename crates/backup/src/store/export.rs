@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use base::expiry::Expiry;
 use base::{MonoTime, Ts};
 use bytes::Bytes;
 use engine::Cf;
@@ -200,7 +201,7 @@ impl FileSink {
                 value: Some(value),
                 start_ts: Ts(0),
                 commit_ts: Ts(0),
-                expires_at: 0,
+                expires_at: Expiry::NEVER,
             });
             true
         })?;
@@ -231,7 +232,7 @@ impl ChangeSink for FileSink {
 
     #[inline]
     fn on_change(&mut self, version: Version) {
-        self.has_expiries |= version.expires_at > 0;
+        self.has_expiries |= version.expires_at.is_some();
         self.encoder.push(version);
     }
 

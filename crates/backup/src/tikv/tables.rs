@@ -1,6 +1,7 @@
 //! [`Tables`]: reads the tables of one span as Ferrite's pairs.
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::Bytes;
 use proto::ferrite_backup::{Family, Span, TikvFiles};
 use storage::ApiVersion;
@@ -76,7 +77,7 @@ impl Tables {
                     value: Some(stored),
                     start_ts: Ts(0),
                     commit_ts: Ts(0),
-                    expires_at: 0,
+                    expires_at: Expiry::NEVER,
                 }),
                 Ok(None) => Ok(()),
                 Err(_) => Err(table.corrupt("a value does not have the form of its API version").into()),
@@ -105,7 +106,7 @@ impl Tables {
                 value,
                 start_ts: commit.start_ts,
                 commit_ts: commit.commit_ts,
-                expires_at: 0,
+                expires_at: Expiry::NEVER,
             })
         })
     }

@@ -70,7 +70,7 @@ fn a_pair_counts_towards_the_table_that_holds_its_value() {
             value,
             start_ts: Ts(1),
             commit_ts: Ts(2),
-            expires_at: 0,
+            expires_at: base::expiry::Expiry::NEVER,
         });
     }
     let (file, contents) = encoder.finish("stem").unwrap();

@@ -42,7 +42,7 @@ impl Source<'_> {
                 pairs.map_ok(|(key, value)| Record::new(key, value)).boxed()
             }
             Client::Txn(client) => {
-                let entries = client.snapshot(self.ts).scan_entries(range, options);
+                let entries = client.snapshot(self.ts).scan_exact_entries(range, options);
                 entries.map_ok(Record::from).boxed()
             }
         }
@@ -101,11 +101,11 @@ impl Source<'_> {
             }
             if chunk.records.iter().any(|record| record.expires_at.is_some()) {
                 let now = self.time().await?.seconds();
-                let left = |expires_at: u64| Duration::from_secs(expires_at.saturating_sub(now).max(1));
+                let left = |ms: u64| Duration::from_secs(ms.div_ceil(1000).saturating_sub(now).max(1));
                 chunk
                     .records
                     .iter_mut()
-                    .for_each(|record| record.ttl = record.expires_at.map(left));
+                    .for_each(|record| record.ttl = record.expires_at.ms().map(left));
             }
             if !self.reads_ttl || chunk.records.is_empty() {
                 return Ok(chunk);

@@ -59,7 +59,8 @@ async fn apply(
 ) -> anyhow::Result<()> {
     let write_batch = &write_batch;
     // Each keyspace has its own GC and its own tenants, so no lock may have its primary key in another one.
-    let is_same_keyspace = |a: &Record, b: &Record| !cluster.has_all_keyspaces || a.key.get(..PREFIX_BYTES) == b.key.get(..PREFIX_BYTES);
+    let is_same_keyspace =
+        |a: &Record, b: &Record| !cluster.has_all_keyspaces || a.key.get(..PREFIX_BYTES) == b.key.get(..PREFIX_BYTES);
     let writes = stream::iter(records.chunk_by(is_same_keyspace).flat_map(batches)).map(|batch| async move {
         write_batch(&batch).await.with_context(|| {
             let bytes = batch.iter().map(|record| record.size() as u64).sum();

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use base::Ts;
+use base::expiry::Expiry;
 use bytes::Bytes;
 use client::{Api, ChangeKind, ClientOptions, KeyRange, Keyspace, RawClient, TxnClient, Watch, WatchOptions};
 use proto::cdcpb::Follower;
@@ -133,7 +134,7 @@ fn journaled(route: &Route, response: RawFeedResponse) -> Result<Vec<JournaledRa
 }
 
 /// Converts a put or a delete.
-pub(super) fn stored_change(api: ApiVersion, family: Family, change: client::Change) -> Change {
+pub(super) fn stored_change(api: ApiVersion, family: Family, change: client::Change, details: client::ChangeDetails) -> Change {
     let (user, expiry) = (change.value, change.expires_at.unwrap_or(0));
     let value = (change.kind == ChangeKind::Put).then(|| match family {
         Family::Txn => user,
@@ -148,7 +149,7 @@ pub(super) fn stored_change(api: ApiVersion, family: Family, change: client::Cha
         value,
         start_ts: change.start_ts,
         commit_ts: change.commit_ts,
-        expires_at: if family == Family::Txn { expiry } else { 0 },
+        expires_at: Expiry::from_ms(details.expires_at_ms.filter(|_| family == Family::Txn).unwrap_or(0)),
     }
 }
 

@@ -179,7 +179,7 @@ impl Fields {
             key,
             value: encoding.decode(&self.value).context("invalid value")?,
             ttl: parse_ttl(self.ttl.trim())?,
-            expires_at: None,
+            expires_at: base::expiry::Expiry::NEVER,
         })
     }
 }

@@ -22,7 +22,7 @@ fn record(key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: u64) -> Record {
         key: key.into(),
         value: value.into(),
         ttl: (ttl > 0).then(|| Duration::from_secs(ttl)),
-        expires_at: None,
+        expires_at: base::expiry::Expiry::NEVER,
     }
 }
 
