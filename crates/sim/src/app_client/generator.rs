@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use base::apply::{Condition, CounterOp};
-use client::{RunOptions, TxnOptions};
+use base::expiry::Ttl;
+use client::{Isolation, RunOptions, TxnOptions};
 
-use super::job::{Job, Work};
-use super::model::{Effect, Intent};
+use super::job::{Job, Reading, Work};
+use super::model::{Effect, Intent, LEASE};
 use crate::rng::Rng;
 use crate::txn_client::script::{Plan, Script};
 
@@ -28,7 +29,7 @@ const LATE_OUTCOME: Duration = Duration::from_secs(10);
 
 /// Returns the keys that [`super::model`] checks.
 pub fn keys() -> Vec<&'static str> {
-    [&COUNTERS[..], &[GAUGE, WINDOW], &SESSIONS].concat()
+    [&COUNTERS[..], &[GAUGE, WINDOW, LEASE], &SESSIONS].concat()
 }
 
 /// Generates the jobs of all applications.
@@ -42,33 +43,51 @@ impl Generator {
     /// Returns a job on the keys of the model.
     pub fn next(&mut self, rng: &mut Rng) -> Job {
         self.tag += 1;
-        let add = (*rng.pick(&COUNTERS), Effect::Counter(CounterOp::Add(self.tag), None));
-        let (session, ttl) = (
-            *rng.pick(&SESSIONS),
-            rng.span(Duration::from_millis(1), Duration::from_millis(1_500)),
-        );
-        let put = (
-            session,
-            Effect::Put(self.tag.to_string().into(), rng.chance(0.7).then_some(ttl)),
-        );
+        let add = (*rng.pick(&COUNTERS), Effect::Counter(CounterOp::Add(self.tag), Ttl::Never));
+        let (session, value) = (*rng.pick(&SESSIONS), self.tag.to_string().into());
+        let ttl_ms_max = *rng.pick(&[200, 1_500]);
+        let ttl_ms = rng.between(1, ttl_ms_max);
+        let ttl = *rng.pick(&[Ttl::For(ttl_ms), Ttl::Exactly(ttl_ms), Ttl::Exactly(ttl_ms)]);
+        let put = match rng.below(6) {
+            0 => (session, Effect::Put(value, Ttl::Never)),
+            1 => (session, Effect::PutKeepingTtl(value)),
+            _ => (session, Effect::Put(value, ttl)),
+        };
+        let count = (WINDOW, Effect::Counter(CounterOp::Add(self.tag), ttl));
+        let (checked, condition) = match rng.below(4) {
+            0 => (
+                WINDOW,
+                rng.pick(&[Condition::AtLeast(self.tag), Condition::AtMost(self.tag)]).clone(),
+            ),
+            _ => (
+                *rng.pick(&SESSIONS),
+                rng.pick(&[Condition::Exists, Condition::Absent]).clone(),
+            ),
+        };
         let operand = rng.between(0, 100) as i64;
-        let work = match rng.below(14) {
+        let work = match rng.below(25) {
             0..=2 => Work::Apply(Intent::of([(COUNTERS[0], add.1)])),
-            3 => Work::Apply(Intent::of([add, put])),
+            3 | 22 => Work::Apply(Intent::of([put, add])),
             4 => {
                 let op = *rng.pick(&[CounterOp::Min(operand), CounterOp::Max(operand)]);
-                Work::Apply(Intent::of([(GAUGE, Effect::Counter(op, None))]))
+                Work::Apply(Intent::of([(GAUGE, Effect::Counter(op, Ttl::Never))]))
             }
-            5 => {
-                let count = (WINDOW, Effect::Counter(CounterOp::Add(self.tag), Some(ttl)));
-                Work::Apply(Intent::of([count].into_iter().chain(rng.chance(0.3).then_some(add))))
-            }
-            6 => Work::Apply(Intent::of([put]).only_if(session, Condition::Absent)),
-            7 => Work::Apply(Intent::of([add]).only_if(session, rng.pick(&[Condition::Exists, Condition::Absent]).clone())),
+            5 => Work::Apply(Intent::of([count].into_iter().chain(rng.chance(0.3).then_some(add)))),
+            6 | 19..=21 => Work::Apply(Intent::of([put]).only_if(session, Condition::Absent)),
+            7 => Work::Apply(Intent::of([add]).only_if(checked, condition)),
             8 => Work::Run(Intent::of([add])),
             9 => Work::Run(Intent::of([add, put])),
             10 => Work::Commit(Intent::of([add, put])),
             11 if rng.chance(0.3) => Work::DeleteRange,
+            12 if rng.chance(0.5) => Work::Apply(Intent::of([add, put, count]).only_if(checked, condition)),
+            12 => Work::Apply(Intent::of([put]).only_if(checked, condition)),
+            13 => Work::Run(Intent::of([put]).only_if(checked, condition)),
+            14..=17 => Work::ReadAndRun(*rng.pick(&Reading::ALL), Intent::of([put])),
+            18 => Work::Leased {
+                ttl: Duration::from_millis(100 + ttl_ms),
+                intent: Intent::of([if rng.chance(0.5) { add } else { put }]),
+                is_batch: rng.chance(0.5),
+            },
             _ => Work::Read {
                 after: *rng.pick(&[Duration::ZERO, Duration::from_millis(300)]),
             },
@@ -100,8 +119,18 @@ fn job(rng: &mut Rng, work: Work) -> Job {
         one_phase: rng.chance(0.6),
         ..TxnOptions::default()
     };
+    let is_serializable = match &work {
+        Work::ReadAndRun(reading, _) => *reading != Reading::Lock,
+        _ => rng.chance(0.3),
+    };
     Job {
         work,
+        isolation: if is_serializable {
+            Isolation::Serializable
+        } else {
+            Isolation::Snapshot
+        },
+        pause: Duration::from_millis(*rng.pick(&[0, 0, 30, 300])),
         deadline: Duration::from_millis(*rng.pick(&DEADLINES_MS)),
         options: RunOptions {
             txn,

@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use base::Ts;
 use base::apply::{Condition, CounterOp, encode_counter};
+use base::expiry::Ttl;
 use base::runtime::sleep;
 use bytes::Bytes;
 use client::{
-    Applied, Check, CommitToken, Entry, Error, Hint, Mutation, Outcome, RunOptions, RunStep, ScanOptions, Transaction, TxnClient,
-    TxnOptions,
+    Applied, Check, CommitToken, Entry, Error, Hint, Isolation, LeaseOptions, Mutation, Outcome, RunOptions, RunStep,
+    ScanOptions, Transaction, TxnClient, TxnOptions,
 };
 use futures::TryStreamExt;
 use history::Txn;
 use parking_lot::Mutex;
 
 use super::generator::{self, SESSION_RANGE, SESSIONS};
-use super::model::{Effect, Ending, Intent, Observation};
+use super::model::{Effect, Ending, Intent, LEASE, Observation};
 use crate::txn_client::script::{Script, unpadded};
 
 /// The pause before `outcome` is called again.
@@ -25,6 +26,9 @@ const BACKOFF: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Job {
     pub work: Work,
+    pub isolation: Isolation,
+    /// How long the application takes between acquiring a lease or reading the sessions, and writing.
+    pub pause: Duration,
     /// Of each call.
     pub deadline: Duration,
     pub options: RunOptions,
@@ -40,10 +44,18 @@ pub enum Work {
         is_batch: bool,
     },
     Apply(Intent),
-    /// Reads, modifies and writes with `run`. The intent has no checks.
+    /// Reads, modifies and writes with `run`. The checks become guards.
     Run(Intent),
     /// The same in a single transaction.
     Commit(Intent),
+    /// Like [`Work::Run`], after a read of sessions that must still be true at the commit.
+    ReadAndRun(Reading, Intent),
+    /// Acquires the lock, and writes under its guard with `apply` or `run`.
+    Leased {
+        ttl: Duration,
+        intent: Intent,
+        is_batch: bool,
+    },
     /// Deletes the sessions with `run`.
     DeleteRange,
     /// Takes a timestamp, waits, and reads all keys at it.
@@ -53,6 +65,21 @@ pub enum Work {
     /// Reads all keys, and then locks and releases them. The simulated stores resolve only some abandoned locks, and the others
     /// would hold up the sweep.
     FinalRead,
+}
+
+/// How a transaction reads the sessions. All but `Lock` need serializable isolation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reading {
+    Get,
+    BatchGet,
+    Scan,
+    /// Drops a scan after its first pair.
+    First,
+    Lock,
+}
+
+impl Reading {
+    pub const ALL: [Reading; 5] = [Reading::Get, Reading::BatchGet, Reading::Scan, Reading::First, Reading::Lock];
 }
 
 /// What a job has done so far. It outlives a crash of the client.
@@ -68,6 +95,8 @@ pub struct Progress {
     /// The start timestamps of the attempts that `run` has given up.
     pub abandoned: Vec<Ts>,
     pub observations: Vec<Observation>,
+    /// The token and the record of the lease that the job has acquired.
+    pub lease: Option<(Ts, Bytes)>,
     /// Set when the job is over.
     pub ending: Option<Ending>,
 }
@@ -80,7 +109,7 @@ struct Worker {
 
 /// Runs a job, and keeps `progress` up to date.
 pub async fn run(client: TxnClient, job: Job, progress: Arc<Mutex<Progress>>) {
-    let client = client.with_deadline(job.deadline);
+    let client = client.with_deadline(job.deadline).with_isolation(job.isolation);
     let worker = Worker { client, job, progress };
     let ending = match worker.work().await {
         Ok(ending) => ending,
@@ -104,11 +133,16 @@ impl Worker {
         self.progress.lock().begun = begun;
         match &self.job.work {
             Work::Script { script, is_batch: true } => self.apply_script(script, begun).await,
-            Work::Apply(intent) => {
-                self.progress.lock().intent = intent.clone();
-                let checks: Vec<Check> = intent.checks.iter().map(check).collect();
-                let mutations: Vec<Mutation> = intent.writes.iter().map(mutation).collect();
-                self.client.apply(checks, mutations).await.map(ending_of)
+            Work::Apply(intent) => self.apply(intent.clone()).await,
+            Work::Leased { ttl, intent, is_batch } => {
+                let lease = self.client.lock(LEASE, LeaseOptions::new(*ttl).wait(self.job.pause)).await?;
+                self.progress.lock().lease = Some((lease.token(), lease.record().clone()));
+                sleep(self.job.pause).await;
+                if *is_batch {
+                    self.apply(self.guarded(intent)).await
+                } else {
+                    self.run().await
+                }
             }
             Work::Commit(_) => {
                 let mut txn = self.client.begin(self.job.options.txn.clone());
@@ -125,7 +159,34 @@ impl Worker {
                 txn.lock_keys(generator::keys()).await?;
                 txn.rollback().await.map(|()| ending)
             }
-            Work::Script { .. } | Work::Run(_) | Work::DeleteRange => self.run().await,
+            Work::ReadAndRun(..) if self.job.pause.is_zero() => futures::future::join(self.run(), self.push_commits()).await.0,
+            Work::Script { .. } | Work::Run(_) | Work::ReadAndRun(..) | Work::DeleteRange => self.run().await,
+        }
+    }
+
+    async fn apply(&self, intent: Intent) -> Result<Ending, Error> {
+        let checks: Vec<Check> = intent.checks.iter().map(check).collect();
+        let mutations: Vec<Mutation> = intent.writes.iter().map(mutation).collect();
+        self.progress.lock().intent = intent;
+        self.client.apply(checks, mutations).await.map(ending_of)
+    }
+
+    /// Keeps scanning the sessions for a while, which pushes the commits of their writers.
+    async fn push_commits(&self) {
+        let scan = || async {
+            for _ in 0..6 {
+                self.scan_sessions(self.client.timestamp().await?).await?;
+            }
+            Ok::<(), Error>(())
+        };
+        drop(futures::future::try_join(scan(), scan()).await);
+    }
+
+    /// Adds the guard of the job's lease, if it has one.
+    fn guarded(&self, intent: &Intent) -> Intent {
+        match &self.progress.lock().lease {
+            Some((_, record)) => intent.clone().only_if(LEASE, Condition::Value(record.clone())),
+            None => intent.clone(),
         }
     }
 
@@ -152,17 +213,34 @@ impl Worker {
     async fn attempt(&self, txn: &mut Transaction) -> Result<Ts, Error> {
         match &self.job.work {
             Work::Script { script, .. } => self.attempt_script(txn, script).await?,
-            Work::Run(intent) | Work::Commit(intent) => {
+            Work::Run(intent) | Work::Commit(intent) | Work::ReadAndRun(_, intent) | Work::Leased { intent, .. } => {
+                let mut intent = self.guarded(intent);
+                intent.checks.iter().for_each(|guard| txn.guard(check(guard)));
+                if let Work::ReadAndRun(reading, _) = &self.job.work {
+                    intent.checks.extend(read_sessions(txn, *reading).await?);
+                    sleep(self.job.pause).await;
+                }
                 for (key, effect) in &intent.writes {
                     self.write(txn, key, effect).await?;
                 }
-                self.progress.lock().intent = intent.clone();
+                self.progress.lock().intent = intent;
             }
             Work::DeleteRange => {
                 let existing = self.scan_sessions(txn.read_ts().await?).await?;
                 let deleted = txn.delete_range(SESSION_RANGE[0]..SESSION_RANGE[1]).await?;
                 assert_eq!(deleted, existing.len(), "a range deletion counts the keys of its snapshot");
-                self.progress.lock().intent = Intent::of(existing.into_iter().map(|key| (key, Effect::Delete)));
+                let mut intent = Intent::of(existing.iter().map(|key| (*key, Effect::Delete)));
+                if self.job.isolation == Isolation::Serializable {
+                    let state = |key| {
+                        if existing.contains(&key) {
+                            Condition::Exists
+                        } else {
+                            Condition::Absent
+                        }
+                    };
+                    intent.checks = SESSIONS.map(|key| (key, state(key))).into();
+                }
+                self.progress.lock().intent = intent;
             }
             Work::Apply(_) | Work::Read { .. } | Work::FinalRead => unreachable!("the job has no transaction"),
         }
@@ -171,8 +249,11 @@ impl Worker {
 
     async fn write(&self, txn: &mut Transaction, key: &'static str, effect: &Effect) -> Result<(), Error> {
         match effect {
-            Effect::Put(value, None) => txn.put(key, value.clone()).await,
-            Effect::Put(value, Some(ttl)) => txn.put_with_ttl(key, value.clone(), *ttl).await,
+            Effect::Put(value, Ttl::Never) => txn.put(key, value.clone()).await,
+            Effect::Put(value, Ttl::For(ms)) => txn.put_with_ttl(key, value.clone(), Duration::from_millis(*ms)).await,
+            Effect::Put(value, Ttl::Exactly(ms)) => txn.put_with_ttl_ms(key, value.clone(), *ms).await,
+            Effect::Put(_, Ttl::Until(_)) => unreachable!("jobs have durations"),
+            Effect::PutKeepingTtl(value) => txn.put_keeping_ttl(key, value.clone()).await,
             Effect::Delete => txn.delete(key).await,
             Effect::Counter(op, _) => {
                 // An optimistic attempt takes no lock, whether or not `run` has locked the key in advance.
@@ -258,6 +339,31 @@ impl Worker {
     }
 }
 
+/// Returns what the transaction has learned. Values are unique, so they identify versions.
+async fn read_sessions(txn: &mut Transaction, reading: Reading) -> Result<Vec<(&'static str, Condition)>, Error> {
+    let mut scan = txn.scan(SESSION_RANGE[0]..SESSION_RANGE[1], ScanOptions::default());
+    let mut keys = SESSIONS.to_vec();
+    let pairs: Vec<(Bytes, Bytes)> = match reading {
+        Reading::Get => {
+            keys.truncate(1);
+            Vec::from_iter(txn.get(keys[0]).await?.map(|value| (keys[0].into(), value)))
+        }
+        Reading::BatchGet => txn.batch_get(SESSIONS).await?,
+        Reading::Lock => txn.batch_get_for_update(SESSIONS).await?,
+        Reading::Scan => scan.try_collect().await?,
+        Reading::First => {
+            let first = scan.try_next().await?;
+            keys.retain(|key| first.as_ref().is_none_or(|(first, _)| first >= key));
+            Vec::from_iter(first)
+        }
+    };
+    let state = |key: &str| match pairs.iter().find(|(found, _)| found == key) {
+        Some((_, value)) => Condition::Value(value.clone()),
+        None => Condition::Absent,
+    };
+    Ok(keys.into_iter().map(|key| (key, state(key))).collect())
+}
+
 fn find<'a>(entries: &'a [Entry], key: &str) -> Option<&'a Entry> {
     entries.iter().find(|entry| entry.key == key.as_bytes())
 }
@@ -295,20 +401,25 @@ fn check((key, condition): &(&'static str, Condition)) -> Check {
         Condition::Absent => Check::absent(*key),
         Condition::Value(value) => Check::value(*key, value.clone()),
         Condition::CommitTs(commit_ts) => Check::commit_ts(*key, *commit_ts),
+        Condition::AtLeast(bound) => Check::at_least(*key, *bound),
+        Condition::AtMost(bound) => Check::at_most(*key, *bound),
     }
 }
 
 fn mutation((key, effect): &(&'static str, Effect)) -> Mutation {
     let (mutation, ttl) = match effect {
         Effect::Put(value, ttl) => (Mutation::put(*key, value.clone()), *ttl),
-        Effect::Delete => (Mutation::delete(*key), None),
+        Effect::PutKeepingTtl(value) => (Mutation::put(*key, value.clone()).keep_ttl(), Ttl::Never),
+        Effect::Delete => (Mutation::delete(*key), Ttl::Never),
         Effect::Counter(CounterOp::Add(amount), ttl) => (Mutation::add(*key, *amount), *ttl),
         Effect::Counter(CounterOp::Min(limit), ttl) => (Mutation::min(*key, *limit), *ttl),
         Effect::Counter(CounterOp::Max(limit), ttl) => (Mutation::max(*key, *limit), *ttl),
     };
     match ttl {
-        Some(ttl) => mutation.with_ttl(ttl),
-        None => mutation,
+        Ttl::Never => mutation,
+        Ttl::For(ms) => mutation.with_ttl(Duration::from_millis(ms)),
+        Ttl::Exactly(ms) => mutation.with_ttl_ms(ms),
+        Ttl::Until(_) => unreachable!("jobs have durations"),
     }
 }
 

@@ -1,9 +1,11 @@
-//! Checks batches, counters, range deletions and TTLs against the versions that the stores have committed.
+//! Checks batches, counters, TTLs, guards and serializable reads against the versions that the stores have committed.
 //!
 //! The [`Model`] copies every version of its keys before GC can remove it. At the end of a run:
 //!
 //! - Each read has returned the newest version at its timestamp, unless that had expired.
 //! - Each job that reported a commit has its versions at that timestamp, and they follow from the versions before.
+//! - Its checks and guards hold at that timestamp, and so do the reads that it has locked or that are serializable.
+//! - A lease's token is the commit of its record. No other record replaces a live one, and none returns after its end.
 //! - Each failed check was true of its key at some time during its job.
 //! - Every other version is that of a flashback, the delete of an expired key, or the only commit of a job with an unknown
 //!   outcome.
@@ -11,16 +13,19 @@
 //! Amounts and values are unique. So a job that applies twice, or after it has failed, leaves a version that nothing explains.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use base::apply::{Condition, CounterOp, decode_counter, encode_counter};
+use base::expiry::{Expiry, Ttl};
 use base::{Ts, WallTime};
 use bytes::Bytes;
 use client::Entry;
 
 type Key = &'static str;
 
-/// What a job tries to commit. At most one of the keys that it depends on can expire.
+/// The key of the lock. Its versions come from the client's own renewals, and not from jobs.
+pub const LEASE: Key = "bq0";
+
+/// What a job tries to commit, and what must hold at that moment.
 #[derive(Clone, Debug, Default)]
 pub struct Intent {
     pub checks: Vec<(Key, Condition)>,
@@ -30,9 +35,10 @@ pub struct Intent {
 /// A write, with its TTL.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    Put(Bytes, Option<Duration>),
+    Put(Bytes, Ttl),
+    PutKeepingTtl(Bytes),
     Delete,
-    Counter(CounterOp, Option<Duration>),
+    Counter(CounterOp, Ttl),
 }
 
 /// What the client has reported for a job.
@@ -74,7 +80,8 @@ pub struct Report {
 pub struct Version {
     pub start_ts: Ts,
     pub value: Option<Bytes>,
-    pub expires_at: Option<u64>,
+    pub expires_at: Expiry,
+    pub is_expiry: bool,
 }
 
 #[derive(Default)]
@@ -85,6 +92,8 @@ pub struct Model {
     pub locks: BTreeSet<(Key, Ts)>,
     pub observations: Vec<Observation>,
     pub reports: Vec<Report>,
+    /// The token and the record of each acquired lease.
+    pub leases: Vec<(Ts, Bytes)>,
 }
 
 impl Intent {
@@ -103,7 +112,12 @@ impl Intent {
 
     /// Returns true if no other job can write the same versions.
     fn is_unique(&self) -> bool {
-        let is_unique = |effect: &Effect| matches!(effect, Effect::Put(..) | Effect::Counter(CounterOp::Add(_), _));
+        let is_unique = |effect: &Effect| {
+            matches!(
+                effect,
+                Effect::Put(..) | Effect::PutKeepingTtl(_) | Effect::Counter(CounterOp::Add(_), _)
+            )
+        };
         self.writes.iter().any(|(_, effect)| is_unique(effect))
     }
 }
@@ -129,6 +143,7 @@ impl Model {
             self.check_report(report, &mut explained)
                 .map_err(|what| format!("{what}: {report:?}"))?;
         }
+        self.check_leases(flashbacks, &mut explained)?;
         self.check_other_versions(&explained, flashbacks)
     }
 
@@ -144,12 +159,30 @@ impl Model {
             key: key.into(),
             value: version.value.clone()?,
             commit_ts,
-            expires_at: version.expires_at,
+            expires_at: version.expires_at.ms().map(|ms| ms.div_ceil(1000)),
         };
-        version
-            .expires_at
-            .is_none_or(|at| time_of(now).seconds() < at)
-            .then_some(entry)
+        version.expires_at.ms().is_none_or(|ms| time_of(now).0 < ms).then_some(entry)
+    }
+
+    fn check_leases(&self, flashbacks: &BTreeSet<Ts>, explained: &mut BTreeSet<(Key, Ts)>) -> Result<(), String> {
+        let mut tokens = BTreeMap::new();
+        let versions = self.versions.range((LEASE, Ts(0))..=(LEASE, Ts::MAX));
+        for (&(_, ts), version) in versions.filter(|((_, ts), version)| !version.is_expiry && !flashbacks.contains(ts)) {
+            let before = self.entry(LEASE, Ts(ts.0 - 1), ts).map(|entry| entry.value);
+            let is_valid = match (&before, &version.value) {
+                (None, Some(acquired)) => tokens.insert(acquired, ts).is_none(),
+                (Some(held), Some(renewed)) => held == renewed,
+                (released, None) => released.is_some(),
+            };
+            if !is_valid {
+                return Err(format!("the lease has changed from {before:?} to {version:?} at {ts}"));
+            }
+            explained.insert((LEASE, ts));
+        }
+        match self.leases.iter().find(|(token, record)| tokens.get(record) != Some(token)) {
+            Some((token, record)) => Err(format!("{record:?} was not acquired at its token {token}")),
+            None => Ok(()),
+        }
     }
 
     fn has_expired(&self, key: Key, ts: Ts, now: Ts) -> bool {
@@ -194,21 +227,31 @@ impl Model {
     /// Returns true if the job has its versions at `commit_ts`. With `start_ts`, a key may still have that transaction's lock.
     fn follows(&self, report: &Report, commit_ts: Ts, start_ts: Option<Ts>) -> bool {
         let (Intent { checks, writes }, before) = (&report.intent, Ts(commit_ts.0 - 1));
-        // The job may have read at any time between these two.
-        [commit_ts, report.begun].into_iter().any(|now| {
-            let is_written = |(key, effect): &(Key, Effect)| match self.versions.get(&(*key, commit_ts)) {
-                Some(version) => is_effect(version, effect, self.entry(key, before, now), [report.begun, commit_ts]),
-                None => start_ts.is_some_and(|start_ts| self.locks.contains(&(*key, start_ts))),
+        let is_written = |(key, effect): &(Key, Effect)| match self.versions.get(&(*key, commit_ts)) {
+            Some(version) => {
+                let current = self
+                    .entry(key, before, commit_ts)
+                    .map(|entry| &self.versions[&(*key, entry.commit_ts)]);
+                is_effect(version, effect, current, commit_ts)
+            }
+            None => start_ts.is_some_and(|start_ts| self.locks.contains(&(*key, start_ts))),
+        };
+        let passes = |(key, condition): &(Key, Condition)| {
+            // Another transaction may have computed the same commit timestamp. It then comes first.
+            let ts = if writes.iter().any(|(written, _)| written == key) {
+                before
+            } else {
+                commit_ts
             };
-            let passes = |(key, condition): &(Key, Condition)| holds(condition, self.entry(key, before, now).as_ref());
-            checks.iter().all(passes) && writes.iter().all(is_written)
-        })
+            holds(condition, self.entry(key, ts, commit_ts).as_ref())
+        };
+        checks.iter().all(passes) && writes.iter().all(is_written)
     }
 
     fn check_other_versions(&self, explained: &BTreeSet<(Key, Ts)>, flashbacks: &BTreeSet<Ts>) -> Result<(), String> {
         let mut commits: BTreeMap<(Ts, Ts), Vec<Key>> = BTreeMap::new();
         for (&(key, commit_ts), version) in self.versions.iter().filter(|(at, _)| !explained.contains(*at)) {
-            let is_swept = version.value.is_none() && self.has_expired(key, Ts(commit_ts.0 - 1), commit_ts);
+            let is_swept = version.is_expiry && self.has_expired(key, Ts(commit_ts.0 - 1), commit_ts);
             if !(is_swept || (flashbacks.contains(&commit_ts) && self.restores(key, commit_ts, version))) {
                 commits.entry((commit_ts, version.start_ts)).or_default().push(key);
             }
@@ -252,24 +295,28 @@ fn holds(condition: &Condition, current: Option<&Entry>) -> bool {
     condition.holds(current.map(|entry| (&entry.value[..], entry.commit_ts)))
 }
 
-/// Returns true if `effect` on `current` gives `version`, in a transaction that started within `span`.
-fn is_effect(version: &Version, effect: &Effect, current: Option<Entry>, span: [Ts; 2]) -> bool {
-    let has_ttl = |ttl: &Option<Duration>| match (ttl, version.expires_at) {
-        (Some(ttl), Some(at)) => {
-            let [first, last] = span.map(|ts| time_of(ts).0 + ttl.as_millis() as u64);
-            (first.div_ceil(1000)..=(last + 1).div_ceil(1000)).contains(&at)
-        }
-        (ttl, at) => ttl.is_none() && at.is_none(),
+/// Returns true if `effect` on the live version `current` gives `version`.
+fn is_effect(version: &Version, effect: &Effect, current: Option<&Version>, commit_ts: Ts) -> bool {
+    let now_ms = time_of(commit_ts).0;
+    let expiry_ms = |ttl: &Ttl| match ttl {
+        Ttl::Never => None,
+        Ttl::For(ms) => Some((now_ms + ms).next_multiple_of(1000)),
+        Ttl::Exactly(ms) => Some(now_ms + ms),
+        Ttl::Until(expiry) => expiry.ms(),
     };
-    match effect {
-        Effect::Put(value, ttl) => version.value.as_ref() == Some(value) && has_ttl(ttl),
-        Effect::Delete => version.value.is_none(),
+    let kept_ms = current.map(|current| current.expires_at.ms());
+    let expected = match effect {
+        Effect::Put(value, ttl) => (Some(value.clone()), expiry_ms(ttl)),
+        Effect::PutKeepingTtl(value) => (Some(value.clone()), kept_ms.flatten()),
+        Effect::Delete => (None, None),
         Effect::Counter(op, ttl) => {
-            let counter = op.apply(current.as_ref().map(|entry| &entry.value[..]));
-            let expires_right = current.map_or_else(|| has_ttl(ttl), |entry| entry.expires_at == version.expires_at);
-            counter.is_ok_and(|counter| version.value == Some(encode_counter(counter))) && expires_right
+            let Ok(counter) = op.apply(current.and_then(|current| current.value.as_deref())) else {
+                return false;
+            };
+            (Some(encode_counter(counter)), kept_ms.unwrap_or_else(|| expiry_ms(ttl)))
         }
-    }
+    };
+    !version.is_expiry && (version.value.clone(), version.expires_at.ms()) == expected
 }
 
 #[cfg(test)]

@@ -131,6 +131,7 @@ async fn get(txn: &Txn, call: &Call, request: kvrpcpb::GetRequest) -> Result<kvr
     let found = txn.get(call, request.key, options).await?;
     Ok(kvrpcpb::GetResponse {
         not_found: found.is_none(),
+        ferrite_expires_at: found.as_ref().map_or(0, |found| found.expires_at.seconds()),
         value: found.map(|found| found.value).unwrap_or_default(),
         ..Default::default()
     })
@@ -204,6 +205,7 @@ async fn heart_beat(txn: &Txn, call: &Call, request: kvrpcpb::TxnHeartBeatReques
         start_ts: Ts(request.start_version),
         advise_ttl_ms: request.advise_lock_ttl,
         min_commit_ts: Ts(request.min_commit_ts),
+        stops_pushes: request.ferrite_stop_pushes,
     };
     wire::heart_beat(txn.run(call, command).await?)
 }

@@ -148,6 +148,7 @@ impl Operations {
             check: PessimisticCheck::Skip,
             expected_for_update_ts: None,
             ttl: base::expiry::Ttl::Never,
+            read_ts: Ts(0),
         };
         let prewrite = |rows: &Range<usize>| prewrite(rows.clone().map(mutation).collect(), primary.clone(), start_ts);
         self.session.write(rows.clone(), prewrite).await;

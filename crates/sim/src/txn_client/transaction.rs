@@ -285,6 +285,7 @@ impl Transaction {
                         start_ts,
                         advise_ttl_ms,
                         min_commit_ts: Ts(0),
+                        stops_pushes: false,
                     })
                 };
                 if session.call(&primary, action).await.is_err() {

@@ -253,6 +253,7 @@ impl World {
         self.trace.note(now, format_args!("client{id} ends {ending:?}"));
         self.apps.abandoned.extend(progress.abandoned);
         self.apps.model.observations.extend(progress.observations);
+        self.apps.model.leases.extend(progress.lease);
         if running.is_script {
             return self.record_script(id, progress.txn, ending);
         }
@@ -368,7 +369,8 @@ impl World {
                 for (commit_ts, write) in history.writes.into_iter().filter(|(_, write)| write.is_version()) {
                     let version = Version {
                         start_ts: write.start_ts,
-                        expires_at: (write.expires_at > 0).then_some(write.expires_at),
+                        expires_at: write.expires_at,
+                        is_expiry: write.is_expiry,
                         value: (write.kind == WriteKind::Put).then(|| write.short_value.expect("the values are short")),
                     };
                     model.versions.insert((key, commit_ts), version);

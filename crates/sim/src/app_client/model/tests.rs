@@ -13,7 +13,8 @@ fn model(versions: &[(u64, Option<&'static str>, Option<u64>)]) -> Model {
         let version = Version {
             start_ts: Ts(second(seconds).0 - 1),
             value: value.map(Bytes::from),
-            expires_at,
+            expires_at: Expiry::from_seconds(expires_at.unwrap_or(0)),
+            is_expiry: value.is_none(),
         };
         model.versions.insert(("k", second(seconds)), version);
     }
@@ -30,7 +31,7 @@ fn report(effect: Effect, ending: Ending) -> Report {
 }
 
 fn add(amount: i64, ending: Ending) -> Report {
-    report(Effect::Counter(CounterOp::Add(amount), None), ending)
+    report(Effect::Counter(CounterOp::Add(amount), Ttl::Never), ending)
 }
 
 fn committed(seconds: u64) -> Ending {
@@ -62,7 +63,7 @@ fn each_add_counts_once() {
 
 #[test]
 fn a_key_is_absent_from_its_expiry_on_and_is_swept_no_earlier() {
-    let put = || report(Effect::Put("v".into(), Some(Duration::from_secs(2))), committed(2));
+    let put = || report(Effect::Put("v".into(), Ttl::For(2_000)), committed(2));
     let swept_at = |seconds| model(&[(2, Some("v"), Some(4)), (seconds, None, None)]);
     assert!(passes(swept_at(4), vec![put()]));
     assert!(!passes(swept_at(3), vec![put()]));
@@ -90,4 +91,15 @@ fn a_check_fails_only_for_a_state_during_its_job() {
     let model = || model(&[(2, Some("5"), None)]);
     assert!(passes(model(), vec![add(5, committed(2)), failed(1)]));
     assert!(!passes(model(), vec![add(5, committed(2)), failed(3)]));
+}
+
+#[test]
+fn a_check_must_hold_at_the_commit_timestamp() {
+    for (seconds, is_alive) in [(3, true), (4, false)] {
+        let put = report(Effect::Put("v".into(), Ttl::Exactly(2_000)), committed(2));
+        let mut renewal = report(Effect::Put("w".into(), Ttl::Never), committed(seconds));
+        renewal.intent.checks.push(("k", Condition::Exists));
+        let model = model(&[(2, Some("v"), Some(4)), (seconds, Some("w"), None)]);
+        assert_eq!(passes(model, vec![put, renewal]), is_alive);
+    }
 }

@@ -154,6 +154,7 @@ impl Transaction {
             },
             expected_for_update_ts: self.fair_locks.get(key).copied(),
             ttl: base::expiry::Ttl::Never,
+            read_ts: Ts(0),
         };
         let others = || {
             self.mutations

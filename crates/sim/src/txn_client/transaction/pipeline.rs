@@ -17,7 +17,7 @@ impl Transaction {
                 Op::Insert(value) => (*first, *last) = (Op::Insert(provisional.clone()), Op::Put(value.clone())),
                 Op::Put(_) if self.session.draw(|rng| rng.chance(0.3)) => *first = Op::Delete,
                 Op::Put(_) | Op::Delete => *first = Op::Put(provisional.clone()),
-                Op::Lock | Op::CheckNotExists | Op::Expire(_) => {}
+                Op::Lock | Op::CheckNotExists | Op::Expire { .. } => {}
             }
         }
         self.generation = 1;
@@ -40,6 +40,7 @@ impl Transaction {
                 start_ts,
                 advise_ttl_ms: self.ttl_from_start(),
                 min_commit_ts: floor,
+                stops_pushes: false,
             })
         };
         self.session.call(primary, heartbeat).await?;

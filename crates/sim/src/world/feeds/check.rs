@@ -112,9 +112,9 @@ impl Replay {
                 ));
             }
             if let Some(row) = own.last().map(|ts| &received[*ts]).filter(|_| !self.is_raw) {
-                let expires_at = leader.get(key, Ts(row.commit_ts)).map_or(0, |found| found.expires_at);
-                if row.expire_ts_unix_secs != expires_at {
-                    return Err(format!("the expiry of {row:?} should be {expires_at}"));
+                let expires_at = leader.get(key, Ts(row.commit_ts)).map(|found| found.expires_at);
+                if (row.expire_ts_unix_secs, row.expire_ts_unix_ms) != expires_at.unwrap_or_default().to_wire() {
+                    return Err(format!("the expiry of {row:?} should be {expires_at:?}"));
                 }
             }
             for row in own.into_iter().map(|ts| &received[ts]).filter(|_| !self.is_raw) {
