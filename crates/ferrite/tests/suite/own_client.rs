@@ -7,6 +7,7 @@ mod ctl_basics;
 mod ctl_txn;
 mod fence;
 mod hot_keys;
+mod isolation;
 mod transfer;
 mod watch;
 

@@ -23,7 +23,9 @@ async fn batches_mean_the_same_in_one_region_and_in_two() {
         let entry = check_conditions(client, name, counter).await;
         check_counter_errors(client, &entry, counter).await;
         check_contended_counter(client, name, counter).await;
+        check_bounds_and_kept_ttl(client, &entry, counter).await;
     }
+    check_hot_counter(&cluster, client).await;
     check_expiry(client).await;
 }
 
@@ -76,6 +78,47 @@ async fn check_contended_counter(client: &TxnClient, name: &'static str, counter
     };
     join_all((0..16).map(increment)).await;
     assert_eq!(client.get_entry(counter).await.unwrap().unwrap().value, "17");
+}
+
+/// The counter is at 17.
+async fn check_bounds_and_kept_ttl(client: &TxnClient, name: &Entry, counter: &'static str) {
+    for is_enough in [true, false] {
+        let checks = vec![Check::exists(name.key.clone()), Check::at_least(counter, 10)];
+        let mutations = vec![
+            Mutation::put(name.key.clone(), "paid").keep_ttl(),
+            Mutation::add(counter, -10),
+        ];
+        match client.apply(checks, mutations).await.unwrap() {
+            Applied::Committed { counters, .. } => assert_eq!((is_enough, counters), (true, vec![7])),
+            Applied::CheckFailed { index, .. } => assert_eq!((is_enough, index), (false, 1)),
+        }
+    }
+    let paid = client.get_entry(name.key.clone()).await.unwrap().unwrap();
+    assert_eq!((paid.value, paid.expires_at), ("paid".into(), name.expires_at));
+}
+
+/// The store evaluates the first counter of a batch across regions.
+async fn check_hot_counter(cluster: &Cluster, client: &TxnClient) {
+    let evaluated = || cluster.nodes[0].metric("ferrite_txn_group_batches_sum");
+    let sign_up = async |number: i64| {
+        let own = format!("c-{number}");
+        let mutations = vec![
+            Mutation::add("users", 1),
+            Mutation::add(own.clone(), number),
+            Mutation::max("record", 0),
+        ];
+        let applied = client.apply(vec![Check::absent(own)], mutations).await.unwrap();
+        let Applied::Committed { counters, .. } = applied else {
+            panic!("{applied:?}")
+        };
+        assert_eq!(counters[1..], [number, 0]);
+        counters[0]
+    };
+    let before = evaluated();
+    let mut users = join_all((0..20).map(sign_up)).await;
+    users.sort_unstable();
+    assert_eq!(users, Vec::from_iter(1..=20));
+    assert!(evaluated() >= before + 20.0);
 }
 
 async fn check_expiry(client: &TxnClient) {

@@ -97,6 +97,25 @@ async fn an_expiry_arrives_as_a_delete_also_after_a_split_and_a_restart() {
         assert!(delete.key == key && delete.old_value == Some("v".into()), "{delete:?}");
         let expires_at = put.expires_at.expect("the put has an expiry");
         assert!(delete.commit_ts.physical_ms() >= expires_at * 1000, "{changes:?}");
+        assert!(watch.details().last().expect("a change").is_expiry);
+    }
+    client
+        .write(vec![("a".into(), None)], Default::default())
+        .await
+        .expect("delete");
+    read(&mut watch, 1).await;
+    assert!(!watch.details()[0].is_expiry);
+
+    let put = client.run(async |txn| txn.put_with_ttl_ms("b", "v", 600_001).await);
+    put.await.expect("put");
+    let exact = client.get_exact_entry("b").await.expect("get").expect("it exists");
+    let options = WatchOptions {
+        snapshot: true,
+        ..Default::default()
+    };
+    for mut watch in [watch, client.watch(.., options).await.expect("watch")] {
+        assert_eq!(read(&mut watch, 1).await[0].commit_ts, exact.entry.commit_ts);
+        assert_eq!(watch.details()[0].expires_at_ms, exact.expires_at_ms);
     }
 }
 

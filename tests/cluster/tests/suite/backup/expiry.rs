@@ -5,21 +5,21 @@ use client::KeyRange;
 use super::follower::*;
 use super::*;
 
-/// In the year 2096.
-const LATER: u64 = 4_000_000_000;
+/// In the year 2096, in milliseconds, and just before a whole second.
+const LATER: u64 = 3_999_999_999_999;
 
 impl Clients {
-    async fn put_until(&self, key: &str, expires_at: u64) {
+    async fn put_until(&self, key: &str, expires_at_ms: u64) {
         let mut txn = self.txn.begin(TxnOptions::default());
-        txn.put_until(bytes(key), bytes("v"), expires_at).await.unwrap();
+        txn.put_until_ms(bytes(key), bytes("v"), expires_at_ms).await.unwrap();
         txn.commit().await.unwrap();
         self.txn.settled().await;
     }
 
     async fn expiries(&self) -> Vec<(Bytes, Option<u64>)> {
         let snapshot = self.txn.snapshot(self.txn.timestamp().await.unwrap());
-        let entries = snapshot.scan_entries(KeyRange::default(), ScanOptions::default());
-        let expiries = entries.map_ok(|entry| (entry.key, entry.expires_at));
+        let entries = snapshot.scan_exact_entries(KeyRange::default(), ScanOptions::default());
+        let expiries = entries.map_ok(|exact| (exact.entry.key, exact.expires_at_ms));
         expiries.try_collect().await.unwrap()
     }
 }
@@ -30,7 +30,7 @@ async fn backups_files_and_standbys_carry_expiries() {
     let (primary, copy) = (Clients::of(&source).await, Clients::of(&target).await);
     let [full, tikv, file] = ["full", "tikv", "keys.csv"].map(|name| backups.at(name));
     primary.commit(&[("gone", Some("older")), ("plain", Some("v"))]).await;
-    primary.put_until("gone", 1).await;
+    primary.put_until("gone", 1_000).await;
     primary.put_until("later", LATER).await;
     let expected = [(bytes("later"), Some(LATER)), (bytes("plain"), None)];
     assert_eq!(primary.expiries().await, expected);
@@ -47,13 +47,14 @@ async fn backups_files_and_standbys_carry_expiries() {
     copy.commit(&[("later", None)]).await;
     must_succeed(&target, &["import", &file, "--txn"]);
     let imported = copy.expiries().await[0].1.unwrap();
-    assert!((LATER..LATER + 600).contains(&imported), "{imported}");
+    assert!((LATER..LATER + 600_000).contains(&imported), "{imported}");
 
     // The copy finds an equal value with another expiry.
     copy.put_until("later", LATER - 1).await;
     let follower = follow_source(&target, &source, &["--txn", "--yes"]);
     must_catch_up(proto::jobs::STANDBY, &copy, &primary).await;
     primary.put_until("new", LATER + 1).await;
+    primary.put_until("exact", LATER + 2).await;
     must_stop(follower);
     must_succeed(&target, &["promote", "--yes"]);
     assert_eq!(copy.expiries().await, primary.expiries().await);

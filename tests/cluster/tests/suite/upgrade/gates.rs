@@ -43,6 +43,15 @@ async fn use_features(cluster: &Cluster) {
         let batch = vec![Mutation::put("b", "1").with_ttl(hour), Mutation::add(counter, 1)];
         assert!(matches!(txn.apply(vec![], batch).await.unwrap(), Applied::Committed { .. }));
     }
+    let kept = vec![Mutation::put("b", "2").keep_ttl()];
+    let applied = txn.apply(vec![client::Check::at_least("counter", 1)], kept).await;
+    assert!(matches!(applied, Ok(Applied::Committed { .. })), "{applied:?}");
+    let exact = txn.apply(vec![], vec![Mutation::put("b", "3").with_ttl_ms(1)]).await;
+    let serializable = txn.with_isolation(client::Isolation::Serializable);
+    let validated = serializable.run(async |txn| txn.put("b", "3").await).await;
+    for error in [exact.unwrap_err(), validated.unwrap_err()] {
+        assert_eq!(error.abort_kind(), Some(client::AbortKind::LevelTooLow), "{error}");
+    }
     let before = txn.timestamp().await.unwrap().0.to_string();
     let mut transaction = txn.begin(TxnOptions::default());
     transaction.get("b").await.unwrap();
@@ -57,6 +66,12 @@ async fn use_features(cluster: &Cluster) {
     run(&["scan", "--txn", "--limit", "5"]);
     run(&["flashback", "--prefix", "session", "--to-time", &before, "--yes"]);
     run(&["backup", "create", "--to", backups.path().join("full").to_str().unwrap()]);
+    run(&["job"]);
+    let schedule = ["backup", "schedule", "create", "daily", "--to", "far", "--every", "1d"];
+    test_cluster::compat::must_exit(cluster, &schedule, 2, "requires cluster level 5");
+    let full = backups.path().join("full");
+    let revived = cluster.ctl(&["restore", "--from", full.to_str().unwrap(), "--revive-expired", "--dry-run"]);
+    assert!(String::from_utf8_lossy(&revived.stderr).contains("level 5"), "{revived:?}");
     run(&["compact"]);
     run(&["member", "transfer-leader", "pd-2"]);
 }
