@@ -58,6 +58,12 @@ impl Config {
         }
     }
 
+    /// Returns the part of `size_max` that uploads may take. The rest is for the journal's records of uses and removals, which
+    /// cannot wait for space.
+    pub(crate) fn reservable(&self) -> u64 {
+        self.size_max - (self.size_max / 256).min(16 << 20)
+    }
+
     /// Validates the options.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let message = match () {

@@ -51,7 +51,7 @@ pub struct Stats {
     /// Bytes that count against the limit, uploads in flight included.
     pub used: u64,
     pub size_max: u64,
-    /// What the store can hold: `size_max`, or less if the disk is too small or other files fill it.
+    /// What the store can hold: almost `size_max`, or less if the disk is too small or other files fill it.
     pub capacity: u64,
     /// The free disk space, or zero if it is unknown.
     pub disk_free: u64,

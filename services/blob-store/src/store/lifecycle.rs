@@ -40,7 +40,7 @@ impl Store {
         clear(&dir.join("tmp")).map_err(Error::io("clear unfinished uploads"))?;
         let last = marker::read(dir).map_err(Error::io("read the shutdown marker"))?;
         let was_clean = last == End::Clean;
-        let usage = Usage::new(config.size_max, config.size_soft);
+        let usage = Usage::new(config.reservable(), config.size_soft.min(config.reservable()));
         usage.add(u64::from(DIRECTORIES) * 4096);
 
         let mut loaded = Loaded::new();

@@ -47,6 +47,22 @@ fn ten_times_the_limit_never_exceeds_it() {
     assert!(store.verify().expect("verifies").is_clean());
 }
 
+#[test]
+fn the_journal_fits_when_uploads_have_taken_all_space() {
+    const MAX: u64 = 32 << 20;
+    let dir = tempfile::tempdir().expect("a folder");
+    let store = Store::open(config(dir.path(), MAX)).expect("opens");
+    let keys: Vec<Key> = (0..200).map(|seed| must_put(&store, &content(seed, 100))).collect();
+    let _collector_is_late = store.inner().collecting.lock();
+    let mut uploads = crate::usage::Reservation::none(&store.inner().usage);
+    let stats = store.stats();
+    uploads.grow(stats.capacity - stats.used, Duration::ZERO).expect("fits");
+    for key in &keys {
+        assert!(store.remove(key).expect("removes"));
+    }
+    assert!(store.stats().used <= MAX, "{:?}", store.stats());
+}
+
 /// Stores `bytes` of small and large random blobs, and reads each one back.
 fn write_random_blobs(store: &Store, seed: u64, bytes: u64, written: &AtomicU64) {
     let mut rng = SmallRng::seed_from_u64(seed);
