@@ -239,7 +239,7 @@ impl Journal {
             let mut queue = self.queue.lock();
             (std::mem::take(&mut queue.bytes), queue.last)
         };
-        // The journal may exceed the limit by the queued bytes. The gap above the soft limit leaves space for them.
+        // `Config::reservable` leaves space for these bytes.
         self.usage.add(bytes.len() as u64);
         let written = log.file.write_all_at(&bytes, log.len);
         if let Err(source) = written {
@@ -264,6 +264,15 @@ impl Journal {
         }
         log.written = last;
         Ok(())
+    }
+
+    /// Syncs the current log, without delaying flushes.
+    pub(crate) fn sync(&self) -> Result<(), Error> {
+        let file = self.log.lock().file.try_clone().map_err(Error::io("sync the journal"))?;
+        file.sync_data().map_err(|_| {
+            self.log.lock().failed = true;
+            Error::Poisoned
+        })
     }
 
     /// Replaces the log file, and returns the old one.

@@ -42,17 +42,30 @@ impl Store {
 
     /// Removes `key`. Returns true if it was present.
     pub fn remove(&self, key: &Key) -> Result<bool, Error> {
-        let place = self.0.inner.state.lock().index.get(key).map(Entry::place);
-        let Some(place) = place else { return Ok(false) };
-        self.0.inner.forget(key, place, "asked")?;
+        let was_present = self.0.inner.remove_key(key)?;
+        // An absent blob may be one whose removal has failed to reach the journal.
         self.settle()?;
-        Ok(true)
+        Ok(was_present)
     }
 
     /// Removes every blob of a space, and returns their number.
     pub fn remove_space(&self, space: SpaceId) -> Result<u64, Error> {
         let removed = self.0.inner.remove_matching(|entry| entry.space == space.0)?;
         self.settle()?;
+        Ok(removed)
+    }
+
+    /// Removes `key` and every blob of `spaces`, and returns their number. In any sync mode, a power failure does not undo that.
+    ///
+    /// On a full disk it fails at once. The blobs are then gone, but a restart can bring them back until a repetition succeeds.
+    pub fn purge(&self, key: Option<Key>, spaces: &[SpaceId]) -> Result<u64, Error> {
+        let inner = &self.0.inner;
+        let mut removed = key.map_or(Ok(false), |key| inner.remove_key(&key)).map(u64::from)?;
+        for space in spaces {
+            removed += inner.remove_matching(|entry| entry.space == space.0)?;
+        }
+        inner.flush_all()?;
+        inner.guard(inner.journal.sync())?;
         Ok(removed)
     }
 
@@ -77,6 +90,12 @@ impl Store {
 }
 
 impl Inner {
+    fn remove_key(&self, key: &Key) -> Result<bool, Error> {
+        let removed = self.remove_from_index(&mut self.state.lock(), key);
+        self.discard_removed(removed.as_slice(), "asked")?;
+        Ok(removed.is_some())
+    }
+
     /// Removes the blobs for which `matches` returns true, in batches, and returns their number.
     fn remove_matching(&self, matches: impl Fn(&Entry) -> bool) -> Result<u64, Error> {
         const CHUNK: u32 = 1024;
