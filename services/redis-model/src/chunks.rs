@@ -14,10 +14,9 @@ use crate::value::{Body, Kind, Value};
 /// Redis's `proto-max-bulk-len`.
 pub(crate) const STRING_BYTES_MAX: u64 = 512 << 20;
 const CHUNK_BYTES: u64 = 32 << 10;
-/// A string that is written whole stays in its head up to this length, so that `GET` takes one request.
-const WHOLE_BYTES_MAX: usize = 1 << 20;
-/// A string that is changed in place stays in its head up to this length.
-const CHANGED_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
+/// A string stays in its head up to this length, so that `GET` takes one request. Every command on a key loads its head, including
+/// `TTL` and `UNLINK`. Release 0.4.0 wrote heads of up to 1 MiB.
+const HEAD_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
 
 fn subkey(chunk: u64) -> Bytes {
     [&b"c"[..], &(chunk as u32).to_be_bytes()].concat().into()
@@ -87,7 +86,7 @@ impl Value {
         let end = offset + data.len() as u64;
         self.len = self.len.max(end);
         if let Body::Bytes(old) = &self.body {
-            if self.len <= CHANGED_BYTES_MAX {
+            if self.len <= HEAD_BYTES_MAX {
                 self.body = Body::Bytes(overwrite(old, offset as usize, data));
                 return Ok(());
             }
@@ -111,15 +110,12 @@ impl Value {
         Ok(())
     }
 
-    /// Moves a string that is too long for its head into chunks.
-    pub fn split_if_long(&mut self, cx: &mut Context<'_>) -> Outcome<()> {
-        match &self.body {
-            Body::Bytes(data) if data.len() > WHOLE_BYTES_MAX => self.split(cx),
-            _ => Ok(()),
-        }
+    pub fn is_too_long_for_head(&self) -> bool {
+        matches!(self.body, Body::Bytes(_)) && self.len > HEAD_BYTES_MAX
     }
 
-    fn split(&mut self, cx: &mut Context<'_>) -> Outcome<()> {
+    /// Moves a string from its head into chunks.
+    pub fn split(&mut self, cx: &mut Context<'_>) -> Outcome<()> {
         let Body::Bytes(data) = &self.body else { return Ok(()) };
         let chunks = (0..).zip(data.chunks(CHUNK_BYTES as usize));
         let pairs = chunks.map(|(chunk, part)| (subkey(chunk), data.slice_ref(part))).collect();

@@ -3,6 +3,7 @@
 //! A small map is part of its head, so it costs one read and one write. It *spills* into element records when it grows. Callers
 //! see no difference. They change a [`Value`] through these methods, keep its `len`, and then pass it to [`Context::save`].
 
+mod pages;
 pub(crate) mod ranks;
 
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::error::{Failure, Outcome};
 use crate::invariants::change_gaps;
 use crate::layout::{Direction, FOLD_BYTES, Span, Stamp, fold, successor};
 use crate::storage::Pair;
-use crate::value::{Body, External, Value};
+use crate::value::{Body, External, Kind, Value};
 
 const INLINE_ELEMENTS_MAX: usize = 128;
 /// Below [`FOLD_BYTES`], so that inline subkeys are never folded.
@@ -29,8 +30,9 @@ const REMOVALS_PER_GAP: u64 = 128;
 /// A collection moves to a new ID, and leaves its tombstones behind, if they outnumber its elements by this factor.
 const REBUILD_RATIO: u64 = 16;
 const REBUILD_REMOVALS_MIN: u64 = 1024;
-const REBUILD_ELEMENTS_MAX: usize = 8192;
-const REBUILD_LEN_MAX: u64 = REBUILD_ELEMENTS_MAX as u64 / 2;
+const REBUILD_LEN_MAX: u64 = 4096;
+/// The same for a set. `SPOP` scatters tombstones, and every later draw passes them.
+const REBUILD_SET_LEN_MAX: u64 = 64 << 10;
 const REBUILD_BYTES_MAX: usize = 4 << 20;
 
 /// Returns the range of all subkeys. Each starts with a letter.
@@ -145,16 +147,16 @@ impl Value {
             }
             return Ok(());
         };
-        let mut parts = external.gaps.subtract_from(span);
+        let mut parts = self.divide_at_pages(cx, external.gaps.subtract_from(span))?;
         if direction == Direction::Backward {
             parts.reverse();
         }
         let (layout, mut seen) = (cx.layout(), 0);
-        for part in parts {
-            let mut rest = Span::new(
-                layout.element(external.id, &part.start),
-                layout.element(external.id, &part.end),
-            );
+        for (part, page) in parts {
+            let mut rest = layout.element_span(external.id, &part);
+            if let Some(page) = page.filter(|_| !cx.records.is_complete(&rest)) {
+                page.load(cx, external.id)?;
+            }
             while !rest.is_empty() {
                 // If the caller takes more than expected, the pages double.
                 let limit = if seen < expected { expected - seen } else { seen };
@@ -270,11 +272,6 @@ impl Value {
         Ok(())
     }
 
-    /// Returns true if tombstones outnumber the elements, and the collection is too large to be rewritten without them.
-    pub fn is_sparse(&self) -> bool {
-        matches!(&self.body, Body::External(external) if self.len > REBUILD_LEN_MAX && external.removed > self.len)
-    }
-
     /// Returns the parts of `span` that can contain elements, in ascending order.
     pub fn occupied(&self, span: &Span) -> Vec<Span> {
         match &self.body {
@@ -288,22 +285,23 @@ impl Value {
         let Body::External(External { removed, .. }) = self.body else {
             return Ok(false);
         };
-        if self.len > REBUILD_LEN_MAX || removed < REBUILD_REMOVALS_MIN.max(self.len * REBUILD_RATIO) {
+        let len_max = if self.kind == Kind::Set {
+            REBUILD_SET_LEN_MAX
+        } else {
+            REBUILD_LEN_MAX
+        };
+        // A member of a sorted set has two elements.
+        let elements_max = 2 * len_max as usize;
+        if self.len > len_max || removed < REBUILD_REMOVALS_MIN.max(self.len * REBUILD_RATIO) {
             return Ok(false);
         }
         let (mut pairs, mut bytes, mut fits) = (Vec::new(), 0, true);
-        self.visit(
-            cx,
-            &self.content_span(),
-            Direction::Forward,
-            REBUILD_ELEMENTS_MAX,
-            |_, pair| {
-                bytes += size(&pair);
-                pairs.push(pair);
-                fits = pairs.len() <= REBUILD_ELEMENTS_MAX && bytes <= REBUILD_BYTES_MAX;
-                Ok(fits)
-            },
-        )?;
+        self.visit(cx, &self.content_span(), Direction::Forward, elements_max, |_, pair| {
+            bytes += size(&pair);
+            pairs.push(pair);
+            fits = pairs.len() <= elements_max && bytes <= REBUILD_BYTES_MAX;
+            Ok(fits)
+        })?;
         if !fits {
             // Try again after as many removals.
             if let Body::External(external) = &mut self.body {

@@ -12,9 +12,10 @@ mod keys;
 mod lcs;
 mod list;
 mod long_double;
-mod members;
+pub(crate) mod members;
 mod misc;
 mod object;
+mod random;
 mod rdb;
 mod scan;
 mod set;
@@ -38,7 +39,7 @@ pub(crate) use self::stream::{block_option, stream_options};
 use crate::command::{Command, Keys};
 use crate::context::Context;
 use crate::layout::{Direction, Stamp};
-use crate::value::Kind;
+use crate::value::{Kind, Value};
 
 /// The element records that the jobs of a batch are likely to read. They are read in one round trip before the jobs run.
 #[derive(Default)]
@@ -52,31 +53,24 @@ impl Prefetch {
     /// Adds the records of a common command whose key is a large collection.
     pub fn add(&mut self, cx: &Context<'_>, command: &Command) {
         let (name, args) = (command.spec().name, command.args());
-        // The type, and the position and spacing of the members among the arguments.
-        let (kind, start, step) = match name {
-            "hset" | "hmset" | "hsetnx" | "hincrby" | "hincrbyfloat" => (Kind::Hash, 2, 2),
-            "hget" | "hmget" | "hdel" | "hexists" => (Kind::Hash, 2, 1),
-            "sadd" | "srem" | "sismember" | "smismember" => (Kind::Set, 2, 1),
-            "zadd" | "zincrby" => (Kind::SortedSet, 3 + args.len() % 2, 2),
-            "zrem" | "zscore" | "zmscore" | "zrank" | "zrevrank" => (Kind::SortedSet, 2, 1),
-            "lpop" | "rpop" | "blpop" | "brpop" | "rpoplpush" | "brpoplpush" | "lmove" | "blmove" => (Kind::List, 0, 0),
-            _ => return,
-        };
-        let Some(value) = cx.cached(&cx.layout().head(command.db, &args[1])) else {
-            return;
-        };
-        let Some(id) = value.external_id().filter(|_| value.kind == kind) else {
-            return;
-        };
-        if !name.ends_with("score") {
-            self.records.extend(value.record_keys(cx, value.rank_root()));
-        }
-        if kind != Kind::List {
-            let members = args.iter().skip(start).step_by(step);
+        if let Some((value, members)) = looked_up_members(cx, command) {
+            if !name.ends_with("score") {
+                self.records
+                    .extend(value.record_keys(cx, value.rank_root().into_iter().chain(value.page_directory())));
+            }
             return self
                 .records
                 .extend(value.record_keys(cx, members.map(|member| members::subkey(member))));
         }
+        if !matches!(
+            name,
+            "lpop" | "rpop" | "blpop" | "brpop" | "rpoplpush" | "brpoplpush" | "lmove" | "blmove"
+        ) {
+            return;
+        }
+        let Some((value, id)) = large_collection(cx, command, Kind::List) else {
+            return;
+        };
         let is_left = if name.ends_with("move") {
             is(&args[3], "left")
         } else {
@@ -90,6 +84,31 @@ impl Prefetch {
             *pops += 1;
         }
     }
+}
+
+/// Returns the large collection in which `command` looks up members, if its head is cached, and the names of those members.
+pub(crate) fn looked_up_members<'v, 'c>(
+    cx: &'v Context<'_>,
+    command: &'c Command,
+) -> Option<(&'v Value, impl Iterator<Item = &'c Bytes> + use<'c>)> {
+    let args = command.args();
+    // The type, and the position and spacing of the members among the arguments.
+    let (kind, start, step) = match command.spec().name {
+        "hset" | "hmset" | "hsetnx" | "hincrby" | "hincrbyfloat" => (Kind::Hash, 2, 2),
+        "hget" | "hmget" | "hdel" | "hexists" | "hstrlen" => (Kind::Hash, 2, 1),
+        "sadd" | "srem" | "sismember" | "smismember" => (Kind::Set, 2, 1),
+        "zadd" | "zincrby" => (Kind::SortedSet, 3 + args.len() % 2, 2),
+        "zrem" | "zscore" | "zmscore" | "zrank" | "zrevrank" | "geopos" | "geohash" | "geodist" => (Kind::SortedSet, 2, 1),
+        "geoadd" => (Kind::SortedSet, 4 + (args.len() - 2) % 3, 3),
+        _ => return None,
+    };
+    Some((large_collection(cx, command, kind)?.0, args.iter().skip(start).step_by(step)))
+}
+
+/// Returns the cached value of a command's first key, and its ID, if it has element records and the type `kind`.
+fn large_collection<'v>(cx: &'v Context<'_>, command: &Command, kind: Kind) -> Option<(&'v Value, Stamp)> {
+    let value = cx.cached(&cx.layout().head(command.db, &command.args()[1]))?;
+    Some((value, value.external_id().filter(|_| value.kind == kind)?))
 }
 
 /// Returns how long a blocking command waits, or `None` if it has no limit. An invalid timeout fails when the command runs.

@@ -35,11 +35,12 @@ pub(crate) const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding t
 pub(crate) const SCRIPT_DB: u8 = 254;
 /// The hidden database that maps each cursor of a scan to its position.
 pub(crate) const CURSOR_DB: u8 = 253;
-/// What one job may write: a command, a pipeline, a script or an `EXEC`.
-const WRITE_BYTES_MAX: usize = 256 << 20;
-const WRITE_RECORDS_MAX: usize = 1 << 20;
-/// The replies of a pipeline may have twice the size of one reply, or this much.
-const JOB_REPLY_BYTES_MIN: usize = 256 << 20;
+/// What one step may write: a command, a script or an `EXEC`.
+const WRITE_BYTES_MAX: isize = 256 << 20;
+const WRITE_RECORDS_MAX: isize = 1 << 20;
+/// A pipeline continues in another transaction once its writes and replies have this size.
+const JOB_BYTES_MAX: isize = 16 << 20;
+const JOB_RECORDS_MAX: isize = 128 << 10;
 
 /// One Redis key in a transaction.
 struct Slot {
@@ -71,9 +72,17 @@ struct JobState {
     depends_on_commit: bool,
     /// True if it has written for bookkeeping, which does not depend on what it has read.
     wrote_aside: bool,
-    written_bytes: usize,
-    written_records: usize,
+    written: Growth,
+    /// The part of `written` that belongs to the current step.
+    step_written: Growth,
     reply_bytes: usize,
+}
+
+/// How much the writes of a transaction have grown. A record counts once, with its last size.
+#[derive(Default)]
+struct Growth {
+    bytes: isize,
+    records: isize,
 }
 
 pub(crate) struct Context<'a> {
@@ -173,6 +182,13 @@ impl<'a> Context<'a> {
     pub fn begin_step(&mut self) {
         self.now_ms = self.now_ms.max(self.shared.now_ms());
         (self.has_written, self.reply_bytes, self.blocked) = (false, 0, None);
+        self.job.step_written = Growth::default();
+    }
+
+    /// Returns true if the running job should leave its remaining steps to another transaction.
+    pub fn is_job_full(&self) -> bool {
+        let Growth { bytes, records } = self.job.written;
+        bytes.saturating_add_unsigned(self.job.reply_bytes) >= JOB_BYTES_MAX || records >= JOB_RECORDS_MAX
     }
 
     /// Ends a job, and returns true if its result holds only if the transaction commits. A job that depends only on the snapshot
@@ -268,7 +284,6 @@ impl<'a> Context<'a> {
             }
             [event.filter(|event| is_drained && !event.is_store()), Some(Event::DEL)]
         } else {
-            value.split_if_long(self)?;
             value.restamp(self.new_stamp()?);
             let slot = self.slot(name)?;
             let is_new = !self.exists(slot);
@@ -370,8 +385,7 @@ impl<'a> Context<'a> {
     /// Fails if a reply with `bytes` of data would be too large. That undoes the step's writes, so a popped item is not lost.
     pub fn check_reply_size(&self, bytes: usize) -> Outcome<()> {
         let limit = self.shared.reply_bytes_max;
-        let job_limit = limit.saturating_mul(2).max(JOB_REPLY_BYTES_MIN);
-        if self.reply_bytes.saturating_add(bytes) <= limit && self.job.reply_bytes.saturating_add(bytes) <= job_limit {
+        if self.reply_bytes.saturating_add(bytes) <= limit {
             return Ok(());
         }
         let text = Error::ReplyTooLarge(limit).to_string().into();
@@ -396,9 +410,9 @@ impl<'a> Context<'a> {
 
     /// Writes or deletes a record other than a head.
     pub fn write_record(&mut self, key: Bytes, value: Option<Bytes>) -> Outcome<()> {
-        self.count_write(key.len() + value.as_ref().map_or(0, Bytes::len), 1)?;
-        self.records.set(key, value);
-        Ok(())
+        let before = self.records.written_len(&key);
+        let after = self.records.set(key, value);
+        self.count_write(before, after)
     }
 
     /// Returns the ID of a new collection without elements.
@@ -470,25 +484,25 @@ impl<'a> Context<'a> {
 
     fn replace(&mut self, index: usize, value: Option<Value>) -> Outcome<()> {
         self.notify_if_expired(index)?;
-        let head_bytes = |value: &Option<Value>| value.as_ref().map_or(0, Value::inline_len);
         let slot = &mut self.slots[index];
-        let (bytes, records) = match (slot.is_dirty, head_bytes(&value)) {
-            (true, bytes) => (bytes.saturating_sub(head_bytes(&slot.value)), 0),
-            (false, bytes) => (bytes + slot.name.len(), 1),
-        };
+        let head_bytes = |value: &Option<Value>| slot.name.len() + value.as_ref().map_or(0, Value::inline_len);
+        let (before, after) = (slot.is_dirty.then(|| head_bytes(&slot.value)), head_bytes(&value));
         let shrinks = |old: &Value, new: &Value| new.kind == old.kind && new.kind != Kind::String && new.len < old.len;
         self.adds_data |= value
             .as_ref()
             .is_some_and(|new| !slot.value.as_ref().is_some_and(|old| shrinks(old, new)));
         (slot.value, slot.is_dirty, slot.is_checked) = (value, true, true);
-        self.count_write(bytes, records)
+        self.count_write(before, Some(after))
     }
 
-    fn count_write(&mut self, bytes: usize, records: usize) -> Outcome<()> {
+    /// Counts a change of one record, given the size of its pending write before and after.
+    fn count_write(&mut self, before: Option<usize>, after: Option<usize>) -> Outcome<()> {
         (self.has_written, self.job.depends_on_commit) = (true, true);
-        self.job.written_bytes += bytes;
-        self.job.written_records += records;
-        if self.job.written_bytes > WRITE_BYTES_MAX || self.job.written_records > WRITE_RECORDS_MAX {
+        for growth in [&mut self.job.written, &mut self.job.step_written] {
+            growth.bytes += after.unwrap_or(0) as isize - before.unwrap_or(0) as isize;
+            growth.records += isize::from(after.is_some()) - isize::from(before.is_some());
+        }
+        if self.job.step_written.bytes > WRITE_BYTES_MAX || self.job.step_written.records > WRITE_RECORDS_MAX {
             let text = format!(
                 "ERR the transaction would write more than {} MiB or {WRITE_RECORDS_MAX} records: nothing was written, so \
                  divide the work into smaller commands",

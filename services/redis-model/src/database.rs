@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use self::steps::Step;
-use crate::command::Command;
+pub use self::steps::{Executed, Step};
+use crate::command::{Command, Keys};
 use crate::context::{Abort, Context, Failure, Outcome, RawRecords, Watch};
 use crate::executor::{Access, Executor, JobKey};
 use crate::layout::Layout;
@@ -251,18 +251,56 @@ impl Handle {
         shared.executor.call(Vec::new(), |cx| Ok(cx.now_ms())).await
     }
 
-    /// Runs `steps` in order and in one transaction, and returns a reply for each. Blocking commands do not block.
+    /// Checks that PD answers, and so does the store that has the database's first keys.
+    pub async fn probe(&self) -> Result<(), Error> {
+        let Some(clients) = &self.clients else { return Ok(()) };
+        clients
+            .probe(self.shared().layout.head(0, &[]))
+            .await
+            .map_err(Abort::into_error)
+    }
+
+    /// Returns true if the effect or the reply of `command` can depend on who is subscribed.
+    pub fn uses_subscriptions(&self, command: &Command) -> bool {
+        let spec = command.spec();
+        let may_publish = || matches!(spec.keys, Keys::Channel | Keys::Script) || self.shared().keyspace_events.may_be_on();
+        spec.name == "pubsub" || (spec.is_write() && may_publish())
+    }
+
+    /// Repeats [`Handle::execute_some`] until all steps have run, and returns a reply for each. If a transaction other than the
+    /// first fails, its error is the reply of all remaining steps.
+    pub async fn execute(&self, steps: Vec<Step>) -> Result<Vec<Reply>, Error> {
+        let count = steps.len();
+        let Executed { mut replies, mut rest } = self.execute_some(steps).await?;
+        while !rest.is_empty() {
+            match self.execute_some(std::mem::take(&mut rest)).await {
+                Ok(done) => {
+                    replies.extend(done.replies);
+                    rest = done.rest;
+                }
+                Err(error) => replies.resize(count, Reply::error(error.to_string())),
+            }
+        }
+        Ok(replies)
+    }
+
+    /// Runs `steps` in order and in one transaction. It ends early, after at least one step, if the writes and replies reach
+    /// 16 MiB. Blocking commands do not block.
     ///
     /// The steps run even if the future is dropped after its first poll.
-    pub async fn execute(&self, steps: Vec<Step>) -> Result<Vec<Reply>, Error> {
+    pub async fn execute_some(&self, steps: Vec<Step>) -> Result<Executed, Error> {
         if let [Step::Command(command)] = &steps[..] {
+            let only = |reply| Executed {
+                replies: vec![reply],
+                rest: Vec::new(),
+            };
             if command.runs_alone() {
-                return Ok(vec![Box::pin(self.flush(command)).await?]);
+                return Box::pin(self.flush(command)).await.map(only);
             }
             if let Some(name) = command.single_read_key()
                 && let Some(reply) = self.read_head(command.db, name, |cx| cx.call_for_client(command)).await?
             {
-                return Ok(vec![reply]);
+                return Ok(only(reply));
             }
         }
         steps::submit(self.shared(), steps).await

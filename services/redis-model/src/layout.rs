@@ -114,6 +114,14 @@ pub(crate) fn fold(name: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
+/// Returns the hash in a member's subkey: FNV-1a, and a multiplication that carries the last bytes into the high bits.
+pub(crate) fn hash(name: &[u8]) -> u32 {
+    let hash = name.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    });
+    ((hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
+}
+
 /// Builds the record keys of one pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
@@ -154,6 +162,11 @@ impl Layout {
 
     pub fn elements(&self, id: Stamp) -> Span {
         Span::prefix(self.element(id, &[]))
+    }
+
+    /// Returns the keys of the elements with these folded subkeys.
+    pub fn element_span(&self, id: Stamp, subkeys: &Span) -> Span {
+        Span::new(self.element(id, &subkeys.start), self.element(id, &subkeys.end))
     }
 
     /// Returns the collection of an element, or `None` for any other record.

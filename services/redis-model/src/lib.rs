@@ -48,7 +48,7 @@ pub use command::{Command, DATABASES, SYSTEM_DB, Spec, commands, lookup};
 pub use commands::fuzz_payload;
 pub use commands::parse_integer;
 pub use context::Watch;
-pub use database::{Database, Handle, Migration, Options, Stats, Step};
+pub use database::{Database, Executed, Handle, Migration, Options, Stats, Step};
 pub use error::Error;
 pub use glob::glob_matches;
 pub use item::{Change, Item};

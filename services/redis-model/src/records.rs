@@ -15,7 +15,7 @@ use crate::storage::{Pair, RecordMap, Transaction};
 /// The cache forgets its reads when they exceed this size.
 const CACHE_BYTES_MAX: usize = 32 << 20;
 /// The approximate memory of a cached record in addition to its key and value.
-const RECORD_OVERHEAD: usize = 96;
+pub(crate) const RECORD_OVERHEAD: usize = 96;
 /// The number of records that a scan reads at least. It doubles with each scan of a transaction.
 const READ_AHEAD: std::ops::RangeInclusive<usize> = 2..=64;
 
@@ -34,6 +34,12 @@ pub(crate) struct Records {
     created: Vec<Span>,
     cached_bytes: usize,
     read_ahead: usize,
+}
+
+impl Record {
+    fn len(&self) -> usize {
+        self.value.as_ref().map_or(0, Bytes::len)
+    }
 }
 
 impl Records {
@@ -74,14 +80,51 @@ impl Records {
         Ok(self.records.get(key).and_then(|record| record.value.clone()))
     }
 
-    /// Writes a record, or deletes it if `value` is `None`.
-    pub fn set(&mut self, key: Bytes, value: Option<Bytes>) {
+    /// Returns the size of a record's value, or `None` if reading it would take a request. A missing record has size 0.
+    pub fn loaded_len(&self, key: &Bytes) -> Option<usize> {
+        let cached = self.records.get(key).map(Record::len);
+        cached.or_else(|| self.complete_around(key).map(|_| 0))
+    }
+
+    /// Returns the size of what the commit would write for `key`, if anything.
+    pub fn written_len(&self, key: &Bytes) -> Option<usize> {
+        let written = self.records.get(key).filter(|record| record.is_dirty);
+        written.map(|record| key.len() + record.len())
+    }
+
+    /// Writes a record, or deletes it if `value` is `None`. Returns its new [`Records::written_len`].
+    pub fn set(&mut self, key: Bytes, value: Option<Bytes>) -> Option<usize> {
         // A record that never reached the cluster needs no tombstone.
         if value.is_none() && self.created.iter().any(|span| span.contains(&key)) {
             self.records.remove(&key);
-        } else {
-            self.records.insert(key, Record { value, is_dirty: true });
+            return None;
         }
+        let record = Record { value, is_dirty: true };
+        let len = key.len() + record.len();
+        self.records.insert(key, record);
+        Some(len)
+    }
+
+    /// Reads the given number of records from the start of each span that is not cached, in one round trip.
+    pub fn prefetch_spans(&mut self, mut spans: Vec<(Span, usize)>) -> Result<(), Abort> {
+        self.trim();
+        spans.retain(|(span, _)| !span.is_empty() && !self.is_complete(span));
+        let pages = self.transaction()?.scan_each(&spans)?;
+        for ((span, _), page) in spans.iter().zip(pages) {
+            self.cache_page(span, Direction::Forward, page);
+        }
+        Ok(())
+    }
+
+    /// Returns true if a scan of `span` takes no request.
+    pub fn is_complete(&self, span: &Span) -> bool {
+        self.complete_around(&span.start).is_some_and(|known| span.end <= known.end)
+    }
+
+    /// Declares that `pairs` are all the records in `span`, apart from this transaction's writes.
+    pub fn fill(&mut self, span: Span, pairs: impl IntoIterator<Item = Pair>) {
+        pairs.into_iter().for_each(|(key, value)| self.cache(key, Some(value)));
+        self.mark_complete(span);
     }
 
     /// Declares that the cluster has no record in `span`.
@@ -135,7 +178,12 @@ impl Records {
     fn fetch(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<Span, Abort> {
         let limit = limit.max(self.read_ahead);
         self.read_ahead = (self.read_ahead * 2).min(*READ_AHEAD.end());
-        let (pairs, is_complete) = self.transaction()?.scan(span, direction, limit)?;
+        let page = self.transaction()?.scan(span, direction, limit)?;
+        Ok(self.cache_page(span, direction, page))
+    }
+
+    /// Caches the result of a scan, and returns the part of `span` that it covers.
+    fn cache_page(&mut self, span: &Span, direction: Direction, (pairs, is_complete): (Vec<Pair>, bool)) -> Span {
         let mut known = span.clone();
         if let Some((last, _)) = pairs.last().filter(|_| !is_complete) {
             match direction {
@@ -143,9 +191,8 @@ impl Records {
                 Direction::Backward => known.start = last.clone(),
             }
         }
-        pairs.into_iter().for_each(|(key, value)| self.cache(key, Some(value)));
-        self.mark_complete(known.clone());
-        Ok(known)
+        self.fill(known.clone(), pairs);
+        known
     }
 
     fn cache(&mut self, key: Bytes, value: Option<Bytes>) {

@@ -6,7 +6,7 @@
 //!
 //! Scripts are stored in the cluster, so `EVALSHA` works on every proxy. Each thread has one interpreter (`vm`), which caches the
 //! compiled functions. `sandbox.lua` decides what a script can reach, and `guard` enforces the limits. `read_ahead`
-//! predicts undeclared keys.
+//! predicts undeclared keys, and the members of large collections.
 
 mod api;
 mod bit;
@@ -39,7 +39,7 @@ const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 /// What one run of a script may do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The elapsed time, including that of the script's commands.
+    /// The elapsed time, including that of the script's commands. A request to the cluster counts for at most 50 ms.
     pub time_max: Duration,
     /// Bytes of memory, including garbage that is not yet collected.
     pub memory_max: usize,

@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 mod gather;
 pub(crate) mod memory;
+pub(crate) mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +58,9 @@ pub(crate) trait Transaction {
 
     /// Returns the first `limit` records of `span`, or fewer if they are large. The flag is true if no more follow.
     fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
+
+    /// Runs a forward [`Transaction::scan`] of each span with its limit, all at once.
+    fn scan_each(&mut self, spans: &[(Span, usize)]) -> Result<Vec<(Vec<Pair>, bool)>, Abort>;
 
     /// Like a forward [`Transaction::scan`], but leaves the values empty.
     fn scan_keys(&mut self, span: &Span, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;

@@ -3,9 +3,11 @@
 mod blocking;
 mod keyspace;
 mod manual;
+mod random;
 mod ranks;
 mod raw_records;
 mod rollbacks;
+mod scripts;
 mod space;
 mod sweeping;
 mod transactions;

@@ -79,8 +79,8 @@ pub(crate) struct Value {
     pub expires: u64,
     /// The number of bytes, fields, members, items or entries.
     pub len: u64,
-    /// What else the type keeps: memcached's flags, a list's first index, where a set's pops continue, the state of a sorted
-    /// set's rank index, or a stream's IDs and counter.
+    /// What else the type keeps: memcached's flags, a list's first index, the state of a sorted set's rank index and
+    /// pages, or a stream's IDs and counter.
     pub numbers: [u64; 5],
     pub body: Body,
 }

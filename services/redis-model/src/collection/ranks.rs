@@ -44,6 +44,8 @@ const AFTER_ALL_SCORES: &[u8] = b"s\xff\xff";
 const NEXT_NODE: usize = 2;
 /// The index of a number that is 1 while the last bucket is too large.
 const IS_UNFINISHED: usize = 3;
+/// The index of a number that is 1 if the set has valid [pages](super::pages).
+pub(super) const HAS_PAGES: usize = 4;
 
 /// What a transaction has added (1) to a score index or removed (-1) from it, by folded subkey.
 pub(crate) type RankChanges = BTreeMap<Bytes, i64>;
@@ -155,7 +157,7 @@ impl Value {
         }
         let [time, counter] = stamp_numbers(self.stamp);
         let next_node = if is_ranked { self.numbers[NEXT_NODE] } else { ROOT + 1 };
-        self.numbers = [time, counter, next_node, 0, 0];
+        self.numbers = [time, counter, next_node, 0, self.page_directory().is_some().into()];
         let mut update = Update {
             zset: self,
             changes,
@@ -184,7 +186,7 @@ impl Value {
         }
     }
 
-    fn is_ranked(&self) -> bool {
+    pub(super) fn is_ranked(&self) -> bool {
         self.has_rank_nodes() && self.external_id().is_some() && self.numbers[..NEXT_NODE] == stamp_numbers(self.stamp)
     }
 

@@ -1,37 +1,29 @@
 //! What hashes, sets and sorted sets have in common: elements that are found by a member's name.
 //!
-//! A member's subkey is `m`, a 4-byte hash of the name, and the name. The hash spreads members evenly, so a random member is one
-//! seek away.
+//! A member's subkey is `m`, a 4-byte hash of the name, and the name. The hash spreads members evenly, which `random` relies on.
 
 use bytes::Bytes;
-use rand::Rng as _;
-use rand::rngs::SmallRng;
-use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use super::args::{SYNTAX, is, within};
+use super::random::Repeats;
 use crate::Reply;
 use crate::context::{Context, Outcome};
-use crate::layout::{Direction, Span};
+use crate::layout::Span;
 use crate::storage::Pair;
 use crate::value::{Kind, Value};
 
 const NAME_OFFSET: usize = 5;
-/// A random choice is made among at least this many neighbors, which evens out the distances between hashes.
-const SAMPLE_MIN: usize = 16;
+/// A scan passes about this many members for the cost of one more request.
+pub const SCANNED_PER_REQUEST: u64 = 64;
 /// The members that one round trip looks up.
 const LOOKUPS_MAX: usize = 4096;
 /// The most members in a reply that may repeat them.
-const REPEATS_MAX: u64 = 1 << 20;
+const REPEATS_MAX: i64 = 1 << 20;
 
 type ToReply = fn(Bytes) -> Reply;
 
 pub fn subkey(member: &[u8]) -> Bytes {
-    // FNV-1a, and a multiplication that carries the last bytes into the high bits.
-    let hash = member.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
-    });
-    let mixed = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    [b"m", &mixed.to_be_bytes()[..NAME_OFFSET - 1], member].concat().into()
+    [b"m", &crate::layout::hash(member).to_be_bytes()[..], member].concat().into()
 }
 
 /// Returns the subkeys of all members.
@@ -92,56 +84,6 @@ impl Value {
     pub fn members(&self, cx: &mut Context<'_>) -> Outcome<Vec<Pair>> {
         Ok(self.unordered(cx, &span())?.into_iter().map(named).collect())
     }
-
-    /// Returns up to `count` distinct random members with their values.
-    pub fn sample(&self, cx: &mut Context<'_>, count: u64) -> Outcome<Vec<Pair>> {
-        if count >= self.len {
-            return self.members(cx);
-        }
-        let mut random = cx.random();
-        let mut pairs = self.members_from(cx, self.random_hash(&mut random), SAMPLE_MIN.max(count as usize))?;
-        pairs.shuffle(&mut random);
-        Ok(pairs.into_iter().take(count as usize).map(named).collect())
-    }
-
-    /// Returns the names of up to `count` members of a set, which the caller removes before it saves the set.
-    ///
-    /// Random removals scatter tombstones, and each later choice would pass more of them. A set that has too many is therefore
-    /// emptied in the order of its hashes, so that the new tombstones stay behind and form one gap.
-    pub fn choose_for_removal(&mut self, cx: &mut Context<'_>, count: u64) -> Outcome<Vec<Bytes>> {
-        if count >= self.len || !self.is_sparse() {
-            return Ok(self.sample(cx, count)?.into_iter().map(|(member, _)| member).collect());
-        }
-        let mut pairs = self.members_from(cx, self.numbers[0] as u32, count as usize + 1)?;
-        self.numbers[0] = pairs.pop().map_or(0, |(next, _)| hash_at(&next));
-        Ok(pairs.into_iter().map(|pair| named(pair).0).collect())
-    }
-
-    /// Returns up to `count` elements in the order of their hashes. They start at `hash`, and wrap around.
-    fn members_from(&self, cx: &mut Context<'_>, hash: u32, count: usize) -> Outcome<Vec<Pair>> {
-        let (pivot, Span { start, end }) = (Bytes::from([&b"m"[..], &hash.to_be_bytes()].concat()), span());
-        let mut pairs = self.slice(cx, &Span::new(pivot.clone(), end), Direction::Forward, 0, count)?;
-        pairs.extend(self.slice(cx, &Span::new(start, pivot), Direction::Forward, 0, count - pairs.len())?);
-        Ok(pairs)
-    }
-
-    /// Returns a random hash outside the gaps. All hashes inside a gap would lead to the same members.
-    fn random_hash(&self, random: &mut SmallRng) -> u32 {
-        let parts = self.occupied(&span());
-        let width = |part: &Span| hash_at(&part.end).saturating_sub(hash_at(&part.start)) + 1;
-        let Ok(part) = parts.choose_weighted(random, width) else {
-            return 0;
-        };
-        (hash_at(&part.start) + random.random_range(0..width(part))) as u32
-    }
-}
-
-/// Returns the hash at a subkey or at a bound within [`span`]. That of its end is the highest.
-fn hash_at(bound: &[u8]) -> u64 {
-    match bound {
-        [b'm', hash @ ..] => u32::from_be_bytes(std::array::from_fn(|at| hash.get(at).copied().unwrap_or(0))).into(),
-        _ => u32::MAX.into(),
-    }
 }
 
 /// `HDEL` and `SREM`.
@@ -191,7 +133,7 @@ pub fn random(cx: &mut Context<'_>, args: &[Bytes], kind: Kind, values: Option<(
     let Some(count) = args.get(2) else {
         return Ok(cx
             .open_or_new(&args[1], kind)?
-            .sample(cx, 1)?
+            .sample(cx, 1, Repeats::No)?
             .pop()
             .map(|(member, _)| member)
             .into());
@@ -206,12 +148,11 @@ pub fn random(cx: &mut Context<'_>, args: &[Bytes], kind: Kind, values: Option<(
         _ => return Err(SYNTAX.into()),
     };
     let value = cx.open_or_new(&args[1], kind)?;
-    let pairs = if count < 0 {
-        repeat(cx, &value, count.unsigned_abs())?
-    } else {
-        value.sample(cx, count as u64)?
-    };
-    let pairs = pairs.into_iter();
+    if value.len > 0 && count < -REPEATS_MAX {
+        return Err(format!("ERR a count of {count} is out of range: ask for at most {REPEATS_MAX} members").into());
+    }
+    let repeats = if count < 0 { Repeats::Yes } else { Repeats::No };
+    let pairs = value.sample(cx, count.unsigned_abs(), repeats)?.into_iter();
     Ok(match convert {
         Some(convert) => Reply::pairs(
             cx.protocol,
@@ -219,18 +160,6 @@ pub fn random(cx: &mut Context<'_>, args: &[Bytes], kind: Kind, values: Option<(
         ),
         None => Reply::bulks(pairs.map(|(member, _)| member)),
     })
-}
-
-/// Returns `count` random members, which can repeat.
-fn repeat(cx: &mut Context<'_>, value: &Value, count: u64) -> Outcome<Vec<Pair>> {
-    if value.len > 0 && count > REPEATS_MAX {
-        return Err(format!("ERR a count of -{count} is out of range: ask for at most {REPEATS_MAX} members").into());
-    }
-    let (candidates, mut random) = (
-        value.sample(cx, count.saturating_mul(SAMPLE_MIN as u64).min(count.max(1024)))?,
-        cx.random(),
-    );
-    Ok((0..count).map_while(|_| candidates.choose(&mut random).cloned()).collect())
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::args::{SYNTAX, at_least, is, non_negative, parse_integer};
 use super::members;
+use super::random::Repeats;
 use crate::Reply;
 use crate::context::{Context, Outcome};
 use crate::pubsub::keyspace::Event;
@@ -51,16 +52,24 @@ pub fn spop(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     }
     let count = args.get(2).map(|count| non_negative(count)).transpose()?;
     let mut set = cx.open_or_new(&args[1], Kind::Set)?;
-    let mut popped = set.choose_for_removal(cx, count.unwrap_or(1))?;
+    let drawn = set.sample(cx, count.unwrap_or(1), Repeats::No)?;
+    let mut popped: Vec<Bytes> = drawn.into_iter().map(|(member, _)| member).collect();
     if popped.len() as u64 == set.len {
         cx.save(&args[1], Value::new(Kind::Set))?;
+        if count.is_some() {
+            return Ok(reply(popped));
+        }
     } else if !popped.is_empty() {
+        set.prefetch_members(cx, &popped)?;
         for member in &popped {
             set.remove_member(cx, member)?;
         }
         cx.save(&args[1], set)?;
     }
-    Ok(if count.is_some() { reply(popped) } else { popped.pop().into() })
+    Ok(match count {
+        Some(_) => Reply::Set(popped.into_iter().map(Reply::Bulk).collect()),
+        None => popped.pop().into(),
+    })
 }
 
 /// `SUNION`, `SINTER` and `SDIFF`.

@@ -7,6 +7,8 @@ use super::set::Operation::{Difference, Intersection, Union};
 use super::stream::{claim, group, info, read};
 use super::string::TimeUnit::{Millis, Seconds, UnixMillis, UnixSeconds};
 use super::zset::combine::{Output, combine};
+use super::zset::geo;
+use super::zset::geo::search::{Form, search};
 use super::zset::range::{self, By};
 use super::{bitfield, bits, hash, hyperloglog, keys, lcs, list, members, misc, object, scan, set, sort, stream, string, zset};
 use crate::command::Keys::{self, At, BeforeTimeout, Channel, Counted, From, Pairs, Script, StoreCounted, Streams, Two};
@@ -205,6 +207,18 @@ pub static GROUPS: &[(&str, &[Spec])] = &[
         spec("zunion", -3, READ, Counted(1), |cx, args| combine(cx, args, Union, Output::Reply)),
         spec("zunionstore", -4, WRITE, StoreCounted, |cx, args| combine(cx, args, Union, Output::Store)),
     ]),
+    ("Geo", &[
+        spec("geoadd", -5, WRITE, At(1), geo::geoadd),
+        spec("geodist", -4, READ, At(1), geo::geodist),
+        spec("geohash", -2, READ, At(1), geo::geohash),
+        spec("geopos", -2, READ, At(1), geo::geopos),
+        spec("georadius", -6, WRITE, At(1), |cx, args| search(cx, args, Form::AroundPoint, true)),
+        spec("georadius_ro", -6, READ, At(1), |cx, args| search(cx, args, Form::AroundPoint, false)),
+        spec("georadiusbymember", -5, WRITE, At(1), |cx, args| search(cx, args, Form::AroundMember, true)),
+        spec("georadiusbymember_ro", -5, READ, At(1), |cx, args| search(cx, args, Form::AroundMember, false)),
+        spec("geosearch", -7, READ, At(1), |cx, args| search(cx, args, Form::Options, false)),
+        spec("geosearchstore", -8, WRITE, Two, |cx, args| search(cx, args, Form::Options, true)),
+    ]),
     ("Streams", &[
         spec("xack", -4, WRITE, At(1), group::xack),
         spec("xadd", -5, WRITE, At(1), stream::xadd),
@@ -244,10 +258,6 @@ pub static GROUPS: &[(&str, &[Spec])] = &[
 
 /// Features that a Ferrite pool lacks, each with its commands.
 pub const OUT_OF_SCOPE: &[(&str, &str)] = &[
-    (
-        "geospatial indexes",
-        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
-    ),
     ("debugging of HyperLogLog", "pfdebug pfselftest"),
     (
         "expiry of hash fields",

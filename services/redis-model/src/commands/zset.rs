@@ -4,6 +4,7 @@
 //! the score and the name. A large set also has a tree of counts, from which ranks follow (`collection::ranks`).
 
 pub mod combine;
+pub mod geo;
 pub mod range;
 
 use bytes::Bytes;

@@ -24,6 +24,7 @@ impl Context<'_> {
             return Err(Abort::Adopt(raw));
         }
         self.finish_events()?;
+        self.split_strings().map_err(Failure::into_abort)?;
         self.tidy_collections().map_err(Failure::into_abort)?;
         self.update_ranks().map_err(Failure::into_abort)?;
         let layout = self.layout();
@@ -77,6 +78,19 @@ impl Context<'_> {
         self.records.commit(reads, writes).map(|()| stamps)
     }
 
+    /// Moves long strings out of their heads. Until now, replacing one has left no chunks behind.
+    fn split_strings(&mut self) -> Result<(), Failure> {
+        for index in 0..self.slots.len() {
+            let slot = &mut self.slots[index];
+            if let Some(mut string) = slot.value.take_if(|value| slot.is_dirty && value.is_too_long_for_head()) {
+                self.job = JobState::default();
+                string.split(self)?;
+                self.slots[index].value = Some(string);
+            }
+        }
+        Ok(())
+    }
+
     fn tidy_collections(&mut self) -> Result<(), Failure> {
         for index in 0..if self.removals.is_empty() { 0 } else { self.slots.len() } {
             if let Some(mut value) = self.slots[index].value.clone()
@@ -102,6 +116,7 @@ impl Context<'_> {
             {
                 self.job = JobState::default();
                 let (changes, is_new) = (self.rank_changes.remove(&id).unwrap_or_default(), self.created.contains(&id));
+                zset.update_pages(self, &changes)?;
                 zset.update_ranks(self, changes, is_new)?;
                 self.slots[index].value = Some(zset);
             }

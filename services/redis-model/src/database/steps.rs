@@ -26,15 +26,24 @@ pub enum Step {
     },
 }
 
+/// What one transaction has done of a pipeline.
+#[derive(Debug)]
+pub struct Executed {
+    /// The replies of the first steps.
+    pub replies: Vec<Reply>,
+    /// The steps that have not run.
+    pub rest: Vec<Step>,
+}
+
 struct Pipeline {
     steps: Vec<Step>,
     replies: Vec<Reply>,
     /// The error replies of the steps that later runs leave out, by index.
     discarded: BTreeMap<usize, Bytes>,
-    sender: oneshot::Sender<Result<Vec<Reply>, Error>>,
+    sender: oneshot::Sender<Result<Executed, Error>>,
 }
 
-pub(super) async fn submit(shared: &Shared, steps: Vec<Step>) -> Result<Vec<Reply>, Error> {
+pub(super) async fn submit(shared: &Shared, steps: Vec<Step>) -> Result<Executed, Error> {
     let commands = || steps.iter().flat_map(Step::commands);
     let is_write = commands().any(|command| command.spec().is_write());
     let access = if is_write { Access::Write } else { Access::Read };
@@ -49,10 +58,7 @@ pub(super) async fn submit(shared: &Shared, steps: Vec<Step>) -> Result<Vec<Repl
         keys.push(publisher_key(shared));
     }
     let bytes = commands().flat_map(Command::args).map(Bytes::len).sum();
-    shared
-        .counters
-        .commands
-        .fetch_add(commands().count() as u64, Ordering::Relaxed);
+    let count = commands().count();
     let lists_keys = commands().any(|command| matches!(command.spec().name, "keys" | "dbsize" | "flushdb" | "flushall"));
     let (sender, receiver) = oneshot::channel();
     let pipeline = Pipeline {
@@ -64,7 +70,10 @@ pub(super) async fn submit(shared: &Shared, steps: Vec<Step>) -> Result<Vec<Repl
     let mut job = shared.executor.job(Box::new(pipeline), keys, bytes);
     job.is_solitary |= lists_keys;
     shared.executor.submit(job);
-    receiver.await.unwrap_or(Err(Error::Undetermined))
+    let result = receiver.await.unwrap_or(Err(Error::Undetermined));
+    let left = result.iter().flat_map(|done| &done.rest).flat_map(Step::commands).count();
+    shared.counters.commands.fetch_add((count - left) as u64, Ordering::Relaxed);
+    result
 }
 
 /// Adds the keys that a command names, and the hidden ones that it is going to read.
@@ -127,6 +136,9 @@ impl Work for Pipeline {
     fn run(&mut self, cx: &mut Context<'_>) -> Result<Progress, Abort> {
         self.replies.clear();
         for (index, step) in self.steps.iter().enumerate() {
+            if cx.is_job_full() {
+                break;
+            }
             if let Some(text) = self.discarded.get(&index) {
                 self.replies.push(Reply::Error(text.clone()));
                 continue;
@@ -145,8 +157,14 @@ impl Work for Pipeline {
     }
 
     fn finish(self: Box<Self>, outcome: Result<(), Error>) {
-        let Pipeline { sender, replies, .. } = *self;
+        let Pipeline {
+            sender,
+            replies,
+            mut steps,
+            ..
+        } = *self;
+        let rest = steps.split_off(replies.len());
         // The receiver is gone if its client is.
-        drop(sender.send(outcome.map(|()| replies)));
+        drop(sender.send(outcome.map(|()| Executed { replies, rest })));
     }
 }

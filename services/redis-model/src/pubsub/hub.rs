@@ -58,7 +58,7 @@ pub struct Hub(Arc<Shared>);
 
 struct Shared {
     handle: Handle,
-    /// Holds at most two changes of each subscriber: one that it waits for, and the one of its drop.
+    /// Holds the unconfirmed changes of each subscriber, which its caller limits, and the one of its drop.
     changes: Mutex<Vec<Change>>,
     changed: Notify,
     /// Changes only while `changes` is locked.
@@ -147,7 +147,7 @@ impl Subscriber {
         &self.topics
     }
 
-    /// Subscribes or unsubscribes. The caller must wait for [`Event::Confirmed`] before the next change.
+    /// Subscribes or unsubscribes. Changes are confirmed in order, except that one without any effect is confirmed at once.
     pub fn change(&mut self, is_subscribe: bool, mut topics: Vec<Topic>) {
         topics.retain(|topic| {
             if is_subscribe {

@@ -107,6 +107,8 @@ impl Event {
             "sort" => Event::list("sortstore"),
             "zrem" | "zremrangebylex" | "zremrangebyrank" | "zremrangebyscore" => Event::zset(command),
             "zdiffstore" | "zinterstore" | "zrangestore" | "zunionstore" => Event::zset(command),
+            "georadius" | "georadiusbymember" => Event::zset("georadiusstore"),
+            "geosearchstore" => Event::zset(command),
             "xadd" | "xdel" | "xsetid" | "xtrim" => Event::stream(command),
             _ => return None,
         })
@@ -163,6 +165,11 @@ impl Setting {
     /// Returns true if writes are known to publish events.
     pub fn is_on(&self) -> bool {
         self.0.lock().classes.is_some_and(Classes::has_channels)
+    }
+
+    /// Like [`Setting::is_on`], but also true while the setting is unknown.
+    pub fn may_be_on(&self) -> bool {
+        self.0.lock().classes.is_none_or(Classes::has_channels)
     }
 
     fn forget(&self) {

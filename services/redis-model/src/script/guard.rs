@@ -12,6 +12,7 @@ use base::{ByteSize, MonoTime, Span};
 
 use super::{Limits, discard};
 use crate::context::Failure;
+use crate::storage::stalls::unstalled_now;
 
 /// The units of work between two readings of the clock. A unit is roughly the time to process one byte.
 const WORK_PER_CHECK: usize = 16 << 10;
@@ -31,7 +32,7 @@ impl Guard {
     /// Starts a run.
     pub fn start(&self, limits: &Limits) {
         self.limits.replace(limits.clone());
-        self.deadline.set(MonoTime::now() + limits.time_max);
+        self.deadline.set(unstalled_now() + limits.time_max);
         self.stopped.take();
     }
 
@@ -57,7 +58,7 @@ impl Guard {
         if self.stopped.borrow().is_some() {
             return Err(stopped_error());
         }
-        if MonoTime::now() > self.deadline.get() {
+        if unstalled_now() > self.deadline.get() {
             let limit = Span(self.limits.borrow().time_max);
             return Err(self.stop(discard(format_args!("the script ran for more than {limit}"))));
         }

@@ -1,17 +1,21 @@
-//! Predicts the keys that a script reads without declaring them.
+//! Predicts the keys that a script reads without declaring them, and the members that it looks up in large collections.
 //!
 //! Each such key costs a round trip. Scripts that use many build their names in a loop, from a counter or from the strings of an
 //! earlier reply, as in `'job:' .. id`. When a key is not loaded yet, this module looks for a number or a remembered string in
 //! its name, and tests whether the names with the preceding values are loaded. If a run of `n` are, it reads the next `4n` as
-//! well.
+//! well. Members are predicted in the same way. If that keeps failing, their collection is read whole.
 //!
 //! A wrong guess costs only time: a key that is read ahead is not part of the transaction until a command uses it.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 
+use crate::commands::{looked_up_members, members};
 use crate::context::{Context, Outcome};
+use crate::layout::{Direction, Stamp};
+use crate::records::RECORD_OVERHEAD;
+use crate::value::Value;
 use crate::{Command, Reply};
 
 /// The memory for remembered strings, and what each takes in addition to its bytes.
@@ -31,6 +35,13 @@ const GROWTH: usize = 4;
 const AHEAD_KEYS_MAX: usize = 1024;
 /// The size of the heads that are read ahead for one name, if they are like the earlier ones.
 const AHEAD_BYTES_MAX: usize = 4 << 20;
+/// A collection is read whole after this many misses, or later if that would cost more than the misses have.
+const WHOLE_MISSES_MIN: u64 = 32;
+/// That read ends here, so that the transaction's cache can keep it.
+const WHOLE_BYTES_MAX: usize = 16 << 20;
+
+/// Returns the size of a key or a member, if it is loaded.
+type LoadedLen<'a> = &'a dyn Fn(&[u8]) -> Option<usize>;
 
 /// What one run of a script has seen.
 #[derive(Default)]
@@ -43,6 +54,8 @@ pub struct ReadAhead {
     lengths: BTreeSet<usize>,
     indexed: usize,
     misses: usize,
+    /// The commands that needed a request for a member, by collection.
+    member_misses: BTreeMap<Option<Stamp>, u64>,
 }
 
 /// The names that a loop may build.
@@ -78,13 +91,37 @@ impl ReadAhead {
         }
     }
 
-    /// Reads the keys of `command` together with those that are likely to follow, if any of them is not loaded yet.
+    /// Reads the keys and members of `command` together with those that are likely to follow, if any is not loaded yet.
     pub fn prepare(&mut self, cx: &mut Context<'_>, command: &Command) -> Outcome<()> {
-        let unknown = command.keys().filter(|name| cx.loaded_len(name).is_none());
+        let names = self.names_to_read(command.keys(), &|name| cx.loaded_len(name));
+        cx.prefetch(&names)?;
+        let Some((value, members)) = looked_up_members(cx, command) else {
+            return Ok(());
+        };
+        let loaded_len = |member: &[u8]| {
+            cx.records
+                .loaded_len(value.record_keys(cx, [members::subkey(member)]).first()?)
+        };
+        let members = self.names_to_read(members, &loaded_len);
+        if members.is_empty() {
+            return Ok(());
+        }
+        let value = value.clone();
+        let misses = self.member_misses.entry(value.external_id()).or_default();
+        *misses += 1;
+        if *misses == WHOLE_MISSES_MIN.max(value.len / members::SCANNED_PER_REQUEST) {
+            read_whole(cx, &value)?;
+        }
+        value.prefetch_members(cx, &members)
+    }
+
+    /// Returns those of `names` that are not loaded, and their likely successors. Returns nothing if no prediction is needed.
+    fn names_to_read<'a>(&mut self, names: impl Iterator<Item = &'a Bytes>, loaded_len: LoadedLen<'_>) -> Vec<Bytes> {
+        let unknown = names.filter(|name| loaded_len(name).is_none());
         let unknown: Vec<Bytes> = unknown.take(KEYS_MAX + 1).cloned().collect();
         self.misses += usize::from(!unknown.is_empty());
         if self.misses <= MISSES_MIN || !(1..=KEYS_MAX).contains(&unknown.len()) {
-            return Ok(());
+            return Vec::new();
         }
         for (position, word) in self.words.iter().enumerate().skip(self.indexed) {
             self.positions.entry(word.clone()).or_insert(position);
@@ -93,16 +130,16 @@ impl ReadAhead {
         self.indexed = self.words.len();
         let mut names = unknown.clone();
         for name in unknown.iter().filter(|name| name.len() <= NAME_BYTES_MAX) {
-            names.extend(self.predict(cx, name));
+            names.extend(self.predict(name, loaded_len));
         }
-        cx.prefetch(&names)
+        names
     }
 
     /// Returns the names that follow `name` in the series that the script has followed longest.
-    fn predict(&self, cx: &Context<'_>, name: &[u8]) -> Vec<Bytes> {
+    fn predict(&self, name: &[u8], loaded_len: LoadedLen<'_>) -> Vec<Bytes> {
         let mut best: Option<(usize, Series<'_>)> = None;
         for series in self.candidates(name) {
-            let count = series.count_ahead(cx);
+            let count = series.count_ahead(loaded_len);
             if best.as_ref().is_none_or(|(most, _)| count > *most) {
                 best = Some((count, series));
             }
@@ -153,10 +190,18 @@ impl Series<'_> {
     }
 
     /// Returns how many names are worth reading, given the run of earlier ones that are loaded.
-    fn count_ahead(&self, cx: &Context<'_>) -> usize {
+    fn count_ahead(&self, loaded_len: LoadedLen<'_>) -> usize {
         let steps = 1..=(AHEAD_KEYS_MAX / GROWTH) as isize;
-        let sizes: Vec<usize> = steps.map_while(|step| cx.loaded_len(&self.name(-step)?)).collect();
+        let sizes: Vec<usize> = steps.map_while(|step| loaded_len(&self.name(-step)?)).collect();
         let largest = sizes.iter().copied().max().unwrap_or(0);
         (GROWTH * sizes.len()).min(AHEAD_BYTES_MAX / largest.max(1))
     }
+}
+
+fn read_whole(cx: &mut Context<'_>, value: &Value) -> Outcome<()> {
+    let mut bytes = 0;
+    value.visit(cx, &members::span(), Direction::Forward, usize::MAX, |_, (subkey, data)| {
+        bytes += RECORD_OVERHEAD + subkey.len() + data.len();
+        Ok(bytes < WHOLE_BYTES_MAX)
+    })
 }

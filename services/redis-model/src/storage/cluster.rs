@@ -12,7 +12,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::OnceCell;
 
 use super::gather::Gatherer;
-use super::{Pair, RecordMap, Storage, Transaction};
+use super::{Pair, RecordMap, Storage, Transaction, stalls};
 use crate::clock::{Clock, Reading};
 use crate::error::{Abort, Error};
 use crate::layout::{Direction, Span};
@@ -83,6 +83,13 @@ impl Clients {
         }
     }
 
+    /// Takes a timestamp and reads one record at it, as every transaction does.
+    pub async fn probe(&self, key: Bytes) -> Result<(), Abort> {
+        let client = self.txn().await?;
+        client.snapshot(client.timestamp().await?).get(key).await?;
+        Ok(())
+    }
+
     pub async fn raw_get(&self, key: Bytes) -> Result<Option<Bytes>, Abort> {
         Ok(self.raw().await?.get(key).await?)
     }
@@ -111,7 +118,7 @@ impl Cluster {
     }
 
     fn run<T>(&self, work: impl Future<Output = Result<T, client::Error>>) -> Result<T, Abort> {
-        Ok(self.handle.block_on(work)?)
+        Ok(wait(&self.handle, work)?)
     }
 }
 
@@ -237,13 +244,13 @@ impl ClusterTransaction {
         if let Some(snapshot) = &self.snapshot {
             return Ok(snapshot.clone());
         }
-        let ts = self.handle.block_on(self.client.timestamp())?;
+        let ts = wait(&self.handle, self.client.timestamp())?;
         Ok(self.snapshot.insert(self.client.snapshot(ts)).clone())
     }
 
     fn read_page(&mut self, span: &Span, options: ScanOptions) -> Result<(Vec<Pair>, bool), client::Error> {
         let pairs = self.snapshot()?.scan(span.start.clone()..span.end.clone(), options);
-        self.handle.block_on(read_page(pairs, options.limit))
+        wait(&self.handle, read_page(pairs, options.limit))
     }
 
     /// Locks what a pessimistic transaction has not locked yet, and checks that what it read there is still current.
@@ -280,7 +287,7 @@ impl Transaction for ClusterTransaction {
         if !keys.is_empty() {
             let snapshot = self.snapshot()?;
             let read = get_in_parts(&keys, async |keys| snapshot.batch_get(keys).await);
-            pairs.extend(self.handle.block_on(read)?);
+            pairs.extend(wait(&self.handle, read)?);
         }
         Ok(pairs)
     }
@@ -296,6 +303,18 @@ impl Transaction for ClusterTransaction {
         let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
         self.record_bytes = bytes / pairs.len().max(1);
         Ok((pairs, is_complete))
+    }
+
+    fn scan_each(&mut self, spans: &[(Span, usize)]) -> Result<Vec<(Vec<Pair>, bool)>, Abort> {
+        let snapshot = self.snapshot()?;
+        let scans = spans.iter().map(|(span, limit)| {
+            let options = ScanOptions {
+                limit: *limit,
+                ..ScanOptions::default()
+            };
+            read_page(snapshot.scan(span.start.clone()..span.end.clone(), options), *limit)
+        });
+        Ok(wait(&self.handle, futures::future::try_join_all(scans))?)
     }
 
     fn scan_keys(&mut self, span: &Span, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
@@ -318,7 +337,7 @@ impl Transaction for ClusterTransaction {
             return Ok(());
         }
         let mut inner = self.inner.take().expect("a transaction commits once");
-        let outcome = self.handle.block_on(async {
+        let outcome = wait(&self.handle, async {
             if is_pessimistic {
                 self.lock_rest(&mut inner, &reads, &writes).await?;
             } else {
@@ -348,6 +367,10 @@ impl Drop for ClusterTransaction {
         let _runtime = self.handle.enter();
         self.inner = None;
     }
+}
+
+fn wait<T>(handle: &Handle, request: impl Future<Output = T>) -> T {
+    stalls::measure(|| handle.block_on(request))
 }
 
 /// Reads `keys` with `get`, in smaller parts if their values exceed the size limit of one response.

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::{MonoTime, WallTime};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::{Pair, RecordMap, Storage, Transaction};
+use super::{Pair, RecordMap, Storage, Transaction, stalls};
 use crate::clock::{Clock, Reading};
 use crate::error::{Abort, Error};
 use crate::layout::{Direction, Span};
@@ -36,6 +37,8 @@ pub(crate) struct State {
     /// Rejects the commits that put a record, unless they are allowed on an almost full disk.
     pub is_almost_full: bool,
     pub is_restoring: bool,
+    /// A transaction that reads this record waits for so long.
+    pub outage: Option<(Bytes, Duration)>,
     /// How far the cluster's clock is behind this machine's.
     pub behind_ms: u64,
 }
@@ -174,12 +177,22 @@ impl Transaction for MemoryTransaction {
 
     fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
         let mut state = self.memory.state();
+        if let Some((_, time)) = state.outage.take_if(|(key, _)| keys.contains(key)) {
+            stalls::measure(|| self.memory.0.1.wait_while_for(&mut state, |_| true, time));
+        }
         let pairs = state.get(keys, self.start_ts);
         state.check_read(0, &pairs).map(|()| pairs)
     }
 
     fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
         self.read_page(span, direction, limit, false)
+    }
+
+    fn scan_each(&mut self, spans: &[(Span, usize)]) -> Result<Vec<(Vec<Pair>, bool)>, Abort> {
+        spans
+            .iter()
+            .map(|(span, limit)| self.scan(span, Direction::Forward, *limit))
+            .collect()
     }
 
     fn scan_keys(&mut self, span: &Span, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {

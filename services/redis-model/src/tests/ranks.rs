@@ -145,6 +145,53 @@ async fn a_set_that_an_older_proxy_wrote_has_exact_ranks_and_gets_an_index() {
 }
 
 #[tokio::test]
+async fn score_changes_do_not_slow_down_a_leaderboard() {
+    let (memory, mut expected) = (Memory::default(), Expected::default());
+    let proxy = open_quiet(&memory);
+    proxy.run(&expected.add(0..5000, |n| 1000 * n)).await;
+    for round in 1..=60 {
+        proxy.run(&expected.add(4900..5000, |n| 1000 * n + round)).await;
+    }
+    let before = memory.state().records_visited;
+    let best = format!("[{}]", words(0..100, |n| format!("m{}", 4999 - n)));
+    assert_eq!(proxy.run("zrevrange z 0 99").await, best);
+    assert_eq!(proxy.run("zrevrank z m4909").await, "90");
+    let visited = memory.state().records_visited - before;
+    assert!(visited < 200, "passed {visited} records");
+}
+
+#[tokio::test]
+async fn pages_stay_exact_while_they_split_merge_and_are_displaced() {
+    let (memory, mut expected, mut random) = (Memory::default(), Expected::default(), SmallRng::seed_from_u64(3));
+    let proxy = open_quiet(&memory);
+    proxy.run(&expected.add(0..3000, |n| n)).await;
+    for round in 0..40 {
+        let (first, score) = (random.random_range(0..2500), random.random_range(0..3000));
+        let write = match round % 8 {
+            0 => expected.remove_scores(score, score + 600),
+            1 => expected.add(first..first + 40 * round, |_| score),
+            2 => {
+                let long = "m".repeat(150 * round);
+                expected.0.insert(long.clone(), score);
+                format!("zadd z {score} {long}")
+            }
+            _ => expected.add(first..first + 400, |_| random.random_range(0..3000)),
+        };
+        expected.check_after(&proxy, &write, &mut random).await;
+    }
+    let layout = Layout::new(PREFIX.into());
+    let is_last_slot = |key: &Bytes| layout.collection_of(key).is_some() && layout.parse_element(key) == "a\x07";
+    assert!(
+        memory.state().records.keys().any(is_last_slot),
+        "the directory was never full"
+    );
+    let mut sorted: Vec<_> = expected.0.iter().map(|(member, score)| (score, member)).collect();
+    sorted.sort_unstable();
+    let all = words(0..sorted.len(), |rank| format!("{} {}", sorted[rank].1, sorted[rank].0));
+    assert!(proxy.run("zrange z 0 -1 withscores").await == format!("[{all}]"));
+}
+
+#[tokio::test]
 async fn removing_every_member_frees_the_nodes() {
     let memory = Memory::default();
     let proxy = open_quiet(&memory);

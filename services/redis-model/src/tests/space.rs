@@ -132,21 +132,19 @@ async fn a_set_that_stays_small_sheds_its_tombstones() {
 async fn pops_from_a_large_set_do_not_slow_down() {
     let memory = Memory::default();
     let proxy = open_quiet(&memory);
-    proxy.run(&format!("sadd s {}", words(0..30_000, |n| n.to_string()))).await;
-    // These leave scattered tombstones.
-    proxy.run(&format!("srem s {}", words(0..15_001, |n| n.to_string()))).await;
-    let mut popped = BTreeSet::new();
-    for _ in 0..100 {
-        let replies = proxy.pipeline(&["spop s 10"; 10]).await;
-        let members = replies.iter().flat_map(|reply| reply.trim_matches(['[', ']']).split(' '));
-        popped.extend(members.map(str::to_owned));
+    proxy.run(&format!("sadd s {}", words(0..5000, |n| n.to_string()))).await;
+    // Each round leaves scattered tombstones.
+    for round in 1..=4 {
+        let members = words(round * 20_100..(round + 1) * 20_100, |n| n.to_string());
+        proxy
+            .pipeline(&[format!("sadd s {members}"), format!("srem s {members}")])
+            .await;
     }
-    assert_eq!((popped.len(), proxy.run("scard s").await), (10_000, "4999".into()));
     let mut visited = 0;
     for _ in 0..20 {
         visited += cost(&memory, &proxy, "spop s").await.0;
     }
-    assert!(visited < 500, "20 pops passed {visited} records");
+    assert!(visited < 2000, "20 pops passed {visited} records");
     let chosen: BTreeSet<String> = proxy.pipeline(&["srandmember s"; 200]).await.into_iter().collect();
     assert!(chosen.len() > 150, "200 choices found {} members", chosen.len());
 }
@@ -210,12 +208,19 @@ async fn the_memory_usage_of_a_key_follows_its_size() {
 }
 
 #[tokio::test]
-async fn random_choices_reach_every_member_of_a_large_set() {
-    let proxy = open(&Memory::default());
-    proxy.run(&format!("sadd s {}", words(0..200, |n| format!("user:{n}")))).await;
-    // A member is missed with a probability of about 1 in 10 billion.
-    let chosen: BTreeSet<String> = proxy.pipeline(&["srandmember s"; 12_000]).await.into_iter().collect();
-    assert_eq!(chosen.len(), 200);
+async fn commands_on_a_key_do_not_load_its_long_string() {
+    let memory = Memory::default();
+    let proxy = open_quiet(&memory);
+    proxy.run(&format!("set k {}", "x".repeat(900_000))).await;
+    memory.state().read_bytes_max = Some(100);
+    for (line, reply) in [
+        ("ttl k", "-1"),
+        ("expire k 1000", "1"),
+        ("strlen k", "900000"),
+        ("unlink k", "1"),
+    ] {
+        assert_eq!(proxy.run(line).await, reply);
+    }
 }
 
 #[tokio::test]

@@ -140,6 +140,33 @@ async fn a_step_that_exceeds_a_limit_writes_nothing_and_spares_the_others() {
 }
 
 #[tokio::test]
+async fn a_record_counts_once_towards_the_limit_on_writes() {
+    let proxy = open(&Memory::default());
+    proxy.run(&format!("set filter {}", "\0".repeat(1 << 20))).await;
+    let lines: Vec<String> = (0..9000).map(|n| format!("setbit filter {} 1", n * 900)).collect();
+    proxy
+        .exec(Vec::new(), &Vec::from_iter(lines.iter().map(String::as_str)))
+        .await;
+    assert_eq!(proxy.run("bitcount filter").await, "9000");
+}
+
+#[tokio::test]
+async fn the_limit_on_writes_applies_to_each_step_of_a_pipeline() {
+    let proxy = open(&Memory::default());
+    proxy.run(&format!("set template {}", "x".repeat(7 << 20))).await;
+    let lines: Vec<String> = (0..40).map(|n| format!("copy template {n}")).collect();
+    let reply = proxy
+        .exec(Vec::new(), &Vec::from_iter(lines.iter().map(String::as_str)))
+        .await;
+    assert!(
+        reply.starts_with("ERR the transaction would write more than 256 MiB"),
+        "{reply}"
+    );
+    assert_eq!(proxy.pipeline(&lines).await, ["1"; 40]);
+    assert_eq!(proxy.database().stats().commits, 1 + 40_u64.div_ceil(3));
+}
+
+#[tokio::test]
 async fn a_head_of_an_unknown_version_is_an_error_and_stays() {
     let memory = Memory::default();
     memory
@@ -154,7 +181,6 @@ async fn a_head_of_an_unknown_version_is_an_error_and_stays() {
 #[test]
 fn features_out_of_scope_are_named() {
     for (name, feature) in [
-        ("GEOADD", "geospatial"),
         ("pfdebug", "HyperLogLog"),
         ("HPEXPIRE", "hash fields"),
         ("FCALL", "functions"),

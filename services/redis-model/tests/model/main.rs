@@ -13,7 +13,7 @@ use session::Session;
 #[test]
 fn random_commands_get_the_replies_of_redis() {
     let Some(redis) = RedisServer::start() else { return };
-    for seed in differential::seeds(0..8) {
+    for seed in differential::seeds(0..10) {
         let database = Database::in_memory(Options::default()).expect("starts its threads");
         differential::run(
             seed,

@@ -28,6 +28,7 @@ pub fn is_equivalent(args: &Args, expected: &Frame, found: &Frame) -> bool {
         {
             true
         }
+        _ if command.starts_with("geo") => places(&command, args, expected.clone()) == places(&command, args, found.clone()),
         _ => normalized(&command, expected.clone()) == normalized(&command, found.clone()),
     }
 }
@@ -55,6 +56,34 @@ fn normalized(command: &str, mut frame: Frame) -> Frame {
         _ => {}
     }
     frame
+}
+
+/// Normalizes the reply of a geo command. A search has an order only if it asks for one, and `ANY` returns any members.
+fn places(command: &str, args: &Args, mut frame: Frame) -> Frame {
+    let has = |word: &str| args.iter().any(|arg| arg == word.as_bytes());
+    visit(&mut frame, &mut |frame| match frame {
+        Frame::Scalar('$' | ',' | ':', text) if has("any") => text.clear(),
+        Frame::Scalar(',', _) => round_coordinate(frame),
+        _ => {}
+    });
+    let is_search = command.starts_with("georadius") || command == "geosearch";
+    let has_count = args
+        .windows(2)
+        .skip(4)
+        .any(|pair| pair[0] == b"count" && pair[1].iter().all(u8::is_ascii_digit));
+    if is_search && !has("asc") && !has("desc") && !has_count {
+        sort(&mut frame, 1);
+    }
+    frame
+}
+
+/// Rounds a number to the 17 decimals that Redis 7.0 prints.
+pub fn round_coordinate(frame: &mut Frame) {
+    if let Frame::Scalar('$' | ',', text) = frame
+        && let Ok(degrees) = String::from_utf8_lossy(text).parse::<f64>()
+    {
+        *text = format!("{degrees:.17}").into_bytes();
+    }
 }
 
 pub fn visit(frame: &mut Frame, change: &mut impl FnMut(&mut Frame)) {

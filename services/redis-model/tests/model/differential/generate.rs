@@ -140,6 +140,11 @@ impl Generator {
         }
     }
 
+    /// Returns a coordinate within a degree of one of `centers`.
+    fn near(&mut self, centers: &[f64]) -> String {
+        (centers[self.random.random_range(0..centers.len())] + self.random.random_range(-1.0..1.0)).to_string()
+    }
+
     fn expand(&mut self, word: &str) -> Vec<u8> {
         let text = match word {
             "KEY" => format!("k:{}{}", self.pick(&TYPES.join("|")), self.pick("0|0|1|2")),
@@ -174,6 +179,11 @@ impl Generator {
             "PATTERN" => self.pick("*|k:s*|k:?ash[01]|m1*|*1|[^m]*|k:list\\0|k:set0"),
             // The string `10`, as Redis dumps it.
             "PAYLOAD" => return b"\0\xc0\n\n\0n\x9fWE\x0e\xaec\xbb".to_vec(),
+            "PLACES" => self.pick("k:places0|k:places0|k:places0|k:places0|k:places1|k:places1|k:nowhere|k:sketch0"),
+            "LONGITUDE" => self.near(&[0.0, 13.0, 179.0, -179.0]),
+            "LATITUDE" => self.near(&[0.0, 52.0, -70.0]),
+            "DISTANCE" => self.number(0..300, "0|0.5|900|-1"),
+            "UNIT" => self.pick("km|km|KM|mi|m|ft"),
             "GROUP" => self.pick("g|g|g|h"),
             "CONSUMER" => self.pick("alice|bob|carol"),
             "NEW" => {

@@ -4,7 +4,7 @@
 //! `{a,b}` is a group that occurs once, a few times, or often enough to make a collection large. A template that starts with `!`
 //! is never broken, because that could block or make the state undefined.
 
-pub const GROUPS: [&str; 9] = [
+pub const GROUPS: [&str; 10] = [
     STRINGS,
     BITS,
     KEYS,
@@ -14,6 +14,7 @@ pub const GROUPS: [&str; 9] = [
     SORTED_SETS,
     STREAMS,
     CONSUMER_GROUPS,
+    GEO,
 ];
 
 const STRINGS: &str = "set STRING VALUE
@@ -233,3 +234,25 @@ const CONSUMER_GROUPS: &str = "xadd STREAM NEW MEMBER VALUE
     xinfo groups STREAM
     xinfo consumers STREAM GROUP
     xinfo stream STREAM full";
+
+// Geo commands have keys of their own, because members at the same place have no defined order. Stored distances can differ in
+// their last bits, so only their order is read.
+const GEO: &str = "geoadd PLACES {LONGITUDE,LATITUDE,MEMBER}
+    geoadd PLACES [nx|xx] [ch] [xx] LONGITUDE LATITUDE MEMBER
+    !geoadd k:edges 180|-180|0|180.1 85.05112878|-85.05112878|0|-86 MEMBER
+    geopos PLACES|k:edges {MEMBER}
+    geohash PLACES|k:edges [MEMBER] [MEMBER]
+    geodist PLACES MEMBER MEMBER [UNIT]
+    georadius PLACES LONGITUDE LATITUDE DISTANCE UNIT [withdist] [withcoord] [withhash] [count,COUNT] [asc|desc]
+    georadius_ro PLACES LONGITUDE LATITUDE DISTANCE UNIT [withdist] [store,k:places1] [any]
+    !georadius PLACES LONGITUDE LATITUDE DISTANCE UNIT [count,COUNT] [withhash] store k:places1
+    !georadiusbymember PLACES MEMBER DISTANCE UNIT [desc] [count,COUNT] storedist k:distances
+    georadiusbymember PLACES MEMBER DISTANCE UNIT [withdist] [asc|desc]
+    georadiusbymember_ro PLACES MEMBER DISTANCE UNIT [withcoord] [count,COUNT]
+    geosearch PLACES fromlonlat LONGITUDE LATITUDE bybox DISTANCE DISTANCE UNIT [asc|desc] [count,COUNT] [withdist]
+    geosearch PLACES frommember MEMBER byradius DISTANCE UNIT [count,COUNT,any] [withcoord] [withhash]
+    geosearch PLACES [frommember,MEMBER] [fromlonlat,LONGITUDE,LATITUDE] [byradius,DISTANCE,UNIT] [bybox,9,9,km] asc withdist
+    geosearchstore k:places1 PLACES fromlonlat LONGITUDE LATITUDE byradius DISTANCE UNIT [count,COUNT] [withdist]
+    !geosearchstore k:distances PLACES frommember MEMBER bybox DISTANCE DISTANCE UNIT storedist
+    !zrange k:distances 0 -1
+    !zrange PLACES|k:edges 0 -1 withscores";

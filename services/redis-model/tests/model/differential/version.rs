@@ -74,6 +74,7 @@ impl Version {
         match (&request[0][..], &mut reply) {
             _ if self < Version(7, 2) => {}
             ([b'z', ..] | [b'b', b'z', ..], _) => visit(&mut reply, &mut shorten_score),
+            ([b'g', b'e', b'o', ..], _) => visit(&mut reply, &mut compare::round_coordinate),
             (b"xread" | b"xreadgroup", Frame::Scalar('-', text)) if text.starts_with(UNBALANCED) => {
                 text.truncate(UNBALANCED.len())
             }
