@@ -72,7 +72,7 @@ section! { "server",
         pub threads: usize = 0,
         /// Ignored: the proxy always uses epoll. The key is accepted so that existing files load. Changes on reload.
         pub io_uring: bool = true,
-        /// `IP:PORT` of the HTTP endpoints `/metrics`, `/healthz` and `/pools`. Empty disables them. Fixed at start.
+        /// `IP:PORT` of the HTTP endpoints `/metrics`, `/healthz`, `/readyz` and `/pools`. Empty disables them. Fixed at start.
         pub admin_addr: String = String::new(),
         /// Allows a pool without authentication to listen on an address other than loopback. Changes on reload.
         pub allow_insecure: bool = false,

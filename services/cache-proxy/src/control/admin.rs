@@ -62,8 +62,12 @@ async fn respond(control: Arc<Control>, request: Request<Incoming>) -> Result<Re
     let (status, text) = match request.uri().path() {
         "/metrics" => (StatusCode::OK, control.metrics()),
         "/healthz" => (StatusCode::OK, "ok\n".into()),
+        "/readyz" => control.readiness(),
         "/pools" => (StatusCode::OK, control.pools_text()),
-        _ => (StatusCode::NOT_FOUND, "not found: use /metrics, /healthz or /pools\n".into()),
+        _ => (
+            StatusCode::NOT_FOUND,
+            "not found: use /metrics, /healthz, /readyz or /pools\n".into(),
+        ),
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
@@ -78,6 +82,28 @@ impl Control {
         let plans: Vec<_> = state.pools.values().map(|pool| Arc::clone(&pool.plan)).collect();
         drop(state);
         metrics::render(&self.registry, &plans)
+    }
+
+    /// The proxy is ready if every Ferrite pool reaches its cluster, and every other pool has a healthy server.
+    fn readiness(&self) -> (StatusCode, String) {
+        let mut text = String::new();
+        for plan in self.state.lock().pools.values().map(|pool| &pool.plan) {
+            let outage = match &plan.ferrite {
+                Some(backend) => backend.outage(),
+                None => plan
+                    .topology
+                    .nodes
+                    .iter()
+                    .all(|node| !node.is_healthy)
+                    .then(|| "no server is healthy".into()),
+            };
+            text.extend(outage.map(|outage| format!("pool {}: {outage}\n", plan.config.name)));
+        }
+        if text.is_empty() {
+            (StatusCode::OK, "ok\n".into())
+        } else {
+            (StatusCode::SERVICE_UNAVAILABLE, text)
+        }
     }
 
     fn pools_text(&self) -> String {

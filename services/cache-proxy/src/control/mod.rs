@@ -108,7 +108,7 @@ impl Control {
             Backend::Sentinel => tasks.push(tokio::spawn(sentinel::follow(control, Arc::clone(plan)))),
             Backend::Ferrite => {
                 let backend = plan.ferrite.clone().expect("a Ferrite pool has a backend");
-                tasks.push(tokio::spawn(backend.connect_eventually(config.name.clone())));
+                tasks.push(tokio::spawn(backend.monitor(config.name.clone())));
             }
         }
         if matches!(config.backend, Backend::Cluster | Backend::Sentinel) {

@@ -9,14 +9,18 @@ use std::time::Duration;
 use base::{ByteSize, WallTime};
 use bytes::Bytes;
 use client::{AbortKind, Api, ClientOptions, Keyspace, RawClient};
+use parking_lot::Mutex;
 use redis_model::pubsub::Hub;
-use redis_model::{Database, Options, Stats, script};
+use redis_model::{Database, Handle, Options, Stats, script};
 
+use super::pending::Pending;
 use super::{Error, raw};
 use crate::config::{Layout, PoolConfig};
 
-/// The pause between two attempts to reach the cluster while no client needs it.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between two checks of the cluster.
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
+/// A check fails after `timeout-request`, or after this long. It outlasts the election of a new leader.
+const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(15);
 
 /// The options of a pool that determine its backend. A reload that changes one replaces the backend.
 #[derive(Clone, PartialEq)]
@@ -38,6 +42,16 @@ pub struct Backend {
     pub(super) raw: Arc<raw::Shared>,
     /// Set by the first contact with the cluster.
     connection: OnceLock<Connection>,
+    pub(crate) pending: Arc<Pending>,
+    /// The result of the last check of the cluster.
+    probed: Mutex<Option<Result<(), Error>>>,
+}
+
+/// The connections with which the cluster is checked.
+#[derive(Default)]
+struct Prober {
+    handle: Option<Handle>,
+    raw: Option<RawClient>,
 }
 
 /// How a pool stores its data.
@@ -65,6 +79,10 @@ impl Settings {
         }
     }
 
+    fn probe_key(&self) -> Bytes {
+        [&self.prefix[..], b"\0"].concat().into()
+    }
+
     pub fn client_options(&self, api: Api) -> ClientOptions {
         ClientOptions {
             api,
@@ -89,19 +107,43 @@ impl Backend {
                     Layout::Auto => OnceLock::new(),
                     Layout::Raw => Connection::Raw.into(),
                 },
+                pending: Arc::default(),
+                // A reload must not take the proxy out of a load balancer until the next check.
+                probed: Mutex::new(old.and_then(|old| old.probed.lock().clone())),
                 settings,
             }),
         }
     }
 
-    /// Connects without waiting for a client, so that expired data is deleted even while the pool is idle.
-    pub async fn connect_eventually(self: Arc<Backend>, pool: String) {
-        let mut is_logged = false;
-        while let Err(error) = self.connect().await {
-            if !std::mem::replace(&mut is_logged, true) {
-                tracing::warn!(pool, %error, "cannot use the Ferrite cluster yet; retrying");
+    /// Checks the cluster for ever, and logs each change. It also connects without waiting for a client, so that expired data is
+    /// deleted even while the pool is idle.
+    pub async fn monitor(self: Arc<Backend>, pool: String) {
+        let mut prober = Prober::default();
+        loop {
+            let result = tokio::time::timeout(PROBE_TIMEOUT_MAX, self.probe(&mut prober))
+                .await
+                .unwrap_or_else(|_| {
+                    Err(redis_model::Error::Unavailable(format!("no answer within {PROBE_TIMEOUT_MAX:?}")).into())
+                });
+            let previous = self.probed.lock().replace(result.clone());
+            match (previous, result) {
+                (None, Err(error)) => tracing::warn!(pool, %error, "cannot use the Ferrite cluster yet; retrying"),
+                (Some(Ok(())), Err(error)) => tracing::error!(pool, %error, "lost the Ferrite cluster; retrying"),
+                (Some(Err(_)), Ok(())) => tracing::info!(pool, "reached the Ferrite cluster"),
+                _ => {}
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(PROBE_PAUSE).await;
+        }
+    }
+
+    /// Returns why the pool cannot serve requests, according to [`Backend::monitor`].
+    pub fn outage(&self) -> Option<String> {
+        match &*self.probed.lock() {
+            None => Some("the Ferrite cluster has not answered yet".into()),
+            Some(result) => result
+                .as_ref()
+                .err()
+                .map(|error| error.to_string().trim_start_matches("ERR ").into()),
         }
     }
 
@@ -163,11 +205,25 @@ impl Backend {
         Ok(self.connection.get_or_init(|| Connection::Database(database, hub)))
     }
 
+    /// Only reads. A write would disturb a restore, and would fail on a full cluster, which clients must reach to delete data.
+    async fn probe(&self, prober: &mut Prober) -> Result<(), Error> {
+        if let Connection::Database(database, _) = self.connect().await? {
+            return Ok(prober.handle.get_or_insert_with(|| database.handle()).probe().await?);
+        }
+        let settings = &self.settings;
+        let raw = match &mut prober.raw {
+            Some(raw) => raw,
+            none => none.insert(RawClient::connect(&settings.endpoints, settings.client_options(Api::V1)).await?),
+        };
+        raw.get(settings.probe_key()).await?;
+        Ok(())
+    }
+
     /// Returns the API with which the cluster offers transactions, or `None` if it has none.
     async fn detect_api(&self) -> Result<Option<Api>, Error> {
         let settings = &self.settings;
         let options = settings.client_options(Api::V1);
-        let key = Bytes::from([&settings.prefix[..], b"\0"].concat());
+        let key = settings.probe_key();
         let raw = RawClient::connect(&settings.endpoints, options.clone()).await?;
         match (raw.get(key.clone()).await, settings.keyspace.as_str()) {
             (Err(error), name) if error.abort_kind() == Some(AbortKind::ApiVersionMismatch) => {

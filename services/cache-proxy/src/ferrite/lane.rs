@@ -1,7 +1,7 @@
 //! Runs the requests of one connection in order.
 //!
-//! Everything that a client has pipelined goes to the database in one call, and commits in one transaction. A request that waits
-//! for something else, such as a blocking command or `WATCH`, ends such a batch and runs alone.
+//! Everything that a client has pipelined goes to the database in one call, and commits in one transaction unless it writes or
+//! reads much. A request that waits for something else, such as a blocking command or `WATCH`, ends such a batch and runs alone.
 //!
 //! memcached requests, and Redis commands on raw records, run one at a time, except that consecutive reads share a batch.
 
@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use redis_model::{Command, Handle, Protocol, Reply, Step};
 
+use super::pending::Arrival;
 use super::store::Layout;
 use super::{Error, Item, Store, SubscriptionRequest, Subscriptions, Watches, blocking, memcached, raw};
 use crate::mailbox::Mailbox;
@@ -58,6 +59,8 @@ pub(crate) enum Work {
     },
     SetKeyspaceEvents(Bytes),
     Subscribe(Rc<Subscriptions>, SubscriptionRequest),
+    /// A `PING` with its message, behind a change of subscriptions on which its reply depends.
+    Ping(Rc<Subscriptions>, Option<Bytes>, Protocol),
     /// What a [`Work::Command`] becomes if the pool stores raw records.
     Raw(Arc<raw::Call>),
     Memcached(Arc<memcached::Call>),
@@ -66,9 +69,10 @@ pub(crate) enum Work {
 /// A queued request.
 pub(crate) struct Job {
     /// The store at the time of the request. A reload can replace it for later requests.
-    pub store: Rc<Store>,
-    pub work: Work,
-    pub slot: Slot,
+    store: Rc<Store>,
+    work: Work,
+    slot: Slot,
+    arrival: Arrival,
 }
 
 /// Where a reply goes.
@@ -138,6 +142,27 @@ impl Work {
             Work::Memcached(call) => Ok(call.read_reply(items, now)),
             _ => unreachable!("other requests have no read keys"),
         }
+    }
+}
+
+impl Job {
+    pub fn new(store: &Rc<Store>, work: Work, slot: Slot) -> Job {
+        let (store, arrival) = (Rc::clone(store), store.backend.pending.arrival());
+        Job {
+            store,
+            work,
+            slot,
+            arrival,
+        }
+    }
+
+    /// Returns true if the job can publish, and a change of subscriptions that arrived before it is still pending.
+    fn would_overtake(&self, handle: &Handle) -> bool {
+        let commands = match &self.work {
+            Work::Block { command, .. } => std::slice::from_ref(command),
+            work => work.batchable().unwrap_or_default(),
+        };
+        self.store.backend.pending.has_earlier(self.arrival) && commands.iter().any(|command| handle.uses_subscriptions(command))
     }
 }
 
@@ -288,12 +313,26 @@ impl Lane {
     }
 }
 
-/// Runs commands and transactions in one call, and answers them.
+/// Waits until `jobs` cannot overtake a change of subscriptions.
+async fn wait_for_subscriptions(handle: &Handle, jobs: &[Job]) -> Result<(), Error> {
+    let Some(job) = jobs.iter().rfind(|job| job.would_overtake(handle)) else {
+        return Ok(());
+    };
+    let backend = &job.store.backend;
+    let wait = tokio::time::timeout(backend.settings.timeout, backend.pending.wait_for_earlier(job.arrival));
+    let timed_out = |_| redis_model::Error::Unavailable("timed out behind an earlier subscription".into()).into();
+    // Boxed, so that it does not enlarge the future of every request.
+    Box::pin(wait).await.map_err(timed_out)
+}
+
+/// Runs commands and transactions in as few calls as possible, and answers them.
 async fn run_batch(handle: &Handle, batch: Vec<Job>, mailbox: &Mailbox) -> Result<(), Error> {
+    let waited = wait_for_subscriptions(handle, &batch).await;
+    waited.inspect_err(|error| fail_batch(batch.iter().map(|job| job.slot), error, mailbox))?;
     let mut steps = Vec::with_capacity(batch.len());
     // Where each reply goes, its protocol, and whether the job has a step.
     let mut slots = Vec::with_capacity(batch.len());
-    for Job { store, work, slot } in batch {
+    for Job { store, work, slot, .. } in batch {
         let (protocol, step) = match work {
             Work::Command(command) => (command.protocol, Some(Step::Command(command))),
             Work::Exec {
@@ -309,17 +348,19 @@ async fn run_batch(handle: &Handle, batch: Vec<Job>, mailbox: &Mailbox) -> Resul
         slots.push((slot, protocol, step.is_some()));
         steps.extend(step);
     }
-    let result = handle.execute(steps).await.map_err(Error::from);
-    crate::clock::refresh();
-    let mut replies = result
-        .inspect_err(|error| fail_batch(slots.iter().map(|(slot, ..)| *slot), error, mailbox))?
-        .into_iter();
-    let mut out = Vec::new();
-    for (slot, protocol, has_step) in slots {
-        let reply = has_step.then(|| replies.next()).flatten().unwrap_or(Reply::NullArray);
-        out.clear();
-        reply.encode(protocol, &mut out);
-        slot.deliver(mailbox, Ok(&out));
+    let (mut slots, mut out) = (slots.into_iter().peekable(), Vec::new());
+    while slots.peek().is_some() {
+        let result = handle.execute_some(steps).await.map_err(Error::from);
+        crate::clock::refresh();
+        let done = result.inspect_err(|error| fail_batch(slots.by_ref().map(|(slot, ..)| slot), error, mailbox))?;
+        let mut replies = done.replies.into_iter();
+        while let Some((slot, protocol, has_step)) = slots.next_if(|(.., has_step)| !has_step || replies.len() > 0) {
+            let reply = has_step.then(|| replies.next()).flatten().unwrap_or(Reply::NullArray);
+            out.clear();
+            reply.encode(protocol, &mut out);
+            slot.deliver(mailbox, Ok(&out));
+        }
+        steps = done.rest;
     }
     Ok(())
 }
@@ -355,13 +396,15 @@ async fn run_alone(job: &Job, layout: &Layout, mailbox: &Rc<Mailbox>) -> Result<
             (Reply::Map(settings.collect()), *protocol)
         }
         (Work::Subscribe(subscriptions, request), Layout::Database(_, hub)) => {
-            return subscriptions.change(hub, request, mailbox, job.slot.number).map(|()| None);
+            return subscriptions.change(hub, request, mailbox, job.slot.number);
         }
+        (Work::Ping(subscriptions, message, protocol), _) => (subscriptions.pong(message.clone(), *protocol), *protocol),
         (Work::Command(command), Layout::Database(handle, _)) => {
             let reply = handle.execute(vec![Step::Command(command.clone())]).await?.remove(0);
             (reply, command.protocol)
         }
         (Work::Block { command, wait }, Layout::Database(handle, _)) => {
+            wait_for_subscriptions(handle, std::slice::from_ref(job)).await?;
             (blocking::run(handle, command, wait, mailbox).await?, command.protocol)
         }
         (Work::Watch { db, keys, into }, Layout::Database(handle, _)) => {

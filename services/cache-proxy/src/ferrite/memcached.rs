@@ -7,7 +7,6 @@ mod binary;
 mod meta;
 mod text;
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -306,14 +305,11 @@ impl Session {
         let Some(store) = &self.view.store else {
             return;
         };
-        let job = Job {
-            store: Rc::clone(store),
-            work: Work::Memcached(Arc::new(call)),
-            slot: Slot {
-                number: self.mailbox.expect(record),
-                expected,
-            },
+        let slot = Slot {
+            number: self.mailbox.expect(record),
+            expected,
         };
+        let job = Job::new(store, Work::Memcached(Arc::new(call)), slot);
         self.ferrite.push(&self.mailbox, job);
     }
 }

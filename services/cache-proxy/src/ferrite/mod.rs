@@ -5,6 +5,7 @@
 //! - A [`Backend`] is a pool's connection to its cluster. All threads share it, and each reaches it through a [`Store`].
 //! - A [`Lane`] runs the requests of one client in order, and passes a pipeline on as one transaction.
 //! - `blocking` and `subscriptions` hold what a client waits for, and `memcached` implements that protocol's commands.
+//! - `pending` keeps a message from overtaking an earlier subscription.
 //!
 //! A pool that cannot use transactions stores only strings, as raw records (`raw`).
 //!
@@ -14,6 +15,7 @@ mod backend;
 mod blocking;
 mod lane;
 mod memcached;
+mod pending;
 mod raw;
 mod store;
 mod subscriptions;

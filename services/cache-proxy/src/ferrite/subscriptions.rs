@@ -1,14 +1,16 @@
 //! The subscriptions of one client: its confirmations, and the task that writes its messages.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use redis_model::pubsub::{Event, Events, Hub, Kind, Subscriber, Topic};
+use redis_model::{Protocol, Reply};
 
 use super::Error;
 use super::lane::Busy;
+use super::pending::Ticket;
 use crate::mailbox::Mailbox;
 use crate::resp::write::{self, Version};
 
@@ -24,6 +26,7 @@ pub(crate) struct Request {
     is_subscribe: bool,
     names: Vec<Bytes>,
     version: Version,
+    ticket: Rc<Ticket>,
 }
 
 /// The subscriptions end when this is dropped.
@@ -32,8 +35,17 @@ pub(crate) struct Subscriptions {
     subscriber: RefCell<Option<Subscriber>>,
     usage: Cell<Usage>,
     version: Cell<Version>,
-    /// The place and the text of the reply that waits for [`Event::Confirmed`].
-    unconfirmed: RefCell<Option<(u64, Vec<u8>)>>,
+    /// The changes that wait for [`Event::Confirmed`], oldest first.
+    unconfirmed: RefCell<VecDeque<Unconfirmed>>,
+    /// True after [`Event::Lost`]. Nothing is confirmed any more.
+    is_lost: Cell<bool>,
+}
+
+struct Unconfirmed {
+    /// The reply's place in the mailbox.
+    number: u64,
+    reply: Vec<u8>,
+    _ticket: Rc<Ticket>,
 }
 
 /// The numbers of a client's subscriptions.
@@ -47,7 +59,7 @@ struct Usage {
 
 impl Request {
     /// `command` is the lower-case name of one of these commands.
-    pub fn new(command: &str, names: Vec<Bytes>, version: Version) -> Request {
+    pub fn new(command: &str, names: Vec<Bytes>, version: Version, ticket: Ticket) -> Request {
         let kind = match command {
             "psubscribe" | "punsubscribe" => Kind::Pattern,
             "ssubscribe" | "sunsubscribe" => Kind::Sharded,
@@ -58,6 +70,7 @@ impl Request {
             is_subscribe: !command.ends_with("unsubscribe"),
             names,
             version,
+            ticket: Rc::new(ticket),
         }
     }
 
@@ -112,8 +125,25 @@ impl Subscriptions {
         self.usage.get().topics() > 0
     }
 
-    /// Starts a change. Its reply is delivered to `number` once it has taken effect, and no other request may start before.
-    pub(super) fn change(self: &Rc<Self>, hub: &Hub, request: &Request, mailbox: &Rc<Mailbox>, number: u64) -> Result<(), Error> {
+    /// Returns the reply to `PING`, as of the changes that have started.
+    pub(super) fn pong(&self, message: Option<Bytes>, protocol: Protocol) -> Reply {
+        if self.is_active() && protocol == Protocol::Resp2 {
+            return Reply::Array(vec![Reply::bulk("pong"), Reply::Bulk(message.unwrap_or_default())]);
+        }
+        message.map_or(Reply::status("PONG"), Reply::Bulk)
+    }
+
+    /// Starts a change. Returns the reply if it has no effect. Otherwise that is delivered to `number` once it has taken effect.
+    pub(super) fn change(
+        self: &Rc<Self>,
+        hub: &Hub,
+        request: &Request,
+        mailbox: &Rc<Mailbox>,
+        number: u64,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        if self.is_lost.get() {
+            return Err(redis_model::Error::SubscriptionsLost.into());
+        }
         let mut subscriber = self.subscriber.borrow_mut();
         let subscriber = subscriber.get_or_insert_with(|| {
             let (subscriber, events) = hub.subscriber();
@@ -142,11 +172,16 @@ impl Subscriptions {
         if topics.is_empty() {
             request.confirm(&mut reply, None, usage);
         }
-        self.usage.set(usage);
         self.version.set(request.version);
-        self.unconfirmed.replace(Some((number, reply)));
+        if self.usage.replace(usage).topics() == usage.topics() {
+            return Ok(Some(reply));
+        }
+        let _ticket = Rc::clone(&request.ticket);
+        self.unconfirmed
+            .borrow_mut()
+            .push_back(Unconfirmed { number, reply, _ticket });
         subscriber.change(request.is_subscribe, topics);
-        Ok(())
+        Ok(None)
     }
 }
 
@@ -171,18 +206,22 @@ async fn forward(mut events: Events, subscriptions: Weak<Subscriptions>, mailbox
                 frame.shrink_to(4096);
             }
             Event::Confirmed => {
-                if let Some((number, reply)) = subscriptions.unconfirmed.take() {
+                if let Some(change) = subscriptions.unconfirmed.borrow_mut().pop_front() {
                     crate::clock::refresh();
-                    mailbox.deliver(number, 0, &reply);
+                    mailbox.deliver(change.number, 0, &change.reply);
                 }
             }
             Event::Lost(reason) => {
                 tracing::info!(client = mailbox.id, reason, "disconnecting a subscriber");
-                let Some((number, _)) = subscriptions.unconfirmed.take() else {
+                subscriptions.is_lost.set(true);
+                let unconfirmed = subscriptions.unconfirmed.take();
+                if unconfirmed.is_empty() {
                     return mailbox.abort();
-                };
+                }
                 write::error(&mut frame, &reason);
-                mailbox.deliver(number, 0, &frame);
+                unconfirmed
+                    .iter()
+                    .for_each(|change| mailbox.deliver(change.number, 0, &frame));
                 return mailbox.finish();
             }
         }

@@ -4,6 +4,9 @@
 //! reads every key on both sides, writes those that differ, and deletes those that the source does not have. The copy is verified
 //! once a whole pass finds no difference. A pass can be repeated at any time, so an interrupted import is simply run again.
 //!
+//! The two sides never expire a key at the same instant. A key that is about to expire is therefore copied or deleted like any
+//! other, but does not count as a difference.
+//!
 //! A source that has restarted may have lost its data, which leaves the pool with the only copy. The import therefore checks the
 //! source's identity between reading it and changing the pool.
 
@@ -21,7 +24,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use self::connection::{Address, Connection, Request, request};
 use self::source::Identity;
-use self::value::Data;
+use self::value::{Data, EXPIRY_TOLERANCE_MS};
 use crate::resp::reply::Value;
 
 /// The keys that one `SCAN` should return.
@@ -79,6 +82,8 @@ struct Import {
     target: Connection,
     /// That of the source when the import began.
     identity: Identity,
+    /// A key with at most this long to live in the pool may have expired on one side only.
+    expiry_margin_ms: i64,
 }
 
 /// Runs the import. The exit code is 1 if the copy differs from the source.
@@ -94,6 +99,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
         source: Connection::new(from),
         target: Connection::new(to),
         identity: Identity::default(),
+        expiry_margin_ms: EXPIRY_TOLERANCE_MS,
     };
     runtime.block_on(import.run(args))
 }
@@ -138,6 +144,7 @@ impl Import {
         // The source may have gained a database or a kind of expiry that the passes have not read.
         self.plan().await?;
         self.identity.check(&mut self.source).await?;
+        left_out.extend(source::copy_keyspace_events(&mut self.source, &mut self.target).await?);
         if tally.unsupported > 0 {
             let (count, names) = (tally.unsupported, tally.unsupported_names.join(", "));
             left_out.push(format!("{count} keys of other types, such as {names}"));
@@ -165,6 +172,7 @@ impl Import {
             self.source,
             skew_ms / 1000
         );
+        self.expiry_margin_ms += source_ms.map_or(0, |source_ms| (source_ms - offset_ms).max(0));
         Ok(())
     }
 
@@ -279,12 +287,13 @@ impl Import {
         let (sources, targets) = tokio::join!(value::read(&mut self.source, keys), value::read(&mut self.target, keys));
         let (sources, targets) = (sources?, targets?);
         let now = self.target.now_ms();
+        let expires_by = |value: &value::Value, time: i64| value.expires.is_some_and(|expires| expires <= time);
         let mut writes: Vec<Request> = Vec::new();
         // Each written key with the range of its requests.
         let mut written = Vec::new();
         for ((key, source), target) in keys.iter().zip(sources).zip(targets) {
             // A key that is gone from the source is deleted when the target is scanned.
-            let Some(source) = source.filter(|source| source.expires.is_none_or(|expires| expires > now)) else {
+            let Some(source) = source.filter(|source| target.is_some() || !expires_by(source, now)) else {
                 continue;
             };
             tally.keys += 1;
@@ -293,8 +302,12 @@ impl Import {
                 if tally.unsupported_names.len() < NAMED_KEYS_MAX {
                     tally.unsupported_names.push(format!("\"{}\" ({kind})", key.escape_ascii()));
                 }
-            } else if !target.is_some_and(|target| source.is_copied_by(&target)) {
-                tally.written += 1;
+            } else if !target.as_ref().is_some_and(|target| source.is_copied_by(target)) {
+                let is_expiring = target
+                    .iter()
+                    .chain([&source])
+                    .all(|value| expires_by(value, now + self.expiry_margin_ms));
+                tally.written += u64::from(!is_expiring);
                 let first = writes.len();
                 source.write(key, &mut writes);
                 written.push((key, first..writes.len()));
@@ -317,12 +330,18 @@ impl Import {
             .pipeline(keys.iter().map(|key| request([b"EXISTS", key])).collect())
             .await?;
         let extra = keys.iter().zip(exist).filter(|(_, exists)| *exists == Value::Integer(0));
-        let deletes: Vec<Request> = extra.map(|(key, _)| request([b"DEL", key])).collect();
+        let deletes: Vec<Request> = extra
+            .flat_map(|(key, _)| [request([b"PTTL", key]), request([b"DEL", key])])
+            .collect();
         if !deletes.is_empty() {
             self.identity.check(&mut self.source).await?;
         }
-        let deleted = self.target.pipeline(deletes).await?;
-        tally.deleted += deleted.iter().filter(|count| **count == Value::Integer(1)).count() as u64;
+        for [ttl_ms, count] in self.target.pipeline(deletes).await?.as_chunks().0 {
+            let is_expiring = ttl_ms
+                .integer()
+                .is_some_and(|ttl_ms| (0..=self.expiry_margin_ms).contains(&ttl_ms));
+            tally.deleted += u64::from(*count == Value::Integer(1) && !is_expiring);
+        }
         Ok(())
     }
 }

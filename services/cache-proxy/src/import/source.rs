@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 
-use super::connection::{Connection, request};
+use super::connection::{Connection, check, is_transient, request};
+use crate::ferrite::KEYSPACE_EVENTS;
 
 /// The fields of `INFO` that change when a server restarts, fails over or copies another primary.
 const IDENTITY_FIELDS: [&str; 2] = ["run_id", "master_replid"];
@@ -55,6 +56,39 @@ pub async fn extras(source: &mut Connection) -> Result<Vec<String>> {
     ];
     let present = counts.into_iter().filter(|(count, _)| *count > 0);
     Ok(present.map(|(count, what)| format!("{count} {what}")).collect())
+}
+
+/// Adds the source's classes of keyspace events to those of the pool. Describes the setting if the pool rejects it.
+///
+/// Call it after the passes, whose writes would otherwise cause events.
+pub async fn copy_keyspace_events(source: &mut Connection, target: &mut Connection) -> Result<Option<String>> {
+    let Some(classes) = keyspace_events(source).await? else {
+        eprintln!("warning: {source} does not report {KEYSPACE_EVENTS}: if it is in use, set it on the pool with CONFIG SET");
+        return Ok(None);
+    };
+    if !classes.contains(['K', 'E']) {
+        return Ok(None);
+    }
+    // Other databases of the pool may need the classes that it has.
+    let both = keyspace_events(target).await?.unwrap_or_default() + &classes;
+    let set = request([b"CONFIG", b"SET", KEYSPACE_EVENTS.as_bytes(), both.as_bytes()]);
+    let setting = format!("setting {KEYSPACE_EVENTS} {classes:?}");
+    match check(&target.try_pipeline(vec![set]).await?) {
+        Ok(()) => chassis::cli::print(&format!("copied the {setting}\n")).map(|_| None),
+        Err(error) if is_transient(&error) => Err(error.context(format!("copy the {setting}"))),
+        Err(error) => Ok(Some(format!("{setting} ({error})"))),
+    }
+}
+
+/// Returns `None` if the server does not allow `CONFIG GET`, as many managed ones do not.
+async fn keyspace_events(server: &mut Connection) -> Result<Option<String>> {
+    let replies = server
+        .try_pipeline(vec![request([b"CONFIG", b"GET", KEYSPACE_EVENTS.as_bytes()])])
+        .await?;
+    match check(&replies) {
+        Err(error) if is_transient(&error) => Err(error.context(format!("read {KEYSPACE_EVENTS} of {server}"))),
+        _ => Ok(replies[0].list().get(1).and_then(|value| value.text()).map(str::to_owned)),
+    }
 }
 
 fn changed(source: &Connection, event: &str) -> String {

@@ -16,7 +16,7 @@ pub const CHUNK_ELEMENTS: usize = 1000;
 /// The bytes of elements in one request, unless one element is larger.
 const CHUNK_BYTES: usize = 256 << 10;
 /// How far two expiry times may differ if one was computed from a remaining time.
-const EXPIRY_TOLERANCE_MS: i64 = 2000;
+pub const EXPIRY_TOLERANCE_MS: i64 = 2000;
 
 pub struct Value {
     pub data: Data,

@@ -66,6 +66,21 @@ impl State {
         self.barrier.is_some()
     }
 
+    /// Returns true if `request` need not wait for the barrier. Publishers wait only for the subscriptions that have been parsed,
+    /// so those must not stay in the socket behind each other, or behind a library's health check.
+    pub fn passes_barrier(&self, request: Request<'_>) -> bool {
+        const CHANGES: [&str; 6] = [
+            "subscribe",
+            "psubscribe",
+            "ssubscribe",
+            "unsubscribe",
+            "punsubscribe",
+            "sunsubscribe",
+        ];
+        matches!(self.barrier, Some(Barrier::Subscription))
+            && (CHANGES.iter().any(|name| request.is(0, name)) || (request.is(0, "ping") && request.args.len() <= 2))
+    }
+
     pub fn is_blocking(&self) -> bool {
         matches!(self.barrier, Some(Barrier::Blocking { .. }))
     }
@@ -101,13 +116,21 @@ impl Session {
         let is_in_multi = self.ferrite.is_in_multi();
         match command.handling {
             Handling::Txn if !(is_in_multi && name == "unwatch") => self.control_txn(store, request, name, record),
+            Handling::Local if name == "ping" && self.ferrite.has_barrier() => {
+                let subscriptions = Rc::clone(self.ferrite.subscriptions.get_or_insert_default());
+                self.enqueue(
+                    store,
+                    Work::Ping(subscriptions, copy_each(request).pop(), self.protocol()),
+                    record,
+                )
+            }
             Handling::Local if !(is_in_multi && matches!(name, "ping" | "echo" | "time" | "select")) => {
                 self.local(view, request, command, record)
             }
             Handling::PubSub if is_in_multi => self.reject_in_multi("ERR Command not allowed inside a transaction"),
             Handling::PubSub => {
                 let subscriptions = Rc::clone(self.ferrite.subscriptions.get_or_insert_default());
-                let change = SubscriptionRequest::new(name, copy_each(request), self.version);
+                let change = SubscriptionRequest::new(name, copy_each(request), self.version, store.backend.pending.ticket());
                 self.ferrite.barrier = Some(Barrier::Subscription);
                 // As in Redis, `CLIENT REPLY` does not suppress the confirmations.
                 let suppression = self.mailbox.suppression();
@@ -263,8 +286,7 @@ impl Session {
                 ..Expected::default()
             },
         };
-        let store = Rc::clone(store);
-        self.ferrite.lane.push(&self.mailbox, Job { store, work, slot });
+        self.ferrite.lane.push(&self.mailbox, Job::new(store, work, slot));
         Flow::Done
     }
 

@@ -308,7 +308,7 @@ impl Session {
         self.is_settling |= self.mailbox.order.borrow_mut().take_retried();
         self.is_settling = self.is_settling && self.mailbox.waiting() > 0;
         self.lift_barrier();
-        if self.is_settling || self.is_blocked() || self.is_unconfirmed() {
+        if self.is_settling || (self.is_blocked() && !self.ferrite.passes_barrier(request)) || self.is_unconfirmed() {
             return Flow::Wait;
         }
         let view = Rc::clone(&self.view);

@@ -95,6 +95,30 @@ fn every_type_is_copied_and_verified() {
 }
 
 #[test]
+fn expiring_keys_are_no_change_and_keyspace_events_are_copied() {
+    let (rig, server) = (Rig::start(), redis_with(&["--notify-keyspace-events", "Ex"]));
+    let proxy = rig.proxy();
+    let (from, mut target) = (format!("{}/0", server.addr), proxy.client());
+    // The source has expired this key a little earlier.
+    assert_eq!(target.ask("SET session x PX 1900"), "OK");
+    let (code, output) = import(&from, &proxy.addrs[0], &["--yes"]);
+    assert!(code == 0 && !output.contains("pass 2"), "{output}");
+    let replies = pipeline(&mut target, &["EXISTS session", "CONFIG GET notify-keyspace-events"]);
+    assert_eq!(replies, ["0", "[notify-keyspace-events xE]"]);
+
+    let mut source = Client::connect(&server.addr);
+    assert_eq!(source.ask("CONFIG SET notify-keyspace-events Em"), "OK");
+    let (code, output) = import(&from, &proxy.addrs[0], &[]);
+    assert!(code == 1 && output.contains("no key miss events"), "{output}");
+    assert_eq!(source.ask("ACL SETUSER default -config"), "OK");
+    let (code, output) = import(&from, &proxy.addrs[0], &[]);
+    assert!(
+        code == 0 && output.contains("does not report notify-keyspace-events"),
+        "{output}"
+    );
+}
+
+#[test]
 fn a_source_that_keeps_changing_is_not_verified() {
     let rig = Rig::start();
     let proxy = rig.proxy();

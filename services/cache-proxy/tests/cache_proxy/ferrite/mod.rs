@@ -62,6 +62,23 @@ fn strings_and_items_survive_a_kill() {
     a_reload_applies_to_a_busy_client(&proxy, back.pd());
 }
 
+#[test]
+fn a_proxy_that_loses_its_cluster_logs_that_and_is_not_ready() {
+    let mut cluster = Playground::start(&test_cluster::binary().expect("is built"), &[]).expect("starts");
+    let proxies = rig::LAYOUTS.map(|layout| rig::proxy(cluster.pd(), &format!("timeout-request = \"1s\"\n{layout}")));
+    let answers = |path: &str, status: &str| {
+        let mut admins = proxies.iter().filter_map(|proxy| proxy.addrs.last());
+        admins.all(|admin| http(admin, path).starts_with(&format!("HTTP/1.1 {status}")))
+    };
+    eventually("the proxies are ready", || answers("/readyz", "200"));
+    cluster.kill();
+    eventually("the proxies log the loss", || {
+        proxies.iter().all(|proxy| proxy.log().contains("lost the Ferrite cluster"))
+    });
+    eventually("the proxies are not ready", || answers("/readyz", "503"));
+    assert!(answers("/healthz", "200"));
+}
+
 /// Requests after a reload use the new configuration, even while earlier ones are in flight.
 fn a_reload_applies_to_a_busy_client(proxy: &Proxy, pd: &str) {
     let mut client = proxy.client();

@@ -124,7 +124,7 @@ fn limits_and_permissions_fail_a_transaction() {
     for (rejected, error) in [
         (&large[..], "larger than request-max"),
         ("FLUSHALL", "set admin = true"),
-        ("GEOADD g 0 0 a", "no geospatial indexes"),
+        ("FCALL f 0", "no functions"),
         ("SUBSCRIBE news", "not allowed"),
     ] {
         let replies = pipeline(&mut client, &["MULTI", &large, rejected, "EXEC", "EXISTS large"]);
@@ -210,13 +210,45 @@ fn subscription_replies_match_redis() {
             let mut client = Client::connect(addr);
             client.ask(version);
             let commands = "UNSUBSCRIBE;SUBSCRIBE a b a;PSUBSCRIBE a*;SSUBSCRIBE s;GET a;PING;UNSUBSCRIBE none a;UNSUBSCRIBE;\
-                            SUNSUBSCRIBE;PUNSUBSCRIBE;GET a;SUBSCRIBE c;RESET;ECHO end;";
+                            SUNSUBSCRIBE;PUNSUBSCRIBE;PING;PING x;GET a;SUBSCRIBE c;PING x;SUBSCRIBE c;PING;RESET;ECHO end;";
             client.send(commands.replace(';', "\r\n").as_bytes());
             let replies = std::iter::from_fn(|| client.reply()).take_while(|reply| short(reply) != "end");
             replies.map(|reply| reply.escape_ascii().to_string()).collect::<Vec<_>>()
         });
         assert_eq!(ours, theirs);
     }
+}
+
+#[test]
+fn a_message_does_not_overtake_an_unconfirmed_subscription() {
+    let rig = Rig::start();
+    let proxy = rig.proxy();
+    let mut publisher = proxy.client();
+    let publishes = [
+        "PUBLISH __keyspace@0__:k set",
+        "EVAL redis.call('publish','__keyspace@0__:k','set') 0",
+        "SET k v",
+    ];
+    for publish in publishes {
+        if publish.starts_with("SET") {
+            assert_eq!(publisher.ask("CONFIG SET notify-keyspace-events K$"), "OK");
+        }
+        for _ in 0..5 {
+            let mut subscriber = proxy.client();
+            // The first reply shows that the proxy has received all of this.
+            subscriber.send(b"PING\r\nSUBSCRIBE a\r\nPING\r\nUNSUBSCRIBE a\r\nSUBSCRIBE __keyspace@0__:k\r\n");
+            assert_eq!(subscriber.answer(), "PONG");
+            publisher.ask(publish);
+            subscriber.command("UNSUBSCRIBE");
+            let replies = [(); 5].map(|()| subscriber.answer());
+            assert_eq!(replies[4], "[message __keyspace@0__:k set]", "{publish}: {replies:?}");
+        }
+    }
+    // A message does not wait for a subscription that is queued behind it.
+    assert_eq!(
+        pipeline(&mut publisher, &["PUBLISH b x", "SUBSCRIBE b"]),
+        ["0", "[subscribe b 1]"]
+    );
 }
 
 #[test]
