@@ -173,3 +173,11 @@ pub fn assert_documented<C: Configuration>(name: &str, page: &str) {
     docs::assert_fresh(&format!("docs/{name}"), page);
     docs::assert_options_mention(C::SECTIONS, &["fixed at start", "changes on reload"]);
 }
+
+/// Returns the environment variables whose names start with `prefix`, with their names in lower case.
+pub fn variables(prefix: &str) -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os().filter_map(move |(name, value)| {
+        let name = name.to_str().filter(|name| name.starts_with(prefix))?;
+        Some((name.to_ascii_lowercase(), value.into_string().ok()?))
+    })
+}
