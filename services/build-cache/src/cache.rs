@@ -18,7 +18,7 @@ pub use self::download::Download;
 use crate::config::Config;
 use crate::error::Error;
 use crate::metrics;
-use crate::tier::{Conflict, Fetched, Id, OwnedId, Purge, Tiers};
+use crate::tier::{Conflict, Fetched, Id, OwnedId, Purge, Purged, Tiers};
 
 /// Bytes buffered before a blocking thread hashes and compresses them. A whole frame keeps thread switches rare.
 const BATCH: usize = FRAME;
@@ -244,18 +244,23 @@ impl Cache {
         blocking(move || store.settle()).await
     }
 
-    /// Removes a blob locally and from the tiers. Returns true if it was stored locally. After an error, a tier may still
+    /// Removes a blob locally and from the tiers. Returns true if any of them had it. After an error, a tier may still
     /// have it.
     pub async fn remove(&self, id: Id<'_>) -> Result<bool, Error> {
-        Ok(self.purge(Purge::Blob(id)).await? > 0)
+        Ok(self.purge(Purge::Blob(id)).await?.has_found())
     }
 
-    /// Like [`Cache::remove`], for any purge. Returns the number of local blobs removed.
-    pub async fn purge(&self, what: Purge<'_>) -> Result<u64, Error> {
-        let removed = purge_store(&self.store, what).await?;
-        self.tiers.purge(what).await?;
+    /// Like [`Cache::remove`], for any purge.
+    pub async fn purge(&self, what: Purge<'_>) -> Result<Purged, Error> {
+        let mut local = purge_store(&self.store, what).await?;
+        let tiers = self.tiers.purge(what).await?;
         // A concurrent read may have fetched some from a tier again.
-        Ok(removed + purge_store(&self.store, what).await?)
+        local += purge_store(&self.store, what).await?;
+        if !tiers.is_empty() {
+            // An upload in the millisecond of the purge would count as earlier.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        Ok(Purged { local, tiers })
     }
 
     /// Starts an upload, or fails if too many are in flight. `len` is the uncompressed length, if known.
@@ -329,21 +334,12 @@ impl Cache {
 /// Removes local blobs, and returns their number. An instance also takes the shared space with it, which instances use when space
 /// IDs run out.
 pub(crate) async fn purge_store(store: &Store, what: Purge<'_>) -> Result<u64, Error> {
+    let (key, spaces) = match what {
+        Purge::Blob(id) => (Some(id.key), [None; 2]),
+        Purge::Instance(name) => (None, [name, SHARED_SPACE].map(|name| store.find_space(name))),
+    };
     let store = store.clone();
-    match what {
-        Purge::Blob(Id { key, .. }) => blocking(move || store.remove(&key)).await.map(u64::from),
-        Purge::Instance(name) => {
-            let spaces = [name, SHARED_SPACE].map(|name| store.find_space(name));
-            blocking(move || {
-                spaces
-                    .into_iter()
-                    .flatten()
-                    .map(|space| store.remove_space(space))
-                    .sum::<Result<u64, _>>()
-            })
-            .await
-        }
-    }
+    blocking(move || store.purge(key, &Vec::from_iter(spaces.into_iter().flatten()))).await
 }
 
 /// Runs `work` on a blocking thread. Each request has at most one such task, so the connection and stream limits bound the queue.

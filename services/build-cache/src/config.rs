@@ -208,8 +208,7 @@ section! { "upstream",
         pub parallel: usize = 8,
         /// Maximum number of blobs queued for sending; further blobs are not sent. 1 to 1000000. Fixed at start.
         pub queue_max: usize = 10_000,
-        /// Request timeout, extended by the same amount for each 8 MiB of a blob. A timeout counts as a miss. 100ms to 5m.
-        /// Fixed at start.
+        /// How long a request may make no progress. A timeout counts as a miss. 100ms to 5m. Fixed at start.
         pub timeout: Span = Span::secs(10),
         /// Options of the `object_store` crate, such as `aws_endpoint`, `aws_region`, `google_service_account` and
         /// `azure_storage_account_name`. The `AWS_*`, `GOOGLE_*` and `AZURE_*` environment variables work too. Fixed at start.

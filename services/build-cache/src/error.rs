@@ -40,6 +40,9 @@ pub enum Error {
     /// A tier did not confirm a purge. The cause has been logged.
     #[error("the shared tier `{tier}` did not confirm the purge; repeat it (the server log has the cause)")]
     Purge { tier: &'static str },
+    /// A purge cannot cover a tier in `read` mode.
+    #[error("this server's copies are purged, but may return from the read-only tier `{tier}`; purge on a server that writes it")]
+    ReadOnlyTier { tier: &'static str },
     /// An offset is outside the blob or the upload.
     #[error("{0}")]
     OutOfRange(&'static str),
@@ -61,7 +64,7 @@ impl Error {
             Error::Malformed(_) | Error::InvalidResult { .. } | Error::Body(_) | Error::Compression => StatusCode::BAD_REQUEST,
             Error::Unauthenticated => StatusCode::UNAUTHORIZED,
             Error::Forbidden(_) | Error::Guard(_) | Error::Browser => StatusCode::FORBIDDEN,
-            Error::Exists => StatusCode::CONFLICT,
+            Error::Exists | Error::ReadOnlyTier { .. } => StatusCode::CONFLICT,
             Error::NotFound => StatusCode::NOT_FOUND,
             Error::OutOfRange(_) => StatusCode::RANGE_NOT_SATISFIABLE,
             Error::Slow => StatusCode::REQUEST_TIMEOUT,
@@ -87,6 +90,7 @@ impl Error {
             Error::Unauthenticated => Code::Unauthenticated,
             Error::Forbidden(_) | Error::Guard(_) | Error::Browser => Code::PermissionDenied,
             Error::Exists => Code::AlreadyExists,
+            Error::ReadOnlyTier { .. } => Code::FailedPrecondition,
             Error::NotFound => Code::NotFound,
             Error::OutOfRange(_) => Code::OutOfRange,
             Error::Slow => Code::DeadlineExceeded,

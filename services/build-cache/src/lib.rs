@@ -27,6 +27,7 @@ mod lanes;
 pub mod metrics;
 pub mod name;
 mod parts;
+mod purge;
 pub mod reapi;
 mod router;
 pub mod serve;

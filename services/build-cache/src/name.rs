@@ -254,11 +254,16 @@ fn turbo(instance: &str, rest: &[&str], query: &str) -> Option<TargetKind> {
 
 /// Returns the team in a Turborepo query string.
 pub fn team(query: &str) -> String {
+    named_team(query).unwrap_or_default()
+}
+
+/// Like [`team`], but returns `None` if the query does not mention one.
+pub(crate) fn named_team(query: &str) -> Option<String> {
     let value = |name: &str| {
         let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
         pairs.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
     };
-    value("teamId").or_else(|| value("slug")).unwrap_or_default()
+    value("teamId").or_else(|| value("slug"))
 }
 
 #[cfg(test)]

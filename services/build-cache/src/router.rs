@@ -102,6 +102,7 @@ impl Router {
         }
         let start = MonoTime::now();
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+        let team = request.uri().query().and_then(crate::name::named_team);
         let route = async {
             let (response, caller) = self.route(client, request).await;
             (response, caller, INSTANCE.with(Cell::take))
@@ -113,7 +114,7 @@ impl Router {
         let status = response.status().as_u16();
         let code = code(&response).map(tracing::field::debug);
         let peer = client.address;
-        tracing::info!(target: "access", %peer, caller, %method, path, instance, status, code, bytes, micros);
+        tracing::info!(target: "access", %peer, caller, %method, path, team, instance, status, code, bytes, micros);
         response
     }
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use ::http::{HeaderValue, Response, StatusCode, header};
 use base::MonoTime;
-use blob_store::Content;
 use serde_json::{Value, json};
 
 use crate::access::Caller;
@@ -13,8 +12,7 @@ use crate::cache::{self, Cache};
 use crate::error::Error;
 use crate::http;
 use crate::metrics::{self, Meters};
-use crate::name::{self, Protocol, Target, TargetKind};
-use crate::tier::Purge;
+use crate::{name, purge};
 
 const PAGE: &str = include_str!("status.html");
 
@@ -111,23 +109,6 @@ impl Pages {
         rows.collect()
     }
 
-    /// Removes an entry locally and from the tiers. Returns true if it was stored locally.
-    async fn purge_entry(&self, target: &Target) -> Result<bool, Error> {
-        let (keys, content) = match target.what {
-            TargetKind::Blob { key, content, .. } if target.protocol == Protocol::Turbo => {
-                (http::turbo::stored_keys(key).to_vec(), content)
-            }
-            TargetKind::Blob { key, content, .. } => (vec![key], content),
-            TargetKind::Action(key) => (vec![key], Content::Named),
-            _ => return Err(Error::NotFound),
-        };
-        let mut was_local = false;
-        for key in keys {
-            was_local |= self.cache.remove(target.id(key, content)).await?;
-        }
-        Ok(was_local)
-    }
-
     /// Handles `DELETE /admin/cache`, which removes all local blobs. The tiers keep theirs, and never get those that are queued.
     pub async fn clear(&self, caller: &Caller) -> Result<Response<Body>, Error> {
         let tiers = self.cache.tiers.stats().into_iter();
@@ -145,22 +126,22 @@ impl Pages {
         Ok(http::json(StatusCode::OK, &json!({ "purged": purged, "tiers": tiers })))
     }
 
-    /// Handles `DELETE /admin/key/<path of the blob>` and `DELETE /admin/instance/<name>`, and reports the number of local blobs
-    /// removed.
-    ///
-    /// The tiers are purged too. For an instance, they lose only its named entries, because content under digests is shared.
-    /// The purge fails if a tier does not confirm it.
+    /// Handles `DELETE /admin/key/<path of the blob>` and `DELETE /admin/instance/<name>`, and reports what was found.
     pub async fn purge(&self, what: &str, query: &str) -> Result<Response<Body>, Error> {
         let (kind, name) = what.split_once('/').ok_or(Error::NotFound)?;
         let purged = match kind {
-            "key" => {
-                let target = name::parse(&format!("/{name}"), query)?;
-                u64::from(self.purge_entry(&target).await?)
-            }
-            "instance" => self.cache.purge(Purge::Instance(name)).await?,
+            "key" => purge::entry(&self.cache, name, query).await?,
+            "instance" => purge::instance(&self.cache, name).await?,
             _ => return Err(Error::NotFound),
         };
-        tracing::info!(kind, name, purged, "purged");
-        Ok(http::json(StatusCode::OK, &json!({ "purged": purged })))
+        tracing::info!(
+            kind,
+            name,
+            team = name::named_team(query),
+            purged = purged.local,
+            found = purged.has_found(),
+            "purged"
+        );
+        Ok(http::json(StatusCode::OK, &json!(purged)))
     }
 }

@@ -15,7 +15,7 @@
 mod send;
 mod sweep;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::WallTime;
 use blob_store::{Content, Key};
@@ -26,7 +26,8 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
-use super::{Body, Error, Found, Head, Id, Purge, Terms, Tier, Ttl};
+use super::purge::{purge_record, purge_time};
+use super::{Body, Error, Found, Head, Id, Purge, Terms, Tier, Ttl, instance_hash};
 use crate::config::FerriteConfig;
 
 /// The size of a chunk.
@@ -35,8 +36,6 @@ const CHUNK: usize = 1 << 20;
 const READ_AHEAD: usize = 2;
 /// The number of records in one batch read.
 const LOOKUPS: usize = 256;
-/// The requests of a send, apart from those for its chunks, if no other server interferes.
-const SEND_REQUESTS: u64 = 8;
 
 const INLINE: u8 = 0;
 const CHUNKED: u8 = 1;
@@ -114,6 +113,10 @@ impl Ferrite {
         }
     }
 
+    fn purge_keys(&self, id: Id<'_>) -> Vec<Bytes> {
+        Purge::covering(id).map(|what| self.purge_key(what)).collect()
+    }
+
     fn chunk_keys(&self, id: Id<'_>, upload: [u8; 16], count: u32) -> impl Iterator<Item = Bytes> + Send + use<> {
         let mut start = self.base(id.content, id.instance).into_bytes();
         start.extend(b"d/");
@@ -133,6 +136,28 @@ impl Ferrite {
             client.put_with_ttl(key, value, self.ttl.0).await?
         }
         Ok(())
+    }
+
+    /// Returns the record of each blob, unless it is purged, with one request.
+    async fn live_records(&self, ids: &[Id<'_>]) -> Result<Vec<Option<Bytes>>, Error> {
+        let mut keys = BTreeSet::new();
+        for id in ids {
+            keys.insert(self.record_key(*id));
+            keys.extend(self.purge_keys(*id));
+        }
+        let found: BTreeMap<Bytes, Bytes> = self.client().await?.batch_get(keys).await?.into_iter().collect();
+        let live = |id: &Id<'_>| {
+            let purged_ms = self
+                .purge_keys(*id)
+                .iter()
+                .filter_map(|key| purge_time(found.get(key)?))
+                .max();
+            let record = found.get(&self.record_key(*id));
+            record
+                .filter(|record| Head::decode(record).ok().is_none_or(|head| head.is_after(purged_ms)))
+                .cloned()
+        };
+        Ok(ids.iter().map(live).collect())
     }
 
     async fn remove_chunks(&self, id: Id<'_>, record: &[u8]) -> Result<(), Error> {
@@ -155,7 +180,7 @@ impl Tier for Ferrite {
 
     async fn get(&self, id: Id<'_>) -> Result<Option<Found>, Error> {
         let client = self.client().await?;
-        let Some(record) = client.get(self.record_key(id)).await? else {
+        let Some(record) = self.live_records(&[id]).await?.remove(0) else {
             return Ok(None);
         };
         let (head, location) = decode(&record)?;
@@ -185,31 +210,19 @@ impl Tier for Ferrite {
     }
 
     async fn has(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
-        let client = self.client().await?;
         let mut found = Vec::with_capacity(ids.len());
         for part in ids.chunks(LOOKUPS) {
-            let keys: Vec<Bytes> = part.iter().map(|id| self.record_key(*id)).collect();
-            let pairs: BTreeMap<Bytes, Bytes> = client
-                .batch_get(keys.clone())
-                .await?
-                .into_iter()
-                .map(|pair| (pair.0, pair.1))
-                .collect();
-            for key in keys {
-                let head = pairs.get(&key).and_then(|record| Head::decode(record).ok());
+            for record in self.live_records(part).await? {
+                let head = record.and_then(|record| Head::decode(&record).ok());
                 found.push(head.filter(|head| self.ttl.has_time_left(head)).map(|head| head.len));
             }
         }
         Ok(found)
     }
 
+    /// Each request has its own deadline, so a send continues for as long as the cluster accepts its chunks.
     async fn put(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error> {
         self.send(id, terms, head, body).await
-    }
-
-    /// Each request has its own deadline, so a send continues for as long as the cluster accepts its chunks.
-    fn extra_timeouts(&self, bytes: u64) -> u64 {
-        SEND_REQUESTS + bytes / CHUNK as u64
     }
 
     async fn abandon(&self, id: Id<'_>) -> Result<(), Error> {
@@ -217,32 +230,43 @@ impl Tier for Ferrite {
     }
 
     async fn record_purge(&self, what: Purge<'_>) -> Result<(), Error> {
-        let now = Bytes::copy_from_slice(&WallTime::now().0.to_be_bytes());
-        self.set(self.purge_key(what), now).await
+        // A plain write that arrives late would lower the time.
+        let (now_ms, mut current) = (WallTime::now().0, None::<Bytes>);
+        while current.as_deref().and_then(purge_time) < Some(now_ms) {
+            let swap = self.swap(self.purge_key(what), current, purge_record(now_ms)).await?;
+            if swap.done {
+                break;
+            }
+            current = swap.previous;
+        }
+        Ok(())
     }
 
     async fn purged_ms(&self, id: Id<'_>) -> Result<Option<u64>, Error> {
-        let mut keys = vec![self.purge_key(Purge::Blob(id))];
-        if id.content == Content::Named {
-            keys.push(self.purge_key(Purge::Instance(id.instance)));
-        }
-        let purges = self.client().await?.batch_get(keys).await?;
+        let purges = self.client().await?.batch_get(self.purge_keys(id)).await?;
         Ok(purges.iter().filter_map(|(_, value)| purge_time(value)).max())
     }
 
-    async fn remove(&self, id: Id<'_>) -> Result<(), Error> {
+    async fn remove(&self, id: Id<'_>) -> Result<bool, Error> {
         let client = self.client().await?;
         let key = self.record_key(id);
         let Some(record) = client.get(key.clone()).await? else {
-            return Ok(());
+            return Ok(false);
         };
         client.delete(key).await?;
-        self.remove_chunks(id, &record).await
+        self.remove_chunks(id, &record).await.map(|()| true)
     }
 
-    async fn remove_instance(&self, instance: &str) -> Result<(), Error> {
-        let range = KeyRange::prefix(self.base(Content::Named, instance));
-        Ok(self.client().await?.delete_range(range).await?)
+    async fn remove_instance(&self, instance: &str) -> Result<bool, Error> {
+        let (client, range) = (self.client().await?, KeyRange::prefix(self.base(Content::Named, instance)));
+        let options = ScanOptions {
+            limit: 1,
+            keys_only: true,
+            ..ScanOptions::default()
+        };
+        let first = client.scan(range.clone(), options).next().await.transpose()?;
+        client.delete_range(range).await?;
+        Ok(first.is_some())
     }
 
     async fn sweep(&self) -> Result<u64, Error> {
@@ -263,14 +287,6 @@ pub fn read_record(record: &[u8]) -> Result<(Head, Option<usize>), Error> {
         BodyLocation::Inline(body) => (head, Some(body.len())),
         BodyLocation::Chunks { .. } => (head, None),
     })
-}
-
-fn instance_hash(instance: &str) -> String {
-    Key::sha256(instance.as_bytes()).to_string()[..16].to_owned()
-}
-
-fn purge_time(value: &[u8]) -> Option<u64> {
-    value.first_chunk().copied().map(u64::from_be_bytes)
 }
 
 /// Returns true if the body of `record` is stored under the ID `upload`.

@@ -1,4 +1,4 @@
-//! Wraps one tier with concurrency limits, timeouts, a send queue and a circuit breaker.
+//! Wraps one tier with its own threads, concurrency limits, timeouts, a send queue and a circuit breaker.
 
 mod purge;
 mod relay;
@@ -11,15 +11,16 @@ use std::time::Duration;
 use base::MonoTime;
 use blob_store::{Content, Form, Store};
 use chassis::breaker::CircuitBreaker;
-use futures::StreamExt as _;
+use chassis::threads::Threads;
+use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntGauge};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 pub use self::relay::Relay;
 use super::queue::Queue;
-use super::reads::Progress;
+use super::reads::{Fetch, Progress};
 use super::{Error, Fetched, Found, Id, Purge, Terms, Tier, Ttl};
 use crate::cache::{Cache, Coding};
 use crate::config::TierMode;
@@ -31,6 +32,9 @@ const RELAYS: usize = 64;
 const LOOKUPS: usize = 256;
 /// How many timeouts a fetch may wait for a free slot.
 const WAITS_MAX: u32 = 6;
+
+/// The threads on which one tier can block.
+const THREADS: usize = 64;
 
 /// The limits of a tier.
 #[derive(Clone, Copy, Debug)]
@@ -113,7 +117,8 @@ impl Meter {
 pub(super) struct Lane {
     tier: Arc<dyn Tier>,
     limits: Limits,
-    /// The lane that records purges for this one, because an object store does not.
+    threads: Threads,
+    /// The lane whose purges also stop the sends of this one. A server of release 0.4.0 records them only there.
     cluster: Option<Arc<Lane>>,
     store: Store,
     fetches: Arc<Semaphore>,
@@ -136,7 +141,7 @@ impl Lane {
         store: Store,
         folder: &Path,
         stop: &CancellationToken,
-    ) -> Arc<Lane> {
+    ) -> std::io::Result<Arc<Lane>> {
         let meter = Meter::new(tier.kind());
         meter.up.set(1);
         let queue = match limits.mode {
@@ -149,6 +154,7 @@ impl Lane {
         };
         meter.queued.set(queue.waiting() as i64);
         let lane = Arc::new(Lane {
+            threads: Threads::new(&format!("tier-{}", tier.kind()), THREADS)?,
             tier,
             limits,
             cluster,
@@ -169,7 +175,7 @@ impl Lane {
             let lane = lane.clone();
             spawn_until(stop, async move { _ = tokio::join!(lane.sweep_all(), lane.repair_log()) });
         }
-        lane
+        Ok(lane)
     }
 
     pub(super) fn kind(&self) -> &'static str {
@@ -199,17 +205,17 @@ impl Lane {
     }
 
     /// Copies a blob into the local store.
-    pub(super) async fn fetch(&self, cache: &Cache, id: Id<'_>, progress: &watch::Sender<Progress>) -> Fetched {
-        let Some(_permit) = self.admit(id, &self.fetches).await else {
+    pub(super) async fn fetch(&self, cache: &Cache, id: Id<'_>, fetch: &Fetch) -> Fetched {
+        let Some(Some(_permit)) = fetch.purged.run_until_cancelled(self.admit(id, &self.fetches)).await else {
             return Fetched::Missing;
         };
         let begin = MonoTime::now();
         let mut len = 0;
-        let outcome = match self.with_timeout(0, self.tier.get(id)).await {
+        let outcome = match fetch.unless_purged(self.with_timeout(0, self.tier.get(id))).await {
             Ok(Some(found)) => {
-                progress.send_replace(Progress::Receiving);
+                fetch.progress.send_replace(Progress::Receiving);
                 len = found.head.len;
-                self.receive(cache, id, found).await.map(Some)
+                self.receive(cache, id, found, fetch).await.map(Some)
             }
             Ok(None) => Ok(None),
             Err(error) => Err(error),
@@ -267,7 +273,7 @@ impl Lane {
     }
 
     /// Streams a body into the store, which verifies it.
-    async fn receive(&self, cache: &Cache, id: Id<'_>, found: Found) -> Result<(), Error> {
+    async fn receive(&self, cache: &Cache, id: Id<'_>, found: Found, fetch: &Fetch) -> Result<(), Error> {
         let Found { head, mut body, is_old } = found;
         if head.len > cache.blob_max() {
             return Err(Error::TooLarge);
@@ -278,7 +284,7 @@ impl Lane {
         };
         let mut incoming = cache.copy(id, head.len, head.check, coding).map_err(Error::Local)?;
         let mut received = 0;
-        while let Some(bytes) = self.with_timeout(0, async { body.next().await.transpose() }).await? {
+        while let Some(bytes) = fetch.unless_purged(self.with_timeout(0, body.try_next())).await? {
             received += bytes.len() as u64;
             self.meter.bytes_in.inc_by(bytes.len() as u64);
             if received > head.stored {
@@ -311,11 +317,13 @@ impl Lane {
         found
     }
 
-    /// Runs a request for at most one timeout and `extra` further ones.
+    /// Runs a request on the tier's threads, for at most one timeout and `extra` further ones.
     async fn with_timeout<T>(&self, extra: u64, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let timeouts = u32::try_from(1 + extra).unwrap_or(u32::MAX);
         let limit = self.limits.timeout.saturating_mul(timeouts);
-        tokio::time::timeout(limit, request).await.unwrap_or(Err(Error::Slow))
+        tokio::time::timeout(limit, self.threads.run(request))
+            .await
+            .unwrap_or(Err(Error::Slow))
     }
 
     fn allows_request(&self) -> bool {
@@ -435,12 +443,20 @@ mod tests {
             Ok(())
         }
 
-        async fn remove(&self, _id: Id<'_>) -> Result<(), Error> {
+        async fn record_purge(&self, _what: Purge<'_>) -> Result<(), Error> {
             Ok(())
         }
 
-        async fn remove_instance(&self, _instance: &str) -> Result<(), Error> {
-            Ok(())
+        async fn purged_ms(&self, _id: Id<'_>) -> Result<Option<u64>, Error> {
+            Ok(None)
+        }
+
+        async fn remove(&self, _id: Id<'_>) -> Result<bool, Error> {
+            Ok(true)
+        }
+
+        async fn remove_instance(&self, _instance: &str) -> Result<bool, Error> {
+            Ok(true)
         }
     }
 
@@ -455,7 +471,7 @@ mod tests {
             timeout: Duration::from_secs(10),
             ttl: Ttl::default(),
         };
-        let lane = Lane::start(Arc::new(Slow), limits, None, store, dir.path(), &CancellationToken::new());
+        let lane = Lane::start(Arc::new(Slow), limits, None, store, dir.path(), &CancellationToken::new()).expect("starts");
         let id = Id {
             key: Key([7; 32]),
             content: Content::Sha256,

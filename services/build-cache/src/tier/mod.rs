@@ -9,9 +9,8 @@
 //! - No response completes before the blob has matched its digest, or its checksum for a named entry. Normally the blob is stored
 //!   locally first. If that is impossible, it is relayed ([`Tiers::relay`]).
 //! - An outage of a tier drops no queued blob.
-//! - A purge succeeds only if every writable tier has confirmed it. A cluster also records it, and then rejects the blobs that
-//!   any server stored earlier ([`Terms`]). A send to the object store checks that record too, while the cluster is up. The other
-//!   servers of that cluster remove their own copies (`purge_log`).
+//! - A purge succeeds only if every tier has confirmed it. No tier then returns a blob that any server received earlier, however
+//!   late its send arrives (`purge`). The other servers of a cluster remove their own copies (`purge_log`).
 //! - A write-once entry never replaces the tier's value, however long it was queued.
 //! - Every queue and every wait is bounded.
 //! - Named entries are separate for each instance.
@@ -19,6 +18,7 @@
 mod ferrite;
 mod lane;
 mod object;
+mod purge;
 mod purge_log;
 mod queue;
 mod reads;
@@ -35,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 pub use ferrite::{Ferrite, read_record};
 pub use lane::{Limits, Relay, TierStats};
 pub use object::Objects;
+pub use purge::{Purge, Purged, TierPurged};
 
 use crate::config::{Config, TierMode};
 use lane::{Lane, spawn_until};
@@ -44,8 +45,6 @@ use reads::Flights;
 /// How long a request for a named entry waits for the tiers to answer. sccache reads and writes one while it starts, and fails
 /// the build if that takes 10 s.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
-/// A transfer gets one extra timeout for each multiple of this size.
-const BYTES_PER_TIMEOUT: u64 = 8 << 20;
 
 /// Identifies a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,23 +79,6 @@ impl OwnedId {
             key: self.key,
             content: self.content,
             instance: &self.instance,
-        }
-    }
-}
-
-/// What a purge removes.
-#[derive(Clone, Copy, Debug)]
-pub enum Purge<'a> {
-    Blob(Id<'a>),
-    /// All named entries of an instance. Its content stays in the tiers, because instances share it.
-    Instance(&'a str),
-}
-
-impl Purge<'_> {
-    fn covers(self, id: Id<'_>) -> bool {
-        match self {
-            Purge::Blob(purged) => purged.key == id.key,
-            Purge::Instance(instance) => id.content == Content::Named && id.instance == instance,
         }
     }
 }
@@ -222,31 +204,25 @@ pub trait Tier: Send + Sync {
     fn kind(&self) -> &'static str;
     /// Returns a readable address without secrets.
     fn location(&self) -> String;
-    /// Returns the blob, if it exists.
+    /// Returns the blob, if it exists and was sent after its latest purge.
     async fn get(&self, id: Id<'_>) -> Result<Option<Found>, Error>;
-    /// Returns the content length of each blob that exists and is not about to expire.
+    /// Returns the content length of each blob that [`Tier::get`] would return, unless it is about to expire.
     async fn has(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error>;
-    /// Stores a blob. After a failure, the caller either repeats the call or calls [`Tier::abandon`].
+    /// Stores a blob. It has no deadline, and fails when it stops making progress. After a failure, the caller either repeats the
+    /// call or calls [`Tier::abandon`].
     async fn put(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error>;
-    /// Returns how many timeouts, besides the first, [`Tier::put`] may take for a body of this size.
-    fn extra_timeouts(&self, bytes: u64) -> u64 {
-        bytes / BYTES_PER_TIMEOUT
-    }
     /// Removes what failed calls of [`Tier::put`] have left.
     async fn abandon(&self, _id: Id<'_>) -> Result<(), Error> {
         Ok(())
     }
-    /// Makes [`Tier::put`] reject the blobs that were received until now, on all servers. Call it before the removal.
-    async fn record_purge(&self, _what: Purge<'_>) -> Result<(), Error> {
-        Ok(())
-    }
+    /// Raises the recorded time of a purge to the present.
+    async fn record_purge(&self, what: Purge<'_>) -> Result<(), Error>;
     /// Returns the time of the latest recorded purge that covers a blob.
-    async fn purged_ms(&self, _id: Id<'_>) -> Result<Option<u64>, Error> {
-        Ok(None)
-    }
-    async fn remove(&self, id: Id<'_>) -> Result<(), Error>;
-    /// Removes all named entries of an instance.
-    async fn remove_instance(&self, instance: &str) -> Result<(), Error>;
+    async fn purged_ms(&self, id: Id<'_>) -> Result<Option<u64>, Error>;
+    /// Removes a blob, and returns true if it existed.
+    async fn remove(&self, id: Id<'_>) -> Result<bool, Error>;
+    /// Removes all named entries of an instance, and returns true if there were any.
+    async fn remove_instance(&self, instance: &str) -> Result<bool, Error>;
     /// Removes the uploads that crashed servers abandoned, and returns their number.
     async fn sweep(&self) -> Result<u64, Error> {
         Ok(0)
@@ -261,6 +237,7 @@ pub struct Head {
     pub len: u64,
     pub stored: u64,
     pub check: u64,
+    /// When the send began. It read the recorded purges after that.
     pub written: u64,
 }
 
@@ -367,14 +344,14 @@ impl Tiers {
             tiers.push((tier, config.upstream.limits()));
         }
         if let Some(log) = &purge_log {
-            // This precedes the senders, because an object store would accept a purged blob from the restored queue.
+            // This precedes the senders, because release 0.4.0 recorded no purges in an object store.
             let _retried_later = tokio::time::timeout(ANSWER_MAX, log.catch_up(&Tiers::default())).await;
         }
         let mut lanes: Vec<Arc<Lane>> = Vec::new();
         for (tier, limits) in tiers {
             // Only a cluster precedes another tier.
             let cluster = lanes.first().cloned();
-            lanes.push(Lane::start(tier, limits, cluster, store.clone(), &folder, stop));
+            lanes.push(Lane::start(tier, limits, cluster, store.clone(), &folder, stop)?);
         }
         let tiers = Arc::new(Tiers {
             lanes,
@@ -406,31 +383,6 @@ impl Tiers {
         }
     }
 
-    /// Purges every writable tier, even if one of them fails. Remove the local blobs before the call, so that they are not sent,
-    /// and after it, because a concurrent read may have fetched them again.
-    pub async fn purge(&self, what: Purge<'_>) -> Result<(), crate::error::Error> {
-        let mut outcome = Ok(());
-        // This record stops other servers' sends to the object store. The cluster's own purge repeats it, to cover the copies
-        // that reads take from that store meanwhile.
-        if let [cluster, _objects] = &self.lanes[..]
-            && let Err(error) = cluster.record_purge(what).await
-        {
-            outcome = Err(purge_failed(cluster.kind(), &error));
-        }
-        // The farthest tier goes first, because a read copies its blobs to the nearer ones.
-        for lane in self.lanes.iter().rev() {
-            if let Err(error) = lane.purge(what).await {
-                outcome = Err(purge_failed(lane.kind(), &error));
-            }
-        }
-        outcome?;
-        if let Some(log) = &self.purge_log {
-            log.append(what).await.map_err(|error| purge_failed("ferrite", &error))?;
-        }
-        self.wait_for_fetches(what).await;
-        Ok(())
-    }
-
     /// Waits up to `wait` for the queues to empty. Returns the number of blobs left.
     pub async fn drain(&self, wait: Duration) -> usize {
         let all = async {
@@ -448,10 +400,9 @@ impl Tiers {
     }
 }
 
-/// Logs why a tier did not confirm a purge, and returns the error for the client.
-fn purge_failed(tier: &'static str, error: &Error) -> crate::error::Error {
-    tracing::warn!(tier, error = %base::log::chain(error), "failed to purge a tier");
-    crate::error::Error::Purge { tier }
+/// Returns a name for an instance that is valid in any key or path.
+fn instance_hash(instance: &str) -> String {
+    Key::sha256(instance.as_bytes()).to_string()[..16].to_owned()
 }
 
 #[cfg(test)]

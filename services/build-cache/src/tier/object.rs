@@ -1,27 +1,33 @@
 //! An object store as a tier: S3, Google Cloud Storage, Azure, an HTTP server that accepts PUT, or a directory.
 //!
 //! An object is a [`Head`] followed by the body. Its path is `PREFIX/cas/ab/<hex>`, `PREFIX/cas-blake3/ab/<hex>` or
-//! `PREFIX/named/<hash of the instance>/ab/<hex>`, as documented in `docs/services/build-cache/README.md`.
+//! `PREFIX/named/<hash of the instance>/ab/<hex>`. The time of a purge is in `PREFIX/purged/key/<hex>` or
+//! `PREFIX/purged/instance/<hash of the instance>`.
 
-use std::sync::Arc;
+mod progress;
+
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use ::http::{HeaderMap, HeaderValue, header};
 use anyhow::Context as _;
+use base::WallTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use blob_store::{Content, Key};
+use blob_store::Content;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme, PutMode,
-    PutPayload, RetryConfig,
+    ClientOptions, GetOptions, GetRange, GetResult, MultipartUpload, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme,
+    PutMode, PutPayload, RetryConfig, UpdateVersion,
 };
 use tokio::runtime::Handle;
 use url::{Position, Url};
 
-use super::{Body, Error, Found, Head, Id, Terms, Tier, Ttl};
+use self::progress::Patience;
+use super::purge::{begin_send, purge_record, purge_time};
+use super::{Body, Error, Found, Head, Id, Purge, Terms, Tier, Ttl, instance_hash};
 use crate::config::UpstreamConfig;
 use crate::name::percent_decode;
 
@@ -35,6 +41,8 @@ const CHECK_FIRST_MIN: u64 = 1 << 20;
 const LOOKUPS: usize = 32;
 /// Retries by the store's client, for transient errors.
 const RETRIES: usize = 1;
+/// Attempts to record a purge while other servers record the same one.
+const RECORD_ATTEMPTS_MAX: usize = 8;
 
 /// An object store.
 pub struct Objects {
@@ -42,6 +50,9 @@ pub struct Objects {
     prefix: Path,
     location: String,
     ttl: Ttl,
+    patience: Patience,
+    /// Completed once the bucket has denied a read.
+    denial_logged: Once,
 }
 
 impl Objects {
@@ -59,6 +70,8 @@ impl Objects {
             prefix,
             location: location.to_string(),
             ttl: Ttl(config.ttl.0),
+            patience: Patience(config.timeout.0),
+            denial_logged: Once::new(),
         })
     }
 
@@ -67,11 +80,7 @@ impl Objects {
         match content {
             Content::Sha256 => prefix.clone().join("cas"),
             Content::Blake3 => prefix.clone().join("cas-blake3"),
-            Content::Named => {
-                // Hash the instance, so that any name is a valid path segment.
-                let hash = Key::sha256(instance.as_bytes()).to_string();
-                prefix.clone().join("named").join(&hash[..16])
-            }
+            Content::Named => prefix.clone().join("named").join(instance_hash(instance)),
         }
     }
 
@@ -80,30 +89,78 @@ impl Objects {
         self.folder(id.content, id.instance).join(&hex[..2]).join(hex)
     }
 
-    async fn head(&self, path: Path) -> Result<Option<Head>, Error> {
-        let options = GetOptions {
-            range: Some(GetRange::Bounded(0..Head::LEN as u64)),
-            ..GetOptions::default()
-        };
-        match self.store.get_opts(&path, options).await {
-            Ok(found) => Head::decode(&found.bytes().await?).map(Some),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(error.into()),
+    fn purge_path(&self, what: Purge<'_>) -> Path {
+        let folder = self.prefix.clone().join("purged");
+        match what {
+            Purge::Blob(id) => folder.join("key").join(id.key.to_string()),
+            Purge::Instance(instance) => folder.join("instance").join(instance_hash(instance)),
         }
     }
 
-    /// Writes an object that was absent a moment ago. A store with conditional writes also rejects it if it exists by now.
-    async fn create(&self, path: &Path, payload: PutPayload) -> Result<(), Error> {
-        let created = match self.store.put_opts(path, payload.clone(), PutMode::Create.into()).await {
-            Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
-                self.store.put(path, payload).await
-            }
-            created => created,
+    /// Starts reading an object, if it exists.
+    async fn open(&self, path: &Path, range: Option<GetRange>) -> Result<Option<GetResult>, Error> {
+        let options = GetOptions {
+            range,
+            ..GetOptions::default()
         };
-        match created {
-            Ok(_) => Ok(()),
-            Err(object_store::Error::AlreadyExists { .. }) => Err(Error::Exists),
-            Err(error) => Err(error.into()),
+        match self.patience.request(self.store.get_opts(path, options)).await {
+            Ok(found) => Ok(Some(found)),
+            Err(Error::Object(object_store::Error::NotFound { .. })) => Ok(None),
+            // S3 says this of a missing key to a caller that may not list the bucket. Wrong credentials have other codes.
+            Err(Error::Object(object_store::Error::PermissionDenied { source, .. }))
+                if source.to_string().contains("<Code>AccessDenied<") =>
+            {
+                self.denial_logged.call_once(|| {
+                    tracing::warn!("the bucket denied a read, which counts as a miss; allow s3:GetObject and s3:ListBucket");
+                });
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn head(&self, path: &Path) -> Result<Option<Head>, Error> {
+        match self.open(path, Some(GetRange::Bounded(0..Head::LEN as u64))).await? {
+            Some(found) => Head::decode(&self.patience.request(found.bytes()).await?).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the content length of a blob that is neither purged nor about to expire.
+    async fn usable_len(&self, id: Id<'_>) -> Result<Option<u64>, Error> {
+        match self.head(&self.path(id)).await?.filter(|head| self.ttl.has_time_left(head)) {
+            Some(head) => Ok(head.is_after(self.purged_ms(id).await?).then_some(head.len)),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the recorded time of a purge, and the condition for replacing just that record.
+    async fn read_purge(&self, what: Purge<'_>) -> Result<(Option<u64>, PutMode), Error> {
+        let Some(found) = self.open(&self.purge_path(what), None).await? else {
+            return Ok((None, PutMode::Create));
+        };
+        let mode = match (found.meta.e_tag.clone(), found.meta.version.clone()) {
+            (None, None) => PutMode::Overwrite,
+            (e_tag, version) => PutMode::Update(UpdateVersion { e_tag, version }),
+        };
+        if found.meta.size != size_of::<u64>() as u64 {
+            return Ok((None, mode));
+        }
+        Ok((purge_time(&self.patience.request(found.bytes()).await?), mode))
+    }
+
+    /// Writes an object. A store with conditional writes fails with [`Error::Exists`] unless `mode` holds.
+    async fn write(&self, path: &Path, payload: PutPayload, mode: PutMode) -> Result<(), Error> {
+        use object_store::Error::{AlreadyExists, NotImplemented, NotSupported, Precondition};
+        let put = |payload: PutPayload| async move {
+            match self.store.put_opts(path, payload.clone(), mode.into()).await {
+                Err(NotImplemented { .. } | NotSupported { .. }) => self.store.put(path, payload).await,
+                written => written,
+            }
+        };
+        match self.patience.upload(payload, put).await {
+            Err(Error::Object(AlreadyExists { .. } | Precondition { .. })) => Err(Error::Exists),
+            written => written.map(drop),
         }
     }
 }
@@ -119,11 +176,8 @@ impl Tier for Objects {
     }
 
     async fn get(&self, id: Id<'_>) -> Result<Option<Found>, Error> {
-        let found = match self.store.get(&self.path(id)).await {
-            Ok(found) => found,
-            Err(object_store::Error::NotFound { .. }) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
+        let (found, purged_ms) = futures::future::try_join(self.open(&self.path(id), None), self.purged_ms(id)).await?;
+        let Some(found) = found else { return Ok(None) };
         let mut stream = found.into_stream();
         let mut start = Vec::new();
         while start.len() < Head::LEN {
@@ -131,6 +185,9 @@ impl Tier for Objects {
             start.extend_from_slice(&bytes);
         }
         let head = Head::decode(&start)?;
+        if !head.is_after(purged_ms) {
+            return Ok(None);
+        }
         let rest = Bytes::from(start).slice(Head::LEN..);
         let body = futures::stream::iter([Ok(rest)]).chain(stream.map_err(Error::from));
         Ok(Some(Found {
@@ -141,72 +198,98 @@ impl Tier for Objects {
     }
 
     async fn has(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
-        let paths: Vec<Path> = ids.iter().map(|id| self.path(*id)).collect();
-        let lookups = futures::stream::iter(paths).map(|path| self.head(path));
-        let heads: Vec<Option<Head>> = lookups.buffered(LOOKUPS).try_collect().await?;
-        let len_of = |head: Option<Head>| head.filter(|head| self.ttl.has_time_left(head)).map(|head| head.len);
-        Ok(heads.into_iter().map(len_of).collect())
+        let lookups: Vec<_> = ids.iter().map(|id| self.usable_len(*id)).collect();
+        futures::stream::iter(lookups).buffered(LOOKUPS).try_collect().await
     }
 
-    async fn put(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error> {
+    async fn put(&self, id: Id<'_>, terms: Terms, mut head: Head, body: Body) -> Result<(), Error> {
         let path = self.path(id);
-        let keeps_existing = terms.keeps_existing(id);
-        if keeps_existing && let Some(existing) = self.head(path.clone()).await? {
-            return if existing.has_content_of(&head) {
-                Ok(())
-            } else {
-                Err(Error::Exists)
-            };
-        }
-        if id.content != Content::Named && head.stored > CHECK_FIRST_MIN {
-            let existing = self.head(path.clone()).await?;
-            if existing.is_some_and(|existing| existing.len == head.len && !self.ttl.is_old(&existing)) {
-                return Ok(());
-            }
+        let purged_ms = begin_send(self, id, terms, &mut head).await?;
+        let (keeps_existing, is_cancelled) = (terms.keeps_existing(id), terms.is_cancelled_by(purged_ms));
+        let is_content = id.content != Content::Named;
+        let checks_first = keeps_existing || (is_content && (is_cancelled || head.stored > CHECK_FIRST_MIN));
+        let stored = if checks_first { self.head(&path).await? } else { None };
+        match stored.filter(|stored| stored.is_after(purged_ms)) {
+            Some(existing) if keeps_existing => return existing.has_content_of(&head).then_some(()).ok_or(Error::Exists),
+            Some(existing) if existing.len == head.len && !self.ttl.is_old(&existing) => return Ok(()),
+            None if is_cancelled => return Err(Error::Purged),
+            // Content that is present despite a purge was uploaded again, and may be renewed.
+            Some(_) | None => {}
         }
         let start = Ok(Bytes::copy_from_slice(&head.encode()));
         let body = futures::stream::iter([start]).chain(body).boxed();
         if head.stored > PART as u64 {
-            return match self.store.put_multipart(&path).await {
-                Ok(upload) => send_in_parts(upload, body).await,
+            return match self.patience.request(self.store.put_multipart(&path)).await {
+                Ok(upload) => send_in_parts(upload, body, self.patience).await,
                 // Plain HTTP servers do not support multipart uploads.
-                Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
+                Err(Error::Object(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. })) => {
                     Err(Error::TooLarge)
                 }
-                Err(error) => Err(error.into()),
+                Err(error) => Err(error),
             };
         }
         let parts: Vec<Bytes> = body.try_collect().await?;
-        let payload: PutPayload = parts.into_iter().collect();
-        if keeps_existing {
-            return self.create(&path, payload).await;
-        }
-        self.store.put(&path, payload).await?;
-        Ok(())
+        let mode = if keeps_existing && stored.is_none() {
+            PutMode::Create
+        } else {
+            PutMode::Overwrite
+        };
+        self.write(&path, parts.into_iter().collect(), mode).await
     }
 
-    async fn remove(&self, id: Id<'_>) -> Result<(), Error> {
-        match self.store.delete(&self.path(id)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+    async fn record_purge(&self, what: Purge<'_>) -> Result<(), Error> {
+        let now_ms = WallTime::now().0;
+        for _ in 0..RECORD_ATTEMPTS_MAX {
+            // Without the condition, a write that arrives late would lower the time.
+            let (recorded_ms, mode) = self.read_purge(what).await?;
+            if recorded_ms >= Some(now_ms) {
+                return Ok(());
+            }
+            match self.write(&self.purge_path(what), purge_record(now_ms).into(), mode).await {
+                Err(Error::Exists) => {}
+                written => return written,
+            }
+        }
+        Err(Error::Exists)
+    }
+
+    async fn purged_ms(&self, id: Id<'_>) -> Result<Option<u64>, Error> {
+        let reads: Vec<_> = Purge::covering(id).map(|what| self.read_purge(what)).collect();
+        Ok(futures::future::try_join_all(reads)
+            .await?
+            .into_iter()
+            .filter_map(|(time_ms, _)| time_ms)
+            .max())
+    }
+
+    async fn remove(&self, id: Id<'_>) -> Result<bool, Error> {
+        let path = self.path(id);
+        // S3 confirms the deletion of a missing object too. An unreadable header must not prevent the deletion.
+        let is_missing = matches!(self.head(&path).await, Ok(None));
+        match self.store.delete(&path).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(!is_missing),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn remove_instance(&self, instance: &str) -> Result<(), Error> {
+    async fn remove_instance(&self, instance: &str) -> Result<bool, Error> {
         let folder = self.folder(Content::Named, instance);
         let paths = self.store.list(Some(&folder)).map_ok(|object| object.location).boxed();
-        self.store.delete_stream(paths).try_for_each(|_| async { Ok(()) }).await?;
-        Ok(())
+        let (mut deletions, mut found) = (self.store.delete_stream(paths), false);
+        while self.patience.bulk_request(deletions.try_next()).await?.is_some() {
+            found = true;
+        }
+        Ok(found)
     }
 }
 
-async fn send_in_parts(upload: Box<dyn MultipartUpload>, body: Body) -> Result<(), Error> {
-    let mut upload = AbortOnDrop(Some(upload));
+async fn send_in_parts(upload: Box<dyn MultipartUpload>, body: Body, patience: Patience) -> Result<(), Error> {
+    let mut upload = AbortOnDrop(Some(upload), Handle::current());
     let mut parts = std::pin::pin!(parts(body));
     while let Some(part) = parts.try_next().await? {
-        upload.get().put_part(part).await?;
+        patience.upload(part, |part| upload.get().put_part(part)).await?;
     }
-    upload.get().complete().await?;
+    patience.bulk_request(upload.get().complete()).await?;
     upload.0 = None;
     Ok(())
 }
@@ -229,7 +312,7 @@ fn parts(body: Body) -> impl Stream<Item = Result<PutPayload, Error>> + Send {
 }
 
 /// Aborts an incomplete multipart upload when it is dropped after an error or a timeout. Otherwise its parts would be billed.
-struct AbortOnDrop(Option<Box<dyn MultipartUpload>>);
+struct AbortOnDrop(Option<Box<dyn MultipartUpload>>, Handle);
 
 impl AbortOnDrop {
     fn get(&mut self) -> &mut dyn MultipartUpload {
@@ -239,8 +322,9 @@ impl AbortOnDrop {
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
-        if let (Some(mut upload), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
-            runtime.spawn(async move { tokio::time::timeout(ABORT_MAX, upload.abort()).await });
+        if let Some(mut upload) = self.0.take() {
+            self.1
+                .spawn(async move { tokio::time::timeout(ABORT_MAX, upload.abort()).await });
         }
     }
 }
@@ -252,7 +336,7 @@ fn open(scheme: ObjectStoreScheme, url: &Url, config: &UpstreamConfig) -> anyhow
         retry_timeout: config.timeout.0,
         ..RetryConfig::default()
     };
-    // The lane applies its own transfer timeout, which grows with the size.
+    // A transfer may take any time while it makes progress.
     let mut client = ClientOptions::new()
         .with_timeout_disabled()
         .with_connect_timeout(config.timeout.0)
@@ -262,9 +346,15 @@ fn open(scheme: ObjectStoreScheme, url: &Url, config: &UpstreamConfig) -> anyhow
     }
     // The builders have the same methods but no common trait.
     macro_rules! cloud {
-        ($builder:expr) => {{
+        ($builder:expr, $prefix:expr) => {{
             install_tls_provider();
             let mut builder = $builder.with_retry(retry).with_client_options(client);
+            // That has replaced the client's options from the environment, such as `AWS_ALLOW_HTTP`.
+            for (name, value) in $prefix.into_iter().flat_map(chassis::config::variables) {
+                if let Ok(key) = name.parse() {
+                    builder = builder.with_config(key, value);
+                }
+            }
             for (name, value) in &config.options {
                 let key = name.to_ascii_lowercase().parse();
                 let key = key.map_err(|_| anyhow::anyhow!("unknown key {name:?} in upstream.options for {}", url.scheme()))?;
@@ -276,10 +366,12 @@ fn open(scheme: ObjectStoreScheme, url: &Url, config: &UpstreamConfig) -> anyhow
     let text = url.to_string();
     let host = &url[Position::BeforeHost..Position::BeforePath];
     Ok(match scheme {
-        ObjectStoreScheme::AmazonS3 => cloud!(aws::AmazonS3Builder::from_env().with_url(text)),
-        ObjectStoreScheme::GoogleCloudStorage => cloud!(gcp::GoogleCloudStorageBuilder::from_env().with_url(text)),
-        ObjectStoreScheme::MicrosoftAzure => cloud!(azure::MicrosoftAzureBuilder::from_env().with_url(text)),
-        ObjectStoreScheme::Http => cloud!(http::HttpBuilder::new().with_url(format!("{}://{host}", url.scheme()))),
+        ObjectStoreScheme::AmazonS3 => cloud!(aws::AmazonS3Builder::from_env().with_url(text), Some("AWS_")),
+        ObjectStoreScheme::GoogleCloudStorage => {
+            cloud!(gcp::GoogleCloudStorageBuilder::from_env().with_url(text), Some("GOOGLE_"))
+        }
+        ObjectStoreScheme::MicrosoftAzure => cloud!(azure::MicrosoftAzureBuilder::from_env().with_url(text), Some("AZURE_")),
+        ObjectStoreScheme::Http => cloud!(http::HttpBuilder::new().with_url(format!("{}://{host}", url.scheme())), None),
         ObjectStoreScheme::Local => Arc::new(local::LocalFileSystem::new()),
         ObjectStoreScheme::Memory => Arc::new(memory::InMemory::new()),
         other => anyhow::bail!("unsupported object store {other:?}"),
@@ -357,7 +449,8 @@ mod tests {
             let (events, mut receiver) = unbounded_channel();
             let piece = Bytes::from(vec![0; 3 * PART / 4]);
             let body = futures::stream::iter([Bytes::from_static(b"head"), piece.clone(), piece.clone(), piece]);
-            let sent = send_in_parts(Box::new(Upload { events, hangs }), body.map(Ok).boxed()).now_or_never();
+            let sent =
+                send_in_parts(Box::new(Upload { events, hangs }), body.map(Ok).boxed(), Patience(ABORT_MAX)).now_or_never();
             assert_eq!(sent.is_none(), hangs);
             let mut all = Vec::new();
             while let Some(event) = receiver.recv().await {

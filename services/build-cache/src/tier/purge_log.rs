@@ -111,16 +111,23 @@ impl PurgeLog {
         let settled = stamp(now_ms.saturating_sub(OVERLAP.as_millis() as u64));
         let from = self.position.lock().start(now_ms);
         let mut entries = self.cluster.purges_from(&from).await?;
+        let mut failure = None;
         while let Some(entry) = entries.try_next().await? {
             let is_new = !self.position.lock().applied.contains(&entry);
-            if is_new && let Some(what) = decode(&entry) {
-                tiers.wait_for_fetches(what).await;
-                cache::purge_store(&self.store, what).await.map_err(Error::Local)?;
+            let Some(what) = decode(&entry).filter(|_| is_new) else {
+                continue;
+            };
+            tiers.stop_fetches(what).await;
+            // On a full disk, a removal takes effect but is not durable. It is repeated, and must not hold up later ones.
+            if let Err(error) = cache::purge_store(&self.store, what).await {
+                failure = Some(Error::Local(error));
+            } else if failure.is_none() {
                 let mut position = self.position.lock();
                 position.advance(entry.as_str().min(settled.as_str()));
                 position.insert(entry);
             }
         }
+        failure.map_or(Ok(()), Err)?;
         self.position.lock().finish(&settled);
         Ok(())
     }

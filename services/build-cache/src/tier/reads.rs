@@ -11,8 +11,9 @@ use std::time::Duration;
 use blob_store::{Content, Key};
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
-use super::{ANSWER_MAX, Conflict, Fetched, Id, OwnedId, Purge, Relay, Terms, Tiers};
+use super::{ANSWER_MAX, Conflict, Error, Fetched, Id, OwnedId, Purge, Relay, Terms, Tiers};
 use crate::cache::Cache;
 
 /// The maximum number of running or waiting fetches over all tiers. Further fetches are misses.
@@ -29,7 +30,21 @@ pub(super) enum Progress {
     Done(Fetched),
 }
 
-pub(super) type Flights = BTreeMap<Key, (OwnedId, watch::Receiver<Progress>)>;
+/// A fetch in flight.
+pub(super) struct Fetch {
+    id: OwnedId,
+    pub progress: watch::Sender<Progress>,
+    pub purged: CancellationToken,
+}
+
+pub(super) type Flights = BTreeMap<Key, Arc<Fetch>>;
+
+impl Fetch {
+    /// Waits for a tier, until a purge stops the fetch.
+    pub async fn unless_purged<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        self.purged.run_until_cancelled(request).await.unwrap_or(Err(Error::Purged))
+    }
+}
 
 impl Tiers {
     /// Copies a blob from the first tier that has it.
@@ -66,44 +81,47 @@ impl Tiers {
         found
     }
 
-    /// Waits for the fetches in flight that could still store what was purged.
-    pub(super) async fn wait_for_fetches(&self, what: Purge<'_>) {
-        let covered: Vec<watch::Receiver<Progress>> = {
-            let flights = self.flights.lock();
-            let covered = flights.values().filter(|(id, _)| what.covers(id.as_id()));
-            covered.map(|(_, flight)| flight.clone()).collect()
-        };
-        for flight in covered {
-            outcome(flight).await;
+    /// Stops the fetches in flight that could still store what was purged, and waits until they have ended.
+    pub(super) async fn stop_fetches(&self, what: Purge<'_>) {
+        let is_covered = |fetch: &&Arc<Fetch>| what.covers(fetch.id.as_id());
+        let covered: Vec<Arc<Fetch>> = self.flights.lock().values().filter(is_covered).cloned().collect();
+        covered.iter().for_each(|fetch| fetch.purged.cancel());
+        for fetch in covered {
+            outcome(fetch.progress.subscribe()).await;
         }
     }
 
     /// Returns the fetch in flight for a blob, or starts one. Returns `None` if there is no tier, or too many fetches.
     fn join_fetch(self: &Arc<Self>, cache: &Cache, id: Id<'_>) -> Option<watch::Receiver<Progress>> {
         let mut flights = self.flights.lock();
-        if let Some((_, flight)) = flights.get(&id.key) {
-            return Some(flight.clone());
+        if let Some(fetch) = flights.get(&id.key) {
+            return Some(fetch.progress.subscribe());
         }
         if self.lanes.is_empty() || flights.len() >= FLIGHTS_MAX {
             return None;
         }
         let (progress, flight) = watch::channel(Progress::Asking);
-        flights.insert(id.key, (id.to_owned(), flight.clone()));
+        let fetch = Arc::new(Fetch {
+            id: id.to_owned(),
+            progress,
+            purged: CancellationToken::new(),
+        });
+        flights.insert(id.key, fetch.clone());
         // Use a separate task, because the first caller may disconnect while others wait.
-        let (tiers, cache, id) = (self.clone(), cache.clone(), id.to_owned());
+        let (tiers, cache) = (self.clone(), cache.clone());
         tokio::spawn(async move {
-            let fetched = tiers.fetch_once(&cache, id.as_id(), &progress).await;
-            tiers.flights.lock().remove(&id.key);
-            progress.send_replace(Progress::Done(fetched));
+            let fetched = tiers.fetch_once(&cache, fetch.id.as_id(), &fetch).await;
+            tiers.flights.lock().remove(&fetch.id.key);
+            fetch.progress.send_replace(Progress::Done(fetched));
         });
         Some(flight)
     }
 
-    async fn fetch_once(&self, cache: &Cache, id: Id<'_>, progress: &watch::Sender<Progress>) -> Fetched {
+    async fn fetch_once(&self, cache: &Cache, id: Id<'_>, fetch: &Fetch) -> Fetched {
         // The copy counts as received now, so that a purge during the fetch keeps it out of the nearer tiers.
         let terms = Terms::now(Conflict::Keep);
         for (at, lane) in self.lanes.iter().enumerate() {
-            let fetched = lane.fetch(cache, id, progress).await;
+            let fetched = lane.fetch(cache, id, fetch).await;
             if fetched == Fetched::Stored {
                 self.lanes[..at].iter().for_each(|nearer| nearer.queue(id, terms));
             }

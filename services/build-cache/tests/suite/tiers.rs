@@ -1,7 +1,10 @@
 //! Several server processes share one tier. Each serves what the others store, and a missing, slow or corrupt tier only costs
 //! hits.
 
+mod bucket;
+mod model;
 mod removal;
+mod s3;
 mod slow;
 
 use std::net::TcpListener;

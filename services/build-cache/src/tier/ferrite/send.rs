@@ -4,7 +4,7 @@
 //! before it writes others. A slow cluster therefore gets the blob eventually, and holds one partial copy of it at most.
 //!
 //! A purge writes its time and then deletes. A send reads that time before and after it writes the record. Either the purge
-//! deletes the record, or the send sees the purge and deletes the record itself.
+//! deletes the record, or the send sees the purge and deletes the record itself. If it fails to, reads ignore the record.
 
 use base::WallTime;
 use blob_store::Content;
@@ -15,6 +15,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::{CHUNK, CHUNKED, Ferrite, INLINE, decode, references, sweep};
+use crate::tier::purge::begin_send;
 use crate::tier::{Body, Error, Head, Id, Terms, Tier as _};
 
 /// Bodies up to this size are stored in the record. Larger ones would slow down every lookup.
@@ -120,17 +121,20 @@ impl Ferrite {
         Attempt { tier: self, id, upload }
     }
 
-    pub(super) async fn send(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error> {
+    pub(super) async fn send(&self, id: Id<'_>, terms: Terms, mut head: Head, body: Body) -> Result<(), Error> {
         if head.stored > self.blob_max {
             return Err(Error::TooLarge);
         }
         let mut attempt = self.attempt(id);
-        let (current, purged_ms) = futures::future::try_join(self.record(id), self.purged_ms(id)).await?;
+        let purged_ms = begin_send(self, id, terms, &mut head).await?;
+        let current = self.record(id).await?;
         let existing = current.as_ref().and_then(|record| decode(record).ok()).map(|(head, _)| head);
+        let is_purged = existing.is_some_and(|existing| !existing.is_after(purged_ms));
+        let existing = existing.filter(|_| !is_purged);
         let same = existing.filter(|existing| existing.has_content_of(&head));
         // Content that is present despite a purge was uploaded again, and may be renewed.
-        if purged_ms >= Some(terms.received_ms) && (id.content == Content::Named || same.is_none()) {
-            if same.is_some() {
+        if terms.is_cancelled_by(purged_ms) && (id.content == Content::Named || same.is_none()) {
+            if is_purged {
                 // An earlier attempt may have written it, and then failed to read the purge.
                 self.remove(id).await?;
             }
@@ -220,7 +224,7 @@ impl Ferrite {
         Ok(false)
     }
 
-    async fn swap(&self, key: Bytes, expected: Option<Bytes>, record: Bytes) -> Result<Swap, Error> {
+    pub(super) async fn swap(&self, key: Bytes, expected: Option<Bytes>, record: Bytes) -> Result<Swap, Error> {
         let client = self.client().await?;
         Ok(if self.ttl.0.is_zero() {
             client.compare_and_swap(key, expected, Some(record)).await?

@@ -12,20 +12,29 @@ const INSTANCE_TIMEOUTS: u64 = 512;
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
 impl Lane {
-    /// Records a purge in the tier, and removes what it covers. After an error, the purge must be repeated.
-    pub(in crate::tier) async fn purge(&self, what: Purge<'_>) -> Result<(), Error> {
-        let recorded = self.record_purge(what).await;
-        // A full cluster rejects the record but allows the removal, which frees space for the repetition.
-        let removed = self.remove(what).await;
-        recorded.and(removed).inspect_err(|_| self.meter.failed.inc())
+    pub(in crate::tier) fn is_writable(&self) -> bool {
+        self.limits.mode != TierMode::Read
     }
 
-    /// Records a purge in the tier, if that is writable.
-    pub(in crate::tier) async fn record_purge(&self, what: Purge<'_>) -> Result<(), Error> {
-        if self.limits.mode == TierMode::Read {
-            return Ok(());
+    /// Records a purge in a writable tier, and removes what it covers. Returns true if there was anything. After an error, the
+    /// purge must be repeated.
+    pub(in crate::tier) async fn purge(&self, what: Purge<'_>) -> Result<bool, Error> {
+        let record = || self.with_timeout(1, self.tier.record_purge(what));
+        let recorded = record().await;
+        // A full tier rejects the record but allows the removal, which frees space for the repetition.
+        let outcome = match recorded.and(self.remove(what).await) {
+            Ok(found) => record().await.map(|()| found),
+            failed => failed,
+        };
+        outcome.inspect_err(|_| self.meter.failed.inc())
+    }
+
+    /// Returns false if the tier is known to return nothing that a purge covers.
+    pub(in crate::tier) async fn may_have(&self, what: Purge<'_>) -> Result<bool, Error> {
+        match what {
+            Purge::Blob(id) => Ok(self.with_timeout(0, self.tier.get(id)).await?.is_some()),
+            Purge::Instance(_) => Ok(true),
         }
-        self.with_timeout(0, self.tier.record_purge(what)).await
     }
 
     /// Returns true if [`Lane::cluster`] has recorded a purge of a blob since it was received. It is false during an outage of
@@ -35,13 +44,13 @@ impl Lane {
             return false;
         };
         let read = cluster.with_timeout(0, cluster.tier.purged_ms(id)).await;
-        cluster.record_outcome(&cluster.breaker, "read purges", read).flatten() >= Some(terms.received_ms)
+        terms.is_cancelled_by(cluster.record_outcome(&cluster.breaker, "read purges", read).flatten())
     }
 
     /// Removes blobs from the queue and the tier. Fails if one of them is still being sent, because it could arrive later.
-    pub(super) async fn remove(&self, what: Purge<'_>) -> Result<(), Error> {
-        if self.limits.mode == TierMode::Read {
-            return Ok(());
+    pub(super) async fn remove(&self, what: Purge<'_>) -> Result<bool, Error> {
+        if !self.is_writable() {
+            return Ok(false);
         }
         let sending = {
             let mut queue = self.queue.lock();
@@ -65,6 +74,6 @@ impl Lane {
                     .await
             }
         };
-        removed.and(arrived)
+        removed.and_then(|found| arrived.map(|()| found))
     }
 }

@@ -11,8 +11,10 @@ use super::Lane;
 use crate::cache;
 use crate::config::TierMode;
 use crate::tier::queue::{Job, Sent};
-use crate::tier::{ANSWER_MAX, BYTES_PER_TIMEOUT, Body, Conflict, Error, Head, Id, Terms};
+use crate::tier::{ANSWER_MAX, Body, Conflict, Error, Head, Id, Terms};
 
+/// An upload that is written through waits once more for each multiple of this size.
+const BYTES_PER_WAIT: u64 = 8 << 20;
 /// How long a sender pauses after a failure, and how often it polls the open breaker.
 const SEND_PAUSE: Duration = Duration::from_millis(250);
 /// How often a failed write of the queue's log is retried.
@@ -40,7 +42,7 @@ impl Lane {
     /// Returns how long an upload waits for its blob to be written through.
     fn client_wait_max(&self, id: Id<'_>) -> Duration {
         let extra = match self.store.peek(&id.key) {
-            Presence::Present(len) => len / BYTES_PER_TIMEOUT,
+            Presence::Present(len) => len / BYTES_PER_WAIT,
             Presence::Absent | Presence::Suspect => 0,
         };
         ANSWER_MAX.saturating_mul(u32::try_from(1 + extra).unwrap_or(u32::MAX))
@@ -212,8 +214,9 @@ impl Lane {
         if self.is_purged(id, terms).await {
             return Err(Error::Purged);
         }
-        let put = self.tier.put(id, terms, head, body);
-        self.with_timeout(self.tier.extra_timeouts(head.stored), put).await?;
+        // A tier's own timeouts do not cover the wait for its threads.
+        self.with_timeout(0, async { Ok(()) }).await?;
+        self.threads.run(self.tier.put(id, terms, head, body)).await?;
         if self.is_purged(id, terms).await {
             self.with_timeout(0, self.tier.remove(id)).await?;
             return Err(Error::Purged);

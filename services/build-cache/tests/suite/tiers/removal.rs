@@ -89,3 +89,27 @@ fn an_nx_upload_during_an_outage_yields_to_the_first() {
     wait_until("the queue is empty", || tier_stat(&second, "queued") == 0);
     assert_eq!(second.call("GET", path, &[], b"").2, b"first");
 }
+
+#[test]
+fn the_purge_of_an_instance_holds_in_an_upstream_cache() {
+    let (_dir, central) = crate::common::fresh("");
+    let site = Site::new(|_| format!("[upstream]\nurl = \"{}/dav/shared\"\n", central.url()));
+    let office = site.server("office");
+    assert_eq!(office.status("PUT", "/ci/main/cache/00", b"bad"), 200);
+    wait_until("it is sent", || tier_stat(&office, "sent") == 1);
+    assert_eq!(office.status("DELETE", "/admin/instance/ci%2Fmain/", b""), 200);
+    assert_eq!(office.status("GET", "/ci/main/cache/00", b""), 404);
+}
+
+#[test]
+fn a_purge_fails_without_its_team_or_while_a_read_only_tier_has_the_entry() {
+    let mut site = Site::new(folder("write-back"));
+    let writer = site.server("writer");
+    site.tiers = site.tiers.replace("write-back", "read");
+    let reader = site.server("reader");
+    assert_eq!(writer.status("PUT", "/v8/artifacts/ab?slug=team", b"bad"), 202);
+    wait_until("it is sent", || tier_stat(&writer, "sent") == 1);
+    assert_eq!(writer.status("DELETE", "/admin/key/v8/artifacts/ab", b""), 400);
+    let statuses = [&reader, &writer, &reader].map(|server| server.status("DELETE", "/admin/key/v8/artifacts/ab?slug=team", b""));
+    assert_eq!(statuses, [409, 200, 200]);
+}

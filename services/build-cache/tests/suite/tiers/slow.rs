@@ -30,6 +30,25 @@ fn clients_do_not_wait_for_the_timeout_of_a_stalled_tier() {
     assert_eq!((tier_stat(server, "failed"), tier_stat(server, "queued")), (0, 1));
 }
 
+/// Opening a FIFO blocks like a call on a mount that hangs.
+#[test]
+fn a_directory_that_hangs_does_not_take_the_threads_of_the_store() {
+    let site = Site::new(|dir| super::folder("read")(dir) + "timeout = \"300ms\"\n[server]\nthreads = 1\nblocking-threads = 4\n");
+    let server = &site.server("a");
+    std::thread::scope(|scope| {
+        for number in 0..8 {
+            let hex = Key([number; 32]).to_string();
+            let folder = site.dir.path().join("tier/shared/cas").join(&hex[..2]);
+            std::fs::create_dir_all(&folder).expect("creates");
+            rustix::fs::mkfifoat(rustix::fs::CWD, folder.join(&hex), rustix::fs::Mode::RWXU).expect("creates");
+            scope.spawn(move || assert_eq!(server.status("GET", &format!("/cas/{hex}"), b""), 404));
+        }
+    });
+    assert!(tier_stat(server, "failed") >= 3);
+    let stored = crate::purge_model::http::call(&server.addr, "PUT", "/cache/00", &[7; 200_000]);
+    assert_eq!(stored.map(|(status, _)| status), Some(200));
+}
+
 fn id(number: u8) -> Id<'static> {
     Id {
         key: Key([number; 32]),
