@@ -6,27 +6,30 @@
 //! A purge is recorded as a timestamp, locally (`purges`) and in the cluster. It invalidates the results of all earlier downloads
 //! of that source. Revalidation does not make a download later, because an origin may answer 304 for a wrong image.
 //!
-//! A withdrawal works like a purge. Clients can request any number of missing sources, however, so it is only kept in memory
-//! until a result turns up that it invalidates.
+//! A purge covers all spellings of its source, because it is also recorded under the canonical one.
+//!
+//! A withdrawal works like a purge. Clients can request any number of missing sources, however, so it is only kept in memory unless
+//! the source is known to have results. They also choose the spelling, so it is recorded only under that.
 
+mod disk;
 mod memory;
 mod purges;
 mod shared;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
-use blob_store::{Content, Key, SpaceId, Store};
+use blob_store::Key;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio_util::task::TaskTracker;
 
 use crate::config::CacheConfig;
 use crate::format::Format;
-use crate::metrics;
 use crate::pipeline::Truncation;
 use crate::source::{Identities, Validators};
+use disk::Disk;
 use memory::Memory;
 use purges::Purges;
 pub use shared::Shared;
@@ -97,19 +100,21 @@ impl Tier {
 /// The tiered result cache.
 pub struct Cache {
     memory: Memory,
-    disk: Option<Disk>,
+    disk: Option<Arc<Disk>>,
     shared: Option<Shared>,
     purges: Purges,
     /// The times of recent withdrawals, by the hash of the source.
     withdrawals: Mutex<quick_cache::unsync::Cache<Key, u64>>,
+    /// The latest download among the results that were recently kept, by the hash of each name of their source.
+    downloads: Mutex<quick_cache::unsync::Cache<Key, u64>>,
     identities: Identities,
 }
 
-struct Disk {
-    store: Store,
-    space: SpaceId,
-    /// Disk writes in flight.
-    writes: TaskTracker,
+/// Where a purge has found results.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Purged {
+    pub on_server: bool,
+    pub in_cluster: bool,
 }
 
 /// The size of the length prefix. An encoded entry is the length of its head (little-endian), the head as JSON, and the image.
@@ -117,24 +122,14 @@ const LEN: usize = 4;
 const HEAD_MAX: usize = 64 << 10;
 /// The limit on withdrawals that are kept only in memory.
 const WITHDRAWALS_MAX: usize = 10_000;
+const DOWNLOADS_MAX: usize = 50_000;
+/// How long a purge or a shutdown waits for the disk.
+const SAVE_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Cache {
     /// Opens the configured tiers.
     pub fn open(config: &CacheConfig, identities: Identities, shared: Option<Shared>) -> anyhow::Result<Cache> {
-        let disk = if config.dir.as_os_str().is_empty() {
-            None
-        } else {
-            let mut options = blob_store::Config::new(config.dir.join("results"), config.disk_max.0);
-            // The memory tier already holds the frequently read results, and image formats are already compressed.
-            options.memory_max = 8 << 20;
-            let store = Store::open(options).context("open the cache on disk")?;
-            let space = store.space("results").context("open the cache on disk")?;
-            Some(Disk {
-                store,
-                space,
-                writes: TaskTracker::new(),
-            })
-        };
+        let disk = Disk::open(config).context("open the cache on disk")?;
         let purges = match &disk {
             Some(_) => Purges::open(&config.dir.join("purges")).context("open the list of purges")?,
             None => Purges::default(),
@@ -145,6 +140,7 @@ impl Cache {
             shared,
             purges,
             withdrawals: Mutex::new(quick_cache::unsync::Cache::new(WITHDRAWALS_MAX)),
+            downloads: Mutex::new(quick_cache::unsync::Cache::new(DOWNLOADS_MAX)),
             identities,
         })
     }
@@ -160,7 +156,8 @@ impl Cache {
             if self.is_valid(&entry, source).await {
                 return Some((entry, Tier::Memory));
             }
-        } else if let Some(entry) = self.on_disk(key).await
+        } else if let Some(disk) = &self.disk
+            && let Some(entry) = disk.get(key, &self.identities.names(source)).await.map(Arc::new)
             && self.is_valid(&entry, source).await
         {
             self.memory.put(key, entry.clone());
@@ -170,7 +167,7 @@ impl Cache {
         if !self.is_valid(&entry, source).await {
             return None;
         }
-        self.keep(key, &entry);
+        self.keep(key, source, &entry);
         Some((entry, Tier::Cluster))
     }
 
@@ -192,40 +189,50 @@ impl Cache {
     /// Returns true if a removal at `time_ms` invalidates `entry`, and then records it as a purge.
     async fn apply_removal(self: &Arc<Self>, entry: &Entry, source: &str, time_ms: u64) -> bool {
         let is_removed = entry.head.downloaded_ms() <= time_ms;
-        if is_removed && let Err(error) = self.purge_locally(source, time_ms).await {
+        if is_removed {
+            self.record_removal(source, time_ms).await;
+        }
+        is_removed
+    }
+
+    async fn record_removal(self: &Arc<Self>, source: &str, time_ms: u64) {
+        self.purges.purge(source, time_ms);
+        if let Err(error) = self.save_purges(disk::WAIT_MAX).await {
             tracing::warn!(
                 error = format!("{error:#}"),
                 "a restart may bring back the results of a removed source"
             );
         }
-        is_removed
     }
 
     fn withdrawn_ms(&self, source: &str) -> u64 {
-        let name = Key::named(&[source]);
-        self.withdrawals.lock().get(&name).copied().unwrap_or(0)
+        self.latest(source, |name| {
+            self.withdrawals.lock().get(&Key::named(&[name])).copied().unwrap_or(0)
+        })
     }
 
-    async fn on_disk(&self, key: Key) -> Option<Arc<Entry>> {
-        let disk = self.disk.as_ref()?;
-        if disk.store.peek(&key) == blob_store::Presence::Absent {
-            return None;
+    fn purged_ms(&self, source: &str) -> u64 {
+        self.latest(source, |name| self.purges.time(name))
+    }
+
+    /// Returns the latest `time` of any name of `source`.
+    fn latest(&self, source: &str, time: impl Fn(&str) -> u64) -> u64 {
+        self.identities.names(source).iter().map(|name| time(name)).max().unwrap_or(0)
+    }
+
+    /// Returns true if this server has kept a result of the source called `name` since its last purge.
+    async fn has_results(&self, name: &str) -> bool {
+        let purged_ms = Some(self.purged_ms(name));
+        let is_recent = self.downloads.lock().get(&Key::named(&[name])).copied() > purged_ms;
+        match &self.disk {
+            Some(disk) if !is_recent => disk.stored_ms(name).await > purged_ms,
+            _ => is_recent,
         }
-        let store = disk.store.clone();
-        let read = tokio::task::spawn_blocking(move || store.read(&key)).await.ok()?;
-        let bytes = match read {
-            Ok(bytes) => bytes?,
-            Err(error) => {
-                tracing::warn!(error = %base::log::chain(&error), "failed to read a result from the disk cache");
-                return None;
-            }
-        };
-        Some(Arc::new(decode(bytes.into())?))
     }
 
     /// Returns true if `source` was purged after the download that `entry` was made from.
     pub fn is_purged(&self, entry: &Entry, source: &str) -> bool {
-        entry.head.downloaded_ms() <= self.purges.time(source)
+        entry.head.downloaded_ms() <= self.purged_ms(source)
     }
 
     /// Stores a result in all tiers, unless `source` was removed in the meantime. Disk and cluster writes run in the background,
@@ -234,39 +241,46 @@ impl Cache {
         if self.is_purged(entry, source) || entry.head.downloaded_ms() <= self.withdrawn_ms(source) {
             return;
         }
-        self.keep(key, entry);
+        self.keep(key, source, entry);
         if let Some(shared) = &self.shared {
             shared.put(key, source, entry.clone());
         }
     }
 
     /// Stores a result in the local tiers.
-    fn keep(&self, key: Key, entry: &Arc<Entry>) {
+    fn keep(&self, key: Key, source: &str, entry: &Arc<Entry>) {
+        let names = self.identities.names(source);
+        for name in names.iter().map(|name| Key::named(&[name])) {
+            let mut downloads = self.downloads.lock();
+            let latest = downloads.get(&name).copied().unwrap_or(0).max(entry.head.downloaded_ms());
+            downloads.insert(name, latest);
+        }
         self.memory.put(key, entry.clone());
-        let Some(disk) = &self.disk else { return };
-        let (store, space, entry) = (disk.store.clone(), disk.space, entry.clone());
-        let _in_background = disk.writes.spawn_blocking(move || {
-            let bytes = encode(&entry);
-            if let Err(error) = store.put(key, Content::Named, space, &bytes) {
-                tracing::warn!(error = %base::log::chain(&error), "failed to write a result to the disk cache");
-            }
-            metrics::DISK_BYTES.set(i64::try_from(store.stats().used).unwrap_or(i64::MAX));
-        });
-    }
-
-    /// Invalidates all results of `source`. After an error, the purge must be repeated.
-    pub async fn purge(self: &Arc<Self>, source: &str, now_ms: u64) -> anyhow::Result<()> {
-        self.purge_locally(source, now_ms).await?;
-        match &self.shared {
-            Some(shared) => shared.purge(source, now_ms).await.context("purge the cluster"),
-            None => Ok(()),
+        if let Some(disk) = &self.disk {
+            disk.put(key, &names, entry.clone());
         }
     }
 
-    async fn purge_locally(self: &Arc<Self>, source: &str, time_ms: u64) -> anyhow::Result<()> {
-        let (cache, name) = (self.clone(), source.to_owned());
-        tokio::task::spawn_blocking(move || cache.purges.purge(&name, time_ms))
-            .await?
+    /// Invalidates all results of `source`, in any spelling. After an error, the purge must be repeated.
+    pub async fn purge(self: &Arc<Self>, source: &str, now_ms: u64) -> anyhow::Result<Purged> {
+        let mut purged = Purged::default();
+        for name in self.identities.names(source) {
+            purged.on_server |= self.has_results(&name).await;
+            self.purges.purge(&name, now_ms);
+        }
+        // A full disk here must not keep the purge from the other servers.
+        let saved = self.save_purges(SAVE_WAIT_MAX).await;
+        if let Some(shared) = &self.shared {
+            purged.in_cluster = shared.purge(source, now_ms).await.context("purge the cluster")?;
+        }
+        saved.map(|()| purged)
+    }
+
+    async fn save_purges(self: &Arc<Self>, wait_max: Duration) -> anyhow::Result<()> {
+        let Some(disk) = &self.disk else { return Ok(()) };
+        let cache = self.clone();
+        disk.run(wait_max, move || cache.purges.save())
+            .await
             .context("record the purge")
     }
 
@@ -278,23 +292,20 @@ impl Cache {
             .max(known.map_or(0, |known| known.head.downloaded_ms()));
         let (name, latest) = (Key::named(&[source]), time_ms.max(self.withdrawn_ms(source)));
         self.withdrawals.lock().insert(name, latest);
+        let has_results = known.is_some() || self.has_results(source).await;
         if let Some(shared) = &self.shared {
-            shared.withdraw(source, time_ms, known.is_some());
+            shared.withdraw(source, time_ms, has_results);
         }
-        if let Some(known) = known {
-            self.apply_removal(known, source, time_ms).await;
+        if has_results {
+            self.record_removal(source, time_ms).await;
         }
     }
 
     /// Waits for pending disk writes and closes the disk tier.
     pub async fn close(self: Arc<Self>) -> anyhow::Result<()> {
         let Some(disk) = &self.disk else { return Ok(()) };
-        disk.writes.close();
-        disk.writes.wait().await;
-        let store = disk.store.clone();
-        tokio::task::spawn_blocking(move || store.close())
-            .await?
-            .context("close the cache on disk")
+        let saved = self.save_purges(SAVE_WAIT_MAX).await;
+        disk.close(SAVE_WAIT_MAX).await.context("close the cache on disk").and(saved)
     }
 }
 

@@ -37,8 +37,9 @@ section! { "server",
         pub request_timeout: Span = Span::secs(15),
         /// Threads that process images. 0: one per core. Maximum: 256. Fixed at start.
         pub workers: usize = 0,
-        /// Maximum jobs waiting for a worker; further requests get 503. Range: 1 to 100000. Fixed at start.
-        pub queue_max: usize = 64,
+        /// Maximum jobs waiting for a worker, and for a download from each kind of source; further requests get 503. Range: 1 to
+        /// 100000. Fixed at start.
+        pub queue_max: usize = 1_024,
         /// Estimated memory of all running jobs. A job waits until it fits, and gets 422 if it never can. Minimum: 16MiB. Fixed
         /// at start.
         pub memory_max: ByteSize = ByteSize::mib(512),
@@ -204,7 +205,7 @@ section! { "limits",
         pub decoded_max: ByteSize = ByteSize::mib(400),
         /// Timeout for downloading a source. Range: 100ms to 5m. Fixed at start.
         pub download_timeout: Span = Span::secs(5),
-        /// Maximum concurrent downloads; further requests get 503. Range: 1 to 10000. Fixed at start.
+        /// Maximum concurrent downloads from each kind of source; further ones wait. Range: 1 to 10000. Fixed at start.
         pub downloads_max: usize = 64,
     }
 }

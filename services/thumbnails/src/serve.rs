@@ -185,29 +185,48 @@ async fn status(service: &Service, request: &Request<Incoming>) -> Response<Body
         (&Method::GET | &Method::HEAD, "/health") => text(StatusCode::OK, "ok\n".into()),
         (&Method::GET, "/metrics") => text(StatusCode::OK, base::metrics::render()),
         (&Method::DELETE, path) if path.starts_with("/purge/") => {
-            let source = percent_decode_str(&path["/purge/".len()..]).decode_utf8();
-            match source {
-                Err(_) => text(
-                    StatusCode::BAD_REQUEST,
-                    "the source is not valid percent-encoded UTF-8\n".into(),
-                ),
-                Ok(source) => match service.purge(&source).await {
-                    Ok(()) => text(StatusCode::OK, format!("purged {source}\n")),
-                    Err(error) => {
-                        tracing::error!(error = format!("{error:#}"), "purge failed");
-                        text(
-                            StatusCode::INTERNAL_SERVER_ERROR,
-                            "the purge failed; see the server log\n".into(),
-                        )
-                    }
-                },
-            }
+            purge(service, &path["/purge/".len()..], request.uri().query()).await
         }
         _ => text(
             StatusCode::NOT_FOUND,
             "expected GET /health, GET /metrics or DELETE /purge/SOURCE\n".into(),
         ),
     }
+}
+
+/// Purges a source, and reports where it had results.
+async fn purge(service: &Service, path: &str, query: Option<&str>) -> Response<Body> {
+    let Ok(source) = percent_decode_str(path).decode_utf8() else {
+        return text(
+            StatusCode::BAD_REQUEST,
+            "the source is not valid percent-encoded UTF-8\n".into(),
+        );
+    };
+    // An unencoded query is no part of the source in an image's URL, but the operator may mean it to be.
+    let with_query = query.map(|query| format!("{source}?{query}"));
+    let mut report = String::new();
+    for source in with_query.into_iter().chain([source.into_owned()]) {
+        let found = match service
+            .purge(&source)
+            .await
+            .map(|purged| (purged.on_server, purged.in_cluster))
+        {
+            Ok((true, true)) => "results on this server and in the cluster",
+            Ok((true, false)) => "results on this server",
+            Ok((false, true)) => "results in the cluster",
+            Ok((false, false)) => "no results",
+            Err(error) if error.is::<crate::source::SourceError>() => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
+            Err(error) => {
+                tracing::error!(error = format!("{error:#}"), "purge failed");
+                return text(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "the purge failed; see the server log\n".into(),
+                );
+            }
+        };
+        report += &format!("purged {source}\nfound {found}\n");
+    }
+    text(StatusCode::OK, report)
 }
 
 fn text(status: StatusCode, text: String) -> Response<Body> {

@@ -18,7 +18,7 @@ use futures::FutureExt as _;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 
-use crate::cache::{Cache, Entry, Head, Tier};
+use crate::cache::{Cache, Entry, Head, Purged, Tier};
 use crate::config::ServerConfig;
 use crate::error::Error;
 use crate::flight::{Flights, Outcome};
@@ -311,6 +311,8 @@ impl Service {
     ) -> Result<Arc<Entry>, Error> {
         let checked_ms = WallTime::now().0;
         let address = origin.address().to_owned();
+        // Requests that arrived after a purge can join this job, so it must not revalidate a result from before.
+        let stale = stale.filter(|stale| !self.cache.is_purged(stale, &address));
         let (bytes, source) = match origin {
             Origin::Fallback(fallback) => (fallback.bytes, Validators::default()),
             Origin::Address(_) => match self.fetch(&address, &options, stale.as_deref(), checked_ms).await? {
@@ -461,13 +463,14 @@ impl Service {
     }
 
     /// Invalidates all results of `source`, which is given as in a URL but percent-decoded.
-    pub async fn purge(&self, source: &str) -> anyhow::Result<()> {
-        self.cache
-            .purge(&self.parser.normalize_source(source), WallTime::now().0)
-            .await?;
+    /// The error is a [`SourceError`](crate::source::SourceError) if it cannot name a source.
+    pub async fn purge(&self, source: &str) -> anyhow::Result<Purged> {
+        let source = self.parser.normalize_source(source);
+        crate::source::kind_of(&source)?;
+        let purged = self.cache.purge(&source, WallTime::now().0).await?;
         // Purge times have millisecond resolution. Wait so that any request after this call gets a later timestamp.
         tokio::time::sleep(Duration::from_millis(1)).await;
-        Ok(())
+        Ok(purged)
     }
 
     /// Flushes and closes the cache.

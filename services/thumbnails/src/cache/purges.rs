@@ -2,10 +2,13 @@
 //!
 //! Each record has 24 bytes: the first 16 bytes of the SHA-256 of the source URL, and the time in milliseconds since the Unix
 //! epoch (little-endian). The latest time of a source wins. A record truncated by a crash is ignored.
+//!
+//! A purge applies at once, and is saved in a second step. Lookups therefore never wait for the disk.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
-use std::io::{Read as _, Write as _};
+use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use blob_store::Key;
@@ -14,17 +17,30 @@ use parking_lot::Mutex;
 const RECORD: usize = 24;
 /// The limit on tracked sources. Above it, the older half is dropped, and the newest dropped purge applies to all sources.
 const SOURCES_MAX: usize = 100_000;
+/// No real time is later.
+const TIME_MS_MAX: u64 = 1 << 44;
 
 /// The purge times, in memory and on disk.
 #[derive(Default)]
-pub struct Purges(Mutex<State>);
+pub struct Purges {
+    state: Mutex<State>,
+    /// It is locked before `state`.
+    log: Option<Mutex<Log>>,
+}
+
+struct Log {
+    file: File,
+    /// The end of the synced records. The next write starts here, and so replaces what a failed one has left.
+    len: u64,
+}
 
 #[derive(Default)]
 struct State {
     times: HashMap<[u8; 16], u64>,
     /// Results up to this time are invalid, regardless of their source.
     all: u64,
-    file: Option<File>,
+    /// The records that the log lacks.
+    unsaved: HashMap<[u8; 16], u64>,
 }
 
 /// The record key of a purge that applies to all sources.
@@ -37,58 +53,87 @@ impl Purges {
         if let Some(folder) = path.parent() {
             std::fs::create_dir_all(folder)?;
         }
-        let mut file = OpenOptions::new().create(true).read(true).append(true).open(path)?;
-        file.read_to_end(&mut bytes)?;
-        let mut state = State::default();
-        let whole = bytes.chunks_exact(RECORD);
-        // A truncated record would misalign all later records.
-        file.set_len((bytes.len() - whole.remainder().len()) as u64)?;
-        for record in whole {
-            let (source, time) = record.split_at(16);
-            let source: [u8; 16] = source.try_into().expect("is split at 16");
-            let time = u64::from_le_bytes(time.try_into().expect("eight bytes are left"));
-            state.apply(source, time);
+        let mut file = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .read(true)
+            .write(true)
+            .open(path)?;
+        if let Some(folder) = path.parent() {
+            File::open(folder)?.sync_all()?;
         }
-        state.file = Some(file);
-        Ok(Purges(Mutex::new(state)))
+        file.read_to_end(&mut bytes)?;
+        let (mut state, mut len) = (State::default(), 0);
+        for record in bytes.chunks_exact(RECORD) {
+            let (source, time) = record.split_first_chunk().expect("a record starts with a name");
+            let time = u64::from_le_bytes(time.try_into().expect("eight bytes are left"));
+            if time > TIME_MS_MAX {
+                // After a failed write, release 0.4.0 appended records at the wrong offsets.
+                tracing::warn!(path = %path.display(), "the list of purges is damaged; all cached results are rendered again");
+                state.apply(ALL, base::WallTime::now().0);
+                file.write_all_at(&encode(&ALL, state.all), len)?;
+                file.sync_data()?;
+                len += RECORD as u64;
+                break;
+            }
+            state.apply(*source, time);
+            len += RECORD as u64;
+        }
+        file.set_len(len)?;
+        Ok(Purges {
+            state: Mutex::new(state),
+            log: Some(Mutex::new(Log { file, len })),
+        })
     }
 
     /// Returns when `source` was last purged, in milliseconds since the Unix epoch, or 0 if it never was.
     pub fn time(&self, source: &str) -> u64 {
-        let state = self.0.lock();
+        let state = self.state.lock();
         if state.times.is_empty() {
             return state.all;
         }
         state.times.get(&name(source)).copied().unwrap_or(0).max(state.all)
     }
 
-    /// Records a purge and syncs it to disk. If that fails, it still applies until the process ends.
-    pub fn purge(&self, source: &str, time_ms: u64) -> std::io::Result<()> {
-        let mut state = self.0.lock();
-        state.write(name(source), time_ms)?;
+    /// Applies a purge. It outlasts the process once [`Purges::save`] has succeeded.
+    pub fn purge(&self, source: &str, time_ms: u64) {
+        let mut state = self.state.lock();
+        state.add(name(source), time_ms);
         if state.times.len() > SOURCES_MAX {
             let mut times: Vec<u64> = state.times.values().copied().collect();
             times.sort_unstable();
             let all = times[times.len() / 2];
-            state.write(ALL, all)?;
+            state.unsaved.retain(|_, time| *time > all);
+            state.add(ALL, all);
         }
-        match &state.file {
-            Some(file) => file.sync_data(),
-            None => Ok(()),
+    }
+
+    /// Writes and syncs all purges so far, including those that an earlier call failed to save.
+    pub fn save(&self) -> std::io::Result<()> {
+        let Some(mut log) = self.log.as_ref().map(Mutex::lock) else {
+            return Ok(());
+        };
+        let saved = self.state.lock().unsaved.clone();
+        if saved.is_empty() {
+            return Ok(());
         }
+        let bytes: Vec<u8> = saved.iter().flat_map(|(source, time)| encode(source, *time)).collect();
+        log.file.write_all_at(&bytes, log.len)?;
+        log.file.sync_data()?;
+        log.len += bytes.len() as u64;
+        self.state
+            .lock()
+            .unsaved
+            .retain(|source, time| saved.get(source) != Some(time));
+        Ok(())
     }
 }
 
 impl State {
-    fn write(&mut self, source: [u8; 16], time: u64) -> std::io::Result<()> {
+    fn add(&mut self, source: [u8; 16], time: u64) {
         self.apply(source, time);
-        if let Some(file) = &mut self.file {
-            let mut record = [0; RECORD];
-            record[..16].copy_from_slice(&source);
-            record[16..].copy_from_slice(&time.to_le_bytes());
-            file.write_all(&record)?;
-        }
-        Ok(())
+        let unsaved = self.unsaved.entry(source).or_default();
+        *unsaved = time.max(*unsaved);
     }
 
     fn apply(&mut self, source: [u8; 16], time: u64) {
@@ -103,6 +148,10 @@ impl State {
     }
 }
 
+fn encode(source: &[u8; 16], time: u64) -> Vec<u8> {
+    [&source[..], &time.to_le_bytes()].concat()
+}
+
 fn name(source: &str) -> [u8; 16] {
     Key::sha256(source.as_bytes()).0[..16]
         .try_into()
@@ -113,14 +162,35 @@ fn name(source: &str) -> [u8; 16] {
 mod tests {
     use super::*;
 
+    fn must_save(purges: &Purges, source: &str, time_ms: u64) {
+        purges.purge(source, time_ms);
+        purges.save().expect("writes");
+    }
+
+    #[test]
+    fn half_a_record_does_not_hide_later_purges() {
+        let folder = tempfile::tempdir().expect("a directory");
+        let path = folder.path().join("purges");
+        let purges = Purges::open(&path).expect("opens");
+        // A write on a full disk leaves this.
+        std::fs::write(&path, name("a")).expect("writes");
+        must_save(&purges, "b", 7);
+        assert_eq!(Purges::open(&path).expect("opens").time("b"), 7);
+
+        // Release 0.4.0 appended to it.
+        std::fs::write(&path, [&name("a")[..], &encode(&name("b"), 7)].concat()).expect("writes");
+        let [first, second] = [(); 2].map(|()| Purges::open(&path).expect("opens").time("b"));
+        assert!(first > 7 && second == first, "{first}, {second}");
+    }
+
     #[test]
     fn purge_log_recovers_from_a_truncated_record() {
         let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("purges");
         let purges = Purges::open(&path).expect("opens");
-        purges.purge("a", 7).expect("writes");
-        purges.purge("a", 5).expect("writes");
-        purges.purge("b", 6).expect("writes");
+        must_save(&purges, "a", 7);
+        must_save(&purges, "a", 5);
+        must_save(&purges, "b", 6);
         drop(purges);
         let len = std::fs::metadata(&path).expect("is present").len();
         File::options()
@@ -131,7 +201,7 @@ mod tests {
             .expect("cuts");
         let purges = Purges::open(&path).expect("opens");
         assert_eq!((purges.time("a"), purges.time("b"), purges.time("c")), (7, 0, 0));
-        purges.purge("c", 9).expect("writes");
+        must_save(&purges, "c", 9);
         drop(purges);
         assert_eq!(Purges::open(&path).expect("opens").time("c"), 9);
     }

@@ -77,19 +77,29 @@ impl Shared {
         purge_key(&self.prefix, self.identities.of(source), source)
     }
 
+    /// Returns the keys of all purges that apply to `source`.
+    fn purge_keys(&self, source: &str) -> Vec<Bytes> {
+        self.identities
+            .names(source)
+            .iter()
+            .map(|name| self.purge_key(name))
+            .collect()
+    }
+
     /// Returns the result, or `None` if it is absent or purged, or the cluster fails.
     pub async fn get(&self, key: Key, source: &str) -> Option<Entry> {
         if !self.cluster.reads.allows_call() {
             return self.count("rests", None);
         }
-        let keys = [self.cluster_key(key, source), self.purge_key(source)];
-        let read = async { self.cluster.client().await?.batch_get(keys.clone()).await };
+        let (key, mut keys) = (self.cluster_key(key, source), self.purge_keys(source));
+        keys.push(key.clone());
+        let read = async { self.cluster.client().await?.batch_get(keys).await };
         let Some(pairs) = self.cluster.reads.record(read.await) else {
             return self.count("failed", None);
         };
-        let [result, purge] = keys.map(|key| pairs.iter().find(|pair| pair.0 == key).map(|pair| pair.1.clone()));
-        match result.map(decode) {
-            Some(Some(entry)) if entry.head.downloaded_ms() > purge_time(purge.as_ref()) => self.count("hit", Some(entry)),
+        let (mut result, purges): (Vec<_>, Vec<_>) = pairs.into_iter().partition(|pair| pair.0 == key);
+        match result.pop().map(|(_, bytes)| decode(bytes)) {
+            Some(Some(entry)) if entry.head.downloaded_ms() > latest_purge(&purges) => self.count("hit", Some(entry)),
             Some(None) => self.count("damaged", None),
             Some(Some(_)) | None => self.count("miss", None),
         }
@@ -105,8 +115,8 @@ impl Shared {
         if !self.cluster.reads.allows_call() {
             return 0;
         }
-        let read = async { self.cluster.client().await?.get(self.purge_key(source)).await };
-        purge_time(self.cluster.reads.record(read.await).flatten().as_ref())
+        let read = async { self.cluster.client().await?.batch_get(self.purge_keys(source)).await };
+        latest_purge(&self.cluster.reads.record(read.await).unwrap_or_default())
     }
 
     /// Writes a result to the cluster in the background.
@@ -141,8 +151,14 @@ impl Shared {
     }
 
     /// Invalidates the results of `source` that any server downloaded until `time_ms`, and deletes those in the cluster.
-    pub async fn purge(&self, source: &str, time_ms: u64) -> Result<(), client::Error> {
-        self.remove(source, time_ms, self.url_prefix(source)).await
+    /// Returns true if it had any. Results of a third spelling are invalid too, but stay until they are replaced or expire.
+    pub async fn purge(&self, source: &str, time_ms: u64) -> Result<bool, client::Error> {
+        let mut found = false;
+        for name in self.identities.names(source) {
+            found |= self.has_results(&name).await?;
+            self.remove(&name, time_ms, self.url_prefix(&name)).await?;
+        }
+        Ok(found)
     }
 
     /// Like [`Shared::purge`], in the background and without retries: each server also learns it from the origin. Unless the
@@ -202,6 +218,10 @@ fn purge_key(prefix: &str, identity: &str, source: &str) -> Bytes {
     [prefix.as_bytes(), b"purged/", &Key::named(&[identity, source]).0[..16]]
         .concat()
         .into()
+}
+
+fn latest_purge(records: &[(Bytes, Bytes)]) -> u64 {
+    records.iter().map(|(_, time)| purge_time(Some(time))).max().unwrap_or(0)
 }
 
 fn purge_time(value: Option<&Bytes>) -> u64 {

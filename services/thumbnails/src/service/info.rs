@@ -23,7 +23,8 @@ impl Service {
             Ok(url) => url,
             Err(error) => return self.responder.error(&error.into()),
         };
-        match self.read_header(&url).await {
+        let read = tokio::time::timeout(self.timeout, self.read_header(&url));
+        match read.await.unwrap_or(Err(Error::Timeout)) {
             Ok((info, bytes)) => self.responder.info(&info, bytes),
             Err(error) => {
                 error.log();

@@ -31,7 +31,7 @@ impl Breakers {
     /// Records the outcome of a request.
     pub fn record(&self, address: &str, failure: Option<&SourceError>, now: MonoTime) {
         let is_unreachable = matches!(failure, Some(SourceError::Down(_) | SourceError::Timeout));
-        let is_server_error = matches!(failure, Some(SourceError::Status(500..)));
+        let is_server_error = matches!(failure, Some(SourceError::Status(408 | 429 | 500..)));
         let mut by_key = self.0.lock();
         for (key, has_failed) in [(server(address), is_unreachable), (address, is_server_error)] {
             if !has_failed {

@@ -11,6 +11,7 @@ use super::SourceError;
 const UNIT: usize = 64 << 10;
 
 /// A memory budget. A source that does not fit is rejected, because partial downloads that wait for each other would deadlock.
+/// It can start again with [`MemoryBudget::set_aside`].
 #[derive(Clone)]
 pub struct MemoryBudget {
     free: Arc<Semaphore>,
@@ -37,9 +38,41 @@ impl MemoryBudget {
         Ok(Bytes::from_owner(Reserved { bytes, _permit: permit }))
     }
 
+    /// Returns true if no memory is free. That is always so while a download waits for some.
+    pub fn is_exhausted(&self) -> bool {
+        self.free.available_permits() == 0
+    }
+
+    /// Waits for all the memory that one download of up to `bytes_max` can need, both compressed and decompressed.
+    pub async fn set_aside(&self, bytes_max: u64) -> SetAside {
+        let units = self.units((bytes_max as usize).saturating_mul(2));
+        let permit = self.free.clone().acquire_many_owned(units as u32).await;
+        SetAside {
+            budget: MemoryBudget::new((units * UNIT) as u64),
+            permit: permit.expect("the semaphore is never closed"),
+        }
+    }
+
     /// Returns the units needed for `len` bytes. A source larger than the budget takes all of it.
     fn units(&self, len: usize) -> usize {
         len.div_ceil(UNIT).min(self.units_max)
+    }
+}
+
+/// The memory of one download.
+pub struct SetAside {
+    pub budget: MemoryBudget,
+    permit: OwnedSemaphorePermit,
+}
+
+impl SetAside {
+    /// Releases the memory that `bytes` does not need, and the rest when the result is dropped.
+    pub fn shrink_to(mut self, bytes: Bytes) -> Bytes {
+        let permit = self
+            .permit
+            .split(self.budget.units(bytes.len()))
+            .expect("the budget has the size of the permit");
+        Bytes::from_owner(Reserved { bytes, _permit: permit })
     }
 }
 

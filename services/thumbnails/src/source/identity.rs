@@ -2,10 +2,13 @@
 //!
 //! `local:///logo.png` means another image on each site, and so may `ferrite:///logo.png` and `s3://photos/logo.png`. An identity
 //! is a hash of the settings that decide which. An HTTP URL means the same everywhere, so its identity is empty.
+//!
+//! One image also has many spellings, such as `local:///logo.png?v=2` and `local://./logo.png`. They share a *canonical* one.
 
 use blob_store::Key;
+use percent_encoding::percent_decode_str;
 
-use super::objects::Objects;
+use super::objects::{Objects, scheme_of};
 use crate::config::Config;
 
 /// An option of an object store selects the server or the account if its name contains one of these. Credentials do not count,
@@ -20,6 +23,7 @@ pub struct Identities {
     local: String,
     ferrite: String,
     objects: String,
+    query_separator: String,
 }
 
 impl Identities {
@@ -31,6 +35,7 @@ impl Identities {
             local: hash(&[&root.to_string_lossy()]),
             ferrite: hash(&[&config.ferrite.keyspace, &config.ferrite.sources]),
             objects: objects_identity(config),
+            query_separator: config.url.query_separator.clone(),
         }
     }
 
@@ -42,6 +47,41 @@ impl Identities {
             Some((scheme, _)) if Objects::has_scheme(scheme) => &self.objects,
             _ => "",
         }
+    }
+
+    /// Returns the names under which a removal of the source can be recorded: `address`, and its canonical spelling if that
+    /// differs. Two images may share the latter, which only makes a purge remove more.
+    pub fn names(&self, address: &str) -> Vec<String> {
+        let canonical = self.canonical(address).filter(|canonical| canonical != address);
+        std::iter::once(address.to_owned()).chain(canonical).collect()
+    }
+
+    fn canonical(&self, address: &str) -> Option<String> {
+        let (scheme, rest) = address.split_once("://")?;
+        if matches!(scheme, "http" | "https") {
+            // The query stays, because it can select the image.
+            let url = url::Url::parse(address).ok()?;
+            return Some(
+                percent_decode_str(&url[..url::Position::AfterQuery])
+                    .decode_utf8_lossy()
+                    .into_owned(),
+            );
+        }
+        let split = rest
+            .split_once(&self.query_separator)
+            .filter(|_| !self.query_separator.is_empty());
+        let mut parts = Vec::new();
+        for part in split.map_or(rest, |(path, _)| path).split('/') {
+            match part {
+                "" | "." => {}
+                ".." => _ = parts.pop(),
+                name => parts.push(name),
+            }
+        }
+        Some(match scheme_of(scheme) {
+            Some(store) => format!("{store}://{}", parts.join("/")),
+            None => format!("{scheme}:///{}", parts.join("/")),
+        })
     }
 }
 
@@ -84,6 +124,23 @@ mod tests {
             before.of(&address) != after.of(&address)
         };
         ["local", "ferrite", "s3", "https"].into_iter().filter(differs).collect()
+    }
+
+    #[test]
+    fn spellings_share_a_canonical_name() {
+        let identities = Identities::new(&Config::default());
+        for (spelling, canonical) in [
+            ("local://x/.././/a.png?v=2", "local:///a.png"),
+            ("ferrite://a.png", "ferrite:///a.png"),
+            ("az://photos/a.png?version", "abs://photos/a.png"),
+            (
+                "http://EXAMPLE.com:80/x/../%61%20b.png?id=1#top",
+                "http://example.com/a b.png?id=1",
+            ),
+        ] {
+            assert_eq!(identities.names(spelling), [spelling, canonical]);
+            assert_eq!(identities.names(canonical), [canonical]);
+        }
     }
 
     #[test]

@@ -7,9 +7,11 @@ pub mod ferrite;
 pub mod guard;
 pub mod http;
 mod identity;
+mod lane;
 pub mod local;
 pub mod objects;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +25,7 @@ use crate::metrics;
 use breakers::Breakers;
 use budget::MemoryBudget;
 pub use identity::Identities;
+use lane::Lane;
 
 /// The reason that a source could not be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +49,7 @@ pub enum SourceError {
     Status(u16),
     #[error("failed to download the source: {0}")]
     Down(String),
-    /// The limit on concurrent downloads or their memory is reached.
+    /// The queue of downloads is full, or their memory is.
     #[error("too many downloads are in progress; retry later")]
     Busy,
 }
@@ -70,7 +73,7 @@ impl SourceError {
     pub fn is_transient(&self) -> bool {
         matches!(
             self,
-            SourceError::Timeout | SourceError::Down(_) | SourceError::Busy | SourceError::Status(500..)
+            SourceError::Timeout | SourceError::Down(_) | SourceError::Busy | SourceError::Status(408 | 429 | 500..)
         )
     }
 
@@ -147,7 +150,8 @@ pub struct Sources {
     http: Option<http::Http>,
     objects: Option<objects::Objects>,
     ferrite: Option<ferrite::Ferrite>,
-    permits: tokio::sync::Semaphore,
+    /// One for each kind of source that is configured.
+    lanes: BTreeMap<&'static str, Lane>,
     budget: MemoryBudget,
     breakers: Breakers,
     timeout: Duration,
@@ -157,17 +161,27 @@ pub struct Sources {
 impl Sources {
     /// Creates the backends without connecting to them.
     pub fn new(config: &Config, cluster: Option<Arc<Cluster>>) -> anyhow::Result<Sources> {
-        Ok(Sources {
+        let mut sources = Sources {
             local: local::Local::new(&config.local)?,
             http: http::Http::new(&config.http)?,
             objects: objects::Objects::new(&config.objects)?,
             ferrite: ferrite::Ferrite::new(cluster, &config.ferrite.sources),
-            permits: tokio::sync::Semaphore::new(config.limits.downloads_max),
+            lanes: BTreeMap::new(),
             budget: MemoryBudget::new(config.server.memory_max.0),
             breakers: Breakers::default(),
             query_separator: config.url.query_separator.clone(),
             timeout: config.limits.download_timeout.0,
-        })
+        };
+        let kinds = [
+            sources.local.as_ref().map(|_| "local"),
+            sources.http.as_ref().map(|_| "http"),
+            sources.objects.as_ref().map(|_| "objects"),
+            sources.ferrite.as_ref().map(|_| "ferrite"),
+        ];
+        for kind in kinds.into_iter().flatten() {
+            sources.lanes.insert(kind, Lane::new(kind, config)?);
+        }
+        Ok(sources)
     }
 
     /// Returns true if the circuit breaker for `address` is open, so a stale result should be served if there is one.
@@ -175,32 +189,55 @@ impl Sources {
         self.breakers.is_open(address, MonoTime::now(), self.timeout)
     }
 
-    /// Fetches the source at `address`.
+    /// Fetches the source at `address`. It waits for a slot and for memory, so the caller must set a timeout.
     pub async fn fetch(&self, address: &str, fetch_options: &FetchOptions<'_>) -> Result<Fetched, SourceError> {
-        let (scheme, rest) = address.split_once("://").unwrap_or(("", address));
-        let kind = match scheme {
-            "local" => "local",
-            "http" | "https" => "http",
-            "ferrite" => "ferrite",
-            scheme if objects::Objects::has_scheme(scheme) => "objects",
-            _ => return Err(SourceError::Scheme(scheme.chars().take(32).collect())),
-        };
-        let _permit = self.permits.try_acquire().map_err(|_| SourceError::Busy)?;
+        let _slot = self.lane(address)?.1.enter().await?;
+        if !self.budget.is_exhausted() {
+            match self.download(address, fetch_options, &self.budget).await {
+                Err(SourceError::Busy) => {}
+                fetched => return fetched,
+            }
+        }
+        let memory = self.budget.set_aside(fetch_options.bytes_max).await;
+        let mut fetched = self.download(address, fetch_options, &memory.budget).await?;
+        if let Fetched::Found { bytes, .. } = &mut fetched {
+            *bytes = memory.shrink_to(std::mem::take(bytes));
+        }
+        Ok(fetched)
+    }
+
+    /// Returns the kind of a source, and its lane.
+    fn lane(&self, address: &str) -> Result<(&'static str, &Lane), SourceError> {
+        let kind = kind_of(address)?;
+        Ok((kind, self.lanes.get(kind).ok_or_else(|| scheme_error(address))?))
+    }
+
+    async fn download(
+        &self,
+        address: &str,
+        fetch_options: &FetchOptions<'_>,
+        budget: &MemoryBudget,
+    ) -> Result<Fetched, SourceError> {
+        let (kind, lane) = self.lane(address)?;
+        let (scheme, rest) = address.split_once("://").unwrap_or_default();
         let timer = metrics::SOURCE_SECONDS.with_label_values(&[kind]).start_timer();
         let fetch_path = |rest, query| async move {
             let disabled = || SourceError::Scheme(scheme.to_owned());
             match kind {
-                "local" => self.reserved(self.local(rest, fetch_options).await?),
+                "local" => reserved(budget, self.local(rest, fetch_options).await?),
                 "objects" => {
                     let objects = self.objects.as_ref().ok_or_else(disabled)?;
-                    objects.fetch(scheme, rest, query, fetch_options, &self.budget).await
+                    objects.fetch(scheme, rest, query, fetch_options, budget).await
                 }
-                "ferrite" => self.reserved(self.ferrite.as_ref().ok_or_else(disabled)?.fetch(rest, fetch_options).await?),
+                "ferrite" => reserved(
+                    budget,
+                    self.ferrite.as_ref().ok_or_else(disabled)?.fetch(rest, fetch_options).await?,
+                ),
                 _ => {
                     self.http
                         .as_ref()
                         .ok_or_else(disabled)?
-                        .fetch(address, fetch_options, &self.budget)
+                        .fetch(address, fetch_options, budget)
                         .await
                 }
             }
@@ -217,7 +254,7 @@ impl Sources {
                 (fetched, _) => fetched,
             }
         };
-        let fetched = match tokio::time::timeout(self.timeout, fetch).await {
+        let fetched = match tokio::time::timeout(self.timeout, lane.threads.run(fetch)).await {
             Ok(fetched) => fetched,
             Err(_) => Err(SourceError::Timeout),
         };
@@ -232,14 +269,6 @@ impl Sources {
         fetched
     }
 
-    /// Reserves memory for a source that was read in one piece.
-    fn reserved(&self, mut fetched: Fetched) -> Result<Fetched, SourceError> {
-        if let Fetched::Found { bytes, .. } = &mut fetched {
-            *bytes = self.budget.reserve(std::mem::take(bytes))?;
-        }
-        Ok(fetched)
-    }
-
     async fn local(&self, path: &str, fetch_options: &FetchOptions<'_>) -> Result<Fetched, SourceError> {
         let local = self.local.clone().ok_or_else(|| SourceError::Scheme("local".into()))?;
         let (path, known, FetchOptions { bytes_max, start, .. }) =
@@ -252,4 +281,27 @@ impl Sources {
             .await
             .map_err(|error| SourceError::Down(error.to_string()))?
     }
+}
+
+/// Returns the kind of backend that has the source at `address`.
+pub fn kind_of(address: &str) -> Result<&'static str, SourceError> {
+    match address.split_once("://").unwrap_or_default().0 {
+        "local" => Ok("local"),
+        "http" | "https" => Ok("http"),
+        "ferrite" => Ok("ferrite"),
+        scheme if objects::Objects::has_scheme(scheme) => Ok("objects"),
+        _ => Err(scheme_error(address)),
+    }
+}
+
+fn scheme_error(address: &str) -> SourceError {
+    SourceError::Scheme(address.split_once("://").unwrap_or_default().0.chars().take(32).collect())
+}
+
+/// Reserves memory for a source that was read in one piece.
+fn reserved(budget: &MemoryBudget, mut fetched: Fetched) -> Result<Fetched, SourceError> {
+    if let Fetched::Found { bytes, .. } = &mut fetched {
+        *bytes = budget.reserve(std::mem::take(bytes))?;
+    }
+    Ok(fetched)
 }

@@ -169,7 +169,7 @@ impl Objects {
     }
 }
 
-fn scheme_of(scheme: &str) -> Option<&'static str> {
+pub(super) fn scheme_of(scheme: &str) -> Option<&'static str> {
     // Both schemes are commonly used for Azure.
     let scheme = if scheme == "az" { "abs" } else { scheme };
     KINDS.iter().map(|(known, _)| *known).find(|known| *known == scheme)
@@ -239,8 +239,14 @@ fn open(scheme: &str, name: &str, config: &ObjectsConfig) -> anyhow::Result<Arc<
         .with_connect_timeout(config.connect_timeout.0);
     // Each store has its own builder type with the same methods.
     macro_rules! cloud {
-        ($builder:expr) => {{
+        ($builder:expr, $prefix:expr) => {{
             let mut builder = $builder.with_retry(retry).with_client_options(client);
+            // That has replaced the client's options from the environment, such as `AWS_ALLOW_HTTP`.
+            for (name, value) in chassis::config::variables($prefix) {
+                if let Ok(key) = name.parse() {
+                    builder = builder.with_config(key, value);
+                }
+            }
             for (name, value) in config.options.iter().filter(|(name, _)| kind_of_option(name) == Some(scheme)) {
                 let key = name.to_ascii_lowercase().parse();
                 let key = key.map_err(|_| anyhow::anyhow!("objects.options has {name:?}: unknown option"))?;
@@ -250,9 +256,9 @@ fn open(scheme: &str, name: &str, config: &ObjectsConfig) -> anyhow::Result<Arc<
         }};
     }
     Ok(match scheme {
-        "s3" => cloud!(aws::AmazonS3Builder::from_env().with_bucket_name(name)),
-        "gs" => cloud!(gcp::GoogleCloudStorageBuilder::from_env().with_bucket_name(name)),
-        _ => cloud!(azure::MicrosoftAzureBuilder::from_env().with_container_name(name)),
+        "s3" => cloud!(aws::AmazonS3Builder::from_env().with_bucket_name(name), "AWS_"),
+        "gs" => cloud!(gcp::GoogleCloudStorageBuilder::from_env().with_bucket_name(name), "GOOGLE_"),
+        _ => cloud!(azure::MicrosoftAzureBuilder::from_env().with_container_name(name), "AZURE_"),
     })
 }
 

@@ -352,7 +352,7 @@ fn image_larger_than_the_memory_budget_is_rejected() {
 }
 
 #[test]
-fn identical_requests_are_coalesced_and_excess_downloads_are_rejected() {
+fn identical_requests_are_coalesced() {
     let picture = to_jpeg(&quarters(200, 100), Meta::default(), false);
     let open = Arc::new(AtomicBool::new(false));
     let is_open = open.clone();
@@ -378,8 +378,6 @@ fn identical_requests_are_coalesced_and_excess_downloads_are_rejected() {
         while origin.requests() == 0 {
             std::thread::yield_now();
         }
-        let busy = server.get(&format!("/_/w:51/plain/http://{}/b.jpg", origin.addr));
-        assert_eq!((busy.status, busy.header("retry-after")), (503, "1"));
         assert_eq!(call(&server.status_addr, "GET", "/health", &[]).status, 200);
         while server.metric("ferrite_thumbnails_connections") < 7.0 {
             std::thread::yield_now();

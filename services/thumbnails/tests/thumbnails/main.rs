@@ -2,6 +2,7 @@
 //! images.
 
 mod animation;
+mod bursts;
 mod color;
 mod common;
 mod crafted;
@@ -11,7 +12,10 @@ mod golden;
 mod hostile;
 mod http;
 mod imgproxy;
+mod model;
 mod origin;
+#[path = "../../../chassis/tests/purge_model/mod.rs"]
+mod purge_model;
 mod removal;
 mod sources;
 mod status;

@@ -59,3 +59,43 @@ fn a_truncated_source_gets_a_short_lifetime() {
         );
     }
 }
+
+#[test]
+fn a_withdrawal_outlasts_a_restart_and_a_rate_limit_counts_as_an_outage() {
+    let (picture, status) = (to_png(&quarters(40, 20)), Arc::new(Mutex::new("")));
+    let current = status.clone();
+    let origin = Origin::start(move |_, _| ((*current.lock().expect("locks")).to_owned(), picture.clone()));
+    let dir = tempfile::tempdir().expect("a directory");
+    let cache = dir.path().join("cache");
+    let config = format!("[http]\nallow-loopback = true\n[cache]\nfresh = \"0s\"\ndir = {cache:?}\n");
+    let start = || Server::start(dir.path(), &config);
+    let get = |server: &Server, reply: &'static str, width: u32| {
+        *status.lock().expect("locks") = reply;
+        server.get(&format!("/_/w:{width}/plain/http://{}/a.png", origin.addr)).status
+    };
+    let first = start();
+    assert_eq!(get(&first, "200 OK", 9), 200);
+    let is_stored = || Ok((first.metric("ferrite_thumbnails_cache_disk_bytes") > 0.0).then_some(()));
+    testkit::wait_until("the result is on disk", std::time::Duration::from_secs(60), is_stored).expect("in time");
+    drop(first);
+    for (reply, width, expected) in [("429 Later", 9, 200), ("404 Not Found", 10, 404), ("429 Later", 9, 429)] {
+        assert_eq!(get(&start(), reply, width), expected, "{reply}");
+    }
+}
+
+#[test]
+fn a_purge_covers_every_spelling_and_reports_what_it_found() {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("a.png"), to_png(&quarters(40, 20))).expect("writes");
+    let (server, path) = (Server::start(dir.path(), ""), "/_/w:9/plain/local:///a.png%3Fv=2");
+    assert_eq!(server.get(path).status, 200);
+    std::fs::remove_file(dir.path().join("a.png")).expect("removes");
+    let purge = |source: &str| crate::common::call(&server.status_addr, "DELETE", &format!("/purge/{source}"), &[]);
+    purge("a.png").must_fail(400, "scheme");
+    assert_eq!(purge("local:///b.png").text(), "purged local:///b.png\nfound no results\n");
+    assert_eq!(
+        purge("local:///a.png").text(),
+        "purged local:///a.png\nfound results on this server\n"
+    );
+    assert_eq!(server.get(path).status, 404);
+}
