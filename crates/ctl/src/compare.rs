@@ -3,7 +3,7 @@
 //! All replicas compute a digest at the same Raft log entry, so concurrent writes do not matter. Garbage up to the GC safe
 //! point is excluded, because each replica removes it at a different time.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io::Write;
 use std::time::Duration;
 
@@ -200,19 +200,23 @@ impl Work<'_> {
 
     /// Returns the verdict on a region without a leader, if it has forked. It may then never elect one.
     async fn find_fork(&mut self, region: &pdpb::Region, request: DigestRequest) -> Option<Verdict> {
-        let (mut verdict, request) = (
-            Verdict::default(),
-            DigestRequest {
-                begins: false,
-                ..request
-            },
-        );
-        for peer in &region.region.as_ref()?.peers {
-            let answer = tokio::time::timeout(super::CONNECT_TIMEOUT, self.ask(peer.store_id, request)).await;
-            verdict.add(
-                peer.store_id,
-                answer.ok().and_then(Result::ok).filter(|answer| answer.is_forked),
-            );
+        let request = DigestRequest {
+            begins: false,
+            ..request
+        };
+        let peers = &region.region.as_ref()?.peers;
+        // Only a leader reports the replicas, so PD's list may be incomplete.
+        let stores = self
+            .stores
+            .values()
+            .filter(|store| store.state() != metapb::StoreState::Tombstone);
+        let mut verdict = Verdict::default();
+        for store in BTreeSet::from_iter(stores.map(|store| store.id)) {
+            let answer = tokio::time::timeout(super::CONNECT_TIMEOUT, self.ask(store, request)).await;
+            let forked = answer.ok().and_then(Result::ok).filter(|answer| answer.is_forked);
+            if forked.is_some() || peers.iter().any(|peer| peer.store_id == store) {
+                verdict.add(store, forked);
+            }
         }
         (!verdict.differ.is_empty()).then_some(verdict)
     }

@@ -27,10 +27,10 @@ macro_rules! cases {
 mod damage;
 mod forks;
 mod full_disks;
+mod jobs;
 mod nodes;
 mod placement;
 mod security;
-mod jobs;
 mod site;
 mod slow;
 mod space;
@@ -53,7 +53,6 @@ fn every_condition_has_a_case() {
         security::COVERED,
         upgrades::COVERED,
         jobs::COVERED,
-        // COVERED
     ];
     let covered = covered.concat();
     let missing = Vec::from_iter(Condition::ALL.iter().filter(|condition| !covered.contains(condition)));
