@@ -6,10 +6,12 @@
 //!
 //! It also carries the store's [`Keyring`], with which every user of the disk seals what it writes.
 
+mod ballast;
 pub mod page_cache;
 mod renew;
 mod sealed;
 pub mod seccomp;
+mod space;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -19,12 +21,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use crypto::Keyring;
+use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
+pub use self::ballast::Ballast;
 pub use self::renew::{NEW, renew};
 pub use self::sealed::stream_usage;
+pub use self::space::{BallastedFile, FreeSpace};
 
 /// An engine takes a quarter of the process's descriptors, within these limits.
 const ENGINE_DESCRIPTORS_MIN: u64 = 40;
@@ -44,6 +49,9 @@ struct Shared {
     dir: PathBuf,
     keyring: Keyring,
     reserved_bytes: AtomicU64,
+    ballast: Mutex<Option<Ballast>>,
+    capacity_left_bytes: AtomicU64,
+    is_short_of_space: AtomicBool,
     cached_files: Cache<u64, Arc<File>>,
     next_file_number: AtomicU64,
     injected_free_bytes: AtomicU64,
@@ -78,6 +86,9 @@ impl Disk {
             dir: dir.to_owned(),
             keyring,
             reserved_bytes: AtomicU64::new(0),
+            ballast: Mutex::default(),
+            capacity_left_bytes: AtomicU64::new(u64::MAX),
+            is_short_of_space: AtomicBool::new(false),
             cached_files: Cache::new((engine_descriptors(descriptor_limit()) - UNCACHED_DESCRIPTORS) as usize),
             next_file_number: AtomicU64::new(0),
             injected_free_bytes: AtomicU64::new(NOT_INJECTED),
@@ -89,7 +100,7 @@ impl Disk {
         &self.0.keyring
     }
 
-    /// The bytes that this process can still write, including reserved ones.
+    /// The free bytes of the file system. Decide by [`Disk::space`] instead.
     pub fn free_bytes(&self) -> io::Result<u64> {
         match self.0.injected_free_bytes.load(Relaxed) {
             NOT_INJECTED => {
@@ -101,12 +112,17 @@ impl Disk {
     }
 
     pub fn unreserved_bytes(&self) -> io::Result<u64> {
-        Ok(self.free_bytes()?.saturating_sub(self.0.reserved_bytes.load(Relaxed)))
+        Ok(self.space()?.unreserved)
     }
 
     /// Reserves `bytes`. Fails with [`ErrorKind::StorageFull`] if that would leave less than `keep_free` unreserved.
     pub fn reserve(&self, bytes: u64, keep_free: u64) -> io::Result<Reservation> {
-        let available = self.free_bytes()?.checked_sub(keep_free).ok_or(ErrorKind::StorageFull)?;
+        self.reserve_within(self.space()?.usable, bytes, keep_free)
+    }
+
+    /// As [`Disk::reserve`], for a writer that may count on `free_bytes` instead of the usable space.
+    pub fn reserve_within(&self, free_bytes: u64, bytes: u64, keep_free: u64) -> io::Result<Reservation> {
+        let available = free_bytes.checked_sub(keep_free).ok_or(ErrorKind::StorageFull)?;
         let add = |reserved: u64| reserved.checked_add(bytes).filter(|total| *total <= available);
         match self.0.reserved_bytes.fetch_update(Relaxed, Relaxed, add) {
             Ok(_) => Ok(Reservation {
@@ -135,7 +151,7 @@ impl Disk {
             return Err(Errno::MFILE.into());
         }
         for _ in 0..OPEN_RETRIES {
-            match open() {
+            match self.with_ballast(&mut open) {
                 Err(error) if is_out_of_descriptors(&error) => self.close_cached_files(),
                 outcome => return outcome,
             }
@@ -143,11 +159,11 @@ impl Disk {
         open()
     }
 
-    /// As [`Write::write`], but subject to an injected full disk.
+    /// As [`Write::write`], but uses the ballast of a full disk, and is subject to an injected one.
     pub fn write(&self, mut file: &File, bytes: &[u8]) -> io::Result<usize> {
         let fitting = self.0.injected_free_bytes.load(Relaxed).max(1).min(bytes.len() as u64);
         self.charge(fitting)?;
-        file.write(&bytes[..fitting as usize])
+        self.with_ballast(|| file.write(&bytes[..fitting as usize]))
     }
 
     /// Writes all of `bytes`. After an error, a part of them may have been written.

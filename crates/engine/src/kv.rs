@@ -14,6 +14,8 @@ mod tap;
 mod times;
 pub mod view;
 
+use std::time::Duration;
+
 use base::priority::Priority;
 use base::{ClusterId, MonoTime, PeerId, RegionId, Ts};
 use bytes::Bytes;
@@ -26,6 +28,8 @@ pub use times::{WriteStages, WriteTimes};
 pub use view::RegionView;
 
 use crate::{Cf, Cursor, Result as EngineResult};
+
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A range of region keys.
 pub type Range = base::KeyRange;
@@ -43,6 +47,8 @@ pub struct Context {
     pub replica_read: bool,
     /// Whether a write may use the reserve of an almost full disk. Deletes and commits always may.
     pub allow_almost_full: bool,
+    /// Whether a write may use the ballast of a full disk, because GC depends on it. Range deletions always may.
+    pub allow_full: bool,
     /// Zero if unspecified.
     pub cluster: ClusterId,
     /// Decides the request's share where it has to queue.
@@ -184,6 +190,12 @@ pub trait Kv: Send + Sync + 'static {
     /// Replicates `changes` as one entry, and replies once they are durable on a quorum and applied here. Every key must be in
     /// the region. Fails if the entry has not been proposed by `deadline`. `reply` can read [`WriteTimes::current`].
     fn write(&self, ctx: &Context, changes: Vec<Modify>, deadline: MonoTime, reply: Reply<()>);
+}
+
+/// Returns how long a write may wait for the memory that other writes hold. Half of its time is left for replication, so that
+/// its outcome is known.
+pub fn memory_wait(now: MonoTime, deadline: MonoTime) -> Duration {
+    MEMORY_WAIT_MAX.min(deadline.since(now) / 2)
 }
 
 /// Returns the keys of a region.

@@ -13,9 +13,9 @@ use parking_lot::{Condvar, Mutex};
 
 use super::blobs::Survey;
 use super::reclaim::{self, Reclaimer};
-use super::schedule::Pick;
 use super::workers::Progress;
 use super::{Core, Front, ignore_transient, log};
+use crate::disk::FreeSpace;
 use crate::span::Span;
 use crate::{Cf, Error, Result, metrics};
 
@@ -120,6 +120,7 @@ pub struct Ticks {
     reclaimer: Reclaimer,
     blobs: Survey,
     corruption_finds: u64,
+    was_short_of_space: bool,
 }
 
 /// A set of sealed memtables.
@@ -367,7 +368,7 @@ impl Core {
 
     /// Runs a piece of the most urgent compaction. After a transient error, the next tick tries again.
     fn try_compact(&self) -> Result<()> {
-        let outcome = self.resume_piece().unwrap_or_else(|| self.compact_once(&Pick::ALL));
+        let outcome = self.resume_piece().unwrap_or_else(|| self.compact_once(&self.picks()));
         if matches!(outcome, Ok(Progress::Busy)) {
             return Ok(());
         }
@@ -379,12 +380,34 @@ impl Core {
         Ok(())
     }
 
-    pub(super) fn free_bytes(&self) -> Result<u64> {
-        (self.files.disk.free_bytes()).map_err(|e| Error::from_io("read free disk space", &self.dir, e))
+    pub(super) fn space(&self) -> Result<FreeSpace> {
+        (self.files.disk.space()).map_err(|e| Error::from_io("read free disk space", &self.dir, e))
     }
 
     pub(super) fn unreserved_bytes(&self) -> Result<u64> {
-        (self.files.disk.unreserved_bytes()).map_err(|e| Error::from_io("read free disk space", &self.dir, e))
+        Ok(self.space()?.unreserved)
+    }
+
+    /// The space on which a plan may count that copies data before it frees the original.
+    pub(super) fn temporary_bytes(&self) -> Result<u64> {
+        let space = self.space()?;
+        Ok(space.unreserved.saturating_add(space.ballast.min(space.room) / 2))
+    }
+
+    /// As [`Core::check_space`], for work that frees space or cannot be rejected. It may use reserved space and the ballast.
+    pub(super) fn check_room(&self, bytes: u64) -> Result<()> {
+        let FreeSpace { room, ballast, .. } = self.space()?;
+        // The usual spare would take all of a small ballast.
+        let spare_bytes = if ballast > 0 {
+            SPARE_BYTES.min(ballast / 8)
+        } else {
+            SPARE_BYTES
+        };
+        if room >= bytes + spare_bytes {
+            Ok(())
+        } else {
+            Err(self.shortage_error(Shortage::Space))
+        }
     }
 
     /// Fails unless SSTs of `bytes` fit into `available_bytes` and leave space for the logs.
@@ -440,6 +463,8 @@ impl Core {
         self.reads.dead_ranges.on_tick();
         let mut has_work = self.reads.bursts.on_tick();
         has_work |= std::mem::replace(&mut ticks.corruption_finds, finds) != finds;
+        let is_short = self.files.disk.is_short_of_space();
+        has_work |= std::mem::replace(&mut ticks.was_short_of_space, is_short) != is_short;
         has_work |= self.background.state.lock().compaction_shortage.is_some();
         has_work |= self.background.stalled.load(Ordering::Relaxed) || self.has_suspended_pieces();
         ignore_transient(ticks.reclaimer.tick(self)).map_err(|e| self.fail(e))?;

@@ -30,11 +30,12 @@ use super::sst::{Blob, Codec, Output, Reference};
 use super::version::{Family, Version};
 use crate::{Cf, Result, metrics};
 
-/// A column family may have one byte of garbage in this many: normally, during a write burst, and on a disk with little free
-/// space.
+/// A column family may have one byte of garbage in this many: normally, during a write burst, on a disk with little free
+/// space, and while the store rejects writes for lack of space.
 const GARBAGE_PART: u64 = 6;
 const BURST_GARBAGE_PART: u64 = 2;
 const FULL_DISK_GARBAGE_PART: u64 = 32;
+const SHORTAGE_GARBAGE_PART: u64 = 1024;
 /// Garbage is overdue once it exceeds the free space, but within these bounds: a multiple of its column family, and a part of it.
 const OVERDUE_MULTIPLE: u64 = 2;
 const FULL_DISK_OVERDUE_PART: u64 = 4;
@@ -60,12 +61,21 @@ struct Budget {
     is_unused: bool,
 }
 
+/// Decides how much garbage a column family may have.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Urgency {
+    Burst,
+    #[default]
+    Normal,
+    Shortage,
+}
+
 /// Looks for garbage and for scattered values from tick to tick.
 #[derive(Default)]
 pub struct Survey {
-    /// What the last search for garbage depended on: the version, the write bursts, and the magnitude of the free space.
+    /// What the last search for garbage depended on: the version, the urgencies, and the magnitude of the free space.
     version: Weak<Version>,
-    conditions: ([bool; Cf::ALL.len()], u32),
+    conditions: ([Urgency; Cf::ALL.len()], u32),
     has_marks: bool,
 }
 
@@ -143,14 +153,20 @@ impl Survey {
         for cf in families() {
             has_work |= mark_scattered(&version[cf], free_bytes);
         }
-        let conditions = (bursts, free_bytes.leading_zeros());
+        let urgencies = bursts.map(|is_burst| match (core.files.disk.is_short_of_space(), is_burst) {
+            (true, _) => Urgency::Shortage,
+            (false, true) => Urgency::Burst,
+            (false, false) => Urgency::Normal,
+        });
+        let conditions = (urgencies, free_bytes.leading_zeros());
         if !self.has_marks && self.conditions == conditions && self.version.ptr_eq(&Arc::downgrade(&version)) {
             return has_work;
         }
+        let temporary_bytes = core.temporary_bytes().unwrap_or(0);
         let (mut all, mut overdue) = (Vec::new(), [false; Cf::ALL.len()]);
         for cf in families() {
             let mut blobs = in_use(&version[cf]);
-            has_work |= mark_garbage(&mut blobs, version[cf].bytes(), free_bytes, bursts[cf as usize]);
+            has_work |= mark_garbage(&mut blobs, version[cf].bytes(), temporary_bytes, urgencies[cf as usize]);
             overdue[cf as usize] = is_overdue(&blobs, version[cf].bytes(), free_bytes);
             all.append(&mut blobs);
         }
@@ -170,10 +186,14 @@ impl Survey {
 /// Once the garbage in unmarked files exceeds its limit, marks files until half of the limit is left. Each file needs a pass over
 /// the SSTs in its key range, so they are reclaimed in batches. Withdraws the marks that no longer fit on the disk. Returns true
 /// if it has added one.
-fn mark_garbage(blobs: &mut [InUse<'_>], family_bytes: u64, free_bytes: u64, is_burst: bool) -> bool {
+fn mark_garbage(blobs: &mut [InUse<'_>], family_bytes: u64, free_bytes: u64, urgency: Urgency) -> bool {
     let total = family_bytes + blobs.iter().map(InUse::garbage_bytes).sum::<u64>();
-    let part = if is_burst { BURST_GARBAGE_PART } else { GARBAGE_PART };
-    let limit = (free_bytes / 2).clamp(total / FULL_DISK_GARBAGE_PART, total / part);
+    let at_most = |part: u64| (free_bytes / 2).clamp(total / FULL_DISK_GARBAGE_PART, total / part);
+    let limit = match urgency {
+        Urgency::Burst => at_most(BURST_GARBAGE_PART),
+        Urgency::Normal => at_most(GARBAGE_PART),
+        Urgency::Shortage => total / SHORTAGE_GARBAGE_PART,
+    };
     let mut left: u64 = blobs.iter().filter(|used| !used.is_marked()).map(InUse::garbage_bytes).sum();
     let target = if left > limit { limit / 2 } else { left };
     blobs.sort_by_cached_key(|used| (!used.is_marked(), used.live_bytes() * 1024 / used.blob.file.bytes));

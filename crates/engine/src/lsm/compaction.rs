@@ -36,6 +36,7 @@ use super::levels::{Start, Task};
 use super::live_filter::LiveFilter;
 use super::merge::Merge;
 use super::pace::Pace;
+use super::picker::LEVEL0_RUNS_MAX;
 use super::sst::{Access, Output};
 use super::version::Family;
 use super::workers::Progress;
@@ -44,6 +45,8 @@ use crate::span::Span;
 
 /// A piece commits after it has written this many files.
 const STEP_FILES: u64 = 4;
+/// While the store is short of space, it commits after each file, and a file takes at most this part of the ballast.
+const SHORT_FILE_PART: u64 = 8;
 /// The entries between two checks for shutdown.
 const STOP_CHECK_ENTRIES: u64 = 4096;
 
@@ -60,14 +63,15 @@ impl Core {
         let Start {
             family, filter, memory, ..
         } = start;
-        let (span, table_bytes) = (job.span(), self.picker.table_bytes(&family));
+        let (span, (table_bytes, step_files)) = (job.span(), self.step_size(&family)?);
         let older = OlderData::new(&family, job);
         let mut entries = Merge::new(span.clone(), Access::Uncached);
         for (position, span) in &job.inputs {
             entries.add_input(family.run(*position).expect("the job was picked from this version"), span)?;
         }
         let mut filter = filter.map(|pass| LiveFilter::new(pass, job, &memory, &family)).transpose()?;
-        let output = self.output(job.cf, Some(job.target));
+        let mut output = self.output(job.cf, Some(job.target));
+        output.layout.table_bytes = table_bytes;
         let carry = Carry::new(self, &family, &output)?;
         // Only the sources may keep the inputs from being deleted.
         drop((family, memory));
@@ -87,7 +91,7 @@ impl Core {
             if job.target.level > 0 {
                 boundaries.cut_before(key, &mut step.output)?;
             }
-            if step.output.is_between_files() && step.output.finished_bytes() >= STEP_FILES * table_bytes {
+            if step.output.is_between_files() && step.output.finished_bytes() >= step_files * table_bytes {
                 self.finish_step(task, &mut step, key)?;
             }
             let mut value = entries.value().map(|(value, _)| value);
@@ -124,14 +128,27 @@ impl Core {
         Ok(Progress::Finished)
     }
 
-    /// Fails unless the next file of each running piece fits. Only a job whose purpose is to free space may use the space
-    /// that reservations, the WAL and the next flush need.
+    /// Returns the size of an output file, and the number of files between two commits.
+    fn step_size(&self, family: &Family) -> Result<(u64, u64)> {
+        let table_bytes = self.picker.table_bytes(family);
+        if !self.files.disk.is_short_of_space() {
+            return Ok((table_bytes, STEP_FILES));
+        }
+        let fitting_bytes = self.space()?.ballast / SHORT_FILE_PART;
+        Ok((fitting_bytes.clamp(table_bytes / 4, table_bytes), 1))
+    }
+
+    /// Fails unless the next file of each running piece fits. Only a job whose purpose is to free space may use the ballast, and
+    /// the space that reservations, the WAL and the next flush need. That includes keeping level 0 open for flushes of deletes.
     ///
     /// A manual compaction may free nothing. It stops one file earlier, so that such jobs can still start after it has failed.
     fn check_task_space(&self, task: &Task, table_bytes: u64) -> Result<()> {
         let bytes = table_bytes * (self.gauges.running() + u64::from(task.is_manual));
-        match task.piece.job.kind {
-            Kind::Reclaim => self.check_space(self.free_bytes()?, bytes),
+        let job = &task.piece.job;
+        let is_crowded = || self.readers.version()[job.cf].level0().count() >= LEVEL0_RUNS_MAX;
+        match job.kind {
+            Kind::Reclaim => self.check_room(bytes),
+            Kind::Merge if self.files.disk.is_short_of_space() && is_crowded() => self.check_room(bytes),
             Kind::Merge | Kind::Move => self.check_space(self.unreserved_bytes()?, bytes + 2 * self.config.memtable_size.0),
         }
     }

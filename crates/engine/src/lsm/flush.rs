@@ -17,7 +17,7 @@ impl Core {
     pub(super) fn flush(&self, sealed: Sealed) -> Result<()> {
         let _timer = metrics::FLUSH_SECONDS.start_timer();
         // A flush may use reserved space, because the ingestion that holds the reservation may be waiting for it.
-        self.check_space(self.free_bytes()?, sealed.bytes)?;
+        self.check_room(sealed.bytes)?;
         self.log.sync(sealed.last, &self.front)?;
         // The last writers may still be inserting their batches.
         self.readers.wait_until_visible(sealed.last);

@@ -6,7 +6,6 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::levels::{Start, Task};
-use super::schedule::Pick;
 use super::workers::{Next, Progress};
 use super::{Core, LsmEngine};
 use crate::Result;
@@ -38,7 +37,7 @@ impl Core {
 
     /// Starts and suspends all pieces that the schedule allows.
     pub(super) fn suspend_new_pieces(&self) -> Result<()> {
-        for pick in Pick::ALL {
+        for pick in self.picks() {
             while let Next::Piece(task, start) = self.next_piece(pick)? {
                 self.overlap.lock().suspended.push((task, start));
             }
@@ -89,6 +88,7 @@ mod tests {
         engine.set_cluster_level(base::ClusterLevel::NEWEST);
         engine.overlap_compactions();
         let step = |round: u32| {
+            engine.core.files.disk.set_short_of_space(round >= 40);
             let first = rng.random_range(0..2_000);
             let (start, end) = (key(first), key(first + 300));
             if round % 23 == 22 {
@@ -100,6 +100,11 @@ mod tests {
                 let mut batch = Batch::new();
                 for _ in 0..60 {
                     let (key, value) = (key(rng.random_range(0..2_000)), Bytes::from(format!("{round:070}")));
+                    if round >= 35 && rng.random_bool(0.05) {
+                        CFS.into_iter().for_each(|cf| batch.delete(cf, key.clone()));
+                        model.remove(&key);
+                        continue;
+                    }
                     CFS.into_iter().for_each(|cf| batch.put(cf, key.clone(), value.clone()));
                     model.insert(key, value);
                 }

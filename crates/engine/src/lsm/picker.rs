@@ -202,6 +202,12 @@ impl Picker {
         self.rewrite(cf, &version[cf], target, extent)
     }
 
+    /// As [`Picker::narrowed_extent`], without the SSTs that have almost only tombstones.
+    pub fn narrowed_data(self, version: &Version, extents: &[Located<'_>]) -> Option<Job> {
+        let has_data = |(.., extent): &Located<'_>| extent.sst.tombstones * 10 < extent.sst.entries * 9;
+        self.narrowed_extent(version, &Vec::from_iter(extents.iter().copied().filter(has_data)))
+    }
+
     /// Returns jobs that each rewrite an SST of which a blob file is being reclaimed. The oldest runs come first.
     pub fn blob_garbage(self, cf: Cf, family: &Family) -> impl Iterator<Item = Job> {
         let runs = family.runs().rev();
@@ -377,6 +383,15 @@ pub fn above_corruption(version: &Version) -> impl Iterator<Item = Job> {
             target: runs.last()?.0,
         })
     })
+}
+
+/// Returns the first range from the key `from` on in which an SST above the bottom level may have tombstones.
+pub fn next_tombstones(family: &Family, from: &[u8]) -> Option<Span> {
+    let rest = Span::new(from, b"");
+    let upper = family.runs().filter(|(position, _)| position.level < BOTTOM);
+    let firsts = upper.filter_map(|(_, run)| run.overlapping(&rest).find(|extent| extent.sst.tombstones > 0));
+    let spans = firsts.map(|extent| extent.span.intersection(&rest));
+    spans.min_by(|a, b| a.start.cmp(&b.start))
 }
 
 fn bytes_of(runs: &[(Position, &Run)]) -> u64 {

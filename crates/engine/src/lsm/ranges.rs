@@ -84,7 +84,7 @@ pub fn ingest(core: &Core, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes
     for (key, value) in first.chain(pairs) {
         crate::check_key(&key)?;
         if output.is_between_files() {
-            core.check_space(core.free_bytes()?, table_bytes)?;
+            core.check_room(table_bytes)?;
         }
         output.add(&key, Some(&value)).map_err(|e| core.fail(e))?;
     }

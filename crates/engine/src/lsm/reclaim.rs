@@ -3,6 +3,8 @@
 //! Tombstones in the memtables are flushed when the deletes pause, so that the picker sees them without further writes.
 //! Cursors report the tombstones that they skip, and the range is compacted once the skipping has cost about as much as the
 //! compaction will. A few tombstones can delete many bytes, so those in new SSTs are also looked up in older ones.
+//!
+//! A store that is short of space flushes its deletes at every tick.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -80,6 +82,11 @@ impl Reclaimer {
     }
 
     fn is_flush_due(&mut self, core: &Core) -> bool {
+        // Every commit deletes a lock, which frees nothing.
+        let deletes_data = |cf: Cf| cf != Cf::Lock && core.readers.memory().active[cf as usize].deletes() > 0;
+        if core.files.disk.is_short_of_space() && Cf::ALL.into_iter().any(deletes_data) {
+            return true;
+        }
         let deletes = core.readers.memory().active.iter().map(|memtable| memtable.deletes()).sum();
         let current = (core.readers.version()[Cf::Default].flushed, deletes);
         let has_paused = std::mem::replace(&mut self.seen, current) == current;

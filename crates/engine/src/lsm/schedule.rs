@@ -12,6 +12,9 @@
 //! 4. A job for the level that exceeds its target most. If that must wait for a reservation, less urgent jobs leave its part of
 //!    the tree alone, so that they cannot starve it.
 //! 5. A job that frees space, in a column family that has no other jobs.
+//!
+//! While the store is short of space, the jobs that free some come first, unless level 0 is crowded. They then include a sweep that
+//! compacts every tombstone into the bottom level.
 
 #[cfg(test)]
 mod tests;
@@ -35,8 +38,12 @@ pub enum Pick {
     AboveCorruption,
     OversizedLevel,
     NarrowedExtent,
+    /// As `NarrowedExtent`, but not for the files of tombstones, which each piece of the sweep narrows again.
+    NarrowedData,
     DenseTombstones,
     DeletedBytes,
+    /// Only for a store that is short of space. It can rewrite a whole column family for a few scattered tombstones.
+    AnyTombstones,
 }
 
 impl Pick {
@@ -48,6 +55,22 @@ impl Pick {
         Pick::DenseTombstones,
         Pick::DeletedBytes,
     ];
+
+    /// The same for a store that is short of space. Merges of levels would only move its tombstones around.
+    pub fn when_short(version: &Version) -> [Pick; 6] {
+        let mut picks = [
+            Pick::AboveCorruption,
+            Pick::NarrowedData,
+            Pick::DenseTombstones,
+            Pick::DeletedBytes,
+            Pick::AnyTombstones,
+            Pick::OversizedLevel,
+        ];
+        if version.level0_runs_max() >= LEVEL0_RUNS_MAX {
+            picks[1..].rotate_right(1);
+        }
+        picks
+    }
 }
 
 /// What the choice depends on, in addition to the version.
@@ -94,6 +117,8 @@ pub struct Schedule {
     /// Where the next search for deleted data starts, and how many extents were searched since the last change.
     search_from: usize,
     searched: usize,
+    /// The key at which the sweep of each column family continues. New tombstones thus cannot keep it from the last keys.
+    sweep_from: [Bytes; Cf::ALL.len()],
 }
 
 struct Running {
@@ -116,6 +141,7 @@ impl Schedule {
             corrupt: Default::default(),
             search_from: 0,
             searched: 0,
+            sweep_from: Default::default(),
         }
     }
 
@@ -150,11 +176,18 @@ impl Schedule {
             Pick::OversizedLevel => self.start_oversized(version, conditions),
             Pick::NarrowedExtent => (self.continue_job(version, |job| job.kind == Kind::Reclaim))
                 .or_else(|| self.start_reclaim(version, Picker::narrowed_extent)),
+            Pick::NarrowedData => (self.continue_job(version, |job| job.kind == Kind::Reclaim))
+                .or_else(|| self.start_reclaim(version, Picker::narrowed_data)),
             Pick::DenseTombstones => self.start_reclaim(version, Picker::dense_tombstones),
             Pick::DeletedBytes => self.start_reclaim(version, Picker::deleted_bytes).or_else(|| {
                 self.advance_search(version);
                 None
             }),
+            Pick::AnyTombstones => {
+                // The column families take turns.
+                let families = Cf::ALL.into_iter().cycle().skip(self.started as usize % Cf::ALL.len());
+                families.take(Cf::ALL.len()).find_map(|cf| self.start_sweep(version, cf))
+            }
         }
     }
 
@@ -289,10 +322,26 @@ impl Schedule {
     }
 
     fn start_reclaim(&mut self, version: &Version, pick: fn(Picker, &Version, &[Located<'_>]) -> Option<Job>) -> Option<Piece> {
-        let is_quiet = Cf::ALL.map(|cf| self.manual[cf as usize] == 0 && self.reservations().all(|job| job.cf != cf));
+        let is_quiet = Cf::ALL.map(|cf| self.is_quiet(cf));
         let extents = version.extents_from(self.search_from).take(SEARCH_EXTENTS);
         let extents: Vec<_> = extents.filter(|(cf, ..)| is_quiet[*cf as usize]).collect();
         self.start_job(pick(self.picker, version, &extents)?, version)
+    }
+
+    /// Leaves no pending job, so that work which frees more for less comes first after each piece.
+    fn start_sweep(&mut self, version: &Version, cf: Cf) -> Option<Piece> {
+        if !self.is_quiet(cf) {
+            return None;
+        }
+        let next_from = |from: &[u8]| picker::next_tombstones(&version[cf], from);
+        let span = next_from(&self.sweep_from[cf as usize]).or_else(|| next_from(b""))?;
+        let piece = self.split(&self.picker.range(version, cf, &span)?, version).0?;
+        self.sweep_from[cf as usize] = piece.span().end.min(span.end);
+        Some(self.start_piece(piece))
+    }
+
+    fn is_quiet(&self, cf: Cf) -> bool {
+        self.manual[cf as usize] == 0 && self.reservations().all(|job| job.cf != cf)
     }
 
     fn advance_search(&mut self, version: &Version) {

@@ -32,6 +32,15 @@ pub(super) enum Next {
 }
 
 impl Core {
+    /// Returns the kinds of background work, the most urgent first.
+    pub(super) fn picks(&self) -> Vec<Pick> {
+        if self.files.disk.is_short_of_space() {
+            Pick::when_short(&self.readers.version()).into()
+        } else {
+            Pick::ALL.into()
+        }
+    }
+
     /// Runs one piece of the most urgent compaction among `picks`.
     pub(super) fn compact_once(&self, picks: &[Pick]) -> Result<Progress> {
         let (mut progress, mut full) = (Progress::Idle, None);
@@ -39,7 +48,7 @@ impl Core {
             match self.compact(*pick) {
                 Ok(Progress::Idle) => {}
                 Ok(Progress::Busy) => progress = Progress::Busy,
-                // The later kinds free space, and need less.
+                // Another kind may need less space.
                 Err(error @ Error::DiskFull { .. }) => full = Some(error),
                 outcome => return outcome,
             }
@@ -78,7 +87,7 @@ impl Core {
             return Ok(Next::Idle);
         }
         let conditions = Conditions {
-            free_bytes: self.unreserved_bytes()?,
+            free_bytes: self.temporary_bytes()?,
             bursts: self.reads.bursts.active(),
         };
         let mut levels = self.levels.lock();

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use base::{ByteSize, MonoTime};
+use base::{ByteSize, ClusterLevel, MonoTime};
 use bytes::Bytes;
 use engine::disk::Disk;
 use engine::{Batch, Cf, Engine, EngineConfig, Error, LsmEngine};
@@ -178,4 +178,49 @@ fn power_cuts_on_a_full_disk_keep_every_synced_write() {
         "{failures} failures and {count} writes in {dir:?}"
     );
     assert_eq!(stored(&engine), count);
+}
+
+/// The deletes are too few and too scattered to be worth a compaction otherwise.
+#[test]
+fn a_store_that_is_short_of_space_frees_every_deleted_value() {
+    for level in [ClusterLevel::V0_3, ClusterLevel::NEWEST] {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::new(dir.path());
+        let (engine, mut count) = (open(&disk, dir.path(), false), 0);
+        engine.set_cluster_level(level);
+        (0..400).for_each(|_| put(&engine, &mut count).unwrap());
+        engine.compact_range(CF, b"", b"").unwrap();
+        assert_eq!(engine.blob_paths(CF).is_empty(), level == ClusterLevel::V0_3);
+        let mut batch = Batch::new();
+        (392..400).for_each(|number| batch.delete(CF, pair(number).0));
+        engine.write(batch).unwrap();
+        let left_on_disk = [false, true].map(|is_short| {
+            disk.set_short_of_space(is_short);
+            (0..5).for_each(|_| engine.tick().unwrap());
+            let paths = [engine.sst_paths(CF), engine.blob_paths(CF)].concat();
+            let files = Vec::from_iter(paths.iter().flat_map(|path| std::fs::read(path).unwrap()));
+            let is_on_disk = |value: &Bytes| files.windows(16).any(|bytes| bytes == &value[..16]);
+            (392..400).map(|number| pair(number).1).filter(is_on_disk).count()
+        });
+        assert!(matches!(left_on_disk, [4..=8, 0]), "{left_on_disk:?} at level {level}");
+        assert_eq!(stored(&engine), 392);
+    }
+}
+
+/// Each flush adds a run to a column family without tombstones, as a store's applied indexes do.
+#[test]
+fn flushes_of_deletes_do_not_fill_level_0_of_a_store_at_its_capacity() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::new(dir.path());
+    let engine = open(&disk, dir.path(), false);
+    disk.set_capacity_left(0);
+    disk.set_short_of_space(true);
+    for number in 0..30 {
+        let mut batch = Batch::new();
+        batch.delete(CF, pair(number).0);
+        batch.put(Cf::Local, "applied", number.to_string());
+        engine.write(batch).and_then(|()| engine.tick()).unwrap();
+    }
+    let runs = engine.pressure().level0_runs.current;
+    assert!((10..=20).contains(&runs), "{runs} runs");
 }

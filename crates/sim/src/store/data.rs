@@ -171,6 +171,12 @@ impl Data {
         }
     }
 
+    pub fn set_short_of_space(&self, is_short: bool) {
+        if let Kind::Real { disk, .. } = &self.kind {
+            disk.set_short_of_space(is_short);
+        }
+    }
+
     /// Calls [`MemEngine::compact`]. Does nothing for the real engine, which schedules its own compactions.
     pub fn compact(&self, cf: Cf, takes: impl FnMut(&[u8]) -> bool) -> usize {
         match &self.kind {

@@ -73,6 +73,8 @@ impl Store {
                 Some(FULL_BYTES..ALMOST_FULL_BYTES) => DiskSpace::AlmostFull,
                 _ => DiskSpace::Enough,
             });
+            let is_short = self.liveness.space(self.id) != DiskSpace::Enough;
+            self.data.set_short_of_space(is_short);
         }
         engine.overlap_compactions();
         let overlap = engine.running_compactions() >= 2;

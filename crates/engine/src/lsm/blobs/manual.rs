@@ -74,7 +74,7 @@ impl Core {
     /// The free space, less that at which a manual compaction stops.
     fn bytes_for_copies(&self, cf: Cf) -> Result<u64> {
         let table_bytes = self.picker.table_bytes(&self.readers.version()[cf]);
-        Ok(self.unreserved_bytes()?.saturating_sub(2 * table_bytes + SPARE_BYTES))
+        Ok(self.temporary_bytes()?.saturating_sub(2 * table_bytes + SPARE_BYTES))
     }
 
     fn has_no_pairs(&self, cf: Cf, span: &Span) -> bool {

@@ -282,7 +282,7 @@ fn garbage_is_reclaimed_in_batches_that_fit_on_the_disk() {
     let mark = |free_bytes: u64| {
         let mut blobs = in_use(&version[CF]);
         blobs.iter_mut().for_each(|used| used.pair_bytes /= 2);
-        super::mark_garbage(&mut blobs, version[CF].bytes() / 2, free_bytes, false);
+        super::mark_garbage(&mut blobs, version[CF].bytes() / 2, free_bytes, super::Urgency::Normal);
         let marked = blobs.iter().filter(|used| used.is_marked());
         marked.map(|used| used.live_bytes()).sum::<u64>()
     };
@@ -520,7 +520,7 @@ fn a_failed_manual_compaction_leaves_space_for_those_that_free_some() {
         fixture.engine.compact_range(CF, b"", b""),
         Err(Error::DiskFull { .. })
     ));
-    core.check_space(core.free_bytes().unwrap(), table_bytes).unwrap();
+    core.check_room(table_bytes).unwrap();
     fixture.assert_reads();
 }
 

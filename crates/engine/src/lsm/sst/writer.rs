@@ -18,7 +18,7 @@ use super::{
     BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY,
     UNIQUE_ID_PROPERTY, key_hash,
 };
-use crate::disk::Disk;
+use crate::disk::{BallastedFile, Disk};
 use crate::prefix;
 use crate::writeback;
 
@@ -46,8 +46,7 @@ pub enum Role {
 }
 
 pub struct Writer {
-    disk: Disk,
-    file: sfa::Writer<File>,
+    file: sfa::Writer<BallastedFile>,
     /// What follows the `written` bytes of the file.
     buffer: Vec<u8>,
     written: u64,
@@ -88,10 +87,12 @@ impl Writer {
         is_partitioned: bool,
         role: Role,
     ) -> io::Result<Writer> {
-        let mut file = sfa::Writer::from_writer(file);
+        let mut file = sfa::Writer::from_writer(BallastedFile {
+            disk: disk.clone(),
+            file,
+        });
         file.start("data")?;
         Ok(Writer {
-            disk: disk.clone(),
             file,
             buffer: Vec::new(),
             written: 0,
@@ -187,7 +188,7 @@ impl Writer {
             self.section("seal", BlockType::Meta, &cipher.header().to_bytes())?;
         }
         match self.file.into_inner() {
-            Ok(file) => Ok((file, seal)),
+            Ok(written) => Ok((written.file, seal)),
             Err(sfa::Error::Io(error)) => Err(error),
             Err(other) => Err(io::Error::other(other)),
         }
@@ -243,10 +244,10 @@ impl Writer {
     /// Writes the largest part of the buffer that is a multiple of `unit`.
     fn write_out(&mut self, unit: usize) -> io::Result<()> {
         let bytes = self.buffer.len() / unit * unit;
-        self.disk.charge(bytes as u64)?;
+        self.file.get_mut().disk.charge(bytes as u64)?;
         self.file.write_all(&self.buffer[..bytes])?;
         self.buffer.drain(..bytes);
-        writeback::after_append(self.file.get_mut(), self.written..self.written + bytes as u64);
+        writeback::after_append(&self.file.get_mut().file, self.written..self.written + bytes as u64);
         self.written += bytes as u64;
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
@@ -18,26 +19,44 @@ pub struct Ballast {
     file: File,
     target_bytes: u64,
     bytes: u64,
+    /// False once the file system has refused to allocate space.
+    is_supported: bool,
 }
 
 impl Ballast {
     /// Opens or creates the file in `dir`. It is smaller than `target_bytes` while the disk lacks space.
     pub fn open(dir: &Path, target_bytes: u64) -> io::Result<Ballast> {
+        Ballast::open_within(dir, target_bytes..=target_bytes)
+    }
+
+    /// As [`Ballast::open`], for a file that may have [grown](Ballast::grow). It keeps its size if that is among `sizes`.
+    pub fn open_within(dir: &Path, sizes: RangeInclusive<u64>) -> io::Result<Ballast> {
         let file = File::options()
             .write(true)
             .create(true)
             .truncate(false)
             .open(dir.join(FILE_NAME))?;
-        let bytes = file.metadata()?.len().min(target_bytes);
+        let bytes = file.metadata()?.len().min(*sizes.end());
         file.set_len(bytes)?;
         let mut ballast = Ballast {
             file,
-            target_bytes,
+            target_bytes: bytes.max(*sizes.start()),
             bytes,
+            is_supported: true,
         };
         // A copy of the directory can have a sparse file.
         ballast.allocate();
         Ok(ballast)
+    }
+
+    /// The size of the file.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The size that the file has while the disk has space.
+    pub fn target_bytes(&self) -> u64 {
+        self.target_bytes
     }
 
     /// The bytes that have been released and not allocated again.
@@ -55,23 +74,34 @@ impl Ballast {
         is_released
     }
 
-    /// Restores the file's size if the disk has space for that.
+    /// Restores the file's size, as far as the disk has space.
     pub fn refill(&mut self) {
         if self.missing_bytes() > 0 {
             self.allocate();
         }
     }
 
+    /// Enlarges the file to `target_bytes`, unless that would leave less than `keep_free`.
+    pub fn grow(&mut self, target_bytes: u64, keep_free: u64) {
+        let is_larger = self.is_supported && target_bytes > self.target_bytes;
+        if is_larger && self.free_bytes().saturating_sub(keep_free) >= target_bytes - self.bytes {
+            self.target_bytes = target_bytes;
+            self.allocate();
+        }
+    }
+
     fn allocate(&mut self) {
-        if self.target_bytes == 0 || self.free_bytes() < self.missing_bytes() + REFILL_MARGIN_BYTES {
+        let spare_bytes = self.free_bytes().saturating_sub(REFILL_MARGIN_BYTES);
+        if self.target_bytes == 0 || spare_bytes == 0 {
             return;
         }
-        match fallocate(&self.file, FallocateFlags::empty(), 0, self.target_bytes).map_err(io::Error::from) {
-            Ok(()) => self.bytes = self.target_bytes,
-            Err(error) if engine::disk::is_full(&error) => {}
+        let bytes = self.bytes + self.missing_bytes().min(spare_bytes);
+        match fallocate(&self.file, FallocateFlags::empty(), 0, bytes).map_err(io::Error::from) {
+            Ok(()) => self.bytes = bytes,
+            Err(error) if super::is_full(&error) || error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
-                warn!(%error, "cannot set disk space aside; a completely full disk can also stop reads");
-                self.target_bytes = self.bytes;
+                warn!(%error, "cannot set disk space aside; a completely full disk can also stop reads and deletions");
+                (self.target_bytes, self.is_supported) = (self.bytes, false);
             }
         }
     }
