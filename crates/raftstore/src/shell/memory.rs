@@ -2,7 +2,7 @@
 //!
 //! | What is counted | Limit | At the limit |
 //! |---|---|---|
-//! | Writes, until they are applied or have failed | 1/4 of the budget | Further writes are rejected as busy |
+//! | Writes, until they are applied or have failed | 1/4 of the budget | Further writes [wait](super::large_writes) |
 //! | Entries that wait for their peer, the log or their applier | 1/2 | Appends are dropped, and leaders resend them |
 //! | Entries in the peers' caches | 1/8, and 1/4 | Peers cache less, and then accept less ([`MemoryPressure`]) |
 //!
@@ -18,19 +18,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::ByteSize;
-use engine::kv::{Error as KvError, Modify, Reply};
 
 use super::Shared;
 use crate::apply::ApplyTask;
 use crate::peer::{Event, MemoryPressure};
-use crate::{RaftMessage, command, message, metrics};
+use crate::{RaftMessage, message, metrics};
 
 /// Writes, messages and tasks up to this size are limited only by their number.
 const UNCOUNTED_BYTES: usize = 4 << 10;
 
 pub(super) struct EntryMemory {
     budget: u64,
-    writes: Arc<AtomicU64>,
     /// The entries that wait for the log. The routers count those in their mailboxes.
     unwritten: Arc<AtomicU64>,
     cached: AtomicU64,
@@ -64,28 +62,9 @@ impl EntryMemory {
     pub fn new(budget: ByteSize) -> EntryMemory {
         EntryMemory {
             budget: budget.0,
-            writes: Arc::default(),
             unwritten: Arc::default(),
             cached: AtomicU64::new(0),
         }
-    }
-
-    /// Returns a reply that counts the write until it is called or dropped, or else rejects the write.
-    pub fn admit_write(&self, changes: &[Modify], reply: Reply<()>) -> Option<Reply<()>> {
-        let Some(share) = Share::of(&self.writes, changes.iter().map(command::weight).sum()) else {
-            return Some(reply);
-        };
-        if self.writes.load(Ordering::Relaxed) - share.bytes >= self.budget / 4 {
-            drop(share);
-            metrics::MEMORY_REJECTIONS.with_label_values(&["write"]).inc();
-            let reason = "too many large writes are in flight";
-            reply(Err(KvError::Busy { reason }));
-            return None;
-        }
-        Some(Box::new(move |outcome| {
-            drop(share);
-            reply(outcome)
-        }))
     }
 
     /// Counts entries that wait for the log.
@@ -111,9 +90,16 @@ impl EntryMemory {
 }
 
 impl Shared {
-    /// Returns false if the message is an append that must be dropped.
+    /// Returns false if the message is an append that must be dropped, for lack of memory or disk space.
     pub(super) fn admits_entries(&self, message: &RaftMessage) -> bool {
-        let is_admitted = append_bytes(message) == 0 || self.queued_entry_bytes() < self.memory.budget / 2;
+        if append_bytes(message) == 0 {
+            return true;
+        }
+        let awaits_commit = message.entries.last().is_some_and(|entry| entry.index > message.commit);
+        if !self.ballast_admits(awaits_commit) {
+            return false;
+        }
+        let is_admitted = self.queued_entry_bytes() < self.memory.budget / 2;
         if !is_admitted {
             metrics::MEMORY_REJECTIONS.with_label_values(&["append"]).inc();
         }
@@ -148,33 +134,14 @@ fn append_bytes(append: &RaftMessage) -> u64 {
     counted(append.entries.iter().map(|entry| entry.data.len()).sum())
 }
 
-fn counted(bytes: usize) -> u64 {
+/// Returns zero for a size that is too small to count.
+pub(super) fn counted(bytes: usize) -> u64 {
     if bytes > UNCOUNTED_BYTES { bytes as u64 } else { 0 }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn large_writes_are_rejected_until_earlier_ones_finish() {
-        let memory = EntryMemory::new(ByteSize::mib(4));
-        let (sender, outcomes) = crossbeam_channel::unbounded();
-        let write = |bytes: usize| {
-            let (cf, key, value) = (engine::Cf::Default, "k".into(), vec![0_u8; bytes].into());
-            let sender = sender.clone();
-            let reply: Reply<()> = Box::new(move |outcome| sender.send(outcome).expect("the test listens"));
-            memory.admit_write(&[Modify::Put { cf, key, value }], reply)
-        };
-        let first = write(2 << 20).expect("one write may exceed the limit");
-        assert!(write(1 << 20).is_none());
-        assert!(matches!(outcomes.try_recv(), Ok(Err(KvError::Busy { .. }))));
-        assert!(write(100).is_some());
-        first(Ok(()));
-        assert!(matches!(outcomes.try_recv(), Ok(Ok(()))));
-        drop(write(2 << 20).expect("the first has finished"));
-        assert_eq!(memory.writes.load(Ordering::Relaxed), 0);
-    }
 
     #[test]
     fn the_pressure_follows_the_caches_of_all_peers() {

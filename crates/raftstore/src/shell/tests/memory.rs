@@ -29,3 +29,21 @@ fn a_follower_with_a_hung_log_queues_a_bounded_amount_and_catches_up() {
     };
     must("free memory", || cluster.stores().iter().all(is_free).then_some(()));
 }
+
+/// A quarter of the budget is for writes.
+#[test]
+fn writes_beyond_the_budget_wait_for_earlier_ones() {
+    let cluster = Cluster::new(1, 1);
+    cluster.must_put("a", "v");
+    let (store, region) = must("a leader", || cluster.leader_of(RegionId(1)));
+    let (cf, key, value) = (Cf::Default, "a".into(), vec![0_u8; 1 << 20].into());
+    let (put, (sender, outcomes)) = (Modify::Put { cf, key, value }, crossbeam_channel::unbounded());
+    cluster.net.slow.store(slow::BLOCK_WRITES + 1, Ordering::Relaxed);
+    for sender in std::iter::repeat_n(sender, 6) {
+        let deadline = MonoTime::now() + Duration::from_secs(60);
+        let reply = Box::new(move |outcome| drop(sender.send(outcome)));
+        store.write(&cluster.ctx(&region), vec![put.clone()], deadline, reply);
+    }
+    cluster.net.slow.store(0, Ordering::Relaxed);
+    assert_eq!(Vec::from_iter(outcomes), vec![Ok(()); 6]);
+}
