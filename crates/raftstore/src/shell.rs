@@ -148,6 +148,7 @@ pub(crate) struct Shared {
     any_full: AtomicBool,
     /// See [`RaftStore::set_ballast_low`].
     is_ballast_low: AtomicBool,
+    has_ballast_ration: AtomicBool,
     registry: Arc<Registry>,
     peers: PeerRouter,
     appliers: ApplyRouter,
@@ -235,6 +236,7 @@ impl RaftStore {
             write_limits: write_limit::WriteLimits::default(),
             any_full: AtomicBool::new(false),
             is_ballast_low: AtomicBool::new(false),
+            has_ballast_ration: AtomicBool::new(false),
             peers,
             appliers,
             memory: memory::EntryMemory::new(parts.entry_memory),

@@ -14,7 +14,7 @@ pub enum DiskSpace {
     Enough,
     /// Less than the reserve is free. The store accepts only writes that add no data.
     AlmostFull,
-    /// The store accepts no writes. What little it can still write keeps its regions readable.
+    /// Only the space that compactions need is left. The store accepts range deletions and GC, which may use its ballast.
     Full,
 }
 
@@ -23,6 +23,8 @@ pub enum DiskSpace {
 pub enum Reserve {
     Keep,
     Use,
+    /// It frees space, so it may use the ballast too.
+    UseBallast,
 }
 
 /// The kind of write that waits for space.

@@ -1,27 +1,38 @@
 //! Watches a store's free disk space, so that it rejects new writes while those in flight still fit.
+//!
+//! As the disk fills, the store gives up one kind of write after another, and so keeps the space that the next kind needs:
+//!
+//! | What is left | The store stops |
+//! |---|---|
+//! | Less than the reserve | Writes that add data |
+//! | Less than a quarter of it | Deletes of single keys, which take space until they are compacted |
+//! | Less than half of the ballast | GC beyond two writes per second, until flushes and compactions have caught up |
+//! | Less than a quarter of the ballast | All GC |
 
 mod guard;
 
-use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::ByteSize;
-use engine::disk::Disk;
+use base::{ByteSize, MonoTime};
+use engine::disk::{Disk, FreeSpace};
 use prometheus::IntGauge;
 use raftstore::shell::RaftStore;
 use raftstore::space::DiskSpace;
 use tracing::{error, info, warn};
 
 pub use self::guard::SpaceGuard;
-use crate::disk::data_dir::free_bytes;
 
 /// The bounds of the time between two checks.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The time between two checks while the store is short of space, and only deletes add to it.
+const SHORT_INTERVAL: Duration = Duration::from_millis(50);
+/// The time between two attempts to shrink the Raft log.
+const SHRINK_INTERVAL: Duration = Duration::from_millis(500);
 /// The fastest expected growth of a store per second, including its logs and compactions.
 const GROWTH_MAX: ByteSize = ByteSize::gib(2);
-/// With less free space, not counting what the ballast has released, a disk is completely full.
+/// With less space beyond its ballast, a disk is full whatever its reserve.
 const FREE_MIN: ByteSize = ByteSize::mib(2);
 
 static FREE: LazyLock<IntGauge> = LazyLock::new(|| {
@@ -45,40 +56,44 @@ pub struct Usage {
     pub free: ByteSize,
 }
 
-/// Measures the store in `dir`. A nonzero `capacity` limits the sum of used and free space.
-pub fn usage(raft: &RaftStore, dir: &Path, capacity: ByteSize) -> std::io::Result<Usage> {
-    let used = ByteSize(used_bytes(raft));
-    let mut free = free_bytes(dir)?;
-    if capacity.0 > 0 {
-        free = free.min(ByteSize(capacity.0.saturating_sub(used.0)));
-    }
-    Ok(Usage { used, free })
+/// Measures a store. A nonzero `capacity` limits the sum of used and free space.
+pub fn usage(raft: &RaftStore, disk: &Disk, capacity: ByteSize) -> std::io::Result<Usage> {
+    let measured = Measured::of(raft, disk, capacity)?;
+    Ok(Usage {
+        used: ByteSize(measured.engine_bytes + measured.log_bytes),
+        free: ByteSize(measured.space.usable),
+    })
 }
 
 /// The inputs of one check.
 struct Measured {
-    free: ByteSize,
-    /// The part of `free` that ingestions and Raft snapshots have reserved.
-    reserved: ByteSize,
-    /// The bytes that the ballast has released.
-    released: ByteSize,
+    space: FreeSpace,
+    engine_bytes: u64,
+    log_bytes: u64,
 }
 
 impl Measured {
-    fn available(&self) -> ByteSize {
-        ByteSize(self.free.0.saturating_sub(self.reserved.0 + self.released.0))
-    }
-
-    fn classify(&self, reserve: ByteSize, before: DiskSpace) -> DiskSpace {
-        let free = ByteSize(self.free.0.saturating_sub(self.released.0));
-        if is_full(free, FREE_MIN, before == DiskSpace::Full) {
-            DiskSpace::Full
-        } else if is_full(self.available(), reserve, before != DiskSpace::Enough) {
-            DiskSpace::AlmostFull
-        } else {
-            DiskSpace::Enough
+    /// Also tells `disk` what is left of the capacity.
+    fn of(raft: &RaftStore, disk: &Disk, capacity: ByteSize) -> std::io::Result<Measured> {
+        let (engine_bytes, log_bytes) = (raft.engine().disk_bytes(), raft.raft_log().disk_bytes());
+        if capacity.0 > 0 {
+            disk.set_capacity_left(capacity.0.saturating_sub(engine_bytes + log_bytes));
         }
+        Ok(Measured {
+            space: disk.space()?,
+            engine_bytes,
+            log_bytes,
+        })
     }
+}
+
+/// What the watcher keeps from one check to the next.
+#[derive(Default)]
+struct Watched {
+    state: DiskSpace,
+    /// The size of the Raft log when the store became short of space.
+    log_bytes: u64,
+    next_shrink: MonoTime,
 }
 
 /// Keeps a store informed of the state of its disk.
@@ -95,17 +110,18 @@ pub struct Watcher {
 impl Watcher {
     /// Runs until aborted.
     pub async fn run(self) {
-        let (watcher, mut space) = (Arc::new(self), DiskSpace::Enough);
+        let (watcher, mut watched) = (Arc::new(self), Watched::default());
         loop {
             // A hung disk must not block one of tokio's workers.
             let measuring = watcher.clone();
             let measured = tokio::task::spawn_blocking(move || measuring.measure()).await;
             let pause = match measured.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
                 Ok(measured) => {
-                    space = watcher.update(&measured, space);
-                    match space {
-                        DiskSpace::Enough => interval(measured.available(), watcher.reserve),
-                        DiskSpace::AlmostFull | DiskSpace::Full => INTERVAL_MAX,
+                    watcher.update(&measured, &mut watched);
+                    watcher.maybe_shrink_log(&measured, &mut watched);
+                    match watched.state {
+                        DiskSpace::Enough => interval(ByteSize(measured.space.unreserved), watcher.reserve),
+                        DiskSpace::AlmostFull | DiskSpace::Full => SHORT_INTERVAL,
                     }
                 }
                 Err(error) => {
@@ -118,42 +134,67 @@ impl Watcher {
     }
 
     fn measure(&self) -> std::io::Result<Measured> {
-        let released = ByteSize(self.guard.refill());
-        let (free, unreserved) = (self.disk.free_bytes()?, self.disk.unreserved_bytes()?);
-        let mut reserved = free.saturating_sub(unreserved);
-        let mut usable = free;
-        if self.capacity.0 > 0 {
-            // Space beyond the capacity counts as reserved. The store can still use it for deletes.
-            usable = free.min(self.capacity.0.saturating_sub(used_bytes(&self.raft)));
-            reserved += free - usable;
-        }
-        FREE.set(i64::try_from(usable).unwrap_or(i64::MAX));
-        Ok(Measured {
-            free: ByteSize(free),
-            reserved: ByteSize(reserved),
-            released,
-        })
+        let measured = Measured::of(&self.raft, &self.disk, self.capacity)?;
+        self.guard.maintain_ballast(measured.engine_bytes);
+        Ok(measured)
     }
 
-    fn update(&self, measured: &Measured, before: DiskSpace) -> DiskSpace {
-        let (space, free) = (measured.classify(self.reserve, before), measured.available());
-        FULL.set((space != DiskSpace::Enough).into());
-        if space != before {
-            self.raft.set_disk_space(space);
-            match space {
-                DiskSpace::Enough => info!(%free, "disk has free space again: accepting all writes"),
-                DiskSpace::AlmostFull => {
-                    warn!(%free, disk_reserve = %self.reserve, "disk is almost full: rejecting writes that add data");
-                }
-                DiskSpace::Full => error!("disk is full: rejecting all writes; free up space outside the data directory"),
+    fn update(&self, measured: &Measured, watched: &mut Watched) {
+        let (space, before) = (measured.space, watched.state);
+        watched.state = classify(space, self.reserve, before);
+        if before == DiskSpace::Enough {
+            watched.log_bytes = measured.log_bytes;
+        }
+        FREE.set(i64::try_from(space.usable).unwrap_or(i64::MAX));
+        FULL.set((watched.state != DiskSpace::Enough).into());
+        self.raft.set_ballast_low(space.room < (space.ballast / 2).max(FREE_MIN.0));
+        if watched.state == before {
+            return;
+        }
+        self.disk.set_short_of_space(watched.state != DiskSpace::Enough);
+        self.raft.set_disk_space(watched.state);
+        let free = ByteSize(space.unreserved);
+        match watched.state {
+            DiskSpace::Enough => info!(%free, "disk has free space again: accepting all writes"),
+            DiskSpace::AlmostFull => {
+                warn!(%free, disk_reserve = %self.reserve, "disk is almost full: rejecting writes that add data");
+            }
+            DiskSpace::Full => error!(
+                %free,
+                "disk is full: rejecting all writes but range deletions and GC; see `ferrite ctl status`"
+            ),
+        }
+    }
+
+    /// The log would otherwise keep the space that the entries of deletes have taken. Each round makes room for another entry.
+    fn maybe_shrink_log(&self, measured: &Measured, watched: &mut Watched) {
+        let is_needed = match watched.state {
+            DiskSpace::Enough => false,
+            DiskSpace::AlmostFull => measured.log_bytes > watched.log_bytes + self.reserve.0 / 8,
+            DiskSpace::Full => true,
+        };
+        let now = MonoTime::now();
+        if is_needed && now >= watched.next_shrink {
+            watched.next_shrink = now + SHRINK_INTERVAL;
+            self.raft.shrink_log(measured.space.room.min(measured.space.ballast) / 4);
+            if measured.space.room > measured.space.ballast / 4 {
+                self.raft.grant_ballast_ration();
             }
         }
-        space
     }
 }
 
-fn used_bytes(raft: &RaftStore) -> u64 {
-    raft.engine().disk_bytes() + raft.raft_log().disk_bytes()
+fn classify(space: FreeSpace, reserve: ByteSize, before: DiskSpace) -> DiskSpace {
+    // Deletes may use reserved space and exceed the capacity. A store with a small ballast has too little data to need more.
+    let for_deletes = ByteSize(space.room.saturating_sub(space.ballast));
+    let for_compactions = ByteSize(space.ballast.min(reserve.0 / 4)).max(FREE_MIN);
+    if is_full(for_deletes, for_compactions, before == DiskSpace::Full) {
+        DiskSpace::Full
+    } else if is_full(ByteSize(space.unreserved), reserve, before != DiskSpace::Enough) {
+        DiskSpace::AlmostFull
+    } else {
+        DiskSpace::Enough
+    }
 }
 
 /// The time until the next check, in which writers cannot use more than a quarter of the reserve.
@@ -189,21 +230,22 @@ mod tests {
     }
 
     #[test]
-    fn released_ballast_and_reserved_space_do_not_count_as_free() {
-        let check = |free, reserved, released, before| {
-            let [free, reserved, released] = [free, reserved, released].map(ByteSize::mib);
-            let measured = Measured {
-                free,
-                reserved,
-                released,
+    fn deletes_stop_at_a_quarter_of_the_reserve_but_not_at_the_capacity() {
+        let check = |room: u64, usable: u64, before| {
+            let space = FreeSpace {
+                room: room << 20,
+                ballast: 16 << 20,
+                usable: usable << 20,
+                unreserved: usable << 20,
             };
-            measured.classify(ByteSize::mib(32), before)
+            classify(space, ByteSize::mib(32), before)
         };
-        assert_eq!(check(33, 0, 0, DiskSpace::Enough), DiskSpace::Enough);
-        assert_eq!(check(33, 2, 0, DiskSpace::Enough), DiskSpace::AlmostFull);
-        assert_eq!(check(5, 9, 0, DiskSpace::Enough), DiskSpace::AlmostFull);
-        assert_eq!(check(5, 0, 4, DiskSpace::Enough), DiskSpace::Full);
-        assert_eq!(check(33, 0, 0, DiskSpace::Full), DiskSpace::AlmostFull);
+        assert_eq!(check(49, 33, DiskSpace::Enough), DiskSpace::Enough);
+        assert_eq!(check(49, 33, DiskSpace::Full), DiskSpace::AlmostFull);
+        assert_eq!(check(999, 0, DiskSpace::Enough), DiskSpace::AlmostFull);
+        assert_eq!(check(25, 9, DiskSpace::Enough), DiskSpace::AlmostFull);
+        assert_eq!(check(25, 9, DiskSpace::Full), DiskSpace::Full);
+        assert_eq!(check(23, 7, DiskSpace::Enough), DiskSpace::Full);
     }
 
     #[test]

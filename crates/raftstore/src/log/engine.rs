@@ -11,7 +11,7 @@ use base::{ByteSize, RegionId, section};
 use crypto::Keyring;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
-use proto::ferrite_raft::RaftState;
+use proto::ferrite_raft::{Lineage, RaftState};
 use raft::eraftpb::Entry;
 use raft_engine::env::Handle;
 use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
@@ -70,10 +70,17 @@ impl MessageExt for Entries {
 }
 
 const STATE: &[u8] = b"state";
+const LINEAGE: &[u8] = b"lineage";
 /// The group for the store's own records. Region IDs start at 1.
 const STORE_GROUP: u64 = 0;
 const SYNC_MARK: &[u8] = b"sync";
 const LEDGER: &[u8] = b"ledger";
+/// The crate allocates up to this much ahead in each of its two open files.
+const ALLOCATION_BYTES: u64 = 2 << 20;
+/// An upper bound for a region's state, and for what an entry takes in addition to its data.
+const RECORD_BYTES: u64 = 128;
+/// Shrinking the log must free at least this much.
+const SHRINK_BYTES_MIN: u64 = 1 << 20;
 
 pub struct EngineLog {
     engine: Engine<Files>,
@@ -85,6 +92,8 @@ pub struct EngineLog {
     writing: RwLock<()>,
     keyring: Keyring,
     files: Arc<Files>,
+    /// The size on disk without any entries.
+    empty_bytes: u64,
 }
 
 impl fmt::Debug for EngineLog {
@@ -156,6 +165,7 @@ impl EngineLog {
             writing: RwLock::default(),
             keyring: Keyring::default(),
             files,
+            empty_bytes: 2 * ALLOCATION_BYTES.min(config.file_size.0),
         })
     }
 
@@ -254,6 +264,26 @@ impl EngineLog {
         self.write_batch(batch, false)
     }
 
+    /// Returns true if a copy of all entries and states takes at most `bytes`. It reads no more than that.
+    fn has_at_most(&self, mut bytes: u64) -> Result<bool> {
+        for region in self.regions() {
+            let bounds = self.engine.first_index(region.0).zip(self.engine.last_index(region.0));
+            let (low, high) = bounds.map_or((0, 0), |(first, last)| (first, last + 1));
+            let entries = if low < high {
+                self.fetch::<Entries>(region, low, high, bytes)?
+            } else {
+                Vec::new()
+            };
+            let entry_bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64 + RECORD_BYTES).sum();
+            let lineage_bytes = self.engine.get(region.0, LINEAGE).map_or(0, |stored| stored.len() as u64);
+            match bytes.checked_sub(entry_bytes + lineage_bytes + RECORD_BYTES) {
+                Some(left) if entries.len() as u64 == high.saturating_sub(low) => bytes = left,
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
     /// Finds the first entry of each term in `(low, high]`. Terms never decrease, so bisection avoids reading the whole log.
     fn term_runs(&self, region: RegionId, low: LogPosition, high: LogPosition, runs: &mut Vec<LogPosition>) -> Result<()> {
         if low.term == high.term {
@@ -311,6 +341,11 @@ impl RaftLog for EngineLog {
             if let Some(state) = &write.state {
                 batch
                     .put(region, STATE.to_vec(), state.encode_to_vec())
+                    .map_err(self.failed("write"))?;
+            }
+            if let Some(lineage) = &write.lineage {
+                batch
+                    .put(region, LINEAGE.to_vec(), lineage.encode_to_vec())
                     .map_err(self.failed("write"))?;
             }
             if let Some(to) = write.compact_to {
@@ -389,6 +424,11 @@ impl RaftLog for EngineLog {
         }))
     }
 
+    fn lineage(&self, region: RegionId) -> Lineage {
+        let stored = self.engine.get(region.0, LINEAGE).unwrap_or_default();
+        Lineage::decode(&stored[..]).expect("the record has passed its checksum")
+    }
+
     fn peek(&self, region: RegionId) -> Option<(RaftState, u64)> {
         let state = RaftState::decode(&self.engine.get(region.0, STATE)?[..]).ok()?;
         Some((state, self.engine.last_index(region.0).unwrap_or(state.truncated_index)))
@@ -422,6 +462,14 @@ impl RaftLog for EngineLog {
 
     fn erase_compacted(&self) -> Result<()> {
         self.reseal()
+    }
+
+    fn shrink(&self, room_bytes: u64) -> Result<()> {
+        let excess_bytes = self.disk_bytes().saturating_sub(self.empty_bytes + SHRINK_BYTES_MIN);
+        if excess_bytes > 0 && self.has_at_most(room_bytes.min(excess_bytes / 2))? {
+            self.reseal()?;
+        }
+        Ok(())
     }
 
     fn disk_bytes(&self) -> u64 {

@@ -90,8 +90,12 @@ impl Peer {
         if self.is_leader() {
             self.trim(fx);
         } else {
-            self.compact(self.applied.index, fx);
+            self.on_discard_log(fx);
         }
+    }
+
+    pub(super) fn on_discard_log(&mut self, fx: &mut Effects) {
+        self.compact(self.applied.index, fx);
     }
 
     fn trim(&mut self, fx: &mut Effects) {

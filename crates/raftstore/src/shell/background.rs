@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -25,6 +26,9 @@ const SMALL_SHARE: u64 = 32;
 /// The engine estimates sizes in blocks, so it can report zero for a small range.
 const ESTIMATE_ERROR_BYTES: u64 = 64 << 10;
 
+/// After this many attempts in a row to shrink the log while the ballast is low, leaders stop keeping entries for their followers.
+const PATIENT_SHRINKS: u32 = 8;
+
 pub(super) enum Job {
     /// Measure a region's size.
     Measure(Arc<Region>),
@@ -32,11 +36,13 @@ pub(super) enum Job {
     Digest(digest::Job),
     /// Sync the engine so that the Raft log can be compacted, and reclaim the log's disk space.
     Flush,
+    /// See [`RaftStore::shrink_log`](super::RaftStore::shrink_log).
+    ShrinkLog { room_bytes: u64 },
 }
 
 pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()> {
     base::thread::spawn("raft-back", move || {
-        let (mut reported, mut boundaries_version) = (HashMap::new(), 0);
+        let (mut reported, mut boundaries_version, mut low_shrinks) = (HashMap::new(), 0, 0_u32);
         update_boundaries(&shared, &mut boundaries_version);
         while !shared.shutdown.is_stopped() {
             let outcome = match inbox.recv_timeout(Duration::from_millis(50)) {
@@ -53,6 +59,11 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
                 Ok(Job::Flush) => {
                     update_boundaries(&shared, &mut boundaries_version);
                     flush(&shared, &mut reported)
+                }
+                Ok(Job::ShrinkLog { room_bytes }) => {
+                    let is_low = shared.is_ballast_low.load(Ordering::Relaxed);
+                    low_shrinks = if is_low { low_shrinks.saturating_add(1) } else { 0 };
+                    sync_engine(&shared, &mut reported).map(|()| shrink_log(&shared, room_bytes, low_shrinks <= PATIENT_SHRINKS))
                 }
                 Err(_) => Ok(()),
             };
@@ -102,14 +113,44 @@ fn is_surely_small(bytes: u64, limits: &Limits) -> bool {
     bytes < limits.bytes_max / SMALL_SHARE && bytes + ESTIMATE_ERROR_BYTES < limits.keys_max
 }
 
-/// Syncs the engine and notifies the regions. `reported` holds the last reported indexes, so that unchanged regions are skipped.
 fn flush(shared: &Shared, reported: &mut HashMap<RegionId, u64>) -> Result<()> {
-    // Read the indexes before the sync, so that it covers them.
-    let applied = shared.applied.collect(|region, index| Some((region, *index)));
-    // Compacting and purging the log write to it first. The next flush makes up for one that is skipped.
+    // A purge copies entries without a limit, and keeps the old files for reuse.
     if shared.disk_space() == DiskSpace::Full {
         return Ok(());
     }
+    sync_engine(shared, reported)?;
+    shared.log.purge().map_err(|source| Error::Log { act: "purge", source })
+}
+
+/// Frees the entries that are compacted. On a full disk, it then asks the peers to compact more for the next call.
+fn shrink_log(shared: &Shared, room_bytes: u64, keeps_for_followers: bool) {
+    // A failed write has poisoned the log, which stops the store at the next one.
+    if let Err(error) = shared.log.shrink(room_bytes) {
+        warn!(error = %base::log::chain(&error), "failed to shrink the Raft log");
+    }
+    if shared.disk_space() != DiskSpace::Full {
+        return;
+    }
+    let has_entries = |region: &RegionId| {
+        shared
+            .log
+            .peek(*region)
+            .is_some_and(|(state, last)| state.truncated_index < last)
+    };
+    for region in shared.log.regions().into_iter().filter(has_entries) {
+        let event = if keeps_for_followers {
+            Event::TrimLog
+        } else {
+            Event::DiscardLog
+        };
+        let _gone = shared.peers.send(region, event);
+    }
+}
+
+/// Syncs the engine and notifies the regions. `reported` holds the last reported indexes, so that unchanged regions are skipped.
+fn sync_engine(shared: &Shared, reported: &mut HashMap<RegionId, u64>) -> Result<()> {
+    // Read the indexes before the sync, so that it covers them.
+    let applied = shared.applied.collect(|region, index| Some((region, *index)));
     match shared.engine.sync() {
         Err(source) if source.is_transient() => return Ok(()),
         synced => synced.map_err(|source| Error::Engine { act: "sync", source })?,
@@ -120,7 +161,7 @@ fn flush(shared: &Shared, reported: &mut HashMap<RegionId, u64>) -> Result<()> {
         }
     }
     *reported = applied.into_iter().collect();
-    shared.log.purge().map_err(|source| Error::Log { act: "purge", source })
+    Ok(())
 }
 
 #[cfg(test)]

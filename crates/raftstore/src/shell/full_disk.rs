@@ -8,6 +8,7 @@ use base::{PeerId, RegionId, StoreId};
 use engine::kv::{Context, Error as KvError, Modify, Reply, SnapshotRef};
 use proto::metapb::Region;
 
+use super::background::Job;
 use super::{RaftStore, Shared};
 use crate::RaftMessage;
 use crate::data::size;
@@ -26,6 +27,29 @@ impl RaftStore {
 
     pub fn disk_space(&self) -> DiskSpace {
         self.shared.disk_space()
+    }
+
+    /// Whether this store or one that shares a region with it lacks space.
+    pub fn is_any_disk_full(&self) -> bool {
+        self.shared.any_full.load(Ordering::Acquire)
+    }
+
+    /// Sets whether the engine needs all that is left of a full disk's ballast. The store then proposes only range deletions, and
+    /// drops large appends.
+    pub fn set_ballast_low(&self, is_low: bool) {
+        self.shared.is_ballast_low.store(is_low, Ordering::Relaxed);
+    }
+
+    /// Exempts one write of GC, or one append that awaits its commit, from a low ballast. Another program may have taken that
+    /// space, which then returns only through a commit.
+    pub fn grant_ballast_ration(&self) {
+        self.shared.has_ballast_ration.store(true, Ordering::Relaxed);
+    }
+
+    /// Takes a step in the background towards giving the space of old entries back to the disk. It writes at most `room_bytes`.
+    pub fn shrink_log(&self, room_bytes: u64) {
+        // The caller repeats the request.
+        let _busy = self.shared.background.try_send(Job::ShrinkLog { room_bytes });
     }
 
     /// Sets whether this store's disk is hung. A hung store leaves its leaderships to the stores that are not.
@@ -70,9 +94,17 @@ impl Shared {
         }
     }
 
+    /// Returns false while the ballast is low, except for the first write that `takes_ration` after one was granted.
+    pub(super) fn ballast_admits(&self, takes_ration: bool) -> bool {
+        !self.is_ballast_low.load(Ordering::Relaxed) || (takes_ration && self.has_ballast_ration.swap(false, Ordering::Relaxed))
+    }
+
     /// The store because of whose disk this write must be rejected.
     pub(super) fn full_store(&self, ctx: &Context, changes: &[Modify]) -> Option<StoreId> {
         let region = self.led_region_if_any_full(ctx.region)?;
+        if !crate::command::is_range_deletion(changes) && !self.ballast_admits(ctx.allow_full) {
+            return Some(self.store_id);
+        }
         self.liveness.lock().rejects_write(&region, ctx, changes)
     }
 

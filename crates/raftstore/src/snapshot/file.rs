@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 
 use base::{ByteSize, RegionId};
 use crypto::{Keyring, Purpose, Usage, stream};
-use engine::disk::{self, Disk, Reservation};
+use engine::disk::{self, BallastedFile, Disk, Reservation};
 use engine::{Engine, Snapshot};
 use parking_lot::Mutex;
 use proto::metapb::Region;
@@ -205,7 +205,7 @@ impl FileSnapshots {
         let attempt = RandomState::new().hash_one(key.position.index);
         let temporary = self.dir.join(format!("{}.{attempt}.tmp", name(key)));
         let data_key = self.space.disk.keyring().current();
-        let out = create(&temporary, region, &data_key)?;
+        let out = create(&self.space.disk, &temporary, region, &data_key)?;
         Ok(Receiving {
             temporary,
             dir: self.dir.clone(),
@@ -260,29 +260,33 @@ const UNSYNCED_MAX: usize = 1 << 20;
 /// log's.
 #[derive(Debug)]
 struct SyncingWriter {
-    file: File,
+    out: BallastedFile,
     unsynced: usize,
 }
 
 impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.file.write(bytes)?;
+        let written = self.out.write(bytes)?;
         self.unsynced += written;
         if self.unsynced >= UNSYNCED_MAX {
-            self.file.sync_data()?;
+            self.out.file.sync_data()?;
             self.unsynced = 0;
         }
         Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
+        self.out.flush()
     }
 }
 
-fn create(path: &Path, region: &Region, key: &crypto::Key) -> io::Result<FileWriter> {
-    let file = File::create(path)?;
-    let out = BufWriter::with_capacity(256 << 10, SyncingWriter { file, unsynced: 0 });
+fn create(disk: &Disk, path: &Path, region: &Region, key: &crypto::Key) -> io::Result<FileWriter> {
+    let file = disk.retry_open(|| File::create(path))?;
+    let out = BallastedFile {
+        disk: disk.clone(),
+        file,
+    };
+    let out = BufWriter::with_capacity(256 << 10, SyncingWriter { out, unsynced: 0 });
     let mut out = stream::Writer::new(out, key, Purpose::Snapshot)?;
     super::write_head(region, &mut out)?;
     Ok(out)
@@ -297,7 +301,7 @@ fn open(path: &Path, keyring: &Keyring) -> io::Result<(Region, FileReader)> {
 
 /// Makes a file durable under its final name.
 fn publish(out: FileWriter, from: &Path, to: &Path, dir: &Path) -> io::Result<()> {
-    out.finish()?.into_inner().map_err(|e| e.into_error())?.file.sync_all()?;
+    out.finish()?.into_inner().map_err(|e| e.into_error())?.out.file.sync_all()?;
     fs::rename(from, to)?;
     File::open(dir)?.sync_all()
 }
@@ -313,13 +317,16 @@ impl Receiving {
     /// Verifies and writes the next part.
     pub fn part(&mut self, part: &Part) -> io::Result<()> {
         self.checker.check(part)?;
-        let keep_free = match self.reserve {
-            Reserve::Keep => self.space.keep_free,
-            Reserve::Use => self.space.keep_free.min(KEEP_FREE_MIN),
+        let Reservations { disk, keep_free, .. } = &*self.space;
+        let (space, least) = (disk.space()?, keep_free.0.min(KEEP_FREE_MIN.0));
+        let (free_bytes, keep_free) = match self.reserve {
+            Reserve::Keep => (space.usable, keep_free.0),
+            Reserve::Use => (space.room, space.ballast + least),
+            Reserve::UseBallast => (space.room, least.min(space.ballast / 4)),
         };
         // The new reservation replaces the old one.
         self.reservation = None;
-        self.reservation = Some(self.space.disk.reserve(self.checker.bytes, keep_free.0)?);
+        self.reservation = Some(disk.reserve_within(free_bytes, self.checker.bytes, keep_free)?);
         let out = self.out.as_mut().expect("only finish takes the file");
         super::write_part(part, out)
     }

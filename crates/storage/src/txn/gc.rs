@@ -29,6 +29,10 @@ pub trait Source: Send + Sync + 'static {
     fn hibernated_view(&self, _ctx: &kv::Context) -> Option<SnapshotRef> {
         None
     }
+    /// Returns true if a store lacks disk space. A region that a round has missed then does not wait for the next safe point.
+    fn is_urgent(&self) -> bool {
+        false
+    }
     /// Returns the minimum interval between two calls of [`Source::safe_point`].
     fn poll_interval(&self) -> Duration {
         POLL_INTERVAL
@@ -41,19 +45,18 @@ pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
     let poll_safe_point = poll_safe_point(&txn, &*source, sender);
     let collect = async {
         let mut worker = Worker::default();
-        while let Ok(safe_point) = known
-            .wait_for(|safe_point| worker.needs_round(safe_point))
-            .await
-            .map(|known| known.clone())
-        {
+        while known.changed().await.is_ok() {
+            let safe_point = known.borrow_and_update().clone();
             round(&txn, &*source, &mut worker, safe_point).await;
         }
     };
     tokio::join!(poll_safe_point, collect);
 }
 
-/// Polls the safe point, even while a round is running.
+/// Polls the safe point, even while a round is running. Each notification of `sender` requests a round.
 async fn poll_safe_point(txn: &Txn, source: &dyn Source, sender: watch::Sender<SafePoints>) {
+    // Leaders move as stores get their space back, which ends their rounds. So urgency lasts until the next safe point.
+    let mut is_urgent = false;
     loop {
         let next_poll = runtime::now() + source.poll_interval();
         let safe_point = source.safe_point().await;
@@ -61,16 +64,24 @@ async fn poll_safe_point(txn: &Txn, source: &dyn Source, sender: watch::Sender<S
             txn.concurrency.safe_point().raise_each(&safe_point);
             txn::gc::install_compaction_filter(&*txn.engine, safe_point.clone());
             sender.send_replace(safe_point);
+            is_urgent = source.is_urgent();
+        } else {
+            is_urgent |= source.is_urgent();
+            sender.send_if_modified(|known| is_urgent && known.highest().is_some());
         }
         runtime::sleep(next_poll.since(runtime::now())).await;
     }
 }
 
-/// Runs one round over the regions that this store leads.
+/// Runs one round over the regions that this store leads. At an unchanged safe point, it covers only those that were missed.
 async fn round(txn: &Txn, source: &dyn Source, worker: &mut Worker, safe_point: SafePoints) {
     let regions = source.regions();
     let (before, lowest) = (worker.counts(), safe_point.lowest());
-    let mut event = Event::SafePoint { safe_point, regions };
+    let mut event = if worker.needs_round(&safe_point) {
+        Event::SafePoint { safe_point, regions }
+    } else {
+        Event::Resume { regions }
+    };
     loop {
         let Effects { submit, wake_at } = worker.step(runtime::now(), event);
         event = if let Some((ctx, command)) = submit {
@@ -170,6 +181,18 @@ mod tests {
             counts.push((worker.counts().regions_skipped, worker.counts().deleted));
         }
         assert_eq!(counts, [(0, 0), (1, 0), (1, 3000)]);
+    }
+
+    #[tokio::test]
+    async fn a_repeated_round_covers_only_the_regions_that_were_missed() {
+        let memory = with_versions();
+        let (txn, mut worker, is_hibernated) = (over(memory.clone()), Worker::default(), false);
+        memory.fail_next([kv::Error::Shutdown]);
+        let source = Whole { memory, is_hibernated };
+        for expected in [(0, 0), (1, 3000), (1, 3000)] {
+            round(&txn, &source, &mut worker, Ts(50).into()).await;
+            assert_eq!((worker.counts().regions_done, worker.counts().deleted), expected);
+        }
     }
 
     /// The store is busy at first.

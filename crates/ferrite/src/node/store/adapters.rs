@@ -110,6 +110,10 @@ impl txn::gc::Source for Cluster {
         self.raft.led_regions().into_iter().map(led).collect()
     }
 
+    fn is_urgent(&self) -> bool {
+        self.raft.is_any_disk_full()
+    }
+
     fn hibernated_view(&self, ctx: &kv::Context) -> Option<SnapshotRef> {
         let region = self
             .raft

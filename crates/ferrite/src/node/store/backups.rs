@@ -32,7 +32,7 @@ impl Backups {
             txn: requests.txn.clone(),
         }));
         let leader = raft.clone();
-        let (measured, dir, capacity) = (raft.clone(), base.disk.dir.clone(), config.server.capacity);
+        let (measured, disk, capacity) = (raft.clone(), base.disk.files.clone(), config.server.capacity);
         let service = BackupService::new(backup::store::Parts {
             config: config.backup.clone(),
             // Another advertised address implies a proxy in front of the listener.
@@ -44,7 +44,7 @@ impl Backups {
             txn: requests.txn.clone(),
             importer: importer.clone(),
             led_regions: Box::new(move || leader.led_regions()),
-            free_space: Box::new(move || Ok(disk_space::usage(&measured, &dir, capacity)?.free)),
+            free_space: Box::new(move || Ok(disk_space::usage(&measured, &disk, capacity)?.free)),
             disk_reserve: config.server.disk_reserve,
             entry_max: config.raft.entry_max,
             download_cache: config.memory_budgets().downloads,

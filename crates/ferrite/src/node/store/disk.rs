@@ -55,7 +55,8 @@ impl Disk {
             staged.map_or_else(|| migrate::upgrade(&dir, &config.engine), Staged::commit)?;
             let (keyring, reserve) = (encryption.open_store(&dir)?, config.server.disk_reserve);
             let files = engine::disk::Disk::with_keyring(&dir, keyring.clone());
-            let guard = SpaceGuard::open(&dir, reserve).context("open the ballast file")?;
+            let memtable = config.engine.sized_for(engine::Resources::get()).memtable_size;
+            let guard = SpaceGuard::open(&files, &dir, reserve, memtable).context("open the ballast file")?;
             let engine = engine::open_on(&files, &dir.join("engine"), &config.engine)?;
             migrate::run(&*engine, &dir)?;
             let log = EngineLog::open_waiting(

@@ -74,7 +74,7 @@ fn one_full_follower_receives_no_data_and_does_not_stop_the_region() {
 }
 
 #[test]
-fn completely_full_disks_reject_deletes_too_and_serve_reads() {
+fn completely_full_disks_serve_only_reads_gc_and_range_deletions() {
     let cluster = Cluster::new(3, 3);
     let (leader, ctx, followers) = roles(&cluster);
     for newly_full in [followers, vec![leader.clone()]] {
@@ -83,6 +83,22 @@ fn completely_full_disks_reject_deletes_too_and_serve_reads() {
         assert!(matches!(rejected, Err(KvError::DiskFull { .. })), "{rejected:?}");
         assert!(cluster.must_get("a").is_some());
     }
+    let gc = Context {
+        allow_full: true,
+        ..ctx.clone()
+    };
+    assert_eq!(write(&leader, &gc, vec![delete(Cf::Write)]), Ok(()));
+    leader.set_ballast_low(true);
+    leader.grant_ballast_ration();
+    assert_eq!(write(&leader, &gc, vec![delete(Cf::Write)]), Ok(()));
+    let rejected = write(&leader, &gc, vec![delete(Cf::Write)]);
+    assert!(matches!(rejected, Err(KvError::DiskFull { .. })), "{rejected:?}");
+    let (cf, start, end) = (Cf::Default, "a".into(), "b".into());
+    assert_eq!(write(&leader, &ctx, vec![Modify::DeleteRange { cf, start, end }]), Ok(()));
+    must("all stores to drop the key", || {
+        (1..=3).all(|store| !cluster.holds(store, "a")).then_some(())
+    });
+    leader.set_ballast_low(false);
     cluster
         .stores()
         .iter()
@@ -136,15 +152,19 @@ fn a_sole_voter_completes_a_write_that_arrives_during_a_stall() {
 }
 
 #[test]
-fn an_almost_full_follower_drops_deleted_data_even_after_it_has_missed_a_put() {
-    for misses_put in [false, true] {
+fn a_follower_without_space_drops_deleted_data_even_after_it_has_missed_a_put() {
+    for (space, misses_put) in [
+        (DiskSpace::AlmostFull, true),
+        (DiskSpace::Full, false),
+        (DiskSpace::Full, true),
+    ] {
         let cluster = Cluster::new(3, 3);
         let (leader, ctx, followers) = roles(&cluster);
         let full = followers[0].store_id().0;
         cluster.must_put("a", &"x".repeat(1000));
         cluster.must_put("b", "1");
         must("replication", || cluster.holds(full, "b").then_some(()));
-        fill(&leader, &followers[0], DiskSpace::AlmostFull);
+        fill(&leader, &followers[0], space);
         if misses_put {
             cluster.must_put("c", "1");
         }
