@@ -153,7 +153,12 @@ impl Receiver {
         metrics::SNAPSHOTS
             .with_label_values(&["received", if outcome.is_ok() { "ok" } else { "failed" }])
             .inc();
-        if let Err(status) = &outcome {
+        // The store has logged that it lacks space, and the sender logs the rejections that matter.
+        if let Some(status) = outcome
+            .as_ref()
+            .err()
+            .filter(|status| status.code() != tonic::Code::ResourceExhausted)
+        {
             warn!(error = status.message(), "failed to receive raft snapshot");
         }
         // The RPC handler is gone if the connection broke.

@@ -86,7 +86,7 @@ impl Outgoing {
             let _permit = sending.acquire_owned().await.expect("the semaphore is never closed");
             drop(permit);
             let (region_id, to) = (message.region_id, message.to.as_ref().map_or(0, |peer| peer.store_id));
-            let is_offer = message.region_bytes > 0;
+            let is_offer = message.region_bytes > 0 && !message.is_needed;
             let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, &limiter)).await;
             let sent = sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
             let result = match &sent {

@@ -77,6 +77,8 @@ pub struct LogCache {
     /// The first indexes of the fetches in flight. The crate repeats its request at each proposal and each follower response.
     fetching: BTreeSet<u64>,
     snapshot: Option<Snapshot>,
+    /// The followers that get no snapshot for now, because the previous ones have failed.
+    pub(crate) paused_receivers: BTreeSet<u64>,
     wanted: RefCell<Wanted>,
 }
 
@@ -115,6 +117,7 @@ impl LogCache {
             fetched_bytes: 0,
             fetching: BTreeSet::new(),
             snapshot: None,
+            paused_receivers: BTreeSet::new(),
             wanted: RefCell::default(),
         }
     }
@@ -335,7 +338,10 @@ impl raft::Storage for LogCache {
         Ok(self.last_index)
     }
 
-    fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
+    fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
+        if self.paused_receivers.contains(&to) {
+            return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
+        }
         let fresh = |s: &&Snapshot| s.get_metadata().index >= request_index.max(self.truncated.index);
         if let Some(snapshot) = self.snapshot.as_ref().filter(fresh) {
             return Ok(snapshot.clone());

@@ -14,6 +14,8 @@ use crate::{RaftMessage, region};
 
 /// A generated snapshot is dropped if it has not been sent within this many election timeouts.
 const UNSENT_ELECTIONS: u64 = 3;
+/// The longest pause after a failed snapshot, in election timeouts. The region may come to need that follower meanwhile.
+const BACKOFF_ELECTIONS_MAX: u64 = 4;
 
 #[derive(Default)]
 pub(super) struct Snapshots {
@@ -30,6 +32,15 @@ pub(super) struct Snapshots {
     pub catching_up: BTreeSet<u64>,
     /// The tick at which the offer to each follower expires, unless its snapshot has left by then.
     offers: BTreeMap<u64, u64>,
+    /// For each follower whose last snapshot has failed.
+    backoffs: BTreeMap<u64, Backoff>,
+}
+
+/// The first failure is retried at once. The pause then doubles with each one.
+#[derive(Default)]
+struct Backoff {
+    until_tick: u64,
+    next_ticks: u64,
 }
 
 /// A received snapshot that has not been passed to the applier yet.
@@ -105,7 +116,8 @@ impl Peer {
 
     /// Sends a lagging follower a snapshot, although the log may still have the entries that it lacks.
     pub(super) fn on_offer_snapshot(&mut self, to: PeerId) {
-        if !self.is_leader() || self.needs_rebuild() || self.merge.prepared.is_some() {
+        let is_paused = self.node.store().paused_receivers.contains(&to.0);
+        if !self.is_leader() || self.needs_rebuild() || self.merge.prepared.is_some() || is_paused {
             return;
         }
         let (applied, expiry_tick) = (self.applied.index, self.ticks + self.unsent_ticks_max());
@@ -149,6 +161,7 @@ impl Peer {
         if ok || !is_offer {
             let to_store = self.store_of(to.0);
             fx.transitions.push(Transition::SnapshotSent { to_store, ok });
+            self.update_backoff(to.0, ok);
         }
         let status = if ok {
             raft::SnapshotStatus::Finish
@@ -161,8 +174,11 @@ impl Peer {
     }
 
     /// Drops a snapshot that was not sent in time, for example because its receiver is down. It pins data in the engine.
-    /// Also ends the offers that have expired.
+    /// Also ends the offers and the pauses that have expired.
     pub(super) fn tick_generated(&mut self) {
+        if !self.snapshots.backoffs.is_empty() {
+            self.update_paused_receivers();
+        }
         if self.snapshots.generated.is_some() && self.ticks >= self.snapshots.generated_tick + self.unsent_ticks_max() {
             self.drop_generated();
         }
@@ -173,6 +189,26 @@ impl Peer {
                 progress.pending_request_snapshot = INVALID_INDEX;
             }
         }
+    }
+
+    fn update_backoff(&mut self, follower: u64, has_succeeded: bool) {
+        if has_succeeded {
+            self.snapshots.backoffs.remove(&follower);
+        } else {
+            let ticks_max = BACKOFF_ELECTIONS_MAX * u64::from(self.config.election_ticks);
+            let backoff = self.snapshots.backoffs.entry(follower).or_default();
+            backoff.until_tick = self.ticks + backoff.next_ticks;
+            backoff.next_ticks = (2 * backoff.next_ticks).clamp(1, ticks_max);
+        }
+        self.update_paused_receivers();
+    }
+
+    fn update_paused_receivers(&mut self) {
+        let (leads, followers, ticks) = (self.is_leader(), self.node.raft.prs(), self.ticks);
+        let backoffs = &mut self.snapshots.backoffs;
+        backoffs.retain(|follower, _| leads && followers.get(*follower).is_some());
+        let paused = backoffs.iter().filter(|(_, backoff)| ticks < backoff.until_tick);
+        self.node.mut_store().paused_receivers = paused.map(|(follower, _)| *follower).collect();
     }
 
     fn unsent_ticks_max(&self) -> u64 {
