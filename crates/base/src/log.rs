@@ -1,21 +1,30 @@
 //! Structured logging to standard error, and the formatting of error chains.
 
+mod queue;
+mod repeats;
 mod throttle;
 
 use std::error::Error;
 use std::fmt;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write as _};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Registry, reload};
 
+use self::queue::{Kind, Notice, Queue};
+use self::repeats::RepeatLimit;
 pub use self::throttle::Throttle;
 
 /// The filter of the process, and its source text.
 static FILTER: OnceLock<(reload::Handle<Targets, Registry>, Mutex<String>)> = OnceLock::new();
+
+/// Exists after [`init_queued`].
+static QUEUE: OnceLock<Queue> = OnceLock::new();
+const QUEUE_BYTES_MAX: usize = 4 << 20;
 
 /// These log only warnings and errors, unless the filter names them.
 const LIBRARIES: [&str; 3] = ["lsm_tree", "raft_engine", "pprof"];
@@ -34,10 +43,49 @@ pub enum LogFormat {
 /// Logs `tracing` events to standard error. `level` is a level, or a filter such as `info,raftstore=debug`. Fails if it is
 /// invalid. A second call does nothing, so every test may call it.
 pub fn init(level: &str, format: LogFormat) -> Result<(), String> {
+    install(level, format, None)
+}
+
+/// As [`init`], for a process that must neither wait for its log nor flood it. The thread `log` writes the lines, and repeated
+/// messages are limited. Call [`flush`] before the process ends.
+pub fn init_queued(level: &str, format: LogFormat) -> Result<(), String> {
+    let queue = QUEUE.get_or_init(|| {
+        crate::thread::spawn("log", || write_lines(QUEUE.wait()));
+        Queue::new(QUEUE_BYTES_MAX)
+    });
+    install(level, format, Some(queue))
+}
+
+/// Waits until all lines so far are written. Returns false after a second if standard error is blocked.
+pub fn flush() -> bool {
+    QUEUE.get().is_none_or(Queue::flush)
+}
+
+/// Prints the last words of a process to standard error, after its log. Unlike `eprintln!` it does not panic on a full disk, and
+/// it waits no longer than [`flush`] if the log is queued.
+pub fn print_last(text: &str) {
+    let line = format!("{text}\n").into_bytes();
+    match QUEUE.get() {
+        Some(queue) => queue.push(Kind::Ordinary, line),
+        None => drop(std::io::stderr().write_all(&line)),
+    }
+    flush();
+}
+
+fn write_lines(queue: &Queue) {
+    loop {
+        match queue.write_until_notice(&mut std::io::stderr()) {
+            Notice::Dropped { lines } => tracing::warn!(lines, "dropped log lines, because the output was blocked or failed"),
+            Notice::Repeated { source } => tracing::warn!(source, "a message repeats too often: omitting it for up to 10 s"),
+        }
+    }
+}
+
+fn install(level: &str, format: LogFormat, queue: Option<&'static Queue>) -> Result<(), String> {
     let subscriber = tracing_subscriber::registry().with(reloadable(level)?);
-    let subscriber = subscriber.with(crate::log_buffer::Recorder);
+    let subscriber = subscriber.with(queue.map(RepeatLimit::new)).with(crate::log_buffer::Recorder);
     let lines = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
+        .with_writer(queue.map_or_else(|| BoxMakeWriter::new(std::io::stderr), BoxMakeWriter::new))
         .with_ansi(std::io::stderr().is_terminal());
     let _already_set = match format {
         LogFormat::Text => subscriber.with(lines).try_init(),

@@ -53,6 +53,7 @@ pub fn redirect(config: &LoggingConfig, work: impl FnOnce(LogFile) -> anyhow::Re
     if let Err(error) = &result {
         tracing::error!(error = %base::log::chain(error.as_ref()), "exiting");
     }
+    base::log::flush();
     // The thread must not replace standard error after it is restored.
     if requests.send(Request::Stop).is_ok() {
         drop(thread.join());

@@ -15,7 +15,6 @@ mod reload;
 mod store;
 
 use std::future::Future;
-use std::io::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +57,7 @@ pub fn run_reloadable(config: &Config, load: LoadConfig) -> anyhow::Result<()> {
 
 /// Sets up logging, resource limits and the `grpc` runtime threads, and then runs `work` as the main task of the process.
 pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
+    base::log::init_queued(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
     if cfg!(debug_assertions) {
         warn!("this build is not optimized; to measure or deploy Ferrite, run `cargo install --locked --path crates/ferrite`");
     }
@@ -85,6 +84,7 @@ pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()
     let outcome = runtime.block_on(work.boxed_local());
     // Do not wait for blocking work in flight, such as writing a Raft snapshot. It is redone after a restart.
     runtime.shutdown_background();
+    base::log::flush();
     outcome
 }
 
@@ -328,8 +328,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + 
 fn exit_on_fatal_error(part: &str, error: &dyn std::error::Error) {
     let error = base::log::chain(error).to_string();
     error!(error, "{part} cannot continue");
-    // `eprintln!` would panic if the log's disk is full.
-    let _unreported = writeln!(std::io::stderr(), "ferrite: {error}");
+    base::log::print_last(&format!("ferrite: {error}"));
     std::process::exit(2);
 }
 

@@ -83,7 +83,7 @@ mod tests {
     }
 
     fn panic_inside_and_outside() {
-        base::log::init("error", base::log::LogFormat::Text).unwrap();
+        base::log::init_queued("error", base::log::LogFormat::Text).unwrap();
         install_hook();
         assert_eq!(contain(|| 1), Ok(1));
         let value = String::from("secret");

@@ -34,7 +34,7 @@ impl Throttle {
     }
 
     /// Counts an event, and returns its number within the current window.
-    fn count(&self, kind: &'static str, now: MonoTime) -> u64 {
+    pub(super) fn count(&self, kind: &'static str, now: MonoTime) -> u64 {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         let (start, count) = windows.entry(kind).or_insert((now, 0));
         if now.since(*start) >= WINDOW {

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use proto::etcdserverpb::PutRequest;
 use proto::etcdserverpb::kv_client::KvClient;
+use rustix::fs::{Mode, OFlags};
 use test_cluster::{Cluster, Part, SmallDisk};
 
 use crate::process::must;
@@ -146,5 +147,32 @@ fn a_full_log_disk_stops_only_the_log() {
         log(&cluster, "after");
         std::fs::read_to_string(&path).ok()?.contains("after;").then_some(())
     });
+    cluster.nodes[0].stop();
+}
+
+#[test]
+fn a_node_serves_and_stops_while_nobody_reads_its_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("pipe");
+    rustix::fs::mkfifoat(rustix::fs::CWD, &path, Mode::RWXU).unwrap();
+    let mut pipe = std::fs::File::from(rustix::fs::open(&path, OFlags::RDWR | OFlags::NONBLOCK, Mode::empty()).unwrap());
+    let stall = |mut pipe: &std::fs::File| while pipe.write(b"\n").is_ok() {};
+    let config = dir.path().join("ferrite.toml");
+    std::fs::write(&config, format!("log.file = {path:?}")).unwrap();
+    let mut cluster = Cluster::one(&["--config", config.to_str().unwrap()]);
+    stall(&pipe);
+    for command in [
+        ["region", "--split-at", "m"],
+        ["scheduler", "balance", "off"],
+        ["put", "z", "1"],
+    ] {
+        must("a command succeeds", || cluster.ctl(&command).status.success().then_some(()));
+    }
+    let mut log = String::new();
+    must("the lines that have waited are written", || {
+        let _would_block = pipe.read_to_string(&mut log);
+        (log.contains("region split") && log.contains("ChangeSchedule")).then_some(())
+    });
+    stall(&pipe);
     cluster.nodes[0].stop();
 }
