@@ -34,8 +34,12 @@ pub struct Services {
 pub async fn sweep_expired(host: Host, raw: Arc<Raw>) {
     loop {
         runtime::sleep(SWEEP_POLL).await;
+        let Some(ts) = super::wire::timestamps(host.clone(), 1, runtime::now() + SWEEP_POLL).await else {
+            continue;
+        };
+        let cutoff = expiry::cutoff(base::WallTime(ts.physical_ms()), SWEEP_GRACE);
         let led = host.regions().into_iter().map(|led| led.ctx).collect();
-        if expiry::round(&raw, led, SWEEP_INTERVAL, SWEEP_GRACE).await > 0 {
+        if expiry::round(&raw, led, SWEEP_INTERVAL, cutoff).await > 0 {
             host.enqueue(Action::Count("expired_value_removed"));
         }
     }

@@ -3,12 +3,14 @@
 //! A region is swept when the store starts to lead it, when its forecast says that much of it has expired, and otherwise at
 //! a long interval. A sweep reads one slice at a time. It reads the expired keys again under their latches before it deletes
 //! them, as a compare-and-swap does, so a value that was put meanwhile stays.
+//!
+//! A value must have expired by the store's clock and by PD's, so that one wrong clock destroys nothing. Sweeps pause without PD.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, WallTime, runtime};
+use base::{MonoTime, RegionId, Ts, WallTime, runtime};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::Cf;
 use engine::kv::{self, Modify, RegionSnapshot};
@@ -20,6 +22,7 @@ use super::forecast::Forecast;
 use super::read::read_failed;
 use super::{Raw, Result};
 use crate::call::{Call, OpKind};
+use crate::stamps::Timestamps;
 use crate::{ApiVersion, offload};
 
 static EXPIRED_REMOVED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
@@ -96,8 +99,14 @@ impl Schedule {
 }
 
 /// Sweeps the regions that `leader_regions` lists, each at least once per `interval`, until aborted. An `interval` of zero
-/// disables it.
-pub async fn run(raw: Arc<Raw>, leader_regions: impl Fn() -> Vec<kv::Context>, interval: Duration) {
+/// disables it. `time_of` returns the time on PD's clock at which a timestamp was issued.
+pub async fn run(
+    raw: Arc<Raw>,
+    leader_regions: impl Fn() -> Vec<kv::Context>,
+    timestamps: Timestamps,
+    time_of: impl Fn(Ts) -> WallTime,
+    interval: Duration,
+) {
     if !api::has_ttl(raw.api) || interval.is_zero() {
         return;
     }
@@ -105,23 +114,31 @@ pub async fn run(raw: Arc<Raw>, leader_regions: impl Fn() -> Vec<kv::Context>, i
     rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
-        let removed = round(&raw, leader_regions(), interval, GRACE).await;
+        let Some(ts) = timestamps(runtime::now() + POLL_INTERVAL).await else {
+            continue;
+        };
+        let removed = round(&raw, leader_regions(), interval, cutoff(time_of(ts), GRACE)).await;
         if removed > 0 {
             info!(removed, "removed expired values");
         }
     }
 }
 
-/// Sweeps the regions that are due, and returns the number of removed values. A value stays for `grace` after it has expired.
-pub async fn round(raw: &Raw, leader_regions: Vec<kv::Context>, interval: Duration, grace: Duration) -> usize {
+/// Returns the time that was at least `grace` ago, both by `pd_time` and by this store's clock.
+pub fn cutoff(pd_time: WallTime, grace: Duration) -> WallTime {
+    WallTime(runtime::wall().min(pd_time).0.saturating_sub(grace.as_millis() as u64))
+}
+
+/// Sweeps the regions that are due for the values that had expired at `cutoff`, and returns their number.
+pub async fn round(raw: &Raw, leader_regions: Vec<kv::Context>, interval: Duration, cutoff: WallTime) -> usize {
     let (mut removed, mut routine_start) = (0, None);
-    for (reason, ctx) in raw.sweeps.due(leader_regions, interval, wall_minus(grace)) {
+    for (reason, ctx) in raw.sweeps.due(leader_regions, interval, cutoff) {
         // Routine sweeps of a large store take long, and other regions may have become urgent.
         let now = runtime::now();
         if reason != Reason::Expired && now.since(*routine_start.get_or_insert(now)) > POLL_INTERVAL {
             break;
         }
-        match raw.sweep(&ctx, reason, grace).await {
+        match raw.sweep(&ctx, reason, cutoff).await {
             Ok(count) => removed += count,
             Err(error) => {
                 debug!(region_id = ctx.region.0, error = %base::log::chain(&error), "sweep of expired values failed");
@@ -135,10 +152,6 @@ pub async fn round(raw: &Raw, leader_regions: Vec<kv::Context>, interval: Durati
     removed
 }
 
-fn wall_minus(grace: Duration) -> WallTime {
-    WallTime(runtime::wall().0.saturating_sub(grace.as_millis() as u64))
-}
-
 /// Returns the column families whose values can expire.
 fn families(api: ApiVersion) -> &'static [Cf] {
     match api {
@@ -148,14 +161,14 @@ fn families(api: ApiVersion) -> &'static [Cf] {
     }
 }
 
-/// A call whose clock is behind by `grace`.
-fn call(api: ApiVersion, ctx: kv::Context, now: MonoTime, grace: Duration) -> Call {
+/// A call whose clock shows `cutoff`.
+fn call(api: ApiVersion, ctx: kv::Context, now: MonoTime, cutoff: WallTime) -> Call {
     Call {
         ctx,
         version: api::wire_version(api) as i32,
         stale: false,
         now,
-        wall: wall_minus(grace),
+        wall: cutoff,
         deadline: now + SLICE_TIMEOUT,
     }
 }
@@ -186,7 +199,7 @@ impl Raw {
     }
 
     /// Removes the expired values of a region, and rebuilds its forecast.
-    async fn sweep(&self, ctx: &kv::Context, reason: Reason, grace: Duration) -> Result<usize> {
+    async fn sweep(&self, ctx: &kv::Context, reason: Reason, cutoff: WallTime) -> Result<usize> {
         let sweep = LastSweep {
             version: ctx.epoch.version,
             started: runtime::now(),
@@ -197,7 +210,7 @@ impl Raw {
         for &cf in families(self.api) {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
-                let call = call(self.api, ctx.clone(), runtime::now(), grace);
+                let call = call(self.api, ctx.clone(), runtime::now(), cutoff);
                 let snapshot = self.snapshot(&call, call.now, OpKind::Read).await?;
                 let (api, wall) = (self.api, call.wall);
                 let read = move || read_slice(api, wall, &*snapshot, cf, &from);
@@ -237,7 +250,7 @@ impl Raw {
         let removed = changes.len();
         if removed > 0 {
             let mut call = call.clone();
-            call.ctx.passes_fences = true;
+            (call.ctx.passes_fences, call.ctx.allow_full) = (true, true);
             self.write_after(&call, &*snapshot, OpKind::Swap, changes, held).await?;
             EXPIRED_REMOVED.inc_by(removed as u64);
         }
@@ -324,19 +337,39 @@ mod tests {
                 store(&memory, Cf::RawDefault, b"x-transaction", value(V1Ttl, 1));
             }
             let raw = Raw::new(memory.clone(), api);
-            let removed = round(&raw, vec![memory::context(1)], Duration::ZERO, 10 * GRACE).await;
+            let removed = round(
+                &raw,
+                vec![memory::context(1)],
+                Duration::ZERO,
+                cutoff(WallTime::now(), 10 * GRACE),
+            )
+            .await;
             assert_eq!(removed, 1_400, "{api:?}");
             assert_eq!(left(&memory, Cf::RawDefault), 2_100 + usize::from(api == V2), "{api:?}");
             assert_eq!(
-                round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await,
+                round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await,
                 700,
                 "{api:?}"
             );
             assert_eq!(
-                round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await,
+                round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await,
                 0,
                 "{api:?}"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_value_stays_until_it_has_expired_by_both_clocks() {
+        let (memory, now) = (Arc::new(MemKv::whole()), WallTime::now().seconds());
+        for (key, expiry) in [(b"a", now - 9_000), (b"b", now - 1_000), (b"c", now + 1_000)] {
+            store(&memory, Cf::RawDefault, key, value(V1Ttl, expiry));
+        }
+        let raw = Raw::new(memory.clone(), V1Ttl);
+        for (pd_seconds, kept) in [(now - 5_000, 2), (now + 5_000, 1)] {
+            let cutoff = cutoff(WallTime(pd_seconds * 1000), GRACE);
+            round(&raw, vec![memory::context(1)], Duration::ZERO, cutoff).await;
+            assert_eq!(left(&memory, Cf::RawDefault), kept);
         }
     }
 
@@ -359,7 +392,7 @@ mod tests {
             engine.compact_range(Cf::RawDefault, b"", b"").expect("compacts");
             std::fs::write(&engine.blob_paths(Cf::RawDefault)[0], "").expect("truncates");
             let raw = Raw::new(memory, api);
-            let removed = round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await;
+            let removed = round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await;
             assert_eq!((removed, engine.corruptions().len()), (2, 0), "{api:?}");
         }
     }
@@ -368,7 +401,7 @@ mod tests {
     async fn a_region_is_swept_again_only_when_its_values_have_expired() {
         let hour = Duration::from_secs(3600);
         let (raw, ctx) = (Raw::new(Arc::new(MemKv::whole()), V1Ttl), memory::context(1));
-        let call = call(V1Ttl, ctx.clone(), MonoTime::now(), Duration::ZERO);
+        let call = call(V1Ttl, ctx.clone(), MonoTime::now(), WallTime::now());
         let reason_after = |seconds: u64| {
             let due = raw
                 .sweeps
@@ -377,7 +410,7 @@ mod tests {
         };
         raw.put(&call, "", "old".into(), "value".into(), 900).await.expect("serves");
         assert_eq!(reason_after(0), Some(Reason::Unknown));
-        assert_eq!(round(&raw, vec![ctx.clone()], hour, GRACE).await, 0);
+        assert_eq!(round(&raw, vec![ctx.clone()], hour, call.wall).await, 0);
         assert_eq!([890, 910].map(reason_after), [None, Some(Reason::Expired)]);
         raw.put(&call, "", "new".into(), "value".into(), 100).await.expect("serves");
         assert_eq!([90, 110].map(reason_after), [None, Some(Reason::Expired)]);
@@ -394,7 +427,7 @@ mod tests {
             store(&memory, Cf::RawDefault, key, value(V1Ttl, 1));
         }
         let raw = Raw::new(memory.clone(), V1Ttl);
-        let call = call(V1Ttl, memory::context(1), MonoTime::now(), Duration::ZERO);
+        let call = call(V1Ttl, memory::context(1), MonoTime::now(), WallTime::now());
         let snapshot = raw.snapshot(&call, call.now, OpKind::Read).await.expect("serves");
         let Slice { expired, next, .. } = read_slice(V1Ttl, call.wall, &*snapshot, Cf::RawDefault, b"").expect("memory");
         assert_eq!((expired.len(), next), (2, None));
@@ -409,7 +442,13 @@ mod tests {
         store(&memory, Cf::RawDefault, b"a", value(V1Ttl, 1));
         memory.fail_next([kv::Error::StaleCommand]);
         let raw = Raw::new(memory.clone(), V1Ttl);
-        assert_eq!(round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await, 0);
-        assert_eq!(round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await, 1);
+        assert_eq!(
+            round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await,
+            0
+        );
+        assert_eq!(
+            round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await,
+            1
+        );
     }
 }

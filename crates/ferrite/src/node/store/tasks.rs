@@ -47,7 +47,7 @@ impl Tasks {
         let heartbeat = StoreHeartbeat {
             link: link.clone(),
             raft: replication.raft.clone(),
-            dir: base.disk.dir.clone(),
+            disk: base.disk.files.clone(),
             capacity: base.config.server.capacity,
             reserve: base.config.server.disk_reserve,
             started: WallTime::now(),
@@ -119,7 +119,10 @@ fn watch_for_rollback(base: &Base<'_>) -> JoinHandle<()> {
 fn sweep_expired(base: &Base<'_>, requests: &Requests) -> JoinHandle<()> {
     let cluster = requests.cluster.clone();
     let led = move || cluster.regions().into_iter().map(|led| led.ctx).collect();
-    tokio::spawn(expiry::run(requests.raw.clone(), led, base.config.server.expired_sweep.0))
+    let (timestamps, map) = (base.clock.timestamps(), base.clock.shared());
+    let time_of = move |ts| map.lock().time_of(ts);
+    let interval = base.config.server.expired_sweep.0;
+    tokio::spawn(expiry::run(requests.raw.clone(), led, timestamps, time_of, interval))
 }
 
 /// Watches depend on these deletes, so the configuration can only make them more frequent.
