@@ -15,7 +15,7 @@ use_default_keyspace() {
   install_command ferrite <<EOF
 case \$2 in
   migrate) [[ \$* == *--all* ]] || set -- "\$@" --from-keyspace DEFAULT --keyspace DEFAULT ;;
-  get | put | scan | apply | import | export | flashback | restore) set -- "\$@" --keyspace DEFAULT ;;
+  get | put | del-range | scan | apply | import | export | flashback | restore) set -- "\$@" --keyspace DEFAULT ;;
 esac
 exec '$(command -v ferrite)' "\$@"
 EOF

@@ -227,7 +227,7 @@ fn region_keys(client: &RawClient, range: KeyRange) -> Range {
     Range { start, end }
 }
 
-fn connect(client: &RawClient, address: &str) -> anyhow::Result<Store> {
+pub fn connect(client: &RawClient, address: &str) -> anyhow::Result<Store> {
     let dialer = client.pd().dialer();
     let endpoint = dialer.endpoint(address)?.connect_timeout(super::CONNECT_TIMEOUT);
     let channel = dialer.connect_lazy(endpoint.timeout(CALL_TIMEOUT));

@@ -1,5 +1,7 @@
 //! `gc`: the safe points, and what holds them back.
 
+mod advance;
+
 use std::io::Write;
 
 use anyhow::{Result, bail, ensure};
@@ -15,6 +17,7 @@ use proto::pdpb::{
     DeleteGcBarrierRequest, DeleteGlobalGcBarrierRequest, GetAllKeyspacesGcStatesRequest, KeyspaceScope, ResponseHeader,
 };
 
+use super::Args;
 use super::output::{Field, Output, clock_time};
 
 /// Each TiDB server reports its oldest transaction below this etcd prefix. In a keyspace, `TIDB_KEYSPACES` and the id precede it.
@@ -24,9 +27,10 @@ const TIDB_KEYSPACES: &str = "/keyspaces/tidb/";
 const EXAMPLES: &str = "\
 Examples:
   ferrite ctl gc
+  ferrite ctl gc advance --keep 10m
   ferrite ctl gc remove backup-1708feedff079cde --yes";
 
-/// Show the GC safe points and what holds them back, oldest first, or remove a barrier.
+/// Show the GC safe points and what holds them back, advance them, or remove a barrier.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct GcArgs {
@@ -44,6 +48,7 @@ impl GcArgs {
 enum Action {
     /// List safe points, barriers and TiDB's oldest transactions (the default).
     List,
+    Advance(advance::AdvanceArgs),
     /// Remove a barrier or service safe point in all keyspaces; exit code 1 if there is none of this name.
     #[command(alias = "release")]
     Remove {
@@ -74,7 +79,10 @@ struct Point {
     ttl_seconds: Option<u64>,
 }
 
-pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &GcArgs) -> Result<bool> {
+pub async fn run(global: &Args, client: &RawClient, out: &mut Output<impl Write>, args: &GcArgs) -> Result<bool> {
+    if let Some(Action::Advance(advance)) = &args.action {
+        return advance::run(global, client, out, advance).await;
+    }
     let connections = Connections::new(client.pd());
     let mut points = safe_points(&connections).await?;
     let clock = client.pd().clock_map().await?;

@@ -249,11 +249,16 @@ pub(super) async fn summary(client: &RawClient) -> Option<Summary> {
     Some(collectors.summary(&addresses, SUMMARY_TIMEOUT).await.ok()?.1)
 }
 
-/// JSON keeps the released values: `silent` and `leaving` as states, and TiKV's version as `version`.
-fn store_fields(store: &metapb::Store, summary: Option<&Summary>, is_json: bool) -> Vec<Field> {
+/// Returns true if PD has had no heartbeat from the store for so long that it counts as down.
+pub fn is_overdue(store: &metapb::Store) -> bool {
     let last_heartbeat = WallTime(store.last_heartbeat.max(0) as u64 / 1_000_000);
     // The store's own timings are unknown here, and the defaults are the longest.
-    let is_overdue = u128::from(WallTime::now().0.saturating_sub(last_heartbeat.0)) >= Timings::DEFAULT.store_down.as_millis();
+    u128::from(WallTime::now().0.saturating_sub(last_heartbeat.0)) >= Timings::DEFAULT.store_down.as_millis()
+}
+
+/// JSON keeps the released values: `silent` and `leaving` as states, and TiKV's version as `version`.
+fn store_fields(store: &metapb::Store, summary: Option<&Summary>, is_json: bool) -> Vec<Field> {
+    let is_overdue = is_overdue(store);
     let is_down = is_overdue || summary.is_some_and(|summary| summary.health.is_down(&store.address));
     let state = match store.state() {
         metapb::StoreState::Tombstone => "removed",

@@ -206,7 +206,10 @@ impl Reader {
 
     fn due_safe_points(&self, states: &GcStates) -> Vec<SafePoint> {
         let is_automatic = !self.gc_life_time.is_zero();
-        let is_due = |(_, gc): &(Scope, &Gc)| is_automatic || gc.gc_safe_point < gc.txn_safe_point;
+        // After `ctl gc advance`, a safe point rests until it is as old as the life time.
+        let age_seconds = |gc: &Gc| states.now_seconds.saturating_sub(gc.txn_safe_point.physical_ms() / 1000);
+        let is_aging = |gc: &Gc| is_automatic && age_seconds(gc) >= self.gc_life_time.as_secs();
+        let is_due = |(_, gc): &(Scope, &Gc)| is_aging(gc) || gc.gc_safe_point < gc.txn_safe_point;
         let mut due: Vec<_> = states.scopes().filter(is_due).collect();
         due.sort_by_key(|(_, gc)| gc.gc_safe_point);
         let describe = |(keyspace, gc): (Scope, &Gc)| {
@@ -322,7 +325,7 @@ mod tests {
         let states = GcStates {
             shared: Gc::new(Ts(5), Ts(5), None, vec![pin]),
             keyspaces: BTreeMap::new(),
-            now_seconds: 0,
+            now_seconds: 100_000,
             tso_bound_ms: 0,
             last_gap: None,
         };
@@ -333,6 +336,7 @@ mod tests {
         let stall_seconds = [0, 1, 60, 86_400].map(|seconds| due(seconds).map(|due| due.stall_seconds));
         assert_eq!(stall_seconds, [None, Some(60), Some(600), Some(5400)]);
         assert!(due(1).unwrap().cause.contains("backup"));
+        assert!(due(200_000).is_none(), "the safe point is younger than the life time");
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub async fn run(handle: Handle, reach: LocalPdEndpoint, life: Duration) {
             }
             Err(error) => {
                 warn!(error = format!("{error:#}"), "failed to advance the GC safe point");
-                tokio::time::sleep(pause).await;
+                collector.back_off(pause).await;
                 pause = (pause * 2).min(AGING_MAX);
             }
         }
@@ -76,6 +76,19 @@ struct Collector {
 }
 
 impl Collector {
+    /// Waits for `pause`, or until a client or an operator has advanced a txn safe point.
+    async fn back_off(&self, pause: Duration) {
+        let (until, before) = (MonoTime::now() + pause, self.txn_safe_points().await);
+        while MonoTime::now() < until && self.txn_safe_points().await == before {
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+
+    async fn txn_safe_points(&self) -> Option<Vec<Ts>> {
+        let states = gc_states(&self.handle).await.ok()?;
+        Some(states.scopes().map(|(_, gc)| gc.txn_safe_point).collect())
+    }
+
     /// Returns the highest GC safe point that moved, and the number of locks that were resolved.
     async fn run_round(&mut self) -> anyhow::Result<Option<(Ts, usize)>> {
         let mut states = match gc_states(&self.handle).await {

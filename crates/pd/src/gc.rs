@@ -73,6 +73,11 @@ pub enum GcRequest {
         scope: Scope,
         target: Ts,
     },
+    /// For operators: advances the txn safe point, and leaves the control of the scope as it is.
+    AdvanceOnce {
+        scope: Scope,
+        target: Ts,
+    },
     /// In the shared scope, a name with [`GLOBAL_PREFIX`] holds for all scopes.
     PutBarrier {
         scope: Scope,

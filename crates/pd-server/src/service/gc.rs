@@ -49,12 +49,12 @@ impl PdService {
 
     /// A TiDB that is a tenant does not control the shared scope, but destroys dropped tables only after an advance. It is
     /// therefore told how far the cluster's own GC has come.
-    pub(super) async fn advance_txn_for(&self, caller: &Caller, scope: Scope, target: Ts) -> Result<Advanced> {
+    pub(super) async fn advance_txn_for(&self, caller: &Caller, scope: Scope, target: Ts, is_once: bool) -> Result<Advanced> {
         if caller
             .tenant()
             .is_none_or(|tenant| tenant.rights.has_keyspace(scope, Access::Write))
         {
-            return self.advance_txn(caller, scope, target).await;
+            return self.advance_txn(caller, scope, target, is_once).await;
         }
         Ok(Advanced {
             old: Ts::default(),
@@ -73,9 +73,14 @@ impl PdService {
         Ok(target.min(newest.max(states.of(scope).txn_safe_point)))
     }
 
-    async fn advance_txn(&self, caller: &Caller, scope: Scope, target: Ts) -> Result<Advanced> {
+    async fn advance_txn(&self, caller: &Caller, scope: Scope, target: Ts, is_once: bool) -> Result<Advanced> {
         let target = self.limit_target(caller, scope, target).await?;
-        match self.ask_gc(GcRequest::AdvanceTxnSafePoint { scope, target }).await? {
+        let request = if is_once {
+            GcRequest::AdvanceOnce { scope, target }
+        } else {
+            GcRequest::AdvanceTxnSafePoint { scope, target }
+        };
+        match self.ask_gc(request).await? {
             Reply::Advanced(moved) => Ok(moved),
             other => mismatch(other),
         }
@@ -84,7 +89,7 @@ impl PdService {
     /// Serves the older interface, in which a client sets the GC safe point directly. This advances the txn safe point and
     /// returns it. The GC safe point follows once PD has resolved all older locks ([`crate::gc_driver`]).
     pub(super) async fn update_gc(&self, caller: &Caller, scope: Scope, target: Ts) -> Result<Ts> {
-        match self.advance_txn(caller, scope, target).await {
+        match self.advance_txn(caller, scope, target, false).await {
             Ok(Advanced { new, .. }) | Err(pd::Error::TxnSafePointBehind { current: new, .. }) => Ok(new),
             Err(error) => Err(error),
         }

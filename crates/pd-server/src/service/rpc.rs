@@ -411,9 +411,8 @@ impl Pd for PdService {
     async fn advance_txn_safe_point(&self, call: Call<AdvanceTxnSafePointRequest>) -> Outcome<AdvanceTxnSafePointResponse> {
         let (caller, request) = (Caller::of(&call), checked(call)?);
         self.check_cluster(request.header)?;
-        let moved = self
-            .advance_txn_for(&caller, scope_of(request.keyspace_scope), Ts(request.target))
-            .await;
+        let (scope, target) = (scope_of(request.keyspace_scope), Ts(request.target));
+        let moved = self.advance_txn_for(&caller, scope, target, request.ferrite_once).await;
         self.respond(moved.map(|moved| AdvanceTxnSafePointResponse {
             old_txn_safe_point: moved.old.0,
             new_txn_safe_point: moved.new.0,

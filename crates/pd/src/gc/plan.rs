@@ -66,6 +66,12 @@ impl Planner<'_> {
             GcRequest::AdvanceTxnSafePoint { scope, target } => {
                 Command::AdvanceTxnSafePoint(self.client_advance(wall, scope, target, now_seconds)?)
             }
+            GcRequest::AdvanceOnce { scope, target } => Command::AdvanceTxnSafePoint(record::AdvanceTxnSafePoint {
+                // Without a lease, the command neither extends nor ends a takeover.
+                by_client: self.scopes.has_client(self.check_scope(scope)?),
+                lease_seconds: 0,
+                ..self.client_advance(wall, scope, target, now_seconds)?
+            }),
             GcRequest::PutBarrier { ttl_seconds, .. } if ttl_seconds <= 0 => {
                 return Err(invalid("a GC barrier requires a TTL above zero".to_owned()));
             }

@@ -24,6 +24,12 @@ impl Scopes {
         scope.and_then(|id| self.keyspaces.get(&id)).unwrap_or(&self.shared)
     }
 
+    /// Whether a client controls `scope` itself. A keyspace does not inherit that when it gets its own state.
+    pub(super) fn has_client(&self, scope: Scope) -> bool {
+        let own = scope.map_or(Some(&self.shared), |id| self.keyspaces.get(&id));
+        own.is_some_and(|gc| gc.client_until_seconds.is_some())
+    }
+
     /// The GC safe point that holds for every key.
     pub(crate) fn lowest_gc_safe_point(&self) -> Ts {
         let of_keyspaces = self.keyspaces.values().map(|gc| gc.gc_safe_point);

@@ -306,3 +306,21 @@ fn the_barriers_of_a_tenant_have_their_own_limit() {
         bench.must_ask(request);
     }
 }
+
+#[test]
+fn an_operator_advances_up_to_the_barriers_and_does_not_take_over() {
+    for has_client in [false, true] {
+        let mut bench = Bench::bootstrapped();
+        let now = bench.run_for(10);
+        if has_client {
+            bench.must_advance(None, seconds_before(now, 50));
+        }
+        let (control, held) = (bench.machine.state().gc.shared.client_until_seconds, seconds_before(now, 5));
+        bench.must_ask(barrier(None, "global/backup", held, 60));
+        for (scope, control) in [(Some(7), None), (None, control)] {
+            bench.must_ask(Request::Gc(GcRequest::AdvanceOnce { scope, target: now }));
+            let gc = bench.machine.state().gc.of(scope);
+            assert_eq!((gc.txn_safe_point, gc.client_until_seconds), (held, control));
+        }
+    }
+}

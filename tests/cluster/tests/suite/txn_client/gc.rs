@@ -295,3 +295,46 @@ async fn gc_scans_a_hibernated_region_only_if_it_has_locks() {
         "GC missed the lock"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gc_advance_asks_first_and_stops_at_barriers_and_running_transactions() {
+    let cluster = test_cluster::Cluster::one(&[]);
+    let options = ClientOptions {
+        deadline: TIMEOUT,
+        ..ClientOptions::default()
+    };
+    let client = TxnClient::connect(&cluster.endpoints(), options).await.expect("connect");
+    let advance = |flags: &[&str]| {
+        let output = cluster.ctl(&[&["--json", "gc", "advance", "--keep", "0s"], flags].concat());
+        let step = test_cluster::rows(&output).pop().unwrap_or_else(|| panic!("{output:?}"));
+        (output.status.code(), step["held_by"].as_str().map(str::to_owned))
+    };
+    let safe_point = async || client.pd().gc_safe_point().await.expect("PD responds");
+    let old = put(&client, "old").await;
+    let hold = |seconds| {
+        client
+            .pd()
+            .update_service_safe_point("backup", None, old, Duration::from_secs(seconds))
+    };
+    hold(3600).await.expect("a barrier");
+    let mut running = client.begin(TxnOptions::pessimistic());
+    running.put("k", "new").await.expect("lock");
+    let start_ts = running.start_ts().await.expect("it has begun");
+
+    assert_eq!(advance(&[]), (Some(2), Some("barrier backup".into())));
+    assert!(safe_point().await < old);
+    assert_eq!(advance(&["--yes"]), (Some(1), Some("barrier backup".into())));
+    assert_eq!(safe_point().await, old);
+    hold(0).await.expect("its removal");
+    assert_eq!(advance(&["--yes"]), (Some(1), Some(format!("transaction {start_ts}"))));
+    running.commit().await.expect("GC has left its lock alone");
+    client.settled().await;
+    assert_eq!(advance(&["--yes"]), (Some(0), None));
+    must_be_too_old(&client, old).await;
+
+    let _watch = client.watch("k".., client::WatchOptions::default()).await.expect("watch");
+    wait_until("the watch holds GC back", async || {
+        advance(&[]).1.is_some_and(|hold| hold.starts_with("feed"))
+    })
+    .await;
+}
