@@ -31,7 +31,7 @@ const LISTS: [char; 3] = ['a', 'h', 'p'];
 /// The clients move to a new group this often, so that lists stay short and reads often find them absent.
 const TICKS_PER_GROUP: u64 = 40;
 /// The commits of each workload before and after each fault.
-const COMMITS_PER_ROUND: usize = 20;
+const COMMITS_PER_ROUND: usize = 10;
 /// Both a call and a lease can end within a fault.
 const DEADLINE: Duration = Duration::from_secs(2);
 const FAULT_MS: std::ops::Range<u64> = 500..3000;

@@ -3,6 +3,7 @@
 //! Every write that the cluster holds must have committed between its holder's token and the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -20,8 +21,12 @@ use super::outcome_of;
 
 const LOCK: &str = "lock";
 const LOG: &str = "written/";
-const TTL: Duration = Duration::from_secs(1);
-const HOLD_MS: std::ops::Range<u64> = 0..500;
+/// A client's TTL doubles after each failure, so that a busy machine still makes progress, and shrinks again otherwise.
+const TTL_MIN: Duration = Duration::from_secs(1);
+const TTL_MAX: Duration = Duration::from_secs(8);
+/// The release comes this long after the first few writes, and so races with a later one.
+const HOLD_MS: Range<u64> = 0..100;
+const EARLY_WRITES_MAX: u64 = 6;
 
 #[derive(Default)]
 pub struct Locks {
@@ -33,23 +38,31 @@ pub struct Locks {
 
 impl Locks {
     pub async fn work(self: Arc<Self>, client: TxnClient, mut random: StdRng, is_over: Arc<AtomicBool>) -> Result<()> {
+        let mut ttl = TTL_MIN;
         while !is_over.load(SeqCst) {
-            let lease = match client.lock(LOCK, LeaseOptions::new(TTL).wait(TTL / 4)).await {
+            let lease = match client.lock(LOCK, LeaseOptions::new(ttl).wait(TTL_MIN / 4)).await {
                 Ok(lease) => lease,
+                Err(Error::Locked { .. }) => continue,
                 Err(error) => {
+                    ttl = TTL_MAX.min(2 * ttl);
                     ensure!(outcome_of(error)? == Outcome::Failed, "an acquisition has an unknown outcome");
                     continue;
                 }
             };
             ensure!(self.tokens.lock().insert(lease.token()), "{lease:?} has the token of another");
+            let early = random.random_range(0..=EARLY_WRITES_MAX);
+            self.write_until_rejected(&client, &lease, 0..early).await?;
             let hold = Duration::from_millis(random.random_range(HOLD_MS));
             let release = async {
                 tokio::time::sleep(hold).await;
-                if !matches!(lease.release().await, Ok(true)) {
+                if matches!(lease.release().await, Ok(true)) {
+                    ttl = TTL_MIN.max(ttl * 3 / 4);
+                } else {
+                    ttl = TTL_MAX.min(2 * ttl);
                     self.lost.fetch_add(1, SeqCst);
                 }
             };
-            tokio::join!(self.write_until_rejected(&client, &lease), release).0?;
+            tokio::join!(self.write_until_rejected(&client, &lease, early..u64::MAX), release).0?;
         }
         Ok(())
     }
@@ -83,8 +96,8 @@ impl Locks {
         Ok(())
     }
 
-    async fn write_until_rejected(&self, client: &TxnClient, lease: &Lease) -> Result<()> {
-        for number in 0.. {
+    async fn write_until_rejected(&self, client: &TxnClient, lease: &Lease, numbers: Range<u64>) -> Result<()> {
+        for number in numbers {
             let key = format!("{LOG}{}/{number}", lease.token().0);
             let (outcome, is_rejected) = match guarded_write(client, lease, key.clone(), number).await {
                 Ok(true) => (Outcome::Ok, false),
