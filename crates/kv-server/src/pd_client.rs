@@ -219,10 +219,11 @@ impl StorePd {
         match &self.link {
             Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || request_local(pd, request.clone())).await,
             Link::Remote(remote) => {
+                let started = MonoTime::now();
                 retry(
                     deadline,
                     || remote.endpoints().join(", "),
-                    || remote.request_pd(request.clone()),
+                    || remote.request_pd(request.clone(), started),
                 )
                 .await
             }

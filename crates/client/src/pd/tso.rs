@@ -23,6 +23,8 @@ const WAITING_MAX: usize = 4096;
 const BATCH_MAX: usize = 1024;
 /// The stream is reopened if a response takes this long, even if the leader has not changed.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(2);
+/// That time doubles with each consecutive timeout, up to this. A PD with slow disks needs up to two commits for a timestamp.
+const SLOW_RESPONSE_TIME_MAX: Duration = Duration::from_secs(16);
 
 type Waiter = oneshot::Sender<Result<Ts, Error>>;
 
@@ -60,6 +62,7 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
     let mut stream = None;
     let mut batch = Vec::new();
     let mut is_busy = false;
+    let mut timeout = RESPONSE_TIME_MAX;
     loop {
         batch.clear();
         if waiters.recv_many(&mut batch, BATCH_MAX).await == 0 {
@@ -78,7 +81,12 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
         }
         let link = pd.link();
         let response = pd.wait_while_leading(&link, ask(&pd, &link, &mut stream, batch.len() as u32));
-        match tokio::time::timeout(RESPONSE_TIME_MAX, response).await {
+        let outcome = tokio::time::timeout(timeout, response).await;
+        timeout = match outcome {
+            Ok(_) => RESPONSE_TIME_MAX,
+            Err(_) => SLOW_RESPONSE_TIME_MAX.min(2 * timeout),
+        };
+        match outcome {
             Ok(Ok(last)) => {
                 let first = last.0 + 1 - batch.len() as u64;
                 batch

@@ -26,7 +26,7 @@ use tonic::transport::Channel;
 use super::tso_stream::TsoStream;
 use super::{BACKOFF_MAX, BACKOFF_MIN, Error, Failure, PdEvent, PdEventHandler, retry, unsupported};
 
-/// The timeout of one attempt. The caller's deadline limits all attempts together.
+/// The timeout of a first attempt. The caller's deadline limits all attempts together.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for asking one endpoint for the leader. It is short, so that a dead member does not use up the time for a
 /// failover.
@@ -135,19 +135,24 @@ impl Remote {
         self.heartbeats.filled.notify_one();
     }
 
-    /// Makes one attempt at a request.
-    pub async fn request_pd(&self, request: Request) -> Result<Reply, Failure> {
+    /// Makes one attempt at a request that began at `started`. Later attempts wait longer, because PD's disks may be slow.
+    pub async fn request_pd(&self, request: Request, started: MonoTime) -> Result<Reply, Failure> {
         let client = self.client().await?;
         if matches!(request, Request::Cluster(ClusterRequest::StoreHeartbeat(_))) {
             self.refresh_members(PdClient::new(client.clone())).await;
         }
+        let timeout = match request {
+            // Its callers have no time for a wasted attempt. Keepalives detect a dead leader, and a deposed one responds.
+            Request::Tso { .. } => super::PD_TIMEOUT,
+            _ => ATTEMPT_TIMEOUT.max(4 * MonoTime::now().since(started)),
+        };
         let attempt = async {
             match request {
                 Request::Tso { count } => self.timestamps(client, count).await,
                 other => call(client, self.header(), other).await,
             }
         };
-        let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await;
+        let outcome = tokio::time::timeout(timeout, attempt).await;
         let outcome = outcome.unwrap_or_else(|_| Err(CallError::Status(Status::deadline_exceeded("the request timed out"))));
         outcome.map_err(|error| self.on_call_error(error))
     }
@@ -651,7 +656,7 @@ mod tests {
 
         remote.leader.lock().endpoints = vec![GONE.to_owned()];
         let _answer = remote
-            .request_pd(ClusterRequest::StoreHeartbeat(StoreStats::default()).into())
+            .request_pd(ClusterRequest::StoreHeartbeat(StoreStats::default()).into(), MonoTime::now())
             .await;
         assert_ne!(remote.endpoints(), [GONE]);
 
@@ -660,7 +665,7 @@ mod tests {
             client: None,
             tso: None,
         };
-        assert!(remote.request_pd(Request::IsBootstrapped).await.is_ok());
+        assert!(remote.request_pd(Request::IsBootstrapped, MonoTime::now()).await.is_ok());
     }
 
     #[tokio::test]

@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 
 /// The in-memory locks of a batch block readers while it waits, so it gives up sooner than other requests to PD.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// A PD with slow disks needs longer. So a request may also take three times as long as the previous one, up to this.
+const SLOW_TIMEOUT: Duration = Duration::from_secs(10);
 /// The callers that share a request. With their largest counts, it stays within the 2^18 timestamps that PD issues at once.
 const CALLERS_MAX: usize = 255;
 
@@ -34,6 +36,8 @@ struct State {
     waiting: VecDeque<(u32, Reply)>,
     /// A task is sending the requests.
     is_serving: bool,
+    /// How long the last request took, as of the end of that task.
+    last_wait: Duration,
 }
 
 impl CommitTimestampQueue {
@@ -54,10 +58,13 @@ impl CommitTimestampQueue {
     }
 
     async fn serve(self: Arc<Self>) {
-        while let Some(callers) = self.next_callers() {
+        let mut last_wait = self.state.lock().last_wait;
+        while let Some(callers) = self.next_callers(last_wait) {
+            let started = runtime::now();
             let total: u32 = callers.iter().map(|(count, _)| count).sum();
             // The first one stays unused, because an async commit or 1PC has often computed just that timestamp.
-            let last = (self.ranges)(total + 1, runtime::now() + TIMEOUT).await;
+            let last = (self.ranges)(total + 1, started + (3 * last_wait).clamp(TIMEOUT, SLOW_TIMEOUT)).await;
+            last_wait = runtime::now().since(started);
             let mut unused = last.map(|last| last.0 - u64::from(total));
             // The replies run their batches, which must not delay the next request.
             runtime::spawn(async move {
@@ -69,10 +76,10 @@ impl CommitTimestampQueue {
         }
     }
 
-    fn next_callers(&self) -> Option<Vec<(u32, Reply)>> {
+    fn next_callers(&self, last_wait: Duration) -> Option<Vec<(u32, Reply)>> {
         let mut state = self.state.lock();
         let callers = state.waiting.len().min(CALLERS_MAX);
-        state.is_serving = callers > 0;
+        (state.is_serving, state.last_wait) = (callers > 0, last_wait);
         (callers > 0).then(|| state.waiting.drain(..callers).collect())
     }
 }
