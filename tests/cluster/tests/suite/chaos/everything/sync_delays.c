@@ -1,4 +1,4 @@
-/* A preloaded library that delays fsync and fdatasync.
+/* A preloaded library that delays fsync and fdatasync, or only pread if READS is defined.
  *
  * The compiler defines DELAYS as the path of a file with lines of "MILLISECONDS PATH_PREFIX". The first matching line applies.
  * A waiting call reads the file again and again, so that a hung disk can recover.
@@ -26,15 +26,27 @@ static long delay_ms(const char *path) {
     return found;
 }
 
-static int sync_late(long call, int fd) {
+static void wait_for_disk(int fd) {
     char link[32], path[PATH_BYTES] = {0};
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     if (readlink(link, path, sizeof path - 1) > 0) {
         for (long waited_ms = 0; waited_ms < delay_ms(path); waited_ms += STEP_MS) usleep(STEP_MS * 1000);
     }
-    return syscall(call, fd);
 }
 
-int fsync(int fd) { return sync_late(SYS_fsync, fd); }
+#ifdef READS
+ssize_t pread64(int fd, void *buffer, size_t bytes, off64_t offset) {
+    wait_for_disk(fd);
+    return syscall(SYS_pread64, fd, buffer, bytes, offset);
+}
+#else
+int fsync(int fd) {
+    wait_for_disk(fd);
+    return syscall(SYS_fsync, fd);
+}
 
-int fdatasync(int fd) { return sync_late(SYS_fdatasync, fd); }
+int fdatasync(int fd) {
+    wait_for_disk(fd);
+    return syscall(SYS_fdatasync, fd);
+}
+#endif

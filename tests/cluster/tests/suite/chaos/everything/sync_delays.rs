@@ -1,4 +1,4 @@
-//! Slow and hung disks: a preloaded library delays the syncs of chosen directories.
+//! Slow and hung disks: a preloaded library delays the syncs, or the reads, of chosen directories.
 //!
 //! Unlike a frozen file system, this needs no root, separates the Raft log from the engine, and leaves the process killable.
 
@@ -23,9 +23,21 @@ pub struct SyncDelays {
 impl SyncDelays {
     /// Compiles the library into `dir`.
     pub fn build(dir: &Path) -> Result<SyncDelays> {
+        SyncDelays::compile(dir, &[])
+    }
+
+    /// Like [`SyncDelays::build`], for a library that delays reads instead. It cannot see those of io_uring.
+    pub fn build_for_reads(dir: &Path) -> Result<SyncDelays> {
+        SyncDelays::compile(dir, &["-DREADS"])
+    }
+
+    fn compile(dir: &Path, flags: &[&str]) -> Result<SyncDelays> {
         let (library, delays) = (dir.join("sync-delays.so"), dir.join("sync-delays"));
         let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", "-x", "c", "-", "-o"]).arg(&library);
+        compiler
+            .args(["-shared", "-fPIC", "-x", "c", "-", "-o"])
+            .arg(&library)
+            .args(flags);
         compiler.arg(format!("-DDELAYS=\"{}\"", delays.display()));
         run_with_input(&mut compiler, include_str!("sync_delays.c"))?;
         Ok(SyncDelays { library, delays })
