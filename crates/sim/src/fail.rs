@@ -246,6 +246,10 @@ impl<D: RaftLog> RaftLog for Failing<D> {
         self.inner.remove(region)
     }
 
+    fn lineage(&self, region: RegionId) -> proto::ferrite_raft::Lineage {
+        self.inner.lineage(region)
+    }
+
     fn regions(&self) -> Vec<RegionId> {
         self.inner.regions()
     }

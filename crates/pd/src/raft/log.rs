@@ -8,7 +8,7 @@ use base::ClusterLevel;
 use prost::Message;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
-use proto::ferrite_raft::{ConfState, Entry};
+use proto::ferrite_raft::{ConfState, Entry, Lineage};
 use raftstore::log::LogPosition;
 
 use crate::MemberId;
@@ -55,6 +55,8 @@ pub struct Write {
     /// Entries to append. They replace all existing entries from the first one's index on.
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
+    /// Only together with `hard_state`.
+    pub lineage: Option<Lineage>,
 }
 
 /// The contents of a member's disk.
@@ -63,6 +65,7 @@ pub struct Stored {
     pub identity: Identity,
     pub snapshot: Snapshot,
     pub hard_state: HardState,
+    pub lineage: Lineage,
     /// The entries after the snapshot, without gaps.
     pub entries: VecDeque<Entry>,
 }
@@ -104,7 +107,7 @@ impl Stored {
                 vote: 0,
                 commit: position.index,
             },
-            entries: VecDeque::new(),
+            ..Stored::default()
         }
     }
 
@@ -140,6 +143,9 @@ impl Stored {
             let kept = self.entries.iter().take_while(|entry| entry.index < first.index).count();
             self.entries.truncate(kept);
             self.entries.extend(write.entries.iter().cloned());
+        }
+        if let Some(lineage) = &write.lineage {
+            self.lineage.clone_from(lineage);
         }
         if let Some(hard_state) = write.hard_state {
             self.hard_state = hard_state;

@@ -361,6 +361,9 @@ impl Peer {
             return;
         }
         let Some(region) = &source.region else { return };
+        // The source's data must not join one side of a fork.
+        let is_refused = kind == Kind::Commit && self.has_forked_peer(now);
+        let kind = if is_refused { Kind::GiveUp } else { kind };
         let (context, data) = match kind {
             Kind::Commit if merge::commit(&self.region, epoch, region).is_ok() => {
                 (merge::COMMIT_CONTEXT.to_vec(), merge::encode_commit(epoch, source))

@@ -83,7 +83,10 @@ impl Peer {
             // A receiver with an older epoch cannot know whether this peer is a member.
             epoch: self.region.region_epoch.or(Some(self.remotes.epoch)),
             asks_membership: true,
-            reject: self.is_quarantined(),
+            reject: self.asks_for_removal(),
+            is_forked: self.is_forked(),
+            // A quarantined peer never leads, so only this shows its history to the others.
+            branch: (self.asks_for_removal()).then(|| self.fork.guard.branch(&self.node.raft).into()),
             ..RaftMessage::default()
         }
     }

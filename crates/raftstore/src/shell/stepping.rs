@@ -59,6 +59,9 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     if let Some(index) = fx.lost_index {
         shared.die(&crate::Error::LostEntries { region, index });
     }
+    if let Some(is_forked) = fx.is_forked {
+        shared.registry.set_forked(region, is_forked);
+    }
     for transition in fx.transitions.drain(..) {
         shared.transitions.record(region, transition);
     }

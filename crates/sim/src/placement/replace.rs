@@ -13,7 +13,7 @@ use super::faults::Fault;
 use super::{Members, Message, Out, Timer, founder};
 
 /// The difference between the ids of successive members in a slot.
-const GENERATION: u64 = 100;
+pub(super) const GENERATION: u64 = 100;
 /// The retry interval.
 const PAUSE: Duration = Duration::from_millis(200);
 

@@ -51,6 +51,10 @@ impl Store {
             cell.peer.set_cluster_level(ClusterLevel::NEWEST);
             let fx = cell.peer.step(now, events);
             work += fx.send.len();
+            if let Some(is_forked) = fx.is_forked {
+                self.control.registry().set_forked(region, is_forked);
+                self.counts.add_many("replica_forked", u64::from(is_forked));
+            }
             if cell.peer.is_leader() && std::mem::replace(&mut cell.led_term, cell.peer.term()) != cell.peer.term() {
                 self.note_leader(region);
             }

@@ -72,6 +72,10 @@ impl RaftLog for Log {
         self.log.sync()
     }
 
+    fn lineage(&self, region: RegionId) -> proto::ferrite_raft::Lineage {
+        self.log.lineage(region)
+    }
+
     fn regions(&self) -> Vec<RegionId> {
         self.log.regions()
     }
