@@ -2,7 +2,6 @@ use super::*;
 use crate::log::LogPosition;
 use crate::offline::LogFacts;
 use crate::region::merge::Merging;
-use crate::region::recovery::RAISE;
 
 fn peers(stores: &[u64]) -> Vec<Peer> {
     let peer = |&store_id: &u64| Peer {
