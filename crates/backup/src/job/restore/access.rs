@@ -52,7 +52,7 @@ struct Target {
 }
 
 /// Returns the newest policy that the backup, its neighbors and their log have recorded for its cluster.
-pub async fn saved_policy(options: &RestoreOptions, source: &Source) -> Result<Option<Policy>> {
+pub async fn saved_policy(options: &RestoreOptions, source: &mut Source) -> Result<Option<Policy>> {
     if options.skip_grants {
         return Ok(Some(Policy::default()));
     }
@@ -67,16 +67,24 @@ pub async fn saved_policy(options: &RestoreOptions, source: &Source) -> Result<O
         options.from.join("..")
     };
     let (parent, cluster_id, mut records) = (Directory::open(parent)?, source.summary.cluster_id, Vec::new());
-    // The credentials may allow only the backup itself, so a directory that cannot be read has no records.
     let directory = parent.join(log::DIRECTORY)?;
-    if let Ok((header, _)) = directory.read_message::<LogHeader>(log::HEADER).await
+    let log_header = directory.read_message::<LogHeader>(log::HEADER).await;
+    if let Ok((header, _)) = &log_header
         && header.cluster_id == cluster_id
     {
         let logged = newest::read::<LogTenants>(&directory, log::TENANTS).await;
         let logged = logged.map_err(|error| Error::Grants(error.to_string()))?;
-        records.extend(logged.and_then(|logged| logged.policy).map(|policy| (policy, header.spans)));
+        records.extend(
+            logged
+                .and_then(|logged| logged.policy)
+                .map(|policy| (policy, header.spans.clone())),
+        );
     }
-    let children = catalog::children(&parent).await.unwrap_or_default();
+    let mut errors = Vec::from_iter(log_header.err());
+    let children = catalog::children(&parent).await.unwrap_or_else(|error| {
+        errors.push(error);
+        Vec::new()
+    });
     let neighbors = catalog::describe(children, &ReadOptions::default()).await;
     let headers = neighbors
         .iter()
@@ -94,6 +102,14 @@ pub async fn saved_policy(options: &RestoreOptions, source: &Source) -> Result<O
         .grants
         .retain(|grant| !matches!(grant.scope, Some(Scope::Keyspace(_))) || is_of(grant, &live));
     saved.keyspaces.retain(|limited| live.contains(&limited.id));
+    // The credentials may allow only the backup itself, so this does not fail the restore.
+    errors.extend(neighbors.into_iter().filter_map(|entry| entry.summary.err()));
+    errors.retain(|error| !matches!(error, Error::Missing { .. } | Error::Incomplete { .. }));
+    if let Some(error) = errors.first().filter(|_| !saved.grants.is_empty()) {
+        source.warnings.push(format!(
+            "a revoked grant may return, so check `ferrite ctl grants` afterwards; cannot look for newer grants: {error}"
+        ));
+    }
     Ok(Some(saved))
 }
 

@@ -58,7 +58,7 @@ impl Work {
         }
         let selected = options.selection.within(api, &source.spans, &source.metadata.keyspaces)?;
         let removed = select_keyspaces(&mut source, &selected, options)?;
-        let policy = access::saved_policy(options, &source)
+        let policy = access::saved_policy(options, &mut source)
             .await?
             .map(|saved| policy::narrow(&saved, &selected));
         let coverage = Coverage::of(api, &selected);

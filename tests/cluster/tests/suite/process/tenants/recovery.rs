@@ -38,7 +38,12 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
     assert_eq!(readers(&new, "shop"), [true, false, false]);
     assert!(String::from_utf8_lossy(&new.ctl("ops", "keyspace usage").stdout).contains("4321"));
     new.admin("revoke a");
-    new.admin(&restore);
+    std::fs::write(format!("{url}/tue/MANIFEST"), "damaged").unwrap();
+    let again = new.ctl("ops", &restore);
+    assert!(
+        again.status.success() && stderr(&again).contains("cannot look for newer grants"),
+        "{again:?}"
+    );
     assert_eq!(readers(&new, "shop"), [false; 3]);
 
     let open = Cluster::one(&["--api-version", "v2"]).ctl(&Vec::from_iter(restore.split(' ')));
