@@ -44,6 +44,9 @@ async fn a_resumed_restore_notices_changes_since_the_interruption() {
     must_fail(&target, &["job", "forget", "--lost", "--yes"], 1, "no restore or standby");
     must_fail(&target, &["job", "forget", id.as_str().unwrap()], 2, "--yes");
     must_succeed(&target, &["job", "forget", id.as_str().unwrap(), "--yes"]);
+    // The rejected backup is reported until it is removed too.
+    assert_eq!(column(&target, &["job"], "state"), ["failed"]);
+    super::follower::forget(&target, BACKUP);
     assert!(column(&target, &["job"], "state").is_empty() && !has_open_restore(&clients).await);
 
     interrupt_and_change().await;
@@ -81,7 +84,7 @@ async fn a_second_job_is_rejected_until_the_first_has_died() {
     drop(first);
     s3.set_policy(|_| None);
     wait_until("the lease to expire", async || {
-        column(&target, &["job"], "state") == ["unfinished"]
+        column(&target, &["job"], "state") == ["unfinished", "failed"]
     })
     .await;
     assert!(must_succeed(&target, &restore)["resumed_files"].is_u64());

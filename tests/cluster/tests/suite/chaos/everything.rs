@@ -111,7 +111,14 @@ const REQUIRED_EVENTS: [&str; 13] = [
 ];
 
 /// The reasons of the status that outlast the kills of nodes and commands. They describe neither the stores nor the requests.
-const AFTEREFFECTS: [&str; 5] = ["crash_loop", "gc_stalled", "job_unfinished", "job_retrying", "job_lagging"];
+const AFTEREFFECTS: [&str; 6] = [
+    "backup_failed",
+    "crash_loop",
+    "gc_stalled",
+    "job_unfinished",
+    "job_retrying",
+    "job_lagging",
+];
 
 /// A client of one feature.
 trait Workload: Send + 'static {
@@ -407,7 +414,8 @@ fn is_healthy(output: &Output, ignored: &[&str]) -> bool {
 
 /// Checks that the cluster has repaired everything.
 async fn check_cluster(cluster: &mut Cluster, run: &Run) -> Result<()> {
-    run.wait_until_healthy(&["crash_loop"]).await?;
+    // The last backup may have been an increment that was rightly rejected.
+    run.wait_until_healthy(&["backup_failed", "crash_loop"]).await?;
     run.ctl_until_success(&["region", "--compare"]).await?;
     let config = run.path("offline.toml");
     std::fs::write(&config, ENCRYPTION)?;
