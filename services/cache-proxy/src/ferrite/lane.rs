@@ -14,7 +14,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use redis_model::{Command, Handle, Protocol, Reply, Step};
 
-use super::pending::Arrival;
 use super::store::Layout;
 use super::{Error, Item, Store, SubscriptionRequest, Subscriptions, Watches, blocking, memcached, raw};
 use crate::mailbox::Mailbox;
@@ -72,7 +71,6 @@ pub(crate) struct Job {
     store: Rc<Store>,
     work: Work,
     slot: Slot,
-    arrival: Arrival,
 }
 
 /// Where a reply goes.
@@ -147,22 +145,16 @@ impl Work {
 
 impl Job {
     pub fn new(store: &Rc<Store>, work: Work, slot: Slot) -> Job {
-        let (store, arrival) = (Rc::clone(store), store.backend.pending.arrival());
-        Job {
-            store,
-            work,
-            slot,
-            arrival,
-        }
+        let store = Rc::clone(store);
+        Job { store, work, slot }
     }
 
-    /// Returns true if the job can publish, and a change of subscriptions that arrived before it is still pending.
-    fn would_overtake(&self, handle: &Handle) -> bool {
+    fn uses_subscriptions(&self, handle: &Handle) -> bool {
         let commands = match &self.work {
             Work::Block { command, .. } => std::slice::from_ref(command),
             work => work.batchable().unwrap_or_default(),
         };
-        self.store.backend.pending.has_earlier(self.arrival) && commands.iter().any(|command| handle.uses_subscriptions(command))
+        commands.iter().any(|command| handle.uses_subscriptions(command))
     }
 }
 
@@ -238,6 +230,7 @@ impl Lane {
                     steps == commands.len() || (steps <= BATCH_STEPS_MAX && bytes <= BATCH_BYTES_MAX)
                 });
                 if !batch.is_empty() {
+                    self.wait_for_subscriptions(handle, &batch, mailbox).await?;
                     return run_batch(handle, batch, mailbox).await;
                 }
             }
@@ -245,6 +238,30 @@ impl Lane {
         }
         // The future is boxed, because its size would otherwise add to the cost of every request.
         Box::pin(self.run_unbatched(store, layout, mailbox)).await
+    }
+
+    /// Waits until `jobs` cannot overtake a change of subscriptions. The error has been delivered.
+    async fn wait_for_subscriptions(&self, handle: &Handle, jobs: &[Job], mailbox: &Mailbox) -> Result<(), Error> {
+        let Some(Job { store, .. }) = jobs.iter().find(|job| job.uses_subscriptions(handle)) else {
+            return Ok(());
+        };
+        let wait = async {
+            store.backend.pending.read_sockets().await;
+            let queued = self.0.jobs.borrow().iter().find_map(|job| match &job.work {
+                Work::Subscribe(_, request) if Rc::ptr_eq(&job.store, store) => Some(Rc::clone(&request.ticket)),
+                _ => None,
+            });
+            store.backend.pending.wait_for_earlier(queued.as_deref()).await;
+        };
+        // Boxed, so that it does not enlarge the future of every request.
+        let waited = Box::pin(tokio::time::timeout(store.backend.settings.timeout, wait)).await;
+        waited
+            .map_err(|_| {
+                Error::from(redis_model::Error::Unavailable(
+                    "timed out behind an earlier subscription".into(),
+                ))
+            })
+            .inspect_err(|error| fail_batch(jobs.iter().map(|job| job.slot), error, mailbox))
     }
 
     fn convert_to_raw(&self, store: &Rc<Store>) {
@@ -286,6 +303,10 @@ impl Lane {
         }
         for _ in 0..left {
             let job = self.pop();
+            if let Layout::Database(handle, _) = layout {
+                self.wait_for_subscriptions(handle, std::slice::from_ref(&job), mailbox)
+                    .await?;
+            }
             let result = run_alone(&job, layout, mailbox).await;
             crate::clock::refresh();
             if let Some(result) = result.as_ref().map(Option::as_deref).transpose() {
@@ -313,26 +334,12 @@ impl Lane {
     }
 }
 
-/// Waits until `jobs` cannot overtake a change of subscriptions.
-async fn wait_for_subscriptions(handle: &Handle, jobs: &[Job]) -> Result<(), Error> {
-    let Some(job) = jobs.iter().rfind(|job| job.would_overtake(handle)) else {
-        return Ok(());
-    };
-    let backend = &job.store.backend;
-    let wait = tokio::time::timeout(backend.settings.timeout, backend.pending.wait_for_earlier(job.arrival));
-    let timed_out = |_| redis_model::Error::Unavailable("timed out behind an earlier subscription".into()).into();
-    // Boxed, so that it does not enlarge the future of every request.
-    Box::pin(wait).await.map_err(timed_out)
-}
-
 /// Runs commands and transactions in as few calls as possible, and answers them.
 async fn run_batch(handle: &Handle, batch: Vec<Job>, mailbox: &Mailbox) -> Result<(), Error> {
-    let waited = wait_for_subscriptions(handle, &batch).await;
-    waited.inspect_err(|error| fail_batch(batch.iter().map(|job| job.slot), error, mailbox))?;
     let mut steps = Vec::with_capacity(batch.len());
     // Where each reply goes, its protocol, and whether the job has a step.
     let mut slots = Vec::with_capacity(batch.len());
-    for Job { store, work, slot, .. } in batch {
+    for Job { store, work, slot } in batch {
         let (protocol, step) = match work {
             Work::Command(command) => (command.protocol, Some(Step::Command(command))),
             Work::Exec {
@@ -404,7 +411,6 @@ async fn run_alone(job: &Job, layout: &Layout, mailbox: &Rc<Mailbox>) -> Result<
             (reply, command.protocol)
         }
         (Work::Block { command, wait }, Layout::Database(handle, _)) => {
-            wait_for_subscriptions(handle, std::slice::from_ref(job)).await?;
             (blocking::run(handle, command, wait, mailbox).await?, command.protocol)
         }
         (Work::Watch { db, keys, into }, Layout::Database(handle, _)) => {

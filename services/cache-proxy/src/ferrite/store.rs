@@ -7,6 +7,7 @@ use base::ByteSize;
 use bytes::Bytes;
 use redis_model::pubsub::Hub;
 use redis_model::{Command, Handle, Protocol, Reply, Step};
+use tokio::task::JoinSet;
 
 use super::backend::Connection;
 use super::{Backend, Change, Error, Item, Outcome, raw};
@@ -14,6 +15,8 @@ use super::{Backend, Change, Error, Item, Outcome, raw};
 pub struct Store {
     pub backend: Arc<Backend>,
     layout: OnceCell<Layout>,
+    /// It is aborted when the store is dropped.
+    _answering: JoinSet<()>,
 }
 
 /// The client that matches the way in which the pool stores its data.
@@ -23,11 +26,14 @@ pub(super) enum Layout {
 }
 
 impl Store {
-    /// Creates a store that connects on first use.
+    /// Creates a store that connects on first use. Call it on the thread that serves its clients.
     pub fn new(backend: Arc<Backend>) -> Store {
+        let mut answering = JoinSet::new();
+        answering.spawn(backend.pending.answer_for_thread());
         Store {
             backend,
             layout: OnceCell::new(),
+            _answering: answering,
         }
     }
 

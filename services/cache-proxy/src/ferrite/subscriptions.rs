@@ -26,7 +26,7 @@ pub(crate) struct Request {
     is_subscribe: bool,
     names: Vec<Bytes>,
     version: Version,
-    ticket: Rc<Ticket>,
+    pub(super) ticket: Rc<Ticket>,
 }
 
 /// The subscriptions end when this is dropped.

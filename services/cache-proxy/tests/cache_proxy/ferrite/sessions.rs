@@ -235,9 +235,9 @@ fn a_message_does_not_overtake_an_unconfirmed_subscription() {
         }
         for _ in 0..5 {
             let mut subscriber = proxy.client();
-            // The first reply shows that the proxy has received all of this.
-            subscriber.send(b"PING\r\nSUBSCRIBE a\r\nPING\r\nUNSUBSCRIBE a\r\nSUBSCRIBE __keyspace@0__:k\r\n");
-            assert_eq!(subscriber.answer(), "PONG");
+            // The proxy has now accepted the connection. Every other one is on the publisher's thread.
+            assert_eq!(subscriber.ask("PING"), "PONG");
+            subscriber.send(b"SUBSCRIBE a\r\nPING\r\nUNSUBSCRIBE a\r\nSUBSCRIBE __keyspace@0__:k\r\n");
             publisher.ask(publish);
             subscriber.command("UNSUBSCRIBE");
             let replies = [(); 5].map(|()| subscriber.answer());
