@@ -1,6 +1,7 @@
 //! `cluster`: chaos on real processes, real files and networks, real power cuts and full disks.
 
 mod entry;
+mod purges;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -182,6 +183,14 @@ enum Chaos {
         #[arg(long, value_enum, value_delimiter = ',')]
         only: Vec<entry::Suite>,
     },
+    /// Purge build caches and thumbnail servers between outages, full disks and restarts. Nothing purged may return.
+    ///
+    /// Requires root.
+    Purges {
+        /// How long for each of the two services, in seconds.
+        #[arg(long, default_value_t = 600)]
+        seconds: u32,
+    },
     /// Inject partitions, packet loss, delays, throttling, pauses and kills into five stores and three PD members.
     ///
     /// Each process runs in its own network namespace. Requires root, iproute2 and nftables.
@@ -241,6 +250,7 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     let (name, dev, variables) = match &args.chaos {
         Chaos::Upgrade => return upgrade(args),
+        Chaos::Purges { seconds } => return purges::run(args, *seconds),
         Chaos::Remedies { only } => return remedies(args, only),
         Chaos::Entry { only } => {
             ensure!(!args.rocksdb, "the entry port's test does not support --rocksdb");

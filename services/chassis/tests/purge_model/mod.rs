@@ -7,7 +7,7 @@
 //! - Another server of the same cluster stops returning one after [`Service::DELAY`], while it can reach the cluster.
 //!
 //! `PURGE_MODEL_SEED` sets the first seed, and `PURGE_MODEL_SECONDS` runs further seeds for so long. A seed fixes the steps, but
-//! not their timing.
+//! not their timing. `cargo xtask cluster purges` sets both.
 
 pub mod http;
 mod server;

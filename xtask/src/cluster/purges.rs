@@ -1,0 +1,27 @@
+//! `cluster purges`: the build cache and the thumbnail service under their model of purges.
+
+use anyhow::{Result, ensure};
+
+use crate::stage::{self, Report};
+use crate::test::output;
+use crate::workspace::{self, Profile};
+use crate::{seed, system};
+
+/// Each service with its integration tests.
+const SERVICES: [(&str, &str); 2] = [("ferrite-build-cache", "suite"), ("ferrite-thumbnails", "thumbnails")];
+
+pub fn run(args: &super::Args, seconds: u32) -> Result<bool> {
+    ensure!(!args.rocksdb, "the model of purges does not support --rocksdb");
+    ensure!(system::is_root(), "full disks require root");
+    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
+    let mut report = Report::new("cluster");
+    let seed = seed::choose(&mut report, args.seed.map(u64::from));
+    for (package, tests) in SERVICES {
+        let mut test = workspace::cargo(&["test", "--locked", "--package", package, "--package", workspace::FEATURES]);
+        test.args(["--test", tests, "model::what_was_purged_stays_purged"])
+            .env("PURGE_MODEL_SEED", seed.to_string())
+            .env("PURGE_MODEL_SECONDS", seconds.to_string());
+        output::stage(&mut report, package, &mut test);
+    }
+    Ok(report.finish())
+}
