@@ -5,7 +5,7 @@
 //!
 //! # Guarantees
 //!
-//! - Every call returns within its deadline.
+//! - Every call returns within its deadline. Scans have one for each page, also when a serializable commit repeats them.
 //! - A write with an unknown outcome is never reported as failed or successful.
 //! - A commit has all the writes of its transaction, or fails.
 //! - A write that is unsafe to repeat is never sent twice.
