@@ -1,4 +1,4 @@
-//! Tells the cluster that a backup command has failed, because nobody may read the command's output.
+//! Records a failed backup command in PD, because nobody may read the command's output.
 
 use std::time::Duration;
 

@@ -73,7 +73,7 @@ struct Measured {
 }
 
 impl Measured {
-    /// Also tells `disk` what is left of the capacity.
+    /// Also reports the remaining capacity to `disk`.
     fn of(raft: &RaftStore, disk: &Disk, capacity: ByteSize) -> std::io::Result<Measured> {
         let (engine_bytes, log_bytes) = (raft.engine().disk_bytes(), raft.raft_log().disk_bytes());
         if capacity.0 > 0 {
