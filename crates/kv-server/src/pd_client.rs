@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, StoreId, Ts};
@@ -20,6 +21,9 @@ use tls::Dialer;
 
 /// The timeout of a PD request, including all retries.
 const PD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The reasons of [`Error::Unreachable`] for a PD that is slow or in an election.
+const TIMED_OUT: &str = "the request timed out";
+const NO_LEADER: &str = "PD has no leader";
 
 /// The deadline of a PD request that starts now.
 pub fn deadline() -> MonoTime {
@@ -52,6 +56,17 @@ pub enum Error {
     /// PD rejected the request, and a retry would fail too.
     #[error("placement driver rejected the request: {reason}")]
     Rejected { reason: String },
+}
+
+impl Error {
+    /// Returns true if PD may only be slow or in an election. A closed port or a failed TLS handshake does not count.
+    pub fn is_delay(&self) -> bool {
+        matches!(self, Error::Unreachable { reason, .. } if is_delay(reason))
+    }
+}
+
+fn is_delay(reason: &str) -> bool {
+    [TIMED_OUT, NO_LEADER].contains(&reason)
 }
 
 /// A notification from PD to a store.
@@ -137,6 +152,7 @@ pub struct StorePd {
     link: Link,
     cluster: ClusterId,
     stores: Mutex<BTreeMap<StoreId, Store>>,
+    ignores_deadlines: AtomicBool,
 }
 
 enum Link {
@@ -165,6 +181,7 @@ impl StorePd {
             cluster: pd.cluster(),
             link: Link::Local { pd, on_pd_event },
             stores: Mutex::default(),
+            ignores_deadlines: AtomicBool::new(false),
         }
     }
 
@@ -203,6 +220,7 @@ impl StorePd {
             cluster: remote.cluster(),
             link: Link::Remote(remote),
             stores: Mutex::default(),
+            ignores_deadlines: AtomicBool::new(false),
         }
     }
 
@@ -214,8 +232,25 @@ impl StorePd {
         }
     }
 
-    async fn request_pd(&self, request: impl Into<Request>, deadline: MonoTime) -> Result<Reply, Error> {
+    /// Sets whether requests wait for PD however long that takes, and only log a warning at their deadlines.
+    pub fn set_ignores_deadlines(&self, ignores: bool) {
+        self.ignores_deadlines.store(ignores, Ordering::Relaxed);
+    }
+
+    async fn request_pd(&self, request: impl Into<Request>, mut until: MonoTime) -> Result<Reply, Error> {
         let request: Request = request.into();
+        loop {
+            match self.request_until(&request, until).await {
+                Err(error @ Error::Unreachable { .. }) if self.ignores_deadlines.load(Ordering::Relaxed) => {
+                    tracing::warn!(%error, "wait for the placement driver");
+                    until = deadline();
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn request_until(&self, request: &Request, deadline: MonoTime) -> Result<Reply, Error> {
         match &self.link {
             Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || request_local(pd, request.clone())).await,
             Link::Remote(remote) => {
@@ -384,7 +419,7 @@ async fn retry<T, F: Future<Output = Result<T, Failure>>>(
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Error> {
     let mut backoff = BACKOFF_MIN;
-    let mut reason = "the request timed out".to_owned();
+    let mut reason = TIMED_OUT.to_owned();
     loop {
         match tokio::time::timeout(deadline.since(MonoTime::now()), attempt()).await {
             Ok(Ok(done)) => return Ok(done),

@@ -24,7 +24,9 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::tso_stream::TsoStream;
-use super::{BACKOFF_MAX, BACKOFF_MIN, Error, Failure, PdEvent, PdEventHandler, retry, unsupported};
+use super::{
+    BACKOFF_MAX, BACKOFF_MIN, Error, Failure, NO_LEADER, PdEvent, PdEventHandler, TIMED_OUT, is_delay, retry, unsupported,
+};
 
 /// The timeout of a first attempt. The caller's deadline limits all attempts together.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -153,7 +155,7 @@ impl Remote {
             }
         };
         let outcome = tokio::time::timeout(timeout, attempt).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(CallError::Status(Status::deadline_exceeded("the request timed out"))));
+        let outcome = outcome.unwrap_or_else(|_| Err(CallError::Status(Status::deadline_exceeded(TIMED_OUT))));
         outcome.map_err(|error| self.on_call_error(error))
     }
 
@@ -446,6 +448,7 @@ struct Found {
 async fn find_leader(endpoints: &[String], dialer: &Dialer, expected: Option<ClusterId>) -> Result<Found, Failure> {
     let (mut transient, mut foreign) = (None, None);
     for endpoint in endpoints {
+        let due = MonoTime::now() + FIND_TIMEOUT;
         match tokio::time::timeout(FIND_TIMEOUT, leader_via(endpoint, dialer)).await {
             Ok(Ok(found)) => match expected.filter(|&expected| expected != found.cluster) {
                 None => return Ok(found),
@@ -454,8 +457,12 @@ async fn find_leader(endpoints: &[String], dialer: &Dialer, expected: Option<Clu
                     foreign = Some(Error::WrongCluster { expected, found });
                 }
             },
-            Ok(Err(reason)) => transient = Some(reason),
-            Err(_) => transient = Some("the request timed out".to_owned()),
+            // A member that is down must not hide one that is worth waiting for.
+            Ok(Err(reason)) if MonoTime::now() < due => {
+                transient = transient.filter(|earlier: &String| is_delay(earlier)).or(Some(reason))
+            }
+            // The connection has timeouts of its own, which can fire first.
+            Ok(Err(_)) | Err(_) => transient = Some(TIMED_OUT.to_owned()),
         }
     }
     Err(match (transient, foreign) {
@@ -473,7 +480,7 @@ async fn leader_via(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
         .into_inner();
     let cluster = ClusterId(response.header.unwrap_or_default().cluster_id);
     // A member of a new cluster can know its leader before the cluster has an id.
-    let leader = response.leader.filter(|_| cluster.0 != 0).ok_or("PD has no leader")?;
+    let leader = response.leader.filter(|_| cluster.0 != 0).ok_or(NO_LEADER)?;
     let mut endpoints: Vec<String> = response.members.into_iter().flat_map(|member| member.client_urls).collect();
     // Keep the endpoint that worked, in case the advertised addresses are unreachable.
     endpoints.push(endpoint.to_owned());

@@ -183,3 +183,25 @@ async fn connecting_to_an_unreachable_pd_fails_by_the_deadline() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn a_client_that_ignores_deadlines_waits_for_a_pd_restart() {
+    let pd = TestPd::start().await;
+    let (link, _news) = links(&pd).await.swap_remove(1);
+    link.set_ignores_deadlines(true);
+    let (dir, address) = pd.stop().await;
+    let mut request = link.put_store(store(1), MonoTime::now());
+    assert!(tokio::time::timeout(BACKOFF_MIN, &mut request).await.is_err());
+    let _pd = TestPd::start_in(dir, address).await;
+    assert_eq!(request.await, Err(Error::NotBootstrapped), "a rejection ends the wait");
+}
+
+#[tokio::test]
+async fn a_silent_member_is_a_delay_even_if_another_is_down() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoints = [silent.local_addr().unwrap().port(), testkit::free_port()].map(|port| format!("127.0.0.1:{port}"));
+    let deadline = MonoTime::now() + Duration::from_secs(1);
+    let outcome = StorePd::connect(&endpoints, &tls::Dialer::plain(), pd_events().0, deadline).await;
+    let error = outcome.map(drop).unwrap_err();
+    assert!(error.is_delay(), "{error}");
+}

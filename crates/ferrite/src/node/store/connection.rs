@@ -31,7 +31,8 @@ pub struct PdConnection {
 }
 
 impl PdConnection {
-    /// Connects to PD. Its requests are dropped until [`PdConnection::attach`] is called.
+    /// Connects to PD. Until [`PdConnection::attach`] is called, PD's requests are dropped, and the store's wait for PD without a
+    /// deadline, because a timeout would end the process.
     pub async fn open(pd: PdLocation, store: &PreparedStore, dialer: &Dialer) -> anyhow::Result<PdConnection> {
         let started = RunningStoreCell::default();
         let splitter: Arc<OnceLock<Splitter>> = Arc::default();
@@ -40,6 +41,7 @@ impl PdConnection {
             PdLocation::Local(handle) => StorePd::local(handle, pd_events),
             PdLocation::Remote(endpoints) => connect(&endpoints, pd_events, store, dialer).await?,
         });
+        client.set_ignores_deadlines(true);
         let link: Arc<dyn PdLink> = client.clone();
         let splits = splitter.get_or_init(|| Splitter::new(link.clone(), started.clone())).clone();
         Ok(PdConnection {
@@ -57,13 +59,14 @@ impl PdConnection {
             txn: txn.clone(),
         };
         assert!(self.started.set(running.clone()).is_ok(), "a store is started once");
+        self.client.set_ignores_deadlines(false);
         // Report all regions now, because any earlier request from PD was dropped while the store was starting.
         raft.report_all();
         running
     }
 }
 
-/// An existing store retries indefinitely. A new store gives up, because the address is probably mistyped.
+/// An existing store retries indefinitely. A new store gives up unless PD is only slow, because the address is probably mistyped.
 async fn connect(
     endpoints: &[String],
     pd_events: PdEventHandler,
@@ -77,7 +80,7 @@ async fn connect(
                 let (dir, found, expected) = (store.dir.clone(), expected, found);
                 return Err(Failure::WrongCluster { dir, found, expected }.into());
             }
-            Err(error) if store.identity.is_some() => {
+            Err(error) if store.identity.is_some() || error.is_delay() => {
                 warn!(data_dir = %store.dir.display(), error = %base::log::chain(&error), "wait for the placement driver")
             }
             Err(error) => return Err(error.into()),

@@ -175,15 +175,14 @@ impl Testbed {
     }
 }
 
-/// Fails if a process has exited, unless it was a store that could not start because it lost PD, or because its disk was both
-/// rolled back and full. A supervisor restarts those.
+/// Fails if a process has exited, unless it was a store that could not start because its disk was both rolled back and full.
+/// A supervisor restarts it.
 fn supervise(node: &mut Node) -> Result<()> {
     let Err(error) = node.check_alive() else { return Ok(()) };
     let log = node.log();
     let reason = log.lines().last().unwrap_or_default();
-    let lacks_pd = reason.contains("no placement driver responds");
     let lacks_space = reason.contains("record that the disk was rolled back") && reason.contains("no space left");
-    if !reason.starts_with("ferrite: ") || !(lacks_pd || lacks_space) {
+    if !reason.starts_with("ferrite: ") || !lacks_space {
         return Err(error);
     }
     node.kill();
