@@ -1,6 +1,6 @@
 //! Starts the runs that are due, and records their results.
 
-use proto::ferrite_agent::{Agent, Backups, Outcome, Place, Report, Run, Schedule, Task, TaskKind};
+use proto::ferrite_agent::{Agent, Backups, Outcome, Place, Report, Run, Schedule, Task, TaskKind, Window};
 
 pub const HISTORY_MAX: usize = 20;
 /// It doubles with each failure in a row.
@@ -103,7 +103,7 @@ pub fn on_report(backups: &mut Backups, report: &Report, now_ms: u64) {
     if (task.kind(), report.outcome()) == (TaskKind::Backup, Outcome::Succeeded) {
         schedule.backup_started_ms = task.running.as_ref().map_or(now_ms, |run| run.started_ms);
         schedule.backup_snapshot_ms = report.snapshot_ms.min(now_ms);
-        maybe_request_prune(schedule);
+        maybe_request_prune(schedule, report.catalog.as_ref().map_or(&[], |catalog| &catalog.windows));
     }
     if report.outcome() != Outcome::Running {
         end(schedule, index, report.outcome(), &report.error, now_ms);
@@ -138,14 +138,31 @@ pub fn end(schedule: &mut Schedule, task: usize, outcome: Outcome, error: &str, 
 }
 
 /// The retention counts back from the verified backup, so nothing ages out while backups fail.
-fn maybe_request_prune(schedule: &mut Schedule) {
-    let keep_ms = schedule.spec().keep_ms;
-    if keep_ms > 0 {
-        schedule.pruned_ms = schedule.backup_snapshot_ms.saturating_sub(keep_ms);
+fn maybe_request_prune(schedule: &mut Schedule, windows: &[Window]) {
+    if schedule.spec().keep_ms > 0 {
+        schedule.pruned_ms = horizon_ms(schedule, windows);
         for task in &mut schedule.tasks {
             task.is_wanted |= task.kind() == TaskKind::Prune;
         }
     }
+}
+
+/// Returns the latest time that is older than `keep`. The time between two backups counts as at most one interval. Otherwise the
+/// first backup after an outage, or after a forward jump of the clock, would replace all others.
+fn horizon_ms(schedule: &Schedule, windows: &[Window]) -> u64 {
+    let (mut newer_ms, mut left_ms) = (schedule.backup_snapshot_ms, schedule.spec().keep_ms);
+    for backup in windows.iter().rev().filter(|window| !window.backup.is_empty()) {
+        // A backup is newer than the latest one if the clock was set back.
+        let Some(gap_ms) = newer_ms.checked_sub(backup.to_ms) else {
+            continue;
+        };
+        let counted_ms = gap_ms.min(schedule.spec().every_ms);
+        if counted_ms >= left_ms {
+            return backup.to_ms + (counted_ms - left_ms);
+        }
+        (newer_ms, left_ms) = (backup.to_ms, left_ms - counted_ms);
+    }
+    newer_ms.saturating_sub(left_ms)
 }
 
 fn is_due(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {

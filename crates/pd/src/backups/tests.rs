@@ -121,6 +121,48 @@ fn missed_backups_run_once_and_the_times_do_not_drift() {
 }
 
 #[test]
+fn a_jump_of_the_clock_ages_the_backups_by_one_interval() {
+    let (mut bench, mut catalog) = (
+        Bench::new(Spec {
+            keep_ms: 3 * DAY,
+            ..nightly()
+        }),
+        Catalog::default(),
+    );
+    let steps: [(u64, &[u64]); 8] = [
+        (101, &[101]),
+        (102, &[101, 102]),
+        (103, &[101, 102, 103]),
+        (104, &[102, 103, 104]),
+        (500, &[103, 104, 500]),
+        (105, &[103, 104, 105, 500]),
+        (501, &[105, 500, 501]),
+        (502, &[500, 501, 502]),
+    ];
+    for (day, kept) in steps {
+        bench.now_ms = day * DAY;
+        let run = bench.claim(&agent(1, "")).remove(0);
+        catalog.listed_ts += 1;
+        catalog.windows.push(Window {
+            to_ms: bench.now_ms,
+            backup: day.to_string(),
+            ..Window::default()
+        });
+        catalog.windows.sort_by_key(|window| window.to_ms);
+        let report = Report {
+            snapshot_ms: bench.now_ms,
+            catalog: Some(catalog),
+            ..Report::new(run.id, Outcome::Succeeded)
+        };
+        bench.change(Kind::Report(report)).unwrap();
+        let prune = bench.claim(&agent(1, "")).remove(0);
+        bench.change(Kind::Report(Report::new(prune.id, Outcome::Succeeded))).unwrap();
+        catalog = bench.schedule().catalog.clone().unwrap();
+        assert_eq!(Vec::from_iter(catalog.windows.iter().map(|window| window.to_ms / DAY)), kept);
+    }
+}
+
+#[test]
 fn a_schedule_is_overdue_without_an_agent_or_a_first_success() {
     let mut bench = Bench::new(nightly());
     assert_eq!(bench.problems(), ["no-agent"]);
