@@ -79,6 +79,11 @@ pub enum Error {
     #[error("cannot restore the grants and quotas: {0}; repeat the command after fixing that, or pass --skip-grants")]
     Grants(String),
     #[error(
+        "nothing was changed, because a revoked grant could return: cannot look for newer grants next to the backup ({0}); fix \
+         that, or pass --allow-stale-grants and check `ferrite ctl grants` afterwards"
+    )]
+    StaleGrants(String),
+    #[error(
         "the Redis pool with the prefix \"{0}\" has converted raw records during the backup, which could therefore lack their \
          keys; convert the rest with `ferrite-cache-proxy migrate`, or stop the pool's writers, and repeat the command"
     )]

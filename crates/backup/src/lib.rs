@@ -25,6 +25,7 @@ mod data_file;
 mod directory;
 mod envelope;
 mod error;
+mod hold;
 mod invariants;
 pub mod job;
 mod local;

@@ -2,13 +2,26 @@
 //!
 //! A keyspace's grants and quota belong to each of its keys. A grant of a prefix belongs only to a range that has the whole
 //! prefix, so that a copy of a few keys opens no others. Grants of etcd keys belong to the whole cluster.
+//!
+//! A PD that was rebuilt from the stores has lost the policy, which must not count as a revocation. Two facts reveal the loss:
+//! enforcement never returns to `Unset`, and PD never forgets a keyspace, not even a removed one.
+
+use std::collections::BTreeSet;
 
 use base::KeyRange;
-use proto::ferrite_backup::Span;
+use proto::ferrite_backup::{LogTenants, Span};
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Grant, Policy};
+use proto::ferrite_tenant::{Enforcement, Grant, Policy};
 
 use crate::span;
+
+/// The policy that a backup or a log has recorded for its keys.
+pub(crate) struct Record {
+    pub policy: Policy,
+    pub spans: Vec<Span>,
+    /// The record says nothing about other keyspaces. `None` for a log, which [inherits](inherit) those.
+    pub keyspaces: Option<BTreeSet<u32>>,
+}
 
 /// Returns the part of `policy` that belongs to `spans`.
 pub fn narrow(policy: &Policy, spans: &[Span]) -> Policy {
@@ -18,21 +31,65 @@ pub fn narrow(policy: &Policy, spans: &[Span]) -> Policy {
     part
 }
 
-/// Updates `policy` from other records of the same cluster. Each comes with its keys, and only the newer ones count.
-pub(crate) fn update(policy: &mut Policy, mut records: Vec<(Policy, Vec<Span>)>) {
-    records.retain(|(record, _)| record.version > policy.version);
-    records.sort_by_key(|(record, _)| record.version);
-    for (newer, spans) in records {
-        policy.grants.retain(|grant| !has_grant(&spans, grant));
-        policy.grants.extend(newer.grants);
-        policy.keyspaces.retain(|keyspace| !has_keyspace(&spans, keyspace.id));
-        policy.keyspaces.extend(newer.keyspaces);
-        (policy.version, policy.enforcement) = (newer.version, newer.enforcement);
+/// Removes the grants and quotas of the keyspaces that are not among `ids`, and returns them.
+pub fn take_other_keyspaces(policy: &mut Policy, ids: &BTreeSet<u32>) -> Policy {
+    let is_other = |grant: &mut Grant| matches!(grant.scope, Some(Scope::Keyspace(id)) if !ids.contains(&id));
+    Policy {
+        grants: policy.grants.extract_if(.., is_other).collect(),
+        keyspaces: policy
+            .keyspaces
+            .extract_if(.., |limited| !ids.contains(&limited.id))
+            .collect(),
+        ..Policy::default()
     }
+}
+
+/// Updates `policy` from other records of the same cluster. Older ones do not count.
+pub(crate) fn update(policy: &mut Policy, mut records: Vec<Record>) {
+    records.retain(|record| record.policy.version >= policy.version);
+    records.sort_by_key(|record| record.policy.version);
+    for record in records {
+        if is_lost(policy, &record.policy) {
+            continue;
+        }
+        let forgotten = record.keyspaces.map(|known| take_other_keyspaces(policy, &known));
+        policy.grants.retain(|grant| !has_grant(&record.spans, grant));
+        policy.keyspaces.retain(|keyspace| !has_keyspace(&record.spans, keyspace.id));
+        (policy.version, policy.enforcement) = (record.policy.version, record.policy.enforcement);
+        extend(policy, record.policy);
+        extend(policy, forgotten.unwrap_or_default());
+    }
+}
+
+/// Returns the next record of a log: what PD knows now, and what it has lost since the `previous` record.
+pub(crate) fn inherit(mut current: LogTenants, mut previous: LogTenants) -> LogTenants {
+    let (ids, names): (BTreeSet<_>, BTreeSet<_>) = current.keyspaces.iter().map(|known| (known.id, &known.name)).unzip();
+    previous
+        .keyspaces
+        .retain(|old| !ids.contains(&old.id) && !names.contains(&old.name));
+    current.keyspaces.extend(previous.keyspaces);
+    current.keyspaces.sort_by_key(|keyspace| keyspace.id);
+    let (policy, mut old) = (current.policy.get_or_insert_default(), previous.policy.unwrap_or_default());
+    if is_lost(&old, policy) {
+        *policy = old;
+    } else {
+        extend(policy, take_other_keyspaces(&mut old, &ids));
+    }
+    current
 }
 
 pub(crate) fn has_keyspace(spans: &[Span], id: u32) -> bool {
     span::overlap(&span::of_keyspace(id), spans)
+}
+
+/// Returns true if `newer` is not a change of `older`, but all that a rebuilt PD has so far.
+fn is_lost(older: &Policy, newer: &Policy) -> bool {
+    newer.version == 0 || (older.enforcement(), newer.enforcement()) == (Enforcement::On, Enforcement::Unset)
+}
+
+fn extend(policy: &mut Policy, more: Policy) {
+    policy.grants.extend(more.grants);
+    policy.keyspaces.extend(more.keyspaces);
 }
 
 fn has_grant(spans: &[Span], grant: &Grant) -> bool {
@@ -48,6 +105,8 @@ fn has_grant(spans: &[Span], grant: &Grant) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proto::keyspacepb::KeyspaceMeta;
+
     use super::*;
 
     fn policy(version: u64, scopes: &[Scope]) -> Policy {
@@ -57,6 +116,7 @@ mod tests {
         };
         Policy {
             version,
+            enforcement: Enforcement::On.into(),
             grants: scopes.iter().map(grant).collect(),
             ..Policy::default()
         }
@@ -79,8 +139,50 @@ mod tests {
     #[test]
     fn a_newer_record_revokes_only_within_its_keys() {
         let mut saved = policy(5, &[1, 2].map(Scope::Keyspace));
-        let records = [(6, 1), (4, 2)].map(|(version, id)| (policy(version, &[]), span::of_keyspace(id).into()));
+        let records = [(6, 1), (4, 2)].map(|(version, id)| Record {
+            policy: policy(version, &[]),
+            spans: span::of_keyspace(id).into(),
+            keyspaces: None,
+        });
         update(&mut saved, records.into());
         assert_eq!(saved, policy(6, &[Scope::Keyspace(2)]));
+    }
+
+    #[test]
+    fn a_rebuilt_pd_neither_ends_enforcement_nor_revokes_for_keyspaces_that_it_has_forgotten() {
+        let keyspace = |id: &u32| KeyspaceMeta {
+            id: *id,
+            name: id.to_string(),
+            ..KeyspaceMeta::default()
+        };
+        let logged = |policy: &Policy, ids: &[u32]| LogTenants {
+            policy: Some(policy.clone()),
+            keyspaces: ids.iter().map(keyspace).collect(),
+        };
+        let (before, unset) = (policy(5, &[1, 2].map(Scope::Keyspace)), |version| Policy {
+            version,
+            ..Policy::default()
+        });
+        for (rebuilt, known, expected) in [
+            (unset(0), vec![], before.clone()),
+            (unset(6), vec![1], before.clone()),
+            (policy(6, &[]), vec![], policy(6, &[1, 2].map(Scope::Keyspace))),
+            (policy(6, &[]), vec![1], policy(6, &[Scope::Keyspace(2)])),
+        ] {
+            assert_eq!(
+                inherit(logged(&rebuilt, &known), logged(&before, &[1, 2])),
+                logged(&expected, &[1, 2])
+            );
+            let (mut saved, keyspaces) = (before.clone(), Some(BTreeSet::from_iter(known)));
+            update(
+                &mut saved,
+                vec![Record {
+                    policy: rebuilt,
+                    spans: vec![Span::default()],
+                    keyspaces,
+                }],
+            );
+            assert_eq!(saved, expected);
+        }
     }
 }

@@ -37,6 +37,8 @@ pub enum Verdict {
     KeepBase,
     /// A restore to the oldest recent time, or to the end of the log, starts from it.
     KeepWindow,
+    /// A restore is reading it, or was interrupted recently.
+    KeepRestore,
     /// It lacks a file, and no restorable backup is newer. The file may yet be found.
     KeepBroken,
     /// It is reached through a symbolic link that leaves the directory, or a kept backup has links to its files.

@@ -81,6 +81,7 @@ impl<'a> Archive<'a> {
             keep_history: None,
             allow_empty: true,
             is_log_base: false,
+            records_failure: false,
         };
         let error = match Box::pin(job::create(self.cluster, &options, report)).await {
             Ok(outcome) => match verify(&directory, report).await? {
@@ -95,7 +96,7 @@ impl<'a> Archive<'a> {
         Err(error)
     }
 
-    /// Deletes what only the times up to `horizon` need, which is `keep` before the latest backup. Returns the deleted backups.
+    /// Deletes what only the times up to `horizon` need, which is at least `keep` ago. Returns the deleted backups.
     pub async fn prune(&self, horizon: WallTime, keep: Duration, report: Report<'_>) -> Result<Vec<Location>, ArchiveError> {
         let (now, mut plans) = (WallTime(horizon.0 + keep.as_millis() as u64), 0);
         loop {

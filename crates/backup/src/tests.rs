@@ -1,7 +1,7 @@
 //! Enforces the order of the modules.
 
 /// A top-level module may use itself and the layers before its own.
-const LAYERS: [&[&str]; 11] = [
+const LAYERS: [&[&str]; 12] = [
     &[
         "blocking",
         "checksum",
@@ -20,6 +20,7 @@ const LAYERS: [&[&str]; 11] = [
     &["stored"],
     &["log"],
     &["catalog", "invariants"],
+    &["hold"],
     &["job", "prune", "store"],
     &["scheduled"],
 ];

@@ -166,6 +166,9 @@ pub struct RestoreArgs {
     /// Do not restore grants and quotas, and do not start to enforce grants.
     #[arg(long)]
     skip_grants: bool,
+    /// Restore the grants even if another backup in the directory, which may have revoked some, is unreadable.
+    #[arg(long, conflicts_with = "skip_grants")]
+    allow_stale_grants: bool,
     /// Do not restore placement rules.
     #[arg(long)]
     skip_rules: bool,
@@ -212,6 +215,14 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
     }
 }
 
+/// Runs `backup follow` for a schedule, which records the failures itself.
+pub async fn follow_for_schedule(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
+    let Action::Follow(args) = &args.action else {
+        unreachable!("the command is `backup follow`")
+    };
+    Box::pin(log::follow(global, out, args)).await
+}
+
 pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &RestoreArgs) -> Result<bool> {
     let (from, read) = args.read.load(&args.from)?;
     let options = RestoreOptions {
@@ -225,6 +236,7 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
         restart: args.restart,
         revive_expired: args.revive_expired,
         skip_grants: args.skip_grants,
+        allow_stale_grants: args.allow_stale_grants,
         skip_rules: args.skip_rules,
         force_rules: args.force_rules,
         skip_space_check: args.skip_space_check,
@@ -280,6 +292,7 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
         keep_history: args.keep_history.map(|span| span.0),
         allow_empty: args.allow_empty,
         is_log_base: false,
+        records_failure: true,
     };
     run_job(global, out, async |cluster, report| {
         job::create(cluster, &options, report).await

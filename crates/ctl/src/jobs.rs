@@ -68,9 +68,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
 }
 
 async fn list(cluster: &Cluster, out: &mut Output<impl Write>, backups: &Backups, now_ms: u64) -> Result<bool> {
-    let (mut jobs, clock) = (lease::list(cluster).await?, cluster.clock_map().await?);
-    // A schedule reports its own failures.
-    jobs.failed.retain(|job| backups.owner(job).is_none());
+    let (jobs, clock) = (lease::list(cluster).await?, cluster.clock_map().await?);
     let states = [
         ("running", jobs.running),
         ("unfinished", jobs.unfinished),

@@ -51,6 +51,8 @@ pub struct CreateOptions {
     pub allow_empty: bool,
     /// The backup starts a change log, so it reads the present even where a standby has an earlier recovery point.
     pub is_log_base: bool,
+    /// Records a failure in PD. A follower and a schedule report their failures themselves.
+    pub records_failure: bool,
 }
 
 struct Job<'a> {
@@ -88,8 +90,7 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
             lease.set_progress(progress);
             report(progress);
         };
-        // A follower reports the failures of its base itself.
-        if !options.is_log_base {
+        if options.records_failure {
             lease.expect_success().await?;
         }
         run_until_readable(&mut job, lease, resumed_files, &report).await

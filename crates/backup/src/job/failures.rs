@@ -1,4 +1,4 @@
-//! The records of failed backups, which `ferrite ctl status` reports until a later backup covers their keys.
+//! The records of failed backups, which `ferrite ctl status` reports until their keys are backed up to their destination.
 //!
 //! A backup records itself as failed when it starts, so that a killed one leaves a trace too. The record is hidden while the job
 //! runs, and its success deletes it.
@@ -48,7 +48,8 @@ pub async fn dismiss(connections: &Connections, job: &Job) -> Result<()> {
 
 pub(super) async fn store(connections: &Connections, job: &Job) -> Result<()> {
     let mut others = others(connections, job).await?;
-    others.sort_by_key(|other| Reverse(other.started_ms));
+    // A destination that keeps failing must not displace the failures of the others.
+    others.sort_by_key(|other| (destination(other) == destination(job), Reverse(other.started_ms)));
     let oldest = others.iter().skip(RECORDS_MAX - 1).take(RECORDS_MAX);
     let ops = oldest
         .map(|old| delete(FAILED, &name(old)))
@@ -62,6 +63,8 @@ pub(super) async fn resolved_by(connections: &Connections, job: &Job) -> Result<
     let is_covered = |span: &Span| span::select(span, &job.spans).as_ref() == Some(span);
     let mut resolved = others(connections, job).await?;
     resolved.retain(|other| other.kind == job.kind && (other.spans.is_empty() || other.spans.iter().any(is_covered)));
+    // A command with an invalid location has no subject.
+    resolved.retain(|other| other.subject.is_empty() || destination(other) == destination(job));
     Ok(resolved
         .iter()
         .take(2 * RECORDS_MAX)
@@ -78,4 +81,14 @@ async fn others(connections: &Connections, job: &Job) -> Result<Vec<Job>> {
 
 fn name(job: &Job) -> String {
     format!("{} {}", job.kind, job.subject)
+}
+
+/// Returns the parts of a location that a series of jobs shares. Each backup has a new name, and may be filed under its date.
+fn destination(job: &Job) -> Vec<&str> {
+    let mut parts = Vec::from_iter(job.subject.split('/'));
+    if job.kind != CONTINUOUS_BACKUP {
+        parts.pop();
+        parts.retain(|part| !part.bytes().all(|byte| byte.is_ascii_digit() || b"-_.:TZ".contains(&byte)));
+    }
+    parts
 }

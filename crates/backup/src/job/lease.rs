@@ -195,6 +195,10 @@ impl<'a> Lease<'a> {
         Ok(())
     }
 
+    pub(super) fn has_begun(&self) -> bool {
+        self.state.lock().has_begun
+    }
+
     /// Fails if another job may have taken the keys over. Sends no request while the lease is renewed on time.
     pub async fn check(&self) -> Result<()> {
         let is_valid = MonoTime::now() + Timings::JOB_LEASE_MARGIN < self.state.lock().valid_until;
@@ -311,7 +315,13 @@ impl<'a> Lease<'a> {
             range_end: all.range_end,
             target_union: Some(bound),
         };
-        let is_registered = transact(self.connections, none_is_new, vec![put(RUNNING, &job.id, job, etcd_lease)]).await?;
+        let is_registered = match transact(self.connections, none_is_new, vec![put(RUNNING, &job.id, job, etcd_lease)]).await {
+            // The new lease has already expired, because this process or PD has stalled.
+            Err(Error::Rpc {
+                code: Code::NotFound, ..
+            }) => false,
+            outcome => outcome?,
+        };
         if is_registered {
             let mut state = self.state.lock();
             (state.etcd_lease, state.valid_until) = (etcd_lease, sent + self.connections.timings().job_lease);

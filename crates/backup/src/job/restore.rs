@@ -8,8 +8,8 @@
 //! A [break in history](super::breaks) is open from before the second step until the third has succeeded. The job is recorded as
 //! unfinished for longer than that, so `job remove` finds every open break. Each attempt takes the break over.
 //!
-//! The job holds a [`Lease`] on the range throughout. No step depends on the backup's format: they all work on a
-//! `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.
+//! The job holds a [`Lease`] on the range throughout, and a `Hold` on the backup. No step depends on the backup's
+//! format: they all work on a `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.
 
 mod access;
 mod ingest;
@@ -20,6 +20,7 @@ mod source;
 mod verify;
 mod work;
 
+use base::WallTime;
 use bytes::Bytes;
 use client::Keyspace;
 use prost::Message;
@@ -59,6 +60,8 @@ pub struct RestoreOptions {
     pub revive_expired: bool,
     /// Installs no grants and no quotas.
     pub skip_grants: bool,
+    /// Installs grants even if a record that may have revoked them is unreadable.
+    pub allow_stale_grants: bool,
 }
 
 /// Where a restore puts the selected keys instead of their original place.
@@ -103,27 +106,23 @@ pub async fn restore(
                 report(progress);
             },
         };
-        let resumed_files = check_earlier(options, &work, &lease.predecessors().await?)?;
-        let (plan, ..) = run.plan(resumed_files).await?;
-        announce(&plan);
-        let expected = plan::check_files(cluster, options, &work, run.report).await?;
-        // Reading the files can take hours, in which stores fail and clients write.
-        let (current, metadata, access) = run.plan(resumed_files).await?;
-        let warnings = current.warnings.into_iter().chain(expected.warning(&work));
-        warnings
-            .filter(|text| !plan.warnings.contains(text))
-            .for_each(|text| warn(&text));
-        lease.check().await?;
-        access.install(cluster, &metadata.keyspaces).await?;
-        metadata.apply_rules(cluster).await?;
-        match run.attempt(resumed_files, &expected).await {
-            // The range has changed since the interruption.
-            Err(Error::Mismatch { .. }) if resumed_files.is_some() && options.replace => {
-                announce(&run.plan(None).await?.0);
-                run.attempt(None, &expected).await
-            }
-            outcome => outcome,
+        let earlier = lease.predecessors().await?;
+        let resumed_files = check_earlier(options, &work, &earlier)?;
+        if let Err(error) = work.hold.take(WallTime::now()).await {
+            warn(&format!(
+                "make sure that nothing prunes the backup, which cannot be marked as in use: {error}"
+            ));
         }
+        let outcome = tokio::select! {
+            outcome = Box::pin(run.perform(resumed_files, announce, warn)) => outcome,
+            never = Box::pin(work.hold.keep_renewing()) => match never {},
+        };
+        // An unfinished restore still needs its backup, and so may the command that has taken the lease over.
+        let is_needed = outcome.is_err() && (lease.has_begun() || !earlier.is_empty() || lease.check().await.is_err());
+        if !is_needed {
+            Box::pin(work.hold.release()).await;
+        }
+        outcome
     })
     .await
 }
@@ -138,6 +137,30 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    async fn perform(&self, resumed_files: Option<usize>, announce: &dyn Fn(&Plan), warn: &dyn Fn(&str)) -> Result<Outcome> {
+        let (cluster, options, work) = (self.cluster, self.options, self.work);
+        let (plan, ..) = self.plan(resumed_files).await?;
+        announce(&plan);
+        let expected = plan::check_files(cluster, options, work, self.report).await?;
+        // Reading the files can take hours, in which stores fail and clients write.
+        let (current, metadata, access) = self.plan(resumed_files).await?;
+        let warnings = current.warnings.into_iter().chain(expected.warning(work));
+        warnings
+            .filter(|text| !plan.warnings.contains(text))
+            .for_each(|text| warn(&text));
+        self.lease.check().await?;
+        access.install(cluster, &metadata.keyspaces).await?;
+        metadata.apply_rules(cluster).await?;
+        match self.attempt(resumed_files, &expected).await {
+            // The range has changed since the interruption.
+            Err(Error::Mismatch { .. }) if resumed_files.is_some() && options.replace => {
+                announce(&self.plan(None).await?.0);
+                self.attempt(None, &expected).await
+            }
+            outcome => outcome,
+        }
+    }
+
     /// Also fails if the restore would delete data without permission.
     async fn plan(&self, resumed_files: Option<usize>) -> Result<(Plan, Metadata, Access)> {
         let (plan, metadata, access) = plan::make(self.cluster, self.options, self.work, resumed_files).await?;

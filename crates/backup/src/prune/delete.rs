@@ -4,10 +4,11 @@
 //! after its data. A half-deleted backup is therefore listed as broken, and the next run finds the rest of it.
 //!
 //! A prune marks a backup before it last looks for increments of it, and an increment looks for that mark after it has written
-//! its `STARTED`. One of the two therefore sees the other.
+//! its `STARTED`. One of the two therefore sees the other. A restore does the same with its [`hold`].
 
 use std::collections::BTreeSet;
 
+use base::WallTime;
 use proto::ferrite_backup::Manifest;
 
 use super::{Decision, LogDecision, Place, Plan, survey};
@@ -16,7 +17,7 @@ use crate::catalog::pruning_marker;
 use crate::directory::Directory;
 use crate::stored::Entry;
 use crate::summary::{MANIFEST, STARTED};
-use crate::{Error, Result};
+use crate::{Error, Result, hold};
 
 /// Deletes the backups that `plan` does not keep, and then the log's old files. It is safe to interrupt and to repeat.
 ///
@@ -96,7 +97,7 @@ async fn mark_and_delete(plan: &Plan, known: &BTreeSet<String>, entry: &Entry, i
         let _may_fail = directory.create_message(&marker, &()).await;
     }
     let deleted = match check_directory(plan, known, id).await {
-        Ok(()) => delete_backup(entry, id).await,
+        Ok(()) => delete_backup(entry, id, plan.now).await,
         Err(error) => Err(error),
     };
     directory.discard(&marker).await;
@@ -126,11 +127,14 @@ async fn check_directory(plan: &Plan, known: &BTreeSet<String>, id: &str) -> Res
 }
 
 /// Deletes only the files with this ID, so those of other programs stay, and so does a new backup with the same name.
-async fn delete_backup(entry: &Entry, id: &str) -> Result<()> {
+async fn delete_backup(entry: &Entry, id: &str, now: WallTime) -> Result<()> {
     let (directory, prefix) = (&entry.directory, format!("{id}_"));
     let mut files = directory.names().await?.files;
     if entry.summary.is_err() && files.contains(MANIFEST) {
         return Err(changed(directory, format!("{} has been finished", entry.location)));
+    }
+    if hold::is_held(&files, id, now) {
+        return Err(changed(directory, format!("{} is being restored", entry.location)));
     }
     files.retain(|name| name.starts_with(&prefix));
     directory.delete(&Vec::from_iter(files)).await?;

@@ -13,7 +13,7 @@ use crate::directory::Directory;
 use crate::error::Defect;
 use crate::log::Log;
 use crate::stored::{self, Backup, Entry};
-use crate::{Error, ReadOptions, Result};
+use crate::{Error, ReadOptions, Result, hold};
 
 /// The backups that are stored in the directory itself.
 #[derive(Default)]
@@ -122,8 +122,8 @@ impl Stored {
 
 async fn judge(entry: &Entry, place: Place, keep: Duration, now: WallTime) -> Result<Verdict> {
     let age = |millis: u64| Duration::from_millis(now.0.saturating_sub(millis));
-    let snapshot_age = match &entry.header {
-        Some(header) => age(stored::snapshot_time(header).0),
+    let (id, snapshot_age) = match &entry.header {
+        Some(header) => (&header.id, age(stored::snapshot_time(header).0)),
         None if entry.summary.is_ok() => return Ok(Verdict::KeepTikv),
         None => return Ok(Verdict::KeepUnreadable),
     };
@@ -135,6 +135,9 @@ async fn judge(entry: &Entry, place: Place, keep: Duration, now: WallTime) -> Re
         && (snapshot_age < INCOMPLETE_AGE_MIN || age(entry.directory.list().await?.modified.0) < INCOMPLETE_AGE_MIN);
     if snapshot_age < keep || may_be_running {
         return Ok(Verdict::KeepRecent);
+    }
+    if hold::is_held(&entry.directory.names().await?.files, id, now) {
+        return Ok(Verdict::KeepRestore);
     }
     Ok(Verdict::Delete)
 }

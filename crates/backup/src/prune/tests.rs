@@ -7,8 +7,9 @@ use std::time::UNIX_EPOCH;
 
 use proto::ferrite_backup::{Base, DataFile, LogHeader, Manifest, Piece, Span};
 
-use super::Verdict::{Delete, KeepBase, KeepBroken, KeepLatest, KeepLink, KeepRecent, KeepWindow};
+use super::Verdict::{Delete, KeepBase, KeepBroken, KeepLatest, KeepLink, KeepRecent, KeepRestore, KeepWindow};
 use super::*;
+use crate::hold::Hold;
 use crate::log::name::{SegmentKind, SegmentName};
 use crate::summary::{MANIFEST, STARTED};
 use crate::{Error, envelope};
@@ -322,4 +323,27 @@ async fn the_kept_times_are_those_of_the_clock() {
         .await
         .unwrap();
     assert_eq!(backups.prune().await, [Delete, KeepRecent]);
+}
+
+#[tokio::test]
+async fn a_restore_keeps_its_backup_and_log_until_its_hold_is_released_or_expires() {
+    let backups = Backups::new();
+    backups.add("old", 1);
+    backups.add("new", 5);
+    backups.add_log("log", 5);
+    let outdated = backups.plan().await;
+    let old = vec![(outdated.directory.join("old").unwrap(), "1".to_owned())];
+    let [first, second, abandoned] = [1, 2, 3].map(|target| Hold::new(old.clone(), target));
+    abandoned.take(WallTime(98 * DAY_MS)).await.unwrap();
+    for hold in [&first, &second] {
+        hold.take(WallTime(99 * DAY_MS)).await.unwrap();
+    }
+    assert!(matches!(apply(&outdated).await, Err(Error::Changed { .. })));
+    for hold in [first, second] {
+        assert_eq!(backups.prune().await, [KeepRestore, KeepLatest]);
+        assert!(backups.names("log/txn").len() >= 4);
+        hold.release().await;
+    }
+    assert_eq!(backups.prune().await, [Delete, KeepLatest]);
+    assert_eq!(backups.names(""), ["log", "new"]);
 }

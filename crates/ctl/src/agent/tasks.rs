@@ -53,7 +53,7 @@ impl<'a> Task<'a> {
         self.run.kind()
     }
 
-    /// Returns the report of a run that has not failed. A follower runs until SIGTERM.
+    /// Returns the report of a run that has not failed. A follower runs until SIGTERM or a switchover.
     pub async fn perform(&self) -> Result<Report> {
         let kind = TaskKind::try_from(self.run.kind).context("upgrade the agent, which does not know this task")?;
         if kind == TaskKind::Standby {
@@ -154,11 +154,15 @@ impl<'a> Task<'a> {
 
     async fn follow(&self, args: &Args) -> Result<Report> {
         let mut out = Output::new(std::io::BufWriter::new(std::io::stdout()), false, Form::Plain);
-        match &args.command {
-            Command::Backup(backup) => Box::pin(crate::backups::backup(args, &mut out, backup)).await?,
+        let is_caught_up = match &args.command {
+            Command::Backup(backup) => Box::pin(crate::backups::follow_for_schedule(args, &mut out, backup)).await?,
             Command::Migrate(migrate) => Box::pin(crate::transfer::migrate::run(args, &mut out, migrate)).await?,
             _ => unreachable!("the command is a follower"),
         };
+        if is_caught_up && self.kind() == TaskKind::Standby {
+            // A switchover has fenced the source. It removes the schedule next, and if it is given up, another run resumes.
+            return Ok(Report::new(self.run.id, Outcome::Stopped));
+        }
         // The worker ignores the result if it has stopped the command.
         bail!("its command has ended by itself; see the agent's log")
     }

@@ -89,6 +89,7 @@ fn backup_row(decision: &Decision) -> Vec<Field> {
         Verdict::KeepLatest => ("keep", "latest"),
         Verdict::KeepBase => ("keep", "base"),
         Verdict::KeepWindow => ("keep", "window"),
+        Verdict::KeepRestore => ("keep", "restore"),
         Verdict::KeepBroken => ("keep", "broken"),
         Verdict::KeepLink => ("keep", "link"),
         Verdict::KeepUnreadable => ("keep", "unreadable"),

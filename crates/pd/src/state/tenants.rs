@@ -75,7 +75,10 @@ impl State {
     /// After an error, the caller must put the keyspaces back.
     fn adopt(&mut self, policy: &mut Policy, adoption: &Adoption, now_seconds: u64) -> Result<(), Error> {
         let mut created = BTreeSet::new();
-        for KeyspaceMeta { id, name, config, .. } in &adoption.keyspaces {
+        for KeyspaceMeta {
+            id, name, config, state, ..
+        } in &adoption.keyspaces
+        {
             if !self.keyspaces.get(*id).is_ok_and(|existing| existing.name == *name) {
                 let request = CreateKeyspace {
                     name: name.clone(),
@@ -83,7 +86,12 @@ impl State {
                     config: config.clone(),
                     now_seconds,
                 };
-                created.insert(self.keyspaces.create(&request)?.id);
+                let id = self.keyspaces.create(&request)?.id;
+                created.insert(id);
+                // An archived keyspace could never be read again.
+                if *state != i32::from(KeyspaceState::Enabled) {
+                    self.set_state(policy, id, KeyspaceState::Disabled, now_seconds)?;
+                }
             }
         }
         let Some(saved) = &adoption.policy else { return Ok(()) };

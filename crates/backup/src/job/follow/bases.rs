@@ -124,6 +124,7 @@ impl Session<'_> {
             keep_history: None,
             allow_empty: true,
             is_log_base: true,
+            records_failure: false,
         };
         Box::pin(create(cluster, &options, report)).await.map(drop)
     }

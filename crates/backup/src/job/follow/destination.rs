@@ -15,7 +15,7 @@ use crate::job::Cluster;
 use crate::job::tenants::Tenants;
 use crate::log::{self, Log, Track, clock, newest};
 use crate::summary::{BR_INDEX, MANIFEST, STARTED};
-use crate::{Coverage, Error, Location, Result, random_id};
+use crate::{Coverage, Error, Location, Result, policy, random_id};
 
 /// What has been received must reach the log even if the cluster is lost, so PD is not awaited for long.
 pub const PD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ pub struct Destination<'a> {
     is_clock_stored: Cell<bool>,
     /// One permit, so that the newest file has the newest jumps.
     clock_writer: Semaphore,
-    /// What the log has, if this follower has written it.
+    /// What PD knew when this follower last wrote it to the log.
     tenants: RefCell<Option<LogTenants>>,
     tenants_writer: Semaphore,
 }
@@ -150,7 +150,12 @@ impl<'a> Destination<'a> {
         let record = tenants.into_record(&self.header.spans);
         let is_current = self.tenants.borrow().as_ref() == Some(&record);
         if !is_current {
-            newest::write(&self.directory, log::TENANTS, &record, now).await?;
+            let previous = match newest::read(&self.directory, log::TENANTS).await {
+                Err(error) if error.is_bad_backup() => None,
+                read => read?,
+            };
+            let merged = policy::inherit(record.clone(), previous.unwrap_or_default());
+            newest::write(&self.directory, log::TENANTS, &merged, now).await?;
             self.tenants.replace(Some(record.clone()));
         }
         Ok(Some(record.keyspaces))

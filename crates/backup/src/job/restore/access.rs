@@ -2,17 +2,17 @@
 //!
 //! A restore must neither leave tenants' keys open to each other, nor bring back a revoked grant:
 //!
-//! - It takes the newest grants in the backup's directory, whichever time it restores.
-//! - A keyspace that it creates gets its grants and its quota in the same step. An existing one keeps its own.
+//! - It takes the newest grants in the backup's directory, whichever time it restores. It fails if some may be unreadable.
+//! - A keyspace that it creates gets its grants, its quota and its state in the same step. An existing one keeps its own.
 //! - A cluster that has never had a grant gets all of them, and enforces them, unless that would lock other clients out.
 
 use std::collections::{BTreeSet, HashSet};
 
 use base::ClusterLevel;
-use proto::ferrite_backup::{LogHeader, LogTenants};
+use proto::ferrite_backup::{LogHeader, LogTenants, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy};
+use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy, SetState};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use super::RestoreOptions;
@@ -22,7 +22,8 @@ use crate::directory::Directory;
 use crate::job::Cluster;
 use crate::job::tenants::{self, Tenants};
 use crate::log::{self, newest};
-use crate::stored::{Entry, is_removed};
+use crate::policy::Record;
+use crate::stored::is_removed;
 use crate::{Error, ReadOptions, Result, catalog, policy};
 
 /// Keeps a change well below the size limit of a request.
@@ -35,6 +36,14 @@ pub struct Access {
     /// What to add to the cluster's policy.
     pub policy: Policy,
     pub warnings: Vec<String>,
+}
+
+/// The newest grants and quotas that a backup, its neighbors and their log have recorded for their cluster.
+#[derive(Default)]
+pub struct SavedPolicy {
+    policy: Policy,
+    /// Why a record that may be newer cannot be read.
+    unreadable: Option<Error>,
 }
 
 /// What decides how much of a backup's policy a cluster takes.
@@ -51,74 +60,69 @@ struct Target {
     is_elsewhere: bool,
 }
 
-/// Returns the newest policy that the backup, its neighbors and their log have recorded for its cluster.
-pub async fn saved_policy(options: &RestoreOptions, source: &mut Source) -> Result<Option<Policy>> {
-    if options.skip_grants {
-        return Ok(Some(Policy::default()));
+impl SavedPolicy {
+    /// Returns `None` if nothing records the grants of the `selected` keys.
+    pub async fn read(options: &RestoreOptions, source: &Source, selected: &[Span]) -> Result<Option<SavedPolicy>> {
+        if options.skip_grants {
+            return Ok(Some(SavedPolicy::default()));
+        }
+        if source.summary.format != "ferrite" {
+            return Ok(None);
+        }
+        // For a restore to a time, `from` may be the directory itself.
+        let is_parent = source.replay.is_some() && source.summary.location == options.from.to_string();
+        let parent = if is_parent {
+            options.from.clone()
+        } else {
+            options.from.join("..")
+        };
+        let (parent, cluster_id) = (Directory::open(parent)?, source.summary.cluster_id);
+        let (mut records, mut errors) = records_of_backups(&parent, cluster_id).await;
+        let directory = parent.join(log::DIRECTORY)?;
+        match directory.read_message::<LogHeader>(log::HEADER).await {
+            Ok((header, _)) if header.cluster_id == cluster_id => {
+                match newest::read::<LogTenants>(&directory, log::TENANTS).await {
+                    Ok(logged) => records.extend(logged.and_then(|logged| logged.policy).map(|policy| Record {
+                        policy,
+                        spans: header.spans,
+                        keyspaces: None,
+                    })),
+                    Err(error) if options.allow_stale_grants => errors.push(error),
+                    // It may be the only record that the cluster enforces grants.
+                    Err(error) => return Err(Error::StaleGrants(error.to_string())),
+                }
+            }
+            Ok(_) | Err(Error::Missing { .. }) => {}
+            Err(error) => errors.push(error),
+        }
+        let Some(mut saved) = source.policy.clone().or(records.first().map(|_| Policy::default())) else {
+            return Ok(None);
+        };
+        policy::update(&mut saved, records);
+        // A newer policy also has the keyspaces that were created later.
+        let live = source.metadata.keyspaces.iter().filter(|keyspace| !is_removed(keyspace));
+        policy::take_other_keyspaces(&mut saved, &live.map(|keyspace| keyspace.id).collect());
+        Ok(Some(SavedPolicy {
+            policy: policy::narrow(&saved, selected),
+            unreadable: errors.pop(),
+        }))
     }
-    if source.summary.format != "ferrite" {
-        return Ok(None);
-    }
-    // For a restore to a time, `from` may be the directory itself.
-    let is_parent = source.replay.is_some() && source.summary.location == options.from.to_string();
-    let parent = if is_parent {
-        options.from.clone()
-    } else {
-        options.from.join("..")
-    };
-    let (parent, cluster_id, mut records) = (Directory::open(parent)?, source.summary.cluster_id, Vec::new());
-    let directory = parent.join(log::DIRECTORY)?;
-    let log_header = directory.read_message::<LogHeader>(log::HEADER).await;
-    if let Ok((header, _)) = &log_header
-        && header.cluster_id == cluster_id
-    {
-        let logged = newest::read::<LogTenants>(&directory, log::TENANTS).await;
-        let logged = logged.map_err(|error| Error::Grants(error.to_string()))?;
-        records.extend(
-            logged
-                .and_then(|logged| logged.policy)
-                .map(|policy| (policy, header.spans.clone())),
-        );
-    }
-    let mut errors = Vec::from_iter(log_header.err());
-    let children = catalog::children(&parent).await.unwrap_or_else(|error| {
-        errors.push(error);
-        Vec::new()
-    });
-    let neighbors = catalog::describe(children, &ReadOptions::default()).await;
-    let headers = neighbors
-        .iter()
-        .filter_map(Entry::restorable_header)
-        .filter(|header| header.cluster_id == cluster_id);
-    records.extend(headers.filter_map(|header| Some((header.policy.clone()?, header.spans.clone()))));
-    let Some(mut saved) = source.policy.clone().or(records.first().map(|_| Policy::default())) else {
-        return Ok(None);
-    };
-    policy::update(&mut saved, records);
-    // A newer policy also has the keyspaces that were created later.
-    let live = source.metadata.keyspaces.iter().filter(|keyspace| !is_removed(keyspace));
-    let live = BTreeSet::from_iter(live.map(|keyspace| keyspace.id));
-    saved
-        .grants
-        .retain(|grant| !matches!(grant.scope, Some(Scope::Keyspace(_))) || is_of(grant, &live));
-    saved.keyspaces.retain(|limited| live.contains(&limited.id));
-    // The credentials may allow only the backup itself, so this does not fail the restore.
-    errors.extend(neighbors.into_iter().filter_map(|entry| entry.summary.err()));
-    errors.retain(|error| !matches!(error, Error::Missing { .. } | Error::Incomplete { .. }));
-    if let Some(error) = errors.first().filter(|_| !saved.grants.is_empty()) {
-        source.warnings.push(format!(
-            "a revoked grant may return, so check `ferrite ctl grants` afterwards; cannot look for newer grants: {error}"
-        ));
-    }
-    Ok(Some(saved))
 }
 
 impl Access {
     /// `created` are the keyspaces that the cluster lacks.
-    pub async fn plan(cluster: &Cluster, work: &Work, created: &[KeyspaceMeta]) -> Result<Access> {
+    pub async fn plan(cluster: &Cluster, options: &RestoreOptions, work: &Work, created: &[KeyspaceMeta]) -> Result<Access> {
         let is_origin = work.summary.cluster_id == cluster.id();
-        let Some(saved) = &work.policy else {
-            let warnings = Vec::from_iter((!is_origin).then(|| UNKNOWN.to_owned()));
+        let closed = created.iter().filter(|keyspace| is_closed(keyspace));
+        let mut warnings = Vec::from_iter(closed.map(|KeyspaceMeta { name, .. }| {
+            format!("keyspace `{name}` was disabled, and stays so until you run `ferrite ctl keyspace enable {name}`")
+        }));
+        let Some(SavedPolicy {
+            policy: saved,
+            unreadable,
+        }) = &work.policy
+        else {
+            warnings.extend((!is_origin).then(|| UNKNOWN.to_owned()));
             return Ok(Access {
                 warnings,
                 ..Access::default()
@@ -147,10 +151,15 @@ impl Access {
                 .push(format!("set up the grants and quotas yourself, because {error}"));
             (access.policy.grants, access.policy.keyspaces) = Default::default();
         }
-        let closed = created.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Enabled);
-        access
-            .warnings
-            .extend(closed.map(|keyspace| format!("keyspace `{}` was disabled, and will be enabled here", keyspace.name)));
+        if let Some(error) = unreadable.as_ref().filter(|_| !access.policy.grants.is_empty()) {
+            if !options.allow_stale_grants {
+                return Err(Error::StaleGrants(error.to_string()));
+            }
+            warnings.push(format!(
+                "a revoked grant may return, so check `ferrite ctl grants` afterwards; cannot look for newer grants: {error}"
+            ));
+        }
+        access.warnings.extend(warnings);
         Ok(access)
     }
 
@@ -161,7 +170,8 @@ impl Access {
     /// Also creates the keyspaces. It can be repeated after an interruption.
     pub async fn install(&self, cluster: &Cluster, created: &[KeyspaceMeta]) -> Result<()> {
         let failed = |error: Error| Error::Grants(error.to_string());
-        if !self.has_entries() {
+        let adopts = self.has_entries() || (created.iter().any(is_closed) && cluster.level().await? >= ClusterLevel::V0_5);
+        if !adopts {
             if self.enforces() {
                 tenants::enforce(cluster, Kind::Enforce(self.policy.enforcement))
                     .await
@@ -169,6 +179,10 @@ impl Access {
             }
             for keyspace in created {
                 tenants::create_keyspace(cluster, keyspace).await?;
+                if is_closed(keyspace) {
+                    let (keyspace, state) = (keyspace.id, KeyspaceState::Disabled.into());
+                    tenants::change(cluster, Kind::SetState(SetState { keyspace, state })).await?;
+                }
             }
             return Ok(());
         }
@@ -242,6 +256,34 @@ impl Access {
         );
         adoptions
     }
+}
+
+/// Returns the policies of the cluster's backups in `parent`, and the errors that may hide others.
+async fn records_of_backups(parent: &Directory, cluster_id: u64) -> (Vec<Record>, Vec<Error>) {
+    let children = match catalog::children(parent).await {
+        Ok(children) => children,
+        Err(error) => return (Vec::new(), vec![error]),
+    };
+    let (mut records, mut errors) = (Vec::new(), Vec::new());
+    for entry in catalog::describe(children, &ReadOptions::default()).await {
+        match (entry.summary, entry.header) {
+            // A backup that has lost a data file still proves a revocation.
+            (Ok(_), Some(header)) if header.cluster_id == cluster_id => records.extend(header.policy.map(|policy| Record {
+                policy,
+                spans: header.spans,
+                keyspaces: Some(header.keyspaces.iter().map(|keyspace| keyspace.id).collect()),
+            })),
+            (Ok(_) | Err(Error::Missing { .. } | Error::Incomplete { .. }), _) => {}
+            // TiKV's format has no grants.
+            (Err(Error::WrittenByTidb { .. } | Error::Undecodable { .. }), _) => {}
+            (Err(error), _) => errors.push(error),
+        }
+    }
+    (records, errors)
+}
+
+fn is_closed(keyspace: &KeyspaceMeta) -> bool {
+    keyspace.state() != KeyspaceState::Enabled
 }
 
 fn is_of(grant: &Grant, keyspaces: &BTreeSet<u32>) -> bool {

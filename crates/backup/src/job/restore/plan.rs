@@ -99,7 +99,16 @@ pub async fn make(
     {
         return Err(Error::Unfinished(reason.clone()));
     }
-    let access = Access::plan(cluster, work, &metadata.keyspaces).await?;
+    // The marker may be left over in a bucket that denies deletes, so it does not stop a restore that has nothing to lose.
+    if regions_with_data > 0
+        && resumed_files.is_none()
+        && let Some(marker) = work.hold.find_prune().await
+    {
+        return Err(Error::Infeasible(format!(
+            "a prune is deleting its backup; choose a newer one or an empty target, or delete {marker} if no prune is running"
+        )));
+    }
+    let access = Access::plan(cluster, options, work, &metadata.keyspaces).await?;
     if let Some(store) = down_stores.first().filter(|_| access.enforces()) {
         return Err(Error::Grants(format!(
             "enforcement starts only while all stores are up, and store {store} is down"

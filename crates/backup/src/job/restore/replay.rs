@@ -174,6 +174,15 @@ fn restored_keyspaces(
     let existing = known.iter().filter(|keyspace| clock::of_seconds(keyspace.created_at) <= time);
     let versions = of_base.iter().chain(logged).chain(existing);
     let mut keyspaces = keyspaces_at(time, versions.clone());
+    // Like its grants, whether a keyspace is disabled comes from the newest record, unless it was removed since.
+    for newest in known.iter().filter(|keyspace| keyspace.state() <= KeyspaceState::Disabled) {
+        if let Ok(at) = keyspaces.binary_search_by_key(&newest.id, |keyspace| keyspace.id)
+            && !is_removed(&keyspaces[at])
+            && keyspaces[at].state_changed_at <= newest.state_changed_at
+        {
+            keyspaces[at].state = newest.state;
+        }
+    }
     // PD records whole seconds. Within the second of a removal, the data shows whether it has happened.
     for removed in versions.filter(|version| is_removed(version)) {
         let Ok(at) = keyspaces.binary_search_by_key(&removed.id, |keyspace| keyspace.id) else {

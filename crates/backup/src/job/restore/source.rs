@@ -28,6 +28,8 @@ pub struct Source {
     pub outdated: Option<String>,
     /// A small file of each location, with which the stores prove that they can read it.
     pub probes: Vec<(Location, DataFile)>,
+    /// The directory and the ID of each backup that a prune could delete, increments first.
+    pub prunable: Vec<(Directory, String)>,
     /// In ascending order of layer.
     pub parts: Vec<Part>,
     /// The log that is yet to be added to `parts`, for a restore to a time.
@@ -82,6 +84,7 @@ impl Source {
             incomplete: Vec::new(),
             outdated: None,
             probes: vec![(location.clone(), backup.index_file.clone())],
+            prunable: Vec::new(),
             parts: parts.collect(),
             replay: None,
             warnings: Vec::new(),
@@ -115,6 +118,10 @@ impl Source {
             incomplete: manifest.incomplete_keyspaces.clone(),
             outdated: None,
             probes: chain.iter().map(probe).collect(),
+            prunable: chain
+                .iter()
+                .map(|backup| (backup.directory.clone(), backup.manifest.id.clone()))
+                .collect(),
             parts,
             replay: None,
             warnings: Vec::new(),

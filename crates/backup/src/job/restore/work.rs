@@ -5,12 +5,13 @@ use base::expiry::ExpiryClock;
 use client::Keyspace;
 use prost::Message;
 use proto::ferrite_backup::{DataFile, RestoreCheckpoint, Revival, Rewrite, Span};
-use proto::ferrite_tenant::Policy;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
+use super::access::SavedPolicy;
 use super::source::{Part, Source};
-use super::{Destination, RestoreOptions, access, replay};
+use super::{Destination, RestoreOptions, replay};
+use crate::hold::Hold;
 use crate::job::metadata::Metadata;
 use crate::job::selection::find_keyspace;
 use crate::job::{Cluster, lease, tenants};
@@ -32,12 +33,13 @@ pub struct Work {
     pub rewrite: Option<Rewrite>,
     pub revival: Option<Revival>,
     /// The grants and quotas of the selected keys. `None` if they are unknown.
-    pub policy: Option<Policy>,
+    pub policy: Option<SavedPolicy>,
     /// See [`Source::outdated`].
     pub outdated: Option<String>,
     /// The keyspaces and rules that belong to the target range.
     pub metadata: Metadata,
     pub probes: Vec<(Location, DataFile)>,
+    pub hold: Hold,
     /// In the order of ingestion. Their spans are within the target range.
     pub parts: Vec<Part>,
     pub warnings: Vec<String>,
@@ -58,9 +60,7 @@ impl Work {
         }
         let selected = options.selection.within(api, &source.spans, &source.metadata.keyspaces)?;
         let removed = select_keyspaces(&mut source, &selected, options)?;
-        let policy = access::saved_policy(options, &mut source)
-            .await?
-            .map(|saved| policy::narrow(&saved, &selected));
+        let policy = SavedPolicy::read(options, &source, &selected).await?;
         let coverage = Coverage::of(api, &selected);
         let rewrite = match &options.destination {
             Some(destination) => Some(rewrite(cluster, destination, coverage.keyspace_id).await?),
@@ -117,6 +117,10 @@ impl Work {
             revival: None,
             policy,
             outdated: source.outdated,
+            hold: Hold::new(
+                source.prunable,
+                (cluster.id(), Vec::from_iter(spans.iter().map(Span::encode_to_vec))),
+            ),
             spans,
             rewrite,
             metadata,

@@ -26,6 +26,7 @@ async fn broken_chains_are_reported_and_pruning_keeps_whole_ones() {
     std::fs::write(&marker, "").unwrap();
     let increment = ["backup", "create", "--to", &backups.at("late"), "--base", &full];
     must_fail(&cluster, &increment, 2, "is deleting it");
+    must_fail(&cluster, &["restore", "--from", &next, "--yes"], 2, "a prune is deleting");
     std::fs::remove_file(marker).unwrap();
 
     // A broken chain is no reason to delete the last whole one, and may still be repaired.

@@ -249,6 +249,11 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
         "nothing was changed",
     );
     ctl(&east, "promote --yes", 0);
+    // The promotion bars only the old primary from a single keyspace. Another source gets the usual question.
+    for (source, expected) in [(&from_west, "were promoted"), (&from_east, "deletes 1 ")] {
+        let line = format!("migrate {source} --from-keyspace 0 --keyspace late --txn --follow --allow-empty");
+        must_say(&east, &line, 2, expected);
+    }
     let failback = format!("migrate {from_east} --all --follow");
     for _ in ["txn", "raw"] {
         must_say(&west, &failback, 2, "were promoted");
@@ -260,4 +265,19 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
         2,
         "deletes 2 keys that only the target has, and overwrites 1 ",
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_disabled_keyspace_is_restored_as_disabled() {
+    let ([old, new], backups) = ([(); 2].map(|()| Cluster::one(&["--api-version", "v2"])), Backups::new());
+    create(&old, "shop").await.put_both("key", "kept").await;
+    ctl(&old, "keyspace disable shop", 0);
+    ctl(&old, &format!("backup create --to {}", backups.at("all")), 0);
+    must_say(&new, &format!("restore --from {}", backups.at("all")), 0, "was disabled");
+    assert_eq!(column(&new, &["keyspace"], "state"), ["enabled", "disabled"]);
+    ctl(&new, "keyspace enable shop", 0);
+    Clients::of_keyspace(&new, "shop")
+        .await
+        .must_both_be(&[("key", "kept")])
+        .await;
 }

@@ -1,10 +1,14 @@
 //! A restore holds its range, is reported until it has finished, and succeeds only if the range equals the backup.
 
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
 use backup::job::lease::{self, Lease};
 use backup::job::{Connections, Selection};
 use client::KeyRange;
-use proto::etcdserverpb::DeleteRangeRequest;
 use proto::etcdserverpb::kv_client::KvClient;
+use proto::etcdserverpb::lease_client::LeaseClient;
+use proto::etcdserverpb::{DeleteRangeRequest, LeaseLeasesRequest, LeaseRevokeRequest};
 use proto::jobs::{BACKUP, RESTORE, RUNNING};
 
 use super::restore_checks::has_open_restore;
@@ -50,7 +54,11 @@ async fn a_resumed_restore_notices_changes_since_the_interruption() {
     assert!(column(&target, &["job"], "state").is_empty() && !has_open_restore(&clients).await);
 
     interrupt_and_change().await;
+    must_succeed(&source, &["backup", "create", "--to", &s3.root.at("bucket/two")]);
+    let prune = ["backup", "prune", &s3.root.at("bucket"), "--keep", "0", "--dry-run"];
+    assert_eq!(column(&source, &prune, "reason"), ["restore", "latest"]);
     assert_eq!(must_succeed(&target, &restore)["verified_pairs"], 2 * REGIONS);
+    assert_eq!(column(&source, &prune, "reason"), ["old", "latest"]);
     must_be_equal(&source, &target).await;
     assert_eq!(column(&target, &["job"], "state"), ["succeeded"]);
     assert!(!has_open_restore(&clients).await);
@@ -87,10 +95,10 @@ async fn a_second_job_is_rejected_until_the_first_has_died() {
         column(&target, &["job"], "state") == ["unfinished", "failed"]
     })
     .await;
+    wait_until("the log line", async || target.logs().contains("job was interrupted")).await;
     assert!(must_succeed(&target, &restore)["resumed_files"].is_u64());
     must_be_equal(&source, &target).await;
     assert!(!has_open_restore(&Clients::of(&target).await).await);
-    assert!(target.logs().contains("job was interrupted"));
 }
 
 /// Runs a job on the keys with `prefix` up to its first change, and then ends it.
@@ -151,4 +159,36 @@ async fn an_expired_lease_is_taken_again_only_if_no_job_has_changed_the_keys() {
     assert!(!begins_after(connections, forgotten).await);
     assert!(begins_after(connections, run_job(connections, RESTORE, "b", false)).await);
     assert!(!begins_after(connections, run_job(connections, RESTORE, "a", false)).await);
+}
+
+#[derive(Default)]
+struct Woken(tokio::sync::Notify);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+#[tokio::test]
+async fn a_lease_that_expires_before_its_first_use_is_replaced() {
+    let cluster = Cluster::one(&[]);
+    let connections = &Connections::new(Clients::of(&cluster).await.txn.pd());
+    let (mut job, woken) = (Box::pin(run_job(connections, RESTORE, "a", true)), Arc::<Woken>::default());
+    // The job has connections of its own, and advances by one response at a time until it has a lease.
+    let other = Connections::new(Clients::of(&cluster).await.txn.pd());
+    let id = loop {
+        assert_eq!(
+            job.as_mut().poll(&mut Context::from_waker(&Waker::from(woken.clone()))),
+            Poll::Pending
+        );
+        woken.0.notified().await;
+        let list = async |channel| LeaseClient::new(channel).lease_leases(LeaseLeasesRequest {}).await;
+        if let Some(lease) = other.call_pd(list).await.unwrap().leases.pop() {
+            break lease.id;
+        }
+    };
+    let expire = async |channel| LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await;
+    other.call_pd(expire).await.unwrap();
+    job.await;
 }

@@ -139,6 +139,8 @@ async fn failed_and_killed_runs_are_reported_without_credentials() {
     s3.set_policy(|_| None);
     agent.signal_workers(Signal::KILL);
     ctl(&cluster, "backup schedule run daily");
+    wait_for_row(&cluster, "backup schedule", |row| row["state"] == "ok");
+    super::follower::forget(&cluster, "s3://bucket/one");
     wait_for_text(&cluster, "status", "healthy");
 
     cluster.nodes[0].kill();
@@ -178,8 +180,26 @@ fn a_promotion_ends_the_schedule_of_its_standby() {
     assert_eq!(ctl(&target, "get key --txn")["value"], "own");
 }
 
+#[test]
+#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
+fn a_switchover_is_no_failure_of_its_standby() {
+    let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
+    let config = format!("[[sources]]\nname = 'east'\npd-addr = {:?}", source.endpoints());
+    let agent = Agent::start("a", dir.0.path(), &target.endpoints(), &config).unwrap();
+    ctl(&source, "put key copied");
+    ctl(&target, "backup schedule create mirror --standby-of east");
+    wait_for_text(&target, "get key", "copied");
+    ctl(&source, "put key last --txn");
+    ctl(&target, &format!("switch-over --from {} --yes", source.endpoints()[0]));
+    assert_eq!(ctl(&target, "get key --txn")["value"], "last");
+    target
+        .wait_until("the run ends", || agent.log().contains("the run has"))
+        .unwrap();
+    assert!(!agent.log().contains("ended by itself"), "{}", agent.log());
+}
+
 #[tokio::test]
-async fn a_failed_or_killed_command_is_reported_until_a_backup_covers_its_keys() {
+async fn a_failed_or_killed_command_is_reported_until_its_destination_has_its_keys() {
     let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
     let line = |action: &str, name: &str, flags: &str| format!("backup {action} --to {} {flags}", dir.at(name));
     let failed = || {
@@ -199,8 +219,9 @@ async fn a_failed_or_killed_command_is_reported_until_a_backup_covers_its_keys()
     let follower = wait_for_text(&cluster, "job", "continuous-backup");
     ctl(&cluster, &format!("job remove {} --yes", text(&follower["id"])));
     ctl(&cluster, &line("create", "b", "--prefix key0"));
+    ctl(&cluster, &line("create", "elsewhere/c", "--rate-limit 0"));
     assert_eq!(failed(), 1);
-    ctl(&cluster, &line("create", "c", "--rate-limit 0"));
+    ctl(&cluster, &line("create", "2027-01-02/c", "--rate-limit 0"));
     assert_eq!(failed(), 0);
 
     let slow = Background::ctl(&cluster, &words(&line("create", "d", "--rate-limit 64KiB")));

@@ -7,6 +7,7 @@
 
 mod changes;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -132,7 +133,7 @@ impl Copier<'_> {
                 .iter()
                 .find(|keyspace| Some(keyspace.id) == route.from.keyspace_id);
             if !group.args.skip_grants && own.is_none_or(|keyspace| keyspace.state() != KeyspaceState::Tombstone) {
-                let copied = Box::pin(self.copy_policy(&source.policy, &target)).await;
+                let copied = Box::pin(self.copy_policy(&source, &target)).await;
                 copied.context("cannot copy the grants and quotas, which --skip-grants leaves out")?;
             }
         }
@@ -173,7 +174,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    async fn copy_policy(&mut self, source: &Policy, target: &Tenants) -> Result<()> {
+    async fn copy_policy(&mut self, source: &Tenants, target: &Tenants) -> Result<()> {
         let (
             Follower {
                 route,
@@ -183,12 +184,22 @@ impl Copier<'_> {
                 ..
             },
             mut wanted,
-        ) = (self.follower, self.translate(source, target));
-        if !self.copy_enforcement(source.enforcement(), target).await? {
+        ) = (self.follower, self.translate(&source.policy, target));
+        if !self.copy_enforcement(source.policy.enforcement(), target).await? {
             wanted.grants.clear();
         }
         let mut current = target.policy.clone();
-        if source.enforcement() == Enforcement::Unset {
+        if state.borrow().source_ts > 0 {
+            // The source's PD may have been rebuilt since the first copy. What it has forgotten was not revoked.
+            let known = BTreeSet::from_iter(source.keyspaces.iter().map(|keyspace| keyspace.id));
+            if source.policy.version == 0 || route.from.keyspace_id.is_some_and(|id| !known.contains(&id)) {
+                return Ok(());
+            }
+            if group.args.all {
+                policy::take_other_keyspaces(&mut current, &known);
+            }
+        }
+        if source.policy.enforcement() == Enforcement::Unset {
             // The source has never had a grant, so it has revoked none.
             current.grants.clear();
         }

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use ::backup::job::{Connections, lease};
 use testkit::Process;
 
 use super::*;
@@ -20,6 +21,33 @@ fn readers(secure: &Secure, keyspace: &str) -> [bool; 3] {
     })
 }
 
+fn background(secure: &Secure, line: &str) -> Process {
+    let mut command = Command::new(test_cluster::ferrite());
+    command.args(["ctl", "--timeout", "30s", "--pd-addr", &secure.cluster.endpoints()[0]]);
+    command.args(line.split(' ')).args(flags(&secure.files("ops")));
+    Process::start("follower", &mut command, secure.dir.path()).unwrap()
+}
+
+fn standby(target: &Secure, source: &Secure, keys: &str) -> Process {
+    let (from, tls) = (
+        &source.cluster.endpoints()[0],
+        flags(&source.files("ops")).join(" ").replace("--", "--from-"),
+    );
+    background(target, &format!("migrate --follow {keys} --from {from} {tls}"))
+}
+
+/// Waits until all jobs of `host` can recover the present of `source`.
+async fn must_catch_up(host: &Secure, source: &Secure) {
+    let api = || Api::V2(client::Keyspace::Id(0));
+    let now = source.txn("ops", api()).await.timestamp().await.unwrap();
+    let connections = Connections::new(host.txn("ops", api()).await.pd());
+    wait_until("the followers catch up", async || {
+        let running = lease::list(&connections).await.unwrap().running;
+        !running.is_empty() && running.iter().all(|job| job.recoverable_ts >= now.0)
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn copies_get_the_newest_grants_and_no_revoked_one() {
     let (old, new, backups) = (start(), start(), tempfile::tempdir().unwrap());
@@ -34,16 +62,25 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
     old.admin(&format!("backup create --to {url}/tue"));
 
     let restore = format!("restore --from {url}/mon --yes");
+    let manifest = format!("{url}/tue/MANIFEST");
+    let intact = std::fs::read(&manifest).unwrap();
+    std::fs::write(&manifest, "damaged").unwrap();
+    for (flags, code) in [("--dry-run", 2), ("--yes", 2), ("--dry-run --allow-stale-grants", 0)] {
+        let output = new.ctl("ops", &format!("restore --from {url}/mon {flags}"));
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(stderr(&output).contains("cannot look for newer grants"), "{output:?}");
+    }
+    // The manifest proves the revocation without its data files.
+    std::fs::remove_dir_all(format!("{url}/tue")).unwrap();
+    std::fs::create_dir(format!("{url}/tue")).unwrap();
+    std::fs::write(&manifest, intact).unwrap();
     new.admin(&restore);
     assert_eq!(readers(&new, "shop"), [true, false, false]);
     assert!(String::from_utf8_lossy(&new.ctl("ops", "keyspace usage").stdout).contains("4321"));
     new.admin("revoke a");
-    std::fs::write(format!("{url}/tue/MANIFEST"), "damaged").unwrap();
-    let again = new.ctl("ops", &restore);
-    assert!(
-        again.status.success() && stderr(&again).contains("cannot look for newer grants"),
-        "{again:?}"
-    );
+    // A restore that installs no grant needs no newer record.
+    std::fs::write(&manifest, "damaged").unwrap();
+    new.admin(&restore);
     assert_eq!(readers(&new, "shop"), [false; 3]);
 
     let open = Cluster::one(&["--api-version", "v2"]).ctl(&Vec::from_iter(restore.split(' ')));
@@ -54,22 +91,59 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
 
     // A standby adds its source's grants to the target's own.
     new.admin("grant b read --keyspace DEFAULT");
-    let mut command = Command::new(test_cluster::ferrite());
-    command.args("ctl migrate --txn --follow --timeout 30s --from-keyspace shop --keyspace DEFAULT".split(' '));
-    command.args([
-        "--from",
-        &old.cluster.endpoints()[0],
-        "--pd-addr",
-        &new.cluster.endpoints()[0],
-    ]);
-    command
-        .args(flags(&new.files("ops")))
-        .args(flags(&old.files("ops")).iter().map(|flag| flag.replace("--", "--from-")));
-    let _follower = Process::start("standby", &mut command, new.dir.path()).unwrap();
+    let _follower = standby(&new, &old, "--txn --from-keyspace shop --keyspace DEFAULT");
     wait_until("the grant arrives", async || readers(&new, "DEFAULT") == [true, true, false]).await;
     old.admin("revoke a");
     wait_until("the grant is revoked", async || {
         readers(&new, "DEFAULT") == [false, true, false]
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
+async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
+    let (mut old, mirror, restored, backups) = (start(), start(), start(), tempfile::tempdir().unwrap());
+    let url = backups.path().display();
+    let follow = |old: &Secure| {
+        [
+            standby(&mirror, old, "--all"),
+            background(old, &format!("backup follow --to {url} --interval 1s")),
+        ]
+    };
+    old.admin("keyspace create shop --id 7");
+    old.admin("put --txn --keyspace shop key value");
+    old.admin("grant reader read --keyspace shop");
+    let followers = follow(&old);
+    must_catch_up(&old, &old).await;
+    old.admin("grant a write --keyspace shop");
+    old.admin("revoke reader");
+    must_catch_up(&old, &old).await;
+    must_catch_up(&mirror, &old).await;
+    drop(followers);
+
+    old.cluster.nodes[0].stop();
+    let dir = old.cluster.nodes[0].data_dir().to_owned();
+    std::fs::remove_dir_all(dir.join("pd")).unwrap();
+    old.admin(&format!("offline found-pd {} --yes", dir.display()));
+    old.cluster.nodes[0].start();
+    wait_until("the restart", async || {
+        old.ctl("ops", "get --txn --keyspace 7 key").status.success()
+    })
+    .await;
+    let _followers = follow(&old);
+    must_catch_up(&old, &old).await;
+    must_catch_up(&mirror, &old).await;
+    restored.admin(&format!("restore --from {url} --to-time latest"));
+    assert_eq!(
+        [&mirror, &restored].map(|copy| readers(copy, "shop")),
+        [[true, false, false]; 2]
+    );
+
+    old.admin("keyspace create shop --id 7");
+    old.admin("grant b read --keyspace shop");
+    wait_until("the new grants arrive", async || {
+        readers(&mirror, "shop") == [false, true, false]
     })
     .await;
 }
