@@ -7,7 +7,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Query, State};
 use base::{ClockMap, Ts, WallTime};
-use pd::backups::{due_ms, problems, state};
+use pd::backups::due_ms;
+use pd_server::backups::Summary;
 use proto::ferrite_agent::{Backups, Run, Schedule};
 use proto::ferrite_backup::Job;
 use proto::ferrite_tenant::DescribeResponse;
@@ -46,12 +47,13 @@ pub async fn show_on_leader(
     let page = move || {
         let now_ms = WallTime::now().0;
         let (keyspace_count, keyspaces) = keyspaces(&tenants, &backups, selected.keyspace);
+        let summary = |one| Summary::of(one, &backups.agents, &jobs, &clock, now_ms);
         let shown = BTreeSet::from_iter(keyspaces.iter().map(|(id, _)| *id));
         json!({
             "now_ms": now_ms,
             "keyspace_count": keyspace_count,
             "keyspaces": Value::from_iter(keyspaces.into_iter().map(|(_, row)| row)),
-            "schedules": Value::from_iter(backups.schedules.iter().map(|one| schedule(one, &backups, now_ms))),
+            "schedules": Value::from_iter(backups.schedules.iter().map(|one| schedule(one, summary(one), now_ms))),
             "windows": Value::from_iter(backups.schedules.iter().flat_map(|one| windows(one, &shown))),
             "agents": agents(&backups),
             "runs": runs(&backups),
@@ -88,12 +90,12 @@ fn keyspaces(tenants: &DescribeResponse, backups: &Backups, selected: Option<u32
     (all.len(), rows)
 }
 
-fn schedule(schedule: &Schedule, backups: &Backups, now_ms: u64) -> Value {
-    let (spec, problems) = (schedule.spec(), problems(schedule, &backups.agents, now_ms));
+fn schedule(schedule: &Schedule, summary: Summary, now_ms: u64) -> Value {
+    let spec = schedule.spec();
     json!({
         "name": schedule.name,
         "kind": spec.kind_name(),
-        "state": state(schedule, &problems),
+        "state": summary.state,
         "place": spec.place,
         "keyspace_id": spec.keyspace_id,
         "every_ms": nonzero(spec.every_ms),
@@ -102,7 +104,7 @@ fn schedule(schedule: &Schedule, backups: &Backups, now_ms: u64) -> Value {
         "last_backup_ms": nonzero(schedule.backup_snapshot_ms),
         "next_backup_ms": (!spec.is_standby && !schedule.is_paused).then(|| due_ms(schedule, now_ms)),
         "listed_ms": schedule.catalog.as_ref().map(|catalog| catalog.listed_ms),
-        "problems": Value::from_iter(problems.into_iter().map(|problem| problem.text)),
+        "problems": summary.problems,
     })
 }
 

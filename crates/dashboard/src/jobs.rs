@@ -1,10 +1,9 @@
 //! The backups, restores and migrations that the dashboard and `ferrite ctl status` show. Their keys are left out.
 
-use std::time::Duration;
-
 use base::{ClockMap, WallTime};
 use pd::Handle;
 use pd::backups::{ProblemKind, problems};
+use pd_server::jobs::LAG_MAX;
 use pd_server::service::clock_map;
 use proto::ferrite_agent::Backups;
 use proto::ferrite_backup as record;
@@ -15,8 +14,6 @@ use crate::health::{Condition, Finding};
 
 /// Of the running and of the unfinished jobs, and of each condition of the backups.
 const JOBS_MAX: usize = 10;
-/// A continuous backup or a standby that is further behind needs attention.
-const LAG_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -76,7 +73,7 @@ impl JobsView {
             |job: &&record::Job| !job.is_switched_over() && !jobs.running.iter().any(|other| continues(other, job));
         JobsView {
             last_backup_ms: pd_server::jobs::last_backup_time(jobs, clock).map(|time| time.0),
-            backups: failed_commands(jobs, backups)
+            backups: failed_commands(&jobs.failed)
                 .into_iter()
                 .chain(schedule_problems(backups, now))
                 .collect(),
@@ -171,8 +168,7 @@ impl Job {
 }
 
 /// Reports the latest failure of the commands that no schedule runs.
-fn failed_commands(jobs: &Jobs, backups: &Backups) -> Option<BackupProblem> {
-    let failed = Vec::from_iter(jobs.failed.iter().filter(|job| backups.owner(job).is_none()));
+fn failed_commands(failed: &[record::Job]) -> Option<BackupProblem> {
     failed.last().map(|record::Job { id, kind, error, .. }| {
         let error = pd_server::jobs::without_keys(error);
         let message = match failed.len() {

@@ -2,18 +2,29 @@
 
 use std::sync::Arc;
 
-use base::WallTime;
-use pd::backups::assignments;
+use base::{ClockMap, WallTime};
+use pd::backups::{assignments, problems};
 use pd::{Handle, Reply, Request};
 use proto::ferrite_agent::backup_schedules_server::{BackupSchedules, BackupSchedulesServer};
 use proto::ferrite_agent::change::Kind;
-use proto::ferrite_agent::{Assignments, Backups, ClaimRequest, Done, EditRequest, ListRequest, ListResponse, ReportRequest};
+use proto::ferrite_agent::{
+    Agent, Assignments, Backups, ClaimRequest, Done, EditRequest, ListRequest, ListResponse, ReportRequest, Schedule,
+};
+use proto::jobs::{FOLLOWERS, Jobs};
 use tonic::{Request as Call, Response, Status};
 
+use crate::jobs::{LAG_MAX, lag, without_keys};
 use crate::service::error::to_status;
 use crate::service::{ask, check_cluster_id, check_is_leader};
 
 struct ScheduleService(Handle);
+
+/// How a schedule is doing. A follower retries within its run, so only its job shows whether it works.
+pub struct Summary {
+    pub state: &'static str,
+    /// The most important one comes first.
+    pub problems: Vec<String>,
+}
 
 pub fn server(handle: Handle) -> BackupSchedulesServer {
     BackupSchedulesServer::new(ScheduleService(handle))
@@ -22,6 +33,38 @@ pub fn server(handle: Handle) -> BackupSchedulesServer {
 /// Returns the schedules as this member knows them.
 pub async fn read(handle: &Handle) -> Result<Arc<Backups>, pd::Error> {
     ask(handle, Request::Backups).await.map(unpack)
+}
+
+impl Summary {
+    pub fn of(schedule: &Schedule, agents: &[Agent], jobs: &Jobs, clock: &ClockMap, now_ms: u64) -> Summary {
+        let (spec, own) = (schedule.spec(), problems(schedule, agents, now_ms));
+        let mut found = Vec::from_iter(own.iter().map(|problem| (problem.kind.name(), problem.text.clone())));
+        let followers = jobs.running.iter().filter(|job| FOLLOWERS.contains(&job.kind.as_str()));
+        let followers = Vec::from_iter(followers.filter(|job| schedule.owns(job)));
+        for job in &followers {
+            let (kind, error, minutes) = (&job.kind, without_keys(&job.retrying), LAG_MAX.as_secs() / 60);
+            if !error.is_empty() {
+                found.push(("retrying", format!("its {kind} is retrying after an error: {error}")));
+            } else if lag(job, clock, WallTime(now_ms)).is_some_and(|lag| lag > LAG_MAX) {
+                found.push(("lagging", format!("its {kind} is more than {minutes} minutes behind")));
+            }
+        }
+        // A standby has a job for each kind of data.
+        found.dedup();
+        let is_following = !followers.is_empty() && followers.iter().all(|job| job.recoverable_ts > 0);
+        let is_starting =
+            (!spec.is_standby && schedule.backup_started_ms == 0) || ((spec.is_standby || spec.is_continuous) && !is_following);
+        let state = match found.first() {
+            _ if schedule.is_paused => "paused",
+            Some((state, _)) => state,
+            None if is_starting => "starting",
+            None => "ok",
+        };
+        Summary {
+            state,
+            problems: found.into_iter().map(|(_, text)| text).collect(),
+        }
+    }
 }
 
 impl ScheduleService {
@@ -72,5 +115,54 @@ fn unpack(reply: Reply) -> Arc<Backups> {
     match reply {
         Reply::Backups(backups) => backups,
         other => unreachable!("unexpected reply type: {other:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::ferrite_agent::{Place, Spec};
+    use proto::ferrite_backup::Job;
+
+    use super::*;
+
+    #[test]
+    fn a_schedule_is_ok_only_while_its_follower_keeps_up() {
+        let place = Place {
+            location: "/far".to_owned(),
+            ..Place::default()
+        };
+        let agents = [Agent {
+            places: vec![place.clone()],
+            ..Agent::default()
+        }];
+        let schedule = Schedule {
+            name: "daily".to_owned(),
+            spec: Some(Spec {
+                is_continuous: true,
+                ..Spec::default()
+            }),
+            place: Some(place),
+            backup_started_ms: 1,
+            ..Schedule::default()
+        };
+        for (subject, retrying, now_ms, expected) in [
+            ("/far/daily", "", 1000, "ok"),
+            ("/far/daily", "full", 1000, "retrying"),
+            ("/far/daily", "", 301_000, "lagging"),
+            ("/far/other", "full", 1000, "starting"),
+        ] {
+            let mut jobs = Jobs::default();
+            jobs.running.push(Job {
+                kind: proto::jobs::CONTINUOUS_BACKUP.to_owned(),
+                subject: subject.to_owned(),
+                retrying: retrying.to_owned(),
+                recoverable_ts: 1,
+                ..Job::default()
+            });
+            assert_eq!(
+                Summary::of(&schedule, &agents, &jobs, &ClockMap::default(), now_ms).state,
+                expected
+            );
+        }
     }
 }

@@ -18,6 +18,8 @@ use tracing::{info, warn};
 use crate::etcd::local;
 use crate::service::clock_map;
 
+/// A continuous backup or a standby that is further behind needs attention.
+pub const LAG_MAX: Duration = Duration::from_secs(300);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The lag grows even if no record changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);

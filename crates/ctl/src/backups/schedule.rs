@@ -7,9 +7,10 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use backup::job::{failures, forget, lease};
+use backup::job::{forget, lease};
 use base::{MonoTime, Span};
 use pd::backups::{ProblemKind, check_name, problems};
+use pd_server::backups::Summary;
 use proto::ferrite_agent::edit::Kind;
 use proto::ferrite_agent::{Backups, Done, Outcome, Schedule, Spec, TaskKind};
 use proto::jobs::{CONTINUOUS_BACKUP, Jobs};
@@ -130,7 +131,11 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
     let (backups, now_ms) = link.list().await?;
     let find = |name: &str| find(&backups, name, keyspace);
     match args.action.as_ref().unwrap_or(&Action::List) {
-        Action::List => show::schedules(out, &backups, keyspace, now_ms)?,
+        Action::List => {
+            let (jobs, clock) = (lease::list(&link.connections).await?, link.pd().clock_map().await?);
+            let summary = |schedule: &Schedule| Summary::of(schedule, &backups.agents, &jobs, &clock, now_ms);
+            show::schedules(out, &backups, keyspace, now_ms, summary)?;
+        }
         Action::Create(args) => create(&link, args, keyspace).await?,
         Action::Set { name, options, yes } => set(&link, find(name)?, options, *yes).await?,
         Action::Run { name, wait } => {
@@ -296,9 +301,6 @@ async fn remove(link: &Link, schedule: &Schedule) -> Result<()> {
         .filter(|job| job.kind == CONTINUOUS_BACKUP && schedule.owns(job))
     {
         forget(&link.connections, job).await?;
-    }
-    for job in jobs.failed.iter().filter(|job| schedule.owns(job)) {
-        failures::dismiss(&link.connections, job).await?;
     }
     link.edit(&schedule.name, Kind::Remove(Done {})).await
 }

@@ -85,16 +85,6 @@ pub fn problems<'a>(schedule: &'a Schedule, agents: &[Agent], now_ms: u64) -> Ve
     found
 }
 
-/// Sums up a schedule and its [`problems`] in one word.
-pub fn state(schedule: &Schedule, problems: &[Problem]) -> &'static str {
-    match problems.first() {
-        _ if schedule.is_paused => "paused",
-        Some(problem) => problem.kind.name(),
-        None if schedule.backup_started_ms == 0 && !schedule.spec().is_standby => "starting",
-        None => "ok",
-    }
-}
-
 fn is_overdue(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {
     let every_ms = schedule.spec().every_ms;
     match task.kind() {

@@ -5,28 +5,35 @@ use std::time::Duration;
 
 use anyhow::Result;
 use base::{Span, WallTime};
-use pd::backups::{due_ms, problems, state};
+use pd::backups::due_ms;
+use pd_server::backups::Summary;
 use proto::ferrite_agent::{Backups, Run, Schedule, Window};
 use serde_json::Value;
 
 use crate::output::{Field, Output, clock_time, precise_time};
 
 /// Lists the schedules that cover `keyspace`, or all of them.
-pub fn schedules(out: &mut Output<impl Write>, backups: &Backups, keyspace: Option<u32>, now_ms: u64) -> Result<()> {
+pub fn schedules(
+    out: &mut Output<impl Write>,
+    backups: &Backups,
+    keyspace: Option<u32>,
+    now_ms: u64,
+    summary: impl Fn(&Schedule) -> Summary,
+) -> Result<()> {
     let row = |schedule: &Schedule| -> Vec<Field> {
-        let (spec, problems) = (schedule.spec(), problems(schedule, &backups.agents, now_ms));
+        let (spec, Summary { state, problems }) = (schedule.spec(), summary(schedule));
         let has_next = !spec.is_standby && !schedule.is_paused;
         vec![
             ("name", text(&schedule.name)),
             ("kind", spec.kind_name().into()),
-            ("state", state(schedule, &problems).into()),
+            ("state", state.into()),
             ("place", text(&spec.place)),
             ("keyspace_id", spec.keyspace_id.into()),
             ("every", span(spec.every_ms)),
             ("keep", span(spec.keep_ms)),
             ("last_backup", time(schedule.backup_snapshot_ms)),
             ("next_backup", has_next.then(|| time(due_ms(schedule, now_ms))).into()),
-            ("problem", problems.first().map(|problem| text(&problem.text)).into()),
+            ("problem", problems.first().map(|problem| text(problem)).into()),
         ]
     };
     let covers = |schedule: &&Schedule| {
