@@ -24,8 +24,10 @@ pub fn regions(disk: &Disk, out: &mut Output<impl Write>) -> anyhow::Result<bool
     Ok(true)
 }
 
+/// Shows the committed membership, by which `unsafe-recover` plans. After a crash, the applied one can lack some stores.
 fn short(facts: &Facts, form: Form) -> Vec<Field> {
-    let (region, log) = (&facts.region, &facts.log);
+    let (region, log) = (&facts.known, &facts.log);
+    let me = raftstore::region::peer_of(region, facts.peer);
     let epoch = region.region_epoch.unwrap_or_default();
     vec![
         ("id", region.id.into()),
@@ -35,7 +37,7 @@ fn short(facts: &Facts, form: Form) -> Vec<Field> {
         ("version", epoch.version.into()),
         ("conf_ver", epoch.conf_ver.into()),
         ("stores", stores(region.peers.iter())),
-        ("role", facts.me().map_or(Value::Null, |me| role(me.role()).into())),
+        ("role", me.map_or(Value::Null, |me| role(me.role()).into())),
         ("applied", facts.applied.index.into()),
         ("commit", log.commit.into()),
         ("first", (log.truncated.index + 1).into()),
@@ -59,7 +61,7 @@ pub fn region(disk: &Disk, out: &mut Output<impl Write>, id: RegionId) -> anyhow
         return Ok(false);
     };
     let peers: Vec<String> = facts
-        .region
+        .known
         .peers
         .iter()
         .map(|peer| format!("{} on store {} ({})", peer.id, peer.store_id, role(peer.role())))

@@ -1,15 +1,18 @@
-//! Tests of offline recovery with a store whose disk was rolled back.
+//! Tests of offline recovery with a store that has crashed, or whose disk was rolled back.
 
 use base::{ClusterId, PeerId};
 use proto::metapb::{LogMark, RegionEpoch};
+use raft::eraftpb::EntryType;
+use raftstore::command::{ConfKind, ConfOne, encode_conf_change};
 use raftstore::log::ledger::Ledger;
+use raftstore::log::{Entry, RaftLog, RaftWrite};
 use raftstore::region::quarantine::Quarantine;
 use raftstore::store::{write_ident, write_quarantine, write_regions};
 use tempfile::TempDir;
 
 use super::*;
-use crate::offline::Settings;
 use crate::offline::keys::Keys;
+use crate::offline::{Settings, show};
 
 const QUARANTINE: Quarantine = Quarantine(50);
 
@@ -23,6 +26,14 @@ fn open(dir: &Path) -> anyhow::Result<Disk> {
     Disk::open(dir, &settings, &Keys::new(&[], &settings.encryption))
 }
 
+fn peer(store_id: u64) -> Peer {
+    Peer {
+        id: 10 + store_id,
+        store_id,
+        ..Peer::default()
+    }
+}
+
 /// Returns the data directory of the store `id`, which has one region with voters on these stores.
 fn store(id: u64, voters: &[u64]) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
@@ -31,15 +42,10 @@ fn store(id: u64, voters: &[u64]) -> TempDir {
     let engine = engine::open(&engine_dir, &engine::EngineConfig::default()).unwrap();
     write_ident(&*engine, ClusterId(1), StoreId(id)).unwrap();
     drop(engine);
-    let peer = |&store_id: &u64| Peer {
-        id: 10 + store_id,
-        store_id,
-        ..Peer::default()
-    };
     let region = Region {
         id: 9,
         region_epoch: Some(RegionEpoch { conf_ver: 3, version: 2 }),
-        peers: voters.iter().map(peer).collect(),
+        peers: voters.iter().copied().map(peer).collect(),
         ..Region::default()
     };
     let disk = open(dir.path()).unwrap();
@@ -54,6 +60,32 @@ fn quarantine(dir: &TempDir, other: u64) {
     write_quarantine(&*disk.engine, QUARANTINE).unwrap();
     ledger.0.records.insert(other, LogMark::default());
     disk.log.write_ledger(&ledger).unwrap();
+}
+
+/// Commits a voter on the store `store_id`, but does not apply the change.
+fn commit_voter(dir: &TempDir, store_id: u64) {
+    let disk = open(dir.path()).unwrap();
+    let facts = disk.facts().unwrap().remove(0);
+    let change = ConfOne {
+        kind: ConfKind::AddVoter.into(),
+        peer: Some(peer(store_id)),
+    };
+    let mut state = disk.log.find(facts.id()).unwrap().unwrap().state;
+    state.commit += 1;
+    let entry = Entry {
+        entry_type: EntryType::EntryConfChangeV2,
+        index: state.commit,
+        term: state.term,
+        context: encode_conf_change(region::epoch(&facts.known), vec![change]).0.into(),
+        ..Entry::default()
+    };
+    let write = RaftWrite {
+        region: facts.id(),
+        entries: vec![entry],
+        state: Some(state),
+        ..RaftWrite::default()
+    };
+    disk.log.write(&[write], true).unwrap();
 }
 
 fn write_report(dir: &TempDir) -> PathBuf {
@@ -116,4 +148,21 @@ fn a_report_from_before_a_quarantine_is_out_of_date() {
     quarantine(&rolled_back, 2);
     let error = run(&[2, 3], &[&rolled_back], vec![report]).unwrap_err().to_string();
     assert!(error.contains("is out of date"), "{error}");
+}
+
+#[test]
+fn regions_lists_every_store_that_recovery_asks_for() {
+    let crashed = store(1, &[1, 2]);
+    commit_voter(&crashed, 3);
+    let mut printed = Vec::new();
+    show::regions(
+        &open(crashed.path()).unwrap(),
+        &mut Output::new(&mut printed, true, Form::Plain),
+    )
+    .unwrap();
+    let row: serde_json::Value = serde_json::from_slice(&printed).unwrap();
+    assert_eq!((&row["stores"], &row["conf_ver"]), (&json!([1, 2, 3]), &json!(4)));
+
+    assert!(run(&[2, 3], &[&crashed], Vec::new()).unwrap());
+    assert_eq!(stored_region(&crashed).peers, [peer(1)]);
 }
