@@ -101,6 +101,8 @@ static CA_END: LazyLock<IntGauge> = LazyLock::new(|| {
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Warnings start this long before the certificate expires.
 const ENDS_SOON: Duration = DAY.saturating_mul(30);
+/// The status reports the old certificate for this long after a renewal.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The loaded TLS settings. The default is plaintext. Clones watch the same files.
 #[derive(Clone, Default)]
@@ -180,7 +182,7 @@ impl Security {
     /// Exports the certificate's expiry time as a metric, and logs a daily warning during its last 30 days. Runs until aborted.
     pub async fn watch(self) {
         let Some(acceptor) = self.acceptor else { return };
-        let mut checks = tokio::time::interval(Duration::from_secs(60));
+        let mut checks = tokio::time::interval(EXPIRY_INTERVAL);
         let mut last_warning = None;
         loop {
             checks.tick().await;

@@ -134,12 +134,12 @@ impl Acceptor {
 
     /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
     pub fn certificate_expiry(&self) -> Option<i64> {
-        self.loaded.current().not_after
+        self.loaded.latest().not_after
     }
 
     /// Like [`Acceptor::certificate_expiry`], for the CA that signed the certificate. `None` if clients are anonymous.
     pub fn authority_expiry(&self) -> Option<i64> {
-        self.loaded.current().authority_not_after
+        self.loaded.latest().authority_not_after
     }
 }
 

@@ -80,6 +80,11 @@ impl<T> Reloading<T> {
         self.at(MonoTime::now())
     }
 
+    /// Checks the files now, and returns the value. This does not postpone the next check of [`Reloading::current`].
+    pub fn latest(&self) -> Arc<T> {
+        self.check(&mut self.state.lock())
+    }
+
     /// Loads the files now. After an error, the current value stays.
     pub fn reload(&self) -> Result<(), Error> {
         let mut state = self.state.lock();
@@ -95,6 +100,10 @@ impl<T> Reloading<T> {
             return state.current.clone();
         }
         state.checked_at = now;
+        self.check(&mut state)
+    }
+
+    fn check(&self, state: &mut State<T>) -> Arc<T> {
         let seen = stamps(&self.files);
         let is_changed = seen != state.seen;
         if is_changed || state.has_failed {

@@ -21,6 +21,8 @@ cases! {
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A node does not load files that have expired, so it needs this long to notice them.
 const BRIEFLY: Duration = Duration::from_secs(15);
+/// An operator who sees no effect of new files for longer takes them for wrong.
+const REPORTED_WITHIN: Duration = Duration::from_secs(45);
 
 /// Starts nodes with TLS. Returns the files of the third node, and those that the others share with `ferrite ctl`.
 fn secure_site(authority: &Authority) -> (Site, [Files; 2]) {
@@ -40,6 +42,7 @@ fn secure_site(authority: &Authority) -> (Site, [Files; 2]) {
     site.cluster.nodes[2].set_flag("--cert-path", &all[0].cert);
     site.cluster.nodes[2].set_flag("--key-path", &all[0].key);
     site.boot();
+    site.timeout = REPORTED_WITHIN;
     (site, all)
 }
 
