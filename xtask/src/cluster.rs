@@ -2,6 +2,7 @@
 
 mod entry;
 mod purges;
+mod remedies;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -169,11 +170,15 @@ enum Chaos {
     Upgrade,
     /// Produce each health condition, do what the status recommends, and require a healthy cluster with all acknowledged writes.
     ///
-    /// Runs one case per core. Full disks require root, and two cases build a release from git once.
+    /// Runs one case per core. Full disks require root. Two cases build the first and the last release from git once, unless
+    /// FERRITE_FIRST_RELEASE and FERRITE_RELEASED are the paths of their `ferrite` binaries.
     Remedies {
         /// Run only the cases whose names contain one of these, such as `disk_full` or `forks`.
         #[arg(value_name = "NAME")]
         only: Vec<String>,
+        /// Repeat the cases until this many seconds have passed, or one has failed.
+        #[arg(long, default_value_t = 0)]
+        seconds: u32,
     },
     /// Run the clients' suites and TiDB through entry ports, from a network namespace that reaches no node's own address.
     ///
@@ -251,7 +256,7 @@ pub fn run(args: &Args) -> Result<bool> {
     let (name, dev, variables) = match &args.chaos {
         Chaos::Upgrade => return upgrade(args),
         Chaos::Purges { seconds } => return purges::run(args, *seconds),
-        Chaos::Remedies { only } => return remedies(args, only),
+        Chaos::Remedies { only, seconds } => return remedies::run(args, only, *seconds),
         Chaos::Entry { only } => {
             ensure!(!args.rocksdb, "the entry port's test does not support --rocksdb");
             return entry::run(only);
@@ -339,6 +344,12 @@ pub fn run(args: &Args) -> Result<bool> {
     stage::must(&mut server)?;
     test.args(["--", "--exact", "--include-ignored", "--nocapture"])
         .args(name.split(' ').map(|name| format!("{module}::{name}")));
+    if matches!(args.chaos, Chaos::Failover { .. }) {
+        test.args([
+            "backup::schedules::a_switchover_is_no_failure_of_its_standby",
+            "process::tenants::recovery::copies_keep_the_grants_that_a_rebuilt_pd_has_lost",
+        ]);
+    }
     if matches!(args.chaos, Chaos::PowerCut { .. }) {
         // The single store's restarts have a time limit, so the cluster's load must not run beside them.
         test.arg("--test-threads=1");
@@ -373,50 +384,6 @@ fn build_go_client() -> Result<PathBuf> {
     build.arg("-o").arg(&program).arg("./histories");
     stage::must(build.current_dir(workspace::root().join("tests/ecosystem/go")))?;
     Ok(program)
-}
-
-/// Uses the debug build, because only that has the short timers.
-fn remedies(args: &Args, only: &[String]) -> Result<bool> {
-    ensure!(!args.rocksdb, "the test of remedies does not support --rocksdb");
-    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
-    let suite = || {
-        let mut test = workspace::cargo(&["test", "--locked", "--package", CLUSTER_TESTS, "--test", "suite"]);
-        test.args(Profile::Dev.flags()).args(["--", "--include-ignored"]);
-        test
-    };
-    let listed = suite()
-        .args(["--list", "remedies::"])
-        .stderr(std::process::Stdio::inherit())
-        .output()?;
-    ensure!(listed.status.success(), "cannot list the cases");
-    let listed = String::from_utf8(listed.stdout)?;
-    let mut cases = Vec::from_iter(listed.lines().filter_map(|line| line.strip_suffix(": test")));
-    for name in only {
-        ensure!(
-            cases.iter().any(|case| case.contains(name)),
-            "no case matches {name:?}:\n{}",
-            cases.join("\n")
-        );
-    }
-    cases.retain(|case| only.is_empty() || only.iter().any(|name| case.contains(name)));
-    let (mut test, mut report) = (suite(), Report::new("cluster"));
-    let ([(_, first), .., (_, last)], target) = (RELEASES, workspace::cache().join("released-target"));
-    for (name, variable, commit) in [
-        ("pd_outdated", "FERRITE_FIRST_RELEASE", first),
-        ("mixed_versions", "FERRITE_RELEASED", last),
-    ] {
-        if cases.iter().any(|case| case.ends_with(name)) {
-            test.env(
-                variable,
-                workspace::file_from_env(variable)?.map_or_else(|| build_released(commit, &target), Ok)?,
-            );
-        }
-    }
-    if target.exists() {
-        std::fs::remove_dir_all(&target)?;
-    }
-    output::stage(&mut report, "remedies", test.arg("--exact").args(cases));
-    Ok(report.finish())
 }
 
 fn upgrade(args: &Args) -> Result<bool> {

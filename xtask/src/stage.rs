@@ -111,6 +111,11 @@ impl Report {
         self.stages.iter().any(|(_, outcome, _)| *outcome == Outcome::Failed)
     }
 
+    /// Returns the sum of the stages' durations.
+    pub fn duration(&self) -> Duration {
+        self.stages.iter().map(|(_, _, took)| *took).sum()
+    }
+
     /// Prints the summary, and returns true if nothing failed.
     pub fn finish(self) -> bool {
         eprintln!("== {} summary", self.verb);
