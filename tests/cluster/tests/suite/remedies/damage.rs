@@ -16,7 +16,7 @@ cases! {
 /// Returns a site whose data is in SSTs.
 fn flushed_site() -> Site {
     let site = Site::start("");
-    site.retry(&["region", "--compare"]);
+    site.must_have_equal_replicas();
     site.ctl(&["compact"]);
     site
 }
@@ -54,11 +54,21 @@ fn corrupt_replicas_everywhere() -> Outcome {
     let mut site = flushed_site();
     let backup = site.dir().join("backup").display().to_string();
     site.ctl(&["backup", "create", "--to", &backup]);
+    let later = site.write();
     site.cluster.nodes.iter_mut().for_each(test_cluster::Node::kill);
-    (0..3).for_each(|node| corrupt(&site, node, "raw-default"));
+    for family in ["raw-default", "write"] {
+        (0..3).for_each(|node| corrupt(&site, node, family));
+    }
     site.cluster.start_all();
     site.must_report(AllStoresCorrupt, "restore a backup");
+    let plan = site.ctl(&["restore", "--from", &backup, "--dry-run"]);
+    assert!(plan.contains("DELETE"), "{plan}");
+    site.give_up(&later);
     site.ctl(&["restore", "--from", &backup, "--yes"]);
+    site.must_be_healthy();
+    // No corrupt block may remain for a compaction or the next scrub to find.
+    site.ctl(&["compact"]);
+    (0..3).for_each(|node| site.restart(node, &[]));
     site.finish()
 }
 

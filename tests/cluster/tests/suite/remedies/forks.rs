@@ -63,7 +63,7 @@ fn roll_back(node: &mut Node) {
 
 /// Lets the other two nodes serve without a key that the first one has, and returns that key. The first node stays down.
 fn fork(site: &mut Site, rolled_back: &[usize]) -> String {
-    site.retry(&["region", "--compare"]);
+    site.must_have_equal_replicas();
     if !rolled_back.contains(&2) {
         site.cluster.nodes[2].kill();
     }

@@ -37,6 +37,8 @@ const ROW_BYTES: usize = 4000;
 const BATCH_ROWS: usize = 100;
 /// A full store shrinks its Raft log to less than this.
 const SHRUNK_LOG_BYTES: u64 = 4 << 20;
+/// A node releases less than this of a ballast at a time. A case that took it in every poll would use up the ballast.
+const BALLAST_PART_BYTES_MAX: u64 = 1 << 20;
 
 /// Nodes on small disks, and rows in the keyspace `bulk`.
 struct Bulk {
@@ -170,7 +172,7 @@ impl Bulk {
             disks.push(SmallDisk::under(node.data_dir(), DISK_MIB)?);
         }
         site.boot();
-        site.retry(&["keyspace", "create", "bulk"]);
+        site.create_keyspace("bulk");
         let options = ClientOptions {
             api: Api::V2(Keyspace::Name("bulk".into())),
             deadline: Duration::from_secs(60),
@@ -223,25 +225,31 @@ impl Bulk {
 
     /// Takes all space of `nodes`, including what they free by themselves, until the status reports that. Then returns `leave`.
     fn fill(&mut self, nodes: Range<usize>, leave: u64) -> Reason {
+        // A replica that lags could have too few rows for their deletion to free its disk.
+        self.site.must_have_equal_replicas();
         let disks = &self.disks[nodes.clone()];
-        self.site.until("the Raft logs have shrunk", |site| {
-            let has_shrunk = site.cluster.nodes[nodes.clone()]
-                .iter()
-                .all(|node| log_bytes(node) < SHRUNK_LOG_BYTES);
-            disks.iter().for_each(|disk| disk.fill(0));
-            has_shrunk.then_some(())
-        });
-        let reason = self.site.must_report(DiskFull, "delete data");
+        let reason = self
+            .site
+            .until("the stores are full, and their Raft logs have shrunk", |site| {
+                let nodes = &site.cluster.nodes[nodes.clone()];
+                let has_shrunk = nodes.iter().all(|node| log_bytes(node) < SHRUNK_LOG_BYTES);
+                for (node, disk) in nodes.iter().zip(disks) {
+                    if free_bytes(node) > BALLAST_PART_BYTES_MAX {
+                        disk.fill(0);
+                    }
+                }
+                let reason = site.reason(DiskFull, "delete data")?;
+                (has_shrunk && reason.nodes.len() == disks.len()).then_some(reason)
+            });
         disks.iter().for_each(|disk| disk.fill(leave));
         reason
     }
 
     fn advance_gc(&self, reason: &Reason) {
-        self.site
-            .follow(reason, "gc advance", &["--keep", "0s", "--yes", "--timeout", "60s"]);
+        self.site.follow(reason, "gc advance", &["--keep", "0s", "--yes"]);
     }
 
-    /// Also requires equal replicas with exactly the rows that were not deleted.
+    /// Also requires exactly the rows that were not deleted.
     fn finish(mut self) -> Outcome {
         self.site.must_be_healthy();
         let numbers = (0..ROWS).filter(|number| is_kept(*number) || is_kept(number + 1));
@@ -258,13 +266,17 @@ impl Bulk {
         found.sort();
         kept.sort();
         assert!(found == kept, "{} rows were found, and {} kept", found.len(), kept.len());
-        self.site.retry(&["region", "--compare"]);
         self.site.finish()
     }
 }
 
 fn is_kept(number: u32) -> bool {
     number.is_multiple_of(30)
+}
+
+fn free_bytes(node: &Node) -> u64 {
+    let disk = rustix::fs::statvfs(node.data_dir()).unwrap();
+    disk.f_bavail * disk.f_frsize
 }
 
 fn log_bytes(node: &Node) -> u64 {

@@ -1,10 +1,7 @@
-//! Nodes that are missing, down or not ready.
+//! Nodes that are missing or down.
 
 use dashboard::Condition::*;
-use rustix::process::Signal;
 use test_cluster::Node;
-use tonic_health::pb::HealthCheckRequest;
-use tonic_health::pb::health_client::HealthClient;
 
 use super::{Outcome, Site};
 
@@ -17,7 +14,6 @@ cases! {
     long regions_unavailable: RegionsUnavailable;
     long regions_unavailable_for_good: RegionsUnavailable;
     long crash_loop: CrashLoop;
-    long node_not_ready: NodeNotReady;
 }
 
 /// Starts a node without its store.
@@ -29,7 +25,7 @@ fn store_down() -> Outcome {
     site.write();
     site.must_report(StoreDown, "Start it");
     site.must_report(PdMemberDown, "Start");
-    let members = site.ctl(&["member"]);
+    let members = site.retry(&["member"]);
     assert!(members.contains("pd-3  down"), "{members}");
     site.cluster.nodes[2].start();
     site.finish()
@@ -89,7 +85,7 @@ fn regions_unavailable() -> Outcome {
 
 fn regions_unavailable_for_good() -> Outcome {
     let mut site = Site::start("");
-    site.retry(&["region", "--compare"]);
+    site.must_have_equal_replicas();
     let mut lost = [1, 2].map(|node| site.cluster.nodes[node].store_id());
     lost.sort_unstable();
     let lost = format!("{},{}", lost[0], lost[1]);
@@ -118,26 +114,5 @@ fn crash_loop() -> Outcome {
         site.write();
     }
     site.must_report(CrashLoop, "out-of-memory kills");
-    site.finish()
-}
-
-/// A client's open stream keeps a node from finishing its shutdown.
-fn node_not_ready() -> Outcome {
-    let mut site = Site::start("server.drain = \"60s\"");
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let stream = runtime.block_on(async {
-        let store = tonic::transport::Channel::from_shared(format!("http://{}", site.cluster.nodes[2].addr)).expect("a URL");
-        let mut client = HealthClient::new(store.connect().await.expect("connect"));
-        client.watch(HealthCheckRequest::default()).await.expect("watch")
-    });
-    rustix::process::kill_process(site.cluster.nodes[2].pid(), Signal::TERM).expect("a child takes signals");
-    assert!(
-        site.must_report(NodeNotReady, "Read its log")
-            .message
-            .contains("shutting down")
-    );
-    assert!(site.cluster.nodes[2].log().contains("shutting down"));
-    drop((stream, runtime));
-    site.is_supervised = true;
     site.finish()
 }

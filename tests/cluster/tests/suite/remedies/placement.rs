@@ -45,20 +45,23 @@ fn single_replica() -> Outcome {
     site.finish()
 }
 
-/// Drains the third store just after the only store that could take its replica has died. Returns its ID.
-fn drain_without_a_target(site: &mut Site) -> String {
+/// Drains the third store, and returns its ID. The drain lasts, because the only target counts as full until its next start.
+fn begin_drain(site: &mut Site) -> String {
     let store = site.cluster.nodes[2].store_id().to_string();
-    site.ctl(&["scheduler", "balance", "off"]);
+    let one_byte = format!("server.disk-reserve = '64MiB'\nserver.capacity = '{}B'", (64 << 20) + 1);
+    std::fs::write(site.config(), one_byte).expect("write the configuration");
     site.cluster.add_store().must_be_ready();
-    site.cluster.nodes[3].kill();
-    site.ctl(&["store", "drain", &store]);
+    std::fs::write(site.config(), "").expect("write the configuration");
+    site.must_report(DiskFull, "Enlarge the disk");
+    site.retry(&["store", "drain", &store]);
     store
 }
 
 fn drain_stuck_and_store_draining() -> Outcome {
     let mut site = Site::start("");
-    let store = drain_without_a_target(&mut site);
+    let store = begin_drain(&mut site);
     site.must_report(StoreDraining, "Stop it once `ferrite ctl store` shows it as removed");
+    site.cluster.nodes[3].kill();
     site.must_report(DrainStuck, "start a store that can take the replicas");
     site.cluster.nodes[3].start();
     site.until("the store is removed", |site| {
@@ -72,7 +75,8 @@ fn drain_stuck_and_store_draining() -> Outcome {
 
 fn drain_stuck_and_cancelled() -> Outcome {
     let mut site = Site::start("");
-    let store = drain_without_a_target(&mut site);
+    let store = begin_drain(&mut site);
+    site.cluster.nodes[3].kill();
     let reason = site.must_report(DrainStuck, "or cancel");
     site.follow(&reason, "store keep", &[&store]);
     site.must_report(StoreDown, "Start it");
@@ -86,12 +90,8 @@ fn regions_closed() -> Outcome {
     let (runtime, client) = site.connect();
     let [version, start_ts] = [(); 2].map(|()| runtime.block_on(client.timestamp()).expect("a timestamp").0);
     let close = async || {
-        let found = client
-            .pd()
-            .scan_regions(Default::default(), Default::default(), 1)
-            .await
-            .ok()?
-            .pop()?;
+        // The first attempt only splits the region at the ends of the range.
+        let found = client.pd().region(client.border("a")).await.ok()?;
         let (region, (store, _)) = (
             found.region?,
             client.pd().store(base::StoreId(found.leader?.store_id)).await.ok()?,

@@ -134,6 +134,15 @@ impl Site {
         key
     }
 
+    /// [`Site::retry`] cannot do this, because an attempt that timed out may have taken the name.
+    #[track_caller]
+    pub fn create_keyspace(&mut self, name: &str) {
+        self.until("the keyspace exists", |site| {
+            let is_created = site.cluster.ctl(&["keyspace", "create", name]).status.success();
+            (is_created || site.cluster.ctl_json(&["keyspace"]).iter().any(|row| row["name"] == name)).then_some(())
+        });
+    }
+
     /// Stops requiring a key of [`Site::write`], because a command has announced its loss.
     pub fn give_up(&mut self, key: &str) {
         assert!(self.acknowledged.remove(key), "{key} was never acknowledged");
@@ -142,7 +151,8 @@ impl Site {
     /// Runs `ferrite ctl`, which must succeed. Returns its output, followed by its diagnostics.
     #[track_caller]
     pub fn ctl(&self, args: &[&str]) -> String {
-        let output = self.cluster.ctl(args);
+        // There is no second attempt, so this one must outlast elections and a busy machine.
+        let output = self.cluster.ctl(&[&["--timeout", "60s"], args].concat());
         assert!(output.status.success(), "{args:?} failed: {}", printed(&output));
         printed(&output)
     }
@@ -198,13 +208,19 @@ impl Site {
         }
     }
 
-    /// Waits until the status reports `condition`, and recommends `advice`: the words that the case then follows.
+    /// Returns the reason if the status reports `condition`, and recommends `advice`: the words that the case then follows.
+    pub fn reason(&mut self, condition: Condition, advice: &str) -> Option<Reason> {
+        let is_it = |reason: &Reason| reason.is(condition) && reason.action.contains(advice);
+        let reason = self.health()?.reasons.into_iter().find(is_it)?;
+        self.reported.insert(condition);
+        Some(reason)
+    }
+
+    /// Waits until there is a [`Site::reason`].
     #[track_caller]
     pub fn must_report(&mut self, condition: Condition, advice: &str) -> Reason {
-        let is_it = |reason: &Reason| reason.is(condition) && reason.action.contains(advice);
         let what = format!("the status reports {condition:?} and recommends {advice:?}");
-        self.reported.insert(condition);
-        self.until(&what, |site| site.health()?.reasons.into_iter().find(is_it))
+        self.until(&what, |site| site.reason(condition, advice))
     }
 
     /// Runs the command that `reason` quotes and that starts with `ferrite ctl {start}`, with `more` arguments. It must succeed.
@@ -230,7 +246,13 @@ impl Site {
         });
     }
 
-    /// Requires a healthy cluster that takes a new write, and has every acknowledged one.
+    /// Waits until every replica has caught up, and has the same data as the others.
+    #[track_caller]
+    pub fn must_have_equal_replicas(&self) {
+        self.retry(&["region", "--compare", "--timeout", "20s"]);
+    }
+
+    /// Requires a healthy cluster that takes a new write, and has every acknowledged one in all replicas.
     #[track_caller]
     pub fn finish(mut self) -> Outcome {
         self.must_be_healthy();
@@ -244,6 +266,7 @@ impl Site {
                 "a scan {kind:?} lacks the acknowledged keys {lost:?}:\n{found}"
             );
         }
+        self.must_have_equal_replicas();
         Outcome::Resolved(self.reported)
     }
 }

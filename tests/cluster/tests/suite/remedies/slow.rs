@@ -14,9 +14,11 @@ use crate::chaos::everything::sync_delays::{HUNG, SyncDelays};
 
 cases! {
     long disk_slow_syncs: DiskDegraded;
+    long disk_slow_on_a_pd_member: DiskDegraded;
     long disk_slow_and_hung_reads: DiskDegraded, DiskHung;
     long disk_hung_syncs: DiskHung;
     long disk_hung_without_majority: WritesBlocked;
+    long node_not_ready: NodeNotReady;
     long requests_slow: RequestsSlow, DiskDegraded;
     long requests_failing: RequestsFailing, DiskHung;
 }
@@ -31,6 +33,16 @@ fn disk_slow_syncs() -> Outcome {
     site.must_report(DiskDegraded, "replace the store");
     must_lose_leaders(&mut site, sick);
     replace(&mut site, &disks, sick);
+    site.finish()
+}
+
+fn disk_slow_on_a_pd_member() -> Outcome {
+    let (mut site, disks) = start(SyncDelays::build);
+    delay(&site, &disks, &[1], "pd", SLOW);
+    let reason = site.must_report(DiskDegraded, "Check the disk");
+    assert!(reason.message.contains("pd-2"), "{reason:?}");
+    site.write();
+    repair(&disks);
     site.finish()
 }
 
@@ -66,6 +78,19 @@ fn disk_hung_without_majority() -> Outcome {
     site.cluster.nodes[2].start();
     site.write();
     site.must_report(DiskHung, "Check the kernel log");
+    repair(&disks);
+    site.finish()
+}
+
+/// The node's PD member serves, while its store cannot finish starting.
+fn node_not_ready() -> Outcome {
+    let (mut site, disks) = start(SyncDelays::build);
+    site.cluster.nodes[2].kill();
+    delay(&site, &disks, &[2], "store/engine", HUNG);
+    site.cluster.nodes[2].start();
+    let reason = site.must_report(NodeNotReady, "check its disk");
+    assert!(reason.message.contains("the store is starting"), "{reason:?}");
+    site.write();
     repair(&disks);
     site.finish()
 }

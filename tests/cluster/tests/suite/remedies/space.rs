@@ -77,7 +77,7 @@ fn gc_stalled() -> Outcome {
 fn keyspace_full() -> Outcome {
     let mut site = Site::stopped("", |launch, _| launch.args.extend(["--api-version", "v2"].map(String::from)));
     site.boot();
-    site.retry(&["keyspace", "create", "shop"]);
+    site.create_keyspace("shop");
     let (runtime, api) = (Runtime::new().unwrap(), Api::V2(Keyspace::Name("shop".into())));
     let client = runtime
         .block_on(TxnClient::connect(&site.cluster.endpoints(), options(api)))

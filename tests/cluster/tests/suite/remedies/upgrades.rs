@@ -18,7 +18,7 @@ fn upgrade_unfinished() -> Outcome {
     });
     site.boot();
     let reason = site.must_report(UpgradeUnfinished, "Run");
-    site.follow(&reason, "upgrade finish", &[]);
+    site.follow(&reason, "upgrade finish", &["--wait", "2m"]);
     site.finish()
 }
 
