@@ -5,7 +5,9 @@ use std::io::Write;
 
 use anyhow::ensure;
 use crypto::Report;
+use dashboard::Summary;
 use futures::{StreamExt, stream};
+use net::addr::strip_scheme;
 use serde_json::Value;
 
 use super::Args;
@@ -35,7 +37,13 @@ enum Action {
 
 /// Fails after printing the other nodes if one of them fails.
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &EncryptionArgs) -> anyhow::Result<bool> {
-    let (client, summary) = super::status::fetch(global).await?;
+    let (client, mut summary) = super::status::fetch(global).await?;
+    // Keys can also be listed and rotated while PD has no leader.
+    if summary.is_current
+        && let Err(error) = refresh_nodes(global, &mut summary).await
+    {
+        eprintln!("warning: nodes that have just joined may be missing: {error:#}");
+    }
     let (stores, members) = (summary.stores.iter(), summary.members.iter());
     let mut nodes: Vec<_> = (stores.map(|node| ("store", node)).chain(members.map(|node| ("pd", node)))).collect();
     let known: BTreeSet<_> = nodes.iter().map(|(_, address)| *address).collect();
@@ -66,6 +74,19 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &EncryptionA
     out.flush()?;
     ensure!(failed == 0, "{failed} of {} nodes failed", nodes.len());
     Ok(true)
+}
+
+/// Asks PD for the nodes. A summary can be several seconds old, and a rotation must not skip a new node.
+async fn refresh_nodes(global: &Args, summary: &mut Summary) -> anyhow::Result<()> {
+    let client = super::connect(global).await?;
+    let (members, stores) = (client.pd().members().await?.members, client.pd().stores(true).await?);
+    // An entry port lists its own address for every node.
+    if !members.iter().any(|member| member.ferrite_is_entry) {
+        let urls = members.iter().filter_map(|member| member.client_urls.first());
+        summary.members = urls.map(|url| strip_scheme(url).to_owned()).collect();
+        summary.stores = stores.into_iter().map(|store| store.address).collect();
+    }
+    Ok(())
 }
 
 fn rows(role: &str, address: &str, report: &Report, is_json: bool) -> Vec<Vec<Field>> {

@@ -439,3 +439,15 @@ fn a_backup_chain_needs_its_key() {
     ctl(&cluster, &format!("restore --yes --from {more} {right}"));
     assert_eq!(ctl(&cluster, "get key").trim(), "new");
 }
+
+#[test]
+fn a_rotation_includes_a_store_that_has_just_joined() {
+    let keys = Keys::new();
+    keys.configure(&keys.master("a"));
+    let mut cluster = keys.start(&[Part::Both]);
+    wait_for_keys(&cluster, |row| row["data_key"] != "plaintext");
+    cluster.add_store();
+    cluster.wait_until_ready().unwrap();
+    let printed = ctl(&cluster, "encryption rotate");
+    assert_eq!(printed.matches(" current ").count(), 3, "{printed}");
+}
