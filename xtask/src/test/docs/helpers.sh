@@ -23,6 +23,14 @@ prints() {
   [[ $_printed == *"$1"* ]]
 }
 
+# lacks TEXT COMMAND...: succeeds if the command succeeds, and its output does not contain the text.
+lacks() {
+  local _printed _failed=0
+  _printed=$("${@:2}" 2>&1) || _failed=1
+  echo "$_printed"
+  [[ $_failed == 0 && $_printed != *"$1"* ]]
+}
+
 # save FILE: writes standard input to a file, and creates its directory.
 save() {
   mkdir -p "$(dirname "$1")"
@@ -41,17 +49,6 @@ hosts() {
 
 await_port() {
   retry prints LISTEN ss --no-header --listening --tcp --numeric "sport = $1" >/dev/null
-}
-
-# Waits until the last background process listens and has stopped opening ports.
-await_server() {
-  local previous=0 current=0
-  until ((current > 0 && current == previous)); do
-    sleep 0.3
-    kill -0 $! || return
-    previous=$current
-    current=$(ss --no-header --listening --tcp --numeric --processes | grep --count "pid=$!,") || true
-  done
 }
 
 # start_node [N] [FLAG...]: starts a single-node database on 127.0.0.N.
@@ -102,8 +99,27 @@ _spawn_node() {
 }
 
 _await_node() {
-  until curl --silent --fail --max-time 5 --output /dev/null "http://127.0.0.$1:20180/ready"; do
-    kill -0 "${_nodes[$1]}" || { cat "node-$1.log"; return 1; }
+  _await "${_nodes[$1]}" _is_ready "127.0.0.$1:20180" || { cat "node-$1.log"; return 1; }
+}
+
+# _await PID COMMAND...: repeats a command until it succeeds, and fails if the process exits first.
+_await() {
+  until "${@:2}"; do
+    kill -0 "$1" || return
     sleep 0.1
   done
+}
+
+# _is_ready STATUS_ADDRESS
+_is_ready() {
+  curl --silent --fail --max-time 5 --output /dev/null "http://$1/ready"
+}
+
+# A service prints one of these lines once all its ports are open.
+_is_serving() {
+  grep --quiet --extended-regexp '^(listening on |ready$)' "$_output"
+}
+
+_is_listening() {
+  [[ $(ss --no-header --listening --tcp --numeric --processes) == *"pid=$!,"* ]]
 }

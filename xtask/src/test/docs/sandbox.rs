@@ -19,6 +19,8 @@ const PRELUDE: &str = concat!(
     include_str!("steps.sh"),
     include_str!("helpers.sh")
 );
+/// Names the longest random pause before a command, in milliseconds. Pauses expose the races of a page.
+const PAUSE_VARIABLE: &str = "FERRITE_DOCS_PAUSE_MS";
 /// A transcript has at most this many of the last lines of each command.
 const TRANSCRIPT_LINES: usize = 60;
 
@@ -42,7 +44,7 @@ pub fn run(dir: &Path, script: &str, api_version: &str, programs: &Programs) -> 
     workspace::empty_dir(dir.to_owned())?;
     let home = dir.join("home");
     imitate_checkout(&home, programs)?;
-    fs::write(dir.join("page.sh"), format!("{PRELUDE}{script}"))?;
+    fs::write(dir.join("page.sh"), format!("{}{PRELUDE}{script}", settings()?))?;
     let path = format!("{}:{}", programs.binaries.display(), system_path()?);
     let mut bash = Command::new("timeout");
     bash.args(["--foreground", "--signal=KILL", TIMEOUT_SECONDS, "unshare"]);
@@ -67,6 +69,13 @@ pub fn run(dir: &Path, script: &str, api_version: &str, programs: &Programs) -> 
         "{transcript}the last command failed, or the page exceeded {TIMEOUT_SECONDS} s ({status})"
     );
     Ok(())
+}
+
+/// Returns the assignments of the variables that the prelude reads.
+fn settings() -> Result<String> {
+    let pause_ms = std::env::var(PAUSE_VARIABLE).map_or(Ok(0), |text| text.parse::<u16>());
+    let pause_ms = pause_ms.with_context(|| format!("{PAUSE_VARIABLE} must be a number of milliseconds"))?;
+    Ok(format!("_timeout={TIMEOUT_SECONDS} _pause_ms={pause_ms}\n"))
 }
 
 fn system_path() -> Result<String> {

@@ -9,6 +9,8 @@ use crate::{Cli, packages, workspace};
 
 /// A database that is started with one of these flags runs beside the earlier ones. Any other needs their ports.
 const COEXISTING_FLAGS: [&str; 5] = ["--join", "--initial-cluster", "--addr", "--pd-addr", "--config"];
+/// With one of these flags, the URL of a database's readiness probe is unknown, or the database waits for later ones.
+const UNPROBED_FLAGS: [&str; 5] = ["--config", "--free-ports", "--throwaway", "--tls", "--initial-cluster"];
 
 /// Returns the script, which is empty if there is nothing to run.
 pub fn of(steps: &[Step]) -> Result<String> {
@@ -62,7 +64,15 @@ fn server_start(command: &str) -> Option<String> {
     };
     let track = if is_database { "_databases+=($!); " } else { "" };
     let start = words.strip_suffix(&["&"]).unwrap_or(&words).join(" ");
-    Some(format!("{stop}{start} & {track}await_server"))
+    let condition = if is_database && !has(&UNPROBED_FLAGS) {
+        let status_addr = words.iter().skip_while(|word| **word != "--status-addr").nth(1);
+        format!("_is_ready {}", status_addr.unwrap_or(&"127.0.0.1:20180"))
+    } else if has(&["serve"]) {
+        "_is_serving".to_owned()
+    } else {
+        "_is_listening".to_owned()
+    };
+    Some(format!("{stop}{start} & {track}_await $! {condition}"))
 }
 
 /// Returns the words that precede a comment.

@@ -26,6 +26,8 @@ _step_in_background() {
 }
 
 _begin() {
+  # Some races need one command to be late and the next one to be early.
+  if ((_pause_ms > 0 && RANDOM % 2)); then sleep "$((RANDOM * _pause_ms / 32768))e-3"; fi
   _output=$_dir/$((++_steps)).output
   echo "[line $1, at $SECONDS s] \$ ${2%%$'\n'*}" >"$_dir/$_steps.command"
 }

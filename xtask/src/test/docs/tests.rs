@@ -133,3 +133,31 @@ fn hosts_and_files_are_private() {
     check(page, None);
     assert!(!fs::exists("/etc/ferrite/docs-test.toml").unwrap_or(false));
 }
+
+#[test]
+fn a_page_waits_until_its_server_is_ready() {
+    let database = script_of("ferrite server --status-addr 127.0.0.1:20181").unwrap();
+    assert!(database.contains("_is_ready 127.0.0.1:20181"), "{database}");
+    let page = |body| format!("```sh\ncache() {{ {body}; }}\ncache serve &\ntest -f started\n```\n");
+    check(&page("sleep 0.2; touch started; echo ready; sleep infinity"), None);
+    check(&page("touch started; echo cannot bind"), Some("cannot bind"));
+}
+
+#[test]
+fn a_failed_command_does_not_lack_a_text() {
+    check("<!-- test: lacks a echo b && ! lacks a echo a && ! lacks a false -->\n", None);
+}
+
+#[test]
+fn files_are_in_memory_and_outlast_a_failure() {
+    if !testkit::has_or_skip(Capability::UserNamespaces) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let script = script_of("stat --file-system --format %T . /var/lib/ferrite >types\nfalse").unwrap();
+    sandbox::run(dir.path(), &script, "v1", &Programs::built_last()).unwrap_err();
+    assert_eq!(
+        fs::read_to_string(dir.path().join("files/home/types")).unwrap(),
+        "tmpfs\ntmpfs\n"
+    );
+}
