@@ -7,7 +7,8 @@
 (($$ == 1)) || { echo "this script changes the network; run it with cargo xtask test --docs" >&2; return 2; }
 
 machines=$HOME/machines
-ip link add machines type bridge
+# Without a fixed MAC address, a bridge can change it whenever a machine is added.
+ip link add machines address 02:00:00:00:00:09 type bridge
 ip address add 10.0.0.9/24 dev machines
 ip link set machines up
 
@@ -70,7 +71,17 @@ scp() {
 on_machine() {
   chown() { ls "${@: -1}" >/dev/null; }
   journalctl() { cat ~/journal; }
-  is_running() { [[ -s ~/pid ]] && kill -0 "$(<~/pid)" 2>/dev/null; }
+  is_running() { [[ -s ~/supervisor ]] && kill -0 "$(<~/supervisor)" 2>/dev/null; }
+  # systemd restarts a node after any exit. That would hide a crash here, so this restarts only a node that has noticed a
+  # rollback of its disk, or that has not reached PD during its start.
+  supervise() {
+    while true; do
+      ferrite server --config /etc/ferrite/ferrite.toml &
+      echo $! >~/pid.new && mv ~/pid.new ~/pid
+      wait $!
+      [[ $? == 2 && $(grep '^ferrite: ' ~/journal | tail -n 1) =~ 'start it again'|'no placement driver responds' ]] || return
+    done
+  }
   is_ready() {
     local name=${HOME##*/}
     curl --silent --fail --max-time 5 --output /dev/null --cacert /etc/ferrite/ca.pem \
@@ -79,15 +90,19 @@ on_machine() {
   systemctl() {
     case $1 in
       start | enable)
-        is_running || { ferrite server --config /etc/ferrite/ferrite.toml &>>~/journal & echo $! >~/pid; }
+        is_running || { rm -f ~/pid; supervise &>>~/journal & echo $! >~/supervisor; }
+        until [[ -s ~/pid ]]; do sleep 0.01; done
         until [[ $* == *--no-block* ]] || is_ready; do
           is_running || { journalctl; return 1; }
           sleep 0.2
         done
         ;;
       stop | disable)
-        if is_running; then kill "$(<~/pid)"; fi
-        while is_running; do sleep 0.1; done
+        local signalled=
+        while is_running; do
+          [[ $signalled == "$(<~/pid)" ]] || { signalled=$(<~/pid); kill "$signalled" 2>/dev/null; }
+          sleep 0.1
+        done
         ;;
       restart) systemctl stop && systemctl start ;;
       reload) kill -HUP "$(<~/pid)" ;;

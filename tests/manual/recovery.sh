@@ -73,6 +73,16 @@ crash() {
   for host; do ssh "$host" systemctl stop ferrite; done
 }
 
+# snapshot_disk HOST DIR: copies the data of a running node, as of one moment.
+snapshot_disk() {
+  local pid
+  pid=$(<"$machines/$1/pid")
+  kill -STOP "$pid"
+  while grep --quiet --no-messages '^State:.[RSD]' "/proc/$pid"/task/*/status; do sleep 0.01; done
+  cp -a "$machines/$1/data" "$2"
+  kill -CONT "$pid"
+}
+
 # lose_disk HOST...
 lose_disk() {
   local host
