@@ -1,9 +1,11 @@
 //! Creates a standby, or resumes one. Nothing is written or fenced before the job has begun.
 
 use anyhow::{Context, Result, bail};
+use backup::Coverage;
 use backup::job::lease;
 use base::Ts;
 use proto::ferrite_backup::{Job, StandbyCheckpoint};
+use storage::ApiVersion;
 
 use super::{Follower, Group, tenants};
 use crate::transfer::origin::{Origin, Snapshot, Unready};
@@ -35,7 +37,7 @@ impl Group<'_> {
     /// A supervisor may restart this command after a failover. Even --yes must not overwrite the new primary.
     async fn check_not_promoted(&self, route: &Route<'_>) -> Result<()> {
         let promotions = lease::promotions(&self.connections, std::slice::from_ref(&route.span)).await?;
-        if let Some(promotion) = promotions.first() {
+        if let Some(promotion) = promotions.iter().find(|promotion| !is_unrelated(route, promotion)) {
             bail!(
                 "these keys were promoted, and no longer follow a source; to make them a standby again, run \
                  `ferrite ctl job remove {} --yes` first",
@@ -118,6 +120,16 @@ impl Follower<'_> {
         }
         self.origin.snapshot().await
     }
+}
+
+/// Returns true if the route brings one keyspace into a cluster that was promoted as a whole, and not from its old primary. That
+/// must not cost the other keyspaces the protection of the promotion's record.
+fn is_unrelated(route: &Route<'_>, promotion: &Job) -> bool {
+    let is_finished = promotion.ended_ms > 0 && promotion.error.is_empty();
+    is_finished
+        && route.to.keyspace_id.is_some()
+        && Coverage::of(ApiVersion::V2, &promotion.spans) == Coverage::default()
+        && checkpoint_of(promotion).source_cluster_id != route.from.pd().cluster_id()
 }
 
 /// Returns the source's promotion if the target's `jobs` show that it has switched over to that source. Following loses nothing
