@@ -83,12 +83,12 @@ impl Mirror {
             None => self.open(term)?,
         };
         let next = wait(tokio::time::timeout(RETRY_INTERVAL, watch.next()));
-        self.watch = Some(watch);
+        let details = self.watch.insert(watch).details().to_vec();
         let Ok(next) = next else { return Ok(false) };
         let batch = next.context("the stream is closed")??;
         let has_scan = batch.snapshot || batch.changes.iter().any(|change| change.kind == ChangeKind::Ingest);
-        for change in &batch.changes {
-            self.apply(term, change)?;
+        for (index, change) in batch.changes.iter().enumerate() {
+            self.apply(term, change, details[index].expires_at_ms)?;
         }
         if has_scan && self.kind == Kind::Raw {
             self.exact_from = term.now()?;
@@ -111,10 +111,10 @@ impl Mirror {
         })
     }
 
-    fn apply(&mut self, term: &Term, change: &Change) -> Result<()> {
-        let (key, value) = named(&change.key, &change.value, change.expires_at);
+    fn apply(&mut self, term: &Term, change: &Change, expires_at_ms: Option<u64>) -> Result<()> {
+        let (key, value) = named(&change.key, &change.value, expires_at_ms);
         match change.kind {
-            ChangeKind::Put if change.expires_at == Some(EXPIRED) => _ = self.copy.remove(&key),
+            ChangeKind::Put if expires_at_ms == Some(EXPIRED) => _ = self.copy.remove(&key),
             ChangeKind::Put => _ = self.copy.insert(key, value),
             ChangeKind::Delete => _ = self.copy.remove(&key),
             ChangeKind::DeleteRange | ChangeKind::Ingest => {

@@ -10,11 +10,12 @@ use backup::job::{Connections, lease};
 use base::apply::decode_counter;
 use base::{Ts, codec};
 use bytes::Bytes;
-use client::{Api, ClientOptions, Entry, KeyRange, Keyspace, Pair, RawClient, ScanOptions, TxnClient, TxnOptions};
+use client::{Api, ClientOptions, ExactEntry, KeyRange, Keyspace, Pair, RawClient, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use proto::jobs::Jobs;
 use proto::kvrpcpb::{self, DeleteRangeRequest, UnsafeDestroyRangeRequest};
 use proto::tikvpb::tikv_client::TikvClient;
+use serde_json::Value;
 use test_cluster::{Cluster, Launch, Node, Part};
 use tls::authority::Files;
 use tonic::transport::Channel;
@@ -91,8 +92,8 @@ impl Clients {
             let pairs: Vec<Pair> = wait(self.raw.scan(range, options).try_collect())?;
             return Ok(pairs.iter().map(|(key, value)| named(key, value, None)).collect());
         }
-        let entries: Vec<Entry> = wait(self.txn.snapshot(ts).scan_entries(range, options).try_collect())?;
-        let name = |entry: &Entry| named(&entry.key, &entry.value, entry.expires_at);
+        let entries: Vec<ExactEntry> = wait(self.txn.snapshot(ts).scan_exact_entries(range, options).try_collect())?;
+        let name = |found: &ExactEntry| named(&found.entry.key, &found.entry.value, found.expires_at_ms);
         Ok(entries.iter().map(name).collect())
     }
 
@@ -167,20 +168,10 @@ impl Site {
         format!("--from {}{}", self.endpoint, flags.unwrap_or_default())
     }
 
-    /// Returns the binary without arguments. Its environment names this cluster and the admin's certificate.
-    pub fn ferrite(&self) -> Command {
-        let mut command = Command::new(test_cluster::ferrite());
-        command
-            .env("FERRITE_PD_ADDR", &self.endpoint)
-            .envs(self.cluster.timings_env());
-        if let Some(Files { ca, cert, key }) = self.files(ADMIN) {
-            command.envs([
-                ("FERRITE_CA_PATH", ca),
-                ("FERRITE_CERT_PATH", cert),
-                ("FERRITE_KEY_PATH", key),
-            ]);
-        }
-        command
+    /// The lines of an agent's configuration that name the admin's certificate.
+    pub fn tls_options(&self) -> String {
+        let lines = |Files { ca, cert, key }| format!("ca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}\n");
+        self.files(ADMIN).map(lines).unwrap_or_default()
     }
 
     /// The node that runs PD.
@@ -220,6 +211,15 @@ impl Site {
         })
     }
 
+    /// Returns what a command lists. Exit code 1 means that there are no rows.
+    pub fn rows(&self, line: &str) -> Result<Vec<Value>> {
+        retry(&format!("`ctl {line}` gets a response"), || {
+            let outcome = self.run(line)?;
+            ensure!(outcome.status.code() != Some(2), "{outcome}");
+            Ok(outcome.rows)
+        })
+    }
+
     /// Unlike `ferrite ctl job`, this has the exact recovery points.
     pub fn jobs(&self) -> Result<Jobs> {
         let connections = Connections::new(self.clients.txn.pd());
@@ -238,6 +238,22 @@ impl Site {
 
     pub fn destroy_txn_range(&self, range: &KeyRange) -> Result<()> {
         retry("UnsafeDestroyRange succeeds", || wait(self.destroy_in_store(range)))
+    }
+
+    /// Returns the binary without arguments. Its environment names this cluster and the admin's certificate.
+    fn ferrite(&self) -> Command {
+        let mut command = Command::new(test_cluster::ferrite());
+        command
+            .env("FERRITE_PD_ADDR", &self.endpoint)
+            .envs(self.cluster.timings_env());
+        if let Some(Files { ca, cert, key }) = self.files(ADMIN) {
+            command.envs([
+                ("FERRITE_CA_PATH", ca),
+                ("FERRITE_CERT_PATH", cert),
+                ("FERRITE_KEY_PATH", key),
+            ]);
+        }
+        command
     }
 
     fn command(&self, line: &str) -> Command {
@@ -295,13 +311,13 @@ impl Site {
 }
 
 /// Returns a pair as the model names it. The name of a value includes its expiry.
-pub fn named(key: &[u8], value: &Bytes, expires_at: Option<u64>) -> (String, String) {
+pub fn named(key: &[u8], value: &Bytes, expires_at_ms: Option<u64>) -> (String, String) {
     let key = String::from_utf8_lossy(key).into_owned();
     let mut name = match decode_counter(value) {
         Ok(count) if key == COUNTER => format!("count {count}"),
         _ => value::name_of(&key, Some(value)).unwrap_or_default(),
     };
-    name.extend(expires_at.map(|seconds| format!(" until {seconds}")));
+    name.extend(expires_at_ms.map(|ms| format!(" until {ms}")));
     (key, name)
 }
 

@@ -8,7 +8,6 @@
 //! deletes, before and after the sweep.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::apply::{decode_counter, encode_counter};
@@ -25,10 +24,10 @@ use super::wait;
 use crate::chaos::model::timeline::{State, View, Window};
 use crate::chaos::model::{Kind, Value};
 
-/// An expiry in the past.
-pub const EXPIRED: u64 = 1;
+/// An expiry in the past. All expiries here are Unix milliseconds.
+pub const EXPIRED: u64 = 1000;
 /// Longer than a world runs, but shorter than the hour that a recovery of PD skips.
-const TTL: Duration = Duration::from_secs(55 * 60);
+const TTL_MS: u64 = 55 * 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
@@ -47,11 +46,12 @@ pub struct Update {
 impl Update {
     /// The caller must keep other writers away from the keys, and from the counter if `may_count` is set.
     pub fn draw(term: &Term, method: Method, values: Values, may_count: bool, random: &mut StdRng) -> Result<Update> {
-        let mut writes = BTreeMap::new();
+        let (mut writes, later) = (BTreeMap::new(), WallTime::now().0 + TTL_MS);
         for (key, value) in values {
             let expires_at = match random.random_range(0..6) {
                 0 if key.starts_with(EXPIRED_ZONE) => Some(EXPIRED),
-                0..3 => Some(WallTime::now().seconds() + TTL.as_secs()),
+                1 if term.has_exact_expiries()? => Some(later),
+                0..3 => Some(later.next_multiple_of(1000)),
                 _ => None,
             };
             writes.insert(key, value.map(|value| (value, expires_at)));
@@ -123,7 +123,7 @@ impl Update {
             }
             for (key, write) in self.writes.clone() {
                 match write {
-                    Some((value, Some(expires_at))) => txn.put_until(key, value, expires_at).await?,
+                    Some((value, Some(expires_at))) => txn.put_until_ms(key, value, expires_at).await?,
                     Some((value, None)) => txn.put(key, value).await?,
                     None => _ = txn.delete_range(KeyRange::key(key)).await?,
                 }
@@ -135,7 +135,7 @@ impl Update {
 
     fn apply(&self, client: &TxnClient) -> Result<Result<(), Error>> {
         let mutation = |(key, write): (String, Option<(Bytes, Option<u64>)>)| match write {
-            Some((value, Some(expires_at))) => Mutation::put(key, value).until(expires_at),
+            Some((value, Some(expires_at))) => Mutation::put(key, value).until_ms(expires_at),
             Some((value, None)) => Mutation::put(key, value),
             None => Mutation::delete(key),
         };
@@ -156,11 +156,15 @@ fn read_counter(term: &Term) -> Result<i64> {
     // A recovery of PD can make a recent timestamp unreadable, so each attempt takes a new one.
     let (ts, entry) = term.until("the counter is readable", || {
         let ts: Ts = term.now()?;
-        Ok((ts, wait(term.clients.txn.snapshot(ts).get_entry(COUNTER))?))
+        Ok((ts, wait(term.clients.txn.snapshot(ts).get_exact_entry(COUNTER))?))
     })?;
-    let found = State::from_iter(entry.iter().map(|entry| named(&entry.key, &entry.value, entry.expires_at)));
+    let found = State::from_iter(
+        entry
+            .iter()
+            .map(|exact| named(&exact.entry.key, &exact.entry.value, exact.expires_at_ms)),
+    );
     let checked = term.check(View::new(Kind::Txn, COUNTER, Window::at(ts)), &found);
     checked.context("the counter is wrong")?;
-    let Some(entry) = entry else { return Ok(0) };
-    decode_counter(&entry.value).context("the counter is not numeric")
+    let Some(exact) = entry else { return Ok(0) };
+    decode_counter(&exact.entry.value).context("the counter is not numeric")
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use base::{ClusterLevel, Ts, WallTime};
-use client::{ExactEntry, KeyRange, Mutation, ScanOptions};
+use anyhow::{Context, Result, bail, ensure};
+use base::{Ts, WallTime};
+use client::{Applied, ExactEntry, KeyRange, Mutation, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -18,16 +18,44 @@ use crate::chaos::recovery::operator::{Expect, Operator};
 use crate::chaos::recovery::site::Clients;
 use crate::chaos::recovery::step::Step;
 use crate::chaos::recovery::term::Term;
+use crate::chaos::recovery::update::EXPIRED;
 use crate::chaos::recovery::{KINDS, retry, wait};
 
-/// Both are in the timed zone.
+/// All are in the timed zone.
 const SESSIONS: &str = "ts";
 const CARTS: &str = "tc";
+/// Sorts before the others, so it is the primary key of their transactions.
+const INDEX: &str = "ta";
 const TTL_MS: Range<u64> = 2_000..45_000;
 /// Each restart of PD moves the cluster's clock ahead by up to 3 s, and a standby writes raw keys with their remaining TTL.
 const SLACK_MS: u64 = 12_000;
 /// Doubled until a backup is faster.
 const CART_TTL_MS_MIN: u64 = 3_000;
+
+/// How a transactional key gets its expiry.
+#[derive(Clone, Copy, Debug)]
+enum Form {
+    /// The only one that an older release has.
+    UntilSecond,
+    Until,
+    Batch,
+    Counter,
+    /// A second put keeps the expiry of the first.
+    Kept,
+    Transaction,
+    /// The expiry is not yet known when the key is locked.
+    TwoPhase,
+}
+
+const FORMS: [Form; 7] = [
+    Form::UntilSecond,
+    Form::Until,
+    Form::Batch,
+    Form::Counter,
+    Form::Kept,
+    Form::Transaction,
+    Form::TwoPhase,
+];
 
 #[derive(Default)]
 pub struct Sessions(Vec<Session>);
@@ -35,10 +63,17 @@ pub struct Sessions(Vec<Session>);
 struct Session {
     kind: Kind,
     written: Window,
-    /// Unix milliseconds. Its start is exact for a transactional key.
-    expiry: Range<u64>,
+    expiry: Expiry,
     /// No restore or promotion can have removed it.
     is_certain: bool,
+}
+
+/// In Unix milliseconds.
+#[derive(Debug)]
+struct Expiry {
+    bounds: Range<u64>,
+    /// Of a transactional key, unless its write was repeated.
+    exact: Option<u64>,
 }
 
 impl Sessions {
@@ -46,12 +81,8 @@ impl Sessions {
     pub fn write(&mut self, term: &Term, random: &mut StdRng) -> Result<()> {
         for kind in KINDS {
             let from = term.now()?;
-            let expiry = put(
-                term,
-                kind,
-                &format!("{SESSIONS}{}", self.0.len()),
-                random.random_range(TTL_MS),
-            )?;
+            let (key, ttl_ms) = (format!("{SESSIONS}{}", self.0.len()), random.random_range(TTL_MS));
+            let expiry = put(term, kind, &key, ttl_ms, random)?;
             self.0.push(Session {
                 kind,
                 written: Window::new(from, term.now()?),
@@ -75,11 +106,11 @@ impl Sessions {
         for (number, session) in self.0.iter().enumerate().filter(|(_, session)| session.kind == kind) {
             let (Session { written, expiry, .. }, found) = (session, found.remove(&format!("{SESSIONS}{number}")));
             let is_right = match found {
-                None => !session.is_certain || window.from <= written.to || expiry.start < to + SLACK_MS,
+                None => !session.is_certain || window.from <= written.to || expiry.bounds.start < to + SLACK_MS,
                 Some(exact) => {
                     written.from <= window.to
-                        && from < expiry.end + SLACK_MS
-                        && (kind == Kind::Raw || exact == Some(expiry.start))
+                        && from < expiry.bounds.end + SLACK_MS
+                        && (expiry.exact.is_none() || exact == expiry.exact)
                 }
             };
             ensure!(
@@ -102,7 +133,7 @@ impl World {
         );
         let (carts, kill, mut ttl_ms) = (|| read(&term.clients, kind, &prefix), self.kill.take(), CART_TTL_MS_MIN);
         let backup = loop {
-            put(&term, kind, &old, ttl_ms)?;
+            put(&term, kind, &old, ttl_ms, &mut self.random)?;
             let backup = self.back_up(Some(index))?;
             if !carts()?.is_empty() {
                 break backup;
@@ -112,7 +143,7 @@ impl World {
         retry("the cart expires", || {
             carts()?.is_empty().then_some(()).context("it is readable")
         })?;
-        put(&term, kind, &new, 3_600_000)?;
+        put(&term, kind, &new, 3_600_000, &mut self.random)?;
         let line = format!("restore --from {} --prefix {prefix} --yes", backup.from);
         self.execute(On::Primary, &line, Expect::Failure, None)?;
         ensure!(carts()?.keys().eq([&new]), "a rejected restore has left {:?}", carts()?);
@@ -129,25 +160,53 @@ impl World {
     }
 }
 
-/// Returns when the key expires.
-fn put(term: &Term, kind: Kind, key: &str, ttl_ms: u64) -> Result<Range<u64>> {
-    let (Clients { raw, txn }, mut expiry) = (&term.clients, WallTime::now().0 + ttl_ms);
-    term.until("a key with a TTL is written", || {
-        if kind == Kind::Raw {
-            return Ok(wait(raw.put_with_ttl(
-                key.to_owned(),
-                "1",
-                Duration::from_secs(ttl_ms / 1000),
-            ))?);
+fn put(term: &Term, kind: Kind, key: &str, ttl_ms: u64, random: &mut StdRng) -> Result<Expiry> {
+    let forms = if term.has_exact_expiries()? { FORMS.len() } else { 1 };
+    let (form, earliest, mut attempts) = (FORMS[random.random_range(0..forms)], WallTime::now().0 + ttl_ms, 0);
+    let exact = term.until("a key with a TTL is written", || {
+        attempts += 1;
+        if kind == Kind::Txn {
+            return wait(put_in_form(&term.clients.txn, form, key, ttl_ms)).map(Some);
         }
-        // Only the binary of an older release has a lower level.
-        if wait(txn.pd().cluster_level())? < ClusterLevel::V0_5 {
-            expiry = expiry.next_multiple_of(1000);
-        }
-        let _has_no_checks = wait(txn.apply(Vec::new(), vec![Mutation::put(key.to_owned(), "1").until_ms(expiry)]))?;
-        Ok(())
+        let ttl = Duration::from_secs(ttl_ms / 1000);
+        wait(term.clients.raw.put_with_ttl(key.to_owned(), "1", ttl))?;
+        Ok(None)
     })?;
-    Ok(expiry..WallTime::now().0 + ttl_ms)
+    let bounds = earliest..WallTime::now().0 + ttl_ms;
+    let exact = exact.filter(|_| attempts == 1);
+    Ok(Expiry { bounds, exact })
+}
+
+/// Returns the expiry. A TTL counts from the commit, by a clock that only the cluster knows, so that expiry is read back.
+async fn put_in_form(client: &TxnClient, form: Form, key: &str, ttl_ms: u64) -> Result<u64> {
+    let put = || Mutation::put(key.to_owned(), "1");
+    let apply = async |mutation: Mutation| match client.apply(Vec::new(), vec![mutation]).await? {
+        Applied::Committed { commit_ts, .. } => Ok(commit_ts),
+        other => bail!("a batch without checks has returned {other:?}"),
+    };
+    let until = async |expiry: u64| apply(put().until_ms(expiry)).await.map(|_| expiry);
+    let commit = async |options: TxnOptions| {
+        let mut txn = client.begin(options);
+        txn.put(INDEX, key.to_owned()).await?;
+        txn.put_with_ttl_ms(key.to_owned(), "1", ttl_ms).await?;
+        txn.commit().await?.context("the transaction has no commit timestamp")
+    };
+    let ts = match form {
+        Form::UntilSecond => return until((WallTime::now().0 + ttl_ms).next_multiple_of(1000)).await,
+        Form::Until => return until(WallTime::now().0 + ttl_ms).await,
+        Form::Batch | Form::Kept => apply(put().with_ttl_ms(ttl_ms)).await?,
+        Form::Counter => apply(Mutation::add(key.to_owned(), 1).with_ttl_ms(ttl_ms)).await?,
+        Form::Transaction => commit(TxnOptions::default()).await?,
+        Form::TwoPhase => commit(TxnOptions::two_phase()).await?,
+    };
+    let found = client.snapshot(ts).get_exact_entry(key.to_owned()).await?;
+    if matches!(form, Form::Kept) {
+        // If the key has expired meanwhile, it stays so.
+        apply(put().keep_ttl().until_ms(EXPIRED)).await?;
+    }
+    found
+        .and_then(|found| found.expires_at_ms)
+        .context("the key has no expiry at its commit")
 }
 
 /// Returns the keys with a prefix, and the expiries of transactional ones.
