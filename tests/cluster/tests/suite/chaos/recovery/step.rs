@@ -118,6 +118,8 @@ pub enum Variant {
     MoveIn,
     FinishMove,
     StandbyAll,
+    StandbyAgentKill,
+    StandbyAgentPause,
     SwitchAll,
     FailAll,
     Agents,
@@ -130,7 +132,7 @@ pub enum Variant {
 type Row = (Variant, &'static str, Action, usize);
 
 /// The rows of an action are adjacent, and the first is its plain form.
-static VARIANTS: [Row; 62] = [
+static VARIANTS: [Row; 64] = [
     (Variant::BackupFull, "backup", Action::Backup, 1),
     (Variant::BackupIncremental, "backup-incremental", Action::Backup, 1),
     (Variant::BackupStandby, "backup-standby", Action::Backup, 1),
@@ -186,12 +188,14 @@ static VARIANTS: [Row; 62] = [
     (Variant::ClusterFromBackup, "cluster-from-backup", Action::NewCluster, 1),
     (Variant::MoveIn, "move-in", Action::Move, 2),
     (Variant::FinishMove, "finish-move", Action::Move, 1),
-    (Variant::StandbyAll, "standby-all", Action::ClusterStandby, 2),
+    (Variant::StandbyAll, "standby-all", Action::ClusterStandby, 1),
+    (Variant::StandbyAgentKill, "standby-agent-kill", Action::ClusterStandby, 1),
+    (Variant::StandbyAgentPause, "standby-agent-pause", Action::ClusterStandby, 1),
     (Variant::SwitchAll, "switch-all", Action::ClusterStandby, 1),
     (Variant::FailAll, "fail-all", Action::ClusterStandby, 1),
     (Variant::Agents, "agents", Action::Agents, 1),
-    (Variant::AgentKill, "agent-kill", Action::Agents, 1),
-    (Variant::AgentPause, "agent-pause", Action::Agents, 1),
+    (Variant::AgentKill, "agent-kill", Action::Agents, 3),
+    (Variant::AgentPause, "agent-pause", Action::Agents, 3),
     (Variant::AgentWindows, "agent-windows", Action::Agents, 1),
 ];
 
@@ -226,7 +230,8 @@ pub struct Step {
     pub variant: Variant,
     /// One of [`ZONES`], or empty for all keys.
     pub prefix: &'static str,
-    /// How far to go back: in backups for a restore, and in half steps for a time. It also lengthens a prune's `--keep`.
+    /// How far to go back: in backups for a restore, and in half steps for a time. It also lengthens a prune's `--keep`,
+    /// and selects how an agent is killed or paused.
     pub back: usize,
     /// Selects one of the tenants, modulo their number.
     pub tenant: usize,

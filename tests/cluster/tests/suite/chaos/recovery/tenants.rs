@@ -5,6 +5,7 @@
 
 mod agents;
 mod backups;
+mod crew;
 mod keyspaces;
 mod sessions;
 mod standby;
@@ -20,9 +21,9 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tls::authority::{Authority, Files};
 
-use self::agents::Agents;
 use self::backups::Archive;
-use self::standby::Move;
+use self::crew::Crew;
+use self::standby::{Move, Standby};
 use self::tenant::{AUDITOR, Tenant};
 use super::command::Follower;
 use super::operator::{Expect, Operator, crash};
@@ -41,11 +42,13 @@ pub struct World {
     tenants: Vec<Tenant>,
     /// Those that this primary has had, each with a time before its removal.
     removed: Vec<(Tenant, Ts)>,
-    agents: Agents,
+    /// The keyspaces that a backup may have found disabled.
+    once_disabled: Vec<String>,
+    /// They run the primary's backup schedule.
+    agents: Option<Crew>,
     archive: Archive,
     moving: Option<Move>,
-    /// Makes the spare cluster a standby of all keyspaces.
-    standby: Option<Follower>,
+    standby: Option<Standby>,
     primary: Site,
     spare: Site,
     /// The spare cluster has writes that a failover has lost.
@@ -79,7 +82,8 @@ impl World {
         let mut world = World {
             tenants: Vec::new(),
             removed: Vec::new(),
-            agents: Agents::default(),
+            once_disabled: Vec::new(),
+            agents: None,
             archive: Archive::new(&primary, dir.join("backups").display().to_string())?,
             moving: None,
             standby: None,
@@ -121,6 +125,7 @@ impl World {
             Variant::MoveIn => self.move_in(index),
             Variant::FinishMove => self.move_in(index).and_then(|()| self.finish_move()),
             Variant::StandbyAll => self.check_standby(),
+            Variant::StandbyAgentKill | Variant::StandbyAgentPause => self.disturb_standby_agent(step),
             Variant::SwitchAll => self.switch_over(),
             Variant::FailAll => self.fail_over(),
             _ if step.action() == Action::Agents => self.manage_agents(step),
@@ -151,9 +156,13 @@ impl World {
 
     fn followers(&mut self) -> impl Iterator<Item = &mut Follower> {
         let of_move = self.moving.as_mut().map(|moving| &mut moving.follower);
-        [Some(&mut self.archive.follower), of_move, self.standby.as_mut()]
-            .into_iter()
-            .flatten()
+        [
+            Some(&mut self.archive.follower),
+            of_move,
+            self.standby.as_mut().and_then(Standby::follower),
+        ]
+        .into_iter()
+        .flatten()
     }
 
     fn supervise(&mut self) -> Result<()> {
@@ -228,7 +237,13 @@ impl Operator for World {
     fn kill_others(&mut self, victim: Victim) -> Result<()> {
         match victim {
             Victim::Command => {}
-            Victim::Tools | Victim::Followers => self.followers().for_each(Follower::kill),
+            Victim::Tools | Victim::Followers => {
+                self.followers().for_each(Follower::kill);
+                self.agents.iter().for_each(Crew::kill_workers);
+                if let Some(Standby::Schedule(crew)) = &self.standby {
+                    crew.kill_workers();
+                }
+            }
             Victim::Primary => crash(&mut self.primary)?,
             Victim::Spare => crash(self.scratch.as_mut().unwrap_or(&mut self.spare))?,
         }

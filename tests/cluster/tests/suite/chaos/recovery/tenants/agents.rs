@@ -1,154 +1,89 @@
 //! Two agents run a schedule on the primary while they are killed and paused. Every time that the cluster reports must be
 //! restorable, the schedule must recover from each fault, and the agents' secrets must appear nowhere.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::Signal;
 use serde_json::Value;
-use test_cluster::Agent;
 
 use super::World;
-use crate::chaos::recovery::retry;
+use super::crew::{Crew, SCHEDULE, runner};
 use crate::chaos::recovery::step::{Step, Variant};
+use crate::chaos::recovery::{pause, retry};
 
 /// The backups' key, and the credential of a destination that no schedule uses.
 const SECRET: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e70000";
-const CREATE: &str = "backup schedule create model --to archive --every 15s --continuous --keep 20s";
+const OPTIONS: &str = "--to archive --every 15s --continuous --keep 20s";
 /// Each poll starts a process.
 const POLL_PAUSE: Duration = Duration::from_millis(300);
 
-#[derive(Default)]
-pub struct Agents {
-    /// None or two, each with its index as its name.
-    running: Vec<Agent>,
-    /// It has their configurations, their logs, the key and the archive.
-    dir: String,
-    /// The arguments of `--from` and `--keyspace` that were restored already.
-    checked: BTreeSet<(String, Option<String>)>,
-}
-
 impl World {
     pub(super) fn manage_agents(&mut self, step: Step) -> Result<()> {
-        if self.agents.running.is_empty() {
-            self.start_agents()?;
+        let mut crew = self.agents.take().map_or_else(|| self.start_agents(), Ok)?;
+        self.check_secrets(&crew)?;
+        if step.variant == Variant::AgentWindows {
+            self.restore_reported_windows(&mut crew, step.back)?;
         }
-        self.check_secrets()?;
-        let choice = step.back;
-        match step.variant {
-            Variant::AgentKill => self.kill_agent(choice),
-            Variant::AgentPause => self.pause_agent(choice),
-            Variant::AgentWindows => self.restore_reported_windows(choice),
-            _ => self.resume_agents(),
+        crew.resume()?;
+        let (task, manner) = (["continuous-backup", "backup"][step.back % 2], step.back / 2);
+        if step.variant == Variant::AgentKill {
+            crew.kill(self.busy_agent(task)?, manner)?;
+        } else if step.variant == Variant::AgentPause {
+            crew.pause(self.busy_agent(task)?, manner)?;
+            // The other agent must take over. Otherwise the next step meets the takeover.
+            if step.tenant % 2 == 1 {
+                self.wait_for_protection()?;
+            }
         }
-    }
-
-    pub(super) fn finish_agents(&mut self) -> Result<()> {
-        if self.agents.running.is_empty() {
-            return Ok(());
-        }
-        self.resume_agents()?;
-        self.wait_for_protection()?;
-        self.restore_reported_windows(0)?;
-        self.primary.run_until_success("backup schedule remove model --yes")?;
-        self.check_secrets()?;
-        std::mem::take(&mut self.agents).running.into_iter().try_for_each(Agent::stop)
-    }
-
-    fn start_agents(&mut self) -> Result<()> {
-        self.agents.dir = self.new_path("agents");
-        std::fs::create_dir_all(&self.agents.dir)?;
-        std::fs::write(format!("{}/key", self.agents.dir), SECRET)?;
-        self.agents.running = vec![self.start_agent(0)?, self.start_agent(1)?];
-        self.primary.run_until_success(CREATE)?;
-        self.wait_for_protection()
-    }
-
-    fn start_agent(&self, index: usize) -> Result<Agent> {
-        let (dir, admin, mut config) = (&self.agents.dir, self.primary.ferrite(), String::new());
-        for (option, variable) in [
-            ("ca", "FERRITE_CA_PATH"),
-            ("cert", "FERRITE_CERT_PATH"),
-            ("key", "FERRITE_KEY_PATH"),
-        ] {
-            let path = admin
-                .get_envs()
-                .find(|(name, _)| *name == variable)
-                .and_then(|(_, path)| path);
-            config += &format!("{option}-path = {:?}\n", path.context("the primary has no TLS")?);
-        }
-        config += &format!("[[destinations]]\nname = 'archive'\nurl = '{dir}'\nencryption-key-file = '{dir}/key'\n");
-        config += &format!("[[destinations]]\nname = 'unused'\nurl = 's3://b/?access-key=a&secret-access-key={SECRET}'\n");
-        Agent::start(
-            &index.to_string(),
-            Path::new(dir),
-            std::slice::from_ref(&self.primary.endpoint),
-            &config,
-        )
-    }
-
-    /// Kills an agent's workers, the agent alone, or both, or stops it.
-    fn kill_agent(&mut self, choice: usize) -> Result<()> {
-        self.resume_agents()?;
-        let victim = self.busy_agent(choice)?;
-        if choice / 2 == 0 {
-            self.agents.running[victim].signal_workers(Signal::KILL);
-            return Ok(());
-        }
-        let mut agent = self.agents.running.remove(victim);
-        match choice / 2 {
-            1 => agent.process.kill(),
-            2 => drop(agent),
-            _ => agent.stop()?,
-        }
-        let restarted = self.start_agent(victim)?;
-        self.agents.running.insert(victim, restarted);
+        self.agents = Some(crew);
         Ok(())
     }
 
-    /// Pauses an agent's workers, the agent alone, or both, until a later step. The other agent must take over.
-    fn pause_agent(&mut self, choice: usize) -> Result<()> {
-        self.resume_agents()?;
-        let agent = &self.agents.running[self.busy_agent(choice)?];
-        if choice / 2 != 0 {
-            agent.process.pause()?;
-        }
-        if choice / 2 != 1 {
-            agent.signal_workers(Signal::STOP);
-        }
-        if choice / 2 == 3 { self.wait_for_protection() } else { Ok(()) }
+    pub(super) fn finish_agents(&mut self) -> Result<()> {
+        let Some(mut crew) = self.agents.take() else { return Ok(()) };
+        crew.resume()?;
+        self.wait_for_protection()?;
+        self.restore_reported_windows(&mut crew, 0)?;
+        self.change_schedule("remove --yes")?;
+        self.check_secrets(&crew)?;
+        crew.stop()
     }
 
-    fn resume_agents(&mut self) -> Result<()> {
-        self.agents.running.iter_mut().try_for_each(|agent| {
-            agent.process.check_alive()?;
-            agent.signal_workers(Signal::CONT);
-            agent.process.resume()
-        })
+    fn start_agents(&mut self) -> Result<Crew> {
+        let dir = self.new_path("agents");
+        std::fs::create_dir_all(&dir)?;
+        std::fs::write(format!("{dir}/key"), SECRET)?;
+        let places = format!(
+            "[[destinations]]\nname = 'archive'\nurl = '{dir}'\nencryption-key-file = '{dir}/key'\n\
+             [[destinations]]\nname = 'unused'\nurl = 's3://b/?access-key=a&secret-access-key={SECRET}'\n"
+        );
+        let crew = Crew::start(&self.primary, dir, &places)?;
+        self.change_schedule(&format!("create {OPTIONS}"))?;
+        self.wait_for_protection()?;
+        Ok(crew)
     }
 
-    /// Returns the agent that runs the log or, for an odd `choice`, the one that has just started a backup.
-    fn busy_agent(&self, choice: usize) -> Result<usize> {
-        let task = ["continuous-backup", "backup"][choice % 2];
+    fn change_schedule(&self, command: &str) -> Result<()> {
+        let line = format!("backup schedule {command} {SCHEDULE}");
+        self.note(&format!("{}$ ctl {line}", self.primary.name));
+        self.primary.run_until_success(&line)
+    }
+
+    /// Returns the agent that runs the log, or the one that has just started a backup.
+    fn busy_agent(&self, task: &str) -> Result<usize> {
         retry(&format!("an agent runs a {task}"), || {
-            let runs = self.rows("backup schedule history model")?;
-            let run = runs.iter().find(|run| run["task"] == task && run["state"] == "running");
-            if run.is_none() {
-                self.rows("backup schedule run model")?;
-            }
-            Ok(text(&run.context("none does")?["agent"]).parse()?)
+            runner(&self.primary, task).or_else(|error| self.change_schedule("run").and(Err(error)))
         })
     }
 
     /// Waits until a backup and the log reach the present. No step touches the keyspace `DEFAULT`, so nothing may prevent that.
     fn wait_for_protection(&self) -> Result<()> {
         let now = format!("{:.3}", jiff::Timestamp::now());
-        self.primary.run_until_success("backup schedule run model")?;
+        self.change_schedule("run")?;
         let reached = retry("the schedule protects the present", || {
-            std::thread::park_timeout(POLL_PAUSE);
-            let windows = self.rows("backup schedule windows --keyspace DEFAULT")?;
+            pause(POLL_PAUSE);
+            let windows = self.primary.rows("backup schedule windows --keyspace DEFAULT")?;
             let reaches = |kind: &str| {
                 windows
                     .iter()
@@ -157,21 +92,26 @@ impl World {
             ensure!(reaches("backup") && reaches("log"), "at {now}, it has {windows:?}");
             Ok(())
         });
-        reached.with_context(|| format!("the runs are {:?}", self.rows("backup schedule history model")))
+        reached.with_context(|| {
+            format!(
+                "the runs are {:?}",
+                self.primary.rows(&format!("backup schedule history {SCHEDULE}"))
+            )
+        })
     }
 
     /// Restores both ends of each window. A time of the whole cluster is restored at once, and for one keyspace on its own.
-    fn restore_reported_windows(&mut self, choice: usize) -> Result<()> {
+    fn restore_reported_windows(&mut self, crew: &mut Crew, choice: usize) -> Result<()> {
         // Otherwise the oldest times would age out meanwhile.
-        self.primary.run_until_success("backup schedule pause model")?;
-        let keyspaces = self.rows("keyspace")?;
+        self.change_schedule("pause")?;
+        let keyspaces = self.primary.rows("keyspace")?;
         let scopes = keyspaces
             .iter()
             .map(|row| (Some(text(&row["name"]).to_owned()), format!(" --keyspace {}", row["id"])));
         let mut points = BTreeMap::<String, Vec<Option<String>>>::new();
         for (keyspace, flag) in [(None, String::new())].into_iter().chain(scopes) {
-            for window in self.rows(&format!("backup schedule windows{flag}"))? {
-                let from = format!("{} --encryption-key-file {}/key", text(&window["location"]), self.agents.dir);
+            for window in self.primary.rows(&format!("backup schedule windows{flag}"))? {
+                let from = format!("{} --encryption-key-file {}/key", text(&window["location"]), crew.dir);
                 let ends = ["from", "to"].map(|end| format!("{from} --to-time {}", text(&window[end])));
                 for point in if window["kind"] == "log" { ends.into() } else { vec![from] } {
                     points.entry(point).or_default().push(keyspace.clone());
@@ -180,24 +120,22 @@ impl World {
         }
         ensure!(!points.is_empty(), "the schedule reports no window");
         // The lost runs of a paused agent must not break what was reported.
-        self.resume_agents()?;
+        crew.resume()?;
+        let count = points.len();
         for (number, (from, mut keyspaces)) in points.into_iter().enumerate() {
             if let [None, _, ..] = keyspaces[..] {
-                keyspaces = vec![None, keyspaces[1 + (choice + number) % (keyspaces.len() - 1)].clone()];
+                keyspaces = vec![keyspaces[1 + (choice + number) % (keyspaces.len() - 1)].clone(), None];
             }
-            for keyspace in keyspaces {
-                if self.agents.checked.insert((from.clone(), keyspace.clone())) {
-                    self.check_restorable(&from, keyspace.as_deref())
-                        .context("the cluster has reported this time")?;
-                }
-            }
+            self.check_restorable(&from, &keyspaces)
+                .context("the cluster has reported this time")?;
         }
-        self.primary.run_until_success("backup schedule resume model")
+        println!("restored the {count} backups and ends of windows that a schedule has reported");
+        self.change_schedule("resume")
     }
 
-    fn check_secrets(&self) -> Result<()> {
+    fn check_secrets(&self, crew: &Crew) -> Result<()> {
         let (node, mut texts) = (&self.primary.cluster.nodes[0], Vec::new());
-        for agent in &self.agents.running {
+        for agent in &crew.agents {
             texts.extend(
                 agent
                     .command_lines()
@@ -216,15 +154,6 @@ impl World {
             ensure!(!bytes.windows(key.len()).any(is_secret), "{place} contains the secret");
         }
         Ok(())
-    }
-
-    /// Exit code 1 means that there are no rows.
-    fn rows(&self, line: &str) -> Result<Vec<Value>> {
-        retry(&format!("`ctl {line}` gets a response"), || {
-            let outcome = self.primary.run(line)?;
-            ensure!(outcome.status.code() != Some(2), "{outcome}");
-            Ok(outcome.rows)
-        })
     }
 }
 

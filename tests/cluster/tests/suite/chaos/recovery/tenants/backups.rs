@@ -9,6 +9,7 @@ use backup::log::{self, Windows};
 use backup::{Location, ReadOptions, catalog};
 use base::Ts;
 use client::KeyRange;
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use super::tenant::{Tenant, describe, keyspace_id, may_read};
 use super::{On, TRIAL, World};
@@ -192,23 +193,35 @@ impl World {
                 ..self.archive.at(ts)
             };
         }
-        self.restore_elsewhere(&saved, true)
+        self.in_new_cluster(|world| world.restore_elsewhere(&saved, true))
     }
 
-    /// Restores a time or a backup that the cluster has reported into a new cluster, and reads it as each tenant.
-    pub(super) fn check_restorable(&mut self, from: &str, keyspace: Option<&str>) -> Result<()> {
-        let saved = Saved {
-            from: from.to_owned(),
-            taken: Some(Window::up_to(self.now()?)).filter(|_| !from.contains("--to-time")),
-            keyspace: keyspace.map(|name| keyspace_id(&self.primary, name)).transpose()?,
-            has_gaps: false,
-        };
-        self.restore_elsewhere(&saved, false)
+    /// Restores a time or a backup that the cluster has reported into a new cluster, once for each of `keyspaces`, and reads it as
+    /// each tenant. `None` is the whole cluster.
+    pub(super) fn check_restorable(&mut self, from: &str, keyspaces: &[Option<String>]) -> Result<()> {
+        self.in_new_cluster(|world| {
+            for keyspace in keyspaces {
+                let saved = Saved {
+                    from: from.to_owned(),
+                    taken: Some(Window::up_to(world.now()?)).filter(|_| !from.contains("--to-time")),
+                    keyspace: keyspace.as_ref().map(|name| keyspace_id(&world.primary, name)).transpose()?,
+                    has_gaps: false,
+                };
+                world.restore_elsewhere(&saved, false)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn in_new_cluster(&mut self, work: impl FnOnce(&mut World) -> Result<()>) -> Result<()> {
+        let dir = self.new_path("new");
+        self.scratch = Some(Site::start_empty("new", Path::new(&dir), Some(&self.dir))?);
+        work(self)?;
+        self.scratch = None;
+        Ok(std::fs::remove_dir_all(dir)?)
     }
 
     fn restore_elsewhere(&mut self, saved: &Saved, has_present_grants: bool) -> Result<()> {
-        let dir = self.new_path("new");
-        self.scratch = Some(Site::start_empty("new", Path::new(&dir), Some(&self.dir))?);
         let mut flags = saved
             .keyspace
             .map_or("--yes".to_owned(), |id| format!("--yes --keyspace {id}"));
@@ -216,21 +229,31 @@ impl World {
         let ts = self
             .restore(On::Scratch, saved, &flags, Expect::Success)?
             .context("the restore was rejected")?;
-        let site = self.scratch.take().context("the new cluster is gone")?;
+        let site = self.site(On::Scratch);
+        let keyspaces = describe(site)?.keyspaces;
+        for KeyspaceMeta { name, .. } in keyspaces
+            .iter()
+            .filter(|keyspace| keyspace.state() == KeyspaceState::Disabled)
+        {
+            ensure!(
+                self.once_disabled.contains(name),
+                "{name} was never disabled, but its copy is"
+            );
+            site.run_until_success(&format!("keyspace enable {name}"))?;
+        }
         let is_selected = |tenant: &Tenant| tenant.since <= ts && saved.keyspace.is_none_or(|id| id == tenant.id);
         for tenant in self.tenants.iter().filter(|tenant| is_selected(tenant)) {
             ensure!(
-                keyspace_id(&site, &tenant.name)? == tenant.id,
+                keyspace_id(site, &tenant.name)? == tenant.id,
                 "{} has another id",
                 tenant.name
             );
-            tenant.check_isolation(&site, &self.tenants)?;
+            tenant.check_isolation(site, &self.tenants)?;
             tenant.check_copy(&site.connect_as(&tenant.name, tenant.id)?, &KINDS, &saved.origin(tenant, ts))?;
             if has_present_grants {
-                tenant.check_policy(&site)?;
+                tenant.check_policy(site)?;
             }
         }
-        let keyspaces = describe(&site)?.keyspaces;
         for (tenant, until) in self.removed.iter().filter(|(tenant, _)| is_selected(tenant)) {
             let (origin, exists) = (
                 saved.origin(tenant, ts),
@@ -246,13 +269,12 @@ impl World {
                 tenant.name
             );
             ensure!(
-                !(has_present_grants && may_read(&site, &tenant.name, tenant.id)?),
+                !(has_present_grants && may_read(site, &tenant.name, tenant.id)?),
                 "{} has its grant again",
                 tenant.name
             );
         }
-        drop(site);
-        Ok(std::fs::remove_dir_all(dir)?)
+        Ok(())
     }
 
     /// Returns what the step restores of a tenant, and whether that must succeed.

@@ -32,7 +32,7 @@ impl World {
         let mut tenant = self.tenants.remove(index);
         tenant.term.pause_writer();
         tenant.writer.stop();
-        self.must(&format!("keyspace disable {}", tenant.name), None)?;
+        self.disable(&tenant.name)?;
         let before = self.now()?;
         self.must(&format!("keyspace remove {} --yes", tenant.name), None)?;
         self.removed.push((tenant, before));
@@ -43,7 +43,7 @@ impl World {
     pub(super) fn disable_for_a_while(&mut self, index: usize) -> Result<()> {
         let name = self.tenants[index].name.clone();
         self.tenants[index].term.pause_writer();
-        self.must(&format!("keyspace disable {name}"), None)?;
+        self.disable(&name)?;
         self.catch_up_log()?;
         if self.standby.is_some() {
             self.catch_up_standby()?;
@@ -69,5 +69,10 @@ impl World {
         *quota = units % 3 * QUOTA_UNIT;
         let line = format!("keyspace quota {name} --rate {quota} --space {quota}MiB");
         self.must(&line, None)
+    }
+
+    fn disable(&mut self, name: &str) -> Result<()> {
+        self.once_disabled.push(name.to_owned());
+        self.must(&format!("keyspace disable {name}"), None)
     }
 }

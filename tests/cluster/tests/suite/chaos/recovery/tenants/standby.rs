@@ -8,6 +8,7 @@ use proto::jobs::{PROMOTE, RESTORE, STANDBY};
 use proto::keyspacepb::KeyspaceState;
 
 use super::backups::Archive;
+use super::crew::{Crew, SCHEDULE, runner};
 use super::tenant::{AUDITOR, Tenant, describe, keyspace_id, may_read};
 use super::{On, World};
 use crate::chaos::model::Kind;
@@ -15,6 +16,7 @@ use crate::chaos::model::timeline::Window;
 use crate::chaos::recovery::command::Follower;
 use crate::chaos::recovery::operator::{Expect, Operator};
 use crate::chaos::recovery::site::{Clients, Values};
+use crate::chaos::recovery::step::{Step, Variant};
 use crate::chaos::recovery::term::Origin;
 use crate::chaos::recovery::{KINDS, retry};
 
@@ -23,6 +25,21 @@ pub struct Move {
     pub follower: Follower,
     from: u32,
     to: u32,
+}
+
+/// Keeps the spare cluster a standby of all keyspaces.
+pub enum Standby {
+    Command(Follower),
+    Schedule(Crew),
+}
+
+impl Standby {
+    pub fn follower(&mut self) -> Option<&mut Follower> {
+        match self {
+            Standby::Command(follower) => Some(follower),
+            Standby::Schedule(_) => None,
+        }
+    }
 }
 
 impl World {
@@ -88,7 +105,7 @@ impl World {
                 );
                 line += " --yes";
             }
-            self.standby = Some(self.spare.follower("standby", &line));
+            self.standby = Some(Standby::Command(self.spare.follower("standby", &line)));
         }
         self.wait_for_points(On::Spare, KINDS.len())
     }
@@ -102,10 +119,38 @@ impl World {
         Ok(())
     }
 
+    /// Kills or pauses the agent of a standby schedule. A paused one may continue only after a promotion.
+    pub(super) fn disturb_standby_agent(&mut self, step: Step) -> Result<()> {
+        // An agent never overwrites the lost writes, so a command makes the first copy.
+        if self.has_failed_over {
+            self.catch_up_standby()?;
+        }
+        let mut crew = match self.standby.take() {
+            Some(Standby::Schedule(crew)) => crew,
+            Some(Standby::Command(mut follower)) => follower.stop().and_then(|_| self.schedule_standby())?,
+            None => self.schedule_standby()?,
+        };
+        crew.resume()?;
+        // Otherwise the fault can meet the first copy.
+        if step.back.is_multiple_of(2) {
+            self.wait_for_points(On::Spare, KINDS.len())?;
+        }
+        let victim = retry("an agent runs the standby", || runner(&self.spare, "standby"))?;
+        if step.variant == Variant::StandbyAgentKill {
+            crew.kill(victim, step.back / 2)?;
+        } else {
+            crew.pause(victim, step.back / 2)?;
+        }
+        self.standby = Some(Standby::Schedule(crew));
+        self.check_standby()
+    }
+
     /// The writers keep running, and no acknowledged write may be lost.
     pub(super) fn switch_over(&mut self) -> Result<()> {
         self.prepare_to_leave()?;
-        self.standby.as_mut().context("there is no standby")?.may_finish = true;
+        if let Some(Standby::Command(follower)) = &mut self.standby {
+            follower.may_finish = true;
+        }
         let line = format!("switch-over {} --yes", self.primary.as_source());
         self.execute(On::Spare, &line, Expect::Success, Some("no standby"))?;
         for tenant in &mut self.tenants {
@@ -117,19 +162,30 @@ impl World {
 
     pub(super) fn fail_over(&mut self) -> Result<()> {
         let floor = self.prepare_to_leave()?;
-        self.standby = None;
-        let lost = self.new_name("lost");
-        for kind in KINDS {
-            retry("a write is acknowledged", || Ok(write(&self.primary.clients, kind, &lost)?))?;
-        }
+        // The promotion itself must stop the follower of a schedule.
+        drop(self.standby.take_if(|standby| standby.follower().is_some()));
         self.tenants.iter_mut().for_each(|tenant| tenant.writer.stop());
         let times = Window::new(floor, self.now()?);
         self.archive.follower.abandon();
         self.primary.node().kill();
         self.execute(On::Spare, "promote --yes", Expect::Success, Some("no standby"))?;
         self.primary.restart()?;
+        let lost = self.new_name("lost");
+        for kind in KINDS {
+            retry("a write is acknowledged", || Ok(write(&self.primary.clients, kind, &lost)?))?;
+        }
         self.has_failed_over = true;
         self.on_promoted(times)
+    }
+
+    fn schedule_standby(&mut self) -> Result<Crew> {
+        let dir = self.new_path("standby-agents");
+        let (endpoint, tls) = (&self.primary.endpoint, self.primary.tls_options());
+        let source = format!("[[sources]]\nname = 'primary'\npd-addr = ['{endpoint}']\n{tls}");
+        let crew = Crew::start(&self.spare, dir, &source)?;
+        let line = format!("backup schedule create {SCHEDULE} --standby-of primary");
+        self.execute(On::Spare, &line, Expect::Success, None)?;
+        Ok(crew)
     }
 
     /// Ends the jobs that a switchover or a failback would reject. Returns the time that the standby has reached.
@@ -145,7 +201,11 @@ impl World {
 
     /// Makes the spare cluster the primary. It must have each tenant's state at one of these `times`.
     fn on_promoted(&mut self, times: Window) -> Result<()> {
-        self.standby = None;
+        if let Some(Standby::Schedule(crew)) = self.standby.take() {
+            let schedules = self.spare.rows("backup schedule")?;
+            ensure!(schedules.is_empty(), "the promotion has left {schedules:?}");
+            crew.stop()?;
+        }
         std::mem::swap(&mut self.primary, &mut self.spare);
         let dir = self.new_path("backups");
         self.archive = Archive::new(&self.primary, dir)?;
