@@ -332,7 +332,7 @@ impl Core {
         }
         if !is_skipped {
             Box::pin(self.validate(call, &plan.validation, plan.start_ts, commit_ts)).await?;
-            if !plan.validation.ranges.is_empty() && pushes <= PUSHES_MAX {
+            if plan.validation.is_paged() && pushes <= PUSHES_MAX {
                 call.renew();
             }
         }

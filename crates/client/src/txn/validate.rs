@@ -19,6 +19,7 @@
 
 use std::sync::Arc;
 
+use base::apply::Condition;
 use base::{Ts, runtime};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -32,6 +33,8 @@ use crate::scan::{Cursor, ScanOptions};
 
 /// The ranges that are read at the same time.
 const AT_ONCE: usize = 16;
+/// Keys are read one page at a time, because their values come with them.
+const PAGE_KEYS: usize = 1024;
 
 struct Validator<'a> {
     core: &'a Core,
@@ -41,9 +44,16 @@ struct Validator<'a> {
     snapshot: Snapshot,
 }
 
+impl Validation {
+    /// Returns true if it can take several pages, and so outlast the deadline of the commit.
+    pub fn is_paged(&self) -> bool {
+        !self.ranges.is_empty() || self.keys.len() > PAGE_KEYS
+    }
+}
+
 impl Core {
     /// Fails unless `validation` holds at `commit_ts`, apart from the locks of the transaction `start_ts`.
-    /// As in the original scans, each page has its own deadline.
+    /// Each page has its own deadline.
     pub(super) async fn validate(
         self: &Arc<Self>,
         call: &Call,
@@ -78,16 +88,25 @@ impl Core {
 
 impl Validator<'_> {
     async fn check_keys(&self, mut call: Call) -> Result<(), Error> {
-        let Validation {
-            read_ts, keys, guards, ..
-        } = self.validation;
+        let mut pages = self.validation.keys.chunks(PAGE_KEYS);
+        let first = pages.next().unwrap_or_default();
+        self.check_page(&mut call, first, &self.validation.guards).await?;
+        for page in pages {
+            call.renew();
+            self.check_page(&mut call, page, &[]).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_page(&self, call: &mut Call, keys: &[(Bytes, Seen)], guards: &[(Bytes, Condition)]) -> Result<(), Error> {
+        let read_ts = self.validation.read_ts;
         let all = keys
             .iter()
             .map(|(key, _)| key)
             .chain(guards.iter().map(|(key, _)| key))
             .cloned()
             .collect();
-        let pairs = self.snapshot.batch_get_wire(&mut call, all).await?;
+        let pairs = self.snapshot.batch_get_wire(call, all).await?;
         for (index, (key, condition)) in guards.iter().enumerate() {
             if !condition.holds(find(&pairs, key).map(|pair| (&pair.value[..], Ts(pair.commit_ts)))) {
                 runtime::reach("guard_failed");

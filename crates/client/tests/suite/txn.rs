@@ -8,6 +8,7 @@ mod heartbeat;
 mod locked;
 mod lost_writes;
 mod run;
+mod serializable;
 mod watch;
 
 use std::sync::Arc;
