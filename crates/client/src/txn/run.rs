@@ -204,7 +204,8 @@ impl Run {
                     Error::WriteConflict { key, .. } => Some(self.client.core.router.form.wire(key.clone())),
                     _ => None,
                 };
-                self.advance.on_conflict(keys, conflict);
+                self.advance
+                    .on_conflict(keys, conflict, self.conflicts > self.options.lock_after);
             }
         }
         self.retry_after(error).await?;
