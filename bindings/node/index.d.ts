@@ -174,6 +174,8 @@ export interface Change {
   startTs: bigint
   /** Whether this is the delete of a key that had expired. */
   isExpiry?: boolean
+  /** When the value was committed, for `Check.commitTs`. It differs from `commitTs` only in initial values. */
+  valueTs?: bigint
   /** When the value expires, in seconds since the Unix epoch, rounded up. */
   expiresAt?: number
   /** The same in milliseconds. */

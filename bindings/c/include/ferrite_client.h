@@ -745,6 +745,14 @@ uint64_t ferrite_result_expires_at_ms(const struct ferrite_result *result,
 // `result` must be NULL or not freed yet.
 bool ferrite_result_is_expiry(const struct ferrite_result *result, size_t index);
 
+// Returns when the value of the change at `index` was committed, for a check of that timestamp; 0 if there is no such change. It
+// differs from the change's `commit_ts` only in initial values.
+//
+// # Safety
+// `result` must be NULL or not freed yet.
+uint64_t ferrite_result_value_ts(const struct ferrite_result *result,
+                                 size_t index);
+
 // Returns true if a watch's batch has initial values. The checkpoint is 0 in all such batches but the last.
 //
 // # Safety

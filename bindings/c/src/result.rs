@@ -365,6 +365,20 @@ pub unsafe extern "C" fn ferrite_result_is_expiry(result: *const ResultHandle, i
     }
 }
 
+/// Returns when the value of the change at `index` was committed, for a check of that timestamp; 0 if there is no such change. It
+/// differs from the change's `commit_ts` only in initial values.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_value_ts(result: *const ResultHandle, index: usize) -> u64 {
+    // SAFETY: guaranteed by the caller.
+    match unsafe { reply(result) } {
+        Some(Reply::Batch(changes)) => changes.details.get(index).map_or(0, |details| details.value_ts.0),
+        _ => 0,
+    }
+}
+
 /// Returns true if a watch's batch has initial values. The checkpoint is 0 in all such batches but the last.
 ///
 /// # Safety

@@ -270,8 +270,8 @@ static void print_changes(const ferrite_result *result) {
         printf("%s:%llu:%llu:%llu", change->has_old_value ? "" : "-", (unsigned long long)change->commit_ts,
                (unsigned long long)change->start_ts, (unsigned long long)change->expires_at);
         size_t index = (size_t)(change - changes);
-        printf(":%llu:%d", (unsigned long long)ferrite_result_expires_at_ms(result, index),
-               ferrite_result_is_expiry(result, index));
+        printf(":%llu:%d:%llu", (unsigned long long)ferrite_result_expires_at_ms(result, index),
+               ferrite_result_is_expiry(result, index), (unsigned long long)ferrite_result_value_ts(result, index));
     }
 }
 

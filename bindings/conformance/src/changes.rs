@@ -1,14 +1,17 @@
 //! Checks the batches of a watch, and describes their changes as the cases do.
 //!
 //! A description is `put a=1`, `delete a`, `delete_range a..m` or `snapshot a=1`. An old value adds ` was 0`, and an expiry adds
-//! ` expires`, or ` expires at MS` unless it is a whole second. The delete of an expired key is `expiry a`.
+//! ` expires`, or ` expires at MS` unless it is a whole second. The delete of an expired key is `expiry a`. An initial value
+//! whose own commit timestamp was saved as `NAME` adds ` from NAME`.
+
+use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::protocol::{Line, unhex};
 
 /// Describes the changes of a batch whose keys start with `prefix`, and advances the watch's `checkpoint`.
-pub fn describe(batch: &Line, prefix: &str, checkpoint: &mut u64) -> Result<Vec<String>> {
+pub fn describe(batch: &Line, prefix: &str, saved: &BTreeMap<String, u64>, checkpoint: &mut u64) -> Result<Vec<String>> {
     let (before, after) = (*checkpoint, batch.number("number")?);
     ensure!(before <= after, "the checkpoint moved back from {before}: {batch}");
     *checkpoint = after;
@@ -34,17 +37,14 @@ pub fn describe(batch: &Line, prefix: &str, checkpoint: &mut u64) -> Result<Vec<
             expires_at,
             expires_at_ms,
             is_expiry,
+            value_ts,
         ] = fields[..]
         else {
             bail!("`{change}` is not a change");
         };
         let (commit_ts, start_ts): (u64, u64) = (commit_ts.parse()?, start_ts.parse()?);
         ensure!(0 < start_ts && start_ts <= commit_ts, "invalid timestamps: {change}");
-        // Initial values are in key order.
-        ensure!(
-            batch.flag("snapshot") || last <= (commit_ts, start_ts),
-            "changes are out of order: {batch}"
-        );
+        ensure!(last <= (commit_ts, start_ts), "changes are out of order: {batch}");
         last = (commit_ts, start_ts);
         // This also fails if a transaction continues in the next batch.
         ensure!(
@@ -71,6 +71,15 @@ pub fn describe(batch: &Line, prefix: &str, checkpoint: &mut u64) -> Result<Vec<
         );
         if !expires_at_ms.is_multiple_of(1000) {
             description += &format!(" at {expires_at_ms}");
+        }
+        let value_ts: u64 = value_ts.parse()?;
+        if batch.flag("snapshot") {
+            ensure!(start_ts == after, "{change} lacks the snapshot's timestamp {after}");
+            if let Some((name, _)) = saved.iter().find(|(_, ts)| **ts == value_ts) {
+                description += &format!(" from {name}");
+            }
+        } else {
+            ensure!(value_ts == commit_ts, "the commit timestamps differ: {change}");
         }
         descriptions.push(description);
     }

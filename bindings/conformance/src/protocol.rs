@@ -53,8 +53,8 @@
 //! continue a scan in a second loop, such as C++ and Python, break out of the first one after `leave` pairs.
 //!
 //! A response can have `value` (omitted for an absent key), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds) and
-//! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at:expires_at_ms:is_expiry`, with `-` for no
-//! old value and 0 for no expiry. An undetermined error can have a `token`, which is text.
+//! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at:expires_at_ms:is_expiry:value_ts`, with
+//! `-` for no old value and 0 for no expiry. An undetermined error can have a `token`, which is text.
 //!
 //! An entry is `key:value:commit_ts:expires_at`, a check is `kind:key:value:commit_ts`, and a mutation is
 //! `kind:key:value:operand:ttl_ms:expires_at:exact`. Unused fields are empty or 0. The bound of a check is its value.

@@ -222,7 +222,12 @@ fn finish(cluster: &Cluster, participant: &mut Participant, step: &Step, mut id:
             && answer.parts.contains_key("changes")
         {
             let checkpoint = participant.checkpoints.entry(watch.clone()).or_default();
-            changes.extend(crate::changes::describe(&answer, &participant.prefix, checkpoint)?);
+            changes.extend(crate::changes::describe(
+                &answer,
+                &participant.prefix,
+                &participant.saved,
+                checkpoint,
+            )?);
             let expected = step.gives_changes.as_deref().unwrap_or_default();
             ensure!(expected.starts_with(&changes), "delivered {changes:?}, expected {expected:?}");
             // A batch that reports progress may precede the changes or the error.

@@ -416,11 +416,12 @@ fn change_text((change, details): (&Change, &ChangeDetails)) -> String {
     let old_value = change.old_value.as_deref().map_or_else(|| "-".into(), hex);
     let (kind, expires_at) = (change.kind.name(), change.expires_at.unwrap_or(0));
     format!(
-        "{kind}:{key}:{end_key}:{value}:{old_value}:{}:{}:{expires_at}:{}:{}",
+        "{kind}:{key}:{end_key}:{value}:{old_value}:{}:{}:{expires_at}:{}:{}:{}",
         change.commit_ts,
         change.start_ts,
         details.expires_at_ms.unwrap_or(0),
-        u8::from(details.is_expiry)
+        u8::from(details.is_expiry),
+        details.value_ts
     )
 }
 

@@ -174,6 +174,7 @@ std::string told(const ferrite::change_batch& batch) {
                 hex(change.end_key) + ":" + hex(change.value) + ":" + (change.old_value ? hex(*change.old_value) : "-") + ":" +
                 std::to_string(change.commit_ts) + ":" + std::to_string(change.start_ts) + ":" + std::to_string(expires_at);
         text.append(":").append(millis(batch.expires_at_ms(at))).append(batch.is_expiry(at) ? ":1" : ":0");
+        text.append(":").append(std::to_string(batch.value_ts(at)));
         at++;
     }
     return told(batch.checkpoint()) + " snapshot=" + (batch.is_snapshot() ? "true" : "false") + " changes=" + text;

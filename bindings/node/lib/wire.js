@@ -192,7 +192,8 @@ class Frame {
 
   change() {
     const change = { kind: changeKinds[this.byte()], key: this.bytes(), endKey: this.bytes(), value: this.bytes(), oldValue: this.optional() }
-    return { ...change, commitTs: this.u64(), startTs: this.u64(), ...this.expiry(), isExpiry: this.byte() === 1 }
+    const times = { commitTs: this.u64(), startTs: this.u64(), ...this.expiry() }
+    return { ...change, ...times, isExpiry: this.byte() === 1, valueTs: this.u64() }
   }
 
   expiry() {

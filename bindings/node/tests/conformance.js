@@ -15,9 +15,9 @@ const numberText = (number) => (number === undefined ? '' : `number=${number}`)
 const pairsText = (pairs) => `pairs=${pairs.map(([key, value]) => `${key.toString('hex')}:${value.toString('hex')}`).join(',')}`
 
 function batchText({ changes, checkpoint, snapshot }) {
-  const text = ({ kind, key, endKey, value, oldValue, commitTs, startTs, expiresAt, expiresAtMs, isExpiry }) => {
+  const text = ({ kind, key, endKey, value, oldValue, commitTs, startTs, expiresAt, expiresAtMs, isExpiry, valueTs }) => {
     const data = [key, endKey, value, oldValue].map((data) => data?.toString('hex') ?? '-')
-    return [kind, ...data, commitTs, startTs, expiresAt ?? 0, expiresAtMs ?? 0, Number(isExpiry)].join(':')
+    return [kind, ...data, commitTs, startTs, expiresAt ?? 0, expiresAtMs ?? 0, Number(isExpiry), valueTs].join(':')
   }
   return `number=${checkpoint} snapshot=${snapshot} changes=${changes.map(text).join(',')}`
 }

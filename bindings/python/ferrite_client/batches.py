@@ -7,6 +7,18 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 
+class SnapshotTs(int):
+    """The ``commit_ts`` of a watch's initial value. Programs unpack a change, so its tuple cannot have another item."""
+
+    #: When the value was committed.
+    value_ts: int
+
+
+def value_ts_of(commit_ts: int) -> int:
+    """Returns when the value of the entry or change with this ``commit_ts`` was committed."""
+    return commit_ts.value_ts if isinstance(commit_ts, SnapshotTs) else commit_ts
+
+
 class _EntryFields(NamedTuple):
     key: bytes
     value: bytes
@@ -47,8 +59,8 @@ class Check:
 
     @staticmethod
     def commit_ts(key: bytes, commit_ts: int) -> Check:
-        """The key exists, and has not been written since the :class:`Entry` with this commit timestamp."""
-        return Check((3, key, b"", commit_ts))
+        """The key exists, and has not been written since the :class:`Entry` or :class:`Change` with this commit timestamp."""
+        return Check((3, key, b"", value_ts_of(commit_ts)))
 
     @staticmethod
     def at_least(key: bytes, bound: int) -> Check:

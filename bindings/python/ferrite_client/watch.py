@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from ._native import Watch as NativeWatch
+from .batches import SnapshotTs, value_ts_of
 from .calls import Call
 from .errors import ClosedError
 
@@ -24,6 +25,7 @@ class _ChangeFields(NamedTuple):
     old_value: bytes | None
     #: The first key after the range. Empty for no bound, and for a single key.
     end_key: bytes
+    #: All initial values have the timestamp of their snapshot.
     commit_ts: int
     #: Identifies the transaction.
     start_ts: int
@@ -32,12 +34,17 @@ class _ChangeFields(NamedTuple):
 
 
 class Change(_ChangeFields):
-    """One change of a watched key or range. The two attributes below are not items of the tuple."""
+    """One change of a watched key or range. The attributes below are not items of the tuple."""
 
     #: The expiry in milliseconds.
     expires_at_ms: int | None = None
     #: Whether this is the delete of a key that had expired.
     is_expiry: bool = False
+
+    @property
+    def value_ts(self) -> int:
+        """When the value was committed, for :meth:`Check.commit_ts`. It differs from ``commit_ts`` only in initial values."""
+        return value_ts_of(self.commit_ts)
 
 
 class ChangeBatch(NamedTuple):
@@ -95,8 +102,12 @@ class Watch:
         return batch
 
 
-def _change(fields: tuple[Any, ...], expires_at_ms: int | None, is_expiry: bool) -> Change:
+def _change(fields: tuple[Any, ...], expires_at_ms: int | None, is_expiry: bool, value_ts: int) -> Change:
     change = Change._make(fields)
+    if value_ts != change.commit_ts:
+        commit_ts = SnapshotTs(change.commit_ts)
+        commit_ts.value_ts = value_ts
+        change = change._replace(commit_ts=commit_ts)
     if expires_at_ms is not None or is_expiry:
         change.expires_at_ms, change.is_expiry = expires_at_ms, is_expiry
     return change

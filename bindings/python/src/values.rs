@@ -149,7 +149,7 @@ fn from_applied(py: Python<'_>, applied: Applied) -> PyResult<Bound<'_, PyTuple>
     fields.into_pyobject(py)
 }
 
-/// Returns the fields of `ferrite_client.Change`, and then its two attributes.
+/// Returns the fields of `ferrite_client.Change`, and then its three attributes.
 fn from_change<'py>(py: Python<'py>, change: &Change, details: &ChangeDetails) -> PyResult<Bound<'py, PyTuple>> {
     let fields = (
         change.kind.name(),
@@ -161,7 +161,7 @@ fn from_change<'py>(py: Python<'py>, change: &Change, details: &ChangeDetails) -
         change.start_ts.0,
         change.expires_at,
     );
-    (fields, details.expires_at_ms, details.is_expiry).into_pyobject(py)
+    (fields, details.expires_at_ms, details.is_expiry, details.value_ts.0).into_pyobject(py)
 }
 
 fn optional(py: Python<'_>, value: Option<Bytes>) -> Py<PyAny> {

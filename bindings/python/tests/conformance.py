@@ -128,7 +128,7 @@ def batch_text(batch: ferrite.ChangeBatch) -> str:
         old_value = "-" if change.old_value is None else change.old_value.hex()
         data = f"{change.key.hex()}:{change.end_key.hex()}:{change.value.hex()}:{old_value}"
         expiry = f"{change.expires_at or 0}:{change.expires_at_ms or 0}:{int(change.is_expiry)}"
-        return f"{change.kind}:{data}:{change.commit_ts}:{change.start_ts}:{expiry}"
+        return f"{change.kind}:{data}:{change.commit_ts}:{change.start_ts}:{expiry}:{change.value_ts}"
 
     return f"number={batch.checkpoint} snapshot={str(batch.snapshot).lower()} changes={','.join(map(text, batch.changes))}"
 

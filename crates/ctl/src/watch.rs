@@ -124,6 +124,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
             let mut row = fields(out.form, change, watch_args.old_values && !batch.snapshot);
             row.extend(exact_expiry_field(details.expires_at_ms));
             row.extend(details.is_expiry.then_some(("is_expiry", true.into())));
+            row.extend((details.value_ts != change.commit_ts).then(|| ("value_ts", details.value_ts.0.into())));
             row.push(("checkpoint_ts", checkpoint_after(&batch, index).0.into()));
             row.extend(batch.snapshot.then_some(("snapshot", true.into())));
             out.row(row)?;

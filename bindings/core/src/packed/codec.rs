@@ -303,7 +303,7 @@ impl<'a> Writer<'a> {
 
     /// Writes `checkpoint: u64, snapshot: u8` and a list of changes. Each is `kind: u8` (0 put, 1 delete, 2 range deletion, 3
     /// ingestion), `key, end_key, value, old_value: optional, commit_ts: u64, start_ts: u64, expires_at: u64` (0 for none),
-    /// `expires_at_ms: u64, is_expiry: u8`.
+    /// `expires_at_ms: u64, is_expiry: u8, value_ts: u64`.
     fn batch(&mut self, Changes { batch, details }: &Changes) {
         self.u8(9);
         self.u64(batch.checkpoint.0);
@@ -325,6 +325,7 @@ impl<'a> Writer<'a> {
             self.u64(change.expires_at.unwrap_or(0));
             self.u64(details.expires_at_ms.unwrap_or(0));
             self.u8(u8::from(details.is_expiry));
+            self.u64(details.value_ts.0);
         }
     }
 

@@ -351,6 +351,8 @@ public:
     const change_view& operator[](std::size_t at) const { return changes_[at]; }
     /// Whether the change at `at` is the delete of a key that had expired.
     bool is_expiry(std::size_t at) const { return ferrite_result_is_expiry(result_.get(), at); }
+    /// When the value of the change at `at` was committed. It differs from the change's `commit_ts` only in initial values.
+    std::uint64_t value_ts(std::size_t at) const { return ferrite_result_value_ts(result_.get(), at); }
     /// The exact expiry of the change at `at`.
     std::optional<time_ms> expires_at_ms(std::size_t at) const { return detail::expiry_ms(result_.get(), at); }
     auto begin() const { return changes_.begin(); }

@@ -270,10 +270,9 @@ impl Source for TxnClient {
     fn puts(&self, range: KeyRange, ts: Ts) -> Puts {
         let put = move |exact: ExactEntry| {
             let (expiry, entry) = (exact.expiry(), exact.entry);
-            // TiKV does not report when a value was committed.
-            let ts = if entry.commit_ts.is_some() { entry.commit_ts } else { ts };
             Record {
                 value: entry.value,
+                value_ts: entry.commit_ts,
                 expiry,
                 ..Record::new(ChangeKind::Put, entry.key, ts)
             }

@@ -47,7 +47,7 @@ pub struct Change {
     /// The value before a put or a delete, if the watch asked for it. `None` if the key was absent. TiKV also reports
     /// an empty value as absent.
     pub old_value: Option<Bytes>,
-    /// An initial value has the timestamp of its own commit. For raw keys and with TiKV, it has that of the snapshot.
+    /// All initial values have the timestamp of their snapshot. See also [`ChangeDetails::value_ts`].
     pub commit_ts: Ts,
     /// Identifies the transaction. Equals `commit_ts` for raw keys, ranges and snapshots.
     pub start_ts: Ts,
@@ -64,13 +64,16 @@ pub struct ChangeDetails {
     pub expires_at_ms: Option<u64>,
     /// True for the delete with which a store removes an expired value. It requires cluster level 5.
     pub is_expiry: bool,
+    /// When the value was committed, for [`Check::commit_ts`](crate::Check::commit_ts). It differs from [`Change::commit_ts`] only
+    /// in the initial values of Ferrite's transactional keys.
+    pub value_ts: Ts,
 }
 
 /// Consecutive changes and the position after them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeBatch {
     /// Whole transactions, ordered by commit timestamp, start timestamp and key. A range follows the keys of its
-    /// timestamp. Initial values are in key order. Empty if the batch only reports progress.
+    /// timestamp. Empty if the batch only reports progress.
     pub changes: Vec<Change>,
     /// Every change up to this timestamp has been delivered. Pass it as [`WatchOptions::after`](super::WatchOptions::after) to
     /// resume. It is zero in every batch of a snapshot but the last.

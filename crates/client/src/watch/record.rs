@@ -18,6 +18,8 @@ pub(crate) struct Record {
     pub start_ts: Ts,
     pub expiry: Expiry,
     pub is_expiry: bool,
+    /// When an initial value was committed, or zero. TiKV does not report it.
+    pub value_ts: Ts,
 }
 
 /// A [`ChangeBatch`] of records.
@@ -41,6 +43,7 @@ impl Record {
             start_ts: ts,
             expiry: Expiry::NEVER,
             is_expiry: false,
+            value_ts: Ts(0),
         }
     }
 
@@ -54,6 +57,11 @@ impl Record {
         let details = ChangeDetails {
             expires_at_ms: self.expiry.ms(),
             is_expiry: self.is_expiry,
+            value_ts: if self.value_ts.is_some() {
+                self.value_ts
+            } else {
+                self.commit_ts
+            },
         };
         let change = Change {
             kind: self.kind,

@@ -204,6 +204,7 @@ pub(super) fn change(row: &cdcpb::event::Row) -> Result<Record, String> {
         start_ts: Ts(if kind.is_range() { row.commit_ts } else { row.start_ts }),
         expiry: Expiry::from_wire(row.expire_ts_unix_secs, row.expire_ts_unix_ms),
         is_expiry: row.is_expiry,
+        value_ts: Ts(0),
     })
 }
 

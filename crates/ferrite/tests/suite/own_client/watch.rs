@@ -113,8 +113,11 @@ async fn an_expiry_arrives_as_a_delete_also_after_a_split_and_a_restart() {
         snapshot: true,
         ..Default::default()
     };
-    for mut watch in [watch, client.watch(.., options).await.expect("watch")] {
-        assert_eq!(read(&mut watch, 1).await[0].commit_ts, exact.entry.commit_ts);
+    let mut initial = client.watch(.., options).await.expect("watch");
+    assert_eq!(read(&mut initial, 1).await[0].commit_ts, initial.checkpoint());
+    assert_eq!(read(&mut watch, 1).await[0].commit_ts, exact.entry.commit_ts);
+    for watch in [watch, initial] {
+        assert_eq!(watch.details()[0].value_ts, exact.entry.commit_ts);
         assert_eq!(watch.details()[0].expires_at_ms, exact.expires_at_ms);
     }
 }

@@ -127,16 +127,11 @@ async fn follow(client: TxnClient, end: watch::Receiver<Ts>, buffer_bytes_max: u
 impl Mirror {
     fn apply(&mut self, batch: ChangeBatch) -> Result<()> {
         let mut last = (self.checkpoint, Ts::MAX);
-        // The initial values have their own timestamps, but form one state.
-        let position_of = |change: &client::Change| {
-            if batch.snapshot {
-                (batch.checkpoint, batch.checkpoint)
-            } else {
-                (change.commit_ts, change.start_ts)
-            }
-        };
-        for txn in batch.changes.chunk_by(|a, b| position_of(a) == position_of(b)) {
-            let position = position_of(&txn[0]);
+        for txn in batch
+            .changes
+            .chunk_by(|a, b| (a.commit_ts, a.start_ts) == (b.commit_ts, b.start_ts))
+        {
+            let position = (txn[0].commit_ts, txn[0].start_ts);
             ensure!(
                 last < position && position.0 <= batch.checkpoint,
                 "out of order after {last:?}: {txn:?}"

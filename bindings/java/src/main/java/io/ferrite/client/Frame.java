@@ -99,9 +99,9 @@ final class Frame {
         boolean snapshot = bytes.get() != 0;
         int count = bytes.getInt();
         Change.Kind[] kinds = Change.Kind.values();
-        List<Change> changes = new ArrayList<>(count);
+        ChangeBatch.Changes changes = new ChangeBatch.Changes();
         for (int at = 0; at < count; at++) {
-            changes.add(change(kinds[bytes.get()]));
+            changes.append(change(kinds[bytes.get()]), bytes.getLong());
         }
         return new ChangeBatch(changes, checkpoint, snapshot);
     }

@@ -104,7 +104,8 @@ public final class Conformance {
         }
         if (answer instanceof ChangeBatch batch) {
             return "number=" + batch.checkpoint() + " snapshot=" + batch.snapshot() + " changes="
-                    + batch.changes().stream().map(Conformance::describe).collect(Collectors.joining(","));
+                    + batch.changes().stream().map(change -> describe(change) + ":" + batch.valueTs(change))
+                            .collect(Collectors.joining(","));
         }
         if (answer instanceof Applied.Committed committed) {
             return "number=" + committed.commitTs() + " counters="
