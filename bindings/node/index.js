@@ -3,7 +3,7 @@
 const { op, Arguments } = require('./lib/wire')
 const { start, quick, now, Held } = require('./lib/calls')
 const { Check, Mutation, batchOf } = require('./lib/batch')
-const { commit } = require('./lib/commit')
+const { commit, GetPromise, EntryPromise } = require('./lib/commit')
 const { FerriteError, CheckFailedError } = require('./lib/errors')
 const { Lease } = require('./lib/lease')
 const { optionsOf, known, signalOf, expiryOf, text, EXPIRY } = require('./lib/options')
@@ -35,7 +35,7 @@ function connect(operation, endpoints, rest) {
 const metrics = async (client, rest) => (await quick(client.handle, op.metrics, none, signalOf(rest))).toString()
 
 /** Reads one entry from a snapshot or a transaction. */
-const getEntry = (reader, k, rest) => start(reader.handle, op.getEntry, key(k), signalOf(rest)).then(([entry]) => entry)
+const getEntry = (reader, k, rest) => start(reader.handle, op.getEntry, key(k), signalOf(rest), EntryPromise)
 
 /** Returns the arguments of `begin` or `run`. */
 function transactionArguments(options) {
@@ -232,6 +232,14 @@ class Transaction extends Reader {
 
   startTs(...rest) {
     return start(this.handle, op.startTs, none, signalOf(rest))
+  }
+
+  get(k, ...rest) {
+    return start(this.handle, op.get, key(k), signalOf(rest), GetPromise)
+  }
+
+  batchGet(keys, ...rest) {
+    return start(this.handle, op.batchGet, keysOf(keys), signalOf(rest), GetPromise)
   }
 
   getEntry(k, ...rest) {

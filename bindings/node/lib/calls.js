@@ -128,8 +128,9 @@ function submit(handle, operation, id, args) {
 function promise(begin, handle, operation, args, signal, Type, owner) {
   if (signal?.aborted) return Promise.reject(signal.reason)
   const id = ++last
-  return new Type((resolve, reject) => {
-    const call = { handle, owner, operation, signal, resolve, reject, onEnd: undefined }
+  let call
+  const result = new Type((resolve, reject) => {
+    call = { handle, owner, operation, signal, resolve, reject, result: undefined, onEnd: undefined }
     if (signal !== undefined && signal !== null) {
       const abort = () => {
         handOver()
@@ -155,6 +156,8 @@ function promise(begin, handle, operation, args, signal, Type, owner) {
       reject(error)
     }
   })
+  call.result = result
+  return result
 }
 
 function track(call) {
@@ -169,7 +172,7 @@ function untrack(call) {
   call.onEnd?.()
 }
 
-/** Returns a handle's calls in flight, each with its `operation` and `signal`. Set a call's `onEnd` to learn of its completion. */
+/** Returns a handle's calls in flight, with their `operation`, `signal` and `result`. Set `onEnd` to learn of a completion. */
 const inFlight = (handle) => Array.from(callsByOwner.get(handle) ?? [])
 
 /** Frees the handle of an object that is garbage collected without having been closed. */

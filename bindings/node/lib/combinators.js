@@ -9,6 +9,8 @@ const NAMES = ['race', 'any', 'all']
 /** The combinator that has read a `constructor`, and calls `then` next. */
 let pending
 let isChaining = false
+/** The observed promises whose `constructor` was read, as every `await`, handler and combinator does. */
+const awaited = new WeakSet()
 
 /** Returns the name of the combinator that called `callee`, if one did. */
 function callerOf(callee) {
@@ -29,6 +31,7 @@ function callerOf(callee) {
 /** Makes the `then` of a subclass of `Promise` able to call `combinator`. Promises with `isPlain` skip the cost of that. */
 function observe(Type) {
   function get() {
+    if (!this.isPlain) awaited.add(this)
     pending = isChaining || this.isPlain ? undefined : callerOf(get)
     // For its own class, a combinator calls `then` at once, instead of wrapping the promise.
     return pending === undefined ? Type : Promise
@@ -53,4 +56,4 @@ function chain(promise, onFulfilled, onRejected) {
   }
 }
 
-module.exports = { observe, combinator, chain }
+module.exports = { observe, combinator, chain, awaited }

@@ -119,7 +119,16 @@ async function unfinishedWork(endpoint) {
       for (const callback of callbacks) await assert.rejects(transact(leaving(callback), { pessimistic }), unfinished)
     }
   }
-  await assert.rejects(txns.run(leaving((txn) => txn.get(key).then(() => new Promise(() => {})))), unfinished)
+  const gets = [(txn) => txn.get(key), (txn) => txn.getEntry(key), (txn) => txn.batchGet([key]), (txn) => txn.getForUpdate(key)]
+  for (const get of gets) {
+    const slow = async (txn) => {
+      await get(txn)
+      await new Promise(() => {})
+    }
+    await assert.rejects(txns.run(leaving(slow)), unfinished)
+    // A value that was fetched ahead, and then not needed, is not unfinished work.
+    await txns.run((txn) => void get(txn))
+  }
   assert.equal(await (await txns.snapshot()).get(key), undefined)
 
   const txn = await txns.begin({ pessimistic: true })

@@ -42,10 +42,10 @@ def _woken_by(callback: object) -> Iterator[object]:
                 yield cell.cell_contents
 
 
-def _current_waiters() -> set[asyncio.Future[Any]]:
-    """Returns the current task, and the futures that wait for it directly or indirectly."""
+def _with_waiters(*tasks: object) -> set[asyncio.Future[Any]]:
+    """Returns the tasks, and the futures that wait for them directly or indirectly."""
     found: set[asyncio.Future[Any]] = set()
-    candidates: list[object] = [asyncio.current_task()]
+    candidates = list(tasks)
     while candidates:
         future = candidates.pop()
         if isinstance(future, asyncio.Future) and future not in found:
@@ -68,10 +68,10 @@ class Activity:
         #: Called when a task's call has ended.
         self.on_end: Callable[[], None] | None = None
 
-    def is_reading(self) -> bool:
-        """Returns whether something waits for the result of a read, and has not been cancelled."""
+    def readers(self) -> list[asyncio.Task[Any] | None]:
+        """Returns the tasks that wait for a read and have not been cancelled, and None for each blocking read."""
         # Python 3.10 lacks `cancelling`.
-        return any(call.is_read and not getattr(task, "cancelling", int)() for call, task in self.in_flight.copy().items())
+        return [task for call, task in self.in_flight.copy().items() if call.is_read and not getattr(task, "cancelling", int)()]
 
     def acknowledge(self) -> None:
         """Lets the commit succeed without the rejected writes whose errors the program has seen."""
@@ -101,7 +101,7 @@ class Tracked(Call[T]):
             return (yield from super().__await__())
         except FerriteError as error:
             if error._receipt is not None:
-                activity.rejections.append((_current_waiters(), error._receipt))
+                activity.rejections.append((_with_waiters(asyncio.current_task()), error._receipt))
             raise
         finally:
             activity.in_flight.pop(self, None)
@@ -124,8 +124,8 @@ class Commit(Call[T]):
     """A commit. It first starts the writes whose tasks are already scheduled.
 
     The library then holds it back until the earlier calls have ended and their tasks have run, and fails it if they make another
-    call. ``has_returned`` means that the function or block which owns the transaction has ended. A read that is still in flight
-    then belongs to unfinished work, however long that takes to make its next call.
+    call. ``has_returned`` means that the function or block which owns the transaction has ended. A task that is still reading
+    then must end with that read. Otherwise it is unfinished work, however long it takes to make its next call.
     """
 
     __slots__ = ("_activity", "_has_returned")
@@ -142,16 +142,23 @@ class Commit(Call[T]):
                 break
             yield from asyncio.sleep(0).__await__()
         activity.acknowledge()
-        native.hold(self._has_returned and activity.is_reading())
+        readers = activity.readers() if self._has_returned else []
+        native.hold(any(task is None or task.get_loop() is not loop for task in readers))
+        must_end = _with_waiters(*readers)
         held_commits[native] = loop
         earlier = [call for call, task in activity.in_flight.copy().items() if task is not None and task.get_loop() is loop]
+
+        def resume() -> None:
+            if not all(future.done() for future in must_end):
+                native.hold(True)
+            native.resume()
 
         def maybe_resume() -> None:
             while earlier and earlier[-1] not in activity.in_flight:
                 earlier.pop()
             if not earlier:
                 activity.on_end = None
-                _call_after(loop, _TURNS_TO_CONTINUE, native.resume)
+                _call_after(loop, _TURNS_TO_CONTINUE, resume)
 
         activity.on_end = maybe_resume
         maybe_resume()
@@ -166,7 +173,7 @@ class Commit(Call[T]):
         if (waiters := greenlets.current()) is not None:
             waiters.pause()
         self._activity.acknowledge()
-        if self._activity.is_reading():
+        if self._activity.readers():
             self._activity.native.hold(True)
         return super().wait()
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 
 from ferrite_client import (
     AbortedError,
+    Check,
     ClosedError,
     ConfigurationError,
     ExistsError,
@@ -136,6 +137,41 @@ async def unfinished_task_fails_the_commit(txns: TxnClient) -> None:
     assert await txns.snapshot().get(key) is None
 
 
+async def reader_is_unfinished_unless_it_ends_with_its_read(txns: TxnClient) -> None:
+    key = KEY + b"/reader"
+    tasks: list[asyncio.Task[object]] = []
+
+    async def read(txn: Transaction, continues: bool) -> None:
+        await txn.get_for_update(KEY)
+        if continues:
+            await asyncio.Event().wait()
+
+    async def unlock(holder: Transaction) -> None:
+        await holder.rollback()
+
+    for continues in [True, False]:
+        # This lock keeps the read in flight until the block has ended.
+        holder = await txns.begin(pessimistic=True)
+        await holder.lock_keys([KEY])
+        with contextlib.suppress(AbortedError):
+            async with txns.begin(pessimistic=True) as txn:
+                await txn.put(key, b"whole")
+                tasks.append(asyncio.create_task(read(txn, continues)))
+                await asyncio.sleep(0)
+                tasks.append(asyncio.create_task(unlock(holder)))
+        assert await txns.snapshot().get(key) == (None if continues else b"whole")
+
+
+def initial_value_can_be_updated(txns: TxnClient) -> None:
+    key = KEY + b"/initial"
+    txns.apply([], [Mutation.put(key, b"old")]).wait()
+    with txns.watch(key=key, snapshot=True).wait() as watch:
+        (change,) = pickle.loads(pickle.dumps(watch.next().wait().changes))
+        _, _, _, _, _, commit_ts, start_ts, _ = change
+        assert change.value_ts < commit_ts == start_ts == watch.checkpoint
+    assert txns.apply([Check.commit_ts(key, commit_ts)], [Mutation.put(key, b"new")]).wait()
+
+
 async def lock_lasts_as_long_as_its_block(txns: TxnClient) -> None:
     name = "idiom/lock"
     with raises(KeyError), txns.lock(name, ttl=600, value="ada"):
@@ -164,5 +200,7 @@ def check(endpoint: str) -> None:
         asyncio.run(handled_rejection_does_not_fail_the_commit(txns))
         asyncio.run(cancellation_releases_locks(txns))
         asyncio.run(unfinished_task_fails_the_commit(txns))
+        asyncio.run(reader_is_unfinished_unless_it_ends_with_its_read(txns))
         asyncio.run(lock_lasts_as_long_as_its_block(txns))
+        initial_value_can_be_updated(txns)
     token_survives_pickling()

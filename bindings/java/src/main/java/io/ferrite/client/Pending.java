@@ -38,7 +38,7 @@ final class Pending {
     /**
      * Prepares the commit that this thread starts next.
      *
-     * @param hasReturned whether the function that owns the transaction has ended. A read that is still in flight then belongs to
+     * @param hasReturned whether the function that owns the transaction has ended. A read that is still awaited then belongs to
      *     unfinished work, however long that takes to make its next call
      * @param blocks whether this thread waits for the commit
      */
@@ -47,9 +47,9 @@ final class Pending {
         boolean isUnfinished = false;
         for (Map.Entry<CompletableFuture<?>, Integer> entry : calls.entrySet()) {
             CompletableFuture<?> call = entry.getKey();
-            isUnfinished |= hasReturned && !call.isDone() && isRead(entry.getValue());
-            // The stages of a completed call are running now. On the completion thread, the commit is one of them.
             boolean hasStages = call.getNumberOfDependents() > 0;
+            isUnfinished |= hasReturned && hasStages && !call.isDone() && isRead(entry.getValue());
+            // The stages of a completed call are running now. On the completion thread, the commit is one of them.
             if (call.isDone() ? !isInStage : hasStages) {
                 awaited.add(call);
             }

@@ -25,6 +25,7 @@ public final class Idiom {
         returnedFutureIsAwaited();
         rejectionMustBeSeen();
         unfinishedStageFailsTheCommit();
+        unusedReadDoesNotFailTheCommit();
         interruptedTransactionDoesNotCommit();
         callbackKeepsTheOrder();
         asyncRunRetries();
@@ -89,6 +90,20 @@ public final class Idiom {
             }
         }
         check(!exists("unfinished"), "nothing is committed");
+    }
+
+    private static void unusedReadDoesNotFailTheCommit() throws Exception {
+        try (Transaction holder = txns.begin(PESSIMISTIC)) {
+            holder.lockKeys(List.of(key("gate")));
+            CompletableFuture<Void> run = txns.runAsync(PESSIMISTIC, txn -> {
+                txn.getForUpdateAsync(key("gate"));
+                txn.putAsync(key("unused"), key("whole"));
+                return CompletableFuture.completedFuture(null);
+            });
+            holder.rollback();
+            run.get();
+        }
+        check(exists("unused"), "the write is committed");
     }
 
     private static void lockLastsAsLongAsItsBlock() throws Exception {
