@@ -229,6 +229,9 @@ impl Disk {
         // A child that another test has just forked can hold a file of this disk for a moment.
         let unmount = || Ok(self.unmount().then_some(()));
         testkit::wait_until("the dead file system is unused", std::time::Duration::from_secs(30), unmount).unwrap();
+        // This detaches the copies of the mount in other mount namespaces, which would keep the dead file system.
+        std::fs::remove_dir(&self.mount).unwrap();
+        std::fs::create_dir(&self.mount).unwrap();
         assert!(self.mount(), "mount again");
     }
 }

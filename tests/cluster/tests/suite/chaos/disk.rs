@@ -31,7 +31,6 @@ impl Disk {
             .tempdir()
             .context("make a directory for the image")?;
         let (image, mount) = (dir.path().join("image"), dir.path().join("mount"));
-        std::fs::create_dir(&mount).context("make the mount point")?;
         File::create(&image)
             .and_then(|file| file.set_len(mib << 20))
             .context("make the image")?;
@@ -52,6 +51,7 @@ impl Disk {
     }
 
     pub fn mount(&mut self) -> Result<()> {
+        std::fs::create_dir(&self.mount).context("make the mount point")?;
         must("mount", &["-o", "loop"], &[&self.image, &self.mount])?;
         self.mounted = true;
         Ok(())
@@ -81,7 +81,9 @@ impl Disk {
     pub fn unmount(&mut self) -> Result<()> {
         must("umount", &[], &[&self.mount])?;
         self.mounted = false;
-        Ok(())
+        // Every mount namespace that was created meanwhile has a copy of the mount, and the next mount would get that dead file
+        // system back. Removing the mount point detaches the copies.
+        std::fs::remove_dir(&self.mount).context("remove the mount point")
     }
 }
 
@@ -109,10 +111,15 @@ fn must(program: &str, flags: &[&str], paths: &[&Path]) -> Result<()> {
 #[test]
 fn power_cut_loses_only_unsynced_data() {
     use std::io::Write;
-    if !testkit::has_or_skip(testkit::Capability::LoopDevices) {
+    if !testkit::has_or_skip(testkit::Capability::LoopDevices) || !testkit::has_or_skip(testkit::Capability::Namespaces) {
         return;
     }
     let mut disk = Disk::create(64).expect("create a disk");
+    let mut unshare = Command::new("unshare");
+    let bystander = testkit::Process::spawn("unshare", unshare.args(["--mount", "sleep", "infinity"])).expect("start");
+    let name = format!("/proc/{}/comm", bystander.id());
+    let has_namespace = || Ok((std::fs::read_to_string(&name)? == "sleep\n").then_some(()));
+    testkit::wait_until("another namespace has the mount", test_cluster::TIMEOUT, has_namespace).expect("in time");
     let (synced, unsynced) = (disk.path().join("synced"), disk.path().join("unsynced"));
     let mut file = File::create(&synced).expect("create");
     file.write_all(b"kept").expect("write");
