@@ -246,10 +246,14 @@ impl Client {
 
     fn fill(&mut self) -> bool {
         let mut buffer = [0u8; 65536];
-        let count = self.io.read(&mut buffer).unwrap_or_else(|error| {
-            assert!(error.kind() != std::io::ErrorKind::WouldBlock, "no reply in time");
-            0
-        });
+        let count = loop {
+            match self.io.read(&mut buffer).map_err(|error| error.kind()) {
+                // The kernel does not restart a read that has a timeout, as when this process was paused.
+                Err(std::io::ErrorKind::Interrupted) => {}
+                Err(std::io::ErrorKind::WouldBlock) => panic!("no reply in time"),
+                read => break read.unwrap_or(0),
+            }
+        };
         self.read.extend_from_slice(&buffer[..count]);
         count > 0
     }

@@ -11,9 +11,11 @@ fn a_node_reports_its_health_and_its_requests() {
     let cluster = Cluster::one(&[]);
     let node = &cluster.nodes[0];
     assert!(node.page("/").unwrap().contains("<title>Ferrite</title>"));
-    let is_healthy = || try_ctl(&cluster, "status").status.success();
+    let is_healthy = || {
+        let output = try_ctl(&cluster, "status --json");
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("single_store")
+    };
     cluster.wait_until("the status is healthy", is_healthy).unwrap();
-    assert!(ctl(&cluster, "status --json").contains("single_store"));
 
     let before = node.metric(PUTS);
     ctl(&cluster, "put a 1");
@@ -23,7 +25,10 @@ fn a_node_reports_its_health_and_its_requests() {
 
 #[test]
 fn only_an_unoptimized_server_names_the_install_command() {
-    let log = Cluster::one(&[]).nodes[0].log();
+    let cluster = Cluster::one(&[]);
+    let is_logged = || cluster.nodes[0].log().contains("store started");
+    cluster.wait_until("the start is logged", is_logged).unwrap();
+    let log = cluster.nodes[0].log();
     let is_warning = |line: &&str| line.contains("not optimized") && line.contains("cargo install");
     assert_eq!(
         log.lines().filter(is_warning).count(),

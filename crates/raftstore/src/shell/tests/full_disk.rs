@@ -16,8 +16,10 @@ fn delete(cf: Cf) -> Modify {
 }
 
 fn write(leader: &RaftStore, ctx: &Context, changes: Vec<Modify>) -> std::result::Result<(), KvError> {
-    let deadline = MonoTime::now() + Duration::from_secs(1);
-    wait(|reply| leader.write(ctx, changes, deadline, reply)).expect("a response")
+    let (timeout, (reply, replied)) = (Duration::from_secs(10), crossbeam_channel::bounded(1));
+    let reply = Box::new(move |result| drop(reply.send(result)));
+    leader.write(ctx, changes, MonoTime::now() + timeout, reply);
+    replied.recv_timeout(2 * timeout).expect("a response")
 }
 
 /// Returns the leader of region 1, a context for it, and its followers.

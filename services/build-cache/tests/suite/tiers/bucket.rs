@@ -6,6 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::MonoTime;
 use blob_store::Key;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -106,10 +107,12 @@ impl Bucket {
         }
         let fault = self.state().fault;
         request.body = vec![0; request.header("content-length").unwrap_or("0").parse().ok()?];
-        for piece in request.body.chunks_mut(64 << 10) {
+        let started = MonoTime::now();
+        for (piece, count) in request.body.chunks_mut(64 << 10).zip(1..) {
             io.read_exact(piece).ok()?;
             if let Fault::Uplink(pause) = fault {
-                std::thread::park_timeout(pause);
+                // Late wake-ups must not add up, or the link would be slower on a busy machine.
+                std::thread::park_timeout((started + pause * count).since(MonoTime::now()));
             }
         }
         let (status, headers, body) = self.state().answer(request);
