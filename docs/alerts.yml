@@ -150,7 +150,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A disk of {{ $labels.instance }} is so slow that the store avoids leading regions"
+          summary: "A disk of {{ $labels.instance }} keeps taking 200 ms or more for a sync or a read"
       - alert: FerriteStoreBehind
         expr: ferrite_health_condition{code="store_behind", severity="warning"} == 1
         labels:

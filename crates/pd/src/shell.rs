@@ -122,6 +122,11 @@ impl Handle {
         waited.unwrap_or_default().max(queue.last_write)
     }
 
+    /// Returns true if the log's writes keep taking long, by the rules for a store's disk.
+    pub fn is_disk_slow(&self) -> bool {
+        self.inbox.queue.lock().samples.is_slow()
+    }
+
     /// Blocks until the status satisfies `predicate`. Returns false if `deadline` passes first. Do not call it from async code.
     pub fn wait_for(&self, deadline: MonoTime, predicate: impl Fn(&Status) -> bool) -> bool {
         let mut status = self.inbox.status.lock();
@@ -282,6 +287,7 @@ struct Queue {
     write_started: Option<MonoTime>,
     /// The duration of the last write that has ended.
     last_write: Duration,
+    samples: writer::Samples,
     started: bool,
     closed: bool,
 }

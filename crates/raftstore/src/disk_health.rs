@@ -61,7 +61,7 @@ impl StoreDisks {
 
 /// Follows the syncs, or else the reads, of one disk, which run one at a time.
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub struct History {
     in_flight: Option<MonoTime>,
     last: Duration,
     has_failed: bool,

@@ -61,6 +61,11 @@ fn check_pd(cluster: &Cluster, found: &mut Vec<Finding>) {
     }
     let down = cluster.members.iter().filter(|member| !cluster.responds(&member.address));
     found.extend(down.map(|member| Finding::on_node(PdMemberDown, &member.address, member.label())));
+    let slow = cluster
+        .members
+        .iter()
+        .filter(|member| cluster.write_state(&member.address).is_disk_slow);
+    found.extend(slow.map(|member| Finding::on_node(DiskDegraded, &member.address, member.label())));
 }
 
 fn check_stores(cluster: &Cluster, found: &mut Vec<Finding>) {

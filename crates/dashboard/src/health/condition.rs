@@ -90,11 +90,11 @@ conditions! {
     CrashLoop: "crash_loop", Warning, Cluster, "Crashing repeatedly",
         "Read its log, and look for out-of-memory kills in the kernel log.";
     NodeNotReady: "node_not_ready", Warning, Node, "Not ready",
-        "Read its log.";
+        "Read its log. If its start makes no progress, check its disk.";
     DiskHung: "disk_hung", Warning, Node, "Disk does not complete writes",
         "Check the kernel log and the free space, or replace the node. Stop no other node until then.";
     DiskDegraded: "disk_slow", Warning, Node, "Slow disk",
-        "Check the disk and what else uses it, or replace the store.";
+        "Check the disk and what else uses it, or replace the store or PD member.";
     StoreBehind: "store_behind", Warning, Node, "Started from an old copy of its disk",
         "Its replicas are rebuilt from the others. Stop no other store until then.";
     MasterKeyLost: "master_key_lost", Warning, Node, "The master key cannot be loaded",

@@ -357,3 +357,8 @@ fn outage_of_a_zone_is_one_reason() {
     assert!(summary.health.reasons[0].message.ends_with("store 5 (db-5) and 28 more"));
     assert!(summary.health.is_down("db-33") && !summary.health.is_down("db-34"));
 }
+
+#[test]
+fn a_slow_disk_of_a_pd_member_is_reported() {
+    assert_eq!(codes_after(|c| writes(c, 0).is_disk_slow = true), "disk_slow");
+}

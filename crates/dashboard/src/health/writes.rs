@@ -42,6 +42,7 @@ impl WriteState {
     pub(crate) fn of_member(pd: &pd::Handle) -> WriteState {
         WriteState {
             is_disk_hung: pd.log_latency() >= MEMBER_HUNG_AFTER,
+            is_disk_slow: pd.is_disk_slow(),
             forked_replicas: pd.is_forked().into(),
             ..WriteState::default()
         }

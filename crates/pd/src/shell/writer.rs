@@ -4,8 +4,10 @@
 
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use base::MonoTime;
+use raftstore::disk_health::{DiskState, History};
 
 use super::{Inbox, Task};
 use crate::metrics;
@@ -15,6 +17,29 @@ use crate::raft::log::{Error, Write};
 
 /// Bytes of entries after which no further write shares a sync.
 const GROUP_BYTES: usize = 4 << 20;
+/// A store probes its disk this often. More samples would make a short delay count as a slow disk.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Judges the disk by some of the log's writes.
+#[derive(Default)]
+pub(super) struct Samples {
+    history: History,
+    next: MonoTime,
+}
+
+impl Samples {
+    pub fn is_slow(&self) -> bool {
+        self.history.health(self.next).state == DiskState::Slow
+    }
+
+    fn on_written(&mut self, started: MonoTime, ended: MonoTime) {
+        if started >= self.next {
+            self.next = started + SAMPLE_INTERVAL;
+            self.history.on_begin(started);
+            self.history.on_end(ended, false);
+        }
+    }
+}
 
 /// Starts the thread. It reports to `tasks`, and exits once the returned sender is dropped and all writes are done.
 pub(super) fn start(
@@ -74,16 +99,19 @@ fn persist(log: &mut FileLog, inbox: &Inbox, write: &Write) -> Result<(), Error>
     }
     let started = MonoTime::now();
     inbox.queue.lock().write_started = Some(started);
-    write_when_possible(log, inbox, write)?;
+    let has_waited = write_when_possible(log, inbox, write)?;
     let took = MonoTime::now().since(started);
     metrics::LOG_SECONDS.observe(took.as_secs_f64());
     let mut queue = inbox.queue.lock();
     (queue.write_started, queue.last_write) = (None, took);
+    if !has_waited && write.snapshot.is_none() {
+        queue.samples.on_written(started, started + took);
+    }
     Ok(())
 }
 
-/// Repeats a write until the disk has space for it, or the member is stopped.
-fn write_when_possible(log: &mut FileLog, inbox: &Inbox, write: &Write) -> Result<(), Error> {
+/// Repeats a write until the disk has space for it, or the member is stopped. Returns true if it had to wait.
+fn write_when_possible(log: &mut FileLog, inbox: &Inbox, write: &Write) -> Result<bool, Error> {
     let mut has_waited = false;
     loop {
         match log.write(write) {
@@ -93,7 +121,7 @@ fn write_when_possible(log: &mut FileLog, inbox: &Inbox, write: &Write) -> Resul
                 }
                 std::thread::park_timeout(TICK);
             }
-            result => return result,
+            result => return result.map(|()| has_waited),
         }
     }
 }
@@ -104,6 +132,21 @@ mod tests {
 
     use super::*;
     use crate::raft::log::{HardState, Snapshot, Stored};
+
+    #[test]
+    fn a_disk_is_slow_after_seconds_of_slow_writes_until_they_are_fast_again() {
+        let (mut samples, mut now) = (Samples::default(), MonoTime(0));
+        let is_slow_after = |(writes, millis): (u32, u64)| {
+            for _ in 0..writes {
+                let started = now;
+                now = now + Duration::from_millis(millis);
+                samples.on_written(started, now);
+            }
+            samples.is_slow()
+        };
+        let phases = [(12, 250), (12, 250), (600, 10), (600, 10)];
+        assert_eq!(phases.map(is_slow_after), [false, true, true, false]);
+    }
 
     #[test]
     fn merged_writes_leave_the_same_log_and_keep_their_messages() {
