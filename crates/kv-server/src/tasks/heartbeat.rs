@@ -179,3 +179,6 @@ fn publish(disk: &str, before: DiskState, health: DiskHealth) {
         ),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -264,3 +264,27 @@ fn a_source_keeps_serving_if_a_follower_stopped_just_before_the_merge() {
     assert!(matches!(*answer.lock(), Some(Err(AdminError::Rejected { .. }))));
     assert_eq!(peer.last_index(), last);
 }
+
+fn fork_notice() -> Event {
+    from_peer(3, raft::eraftpb::MessageType::MsgHup, 0, |query| {
+        (query.asks_membership, query.is_forked) = (true, true)
+    })
+}
+
+#[test]
+fn a_source_with_a_forked_peer_does_not_prepare() {
+    let mut peer = leader();
+    let last = peer.last_index();
+    let _ = peer.step(START, [holds(3, last), fork_notice()]);
+    let (answer, _) = ask_to_merge(&mut peer);
+    assert!(matches!(*answer.lock(), Some(Err(AdminError::Rejected { .. }))));
+    assert_eq!(peer.last_index(), last);
+}
+
+#[test]
+fn a_target_with_a_forked_peer_aborts_the_merge() {
+    let mut peer = leader();
+    let request = asked(Kind::Commit, NOW, &peer.region);
+    let fx = peer.step(START, [fork_notice(), request]);
+    assert_eq!(fx.writes[0].entries[0].data[..], merge::encode_abort(NOW)[..]);
+}
