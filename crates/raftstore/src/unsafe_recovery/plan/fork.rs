@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::{RegionId, StoreId};
 
 use super::{Choice, Quarantines, Step, View, best_of, holes, living, log_order};
+use crate::log::INITIAL;
 use crate::log::lineage::{contradict, shared};
 use crate::offline::Facts;
 use crate::region::{self, overlap};
@@ -42,19 +43,28 @@ pub struct Side {
     discarded: Vec<Facts>,
     /// Why the side cannot be kept.
     obstacle: Option<String>,
+    /// The side lacks a part of the range, as it does once a recovery has begun to discard it.
+    is_partial: bool,
 }
 
 impl Fork {
     /// Returns the side to keep, or the reason why there is none. If several sides have writes of their own, that is the side of
     /// the first store in `keep` that has one.
+    ///
+    /// `keep` also overrules a partial side. A fork can fall into several while a side is discarded, and in one of them only that
+    /// side may have writes.
     pub fn choose(&self, keep: &[StoreId]) -> Result<&Side, String> {
+        let named = keep
+            .iter()
+            .find_map(|store| self.sides.iter().find(|side| side.stores.contains(store)));
         let side = if self.sides.iter().filter(|side| side.has_own_writes).count() > 1 {
-            keep.iter()
-                .find_map(|store| self.sides.iter().find(|side| side.stores.contains(store)))
+            named
         } else {
-            self.sides
+            let lossless = self
+                .sides
                 .iter()
-                .max_by_key(|side| (side.has_own_writes, side.rolled_back.is_empty()))
+                .max_by_key(|side| (side.has_own_writes, side.rolled_back.is_empty()));
+            lossless.filter(|side| !side.is_partial).or(named).or(lossless)
         };
         let side = side.ok_or("several sides have writes of their own: choose one with --keep-stores")?;
         side.obstacle.clone().map_or(Ok(side), Err)
@@ -251,7 +261,13 @@ impl<'a> Search<'a> {
         let uncovered = discarded
             .iter()
             .find(|facts| stores.contains(&facts.store) && !covers(&kept, facts));
-        let uncovered = uncovered.map(|facts| format!("store {}'s side lacks a part of region {}", best.store, facts.id()));
+        let uncovered = uncovered.map(|facts| {
+            format!(
+                "store {}'s side lacks a part of region {}: choose another with --keep-stores",
+                best.store,
+                facts.id()
+            )
+        });
         Side {
             best: best.clone(),
             stores: group.iter().map(|facts| facts.store).collect(),
@@ -263,6 +279,7 @@ impl<'a> Search<'a> {
             has_own_writes: false,
             kept: kept.into_values().cloned().collect(),
             discarded,
+            is_partial: uncovered.is_some(),
             obstacle: unseen.or(uncovered),
         }
     }
@@ -280,5 +297,7 @@ fn covers(kept: &BTreeMap<RegionId, &Facts>, facts: &Facts) -> bool {
 fn loses_writes(discarded: &Facts, kept: &[Facts]) -> bool {
     let last_write = discarded.log.last.index.saturating_sub(discarded.idle_entries);
     let same_region = kept.iter().find(|facts| facts.id() == discarded.id());
-    same_region.is_none_or(|kept| last_write > *shared(&kept.branch(), &discarded.branch()).start())
+    let last_shared = same_region.map_or(0, |kept| *shared(&kept.branch(), &discarded.branch()).start());
+    // A forked PD issues IDs twice. Without a common entry, each side may have split the region off with its own data in it.
+    last_shared <= INITIAL.index || last_write > last_shared
 }

@@ -309,3 +309,25 @@ fn a_rolled_back_replica_without_a_lineage_does_not_win_by_its_term() {
     let steps = plan(&stores, &BTreeSet::new(), &quarantines, false).unwrap().next_round(&[]);
     assert!(matches!(&steps[..], [step] if step.order().is_err()), "{steps:?}");
 }
+
+#[test]
+fn a_region_that_both_sides_have_split_off_may_hold_writes_from_its_parent() {
+    let born = |store, last_index| {
+        let mut facts = after_entry_ten(store, (6, last_index));
+        (facts.lineage.starts[0].index, facts.lineage.starts[0].previous_term) = (6, 5);
+        facts.idle_entries = u64::from(last_index == 6);
+        facts
+    };
+    let plan = planned(vec![born(1, 9), born(2, 6)], &[1, 2, 3], &[]);
+    let kept = |keep: &[StoreId]| plan.forks[0].choose(keep).ok().map(|side| side.best.store.0);
+    assert_eq!([kept(&[]), kept(&[StoreId(2)])], [None, Some(2)]);
+}
+
+#[test]
+fn the_operator_can_give_up_a_side_that_is_partly_discarded() {
+    let mut rest = after_entry_ten(2, (8, 12));
+    rest.region.start_key = "m".into();
+    let plan = planned(vec![after_entry_ten(1, (7, 11)), rest], &[1, 2, 3], &[]);
+    let kept = |keep: &[StoreId]| plan.forks[0].choose(keep).ok().map(|side| side.best.store.0);
+    assert_eq!([kept(&[]), kept(&[StoreId(2)]), kept(&[StoreId(1)])], [None, None, Some(1)]);
+}
