@@ -9,19 +9,24 @@ ip link set lo up
 # Covers a directory with a private one that links to its entries, except those of an installed Ferrite. An overlay would be
 # shorter, but a user namespace cannot put one over a directory that contains mounts, as /etc does in a container.
 _make_private() {
-  local original=/dev/shm/host$1 private=$_files$1
+  local original=/dev/shm/host$1 private=$_files$1 entry links=() others=()
   mkdir -p "$original" "$private"
   mount --rbind "$1" "$original"
-  find "$original" -mindepth 1 -maxdepth 1 \( ! -name 'ferrite*' -o "${_needed[@]}" \) \
-    \( -type l -exec cp -P -t "$private" {} + -o -exec ln -s -t "$private" {} + \)
+  # Other programs delete entries of /tmp at any time, which would make `find` fail.
+  for entry in "$original"/*; do
+    [[ $entry != "$original"/ferrite* || ${_needed[$entry]} ]] || continue
+    if [[ -L $entry ]]; then links+=("$entry"); else others+=("$entry"); fi
+  done
+  ((${#links[@]} == 0)) || cp -P -t "$private" "${links[@]}" || true
+  ((${#others[@]} == 0)) || printf '%s\0' "${others[@]}" | xargs --null ln -s -t "$private"
   mount --bind "$private" "$1"
 }
 
 # The checkout and the build may themselves be in a directory such as /tmp/ferrite.
-_needed=(-false)
+declare -A _needed
 for _path in "$_dir" "$(realpath home/docs)" "$(realpath -m home/target/debug)"; do
   while [[ $_path ]]; do
-    _needed+=(-o -path "/dev/shm/host$_path")
+    _needed["/dev/shm/host$_path"]=yes
     _path=${_path%/*}
   done
 done
@@ -34,9 +39,11 @@ systemctl() { echo "a page cannot use systemd; mark the block no-run" >&2; retur
 # A page's files are in memory. Beside a build, a disk can take seconds to sync, which causes elections and timeouts. The size is
 # only a limit, and gives the servers the same free space on every machine.
 mount -t tmpfs -o size=16G tmpfs /dev/shm
+shopt -s dotglob nullglob
 for _path in /etc /mnt /srv /tmp /var/backups /var/cache /var/lib /var/log; do
   if [[ -d $_path ]]; then _make_private "$_path"; fi
 done
+shopt -u dotglob nullglob
 mkdir -p /etc/ferrite /var/lib/ferrite
 rm -f "$_files/etc/hosts"
 echo "127.0.0.1 localhost $HOSTNAME" >"$_files/etc/hosts"

@@ -161,3 +161,13 @@ fn files_are_in_memory_and_outlast_a_failure() {
         "tmpfs\ntmpfs\n"
     );
 }
+
+#[test]
+fn other_programs_may_delete_temporary_files_while_a_page_starts() {
+    thread::scope(|scope| {
+        let page = scope.spawn(|| check("```sh\ntrue\n```\n", None));
+        while !page.is_finished() {
+            drop([(); 16].map(|()| tempfile::tempdir().unwrap()));
+        }
+    });
+}
