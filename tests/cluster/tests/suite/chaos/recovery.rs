@@ -51,11 +51,20 @@ use crate::chaos::{count, runtime};
 /// The limit for anything that must succeed eventually.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// A run of this length must reach every ordered pair of actions.
+/// A run of this length must reach every ordered pair of actions. On a slow machine, it may take this much longer to do so.
 const FULL_RUN: Duration = Duration::from_secs(1800);
 /// A world is replaced after this many steps, which keeps failing sequences short enough to shrink.
 const STEPS_MAX: usize = 30;
 const KINDS: [Kind; 2] = [Kind::Txn, Kind::Raw];
+/// The environment variable that starts a random campaign of that length.
+const SECONDS: &str = "FERRITE_CHAOS_RECOVERY_SECONDS";
+/// These run without a campaign, whose steps depend on timing. Together they have every action but the agents', which
+/// `backup::schedules` tests.
+const FIXED_SEQUENCES: [&str; 3] = [
+    "follow,backup,delete-txn:keys=a,restore-ts:back=3,import-raw,flashback-ts:back=2,restore,prune,make-hole,recover-offline",
+    "standby,import-txn:keys=b,switch-over,recover-pd",
+    "toggle-grant,abandon-trial,keyspace-to-latest,move-in,backup-cluster,create-keyspace,cluster-from-log,standby-all",
+];
 
 /// A world of either [`Setting`].
 trait Scenario {
@@ -81,6 +90,8 @@ struct Campaign<'a> {
     seed: u64,
     worlds: usize,
     end: MonoTime,
+    /// How long it continues after `end` while a pair is missing.
+    overtime: Duration,
     /// A failure ends only its own world, and is not shrunk.
     keeps_going: bool,
     coverage: Mutex<Coverage>,
@@ -100,13 +111,14 @@ fn recovery() {
     let runtime = runtime();
     let _context = runtime.enter();
     let seed = count("FERRITE_CHAOS_SEED", 1);
-    let commands: Vec<String> = match std::env::var("FERRITE_CHAOS_REPLAY") {
-        Ok(text) => {
+    let fixed = std::env::var_os(SECONDS).is_none().then(|| FIXED_SEQUENCES.join(" "));
+    let commands: Vec<String> = match std::env::var("FERRITE_CHAOS_REPLAY").ok().or(fixed) {
+        Some(text) => {
             let parse = |sequence: &str| step::parse_sequence(sequence).expect("FERRITE_CHAOS_REPLAY has valid steps");
             let failures = replay(seed, &Vec::from_iter(text.split(' ').map(parse)));
             failures.into_iter().map(Failure::report).collect()
         }
-        Err(_) => {
+        None => {
             let worlds = [
                 (Setting::Plain, count("FERRITE_CHAOS_WORLDS", 2)),
                 (Setting::Tenants, count("FERRITE_CHAOS_TENANT_WORLDS", 1)),
@@ -123,12 +135,13 @@ fn explore(seed: u64, (setting, worlds): (Setting, u64), has_failed: &AtomicBool
     if worlds == 0 {
         return Vec::new();
     }
-    let duration = Duration::from_secs(count("FERRITE_CHAOS_RECOVERY_SECONDS", 60));
+    let duration = Duration::from_secs(count(SECONDS, 0));
     let campaign = Campaign {
         seed,
         setting,
         worlds: worlds as usize,
         end: MonoTime::now() + duration,
+        overtime: if duration < FULL_RUN { Duration::ZERO } else { FULL_RUN },
         keeps_going: count("FERRITE_CHAOS_KEEP_GOING", 0) > 0,
         coverage: Mutex::new(Coverage::new(setting)),
         has_failed,
@@ -174,8 +187,9 @@ impl Campaign<'_> {
             return Step::plain(*action);
         }
         let previous = done.last().map(|step| step.action());
-        let action = self.coverage.lock().choose(previous, |action| world.lacks(action), random);
-        Step::draw(action, random)
+        let coverage = self.coverage.lock();
+        let action = coverage.choose(previous, |action| world.lacks(action), random);
+        coverage.draw(action, random)
     }
 
     fn record(&self, seed: u64, world: &dyn Scenario, done: &[Step]) {
@@ -187,7 +201,9 @@ impl Campaign<'_> {
     }
 
     fn is_over(&self) -> bool {
-        MonoTime::now() >= self.end || (self.has_failed.load(Relaxed) && !self.keeps_going)
+        let is_complete = self.coverage.lock().is_complete();
+        let end = if is_complete { self.end } else { self.end + self.overtime };
+        MonoTime::now() >= end || (self.has_failed.load(Relaxed) && !self.keeps_going)
     }
 }
 

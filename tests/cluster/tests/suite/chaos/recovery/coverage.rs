@@ -9,6 +9,9 @@ use rand::seq::IndexedRandom;
 
 use super::step::{Action, Setting, Step};
 
+/// Enough to include most variants of an action.
+const DRAWS: usize = 16;
+
 pub struct Coverage {
     setting: Setting,
     /// Has every pair.
@@ -56,6 +59,13 @@ impl Coverage {
         }
         let (first, second) = *rare.choose(random).expect("some pair is the rarest");
         lacks(second).or(lacks(first)).unwrap_or(first)
+    }
+
+    /// Draws a step of an action, and prefers a variant that has not run yet.
+    pub fn draw(&self, action: Action, random: &mut StdRng) -> Step {
+        let steps: [Step; DRAWS] = std::array::from_fn(|_| Step::draw(action, random));
+        let new = steps.into_iter().find(|step| !self.variants.contains_key(step.name()));
+        new.unwrap_or(steps[0])
     }
 
     pub fn reached(&self) -> usize {
