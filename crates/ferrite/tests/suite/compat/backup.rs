@@ -7,7 +7,16 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn format_1_is_restored() {
-    let url = &format!("{}/0.2.0/backup/increment", test_cluster::releases().display());
+    // A restore writes next to its backup, and other tests read the release's files meanwhile.
+    let (original, copy) = (test_cluster::releases().join("0.2.0/backup"), tempfile::tempdir().unwrap());
+    for backup in std::fs::read_dir(original).unwrap().map(Result::unwrap) {
+        let to = copy.path().join(backup.file_name());
+        std::fs::create_dir(&to).unwrap();
+        for file in std::fs::read_dir(backup.path()).unwrap().map(Result::unwrap) {
+            std::fs::copy(file.path(), to.join(file.file_name())).unwrap();
+        }
+    }
+    let url = &format!("{}/increment", copy.path().display());
     let cluster = Cluster::one(&["--api-version", "v2"]);
     assert_eq!(cluster.ctl_json(&["backup", "verify", url])[0]["valid"], true);
     ctl(CURRENT, &cluster, &["restore", "--from", url], "");
