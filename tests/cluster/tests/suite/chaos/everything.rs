@@ -414,8 +414,7 @@ fn is_healthy(output: &Output, ignored: &[&str]) -> bool {
 
 /// Checks that the cluster has repaired everything.
 async fn check_cluster(cluster: &mut Cluster, run: &Run) -> Result<()> {
-    // The last backup may have been an increment that was rightly rejected.
-    run.wait_until_healthy(&["backup_failed", "crash_loop"]).await?;
+    run.wait_until_healthy(&["crash_loop"]).await?;
     run.ctl_until_success(&["region", "--compare"]).await?;
     let config = run.path("offline.toml");
     std::fs::write(&config, ENCRYPTION)?;

@@ -157,6 +157,10 @@ impl Workload for Restores {
     }
 
     async fn verify(&mut self, run: &Run) -> Result<()> {
+        // This must clear the failures of all killed backups and rejected increments from the status.
+        let path = run.path("backup-last");
+        let args = ["backup", "create", "--to", &path, "--prefix", self.prefix, "--allow-empty"];
+        run.ctl_until_success(&run.in_keyspace(&args)).await?;
         verify_all(&mut self.tables, run).await
     }
 }
