@@ -149,6 +149,8 @@ pub(crate) struct Shared {
     /// See [`RaftStore::set_ballast_low`].
     is_ballast_low: AtomicBool,
     has_ballast_ration: AtomicBool,
+    /// See [`RaftStore::set_out_of_room`].
+    is_out_of_room: AtomicBool,
     registry: Arc<Registry>,
     peers: PeerRouter,
     appliers: ApplyRouter,
@@ -237,6 +239,7 @@ impl RaftStore {
             any_full: AtomicBool::new(false),
             is_ballast_low: AtomicBool::new(false),
             has_ballast_ration: AtomicBool::new(false),
+            is_out_of_room: AtomicBool::new(false),
             peers,
             appliers,
             memory: memory::EntryMemory::new(parts.entry_memory),

@@ -8,6 +8,7 @@
 //! | Less than a quarter of it | Deletes of single keys, which take space until they are compacted |
 //! | Less than half of the ballast | GC beyond two writes per second, until flushes and compactions have caught up |
 //! | Less than a quarter of the ballast | All GC |
+//! | Next to nothing, not even ballast | Range deletions |
 
 mod guard;
 
@@ -34,6 +35,8 @@ const SHRINK_INTERVAL: Duration = Duration::from_millis(500);
 const GROWTH_MAX: ByteSize = ByteSize::gib(2);
 /// With less space beyond its ballast, a disk is full whatever its reserve.
 const FREE_MIN: ByteSize = ByteSize::mib(2);
+/// With less room, even the log entry and the metadata of a range deletion may not fit.
+const ROOM_BYTES_MIN: u64 = 64 << 10;
 
 static FREE: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
@@ -148,6 +151,7 @@ impl Watcher {
         FREE.set(i64::try_from(space.usable).unwrap_or(i64::MAX));
         FULL.set((watched.state != DiskSpace::Enough).into());
         self.raft.set_ballast_low(space.room < (space.ballast / 2).max(FREE_MIN.0));
+        self.raft.set_out_of_room(space.room < ROOM_BYTES_MIN);
         if watched.state == before {
             return;
         }

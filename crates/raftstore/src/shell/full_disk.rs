@@ -40,6 +40,12 @@ impl RaftStore {
         self.shared.is_ballast_low.store(is_low, Ordering::Relaxed);
     }
 
+    /// Sets whether a full disk has neither free space nor ballast left. The store then rejects range deletions too, because one
+    /// that waits for space would also stop its region's reads.
+    pub fn set_out_of_room(&self, is_out: bool) {
+        self.shared.is_out_of_room.store(is_out, Ordering::Relaxed);
+    }
+
     /// Exempts one write of GC, or one append that awaits its commit, from a low ballast. Another program may have taken that
     /// space, which then returns only through a commit.
     pub fn grant_ballast_ration(&self) {
@@ -102,7 +108,8 @@ impl Shared {
     /// The store because of whose disk this write must be rejected.
     pub(super) fn full_store(&self, ctx: &Context, changes: &[Modify]) -> Option<StoreId> {
         let region = self.led_region_if_any_full(ctx.region)?;
-        if !crate::command::is_range_deletion(changes) && !self.ballast_admits(ctx.allow_full) {
+        let fits = crate::command::is_range_deletion(changes) || self.ballast_admits(ctx.allow_full);
+        if !fits || self.is_out_of_room.load(Ordering::Relaxed) {
             return Some(self.store_id);
         }
         self.liveness.lock().rejects_write(&region, ctx, changes)
