@@ -152,11 +152,11 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
         );
     }
     // The speed goal applies only to optimized builds. Test builds are so close to the limit that machine load would decide the
-    // result. `combined` and `feeds` are exempt because they spend much time in the engine's file operations, as does `apps`, and
-    // `overload` because it has many more regions.
+    // result. `combined` and `feeds` are exempt because they spend much time in the engine's file operations, as do `apps` and
+    // `rollback`, and `overload` because it has many more regions.
     let is_exempt = matches!(
         plan.workload,
-        Workload::Combined | Workload::Feeds | Workload::Apps | Workload::Overload
+        Workload::Combined | Workload::Feeds | Workload::Apps | Workload::Overload | Workload::Rollback
     );
     if cfg!(feature = "speed-goal") && !is_exempt {
         let speed = summary.speed();

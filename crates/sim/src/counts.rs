@@ -31,6 +31,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
         Workload::Progress => PROGRESS.to_vec(),
+        Workload::Rollback => ROLLBACK.to_vec(),
         Workload::Feeds => FEEDS.to_vec(),
         Workload::Apps => APPS.to_vec(),
         Workload::Flashback => FLASHBACK.to_vec(),
@@ -38,6 +39,19 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         _ => all.chain(&OPERATIONS).copied().collect(),
     }
 }
+
+const ROLLBACK: &[&str] = &[
+    "replica_forked",
+    "fork_chosen",
+    "fork_without_loss",
+    "split_applied",
+    "crash_while_merging",
+    "crash_at_vote",
+    "partition",
+    "pause",
+    "disk_slow",
+    "message_lost",
+];
 
 const FEEDS: [&str; 12] = [
     "feed_checked",

@@ -11,6 +11,7 @@ use history::check;
 use crate::counts::Counts;
 use crate::injected_bugs::Bug;
 use crate::options::{Options, Workload};
+use crate::rng::Rng;
 use crate::workload::txn::ACCOUNTS;
 use crate::world::{Failure, World};
 
@@ -90,10 +91,10 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
 
 fn run_world(task: Task, options: Options) -> (Report, History) {
     let mut world = World::new(task.seed, options, task.workload.of_seed(task.seed), task.trace);
-    let outcome = if task.workload == Workload::Overload {
-        world.overload().and_then(|()| finish(&mut world))
-    } else {
-        run_phases(&mut world)
+    let outcome = match task.workload {
+        Workload::Overload => world.overload().and_then(|()| finish(&mut world)),
+        Workload::Rollback => world.fork(Rng::stream(task.seed, "rollback")),
+        _ => run_phases(&mut world),
     };
     let failure = outcome.err().map(|failure| FailureReport {
         step: world.step_number(),

@@ -170,6 +170,8 @@ pub struct World {
     rng_faults: Rng,
     /// Whether random faults are injected.
     chaos: bool,
+    /// The stores that a scenario keeps down, whatever other faults end.
+    switched_off: Vec<u64>,
     /// Whether the faults of stores and their links stay in place instead of ending.
     are_faults_lasting: bool,
     /// No client starts an operation before this time.
@@ -296,6 +298,7 @@ impl World {
             admin_outcomes: Arc::default(),
             rng_faults: Rng::stream(seed, "faults"),
             chaos: false,
+            switched_off: Vec::new(),
             are_faults_lasting: false,
             idle_until: MonoTime::default(),
             regions,

@@ -57,6 +57,7 @@ impl Options {
             Workload::Elastic => Options::swarm_elastic(seed),
             Workload::Combined => Options::swarm_combined(seed),
             Workload::Overload => Options::swarm_overload(seed),
+            Workload::Rollback => Options::swarm_rollback(seed),
             Workload::Rows => Options::swarm_transactional(seed).with_late_prewrites(),
             Workload::Flashback => Options::swarm_transactional(seed).splitting_often(),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
@@ -147,6 +148,24 @@ impl Options {
             batch_max: usize::MAX,
             executes_operators: true,
             ..Options::quiet()
+        }
+    }
+
+    /// Returns the three nodes that [`World::fork`](crate::world::World::fork) needs. It stops and starts PD's members itself.
+    fn swarm_rollback(seed: u64) -> Options {
+        Options {
+            // A placement rule could leave the intact node without a replica.
+            admin_requests: None,
+            // A jump can restart a member that the scenario has stopped.
+            clock_jumps: None,
+            stores: 3,
+            replicas: 3,
+            members: 3,
+            member_faults: None,
+            real_engine: true,
+            executes_operators: true,
+            chaos: Duration::from_secs(5),
+            ..Options::swarm(seed)
         }
     }
 

@@ -42,6 +42,8 @@ pub enum Workload {
     Apps,
     /// Each seed runs `all`, `elastic`, `txn` or `combined`. Faults and slow disks then stay, and every majority must serve.
     Progress,
+    /// Rolled-back disks fork the cluster, amid splits, merges and other faults. The recovery must keep the chosen writes.
+    Rollback,
 }
 
 impl Workload {
@@ -65,6 +67,7 @@ impl Workload {
             Workload::Feeds => "feeds",
             Workload::Apps => "apps",
             Workload::Progress => "progress",
+            Workload::Rollback => "rollback",
         }
     }
 
@@ -72,7 +75,7 @@ impl Workload {
     pub fn of_seed(self, seed: u64) -> Workload {
         match self {
             Workload::Elastic => [Workload::Register, Workload::Append, Workload::Bank][(seed % 3) as usize],
-            Workload::Overload => Workload::Register,
+            Workload::Overload | Workload::Rollback => Workload::Register,
             Workload::Feeds => Workload::under_feeds(seed).of_seed(seed),
             Workload::Apps => Workload::under_apps(seed).of_seed(seed),
             Workload::Progress => Workload::under_progress(seed).of_seed(seed),
@@ -99,6 +102,7 @@ impl Workload {
                 | Workload::Overload
                 | Workload::Feeds
                 | Workload::Progress
+                | Workload::Rollback
         )
     }
 }

@@ -192,6 +192,7 @@ impl Link {
                     ..
                 }),
             ) => {
+                let leader = super::replace::slot_number(leader);
                 self.leader = Some(leader);
                 // The leader may not know the regions yet.
                 if matches!(node, Node::Store(_)) {

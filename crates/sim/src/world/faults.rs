@@ -322,7 +322,7 @@ impl World {
     }
 
     pub fn restart(&mut self, store: u64) {
-        if self.running(store).is_none() {
+        if self.running(store).is_none() && !self.switched_off.contains(&store) {
             self.counts.add("restart");
             self.start(store);
         }
