@@ -475,12 +475,13 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-/// Returns true if a plaintext connection failed for a reason other than a closed port or an unknown host.
+/// Returns true if a plaintext connection failed for a reason other than a timeout, a closed port or an unknown host.
 fn may_require_tls(error: &client::Error) -> bool {
     let client::Error::Rpc { address, status } = error else {
         return false;
     };
-    address.starts_with("http://") && !anyhow::Chain::new(&**status).any(|cause| cause.is::<tonic::ConnectError>())
+    let is_unconnected = anyhow::Chain::new(&**status).any(|cause| cause.is::<tonic::ConnectError>());
+    address.starts_with("http://") && status.code() != tonic::Code::DeadlineExceeded && !is_unconnected
 }
 
 #[cfg(test)]

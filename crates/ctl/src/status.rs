@@ -62,7 +62,11 @@ pub async fn fetch(args: &Args) -> anyhow::Result<(Client, Summary)> {
             .as_ref()
             .map_or_else(|error| error.status() == 503, |summary| summary.stores.is_empty());
         if !is_starting || MonoTime::now() >= deadline {
-            let advice = "no PD member reports the cluster's health; check --pd-addr, and --ca-path if it uses TLS";
+            let advice = if outcome.as_ref().is_err_and(dashboard::Error::is_timeout) {
+                "no PD member reports the cluster's health; check --pd-addr, and that the members are running"
+            } else {
+                "no PD member reports the cluster's health; check --pd-addr, and --ca-path if it uses TLS"
+            };
             return Ok((client, outcome.context(advice)?));
         }
         tokio::time::sleep(RETRY_PAUSE).await;

@@ -24,6 +24,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
 const ROTATE_TIMEOUT: Duration = Duration::from_secs(150);
 /// The PD leader first asks every node for its levels.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(15);
+const TIMED_OUT: &str = "timed out after";
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -42,6 +43,10 @@ impl Error {
 
     pub(crate) fn unavailable(message: impl ToString) -> Error {
         Error::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    pub fn is_timeout(&self) -> bool {
+        matches!(self, Error::Unreachable { reason, .. } if reason.starts_with(TIMED_OUT))
     }
 
     pub fn status(&self) -> StatusCode {
@@ -155,7 +160,7 @@ impl Client {
             Ok(Ok((status, body))) if body.is_empty() => return Err(Error::new(status, status)),
             Ok(Ok((status, body))) => return Err(Error::new(status, String::from_utf8_lossy(&body).trim())),
             Ok(Err(error)) => root_cause(&*error),
-            Err(_) => format!("timed out after {timeout:?}"),
+            Err(_) => format!("{TIMED_OUT} {timeout:?}"),
         };
         // The connection may be half-open.
         self.channels.lock().remove(address);

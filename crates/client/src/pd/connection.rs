@@ -83,9 +83,11 @@ impl Shared {
             .collect();
         let jitter = Seeds::new(MonoTime::now().0 ^ (std::process::id() as u64) << 32, Arc::default());
         let mut call = Call::begin(deadline, &jitter);
+        let mut broken = None;
         let (link, cluster_id) = loop {
             call.on_try();
-            match find_leader(&dialer, seeds.iter(), 0, call.left()).await {
+            let found = find_leader(&dialer, seeds.iter(), 0, call.left()).await;
+            match found.map_err(|error| prefer_broken(error, &mut broken)) {
                 Ok(found) => break found,
                 Err(error @ (Error::BadAddress { .. } | Error::WrongCluster { .. } | Error::Tls { .. })) => return Err(error),
                 Err(error) if error.is_not_pd() => return Err(error),
@@ -400,14 +402,26 @@ fn unreachable(endpoints: &[String], waited: Duration, over: Error) -> Error {
     }
 }
 
-/// Mentions TLS if a server accepts plaintext connections but does not respond on them, like one that expects a handshake.
+/// Replaces a timeout with the `broken` connection of the attempt before, because the last attempt may have had little time.
+fn prefer_broken(error: Error, broken: &mut Option<(String, Status)>) -> Error {
+    match (&error, &*broken) {
+        (Error::Rpc { status, .. }, Some((address, earlier))) if status.code() == Code::DeadlineExceeded => {
+            return Error::rpc(address, earlier.clone());
+        }
+        (Error::Rpc { address, status }, _) if has_broken(status) => *broken = Some((address.to_string(), (**status).clone())),
+        _ => *broken = None,
+    }
+    error
+}
+
+fn has_broken(status: &Status) -> bool {
+    std::error::Error::source(status).is_some() && !was_not_sent(status)
+}
+
+/// Mentions TLS if a server accepts plaintext connections and then breaks them, like one that expects a handshake.
 fn with_tls_advice(error: Error) -> Error {
-    let is_silent = |status: &Status| {
-        let has_broken = std::error::Error::source(status).is_some() && !was_not_sent(status);
-        has_broken || status.code() == Code::DeadlineExceeded
-    };
     match error {
-        Error::Rpc { address, status } if address.starts_with("http://") && is_silent(&status) => {
+        Error::Rpc { address, status } if address.starts_with("http://") && has_broken(&status) => {
             let advice = "if the cluster uses TLS, set the client options `ca`, `cert` and `key` (`tls` in Rust)";
             let mut advised = Status::new(status.code(), format!("{}; {advice}", status.message()));
             advised.set_source(Arc::new(*status));

@@ -53,3 +53,19 @@ fn a_forgotten_ca_is_named() {
         "{output:?}"
     );
 }
+
+#[test]
+fn a_server_that_only_does_not_respond_is_not_taken_for_one_with_tls() {
+    // The kernel accepts its connections, as it does for a paused process.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    for command in ["store", "status"] {
+        let mut ctl = std::process::Command::new(test_cluster::ferrite());
+        let output = ctl
+            .args(["ctl", "--pd-addr", &address, "--timeout", "200ms", command])
+            .output()
+            .unwrap();
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(message.contains(&address) && !message.contains("TLS"), "{message}");
+    }
+}
