@@ -286,7 +286,7 @@ impl World {
         .expect("a plan")
     }
 
-    /// Does what `ferrite ctl unsafe-recover` does, while steps get lost and stores crash. Returns true if a round has needed `keep`.
+    /// Does what `ferrite ctl unsafe-recover` does, while steps get lost and stores crash. Returns true if it has needed `keep`.
     fn recover(&mut self, keep: &[StoreId]) -> Result<bool, Failure> {
         let mut needs_choice = false;
         for _ in 0..ROUNDS_MAX {

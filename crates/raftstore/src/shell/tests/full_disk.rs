@@ -97,11 +97,11 @@ fn completely_full_disks_serve_only_reads_gc_and_range_deletions() {
     assert!(matches!(rejected, Err(KvError::DiskFull { .. })), "{rejected:?}");
     let (cf, start, end) = (Cf::Default, "a".into(), "b".into());
     let range = vec![Modify::DeleteRange { cf, start, end }];
-leader.set_out_of_room(true);
-let rejected = write(&leader, &ctx, range.clone());
-assert!(matches!(rejected, Err(KvError::DiskFull { .. })), "{rejected:?}");
-leader.set_out_of_room(false);
-assert_eq!(write(&leader, &ctx, range), Ok(()));
+    leader.set_out_of_room(true);
+    let rejected = write(&leader, &ctx, range.clone());
+    assert!(matches!(rejected, Err(KvError::DiskFull { .. })), "{rejected:?}");
+    leader.set_out_of_room(false);
+    assert_eq!(write(&leader, &ctx, range), Ok(()));
     must("all stores to drop the key", || {
         (1..=3).all(|store| !cluster.holds(store, "a")).then_some(())
     });
