@@ -173,16 +173,7 @@ impl Disk {
 
     /// As [`Disk::write_all`], and also returns how many bytes were written.
     pub(crate) fn write_counted(&self, file: &File, bytes: &[u8]) -> (usize, io::Result<()>) {
-        let mut written = 0;
-        while written < bytes.len() {
-            match self.write(file, &bytes[written..]) {
-                Ok(0) => return (written, Err(ErrorKind::WriteZero.into())),
-                Ok(count) => written += count,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return (written, Err(error)),
-            }
-        }
-        (written, Ok(()))
+        write_fully(bytes, |rest| self.write(file, rest))
     }
 
     /// Subtracts `bytes` from the injected free space, or fails as a full disk does. Call it before a write that does not go
@@ -228,6 +219,20 @@ impl Disk {
             self.0.cached_files.remove(&number);
         }
     }
+}
+
+/// Continues after short writes until `bytes` are written or an error occurs. Also returns how many were written.
+fn write_fully(bytes: &[u8], mut write: impl FnMut(&[u8]) -> io::Result<usize>) -> (usize, io::Result<()>) {
+    let mut written = 0;
+    while written < bytes.len() {
+        match write(&bytes[written..]) {
+            Ok(0) => return (written, Err(ErrorKind::WriteZero.into())),
+            Ok(count) => written += count,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return (written, Err(error)),
+        }
+    }
+    (written, Ok(()))
 }
 
 impl std::fmt::Debug for Disk {
