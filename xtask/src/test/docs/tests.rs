@@ -157,7 +157,7 @@ fn files_are_in_memory_and_outlast_a_failure() {
     let script = script_of("stat --file-system --format %T . /var/lib/ferrite >types\nfalse").unwrap();
     sandbox::run(dir.path(), &script, "v1", &Programs::built_last()).unwrap_err();
     assert_eq!(
-        fs::read_to_string(dir.path().join("files/home/types")).unwrap(),
+        fs::read_to_string(dir.path().join("files/home").join("types")).unwrap(),
         "tmpfs\ntmpfs\n"
     );
 }
