@@ -92,7 +92,7 @@ pub struct Tombstone {
     pub merged_into: RegionId,
     /// The target's version after the merge, or zero if it is unknown.
     pub merged_version: u64,
-    /// The peer's applied position at its removal, which is known to be committed.
+    /// The peer's applied position at its removal, or the prepare entry of its merge. It is known to be committed.
     pub applied: LogPosition,
 }
 
@@ -559,7 +559,7 @@ impl Registry {
             since: gone.since,
             merged_into: RegionId(whole.id),
             merged_version: region::epoch(whole).version,
-            applied: LogPosition::default(),
+            applied: gone.merging.map(|merging| merging.at).unwrap_or_default(),
         };
         inner.tombstones.insert(source, tombstone);
         if let Some(held) = inner.held.get_mut(&RegionId(whole.id)) {

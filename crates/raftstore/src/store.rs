@@ -434,7 +434,7 @@ impl Store {
                 .tombstone(id)
                 .filter(|tombstone| tombstone.merged_into.is_some() && !self.registry.is_forked(tombstone.merged_into))
             {
-                Some(tombstone) => Some(merged_response(question, &tombstone)),
+                Some(tombstone) => self.merge_notice(question, &tombstone),
                 // A hibernated sender takes a peer that has left this store for its leader.
                 None => question.hibernate.map(|_| message::wake_up_response(question)),
             },
@@ -449,12 +449,9 @@ impl Store {
         };
         let tombstone = self.registry.tombstone(id);
         if let Some(tombstone) = tombstone.as_ref().filter(|tombstone| tombstone.merged_into.is_some()) {
-            // The sender waits for a leader of a region that no longer exists.
-            return Ok(if lacks_leader(message) && !self.registry.is_forked(tombstone.merged_into) {
-                Decision::Respond(merged_response(message, tombstone))
-            } else {
-                Decision::Drop
-            });
+            return Ok(self
+                .merge_notice(message, tombstone)
+                .map_or(Decision::Drop, Decision::Respond));
         }
         let was_here = tombstone.filter(|tombstone| to.id <= tombstone.peer.0);
         if let Some(tombstone) = was_here.as_ref().filter(|tombstone| tombstone.applied.index > 0)
@@ -613,7 +610,9 @@ impl Store {
     /// Deletes a destroyed peer's data, log and snapshots. Once that is durable, it records the completion in the tombstone.
     fn delete_remains(&self, region: &Region, tombstone: &Tombstone) -> Result<()> {
         let id = RegionId(region.id);
-        if !tombstone.merged_into.is_some() {
+        if tombstone.merged_into.is_some() {
+            self.save_merged_branch(id, tombstone.applied)?;
+        } else {
             self.erase(region)?;
         }
         self.log.remove(id).map_err(|source| Error::Log {
@@ -651,6 +650,10 @@ impl Store {
             batch.delete(Cf::Local, keys::feed_state(id));
             self.registry.tap().publish(id, &Arc::default());
         }
+        self.write_synced(&batch)
+    }
+
+    fn write_synced(&self, batch: &Batch) -> Result<()> {
         self.space
             .retry(Need::Bulk, || self.engine.write(batch.clone()))
             .and_then(|()| self.space.retry(Need::Urgent, || self.engine.sync()))
@@ -730,15 +733,6 @@ fn cleared_region(id: RegionId, tombstone: &Tombstone) -> Region {
         id: id.0,
         region_epoch: Some(tombstone.epoch),
         ..Region::default()
-    }
-}
-
-/// Returns the response that notifies a peer that its region was merged away.
-fn merged_response(message: &RaftMessage, tombstone: &Tombstone) -> RaftMessage {
-    RaftMessage {
-        merged_into: tombstone.merged_into.0,
-        merged_version: tombstone.merged_version,
-        ..removed_response(message, Some(tombstone.epoch))
     }
 }
 

@@ -184,6 +184,8 @@ impl Applier {
                 peer_id: peer.0,
                 merged_into: merged.id,
                 merged_version: region::epoch(merged).version,
+                applied_index: source.index,
+                applied_term: source.term,
                 ..RegionState::default()
             });
             self.batch.delete(Cf::Local, keys::apply_state(id));

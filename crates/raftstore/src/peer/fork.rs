@@ -64,6 +64,10 @@ impl Peer {
             fx.send.extend(leader.map(|leader| self.membership_query_to(leader)));
             return false;
         }
+        if message.merged_into != 0 {
+            // Only the store may destroy a merge source.
+            return false;
+        }
         if message.branch.is_some() && message::removes(message, self.peer_id()) {
             self.destroy(fx);
             return false;

@@ -411,3 +411,63 @@ fn recovery_finishes_rebuild_at_applied_index() {
     );
     assert!(!snapshots.contains(key));
 }
+
+/// Returns a disk whose log of the region has committed term 6 up to `index`, under the leader `leader_run`.
+fn disk_led_by(leader_run: u64, index: u64) -> Disk {
+    use crate::log::lineage::{Lineage, TermStart};
+
+    let starts = vec![TermStart {
+        term: 6,
+        index: 6,
+        previous_term: 5,
+        leader_run,
+    }];
+    let write = RaftWrite {
+        region: ID,
+        state: Some(RaftState {
+            term: 6,
+            vote: 0,
+            commit: index,
+            truncated_index: index,
+            truncated_term: 6,
+        }),
+        lineage: Some(Lineage {
+            starts,
+            ..Lineage::default()
+        }),
+        reset: true,
+        ..RaftWrite::default()
+    };
+    let disk = disk();
+    disk.1.write(&[write], true).unwrap();
+    disk
+}
+
+#[test]
+fn a_merge_destroys_only_the_replicas_of_its_own_history() {
+    let merged = disk_led_by(1, 9);
+    let (merged_into, applied) = (RegionId(9), LogPosition { index: 9, term: 6 });
+    let source = Tombstone {
+        merged_into,
+        applied,
+        ..tombstone(10)
+    };
+    merged.open().delete_remains(&region(), &source).unwrap();
+    let query = RaftMessage {
+        region_id: ID.0,
+        from: Some(peer(11, 1)),
+        to: Some(peer(10, 1)),
+        asks_membership: true,
+        ..RaftMessage::default()
+    };
+    let Ok(Decision::Respond(notice)) = merged.start().on_message(&query, MonoTime(0)) else {
+        panic!("the tombstone survives a restart")
+    };
+    let decide = |disk: Disk| {
+        let mut store = disk.open();
+        store.registry().hold(ID, PeerId(11), Some(region()));
+        store.on_message(&notice, MonoTime(0)).unwrap()
+    };
+    assert!(matches!(decide(disk_led_by(1, 7)), Decision::Destroy(_)), "it only lags");
+    assert!(matches!(decide(disk_led_by(2, 7)), Decision::Deliver));
+}

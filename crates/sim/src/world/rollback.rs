@@ -71,7 +71,6 @@ impl World {
         self.stop_node(3);
         rolled_back.iter().for_each(|&node| self.start_node(node));
         let intact = self.make_history("intact")?;
-        let intact_replicas = self.replicas_on(1);
 
         NODES.into_iter().for_each(|node| drop(self.stop_node(node)));
         // A real connection ends with its process.
@@ -83,11 +82,6 @@ impl World {
         self.observer = Default::default();
         NODES[1..].iter().for_each(|&node| self.start_node(node));
         let forked = self.make_history("forked")?;
-        // The few seeds without faults are known to pass all checks.
-        if !self.options.chaos.is_zero() && self.is_hidden_by_merge(&intact_replicas) {
-            self.counts.add("fork_hidden_by_merge");
-            return Ok(());
-        }
 
         let all = [&common[..], &intact, &forked].concat();
         self.reunite(rolled_back)?;
@@ -244,17 +238,6 @@ impl World {
     fn replicas_on(&self, node: u64) -> Vec<Facts> {
         let read = |data: &Data| offline::read(StoreId(node), &*data.engine, &*data.log).expect("the disk works");
         self.running(node).map_or_else(Vec::new, |store| read(store.data()))
-    }
-
-    /// Returns true if the intact side has merged a region of the other side into one that they do not share. No two logs can then
-    /// be compared, which is a known limitation.
-    fn is_hidden_by_merge(&self, intact: &[Facts]) -> bool {
-        let has = |side: &[Facts], id| side.iter().any(|facts| facts.id() == id && facts.state.holds_range());
-        let other = self.replicas_on(2);
-        let mut merged = intact
-            .iter()
-            .filter(|facts| facts.merged_into.is_some() && has(&other, facts.id()));
-        merged.any(|facts| !has(intact, facts.merged_into) || !has(&other, facts.merged_into))
     }
 
     /// Adds the state of every replica to the trace.

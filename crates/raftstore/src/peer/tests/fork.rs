@@ -70,3 +70,15 @@ fn a_leader_sends_its_branch_only_until_the_follower_has_an_entry_of_its_term() 
     let has_branch = BTreeMap::from_iter(sent.map(|message| (message.to.unwrap().id, message.branch.is_some())));
     assert_eq!(has_branch, [(2, false), (3, true)].into());
 }
+
+#[test]
+fn a_merge_in_another_history_forks_a_peer() {
+    for (after, is_forked) in [(5, true), (6, false)] {
+        let notice = from_leader(MessageType::MsgHup, 7, after, |message| {
+            (message.is_tombstone, message.merged_into) = (true, 9)
+        });
+        let mut peer = lead_three_of_seed(1);
+        assert!(!peer.step(START, [notice]).destroy);
+        assert_eq!(peer.is_forked(), is_forked);
+    }
+}

@@ -31,7 +31,8 @@ pub struct Fork {
 /// One history of a fork.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Side {
-    /// Its most recent replica of the region in which the fork was found. That replica's store represents the side.
+    /// Its most recent replica of the region in which the fork was found, or of the one that has its keys after a merge. That
+    /// replica's store represents the side.
     pub best: Facts,
     pub stores: Vec<StoreId>,
     /// Those of `stores` that have noticed a rollback.
@@ -114,9 +115,14 @@ pub(super) fn find(view: &View<'_>, quarantines: &Quarantines) -> (Vec<Fork>, BT
         by_store,
     };
     let (mut forks, mut taken) = (Vec::new(), BTreeSet::new());
-    for id in view.replicas.keys() {
+    let by_logs = view
+        .replicas
+        .keys()
+        .map(|id| (id, search.group_by_side(&search.replicas(*id))));
+    let by_ranges = view.replicas.keys().filter_map(|id| Some((id, search.group_by_range(*id)?)));
+    for (id, groups) in by_logs.chain(by_ranges) {
         if !taken.contains(id)
-            && let Some(fork) = search.fork_at(*id)
+            && let Some(fork) = search.fork_at(*id, &groups)
         {
             let is_separate = fork.replicas.iter().all(|facts| !taken.contains(&facts.id()));
             taken.extend(fork.replicas.iter().map(Facts::id));
@@ -134,8 +140,7 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    fn fork_at(&self, id: RegionId) -> Option<Fork> {
-        let groups = self.group_by_side(&self.replicas(id));
+    fn fork_at(&self, id: RegionId, groups: &[Vec<&'a Facts>]) -> Option<Fork> {
         let stores = Vec::from_iter(groups.iter().map(|group| best_of(group).store));
         if stores.is_empty() {
             return None;
@@ -167,6 +172,22 @@ impl<'a> Search<'a> {
             }
         }
         groups
+    }
+
+    /// Returns the replicas of a forked region, and those of a region that has its keys on other stores. After a merge, the sides
+    /// may have no region in common.
+    fn group_by_range(&self, id: RegionId) -> Option<Vec<Vec<&'a Facts>>> {
+        let own = self.replicas(id);
+        if !own.iter().copied().any(Facts::is_forked) {
+            return None;
+        }
+        let range = &self.view.best[&id].region;
+        let overlapping = self.view.best.values().filter(|other| overlap(&other.region, range));
+        let is_apart = |other: &&Facts| own.iter().all(|facts| facts.store != other.store);
+        let others = overlapping
+            .map(|other| self.replicas(other.id()))
+            .find(|all| all.iter().all(is_apart))?;
+        Some(vec![own, others])
     }
 
     /// Returns true if two replicas of a region are on different sides.

@@ -331,3 +331,18 @@ fn the_operator_can_give_up_a_side_that_is_partly_discarded() {
     let kept = |keep: &[StoreId]| plan.forks[0].choose(keep).ok().map(|side| side.best.store.0);
     assert_eq!([kept(&[]), kept(&[StoreId(2)]), kept(&[StoreId(1)])], [None, None, Some(1)]);
 }
+
+#[test]
+fn a_forked_region_and_the_target_of_its_merge_are_two_sides() {
+    let forks = |contradicted_in| {
+        let mut source = whole(2, &[1, 2, 3], (7, 12));
+        source.lineage.contradicted_in = contradicted_in;
+        planned(vec![facts(1, 9, ("", ""), 5, &[1, 2, 3], (6, 8)), source], &[1, 2], &[3]).forks
+    };
+    assert_eq!(forks(0), [], "the source only lags");
+    let kept = |keep: &[StoreId]| forks(7)[0].choose(keep).ok().map(|side| side.best.region.id);
+    assert_eq!(
+        [kept(&[]), kept(&[StoreId(1)]), kept(&[StoreId(2)])],
+        [None, Some(9), Some(1)]
+    );
+}

@@ -124,6 +124,7 @@ impl Forms {
                 "rm" => ".ferrite_raft.RegionState",
                 "ra" => ".ferrite_raft.ApplyState",
                 "f" => ".ferrite_raft.FeedState",
+                "b" => ".ferrite_raft.Branch",
                 "g" => ".ferrite_raft.SafePoints",
                 "c" => ".ferrite_clock.Jumps",
                 "q" => ".ferrite_rescue.QuarantineState",
