@@ -6,6 +6,7 @@
 //! - In the local column family, `s` holds the store identity. `r`, a big-endian region ID, and `m` or `a` hold the region state
 //!   or the apply state. `f` and a region ID hold the [feed state](crate::kv::FeedState), and `u` is [`FEED_UPGRADE`].
 //!   `c` and `g` are [`CLOCK_MAP`] and [`GC_SAFE_POINTS`], and `q` is [`QUARANTINE`].
+//!   `b` and a region ID are a [`merged_branch`].
 //! - The [raw journal](crate::kv::journal) has the prefix `j`.
 
 use base::RegionId;
@@ -90,6 +91,11 @@ pub fn apply_state(region: RegionId) -> Bytes {
 /// Key of a region's feed state.
 pub fn feed_state(region: RegionId) -> Bytes {
     [&b"f"[..], &region.0.to_be_bytes()].concat().into()
+}
+
+/// Key of the history that a region had when it was merged away.
+pub fn merged_branch(region: RegionId) -> Bytes {
+    [&b"b"[..], &region.0.to_be_bytes()].concat().into()
 }
 
 /// Range of all region keys in the local family.

@@ -4,7 +4,7 @@
 //! that the two sides still have a history to compare.
 
 use base::{PeerId, RegionId};
-use engine::{Batch, Cf};
+use engine::{Batch, Cf, keys};
 use prost::Message;
 use proto::metapb::Region;
 
@@ -80,7 +80,7 @@ impl Store {
             return Ok(());
         };
         let mut batch = Batch::new();
-        batch.put(Cf::Local, merged_branch_key(id), branch.encode_to_vec());
+        batch.put(Cf::Local, keys::merged_branch(id), branch.encode_to_vec());
         self.write_synced(&batch)
     }
 
@@ -88,7 +88,7 @@ impl Store {
     fn merged_branch(&self, id: RegionId, prepare: LogPosition) -> Result<Option<Branch>> {
         let in_log = lineage::branch(&self.log.lineage(id), prepare, prepare.index);
         if in_log.starts.is_empty() {
-            let saved: Option<Branch> = read(&*self.engine, &merged_branch_key(id), "branch of a merged region")?;
+            let saved: Option<Branch> = read(&*self.engine, &keys::merged_branch(id), "branch of a merged region")?;
             // A recovery can undo a merge, and the region can then merge again.
             return Ok(saved.filter(|saved| saved.last_term == prepare.term));
         }
@@ -115,9 +115,4 @@ impl Store {
             self.registry.restore_tombstone(id, tombstone);
         }
     }
-}
-
-/// The key of a merge source's branch in the local column family.
-fn merged_branch_key(id: RegionId) -> Vec<u8> {
-    [&b"b"[..], &id.0.to_be_bytes()].concat()
 }
