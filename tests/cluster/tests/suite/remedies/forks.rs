@@ -53,6 +53,10 @@ fn copy_disks(site: &mut Site, nodes: &[usize]) {
             .all(|(store, mark)| records.get(store).is_some_and(|record| is_later(*record, Some(*mark))))
             .then_some(())
     });
+    // Records reach the disk with the node's own marks, and the next of those may already be in progress.
+    let own_marks = |site: &Site| ledger(&site.cluster.nodes[0]).runs.pop().expect("a mark").count;
+    let before = own_marks(site);
+    site.until("the records are durable", |site| (own_marks(site) > before + 1).then_some(()));
 }
 
 fn roll_back(node: &mut Node) {
