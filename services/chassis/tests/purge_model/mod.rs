@@ -6,7 +6,7 @@
 //! - The server that acknowledged it never again returns a version up to the floor. Nor does one with a new disk.
 //! - Another server of the same cluster stops returning one after [`Service::DELAY`], while it can reach the cluster.
 //!
-//! `PURGE_MODEL_SEED` sets the first seed, and `PURGE_MODEL_SECONDS` runs further seeds for so long. A seed fixes the steps, but
+//! `PURGE_MODEL_SEED` sets the first seed, and `PURGE_MODEL_SECONDS` sets how long further seeds run. A seed fixes the steps, but
 //! not their timing. `cargo xtask cluster purges` sets both.
 
 pub mod http;

@@ -46,7 +46,7 @@ impl Server {
         server
     }
 
-    /// Starts the server. If it refuses to start on a full disk, it gets space first.
+    /// Starts the server. If it cannot start on a full disk, it gets space first.
     pub fn start(&mut self) {
         let mut command = Command::new(self.program);
         command.args(["serve", "--config"]).arg(self.dir.join("config.toml"));
