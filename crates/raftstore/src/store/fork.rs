@@ -58,7 +58,7 @@ impl Store {
         })
     }
 
-    /// Tells the sender of `message` that its region was merged away, if it waits for a leader or leads another history.
+    /// Notifies the sender of `message` that its region was merged away, if it waits for a leader or leads another history.
     pub(super) fn merge_notice(&self, message: &RaftMessage, tombstone: &Tombstone) -> Option<RaftMessage> {
         if self.registry.is_forked(tombstone.merged_into) {
             return None;
