@@ -1,15 +1,18 @@
 //! Prometheus metrics of the process. Each crate registers its own, in its `metrics.rs`, named `ferrite_<crate>_<what>_<unit>`.
 
 mod process;
+mod serial;
 
 use std::sync::{Mutex, PoisonError};
 
 use prometheus::proto::MetricFamily;
 use prometheus::{
-    Counter, Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, TextEncoder,
+    Counter, CounterVec, Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
+    TextEncoder,
 };
 
 pub use self::process::export_process;
+pub use self::serial::SerialTimer;
 
 type Update = Box<dyn Fn() -> bool + Send>;
 
@@ -39,6 +42,10 @@ pub fn float_counter(name: &str, help: &str) -> Counter {
 /// Registers a counter with labels.
 pub fn counters(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
     register(IntCounterVec::new(Opts::new(name, help), labels))
+}
+
+fn float_counters(name: &str, help: &str, labels: &[&str]) -> CounterVec {
+    register(CounterVec::new(Opts::new(name, help), labels))
 }
 
 /// Registers a gauge.

@@ -1,5 +1,7 @@
 //! The path of a batch into the WAL and the memtables. The parent module explains why it is safe.
 
+use base::metrics::SerialTimer;
+
 use super::record::Body;
 use super::{Core, memtable};
 use crate::{Batch, Result, metrics, writeback};
@@ -12,6 +14,7 @@ impl Core {
 
         let mut front = self.front.lock();
         let timer = metrics::WRITER_LOCK_SECONDS.start_timer();
+        let serial = SerialTimer::start("engine_write");
         self.alive()?;
         let (seqno, memory) = (front.next_seqno, front.memory.clone());
         front.next_seqno += 1;
@@ -21,7 +24,7 @@ impl Core {
         let unwritten = front.log.take_writeback();
         let is_full = appended.is_ok() && front.bytes >= self.config.memtable_size.0;
         let sealed = if is_full { self.maybe_seal(&mut front) } else { Ok(()) };
-        drop((front, timer));
+        drop((front, serial, timer));
 
         if appended.is_ok() {
             memory.insert(seqno, batch.ops(), &body);
@@ -30,7 +33,7 @@ impl Core {
         // Also after an error, because a flush may be waiting for this sequence number. Releasing the memtables first leaves it
         // to the flush thread to free them.
         drop(memory);
-        self.readers.publish_batch(seqno);
+        self.readers.visible.publish(seqno);
         appended.and(sealed)?;
 
         if let Some((file, range)) = unwritten {

@@ -24,6 +24,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use base::metrics::SerialTimer;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use net::inline_wake;
 use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
@@ -281,6 +282,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> Stream for BatchCommands
     type Item = Result<Framed, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let _serial = SerialTimer::start("client_stream");
         let ended = match disk_reads::in_batch(|| self.progress(cx)) {
             Poll::Ready(Err(status)) => return Poll::Ready(Some(Err(status))),
             Poll::Ready(Ok(())) => true,

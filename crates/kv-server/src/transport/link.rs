@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use base::metrics::SerialTimer;
 use base::{ClusterId, MonoTime, StoreId};
 use bytes::{Buf as _, BytesMut};
 use futures::StreamExt as _;
@@ -191,6 +192,7 @@ struct Writer {
 impl Writer {
     /// Finishes writing the previous batch, then writes the next one.
     fn poll_batch(&mut self, cx: &mut Context<'_>, queue: &Queue) -> Poll<io::Result<()>> {
+        let _serial = SerialTimer::start("raft_send");
         ready!(self.poll_flush_buffer(cx))?;
         let messages = queue.take();
         if messages.is_empty() {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base::metrics::SerialTimer;
 use parking_lot::{Mutex, RwLock};
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, EventData, EventFlags};
@@ -120,6 +121,7 @@ impl Poller {
     /// Returns false if the source has ended.
     fn read_source(&self, token: u64, source: &SharedSource) -> bool {
         let mut source = source.lock();
+        let _serial = SerialTimer::start("raft_receive");
         source.read()
             && epoll::modify(&self.epoll, source.as_fd(), EventData::new_u64(token), SOURCE_FLAGS)
                 .inspect_err(|error| warn!(%error, "cannot wait for a connection from another store; closing it"))
