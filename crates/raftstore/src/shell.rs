@@ -10,7 +10,9 @@
 //! | `raft-control` | Destroys peers |
 //! | `raft-tick` | Sends ticks, and store heartbeats while the Raft threads make progress (`watchdog`) |
 //! | `raft-back` | Scans regions, syncs the engine and purges the log |
-//! | `raft-repair` | Watches for corruption, and deletes data that no replica owns |
+//! | `raft-repair` | Has corrupt replicas rebuilt, and deletes data that no replica owns |
+//!
+//! Of these, only `raft-tick` wakes by itself on an idle store. The others sleep until they get work or the store stops.
 //!
 //! A region's mailbox holds at most `raft.mailbox-max` requests, and rejects more with `Busy`. The store's internal events are
 //! bounded by the work in flight. `memory` limits the size of the entries of all regions together.
@@ -34,6 +36,7 @@ mod quarantine;
 mod repair;
 mod stall;
 mod stepping;
+mod stopping;
 mod timed;
 mod transitions;
 pub(crate) mod transport;
@@ -47,7 +50,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use base::shutdown::Shutdown;
 use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, SharedLevel, StoreId};
 use crossbeam_channel::Sender;
 pub use engine::disk::Ballast;
@@ -62,6 +64,7 @@ use self::crew::Crew;
 use self::log_queue::LogQueue;
 use self::mailbox::{Rejected, Router};
 use self::poller::Poller;
+use self::stopping::StopSignal;
 use self::timed::TimedMutex;
 use crate::apply::{Applier, ApplyTask};
 use crate::command::ConfOne;
@@ -173,16 +176,24 @@ pub(crate) struct Shared {
     background: Sender<background::Job>,
     digests: Digests,
     garbage: digest::Garbage,
-    shutdown: Shutdown,
+    repair: repair::Trigger,
+    shutdown: StopSignal,
 }
 
 impl Shared {
     /// Stops the store after a fatal error.
     fn die(&self, error: &Error) {
         if !self.shutdown.is_stopped() {
-            self.shutdown.stop();
+            self.signal_stop();
             (self.fatal)(error);
         }
+    }
+
+    /// Wakes the threads that wait for work, which then exit.
+    fn signal_stop(&self) {
+        self.shutdown.stop();
+        self.crew.poller.ring();
+        self.appliers.close();
     }
 }
 
@@ -258,7 +269,8 @@ impl RaftStore {
             background,
             digests: Digests::default(),
             garbage: parts.garbage,
-            shutdown: Shutdown::default(),
+            repair: repair::Trigger::default(),
+            shutdown: StopSignal::new(),
         });
         let recovered = shared.store.lock().recover(MonoTime::now())?;
         for (peer, applier) in recovered {
@@ -417,8 +429,7 @@ impl RaftStore {
     /// Signals the threads to stop, without waiting for them. Call it before [`Parts::space`] stops waiting, so that the writes
     /// that then fail are not fatal.
     pub fn begin_stop(&self) {
-        self.shared.shutdown.stop();
-        self.shared.crew.poller.ring();
+        self.shared.signal_stop();
         self.shared.large_writes.close();
     }
 

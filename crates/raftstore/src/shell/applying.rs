@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use base::{MonoTime, RegionId};
 use engine::Resources;
@@ -21,8 +20,6 @@ use crate::peer::Event;
 use crate::space::DiskSpace;
 use crate::{Result, metrics};
 
-/// How long an apply thread waits for work before it checks for shutdown.
-const WAIT: Duration = Duration::from_millis(50);
 /// Threads that apply ingestions and range deletions.
 const BULK_THREADS_MAX: usize = 4;
 /// The bytes of entries that a Raft thread applies after one batch of steps.
@@ -68,8 +65,8 @@ pub(super) fn start_threads(shared: &Arc<Shared>, ready: Ready<Applier, ApplyTas
 
 fn start(name: &str, shared: Arc<Shared>, ready: Ready<Applier, ApplyTask>) -> JoinHandle<()> {
     base::thread::spawn(name, move || {
-        while !shared.shutdown.is_stopped() {
-            drop(ready.poll(WAIT, &mut |applier, tasks| {
+        while ready.wait() {
+            drop(ready.poll(&mut |applier, tasks| {
                 run(&shared, applier, tasks, |done| finish_now(&shared, done));
             }));
         }

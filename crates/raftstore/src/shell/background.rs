@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use tracing::warn;
@@ -44,28 +43,27 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
     base::thread::spawn("raft-back", move || {
         let (mut reported, mut boundaries_version, mut low_shrinks) = (HashMap::new(), 0, 0_u32);
         update_boundaries(&shared, &mut boundaries_version);
-        while !shared.shutdown.is_stopped() {
-            let outcome = match inbox.recv_timeout(Duration::from_millis(50)) {
-                Ok(Job::Measure(region)) => {
+        while let Some(job) = shared.shutdown.receive(&inbox) {
+            let outcome = match job {
+                Job::Measure(region) => {
                     measure(&shared, &region);
                     Ok(())
                 }
-                Ok(Job::Digest(job)) => {
+                Job::Digest(job) => {
                     if let Err(error) = shared.digests.compute(&job, shared.garbage) {
                         warn!(region_id = job.region.id, error = %base::log::chain(&error), "compute a digest");
                     }
                     Ok(())
                 }
-                Ok(Job::Flush) => {
+                Job::Flush => {
                     update_boundaries(&shared, &mut boundaries_version);
                     flush(&shared, &mut reported)
                 }
-                Ok(Job::ShrinkLog { room_bytes }) => {
+                Job::ShrinkLog { room_bytes } => {
                     let is_low = shared.is_ballast_low.load(Ordering::Relaxed);
                     low_shrinks = if is_low { low_shrinks.saturating_add(1) } else { 0 };
                     sync_engine(&shared, &mut reported).map(|()| shrink_log(&shared, room_bytes, low_shrinks <= PATIENT_SHRINKS))
                 }
-                Err(_) => Ok(()),
             };
             if let Err(error) = outcome {
                 return shared.die(&error);

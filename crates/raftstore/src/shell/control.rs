@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
-use crossbeam_channel::{Receiver, RecvTimeoutError};
+use crossbeam_channel::Receiver;
 use engine::kv::Error as KvError;
 use tracing::info;
 
@@ -31,15 +30,9 @@ pub(super) enum Control {
 
 pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Control>) -> JoinHandle<()> {
     base::thread::spawn("raft-control", move || {
-        while !shared.shutdown.is_stopped() {
-            match inbox.recv_timeout(Duration::from_millis(50)) {
-                Ok(control) => {
-                    if let Err(error) = execute(&shared, control) {
-                        return shared.die(&error);
-                    }
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
+        while let Some(control) = shared.shutdown.receive(&inbox) {
+            if let Err(error) = execute(&shared, control) {
+                return shared.die(&error);
             }
         }
     })
@@ -146,20 +139,21 @@ impl Neighbours {
 impl Shared {
     /// Ticks the peers that are awake, and sends store heartbeats.
     fn tick(&self, number: u64, now: MonoTime, neighbours: &mut Neighbours) {
-        self.tick_awake_peers();
+        let election_ticks = self.config.election_ticks;
+        let stuck_ticks = self.watchdog.on_tick(now, election_ticks, self.log_queue.is_full());
         self.maybe_update_write_limit(now);
         let (beat, unreachable) = self.with_liveness(|liveness| {
+            liveness.set_progress(self.level.get(), stuck_ticks);
             (
                 liveness.on_tick(now, || neighbours.get(&self.registry)),
                 liveness.unreachable(),
             )
         });
         crate::metrics::SILENT.set(unreachable as i64);
-        self.stall.on_tick(HUNG_ELECTIONS * self.config.election_ticks);
-        if self
-            .watchdog
-            .on_tick(now, self.config.election_ticks, self.log_queue.is_full())
-        {
+        // The peers of a session that has just ended need this tick.
+        self.tick_awake_peers(now);
+        self.stall.on_tick(HUNG_ELECTIONS * election_ticks);
+        if stuck_ticks <= election_ticks {
             self.send(beat.send);
         }
         if let Some((region, to)) = beat.offer {
@@ -187,16 +181,16 @@ impl Shared {
 /// Starts the tick thread. Missed ticks are skipped, so that a local pause does not count against a leader.
 pub(super) fn start_ticks(shared: Arc<Shared>) -> JoinHandle<()> {
     base::thread::spawn("raft-tick", move || {
-        let ticks = crossbeam_channel::tick(shared.config.tick.0);
-        let mut flushed = MonoTime::now();
+        let (tick, mut flushed) = (shared.config.tick.0, MonoTime::now());
+        let mut due = flushed + tick;
         let (mut number, mut neighbours, mut limiting_stores) = (0u64, Neighbours::default(), Vec::new());
-        while !shared.shutdown.is_stopped() {
-            if ticks.recv_timeout(Duration::from_millis(50)).is_err() {
-                continue;
-            }
+        while shared.shutdown.sleep_until(due) {
             let now = MonoTime::now();
+            // A late tick must not shorten the next one, which would use up a lease's margin for clock drift.
+            due = now + tick;
             number += 1;
             shared.tick(number, now, &mut neighbours);
+            shared.maybe_wake_repair();
             if number.is_multiple_of(LIMIT_LOG_TICKS) {
                 shared.write_limits.log_change(&mut limiting_stores);
             }

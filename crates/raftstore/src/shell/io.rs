@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use base::RegionId;
-use crossbeam_channel::RecvTimeoutError;
 
 use super::log_queue::Io;
 use super::{Shared, background};
@@ -26,13 +24,7 @@ pub(super) fn wait_written(shared: &Shared) -> bool {
     });
     shared.crew.on_work(1);
     // The queue is not drained at shutdown.
-    while !shared.shutdown.is_stopped() {
-        match written.recv_timeout(Duration::from_millis(50)) {
-            Err(RecvTimeoutError::Timeout) => {}
-            result => return result.is_ok(),
-        }
-    }
-    false
+    shared.shutdown.receive(&written).is_some()
 }
 
 /// Writes the group's entries to the log, with at most one sync.

@@ -8,12 +8,11 @@
 //! A sender can also [claim](Claim) an idle mailbox instead of queuing it, and poll it on its own thread.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use base::RegionId;
-use parking_lot::{Condvar, Mutex, RwLock};
+use sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use sync::{Condvar, Mutex, RwLock};
 
 use crate::region::map::RegionMap;
 
@@ -272,6 +271,11 @@ impl<M, E> Router<M, E> {
         Some((slot.machine.take()?, left))
     }
 
+    /// Makes [`Ready::wait`] return false from now on.
+    pub fn close(&self) {
+        self.ready.close();
+    }
+
     /// Drops all machines, after their threads have exited.
     pub fn clear(&self) {
         self.mailboxes.clear();
@@ -312,10 +316,13 @@ impl<M, E> Router<M, E> {
         send_all(&all, event);
     }
 
-    /// Sends to every region that is awake.
-    pub fn broadcast_awake(&self, event: impl Fn() -> E) {
-        let awake: Vec<_> = self.awake.read().values().cloned().collect();
-        send_all(&awake, event);
+    /// Returns the awake regions whose machines match `filter` or are being polled. It waits for no machine.
+    pub fn select_awake(&self, filter: impl Fn(&M) -> bool) -> Vec<Arc<Mailbox<M, E>>> {
+        let matches = |mailbox: &&Arc<Mailbox<M, E>>| {
+            let slot = mailbox.machine.try_lock();
+            slot.is_none_or(|slot| slot.machine.as_ref().is_some_and(&filter))
+        };
+        self.awake.read().values().filter(matches).cloned().collect()
     }
 
     /// Sends to the hibernated regions that match `filter`.
@@ -356,7 +363,7 @@ impl<M, E> Router<M, E> {
     }
 }
 
-fn send_all<M, E>(mailboxes: &[Arc<Mailbox<M, E>>], event: impl Fn() -> E) {
+pub(super) fn send_all<M, E>(mailboxes: &[Arc<Mailbox<M, E>>], event: impl Fn() -> E) {
     for mailbox in mailboxes {
         // The region may have been removed in the meantime.
         let _gone = mailbox.send(event());
@@ -368,6 +375,8 @@ fn send_all<M, E>(mailboxes: &[Arc<Mailbox<M, E>>], event: impl Fn() -> E) {
 struct Queue<T> {
     items: Mutex<VecDeque<T>>,
     not_empty: Condvar,
+    /// Read and written under the lock of `items`.
+    is_closed: AtomicBool,
     on_push: OnceLock<OnPush>,
 }
 
@@ -379,6 +388,7 @@ impl<T> Queue<T> {
         Queue {
             items: Mutex::default(),
             not_empty: Condvar::new(),
+            is_closed: AtomicBool::new(false),
             on_push: OnceLock::new(),
         }
     }
@@ -400,13 +410,18 @@ impl<T> Queue<T> {
         self.items.lock().pop_front()
     }
 
-    /// Waits up to `wait` for an item. It returns `None` earlier if another reader takes the item first.
-    fn pop(&self, wait: Duration) -> Option<T> {
+    /// Waits until there is an item, which another reader may take first. Returns false if the queue is closed.
+    fn wait(&self) -> bool {
+        let is_open = || !self.is_closed.load(Ordering::Relaxed);
         let mut items = self.items.lock();
-        if items.is_empty() && !wait.is_zero() {
-            self.not_empty.wait_for(&mut items, wait);
-        }
-        items.pop_front()
+        self.not_empty.wait_while(&mut items, |items| items.is_empty() && is_open());
+        is_open()
+    }
+
+    fn close(&self) {
+        let _items = self.items.lock();
+        self.is_closed.store(true, Ordering::Relaxed);
+        self.not_empty.notify_all();
     }
 }
 
@@ -458,16 +473,25 @@ impl<M, E> Ready<M, E> {
         (self, long)
     }
 
-    /// For a pool that does not wait in [`Ready::poll`]: calls `wake` with the number of waiting machines whenever one is added.
+    /// For a pool that does not call [`Ready::wait`]: calls `wake` with the number of waiting machines whenever one is added.
     pub fn with_waker(self, wake: impl Fn(usize) + Send + Sync + 'static) -> Ready<M, E> {
         assert!(self.queue.on_push.set(Box::new(wake)).is_ok(), "a queue has one waker");
         self
     }
 
-    /// Polls a batch of machines, waiting up to `wait` for the first. They cannot be polled again until the batch is dropped.
-    pub fn poll(&self, wait: Duration, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) -> Polled<M, E> {
+    /// Sleeps until a machine is notified. Returns false if the router is closed, and passes that on to the slow queues.
+    pub fn wait(&self) -> bool {
+        let is_open = self.queue.wait();
+        if !is_open {
+            self.slow_queues.iter().for_each(|slow| slow.queue.close());
+        }
+        is_open
+    }
+
+    /// Polls a batch of machines, which may be empty. They cannot be polled again until the batch is dropped.
+    pub fn poll(&self, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) -> Polled<M, E> {
         let mut polled = Vec::new();
-        let mut next = self.queue.pop(wait);
+        let mut next = self.queue.try_pop();
         while let Some(mailbox) = next {
             let mut slow_queues = self.slow_queues.iter();
             match slow_queues.find(|slow| mailbox.queue.lock().iter().any(slow.is_slow)) {
@@ -509,5 +533,7 @@ impl<M, E> Drop for Polled<M, E> {
     }
 }
 
+#[cfg(test)]
+mod interleavings;
 #[cfg(test)]
 mod tests;

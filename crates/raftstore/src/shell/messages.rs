@@ -55,10 +55,7 @@ fn weight(message: &RaftMessage) -> usize {
 
 pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<RaftMessage>) -> JoinHandle<()> {
     base::thread::spawn("raft-inbox", move || {
-        while !shared.shutdown.is_stopped() {
-            let Ok(first) = inbox.recv_timeout(Duration::from_millis(50)) else {
-                continue;
-            };
+        while let Some(first) = shared.shutdown.receive(&inbox) {
             let batch: Vec<_> = std::iter::once(first).chain(inbox.try_iter()).take(BATCH_MESSAGES).collect();
             let bytes: usize = batch.iter().map(weight).sum();
             shared.on_messages(batch);

@@ -1,4 +1,6 @@
 //! The thread `raft-repair`, which runs [`Repair`] and [`Sweep`], and reports what they do.
+//!
+//! It sleeps while neither has work. The tick thread wakes it when the engine reports corruption or the store's ranges change.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,6 +8,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{MonoTime, RegionId};
+use crossbeam_channel::Sender;
+use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
 use super::Shared;
@@ -13,11 +17,35 @@ use crate::metrics;
 use crate::store::repair::{Repair, Status};
 use crate::store::sweep::Sweep;
 
+/// The pause between two checks while there is work.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// The least time between two warnings that the sweep cannot proceed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A log line names at most this many regions.
 const REGIONS_LOGGED_MAX: usize = 16;
+
+/// Set while the thread sleeps: the version of the registry that it has swept, and the means to wake it.
+#[derive(Default)]
+pub(super) struct Trigger(Mutex<Option<(u64, Sender<()>)>>);
+
+impl Shared {
+    pub(super) fn maybe_wake_repair(&self) {
+        let has_work = |swept: u64| swept != self.registry.version() || !self.engine.corruptions().is_empty();
+        if let Some((_, wake)) = self.repair.0.lock().take_if(|(swept, _)| has_work(*swept)) {
+            let _stopped = wake.send(());
+        }
+    }
+
+    /// Waits until the next check is due. Returns false if the store stops first.
+    fn wait_for_check(&self, status: Status, sweep: &Sweep) -> bool {
+        let Some(swept) = sweep.finished_version().filter(|_| status == Status::default()) else {
+            return self.shutdown.sleep_until(MonoTime::now() + INTERVAL);
+        };
+        let (wake, woken) = crossbeam_channel::bounded(1);
+        *self.repair.0.lock() = Some((swept, wake));
+        self.shutdown.receive(&woken).is_some()
+    }
+}
 
 pub(super) fn start(shared: Arc<Shared>) -> JoinHandle<()> {
     base::thread::spawn("raft-repair", move || {
@@ -25,10 +53,7 @@ pub(super) fn start(shared: Arc<Shared>) -> JoinHandle<()> {
         let (mut status, mut affected) = (Status::default(), BTreeSet::new());
         let mut next_warning = MonoTime::default();
         update_metrics(status, status);
-        for _ in crossbeam_channel::tick(INTERVAL)
-            .iter()
-            .take_while(|_| !shared.shutdown.is_stopped())
-        {
+        while shared.wait_for_check(status, &sweep) {
             match repair.check(&store) {
                 // A region that is gone has taken its data with it.
                 Ok(events) => events

@@ -72,7 +72,7 @@ impl Shared {
 impl RaftStore {
     /// Starts measuring the disks that hold these directories. Call it once.
     pub fn start_disk_probes(&self, log_dir: PathBuf, engine_dir: PathBuf) {
-        let (stall, shutdown) = (&self.shared.stall, &self.shared.shutdown);
+        let (stall, shutdown) = (&self.shared.stall, self.shared.shutdown.flag());
         stall.log.start("log", log_dir, shutdown.clone());
         stall.engine.start("engine", engine_dir, shutdown.clone());
     }

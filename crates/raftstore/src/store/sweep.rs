@@ -95,6 +95,11 @@ impl Sweep {
         Ok(deleted)
     }
 
+    /// Returns a version of the registry if further checks would do nothing until it changes.
+    pub fn finished_version(&self) -> Option<u64> {
+        self.version.filter(|_| self.gaps.is_empty() && self.pause == 0)
+    }
+
     /// Returns the last reason for skipping a gap since the previous call.
     pub fn take_obstacle(&mut self) -> Option<Obstacle> {
         self.obstacle.take()

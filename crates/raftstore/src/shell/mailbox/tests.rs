@@ -13,14 +13,14 @@ fn events_arrive_in_order_with_one_notification() {
     }
     assert_eq!(ready.waiting(), 1, "notified once for all events");
     let mut seen = Vec::new();
-    let polled = ready.poll(Duration::ZERO, &mut |machine, events| {
+    let polled = ready.poll(&mut |machine, events| {
         machine.extend(events);
         seen = machine.clone();
     });
     assert_eq!(polled.0.len(), 1);
     drop(polled);
     assert_eq!(seen, [0, 1, 2, 3, 4]);
-    assert!(ready.poll(Duration::ZERO, &mut |_, _| panic!("idle")).is_empty());
+    assert!(ready.poll(&mut |_, _| panic!("idle")).is_empty());
     assert!(router.send(ONE, 5).is_ok());
     assert_eq!(ready.waiting(), 1);
 }
@@ -30,7 +30,7 @@ fn events_count_until_they_are_handled_or_removed() {
     let (router, ready) = Router::<(), u64>::new(2, |bytes| *bytes);
     router.insert(ONE, ());
     assert!(router.try_send(ONE, 1).is_ok() && router.try_send(ONE, 2).is_ok() && router.try_send(ONE, 4).is_err());
-    drop(ready.poll(Duration::ZERO, &mut |_, _| assert_eq!(router.queued_bytes(), 3)));
+    drop(ready.poll(&mut |_, _| assert_eq!(router.queued_bytes(), 3)));
     assert!(router.send(ONE, 8).is_ok());
     assert_eq!(router.queued_bytes(), 8);
     assert!(router.remove(ONE).is_some() && router.send(ONE, 16).is_err());
@@ -44,7 +44,7 @@ fn an_event_during_a_poll_notifies_again() {
     assert!(mailbox.send(1).is_ok());
     let mut seen = Vec::new();
     let mut poll = || {
-        ready.poll(Duration::ZERO, &mut |(), events| {
+        ready.poll(&mut |(), events| {
             if seen.is_empty() {
                 assert!(mailbox.send(2).is_ok());
             }
@@ -62,12 +62,12 @@ fn a_machine_is_not_polled_again_before_its_batch_is_dropped() {
     let (router, ready) = Router::<(), u32>::new(10, |_| 0);
     let mailbox = router.insert(ONE, ());
     assert!(mailbox.send(1).is_ok());
-    let batch = ready.poll(Duration::ZERO, &mut |(), _| {});
+    let batch = ready.poll(&mut |(), _| {});
     assert!(mailbox.send(2).is_ok());
-    assert!(ready.poll(Duration::ZERO, &mut |(), _| panic!("not yet")).is_empty());
+    assert!(ready.poll(&mut |(), _| panic!("not yet")).is_empty());
     drop(batch);
     let mut seen = Vec::new();
-    drop(ready.poll(Duration::ZERO, &mut |(), events| seen.extend(events)));
+    drop(ready.poll(&mut |(), events| seen.extend(events)));
     assert_eq!(seen, [2]);
 }
 
@@ -82,7 +82,7 @@ fn machines_with_slow_events_use_separate_queue() {
     assert!(router.send(RegionId(2), 200).is_ok());
     let poll = |ready: &Ready<RegionId, u32>| {
         let mut seen = Vec::new();
-        drop(ready.poll(Duration::ZERO, &mut |region, events| seen.push((region.0, Vec::from(events)))));
+        drop(ready.poll(&mut |region, events| seen.push((region.0, Vec::from(events)))));
         seen
     };
     assert!(poll(&long).is_empty());
@@ -111,14 +111,14 @@ fn removed_machine_rejects_events() {
     assert_eq!(router.remove(ONE).map(|((), left)| left), Some([1].into()));
     assert!(matches!(mailbox.send(2), Err(Rejected::Gone(2))));
     assert!(matches!(router.send(ONE, 3), Err(Rejected::Gone(3))));
-    drop(ready.poll(Duration::ZERO, &mut |(), _| panic!("it is gone")));
+    drop(ready.poll(&mut |(), _| panic!("it is gone")));
 }
 
 #[test]
 fn remove_waits_for_current_batch() {
     let (router, ready) = Router::<(), u32>::new(2, |_| 0);
     assert!(router.insert(ONE, ()).send(1).is_ok());
-    let batch = ready.poll(Duration::ZERO, &mut |(), _| {});
+    let batch = ready.poll(&mut |(), _| {});
     let is_over = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let remover = base::thread::spawn("remove", {
         let (router, is_over) = (router.clone(), is_over.clone());
@@ -146,12 +146,13 @@ fn broadcasts_distinguish_hibernated_machines() {
     let received = || {
         let mut received = 0;
         while !ready
-            .poll(Duration::ZERO, &mut |_, events| received += events.into_iter().sum::<u32>())
+            .poll(&mut |_, events| received += events.into_iter().sum::<u32>())
             .is_empty()
         {}
         received
     };
-    router.broadcast_awake(|| 1);
+    assert!(router.select_awake(|_| false).is_empty());
+    send_all(&router.select_awake(|_| true), || 1);
     assert_eq!(received(), 1);
     router.broadcast_hibernating(|_| true, || 10);
     router.broadcast_hibernating(|id| id == RegionId(2), || 100);
@@ -172,14 +173,15 @@ fn concurrent_polling_loses_no_events() {
     let done = Arc::new(std::sync::atomic::AtomicU64::new(0));
     let pollers: Vec<_> = (0..2)
         .map(|n| {
-            let (ready, done) = (ready.clone(), done.clone());
+            let (router, ready, done) = (router.clone(), ready.clone(), done.clone());
             base::thread::spawn(&format!("poll-{n}"), move || {
-                while done.load(Ordering::Acquire) < 8 * 3 * 1000 {
-                    drop(ready.poll(Duration::from_millis(1), &mut |sum, events| {
+                while done.load(Ordering::Acquire) < 8 * 3 * 1000 && ready.wait() {
+                    drop(ready.poll(&mut |sum, events| {
                         done.fetch_add(events.len() as u64, Ordering::AcqRel);
                         *sum += events.into_iter().sum::<u64>();
                     }));
                 }
+                router.close();
             })
         })
         .collect();
@@ -215,10 +217,10 @@ fn a_claim_gets_only_the_events_that_it_has_accepted() {
     let polled = claim.poll(&mut |(), events| seen.push(Vec::from(events)));
     assert_eq!(ready.waiting(), 0);
     drop(polled);
-    drop(ready.poll(Duration::ZERO, &mut |(), events| seen.push(Vec::from(events))));
+    drop(ready.poll(&mut |(), events| seen.push(Vec::from(events))));
     let claim = mailbox.send_and_claim(3).expect("it is idle again");
     assert!(claim.keep_if(|_| false).is_none());
-    drop(ready.poll(Duration::ZERO, &mut |(), events| seen.push(Vec::from(events))));
+    drop(ready.poll(&mut |(), events| seen.push(Vec::from(events))));
     assert_eq!(seen, [[1], [2], [3]]);
 }
 

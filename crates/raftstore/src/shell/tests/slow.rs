@@ -21,6 +21,8 @@ pub const BLOCK_WRITES: u64 = 200;
 pub const BLOCK_ENGINE: u64 = 300;
 /// Add this to the store ID in `slow` to block all of the above.
 pub const BLOCK_ALL: u64 = 400;
+/// This plus a store's ID makes its engine report a corrupt range in the first region.
+pub const CORRUPT: u64 = 500;
 /// Limits a hang, so that a failed test still ends.
 const DELAYS_MAX: u32 = 4000;
 

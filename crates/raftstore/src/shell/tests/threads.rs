@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use engine::{Batch, Filter, Snapshot};
+use engine::{Batch, Corruption, Filter, Snapshot};
 
 use super::*;
 
@@ -58,6 +58,16 @@ impl Engine for BlockingEngine {
         self.engine.approximate_size(cf, start, end)
     }
 
+    fn corruptions(&self) -> Vec<Corruption> {
+        let is_corrupt = self.slow.load(Ordering::Relaxed) == slow::CORRUPT + self.store;
+        Vec::from_iter(is_corrupt.then(|| Corruption {
+            cf: Cf::Default,
+            start: engine::keys::data_key(b"a"),
+            end: engine::keys::data_key(b"b"),
+            file: "1.sst".into(),
+        }))
+    }
+
     fn disk_bytes(&self) -> u64 {
         self.engine.disk_bytes()
     }
@@ -76,7 +86,7 @@ fn put(cluster: &Cluster, key: &str, bytes: usize, reply: Reply<()>) {
 }
 
 /// Returns the store with one token of each kind, once it leads the first region and has applied a put.
-fn small_leader(cluster: &Cluster) -> RaftStore {
+pub(super) fn small_leader(cluster: &Cluster) -> RaftStore {
     let small = cluster.stores().remove(0);
     must("the first store to lead", || {
         let (leader, _) = cluster.leader_of(RegionId(1))?;
@@ -253,4 +263,35 @@ fn an_idle_region_leaves_a_store_whose_raft_thread_is_stuck() {
         (!cluster.stores()[1].is_unreachable(stuck.store_id())).then_some(())
     });
     cluster.must_put("b", "2");
+}
+
+/// Returns how often the threads have gone to sleep that neither tick nor get work from a timer.
+fn count_sleeps() -> Vec<String> {
+    let names = ["raft-inbox", "raft-control", "raft-repair", "apply-"];
+    let threads = std::fs::read_dir("/proc/self/task").expect("list the threads").flatten();
+    let statuses = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+    statuses
+        .filter(|status| names.iter().any(|name| status.contains(name)))
+        .filter_map(|status| Some(status.lines().find(|line| line.starts_with("voluntary"))?.to_owned()))
+        .collect()
+}
+
+#[test]
+fn idle_threads_sleep_until_there_is_work() {
+    if testkit::passed_alone() {
+        return;
+    }
+    let cluster = Cluster::new(1, 1);
+    cluster.must_put("x", "1");
+    let (mut sleeps, mut unchanged) = (Vec::new(), 0);
+    must("a period without wake-ups", || {
+        let before = std::mem::replace(&mut sleeps, count_sleeps());
+        unchanged = if before == sleeps { unchanged + 1 } else { 0 };
+        (unchanged > 50 && sleeps.len() >= 6).then_some(())
+    });
+    cluster.net.slow.store(slow::CORRUPT + 1, Ordering::Relaxed);
+    let store = cluster.stores().remove(0);
+    must("the corruption to be noticed", || {
+        store.shared.digests.corrupt.lock().contains(&RegionId(1)).then_some(())
+    });
 }
