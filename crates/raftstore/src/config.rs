@@ -55,11 +55,11 @@ section! { "raft",
         /// need a snapshot, as one with a slow or hung disk does in any case. A leader's own store always limits its writes.
         /// Fixed at start.
         pub wait_for_slow_followers: bool = true,
-        /// Number of threads that run Raft at once, up to 64. 0 means one on a small machine, and otherwise one per 6 cores, from
-        /// 2 to 12. Fixed at start.
+        /// The most threads that run Raft at once, up to 64. Only as many run as the load needs. 0 means three per 4 cores, and at
+        /// least one. Fixed at start.
         pub raft_threads: u32 = 0,
         /// Number of threads that apply large entries and admin commands, up to 64. 0 means one on a small machine, and otherwise
-        /// one per 6 cores, from 2 to 8. Fixed at start.
+        /// one per 4 cores, from 2 to 16. Fixed at start.
         pub apply_threads: u32 = 0,
         /// Number of requests that a region queues before it rejects new ones. Fixed at start.
         pub mailbox_max: u32 = 4096,
@@ -69,14 +69,16 @@ section! { "raft",
 impl Config {
     /// Returns the configuration with the automatic thread counts resolved.
     pub fn sized_for(&self, resources: Resources) -> Config {
-        let threads = |set: u32, max: usize| match set {
-            0 if resources.is_small() => 1,
-            0 => (resources.cores / 6).clamp(2, max) as u32,
-            set => set,
-        };
         Config {
-            raft_threads: threads(self.raft_threads, 12),
-            apply_threads: threads(self.apply_threads, 8),
+            raft_threads: match self.raft_threads {
+                0 => (resources.cores * 3 / 4).clamp(1, 64) as u32,
+                set => set,
+            },
+            apply_threads: match self.apply_threads {
+                0 if resources.is_small() => 1,
+                0 => (resources.cores / 4).clamp(2, 16) as u32,
+                set => set,
+            },
             ..self.clone()
         }
     }

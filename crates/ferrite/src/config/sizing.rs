@@ -93,18 +93,18 @@ mod tests {
     }
 
     #[test]
-    fn a_small_machine_keeps_the_sizes_of_earlier_releases() {
-        for (cores, memory_gib) in [(1, 2), (4, 512), (64, 8)] {
-            assert_eq!(sizes("", cores, memory_gib, 4000), (1, 1, [256, 16, 256]));
+    fn a_small_machine_keeps_the_memory_sizes_of_earlier_releases() {
+        for (cores, memory_gib, raft_threads) in [(1, 2, 1), (2, 8, 1), (4, 512, 3), (64, 8, 48)] {
+            assert_eq!(sizes("", cores, memory_gib, 4000), (raft_threads, 1, [256, 16, 256]));
         }
         assert_eq!([1, 2, 4, 8].map(grpc_threads), [2, 2, 4, 8]);
     }
 
     #[test]
     fn a_large_machine_gets_more_of_everything() {
-        assert_eq!(sizes("", 8, 32, 4000), (2, 2, [8192, 32, 416]));
-        assert_eq!(sizes("", 32, 128, 4000), (5, 5, [32_768, 128, 1664]));
-        assert_eq!(sizes("", 512, 4096, 4000), (12, 8, [1 << 20, 128, 1664]));
+        assert_eq!(sizes("", 8, 32, 4000), (6, 2, [8192, 32, 416]));
+        assert_eq!(sizes("", 32, 128, 4000), (24, 8, [32_768, 128, 1664]));
+        assert_eq!(sizes("", 512, 4096, 4000), (64, 16, [1 << 20, 128, 1664]));
         assert_eq!([10, 16, 32, 512].map(grpc_threads), [8, 12, 24, 256]);
     }
 

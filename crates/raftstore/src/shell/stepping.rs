@@ -1,7 +1,6 @@
 //! Steps a batch of peers, and executes their effects without blocking.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base::{MonoTime, RegionId};
 use engine::kv::RegionView;
@@ -28,16 +27,22 @@ pub(super) fn step_batch(shared: &Shared, ready: &Ready<Peer, Event>, messages: 
         messages,
         ..Batch::default()
     };
-    let polled = ready.poll(Duration::ZERO, &mut |peer, events| {
+    let (mut started, mut steps) = (None, 0);
+    let polled = ready.poll(&mut |peer, events| {
         metrics::EVENTS.observe(events.len() as f64);
         let cached_bytes = peer.cached_bytes();
         peer.set_memory_pressure(shared.memory.pressure());
         peer.set_cluster_level(shared.level.get());
         // Read the clock after taking the events, because a lease must be checked at a time after the request arrived.
-        let fx = peer.step(MonoTime::now(), events);
+        let now = MonoTime::now();
+        (started, steps) = (started.or(Some(now)), steps + 1);
+        let fx = peer.step(now, events);
         shared.memory.on_cache_changed(cached_bytes, peer.cached_bytes());
         execute(shared, peer, fx, &mut batch);
     });
+    if let Some(started) = started {
+        shared.crew.on_steps(MonoTime::now().since(started) / steps);
+    }
     let Batch {
         messages,
         mut io,

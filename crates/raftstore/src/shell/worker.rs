@@ -18,6 +18,7 @@
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use base::metrics::SerialTimer;
 use base::{MonoTime, RegionId};
 
 use super::applying::{self, ApplierClaim};
@@ -79,7 +80,7 @@ impl Worker {
             }
         });
         if events.has_bell() {
-            crew.on_bell();
+            crew.on_bell(|| self.peers_to_step());
         }
         if events.has_alarm() {
             self.release(log_queue.on_alarm());
@@ -127,6 +128,7 @@ impl Worker {
         let Some(group) = shared.log_queue.begin(MonoTime::now()) else {
             return Ok(Vec::new());
         };
+        let serial = SerialTimer::start("raft_log");
         if !group.writes.is_empty() {
             self.may_block(|| io::write(shared, &group))?;
         }
@@ -139,6 +141,7 @@ impl Worker {
             // The waiter may have exited.
             let _gone = waiter.send(());
         }
+        drop(serial);
         self.release(shared.log_queue.end());
         Ok(messages)
     }
