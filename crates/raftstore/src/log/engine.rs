@@ -81,6 +81,8 @@ const ALLOCATION_BYTES: u64 = 2 << 20;
 const RECORD_BYTES: u64 = 128;
 /// Shrinking the log must free at least this much.
 const SHRINK_BYTES_MIN: u64 = 1 << 20;
+/// The buffer of a larger write is freed instead of reused.
+const SPARE_BYTES_MAX: usize = 512 << 10;
 
 pub struct EngineLog {
     engine: Engine<Files>,
@@ -90,6 +92,8 @@ pub struct EngineLog {
     purging: Mutex<()>,
     /// Shared by all writes, so that [`EngineLog::reseal`] can exclude them. Taken after `purging`.
     writing: RwLock<()>,
+    /// The empty batch of the last write. A new one would copy its contents each time that its buffer grows.
+    spare: Mutex<Option<LogBatch>>,
     keyring: Keyring,
     files: Arc<Files>,
     /// The size on disk without any entries.
@@ -163,6 +167,7 @@ impl EngineLog {
             poisoned: AtomicBool::new(false),
             purging: Mutex::default(),
             writing: RwLock::default(),
+            spare: Mutex::default(),
             keyring: Keyring::default(),
             files,
             empty_bytes: 2 * ALLOCATION_BYTES.min(config.file_size.0),
@@ -190,7 +195,7 @@ impl EngineLog {
         batch
             .put(STORE_GROUP, LEDGER.to_vec(), ledger.0.encode_to_vec())
             .map_err(self.failed("write"))?;
-        self.write_batch(batch, true)
+        self.write_batch(&mut batch, true)
     }
 
     fn failed(&self, act: &'static str) -> impl Fn(raft_engine::Error) -> Error {
@@ -202,11 +207,11 @@ impl EngineLog {
         }
     }
 
-    fn write_batch(&self, mut batch: LogBatch, sync: bool) -> Result<()> {
+    fn write_batch(&self, batch: &mut LogBatch, sync: bool) -> Result<()> {
         if self.poisoned.load(Ordering::Acquire) {
             return Err(Error::Poisoned);
         }
-        self.engine.write(&mut batch, sync).map(drop).map_err(self.failed("write"))
+        self.engine.write(batch, sync).map(drop).map_err(self.failed("write"))
     }
 
     /// Runs a read that may overlap a purge.
@@ -261,7 +266,7 @@ impl EngineLog {
         let _writing = self.writing.read();
         let mut batch = LogBatch::default();
         batch.add_command(region.0, Command::Compact { index: to + 1 });
-        self.write_batch(batch, false)
+        self.write_batch(&mut batch, false)
     }
 
     /// Returns true if a copy of all entries and states takes at most `bytes`. It reads no more than that.
@@ -329,7 +334,7 @@ fn describe(error: raft_engine::Error, act: &'static str, dir: &Path) -> Error {
 impl RaftLog for EngineLog {
     fn write(&self, writes: &[RaftWrite], sync: bool) -> Result<()> {
         let _writing = self.writing.read();
-        let (mut batch, key) = (LogBatch::with_capacity(writes.len() * 2), self.keyring.current());
+        let (mut batch, key) = (self.spare.lock().take().unwrap_or_default(), self.keyring.current());
         for write in writes {
             let region = write.region.0;
             if write.reset {
@@ -352,7 +357,11 @@ impl RaftLog for EngineLog {
                 batch.add_command(region, Command::Compact { index: to + 1 });
             }
         }
-        self.write_batch(batch, sync)
+        let is_small = batch.approximate_size() <= SPARE_BYTES_MAX;
+        self.write_batch(&mut batch, sync)?;
+        assert!(batch.is_empty(), "the crate drains a batch that it has written");
+        *self.spare.lock() = is_small.then_some(batch);
+        Ok(())
     }
 
     fn sync(&self) -> Result<()> {
@@ -362,7 +371,7 @@ impl RaftLog for EngineLog {
         batch
             .put(STORE_GROUP, SYNC_MARK.to_vec(), Vec::new())
             .map_err(self.failed("write"))?;
-        self.write_batch(batch, true)
+        self.write_batch(&mut batch, true)
     }
 
     fn regions(&self) -> Vec<RegionId> {
@@ -447,7 +456,7 @@ impl RaftLog for EngineLog {
         let _writing = self.writing.read();
         let mut batch = LogBatch::default();
         batch.add_command(region.0, Command::Clean);
-        self.write_batch(batch, false)
+        self.write_batch(&mut batch, false)
     }
 
     fn purge(&self) -> Result<()> {

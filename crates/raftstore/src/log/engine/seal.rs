@@ -155,7 +155,7 @@ impl EngineLog {
 
         let (_writing, mut batch) = (self.writing.read(), LogBatch::default());
         (batch.put(STORE_GROUP, EPOCH.to_vec(), epoch.0.to_le_bytes().to_vec())).map_err(self.failed("write"))?;
-        self.write_batch(batch, true)
+        self.write_batch(&mut batch, true)
     }
 
     pub(in crate::log) fn copy_region(&self, region: RegionId) -> Result<()> {
@@ -177,7 +177,7 @@ impl EngineLog {
                 batch.put(region.0, key.to_vec(), value).map_err(failed)?;
             }
         }
-        self.write_batch(batch, false)
+        self.write_batch(&mut batch, false)
     }
 
     /// Deletes the files that wait for reuse. The oldest goes first, because recovery reads them as a part of the log.
