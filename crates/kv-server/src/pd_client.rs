@@ -13,7 +13,7 @@ use std::time::Duration;
 use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pd::{ClusterRequest, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request, TenantRequest};
+use pd::{ClusterRequest, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request, SplitKeys, TenantRequest};
 use proto::ferrite_tenant::{SyncRequest, SyncResponse};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
@@ -98,6 +98,9 @@ pub trait PdLink: Send + Sync + 'static {
     async fn cluster_level(&self, deadline: MonoTime) -> Result<ClusterLevel, Error>;
 
     async fn is_bootstrapped(&self, deadline: MonoTime) -> Result<bool, Error>;
+
+    /// Returns the keys at which PD wants the first regions to be split. TiKV's PD has none.
+    async fn split_keys(&self, deadline: MonoTime) -> Result<SplitKeys, Error>;
 
     /// Bootstraps the cluster with sorted initial regions that cover all keys. Returns `AlreadyBootstrapped` if another store was
     /// first, or if this call succeeded but its response was lost.
@@ -287,6 +290,13 @@ impl PdLink for StorePd {
     async fn is_bootstrapped(&self, deadline: MonoTime) -> Result<bool, Error> {
         match self.request_pd(Request::IsBootstrapped, deadline).await? {
             Reply::Bootstrapped(bootstrapped) => Ok(bootstrapped),
+            other => mismatch(other),
+        }
+    }
+
+    async fn split_keys(&self, deadline: MonoTime) -> Result<SplitKeys, Error> {
+        match self.request_pd(Request::SplitKeys, deadline).await? {
+            Reply::SplitKeys(keys) => Ok(keys),
             other => mismatch(other),
         }
     }

@@ -81,7 +81,7 @@ pub use self::gc::GcRequest;
 pub use self::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};
 pub use self::raft::recovery;
 pub use self::raft::{group, log};
-pub use self::request::{ClusterRequest, Fault, ManualRequest, Reply, Request, TenantRequest};
+pub use self::request::{ClusterRequest, Fault, ManualRequest, Reply, Request, SplitKeys, TenantRequest};
 pub use self::schedule::manual::Scattered;
 pub use self::schedule::operator::{Operator, OperatorKind, Progress};
 pub use self::schedule::{merges, settings};

@@ -20,7 +20,7 @@ use crate::cluster::rules::RuleSet;
 use crate::cluster::stores::{Liveness, StoreHeartbeats, StoreView};
 use crate::cluster::usage::UsageReports;
 use crate::injected_bugs::{self, Bug};
-use crate::request::{ClusterRequest, Reply, Request};
+use crate::request::{ClusterRequest, Reply, Request, SplitKeys};
 use crate::schedule::fleet::Fleet;
 use crate::schedule::hot::Hot;
 use crate::schedule::manual::ManualOperators;
@@ -156,6 +156,7 @@ pub struct Options {
     pub max_peer_count_if_new: u32,
     /// The initial settings of a new cluster.
     pub settings_if_new: Option<record::SettingsPatch>,
+    pub split_keys_if_new: SplitKeys,
     /// The level of a new cluster. All initial members must support it.
     pub level_if_new: ClusterLevel,
     /// How long a small region must be unchanged before it is merged. Zero disables merging.
@@ -168,6 +169,7 @@ pub struct Machine<T> {
     member: record::Member,
     /// The command that initializes a new cluster.
     init: record::Init,
+    split_keys_if_new: SplitKeys,
     level_if_new: ClusterLevel,
     state: State,
     /// Index of the last command in `state`.
@@ -256,6 +258,7 @@ impl<T> Machine<T> {
                 settings: options.settings_if_new,
                 ..record::Init::default()
             },
+            split_keys_if_new: options.split_keys_if_new,
             level_if_new: options.level_if_new,
             state,
             applied,
@@ -416,6 +419,7 @@ impl<T> Machine<T> {
             Request::ClusterLevel => Ok(Step::Reply(Reply::ClusterLevel(self.state.cluster_level()))),
             Request::RaiseClusterLevel { level, members } => self.plan_raise(level, &members),
             Request::IsBootstrapped => Ok(Step::Reply(Reply::Bootstrapped(self.state.is_bootstrapped()))),
+            Request::SplitKeys => Ok(Step::Reply(Reply::SplitKeys(self.split_keys_if_new.clone()))),
             Request::Bootstrap { store, regions } => {
                 let store = Some(store);
                 Ok(Step::Propose(Command::Bootstrap(record::Bootstrap { store, regions })))

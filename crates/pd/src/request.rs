@@ -56,6 +56,8 @@ pub enum Request {
         members: BTreeSet<MemberId>,
     },
     IsBootstrapped,
+    /// Returns the keys at which the store that bootstraps the cluster must split the first regions.
+    SplitKeys,
     /// Creates the cluster with its first store and its first regions, which cover all keys in order.
     Bootstrap {
         store: Store,
@@ -227,6 +229,13 @@ pub struct HotReport {
     pub regions: Vec<(RegionId, StoreId, Rates)>,
 }
 
+/// The boundaries of a new cluster's regions, as user keys. Only a store can encode them, because that depends on its API version.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SplitKeys {
+    pub raw: Vec<String>,
+    pub txn: Vec<String>,
+}
+
 /// The reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
@@ -250,6 +259,7 @@ pub enum Reply {
     LeaderPriorities(BTreeMap<MemberId, i32>),
     ClusterLevel(ClusterLevel),
     Bootstrapped(bool),
+    SplitKeys(SplitKeys),
     Store(Box<StoreView>),
     Stores(Vec<StoreView>),
     Operators(Vec<RunningOperator>),

@@ -89,6 +89,7 @@ pub fn open_alone(dir: &Path, url: String) -> Pd {
         cluster_id_if_new: CLUSTER,
         max_peer_count_if_new: 3,
         settings_if_new: None,
+        split_keys_if_new: Default::default(),
         level_if_new: base::ClusterLevel::NEWEST,
         merge_after: std::time::Duration::ZERO,
         timings: base::Timings::DEFAULT,

@@ -117,8 +117,8 @@ section! { "server",
         /// programs keep the cores busy. A policy that the process was started with is kept.
         pub batch_scheduling: bool = false,
         /// Host names that HTTP requests without a client certificate may use, in addition to `localhost`, IP addresses and the
-        /// advertised names. This prevents DNS rebinding. If empty, only loopback listeners check the name. `["*"]` allows every
-        /// name.
+        /// advertised names. This prevents DNS rebinding. If empty, a listener that is not on loopback lets programs use other
+        /// names too, though for `/kv/` only private ones such as `db` and `db.ns.svc`. `["*"]` allows every name.
         pub allowed_hosts: Vec<String> = Vec::new(),
         /// Connections served at once per listener; more wait. From 10 to 1000000.
         pub connections_max: usize = 10_000,
@@ -153,9 +153,10 @@ section! { "pd",
         pub location_labels: Vec<String> = Vec::new(),
         /// Scheduling settings of PD's HTTP API, such as `["max-store-down-time=1h"]`. Used only when the cluster is created.
         pub schedule: Vec<String> = Vec::new(),
-        /// Raw keys at which the initial regions are split. Used only when the cluster is created.
+        /// Raw keys at which the initial regions are split. Used only when the cluster is created: the keys of PD's leader and
+        /// those of the first store both apply.
         pub split_keys: Vec<String> = Vec::new(),
-        /// Transactional keys at which the initial regions are split. Used only when the cluster is created.
+        /// Transactional keys at which the initial regions are split, in the same way as at `split-keys`.
         pub split_txn_keys: Vec<String> = Vec::new(),
         /// How long overwritten and deleted versions stay readable. At least 1s, or 0 to leave GC to clients. Automatic GC pauses
         /// for a keyspace while a client, such as TiDB, advances its safe point.

@@ -133,6 +133,10 @@ impl PdNode {
             cluster_id_if_new: random_id(),
             max_peer_count_if_new: config.pd.replicas as u32,
             settings_if_new: config.pd.initial_settings()?,
+            split_keys_if_new: pd::SplitKeys {
+                raw: config.pd.split_keys.clone(),
+                txn: config.pd.split_txn_keys.clone(),
+            },
             level_if_new: level_if_new(log.stored(), &me, dialer).await?,
             merge_after: config.pd.merge_after.0,
             timings: config.timings,

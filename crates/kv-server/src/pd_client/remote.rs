@@ -286,6 +286,11 @@ async fn call(channel: Channel, header: RequestHeader, request: Request) -> Resu
             let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
             check(response.header).map(|()| Reply::ClusterLevel(response.ferrite_cluster_level.into()))
         }
+        Request::SplitKeys => {
+            let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+            let (raw, txn) = (response.ferrite_split_keys, response.ferrite_split_txn_keys);
+            check(response.header).map(|()| Reply::SplitKeys(pd::SplitKeys { raw, txn }))
+        }
         Request::Bootstrap { store, regions } => {
             let mut regions = regions.into_iter();
             let (store, region) = (Some(store), regions.next());

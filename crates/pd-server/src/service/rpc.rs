@@ -102,11 +102,20 @@ impl Pd for PdService {
 
     async fn is_bootstrapped(&self, call: Call<IsBootstrappedRequest>) -> Outcome<IsBootstrappedResponse> {
         let IsBootstrappedRequest { header } = call.into_inner();
-        let to_response = fill!(Reply::Bootstrapped(bootstrapped) => {
-            let ferrite_cluster_level = self.handle.status().cluster_level.into();
-            IsBootstrappedResponse { bootstrapped, ferrite_cluster_level, header: None }
+        self.check_cluster(header)?;
+        let is_bootstrapped = ask(&self.handle, Request::IsBootstrapped).await;
+        let plain = IsBootstrappedResponse {
+            ferrite_cluster_level: self.handle.status().cluster_level.into(),
+            ..IsBootstrappedResponse::default()
+        };
+        if is_bootstrapped != Ok(Reply::Bootstrapped(false)) {
+            let to_response = fill!(Reply::Bootstrapped(bootstrapped) => IsBootstrappedResponse { bootstrapped, ..plain });
+            return self.respond(is_bootstrapped.map(to_response));
+        }
+        let to_response = fill!(Reply::SplitKeys(keys) => {
+            IsBootstrappedResponse { ferrite_split_keys: keys.raw, ferrite_split_txn_keys: keys.txn, ..plain }
         });
-        self.answer(header, Request::IsBootstrapped, to_response).await
+        self.answer_unchecked(Request::SplitKeys, to_response).await
     }
 
     async fn alloc_id(&self, call: Call<AllocIdRequest>) -> Outcome<AllocIdResponse> {

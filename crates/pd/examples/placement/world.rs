@@ -120,6 +120,7 @@ impl World {
             cluster_id_if_new: 7,
             max_peer_count_if_new: PEERS as u32,
             settings_if_new: None,
+            split_keys_if_new: Default::default(),
             level_if_new: base::ClusterLevel::NEWEST,
             // The default.
             merge_after: Duration::from_secs(3600),

@@ -60,6 +60,7 @@ impl Member {
             cluster_id_if_new: crate::store::CLUSTER.0,
             max_peer_count_if_new: 3,
             settings_if_new: None,
+            split_keys_if_new: Default::default(),
             level_if_new: base::ClusterLevel::default(),
             merge_after,
             timings: base::Timings::DEFAULT,

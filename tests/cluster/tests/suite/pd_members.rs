@@ -5,7 +5,7 @@ mod loss;
 mod placement;
 mod recovery;
 mod relocate;
-mod tikv_commands;
+pub mod tikv_commands;
 mod unsafe_recovery;
 
 use std::time::Duration;
@@ -106,6 +106,27 @@ async fn must_lead_evenly(cluster: &Cluster) {
     while cluster.nodes.iter().any(|node| node.leaders() < 2) {
         assert!(MonoTime::now() < deadline, "leaders are not even:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test]
+async fn the_first_regions_have_the_split_keys_of_a_separate_pd_and_of_the_store() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster = Cluster::stopped(test_cluster::Host::on_loopback(2), &[Part::Pd, Part::Store], &[]);
+    let settings = [
+        "pd = { split-keys = ['b', 'c'], split-txn-keys = ['t'] }",
+        "pd.split-keys = ['c', 'd']",
+    ];
+    for (number, settings) in settings.into_iter().enumerate() {
+        let config = dir.path().join(format!("{number}.toml"));
+        std::fs::write(&config, settings).expect("write a configuration");
+        cluster.nodes[number].add_args(&["--config", config.to_str().expect("a path of text")]);
+    }
+    cluster.start_all();
+    let client = connect(&cluster).await;
+    for key in [b"b".to_vec(), b"c".to_vec(), b"d".to_vec(), base::codec::encode_bytes(b"t")] {
+        let found = client.pd().region(key.clone().into()).await.expect("PD responds");
+        assert_eq!(found.region.expect("a region").start_key, key);
     }
 }
 

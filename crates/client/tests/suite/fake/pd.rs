@@ -79,6 +79,7 @@ impl Pd for FakePd {
             header: self.fake.header(),
             bootstrapped: true,
             ferrite_cluster_level: self.fake.pd_level.load(Ordering::SeqCst),
+            ..Default::default()
         }))
     }
 

@@ -147,14 +147,13 @@ fn erase_region(engine: &dyn Engine, log: &dyn RaftLog, region: RegionId) -> any
     Ok(log.remove(region)?)
 }
 
-/// Builds the regions of a new cluster on `store`. They cover all keys, split at `pd.split-keys` and `pd.split-txn-keys`.
+/// Builds the regions of a new cluster on `store`. They cover all keys, split at `pd.split-keys` and `pd.split-txn-keys` of
+/// both this process and PD's leader.
 async fn first_regions(config: &Config, link: &dyn PdLink, store: StoreId) -> anyhow::Result<Vec<Region>> {
-    let raw = config
-        .pd
-        .split_keys
-        .iter()
-        .map(|key| raw_boundary(key, config.server.api_version));
-    let txn = config.pd.split_txn_keys.iter().map(|key| encoded(key));
+    let of_pd = link.split_keys(deadline()).await.context("get the split keys")?;
+    let raw = config.pd.split_keys.iter().chain(&of_pd.raw);
+    let raw = raw.map(|key| raw_boundary(key, config.server.api_version));
+    let txn = config.pd.split_txn_keys.iter().chain(&of_pd.txn).map(|key| encoded(key));
     let mut boundaries: Vec<Bytes> = raw.chain(txn).collect();
     boundaries.sort();
     boundaries.dedup();

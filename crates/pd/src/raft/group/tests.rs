@@ -87,6 +87,7 @@ impl Cluster {
             cluster_id_if_new: 70 + id.0,
             max_peer_count_if_new: 3,
             settings_if_new: None,
+            split_keys_if_new: Default::default(),
             level_if_new: ClusterLevel::V0_3,
             merge_after: Duration::ZERO,
             timings: base::Timings::DEFAULT,
