@@ -142,6 +142,7 @@ mod tests {
                     is_leader: request.store_id == 1,
                     is_hibernating: true,
                 })),
+                resolved: Vec::new(),
                 cursor: Some(WakeCursor::default()),
                 woken: request.woken_since.map(|_| WokenRegions {
                     regions: Vec::from_iter(has_woken.then_some(7)),

@@ -10,7 +10,8 @@
 //!    decide.
 //!    While a store is down, it is enough that one replica leads and a majority of the voters hibernate at that index. No later
 //!    entry can have committed, and a later leader commits above a timestamp that it gets from PD after its first entry.
-//! 4. Any other region is awake anyway, and its leader computes the resolved timestamp as for a stale read.
+//! 4. Any other region is awake anyway, and its leader computes the resolved timestamp as for a stale read. One request covers
+//!    many regions, with the timestamp of step 1, because client-go asks every store every 2 s.
 //!
 //! The stores also report which regions have woken, so that later passes can skip the others (`tracker`). GC uses the same
 //! knowledge to skip their lock scans.
@@ -56,7 +57,11 @@ const PAUSE_MAX: Duration = Duration::from_millis(600);
 /// How long a client waits for a round before it gets the previous result.
 const CLIENT_WAIT: Duration = Duration::from_millis(500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
-const LEADER_REQUESTS_MAX: usize = 64;
+/// The regions in one request of step 4, and the concurrent requests.
+const RESOLVE_REGIONS_MAX: usize = 256;
+const RESOLVE_REQUESTS_MAX: usize = 8;
+/// The concurrent requests for single regions that replace one such request.
+const SINGLE_REQUESTS_MAX: usize = 16;
 
 /// Computes a store's resolved timestamp.
 pub struct StoreResolvedTs {
@@ -106,7 +111,7 @@ impl StoreResolvedTs {
         Ts(self.resolved.load(Relaxed))
     }
 
-    /// Serves step 2.
+    /// Serves steps 2 and 4.
     pub async fn progress(&self, request: ProgressRequest) -> anyhow::Result<ProgressResponse> {
         let ProgressRequest {
             cluster_id,
@@ -114,9 +119,17 @@ impl StoreResolvedTs {
             ts,
             regions,
             woken_since,
+            resolve,
         } = request;
         self.check_identity(cluster_id, store_id)?;
+        ensure!(
+            resolve.len() <= RESOLVE_REGIONS_MAX,
+            "cannot resolve {} regions in one request; the limit is {RESOLVE_REGIONS_MAX}",
+            resolve.len()
+        );
         self.txn.fence_async_commits(&call(kv::Context::default()), Ts(ts)).await?;
+        let calls: Vec<Call> = resolve.iter().map(region_call).collect();
+        let resolved = self.txn.resolve_fenced(&calls, Ts(ts)).await?;
         let raft = self.raft.clone();
         let read = move || {
             // Read the wake log first, so that the next response lists any peer that wakes after it is reported as hibernating.
@@ -147,6 +160,7 @@ impl StoreResolvedTs {
                 replicas: regions.into_iter().filter_map(progress).collect(),
                 cursor: Some(cursor),
                 woken: woken.map(|regions| WokenRegions { regions }),
+                resolved: resolved.into_iter().map(|ts| ts.0).collect(),
             }
         };
         Ok(spawn_blocking(read).await?)
@@ -176,12 +190,24 @@ impl StoreResolvedTs {
     }
 
     async fn run_round(&self, tracker: &mut Tracker) -> anyhow::Result<()> {
-        let Pass { active, .. } = self.check_regions(tracker).await?;
-        let resolve =
-            |(region, leader): (Arc<Region>, StoreId)| async move { (region.id, self.resolve_on_leader(&region, leader).await) };
-        let mut results = stream::iter(active).map(resolve).buffer_unordered(LEADER_REQUESTS_MAX);
-        while let Some((region, resolved)) = results.next().await {
-            tracker.on_resolved(region, resolved.unwrap_or_default());
+        let Pass { now, mut active, .. } = self.check_regions(tracker).await?;
+        active.sort_by_key(|(_, leader)| *leader);
+        let mut requests = Vec::new();
+        for of_leader in active.chunk_by(|a, b| a.1 == b.1) {
+            for batch in of_leader.chunks(RESOLVE_REGIONS_MAX) {
+                let regions = batch.iter().map(|(region, _)| SafeTsRequest {
+                    cluster_id: self.raft.cluster_id().0,
+                    region_id: region.id,
+                    epoch: region.region_epoch,
+                });
+                requests.push(self.resolve_on_leader(batch[0].1, regions.collect(), now));
+            }
+        }
+        let mut results = stream::iter(requests).buffer_unordered(RESOLVE_REQUESTS_MAX);
+        while let Some(batch) = results.next().await {
+            batch
+                .into_iter()
+                .for_each(|(region, resolved)| tracker.on_resolved(region, resolved));
         }
         self.resolved.fetch_max(tracker.resolved().0, Relaxed);
         Ok(())
@@ -222,6 +248,7 @@ impl StoreResolvedTs {
             ts: now.0,
             regions,
             woken_since: tracker.cursor(store_id),
+            resolve: Vec::new(),
         };
         let requests: Vec<_> = tracker.requests(&locals).into_iter().map(request).collect();
         let responses = join_all(requests.into_iter().map(|request| self.ask(request))).await;
@@ -241,23 +268,45 @@ impl StoreResolvedTs {
         (store.0, response.unwrap_or_default())
     }
 
-    async fn resolve_on_leader(&self, region: &Region, leader: StoreId) -> Option<Ts> {
-        let call = call(kv::Context {
-            region: RegionId(region.id),
-            epoch: region.region_epoch.unwrap_or_default(),
-            ..kv::Context::default()
-        });
-        if leader == self.raft.store_id() {
-            return Some(self.txn.resolve_ts(&call).await.ok()?.safe_ts);
-        }
-        let request = SafeTsRequest {
+    /// Runs step 4. Returns each region's ID and resolved timestamp, which is zero if it has failed.
+    async fn resolve_on_leader(&self, leader: StoreId, regions: Vec<SafeTsRequest>, now: Ts) -> Vec<(u64, Ts)> {
+        let request = ProgressRequest {
             cluster_id: self.raft.cluster_id().0,
-            region_id: region.id,
-            epoch: region.region_epoch,
+            store_id: leader.0,
+            ts: now.0,
+            resolve: regions.clone(),
+            ..ProgressRequest::default()
         };
-        let response = self.stores.safe_ts(leader, request, call.deadline).await.ok()?;
-        response.region_error.is_none().then_some(Ts(response.safe_ts))
+        let (_, response) = self.ask(request).await;
+        // A store of release 0.4.0 responds, but ignores the regions.
+        if response.cursor.is_some() && response.resolved.is_empty() {
+            let singles: Vec<_> = regions
+                .into_iter()
+                .map(|region| self.resolve_single(leader, region))
+                .collect();
+            return stream::iter(singles).buffer_unordered(SINGLE_REQUESTS_MAX).collect().await;
+        }
+        let ids = regions.into_iter().map(|region| region.region_id);
+        ids.zip(response.resolved.into_iter().map(Ts)).collect()
     }
+
+    async fn resolve_single(&self, leader: StoreId, request: SafeTsRequest) -> (u64, Ts) {
+        let region = request.region_id;
+        let response = self.stores.safe_ts(leader, request, MonoTime::now() + STEP_TIMEOUT).await;
+        let response = response.ok().filter(|response| response.region_error.is_none());
+        (region, Ts(response.map_or(0, |response| response.safe_ts)))
+    }
+}
+
+/// Its deadline comes before the caller's, so that a region without a quorum does not fail the others in its request.
+fn region_call(request: &SafeTsRequest) -> Call {
+    let mut call = call(kv::Context {
+        region: RegionId(request.region_id),
+        epoch: request.epoch.unwrap_or_default(),
+        ..kv::Context::default()
+    });
+    call.deadline = call.now + STEP_TIMEOUT / 2;
+    call
 }
 
 fn call(ctx: kv::Context) -> Call {

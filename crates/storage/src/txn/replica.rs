@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId, Ts, runtime};
 use engine::kv::{self, RegionSnapshot, SnapshotRef};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
 use proto::kvrpcpb::{self as wire, KeyRange, ReadIndexRequest, ReadIndexResponse};
@@ -371,6 +371,18 @@ impl Txn {
         let view = self.leader_view(call).await.map_err(region)?;
         let cache = self.min_commit_ts_cache.clone();
         run_blocking_read(move || Ok(ResolvedTs::of(&*view, now, &cache)?)).await
+    }
+
+    /// Like [`Txn::resolve_ts`] for many regions, after [`Txn::fence_async_commits`] at the issued timestamp `now`. A region that
+    /// fails, for example because this store no longer leads it, gets zero.
+    pub async fn resolve_fenced(&self, calls: &[Call], now: Ts) -> Result<Vec<Ts>> {
+        if calls.is_empty() {
+            return Ok(Vec::new());
+        }
+        let views = join_all(calls.iter().map(|call| self.leader_view(call))).await;
+        let cache = self.min_commit_ts_cache.clone();
+        let resolve = move |view: Option<SnapshotRef>| Some(ResolvedTs::of(&*view?, now, &cache).ok()?.safe_ts);
+        run_blocking_read(move || Ok(views.into_iter().map(|view| resolve(view.ok()).unwrap_or_default()).collect())).await
     }
 
     /// Makes this store's future async commits and 1PCs commit above `ts`, and waits for those in flight that do not.

@@ -221,16 +221,8 @@ fn values(pairs: &[KvPair]) -> Vec<String> {
         .collect()
 }
 
-/// A lock holds back the region's resolved timestamp. A replica serves reads at a resolved timestamp even if the leader is down.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
-    let mut setup = Setup::v1();
-    setup.spread_leaders().await;
-    let client = setup.own().await;
-    let commit_ts = write(&client, TxnOptions::default(), "a", "old".to_owned()).await;
-    let mut replicas = Replicas::of(&setup, "a").await;
-
-    // Leave a prewrite uncommitted, so the resolved timestamp cannot reach its start timestamp.
+/// Leaves a prewrite of `ab` uncommitted. Returns its start timestamp, which the resolved timestamp cannot reach.
+async fn leave_lock(client: &TxnClient, replicas: &mut Replicas) -> Ts {
     let start_ts = client.pd().timestamp().await.expect("timestamp");
     let mutation = kvrpcpb::Mutation {
         op: kvrpcpb::Op::Put.into(),
@@ -248,6 +240,42 @@ async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
     };
     let answer = replicas.peers[0].1.kv_prewrite(prewrite).await.expect("answers").into_inner();
     assert!(answer.region_error.is_none() && answer.errors.is_empty(), "{answer:?}");
+    start_ts
+}
+
+/// Only its leader can resolve a region that gets writes while one of its stores is down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_resolves_busy_regions_without_a_request_for_each() {
+    let mut setup = Setup::v1();
+    setup.spread_leaders().await;
+    let (client, mut replicas) = (setup.own().await, Replicas::of(&setup, "a").await);
+    let start_ts = leave_lock(&client, &mut replicas).await;
+    let [leader, stopped] = [0, 2].map(|copy| setup.node_of(replicas.peers[copy].0.store_id));
+    setup.cluster.nodes[stopped].stop();
+    for (_, store) in &mut replicas.peers[..2] {
+        wait_until("the store's safe timestamp reaches the lock", async || {
+            write(&client, TxnOptions::default(), "a", "busy".to_owned()).await;
+            let answer = store.get_store_safe_ts(StoreSafeTsRequest::default()).await;
+            let safe_ts = answer.expect("answers").into_inner().safe_ts;
+            assert!(safe_ts < start_ts.0, "{safe_ts} has passed the lock at {start_ts:?}");
+            safe_ts == start_ts.0 - 1
+        })
+        .await;
+    }
+    let single_requests = setup.cluster.nodes[leader].metric("ferrite_server_request_seconds_count{rpc=\"safe_ts\"}");
+    assert_eq!(single_requests, 0.0);
+}
+
+/// A lock holds back the region's resolved timestamp. A replica serves reads at a resolved timestamp even if the leader is down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
+    let mut setup = Setup::v1();
+    setup.spread_leaders().await;
+    let client = setup.own().await;
+    let commit_ts = write(&client, TxnOptions::default(), "a", "old".to_owned()).await;
+    let mut replicas = Replicas::of(&setup, "a").await;
+
+    let start_ts = leave_lock(&client, &mut replicas).await;
     assert_eq!(replicas.must_get(1, ReadMode::Stale, "a", commit_ts).await, "old");
     let later = client.pd().timestamp().await.expect("timestamp");
     let refused = replicas

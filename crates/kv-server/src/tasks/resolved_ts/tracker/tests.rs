@@ -76,6 +76,7 @@ impl Cluster {
                 sequence: log.len() as u64,
             }),
             woken: self.tracker.cursor(store).filter(|_| is_new).map(woken),
+            resolved: Vec::new(),
         }
     }
 
