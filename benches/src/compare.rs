@@ -36,7 +36,7 @@ pub struct Args {
     /// Measure this `ferrite` binary under this name. Repeatable.
     #[arg(long = "build", value_name = "NAME=PATH", value_parser = parse_build)]
     builds: Vec<(String, PathBuf)>,
-    /// Also measure this older `ferrite` binary. The goals assume release 0.3.0.
+    /// Also measure this older `ferrite` binary. The goals assume release 0.4.0.
     #[arg(long)]
     baseline: Option<PathBuf>,
     /// Also measure the RocksDB engine, with this `ferrite` binary built with `--features rocksdb`.
@@ -166,11 +166,15 @@ impl Args {
 }
 
 impl System {
+    pub fn is_external(&self) -> bool {
+        matches!(self.source, Source::Running { .. })
+    }
+
     /// Starts an empty cluster with its data under `parent`, or connects to the running one.
     pub async fn start(&self, setup: &Setup, parent: &Path) -> Result<Cluster> {
         let setup = &Setup {
-            access: self.access,
-            is_encrypted: self.is_encrypted,
+            access: self.access.max(setup.access),
+            is_encrypted: self.is_encrypted || setup.is_encrypted,
             ..setup.clone()
         };
         let cluster = match &self.source {

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn each_workload_has_at_most_one_section() {
+    fn each_workload_is_in_the_sections_of_its_subject() {
         let sections = |group: &str, name: &str| -> Vec<&'static str> {
             let row = Row::new(group, name, &[]);
             let of_ycsb = SECTIONS.iter().filter(|section| section.file == "ycsb.json");
@@ -252,6 +252,8 @@ mod tests {
         assert_eq!(sections(large, "Footprint, overwritten"), ["footprint"]);
         assert_eq!(sections(small, "Footprint"), ["start"]);
         assert_eq!(sections(small, "Head, compacted"), ["queue"]);
+        assert_eq!(sections(large, "Idle, per second"), ["idle"]);
+        assert_eq!(sections(&format!("{large}, 1000 regions"), "C"), ["regions", "cores"]);
         assert!(sections(small, "Load").is_empty());
     }
 

@@ -10,7 +10,7 @@ mod trial;
 
 use std::ops::Range;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 pub use self::alias::Alias;
 use self::case::Case;
@@ -42,6 +42,7 @@ pub struct Args {
     ///   regions  exactly this many regions, with balanced leaders (default: regions split as usual)
     ///   memory   a limit for the memory and the page cache of the only store; requires root
     ///   clients  replaces --clients for this case
+    ///   tls, encryption  on or off (default); encryption is at rest
     ///   run      the steps after the load (c+b+a+f+d+e+put):
     ///     a, b, c      reads with 50%, 5% and no updates
     ///     d, e         reads of recent records, and short scans, each with 5% inserts
@@ -53,6 +54,7 @@ pub struct Args {
     ///     consume      writes and deletes 50,000 items at the head of that queue
     ///     overwrite    loads every record again; `overwrite/3` does so three times
     ///     compact      runs `ferrite ctl compact`
+    ///     idle         CPU time and thread sleeps per second without requests
     ///     footprint    memory, disk, write amplification and start time
     ///     slow-leader  five puts while the leader's syncs take 300 ms longer; requires stores=3,regions=1
     ///     uncached     keeps the SSTs out of the page cache in all later steps
@@ -68,13 +70,16 @@ pub struct Args {
     /// Number of clients, which is the most operations in flight.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     clients: u64,
+    /// The size of the keys and values in flight. Loads and scans of large values get fewer clients, and loads smaller batches.
+    #[arg(long, default_value = "8MiB")]
+    bytes_in_flight: base::ByteSize,
     /// Duration of each workload in each round.
     #[arg(long, default_value = "6s")]
     duration: base::Span,
     /// Duration of the warm-up before each workload [default: a quarter of --duration].
     #[arg(long)]
     warm_up: Option<base::Span>,
-    /// The longest wait for the servers to become idle, after a load and before `footprint`.
+    /// The longest wait for the servers to become idle, after a load and before `idle` and `footprint`.
     #[arg(long, default_value = "2m")]
     settle: base::Span,
     /// Compare this build with a grant for the client's keys, and without any. Both use TLS.
@@ -111,6 +116,10 @@ pub fn run_alias(alias: &Alias) -> Result<()> {
 }
 
 async fn run_cases(name: &str, args: &Args) -> Result<()> {
+    ensure!(
+        !args.encryption || args.cases.iter().all(|case| !case.is_encrypted),
+        "--encryption needs an unencrypted baseline: remove encryption=on from the case"
+    );
     let (name, mut systems) = if args.grants {
         ("ycsb-grants", args.common.systems_with_and_without_grants().await?)
     } else if args.encryption {
@@ -130,7 +139,14 @@ async fn run_cases(name: &str, args: &Args) -> Result<()> {
         for (indices, rounds) in trials(args.slices.slice.is_some(), args.method.rounds, systems.len(), first) {
             let mut subjects = Vec::new();
             for index in indices {
-                subjects.push(Subject::start(args, case, number, index, &systems[index]).await?);
+                if systems[index].is_external() && (case.has_tls || case.is_encrypted) {
+                    eprintln!("skipping the running cluster, because the benchmark cannot set its TLS or encryption");
+                } else {
+                    subjects.push(Subject::start(args, case, number, index, &systems[index]).await?);
+                }
+            }
+            if subjects.is_empty() {
+                continue;
             }
             let trial = Trial {
                 args,

@@ -4,6 +4,7 @@ mod counters;
 mod memory_limit;
 mod page_cache;
 mod regions;
+mod serial;
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
 //! The figures of each workload, system and round, and the ratios and goals that follow from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
 
@@ -43,6 +43,15 @@ pub enum Figure {
     RaftMessages,
     Sleeps,
     BytesWritten,
+    /// This and the following figures describe the serial parts, and have a table of their own.
+    RaftThreadShare,
+    RaftLogShare,
+    EngineWriteShare,
+    MemtableSortShare,
+    RaftSendShare,
+    RaftReceiveShare,
+    ClientStreamShare,
+    CoreCeiling,
 }
 
 /// How a comparison is measured.
@@ -101,6 +110,14 @@ impl Figure {
             Figure::RaftMessages => "Raft messages",
             Figure::Sleeps => "thread sleeps",
             Figure::BytesWritten => "bytes written",
+            Figure::RaftThreadShare => "Raft threads %",
+            Figure::RaftLogShare => "Raft log %",
+            Figure::EngineWriteShare => "engine write %",
+            Figure::MemtableSortShare => "memtable sort %",
+            Figure::RaftSendShare => "Raft send %",
+            Figure::RaftReceiveShare => "Raft receive %",
+            Figure::ClientStreamShare => "client streams %",
+            Figure::CoreCeiling => "estimated cores",
         }
     }
 
@@ -213,28 +230,40 @@ impl Results {
         let mut text = String::new();
         for rows in self.rows.chunk_by(|a, b| a.group == b.group) {
             let samples = rows.iter().flat_map(|row| row.samples.iter().flatten());
-            let figures: std::collections::BTreeSet<Figure> = samples.flat_map(Sample::keys).copied().collect();
-            let names = figures.iter().map(|figure| figure.name());
-            let mut table = Table::new(&["workload", "system"].into_iter().chain(names).collect::<Vec<_>>());
-            for row in rows {
-                let mut name = row.name.clone();
-                let mut line = |label: String, spread: &dyn Fn(Figure) -> Option<Spread>| {
-                    let cells = figures.iter().map(|figure| spread(*figure).map(|spread| spread.to_string()));
-                    let labels = [std::mem::take(&mut name), label];
-                    table.row(labels.into_iter().chain(cells.map(Option::unwrap_or_default)).collect());
-                };
-                for (index, (system, _)) in self.systems.iter().enumerate() {
-                    line(system.clone(), &|figure| row.spread(index, figure));
-                }
-                for (ours, theirs) in self.pairs() {
-                    let label = format!("**{} / {}**", self.systems[ours].0, self.systems[theirs].0);
-                    line(label, &|figure| row.ratio_of(ours, theirs, figure));
-                }
-            }
+            let mut figures: BTreeSet<Figure> = samples.flat_map(Sample::keys).copied().collect();
+            let shares = figures.split_off(&Figure::RaftThreadShare);
             let (group, rounds) = (&rows[0].group, rows.iter().map(Row::rounds).max().unwrap_or(0));
-            writeln!(text, "**{group}** (rounds: {rounds})\n\n{}", table.markdown()).expect("writing to memory");
+            let table = self.table(rows, &figures, &self.pairs());
+            writeln!(text, "**{group}** (rounds: {rounds})\n\n{table}").expect("writing to memory");
+            if !shares.is_empty() {
+                writeln!(text, "Shares of the CPU time:\n\n{}", self.table(rows, &shares, &[])).expect("writing to memory");
+            }
         }
         text
+    }
+
+    /// Returns a line for each system and for each of the ratios `pairs`, except for the empty ones.
+    fn table(&self, rows: &[Row], figures: &BTreeSet<Figure>, pairs: &[(usize, usize)]) -> String {
+        let names = figures.iter().map(|figure| figure.name());
+        let mut table = Table::new(&["workload", "system"].into_iter().chain(names).collect::<Vec<_>>());
+        for row in rows {
+            let mut name = row.name.clone();
+            let mut line = |label: String, spread: &dyn Fn(Figure) -> Option<Spread>| {
+                let cells = figures.iter().map(|figure| spread(*figure).map(|spread| spread.to_string()));
+                if cells.clone().any(|cell| cell.is_some()) {
+                    let labels = [std::mem::take(&mut name), label];
+                    table.row(labels.into_iter().chain(cells.map(Option::unwrap_or_default)).collect());
+                }
+            };
+            for (index, (system, _)) in self.systems.iter().enumerate() {
+                line(system.clone(), &|figure| row.spread(index, figure));
+            }
+            for &(ours, theirs) in pairs {
+                let label = format!("**{} / {}**", self.systems[ours].0, self.systems[theirs].0);
+                line(label, &|figure| row.ratio_of(ours, theirs, figure));
+            }
+        }
+        table.markdown()
     }
 
     /// A goal names its build only if there are several.

@@ -15,8 +15,8 @@ pub const ADMIN: &str = "admin";
 pub const CLIENT: &str = "app";
 pub const NEIGHBOR: &str = "neighbor";
 
-/// Who may use a cluster's data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Who may use a cluster's data, from the most open to the strictest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     #[default]
     Plaintext,

@@ -146,10 +146,7 @@ impl Case {
     }
 
     pub fn targets(&self) -> Targets {
-        match self.id {
-            "raw-get" | "snapshot-get" | "optimistic" => &[(Figure::Instructions, Target::AtMost(0.75))],
-            _ => &[(Figure::Instructions, Target::AtMost(1.03))],
-        }
+        &[(Figure::Instructions, Target::AtMost(1.03))]
     }
 }
 

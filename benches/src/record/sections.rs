@@ -19,18 +19,45 @@ pub struct Section {
     pub figures: &'static [Figure],
 }
 
-pub static SECTIONS: [Section; 8] = [
+pub static SECTIONS: [Section; 11] = [
     Section {
         name: "key-value",
         file: YCSB,
-        selects: |row| is_workload(row) && !is_uniform(row),
+        selects: |row| is_workload(row) && !has_many_regions(row) && !is_uniform(row),
         figures: &[Throughput, P99, Cpu, Sleeps, Resident],
     },
     Section {
         name: "uniform",
         file: YCSB,
-        selects: |row| is_workload(row) && is_uniform(row),
+        selects: |row| is_workload(row) && !has_many_regions(row) && is_uniform(row),
         figures: &[Throughput, P99, Cpu, WrittenPerLoadedByte, Sleeps, Resident],
+    },
+    Section {
+        name: "regions",
+        file: YCSB,
+        selects: |row| is_workload(row) && has_many_regions(row),
+        figures: &[Throughput, P99, Cpu, Sleeps],
+    },
+    Section {
+        name: "cores",
+        file: YCSB,
+        selects: has_many_regions,
+        figures: &[
+            Figure::RaftThreadShare,
+            Figure::RaftLogShare,
+            Figure::EngineWriteShare,
+            Figure::MemtableSortShare,
+            Figure::RaftSendShare,
+            Figure::RaftReceiveShare,
+            Figure::ClientStreamShare,
+            Figure::CoreCeiling,
+        ],
+    },
+    Section {
+        name: "idle",
+        file: YCSB,
+        selects: is_idle,
+        figures: &[Cpu, Sleeps],
     },
     Section {
         name: "queue",
@@ -79,7 +106,15 @@ pub static SECTIONS: [Section; 8] = [
 ];
 
 fn is_workload(row: &Row) -> bool {
-    !is_queue(row) && !is_footprint(row) && !is_almost_empty(row)
+    !is_idle(row) && !is_queue(row) && !is_footprint(row) && !is_almost_empty(row)
+}
+
+fn is_idle(row: &Row) -> bool {
+    row.name.starts_with("Idle")
+}
+
+fn has_many_regions(row: &Row) -> bool {
+    row.group.contains(", 1000 regions")
 }
 
 fn is_queue(row: &Row) -> bool {

@@ -113,10 +113,9 @@ impl Workload {
     }
 
     pub fn targets(self) -> Targets {
-        match self.data() {
-            Data::Sysbench | Data::Tpcc => &[(Figure::Cpu, Target::AtMost(0.55))],
-            _ if matches!(self, Workload::FilteredSum | Workload::GroupBy) => &[(Figure::Cpu, Target::AtMost(0.6))],
-            Data::Lineitem | Data::None => NO_SLOWER,
+        match self {
+            Workload::ReadWrite => &[(Figure::Cpu, Target::AtMost(0.8))],
+            _ => NO_SLOWER,
         }
     }
 

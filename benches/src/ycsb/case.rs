@@ -6,18 +6,31 @@ use std::str::FromStr;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base::ByteSize;
 
+use crate::compare::cluster::CACHE_BYTES;
 use crate::compare::generator::{DataSet, Request};
 use crate::compare::results::{Figure, NO_SLOWER, Targets};
 use crate::report::Target;
 
-/// The workloads of the comparison with TiKV, and pessimistic transactions. The bulk load has ten times the block cache.
-pub const DEFAULTS: [&str; 5] = [
+/// The workloads of the comparison with TiKV, and those that have targets. The bulk load has ten times the block cache.
+pub const DEFAULTS: [&str; 11] = [
     "api=txn,stores=3,run=f+a+a/paced+f/fair+a/fair+f/pessimistic+a/pessimistic",
     "api=txn,stores=3,value=100B,size=50MiB,run=",
     "stores=3,run=put+put/paced+a+b+c+e",
     "stores=3,regions=32,run=put+a",
-    "size=2560MiB,keys=uniform,run=c+a",
+    "size=2560MiB,keys=uniform,run=c+scan+a",
+    "stores=3,regions=1000,size=32MiB,keys=uniform,run=c+put",
+    "api=txn,stores=3,regions=1000,size=32MiB,keys=uniform,run=a",
+    "value=100B,size=32MiB,run=compact+scan",
+    "api=txn,stores=3,value=200B,size=8MiB,clients=1,run=c+f/fair",
+    "stores=3,tls=on,encryption=on,run=put+a+c+e",
+    "stores=3,size=1MiB,run=idle+footprint",
 ];
+
+/// The records in a batch of a load, unless fewer than [`BATCHES_MIN`] such batches could be in flight.
+const BATCH_RECORDS: u64 = 64;
+const BATCHES_MIN: u64 = 16;
+/// The mean length of a scan.
+const SCAN_RECORDS: u64 = 50;
 
 const WORKLOADS: [&str; 10] = ["a", "b", "c", "d", "e", "f", "put", "scan", "hot", "head"];
 
@@ -31,6 +44,8 @@ pub struct Case {
     pub memory: Option<ByteSize>,
     /// Replaces `--clients`.
     pub clients: Option<u64>,
+    pub has_tls: bool,
+    pub is_encrypted: bool,
     pub steps: Vec<Step>,
     size: ByteSize,
 }
@@ -45,6 +60,7 @@ pub enum Step {
     Consume,
     Compact,
     Uncached,
+    Idle,
     Footprint,
     SlowLeader,
 }
@@ -55,25 +71,44 @@ impl Case {
         (records * self.data.record_bytes() * self.stores) as f64
     }
 
+    /// Returns the records in a batch of a load.
+    pub fn batch_records(&self, in_flight: ByteSize) -> u64 {
+        (in_flight.0 / BATCHES_MIN / self.data.record_bytes()).clamp(1, BATCH_RECORDS)
+    }
+
+    /// Returns how many clients can run a workload with these bytes in flight. More would only lengthen a queue in the store.
+    pub fn clients_max(&self, workload: &str, in_flight: ByteSize) -> u64 {
+        let records = match workload {
+            "load" => self.batch_records(in_flight),
+            "e" | "scan" => SCAN_RECORDS,
+            _ => 1,
+        };
+        (in_flight.0 / (records * self.data.record_bytes())).max(1)
+    }
+
     pub fn load_targets(&self) -> Targets {
-        match (self.data.is_txn, self.data.value_bytes) {
-            (_, 65_536) => &[(Figure::Throughput, Target::AtLeast(2.0))],
-            (true, _) => &[(Figure::Cpu, Target::AtMost(0.5))],
-            (false, _) if self.size >= ByteSize::gib(2) => &[(Figure::Cpu, Target::AtMost(0.6))],
-            _ => NO_SLOWER,
+        if self.has_uncached_kib_values() {
+            &[(Figure::Cpu, Target::AtMost(1.15))]
+        } else {
+            NO_SLOWER
         }
     }
 
     pub fn targets(&self, request: &Request) -> Targets {
+        let has_many_regions = self.regions == Some(1000);
         match (self.data.is_txn, request.workload) {
-            _ if request.rate > 0.0 => &[(Figure::P99, Target::AtMost(0.5))],
-            (false, "a" | "c") if self.memory.is_some() => &[(Figure::Cpu, Target::AtMost(0.55))],
-            _ if self.data.is_uniform => NO_SLOWER,
-            (false, "put" | "a") | (true, "a" | "f") => &[(Figure::Cpu, Target::AtMost(0.5))],
-            (_, "e" | "scan") => &[(Figure::Cpu, Target::AtMost(0.6))],
-            (_, "c") => &[(Figure::Cpu, Target::AtMost(0.7))],
+            _ if request.rate > 0.0 => &[(Figure::P99, Target::AtMost(1.0)), (Figure::Cpu, Target::AtMost(1.0))],
+            (_, "c") if has_many_regions => &[(Figure::Cpu, Target::AtMost(0.4)), (Figure::P99, Target::AtMost(0.5))],
+            (_, "put") | (true, "a") if has_many_regions => &[(Figure::Cpu, Target::AtMost(0.6))],
+            (_, "c") if self.has_uncached_kib_values() => &[(Figure::Cpu, Target::AtMost(0.7))],
+            (_, "e" | "scan") if self.has_uncached_kib_values() => &[(Figure::Cpu, Target::AtMost(0.25))],
+            (_, "e" | "scan") if self.size.0 < CACHE_BYTES && !self.has_tls => &[(Figure::Cpu, Target::AtMost(0.8))],
             _ => NO_SLOWER,
         }
+    }
+
+    fn has_uncached_kib_values(&self) -> bool {
+        self.data.value_bytes == 1024 && self.size.0 >= 10 * CACHE_BYTES
     }
 }
 
@@ -85,7 +120,7 @@ impl Step {
             Step::Consume => ", after 50,000 items",
             Step::Compact => ", compacted",
             Step::Uncached => ", uncached",
-            Step::Run(_) | Step::Paced(_) | Step::Footprint | Step::SlowLeader => "",
+            Step::Run(_) | Step::Paced(_) | Step::Idle | Step::Footprint | Step::SlowLeader => "",
         }
     }
 }
@@ -115,6 +150,7 @@ impl FromStr for Case {
         let (mut is_txn, mut is_uniform, mut stores) = (false, false, 1);
         let (mut value, mut size, mut run) = (ByteSize::kib(1), ByteSize::mib(100), "c+b+a+f+d+e+put");
         let (mut regions, mut memory, mut clients) = (None, None, None);
+        let (mut has_tls, mut is_encrypted) = (false, false);
         for setting in text.split(',') {
             let bytes = |text: &str| text.parse::<ByteSize>().map_err(|error| anyhow!("{setting}: {error}"));
             match setting.split_once('=') {
@@ -126,6 +162,8 @@ impl FromStr for Case {
                 Some(("regions", count)) => regions = Some(number(count, 1000)?),
                 Some(("memory", text)) => memory = Some(bytes(text)?),
                 Some(("clients", count)) => clients = Some(number(count, 10_000)?),
+                Some(("tls", switch @ ("on" | "off"))) => has_tls = switch == "on",
+                Some(("encryption", switch @ ("on" | "off"))) => is_encrypted = switch == "on",
                 Some(("run", list)) => run = list,
                 _ => bail!("invalid setting {setting:?}"),
             }
@@ -153,6 +191,8 @@ impl FromStr for Case {
             regions,
             memory,
             clients,
+            has_tls,
+            is_encrypted,
             steps,
             size,
         })
@@ -172,6 +212,8 @@ impl fmt::Display for Case {
         if let Some(clients) = self.clients {
             write!(f, ", {clients} {}", if clients == 1 { "client" } else { "clients" })?;
         }
+        f.write_str(if self.has_tls { ", TLS" } else { "" })?;
+        f.write_str(if self.is_encrypted { ", encrypted" } else { "" })?;
         self.memory.map_or(Ok(()), |memory| write!(f, ", {memory} of memory"))
     }
 }
@@ -180,6 +222,7 @@ fn step(text: &str, is_txn: bool) -> Result<Step> {
     let mut parts = text.split('/');
     let workload = match (text, text.split_once('/')) {
         ("uncached", _) => return Ok(Step::Uncached),
+        ("idle", _) => return Ok(Step::Idle),
         ("footprint", _) => return Ok(Step::Footprint),
         ("consume", _) => return Ok(Step::Consume),
         ("compact", _) => return Ok(Step::Compact),
@@ -257,6 +300,18 @@ mod tests {
     }
 
     #[test]
+    fn only_large_values_get_smaller_batches_and_fewer_clients() {
+        let limits = |text: &str, in_flight| {
+            let case: Case = text.parse().unwrap();
+            let clients = ["load", "scan", "put"].map(|workload| case.clients_max(workload, in_flight).min(64));
+            (case.batch_records(in_flight), clients)
+        };
+        assert_eq!(limits("value=1KiB", ByteSize::mib(8)), (64, [64, 64, 64]));
+        assert_eq!(limits("value=64KiB", ByteSize::mib(8)), (7, [18, 2, 64]));
+        assert_eq!(limits("value=64KiB", ByteSize(0)), (1, [1, 1, 1]));
+    }
+
+    #[test]
     fn rates_regions_and_memory_are_parsed_and_validated() {
         let case: Case = "regions=32,memory=256MiB,run=put+put/paced+put/500+overwrite/3"
             .parse()
@@ -270,7 +325,7 @@ mod tests {
         );
         assert_eq!(name(&fixed), "Put, at 500 per second");
         let invalid = "run=put/paced+put run=a+put/paced run=put/0 run=put/5+put/5/paced run=overwrite/0 regions=0 \
-                       stores=3,memory=1GiB stores=3,run=slow-leader";
+                       stores=3,memory=1GiB stores=3,run=slow-leader tls=yes encryption";
         for invalid in invalid.split(' ') {
             assert!(invalid.parse::<Case>().is_err(), "{invalid}");
         }

@@ -14,7 +14,7 @@ use crate::compare::System;
 use crate::compare::cluster::{self, Cluster, Setup};
 use crate::compare::generator::{self, Generator, Reply, Request};
 use crate::compare::results::{Figure, Results, Row, Sample, Targets};
-use crate::compare::security::CLIENT;
+use crate::compare::security::{Access, CLIENT};
 use crate::compare::slices::{self, Account};
 use crate::report::Target;
 use crate::spread::{self, Spread};
@@ -23,6 +23,9 @@ use crate::spread::{self, Spread};
 const IDLE_AFTER_LOAD: Duration = Duration::from_secs(5);
 /// Before the disk is measured, regions must also have hibernated and their Raft logs must have been purged.
 const IDLE_BEFORE_FOOTPRINT: Duration = Duration::from_secs(22);
+/// Regions hibernate within this time, and it covers the longest of the frequent timers.
+const IDLE_PERIOD: Duration = Duration::from_secs(10);
+const IDLE_TARGETS: Targets = &[(Figure::Cpu, Target::AtMost(0.5))];
 const ENCRYPTION_TARGETS: Targets = &[(Figure::Throughput, Target::AtLeast(0.93))];
 const FOOTPRINT_TARGETS: Targets = &[(Figure::Memory, Target::AtMost(1.0)), (Figure::Start, Target::AtMost(1.0))];
 /// Each operation of the workload `consume` takes 500 items.
@@ -98,6 +101,7 @@ impl Trial<'_> {
                     self.workload(&name, Request { rate, ..request }).await?;
                 }
                 Step::Overwrite(passes) => self.load("Overwrite", passes).await?,
+                Step::Idle => self.idle().await,
                 Step::Footprint => self.footprint().await?,
                 Step::SlowLeader => self.slow_leader().await?,
                 Step::Uncached => self
@@ -116,7 +120,7 @@ impl Trial<'_> {
     async fn load(&mut self, name: &str, passes: u64) -> Result<()> {
         let (args, case) = (self.args, self.case);
         let request = Request {
-            clients: case.clients.unwrap_or(args.clients),
+            clients: self.clients("load"),
             seconds: args.slices.slice.unwrap_or_default().as_secs_f64(),
             load_end: self.subjects[0].loaded + passes * case.data.records,
             ..Request::new("load")
@@ -157,8 +161,9 @@ impl Trial<'_> {
             self.row(name, self.case.targets(&request)),
             args.slices.divide(args.duration.0),
         );
+        let clients = self.clients(request.workload);
         let lasting = |duration: Duration| Request {
-            clients: case.clients.unwrap_or(args.clients),
+            clients,
             seconds: duration.as_secs_f64(),
             ..request
         };
@@ -171,6 +176,8 @@ impl Trial<'_> {
             // Discards the charges of the warm-up.
             subject.account.take(1.0);
         }
+        let serial_before = self.subjects.iter().map(|subject| subject.cluster.serial_times());
+        let serial_before = serial_before.collect::<Result<Vec<_>>>()?;
         let mut rates = Vec::new();
         for round in self.rounds.clone() {
             for subject in &mut self.subjects {
@@ -185,11 +192,29 @@ impl Trial<'_> {
             }
             rates.push(self.subjects[0].reply.per_second);
         }
+        // The servers measure only a sample, so the shares cover all rounds on this cluster.
+        for (subject, before) in self.subjects.iter().zip(serial_before) {
+            let shares = subject.cluster.serial_times()?.shares_since(&before, case.stores);
+            self.results.add(row.clone(), subject.index, self.rounds.start, shares);
+        }
         if self.peaks.iter().all(|(known, _)| *known != request) {
             let peak = Spread::of(rates).filter(|rates| rates.median > 0.0);
             self.peaks.extend(peak.map(|rates| (request, rates.median)));
         }
         Ok(())
+    }
+
+    /// Measures all systems at the same time.
+    async fn idle(&mut self) {
+        let (row, timeout) = (self.row("Idle, per second", IDLE_TARGETS), self.args.settle.0);
+        let clusters = self.subjects.iter().map(|subject| &subject.cluster);
+        join_all(clusters.map(|cluster| cluster.wait_until_idle(IDLE_PERIOD, timeout))).await;
+        for round in self.rounds.clone() {
+            let samples = join_all(self.subjects.iter().map(Subject::idle)).await;
+            for (subject, sample) in self.subjects.iter().zip(samples) {
+                self.results.add(row.clone(), subject.index, round, sample);
+            }
+        }
     }
 
     /// Measures the cost of the stored data once, and the start time in each round.
@@ -236,6 +261,15 @@ impl Trial<'_> {
         Ok(())
     }
 
+    fn clients(&self, workload: &str) -> u64 {
+        let wanted = self.case.clients.unwrap_or(self.args.clients);
+        let clients = wanted.min(self.case.clients_max(workload, self.args.bytes_in_flight));
+        if clients < wanted {
+            eprintln!("{workload}: --bytes-in-flight allows {clients} of the {wanted} clients");
+        }
+        clients
+    }
+
     fn row(&self, name: &str, targets: Targets) -> Row {
         let targets = if self.args.encryption { ENCRYPTION_TARGETS } else { targets };
         Row::new(&self.case.to_string(), &format!("{name}{}", self.suffix), targets)
@@ -248,6 +282,8 @@ impl Subject {
         let setup = Setup {
             has_fixed_regions: case.regions.is_some(),
             memory_limit: case.memory,
+            access: if case.has_tls { Access::Tls } else { Access::Plaintext },
+            is_encrypted: case.is_encrypted,
             ..Setup::stores(case.stores)
         };
         let cluster = system.start(&setup, &args.common.dir).await?;
@@ -256,7 +292,8 @@ impl Subject {
             .split_and_balance(boundaries)
             .await
             .with_context(|| system.name.clone())?;
-        let flags = cluster.tls_flags(CLIENT);
+        let mut flags = cluster.tls_flags(CLIENT);
+        flags.push(format!("-batch={}", case.batch_records(args.bytes_in_flight)));
         Ok(Subject {
             index,
             name: system.name.clone(),
@@ -289,6 +326,17 @@ impl Subject {
             Ok(())
         };
         self.account.charge(&self.cluster, idle).await
+    }
+
+    async fn idle(&self) -> Sample {
+        let (cpu, sleeps) = (self.cluster.cpu(), self.cluster.sleeps());
+        tokio::time::sleep(IDLE_PERIOD).await;
+        let (cpu_us, sleeps) = (self.cluster.cpu_us_since(cpu), self.cluster.sleeps().since(&sleeps));
+        if cpu_us.is_nan() {
+            return Sample::new();
+        }
+        let seconds = IDLE_PERIOD.as_secs_f64();
+        Sample::from([(Figure::Cpu, cpu_us / seconds), (Figure::Sleeps, sleeps as f64 / seconds)])
     }
 
     async fn consume(&mut self) -> Result<()> {

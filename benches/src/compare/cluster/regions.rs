@@ -10,7 +10,7 @@ use bytes::Bytes;
 use testkit::Process;
 
 use super::counters::{field, thread_statuses};
-use super::{Cluster, TIMEOUT};
+use super::{Cluster, POLL, TIMEOUT};
 use crate::process::wait_for;
 
 /// How many more leaders than its share PD may leave on a store.
@@ -31,6 +31,8 @@ impl Cluster {
         .await?;
         let stores = pd.stores(true).await?.len();
         wait_for("balanced leaders", TIMEOUT, async || {
+            // Listing many regions without a pause would slow PD down.
+            tokio::time::sleep(POLL).await;
             let regions = pd.scan_regions(Bytes::new(), Bytes::new(), 0).await?;
             let mut leaders = BTreeMap::<u64, usize>::new();
             for region in &regions {
