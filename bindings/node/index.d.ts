@@ -454,3 +454,39 @@ export class TxnClient extends Held {
 
 /** For `snapshot`: reads the latest version of each key, which is not consistent across keys. */
 export const LATEST: bigint
+
+/** Tuples as keys, in FoundationDB's encoding. Packed tuples sort by their elements, so `['user', 9]` precedes `['user', 10]`. */
+export namespace tuple {
+  /** A number is packed as an integer if it is a safe integer, and otherwise as a double. All integers sort before all doubles. */
+  type Element = null | Uint8Array | string | readonly Element[] | number | bigint | Float32 | Float64 | boolean | Uuid
+
+  /** A number that is packed in single precision. */
+  class Float32 {
+    constructor(value: number)
+    readonly value: number
+    valueOf(): number
+  }
+
+  /** A number that is packed as a double even if it is whole. Use it for prices and scores, so that 1.5 sorts before 2. */
+  class Float64 {
+    constructor(value: number)
+    readonly value: number
+    valueOf(): number
+  }
+
+  /** A UUID in its text form, as from `crypto.randomUUID()`. */
+  class Uuid {
+    constructor(value: string)
+    readonly value: string
+  }
+
+  /** Returns the key of a tuple. */
+  function pack(elements: readonly Element[]): Buffer
+  /**
+   * Returns the tuple of a key, or throws a RangeError. So that it packs to the same key, an integer that is not safe is a bigint,
+   * and a double that is a safe integer is a Float64.
+   */
+  function unpack(key: Uint8Array): Element[]
+  /** Returns the range of the longer tuples that begin with `prefix`, for `scan` and `watch`. */
+  function range(prefix: readonly Element[]): { start: Buffer; end: Buffer }
+}

@@ -9,6 +9,7 @@ const { Lease } = require('./lib/lease')
 const { optionsOf, known, signalOf, expiryOf, text, EXPIRY } = require('./lib/options')
 const { ReadPromise } = require('./lib/reads')
 const { Scan } = require('./lib/scan')
+const tuple = require('./lib/tuple')
 const { write } = require('./lib/writes')
 
 /** For `snapshot`: reads the latest version of each key, which is not consistent across keys. */
@@ -410,5 +411,5 @@ class TxnClient extends Held {
 }
 
 module.exports = {
-  RawClient, TxnClient, Transaction, Snapshot, Watch, Lease, Check, Mutation, FerriteError, CheckFailedError, LATEST,
+  RawClient, TxnClient, Transaction, Snapshot, Watch, Lease, Check, Mutation, FerriteError, CheckFailedError, LATEST, tuple,
 }

@@ -1,5 +1,5 @@
 // Compiled only: the types are those that users need.
-import { Check, FerriteError, LATEST, Mutation, RawClient, TxnClient, type Entry, type Kind } from '../index.js'
+import { Check, FerriteError, LATEST, Mutation, RawClient, TxnClient, tuple, type Entry, type Kind } from '../index.js'
 
 export async function use(): Promise<number> {
   const raw = await RawClient.connect(['127.0.0.1:2379'], { deadline: 500 })
@@ -9,6 +9,8 @@ export async function use(): Promise<number> {
   const ttl: number | undefined = await raw.ttl('key')
   let pairs = 0
   for await (const [key, value] of raw.scan({ start: 'a', reverse: true })) pairs += key.length + value.length
+  await raw.put(tuple.pack(['user', 42n, [null], new tuple.Float64(2)]), '')
+  for await (const [key] of raw.scan(tuple.range(['user']))) pairs += tuple.unpack(key).length
   const told: string = await (await raw.withReplicaReads()).metrics()
   pairs += told.length
   raw.close()

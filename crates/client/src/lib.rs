@@ -30,6 +30,7 @@ mod metrics;
 mod net;
 mod options;
 mod pd;
+mod profile;
 mod raw;
 mod request;
 mod retry;
@@ -41,6 +42,7 @@ mod store;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+pub mod tuple;
 mod txn;
 mod watch;
 
@@ -55,6 +57,7 @@ pub use keys::{KeyRange, Pair};
 pub use metrics::{CommandMetrics, Metrics, RequestOutcome};
 pub use options::{Api, ClientOptions, Keyspace, ReadFrom};
 pub use pd::Pd;
+pub use profile::{Profile, ProfileError};
 pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::ScanOptions;
 #[doc(hidden)]
