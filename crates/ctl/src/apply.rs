@@ -69,7 +69,7 @@ pub async fn run(client: &TxnClient, out: &mut Output<impl Write>, args: &ApplyA
             let key = &batch.checked_keys[index];
             eprintln!("not changed: a check of key {} failed", excerpt(key));
             let value = current.as_ref().map_or(Value::Null, |entry| out.form.value(&entry.value));
-            let mut fields = vec![("check", index.into()), ("key", out.form.value(key)), ("value", value)];
+            let mut fields = vec![("check", index.into()), ("key", out.form.key(key)), ("value", value)];
             fields.extend(meta_fields(current.as_ref()));
             out.card(fields)?;
             Ok(false)
@@ -108,7 +108,7 @@ fn parse(form: Form, words: &[String]) -> anyhow::Result<Batch> {
 impl Batch {
     /// Adds a check or a mutation. The first argument is its key.
     fn push(&mut self, form: Form, verb: &str, arguments: &[String]) -> anyhow::Result<()> {
-        let key = form.parse(&arguments[0])?;
+        let key = form.parse_key(&arguments[0])?;
         if verb.starts_with("if-") {
             self.checked_keys.push(key.clone());
         }

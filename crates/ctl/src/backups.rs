@@ -416,7 +416,7 @@ fn warn(warning: &str) {
 impl RestoreArgs {
     fn destination(&self, out: &Output<impl Write>) -> Result<Option<Destination>> {
         let keyspace = keyspace(super::api(self.into_keyspace.as_deref()));
-        let parse = |prefix: Option<&str>| out.form.parse(prefix.unwrap_or_default());
+        let parse = |prefix: Option<&str>| out.form.parse_key(prefix.unwrap_or_default());
         let old_prefix = self.keys.flags.prefix.as_deref().filter(|_| self.into_prefix.is_some());
         let destination = Destination {
             keyspace,

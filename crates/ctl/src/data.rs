@@ -154,7 +154,7 @@ impl ScanArgs {
     }
 
     pub fn row(&self, form: Form, key: &[u8], value: &[u8]) -> Vec<Field> {
-        let mut row = vec![("key", form.value(key))];
+        let mut row = vec![("key", form.key(key))];
         if !self.keys_only {
             row.push(("value", form.value(value)));
         }
@@ -179,7 +179,7 @@ impl ScanArgs {
 }
 
 pub async fn get(client: &RawClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
-    let key = out.form.parse(&args.key)?;
+    let key = out.form.parse_key(&args.key)?;
     let Some(value) = client.get(key).await? else {
         eprintln!("not found");
         return Ok(false);
@@ -189,7 +189,7 @@ pub async fn get(client: &RawClient, out: &mut Output<impl Write>, args: &GetArg
 }
 
 pub async fn put(client: &RawClient, out: &Output<impl Write>, args: &PutArgs) -> anyhow::Result<bool> {
-    let (key, value) = (out.form.parse(&args.key)?, args.value(out.form)?);
+    let (key, value) = (out.form.parse_key(&args.key)?, args.value(out.form)?);
     match args.ttl()? {
         None => client.put(key, value).await?,
         Some(ttl) => client.put_with_ttl(key, value, ttl).await?,
@@ -198,7 +198,7 @@ pub async fn put(client: &RawClient, out: &Output<impl Write>, args: &PutArgs) -
 }
 
 pub async fn del(client: &RawClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
-    client.delete(out.form.parse(&args.key)?).await?;
+    client.delete(out.form.parse_key(&args.key)?).await?;
     Ok(true)
 }
 
@@ -234,7 +234,7 @@ pub async fn del_range(client: &RawClient, out: &Output<impl Write>, args: &DelR
 
 pub async fn cas(client: &RawClient, out: &mut Output<impl Write>, args: &CasArgs) -> anyhow::Result<bool> {
     let (expected, new) = (optional(out.form, &args.expect)?, optional(out.form, &args.value)?);
-    let swap = client.compare_and_swap(out.form.parse(&args.key)?, expected, new).await?;
+    let swap = client.compare_and_swap(out.form.parse_key(&args.key)?, expected, new).await?;
     match swap.previous {
         _ if swap.done => {}
         None => eprintln!("not changed: the key does not exist"),

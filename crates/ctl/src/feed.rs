@@ -107,8 +107,8 @@ async fn ranges(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Res
     let clock = client.pd().clock_map().await?;
     let row = |range: JournaledRange| {
         vec![
-            ("start", out.form.value(&user_key(&range.start))),
-            ("end", out.form.value(&user_key(&range.end))),
+            ("start", out.form.key(&user_key(&range.start))),
+            ("end", out.form.key(&user_key(&range.end))),
             ("since", output::clock_time(clock.time_of(Ts(range.since_ts))).into()),
             ("since_ts", range.since_ts.into()),
         ]

@@ -62,18 +62,18 @@ impl RegionArgs {
 #[derive(Clone, Copy)]
 enum BoundaryStyle {
     Stored(Form),
-    Decoded { has_keyspaces: bool },
+    Decoded { has_keyspaces: bool, form: Form },
 }
 
 impl BoundaryStyle {
     fn value(self, key: &[u8]) -> Value {
-        let has_keyspaces = match self {
+        let (has_keyspaces, form) = match self {
             _ if key.is_empty() => return Value::Null,
             BoundaryStyle::Stored(form) => return form.value(key),
-            BoundaryStyle::Decoded { has_keyspaces } => has_keyspaces,
+            BoundaryStyle::Decoded { has_keyspaces, form } => (has_keyspaces, form),
         };
         let Some((decoded, _)) = codec::decode_bytes(key).ok().filter(|(_, length)| *length == key.len()) else {
-            return Form::Plain.value(key);
+            return form.key(key);
         };
         let (key, note) = match &decoded[..] {
             [mode @ (b'r' | b'x'), high, middle, low, key @ ..] if has_keyspaces => {
@@ -86,7 +86,7 @@ impl BoundaryStyle {
             key => (key, if has_keyspaces { "no keyspace" } else { "txn" }.to_owned()),
         };
         let space = if key.is_empty() { "" } else { " " };
-        format!("{}{space}({note})", Form::Plain.print(key)).into()
+        format!("{}{space}({note})", form.key(key).as_str().unwrap_or_default()).into()
     }
 }
 
@@ -139,19 +139,20 @@ pub async fn regions(
 ) -> anyhow::Result<bool> {
     args.check()?;
     let style = match out.form {
-        Form::Plain if !out.is_json() => BoundaryStyle::Decoded {
+        form @ (Form::Plain | Form::Tuple { .. }) if !out.is_json() => BoundaryStyle::Decoded {
+            form,
             has_keyspaces: api_version(client.pd()).await?.is_some_and(|api| api == "v2"),
         },
         form => BoundaryStyle::Stored(form),
     };
     if !args.split_at.is_empty() {
-        let boundaries = args.split_at.iter().map(|key| Ok(boundary(out.form.parse(key)?)));
+        let boundaries = args.split_at.iter().map(|key| Ok(boundary(out.form.parse_key(key)?)));
         let boundaries = boundaries.collect::<anyhow::Result<Vec<_>>>()?;
         return split(client, out, boundaries, style).await;
     }
     let one = match (args.id, &args.key) {
         (Some(id), _) => found(client.pd().region_by_id(RegionId(id)).await)?,
-        (None, Some(key)) => Some(client.pd().region(boundary(out.form.parse(key)?)).await?),
+        (None, Some(key)) => Some(client.pd().region(boundary(out.form.parse_key(key)?)).await?),
         (None, None) => {
             let all = if args.compare { usize::MAX } else { PAGE };
             let limit = args.limit.unwrap_or(all);
@@ -344,7 +345,8 @@ mod tests {
 
     #[test]
     fn boundaries_are_decoded_only_for_people() {
-        let decoded = |has_keyspaces, key: &[u8]| BoundaryStyle::Decoded { has_keyspaces }.value(key);
+        let form = Form::Plain;
+        let decoded = |has_keyspaces, key: &[u8]| BoundaryStyle::Decoded { has_keyspaces, form }.value(key);
         assert_eq!(decoded(false, b"apple"), "apple");
         assert_eq!(decoded(false, &codec::encode_bytes(b"xylophone\n")), r"xylophone\n (txn)");
         assert_eq!(decoded(true, &codec::encode_bytes(b"r\0\x01\x02k")), "k (raw, keyspace 258)");

@@ -65,7 +65,7 @@ struct Job {
 }
 
 pub async fn run(args: &Args, mut out: Output<impl Write>, lock: &LockArgs) -> Result<ExitCode> {
-    let key = out.form.parse(&lock.name)?;
+    let key = out.form.parse_key(&lock.name)?;
     let mut options = LeaseOptions::new(lock.ttl.0).value(out.form.parse(lock.value.as_deref().unwrap_or_default())?);
     if let Some(Span(wait)) = lock.wait {
         options = options.wait(wait);

@@ -23,9 +23,12 @@ mod lease;
 mod listing;
 mod locks;
 mod member;
+mod new_tenant;
 mod offline;
 mod output;
 mod point_in_time;
+pub mod private_file;
+mod profile;
 mod progress;
 mod range;
 mod rule;
@@ -59,10 +62,12 @@ use futures::FutureExt;
 use output::Output;
 use text::Form;
 
-pub use agent::{AgentArgs, run_agent};
+pub use agent::{AgentArgs, check_agent_config, run_agent};
 pub use backup::redact_urls;
+pub use certificates::{Issuer, Subject};
 pub use help::with_grouped_help;
 pub use offline::{LoadSettings, Settings};
+pub use profile::write_profile;
 pub use unsafe_recovery::remove_failed_stores;
 
 const EXAMPLES: &str = r#"Examples:
@@ -94,6 +99,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
+    /// A profile with the addresses, certificates and keyspace. Other flags override it.
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "FERRITE_PROFILE",
+        global = true,
+        help_heading = "Connection"
+    )]
+    pub profile: Option<PathBuf>,
     /// PD addresses or an entry port, as comma-separated `host:port`.
     #[arg(
         long,
@@ -113,6 +127,9 @@ pub struct Args {
     /// Read and print keys and values as hexadecimal.
     #[arg(long, global = true, help_heading = "Output")]
     pub hex: bool,
+    /// Read and print keys as tuples, such as '("user", 42)'.
+    #[arg(long, global = true, help_heading = "Output")]
+    pub tuple: bool,
     /// Print JSON, one object per line.
     #[arg(long, global = true, help_heading = "Output")]
     pub json: bool,
@@ -174,6 +191,7 @@ pub enum Command {
     Hot(schedule::HotArgs),
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
+    Tenant(new_tenant::TenantArgs),
     Keyspace(keyspace::KeyspaceArgs),
     Grant(tenants::GrantArgs),
     Revoke(tenants::RevokeArgs),
@@ -245,6 +263,10 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
 
 async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     let mut out = Output::new(io::BufWriter::new(io::stdout()), args.json, Form::new(args.hex));
+    if args.tuple {
+        ensure!(!args.hex, "--tuple and --hex cannot be combined: omit one of them");
+        out.form = Form::Tuple { is_utf8: false };
+    }
     if args.plain_json {
         out.use_plain_json();
     }
@@ -270,6 +292,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::SupportBundle(bundle) => return finish(support::run(&args, &mut out, bundle).boxed_local().await, out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
         Command::Keyspace(keyspace) => return finish(keyspace::run(&args, &mut out, keyspace).boxed_local().await, out),
+        Command::Tenant(tenant) => return finish(new_tenant::run(&args, &mut out, tenant).boxed_local().await, out),
         Command::Grant(grant) => return finish(tenants::grant(&args, out.form, grant).boxed_local().await, out),
         Command::Revoke(revoke) => return finish(tenants::revoke(&args, out.form, revoke).boxed_local().await, out),
         Command::Grants(grants) => return finish(tenants::grants(&args, &mut out, grants).boxed_local().await, out),
@@ -345,6 +368,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         | Command::Upgrade(_)
         | Command::Offline(_)
         | Command::Certificates(_)
+        | Command::Tenant(_)
         | Command::SupportBundle(_) => {
             unreachable!("served above, by a client of its own or by none")
         }

@@ -42,7 +42,7 @@ pub struct LocksArgs {
 
 /// Prints a key's lock, then its commit records, then the values that are too long for a record, each newest first.
 pub async fn mvcc(client: &TxnClient, out: &mut Output<impl Write>, key: &str) -> anyhow::Result<bool> {
-    let boundary = client.border(out.form.parse(key)?);
+    let boundary = client.border(out.form.parse_key(key)?);
     let ask = async |mut store: TikvClient<Channel>, context| {
         let request = kvrpcpb::MvccGetByKeyRequest {
             context: Some(context),
@@ -140,10 +140,7 @@ async fn waits(client: &TxnClient, out: &mut Output<impl Write>, prefix: &Bytes)
             vec![
                 ("waiter", entry.txn.into()),
                 ("holder", entry.wait_for_txn.into()),
-                (
-                    "key",
-                    out.form.value(entry.key.strip_prefix(&prefix[..]).unwrap_or(&entry.key)),
-                ),
+                ("key", out.form.key(entry.key.strip_prefix(&prefix[..]).unwrap_or(&entry.key))),
                 ("store", store.id.into()),
             ]
         };
@@ -273,7 +270,7 @@ fn lock_note(lock: &MvccLock, form: Form) -> String {
 }
 
 fn lock_row(lock: &LockInfo, clock: &ClockMap, prefix: &Bytes, form: Form) -> Vec<Field> {
-    let user = |key: &Bytes| form.value(key.strip_prefix(&prefix[..]).unwrap_or(key));
+    let user = |key: &Bytes| form.key(key.strip_prefix(&prefix[..]).unwrap_or(key));
     let some = |ts: u64| if ts == 0 { Value::Null } else { ts.into() };
     vec![
         ("key", user(&lock.key)),

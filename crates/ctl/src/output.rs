@@ -41,9 +41,11 @@ impl<W: Write> Output<W> {
     /// Switches to the format of `--plain-json`.
     pub fn use_plain_json(&mut self) {
         (self.json, self.plain_json) = (true, true);
-        if self.form == Form::Plain {
-            self.form = Form::Utf8;
-        }
+        self.form = match self.form {
+            Form::Plain | Form::Utf8 => Form::Utf8,
+            Form::Tuple { .. } => Form::Tuple { is_utf8: true },
+            Form::Hex => Form::Hex,
+        };
     }
 
     pub fn is_json(&self) -> bool {

@@ -71,10 +71,10 @@ pub fn ordered(range: KeyRange) -> anyhow::Result<KeyRange> {
 
 fn key_range(form: Form, start: Option<&str>, end: Option<&str>, prefix: Option<&str>) -> anyhow::Result<KeyRange> {
     Ok(match prefix {
-        Some(prefix) => KeyRange::prefix(form.parse(prefix)?),
+        Some(prefix) => form.parse_prefix(prefix)?,
         None => KeyRange {
-            start: form.parse(start.unwrap_or_default())?,
-            end: form.parse(end.unwrap_or_default())?,
+            start: form.parse_key(start.unwrap_or_default())?,
+            end: form.parse_key(end.unwrap_or_default())?,
         },
     })
 }

@@ -114,14 +114,7 @@ pub async fn grant(args: &Args, form: Form, grant: &GrantArgs) -> anyhow::Result
         AccessArg::Read => Access::Read,
         AccessArg::Write => Access::Write,
     };
-    let before = link.describe().await?.policy.unwrap_or_default().enforcement();
-    link.change(Kind::Grant(list(&grant.name, scopes.into_iter().map(Some), access)))
-        .await?;
-    match before {
-        Enforcement::Unset => eprintln!("grants are now enforced: other certificates need one too, except for admins and peers"),
-        Enforcement::Off => eprintln!("grants are not enforced: run `ferrite ctl grants on` when all are in place"),
-        Enforcement::On => {}
-    }
+    link.grant(&grant.name, scopes, access).await?;
     Ok(true)
 }
 
@@ -152,7 +145,7 @@ pub async fn grants(args: &Args, out: &mut Output<impl Write>, grants: &GrantsAr
                 let keyspace = described.keyspaces.iter().find(|keyspace| keyspace.id == *id)?;
                 ("keyspace", keyspace.name.clone().into())
             }
-            Scope::Prefix(prefix) => ("prefix", out.form.value(prefix)),
+            Scope::Prefix(prefix) => ("prefix", out.form.key(prefix)),
             Scope::EtcdPrefix(prefix) => ("etcd-prefix", out.form.value(prefix)),
         };
         Some(vec![
@@ -227,6 +220,21 @@ impl Link {
         Ok(changed.unconfirmed.is_empty())
     }
 
+    /// Adds grants, and says whether they are enforced.
+    pub async fn grant(&mut self, name: &str, scopes: Vec<Scope>, access: Access) -> anyhow::Result<()> {
+        let before = self.describe().await?.policy.unwrap_or_default().enforcement();
+        self.change(Kind::Grant(list(name, scopes.into_iter().map(Some), access)))
+            .await?;
+        match before {
+            Enforcement::Unset => {
+                eprintln!("grants are now enforced: other certificates need one too, except for admins and peers")
+            }
+            Enforcement::Off => eprintln!("grants are not enforced: run `ferrite ctl grants on` when all are in place"),
+            Enforcement::On => {}
+        }
+        Ok(())
+    }
+
     /// Looks up a keyspace by its name or id.
     pub async fn keyspace(&mut self, name: &str) -> anyhow::Result<KeyspaceMeta> {
         let all = self.describe().await?.keyspaces;
@@ -250,7 +258,7 @@ impl Link {
             scopes.push(Scope::Keyspace(self.keyspace(name).await?.id));
         }
         for prefix in &prefixes.prefix {
-            scopes.push(Scope::Prefix(form.parse(prefix)?));
+            scopes.push(Scope::Prefix(form.parse_key(prefix)?));
         }
         for prefix in &prefixes.etcd_prefix {
             scopes.push(Scope::EtcdPrefix(form.parse(prefix)?));

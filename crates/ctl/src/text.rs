@@ -1,9 +1,12 @@
 //! Converts bytes to text and back, with escapes for unprintable bytes or as hexadecimal. Printed text is valid input.
 
+mod tuple;
+
 use std::fmt::Write;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use client::KeyRange;
 use serde_json::{Value, json};
 
 const EXCERPT_BYTES_MAX: usize = 60;
@@ -17,6 +20,8 @@ pub enum Form {
     Hex,
     /// Like `Plain`, except that [`Form::value`] does not escape.
     Utf8,
+    /// Keys are tuples, and everything else is `Utf8` or `Plain`.
+    Tuple { is_utf8: bool },
 }
 
 impl Form {
@@ -24,11 +29,41 @@ impl Form {
         if hex { Form::Hex } else { Form::Plain }
     }
 
-    /// Returns a key or value as an output field.
+    /// Returns a user's key as an output field. An empty one is an open bound.
+    pub fn key(self, key: &[u8]) -> Value {
+        match self {
+            Form::Tuple { .. } if !key.is_empty() => tuple::print(key).into(),
+            _ => self.value(key),
+        }
+    }
+
+    pub fn parse_key(self, text: &str) -> anyhow::Result<Bytes> {
+        match self {
+            Form::Tuple { .. } => tuple::parse(text),
+            _ => self.parse(text),
+        }
+    }
+
+    /// Returns the keys with a prefix. For a tuple, those are the longer tuples that begin with its elements.
+    pub fn parse_prefix(self, text: &str) -> anyhow::Result<KeyRange> {
+        match self {
+            Form::Tuple { .. } => tuple::parse_prefix(text),
+            _ => self.parse(text).map(KeyRange::prefix),
+        }
+    }
+
+    /// If `text` starts with a key in the notation of tuples, returns that and the rest.
+    pub fn split_tuple(self, text: &str) -> Option<(&str, &str)> {
+        matches!(self, Form::Tuple { .. }).then(|| tuple::split_key(text))?
+    }
+
+    /// Returns a value, or a key in its stored form, as an output field.
     pub fn value(self, bytes: &[u8]) -> Value {
         match self {
-            Form::Plain | Form::Hex => self.print(bytes).into(),
-            Form::Utf8 => str::from_utf8(bytes).map_or_else(|_| json!({ "hex": Form::Hex.print(bytes) }), Value::from),
+            Form::Plain | Form::Hex | Form::Tuple { is_utf8: false } => self.print(bytes).into(),
+            Form::Utf8 | Form::Tuple { is_utf8: true } => {
+                str::from_utf8(bytes).map_or_else(|_| json!({ "hex": Form::Hex.print(bytes) }), Value::from)
+            }
         }
     }
 
@@ -52,11 +87,11 @@ impl Form {
     /// Parses the output of `print`. Non-ASCII characters stand for their UTF-8 bytes.
     pub fn parse(self, text: &str) -> anyhow::Result<Bytes> {
         let bytes = match self {
-            Form::Plain | Form::Utf8 => unescape(text.as_bytes()),
+            Form::Plain | Form::Utf8 | Form::Tuple { .. } => unescape(text.as_bytes()),
             Form::Hex => unhex(text.as_bytes()),
         };
         let wanted = match self {
-            Form::Plain | Form::Utf8 => r"escapes are \n \r \t \\ and \xNN",
+            Form::Plain | Form::Utf8 | Form::Tuple { .. } => r"escapes are \n \r \t \\ and \xNN",
             Form::Hex => "expected pairs of hexadecimal digits",
         };
         bytes

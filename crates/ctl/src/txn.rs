@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use super::advise;
 use super::output::Output;
 use super::range::ordered;
+use super::text::Form;
 use super::txn_data::{commit_ts_field, integer, meta_fields, run_options};
 
 const HELP: &str = r#"begin [pessimistic]        start a transaction; a pessimistic one locks keys as it writes them
@@ -277,12 +278,13 @@ async fn serve_within(txn: &mut Transaction, line: Line, out: &mut Output<impl W
 }
 
 fn print_pair(out: &mut Output<impl Write>, key: &[u8], value: &[u8]) -> io::Result<()> {
-    out.row(vec![("key", out.form.value(key)), ("value", out.form.value(value))])
+    out.row(vec![("key", out.form.key(key)), ("value", out.form.value(value))])
 }
 
 fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
-    let (words, is_last_quoted) = split(line)?;
-    let bytes = |word: &String| out.form.parse(word);
+    let (words, is_last_quoted) = split(line, out.form)?;
+    let bytes = |word: &String| out.form.parse_key(word);
+    let data = |word: &String| out.form.parse(word);
     let Some((verb, rest)) = words.split_first() else {
         return Ok(Line::Nothing);
     };
@@ -298,11 +300,11 @@ fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
             scan(verb, bounds, limit.parse()?, bytes)?
         }
         ("scan" | "rscan", bounds) if bounds.len() <= 2 => scan(verb, bounds, SCAN_LIMIT, bytes)?,
-        ("put", [key, value]) => Line::Put(bytes(key)?, bytes(value)?),
-        ("put", [key, value, word, ttl]) if word == "ttl" => Line::PutWithTtl(bytes(key)?, bytes(value)?, parse_ttl(ttl)?),
-        ("put", [key, value, word, ms]) if word == "ttl-ms" => Line::PutWithTtlMs(bytes(key)?, bytes(value)?, integer(word, ms)?),
-        ("put", [key, value, word]) if word == "keep-ttl" => Line::PutKeepingTtl(bytes(key)?, bytes(value)?),
-        ("insert", [key, value]) => Line::Insert(bytes(key)?, bytes(value)?),
+        ("put", [key, value]) => Line::Put(bytes(key)?, data(value)?),
+        ("put", [key, value, word, ttl]) if word == "ttl" => Line::PutWithTtl(bytes(key)?, data(value)?, parse_ttl(ttl)?),
+        ("put", [key, value, word, ms]) if word == "ttl-ms" => Line::PutWithTtlMs(bytes(key)?, data(value)?, integer(word, ms)?),
+        ("put", [key, value, word]) if word == "keep-ttl" => Line::PutKeepingTtl(bytes(key)?, data(value)?),
+        ("insert", [key, value]) => Line::Insert(bytes(key)?, data(value)?),
         ("delete" | "del", [key]) => Line::Delete(bytes(key)?),
         ("delete-range" | "del-range", [start, end]) => Line::DeleteRange(ordered((bytes(start)?..bytes(end)?).into())?),
         ("lock", [_, ..]) => Line::Lock(rest.iter().map(bytes).collect::<Result<_, _>>()?),
@@ -327,13 +329,16 @@ fn scan(verb: &str, bounds: &[String], limit: usize, bytes: impl Fn(&String) -> 
 }
 
 /// Splits a line into words, and returns whether the last one was quoted. `#` at the start of a word ends the line.
-fn split(line: &str) -> anyhow::Result<(Vec<String>, bool)> {
+fn split(line: &str, form: Form) -> anyhow::Result<(Vec<String>, bool)> {
     let (mut words, mut is_last_quoted) = (Vec::new(), false);
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next().filter(|first| *first != '#') {
         let (word, tail) = match first {
             '\'' | '"' => rest[1..].split_once(first).context("a quote is not closed")?,
-            _ => rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len())),
+            _ => {
+                let plain = rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len()));
+                form.split_tuple(rest).unwrap_or(plain)
+            }
         };
         is_last_quoted = matches!(first, '\'' | '"');
         words.push(word.to_owned());
@@ -344,11 +349,17 @@ fn split(line: &str) -> anyhow::Result<(Vec<String>, bool)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::text::Form;
     use super::*;
 
     fn read(line: &str) -> anyhow::Result<Line> {
         parse(line, &Output::new(Vec::new(), false, Form::Plain))
+    }
+
+    #[test]
+    fn a_tuple_is_one_word_and_values_stay_text() {
+        let out = Output::new(Vec::new(), false, Form::Tuple { is_utf8: false });
+        let line = parse(r#"put ("a) #", 1) (2) # a remark"#, &out).expect("valid");
+        assert_eq!(line, Line::Put(client::tuple::pack(("a) #", 1)), "(2)".into()));
     }
 
     #[test]

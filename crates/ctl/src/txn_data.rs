@@ -27,7 +27,7 @@ pub struct OutcomeArgs {
 pub async fn get(client: &TxnClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
     let Some(ExactEntry {
         entry, expires_at_ms, ..
-    }) = client.get_exact_entry(out.form.parse(&args.key)?).await?
+    }) = client.get_exact_entry(out.form.parse_key(&args.key)?).await?
     else {
         eprintln!("not found");
         return Ok(false);
@@ -42,7 +42,7 @@ pub async fn get(client: &TxnClient, out: &mut Output<impl Write>, args: &GetArg
 }
 
 pub async fn put(client: &TxnClient, out: &Output<impl Write>, args: &PutArgs) -> anyhow::Result<bool> {
-    let mut put = Mutation::put(out.form.parse(&args.key)?, args.value(out.form)?);
+    let mut put = Mutation::put(out.form.parse_key(&args.key)?, args.value(out.form)?);
     if let Some(ttl) = args.ttl()? {
         put = put.with_ttl(ttl);
     }
@@ -53,7 +53,7 @@ pub async fn put(client: &TxnClient, out: &Output<impl Write>, args: &PutArgs) -
 }
 
 pub async fn del(client: &TxnClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
-    write(client, Mutation::delete(out.form.parse(&args.key)?)).await
+    write(client, Mutation::delete(out.form.parse_key(&args.key)?)).await
 }
 
 pub async fn del_range(

@@ -62,7 +62,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
     // `jq` and JavaScript would round a checkpoint that is a number.
     out.use_plain_json();
     let range = match &watch_args.key {
-        Some(key) => KeyRange::key(out.form.parse(key)?),
+        Some(key) => KeyRange::key(out.form.parse_key(key)?),
         None => watch_args.keys.range(out.form)?,
     };
     let defaults = WatchOptions::default();
@@ -149,11 +149,11 @@ fn unwrap_client_error(error: WatchError) -> anyhow::Error {
 }
 
 fn fields(form: Form, change: &Change, has_old_value: bool) -> Vec<Field> {
-    let mut fields = vec![("kind", change.kind.name().into()), ("key", form.value(&change.key))];
+    let mut fields = vec![("kind", change.kind.name().into()), ("key", form.key(&change.key))];
     match change.kind {
         ChangeKind::Put => fields.push(("value", form.value(&change.value))),
         ChangeKind::Delete => {}
-        ChangeKind::DeleteRange | ChangeKind::Ingest => fields.push(("end_key", form.value(&change.end_key))),
+        ChangeKind::DeleteRange | ChangeKind::Ingest => fields.push(("end_key", form.key(&change.end_key))),
     }
     if has_old_value && !change.kind.is_range() {
         let old_value = change.old_value.as_ref().map_or(Value::Null, |value| form.value(value));

@@ -438,8 +438,8 @@ pub fn create(form: Form, args: &CreateArgs, open: impl Fn(&Path) -> anyhow::Res
     let disk = open(&args.data_dir)?;
     let region = Region {
         id: args.id.unwrap_or_else(fresh_id),
-        start_key: form.parse(&args.start)?,
-        end_key: form.parse(&args.end)?,
+        start_key: form.parse_key(&args.start)?,
+        end_key: form.parse_key(&args.end)?,
         peers: vec![Peer {
             // PD has already allocated this ID, so no other peer of the region can get it.
             id: disk.id.0,
