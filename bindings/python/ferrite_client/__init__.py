@@ -1,7 +1,12 @@
 """A client for Ferrite and TiKV.
 
-Every call returns a :class:`Call`: ``await`` it under asyncio, or ``.wait()`` for it in a blocking program. Work starts when
-it is awaited, and cancelling the task cancels the request.
+:func:`open` returns a :class:`Database`, whose calls block:
+
+    db = ferrite_client.open("127.0.0.1:2379", text=True)
+    db.put(("user", 42), "ada", ttl=3600)
+
+The calls of the other clients return a :class:`Call`: ``await`` it under asyncio, or ``.wait()`` for it. Work starts when it is
+awaited, and cancelling the task cancels the request.
 
     client = await RawClient.connect("127.0.0.1:2379")
     await client.put(b"greeting", b"hello")
@@ -10,6 +15,7 @@ it is awaited, and cancelling the task cancels the request.
     await txns.run(lambda txn: txn.put(b"a", b"1"))
 """
 
+from . import tuples
 from .batches import Applied, Check, Entry, Mutation
 from .calls import Call, EntryScan, Scan
 from .clients import (
@@ -24,6 +30,8 @@ from .clients import (
     TransactionStart,
     TxnClient,
 )
+from .database import Database
+from .database import open as open  # not in `__all__`, so that `import *` does not hide the built-in
 from .errors import (
     AbortedError,
     ClosedError,
@@ -58,6 +66,7 @@ __all__ = [
     "ClosedError",
     "ConfigurationError",
     "ConflictError",
+    "Database",
     "DeadlineError",
     "DeadlockError",
     "Entry",
@@ -85,4 +94,5 @@ __all__ = [
     "TxnClient",
     "UndeterminedError",
     "Watch",
+    "tuples",
 ]

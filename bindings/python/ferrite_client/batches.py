@@ -6,6 +6,8 @@ import operator
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from .codec import Key, Value, encode_key, encode_value, milliseconds
+
 
 class SnapshotTs(int):
     """The ``commit_ts`` of a watch's initial value. Programs unpack a change, so its tuple cannot have another item."""
@@ -37,45 +39,45 @@ class Entry(_EntryFields):
 
 @dataclass(frozen=True)
 class Check:
-    """A condition on one key, for :meth:`TxnClient.apply`. An expired key is absent."""
+    """A condition on one key, for :meth:`Database.apply` and :meth:`TxnClient.apply`. An expired key is absent."""
 
     #: The kind, the key, the value and the commit timestamp.
     _fields: tuple[int, bytes, bytes, int]
 
     @staticmethod
-    def exists(key: bytes) -> Check:
+    def exists(key: Key) -> Check:
         """The key has a value."""
-        return Check((0, key, b"", 0))
+        return Check((0, encode_key(key), b"", 0))
 
     @staticmethod
-    def absent(key: bytes) -> Check:
+    def absent(key: Key) -> Check:
         """The key has no value."""
-        return Check((1, key, b"", 0))
+        return Check((1, encode_key(key), b"", 0))
 
     @staticmethod
-    def value(key: bytes, value: bytes) -> Check:
+    def value(key: Key, value: Value) -> Check:
         """The key has this value."""
-        return Check((2, key, value, 0))
+        return Check((2, encode_key(key), encode_value(value), 0))
 
     @staticmethod
-    def commit_ts(key: bytes, commit_ts: int) -> Check:
+    def commit_ts(key: Key, commit_ts: int) -> Check:
         """The key exists, and has not been written since the :class:`Entry` or :class:`Change` with this commit timestamp."""
-        return Check((3, key, b"", value_ts_of(commit_ts)))
+        return Check((3, encode_key(key), b"", value_ts_of(commit_ts)))
 
     @staticmethod
-    def at_least(key: bytes, bound: int) -> Check:
+    def at_least(key: Key, bound: int) -> Check:
         """The key is a counter of at least ``bound``. An absent key counts as 0."""
-        return Check((4, key, b"%d" % operator.index(bound), 0))
+        return Check((4, encode_key(key), b"%d" % operator.index(bound), 0))
 
     @staticmethod
-    def at_most(key: bytes, bound: int) -> Check:
+    def at_most(key: Key, bound: int) -> Check:
         """The key is a counter of at most ``bound``. An absent key counts as 0."""
-        return Check((5, key, b"%d" % operator.index(bound), 0))
+        return Check((5, encode_key(key), b"%d" % operator.index(bound), 0))
 
 
 @dataclass(frozen=True)
 class Mutation:
-    """A change of one key, for :meth:`TxnClient.apply`.
+    """A change of one key, for :meth:`Database.apply` and :meth:`TxnClient.apply`.
 
     A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and max store their operand.
     The TTLs and expiry times are those of :meth:`Transaction.put`. A counter takes them only when it is created.
@@ -86,8 +88,8 @@ class Mutation:
 
     @staticmethod
     def put(
-        key: bytes,
-        value: bytes,
+        key: Key,
+        value: Value,
         *,
         ttl: float | None = None,
         expires_at: int | None = None,
@@ -96,16 +98,17 @@ class Mutation:
         keep_ttl: bool = False,
     ) -> Mutation:
         """Sets the key. With ``keep_ttl``, an existing key keeps its expiry, as a counter does."""
-        return Mutation((5 if keep_ttl else 0, key, value, 0, (ttl, expires_at, ttl_ms, expires_at_ms)))
+        expiry = ttl, expires_at, ttl_ms, expires_at_ms
+        return Mutation((5 if keep_ttl else 0, encode_key(key), encode_value(value), 0, expiry))
 
     @staticmethod
-    def delete(key: bytes) -> Mutation:
+    def delete(key: Key) -> Mutation:
         """Deletes the key if it exists."""
-        return Mutation((1, key, b"", 0, (None, None, None, None)))
+        return Mutation((1, encode_key(key), b"", 0, (None, None, None, None)))
 
     @staticmethod
     def add(
-        key: bytes,
+        key: Key,
         amount: int,
         *,
         ttl: float | None = None,
@@ -114,11 +117,11 @@ class Mutation:
         expires_at_ms: int | None = None,
     ) -> Mutation:
         """Adds ``amount``, which may be negative, to a counter."""
-        return Mutation((2, key, b"", amount, (ttl, expires_at, ttl_ms, expires_at_ms)))
+        return Mutation((2, encode_key(key), b"", amount, (ttl, expires_at, ttl_ms, expires_at_ms)))
 
     @staticmethod
     def min(
-        key: bytes,
+        key: Key,
         limit: int,
         *,
         ttl: float | None = None,
@@ -127,11 +130,11 @@ class Mutation:
         expires_at_ms: int | None = None,
     ) -> Mutation:
         """Lowers a counter to ``limit`` if it is greater."""
-        return Mutation((3, key, b"", limit, (ttl, expires_at, ttl_ms, expires_at_ms)))
+        return Mutation((3, encode_key(key), b"", limit, (ttl, expires_at, ttl_ms, expires_at_ms)))
 
     @staticmethod
     def max(
-        key: bytes,
+        key: Key,
         limit: int,
         *,
         ttl: float | None = None,
@@ -140,7 +143,13 @@ class Mutation:
         expires_at_ms: int | None = None,
     ) -> Mutation:
         """Raises a counter to ``limit`` if it is less."""
-        return Mutation((4, key, b"", limit, (ttl, expires_at, ttl_ms, expires_at_ms)))
+        return Mutation((4, encode_key(key), b"", limit, (ttl, expires_at, ttl_ms, expires_at_ms)))
+
+    def _with_exact_ttl(self) -> Mutation:
+        kind, key, value, operand, (ttl, expires_at, ttl_ms, expires_at_ms) = self._fields
+        if ttl is None or ttl_ms is not None:
+            return self
+        return Mutation((kind, key, value, operand, (None, expires_at, milliseconds("ttl", ttl), expires_at_ms)))
 
 
 class Applied(NamedTuple):

@@ -1,0 +1,75 @@
+"""Converts a program's keys, values and times to what the cluster stores, and back."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+from . import tuples
+from ._native import prefix_end
+
+#: Text is stored as UTF-8, and a tuple is packed by :mod:`ferrite_client.tuples`.
+Key = bytes | bytearray | str | tuple[Any, ...]
+Value = bytes | bytearray | str
+
+
+def encode_key(key: Key) -> bytes:
+    if isinstance(key, tuple):
+        return tuples.pack(key)
+    if not isinstance(key, Value):
+        raise TypeError(f"a key must be str, bytes or a tuple, not {type(key).__name__}")
+    return encode_value(key)
+
+
+def encode_value(value: Value) -> bytes:
+    if not isinstance(value, Value):
+        raise TypeError(f"a value must be str or bytes, not {type(value).__name__}: convert it with str() or json.dumps()")
+    return value.encode() if isinstance(value, str) else bytes(value)
+
+
+def encode_range(prefix: Key | None, start: Key | None, end: Key | None) -> tuple[bytes, bytes]:
+    """Returns the part of a prefix from ``start`` to ``end``. An empty end is unbounded."""
+    if isinstance(prefix, tuple):
+        low, high = tuples.range(prefix)
+    else:
+        low = b"" if prefix is None else encode_key(prefix)
+        high = prefix_end(low)
+    if start is not None:
+        low = max(low, encode_key(start))
+    if end is not None and (bound := encode_key(end)):
+        high = min(high or bound, bound)
+    return min(low, high or low), high
+
+
+def decode_text(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError as error:
+        error.reason += "; to read binary values, open the database without text=True"
+        raise
+
+
+def key_decoder(decode_value: Callable[[bytes], object], *asked: Key | None) -> Callable[[bytes], Any]:
+    """Returns the function that gives keys the form of a request: tuples if it ``asked`` with one, and else that of the values."""
+    decode = tuples.unpack if any(isinstance(key, tuple) for key in asked) else decode_value
+
+    def decode_key(key: bytes) -> object:
+        try:
+            return decode(key)
+        except ValueError:
+            # Bytes name the same key, so the program can still read or delete it.
+            return key
+
+    return decode_key
+
+
+def milliseconds(name: str, time: float | timedelta | None) -> int | None:
+    """Converts the argument ``name`` from seconds."""
+    if time is None:
+        return None
+    seconds = time.total_seconds() if isinstance(time, timedelta) else time
+    if not 0 < seconds < math.inf:
+        raise ValueError(f"{name} is {seconds} seconds: expected a positive number, or None for no expiry")
+    return max(1, round(seconds * 1000))
