@@ -1,0 +1,97 @@
+// Package ferrite is a client for the transactional keys of a Ferrite cluster. It uses the HTTP API of the cluster's entry ports,
+// and needs only the standard library.
+//
+// [Open] returns a [DB]. Use [DB.Apply] if you know your writes without reading, and [DB.Run] for a transaction.
+//
+// A write has three outcomes. Without an error, it is committed. After [ErrUndetermined], it may be. After any other error it
+// never takes effect, also if its context has ended. Set [Config.MarkerPrefix] to settle lost responses automatically.
+package ferrite
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"time"
+)
+
+const defaultTimeout = 10 * time.Second
+
+// Config has the settings of [Open]. Only Endpoints is required.
+type Config struct {
+	// Endpoints are entry ports or their load balancer, as host:port. The client uses one, and moves on when that fails.
+	// A single path that ends in ".profile" supplies the endpoints, and the defaults for Keyspace and TLS.
+	Endpoints []string
+	// Keyspace is a name on API V2, and empty on API V1.
+	Keyspace string
+	// TLS enables HTTPS. See [LoadTLS].
+	TLS *tls.Config
+	// Timeout limits each call and each page of a scan, including retries. Settling a write can take as long again.
+	// The default is 10 seconds.
+	Timeout time.Duration
+	// MarkerPrefix makes each write also store a small key with this prefix for an hour. After a lost response, that key shows
+	// whether the write was committed. Choose a prefix that you may write, outside the ranges that you scan or watch.
+	MarkerPrefix []byte
+}
+
+// A DB is a cluster, or one of its keyspaces. It is safe for concurrent use. Each of its reads sees the latest data.
+type DB struct {
+	transport    *transport
+	markerPrefix []byte
+	// lifetime ends with Close.
+	lifetime context.Context
+	end      context.CancelFunc
+}
+
+// Open checks the settings, and connects on first use. To test the connection, call [DB.Timestamp].
+func Open(config Config) (*DB, error) {
+	tlsSource, err := config.resolve()
+	if err != nil {
+		return nil, err
+	}
+	db := &DB{
+		transport:    newTransport(config.Endpoints, config.Keyspace, cmp.Or(config.Timeout, defaultTimeout), tlsSource),
+		markerPrefix: bytes.Clone(config.MarkerPrefix),
+	}
+	db.lifetime, db.end = context.WithCancel(context.Background())
+	return db, nil
+}
+
+// Close ends the watches and the waits for locks. Later calls fail with [ErrClosed]. Requests in flight continue, and locks stay
+// held until they are released. It always returns nil.
+func (db *DB) Close() error {
+	db.end()
+	db.transport.http.CloseIdleConnections()
+	return nil
+}
+
+// Timestamp returns a timestamp that is greater than all earlier ones of the cluster.
+func (db *DB) Timestamp(ctx context.Context) (uint64, error) {
+	var response readResponse
+	err := db.read(ctx, "timestamp", struct{}{}, &response)
+	return response.TS, err
+}
+
+func (db *DB) read(ctx context.Context, route string, request, response any) error {
+	if err := db.checkOpen(); err != nil {
+		return err
+	}
+	return db.transport.call(ctx, route, request, response)
+}
+
+func (db *DB) checkOpen() error {
+	if db.lifetime.Err() != nil {
+		return newError(ErrClosed, "the database has been closed")
+	}
+	return nil
+}
+
+// untilClosed returns a context that also ends with Close, whose cause is then an ErrClosed.
+func (db *DB) untilClosed(ctx context.Context) (context.Context, context.CancelCauseFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	stop := context.AfterFunc(db.lifetime, func() { cancel(db.checkOpen()) })
+	return ctx, func(cause error) {
+		stop()
+		cancel(cause)
+	}
+}

@@ -1,0 +1,3 @@
+module ferrite
+
+go 1.24.0

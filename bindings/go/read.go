@@ -1,0 +1,245 @@
+package ferrite
+
+// Ranges, snapshots and their reads.
+
+import (
+	"bytes"
+	"context"
+	"iter"
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+)
+
+// The pages of a scan start small, because many loops end early.
+const (
+	pageEntriesMin = 128
+	pageEntriesMax = 4096
+)
+
+// An Entry is a key with its value and the value's metadata.
+type Entry struct {
+	Key, Value []byte
+	// CommitTS is when the value was committed, for [Unchanged]. It is 0 for a transaction's own write.
+	CommitTS uint64
+	// ExpiresAt is zero if the value never expires. A transaction's own write reports only the option [ExpiresAt].
+	ExpiresAt time.Time
+}
+
+// A Range has the keys from Start up to but excluding End. An empty End is unbounded, so the zero Range has all keys.
+type Range struct {
+	Start, End []byte
+}
+
+// Prefix returns the range of the keys that begin with prefix.
+func Prefix(prefix []byte) Range {
+	for i, last := range slices.Backward(prefix) {
+		if last != 0xff {
+			return Range{prefix, append(prefix[:i:i], last+1)}
+		}
+	}
+	return Range{Start: prefix}
+}
+
+// Key returns the range that has only key. Its End is the next possible key.
+func Key(key []byte) Range {
+	return Range{key, append(slices.Clip(key), 0)}
+}
+
+// Contains reports whether key is in the range.
+func (r Range) Contains(key []byte) bool {
+	return bytes.Compare(r.Start, key) <= 0 && (len(r.End) == 0 || bytes.Compare(key, r.End) < 0)
+}
+
+func (r Range) isEmpty() bool {
+	return !r.Contains(r.Start)
+}
+
+func (r Range) span() span {
+	return span{Start: newBlob(r.Start), End: newBlob(r.End)}
+}
+
+// A ScanOption changes what a scan yields.
+type ScanOption func(*scanOptions)
+
+type scanOptions struct {
+	limit             int
+	reverse, keysOnly bool
+}
+
+// Limit ends a scan after count entries.
+func Limit(count int) ScanOption {
+	return func(options *scanOptions) { options.limit = count }
+}
+
+// Reverse scans from the end of the range to its start.
+func Reverse() ScanOption {
+	return func(options *scanOptions) { options.reverse = true }
+}
+
+// KeysOnly leaves the values empty.
+func KeysOnly() ScanOption {
+	return func(options *scanOptions) { options.keysOnly = true }
+}
+
+func newScanOptions(options []ScanOption) scanOptions {
+	all := scanOptions{limit: math.MaxInt}
+	for _, set := range options {
+		set(&all)
+	}
+	return all
+}
+
+// A Reader is a [DB], a [Snapshot] or a [Txn].
+type Reader interface {
+	// Get returns the value of key, or ErrNotFound.
+	Get(ctx context.Context, key []byte) ([]byte, error)
+	// GetEntry is like Get, with the value's metadata.
+	GetEntry(ctx context.Context, key []byte) (Entry, error)
+	// BatchGet returns the entries of those keys that exist, in key order.
+	BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error)
+	// Scan yields the entries of a range in key order, as they were at one moment. An error is its last item.
+	Scan(ctx context.Context, keys Range, options ...ScanOption) iter.Seq2[Entry, error]
+}
+
+// Get returns the value of key, or [ErrNotFound].
+func (db *DB) Get(ctx context.Context, key []byte) ([]byte, error) {
+	return db.Snapshot().Get(ctx, key)
+}
+
+// GetEntry is like [DB.Get], with the value's metadata.
+func (db *DB) GetEntry(ctx context.Context, key []byte) (Entry, error) {
+	return db.Snapshot().GetEntry(ctx, key)
+}
+
+// BatchGet returns the entries of those keys that exist, in key order.
+func (db *DB) BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error) {
+	return db.Snapshot().BatchGet(ctx, keys...)
+}
+
+// Scan yields the entries of a range in key order, as they were at the start of the loop. An error is its last item.
+func (db *DB) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.Seq2[Entry, error] {
+	return func(yield func(Entry, error) bool) { db.Snapshot().Scan(ctx, keys, options...)(yield) }
+}
+
+// A Snapshot reads the data as it was at one timestamp. It is safe for concurrent use, and needs no closing.
+type Snapshot struct {
+	db *DB
+	// ts is 0 until the first read has returned.
+	ts atomic.Uint64
+}
+
+// Snapshot returns a view of the data at the moment of its first read.
+func (db *DB) Snapshot() *Snapshot {
+	return &Snapshot{db: db}
+}
+
+// SnapshotAt returns a view of the data that was committed at or before ts.
+func (db *DB) SnapshotAt(ts uint64) *Snapshot {
+	snapshot := db.Snapshot()
+	snapshot.ts.Store(ts)
+	return snapshot
+}
+
+// Timestamp returns the snapshot's timestamp. It counts as a read.
+func (s *Snapshot) Timestamp(ctx context.Context) (uint64, error) {
+	if s.ts.Load() == 0 {
+		ts, err := s.db.Timestamp(ctx)
+		if err != nil {
+			return 0, err
+		}
+		s.ts.CompareAndSwap(0, ts)
+	}
+	return s.ts.Load(), nil
+}
+
+// Get implements [Reader].
+func (s *Snapshot) Get(ctx context.Context, key []byte) ([]byte, error) {
+	entry, err := s.GetEntry(ctx, key)
+	return entry.Value, err
+}
+
+// GetEntry implements [Reader].
+func (s *Snapshot) GetEntry(ctx context.Context, key []byte) (Entry, error) {
+	return onlyEntry(s.BatchGet(ctx, key))
+}
+
+// BatchGet implements [Reader].
+func (s *Snapshot) BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error) {
+	if len(keys) == 0 {
+		return nil, nil
+	}
+	route, request := "batch-get", readRequest{Keys: mapped(keys, newBlob)}
+	if len(keys) == 1 {
+		route, request = "get", readRequest{span: span{Key: request.Keys[0]}}
+	}
+	response, err := s.read(ctx, route, request)
+	if response.Entry != nil {
+		return []Entry{response.Entry.entry()}, nil
+	}
+	return mapped(response.Entries, wireEntry.entry), err
+}
+
+// Scan implements [Reader].
+func (s *Snapshot) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.Seq2[Entry, error] {
+	return s.scan(ctx, keys, newScanOptions(options))
+}
+
+func (s *Snapshot) scan(ctx context.Context, keys Range, options scanOptions) iter.Seq2[Entry, error] {
+	return func(yield func(Entry, error) bool) {
+		request := readRequest{span: keys.span(), Reverse: options.reverse, KeysOnly: options.keysOnly}
+		for left := options.limit; left > 0 && !keys.isEmpty(); {
+			request.Limit = min(max(2*request.Limit, pageEntriesMin), pageEntriesMax, left)
+			page, err := s.read(ctx, "scan", request)
+			if err != nil {
+				yield(Entry{}, err)
+				return
+			}
+			for _, entry := range page.Entries {
+				if !yield(entry.entry(), nil) {
+					return
+				}
+			}
+			if page.Next == nil {
+				return
+			}
+			request.span, left = *page.Next, left-len(page.Entries)
+		}
+	}
+}
+
+// read lets the first response choose the timestamp. A concurrent read that got another one is repeated.
+func (s *Snapshot) read(ctx context.Context, route string, request readRequest) (readResponse, error) {
+	for {
+		var response readResponse
+		request.TS = s.ts.Load()
+		if err := s.db.read(ctx, route, request, &response); err != nil {
+			return readResponse{}, err
+		}
+		if response.TS == 0 {
+			return readResponse{}, newError(ErrConfiguration, "the response has no timestamp: expected an entry port")
+		}
+		if request.TS != 0 || s.ts.CompareAndSwap(0, response.TS) {
+			return response, nil
+		}
+	}
+}
+
+func onlyEntry(entries []Entry, err error) (Entry, error) {
+	if err != nil {
+		return Entry{}, err
+	}
+	if len(entries) == 0 {
+		return Entry{}, newError(ErrNotFound, "the key has no value")
+	}
+	return entries[0], nil
+}
+
+func mapped[From, To any](items []From, convert func(From) To) []To {
+	converted := slices.Grow([]To(nil), len(items))
+	for _, item := range items {
+		converted = append(converted, convert(item))
+	}
+	return converted
+}

@@ -1,0 +1,246 @@
+package ferrite
+
+// Sends requests to the entry ports, and decides whether a failed one can have arrived.
+//
+// It uses HTTP/1.1, so a request that times out takes its connection with it, and a slow watch delays nothing else.
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"io"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	dialTimeout = 3 * time.Second
+	// idleTimeout is shorter than those of servers and proxies. A write that crosses their close has an unknown outcome.
+	idleTimeout        = 4 * time.Second
+	idleConnectionsMax = 64
+	serverTimeoutMax   = time.Minute
+	// responseBytesMax allows for the API's largest response, with every byte escaped.
+	responseBytesMax = 256 << 20
+	errorBytesShown  = 100
+)
+
+type transport struct {
+	http      *http.Transport
+	scheme    string
+	endpoints []string
+	keyspace  string
+	timeout   time.Duration
+	// current is the index of the endpoint in use.
+	current atomic.Int32
+}
+
+// An exchange is one attempt of a request.
+type exchange struct {
+	*transport
+	endpoint int32
+}
+
+// newTransport calls tlsSource for each new connection. If it is nil, they are not encrypted.
+func newTransport(endpoints []string, keyspace string, timeout time.Duration, tlsSource func() *tls.Config) *transport {
+	dialer := &net.Dialer{Timeout: dialTimeout}
+	t := &transport{scheme: "http", endpoints: endpoints, keyspace: keyspace, timeout: timeout}
+	t.http = &http.Transport{DialContext: dialer.DialContext, MaxIdleConnsPerHost: idleConnectionsMax, IdleConnTimeout: idleTimeout}
+	if tlsSource != nil {
+		t.scheme = "https"
+		t.http.DialTLSContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+			config := tlsSource().Clone()
+			config.NextProtos = []string{"http/1.1"}
+			return (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext(ctx, network, address)
+		}
+	}
+	t.current.Store(rand.Int32N(int32(len(endpoints))))
+	return t
+}
+
+// call sends a request that is safe to repeat, until it gets an answer.
+func (t *transport) call(ctx context.Context, route string, request, response any) error {
+	return t.retry(ctx, func(ctx context.Context) error {
+		return repeatable(t.post(ctx, halfOfRest(ctx), route, request, response))
+	})
+}
+
+// retry repeats attempt while it fails with ErrUnavailable, within the timeout of a call. After ErrConfiguration it tries the other
+// endpoints, because one node can have a bad certificate.
+func (t *transport) retry(ctx context.Context, attempt func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, t.timeout)
+	defer cancel()
+	var pause backoff
+	for others := len(t.endpoints) - 1; ; {
+		err := attempt(ctx)
+		if errors.Is(err, ErrConfiguration) && others > 0 {
+			others--
+		} else if !errors.Is(err, ErrUnavailable) {
+			return err
+		}
+		if !pause.wait(ctx) {
+			return gaveUp(ctx, err)
+		}
+	}
+}
+
+// post sends a request once, and waits for at most limit. If it may have arrived, but got no answer, it is undetermined.
+func (t *transport) post(ctx context.Context, limit time.Duration, route string, request, response any) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	x := t.exchange()
+	body, err := x.open(ctx, limit, route, request)
+	if err != nil {
+		return err
+	}
+	data, err := readAndClose(body)
+	if err == nil {
+		err = json.Unmarshal(data, response)
+	}
+	if err != nil {
+		return x.fail(ctx, newError(ErrUndetermined, "read the response: %v", err))
+	}
+	return nil
+}
+
+func (t *transport) exchange() exchange {
+	return exchange{t, t.current.Load()}
+}
+
+// open returns the body of a successful response. The server gets less time than limit, so that its own error arrives first.
+func (x exchange) open(ctx context.Context, limit time.Duration, route string, request any) (io.ReadCloser, error) {
+	if ctx.Err() != nil || limit <= 0 {
+		return nil, newError(ErrUnavailable, "no time was left to send the request")
+	}
+	body, err := json.Marshal(request)
+	if err != nil {
+		return nil, newError(ErrRefused, "encode the request: %v", err)
+	}
+	// net/http asks for a second connection only if it has written nothing to the first.
+	var mayBeSent atomic.Bool
+	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GetConn: func(string) { mayBeSent.Store(false) },
+		GotConn: func(httptrace.GotConnInfo) { mayBeSent.Store(true) },
+	})
+	post, err := http.NewRequestWithContext(traced, http.MethodPost, x.url(route, limit-limit/4), bytes.NewReader(body))
+	if err != nil {
+		return nil, newError(ErrConfiguration, "%v", err)
+	}
+	post.Header.Set("Content-Type", "application/json")
+	response, err := x.http.RoundTrip(post)
+	switch {
+	case err == nil && response.StatusCode == http.StatusOK:
+		return response.Body, nil
+	case err == nil:
+		return nil, x.rejection(ctx, response)
+	case isHandshakeRejected(err, mayBeSent.Load()):
+		return nil, x.fail(ctx, newError(ErrConfiguration, "%v", err))
+	case strings.Contains(err.Error(), `malformed HTTP response "\x15\x03`):
+		// These bytes begin a TLS alert.
+		return nil, x.fail(ctx, newError(ErrConfiguration, "the port requires TLS: set Config.TLS, or use a profile"))
+	case mayBeSent.Load():
+		return nil, x.fail(ctx, newError(ErrUndetermined, "no response: %v", err))
+	default:
+		return nil, x.fail(ctx, newError(ErrUnavailable, "%v", err))
+	}
+}
+
+func (x exchange) url(route string, timeout time.Duration) string {
+	query := url.Values{"timeout_ms": {strconv.FormatInt(max(1, min(timeout, serverTimeoutMax).Milliseconds()), 10)}}
+	if x.keyspace != "" {
+		query.Set("keyspace", x.keyspace)
+	}
+	return (&url.URL{Scheme: x.scheme, Host: x.endpoints[x.endpoint], Path: "/kv/v1/" + route, RawQuery: query.Encode()}).String()
+}
+
+func (x exchange) rejection(ctx context.Context, response *http.Response) error {
+	// A body that is cut off is not valid JSON, and so counts as a proxy's.
+	body, _ := readAndClose(response.Body)
+	err := decodeError(body)
+	switch {
+	case err != nil && err.Kind != ErrUnavailable && err.Kind != ErrUndetermined:
+		return err
+	case err != nil:
+		return x.fail(ctx, err)
+	case response.StatusCode == http.StatusNotFound:
+		return x.fail(ctx, newError(ErrConfiguration, "there is no /kv/v1: expected an entry port of Ferrite 0.5 or later"))
+	default:
+		return x.fail(ctx, newError(ErrUndetermined, "unexpected response %s: %.*q", response.Status, errorBytesShown, body))
+	}
+}
+
+// fail names the endpoint in err. Later requests use the next one, unless the caller has cancelled this request.
+func (x exchange) fail(ctx context.Context, err *Error) error {
+	hasTimedOut := errors.Is(ctx.Err(), context.DeadlineExceeded) || errors.Is(context.Cause(ctx), errSilent)
+	if ctx.Err() == nil || hasTimedOut {
+		x.current.CompareAndSwap(x.endpoint, (x.endpoint+1)%int32(len(x.endpoints)))
+	}
+	if hasTimedOut {
+		// Behind a load balancer, the idle connections may lead to the same hung node.
+		x.http.CloseIdleConnections()
+	}
+	err.Message = x.endpoints[x.endpoint] + ": " + err.Message
+	return err
+}
+
+func isHandshakeRejected(err error, isConnected bool) bool {
+	if !isConnected && (errors.As(err, new(*tls.CertificateVerificationError)) || errors.As(err, new(tls.RecordHeaderError))) {
+		return true
+	}
+	// In TLS 1.3, the server's verdict on our certificate arrives in place of the first response. Its alerts have no public type.
+	var alert *net.OpError
+	return errors.As(err, &alert) && alert.Op == "remote error" && strings.Contains(alert.Error(), "certificate")
+}
+
+func readAndClose(body io.ReadCloser) ([]byte, error) {
+	defer body.Close()
+	return io.ReadAll(io.LimitReader(body, responseBytesMax))
+}
+
+// repeatable converts the error of a request for which it does not matter whether it took effect.
+func repeatable(err error) error {
+	for _, kind := range []error{ErrUndetermined, ErrConflict} {
+		if details := asKind(err, kind); details != nil {
+			return newError(ErrUnavailable, "%s", details.Message)
+		}
+	}
+	return err
+}
+
+// rest returns the time until the deadline of a call.
+func rest(ctx context.Context) time.Duration {
+	deadline, _ := ctx.Deadline()
+	return time.Until(deadline)
+}
+
+// halfOfRest leaves time for another endpoint in case this one hangs, but does not divide the last second.
+func halfOfRest(ctx context.Context) time.Duration {
+	left := rest(ctx)
+	return max(left/2, min(left, time.Second))
+}
+
+// A backoff is a random pause that doubles from 5 to 400 ms.
+type backoff struct{ limit time.Duration }
+
+// wait returns false if ctx has ended.
+func (b *backoff) wait(ctx context.Context) bool {
+	b.limit = min(max(2*b.limit, 5*time.Millisecond), 400*time.Millisecond)
+	return sleep(ctx, b.limit-rand.N(b.limit/2))
+}
+
+// sleep returns false if ctx has ended.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	select {
+	case <-ctx.Done():
+	case <-time.After(duration):
+	}
+	return ctx.Err() == nil
+}

@@ -1,0 +1,323 @@
+package ferrite
+
+// Serializable transactions. The client reads from one snapshot and keeps its writes. The commit sends them with the keys and
+// ranges that were read, and succeeds only if those are unchanged. No node holds anything before that.
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"iter"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"time"
+)
+
+const defaultRunTimeout = 30 * time.Second
+
+// A Txn is a serializable transaction, whose reads see its own writes. Goroutines can share it, but must finish before it ends:
+// after that, reads fail with [ErrClosed], and writes panic.
+type Txn struct {
+	snapshot *Snapshot
+	inRun    bool
+
+	mu         sync.Mutex
+	ended      bool
+	readKeys   map[string]bool
+	readRanges []*span
+	writes     map[string]wireMutation
+	guards     []wireCheck
+	// readFailure is the last retryable error of a read.
+	readFailure error
+}
+
+// Run calls function in a transaction, and commits it. If function fails, nothing is written, and Run returns its error.
+//
+// After a conflict or a temporary failure, Run calls function again, so that should have no other effects. At most one attempt
+// commits. No attempt starts after the deadline of ctx, or after 30 seconds if it has none.
+func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
+	attempts := ctx
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
+		var cancel context.CancelFunc
+		attempts, cancel = context.WithTimeout(ctx, defaultRunTimeout)
+		defer cancel()
+	}
+	var pause backoff
+	for {
+		txn := db.Begin()
+		txn.inRun = true
+		err := function(txn)
+		if err == nil {
+			if _, err = txn.commit(ctx); !Retryable(err) {
+				return err
+			}
+		} else if readFailure := txn.abort(); readFailure == nil || errors.Is(err, ErrUndetermined) {
+			return err
+		}
+		if !pause.wait(attempts) {
+			return gaveUp(attempts, err)
+		}
+	}
+}
+
+// Begin returns a transaction that you commit yourself, without retries. It reads the data at the moment of its first read.
+func (db *DB) Begin() *Txn {
+	return &Txn{snapshot: db.Snapshot(), readKeys: map[string]bool{}, writes: map[string]wireMutation{}}
+}
+
+// Commit ends a transaction from [DB.Begin]. It returns the commit timestamp, which is 0 if there were no writes or guards.
+func (t *Txn) Commit(ctx context.Context) (uint64, error) {
+	if t.inRun {
+		return 0, newError(ErrConfiguration, "Run commits its transaction itself: return nil from the function instead")
+	}
+	return t.commit(ctx)
+}
+
+// Rollback ends the transaction without a commit, unless it has ended. To forget a transaction has the same effect.
+func (t *Txn) Rollback() {
+	_ = t.abort()
+}
+
+// Timestamp returns the timestamp at which the transaction reads.
+func (t *Txn) Timestamp(ctx context.Context) (uint64, error) {
+	ts, err := t.snapshot.Timestamp(ctx)
+	return ts, t.afterRead(err, func() {})
+}
+
+// Get implements [Reader].
+func (t *Txn) Get(ctx context.Context, key []byte) ([]byte, error) {
+	entry, err := t.GetEntry(ctx, key)
+	return entry.Value, err
+}
+
+// GetEntry implements [Reader].
+func (t *Txn) GetEntry(ctx context.Context, key []byte) (Entry, error) {
+	return onlyEntry(t.BatchGet(ctx, key))
+}
+
+// BatchGet implements [Reader].
+func (t *Txn) BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error) {
+	var own []Entry
+	var unwritten [][]byte
+	err := t.whileOpen(func() {
+		for _, key := range keys {
+			if write, isWritten := t.writes[string(key)]; !isWritten {
+				unwritten = append(unwritten, key)
+			} else if write.Value != nil {
+				own = append(own, write.entry(false))
+			}
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	entries, err := t.snapshot.BatchGet(ctx, unwritten...)
+	err = t.afterRead(err, func() {
+		for _, key := range unwritten {
+			t.readKeys[string(key)] = true
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	entries = append(entries, own...)
+	slices.SortFunc(entries, func(a, b Entry) int { return bytes.Compare(a.Key, b.Key) })
+	return slices.CompactFunc(entries, func(a, b Entry) bool { return bytes.Equal(a.Key, b.Key) }), nil
+}
+
+// Scan implements [Reader]. It sees the writes that were made before the loop. Only the part of the range that the loop has
+// reached can cause a conflict.
+func (t *Txn) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.Seq2[Entry, error] {
+	all := newScanOptions(options)
+	return func(yield func(Entry, error) bool) {
+		if keys.isEmpty() || all.limit <= 0 {
+			return
+		}
+		whole, left := keys.span(), all.limit
+		var reached *span
+		reach := func(part span) {
+			if reached == nil {
+				reached = new(span)
+				t.readRanges = append(t.readRanges, reached)
+			}
+			*reached = part
+		}
+		for entry, err := range t.merge(ctx, keys, all) {
+			part := span{Start: whole.Start, End: Key(entry.Key).End}
+			if all.reverse {
+				part = span{Start: newBlob(entry.Key), End: whole.End}
+			}
+			if err := t.afterRead(err, func() { reach(part) }); err != nil {
+				yield(Entry{}, err)
+				return
+			}
+			if left--; !yield(entry, nil) || left == 0 {
+				return
+			}
+		}
+		if err := t.whileOpen(func() { reach(whole) }); err != nil {
+			yield(Entry{}, err)
+		}
+	}
+}
+
+// Put sets key at the commit.
+func (t *Txn) Put(key, value []byte, expiry ...Expiry) {
+	put := Put(key, value, expiry...).wire
+	t.mustBeOpen(func() {
+		// The expiry to keep is that of the transaction's own write, which the server never sees.
+		if earlier, isWritten := t.writes[string(key)]; isWritten && put.KeepTTL {
+			if put.KeepTTL = false; earlier.Value != nil {
+				put.wireExpiry = earlier.wireExpiry
+			}
+		}
+		t.writes[string(key)] = put
+	})
+}
+
+// Delete deletes key at the commit, if it exists.
+func (t *Txn) Delete(key []byte) {
+	t.mustBeOpen(func() { t.writes[string(key)] = Delete(key).wire })
+}
+
+// DeleteRange deletes the keys that a scan would yield, and returns their number. After an error, it has deleted none.
+func (t *Txn) DeleteRange(ctx context.Context, keys Range) (int, error) {
+	deletes := map[string]wireMutation{}
+	for entry, err := range t.Scan(ctx, keys, KeysOnly()) {
+		if err != nil {
+			return 0, err
+		}
+		deletes[string(entry.Key)] = Delete(entry.Key).wire
+	}
+	return len(deletes), t.whileOpen(func() { maps.Copy(t.writes, deletes) })
+}
+
+// Guard lets the transaction commit only while lock is held. Otherwise the commit fails with [ErrLeaseLost].
+func (t *Txn) Guard(lock *Lock) {
+	t.mustBeOpen(func() { t.guards = append(t.guards, lock.Guard().wire) })
+}
+
+func (t *Txn) commit(ctx context.Context) (uint64, error) {
+	// After this, no other goroutine uses the reads and writes.
+	if err := t.whileOpen(func() { t.ended = true }); err != nil || len(t.writes)+len(t.guards) == 0 {
+		return 0, err
+	}
+	request := writeRequest{Checks: t.guards, Mutations: t.writesIn(Range{})}
+	request.Reads = mapped(t.readRanges, func(part *span) span { return *part })
+	for key := range t.readKeys {
+		request.Reads = append(request.Reads, span{Key: newBlob([]byte(key))})
+	}
+	if len(request.Reads) > 0 {
+		request.TS = t.snapshot.ts.Load()
+	}
+	db := t.snapshot.db
+	applied, err := db.write(ctx, request, db.markerPrefix)
+	if failed := asKind(err, ErrCheckFailed); failed != nil {
+		return 0, leaseLost(failed.Key)
+	}
+	return applied.CommitTS, err
+}
+
+// abort ends the transaction, and returns its readFailure.
+func (t *Txn) abort() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.ended = true
+	return t.readFailure
+}
+
+// merge yields the stored entries of a range with the transaction's own writes. Only the first options.limit entries are valid.
+func (t *Txn) merge(ctx context.Context, keys Range, options scanOptions) iter.Seq2[Entry, error] {
+	return func(yield func(Entry, error) bool) {
+		var own []wireMutation
+		if err := t.whileOpen(func() { own = t.writesIn(keys) }); err != nil {
+			yield(Entry{}, err)
+			return
+		}
+		direction := 1
+		if options.reverse {
+			direction = -1
+			slices.Reverse(own)
+		}
+		yieldOwn := func() bool {
+			write := own[0]
+			own = own[1:]
+			return write.Value == nil || yield(write.entry(options.keysOnly), nil)
+		}
+		// Each write can hide one stored entry.
+		options.limit = min(options.limit, math.MaxInt-len(own)) + len(own)
+		for stored, err := range t.snapshot.scan(ctx, keys, options) {
+			if err != nil {
+				yield(Entry{}, err)
+				return
+			}
+			isHidden := false
+			for len(own) > 0 && direction*bytes.Compare(own[0].Key, stored.Key) <= 0 {
+				if isHidden = bytes.Equal(own[0].Key, stored.Key); !yieldOwn() {
+					return
+				}
+			}
+			if !isHidden && !yield(stored, nil) {
+				return
+			}
+		}
+		for len(own) > 0 {
+			if !yieldOwn() {
+				return
+			}
+		}
+	}
+}
+
+// writesIn returns the transaction's writes to a range, in key order.
+func (t *Txn) writesIn(keys Range) (writes []wireMutation) {
+	for _, write := range t.writes {
+		if keys.Contains(write.Key) {
+			writes = append(writes, write)
+		}
+	}
+	slices.SortFunc(writes, func(a, b wireMutation) int { return bytes.Compare(a.Key, b.Key) })
+	return writes
+}
+
+// afterRead calls record under the lock if a read has succeeded. The caller may reveal what it has read only after that.
+func (t *Txn) afterRead(err error, record func()) error {
+	if err == nil {
+		return t.whileOpen(record)
+	}
+	if Retryable(err) {
+		_ = t.whileOpen(func() { t.readFailure = err })
+	}
+	return err
+}
+
+func (t *Txn) whileOpen(action func()) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.ended {
+		return newError(ErrClosed, "the transaction has ended")
+	}
+	action()
+	return nil
+}
+
+// mustBeOpen is for writes, which must not be lost silently.
+func (t *Txn) mustBeOpen(action func()) {
+	if err := t.whileOpen(action); err != nil {
+		panic(err)
+	}
+}
+
+// entry returns a copy of an uncommitted put.
+func (m wireMutation) entry(keysOnly bool) Entry {
+	entry := Entry{Key: newBlob(m.Key), Value: blob{}}
+	if !keysOnly {
+		entry.Value = newBlob(m.Value)
+	}
+	if m.ExpiresAtMs != nil && !m.KeepTTL {
+		entry.ExpiresAt = time.UnixMilli(*m.ExpiresAtMs)
+	}
+	return entry
+}

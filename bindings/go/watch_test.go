@@ -1,0 +1,81 @@
+package ferrite_test
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"ferrite"
+	"ferrite/ferritetest"
+)
+
+// Each connection breaks within its second event that has changes. The snapshot has two, so it is interrupted once.
+func TestWatchResumesWithoutGapsOrDuplicates(t *testing.T) {
+	t.Parallel()
+	server, ctx := ferritetest.Start(t), t.Context()
+	direct := server.Open(t)
+	var connections atomic.Int32
+	db := open(t, "", proxy(t, server, func(m *message) {
+		switch {
+		case m.route != "watch":
+			m.forward()
+		case connections.Add(1) == 2:
+			forwardEvents(m, 2)
+		default:
+			forwardEvents(m, 1)
+		}
+	}))
+	must(direct.Apply(ctx, nil, ferrite.Put([]byte("a"), bytes.Repeat([]byte("0"), 1<<20)), ferrite.Put([]byte("b"), []byte("0"))))
+	watch := must(db.Watch(ctx, ferrite.Range{}, ferrite.WatchOptions{Snapshot: true}))
+	var seen []string
+	for batch, err := range watch.All() {
+		for _, change := range must(batch, err).Changes {
+			seen = append(seen, fmt.Sprintf("%s=%.1s", change.Key, change.Value))
+			must(direct.Apply(ctx, nil, ferrite.Add([]byte("b"), 1)))
+		}
+		if len(seen) >= 8 {
+			is(t, db.Close(), nil)
+		}
+	}
+	equal(t, strings.Join(seen[:8], " "), "a=0 b=0 b=1 b=2 b=3 b=4 b=5 b=6")
+	equal(t, connections.Load() > 3, true)
+}
+
+func TestWatchEndsWithItsContextOrAPermanentError(t *testing.T) {
+	t.Parallel()
+	server := ferritetest.Start(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	watch := must(server.Open(t).Watch(ctx, ferrite.Range{}, ferrite.WatchOptions{}))
+	cancel()
+	is(t, errorOf(watch.Next(t.Context())), context.Canceled)
+
+	db := open(t, "", proxy(t, server, func(m *message) {
+		m.answer(http.StatusOK, ":\n\nevent: new\ndata: 1\n\nevent: error\n"+
+			`data: {"error": {"code": "too_old", "retryable": false}}`+"\n\n")
+	}))
+	watch = must(db.Watch(t.Context(), ferrite.Range{}, ferrite.WatchOptions{After: 1}))
+	is(t, errorOf(watch.Next(t.Context())), ferrite.ErrTooOld)
+}
+
+// forwardEvents passes on count events with changes, and half of the next.
+func forwardEvents(m *message, count int) {
+	response := m.open(m.ctx)
+	defer response.Body.Close()
+	for lines := bufio.NewReader(response.Body); count >= 0; {
+		line, err := lines.ReadBytes('\n')
+		if bytes.Contains(line, []byte(`"key"`)) {
+			if count--; count < 0 {
+				line = line[:len(line)/2]
+			}
+		}
+		_, _ = m.Write(line)
+		if err != nil || http.NewResponseController(m.ResponseWriter).Flush() != nil {
+			return
+		}
+	}
+}

@@ -1,0 +1,118 @@
+package ferrite_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"ferrite"
+	"ferrite/ferritetest"
+)
+
+func TestCancelledWriteIsUndeterminedUntilItsTokenSettlesIt(t *testing.T) {
+	t.Parallel()
+	server := ferritetest.Start(t)
+	direct := server.Open(t)
+	for key, arrivesFirst := range map[string]bool{"early": true, "late": false} {
+		ctx, cancel := context.WithCancel(t.Context())
+		held := make(chan *message, 1)
+		db := open(t, "markers/", proxy(t, server, func(m *message) { held <- m; cancel() }))
+		err := db.Put(ctx, []byte(key), nil)
+		is(t, err, ferrite.ErrUndetermined)
+		equal(t, errors.Is(err, context.Canceled) || ferrite.Retryable(err), false)
+		is(t, db.Put(ctx, []byte("never sent"), nil), context.Canceled)
+
+		request, token := <-held, details(err).Token
+		if arrivesFirst {
+			request.deliver()
+		}
+		outcome := must(direct.Outcome(t.Context(), token))
+		request.deliver()
+		entry, _ := direct.GetEntry(t.Context(), []byte(key))
+		equal(t, outcome, ferrite.Outcome{Committed: arrivesFirst, CommitTS: entry.CommitTS})
+		equal(t, must(direct.Outcome(t.Context(), token)), outcome)
+		if !arrivesFirst {
+			sentLongAgo := token[:strings.LastIndex(token, "-")] + "-1000"
+			is(t, errorOf(direct.Outcome(t.Context(), sentLongAgo)), ferrite.ErrTooOld)
+		}
+	}
+}
+
+func TestServersTokenDecidesWhetherAWriteIsRepeated(t *testing.T) {
+	t.Parallel()
+	for outcome, want := range map[string]struct {
+		writes int32
+		err    error
+	}{"committed": {1, nil}, "rolled_back": {2, nil}, "too_old": {1, ferrite.ErrUndetermined}} {
+		var writes atomic.Int32
+		db := open(t, "", proxy(t, &ferritetest.Server{}, func(m *message) {
+			switch {
+			case m.route == "outcome" && m.has("t1"):
+				m.answer(http.StatusOK, `{"outcome": "`+outcome+`", "commit_ts": "7"}`)
+			case writes.Add(1) == 1:
+				m.answer(http.StatusGatewayTimeout, `{"error": {"code": "undetermined", "retryable": false, "token": "t1"}}`)
+			default:
+				m.answer(http.StatusOK, `{"commit_ts": "8", "counters": []}`)
+			}
+		}))
+		is(t, db.Delete(t.Context(), []byte("a")), want.err)
+		equal(t, writes.Load(), want.writes)
+	}
+}
+
+func TestCallsMoveToAnotherEndpoint(t *testing.T) {
+	t.Parallel()
+	server := ferritetest.Start(t)
+	// The client starts with either endpoint, and that one then always fails.
+	endpoints := func(fail func(*message)) (addresses []string) {
+		var first atomic.Int32
+		for _, id := range []int32{1, 2} {
+			addresses = append(addresses, proxy(t, server, func(m *message) {
+				if first.CompareAndSwap(0, id); first.Load() == id {
+					fail(m)
+				} else {
+					m.forward()
+				}
+			}))
+		}
+		return addresses
+	}
+	cutOff := func(m *message) {
+		m.answer(http.StatusServiceUnavailable, `{"error": {"code": "unavailable", "retryable": true}}`)
+	}
+	is(t, open(t, "", endpoints(cutOff)...).Put(t.Context(), []byte("a"), nil), nil)
+	is(t, errorOf(open(t, "", endpoints(func(*message) {})...).Get(t.Context(), []byte("a"))), nil)
+
+	hung := open(t, "", proxy(t, server, func(m *message) { <-m.ctx.Done() }))
+	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
+	err := errorOf(hung.Get(ctx, []byte("a")))
+	is(t, err, ferrite.ErrUnavailable)
+	is(t, err, context.DeadlineExceeded)
+}
+
+func TestWriteWithoutAConnectionHasFailed(t *testing.T) {
+	t.Parallel()
+	// Nothing can listen on port 0.
+	db := must(ferrite.Open(ferrite.Config{Endpoints: []string{"127.0.0.1:0"}, Timeout: 50 * time.Millisecond}))
+	is(t, db.Put(t.Context(), []byte("a"), nil), ferrite.ErrUnavailable)
+}
+
+func TestValuesKeepTheirBytes(t *testing.T) {
+	t.Parallel()
+	db, ctx := ferritetest.Start(t).Open(t), t.Context()
+	for _, text := range []string{"", "null", `{"hex":"00"}`, "é\u2028<\ufffd>\n", "\xff\xc3", "\x00"} {
+		for _, value := range [][]byte{[]byte(text), bytes.Repeat([]byte(text), 5000)} {
+			key := []byte("key" + text)
+			is(t, db.Put(ctx, key, value), nil)
+			entry := must(db.GetEntry(ctx, key))
+			equal(t, [][]byte{entry.Key, entry.Value}, [][]byte{key, value})
+		}
+	}
+	is(t, db.Put(ctx, []byte("a"), nil, ferrite.TTL(0)), ferrite.ErrRefused)
+}
