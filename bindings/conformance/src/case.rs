@@ -21,6 +21,9 @@ pub struct Case {
     pub name: String,
     /// What the case checks. It is printed on failure.
     pub shows: String,
+    /// Whether clients of the HTTP API run it too. That API has no raw keys and no pessimistic locks.
+    #[serde(default)]
+    pub http: bool,
     pub steps: Vec<Step>,
 }
 
@@ -40,6 +43,9 @@ pub struct Step {
     pub sleep: Option<Span>,
     /// Cancels the operation of this name.
     pub call: Option<String>,
+    /// Clients of the HTTP API omit this step, as they do all raw operations.
+    #[serde(default)]
+    native: bool,
 
     pub on: Option<String>,
     pub r#as: Option<String>,
@@ -157,6 +163,10 @@ pub enum Lifetime {
 impl Step {
     pub fn timeout(&self) -> Duration {
         self.within.map_or(Duration::from_secs(30), |within| within.0)
+    }
+
+    pub fn is_native(&self) -> bool {
+        self.native || self.r#do.as_ref().is_some_and(|operation| operation.starts_with("raw."))
     }
 
     fn check(&self) -> Result<()> {

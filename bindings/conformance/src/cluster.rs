@@ -20,6 +20,8 @@ pub struct Cluster {
     /// PD, followed by the stores.
     processes: test_cluster::Cluster,
     pub endpoint: String,
+    /// The addresses of the stores' entry ports.
+    pub entry_ports: Vec<String>,
     runtime: Runtime,
     client: RawClient,
     txns: TxnClient,
@@ -29,6 +31,11 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster whose regions are split at `split_keys`, and waits until every store has every region.
     pub fn start(binary: &Path, split_keys: &[String]) -> Result<Cluster> {
+        Cluster::start_with(binary, split_keys, false)
+    }
+
+    /// Like [`Cluster::start`], optionally with an entry port on each store.
+    pub fn start_with(binary: &Path, split_keys: &[String], has_entry_ports: bool) -> Result<Cluster> {
         let dir = tempfile::Builder::new().prefix("ferrite-conformance").tempdir()?;
         let config = dir.path().join("ferrite.toml");
         // API V2 encodes all region boundaries like transactional ones. Raw keys start with `r`, and transactional keys with `x`.
@@ -53,7 +60,13 @@ impl Cluster {
             timeout: TIMEOUT,
             ..Launch::new(binary)
         };
-        let mut processes = launch.spawn(&[&[Part::Pd][..], &[Part::Store; STORES]].concat())?;
+        let mut processes = launch.stopped(&[&[Part::Pd][..], &[Part::Store; STORES]].concat())?;
+        let ports = test_cluster::free_ports(if has_entry_ports { STORES } else { 0 });
+        let entry_ports = Vec::from_iter(ports.iter().map(ToString::to_string));
+        for (store, address) in processes.nodes[1..].iter_mut().zip(&entry_ports) {
+            store.add_args(&["--entry-addr", address]);
+        }
+        processes.nodes.iter_mut().try_for_each(Node::try_start)?;
         processes.wait_until_ready()?;
         let endpoint = processes.endpoints().remove(0);
         let runtime = Runtime::new()?;
@@ -68,6 +81,7 @@ impl Cluster {
         let cluster = Cluster {
             processes,
             endpoint,
+            entry_ports,
             runtime,
             client,
             txns,

@@ -19,6 +19,7 @@ mod runner;
 pub mod rust;
 pub mod soak;
 mod table;
+pub mod tuples;
 pub mod victim;
 
 pub use run::{Setup, run};

@@ -28,12 +28,18 @@ enum Verb {
         /// A language and its runner's command, such as `python=python3 runner.py`. `rust` is built in.
         #[arg(long = "runner", value_name = "LANGUAGE=COMMAND")]
         runners: Vec<String>,
+        /// Like --runner, for a client of the HTTP API. It connects to entry ports, and runs the cases with `http = true`.
+        #[arg(long = "http-runner", value_name = "LANGUAGE=COMMAND")]
+        http_runners: Vec<String>,
         /// Run only the cases whose name contains this text.
         #[arg(long)]
         only: Option<String>,
     },
     /// Act as the Rust runner, which reads operations from standard input.
     Rust,
+    /// Act as the Rust program of tests/tuples/compare.py.
+    #[command(hide = true)]
+    Tuples,
     /// Load the clients of all languages while stores are killed and restarted. Exits with 1 after a wrong result, a hang or a
     /// memory leak.
     Soak {
@@ -105,11 +111,13 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             ferrite,
             cases,
             runners,
+            http_runners,
             only,
         } => conformance::run(&Setup {
             ferrite,
             cases,
             runners: commands("rust", &runners)?,
+            http_runners: parse_runners(&http_runners)?,
             only,
             victim: std::env::current_exe()?,
         }),
@@ -147,6 +155,7 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             conformance::load::run(args).map(|()| true)
         }
         Verb::Rust => conformance::rust::run(&runtime).map(|()| true),
+        Verb::Tuples => conformance::tuples::run().map(|()| true),
         Verb::Victim { endpoint, keys } => {
             let keys: anyhow::Result<Vec<_>> = keys.split(',').map(conformance::protocol::unhex).collect();
             runtime.block_on(conformance::victim::run(&endpoint, keys?)).map(|()| true)
@@ -170,6 +179,12 @@ fn chosen(mut commands: Vec<(String, String)>, only: &[String]) -> anyhow::Resul
 fn commands(verb: &str, runners: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     let itself = std::env::current_exe()?;
     let mut commands = vec![("rust".to_owned(), format!("{} {verb}", itself.display()))];
+    commands.extend(parse_runners(runners)?);
+    Ok(commands)
+}
+
+fn parse_runners(runners: &[String]) -> anyhow::Result<Vec<(String, String)>> {
+    let mut commands = Vec::new();
     for runner in runners {
         let (language, command) = runner
             .split_once('=')

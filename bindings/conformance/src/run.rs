@@ -24,6 +24,8 @@ pub struct Setup {
     pub cases: PathBuf,
     /// Languages and the commands of their runners.
     pub runners: Vec<(String, String)>,
+    /// The same for the clients of the HTTP API.
+    pub http_runners: Vec<(String, String)>,
     /// Runs only the cases whose name contains this text.
     pub only: Option<String>,
     /// The binary that acts as a crashing client when run as `BINARY victim ENDPOINT KEYS`.
@@ -33,6 +35,7 @@ pub struct Setup {
 /// A runner and its state in the current case.
 struct Participant {
     runner: Runner,
+    uses_http: bool,
     /// The prefix of all its keys in this case.
     prefix: String,
     saved: BTreeMap<String, u64>,
@@ -51,19 +54,21 @@ pub fn run(setup: &Setup) -> Result<bool> {
     }
     ensure!(!cases.is_empty(), "no case in {}", setup.cases.display());
     ensure!(!setup.runners.is_empty(), "no runner was given");
+    let runners = [&setup.runners[..], &setup.http_runners[..]].concat();
     let begun = MonoTime::now();
     // In a case that spans regions, each language has keys on both sides of a region boundary.
     let spans = |case: &&Case| case.name.contains("spans-regions");
     let boundaries = cases
         .iter()
         .filter(spans)
-        .flat_map(|case| setup.runners.iter().map(|(language, _)| prefix(case, language) + "m"));
-    let mut cluster = Cluster::start(&setup.ferrite, &boundaries.collect::<Vec<_>>())?;
+        .flat_map(|case| runners.iter().map(|(language, _)| prefix(case, language) + "m"));
+    let mut cluster = Cluster::start_with(&setup.ferrite, &Vec::from_iter(boundaries), !setup.http_runners.is_empty())?;
     cluster.keep_leaders()?;
     let mut participants = Vec::new();
-    for (language, command) in &setup.runners {
+    for (index, (language, command)) in runners.iter().enumerate() {
         participants.push(Participant {
             runner: Runner::start(language, command)?,
+            uses_http: index >= setup.runners.len(),
             prefix: String::new(),
             saved: BTreeMap::new(),
             tokens: BTreeMap::new(),
@@ -72,9 +77,13 @@ pub fn run(setup: &Setup) -> Result<bool> {
             fault: None,
         });
     }
-    let mut table = Table::new(setup.runners.iter().map(|(language, _)| language.clone()));
+    let mut table = Table::new(runners.iter().map(|(language, _)| language.clone()));
     for case in &cases {
-        let outcomes = run_case(setup, &mut cluster, &mut participants, case)?;
+        let (running, exempt) = participants.split_at_mut(if case.http { runners.len() } else { setup.runners.len() });
+        for participant in exempt {
+            table.exempt(&case.name, &participant.runner.language);
+        }
+        let outcomes = run_case(setup, &mut cluster, running, case)?;
         let failed = outcomes.values().flatten().count();
         match failed {
             0 => eprintln!("ok   {}", case.name),
@@ -94,7 +103,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
     println!(
         "{passed} of {all} passed: {} cases, {} languages, {} processes of the cluster, {:.0?}",
         cases.len(),
-        setup.runners.len(),
+        runners.len(),
         4,
         MonoTime::now().since(begun)
     );
@@ -177,6 +186,9 @@ impl Drop for Victim {
 fn run_step(cluster: &Cluster, participants: &mut [Participant], step: &Step, number: usize) {
     let mut sent = Vec::new();
     for participant in participants.iter_mut().filter(|participant| participant.fault.is_none()) {
+        if participant.uses_http && step.is_native() {
+            continue;
+        }
         match begin(cluster, participant, step) {
             Ok(call) => sent.push((participant, call)),
             Err(error) => participant.fault = Some(format!("step {number}: {error:#}")),
@@ -305,10 +317,12 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
         // The cluster runs API V2, so a keyspace is required.
         let options = [step.options.as_deref(), Some("keyspace=DEFAULT")];
         set("options", Some(options.into_iter().flatten().collect::<Vec<_>>().join(",")));
-        set(
-            "endpoints",
-            Some(step.value.clone().unwrap_or_else(|| cluster.endpoint.clone())),
-        );
+        let endpoints = if participant.uses_http {
+            cluster.entry_ports.join(",")
+        } else {
+            cluster.endpoint.clone()
+        };
+        set("endpoints", Some(step.value.clone().unwrap_or(endpoints)));
     }
     if operation.ends_with(".watch") {
         let after = step.ts.as_ref().map(|ts| participant.number(ts)).transpose()?;

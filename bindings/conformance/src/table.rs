@@ -1,19 +1,21 @@
 //! The table of results, by case and language.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 #[derive(Default)]
 pub struct Table {
     rows: Vec<(String, BTreeMap<String, Option<String>>)>,
     languages: Vec<String>,
+    /// The cases that do not apply to a language.
+    exempt: BTreeSet<(String, String)>,
 }
 
 impl Table {
     pub fn new(languages: impl Iterator<Item = String>) -> Table {
         Table {
-            rows: Vec::new(),
             languages: languages.collect(),
+            ..Table::default()
         }
     }
 
@@ -22,11 +24,14 @@ impl Table {
         self.rows.push((case.to_owned(), outcomes));
     }
 
-    /// Whether every language passed every case.
+    pub fn exempt(&mut self, case: &str, language: &str) {
+        self.exempt.insert((case.to_owned(), language.to_owned()));
+    }
+
+    /// Whether every language passed every case that applies to it.
     pub fn all_green(&self) -> bool {
-        self.rows
-            .iter()
-            .all(|(_, row)| self.languages.iter().all(|language| row.get(language) == Some(&None)))
+        let (passed, all) = self.counts();
+        passed == all
     }
 
     /// Returns the number of passed cells and of all cells.
@@ -36,7 +41,7 @@ impl Table {
             .iter()
             .flat_map(|(_, row)| row.values())
             .filter(|fault| fault.is_none());
-        (passed.count(), self.rows.len() * self.languages.len())
+        (passed.count(), self.rows.len() * self.languages.len() - self.exempt.len())
     }
 }
 
@@ -54,6 +59,7 @@ impl std::fmt::Display for Table {
                 let cell = match row.get(language) {
                     Some(None) => "ok",
                     Some(Some(_)) => "FAIL",
+                    None if self.exempt.contains(&(case.clone(), language.clone())) => "n/a",
                     None => "-",
                 };
                 write!(line, "  {cell:>6}")?;

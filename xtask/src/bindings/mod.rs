@@ -3,6 +3,7 @@
 mod database;
 mod examples;
 pub mod fixtures;
+pub mod go;
 mod languages;
 pub mod package;
 mod types;
@@ -21,8 +22,9 @@ const LEAKS_CALLS: u32 = 1_000_000;
 const ATOMICITY_SEED: u64 = 1;
 const ATOMICITY_SECONDS: u64 = 5;
 const GEVENT: &str = "gevent==26.9.0";
+const GUNICORN_AND_FOUNDATIONDB: &str = "gunicorn==27.0.1\nfoundationdb==8.0.0";
 
-/// Build, test and package the C, C++, Python, Java and Node clients.
+/// Build, test and package the C, C++, Python, Java, Node and Go clients.
 ///
 ///   cargo xtask bindings test --language python
 ///   cargo xtask bindings package
@@ -51,6 +53,8 @@ enum Verb {
         #[arg(long)]
         release: bool,
     },
+    /// Run only the Go client's tests. `test` includes them, unless it has --language.
+    Go,
     /// Run random transactions in each language's concurrent idioms, and check that each has all its writes or none.
     Atomicity {
         #[command(flatten)]
@@ -127,10 +131,18 @@ pub fn run(args: &Args) -> Result<bool> {
             }
             let profile = if *release { Profile::Release } else { Profile::Dev };
             if build(&mut report, profile, which.languages())? {
-                test(&mut report, profile, which.languages(), case.as_deref(), LEAKS_CALLS);
+                let has_go = which.languages.is_empty() && test_go(&mut report, profile);
+                test(&mut report, profile, which.languages(), has_go, case.as_deref(), LEAKS_CALLS);
             }
             for language in which.languages().iter().filter(|_| !no_types) {
                 types(&mut report, profile, *language);
+            }
+        }
+        Verb::Go => {
+            // The comparison of tuples uses the Python client.
+            if build(&mut report, Profile::Dev, &[Language::Python])? && test_go(&mut report, Profile::Dev) {
+                report.stage("conformance of go", || conformance(Profile::Dev, &[], true, None));
+                report.stage("tuples of go", || tuples(Profile::Dev, &[], true));
             }
         }
         Verb::Atomicity { which, seed, seconds } => {
@@ -209,13 +221,28 @@ pub fn short_test(report: &mut Report) {
         }
     }
     if build_wrappers(report, Profile::Dev, &found) {
-        test(report, Profile::Dev, &found, None, LEAKS_CALLS / 10);
+        let has_go = test_go(report, Profile::Dev);
+        test(report, Profile::Dev, &found, has_go, None, LEAKS_CALLS / 10);
     }
 }
 
+/// Runs the Go client's own tests. Returns true if its runner was built.
+fn test_go(report: &mut Report, profile: Profile) -> bool {
+    let mut is_built = false;
+    report.stage("client of go", || {
+        if let Err(error) = tools::go() {
+            return Outcome::missing(error);
+        }
+        go::build(profile)?;
+        is_built = true;
+        go::test(profile)
+    });
+    is_built
+}
+
 /// Runs the conformance suite, the examples, random transactions and each language's own tests.
-fn test(report: &mut Report, profile: Profile, languages: &[Language], case: Option<&str>, leaks_calls: u32) {
-    report.stage("conformance of the clients", || conformance(profile, languages, case));
+fn test(report: &mut Report, profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>, leaks_calls: u32) {
+    report.stage("conformance of the clients", || conformance(profile, languages, has_go, case));
     report.stage("examples of the clients", || examples::run(profile, languages));
     report.stage("atomicity of the clients", || {
         atomicity(profile, languages, ATOMICITY_SEED, ATOMICITY_SECONDS)
@@ -230,6 +257,8 @@ fn test(report: &mut Report, profile: Profile, languages: &[Language], case: Opt
     }
     if languages.contains(&Language::Python) {
         report.stage("python under gevent", || gevent(profile));
+        report.stage("blocking API of python", || blocking(profile));
+        report.stage("tuples of the clients", || tuples(profile, languages, has_go));
     }
     if languages.contains(&Language::Java) {
         report.stage("leaks of java", || leaks(profile, leaks_calls));
@@ -277,6 +306,42 @@ fn gevent(profile: Profile) -> Result<Outcome> {
     stage::run(command.arg(&database.endpoint))
 }
 
+/// Returns a Python interpreter that has gunicorn and FoundationDB's package.
+pub fn install_gunicorn_and_foundationdb() -> Result<std::path::PathBuf> {
+    Ok(tools::python("gunicorn-foundationdb", GUNICORN_AND_FOUNDATIONDB)?.join("python"))
+}
+
+/// Tests Python's `Database`, also in forked processes.
+fn blocking(profile: Profile) -> Result<Outcome> {
+    let database = Database::start(profile)?;
+    run_python(
+        profile,
+        "bindings/python/tests/blocking.py",
+        std::slice::from_ref(&database.endpoint),
+    )
+}
+
+/// Compares the tuples of Python, Rust and those of `languages` that have them with FoundationDB's.
+fn tuples(profile: Profile, languages: &[Language], has_go: bool) -> Result<Outcome> {
+    let mut others = languages.to_vec();
+    others.retain(|language| matches!(language, Language::Java | Language::Node));
+    let mut arguments = runners(profile, &others, "tuples");
+    let rust = workspace::binary(profile, "ferrite-conformance");
+    arguments.push(format!("--runner=rust={} tuples", rust.display()));
+    arguments.extend(has_go.then(|| format!("--runner=go={} tuples", go::runner(profile).display())));
+    run_python(profile, "tests/tuples/compare.py", &arguments)
+}
+
+/// Runs a script with the built client. The stage is skipped if its packages cannot be installed, except in CI.
+fn run_python(profile: Profile, script: &str, arguments: &[String]) -> Result<Outcome> {
+    let mut command = match install_gunicorn_and_foundationdb() {
+        Ok(python) => std::process::Command::new(python),
+        Err(error) => return Outcome::missing(error),
+    };
+    command.env("PYTHONPATH", languages::out(profile).join("python"));
+    stage::run(command.arg(workspace::root().join(script)).args(arguments))
+}
+
 /// Runs random transactions in each language, with one client thread and with several.
 fn atomicity(profile: Profile, languages: &[Language], seed: u64, seconds: u64) -> Result<Outcome> {
     let mut command = suite(profile, "atomicity");
@@ -298,9 +363,10 @@ pub fn runners(profile: Profile, languages: &[Language], program: &str) -> Vec<S
         .collect()
 }
 
-fn conformance(profile: Profile, languages: &[Language], case: Option<&str>) -> Result<Outcome> {
+fn conformance(profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>) -> Result<Outcome> {
     let mut command = suite(profile, "run");
     command.args(runners(profile, languages, "conformance"));
+    command.args(has_go.then(|| format!("--http-runner=go={}", go::runner(profile).display())));
     if let Some(case) = case {
         command.args(["--only", case]);
     }

@@ -73,6 +73,9 @@ pub struct Args {
     /// Run TiKV's published clients against Ferrite, and Redis libraries against its cache proxy [default: all].
     #[arg(long, group = "suite", num_args = 0.., value_name = "SUITE", value_parser = ["go", "java", "python", "redis"])]
     ecosystem: Option<Vec<String>>,
+    /// Test the HTTP API against its OpenAPI description, with this many generated requests per operation [default: 200].
+    #[arg(long, group = "suite", num_args = 0..=1, value_name = "EXAMPLES", default_missing_value = "200")]
+    openapi: Option<u32>,
     /// Run SQL tests with TiDB on Ferrite. TIDB_SERVER must be the path of a tidb-server binary.
     #[arg(long, groups = ["suite", "generated"], num_args = 0..=1, value_name = "FILTER", default_missing_value = "")]
     tidb: Option<String>,
@@ -105,6 +108,7 @@ pub fn run(args: &Args) -> Result<bool> {
             ecosystem: Some(only), ..
         } => clients::ecosystem(&mut report, only)?,
         Args { tidb: Some(filter), .. } => clients::tidb(&mut report, filter, &args.rounds)?,
+        Args { openapi: Some(n), .. } => clients::openapi(&mut report, *n)?,
         Args { functions: true, .. } => clients::functions(&mut report, &args.rounds),
         Args { rav1e: true, .. } => rav1e(&mut report)?,
         Args { dpdk: true, .. } => dpdk::test(&mut report, &["--workspace".into()], "dpdk::"),
@@ -137,6 +141,7 @@ fn beyond_cargo_test(report: &mut Report) -> Result<()> {
     let selection = available.beyond_default(&packages::all()?);
     // These only compute, and the other tests mostly wait for timers and processes.
     let mut background = Vec::from_iter(clients::compile_go().map(|go| ("compile TiKV's Go client", go)));
+    background.extend(bindings::go::compile_tests().map(|go| ("compile the tests of our Go client", go)));
     background.extend(SIMULATIONS.map(|(name, workload, seeds)| (name, simulation(workload, seeds))));
     report.with_background(background, |report| {
         rust_tests(report, &selection, &[]);
@@ -148,6 +153,7 @@ fn beyond_cargo_test(report: &mut Report) -> Result<()> {
         bindings::short_test(report);
         clients::go(report);
         clients::redis_short(report);
+        clients::openapi_short(report);
         dashboard::run(report);
         if available.builds_everything() {
             report.stage("command-line reference", codegen::check_cli);

@@ -72,10 +72,12 @@ pub fn install_all(report: &mut Report) -> Result<Available> {
         optional(system::ensure_with(&all))?;
         optional(dashboard::install())?;
         optional(bindings::install_gevent())?;
+        optional(bindings::install_gunicorn_and_foundationdb())?;
         optional(bindings::fixtures::install_pytest())?;
         optional(tools::junit())?;
         optional(clients::install_go())?;
         optional(clients::redis_libraries())?;
+        optional(clients::openapi_command(0))?;
         optional(tools::s3_server())?;
         optional(nextest())?;
         Ok(Outcome::Passed)

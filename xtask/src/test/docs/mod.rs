@@ -7,6 +7,7 @@ mod pattern;
 mod sandbox;
 mod script;
 
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 use std::{env, fs, thread};
@@ -25,6 +26,7 @@ use crate::{needs, system, tidy};
 const STAGE: &str = "manual";
 /// Pages mostly wait for servers, so this many fit on two cores.
 const CONCURRENT_JOBS: usize = 3;
+const JOINED_SECONDS_MAX: u32 = 1200;
 /// Names a directory of binaries to use instead of building them.
 const PREBUILT_VARIABLE: &str = "FERRITE_DOCS_BINARIES";
 
@@ -38,16 +40,39 @@ struct Job {
 /// Builds the programs that `pages` use and runs the pages. An empty list selects all pages.
 pub fn build_and_run(report: &mut Report, pages: &[String]) -> Result<()> {
     let jobs = if pages.is_empty() { all_jobs()? } else { named_jobs(pages)? };
-    if let Some(binaries) = env::var_os(PREBUILT_VARIABLE) {
-        let programs = Programs {
-            binaries: std::path::absolute(binaries)?,
-            python_path: env::var_os("PYTHONPATH").unwrap_or_default(),
-        };
+    if let Some(programs) = programs_for(report, &jobs)? {
         report.stage(STAGE, || run_jobs(&jobs, &programs));
-    } else if build(report, &jobs)? {
-        report.stage(STAGE, || run_jobs(&jobs, &Programs::built_last()));
     }
     Ok(())
+}
+
+/// Runs `pages` one after the other in one shell. `image` gets the directory of the binaries, and returns the image of the
+/// machines if they are containers.
+pub fn run_joined(report: &mut Report, pages: &[String], image: &dyn Fn(&Path) -> Result<Option<PathBuf>>) -> Result<()> {
+    let jobs = named_jobs(pages)?;
+    let Some(programs) = programs_for(report, &jobs)? else {
+        return Ok(());
+    };
+    let script = String::from_iter(jobs.iter().map(|job| job.script.as_str()));
+    let dir = workspace::target().join("docs-test/joined");
+    report.stage(STAGE, || {
+        let image = image(&programs.binaries)?;
+        sandbox::run_with(&dir, &script, "v1", &programs, JOINED_SECONDS_MAX, image.as_deref())?;
+        Ok(Outcome::Passed)
+    });
+    report.notes.push(format!("the transcript is in {}", dir.display()));
+    Ok(())
+}
+
+/// Returns `None` if the build has failed.
+fn programs_for(report: &mut Report, jobs: &[Job]) -> Result<Option<Programs>> {
+    let Some(binaries) = env::var_os(PREBUILT_VARIABLE) else {
+        return Ok(build(report, jobs)?.then(Programs::built_last));
+    };
+    Ok(Some(Programs {
+        binaries: std::path::absolute(binaries)?,
+        python_path: env::var_os("PYTHONPATH").unwrap_or_default(),
+    }))
 }
 
 /// Runs all pages with the binaries that were built last.

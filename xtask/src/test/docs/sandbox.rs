@@ -12,8 +12,8 @@ use anyhow::{Context, Result, ensure};
 use crate::bindings;
 use crate::workspace::{self, Profile};
 
-const NAMESPACES: [&str; 5] = ["--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"];
-const TIMEOUT_SECONDS: &str = "300";
+const NAMESPACES: [&str; 4] = ["--net", "--pid", "--mount-proc", "--kill-child"];
+const TIMEOUT_SECONDS: u32 = 300;
 const PRELUDE: &str = concat!(
     include_str!("sandbox.sh"),
     include_str!("steps.sh"),
@@ -41,16 +41,38 @@ impl Programs {
 
 /// Runs `script`, and writes `dir/transcript`. After a failure, the error is the transcript, and the script's files stay in `dir`.
 pub fn run(dir: &Path, script: &str, api_version: &str, programs: &Programs) -> Result<()> {
+    run_with(dir, script, api_version, programs, TIMEOUT_SECONDS, None)
+}
+
+/// Like [`run`]. With an `image`, the script's machines are containers (tests/manual/containers.sh), which require root.
+pub fn run_with(
+    dir: &Path,
+    script: &str,
+    api_version: &str,
+    programs: &Programs,
+    seconds: u32,
+    image: Option<&Path>,
+) -> Result<()> {
     workspace::empty_dir(dir.to_owned())?;
     let home = dir.join("home");
     imitate_checkout(&home, programs)?;
-    fs::write(dir.join("page.sh"), format!("{}{PRELUDE}{script}", settings()?))?;
+    fs::write(dir.join("page.sh"), format!("{}{PRELUDE}{script}", settings(seconds)?))?;
     let path = format!("{}:{}", programs.binaries.display(), system_path()?);
     let mut bash = Command::new("timeout");
-    bash.args(["--foreground", "--signal=KILL", TIMEOUT_SECONDS, "unshare"]);
+    bash.args(["--foreground", "--signal=KILL", &seconds.to_string(), "unshare"]);
+    bash.arg(if image.is_some() { "--cgroup" } else { "--map-root-user" });
     bash.args(NAMESPACES).args(["bash", "page.sh"]).current_dir(dir);
-    bash.env_clear().env("PATH", path).env("HOME", &home).env("LANG", "C.UTF-8");
+    bash.env_clear().env("PATH", &path).env("HOME", &home).env("LANG", "C.UTF-8");
     bash.env("PYTHONPATH", &programs.python_path).env("API", api_version);
+    bash.envs(image.map(|image| ("DEBIAN_IMAGE", image)));
+    if script
+        .split(|letter: char| !letter.is_alphanumeric())
+        .any(|word| word == "go")
+    {
+        let go = bindings::go::toolchain()?;
+        bash.env("PATH", format!("{}:{path}", go.bin.display()));
+        bash.env("GOCACHE", go.cache).env("GOFLAGS", "-buildvcs=false");
+    }
     let log = File::create(dir.join("log"))?;
     let status = bash
         .stdin(Stdio::null())
@@ -66,16 +88,16 @@ pub fn run(dir: &Path, script: &str, api_version: &str, programs: &Programs) -> 
     fs::write(dir.join("transcript"), &transcript)?;
     ensure!(
         status.success(),
-        "{transcript}the last command failed, or the page exceeded {TIMEOUT_SECONDS} s ({status})"
+        "{transcript}the last command failed, or the page exceeded {seconds} s ({status})"
     );
     Ok(())
 }
 
 /// Returns the assignments of the variables that the prelude reads.
-fn settings() -> Result<String> {
+fn settings(seconds: u32) -> Result<String> {
     let pause_ms = std::env::var(PAUSE_VARIABLE).map_or(Ok(0), |text| text.parse::<u16>());
     let pause_ms = pause_ms.with_context(|| format!("{PAUSE_VARIABLE} must be a number of milliseconds"))?;
-    Ok(format!("_timeout={TIMEOUT_SECONDS} _pause_ms={pause_ms}\n"))
+    Ok(format!("_timeout={seconds} _pause_ms={pause_ms}\n"))
 }
 
 fn system_path() -> Result<String> {

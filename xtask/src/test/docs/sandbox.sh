@@ -33,6 +33,8 @@ done
 
 # A page that is run by root must not install anything on the machine.
 mount --bind "$_dir" "$_dir"
+# Without its cache, Go would compile the standard library for each page.
+if [[ $GOCACHE ]]; then mount --bind "$GOCACHE" "$GOCACHE"; fi
 mount -o remount,bind,ro /
 systemctl() { echo "a page cannot use systemd; mark the block no-run" >&2; return 1; }
 
