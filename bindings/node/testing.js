@@ -2,10 +2,12 @@
 // A throwaway server for tests. testing.d.ts documents it.
 
 const { spawn } = require('node:child_process')
+const { randomBytes } = require('node:crypto')
 const { createInterface } = require('node:readline')
 
 /** How long a server may take to start or to stop on an overloaded machine. */
 const TIMEOUT_MS = 60_000
+const WITHOUT_BINARY = 'install the server, set FERRITE_BIN to its path, or set FERRITE_TEST_ENDPOINT to a running one'
 
 function findBinary() {
   if (process.env.FERRITE_BIN) return process.env.FERRITE_BIN
@@ -25,13 +27,16 @@ function orKill(child, promise) {
 function readEndpoint(child, binary) {
   return new Promise((resolve, reject) => {
     const fail = (reason) => reject(new Error(`start ${binary}: ${reason}`))
-    child.on('error', (error) => fail(`${error.code}; install the server, or set FERRITE_BIN to its path`))
+    child.on('error', (error) => fail(`${error.code}; ${WITHOUT_BINARY}`))
     child.on('close', () => fail('the server reported no address; see its standard error'))
     if (child.stdout) createInterface({ input: child.stdout }).once('line', resolve)
   }).then((line) => JSON.parse(line).pd)
 }
 
 async function startServer(test, flags = []) {
+  const prefix = `test-${randomBytes(8).toString('hex')}/`
+  const running = process.env.FERRITE_TEST_ENDPOINT
+  if (running) return { endpoint: running, prefix, close: () => Promise.resolve() }
   const binary = findBinary()
   const child = spawn(binary, ['playground', '--throwaway', '--json', ...flags], { stdio: ['ignore', 'pipe', 'inherit'] })
   const exited = new Promise((resolve) => child.on('close', () => resolve()))
@@ -45,7 +50,7 @@ async function startServer(test, flags = []) {
     // A server that is never closed must not keep this process alive. It exits with its parent.
     child.unref()
     child.stdout.unref()
-    return { endpoint, close }
+    return { endpoint, prefix, close }
   } catch (error) {
     await close()
     throw error

@@ -12,6 +12,7 @@ async function writeToEmptyDatabase({ endpoint }) {
   const client = await RawClient.connect(endpoint, { deadline: 30_000 })
   assert.equal(await client.get('greeting'), undefined)
   await client.put('greeting', 'hello')
+  return client
 }
 
 test('servers are separate, and stop after their test', async (t) => {
@@ -23,6 +24,18 @@ test('servers are separate, and stop after their test', async (t) => {
   })
   const [host, port] = other.endpoint.split(':')
   await assert.rejects(once(connect(Number(port), host), 'connect'), { code: 'ECONNREFUSED' })
+})
+
+test('a running server is shared, and keeps its data', async (t) => {
+  const running = await startServer(t)
+  const client = await writeToEmptyDatabase(running)
+  process.env.FERRITE_TEST_ENDPOINT = running.endpoint
+  t.after(() => delete process.env.FERRITE_TEST_ENDPOINT)
+  const [first, second] = [await startServer(), await startServer(t)]
+  assert.deepEqual([first.endpoint, second.endpoint], [running.endpoint, running.endpoint])
+  assert.notEqual(first.prefix, second.prefix)
+  await first.close()
+  assert.equal(String(await client.get('greeting')), 'hello')
 })
 
 test('a failed start is explained', async (t) => {

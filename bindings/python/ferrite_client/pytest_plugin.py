@@ -9,6 +9,6 @@ from .testing import ThrowawayServer
 
 @pytest.fixture
 def ferrite() -> Iterator[ThrowawayServer]:
-    """An empty Ferrite database for one test. Connect to ``ferrite.endpoint``."""
+    """An empty Ferrite database for one test, or the shared one at ``FERRITE_TEST_ENDPOINT``. Connect to ``ferrite.endpoint``."""
     with ThrowawayServer() as server:
         yield server

@@ -30,3 +30,13 @@ def test_a_failed_start_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FERRITE_BIN", "/no/such/ferrite")
     with pytest.raises(RuntimeError, match="set FERRITE_BIN"):
         ThrowawayServer()
+
+
+def test_a_running_server_is_shared_and_keeps_its_data(ferrite: ThrowawayServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = write_to_empty_database(ferrite)
+    monkeypatch.setenv("FERRITE_TEST_ENDPOINT", ferrite.endpoint)
+    monkeypatch.setenv("FERRITE_BIN", "/no/such/ferrite")
+    with ThrowawayServer() as first, ThrowawayServer() as second:
+        assert first.endpoint == second.endpoint == ferrite.endpoint
+        assert first.prefix != second.prefix
+    assert client.get(b"greeting").wait() == b"hello"

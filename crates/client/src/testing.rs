@@ -17,33 +17,48 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How long a server may take to start or to stop on an overloaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LINE_BYTES_MAX: u64 = 1 << 16;
+const WITHOUT_BINARY: &str = "install the server, set FERRITE_BIN to its path, or set FERRITE_TEST_ENDPOINT to a running one";
 
 /// An empty database on free ports, in a `ferrite` process that skips syncs.
 ///
 /// Dropping this stops the process, which deletes its data. It also does that if this process dies.
+///
+/// If `FERRITE_TEST_ENDPOINT` names a running server, such as a container, tests share that one and its data instead.
 #[derive(Debug)]
 pub struct ThrowawayServer {
-    process: Child,
+    _process: Option<Process>,
+    endpoint: String,
+    prefix: String,
+}
+
+#[derive(Debug)]
+struct Process {
+    child: Child,
     /// The server's standard output, which ends when the server exits.
     output: UnixStream,
-    endpoint: String,
 }
 
 impl ThrowawayServer {
     /// Starts the binary that `FERRITE_BIN` names, or else `ferrite` on `PATH`, and blocks until it serves.
     ///
-    /// `flags` are passed to `ferrite playground`, for example `["--api-version", "v2"]`.
+    /// `flags` are passed to `ferrite playground`, for example `["--api-version", "v2"]`. With `FERRITE_TEST_ENDPOINT`, nothing
+    /// is started, and they are ignored.
     pub fn start(flags: &[&str]) -> io::Result<ThrowawayServer> {
-        let binary = std::env::var_os("FERRITE_BIN").filter(|path| !path.is_empty());
-        ThrowawayServer::start_binary(binary.unwrap_or_else(|| "ferrite".into()), flags)
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        match variable("FERRITE_TEST_ENDPOINT") {
+            Some(endpoint) => Ok(ThrowawayServer::new(None, endpoint.display().to_string())),
+            None => ThrowawayServer::start_binary(variable("FERRITE_BIN").unwrap_or_else(|| "ferrite".into()), flags),
+        }
     }
 
-    /// Like [`ThrowawayServer::start`], with the path of the binary.
+    /// Like [`ThrowawayServer::start`], but always starts this binary.
     pub fn start_binary(binary: impl AsRef<OsStr>, flags: &[&str]) -> io::Result<ThrowawayServer> {
         let binary = binary.as_ref();
         let failed = |error: io::Error, advice: &str| {
@@ -52,35 +67,44 @@ impl ThrowawayServer {
         // Unlike a pipe, a socket can have a timeout.
         let (output, stdout) = UnixStream::pair()?;
         output.set_read_timeout(Some(TIMEOUT))?;
-        let process = Command::new(binary)
+        let child = Command::new(binary)
             .args(["playground", "--throwaway", "--json"])
             .args(flags)
             .stdin(Stdio::null())
             .stdout(OwnedFd::from(stdout))
             .spawn()
-            .map_err(|error| failed(error, "install the server, or set FERRITE_BIN to its path"))?;
-        let mut server = ThrowawayServer {
-            process,
-            output,
-            endpoint: String::new(),
-        };
-        server.endpoint = read_endpoint(&server.output).map_err(|error| failed(error, "see its standard error"))?;
-        Ok(server)
+            .map_err(|error| failed(error, WITHOUT_BINARY))?;
+        let process = Process { child, output };
+        let endpoint = read_endpoint(&process.output).map_err(|error| failed(error, "see its standard error"))?;
+        Ok(ThrowawayServer::new(Some(process), endpoint))
     }
 
     /// Returns the `host:port` that clients connect to.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
+
+    /// Returns a key prefix that no other test has, even on a shared server.
+    pub fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    fn new(process: Option<Process>, endpoint: String) -> ThrowawayServer {
+        ThrowawayServer {
+            _process: process,
+            endpoint,
+            prefix: format!("test-{:016x}/", SmallRng::from_os_rng().next_u64()),
+        }
+    }
 }
 
-impl Drop for ThrowawayServer {
+impl Drop for Process {
     fn drop(&mut self) {
-        let _already_exited = kill_process(Pid::from_child(&self.process), Signal::TERM);
+        let _already_exited = kill_process(Pid::from_child(&self.child), Signal::TERM);
         if io::copy(&mut self.output, &mut io::sink()).is_err() {
-            drop(self.process.kill());
+            drop(self.child.kill());
         }
-        drop(self.process.wait());
+        drop(self.child.wait());
     }
 }
 

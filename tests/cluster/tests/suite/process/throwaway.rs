@@ -78,3 +78,24 @@ fn a_fixture_reports_why_its_server_did_not_start() {
     assert!(error("/no/such/ferrite", &[][..]).contains("set FERRITE_BIN"));
     assert!(error(test_cluster::ferrite(), &["--keep"][..]).contains("the server reported no address"));
 }
+
+#[test]
+fn fixtures_share_a_running_server_and_leave_it_running() {
+    if let Ok(endpoint) = std::env::var("FERRITE_TEST_ENDPOINT") {
+        let [first, second] = [(); 2].map(|()| ThrowawayServer::start(&[]).expect("it needs no binary"));
+        assert_eq!([first.endpoint(), second.endpoint()], [&endpoint; 2]);
+        assert_ne!(first.prefix(), second.prefix());
+        return;
+    }
+    // The environment belongs to the whole process, so another one runs the part above.
+    let server = ThrowawayServer::start_binary(test_cluster::ferrite(), &[]).expect("the server starts");
+    let mut test = Command::new(std::env::current_exe().unwrap());
+    test.args(["--exact", std::thread::current().name().unwrap()]);
+    test.envs([
+        ("FERRITE_TEST_ENDPOINT", server.endpoint()),
+        ("FERRITE_BIN", "/no/such/ferrite"),
+    ]);
+    let printed = String::from_utf8(test.output().unwrap().stdout).unwrap();
+    assert!(printed.contains("ok. 1 passed"), "{printed}");
+    TcpStream::connect(server.endpoint()).expect("the server still runs");
+}

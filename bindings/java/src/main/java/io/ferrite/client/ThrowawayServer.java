@@ -3,8 +3,10 @@ package io.ferrite.client;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
+import java.security.SecureRandom;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
@@ -14,14 +16,21 @@ import java.util.regex.Pattern;
 /**
  * An empty database for a test, on free ports, in a {@code ferrite} process that skips syncs. The server exits and deletes its
  * data when it is closed, or when this process dies. {@link FerriteExtension} manages one for each JUnit test.
+ *
+ * <p>If {@code FERRITE_TEST_ENDPOINT} names a running server, such as a container, tests share that one and its data instead.
+ * Nothing is then started, stopped or deleted, and flags are ignored.
  */
 public final class ThrowawayServer implements AutoCloseable {
     /** How long a server may take to start or to stop on an overloaded machine. */
     private static final long TIMEOUT_SECONDS = 60;
     private static final Pattern ENDPOINT = Pattern.compile("\"pd\":\"([^\"]+)\"");
+    private static final String WITHOUT_BINARY =
+            "install the server, set FERRITE_BIN to its path, or set FERRITE_TEST_ENDPOINT to a running one";
 
+    /** Null for a server that was already running. */
     private final Process process;
     private final String endpoint;
+    private final String prefix = String.format("test-%016x/", new SecureRandom().nextLong());
 
     private ThrowawayServer(Process process, String endpoint) {
         this.process = process;
@@ -34,7 +43,15 @@ public final class ThrowawayServer implements AutoCloseable {
      * @param flags passed to {@code ferrite playground}, for example {@code "--api-version", "v2"}
      */
     public static ThrowawayServer start(String... flags) throws IOException {
-        String named = System.getenv("FERRITE_BIN");
+        return start(System.getenv(), flags);
+    }
+
+    static ThrowawayServer start(Map<String, String> environment, String... flags) throws IOException {
+        String running = environment.getOrDefault("FERRITE_TEST_ENDPOINT", "");
+        if (!running.isEmpty()) {
+            return new ThrowawayServer(null, running);
+        }
+        String named = environment.get("FERRITE_BIN");
         String binary = named == null || named.isEmpty() ? "ferrite" : named;
         List<String> command = new ArrayList<>(List.of(binary, "playground", "--throwaway", "--json"));
         command.addAll(List.of(flags));
@@ -42,7 +59,7 @@ public final class ThrowawayServer implements AutoCloseable {
         try {
             process = new ProcessBuilder(command).redirectError(ProcessBuilder.Redirect.INHERIT).start();
         } catch (IOException error) {
-            throw new IOException("start " + binary + ": install the server, or set FERRITE_BIN to its path", error);
+            throw new IOException("start " + binary + ": " + WITHOUT_BINARY, error);
         }
         try {
             Matcher address = ENDPOINT.matcher(readLine(process));
@@ -61,10 +78,17 @@ public final class ThrowawayServer implements AutoCloseable {
         return endpoint;
     }
 
+    /** Returns a key prefix that no other test has, even on a shared server. */
+    public String prefix() {
+        return prefix;
+    }
+
     /** Stops the server, and waits until it has exited. An interrupt ends the wait, and the thread stays interrupted. */
     @Override
     public void close() {
-        stop(process);
+        if (process != null) {
+            stop(process);
+        }
     }
 
     /** Returns the server's only line of output, or an empty string if it exits or times out first. */

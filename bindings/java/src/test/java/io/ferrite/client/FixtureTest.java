@@ -1,5 +1,7 @@
 package io.ferrite.client;
 
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
@@ -9,6 +11,7 @@ import java.io.IOException;
 import java.net.ConnectException;
 import java.net.Socket;
 import java.time.Duration;
+import java.util.Map;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.RepeatedTest;
@@ -34,6 +37,17 @@ final class FixtureTest {
         last = server;
         IOException error = assertThrows(IOException.class, () -> ThrowawayServer.start("--keep"));
         assertTrue(error.getMessage().contains("reported no address"), error.getMessage());
+    }
+
+    @Test
+    void aRunningServerIsSharedAndKeepsRunning(ThrowawayServer server) throws Exception {
+        last = server;
+        Map<String, String> environment = Map.of("FERRITE_TEST_ENDPOINT", server.endpoint(), "FERRITE_BIN", "/no/such/ferrite");
+        try (ThrowawayServer shared = ThrowawayServer.start(environment)) {
+            assertEquals(server.endpoint(), shared.endpoint());
+            assertNotEquals(server.prefix(), shared.prefix());
+        }
+        eachTestHasAnEmptyDatabase(server);
     }
 
     @AfterEach
