@@ -17,6 +17,7 @@ const VALUE_BYTES: usize = 2_000;
 fn config() -> EngineConfig {
     EngineConfig {
         memtable_size: ByteSize(MEMTABLE_BYTES),
+        blob_threshold: ByteSize::kib(1),
         ..EngineConfig::default()
     }
 }

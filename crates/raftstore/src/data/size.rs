@@ -227,15 +227,15 @@ mod tests {
         let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).expect("opens");
         engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let mut batch = Batch::new();
-        (0..10).for_each(|n| batch.put(Cf::Default, keys::data_key(&[n]), vec![0; 4998]));
+        (0..10).for_each(|n| batch.put(Cf::Default, keys::data_key(&[n]), vec![0; 19_998]));
         engine.write(batch).expect("writes");
         engine.compact_range(Cf::Default, b"", b"").expect("compacts");
         let [blob] = &engine.blob_paths(Cf::Default)[..] else {
             panic!("expected one blob file")
         };
         std::fs::write(blob, "").expect("truncates");
-        let measured = measure(&engine, &region("", ""), &limits(100_000, 150_000)).expect("reads only keys");
-        assert_eq!((measured.bytes, measured.keys), (50_000, 10));
+        let measured = measure(&engine, &region("", ""), &limits(400_000, 600_000)).expect("reads only keys");
+        assert_eq!((measured.bytes, measured.keys), (200_000, 10));
     }
 
     #[test]

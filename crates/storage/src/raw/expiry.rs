@@ -386,7 +386,7 @@ mod tests {
             ));
             for (n, expiry) in [0, 1, WallTime::now().seconds() + 1000, 1].into_iter().enumerate() {
                 let key = api::region_key(api, vec![b'r', 0, 0, 0, n as u8].into()).expect("a raw key");
-                let user = Bytes::from(vec![0xff; 2000]);
+                let user = Bytes::from(vec![0xff; 20_000]);
                 store(&memory, Cf::RawDefault, &key, encode_value(api, Value { user, expiry }));
             }
             engine.compact_range(Cf::RawDefault, b"", b"").expect("compacts");

@@ -20,9 +20,9 @@ fn pairs(kind: &str, round: usize) -> [(Bytes, Bytes); 2] {
     ["a", "z"].map(|prefix| (format!("{prefix}{round}").into(), value.clone()))
 }
 
-/// A value above `engine.blob-threshold`.
-fn blob() -> Bytes {
-    "blob".repeat(1000).into()
+/// A value above the release's default `engine.blob-threshold`.
+fn blob(release: &str) -> Bytes {
+    "blob".repeat(if level_of(release) <= 4 { 1000 } else { 5000 }).into()
 }
 
 fn stopped_node(name: &str) -> Cluster {
@@ -59,9 +59,9 @@ async fn write_fixtures() {
         wait_until("the log has a base", has_base);
         let (raw, txn) = connect(&cluster, api("v2")).await;
         if level_of(release) >= 4 {
-            raw.put("blob", blob()).await.unwrap();
+            raw.put("blob", blob(release)).await.unwrap();
             let puts = vec![
-                Mutation::put("blob", blob()).until(EXPIRES_AT),
+                Mutation::put("blob", blob(release)).until(EXPIRES_AT),
                 Mutation::put("short", "1").until(EXPIRES_AT),
             ];
             assert!(matches!(txn.apply(vec![], puts).await.unwrap(), Applied::Committed { .. }));
@@ -102,8 +102,8 @@ async fn must_have_data(cluster: &Cluster, release: &str) {
         assert_eq!(snapshot.get(key).await.unwrap(), Some(value));
     }
     if level_of(release) >= 4 {
-        assert_eq!(raw.get("blob").await.unwrap(), Some(blob()));
-        for (key, value) in [("blob", blob()), ("short", "1".into())] {
+        assert_eq!(raw.get("blob").await.unwrap(), Some(blob(release)));
+        for (key, value) in [("blob", blob(release)), ("short", "1".into())] {
             let entry = snapshot.get_entry(key).await.unwrap().unwrap();
             assert_eq!((entry.value, entry.expires_at), (value, Some(EXPIRES_AT)));
         }
@@ -132,7 +132,7 @@ async fn check_fixture(release: &str, name: &str, engine: &str, pd: u32, backup:
         cluster.start_all();
         assert_eq!(level(&cluster), expected);
         must_have_data(&cluster, release).await;
-        let usage = ctl(CURRENT, &cluster, &["keyspace", "usage", "--json"], "");
+        let usage = ctl(ferrite(), &cluster, &["keyspace", "usage", "--json"], "");
         assert!(usage.contains(&(10_u64 << 30).to_string()), "{usage}");
         must_finish_upgrade(&cluster);
         cluster.nodes[0].kill();
@@ -144,7 +144,7 @@ async fn check_fixture(release: &str, name: &str, engine: &str, pd: u32, backup:
     for (from, time) in [(&last, &[][..]), (&backups, &["--to-time", "latest"])] {
         let target = Cluster::one(&["--api-version", "v2"]);
         let restore = [&["restore", "--from", from.to_str().unwrap()], time].concat();
-        ctl(CURRENT, &target, &with_key(name, &restore), "");
+        ctl(ferrite(), &target, &with_key(name, &restore), "");
         must_have_data(&target, release).await;
     }
 }

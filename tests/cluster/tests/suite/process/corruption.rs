@@ -55,7 +55,7 @@ fn fill(dir: &Path, gently: bool) {
 
 fn small_memtables(dir: &Path) -> String {
     let file = dir.join("small.toml");
-    std::fs::write(&file, "[engine]\nmemtable-size = \"1MiB\"\n").expect("write the configuration");
+    std::fs::write(&file, "[engine]\nmemtable-size = \"1MiB\"\nblob-threshold = \"1KiB\"\n").expect("write the configuration");
     file.display().to_string()
 }
 

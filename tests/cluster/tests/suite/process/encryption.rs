@@ -19,7 +19,8 @@ use crate::process::{assert_rejected, run, run_in, stderr};
 /// Eight bytes at the start of a key stay together in its memcomparable encoding.
 const MARKER: &str = "mArK3r7q";
 const TIMEOUT: Duration = Duration::from_secs(120);
-const SMALL: &str = "[engine]\ncompression = 'none'\nmemtable-size = '1MiB'\n[raft-log]\nfile-size = '1MiB'\n";
+const SMALL: &str =
+    "[engine]\ncompression = 'none'\nmemtable-size = '1MiB'\nblob-threshold = '1KiB'\n[raft-log]\nfile-size = '1MiB'\n";
 
 /// The keys `a`, `b` and `c`, and a configuration file.
 struct Keys(TempDir);

@@ -28,6 +28,7 @@ cases! {
 const CONFIG: &str = r#"
 server.disk-reserve = "8MiB"
 engine.memtable-size = "1MiB"
+engine.blob-threshold = "1KiB"
 raft.flush-interval = "1s"
 raft.log-bytes-max = "4MiB"
 "#;

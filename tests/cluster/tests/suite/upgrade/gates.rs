@@ -36,7 +36,7 @@ async fn use_features(cluster: &Cluster) {
     let (raw, txn) = connect(cluster).await;
     let hour = Duration::from_secs(3600);
     let run = |args: &[&str]| ctl(ferrite(), cluster, args, "");
-    raw.put("blob", "0".repeat(4096)).await.unwrap();
+    raw.put("blob", "0".repeat(16 << 10)).await.unwrap();
     raw.delete_range("c".."d").await.unwrap();
     // The first batch is in one region, and the second in two.
     for counter in ["counter", "visits"] {
