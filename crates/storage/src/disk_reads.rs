@@ -34,8 +34,8 @@ const READ_BYTES_MAX: usize = 2 << 20;
 const TOTAL_BYTES_MAX: usize = 16 << 20;
 /// A buffer counts as at least this much, which limits their number too.
 const BUFFER_BYTES_MIN: usize = 4 << 10;
-/// Each ring takes a file descriptor. More threads share the rings.
-const RINGS_MAX: usize = 16;
+/// Each ring takes a file descriptor and about 100 KiB of locked memory. Further threads use whichever ring is free.
+const RINGS_MAX: usize = 64;
 
 static BATCHES: LazyLock<IntCounter> = LazyLock::new(|| {
     base::metrics::counter(
@@ -170,13 +170,15 @@ impl DiskReader {
     fn submit(&self, mut requests: Vec<Request>) {
         BATCHES.inc();
         READS.inc_by(requests.len() as u64);
-        let index = THREAD_NUMBER.with(|number| number.checked_rem(self.0.rings.len()));
-        if let Some(ring) = index.and_then(|index| self.0.rings[index].upgrade()) {
+        // A thread starts at its own ring, and tries the others if that is busy, full or broken.
+        let (rings, own) = (&self.0.rings, THREAD_NUMBER.with(|number| *number));
+        for ring in (own..own + rings.len()).filter_map(|number| rings[number % rings.len()].upgrade()) {
             ring.submit(&mut requests);
+            if requests.is_empty() {
+                return;
+            }
         }
-        if !requests.is_empty() {
-            hand_off::start(requests);
-        }
+        hand_off::start(requests);
     }
 }
 

@@ -1,12 +1,15 @@
 //! [`Ring`]: reads blocks with io_uring. A network thread submits them, and a task of its runtime collects them.
+//!
+//! The system call that submits reads does most of their work, so no thread waits for another one's call. Each network thread has
+//! a ring, a ring that is in a call declines other threads' reads, and completions are collected during a call too.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, Weak};
 
-use io_uring::{IoUring, opcode, types};
-use parking_lot::{Mutex, MutexGuard};
+use io_uring::{IoUring, SubmissionQueue, opcode, types};
+use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -15,15 +18,18 @@ use super::Request;
 /// The submission queue has this many entries and the completion queue twice as many, so neither overflows.
 const IN_FLIGHT_MAX: usize = 1024;
 
+/// Its locks are taken in the order of the fields.
 pub(super) struct Ring {
-    descriptor: RawFd,
-    state: Mutex<State>,
+    queues: IoUring,
+    /// Also guards the submission queue. No thread waits for this lock.
+    pub(super) submitter: Mutex<Submitter>,
+    /// By their IDs, which rise. The kernel may use a request's buffer until it has posted the completion. The lock also guards
+    /// the completion queue, and is never held during a system call.
+    in_flight: Mutex<BTreeMap<u64, Request>>,
 }
 
-struct State {
-    queues: IoUring,
-    /// By their IDs, which rise. The kernel may use a request's buffer until it has posted the completion.
-    in_flight: BTreeMap<u64, Request>,
+#[derive(Default)]
+pub(super) struct Submitter {
     next_id: u64,
     /// A submission has failed. The ring is never entered again, so the kernel never sees the entries that it has left.
     has_failed: bool,
@@ -43,13 +49,9 @@ impl Ring {
         // A seccomp filter can forbid this call alone.
         queues.submit()?;
         let ring = Arc::new(Ring {
-            descriptor: queues.as_raw_fd(),
-            state: Mutex::new(State {
-                queues,
-                in_flight: BTreeMap::new(),
-                next_id: 0,
-                has_failed: false,
-            }),
+            queues,
+            submitter: Mutex::default(),
+            in_flight: Mutex::default(),
         });
         let handle = Arc::downgrade(&ring);
         // SAFETY: the `AsyncFd` holds the ring, which owns the descriptor and never replaces it.
@@ -58,49 +60,43 @@ impl Ring {
         Ok(handle)
     }
 
-    /// Takes as many of `requests` as it can, and submits them with one system call.
+    /// Takes as many of `requests` as it can without a wait, and submits them with one system call.
     pub fn submit(&self, requests: &mut Vec<Request>) {
-        let mut state = self.state.lock();
-        if state.has_failed {
+        let Some(mut submitter) = self.submitter.try_lock().filter(|submitter| !submitter.has_failed) else {
             return;
+        };
+        self.push(&mut submitter, requests);
+        if let Err(error) = self.enter(&mut submitter) {
+            tracing::warn!(%error, "cannot submit disk reads to an io_uring; using the other rings or threads instead");
+            submitter.has_failed = true;
+            let (left, mut in_flight) = (self.submissions(&mut submitter).len(), self.in_flight.lock());
+            requests.extend((0..left).filter_map(|_| Some(in_flight.pop_last()?.1)));
         }
-        let count = requests.len().min(IN_FLIGHT_MAX - state.in_flight.len());
-        requests.drain(..count).for_each(|request| state.push(request));
-        if let Err(error) = state.enter() {
-            tracing::warn!(%error, "cannot submit disk reads to io_uring; using threads instead");
-            state.has_failed = true;
-            let left = state.queues.submission().len();
-            requests.extend((0..left).filter_map(|_| Some(state.in_flight.pop_last()?.1)));
-        }
+        drop(submitter);
         // Cached blocks are complete already.
-        deliver(state);
+        self.deliver();
     }
-}
 
-impl AsRawFd for Ring {
-    fn as_raw_fd(&self) -> RawFd {
-        self.descriptor
-    }
-}
-
-impl State {
+    /// Queues the `requests` that fit.
     #[allow(unsafe_code)] // The kernel writes to the buffer after the call has returned.
-    fn push(&mut self, request: Request) {
-        let id = self.next_id;
-        self.next_id += 1;
-        let Request { miss, buffer, .. } = self.in_flight.entry(id).or_insert(request);
-        let (file, bytes) = (types::Fd(miss.file.as_raw_fd()), &mut buffer.bytes);
-        let read = opcode::Read::new(file, bytes.as_mut_ptr(), bytes.len() as u32).offset(miss.range.start);
-        let entry = read.build().user_data(id);
-        // SAFETY: `in_flight` owns the descriptor and the buffer, whose bytes are on the heap and do not move. Nothing uses or
-        // frees them until the completion arrives, unless the kernel never gets the entry. Dropping the ring leaks them.
-        let pushed = unsafe { self.queues.submission().push(&entry) };
-        pushed.expect("the queue has an entry for each read in flight");
+    fn push(&self, submitter: &mut Submitter, requests: &mut Vec<Request>) {
+        let mut in_flight = self.in_flight.lock();
+        for request in requests.drain(..requests.len().min(IN_FLIGHT_MAX - in_flight.len())) {
+            let id = submitter.next_id;
+            submitter.next_id += 1;
+            let Request { miss, buffer, .. } = in_flight.entry(id).or_insert(request);
+            let (file, bytes) = (types::Fd(miss.file.as_raw_fd()), &mut buffer.bytes);
+            let read = opcode::Read::new(file, bytes.as_mut_ptr(), bytes.len() as u32).offset(miss.range.start);
+            // SAFETY: `in_flight` owns the descriptor and the buffer, whose bytes are on the heap and do not move. Nothing uses or
+            // frees them until the completion arrives, unless the kernel never gets the entry. Dropping the ring leaks them.
+            let pushed = unsafe { self.submissions(submitter).push(&read.build().user_data(id)) };
+            pushed.expect("the queue has an entry for each read in flight");
+        }
     }
 
     /// Passes all queued entries to the kernel.
-    fn enter(&mut self) -> io::Result<()> {
-        while !self.queues.submission().is_empty() {
+    fn enter(&self, submitter: &mut Submitter) -> io::Result<()> {
+        while !self.submissions(submitter).is_empty() {
             match self.queues.submit() {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
@@ -109,12 +105,43 @@ impl State {
         }
         Ok(())
     }
+
+    #[allow(unsafe_code)] // The safe accessor borrows both queues.
+    fn submissions<'a>(&'a self, _submitter: &'a mut Submitter) -> SubmissionQueue<'a> {
+        // SAFETY: the result borrows the ring's only submitter exclusively, so no other view of the queue exists.
+        unsafe { self.queues.submission_shared() }
+    }
+
+    /// Ends the reads that the kernel has completed. A short read counts as failed.
+    #[allow(unsafe_code)] // The safe accessor borrows both queues.
+    fn deliver(&self) {
+        let (mut in_flight, mut completed) = (self.in_flight.lock(), Vec::new());
+        // SAFETY: only this loop views the queue, and it holds the lock.
+        for entry in unsafe { self.queues.completion_shared() } {
+            let request = in_flight.remove(&entry.user_data()).expect("a read completes once");
+            completed.push((usize::try_from(entry.result()) == Ok(request.miss.bytes()), request));
+        }
+        drop(in_flight);
+        for (is_full, request) in completed {
+            if is_full {
+                request.complete();
+            } else {
+                request.miss.fail();
+            }
+        }
+    }
 }
 
-impl Drop for State {
+impl AsRawFd for Ring {
+    fn as_raw_fd(&self) -> RawFd {
+        self.queues.as_raw_fd()
+    }
+}
+
+impl Drop for Ring {
     /// Closing a ring does not wait for its reads, and a shutdown must not wait for a hung disk.
     fn drop(&mut self) {
-        for Request { miss, buffer, done } in std::mem::take(&mut self.in_flight).into_values() {
+        for Request { miss, buffer, done } in std::mem::take(self.in_flight.get_mut()).into_values() {
             std::mem::forget((miss, buffer));
             drop(done);
         }
@@ -125,23 +152,6 @@ async fn collect(ring: AsyncFd<Arc<Ring>>) {
     while let Ok(mut ready) = ring.readable().await {
         // Clear it first, so that a completion that arrives meanwhile sets it again.
         ready.clear_ready();
-        deliver(ring.get_ref().state.lock());
-    }
-}
-
-/// Ends the reads that the kernel has completed. A short read counts as failed.
-fn deliver(mut guard: MutexGuard<'_, State>) {
-    let (State { queues, in_flight, .. }, mut completed) = (&mut *guard, Vec::new());
-    for entry in queues.completion() {
-        let request = in_flight.remove(&entry.user_data()).expect("a read completes once");
-        completed.push((usize::try_from(entry.result()) == Ok(request.miss.bytes()), request));
-    }
-    drop(guard);
-    for (is_full, request) in completed {
-        if is_full {
-            request.complete();
-        } else {
-            request.miss.fail();
-        }
+        ring.get_ref().deliver();
     }
 }

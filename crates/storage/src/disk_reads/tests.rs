@@ -39,6 +39,7 @@ impl Store {
     fn of(is_encrypted: bool) -> Store {
         let config = EngineConfig {
             cache_size: ByteSize::kib(1),
+            blob_threshold: ByteSize::kib(1),
             ..EngineConfig::default()
         };
         let dir = tempfile::tempdir().unwrap();
@@ -263,6 +264,30 @@ async fn a_hung_read_in_a_ring_delays_no_other_and_keeps_its_buffer_when_cancell
     writer.write_all(&[0; 10]).unwrap();
     let _all = reader.0.memory.acquire_many(TOTAL_BYTES_MAX as u32).await.unwrap();
     assert_eq!(Arc::strong_count(&pipe), 1);
+}
+
+/// Only a ring can read a pipe, because threads read at an offset.
+#[tokio::test]
+async fn a_stuck_submission_delays_neither_completions_nor_other_submissions() {
+    if !testkit::has_or_skip(testkit::Capability::IoUring) {
+        return;
+    }
+    let (reader, (pipe, mut writer)) = (DiskReader::with_io_uring(2).unwrap(), io::pipe().unwrap());
+    let (pipe, own) = (
+        Arc::new(File::from(OwnedFd::from(pipe))),
+        THREAD_NUMBER.with(|number| *number),
+    );
+    let mut reads = Vec::new();
+    for number in [own, own + 1] {
+        reads.push(reader.fetch(miss(&pipe, 0..10), NEVER));
+        std::mem::forget(reader.0.rings[number % 2].upgrade().unwrap().submitter.lock());
+    }
+    reads.push(reader.fetch(miss(&file_of(10), 0..10), NEVER));
+    writer.write_all(&[0; 20]).unwrap();
+    assert_eq!(
+        join_all(reads.into_iter().map(|read| read.repeat(|| ()))).await,
+        [Some(()); 3]
+    );
 }
 
 #[tokio::test]
