@@ -29,8 +29,8 @@ section! { "engine",
         /// `compression`. `zstd` takes less space and more CPU, and release 0.2.0 cannot open its files. RocksDB ignores this.
         pub bottom_compression: BottomCompression = BottomCompression::Inherit,
         /// Values of at least this size are stored in blob files, so that compactions move only their keys. Requires cluster
-        /// level 4. `0` keeps values in the SSTs, which suits data that is mostly read by short scans. RocksDB ignores this.
-        pub blob_threshold: ByteSize = ByteSize::kib(1),
+        /// level 4. A lower threshold saves writes and slows down reads. `0` keeps all values in the SSTs. RocksDB ignores this.
+        pub blob_threshold: ByteSize = ByteSize::kib(8),
         /// Bytes of SSTs and blob files per second that are read in the background to detect corruption. `0` disables the scrub.
         /// At most 1GiB.
         pub scrub_rate: ByteSize = ByteSize::mib(4),

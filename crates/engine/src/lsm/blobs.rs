@@ -86,6 +86,8 @@ pub struct Carry {
     /// The files under other keys are rewritten, so that those keys retire.
     required_key: Option<KeyId>,
     requires_zstd: bool,
+    /// Values below the threshold return to the SSTs. They were written while it was lower.
+    applies_threshold: bool,
 }
 
 /// Returns the blob files of `family`, sorted by ID. A narrowed extent counts as its whole SST until it is rewritten.
@@ -246,6 +248,8 @@ impl Carry {
             },
             required_key: may_copy.then(|| core.files.disk.keyring().current().id()),
             requires_zstd: may_copy && output.layout.codec == Codec::Zstd,
+            // An SST in the older format cannot have references.
+            applies_threshold: may_copy || !core.files.binds_blocks(),
         })
     }
 
@@ -254,6 +258,7 @@ impl Carry {
     pub fn add_value(&self, entries: &mut Merge, output: &mut Output<'_>) -> Result<()> {
         if let Some((reference, key)) = entries.reference().and_then(|reference| Some((reference, entries.key()?)))
             && self.keeps(&reference)
+            && (output.layout.separates(reference.value_bytes) || !self.applies_threshold)
             && output.can_carry(&reference)
         {
             return output.carry(key, &reference);

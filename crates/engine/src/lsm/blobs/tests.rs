@@ -34,6 +34,7 @@ struct Fixture {
     engine: LsmEngine,
     disk: Disk,
     config: EngineConfig,
+    value_bytes: usize,
     model: Model,
     rng: SmallRng,
     dir: TempDir,
@@ -64,6 +65,7 @@ impl Fixture {
         disk.inject_free_bytes(Some(1 << 40));
         let config = EngineConfig {
             memtable_size: ByteSize::kib(memtable_kib),
+            blob_threshold: ByteSize(VALUE_BYTES as u64),
             ..EngineConfig::default()
         };
         let engine = LsmEngine::open_inline_on(&disk, dir.path(), &config).unwrap();
@@ -72,6 +74,7 @@ impl Fixture {
             engine,
             disk,
             config,
+            value_bytes: VALUE_BYTES,
             model: Model::new(),
             rng: SmallRng::seed_from_u64(1),
             dir,
@@ -94,6 +97,13 @@ impl Fixture {
         Fixture { engine, ..self }
     }
 
+    fn with_default_threshold(mut self) -> Fixture {
+        self.config.blob_threshold = EngineConfig::default().blob_threshold;
+        let fixture = self.reopen();
+        fixture.engine.set_cluster_level(ClusterLevel::V0_4);
+        fixture
+    }
+
     /// Writes values that do not compress, and flushes them.
     fn put_shuffled(&mut self, numbers: impl Iterator<Item = u32>) {
         let mut numbers: Vec<_> = numbers.collect();
@@ -101,7 +111,7 @@ impl Fixture {
         for chunk in numbers.chunks(10) {
             let mut batch = Batch::new();
             for number in chunk {
-                let mut value = vec![0; VALUE_BYTES];
+                let mut value = vec![0; self.value_bytes];
                 self.rng.fill_bytes(&mut value);
                 self.model.insert(key(*number), value.clone().into());
                 batch.put(CF, key(*number), value);
@@ -163,11 +173,13 @@ impl Fixture {
     }
 }
 
+/// With the Raft log's copy, a store thus writes at most 3.5 bytes for each byte.
 #[test]
-fn a_random_load_writes_its_values_once() {
-    let mut fixture = Fixture::empty();
+fn a_random_load_writes_values_of_16_kib_once() {
+    let mut fixture = Fixture::empty().with_default_threshold();
+    fixture.value_bytes = 16 << 10;
     let free_before = fixture.disk.free_bytes().unwrap();
-    fixture.put_shuffled(0..KEYS);
+    fixture.put_shuffled(0..KEYS / 10);
     fixture.settle();
     assert!(fixture.engine.pressure().compacted_bytes > fixture.live_bytes());
     // The injected free space falls with every write. One of the copies is the WAL.
@@ -210,6 +222,34 @@ fn older_files_convert_once_the_level_permits_it() {
     fixture.config.blob_threshold = ByteSize(0);
     let fixture = fixture.reopen();
     fixture.engine.compact_range(CF, b"", b"").unwrap();
+    assert!(fixture.engine.blob_paths(CF).is_empty());
+    fixture.assert_reads();
+}
+
+#[test]
+fn ordinary_compactions_return_values_of_1_kib_to_the_ssts() {
+    let mut fixture = Fixture::loaded().with_default_threshold();
+    fixture.settle();
+    assert!(fixture.blobs_per_sst_max() > 8, "a new threshold alone rewrites nothing");
+    fixture.put_shuffled((0..KEYS).step_by(3));
+    fixture.settle();
+    assert!(fixture.engine.blob_paths(CF).is_empty());
+    assert!(fixture.disk_percent() <= 130, "{}", fixture.disk_percent());
+    fixture.reopen().assert_reads();
+}
+
+/// Each blob file spans all keys, so the copies would free nothing until the last SST is rewritten.
+#[test]
+fn values_below_the_threshold_stay_in_their_files_while_the_disk_lacks_space_for_copies() {
+    let mut fixture = Fixture::at_level(ClusterLevel::V0_4, false, 1024);
+    fixture.put_shuffled(0..6 * KEYS);
+    let fixture = fixture.with_default_threshold();
+    let compact = || fixture.engine.core.compact_span(CF, Span::new(b"", b"")).unwrap();
+    fixture.disk.inject_free_bytes(Some(fixture.live_bytes() / 4));
+    compact();
+    assert!(fixture.blobs_per_sst_max() > 8);
+    fixture.disk.inject_free_bytes(Some(1 << 40));
+    compact();
     assert!(fixture.engine.blob_paths(CF).is_empty());
     fixture.assert_reads();
 }

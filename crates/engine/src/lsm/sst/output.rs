@@ -78,7 +78,7 @@ impl Drop for DeleteOnDrop {
 }
 
 impl Layout {
-    fn separates(self, value_bytes: usize) -> bool {
+    pub fn separates(self, value_bytes: usize) -> bool {
         self.blob_threshold.is_some_and(|threshold| value_bytes as u64 >= threshold)
     }
 }
@@ -130,7 +130,7 @@ impl<'a> Output<'a> {
     /// Returns true if the next entry may be this reference. Otherwise its value must be added.
     pub fn can_carry(&self, reference: &Reference<'_>) -> bool {
         let has_slot = |open: &OpenSst| open.carried.len() + 1 < BLOBS_MAX || open.carried.contains_key(&reference.blob.file.id);
-        self.layout.separates(reference.value_bytes) && self.open.as_ref().is_none_or(has_slot)
+        self.open.as_ref().is_none_or(has_slot)
     }
 
     /// Adds a value that stays in its blob file.
