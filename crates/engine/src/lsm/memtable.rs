@@ -15,11 +15,11 @@ mod walk;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use sync::{Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::SHARE_FROM;
@@ -279,6 +279,7 @@ impl Memtable {
     /// Adds all new keys to `order`. This blocks neither lookups nor a writer that does not sort.
     fn sort(&self) {
         let mut sorted = self.sorted.lock();
+        let _serial = base::metrics::SerialTimer::start("memtable_sort");
         let (batches, mut new) = (self.lazy_batches.load(Ordering::Acquire), Vec::new());
         for ((number, stripe), sorted) in (0..).zip(&self.stripes).zip(&mut *sorted) {
             let stripe = stripe.0.read();

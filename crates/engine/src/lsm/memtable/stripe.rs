@@ -181,6 +181,13 @@ impl Stripe {
         self.versions[self.slots[slot as usize].newest as usize].seqno
     }
 
+    /// Loads a slot's key and its newest change into the CPU cache. The misses of consecutive calls overlap, whereas
+    /// [`Stripe::share`] waits for each, because it counts a reference.
+    #[inline]
+    pub fn prefetch(&self, slot: u32) {
+        std::hint::black_box((self.newest_seqno(slot), self.key(slot).first().copied()));
+    }
+
     pub fn key_count(&self) -> usize {
         self.slots.len()
     }

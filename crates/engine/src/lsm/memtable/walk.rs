@@ -73,15 +73,25 @@ impl Walk {
 
     fn take_from_order(&mut self, [low, high]: [Bound<&[u8]>; 2]) {
         let order = self.memtable.order.read();
-        let (mut places, mut locked) = (order.range::<[u8], _>((low, high)), None);
-        while self.taken.len() < self.step
-            && let Some((_, &Place { stripe, slot })) = if self.forward { places.next() } else { places.next_back() }
-        {
+        let (mut range, forward) = (order.range::<[u8], _>((low, high)), self.forward);
+        let mut places = std::iter::from_fn(|| Some(*(if forward { range.next() } else { range.next_back() })?.1));
+        let mut next = [Place { stripe: 0, slot: 0 }; STEP_MAX];
+        loop {
+            let mut count = 0;
+            for place in places.by_ref().take(self.step - self.taken.len()) {
+                next[count] = place;
+                count += 1;
+            }
+            if count == 0 {
+                return;
+            }
+            self.taken.reserve(count);
             // Holding two stripes could deadlock with another walk, once writers wait for both.
-            locked = locked.filter(|(number, _)| *number == stripe);
-            let (_, stripe) = locked.get_or_insert_with(|| (stripe, self.memtable.stripes[stripe as usize].0.read()));
-            if let Some(entry) = entry(stripe, slot, self.seqno) {
-                self.taken.push_back(entry);
+            for same in next[..count].chunk_by(|a, b| a.stripe == b.stripe) {
+                let stripe = self.memtable.stripes[same[0].stripe as usize].0.read();
+                same.iter().for_each(|place| stripe.prefetch(place.slot));
+                self.taken
+                    .extend(same.iter().filter_map(|place| entry(&stripe, place.slot, self.seqno)));
             }
         }
     }
