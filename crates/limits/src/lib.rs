@@ -19,8 +19,8 @@ pub const RESPONSE_BUDGET_BYTES: usize = 1 << 30;
 /// Reads that wait for that memory. More are rejected as busy, so that they cannot take all of [`REQUESTS_MAX`].
 pub const RESPONSES_WAITING_MAX: usize = 4096;
 pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
-/// A `BatchCommands` response message is sent once it reaches this size.
-pub const BATCH_RESPONSE_BYTES: usize = 1 << 20;
+/// A `BatchCommands` response message is sent once it reaches this size. A larger one would leave the CPU cache before that.
+pub const BATCH_RESPONSE_BYTES: usize = 256 << 10;
 /// The maximum number of pending commands on one `BatchCommands` stream. At the limit, the server stops reading the stream.
 pub const STREAM_COMMANDS_MAX: usize = 1024;
 /// A separate limit for pessimistic lock requests, which may wait for the lock holder's later command on the same stream.

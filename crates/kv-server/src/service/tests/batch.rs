@@ -68,7 +68,7 @@ async fn ready_responses_share_a_message() {
 #[tokio::test]
 async fn large_values_of_batched_gets_are_sent_in_several_messages() {
     let store = Fixture::new(V1);
-    store.put("k", &"v".repeat(600 << 10)).await;
+    store.put("k", &"v".repeat(net::limits::BATCH_RESPONSE_BYTES * 3 / 5)).await;
     let commands = (0..7).map(|id| (id, get("k"))).collect();
     let stream = futures::stream::iter([Ok(message(commands))]);
     let ids: Vec<Vec<u64>> = batch_stream(store.service.handlers.clone(), stream)
