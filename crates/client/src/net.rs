@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use rustix::net::sockopt;
-use tls::{Dialer, Stream};
+use tls::{Dialer, Liveness, Stream};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
@@ -12,10 +12,12 @@ use crate::Error;
 
 /// The connect timeout. A store that exceeds it counts as unreachable.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
-/// An idle connection is pinged after this time, and closed if the ping times out. The sum of both limits how long requests wait
-/// on a dead connection, for example after a firewall dropped its state.
-const PING_EVERY: Duration = Duration::from_secs(1);
-const PING_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The sum of both times limits how long requests wait on a dead connection to a store, for example after a firewall dropped its
+/// state.
+const LIVENESS: Liveness = Liveness {
+    ping_after: Duration::from_secs(1),
+    timeout: Duration::from_millis(1500),
+};
 /// The ping interval for PD, used only while a request is in flight. PD closes a connection that is pinged while idle, or more
 /// often than every five seconds.
 const PD_PING_EVERY: Duration = Duration::from_secs(6);
@@ -55,7 +57,6 @@ fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
     Ok(endpoint
         .tcp_nodelay(true)
         .connect_timeout(CONNECT_MAX)
-        .keep_alive_timeout(PING_TIMEOUT)
         .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW))
@@ -63,14 +64,14 @@ fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
 
 /// Returns a channel to a store that connects on first use and reconnects after failures. Fails only for an invalid address.
 pub(crate) fn to_store(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
-    let endpoint = endpoint(dialer, address)?.http2_keep_alive_interval(PING_EVERY);
-    Ok(dialer.connect_lazy(endpoint.keep_alive_while_idle(true)))
+    Ok(dialer.connect_watched(endpoint(dialer, address)?, LIVENESS))
 }
 
 /// Like [`to_store`], for a PD member.
 pub(crate) fn to_pd(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
     let endpoint = endpoint(dialer, address)?
         .http2_keep_alive_interval(PD_PING_EVERY)
+        .keep_alive_timeout(LIVENESS.timeout)
         .tcp_keepalive(Some(PD_PROBE_EVERY))
         .tcp_keepalive_interval(Some(PD_PROBE_EVERY))
         .tcp_keepalive_retries(Some(PD_PROBES));

@@ -21,7 +21,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::socket::Socket;
-use crate::{ClientOptions, Connector, Error};
+use crate::{ClientOptions, Connector, Error, Liveness, Watchdog};
 
 /// The user agent by which a listener recognizes the connections of stores and PD members.
 pub const PEER_USER_AGENT: &str = "ferrite-peer";
@@ -51,11 +51,18 @@ fn own_listener(address: &str) -> Option<SocketAddr> {
     OWN_LISTENERS.read().get(address).copied()
 }
 
+/// Opens a connection to a server in this process.
+type OpenPipe = Arc<dyn Fn() -> io::Result<Box<dyn Stream>> + Send + Sync>;
+
 /// Uses TLS if it was created with options, and plaintext otherwise. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Dialer {
     connector: Option<Connector>,
+    /// Replaces the network.
+    open_pipe: Option<OpenPipe>,
     is_peer: bool,
+    /// For the connections of channels.
+    liveness: Option<Liveness>,
     /// The `host:port` of the entry port through which new channels go.
     entry: Arc<RwLock<Option<String>>>,
 }
@@ -73,6 +80,14 @@ impl Dialer {
             connector,
             ..Dialer::default()
         })
+    }
+
+    /// Returns a dialer that gets each connection from `open`, whatever its address.
+    pub fn in_process(open: OpenPipe) -> Dialer {
+        Dialer {
+            open_pipe: Some(open),
+            ..Dialer::default()
+        }
     }
 
     /// Makes gRPC calls with [`PEER_USER_AGENT`].
@@ -98,6 +113,11 @@ impl Dialer {
         *self.entry.write() = entry.map(|entry| without_scheme(entry).to_owned());
     }
 
+    /// Returns the `host:port` of the entry port through which new channels go.
+    pub fn entry(&self) -> Option<String> {
+        self.entry.read().clone()
+    }
+
     pub fn has_entry(&self) -> bool {
         self.entry.read().is_some()
     }
@@ -107,8 +127,14 @@ impl Dialer {
         self.connector.as_ref().map_or(Ok(()), Connector::reload)
     }
 
+    /// Returns true if its connections use TLS, or stay within the process.
+    /// Returns `None` without TLS.
+    pub fn connector(&self) -> Option<&Connector> {
+        self.connector.as_ref()
+    }
+
     pub fn is_secure(&self) -> bool {
-        self.connector.is_some()
+        self.connector.is_some() || self.open_pipe.is_some()
     }
 
     /// Returns the URL scheme of this dialer's connections.
@@ -126,7 +152,7 @@ impl Dialer {
 
     /// Returns an endpoint that the caller can configure. `address` is as in [`Dialer::url`]. Fails if the address is invalid.
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
-        let Some(entry) = self.entry.read().clone() else {
+        let Some(entry) = self.entry() else {
             return self.direct_endpoint(address);
         };
         let node = Some(without_scheme(address))
@@ -155,13 +181,11 @@ impl Dialer {
     /// Connects immediately. The future is boxed, or every crate that awaits it would compile its own HTTP/2 client.
     pub fn connect(&self, endpoint: Endpoint) -> BoxFuture<'_, Result<Channel, tonic::transport::Error>> {
         Box::pin(async move {
-            match &self.connector {
-                None => {
-                    let (endpoint, connector) = PlainConnector::of(endpoint);
-                    endpoint.connect_with_connector(connector).await
-                }
-                Some(connector) => endpoint.connect_with_connector(ChannelConnector(connector.clone())).await,
+            if self.is_secure() {
+                return endpoint.connect_with_connector(ChannelConnector(self.clone())).await;
             }
+            let (endpoint, connector) = PlainConnector::of(endpoint, self.liveness);
+            endpoint.connect_with_connector(connector).await
         })
     }
 
@@ -169,23 +193,42 @@ impl Dialer {
     /// options.
     pub async fn stream(&self, address: &str, prepare: impl FnOnce(&TcpStream) -> io::Result<()>) -> io::Result<Box<dyn Stream>> {
         let uri = Uri::try_from(self.url(address)).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let tcp = dial(&uri).await?;
+        self.open(&uri, prepare).await
+    }
+
+    async fn open(&self, uri: &Uri, prepare: impl FnOnce(&TcpStream) -> io::Result<()>) -> io::Result<Box<dyn Stream>> {
+        if let Some(open) = &self.open_pipe {
+            return open();
+        }
+        let tcp = dial(uri).await?;
         prepare(&tcp)?;
         Ok(match &self.connector {
             None => Box::new(Socket(tcp)),
-            Some(connector) => Box::new(handshake(connector, &uri, tcp).await?),
+            Some(connector) => Box::new(handshake(connector, uri, tcp, self.liveness).await?),
         })
+    }
+
+    /// Like [`Dialer::connect_lazy`], and a [`Watchdog`] breaks a connection that is dead. The server must allow pings while idle.
+    pub fn connect_watched(&self, endpoint: Endpoint, liveness: Liveness) -> Channel {
+        let endpoint = endpoint
+            .http2_keep_alive_interval(liveness.ping_after)
+            .keep_alive_while_idle(true)
+            .keep_alive_timeout(Liveness::NO_PING_TIMEOUT);
+        let liveness = Some(liveness);
+        Dialer {
+            liveness,
+            ..self.clone()
+        }
+        .connect_lazy(endpoint)
     }
 
     /// Connects on first use, and reconnects after a failure.
     pub fn connect_lazy(&self, endpoint: Endpoint) -> Channel {
-        match &self.connector {
-            None => {
-                let (endpoint, connector) = PlainConnector::of(endpoint);
-                endpoint.connect_with_connector_lazy(connector)
-            }
-            Some(connector) => endpoint.connect_with_connector_lazy(ChannelConnector(connector.clone())),
+        if self.is_secure() {
+            return endpoint.connect_with_connector_lazy(ChannelConnector(self.clone()));
         }
+        let (endpoint, connector) = PlainConnector::of(endpoint, self.liveness);
+        endpoint.connect_with_connector_lazy(connector)
     }
 }
 
@@ -227,17 +270,22 @@ async fn dial(uri: &Uri) -> io::Result<TcpStream> {
 }
 
 /// Performs the handshake. The server's certificate must cover the host of `uri`.
-async fn handshake(connector: &Connector, uri: &Uri, tcp: TcpStream) -> io::Result<TlsStream<Socket>> {
+async fn handshake(
+    connector: &Connector,
+    uri: &Uri,
+    tcp: TcpStream,
+    liveness: Option<Liveness>,
+) -> io::Result<TlsStream<Watchdog<Socket>>> {
     let name = ServerName::try_from(host(uri)?.to_owned()).map_err(|_| bad_address())?;
-    connector.connect(name, Socket(tcp)).await
+    connector.connect(name, Watchdog::new(Socket(tcp), liveness)).await
 }
 
 /// Opens the plaintext connections of a gRPC channel, as tonic would, but as [`Socket`]s.
-struct PlainConnector(HttpConnector);
+struct PlainConnector(HttpConnector, Option<Liveness>);
 
 impl PlainConnector {
     /// Returns the connector for an endpoint's TCP options, and the endpoint to use it with.
-    fn of(endpoint: Endpoint) -> (Endpoint, PlainConnector) {
+    fn of(endpoint: Endpoint, liveness: Option<Liveness>) -> (Endpoint, PlainConnector) {
         let mut http = HttpConnector::new();
         http.enforce_http(false);
         http.set_nodelay(endpoint.get_tcp_nodelay());
@@ -247,12 +295,15 @@ impl PlainConnector {
         http.set_connect_timeout(endpoint.get_connect_timeout());
         // tonic also applies the timeout around the connector, where it would include name resolution. Its error would not be a
         // `ConnectError` either, which shows that a request was not sent.
-        (endpoint.connect_timeout(RESOLVE_AND_CONNECT_MAX), PlainConnector(http))
+        (
+            endpoint.connect_timeout(RESOLVE_AND_CONNECT_MAX),
+            PlainConnector(http, liveness),
+        )
     }
 }
 
 impl tower::Service<Uri> for PlainConnector {
-    type Response = TokioIo<Socket>;
+    type Response = TokioIo<Watchdog<Socket>>;
     type Error = <HttpConnector as tower::Service<Uri>>::Error;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
@@ -261,16 +312,16 @@ impl tower::Service<Uri> for PlainConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connected = self.0.call(uri);
-        async move { Ok(TokioIo::new(Socket(connected.await?.into_inner()))) }.boxed()
+        let (connected, liveness) = (self.0.call(uri), self.1);
+        async move { Ok(TokioIo::new(Watchdog::new(Socket(connected.await?.into_inner()), liveness))) }.boxed()
     }
 }
 
-/// Opens the TLS connections of a gRPC channel.
-struct ChannelConnector(Connector);
+/// Opens the TLS connections or the pipes of a gRPC channel.
+struct ChannelConnector(Dialer);
 
 impl tower::Service<Uri> for ChannelConnector {
-    type Response = TokioIo<TlsStream<Socket>>;
+    type Response = TokioIo<Box<dyn Stream>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -279,12 +330,8 @@ impl tower::Service<Uri> for ChannelConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connector = self.0.clone();
-        async move {
-            let tcp = dial(&uri).await?;
-            handshake(&connector, &uri, tcp).await.map(TokioIo::new)
-        }
-        .boxed()
+        let dialer = self.0.clone();
+        async move { dialer.open(&uri, |_| Ok(())).await.map(TokioIo::new) }.boxed()
     }
 }
 

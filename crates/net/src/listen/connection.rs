@@ -30,7 +30,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// The HTTP/2 connection preface. hyper would wait for the rest of a partial preface without a timeout.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A connection that is ready to be served.
 pub struct Connection {
@@ -49,7 +49,7 @@ impl Connection {
     /// connection, which ends all work for it.
     pub async fn begin(io: TcpStream, tls: Option<&Acceptor>, abort: &CancellationToken) -> io::Result<Connection> {
         let peer = io.peer_addr().ok();
-        let (mut io, names): (Box<dyn Stream>, _) = match tls {
+        let (io, names): (Box<dyn Stream>, _) = match tls {
             None => (Box::new(io), None),
             Some(tls) => {
                 let secure = handshake(io, tls, peer).await?;
@@ -62,6 +62,16 @@ impl Connection {
                 (Box::new(secure), names)
             }
         };
+        Connection::detect(io, names, peer, abort).await
+    }
+
+    /// Like [`Connection::begin`], for a peer that is already authenticated.
+    pub(super) async fn detect(
+        mut io: Box<dyn Stream>,
+        names: Option<Vec<String>>,
+        peer: Option<SocketAddr>,
+        abort: &CancellationToken,
+    ) -> io::Result<Connection> {
         let seen = detect_protocol(&mut io, DETECTION_TIMEOUT).await.inspect_err(|error| {
             debug!(?peer, %error, "connection closed before its protocol was detected");
         })?;

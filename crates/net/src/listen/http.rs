@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
 use proto::tikvpb::tikv_server::TikvServer;
+use tls::{Liveness, Watchdog};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::Service as _;
@@ -28,6 +30,7 @@ use tracing::debug;
 use super::bdp_pings::BdpPings;
 use super::cancelled::Cancelled;
 use super::coalesce::Coalesced;
+use super::receipts::Receipts;
 use super::{Connection, FORWARDED_HOST, NOT_ADMIN};
 use crate::access::{Permissions, Role, TenantRule};
 use crate::audit::Auditor;
@@ -47,8 +50,10 @@ const HEADERS_MAX: u32 = 64 << 10;
 /// does not read (RUSTSEC-2024-0003). This is far above hyper's default, because the count covers a connection's whole life,
 /// which may be months.
 const RESETS_MAX: usize = 1 << 16;
-/// An idle peer is pinged after this time, and disconnected if it does not respond within twice this time.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+const LIVENESS: Liveness = Liveness {
+    ping_after: Duration::from_secs(10),
+    timeout: Duration::from_secs(20),
+};
 
 /// The request handler of one connection.
 pub(super) struct Http {
@@ -93,52 +98,79 @@ impl ConnectionState {
     }
 }
 
+type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+type Handler = Box<dyn Fn(Request<Incoming>, Option<&Rpc>) -> Answer + Send + Sync>;
+
+/// Answers one request from `routes`, without any checks, and closes the connection.
+pub(super) fn serve_once(routes: Router, connection: Connection) -> BoxFuture<'static, ()> {
+    let stop = CancellationToken::new();
+    let answered = stop.clone();
+    let handler: Handler = Box::new(move |request, _| {
+        answered.cancel();
+        Box::pin(
+            routes
+                .clone()
+                .call(request.map(Body::new))
+                .map_ok(|response| response.map(Body::new)),
+        )
+    });
+    serve(handler, connection, stop)
+}
+
+fn serve(handler: Handler, connection: Connection, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    let mut builder = Builder::new(inline_wake::Spawn);
+    // The timer enables hyper's 30 s timeout for incomplete request headers.
+    builder.http1().timer(TokioTimer::new());
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .max_local_error_reset_streams(RESETS_MAX)
+        .max_concurrent_streams(STREAMS_MAX)
+        .initial_stream_window_size(request_memory::stream_window())
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_header_list_size(HEADERS_MAX)
+        .keep_alive_interval(LIVENESS.ping_after)
+        .keep_alive_timeout(Liveness::NO_PING_TIMEOUT);
+    let mut stopped = Some(Cancelled::new(stop));
+    let (is_http2, is_grpc) = (connection.is_http2(), Arc::new(AtomicBool::new(false)));
+    let (connection, output) = Coalesced::pair(Watchdog::new(connection, is_http2.then_some(LIVENESS)));
+    let connection = BdpPings::new(Receipts::new(connection, is_grpc.clone()), is_http2);
+    let answer = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let rpc = rpcs::find(request.uri().path());
+        if is_http2 && rpc.is_some() {
+            is_grpc.store(true, Ordering::Relaxed);
+        }
+        handler(request, rpc).map_ok(|answer| answer.map(Counted))
+    });
+    let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());
+    // Use `poll_fn`, because the compiler cannot prove that an async block with hyper's connection is `Send`.
+    Box::pin(std::future::poll_fn(move |cx| {
+        if stopped.take_if(|stopped| stopped.poll(cx).is_ready()).is_some() {
+            served.as_mut().graceful_shutdown();
+        }
+        let progress = served.as_mut().poll(cx);
+        if let Poll::Ready(Err(error)) = output.poll_drain(cx) {
+            debug!(%error, "connection failed");
+        } else if let Err(error) = ready!(progress) {
+            debug!(%error, "connection failed");
+        }
+        Poll::Ready(())
+    }))
+}
+
 impl Http {
     /// Serves the connection until the peer closes it, or until its requests finish after `stop`.
     pub fn serve(self, connection: Connection, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        let mut builder = Builder::new(inline_wake::Spawn);
-        // The timer enables hyper's 30 s timeout for incomplete request headers.
-        builder.http1().timer(TokioTimer::new());
-        builder
-            .http2()
-            .timer(TokioTimer::new())
-            .auto_date_header(false)
-            .max_local_error_reset_streams(RESETS_MAX)
-            .max_concurrent_streams(STREAMS_MAX)
-            .initial_stream_window_size(request_memory::stream_window())
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_header_list_size(HEADERS_MAX)
-            .keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE * 2);
-        let mut stopped = Some(Cancelled::new(stop.clone()));
-        let answer = hyper::service::service_fn(move |request: Request<Incoming>| {
-            self.answer(request, &stop).map_ok(|answer| answer.map(Counted))
-        });
-        let is_http2 = connection.is_http2();
-        let (connection, output) = Coalesced::pair(connection);
-        let connection = BdpPings::new(connection, is_http2);
-        let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());
-        // Use `poll_fn`, because the compiler cannot prove that an async block with hyper's connection is `Send`.
-        Box::pin(std::future::poll_fn(move |cx| {
-            if stopped.take_if(|stopped| stopped.poll(cx).is_ready()).is_some() {
-                served.as_mut().graceful_shutdown();
-            }
-            let progress = served.as_mut().poll(cx);
-            if let Poll::Ready(Err(error)) = output.poll_drain(cx) {
-                debug!(%error, "connection failed");
-            } else if let Err(error) = ready!(progress) {
-                debug!(%error, "connection failed");
-            }
-            Poll::Ready(())
-        }))
+        let stopping = stop.clone();
+        serve(
+            Box::new(move |request, rpc| self.answer(request, rpc, &stopping)),
+            connection,
+            stop,
+        )
     }
 
-    fn answer(
-        &self,
-        request: Request<Incoming>,
-        stop: &CancellationToken,
-    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        let rpc = rpcs::find(request.uri().path());
+    fn answer(&self, request: Request<Incoming>, rpc: Option<&Rpc>, stop: &CancellationToken) -> Answer {
         let mut request = if rpc.is_some_and(|rpc| rpc.is_endless) {
             let stop = Cancelled::new(stop.clone());
             request.map(|body| Body::new(EndOnStop { body, stop }))
@@ -152,7 +184,7 @@ impl Http {
     }
 
     /// Routes a request if the connection may make it, once the connection has a slot.
-    fn admit(&self, request: Request<Body>, rpc: Option<&Rpc>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    fn admit(&self, request: Request<Body>, rpc: Option<&Rpc>) -> Answer {
         let forwarded = self.forwarded_caller(&request);
         let caller = forwarded.as_ref().unwrap_or(&self.caller);
         if let Err(rejection) = self.permissions.check(&request, rpc, caller) {
@@ -192,12 +224,7 @@ impl Http {
     }
 
     /// The handler starts only when the result is polled.
-    fn route(
-        &self,
-        mut request: Request<Body>,
-        rpc: Option<&Rpc>,
-        caller: &Caller,
-    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    fn route(&self, mut request: Request<Body>, rpc: Option<&Rpc>, caller: &Caller) -> Answer {
         let checks_admin = rpc.is_some_and(|rpc| rpc.checks_admin);
         if checks_admin && !self.permissions.has(Role::Admin) {
             request

@@ -244,3 +244,46 @@ async fn running_requests_can_use_the_other_protocol_during_a_shutdown() {
     response.await.expect("no panic").expect("a response");
     must_run(&count, 0).await;
 }
+
+#[tokio::test]
+async fn an_upload_gets_a_receipt_before_it_is_complete() {
+    fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+        [
+            &(payload.len() as u32).to_be_bytes()[1..],
+            &[kind, flags, 0, 0, 0, stream],
+            payload,
+        ]
+        .concat()
+    }
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const SETTINGS: u8 = 4;
+    const END_HEADERS: u8 = 4;
+    let count = Arc::new(AtomicUsize::new(0));
+    let counted = count.clone();
+    let wait_for_ever = any(async move |_request: axum::extract::Request| {
+        let _running = Running::new(&counted);
+        std::future::pending::<()>().await;
+    });
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let listener = serve(port, Router::new().fallback(wait_for_ever), 1, None).expect("a bound socket can be served");
+    let mut io = TcpStream::connect(listener.address).await.expect("connects");
+    // In HPACK: POST, http, the path and the content type.
+    let headers = b"\x83\x86\x04\x13/tikvpb.Tikv/RawPut\x0f\x10\x10application/grpc";
+    let start = [
+        connection::PREFACE,
+        &frame(SETTINGS, 0, 0, b""),
+        &frame(HEADERS, END_HEADERS, 1, headers),
+    ]
+    .concat();
+    io.write_all(&start).await.expect("it is open");
+    must_run(&count, 1).await;
+
+    io.write_all(&frame(DATA, 0, 1, &[7; 16_000])[..15_000])
+        .await
+        .expect("it is open");
+    let mut received = Vec::new();
+    while !received.ends_with(receipts::RECEIPT) {
+        received.push(io.read_u8().await.expect("a receipt precedes the end of the connection"));
+    }
+}

@@ -1,5 +1,7 @@
 //! Clients that reach a cluster only through entry ports behind a TCP load balancer.
 
+mod slow_link;
+
 use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::time::Duration;
