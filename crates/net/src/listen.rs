@@ -14,6 +14,8 @@ mod connection;
 mod detached;
 mod http;
 mod metrics;
+mod pipes;
+mod receipts;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -30,7 +32,7 @@ use futures::future::BoxFuture;
 use proto::tikvpb::tikv_server::TikvServer;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -39,8 +41,9 @@ pub use self::connection::Connection;
 pub use self::detached::Detached;
 pub use self::http::{ConnectionState, unknown_route};
 use self::http::{Gate, Http};
+pub use self::pipes::{Pipes, Source};
 use self::slots::{Slot, Slots};
-use crate::access::{Policy, Role};
+use crate::access::{Permissions, Policy, Role};
 use crate::audit::Auditor;
 use crate::descriptors::Pools;
 use crate::inline_wake;
@@ -57,8 +60,12 @@ pub const NOT_ADMIN: HeaderName = HeaderName::from_static("ferrite-not-admin");
 
 /// How long to wait for aborted connections to end. That normally takes microseconds.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the requests of a connection may continue after its roles have changed.
-const REVOCATION_GRACE: Duration = Duration::from_secs(5);
+/// How long the requests of a connection may continue after its roles have changed, or it was dismissed.
+const CLOSE_GRACE: Duration = Duration::from_secs(5);
+/// A younger connection is not dismissed, so that its client learns the reason and does not reconnect in a tight loop.
+const DISMISS_AFTER: Duration = Duration::from_secs(1);
+/// How long a probe without a certificate may keep its connection.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopped listener keeps its second protocol open for running requests. A store that clients cannot reach must not
 /// take part in Raft for long.
 const PROTOCOL_GRACE: Duration = Duration::from_secs(1);
@@ -110,6 +117,10 @@ pub struct Served {
     pub tikv: Option<TikvServer>,
     pub extra_protocol: Option<Protocol>,
     pub policy: Policy,
+    /// All that a client without a certificate can reach, if the listener's TLS makes certificates optional.
+    pub probes: Router,
+    /// While this is true, the listener closes its connections gracefully, including new ones.
+    pub dismisses: Option<watch::Receiver<bool>>,
 }
 
 impl From<Router> for Served {
@@ -148,6 +159,7 @@ pub fn serve_within(
         address,
         served,
         slots: Slots::new(pools, connections_max),
+        asks_for_certificates: tls.as_ref().is_some_and(tls::Acceptor::asks_for_certificates),
         tls,
         stop: stop.clone(),
         abort: abort.clone(),
@@ -193,6 +205,7 @@ struct Port {
     served: Served,
     slots: Slots,
     tls: Option<tls::Acceptor>,
+    asks_for_certificates: bool,
     /// Closes HTTP connections after their requests finish, and other connections after those.
     stop: CancellationToken,
     /// Aborts all connections.
@@ -217,6 +230,8 @@ impl Port {
         // New connections now fail immediately, so clients try another node.
         drop(listener);
         while connections.join_next().await.is_some() {}
+        // Only pipes are left.
+        self.abort.cancel();
     }
 
     async fn serve(self: Arc<Self>, io: TcpStream, pending: Slot) {
@@ -230,12 +245,24 @@ impl Port {
         };
         // `begin` has logged the reason.
         let Ok(connection) = connection else { return };
+        if self.asks_for_certificates && connection.names.is_none() {
+            // It stays pending, so strangers take no slot from the clients that have a certificate.
+            let probe = http::serve_once(self.served.probes.clone(), connection);
+            tokio::select! {
+                _ = tokio::time::timeout(PROBE_TIMEOUT, probe) => return,
+                _ = closed => return,
+            }
+        }
         let permissions = self.served.policy.permissions(self.address.ip(), connection.names.as_deref());
-        // A task of its own, so that the connection's task has nothing more to poll. Dropping the set aborts it.
-        let mut revocation = JoinSet::new();
+        // Tasks of their own, so that the connection's task has nothing more to poll. Dropping the set aborts them.
+        let mut closers = JoinSet::new();
+        if let Some(dismisses) = self.served.dismisses.clone() {
+            closers.spawn(close_after(dismissed(dismisses), stop.clone(), abort.clone()));
+        }
         if let Some(names) = connection.names.clone() {
             let changed = self.served.policy.roles_changed(names, &permissions);
-            revocation.spawn(close_after(changed, stop.clone(), abort));
+            // The client gets its new roles when it reconnects.
+            closers.spawn(close_after(changed, stop.clone(), abort));
         }
         match self.served.extra_protocol.as_ref() {
             Some(extra_protocol) if connection.first_byte() == Some(extra_protocol.first_byte) => {
@@ -258,24 +285,8 @@ impl Port {
                 let _is_open = self.http_connections.read().await;
                 let slot = self.slots.try_http_client();
                 let gate = slot.is_none().then(Gate::default);
-                let auditor = Auditor::new(connection.names.as_deref(), connection.peer, permissions.has(Role::Peer));
-                let identity = Identity::new(
-                    connection.names.clone().unwrap_or_default(),
-                    connection.peer.map(|address| address.to_string()).unwrap_or_default(),
-                    permissions.is_privileged(),
-                    self.served.policy.tenants.clone(),
-                    auditor.clone(),
-                );
-                let http = Http {
-                    routes: self.served.routes.clone(),
-                    tikv: self.served.tikv.clone(),
-                    auditor,
-                    caller: Caller(Some(Arc::new(identity.with_admin_role(permissions.has(Role::Admin))))),
-                    is_secure: self.tls.is_some(),
-                    permissions,
-                    gate: gate.clone(),
-                    state: ConnectionState::of_peer(connection.peer),
-                };
+                let http = self.http(&connection, permissions, gate.clone());
+                Pipes::offer(&self, &connection, &http.state);
                 let mut served = pin!(inline_wake::at_once(http.serve(connection, stop.clone())));
                 let _slot = match gate {
                     // Only its requests show whether it is a peer, so HTTP runs while it waits.
@@ -292,6 +303,27 @@ impl Port {
                 drop(pending);
                 served.await;
             }
+        }
+    }
+
+    fn http(&self, connection: &Connection, permissions: Permissions, gate: Option<Gate>) -> Http {
+        let auditor = Auditor::new(connection.names.as_deref(), connection.peer, permissions.has(Role::Peer));
+        let identity = Identity::new(
+            connection.names.clone().unwrap_or_default(),
+            connection.peer.map(|address| address.to_string()).unwrap_or_default(),
+            permissions.is_privileged(),
+            self.served.policy.tenants.clone(),
+            auditor.clone(),
+        );
+        Http {
+            routes: self.served.routes.clone(),
+            tikv: self.served.tikv.clone(),
+            auditor,
+            caller: Caller(Some(Arc::new(identity.with_admin_role(permissions.has(Role::Admin))))),
+            is_secure: self.tls.is_some(),
+            permissions,
+            gate,
+            state: ConnectionState::of_peer(connection.peer),
         }
     }
 
@@ -314,11 +346,18 @@ impl Port {
     }
 }
 
-/// Closes a connection whose roles have changed. The client gets its new roles when it reconnects.
-async fn close_after(roles_changed: impl Future<Output = ()>, stop: CancellationToken, abort: CancellationToken) {
-    roles_changed.await;
+async fn dismissed(mut dismisses: watch::Receiver<bool>) {
+    tokio::time::sleep(DISMISS_AFTER).await;
+    if dismisses.wait_for(|dismisses| *dismisses).await.is_err() {
+        std::future::pending().await
+    }
+}
+
+/// Closes a connection once `cause` completes, and gives its requests some time to finish.
+async fn close_after(cause: impl Future<Output = ()>, stop: CancellationToken, abort: CancellationToken) {
+    cause.await;
     stop.cancel();
-    tokio::time::sleep(REVOCATION_GRACE).await;
+    tokio::time::sleep(CLOSE_GRACE).await;
     abort.cancel();
 }
 

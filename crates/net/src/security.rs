@@ -147,9 +147,10 @@ impl Security {
             allowed_cn,
             protocols: PROTOCOLS.to_vec(),
         };
-        let required = || ClientAuth::Required(authority.clone());
+        let required = ClientAuth::Required(authority.clone());
         let of_status = if config.status_client_cert {
-            required()
+            // The listener serves only probes to a client that has none.
+            ClientAuth::Optional(authority.clone())
         } else {
             ClientAuth::Anonymous
         };
@@ -158,7 +159,7 @@ impl Security {
             identity: Some(identity.clone()),
         };
         Ok(Security {
-            acceptor: Some(Acceptor::new(&server(required(), config.cert_allowed_cn.clone()))?),
+            acceptor: Some(Acceptor::new(&server(required, config.cert_allowed_cn.clone()))?),
             status_acceptor: Some(Acceptor::new(&server(of_status, config.status_allowed_cn()))?),
             dialer: Dialer::new(Some(&client))?.for_peer(),
             client: Some(client),

@@ -134,9 +134,13 @@ impl Status {
         })
     }
 
-    /// The routes through which the dashboard and support bundles reach this process on its store and PD ports.
+    /// The routes through which the dashboard, support bundles and entry ports reach this process on its store and PD ports.
     pub fn node_routes(self: &Arc<Self>) -> Router {
-        self.agent.routes().merge(profile::routes()).merge(support::routes(self))
+        let ready = Router::new().route("/ready", get(ready)).with_state(self.clone());
+        ready
+            .merge(self.agent.routes())
+            .merge(profile::routes())
+            .merge(support::routes(self))
     }
 
     /// The configuration in effect. Its log level is the process's, which `pd-ctl log` also changes.
@@ -246,6 +250,22 @@ pub fn router(status: Arc<Status>) -> Router {
         .merge(profile::routes())
         .merge(status.gateway.routes())
         .merge(support::status_port_routes(&status))
+}
+
+/// Returns what the status port serves to load balancers and the kubelet, which have no certificate. It reveals no reasons.
+pub fn probe_router(status: &Status) -> Router {
+    let ready = async |State(readiness): State<Arc<Readiness>>| {
+        if readiness.is_ready() {
+            (StatusCode::OK, "ready\n")
+        } else {
+            (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
+        }
+    };
+    Router::new()
+        .route("/ready", get(ready))
+        .route("/live", get(async || "live\n"))
+        .fallback(async || (StatusCode::FORBIDDEN, "this page requires a client certificate\n"))
+        .with_state(status.readiness.clone())
 }
 
 async fn ready(State(status): State<Arc<Status>>) -> Response {

@@ -110,9 +110,8 @@ impl Sink {
         let extra_protocol = Some(receiver.into_protocol(reader.0.clone()));
         let served = listen::Served {
             routes,
-            tikv: None,
             extra_protocol,
-            policy: Default::default(),
+            ..listen::Served::default()
         };
         let listener = listen::serve(port, served, 100, tls).expect("a bound socket can be served");
         Sink {

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Requests a path from the pod's own status port. The kubelet cannot do that itself, because it has no client certificate.
+# Requests a path from the pod's own status port. Unlike the kubelet's own probe, it knows maintenance mode and prints reasons.
 set -euo pipefail
 
 # A pod in maintenance mode has no server. It must not be restarted, and is not ready.

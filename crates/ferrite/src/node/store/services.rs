@@ -70,6 +70,7 @@ pub(super) fn serve(
         tikv: Some(local.tikv.clone()),
         extra_protocol: Some(receiver.clone().into_protocol(raft.poller().clone())),
         policy: config.access_policy(security),
+        ..listen::Served::default()
     };
     let listener = listen::serve(port, served, config.server.connections_max, security.acceptor.clone());
     Ok((listener.context("serve the store")?, local))

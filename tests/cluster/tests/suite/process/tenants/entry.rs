@@ -1,7 +1,8 @@
-//! An entry port relays a request with the rights of its caller, and not with those of its own node.
+//! An entry port relays a request with the rights of its caller, and not with those of its own node. Its load balancer needs none.
 
 use client::{Api, ClientOptions, RawClient};
 use test_cluster::{Part, free_ports};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{NAMES, Secure, assert_refused, wait_until};
 
@@ -30,4 +31,40 @@ async fn grants_roles_and_the_audit_log_apply_to_the_original_caller() {
     let compact = |name| secure.ctl(name, &format!("compact --pd-addr {entry}"));
     assert!(compact("ops").status.success());
     assert!(crate::process::stderr(&compact("a")).contains("admin-allowed-cn"));
+    only_probes_need_no_certificate(&secure, &entry).await;
+}
+
+async fn only_probes_need_no_certificate(secure: &Secure, entry: &str) {
+    let options = tls::ClientOptions {
+        identity: None,
+        ..secure.files("a").client_options()
+    };
+    let dialer = tls::Dialer::new(Some(&options)).expect("a valid CA");
+    let ask = async |address: &str, target: &str| {
+        let (mut stream, mut response) = (dialer.stream(address, |_| Ok(())).await.ok()?, String::new());
+        stream
+            .write_all(format!("{target} HTTP/1.1\r\nHost: balancer\r\n\r\n").as_bytes())
+            .await
+            .ok()?;
+        stream.read_to_string(&mut response).await.ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
+        Some(format!("{} {body}", head.split(' ').nth(1)?))
+    };
+    let status = secure.cluster.nodes[0].status.to_string();
+    wait_until("the node is ready", async || {
+        ask(&status, "GET /ready").await.as_deref() == Some("200 ready\n")
+    })
+    .await;
+    // Without grants, nothing else would restrict such a connection.
+    secure.admin("grants off --yes");
+    assert_eq!(ask(&status, "GET /live").await.as_deref(), Some("200 live\n"));
+    for target in ["GET /", "GET /metrics", "GET /config", "POST /config", "GET /ready/../status"] {
+        let response = ask(&status, target).await;
+        assert_eq!(
+            response.as_deref(),
+            Some("403 this page requires a client certificate\n"),
+            "{target}"
+        );
+    }
+    assert_eq!(ask(entry, "GET /ready").await, None);
 }
