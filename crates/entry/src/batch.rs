@@ -6,12 +6,15 @@
 //! The client's stream is read however slow a store is. A full lane rejects further commands as busy. When a lane breaks, the
 //! commands that are still in its [`Outbox`] get a region error. The others get a response without a command, which is how a
 //! store reports an unknown outcome. The client's stream stays open, and its next command for that store starts a new lane.
+//!
+//! That requires the port to buffer each response until it is whole. One that does not fit the connection's share of the memory
+//! passes through in pieces instead, so no client waits for another. If its store fails meanwhile, the client's stream ends.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use axum::http::Response;
 use bytes::Bytes;
@@ -27,8 +30,9 @@ use tonic::{Code, Status};
 use crate::call::Call;
 use crate::metrics;
 use crate::node::{Failure, Node};
+use crate::responses::{Message, Unbuffered};
 use crate::stalls;
-use crate::wire::{self, BATCH_ENTRIES, Batch, Fields, PREFIX, Target, Value};
+use crate::wire::{self, BATCH_ENTRIES, Batch, Fields, IdFinder, PREFIX, Target, Value};
 
 /// The size of a message that a store accepts.
 const MESSAGE_BYTES_MAX: usize = 32 * MESSAGE_MAX;
@@ -45,9 +49,17 @@ struct Batches {
     requests: Option<BoxStream<'static, Result<Metered, Status>>>,
     /// By store ID. A lane is removed at the error that ends its responses.
     lanes: BTreeMap<u64, Lane>,
-    responses: SelectAll<BoxStream<'static, (u64, Result<Bytes, Status>)>>,
+    responses: SelectAll<BoxStream<'static, (u64, Result<Message, Status>)>>,
+    passing: Option<Passing>,
     /// The entry port's own responses. No request is read until they are sent.
     ready: VecDeque<Bytes>,
+}
+
+/// The response that is passing through in pieces. Nothing else can be sent before its end.
+struct Passing {
+    store: u64,
+    message: Box<Unbuffered>,
+    ids: IdFinder,
 }
 
 /// The stream to one store.
@@ -64,6 +76,7 @@ struct Lane {
 #[derive(Default)]
 struct Outbox {
     messages: VecDeque<Bytes>,
+    bytes: usize,
     is_closed: bool,
     waker: Option<Waker>,
 }
@@ -88,14 +101,16 @@ struct Head {
 
 pub fn relay(mut call: Call, body: Body) -> Result<Response<Body>, Status> {
     let requests = Some(call.read_stream(body, MESSAGE_BYTES_MAX)?);
+    let call = Arc::new(call);
     let batches = Batches {
-        call: Arc::new(call),
+        call: call.clone(),
         requests,
         lanes: BTreeMap::new(),
         responses: SelectAll::new(),
+        passing: None,
         ready: VecDeque::new(),
     };
-    Ok(stalls::streaming(batches.call.shared.clone(), batches.boxed()))
+    Ok(stalls::streaming(&call, batches.boxed()))
 }
 
 impl Stream for Batches {
@@ -107,16 +122,23 @@ impl Stream for Batches {
 }
 
 impl Batches {
-    /// Returns the next message for the client. Requests come first, so that many responses cannot delay those for other stores.
+    /// Returns the next bytes for the client. Requests come first, so that many responses cannot delay those for other stores.
     fn progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
+            if let Some(piece) = ready!(self.poll_passing(cx))? {
+                return Poll::Ready(Ok(Some(piece)));
+            }
             if let Some(message) = self.ready.pop_front() {
                 return Poll::Ready(Ok(Some(message)));
             }
             let has_read = self.poll_requests(cx)?;
             match self.responses.poll_next_unpin(cx) {
-                Poll::Ready(Some((store, Ok(message)))) => {
-                    self.on_response(store, &message);
+                Poll::Ready(Some((store, Ok(Message::Unbuffered(message))))) => {
+                    let ids = IdFinder::default();
+                    self.passing = Some(Passing { store, message, ids });
+                }
+                Poll::Ready(Some((store, Ok(Message::Whole(message))))) => {
+                    self.on_response(store, wire::batch_ids(&message[PREFIX..]));
                     return Poll::Ready(Ok(Some(message)));
                 }
                 Poll::Ready(Some((store, Err(status)))) => self.on_lane_end(store, status)?,
@@ -125,6 +147,21 @@ impl Batches {
                 Poll::Ready(None) | Poll::Pending => return Poll::Pending,
             }
         }
+    }
+
+    /// Returns the next piece of the response that is passing through, if there is one.
+    fn poll_passing(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        let Some(passing) = &mut self.passing else {
+            return Poll::Ready(Ok(None));
+        };
+        let piece = ready!(passing.message.poll_piece(cx))?;
+        passing.ids.push(&piece);
+        if let Some(Passing { store, message, ids }) = self.passing.take_if(|passing| passing.message.is_complete()) {
+            self.on_response(store, ids.ids());
+            let responses = message.into_rest().without_waiting();
+            self.responses.push(responses.map(move |response| (store, response)).boxed());
+        }
+        Poll::Ready(Ok(Some(piece)))
     }
 
     /// Handles one message or the end of the client's stream. Returns false if there is neither.
@@ -143,7 +180,11 @@ impl Batches {
     fn on_request(&mut self, message: &[u8]) -> Result<(), Status> {
         let mut commands = parse(message)?;
         for command in commands.iter_mut().filter(|command| command.store == 0) {
-            command.store = self.call.shared.directory.store_in_turn(command.head.tag);
+            let directory = &self.call.shared.directory;
+            command.store = match self.call.named_node() {
+                Some(address) => directory.store_at(address),
+                None => directory.store_in_turn(command.head.tag),
+            };
         }
         // The sort is stable, so each store gets its commands in their order.
         commands.sort_by_key(|command| command.store);
@@ -155,9 +196,9 @@ impl Batches {
         Ok(())
     }
 
-    fn on_response(&mut self, store: u64, framed: &[u8]) {
+    fn on_response(&mut self, store: u64, ids: impl Iterator<Item = u64>) {
         let lane = self.lanes.get_mut(&store).expect("a lane outlives its responses");
-        for id in wire::batch_ids(&framed[PREFIX..]) {
+        for id in ids {
             lane.pending.remove(&id);
         }
     }
@@ -218,7 +259,8 @@ impl Batches {
 
 impl Lane {
     fn send(&mut self, commands: &[Command<'_>]) -> Result<(), Failure> {
-        if self.pending.len() >= PENDING_MAX {
+        // A store stops reading from a client that reads slowly. Its lane must leave the others as much space as it takes.
+        if self.pending.len() >= PENDING_MAX || self.outbox.lock().bytes > self.store.queue_space() {
             return Err(Failure::Busy);
         }
         let mut batch = Batch::with_capacity(commands.len(), commands.iter().map(|command| command.encoded.len()).sum());
@@ -228,7 +270,7 @@ impl Lane {
         self.pending
             .extend(commands.iter().map(|command| (command.id, (command.head, message))));
         self.messages += 1;
-        change(&self.outbox, |outbox| outbox.messages.push_back(framed));
+        change(&self.outbox, |outbox| outbox.push(framed));
         metrics::count(self.store.outcome(), commands.len());
         Ok(())
     }
@@ -241,6 +283,15 @@ impl Drop for Lane {
 }
 
 impl Outbox {
+    fn push(&mut self, framed: Bytes) {
+        self.bytes += framed.len();
+        self.messages.push_back(framed);
+    }
+
+    fn pop(&mut self) -> Option<Bytes> {
+        self.messages.pop_front().inspect(|framed| self.bytes -= framed.len())
+    }
+
     /// Ends the body after its messages.
     fn close(&mut self) {
         self.is_closed = true;
@@ -249,7 +300,7 @@ impl Outbox {
     /// Ends the body now, and returns the number of messages that it will never send.
     fn withdraw(&mut self) -> usize {
         self.close();
-        std::mem::take(&mut self.messages).len()
+        std::iter::from_fn(|| self.pop()).count()
     }
 }
 
@@ -259,7 +310,7 @@ impl hyper::body::Body for OutboxBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut outbox = self.0.lock();
-        match outbox.messages.pop_front() {
+        match outbox.pop() {
             Some(framed) => Poll::Ready(Some(Ok(Frame::data(framed)))),
             None if outbox.is_closed => Poll::Ready(None),
             None => {
@@ -290,8 +341,8 @@ fn change<T>(outbox: &Mutex<Outbox>, change: impl FnOnce(&mut Outbox) -> T) -> T
     result
 }
 
-async fn open(call: Arc<Call>, store: Arc<Node>, body: Body) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
-    Ok(call.open(&store, body).await?.until_end())
+async fn open(call: Arc<Call>, store: Arc<Node>, body: Body) -> Result<BoxStream<'static, Result<Message, Status>>, Status> {
+    Ok(call.open(&store, body).await?.without_waiting())
 }
 
 fn parse(message: &[u8]) -> Result<Vec<Command<'_>>, Status> {

@@ -1,6 +1,6 @@
 //! [`Call`]: one request of a client, which can be sent to any node on that client's behalf.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::Router;
 use axum::http::request::Parts;
@@ -14,17 +14,18 @@ use net::request_memory::{self, METER, Metered};
 use net::tenants::Caller;
 use proto::incoming::{Memory, Messages};
 use tls::Dialer;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tower::Service as _;
 
+use crate::budget::{Budget, Share};
 use crate::directory::Directory;
 use crate::links::Links;
 use crate::node::{Failure, LocalStore, Node};
-use crate::responses::{self, Budget, Relayed};
+use crate::responses::{self, Relayed};
 use crate::uploads::Uploads;
 
 /// With this header, a PD follower passes a request on to the leader.
@@ -52,6 +53,7 @@ pub struct Shared {
     pub own_routes: Router,
     pub budget: Budget,
     pub uploads: Uploads,
+    pub is_cut_off: watch::Sender<bool>,
     pub stop: CancellationToken,
 }
 
@@ -113,6 +115,12 @@ impl Call {
         self.named.as_deref().filter(|address| !address.is_empty())
     }
 
+    /// Returns the share of the client's connection in the memory of responses.
+    pub fn share(&self) -> Share {
+        let share = self.connection.get::<OnceLock<Share>>();
+        share.get_or_init(|| self.shared.budget.share()).clone()
+    }
+
     /// Returns the messages of a stream, each of which counts as request memory. They are decompressed.
     pub fn read_stream(&mut self, body: Body, bytes_max: usize) -> Result<BoxStream<'static, Result<Metered, Status>>, Status> {
         Ok(request_memory::metered(self.messages(body, bytes_max)?))
@@ -162,7 +170,7 @@ impl Call {
 
     /// Like [`Call::send`], and returns the messages of the response.
     pub async fn open(&self, node: &Arc<Node>, body: Body) -> Result<responses::Messages, Status> {
-        responses::Messages::new(self.send(node, body).await?, &self.shared.budget)
+        responses::Messages::new(self.send(node, body).await?, self.share())
     }
 
     /// Passes the request to routes of this process.

@@ -99,7 +99,7 @@ pub fn by_region(mut call: Call, body: Body) -> Result<Response<Body>, Status> {
 fn until_stop(call: &Call, events: Events) -> Response<Body> {
     let events = events.take_until(call.shared.stop.child_token().cancelled_owned());
     let stopped = stream::once(future::ready(Err(Status::unavailable("the entry node is shutting down"))));
-    stalls::streaming(call.shared.clone(), events.chain(stopped).boxed())
+    stalls::streaming(call, events.chain(stopped).boxed())
 }
 
 impl Dispatcher {

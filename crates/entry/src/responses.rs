@@ -1,5 +1,6 @@
 //! Reads the responses of nodes message by message, and builds the responses for clients.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -7,35 +8,35 @@ use std::task::{Context, Poll, ready};
 use axum::http::{HeaderMap, Response, header};
 use bytes::{Buf as _, Bytes};
 use futures::stream::{self, BoxStream, StreamExt as _};
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::{Frame, Incoming};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use http_body_util::StreamBody;
+use hyper::body::{Body as _, Frame, Incoming};
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Status};
 
+use crate::budget::{Reservation, Share, UNCOUNTED_BYTES};
 use crate::node::Node;
 use crate::wire::{self, PREFIX};
-
-/// A message up to this size is limited only by the number of streams.
-pub const UNCOUNTED_BYTES: usize = 256 << 10;
-
-/// The memory of large messages, from their prefix until the client's connection has taken them.
-///
-/// It is separate from the store's budget for responses. Two entry nodes could otherwise each wait for memory that their store's
-/// responses to the other one hold.
-#[derive(Clone)]
-pub struct Budget {
-    /// One permit per KiB.
-    permits: Arc<Semaphore>,
-    permits_max: usize,
-}
 
 /// The messages of a gRPC response. Ferrite's servers never compress them.
 pub struct Messages {
     body: Body,
     unread: Bytes,
-    budget: Budget,
+    share: Share,
+}
+
+/// An item of [`Messages::without_waiting`].
+pub enum Message {
+    /// With its prefix.
+    Whole(Bytes),
+    /// It is the last item, because it takes the rest of the response along.
+    Unbuffered(Box<Unbuffered>),
+}
+
+/// A message for which there is no memory. It stays on its node, and is read as fast as the client takes it.
+pub struct Unbuffered {
+    messages: Messages,
+    bytes_left: usize,
 }
 
 /// The body of a gRPC response from another process. A broken connection ends it with `UNAVAILABLE`.
@@ -47,70 +48,32 @@ pub struct Relayed {
 
 struct Counted {
     framed: Vec<u8>,
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-impl Budget {
-    pub fn new(bytes: usize) -> Budget {
-        let permits_max = (bytes >> 10).clamp(1, u32::MAX as usize);
-        Budget {
-            permits: Arc::new(Semaphore::new(permits_max)),
-            permits_max,
-        }
-    }
-
-    /// Returns true if a message waits, or the next one would. The first in line holds all permits that are free.
-    pub fn is_used_up(&self) -> bool {
-        self.permits.available_permits() == 0
-    }
-
-    /// A message that exceeds the whole budget waits until it is alone.
-    async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        if bytes <= UNCOUNTED_BYTES {
-            return None;
-        }
-        let permits = (bytes >> 10).min(self.permits_max) as u32;
-        self.permits.clone().acquire_many_owned(permits).await.ok()
-    }
+    _memory: Reservation,
 }
 
 impl Messages {
     /// Fails if the response has an error instead of messages.
-    pub fn new(response: Response<Body>, budget: &Budget) -> Result<Messages, Status> {
+    pub fn new(response: Response<Body>, share: Share) -> Result<Messages, Status> {
         if let Some(status) = Status::from_header_map(response.headers()) {
             check(&status)?;
         }
         Ok(Messages {
             body: response.into_body(),
             unread: Bytes::new(),
-            budget: budget.clone(),
+            share,
         })
     }
 
-    /// Returns the next message with its prefix.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        while self.unread.len() < PREFIX {
-            match self.next_data().await? {
-                Some(data) if self.unread.is_empty() => self.unread = data,
-                Some(data) => self.unread = [&self.unread[..], &data[..]].concat().into(),
-                None if self.unread.is_empty() => return Ok(None),
-                None => return Err(cut_short()),
-            }
+    /// Returns the next message with its prefix, once there is memory for it.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let Some(length) = self.next_length().await? else {
+            return Ok(None);
+        };
+        if let Some(framed) = self.take_arrived(length) {
+            return Ok(Some(framed));
         }
-        let length = PREFIX + (&self.unread[1..]).get_u32() as usize;
-        if self.unread.len() >= length {
-            return Ok(Some(self.unread.split_to(length)));
-        }
-        let _permit = self.budget.reserve(length).await;
-        let mut framed = Vec::with_capacity(length);
-        loop {
-            let missing = length - framed.len();
-            framed.extend_from_slice(&self.unread.split_to(missing.min(self.unread.len())));
-            if framed.len() == length {
-                return Ok(Some(Bytes::from_owner(Counted { framed, _permit })));
-            }
-            self.unread = self.next_data().await?.ok_or_else(cut_short)?;
-        }
+        let memory = self.share.reserve(length).await;
+        self.buffer(length, memory).await.map(Some)
     }
 
     /// Returns the message of a unary response, without its prefix.
@@ -123,22 +86,107 @@ impl Messages {
     /// Returns the messages with their prefixes. The stream ends with an error even if the response succeeds.
     pub fn until_end(self) -> BoxStream<'static, Result<Bytes, Status>> {
         let messages = stream::try_unfold(self, |mut messages| async move {
-            let framed = messages.next().await?;
-            let framed = framed.ok_or_else(|| Status::unavailable("the store ended the stream"))?;
+            let framed = messages.next().await?.ok_or_else(ended)?;
             Ok::<_, Status>(Some((framed, messages)))
         });
         messages.boxed()
     }
 
+    /// Like [`Messages::until_end`], but never waits for memory.
+    pub fn without_waiting(self) -> BoxStream<'static, Result<Message, Status>> {
+        let messages = stream::try_unfold(Some(self), |messages| async move {
+            let Some(mut messages) = messages else {
+                return Ok::<_, Status>(None);
+            };
+            let length = messages.next_length().await?.ok_or_else(ended)?;
+            let framed = if let Some(framed) = messages.take_arrived(length) {
+                framed
+            } else if let Some(memory) = messages.share.try_reserve(length) {
+                messages.buffer(length, memory).await?
+            } else {
+                let unbuffered = Unbuffered {
+                    messages,
+                    bytes_left: length,
+                };
+                return Ok(Some((Message::Unbuffered(Box::new(unbuffered)), None)));
+            };
+            Ok(Some((Message::Whole(framed), Some(messages))))
+        });
+        messages.boxed()
+    }
+
+    /// Returns the length of the next message with its prefix, and leaves both unread.
+    async fn next_length(&mut self) -> Result<Option<usize>, Status> {
+        while self.unread.len() < PREFIX {
+            match self.next_data().await? {
+                Some(data) if self.unread.is_empty() => self.unread = data,
+                Some(data) => self.unread = [&self.unread[..], &data[..]].concat().into(),
+                None if self.unread.is_empty() => return Ok(None),
+                None => return Err(cut_short()),
+            }
+        }
+        Ok(Some(PREFIX + (&self.unread[1..]).get_u32() as usize))
+    }
+
+    fn take_arrived(&mut self, length: usize) -> Option<Bytes> {
+        let framed = (self.unread.len() >= length).then(|| self.unread.split_to(length))?;
+        // Only the local store hands over a large message at once. It counts against that store's budget, as on its own port.
+        Some(if length > UNCOUNTED_BYTES {
+            net::limits::counted(framed)
+        } else {
+            framed
+        })
+    }
+
+    async fn buffer(&mut self, length: usize, _memory: Reservation) -> Result<Bytes, Status> {
+        let mut framed = Vec::with_capacity(length);
+        while framed.len() < length {
+            let piece = poll_fn(|cx| self.poll_piece(cx, length - framed.len())).await?;
+            framed.extend_from_slice(&piece);
+        }
+        Ok(Bytes::from_owner(Counted { framed, _memory }))
+    }
+
+    fn poll_piece(&mut self, cx: &mut Context<'_>, bytes_max: usize) -> Poll<Result<Bytes, Status>> {
+        while self.unread.is_empty() {
+            self.unread = ready!(self.poll_data(cx))?.ok_or_else(cut_short)?;
+        }
+        Poll::Ready(Ok(self.unread.split_to(bytes_max.min(self.unread.len()))))
+    }
+
     async fn next_data(&mut self) -> Result<Option<Bytes>, Status> {
-        match self.body.frame().await.transpose()?.map(Frame::into_data) {
+        poll_fn(|cx| self.poll_data(cx)).await
+    }
+
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose()?;
+        Poll::Ready(match frame.map(Frame::into_data) {
             Some(Ok(data)) => Ok(Some(data)),
             Some(Err(last)) => {
                 let status = last.trailers_ref().and_then(Status::from_header_map);
                 check(&status.ok_or_else(cut_short)?).map(|()| None)
             }
             None => Ok(None),
-        }
+        })
+    }
+}
+
+impl Unbuffered {
+    /// Returns the next piece of the message. The first one starts with its prefix.
+    pub fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
+        let piece = ready!(self.messages.poll_piece(cx, self.bytes_left))?;
+        self.bytes_left -= piece.len();
+        Poll::Ready(Ok(piece))
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.bytes_left == 0
+    }
+
+    /// Returns the messages that follow it.
+    pub fn into_rest(self) -> Messages {
+        assert!(self.is_complete(), "the next message starts after this one");
+        self.messages
     }
 }
 
@@ -214,6 +262,10 @@ fn check(status: &Status) -> Result<(), Status> {
         Code::Ok => Ok(()),
         code => Err(Status::new(code, status.message())),
     }
+}
+
+fn ended() -> Status {
+    Status::unavailable("the store ended the stream")
 }
 
 fn cut_short() -> Status {

@@ -1,4 +1,4 @@
-//! Ends the stream of a client that has stopped reading, once other clients need the memory that it holds.
+//! Ends the stream of a client that has stopped reading, once other streams need the memory that it holds.
 //!
 //! Such a stream is no longer polled. It would keep its large responses, its place in line for more memory, and its share of the
 //! stores' queues. A task therefore watches it, and the connection gets only copies of small pieces, which hold none of these.
@@ -14,8 +14,9 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::call::Shared;
-use crate::responses::{self, UNCOUNTED_BYTES};
+use crate::budget::{Share, UNCOUNTED_BYTES};
+use crate::call::{Call, Shared};
+use crate::responses;
 
 const TICK: Duration = Duration::from_secs(1);
 /// A client has stalled if it leaves a piece unread for more ticks than this.
@@ -30,13 +31,13 @@ struct Watched {
 }
 
 /// Like [`responses::streaming`], for a stream that holds memory which all clients share.
-pub fn streaming(shared: Arc<Shared>, messages: BoxStream<'static, Result<Bytes, Status>>) -> Response<Body> {
+pub fn streaming(call: &Call, messages: BoxStream<'static, Result<Bytes, Status>>) -> Response<Body> {
     let slot = Arc::new(Mutex::new(Some(Watched {
         messages,
         rest: None,
         ticks: None,
     })));
-    tokio::spawn(watch(shared, Arc::downgrade(&slot)));
+    tokio::spawn(watch(call.shared.clone(), call.share(), Arc::downgrade(&slot)));
     let pieces = stream::poll_fn(move |cx| match slot.lock().as_mut() {
         Some(watched) => watched.poll_piece(cx),
         None => Poll::Ready(Some(Err(Status::unavailable(
@@ -46,13 +47,13 @@ pub fn streaming(shared: Arc<Shared>, messages: BoxStream<'static, Result<Bytes,
     responses::streaming(pieces.boxed())
 }
 
-async fn watch(shared: Arc<Shared>, slot: Weak<Mutex<Option<Watched>>>) {
+async fn watch(shared: Arc<Shared>, share: Share, slot: Weak<Mutex<Option<Watched>>>) {
     loop {
         tokio::time::sleep(TICK).await;
         let Some(slot) = slot.upgrade() else { return };
         // The stream is being polled if it is locked.
         let Some(mut locked) = slot.try_lock() else { continue };
-        let stalled = locked.take_if(|watched| watched.tick() && is_short_of_memory(&shared));
+        let stalled = locked.take_if(|watched| watched.tick() && is_short_of_memory(&shared, &share));
         // Dropping the stream wakes other tasks.
         drop(locked);
         if stalled.is_some() {
@@ -61,8 +62,8 @@ async fn watch(shared: Arc<Shared>, slot: Weak<Mutex<Option<Watched>>>) {
     }
 }
 
-fn is_short_of_memory(shared: &Shared) -> bool {
-    shared.budget.is_used_up() || shared.directory.view().stores.values().any(|store| store.is_full())
+fn is_short_of_memory(shared: &Shared, share: &Share) -> bool {
+    share.is_used_up() || shared.directory.view().stores.values().any(|store| store.queue_space() == 0)
 }
 
 impl Watched {

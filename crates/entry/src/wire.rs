@@ -22,6 +22,17 @@ pub enum Value<'a> {
 /// Iterates over the fields of a message. It stops at malformed data, which then remains in the slice.
 pub struct Fields<'a>(pub &'a [u8]);
 
+/// Finds the IDs in a store's batch that passes by in pieces, starting with its prefix.
+pub struct IdFinder {
+    /// The fields with IDs.
+    kept: Vec<u8>,
+    /// The start of the next field. In a batch, that is two varints: a key, and then a number or a length.
+    head: Vec<u8>,
+    /// The rest of the current field's value.
+    bytes_left: usize,
+    is_kept: bool,
+}
+
 /// What the context of a request names. Zero is absent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Target {
@@ -61,6 +72,54 @@ impl<'a> Iterator for Fields<'a> {
         };
         self.0 = rest;
         Some((tag, value))
+    }
+}
+
+impl Default for IdFinder {
+    fn default() -> IdFinder {
+        IdFinder {
+            kept: Vec::new(),
+            head: Vec::new(),
+            bytes_left: PREFIX,
+            is_kept: false,
+        }
+    }
+}
+
+impl IdFinder {
+    pub fn push(&mut self, mut piece: &[u8]) {
+        loop {
+            let (value, rest) = piece.split_at(self.bytes_left.min(piece.len()));
+            self.bytes_left -= value.len();
+            if self.is_kept {
+                self.kept.extend_from_slice(value);
+            }
+            let Some((byte, rest)) = rest.split_first() else { return };
+            piece = rest;
+            self.head.push(*byte);
+            self.maybe_begin_value();
+        }
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = u64> {
+        batch_ids(&self.kept)
+    }
+
+    fn maybe_begin_value(&mut self) {
+        let mut head = &self.head[..];
+        let (Ok((tag, kind)), Ok(number)) = (decode_key(&mut head), decode_varint(&mut head)) else {
+            return;
+        };
+        self.bytes_left = if kind == WireType::LengthDelimited {
+            number as usize
+        } else {
+            0
+        };
+        self.is_kept = tag == BATCH_IDS;
+        if self.is_kept {
+            self.kept.extend_from_slice(&self.head);
+        }
+        self.head.clear();
     }
 }
 
