@@ -1,7 +1,9 @@
 //! Tests the entry port between a real PD and stores that echo, hang or are dead.
 
 mod import;
+mod reach;
 mod slow_leader;
+mod slow_reader;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,6 +41,7 @@ const REMOTE: u64 = 2;
 const OTHER: u64 = 3;
 const DEAD: u64 = 4;
 const REGION: u64 = 10;
+const MEMORY_BYTES: usize = 16 << 20;
 /// A store stops reading its stream at a get of this key.
 const HANG: &str = "hang";
 
@@ -174,7 +177,7 @@ impl Rig {
                 routes: routes(LOCAL),
             }),
             own_routes: Router::new(),
-            memory_bytes: 1 << 20,
+            memory_bytes: MEMORY_BYTES,
         });
         while entry.shared.directory.view().stores.is_empty() {
             entry.shared.directory.refreshed(|view| !view.stores.is_empty()).await;
@@ -381,21 +384,20 @@ async fn the_commands_that_wait_for_a_store_are_limited() {
 }
 
 #[tokio::test]
-async fn a_client_that_stops_reading_loses_its_stream_when_others_need_its_memory() {
-    let (rig, large) = (Rig::start().await, Bytes::from(vec![7; 2 << 20]));
-    let endpoint = Dialer::plain().endpoint(&rig.port.address.to_string()).unwrap();
-    let mut stalled = Commands::open(Dialer::plain().connect_lazy(endpoint.initial_stream_window_size(64u32 << 10))).await;
-    stalled.send([command(1, REMOTE, large.clone())]);
-    while !rig.entry.shared.budget.is_used_up() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
+async fn health_feedback_comes_from_the_store_in_its_context() {
+    let rig = Rig::start().await;
+    let mut client = TikvClient::new(rig.channel());
+    for store in [OTHER, OTHER, LOCAL, REMOTE, DEAD] {
+        let response = client
+            .get_health_feedback(GetHealthFeedbackRequest { context: context(store) })
+            .await;
+        let answered = response
+            .unwrap()
+            .into_inner()
+            .health_feedback
+            .map(|feedback| feedback.store_id);
+        assert_eq!(answered, (store != DEAD).then_some(store));
     }
-
-    let mut commands = rig.commands().await;
-    commands.send([command(1, OTHER, large.clone())]);
-    let response = tokio::time::timeout(Duration::from_secs(60), commands.get(1)).await;
-    assert!(response.unwrap().value == large);
-    let ended = stalled.responses.message().await.unwrap_err();
-    assert!(matches!(ended.code(), Code::Unavailable | Code::Internal), "{ended}");
 }
 
 #[tokio::test]
@@ -436,7 +438,8 @@ async fn calls_without_a_store_follow_their_rules() {
     let named = |address: &str| store_of(TikvClient::new(rig.channel_to(address)));
     assert_eq!(named(&rig.addresses[1]).await.unwrap(), REMOTE);
     let outsider = serve(Served::default());
-    let rejected = named(&outsider.address.to_string()).await.unwrap_err();
+    let mut outsider = TikvClient::new(rig.channel_to(&outsider.address.to_string()));
+    let rejected = outsider.get_store_safe_ts(StoreSafeTsRequest::default()).await.unwrap_err();
     assert!(rejected.message().contains("no node of this cluster"), "{rejected}");
     let unnamed = client.physical_scan_lock(PhysicalScanLockRequest::default()).await;
     assert!(unnamed.unwrap_err().message().contains("about one node"));

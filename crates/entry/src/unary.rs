@@ -37,11 +37,17 @@ pub async fn by_context(mut call: Call, body: Body, error_field: u32) -> Result<
     })
 }
 
-/// Sends each repetition of a request to another store.
+/// Sends each repetition of a request to another store, unless its context names one.
 pub async fn in_turn(mut call: Call, body: Body) -> Result<Response<Body>, Status> {
     let received = call.read_unary(body, REQUEST_BYTES_MAX).await?.ok_or(Failure::Busy)?;
     let directory = &call.shared.directory;
-    let store = directory.store(directory.store_in_turn((call.path(), &received.0)));
+    let named = call
+        .path()
+        .starts_with("/tikvpb.Tikv/")
+        .then(|| Target::of(&received.0).store);
+    // Not all of these requests start with a context, so an unknown store is no error.
+    let named = named.filter(|store| directory.view().stores.contains_key(store));
+    let store = directory.store(named.unwrap_or_else(|| directory.store_in_turn((call.path(), &received.0))));
     Ok(send(&call, store, received).await?)
 }
 

@@ -124,7 +124,7 @@ macro_rules! unary_tikv_rpcs {
             { keys: txn, errors: both(region_error, errors) }
         rpc("ReadIndex", Client, Denied, Unlogged) => read_index(ReadIndexRequest) -> ReadIndexResponse
             { keys: txn, errors: region_only(region_error) }
-        rpc("GetHealthFeedback", Client, Allowed, Unlogged).relay(Relay::InTurn)
+        rpc("GetHealthFeedback", Client, Allowed, Unlogged)
             => get_health_feedback(GetHealthFeedbackRequest) -> GetHealthFeedbackResponse
             { keys: none, errors: never(), batch: OwnTask(GetHealthFeedback) }
         rpc("GetStoreSafeTS", Client, Allowed, Unlogged).relay(Relay::Lowest)
