@@ -31,8 +31,8 @@ pub(crate) struct Store {
     /// The round-robin counters for reads and for writes; see [`Store::connection`].
     turns: [AtomicUsize; 2],
     batched: bool,
-    /// True unless the connections go through an entry port.
-    is_direct: bool,
+    /// The entry port through which the connections go.
+    pub entry: Option<String>,
     made: MonoTime,
     /// The time of the last response, as a [`MonoTime`].
     answered: AtomicU64,
@@ -51,7 +51,7 @@ struct Connection {
 
 impl Store {
     fn new(meta: metapb::Store, options: &ClientOptions, dialer: &Dialer) -> Result<Store, Error> {
-        let address = meta.address;
+        let (address, entry) = (meta.address, dialer.entry());
         let connection = |_| {
             let client = TikvClient::new(net::to_store(dialer, &address)?).max_decoding_message_size(options.answer_bytes_max);
             Ok(Connection {
@@ -69,7 +69,7 @@ impl Store {
             connections,
             turns: Default::default(),
             batched: options.batch_commands,
-            is_direct: !dialer.has_entry(),
+            entry,
             made: runtime::now(),
             answered: AtomicU64::new(0),
         })
@@ -84,7 +84,7 @@ impl Store {
             connections: Vec::new(),
             turns: Default::default(),
             batched: true,
-            is_direct: true,
+            entry: None,
             made: runtime::now(),
             answered: AtomicU64::new(0),
         }
@@ -102,7 +102,7 @@ impl Store {
 
     /// Wraps the failure of a call to this store.
     pub fn error(&self, mut status: Status) -> Error {
-        if self.is_direct {
+        if self.entry.is_none() {
             status = with_entry_advice(status, self.answered.load(Ordering::Relaxed) != 0);
         }
         Error::rpc(&self.address, status)

@@ -27,6 +27,7 @@ const PAGE_BYTES_MAX: usize = 32 << 20;
 struct Dialled {
     address: String,
     url: String,
+    is_cut_off: bool,
 }
 
 /// Returns the response as it is if it has no addresses, or if the client can use the real ones.
@@ -49,7 +50,7 @@ async fn replace_in_message<M: Message + Default>(
     response: Response<Body>,
     replace: fn(&Dialled, &mut M),
 ) -> Result<Response<Body>, Status> {
-    let messages = Messages::new(response, &call.shared.budget)?;
+    let messages = Messages::new(response, call.share())?;
     let encoded = messages.only().await?;
     let mut message = M::decode(encoded).map_err(|error| Status::internal(error.to_string()))?;
     replace(&Dialled::of(call), &mut message);
@@ -82,10 +83,15 @@ impl Dialled {
             (false, false) => format!("{}:80", call.authority),
         };
         let url = dialer.url(&address);
-        Dialled { address, url }
+        let is_cut_off = *call.shared.is_cut_off.borrow();
+        Dialled {
+            address,
+            url,
+            is_cut_off,
+        }
     }
 
-    /// Leaves one member, which stands for the leader if there is one.
+    /// Leaves one member, which stands for the leader if there is one. Without a leader, a client tries its other addresses.
     fn in_members(&self, response: &mut GetMembersResponse) {
         let member = response.leader.as_ref().or(response.members.first()).map(|member| Member {
             peer_urls: vec![self.url.clone()],
@@ -93,7 +99,7 @@ impl Dialled {
             ferrite_is_entry: true,
             ..member.clone()
         });
-        response.leader = member.clone().filter(|_| response.leader.is_some());
+        response.leader = member.clone().filter(|_| response.leader.is_some() && !self.is_cut_off);
         response.etcd_leader.clone_from(&response.leader);
         response.members = Vec::from_iter(member);
         response.tso_allocator_leaders.clear();

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base::ClusterId;
@@ -43,6 +43,8 @@ pub struct View {
     nodes: BTreeMap<String, Arc<Node>>,
     /// PD's leader. While there is none or it is down, it is a member that responds.
     pub pd: Arc<Node>,
+    /// False in that case.
+    pub is_pd_leading: bool,
     /// For the entry port's own calls to `pd`. Absent before the first refresh.
     channel: Option<Channel>,
 }
@@ -51,6 +53,8 @@ pub struct Directory {
     cluster: ClusterId,
     view: watch::Receiver<Arc<View>>,
     doubt: Arc<Notify>,
+    /// Whether PD's leader has responded at the last refresh.
+    is_current: Arc<AtomicBool>,
     turns: Vec<AtomicUsize>,
     hasher: RandomState,
 }
@@ -68,6 +72,7 @@ pub struct Follower {
     channels: BTreeMap<String, Channel>,
     view: watch::Sender<Arc<View>>,
     doubt: Arc<Notify>,
+    is_current: Arc<AtomicBool>,
 }
 
 impl Directory {
@@ -78,12 +83,14 @@ impl Directory {
             stores: BTreeMap::new(),
             nodes: BTreeMap::new(),
             pd: Node::new(strip_scheme(first), None, &options.dialer),
+            is_pd_leading: false,
             channel: None,
         }));
         let directory = Directory {
             cluster: options.cluster,
             view,
             doubt: Arc::default(),
+            is_current: Arc::default(),
             turns: (0..TURNS).map(|_| AtomicUsize::new(0)).collect(),
             hasher: RandomState::new(),
         };
@@ -98,12 +105,23 @@ impl Directory {
             channels: BTreeMap::new(),
             view: sender,
             doubt: directory.doubt.clone(),
+            is_current: directory.is_current.clone(),
         };
         (directory, follower)
     }
 
     pub fn view(&self) -> Arc<View> {
         self.view.borrow().clone()
+    }
+
+    /// Returns true if the last refresh has failed, or a store is down.
+    pub fn has_trouble(&self) -> bool {
+        !self.is_current.load(Ordering::Relaxed) || self.view.borrow().stores.values().any(|store| store.is_down())
+    }
+
+    /// Asks the PD member of `view` now. Only a leader lists the stores.
+    pub async fn list_stores(&self, view: &View) -> Option<Vec<Store>> {
+        ask_for_stores(view.channel.clone()?, self.cluster).await
     }
 
     /// Requests a refresh.
@@ -145,6 +163,15 @@ impl Directory {
         view.nodes.get(address).cloned().ok_or_else(unknown)
     }
 
+    /// Returns the ID of the store with this address, or zero.
+    pub fn store_at(&self, address: &str) -> u64 {
+        let view = self.view();
+        view.stores
+            .iter()
+            .find(|(_, node)| node.address == address)
+            .map_or(0, |(id, _)| *id)
+    }
+
     /// Returns the ID of another store each time that it is called with the same `request`, or zero if all are down.
     pub fn store_in_turn(&self, request: impl Hash) -> u64 {
         let view = self.view();
@@ -181,6 +208,7 @@ impl Follower {
     pub async fn run(mut self) {
         loop {
             let has_leader = self.refresh().await;
+            self.is_current.store(has_leader, Ordering::Relaxed);
             tokio::time::sleep(REFRESH_PAUSE).await;
             let interval = if has_leader { REFRESH_INTERVAL } else { SEARCH_INTERVAL };
             let _is_due = tokio::time::timeout(interval, self.doubt.notified()).await;
@@ -199,22 +227,15 @@ impl Follower {
         // A leader that is only slow keeps its requests, which a follower would reject.
         let leader = response.leader.as_ref().and_then(address_of);
         if let Some(leader) = leader.filter(|leader| *leader != address.as_str() && !self.is_down(leader)) {
-            self.publish(leader);
+            self.publish(leader, true);
             return false;
         }
-        let request = GetAllStoresRequest {
-            header: header(self.cluster),
-            exclude_tombstone_stores: true,
-        };
-        let mut client = PdClient::new(self.channels[&address].clone());
-        let listed = tokio::time::timeout(PD_TIMEOUT, client.get_all_stores(request)).await;
-        let listed = listed.ok().and_then(Result::ok).map(tonic::Response::into_inner);
-        let listed = listed.filter(|listed| listed.header.as_ref().is_some_and(|header| header.error.is_none()));
+        let listed = ask_for_stores(self.channels[&address].clone(), self.cluster).await;
         let has_leader = listed.is_some();
         if let Some(listed) = listed {
-            self.stores = listed.stores;
+            self.stores = listed;
         }
-        self.publish(&address);
+        self.publish(&address, leader == Some(address.as_str()));
         has_leader
     }
 
@@ -257,7 +278,7 @@ impl Follower {
     }
 
     /// Keeps the nodes that have not changed, with their state.
-    fn publish(&self, pd: &str) {
+    fn publish(&self, pd: &str, is_pd_leading: bool) {
         let old = self.view.borrow().clone();
         let node = |address: &str, local: Option<&LocalStore>| match old.nodes.get(address) {
             Some(node) if node.local.is_some() == local.is_some() => node.clone(),
@@ -279,6 +300,7 @@ impl Follower {
             stores,
             nodes,
             pd,
+            is_pd_leading,
             channel,
         }));
     }
@@ -289,6 +311,17 @@ async fn ask_for_members(address: String, channel: Channel, cluster: ClusterId) 
     let mut client = PdClient::new(channel);
     let response = client.get_members(GetMembersRequest::default()).await.ok()?.into_inner();
     (response.header.as_ref()?.cluster_id == cluster.0).then_some((address, response))
+}
+
+async fn ask_for_stores(channel: Channel, cluster: ClusterId) -> Option<Vec<Store>> {
+    let request = GetAllStoresRequest {
+        header: header(cluster),
+        exclude_tombstone_stores: true,
+    };
+    let mut client = PdClient::new(channel);
+    let listed = tokio::time::timeout(PD_TIMEOUT, client.get_all_stores(request)).await;
+    let listed = listed.ok()?.ok()?.into_inner();
+    listed.header?.error.is_none().then_some(listed.stores)
 }
 
 fn address_of(member: &Member) -> Option<&str> {

@@ -18,10 +18,12 @@
 //!
 //! - The port answers with a region error only if it has not passed the request to a store. It never sends a request twice.
 //! - It keeps no state that a client needs after it reconnects, so several entry ports can share one load balancer.
-//! - A request never waits for a store other than its own.
+//! - A request never waits for a store other than its own, except behind a response that exceeds its connection's `budget`.
+//! - A node that is cut off from the cluster keeps no client (`reach`).
 
 mod addresses;
 mod batch;
+mod budget;
 mod call;
 mod directory;
 mod fan_out;
@@ -30,6 +32,7 @@ mod links;
 mod metrics;
 mod node;
 mod pd;
+mod reach;
 mod responses;
 mod route;
 mod stalls;
@@ -45,12 +48,14 @@ use axum::Router;
 use base::ClusterId;
 use net::listen::Served;
 use tls::Dialer;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::budget::Budget;
 use self::call::Shared;
 use self::directory::Directory;
 pub use self::node::LocalStore;
-use self::responses::Budget;
+pub use self::reach::CUT_OFF;
 use self::uploads::Uploads;
 
 /// What an entry port is built from.
@@ -83,9 +88,16 @@ impl Entry {
             own_routes: options.own_routes,
             budget: Budget::new(options.memory_bytes),
             uploads: Uploads::default(),
+            is_cut_off: watch::Sender::new(false),
             stop,
         });
+        tokio::spawn(shared.stop.clone().run_until_cancelled_owned(reach::watch(shared.clone())));
         Entry { shared }
+    }
+
+    /// Follows whether the node is cut off from the cluster. Its listener closes all connections meanwhile.
+    pub fn is_cut_off(&self) -> watch::Receiver<bool> {
+        self.shared.is_cut_off.subscribe()
     }
 
     /// Returns what the port's listener serves. The caller must set its access policy.
@@ -93,6 +105,7 @@ impl Entry {
         Served {
             routes: Router::new().fallback(route::handle).with_state(self.shared.clone()),
             extra_protocol: Some(pd::tso_frames(self.shared.clone())),
+            dismisses: Some(self.is_cut_off()),
             ..Served::default()
         }
     }

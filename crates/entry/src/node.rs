@@ -106,8 +106,11 @@ impl Node {
         self.queued_max.store(bytes, Ordering::Relaxed);
     }
 
-    pub fn is_full(&self) -> bool {
-        self.queued.load(Ordering::Relaxed) >= self.queued_max.load(Ordering::Relaxed)
+    /// Returns how many more bytes its queue accepts.
+    pub fn queue_space(&self) -> usize {
+        self.queued_max
+            .load(Ordering::Relaxed)
+            .saturating_sub(self.queued.load(Ordering::Relaxed))
     }
 
     /// Counts a message as queued until the result is dropped. The last message that is accepted may exceed the limit.
@@ -131,6 +134,14 @@ impl Node {
             self.on_broken(&reason);
             self.unreachable(&reason)
         })
+    }
+
+    /// Asks the node over one of its connections whether it is ready. Returns `None` without a response.
+    pub async fn is_ready(self: &Arc<Node>, mut sender: Sender) -> Option<bool> {
+        let response = sender.send_request(self.probe().ok()?);
+        // A ping finds a dead connection first.
+        let response = tokio::time::timeout(2 * PING_TIMEOUT, response).await.ok()?;
+        Some(response.map_err(|error| self.on_error(&error)).ok()?.status().is_success())
     }
 
     /// Handles the error of a request, and describes it. Unless only its stream has failed, the node may hang.
@@ -172,11 +183,14 @@ impl Node {
         Failure::Unreachable(format!("the entry port cannot reach {}: {reason}", self.address))
     }
 
+    fn probe(&self) -> axum::http::Result<Request<Body>> {
+        Request::get(format!("{}/ready", self.dialer.url(&self.address))).body(Body::empty())
+    }
+
     /// Waits for a first response, because the kernel also accepts connections for a process that hangs.
     async fn open(&self, descriptor: Option<OwnedSemaphorePermit>) -> Result<Sender, String> {
         let opened = async {
-            let probe = Request::get(format!("{}/live", self.dialer.url(&self.address))).body(Body::empty());
-            let probe = probe.map_err(|error| error.to_string())?;
+            let probe = self.probe().map_err(|error| error.to_string())?;
             let stream = self.dialer.stream(&self.address, |_| Ok(()));
             let handshake = handshake(stream.await.map_err(|error| error.to_string())?, descriptor);
             let mut sender = handshake.await.map_err(|error| describe(&error))?;

@@ -15,18 +15,24 @@ use tonic::body::Body;
 use crate::addresses;
 use crate::call::{Call, Shared};
 use crate::node::CONNECT_TIMEOUT;
+use crate::reach::CUT_OFF;
 
 /// Clients call it when they suspect a new leader.
 const GET_MEMBERS: &str = "/pdpb.PD/GetMembers";
 
 pub async fn relay(mut call: Call, body: Body) -> Result<Response<Body>, Status> {
+    let is_pdpb = call.path().starts_with("/pdpb.PD/");
+    // Even if this node reaches PD, because only an error from PD makes a client look for another entry port.
+    if is_pdpb && call.path() != GET_MEMBERS && *call.shared.is_cut_off.borrow() {
+        return Err(not_leader(CUT_OFF));
+    }
     let mut member = call.shared.directory.view().pd.clone();
     if call.connect(&member).await.is_err() {
         let view = call.shared.directory.refreshed(|view| !view.pd.is_down()).await;
         member = view.pd.clone();
     }
     // The clients of `pdpb.PD` retry when a member is no longer the leader. The others expect any member to serve them.
-    if !call.path().starts_with("/pdpb.PD/") {
+    if !is_pdpb {
         call.allow_forwarding(&member);
     }
     let sent = call.send(&member, body).await;
@@ -37,8 +43,7 @@ pub async fn relay(mut call: Call, body: Body) -> Result<Response<Body>, Status>
     if has_failed || call.path() == GET_MEMBERS {
         call.shared.directory.doubt();
     }
-    // Clients match these words, and then look for the leader again.
-    let response = sent.map_err(|failure| Status::unavailable(format!("not leader: {}", failure.message())))?;
+    let response = sent.map_err(|failure| not_leader(failure.message()))?;
     addresses::replace(&call, response).await
 }
 
@@ -54,6 +59,9 @@ pub fn tso_frames(shared: Arc<Shared>) -> Protocol {
 
 /// A member that hangs never closes the connection, so it also ends when another member leads.
 async fn copy_frames(shared: Arc<Shared>, mut client: Connection) -> io::Result<()> {
+    if *shared.is_cut_off.borrow() {
+        return Ok(());
+    }
     let member = shared.directory.view().pd.clone();
     let _descriptor = Pools::services().try_relay().ok_or(io::ErrorKind::QuotaExceeded)?;
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, shared.dialer.stream(&member.address, |_| Ok(())));
@@ -62,4 +70,9 @@ async fn copy_frames(shared: Arc<Shared>, mut client: Connection) -> io::Result<
         copied = tokio::io::copy_bidirectional(&mut client, &mut pd) => copied.map(drop),
         () = shared.directory.pd_replaced(&member) => Ok(()),
     }
+}
+
+/// Clients match these words, and then look for the leader again.
+fn not_leader(reason: &str) -> Status {
+    Status::unavailable(format!("not leader: {reason}"))
 }

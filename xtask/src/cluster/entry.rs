@@ -19,6 +19,10 @@ const TIDB_TESTS: &str = "not test_diagnostics and not test_administration and n
 pub enum Suite {
     /// The time until writes resume after each kill.
     Failover,
+    /// The outcomes that the HTTP API reports while nodes are killed and paused.
+    Http,
+    /// Entry nodes that are cut off, and a slow port forward.
+    Network,
     /// Ferrite's clients in six languages.
     Conformance,
     Go,
@@ -41,6 +45,16 @@ pub fn run(only: &[Suite]) -> Result<bool> {
                 let mut test = cargo_test(workspace::CLUSTER_TESTS, None);
                 test.args(["--ignored", "--nocapture", "entry::writes_resume_after_each_kill"]);
                 output::stage(&mut report, "writes resume", &mut test);
+            }
+            Suite::Http => {
+                let mut test = cargo_test(workspace::CLUSTER_TESTS, None);
+                test.args(["--ignored", "--nocapture", "http::reported_outcomes_are_true"]);
+                output::stage(&mut report, "outcomes over HTTP", &mut test);
+            }
+            Suite::Network => {
+                let mut test = cargo_test(workspace::CLUSTER_TESTS, None);
+                test.args(["--ignored", "--nocapture", "chaos::cut_off::", "entry::slow_link::"]);
+                output::stage(&mut report, "partitions and slow links", &mut test);
             }
             Suite::Conformance => conformance(&mut report)?,
             Suite::Go => {

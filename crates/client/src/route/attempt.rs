@@ -215,8 +215,8 @@ impl Router {
         Box::pin(async move {
             match failure {
                 Failure::Region(error) => {
-                    // The store's address may have changed. PD has the new one.
-                    if error.store_not_match.is_some() {
+                    // The store's address may have changed, or the client may have left an entry port that is cut off.
+                    if error.store_not_match.is_some() || store.entry != self.pd.dialer().entry() {
                         self.stores.mark_stale(id, store);
                     }
                     self.on_region_error(call, region, store, effect, &error).await

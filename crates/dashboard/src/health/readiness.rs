@@ -28,6 +28,8 @@ pub enum Obstacle {
     MemberWithoutLeader,
     #[error("the store reaches no PD leader")]
     StoreWithoutPd,
+    #[error("the entry port is cut off from the cluster")]
+    EntryCutOff,
 }
 
 /// The process is ready while it has no obstacle.

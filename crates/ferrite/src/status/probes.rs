@@ -1,4 +1,4 @@
-//! Tasks that keep the process's readiness current by watching its contact with the PD leader.
+//! Tasks that keep the process's readiness current by watching its contact with the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::MonoTime;
 use dashboard::{Obstacle, Readiness};
 use kv_server::pd_client::PdLink;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 /// How long PD may have no leader before a process stops being ready. An election takes one to two seconds.
@@ -39,6 +40,13 @@ pub async fn watch_store(readiness: Arc<Readiness>, link: Arc<dyn PdLink>) {
         let has_failed = link.is_bootstrapped(MonoTime::now() + LEADER_TIMEOUT).await.is_err();
         update(&readiness, Obstacle::StoreWithoutPd, has_failed);
         tokio::time::sleep(if has_failed { MEMBER_INTERVAL } else { STORE_INTERVAL }).await;
+    }
+}
+
+/// Watches an entry port until it stops, so that load balancers avoid it while it is cut off.
+pub async fn watch_entry(readiness: Arc<Readiness>, mut is_cut_off: watch::Receiver<bool>) {
+    while is_cut_off.changed().await.is_ok() {
+        readiness.set(Obstacle::EntryCutOff, *is_cut_off.borrow_and_update());
     }
 }
 

@@ -7,6 +7,7 @@
 
 mod bank;
 mod callers;
+mod cut_off;
 mod disk;
 mod elastic;
 pub mod everything;

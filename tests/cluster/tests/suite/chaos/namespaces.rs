@@ -14,7 +14,9 @@ pub fn rerun(test: &str, variables: &[(&str, &str)]) -> Result<()> {
     again
         .args(UNSHARE_FLAGS)
         .arg(std::env::current_exe().context("find this program")?);
-    again.args(["--exact", test, "--nocapture"]).envs(variables.iter().copied());
+    again
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
+        .envs(variables.iter().copied());
     let mut inside = again
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
