@@ -3,9 +3,9 @@
 
 # Gives a page what a reader has after connect.md: database.py, and either a local V1 cluster or a grant on a secure V2 cluster.
 start_application() {
-  awk '/^```/ { inside = /file=database.py/; next } inside' docs/build/connect.md >database.py
+  save_files docs/build/connect.md
   if [[ $API == v1 ]]; then
-    start_node
+    start_node --entry-addr 127.0.0.1:2370
     return
   fi
   start_secure_node
@@ -13,10 +13,15 @@ start_application() {
   ferrite ctl keyspace create shop
   retry ferrite ctl grant shop-app write --keyspace shop
   use_certificate shop-app
-  export APP_KEYSPACE=shop
+  export APP_KEYSPACE=shop APP_ENTRY_ADDR=db-1:2370
   # The pages tell the reader to add this flag.
   # shellcheck disable=SC2317,SC2329
   ferrite() { command ferrite "$1" --keyspace shop "${@:2}"; }
+}
+
+# save_files PAGE...: saves the blocks of other pages that name a file.
+save_files() {
+  awk '/^```/ { file = sub(/.* file=/, "") ? $0 : ""; next } file { print >file }' "$@"
 }
 
 # Starts one node with the API version, TLS and roles of docs/operate/deploy.md.
@@ -28,6 +33,7 @@ start_secure_node() {
 api-version = "v2"
 addr = "10.0.1.1:20160"
 advertise-addr = "db-1:20160"
+entry-addr = "10.0.1.1:2370"
 
 [pd]
 addr = "10.0.1.1:2379"
