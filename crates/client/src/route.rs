@@ -45,6 +45,15 @@ pub(crate) struct Router {
 impl Router {
     pub async fn connect(endpoints: &[impl AsRef<str>], options: ClientOptions, mode: Mode) -> Result<Router, Error> {
         let dialer = Dialer::new(options.tls.as_ref()).map_err(Error::Certificates)?;
+        Router::connect_with(dialer, endpoints, options, mode).await
+    }
+
+    pub async fn connect_with(
+        dialer: Dialer,
+        endpoints: &[impl AsRef<str>],
+        options: ClientOptions,
+        mode: Mode,
+    ) -> Result<Router, Error> {
         let pd = Pd::connect_with(dialer, endpoints, options.deadline).await?;
         let form = match &options.api {
             Api::V1 => KeyForm::V1(mode),

@@ -2,8 +2,10 @@
 //!
 //! A batch has three ways to run, with the same meaning ([`base::apply`]). If one region has all its keys, the store evaluates it
 //! (`in_store`). If it has a counter, that counter's store evaluates a part, and decides the outcome (`hot_counter`). Otherwise the
-//! client evaluates it, in a transaction that locks the mutated keys (`in_transaction`).
+//! client evaluates it, in a transaction that locks the mutated keys (`in_transaction`). That can also depend on earlier reads
+//! (`after_reads`).
 
+mod after_reads;
 mod batch;
 mod hot_counter;
 mod in_store;
@@ -78,7 +80,7 @@ impl TxnClient {
         {
             return Ok(applied);
         }
-        Box::pin(client.apply_in_transaction(&batch, call.left(), is_upgraded)).await
+        Box::pin(client.apply_in_transaction(&batch, call.left(), is_upgraded, None)).await
     }
 }
 

@@ -49,6 +49,7 @@ use base::Ts;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
+use tls::Dialer;
 
 pub use apply::{Applied, Check, Mutation};
 pub use entry::{Entry, ExactEntry};
@@ -98,13 +99,20 @@ pub(crate) struct Core {
 impl TxnClient {
     /// Connects through any of the placement driver's `endpoints`, `host:port` or `http://host:port`.
     pub async fn connect(endpoints: &[impl AsRef<str>], options: ClientOptions) -> Result<TxnClient, Error> {
+        let dialer = Dialer::new(options.tls.as_ref()).map_err(Error::Certificates)?;
+        TxnClient::connect_with(dialer, endpoints, options).await
+    }
+
+    /// For Ferrite's HTTP API: connects with `dialer` instead of [`ClientOptions::tls`].
+    #[doc(hidden)]
+    pub async fn connect_with(dialer: Dialer, endpoints: &[impl AsRef<str>], options: ClientOptions) -> Result<TxnClient, Error> {
         Ok(TxnClient {
             deadline: options.deadline,
             isolation: Isolation::Snapshot,
             watches: Arc::default(),
             closer: Closer::default(),
             core: Arc::new(Core {
-                router: Router::connect(endpoints, options, Mode::Txn).await?,
+                router: Router::connect_with(dialer, endpoints, options, Mode::Txn).await?,
                 statuses: Default::default(),
                 background: Default::default(),
                 outbox: Default::default(),

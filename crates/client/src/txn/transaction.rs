@@ -18,7 +18,7 @@ use super::buffer::Buffer;
 use super::heartbeat::LockTtl;
 use super::locks::{Attempt, LockOptions, Locks, Values};
 use super::losses::{Losses, Write};
-use super::reads::{Reads, Seen};
+use super::reads::{Reads, Seen, Validation};
 use super::start::{Begun, Start};
 use super::{Check, Core, Isolation, TxnOptions};
 use crate::Error;
@@ -58,6 +58,8 @@ pub struct Transaction {
     reads: Reads,
     /// With wire keys.
     guards: Vec<(Bytes, Condition)>,
+    /// Reads from before the transaction, which its commit validates.
+    earlier_reads: Option<Box<Validation>>,
     allow_almost_full: bool,
     commit_ts_limit: Ts,
 }
@@ -75,6 +77,7 @@ impl Transaction {
             losses: Losses::default(),
             reads: Reads::new(isolation),
             guards: Vec::new(),
+            earlier_reads: None,
             allow_almost_full: false,
             commit_ts_limit: Ts::MAX,
         }

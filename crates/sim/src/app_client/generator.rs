@@ -82,7 +82,11 @@ impl Generator {
             12 if rng.chance(0.5) => Work::Apply(Intent::of([add, put, count]).only_if(checked, condition)),
             12 => Work::Apply(Intent::of([put]).only_if(checked, condition)),
             13 => Work::Run(Intent::of([put]).only_if(checked, condition)),
-            14..=17 => Work::ReadAndRun(*rng.pick(&Reading::ALL), Intent::of([put])),
+            17 => Work::ReadAndApply {
+                is_scan: rng.chance(0.4),
+                intent: Intent::of([put]),
+            },
+            14..=16 => Work::ReadAndRun(*rng.pick(&Reading::ALL), Intent::of([put])),
             18 => Work::Leased {
                 ttl: Duration::from_millis(100 + ttl_ms),
                 intent: Intent::of([if rng.chance(0.5) { add } else { put }]),

@@ -9,7 +9,7 @@ use base::expiry::Ttl;
 use base::runtime::sleep;
 use bytes::Bytes;
 use client::{
-    Applied, Check, CommitToken, Entry, Error, Hint, Isolation, LeaseOptions, Mutation, Outcome, RunOptions, RunStep,
+    Applied, Check, CommitToken, Entry, Error, Hint, Isolation, KeyRange, LeaseOptions, Mutation, Outcome, RunOptions, RunStep,
     ScanOptions, Transaction, TxnClient, TxnOptions,
 };
 use futures::TryStreamExt;
@@ -50,6 +50,11 @@ pub enum Work {
     Commit(Intent),
     /// Like [`Work::Run`], after a read of sessions that must still be true at the commit.
     ReadAndRun(Reading, Intent),
+    /// The same as over HTTP: it reads a snapshot, and commits a batch that depends on one range or on each key.
+    ReadAndApply {
+        is_scan: bool,
+        intent: Intent,
+    },
     /// Acquires the lock, and writes under its guard with `apply` or `run`.
     Leased {
         ttl: Duration,
@@ -134,6 +139,7 @@ impl Worker {
         match &self.job.work {
             Work::Script { script, is_batch: true } => self.apply_script(script, begun).await,
             Work::Apply(intent) => self.apply(intent.clone()).await,
+            Work::ReadAndApply { is_scan, intent } => self.read_and_apply(*is_scan, intent.clone(), begun).await,
             Work::Leased { ttl, intent, is_batch } => {
                 let lease = self.client.lock(LEASE, LeaseOptions::new(*ttl).wait(self.job.pause)).await?;
                 self.progress.lock().lease = Some((lease.token(), lease.record().clone()));
@@ -169,6 +175,22 @@ impl Worker {
         let mutations: Vec<Mutation> = intent.writes.iter().map(mutation).collect();
         self.progress.lock().intent = intent;
         self.client.apply(checks, mutations).await.map(ending_of)
+    }
+
+    async fn read_and_apply(&self, is_scan: bool, mut intent: Intent, ts: Ts) -> Result<Ending, Error> {
+        let entries = self.client.snapshot(ts).batch_get_entries(SESSIONS).await?;
+        let state = |key| find(&entries, key).map_or(Condition::Absent, |entry| Condition::CommitTs(entry.commit_ts));
+        intent.checks = SESSIONS.map(|key| (key, state(key))).into();
+        let ranges = if is_scan {
+            vec![KeyRange::from(SESSION_RANGE[0]..SESSION_RANGE[1])]
+        } else {
+            SESSIONS.map(KeyRange::key).into()
+        };
+        sleep(self.job.pause).await;
+        let mutations = intent.writes.iter().map(mutation).collect();
+        self.progress.lock().intent = intent;
+        let applied = self.client.apply_after_reads(ts, ranges, Vec::new(), mutations).await;
+        applied.map(ending_of)
     }
 
     /// Keeps scanning the sessions for a while, which pushes the commits of their writers.
@@ -242,7 +264,9 @@ impl Worker {
                 }
                 self.progress.lock().intent = intent;
             }
-            Work::Apply(_) | Work::Read { .. } | Work::FinalRead => unreachable!("the job has no transaction"),
+            Work::Apply(_) | Work::ReadAndApply { .. } | Work::Read { .. } | Work::FinalRead => {
+                unreachable!("the job has no transaction")
+            }
         }
         txn.start_ts().await
     }

@@ -9,6 +9,7 @@ use base::runtime;
 use bytes::Bytes;
 
 use super::Applied;
+use super::after_reads::EarlierReads;
 use super::batch::{Batch, Verdict};
 use crate::call::Call;
 use crate::txn::{RunOptions, RunStep, Transaction, TxnClient};
@@ -31,6 +32,7 @@ impl TxnClient {
         batch: &Batch,
         deadline: Duration,
         uses_guards: bool,
+        mut earlier: Option<EarlierReads>,
     ) -> Result<Applied, Error> {
         runtime::reach("batch_in_transaction");
         let mut run = self.start_run(RunOptions {
@@ -40,7 +42,15 @@ impl TxnClient {
         });
         loop {
             let mut txn = run.begin().await?;
-            match self.lock_and_write(&mut txn, batch, uses_guards).await {
+            let mut verdict = self.lock_and_write(&mut txn, batch, uses_guards).await;
+            if let (Ok(Verdict::Passed { .. }), Some(earlier)) = (&verdict, &mut earlier) {
+                match Box::pin(earlier.bind(self, &mut txn)).await {
+                    Ok(()) => {}
+                    Err(changed @ Error::WriteConflict { .. }) => return Err(changed),
+                    Err(error) => verdict = Err(error),
+                }
+            }
+            match verdict {
                 Ok(Verdict::Passed { counters, .. }) => {
                     let start_ts = txn.start_ts().await?;
                     match run.commit(txn).await {

@@ -44,7 +44,7 @@ impl Transaction {
         let is_fresh = self.start.begun().is_none();
         let (plan, begun) = self.plan(&mut call).await?;
         let mut validation = Validation::default();
-        if self.reads.is_serializable || !self.guards.is_empty() {
+        if self.reads.is_serializable || !self.guards.is_empty() || self.earlier_reads.is_some() {
             validation = Box::pin(self.validation(&mut call, plan.as_ref())).await?;
         }
         let Some(mut plan) = plan else { return Ok(None) };
@@ -123,6 +123,9 @@ impl Transaction {
         self.core
             .require(call, (ClusterLevel::V0_5, "a serializable transaction"))
             .await?;
+        if let Some(earlier) = self.earlier_reads.take() {
+            return Ok(Validation { guards, ..*earlier });
+        }
         // An insert that was deleted again has found its key absent, and leaves no lock.
         for step in plan.steps.iter().filter(|step| !plan.locks(&step.mutation.key)) {
             self.reads.on_key(&step.mutation.key, Seen::Absent);

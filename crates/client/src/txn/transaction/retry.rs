@@ -13,12 +13,13 @@
 
 use std::collections::BTreeSet;
 
-use base::MonoTime;
+use base::{MonoTime, Ts};
 use bytes::Bytes;
 
 use super::Transaction;
 use crate::Error;
 use crate::txn::buffer::Buffer;
+use crate::txn::reads::Validation;
 
 impl Transaction {
     /// Locks wire keys as the first step of an optimistic transaction. Their heartbeats end at `until`, if that is given.
@@ -37,6 +38,17 @@ impl Transaction {
     /// Names a wire key as the primary that the transaction neither locks nor writes. It cannot commit by itself.
     pub(in crate::txn) fn delegate_commit(&mut self, primary: Bytes) {
         self.locks.primary = Some(primary);
+    }
+
+    /// Makes the commit precede the expiry of the value that a written wire key had at `ts`.
+    pub(in crate::txn) fn commit_before_expiry(&self, key: &Bytes, ts: Ts) {
+        self.reads.rely_on(key, ts);
+    }
+
+    /// Makes the commit validate reads that were made outside the transaction.
+    pub(in crate::txn) fn validate_at_commit(&mut self, reads: Validation) {
+        assert!(!self.reads.is_serializable, "a commit validates the reads of one snapshot");
+        self.earlier_reads = Some(Box::new(reads));
     }
 
     /// Returns the keys that the caller has written or locked.
