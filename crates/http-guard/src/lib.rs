@@ -1,7 +1,8 @@
 //! Protects HTTP endpoints from web pages that are open in a browser on the same machine or network.
 //!
 //! - [`check_write`] rejects cross-site request forgery: a page of another site that sends a request with side effects.
-//! - [`AllowedHosts`] rejects DNS rebinding: a page whose own host name has been made to resolve to a loopback address.
+//! - [`AllowedHosts`] rejects DNS rebinding: a page whose own host name has been made to resolve to the server's address.
+//! - [`check_not_a_page`] rejects every page, for an endpoint that only programs use.
 //!
 //! Programs such as curl send none of the headers that mark a browser request, so they pass. The checks take header values as
 //! bytes and do not depend on an HTTP library.
@@ -16,12 +17,15 @@ pub enum Rejection {
     CrossSite,
     /// The `Host` header is neither a loopback name, an IP address nor an allowed name.
     ForeignHost,
+    /// A browser sent a request to an endpoint for programs.
+    WebPage,
 }
 
 impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Rejection::CrossSite => "cross-site write rejected: a web page from another origin may not change this server",
+            Rejection::WebPage => "web pages may not use this API: call it from a server, without Origin and Sec-Fetch-Site",
             Rejection::ForeignHost => {
                 "Host header rejected: use localhost or an IP address, or add the name to the allowed-hosts setting"
             }
@@ -63,6 +67,33 @@ pub fn check_write(headers: Headers<'_>) -> Result<(), Rejection> {
     is_allowed.then_some(()).ok_or(Rejection::CrossSite)
 }
 
+/// Checks a request whose method is not safe. A browser adds `Origin` to all of those, and a page cannot prevent that.
+pub fn check_not_a_page(headers: Headers<'_>) -> Result<(), Rejection> {
+    let is_program = headers.origin.is_none() && headers.sec_fetch_site.is_none();
+    is_program.then_some(()).ok_or(Rejection::WebPage)
+}
+
+/// Returns true if a browser has sent the request. `header` looks up a lower-case name.
+///
+/// A page's `GET` to its own origin has neither `Origin` nor, over plain HTTP, any `Sec-Fetch` header, and Firefox lets the page
+/// choose the user agent. But the browser adds `Accept-Language`. So does Node's `fetch`, along with a lone `Sec-Fetch-Mode`,
+/// which no page can set.
+pub fn is_browser<'a>(header: impl Fn(&'static str) -> Option<&'a [u8]>) -> bool {
+    let has = |name| header(name).is_some();
+    let names_an_engine = |agent: &[u8]| agent.windows(5).any(|word| word == b"Gecko");
+    has("origin")
+        || has("sec-fetch-site")
+        || (has("accept-language") && !has("sec-fetch-mode"))
+        || header("user-agent").is_some_and(names_an_engine)
+}
+
+/// Returns true for a `Host` that nobody can register in the public DNS, such as that of a Compose or Kubernetes service.
+pub fn is_private_name(host: &[u8]) -> bool {
+    let name = host_name(&String::from_utf8_lossy(host));
+    let last_label = name.rsplit_once('.').map(|(_, last)| last);
+    matches!(last_label, None | Some("internal" | "local" | "svc"))
+}
+
 /// The host names under which an unauthenticated endpoint may be reached.
 #[derive(Clone, Debug)]
 pub struct AllowedHosts {
@@ -74,7 +105,15 @@ impl AllowedHosts {
     /// The policy for a listener on `address`. `localhost`, IP addresses and `names` are always allowed, and the name `*` allows
     /// everything. A listener that is not on loopback allows every name if `names` is empty.
     pub fn new(address: IpAddr, names: &[String]) -> AllowedHosts {
-        let allows_all = names.iter().any(|name| name == "*") || (names.is_empty() && !address.to_canonical().is_loopback());
+        if names.is_empty() && !address.to_canonical().is_loopback() {
+            return AllowedHosts { names: None };
+        }
+        AllowedHosts::only(names)
+    }
+
+    /// Like [`AllowedHosts::new`] for a listener on loopback.
+    pub fn only(names: &[String]) -> AllowedHosts {
+        let allows_all = names.iter().any(|name| name == "*");
         AllowedHosts {
             names: (!allows_all).then(|| names.iter().map(|name| host_name(name)).collect()),
         }

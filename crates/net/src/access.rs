@@ -3,7 +3,7 @@
 //! The listener checks every request here before it is routed or forwarded:
 //!
 //! - An RPC must use HTTP/2 and `application/grpc`, which a web page cannot send without the server's consent.
-//! - An HTTP request must pass [`http_guard`].
+//! - An HTTP request must pass [`http_guard`]. No web page may use the API for keys and values, not even one of this server.
 //! - The client certificate must have the [`Role`] of the RPC's [row](crate::rpcs), or of the route in `access/routes.rs`.
 //! - A [tenant](crate::tenants) may make only the requests whose [`TenantRule`] allows it.
 
@@ -12,6 +12,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
+use std::fmt::Display;
 use std::net::IpAddr;
 
 use axum::http::{HeaderValue, Method, Request, StatusCode, Version, header};
@@ -22,9 +23,9 @@ use tonic::Status;
 
 pub use self::names::AllowedNames;
 use self::names::Roles;
-pub use self::routes::{route_role, route_tenant_rule};
+pub use self::routes::{DATA_PREFIX, route_role, route_tenant_rule};
 use crate::rpcs::Rpc;
-use crate::tenants::{Caller, Registry};
+use crate::tenants::{Caller, FORWARDED, Registry};
 
 /// Clients of PD match "not leader", and then try another member.
 const STARTING: &str = "not leader: this node is starting, and has not loaded the grants yet";
@@ -92,13 +93,14 @@ impl Policy {
     pub(crate) fn permissions(&self, address: IpAddr, names: Option<&[String]>) -> Permissions {
         let mut roles = self.names.borrow().roles(names);
         roles.is_admin |= names.is_none() && self.allows_anonymous_admins;
-        let checks_host = names.is_none() && (address.to_canonical().is_loopback() || !self.allowed_hosts.is_empty());
+        let hosts = || AllowedHosts::only(&[&self.allowed_hosts[..], &self.own_hosts].concat());
         Permissions {
             roles,
             listed_roles: self.names.borrow().listed_roles(names),
             names: self.names.clone(),
             tenants: self.tenants.clone(),
-            hosts: checks_host.then(|| AllowedHosts::new(address, &[&self.allowed_hosts[..], &self.own_hosts].concat())),
+            hosts: names.is_none().then(hosts),
+            has_unknown_names: !address.to_canonical().is_loopback() && self.allowed_hosts.is_empty(),
         }
     }
 
@@ -127,7 +129,10 @@ pub(crate) struct Permissions {
     roles: Roles,
     /// The roles while grants are enforced.
     listed_roles: Roles,
+    /// `None` with a client certificate. The client has then verified the server's name.
     hosts: Option<AllowedHosts>,
+    /// Programs may reach the listener under names that nobody has configured.
+    has_unknown_names: bool,
     names: watch::Sender<AllowedNames>,
     tenants: Registry,
 }
@@ -157,6 +162,8 @@ impl Permissions {
     pub fn check<B>(&self, request: &Request<B>, rpc: Option<&Rpc>, caller: &Caller) -> Result<(), Response> {
         if is_rpc_path(request.uri().path()) {
             self.check_rpc(request, rpc, caller)
+        } else if request.uri().path().starts_with(DATA_PREFIX) {
+            self.check_data(request, caller)
         } else {
             self.check_route(request, caller)
         }
@@ -202,17 +209,42 @@ impl Permissions {
         }
     }
 
-    fn check_route<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), Response> {
-        let header = |name| request.headers().get(name).map(HeaderValue::as_bytes);
-        let authority = request.uri().authority().map(|authority| authority.as_str().as_bytes());
-        let headers = http_guard::Headers {
-            host: authority.or(header("host")),
-            origin: header("origin"),
-            sec_fetch_site: header("sec-fetch-site"),
-        };
-        if let Some(hosts) = &self.hosts {
-            hosts.check(headers.host).map_err(forbidden)?;
+    /// Its rejections have the form of the API's errors.
+    fn check_data<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), Response> {
+        let headers = guard_headers(request);
+        let denied = |reason: &dyn Display| data_error(StatusCode::FORBIDDEN, "denied", reason);
+        // Only the API's description can be read with a safe method.
+        if !http_guard::is_safe_method(request.method().as_str()) {
+            http_guard::check_not_a_page(headers).map_err(|rejection| denied(&rejection))?;
         }
+        let checked = self.check_host(headers.host, || headers.host.is_some_and(http_guard::is_private_name));
+        checked.map_err(|rejection| denied(&rejection))?;
+        if !self.has(Role::Client) {
+            let action = format!("{} {DATA_PREFIX}", request.method());
+            return Err(denied(&caller.deny(&action, Role::Client.denial("this request"))));
+        }
+        // Its pipes would have the rights of the forwarding node.
+        if request.headers().contains_key(FORWARDED) {
+            return Err(denied(&"this API does not serve requests that a node has forwarded"));
+        }
+        if self.awaits_policy(|| None) {
+            return Err(data_error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &STARTING));
+        }
+        Ok(())
+    }
+
+    /// `is_exempt` counts only if the listener does not know all its names.
+    fn check_host(&self, host: Option<&[u8]>, is_exempt: impl FnOnce() -> bool) -> Result<(), http_guard::Rejection> {
+        match self.hosts.as_ref().map(|hosts| hosts.check(host)) {
+            Some(Err(rejection)) if !(self.has_unknown_names && is_exempt()) => Err(rejection),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_route<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), Response> {
+        let headers = guard_headers(request);
+        let is_program = || !http_guard::is_browser(|name| request.headers().get(name).map(HeaderValue::as_bytes));
+        self.check_host(headers.host, is_program).map_err(forbidden)?;
         let (method, path) = (request.method().as_str(), request.uri().path());
         let role = route_role(method, path);
         // This covers every write, and reads that start work, such as a profile.
@@ -241,6 +273,21 @@ pub(crate) fn is_rpc_path(path: &str) -> bool {
     service.is_some_and(|(service, _)| service.contains('.'))
 }
 
-fn forbidden(reason: impl std::fmt::Display) -> Response {
+fn guard_headers<B>(request: &Request<B>) -> http_guard::Headers<'_> {
+    let header = |name| request.headers().get(name).map(HeaderValue::as_bytes);
+    let authority = request.uri().authority().map(|authority| authority.as_str().as_bytes());
+    http_guard::Headers {
+        host: authority.or(header("host")),
+        origin: header("origin"),
+        sec_fetch_site: header("sec-fetch-site"),
+    }
+}
+
+fn data_error(status: StatusCode, code: &str, reason: &dyn Display) -> Response {
+    let error = serde_json::json!({ "code": code, "message": reason.to_string(), "retryable": status.is_server_error() });
+    (status, axum::Json(serde_json::json!({ "error": error }))).into_response()
+}
+
+fn forbidden(reason: impl Display) -> Response {
     (StatusCode::FORBIDDEN, format!("{reason}\n")).into_response()
 }

@@ -32,7 +32,7 @@ pub use self::line::{Line, Sink, record_settings, set_sink};
 pub use self::redact::hide_json_keys;
 pub(crate) use self::redact::without_key;
 use self::redact::{Describe, json};
-use crate::access::is_rpc_path;
+use crate::access::{DATA_PREFIX, is_rpc_path};
 use crate::rpcs::{Audit, Rpc};
 
 /// Names the original caller of a forwarded request.
@@ -212,6 +212,8 @@ impl Change {
             Some(Audit::Rare(request, response)) => (true, request, response),
             Some(Audit::Routine(request, response)) => (false, request, response),
             None if is_rpc_path(path) || http_guard::is_safe_method(method.as_str()) => return None,
+            // These bodies are data. The RPCs that result from them are audited instead.
+            None if path.starts_with(DATA_PREFIX) => return None,
             None => (true, json, json),
         };
         Some(Change {

@@ -5,6 +5,10 @@
 use super::Role::{self, Admin, Client, Monitor, Peer};
 use super::TenantRule::{self, Allowed, Denied, Keys};
 
+/// Starts the paths of the HTTP API for keys and values. Its requests act through [pipes](crate::listen::Pipes), where they are
+/// checked and audited as RPCs.
+pub const DATA_PREFIX: &str = "/kv/";
+
 /// A path, or a prefix followed by `*`, and the role that may read it. Every other method requires [`Admin`].
 const ROLES: &[(&str, Role)] = &[
     ("/", Client),

@@ -100,6 +100,8 @@ fn certificates_get_only_their_roles() {
         (Request::get("/debug/support/log").body(()).unwrap(), "ops db"),
         (Request::get("/metrics").body(()).unwrap(), "scraper app ops db"),
         (Request::get("/config").body(()).unwrap(), "app ops db"),
+        (Request::post("/kv/v1/put").body(()).unwrap(), "app ops db"),
+        (Request::post("/kv/v1/put").header(FORWARDED, "61@").body(()).unwrap(), ""),
         (Request::get("/unassigned").body(()).unwrap(), "db"),
     ];
     for (request, allowed) in requests {
@@ -133,7 +135,7 @@ fn web_pages_cannot_write_or_rebind() {
         (LOOPBACK, "GET", "/", "localhost:1", "cross-site", true),
         (LOOPBACK, "GET", "/config", "db-1:1", "none", true),
         (LOOPBACK, "GET", "/config", "rebound.example:1", "same-origin", false),
-        ([0; 4], "GET", "/config", "any.example:1", "none", true),
+        ([0; 4], "GET", "/config", "rebound.example:1", "same-origin", false),
         (LOOPBACK, "GET", "/debug/pprof/heap", "localhost:1", "cross-site", false),
         (LOOPBACK, "POST", "/pd/api/v2/keyspaces", "localhost:1", "same-origin", true),
         ([0; 4], "POST", "/pd/api/v2/keyspaces", "db-1:1", "cross-site", false),
@@ -148,4 +150,69 @@ fn web_pages_cannot_write_or_rebind() {
             .check(&request.body(()).unwrap(), None, &Caller::default());
         assert_eq!(checked.is_ok(), is_served, "{method} {host}{path} {site}");
     }
+}
+
+/// Checks a request to a listener on all interfaces, as that of the image. `headers` are separated by `|`.
+fn is_served_by_image(allowed_hosts: &[&str], line: &str, host: &str, headers: &str) -> bool {
+    let policy = Policy {
+        allowed_hosts: allowed_hosts.iter().map(|name| name.to_string()).collect(),
+        ..Policy::default()
+    };
+    let (method, path) = line.split_once(' ').unwrap();
+    let mut request = Request::builder().method(method).uri(path).header("host", host);
+    for (name, value) in headers.split('|').filter_map(|header| header.split_once(':')) {
+        request = request.header(name, value);
+    }
+    is_allowed(&policy.permissions([0; 4].into(), None), &request.body(()).unwrap())
+}
+
+#[test]
+fn on_all_interfaces_only_programs_may_use_any_name() {
+    for (headers, is_program) in [
+        ("user-agent:Prometheus/3.0|accept-encoding:gzip", true),
+        ("user-agent:Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4", true),
+        ("user-agent:node|accept-language:*|sec-fetch-mode:cors", true),
+        ("user-agent:Mozilla/5.0 AppleWebKit/537.36 (KHTML, like Gecko)", false),
+        ("user-agent:node|accept-language:*", false),
+        ("user-agent:curl/8|accept-language:", false),
+        ("origin:http://db.example:1", false),
+    ] {
+        for line in [
+            "GET /pd/api/v1/regions",
+            "GET /dashboard/api/cluster",
+            "POST /pd/api/v2/keyspaces",
+        ] {
+            assert_eq!(
+                is_served_by_image(&[], line, "db.example:1", headers),
+                is_program,
+                "{line} {headers}"
+            );
+            assert!(is_served_by_image(&["db.example"], line, "db.example:1", headers));
+        }
+        assert!(is_served_by_image(&[], "GET /", "localhost:1", headers));
+    }
+}
+
+#[test]
+fn no_web_page_reaches_the_data() {
+    for (allowed_hosts, host, headers, is_served) in [
+        (&[][..], "10.0.0.1:1", "", true),
+        (&[], "ferrite:2370", "accept-language:*|sec-fetch-mode:cors", true),
+        (&[], "ferrite.shop.svc.cluster.local", "", true),
+        (&[], "ferrite.svc.example", "", false),
+        (&["db.example"], "db.example", "", true),
+        (&["db.example"], "ferrite", "", false),
+        (&[], "ferrite", "origin:http://ferrite", false),
+        (&[], "localhost:1", "origin:null", false),
+        (&["*"], "localhost:1", "sec-fetch-site:same-origin", false),
+    ] {
+        assert_eq!(
+            is_served_by_image(allowed_hosts, "POST /kv/v1/get", host, headers),
+            is_served,
+            "{host} {headers}"
+        );
+    }
+    let from_page = Request::post("/kv/v1/get").header("origin", "https://page.example");
+    let with_certificate = Policy::default().permissions([0; 4].into(), Some(&["ops".into()]));
+    assert!(!is_allowed(&with_certificate, &from_page.body(()).unwrap()));
 }
