@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use bytes::BytesMut;
 use rustix::io::Errno;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::ServerConnection;
 use tokio_rustls::server::TlsStream;
@@ -41,6 +41,12 @@ impl Stream for TlsStream<TcpStream> {
             socket: socket.into_std()?,
             tls: Some(tls),
         })
+    }
+}
+
+impl Stream for DuplexStream {
+    fn detach(self: Box<Self>, _: &mut BytesMut) -> io::Result<Detached> {
+        Err(io::Error::new(io::ErrorKind::Unsupported, "a pipe has no socket"))
     }
 }
 

@@ -1,0 +1,80 @@
+//! [`Pipes`]: connections within the process, through which a handler calls its own listener on behalf of its caller.
+//!
+//! A pipe has the certificate names and the IP address of the caller's connection, and is checked and audited like that one. It
+//! takes no slot, because it has no descriptor. It outlives that connection. At a shutdown it closes last, because running
+//! requests need it.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock, Weak};
+
+use axum::http::Extensions;
+use tokio::io::DuplexStream;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::{Connection, ConnectionState, Port, close_after};
+use crate::inline_wake;
+
+/// The buffer of each direction.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Opens pipes for one caller.
+#[derive(Clone)]
+pub struct Pipes {
+    pub source: Arc<Source>,
+    port: Weak<Port>,
+}
+
+/// What a pipe inherits from a connection. Connections with the same source can share their pipes.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub struct Source {
+    /// The common names of the certificate, if there is one.
+    pub names: Option<Vec<String>>,
+    pub ip: Option<IpAddr>,
+}
+
+impl Pipes {
+    /// Returns `None` unless these are the extensions of a request that a listener has routed.
+    pub fn of(extensions: &Extensions) -> Option<Pipes> {
+        extensions.get::<ConnectionState>()?.get::<OnceLock<Pipes>>().get().cloned()
+    }
+
+    /// Makes [`Pipes::of`] work for the requests of a connection.
+    pub(super) fn offer(port: &Arc<Port>, connection: &Connection, state: &ConnectionState) {
+        let (names, ip) = (connection.names.clone(), connection.peer.map(|peer| peer.ip()));
+        state.get::<OnceLock<Pipes>>().get_or_init(|| Pipes {
+            source: Arc::new(Source { names, ip }),
+            port: Arc::downgrade(port),
+        });
+    }
+
+    /// Fails once the listener has stopped.
+    pub fn open(&self) -> io::Result<Box<dyn tls::Stream>> {
+        let port = self.port.upgrade().filter(|port| !port.abort.is_cancelled());
+        let port = port.ok_or_else(|| io::Error::new(io::ErrorKind::ConnectionRefused, "the port has stopped"))?;
+        let (near, far) = tokio::io::duplex(BUFFER_BYTES);
+        tokio::spawn(serve(port, self.source.clone(), far));
+        Ok(Box::new(near))
+    }
+}
+
+async fn serve(port: Arc<Port>, source: Arc<Source>, io: DuplexStream) {
+    let (stop, abort) = (CancellationToken::new(), port.abort.child_token());
+    let peer = source.ip.map(|ip| SocketAddr::new(ip, 0));
+    let Ok(connection) = Connection::detect(Box::new(io), source.names.clone(), peer, &abort).await else {
+        return;
+    };
+    let policy = &port.served.policy;
+    let permissions = policy.permissions(port.address.ip(), source.names.as_deref());
+    let mut closer = JoinSet::new();
+    if let Some(names) = source.names.clone() {
+        closer.spawn(close_after(policy.roles_changed(names, &permissions), stop.clone(), abort));
+    }
+    let extra_protocol = port.served.extra_protocol.as_ref();
+    match extra_protocol.filter(|protocol| connection.first_byte() == Some(protocol.first_byte)) {
+        Some(protocol) if permissions.has(protocol.role) => (protocol.serve)(connection).await,
+        Some(_denied) => {}
+        None => inline_wake::at_once(port.http(&connection, permissions, None).serve(connection, stop)).await,
+    }
+}
