@@ -17,7 +17,7 @@ use tls::authority::{Authority, Files};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::LogArgs;
-use crate::config::{ApiVersion, Config, SecurityConfig};
+use crate::config::{ApiVersion, Config, SecurityConfig, listen_addr};
 use crate::encryption::Encryption;
 use crate::failure::Failure;
 use crate::node::{self, EntryPort, PD, PdLocation, PdNode, PdPorts, PreparedPd, PreparedStore, STORE, StopSignal, StoreNode};
@@ -65,7 +65,8 @@ pub struct PlaygroundArgs {
     /// For tests: skip syncs, and exit when the parent process does. Implies --free-ports, and one store by default.
     #[arg(long, conflicts_with_all = ["data_dir", "keep"])]
     throwaway: bool,
-    /// Also listen on an entry port, which serves the whole cluster through a port forward.
+    /// Address of the entry port, which serves the HTTP API, and the whole cluster through a port forward
+    /// [default: 127.0.0.1:2370].
     #[arg(long, value_name = "IP:PORT")]
     entry_addr: Option<String>,
     /// Print the addresses as one line of JSON.
@@ -90,9 +91,8 @@ pub struct Endpoints {
     /// The addresses of all PD members, including `pd`.
     pub pds: Vec<String>,
     pub stores: Vec<String>,
-    /// The address of the entry port, if there is one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub entry: Option<String>,
+    /// The address of the entry port, which also serves the HTTP API.
+    pub entry: String,
     pub status: String,
     /// The client's TLS files, if TLS is enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -107,7 +107,7 @@ pub struct Playground {
     pub endpoints: Endpoints,
     pds: Vec<PdNode>,
     stores: Vec<StoreNode>,
-    entry: Option<EntryPort>,
+    entry: EntryPort,
     status: std::sync::Arc<Status>,
     status_port: Listener,
     data: Option<DataDir>,
@@ -147,7 +147,7 @@ pub fn run(mut args: PlaygroundArgs) -> anyhow::Result<()> {
         let mut hangup = signal(SignalKind::hangup()).context("listen for signals")?;
         let playground = Playground::start(&config, &args).await?;
         // If the parent reads the output, this also fails if it died before `Parent::current`.
-        let printed = print(&playground.endpoints, args.json);
+        let printed = print(&playground.endpoints, config.server.api_version, args.json);
         if printed.is_ok() {
             // A playground has nothing to reload, so SIGHUP means that its terminal has closed.
             tokio::select! {
@@ -206,17 +206,17 @@ impl Playground {
             };
             stores.push(StoreNode::start(config, &security, store, at, &status).await?);
         }
-        let mut entry = None;
-        if !config.server.entry_addr.is_empty() {
-            let addr = crate::config::listen_addr(&config.server.entry_addr).expect("the configuration was validated");
-            let (port, parts) = (listen::bind(addr, "--entry-addr")?, (pds.first(), stores.first()));
-            entry = Some(EntryPort::start(config, &security, port, addresses.clone(), parts, &status)?);
-        }
+        let entry_listener = match config.server.entry_addr.as_str() {
+            "" => port(2370, "--entry-addr")?,
+            given => listen::bind(listen_addr(given).expect("the configuration was validated"), "--entry-addr")?,
+        };
+        let parts = (pds.first(), stores.first());
+        let entry = EntryPort::start(config, &security, entry_listener, addresses.clone(), parts, &status)?;
         let endpoints = Endpoints {
             pd: addresses[0].clone(),
             pds: addresses,
             stores: stores.iter().map(|store| store.address.clone()).collect(),
-            entry: entry.as_ref().map(|entry| entry.address().to_string()),
+            entry: entry.address().to_string(),
             status: format!("{}://{}/", security.dialer.scheme(), status_port.address),
             tls,
             data_dir: dir,
@@ -237,9 +237,7 @@ impl Playground {
     async fn stop(mut self, config: &Config, keep: bool) -> anyhow::Result<()> {
         let drain = config.server.drain.0;
         self.status.stopping().await;
-        if let Some(entry) = self.entry {
-            entry.stop(drain).await;
-        }
+        self.entry.stop(drain).await;
         for store in self.stores {
             store.stop(drain).await?;
         }
@@ -320,19 +318,19 @@ fn bind(default_port: u16, free: bool, flag: &'static str) -> Result<TcpListener
     }
 }
 
-fn print(endpoints: &Endpoints, json: bool) -> anyhow::Result<()> {
+fn print(endpoints: &Endpoints, api: ApiVersion, json: bool) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     let text = if json {
         serde_json::to_string(endpoints)? + "\n"
     } else {
-        describe(endpoints)
+        describe(endpoints, api)
     };
     out.write_all(text.as_bytes())
         .and_then(|()| out.flush())
         .context("print the playground's addresses")
 }
 
-fn describe(endpoints: &Endpoints) -> String {
+fn describe(endpoints: &Endpoints, api: ApiVersion) -> String {
     let Endpoints {
         pd,
         pds,
@@ -341,7 +339,7 @@ fn describe(endpoints: &Endpoints) -> String {
         tls,
         data_dir,
         temporary,
-        ..
+        entry,
     } = endpoints;
     let tls_flags = tls.as_ref().map_or_else(String::new, |ClientFiles { ca, cert, key }| {
         format!(
@@ -358,10 +356,44 @@ fn describe(endpoints: &Endpoints) -> String {
     };
     let retention = if *temporary { "on temporary data" } else { "kept" };
     format!(
-        "A cluster of {} store(s) is running in this process.\n\n\x20 PD endpoints   {}\n\x20 stores         {}\n\x20 status page    {status}\n\x20 data           {} ({retention})\n\nTry in another terminal:\n\x20 ferrite ctl {pd_flag}{tls_flags}put greeting hello\n\x20 ferrite ctl {pd_flag}{tls_flags}get greeting\n\nPress Ctrl-C to stop.\n",
+        "A cluster of {} store(s) is running in this process.
+
+  PD endpoints   {}
+  stores         {}
+  entry port     {entry}
+  status page    {status}
+  data           {} ({retention})
+
+Try in another terminal:
+  ferrite ctl {pd_flag}{tls_flags}put greeting hello
+  ferrite ctl {pd_flag}{tls_flags}get greeting
+{}
+Press Ctrl-C to stop.
+",
         stores.len(),
         pds.join("  "),
         stores.join("  "),
         data_dir.display(),
+        http_example(endpoints, api),
+    )
+}
+
+fn http_example(Endpoints { entry, tls, .. }: &Endpoints, api: ApiVersion) -> String {
+    let query = match api {
+        ApiVersion::V1 => "",
+        ApiVersion::V2 => "?keyspace=DEFAULT",
+        // It has no transactional keys.
+        ApiVersion::V1Ttl => return String::new(),
+    };
+    let (flags, scheme) = tls.as_ref().map_or((String::new(), "http"), |files| {
+        let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path.display());
+        (format!("--cacert {ca} --cert {cert} --key {key} "), "https")
+    });
+    format!(
+        r#"
+Or use transactional keys over HTTP:
+  curl {flags}'{scheme}://{entry}/kv/v1/put{query}' --json '{{"key": "user/1", "value": "ada"}}'
+  curl {flags}'{scheme}://{entry}/kv/v1/get{query}' --json '{{"key": "user/1"}}'
+"#
     )
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use entry::{Entry, Options};
+use http_api::HttpApi;
 use net::listen::{self, Listener, Served};
 use net::security::Security;
 use tracing::info;
@@ -17,6 +18,7 @@ use crate::status::{self, Status};
 /// A running entry port.
 pub struct EntryPort {
     entry: Entry,
+    http_api: HttpApi,
     listener: Listener,
 }
 
@@ -43,23 +45,30 @@ impl EntryPort {
             own_routes: own_routes.fallback_service(status::router(status.clone())),
             memory_bytes,
         });
+        let (relay, http_api) = (entry.served(), HttpApi::start(memory_bytes, entry.is_cut_off()));
         let served = Served {
+            routes: http_api.mount(relay.routes),
             policy: config.access_policy(security),
-            ..entry.served()
+            ..relay
         };
         let listener = listen::serve(port, served, config.server.connections_max, security.acceptor.clone());
         let listener = listener.context("serve the entry port")?;
+        tokio::spawn(status::probes::watch_entry(status.readiness.clone(), entry.is_cut_off()));
         info!(address = %listener.address, "entry port started");
-        Ok(EntryPort { entry, listener })
+        Ok(EntryPort {
+            entry,
+            http_api,
+            listener,
+        })
     }
 
     pub fn address(&self) -> SocketAddr {
         self.listener.address
     }
 
-    /// Ends the change feeds, and waits for the other requests in flight.
+    /// Ends the watches and the change feeds, and waits for the other requests in flight.
     pub async fn stop(self, drain: Duration) {
-        drop(self.entry);
+        drop((self.http_api, self.entry));
         self.listener.stop(drain).await;
     }
 }

@@ -1,0 +1,526 @@
+openapi: 3.1.0
+info:
+  title: Ferrite key-value API
+  version: "1"
+  description: |
+    Reads, writes and watches transactional keys through an entry port.
+
+    Every operation is a POST with `Content-Type: application/json`. A request may go to any entry port, because no node keeps
+    state between requests. With TLS, the client certificate identifies the caller. Requests from web pages are rejected.
+
+    A write has three outcomes. Status 200 means that it is committed. An `Error` with any code but `undetermined` means that it
+    never takes effect. In every other case the outcome is unknown: after `undetermined`, a broken connection or a proxy's error.
+
+    Unknown fields in a request are errors. Later releases may add fields, events and error codes to responses.
+servers:
+  - url: /kv/v1
+paths:
+  /get:
+    parameters: &parameters
+      - $ref: "#/components/parameters/keyspace"
+      - $ref: "#/components/parameters/timeout_ms"
+    post:
+      operationId: get
+      summary: Read one key
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {key: greeting}
+            schema:
+              type: object
+              additionalProperties: false
+              required: [key]
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+                ts: {$ref: "#/components/schemas/ReadTimestamp"}
+      responses:
+        "200":
+          description: The key's entry, which is null if the key is absent.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [ts, entry]
+                properties:
+                  ts: {$ref: "#/components/schemas/Timestamp"}
+                  entry: {oneOf: [{$ref: "#/components/schemas/Entry"}, {type: "null"}]}
+        default: {$ref: "#/components/responses/Error"}
+  /batch-get:
+    parameters: *parameters
+    post:
+      operationId: batchGet
+      summary: Read several keys from one snapshot
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {keys: [alice, bob]}
+            schema:
+              type: object
+              additionalProperties: false
+              required: [keys]
+              properties:
+                keys: {type: array, maxItems: 10000, items: {$ref: "#/components/schemas/Bytes"}}
+                ts: {$ref: "#/components/schemas/ReadTimestamp"}
+      responses:
+        "200":
+          description: The entries that exist, in key order. If they exceed 16 MiB, the request fails with `too_large`.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [ts, entries]
+                properties:
+                  ts: {$ref: "#/components/schemas/Timestamp"}
+                  entries: {type: array, items: {$ref: "#/components/schemas/Entry"}}
+        default: {$ref: "#/components/responses/Error"}
+  /scan:
+    parameters: *parameters
+    post:
+      operationId: scan
+      summary: Read one page of a range
+      description: The range is given as in `Span`.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {prefix: user/, limit: 10}
+            schema:
+              type: object
+              additionalProperties: false
+              dependentSchemas: &one_span
+                key: {properties: {prefix: false, start: false, end: false}}
+                prefix: {properties: {start: false, end: false}}
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+                prefix: {$ref: "#/components/schemas/Bytes"}
+                start: {$ref: "#/components/schemas/Bytes"}
+                end: {$ref: "#/components/schemas/Bytes"}
+                limit: {type: integer, minimum: 1, maximum: 10000, default: 1000}
+                reverse: {type: boolean, default: false}
+                keys_only: {type: boolean, default: false, description: Leaves the values empty.}
+                ts: {$ref: "#/components/schemas/ReadTimestamp"}
+      responses:
+        "200":
+          description: A page, which ends after `limit` entries or once it has 1 MiB.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [ts, entries, next]
+                properties:
+                  ts: {$ref: "#/components/schemas/Timestamp"}
+                  entries: {type: array, items: {$ref: "#/components/schemas/Entry"}}
+                  next:
+                    description: The request for the next page, which may turn out empty. Null at the end of the range.
+                    type: [object, "null"]
+                    required: [start, end, limit, reverse, keys_only, ts]
+                    properties:
+                      start: {$ref: "#/components/schemas/Bytes"}
+                      end: {$ref: "#/components/schemas/Bytes"}
+                      limit: {type: integer}
+                      reverse: {type: boolean}
+                      keys_only: {type: boolean}
+                      ts: {$ref: "#/components/schemas/Timestamp"}
+        default: {$ref: "#/components/responses/Error"}
+  /put:
+    parameters: *parameters
+    post:
+      operationId: put
+      summary: Set one key
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {key: greeting, value: hello, ttl_ms: 60000}
+            schema:
+              type: object
+              additionalProperties: false
+              required: [key, value]
+              not: {required: [ttl_ms, expires_at_ms]}
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+                value: {$ref: "#/components/schemas/Bytes"}
+                ttl_ms: {$ref: "#/components/schemas/Ttl"}
+                expires_at_ms: {$ref: "#/components/schemas/Expiry"}
+                keep_ttl: {$ref: "#/components/schemas/KeepTtl"}
+      responses: &written
+        "200": {$ref: "#/components/responses/Committed"}
+        default: {$ref: "#/components/responses/Error"}
+  /delete:
+    parameters: *parameters
+    post:
+      operationId: delete
+      summary: Delete one key, if it exists
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {key: greeting}
+            schema:
+              type: object
+              additionalProperties: false
+              required: [key]
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+      responses: *written
+  /apply:
+    parameters: *parameters
+    post:
+      operationId: apply
+      summary: Commit all mutations if all checks hold
+      description: The checks see the state before the mutations. Concurrent batches do not conflict.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example:
+              checks: [{key: order/7, exists: false}]
+              mutations: [{op: put, key: order/7, value: tea}, {op: add, key: orders, amount: 1}]
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                checks: {$ref: "#/components/schemas/Checks"}
+                mutations: {$ref: "#/components/schemas/Mutations"}
+      responses: *written
+  /commit:
+    parameters: *parameters
+    post:
+      operationId: commit
+      summary: Commit a serializable transaction
+      description: |
+        Make all reads at one timestamp, and list them here, including absent keys. The batch commits only if those reads would
+        return the same at its commit timestamp. Otherwise it fails with `conflict`: read again at a new timestamp, and repeat.
+
+        A transaction that only reads needs no commit. Without mutations, only the checks are evaluated.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [ts, reads]
+              properties:
+                ts: {$ref: "#/components/schemas/Timestamp"}
+                reads: {type: array, maxItems: 10000, items: {$ref: "#/components/schemas/Span"}}
+                checks: {$ref: "#/components/schemas/Checks"}
+                mutations: {$ref: "#/components/schemas/Mutations"}
+      responses: *written
+  /outcome:
+    parameters: *parameters
+    post:
+      operationId: outcome
+      summary: Settle a write whose outcome is unknown
+      description: Rolls the write back permanently, unless it is already committed. It is safe to repeat.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [token]
+              properties:
+                token: {type: string, description: From an `undetermined` error.}
+      responses:
+        "200":
+          description: With `too_old`, garbage collection may have removed the record, so the outcome stays unknown.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [outcome]
+                properties:
+                  outcome: {type: string, enum: [committed, rolled_back, too_old]}
+                  commit_ts: {$ref: "#/components/schemas/Timestamp"}
+        default: {$ref: "#/components/responses/Error"}
+  /timestamp:
+    parameters: *parameters
+    post:
+      operationId: timestamp
+      summary: Get a timestamp that is greater than all earlier ones
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {type: object, additionalProperties: false}
+      responses:
+        "200":
+          description: No other request gets the same timestamp.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [ts]
+                properties:
+                  ts: {$ref: "#/components/schemas/Timestamp"}
+        default: {$ref: "#/components/responses/Error"}
+  /watch:
+    parameters: *parameters
+    post:
+      operationId: watch
+      summary: Stream the changes of a range in commit order
+      description: The range is given as in `Span`. `timeout_ms` limits only the start of the watch.
+      parameters:
+        - name: Last-Event-ID
+          in: header
+          description: Resumes a watch. It replaces `after`, and turns `snapshot` off.
+          schema: {$ref: "#/components/schemas/Timestamp"}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {prefix: config/, snapshot: true}
+            schema:
+              type: object
+              additionalProperties: false
+              dependentSchemas: *one_span
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+                prefix: {$ref: "#/components/schemas/Bytes"}
+                start: {$ref: "#/components/schemas/Bytes"}
+                end: {$ref: "#/components/schemas/Bytes"}
+                after:
+                  $ref: "#/components/schemas/Timestamp"
+                  description: Delivers the changes above this checkpoint. The default is now.
+                snapshot: {type: boolean, default: false, description: First delivers the values at the start as puts.}
+                old_values: {type: boolean, default: false}
+                progress_ms:
+                  description: After this time without changes, an empty batch reports a newer checkpoint.
+                  type: integer
+                  minimum: 0
+                  maximum: 3600000
+                  default: 5000
+                split_transactions:
+                  description: Divides a transaction of more than 1 MiB among batches. Otherwise one above 16 MiB ends the watch.
+                  type: boolean
+                  default: false
+                skip_erased:
+                  description: Continues when a range deletion has erased changes that were not delivered, instead of failing.
+                  type: boolean
+                  default: false
+      responses:
+        "200":
+          description: |
+            Server-sent events, each with one line of JSON as its data:
+
+            - `changes` has a `ChangeBatch`. Its ID is the checkpoint, if it has one. Without `snapshot`, the first batch is
+              empty, and has the checkpoint at which the watch starts.
+            - `error` has an `Error`, and ends the stream.
+
+            A comment line is sent after 5 seconds without an event. If the stream ends without an error, or with a retryable
+            one, resume after the last checkpoint.
+          content:
+            text/event-stream:
+              schema: {type: string}
+        default: {$ref: "#/components/responses/Error"}
+components:
+  parameters:
+    keyspace:
+      name: keyspace
+      in: query
+      description: The name of the keyspace, such as `DEFAULT`. It is required on API V2, and must be omitted on API V1.
+      schema: {type: string, pattern: "^[A-Za-z0-9_-]{1,64}$"}
+    timeout_ms:
+      name: timeout_ms
+      in: query
+      description: How long the node retries. A write that has begun its commit can take longer.
+      schema: {type: integer, minimum: 1, maximum: 60000, default: 5000}
+  responses:
+    Committed:
+      description: The write is committed.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [commit_ts, counters]
+            properties:
+              commit_ts: {$ref: "#/components/schemas/Timestamp"}
+              counters:
+                description: The new value for each add, min and max, in the order of the mutations.
+                type: array
+                items: {type: string, pattern: "^-?[0-9]+$"}
+    Error:
+      description: The request has failed, unless the code is `undetermined`.
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/Error"}
+  schemas:
+    Bytes:
+      description: Text, which is stored as UTF-8, or any bytes in hexadecimal. A response uses text for valid UTF-8.
+      oneOf:
+        - type: string
+        - type: object
+          additionalProperties: false
+          required: [hex]
+          properties:
+            hex: {type: string, pattern: "^([0-9a-fA-F]{2})*$"}
+    Timestamp:
+      description: A timestamp of this cluster. It is a string, because many JSON parsers round 64-bit numbers.
+      type: string
+      pattern: "^[0-9]{1,19}$"
+    ReadTimestamp:
+      $ref: "#/components/schemas/Timestamp"
+      description: The snapshot to read. The default is a new timestamp, which no other request gets.
+    Integer:
+      description: A signed 64-bit integer. Beyond 2^53 - 1, it must be a string.
+      oneOf:
+        - {type: integer, minimum: -9007199254740991, maximum: 9007199254740991}
+        - {type: string, pattern: "^-?[0-9]{1,19}$"}
+    Ttl:
+      description: The value expires this many milliseconds after its commit.
+      type: integer
+      minimum: 1
+      maximum: 68719476736000
+    Expiry:
+      description: When the value expires, in milliseconds since the Unix epoch.
+      type: integer
+      minimum: 1
+      maximum: 68719476736000
+    KeepTtl:
+      description: An existing key keeps its expiry. `ttl_ms` or `expires_at_ms` then applies only to a new key.
+      type: boolean
+      default: false
+    Entry:
+      type: object
+      required: [key, value, commit_ts]
+      properties:
+        key: {$ref: "#/components/schemas/Bytes"}
+        value: {$ref: "#/components/schemas/Bytes"}
+        commit_ts: {$ref: "#/components/schemas/Timestamp"}
+        expires_at_ms: {type: integer, description: Missing if the value never expires.}
+    Span:
+      description: |
+        One `key`, all keys with a `prefix`, or the keys from `start` up to but excluding `end`. A bound that is missing or empty
+        leaves that side open.
+      type: object
+      additionalProperties: false
+      dependentSchemas: *one_span
+      properties:
+        key: {$ref: "#/components/schemas/Bytes"}
+        prefix: {$ref: "#/components/schemas/Bytes"}
+        start: {$ref: "#/components/schemas/Bytes"}
+        end: {$ref: "#/components/schemas/Bytes"}
+    Checks:
+      type: array
+      maxItems: 10000
+      items:
+        description: A key and one condition, which must hold at the commit timestamp. For a bound, an absent key counts as zero.
+        type: object
+        additionalProperties: false
+        required: [key]
+        minProperties: 2
+        maxProperties: 2
+        properties:
+          key: {$ref: "#/components/schemas/Bytes"}
+          exists: {type: boolean}
+          value: {$ref: "#/components/schemas/Bytes"}
+          commit_ts: {$ref: "#/components/schemas/Timestamp"}
+          at_least: {$ref: "#/components/schemas/Integer"}
+          at_most: {$ref: "#/components/schemas/Integer"}
+    Mutations:
+      description: Each key can have one mutation.
+      type: array
+      maxItems: 10000
+      items:
+        oneOf:
+          - $ref: "#/components/schemas/Put"
+          - $ref: "#/components/schemas/Delete"
+          - $ref: "#/components/schemas/Counter"
+    Put:
+      type: object
+      additionalProperties: false
+      required: [op, key, value]
+      not: {required: [ttl_ms, expires_at_ms]}
+      properties:
+        op: {type: string, enum: [put]}
+        key: {$ref: "#/components/schemas/Bytes"}
+        value: {$ref: "#/components/schemas/Bytes"}
+        ttl_ms: {$ref: "#/components/schemas/Ttl"}
+        expires_at_ms: {$ref: "#/components/schemas/Expiry"}
+        keep_ttl: {$ref: "#/components/schemas/KeepTtl"}
+    Delete:
+      type: object
+      additionalProperties: false
+      required: [op, key]
+      properties:
+        op: {type: string, enum: [delete]}
+        key: {$ref: "#/components/schemas/Bytes"}
+    Counter:
+      description: Combines `amount` with a value in decimal digits. An absent key gets `amount`, and only then the expiry.
+      type: object
+      additionalProperties: false
+      required: [op, key, amount]
+      not: {required: [ttl_ms, expires_at_ms]}
+      properties:
+        op: {type: string, enum: [add, min, max]}
+        key: {$ref: "#/components/schemas/Bytes"}
+        amount: {$ref: "#/components/schemas/Integer"}
+        ttl_ms: {$ref: "#/components/schemas/Ttl"}
+        expires_at_ms: {$ref: "#/components/schemas/Expiry"}
+    ChangeBatch:
+      type: object
+      required: [changes, checkpoint, snapshot]
+      properties:
+        changes: {type: array, items: {$ref: "#/components/schemas/Change"}}
+        checkpoint:
+          description: Every change up to this timestamp has been delivered. Null in all batches of a snapshot but the last.
+          oneOf: [{$ref: "#/components/schemas/Timestamp"}, {type: "null"}]
+        snapshot: {type: boolean, description: True if the changes are the initial values.}
+    Change:
+      type: object
+      required: [kind, key, commit_ts, start_ts]
+      properties:
+        kind:
+          description: After `ingest`, read the range again, because an import or a restore has written to it.
+          type: string
+          enum: [put, delete, delete_range, ingest]
+        key: {$ref: "#/components/schemas/Bytes"}
+        end_key: {$ref: "#/components/schemas/Bytes", description: The end of a range. Empty means unbounded.}
+        value: {$ref: "#/components/schemas/Bytes", description: The value of a put.}
+        old_value: {$ref: "#/components/schemas/Bytes", description: Requires `old_values`. Missing if the key was absent.}
+        commit_ts: {$ref: "#/components/schemas/Timestamp"}
+        start_ts: {$ref: "#/components/schemas/Timestamp", description: Identifies the transaction.}
+        value_ts: {$ref: "#/components/schemas/Timestamp", description: When an initial value was committed.}
+        expires_at_ms: {type: integer}
+        expired: {type: boolean, default: false, description: True for the delete that removes an expired value.}
+    Error:
+      type: object
+      required: [error]
+      properties:
+        error:
+          type: object
+          required: [code, message, retryable]
+          properties:
+            code:
+              type: string
+              description: |
+                | Code | Status | Meaning |
+                |---|---|---|
+                | `invalid` | 400, 405, 408, 415 | The request is malformed or incomplete |
+                | `denied` | 403 | The caller lacks a role or a grant, or is a web page |
+                | `not_found` | 404 | The keyspace or the path does not exist |
+                | `check_failed` | 409 | A check did not hold |
+                | `conflict` | 409 | The transaction must be repeated from its first read |
+                | `too_old` | 410 | The data at the timestamp or the checkpoint is no longer kept |
+                | `too_large` | 413 | The request or its response exceeds a limit of this API |
+                | `refused` | 422 | The cluster rejects the request, for example because a counter would overflow |
+                | `unavailable` | 503 | The node is busy, or the cluster could not serve the request in time |
+                | `undetermined` | 504 | The write may have been committed, or may still be |
+            message: {type: string}
+            retryable: {type: boolean, description: True for `unavailable` and `conflict`.}
+            field: {type: string, description: "The part of the request that is wrong, such as `mutations[2].ttl_ms`."}
+            key: {$ref: "#/components/schemas/Bytes", description: The key of a conflict.}
+            index: {type: integer, description: The position of the first check that failed.}
+            current:
+              description: What the key of the failed check held, or null if it was absent.
+              type: [object, "null"]
+              required: [key, value, commit_ts]
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+                value: {$ref: "#/components/schemas/Bytes"}
+                commit_ts: {$ref: "#/components/schemas/Timestamp"}
+            token: {type: string, description: Identifies an undetermined write for `outcome`.}
