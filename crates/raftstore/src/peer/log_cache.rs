@@ -35,27 +35,33 @@ pub(crate) struct Wanted {
 
 /// A log's terms: `(first index, term)` of each run of equal terms, ascending.
 #[derive(Debug, Default)]
-struct TermRuns(VecDeque<(u64, u64)>);
+struct TermRuns {
+    earlier: VecDeque<(u64, u64)>,
+    /// Almost every lookup is in this run. With many regions, one on the heap would miss the CPU's cache.
+    last: Option<(u64, u64)>,
+}
 
 impl TermRuns {
     fn append(&mut self, index: u64, term: u64) {
-        while self.0.back().is_some_and(|&(first, _)| first >= index) {
-            self.0.pop_back();
+        while self.last.is_some_and(|(first, _)| first >= index) {
+            self.last = self.earlier.pop_back();
         }
-        if self.0.back().is_none_or(|&(_, last)| last != term) {
-            self.0.push_back((index, term));
+        if self.last.is_none_or(|(_, last)| last != term) {
+            self.earlier.extend(self.last.replace((index, term)));
         }
     }
 
     fn term(&self, index: u64) -> Option<u64> {
-        let after = self.0.partition_point(|&(first, _)| first <= index);
-        after.checked_sub(1).map(|at| self.0[at].1)
+        if let Some((_, term)) = self.last.filter(|(first, _)| *first <= index) {
+            return Some(term);
+        }
+        let after = self.earlier.partition_point(|&(first, _)| first <= index);
+        after.checked_sub(1).map(|at| self.earlier[at].1)
     }
 
     fn forget_before(&mut self, index: u64) {
-        while self.0.len() > 1 && self.0[1].0 <= index {
-            self.0.pop_front();
-        }
+        let started = self.earlier.iter().chain(&self.last).filter(|run| run.0 <= index).count();
+        self.earlier.drain(..started.saturating_sub(1));
     }
 }
 
@@ -101,7 +107,8 @@ impl LogCache {
             term: state.truncated_term,
         };
         let last_index = found.last_index;
-        let terms = TermRuns(found.term_runs.iter().map(|run| (run.index, run.term)).collect());
+        let mut terms = TermRuns::default();
+        found.term_runs.iter().for_each(|run| terms.append(run.index, run.term));
         if let Some(entry) = tail.last() {
             assert_eq!(entry.index, last_index, "the cached entries must end at the log's last index");
         }
