@@ -11,10 +11,11 @@ use prost_types::field_descriptor_proto::Label;
 
 /// Types whose fields are boxed to keep common messages cheap to move. Errors take over a thousand bytes inline, and execution
 /// details are usually absent. Every layer that awaits a request holds a copy of it, context included. Few Raft messages carry
-/// a branch, or merge or snapshot data.
-const BOXED: [&str; 9] = [
+/// a branch, or merge, session or snapshot data.
+const BOXED: [&str; 10] = [
     ".ferrite_raft.Branch",
     ".ferrite_raft.MergeMessage",
+    ".ferrite_raft.SessionBeat",
     ".ferrite_raft.SnapshotMeta",
     ".kvrpcpb.Context",
     ".errorpb.Error",

@@ -11,6 +11,10 @@ base::injected_bugs! {
         VoteBeforePersist = "vote-before-persist",
         /// The leader checks its lease against the time of its last tick instead of now.
         LeaseOverPause = "lease-over-pause",
+        /// A session extends a lease from the arrival of an echo, instead of from the heartbeat that it echoes.
+        LeaseFromEchoArrival = "lease-from-echo-arrival",
+        /// Sessions extend a lease although they are one short of a quorum.
+        LeaseFromMinority = "lease-from-minority",
         /// Requests are served without checking their epoch, term and range.
         NoEpochCheck = "no-epoch-check",
         /// Entries already covered by a raft snapshot are applied again on top of it.

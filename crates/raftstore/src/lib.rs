@@ -13,7 +13,7 @@
 //! | Modules | Contents |
 //! |---|---|
 //! | [`config`], [`space`], [`disk_health`], `metrics`, [`injected_bugs`] | Self-contained parts, such as the wait for space |
-//! | [`log`], [`sync_times`] | The Raft log of all regions and its files; how elections wait for its syncs |
+//! | [`log`], [`sync_times`], [`session`] | The Raft log and its files; how elections wait for its syncs; store sessions |
 //! | `error`, [`region`] | [`Error`]; region metadata, and how splits, merges and flashbacks change it |
 //! | [`data`], [`registry`] | The store's records and region data in the engine; the ranges that the store holds |
 //! | [`command`] | The payload of Raft entries |
@@ -35,8 +35,8 @@
 //!
 //! # Safety arguments
 //!
-//! [`region::split`], [`region::merge`], [`snapshot`], [`peer::lease`], `peer::ahead`, `peer::compaction`, `peer::hibernate` and
-//! `peer::rebuild` each start with their rules and the reasons why they are safe.
+//! [`region::split`], [`region::merge`], [`snapshot`], [`peer::lease`], `peer::ahead`, `peer::compaction`, `peer::hibernate`,
+//! `peer::support` and `peer::rebuild` each start with their rules and the reasons why they are safe.
 
 pub mod apply;
 pub mod command;
@@ -52,6 +52,7 @@ pub mod offline;
 pub mod peer;
 pub mod region;
 pub mod registry;
+pub mod session;
 pub mod shell;
 pub mod snapshot;
 pub mod space;

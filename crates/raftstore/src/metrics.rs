@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use prometheus::{Counter, Histogram, HistogramVec, IntCounterVec, IntGauge};
+use prometheus::{Counter, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge};
 
 fn sizes(name: &str, help: &str) -> Histogram {
     let buckets = prometheus::exponential_buckets(1.0, 2.0, 12).expect("start, factor and count are positive constants");
@@ -35,6 +35,12 @@ pub(crate) static SILENT: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_silent_stores",
         "Stores that share regions with this one and have sent no message for an election timeout",
+    )
+});
+pub(crate) static SESSIONS_ENDED: LazyLock<IntCounter> = LazyLock::new(|| {
+    base::metrics::counter(
+        "ferrite_raftstore_sessions_ended_total",
+        "Sessions with other stores that have ended, after which the awake regions briefly send their own heartbeats",
     )
 });
 pub(crate) static CORRUPT_REPLICAS: LazyLock<IntGauge> = LazyLock::new(|| {

@@ -52,6 +52,7 @@ pub mod log_cache;
 mod merge;
 mod propose;
 pub(crate) mod quarantine;
+mod quiet;
 mod read;
 mod ready;
 mod rebuild;
@@ -61,6 +62,7 @@ mod report;
 mod size;
 mod snapshot;
 mod split;
+mod support;
 mod tick;
 mod turn;
 mod unsafe_recovery;
@@ -68,7 +70,7 @@ mod writes;
 
 use std::sync::Arc;
 
-use base::{ClusterLevel, MonoTime, PeerId, RegionId};
+use base::{ClusterLevel, MonoTime, PeerId, RegionId, StoreId};
 use engine::kv::Error;
 use proto::metapb;
 use raft::{RawNode, StateRole};
@@ -130,6 +132,8 @@ pub struct Peer {
     backlog: backlog::Backlog,
 
     election: election::Election,
+    support: support::Support,
+    quiet: quiet::Quiet,
     remotes: remotes::Remotes,
     snapshots: snapshot::Snapshots,
     rebuild: rebuild::Rebuild,
@@ -194,6 +198,8 @@ impl Peer {
             writes: writes::Writes::starting_after(now.0),
             backlog: backlog::Backlog::default(),
             election: election::Election::new(first_wait, votes_from),
+            support: support::Support::default(),
+            quiet: quiet::Quiet::new(now),
             remotes: remotes::Remotes::default(),
             snapshots: snapshot::Snapshots::default(),
             rebuild: rebuild::Rebuild::default(),
@@ -213,6 +219,8 @@ impl Peer {
         let before = self.progress();
         let mut fx = Effects::default();
         let mut has_ticked = false;
+        self.count_skipped_ticks(now);
+        self.release_ended_sessions(now);
         for event in events {
             // Raft's time slows down with the store. Otherwise each delay would cause more heartbeats and expire more timeouts.
             let is_tick = matches!(event, Event::Tick | Event::BusyTick);
@@ -222,6 +230,7 @@ impl Peer {
             }
             self.on_event(now, event, &mut fx);
             // Do this after each event, so that later proposals follow the empty entry with which a leader starts its term.
+            self.observe_leadership();
             self.observe_role(now, &mut fx);
             self.fork.guard.observe(&self.node.raft);
             self.maybe_finish_merge_probe(now, &mut fx);
@@ -232,6 +241,7 @@ impl Peer {
         self.collect_ready(now, &mut fx);
         self.attach_lineage(&mut fx);
         self.pace_applier(now, &mut fx);
+        self.maybe_become_quiet(now);
         // Block local reads before followers can learn what this step committed.
         self.lease.end().set_behind(self.is_behind());
         self.check_invariants(before, &fx);
@@ -312,6 +322,9 @@ impl Peer {
         }
         // The query has woken the leader, whose heartbeats will answer it.
         if message.asks_membership {
+            if self.is_leader() {
+                self.require_contact(now);
+            }
             if let Some(from) = message.from.filter(|_| message.reject) {
                 self.on_removal_request(now, from, fx);
             }
@@ -322,7 +335,7 @@ impl Peer {
         self.merge.on_response(from.id);
         self.election.sync_times.on_message(from.id, &message);
         let asks_for_vote = crate::message::is_vote_request(message.kind);
-        if asks_for_vote && self.must_withhold_vote(now) {
+        if !self.check_support(now, from.id, &message) || (asks_for_vote && self.must_withhold_vote(now)) {
             return;
         }
         if crate::message::starts_campaign(message.kind) && (self.is_installing() || self.needs_rebuild()) {
@@ -340,6 +353,7 @@ impl Peer {
         if is_snapshot && !self.admit_snapshot(&mut message) {
             return self.reject_snapshot(position, fx);
         }
+        let (term, session_id) = (message.term, message.session_id);
         let Some(mut raft) = crate::message::from_wire(message) else {
             return;
         };
@@ -356,7 +370,6 @@ impl Peer {
             fx.lost_index = Some(index);
             return;
         }
-        let from = raft.from;
         self.defer_commit_broadcast();
         if is_snapshot && self.is_rebuilt_by(position) {
             // Otherwise the crate ignores a snapshot whose last entry is in the log.
@@ -372,8 +385,11 @@ impl Peer {
             fx.snapshot_rejected = false;
             fx.snapshots_unwanted.retain(|unwanted| *unwanted != position);
         }
-        if self.node.raft.leader_id == from && !asks_for_vote {
+        if self.node.raft.leader_id == from.id && !asks_for_vote {
             self.election.record_leader_contact(self.ticks);
+            if term == self.term() {
+                self.on_leader_message(now, StoreId(from.store_id), session_id);
+            }
         }
     }
 

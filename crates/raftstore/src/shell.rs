@@ -227,7 +227,7 @@ impl RaftStore {
             parts.seed,
         )
         .with_space(parts.space);
-        let liveness = StoreLiveness::new(parts.store, &config);
+        let liveness = StoreLiveness::new(parts.store, &config).with_sessions(store.sessions());
         let large_writes = large_writes::LargeWrites::new(parts.entry_memory, config.entry_max);
         let shared = Arc::new(Shared {
             store_id: parts.store,

@@ -32,6 +32,7 @@ use crate::peer::quarantine::removal_request;
 use crate::peer::{Peer, Start};
 use crate::region::merge::{Merging, merging_of};
 use crate::registry::{NewSplitPeer, Registry, Tombstone};
+use crate::session::Sessions;
 use crate::snapshot::{Key, Snapshots};
 use crate::space::{Need, Space};
 use crate::{Error, RaftMessage, Result, message, region};
@@ -80,6 +81,7 @@ pub struct Store {
     space: Space,
     seed: u64,
     registry: Arc<Registry>,
+    sessions: Arc<Sessions>,
 }
 
 impl Store {
@@ -95,6 +97,7 @@ impl Store {
     ) -> Store {
         Store {
             id,
+            sessions: Arc::new(Sessions::new(id, &config, seed)),
             config,
             engine,
             log,
@@ -278,6 +281,7 @@ impl Store {
             is_new,
         };
         let mut peer = Peer::new(self.config.clone(), start);
+        peer.set_sessions(self.sessions.clone());
         peer.restore_merging(past.merging);
         peer.set_quarantine(self.registry.quarantine());
         peer.set_lineage(self.log.lineage(id), self.seed);
@@ -326,6 +330,11 @@ impl Store {
             )
             .map(Some)
         }
+    }
+
+    /// Returns the sessions with other stores, which the peers share.
+    pub fn sessions(&self) -> Arc<Sessions> {
+        self.sessions.clone()
     }
 
     /// Returns the registry of regions and ranges, which the appliers share.

@@ -3,7 +3,7 @@
 /// A top-level module may use itself and the layers before its own.
 const LAYERS: [&[&str]; 10] = [
     &["config", "space", "disk_health", "metrics", "injected_bugs"],
-    &["log", "sync_times"],
+    &["log", "sync_times", "session"],
     &["error", "region"],
     &["data", "registry"],
     &["command"],

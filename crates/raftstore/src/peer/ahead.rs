@@ -42,7 +42,9 @@ pub(super) const BYTES_MAX: usize = 16 << 20;
 impl Peer {
     /// Takes effect in the following steps. The store must have recorded the level durably.
     pub fn set_cluster_level(&mut self, level: ClusterLevel) {
-        self.cluster_level = level;
+        if std::mem::replace(&mut self.cluster_level, level) != level {
+            self.update_lease_quorum();
+        }
     }
 
     /// Releases the committed writes that need not wait for this leader's sync. The same step must collect them.

@@ -169,7 +169,7 @@ impl Peer {
     }
 
     pub(super) fn on_campaign(&mut self) {
-        if self.node.raft.promotable() && !self.is_installing() && !self.is_quarantined() {
+        if self.node.raft.promotable() && !self.is_installing() && !self.is_quarantined() && !self.support.is_bound() {
             // The crate fails only while a membership change is unapplied. The election timeout then retries.
             drop(self.node.campaign());
         }

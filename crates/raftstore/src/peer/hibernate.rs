@@ -35,7 +35,9 @@
 //! - A hibernated follower stops its election timer and still knows its leader, so it grants no vote. After waking, it waits a
 //!   full election timeout.
 //! - A follower that has reason to think that its leader is gone counts the time since its timer stopped towards that timeout.
-//!   Any heartbeat or append would have woken it, so it has supported no lease in that time.
+//!   Any heartbeat or append would have woken it, so it has acknowledged nothing in that time.
+//! - A follower's [support](super::support) continues, and has its own rule for votes. So does the lease that rests on it, and a
+//!   read under that lease wakes no peer.
 //! - An absent follower is an ordinary Raft peer that gets no messages.
 //!
 //! # Why no replica is left behind
@@ -105,10 +107,22 @@ pub(super) struct Hibernation {
     failures: u32,
 }
 
+impl Hibernation {
+    /// Counts ticks that a quiet leader has skipped.
+    pub fn skip(&mut self, ticks: u32) {
+        self.idle_ticks = self.idle_ticks.saturating_add(ticks);
+    }
+}
+
 impl Peer {
     /// Returns true if the peer has applied its whole log and needs no ticks. [`Effects::activity`] reports each change.
     pub fn is_hibernating(&self) -> bool {
         matches!(self.hibernation.state, State::Hibernating(_))
+    }
+
+    /// Returns true if the peer gets ticks, and has not asked its followers to hibernate.
+    pub(super) fn is_awake(&self) -> bool {
+        matches!(self.hibernation.state, State::Awake)
     }
 
     /// Returns true if the peer gets ticks.
@@ -153,7 +167,7 @@ impl Peer {
                 !self.is_ticking() && message.from.is_some_and(|from| self.remotes.is_unreachable(&from))
             }
             Event::Read { at: Some(index), .. } => *index > self.applied.index,
-            Event::Read { ctx, .. } if ctx.allows_hibernation && matches!(self.hibernation.state, State::Awake) => false,
+            Event::Read { ctx, .. } if ctx.allows_hibernation && self.is_awake() => false,
             Event::Read { ctx, .. } if ctx.replica_read => true,
             // A hibernated follower only names its leader. A queued one may have none.
             Event::Read { .. }
@@ -185,16 +199,16 @@ impl Peer {
     }
 
     pub(super) fn wake(&mut self, now: MonoTime, fx: &mut Effects) {
-        let before = std::mem::take(&mut self.hibernation.state);
-        match before {
-            State::Awake => return,
-            State::Requested { .. } => {}
-            State::Hibernating(_) | State::Queued => {
-                fx.activity = Some(Activity::Awake);
-                self.hibernation.is_unused = true;
-            }
+        if self.is_awake() {
+            return;
         }
-        self.hibernation.idle_ticks = 0;
+        self.require_contact(now);
+        if !self.is_ticking() {
+            fx.activity = Some(Activity::Awake);
+            self.hibernation.is_unused = true;
+        }
+        let before = std::mem::take(&mut self.hibernation.state);
+        (self.hibernation.idle_ticks, self.quiet.ticked) = (0, now);
         if self.is_leader() {
             self.node.raft.election_elapsed = 0;
             // Followers sent nothing during hibernation, so treat those on reachable stores as active now.
@@ -263,11 +277,17 @@ impl Peer {
             return true;
         }
         self.hibernation.idle_ticks = self.hibernation.idle_ticks.saturating_add(1);
-        if u128::from(self.hibernation.idle_ticks) <= self.idle_ticks_max(is_busy) {
+        if u128::from(self.hibernation.idle_ticks) <= self.idle_ticks_max(is_busy) || self.owes_commit_index() {
             return true;
         }
         self.ask_to_hibernate(now, fx);
         false
+    }
+
+    /// Returns the ticks after which an idle leader tries to hibernate, unless hibernation is disabled.
+    pub(super) fn ticks_until_hibernation(&self, is_busy: bool) -> Option<u32> {
+        let left = (self.idle_ticks_max(is_busy) + 1).saturating_sub(u128::from(self.hibernation.idle_ticks));
+        u32::try_from(left).ok().filter(|_| !self.config.hibernate_after.0.is_zero())
     }
 
     /// Returns the idle time before hibernation, in ticks.
@@ -311,14 +331,14 @@ impl Peer {
         self.region.peers.iter().filter(|peer| peer.id != self.me.id)
     }
 
-    fn is_absent(&self, now: MonoTime, peer: &metapb::Peer) -> bool {
+    pub(super) fn is_absent(&self, now: MonoTime, peer: &metapb::Peer) -> bool {
         self.remotes.is_unreachable(peer)
             && self.silence(now, peer.id) >= self.config.election_timeout()
             && !injected_bugs::on(Bug::HibernationNeedsAll)
     }
 
     /// Returns true if this peer and the voters that are not absent form a majority. The configuration must not be joint.
-    fn has_present_quorum(&self, now: MonoTime) -> bool {
+    pub(super) fn has_present_quorum(&self, now: MonoTime) -> bool {
         let voters = || self.region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
         2 * voters().filter(|voter| !self.is_absent(now, voter)).count() > voters().count()
     }

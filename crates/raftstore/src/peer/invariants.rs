@@ -64,6 +64,10 @@ impl Peer {
             "region {id}: a peer that is not the leader holds a lease"
         );
         assert!(
+            !leads || self.support.given.is_none(),
+            "region {id}: a leader supports another one"
+        );
+        assert!(
             !self.is_published || (leads && self.applied_in_term() && self.merge.prepared.is_none()),
             "region {id}: local reads require a leader that has applied an entry of its term and is not merging"
         );

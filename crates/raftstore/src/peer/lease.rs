@@ -10,6 +10,8 @@
 //! When a quorum acknowledges a proposal or a read index request, the lease extends to `raft.lease` after the time at which the
 //! leader *issued* it. A leader that starts a leader transfer holds no lease for the rest of its term.
 //!
+//! From then on, store heartbeats extend the lease too, while a quorum supports the leader (`peer::support`).
+//!
 //! # Why this is safe
 //!
 //! - A follower neither votes nor campaigns for an election timeout after a message from its leader, even if it restarts
@@ -26,50 +28,75 @@
 //! commits at 20 ms. The lease ends at 800 ms. The follower's tenth tick, which lets it vote, comes after 910 ms.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
+use sync::RwLock;
+use sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The expiry time of a lease, shared with readers on other threads. Zero means that there is no lease.
+use crate::injected_bugs::{self, Bug};
+use crate::session::Session;
+
+/// The expiry of a lease, shared with readers on other threads.
 #[derive(Clone, Debug, Default)]
-pub struct LeaseEnd {
-    end: Arc<AtomicU64>,
+pub struct LeaseEnd(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// The expiry time that the region's own messages have earned. Zero means that there is no lease of any kind.
+    end: AtomicU64,
+    quorum: RwLock<Option<Quorum>>,
     /// Set while the leader has committed entries that it has not applied. A follower may already have served them, so a later
     /// read from the leader must see them too.
-    behind: Arc<AtomicBool>,
+    behind: AtomicBool,
     /// The time of the last tick. Only the injected bug `LeaseOverPause` uses it, in place of the current time.
-    ticked: Arc<AtomicU64>,
+    ticked: AtomicU64,
+}
+
+/// The sessions during which voters support a leader.
+#[derive(Debug)]
+pub(crate) struct Quorum {
+    pub sessions: Vec<Arc<Session>>,
+    /// This many form a majority with the leader.
+    pub needed: usize,
+    pub span: Duration,
+}
+
+impl Quorum {
+    fn holds(&self, now: MonoTime) -> bool {
+        let recent = self.sessions.iter().filter(|session| now < session.confirmed() + self.span);
+        recent.count() >= self.needed
+    }
 }
 
 impl LeaseEnd {
     /// Returns true if the lease is valid at `now`. The caller must read the clock after the request has arrived.
     pub fn holds(&self, now: MonoTime) -> bool {
-        let stale_clock = crate::injected_bugs::on(crate::injected_bugs::Bug::LeaseOverPause);
-        let now = if stale_clock {
-            self.ticked.load(Ordering::Acquire)
+        let now = if injected_bugs::on(Bug::LeaseOverPause) {
+            MonoTime(self.0.ticked.load(Ordering::Acquire))
         } else {
-            now.0
+            now
         };
-        now < self.end.load(Ordering::Acquire)
+        let end = self.0.end.load(Ordering::Acquire);
+        now.0 < end || (end != 0 && self.0.quorum.read().as_ref().is_some_and(|quorum| quorum.holds(now)))
     }
 
     /// Returns true if the leader has applied every entry that it knows to be committed.
     pub fn is_current(&self) -> bool {
-        !self.behind.load(Ordering::Acquire) || crate::injected_bugs::on(crate::injected_bugs::Bug::LeaseOverSplit)
+        !self.0.behind.load(Ordering::Acquire) || injected_bugs::on(Bug::LeaseOverSplit)
     }
 
     /// Returns true if the lease was revoked, or if no quorum has granted it yet.
     pub fn is_over(&self) -> bool {
-        self.end.load(Ordering::Acquire) == 0
+        self.0.end.load(Ordering::Acquire) == 0
     }
 
     pub(crate) fn set_behind(&self, behind: bool) {
-        self.behind.store(behind, Ordering::Release);
+        self.0.behind.store(behind, Ordering::Release);
     }
 
     pub(crate) fn on_tick(&self, now: MonoTime) {
-        self.ticked.store(now.0, Ordering::Release);
+        self.0.ticked.store(now.0, Ordering::Release);
     }
 }
 
@@ -96,37 +123,48 @@ impl Lease {
 
     /// Revokes the handles that readers hold for the region's old range, and continues the lease under a new handle.
     pub fn renew_readers(&mut self) {
-        if crate::injected_bugs::on(crate::injected_bugs::Bug::LeaseOverSplit) {
+        if injected_bugs::on(Bug::LeaseOverSplit) {
             return;
         }
-        let end = self.end.end.swap(0, Ordering::AcqRel);
-        let ticked = self.end.ticked.load(Ordering::Acquire);
+        let end = self.end.0.end.swap(0, Ordering::AcqRel);
+        let ticked = self.end.0.ticked.load(Ordering::Acquire);
+        let quorum = self.end.0.quorum.write().take();
         self.end = LeaseEnd::default();
-        self.end.end.store(end, Ordering::Release);
-        self.end.ticked.store(ticked, Ordering::Release);
+        self.set_quorum(quorum);
+        self.end.0.end.store(end, Ordering::Release);
+        self.end.0.ticked.store(ticked, Ordering::Release);
         // The end of the current step sets the real value.
         self.end.set_behind(true);
     }
 
     /// Starts a term as leader. There is no lease until a quorum responds in this term.
     pub fn begin(&mut self) {
-        self.allowed = true;
-        self.end.end.store(0, Ordering::Release);
+        self.revoke();
+        // A delayed reader must not combine the expiry of an earlier term with the quorum of this one.
+        (self.allowed, self.end) = (true, LeaseEnd::default());
     }
 
     /// Revokes the lease for the rest of the term, because the leadership ends or a transfer starts.
     pub fn revoke(&mut self) {
         self.allowed = false;
-        self.end.end.store(0, Ordering::Release);
+        self.end.0.end.store(0, Ordering::Release);
+    }
+
+    /// Sets the sessions that extend the lease, unless it is over.
+    pub fn set_quorum(&mut self, quorum: Option<Quorum>) {
+        *self.end.0.quorum.write() = quorum;
     }
 
     /// Extends the lease after a quorum has acknowledged a message that was sent at or after `asked`.
     pub fn renew(&mut self, asked: MonoTime) {
         if self.allowed && !self.span.is_zero() {
-            self.end.end.fetch_max((asked + self.span).0, Ordering::AcqRel);
+            self.end.0.end.fetch_max((asked + self.span).0, Ordering::AcqRel);
         }
     }
 }
+
+#[cfg(test)]
+mod interleavings;
 
 #[cfg(test)]
 mod tests {

@@ -190,6 +190,7 @@ impl Peer {
         self.fail_reads(fx);
         if role == StateRole::Leader {
             self.lease.begin();
+            self.update_lease_quorum();
             // Track the empty entry that starts the term. When it commits, the lease counts from now.
             self.track_proposal(now, Vec::new(), None);
             self.remotes.assume_contact(now, &self.region);
@@ -339,6 +340,8 @@ impl Peer {
         self.drop_generated();
         fx.transitions.push(Transition::Membership(self.region.clone()));
         self.remotes.on_membership_changed(&self.region);
+        self.dismiss_removed_supporters();
+        self.update_lease_quorum();
         self.reporting.reset_backoff();
         match region::peer_of(&self.region, self.peer_id()) {
             None => self.destroy(fx),
@@ -359,6 +362,7 @@ impl Peer {
             fx.admin_results.push((reply, Err(Error::RegionNotFound { region }.into())));
         }
         self.lease.revoke();
+        self.support.end_sessions();
         self.unpublish(fx);
         self.fail_all_requests(Error::Deadline, fx);
         fx.destroy = true;
@@ -403,7 +407,9 @@ impl Peer {
         }
         let creates = message.msg_type == MessageType::MsgHeartbeat && message.commit == 0;
         let sync_ticks = self.election.sync_times.report(message.msg_type);
+        let session_id = self.session_id_for(message.msg_type, message.term, peer);
         let mut wire = crate::message::to_wire(message);
+        wire.session_id = session_id.unwrap_or(0);
         wire.sync_ticks = sync_ticks;
         wire.region_id = self.region.id;
         wire.from = Some(self.me);

@@ -7,8 +7,8 @@ use super::{Effects, Peer};
 use crate::data::size::{Limits, Measured};
 use crate::region;
 
-/// The ticks between size checks, and the minimum between two scans.
-const CHECK_TICKS: u64 = 10;
+/// The ticks after which a region is scanned again if its split has not happened.
+const RESCAN_TICKS: u64 = 100;
 /// A region is scanned again only after this fraction of the split size has been written.
 const SCAN_FRACTION: u64 = 16;
 /// Overwrites do not grow a region. At most this many written bytes count as one, which limits how late a split can come.
@@ -57,7 +57,7 @@ impl Size {
     }
 
     /// Returns true if the size is unknown or may exceed the limits.
-    fn needs_scan(&self, limits: &Limits) -> bool {
+    pub fn needs_scan(&self, limits: &Limits) -> bool {
         let (bytes, keys) = self.growth();
         let grew = bytes >= limits.bytes / SCAN_FRACTION || keys >= limits.keys.div_ceil(SCAN_FRACTION);
         !self.is_known || (grew && limits.exceeds(self.bytes + bytes, self.keys + keys))
@@ -114,12 +114,6 @@ impl Size {
 }
 
 impl Peer {
-    pub(super) fn tick_size(&mut self, fx: &mut Effects) {
-        if self.ticks.is_multiple_of(CHECK_TICKS) {
-            self.maybe_scan(fx);
-        }
-    }
-
     /// Requests a scan if the region may have grown too large.
     pub(super) fn maybe_scan(&mut self, fx: &mut Effects) {
         let size = &mut self.size;
@@ -142,7 +136,7 @@ impl Peer {
         }
         // Scan again later in case the split does not happen, for example because PD is unreachable.
         self.size.is_known = false;
-        self.size.next_scan = self.ticks + 10 * CHECK_TICKS;
+        self.size.next_scan = self.ticks + RESCAN_TICKS;
         fx.split_wanted = Some(SplitWanted {
             region: (*self.region).clone(),
             keys: measured.cuts,

@@ -111,6 +111,7 @@ impl Peer {
         };
         let mut next = Peer::new(self.config.clone(), start);
         next.election = election::Election::new(next.election.wait(), self.election.votes_from());
+        next.support.sessions = self.support.sessions.take();
         next.fork = std::mem::take(&mut self.fork);
         next.writes = self.writes.take_for_replacement();
         let waiting = Error::RegionNotFound {

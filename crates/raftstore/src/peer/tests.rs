@@ -12,6 +12,7 @@ mod regressions;
 mod rejection;
 mod slow;
 mod split;
+mod support;
 mod trim;
 
 use std::collections::BTreeMap;

@@ -10,8 +10,8 @@ use super::propose::Proposal;
 use super::{Effects, Peer};
 use crate::{RaftMessage, region};
 
-/// The ticks between checks of the log's length.
-pub(super) const COMPACT_TICKS: u64 = 10;
+/// The ticks between checks of the region's size, the log's length and the entry cache.
+pub(super) const MAINTENANCE_TICKS: u64 = 10;
 /// A peer without a leader asks whether it is still a member at this interval, in election timeouts.
 const QUERY_ELECTIONS: u64 = 4;
 /// After this many unanswered queries, the peer asks PD for the region's stores. All peers that it knows may have moved.
@@ -22,20 +22,26 @@ const OUTCOME_ELECTIONS: u32 = 3;
 impl Peer {
     pub(super) fn on_tick(&mut self, now: MonoTime, is_store_busy: bool, fx: &mut Effects) {
         let is_busy = std::mem::take(&mut self.has_missed_tick) || is_store_busy;
+        (self.quiet.ticked, self.quiet.is_store_busy) = (now, is_busy);
         if !self.tick_hibernation(now, is_busy, fx) {
             return;
         }
         self.ticks += 1;
         self.lease.end().on_tick(now);
-        self.tick_election();
+        self.tick_support(now);
+        if self.is_leader() {
+            self.tick_leader(now);
+        } else {
+            self.tick_election();
+        }
         self.tick_reads(fx);
-        self.tick_size(fx);
         self.tick_merge(now, fx);
         self.tick_rebuild(now, fx);
         self.tick_membership(fx);
         self.tick_generated();
         self.tick_proposals(now, fx);
-        if self.ticks.is_multiple_of(COMPACT_TICKS) {
+        if std::mem::take(&mut self.quiet.owes_maintenance) || self.ticks.is_multiple_of(MAINTENANCE_TICKS) {
+            self.maybe_scan(fx);
             self.maybe_compact(now, fx);
             self.evict(now);
         }

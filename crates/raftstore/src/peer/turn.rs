@@ -24,6 +24,17 @@ pub(super) struct Turn {
     is_granted: bool,
 }
 
+impl Turn {
+    pub fn is_granted(&self) -> bool {
+        self.is_granted
+    }
+
+    /// Counts ticks that a quiet peer has skipped.
+    pub fn skip(&mut self, ticks: u32) {
+        self.ticks = self.ticks.saturating_sub(ticks);
+    }
+}
+
 impl Peer {
     pub(super) fn on_turn(&mut self, now: MonoTime, fx: &mut Effects) {
         // The region's leader was faster.

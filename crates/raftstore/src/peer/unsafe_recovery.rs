@@ -113,6 +113,8 @@ impl Peer {
             is_new: false,
         };
         let mut next = Peer::new(self.config.clone(), start);
+        self.support.end_sessions();
+        next.support.sessions = self.support.sessions.take();
         next.fork.guard = std::mem::take(&mut self.fork.guard);
         let number = self.writes.reserve();
         next.writes = self.writes.take_for_replacement();

@@ -1,8 +1,8 @@
 //! Connects the [`Pacer`] to the mailboxes. Both change under the pacer's lock, so that they always agree.
 
-use base::RegionId;
+use base::{MonoTime, RegionId};
 
-use super::Shared;
+use super::{Shared, mailbox};
 use crate::metrics;
 use crate::peer::{Activity, Effects, Event};
 use crate::store::pacer::{self, Pacer};
@@ -39,12 +39,13 @@ impl Shared {
         }
     }
 
-    pub(super) fn tick_awake_peers(&self) {
+    pub(super) fn tick_awake_peers(&self, now: MonoTime) {
+        let due = self.peers.select_awake(|peer| peer.needs_tick(now));
         let pacer = self.pacer.lock();
-        let is_busy = pacer.is_busy(self.peers.count_awake());
+        let is_busy = pacer.is_busy(self.peers.count_awake(), due.len());
         metrics::QUEUED.set(pacer.queued() as i64);
         drop(pacer);
-        self.peers.broadcast_awake(|| pacer::tick(is_busy));
+        mailbox::send_all(&due, || pacer::tick(is_busy));
     }
 
     pub(super) fn count_hibernating(&self) -> usize {

@@ -16,6 +16,7 @@ use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 mod full_disk;
 mod memory;
 mod observers;
+mod sessions;
 mod slow;
 mod split_peers;
 mod threads;

@@ -1,6 +1,6 @@
 //! [`Watchdog`] decides whether the Raft threads make progress. Only then does the store say that it is alive.
 //!
-//! A store's heartbeats stand in for those of its hibernated regions, but another thread sends them. If they continued while a
+//! A store's heartbeats stand in for those of its settled regions, but another thread sends them. If they continued while a
 //! Raft thread is stuck, the followers of those regions would never elect another leader. One stuck thread is enough, because it
 //! may hold peers or a connection.
 
@@ -57,9 +57,10 @@ impl Watchdog {
         &self.threads[thread]
     }
 
-    /// Counts a tick. Returns true if every peer could have been stepped within the last `ticks_max` ticks.
-    pub fn on_tick(&self, now: MonoTime, ticks_max: u32, is_log_full: bool) -> bool {
-        let is_stuck = self.threads.iter().map(Pulse::on_tick).max() > Some(ticks_max);
+    /// Counts a tick. Returns the consecutive ticks at which some peer could not have been stepped.
+    pub fn on_tick(&self, now: MonoTime, ticks_max: u32, is_log_full: bool) -> u32 {
+        let work_ticks = self.threads.iter().map(Pulse::on_tick).max().unwrap_or(0);
+        let is_stuck = work_ticks > ticks_max;
         match (self.is_stuck.swap(is_stuck, Relaxed), is_stuck) {
             (false, true) => warn!("a raft thread is stuck; the store sends no heartbeats until it continues"),
             (true, false) => info!("all raft threads run again"),
@@ -74,7 +75,7 @@ impl Watchdog {
             0
         };
         self.full_ticks.store(full_ticks, Relaxed);
-        !is_stuck && full_ticks <= ticks_max
+        work_ticks.max(full_ticks)
     }
 }
 
@@ -96,7 +97,7 @@ mod tests {
         let watchdog = Watchdog::new(2, MonoTime(0));
         let alive_ticks = |is_log_full| {
             (1..=10)
-                .filter(|tick| watchdog.on_tick(MonoTime(*tick), 3, is_log_full))
+                .filter(|tick| watchdog.on_tick(MonoTime(*tick), 3, is_log_full) <= 3)
                 .count()
         };
         assert_eq!(alive_ticks(true), 3);

@@ -3,6 +3,8 @@
 //! A hibernated region sends no messages, so it cannot detect a failed peer. Stores therefore exchange one heartbeat for all
 //! their regions. Each peer is notified when a store becomes unreachable and when it returns (`peer::hibernate`).
 //!
+//! From cluster level 5 on, they maintain the [sessions](crate::session) on which awake regions and leases rely too.
+//!
 //! The heartbeats also report a disk that is slow, hung, almost full or full. The module `disks` has the rules for those.
 //!
 //! A store whose engine is behind adds its write limit ([`engine::limiter`]), and the other stores' leaders slow down to it.
@@ -11,15 +13,17 @@
 mod disks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, PeerId, RegionId, StoreId};
+use base::{ClusterLevel, MonoTime, PeerId, RegionId, StoreId};
 use engine::limiter::Limit;
 use proto::metapb::Peer;
 
 pub use self::disks::admit_snapshot;
 use crate::RaftMessage;
 use crate::config::{Config, DOWN_ELECTIONS};
+use crate::session::Sessions;
 use crate::space::DiskSpace;
 
 /// The ticks between refreshes of the set of stores.
@@ -64,6 +68,8 @@ pub struct StoreLiveness {
     /// The limit in this store's heartbeats.
     announced_limit: Option<u64>,
     waits_for_followers: bool,
+    sessions: Option<Arc<Sessions>>,
+    renews_sessions: bool,
 }
 
 impl StoreLiveness {
@@ -85,7 +91,21 @@ impl StoreLiveness {
             write_limits: BTreeMap::new(),
             announced_limit: None,
             waits_for_followers: config.wait_for_slow_followers,
+            sessions: None,
+            renews_sessions: false,
         }
+    }
+
+    /// Makes the heartbeats maintain these sessions.
+    pub fn with_sessions(self, sessions: Arc<Sessions>) -> StoreLiveness {
+        let sessions = Some(sessions);
+        StoreLiveness { sessions, ..self }
+    }
+
+    /// Sets the cluster level, and the consecutive ticks at which some peer could not be stepped. A session speaks for all peers,
+    /// so it is not renewed once one has been stuck for a whole tick.
+    pub fn set_progress(&mut self, level: ClusterLevel, stuck_ticks: u32) {
+        self.renews_sessions = level >= ClusterLevel::V0_5 && stuck_ticks <= 1;
     }
 
     /// Sets the state of this store's disk.
@@ -173,6 +193,9 @@ impl StoreLiveness {
         let store = StoreId(from.store_id);
         if let Some(last_heartbeat) = self.last_heartbeat.get_mut(&store).filter(|_| to.store_id == self.me.0) {
             *last_heartbeat = now;
+            if let (Some(sessions), Some(beat)) = (&self.sessions, &message.session_beat) {
+                sessions.on_beat(store, beat, now);
+            }
             self.returned.extend(self.unreachable.take(&store));
             let space = match (message.disk_exhausted, message.disk_full) {
                 (true, _) => DiskSpace::Full,
@@ -203,6 +226,9 @@ impl StoreLiveness {
                 self.last_heartbeat.entry(store).or_insert(now);
             }
         }
+        if let Some(sessions) = &self.sessions {
+            sessions.on_tick(now, |store| self.last_heartbeat.contains_key(&store));
+        }
         self.down.retain(|store| self.unreachable.contains(store));
         let mut beat = TickOutput {
             reachable: std::mem::take(&mut self.returned),
@@ -211,7 +237,9 @@ impl StoreLiveness {
         };
         if self.ticks.is_multiple_of(self.interval_ticks) {
             let space = self.space(self.me);
+            let sessions = self.sessions.as_ref().filter(|_| self.renews_sessions);
             let heartbeat = |&to| RaftMessage {
+                session_beat: sessions.and_then(|sessions| sessions.beat(to, now)).map(Box::new),
                 write_rate_max: self.announced_limit.unwrap_or(0),
                 disk_hung: self.is_hung(self.me),
                 disk_slow: self.slow.contains(&self.me),

@@ -28,6 +28,8 @@ use crate::peer::{Activity, Effects, Event};
 
 /// The concurrent turns of a server's store. This many awake regions take about a tenth of a core.
 pub const TURNS_MAX: usize = 1024;
+/// Quiet peers cost next to nothing, but they all need ticks when a session ends, so their number is limited too.
+const AWAKE_PER_TURN: usize = 4;
 
 /// A store's queue of peers that wait for a turn. It holds each region at most once.
 pub struct Pacer {
@@ -92,9 +94,9 @@ impl Pacer {
         Some(region)
     }
 
-    /// Returns true if a store with this many awake peers must tick them with [`Event::BusyTick`].
-    pub fn is_busy(&self, awake: usize) -> bool {
-        !self.queue.is_empty() || awake > self.turns_max
+    /// Returns true if a store must use [`Event::BusyTick`] when `ticking` of its `awake` peers need a tick.
+    pub fn is_busy(&self, awake: usize, ticking: usize) -> bool {
+        !self.queue.is_empty() || ticking > self.turns_max || awake / AWAKE_PER_TURN > self.turns_max
     }
 
     /// Returns the number of regions that wait for a turn.
@@ -139,7 +141,7 @@ mod tests {
         let mut pacer = Pacer::new(2);
         let turns = [9, 8, 7, 6, 5, 4].map(|region| step(&mut pacer, region, Some(Activity::Queued)));
         assert_eq!(turns.concat(), [9, 8]);
-        assert!(pacer.is_busy(0) && pacer.queued() == 4);
+        assert!(pacer.is_busy(0, 0) && pacer.queued() == 4);
         assert!(step(&mut pacer, 9, Some(Activity::Awake)).is_empty(), "the turn goes on");
         assert!(step(&mut pacer, 7, Some(Activity::Awake)).is_empty(), "a request woke it");
         assert_eq!(step(&mut pacer, 9, Some(Activity::Hibernating)), [6]);
@@ -147,6 +149,6 @@ mod tests {
         assert_eq!(step(&mut pacer, 6, None), [4]);
         pacer.forget(RegionId(5));
         assert_eq!(pacer.next_turn(), Some(RegionId(8)));
-        assert!(!pacer.is_busy(2) && pacer.is_busy(3));
+        assert!(!pacer.is_busy(8, 2) && pacer.is_busy(3, 3) && pacer.is_busy(12, 0));
     }
 }

@@ -611,7 +611,7 @@ fn log_after_snapshot_is_kept_for_receiver_up_to_limit() {
         step(|peer| Event::Durable {
             applied: peer.applied.index,
         });
-        for _ in 0..tick::COMPACT_TICKS {
+        for _ in 0..tick::MAINTENANCE_TICKS {
             step(|peer| acknowledged(peer.last_index(), 6));
             step(|_| Event::Tick);
         }

@@ -1,0 +1,180 @@
+//! Tests of a follower's support, and of the lease and the quiet that rest on it.
+
+use raft::eraftpb::MessageType::{MsgAppend, MsgRequestPreVote};
+
+use super::*;
+use crate::session::tests::{connect, sessions_of};
+use crate::session::{Session, Sessions};
+
+/// The sessions of the peer's store with stores 2 and 3.
+struct Stores {
+    own: Arc<Sessions>,
+    others: [Sessions; 2],
+}
+
+impl Stores {
+    fn of(peer: &mut Peer) -> Stores {
+        let stores = Stores {
+            own: Arc::new(sessions_of(1, 0)),
+            others: [2, 3].map(|store| sessions_of(store, 0)),
+        };
+        peer.set_sessions(stores.own.clone());
+        peer.set_cluster_level(ClusterLevel::V0_5);
+        [2, 3].into_iter().for_each(|store| stores.beat(store, START));
+        stores
+    }
+
+    fn beat(&self, store: u64, now: MonoTime) {
+        connect(&self.own, StoreId(store), &self.others[store as usize - 2], now);
+    }
+
+    fn session(&self, store: u64) -> Arc<Session> {
+        self.own.with(StoreId(store)).expect("the session is open")
+    }
+}
+
+fn at(millis: u64) -> MonoTime {
+    START + Duration::from_millis(millis)
+}
+
+fn run(peer: &mut Peer, now: MonoTime, event: Event) -> Vec<RaftMessage> {
+    let fx = peer.step(now, [event]);
+    let delayed: Vec<_> = fx.writes.iter().flat_map(|write| write.send_after.clone()).collect();
+    [settle(peer, now, fx).send, delayed].concat()
+}
+
+fn supporter() -> (Peer, Stores) {
+    let mut peer = peer(&[1, 2, 3]);
+    let stores = Stores::of(&mut peer);
+    let id = stores.session(2).id();
+    for (asked, agreed) in [(id + 1, 0), (id, id)] {
+        let heartbeat = from_peer(2, MsgHeartbeat, 6, |message| message.session_id = asked);
+        assert_eq!(run(&mut peer, START, heartbeat)[0].session_id, agreed);
+    }
+    (peer, stores)
+}
+
+fn acknowledge(peer: &mut Peer, now: MonoTime, from: u64) {
+    let index = peer.last_index();
+    run(
+        peer,
+        now,
+        from_peer(from, MsgAppendResponse, 6, |message| message.index = index),
+    );
+}
+
+fn supported_leader() -> (Peer, Stores) {
+    let mut peer = lead_three();
+    let stores = Stores::of(&mut peer);
+    [2, 3].into_iter().for_each(|from| acknowledge(&mut peer, START, from));
+    let heartbeats = [0, 1].map(|_| run(&mut peer, START, Event::Tick)).concat();
+    for sent in heartbeats {
+        let agree = |response: &mut RaftMessage| (response.session_id, response.commit) = (sent.session_id, sent.commit);
+        run(
+            &mut peer,
+            START,
+            from_peer(sent.to.unwrap().id, MsgHeartbeatResponse, 6, agree),
+        );
+    }
+    let measured = Measured {
+        version: 1,
+        ..Measured::default()
+    };
+    run(&mut peer, START, Event::Measured(Some(measured)));
+    run(&mut peer, START, Event::Report);
+    (peer, stores)
+}
+
+/// Ticks the peer when it asks for it, from `millis` on. Returns the time of its first messages, and their number.
+fn first_messages(peer: &mut Peer, millis: u64) -> (u64, usize) {
+    let sent = (millis..millis + 20_000).step_by(100).find_map(|millis| {
+        let sent = peer.needs_tick(at(millis)).then(|| run(peer, at(millis), Event::Tick))?;
+        (!sent.is_empty()).then_some((millis, sent.len()))
+    });
+    sent.expect("the peer sends a message")
+}
+
+#[test]
+fn a_supporter_neither_votes_nor_campaigns_until_its_last_echo_has_expired() {
+    let (mut peer, stores) = supporter();
+    stores.beat(2, at(3000));
+    assert!(!peer.needs_tick(at(3000)));
+    // A later term makes the crate forget its leader, and no number of ticks replaces the time.
+    let session = stores.session(2);
+    run(&mut peer, at(3000), from_peer(3, MsgAppendResponse, 7, |_| {}));
+    assert!(!session.is_open());
+    for _ in 0..30 {
+        for event in [Event::Tick, Event::Lead, from_peer(3, MsgRequestVote, 8, |_| {})] {
+            assert_eq!(run(&mut peer, at(3899), event), []);
+        }
+    }
+    let vote = run(&mut peer, at(3900), from_peer(3, MsgRequestVote, 8, |_| {}));
+    assert!(matches!(&vote[..], [vote] if !vote.reject), "{vote:?}");
+}
+
+#[test]
+fn a_supporter_whose_leader_has_forgotten_it_campaigns() {
+    let (mut peer, _stores) = supporter();
+    assert!((7000..8000).contains(&first_messages(&mut peer, 100).0));
+    let (mut peer, _stores) = supporter();
+    assert_eq!(run(&mut peer, START, from_peer(3, MsgRequestPreVote, 7, |_| {})), []);
+    assert!((900..=1500).contains(&first_messages(&mut peer, 100).0));
+}
+
+#[test]
+fn a_leader_transfer_ends_no_session() {
+    let (mut peer, stores) = supporter();
+    let session = stores.session(2);
+    let request = from_peer(3, MsgRequestVote, 7, |message| {
+        message.context = raft::CAMPAIGN_TRANSFER.into()
+    });
+    assert!(!run(&mut peer, START, request)[0].reject);
+    run(&mut peer, at(100), Event::Tick);
+    run(&mut peer, at(100), from_peer(3, MsgAppend, 7, |_| {}));
+    assert!(session.is_open() && peer.needs_tick(at(200)));
+}
+
+#[test]
+fn only_the_sessions_that_followers_have_agreed_to_extend_a_lease() {
+    let (mut peer, stores) = supported_leader();
+    let lease = peer.lease.end().clone();
+    stores.beat(2, at(3000));
+    assert!(lease.holds(at(3799)) && !lease.holds(at(3800)));
+    stores.session(2).end();
+    stores.beat(2, at(4000));
+    assert_eq!(first_messages(&mut peer, 4000), (4000, 1), "it asks that follower again");
+    assert!(!lease.holds(at(4000)));
+    stores.beat(3, at(4000));
+    assert!(lease.holds(at(4500)));
+    let (to, reply) = (PeerId(3), Box::new(drop));
+    let _fx = peer.step(at(4200), [Event::Tick, Event::TransferLeader { to, reply }]);
+    assert!(!lease.holds(at(4200)));
+}
+
+#[test]
+fn a_leader_that_steps_down_or_is_destroyed_ends_its_sessions() {
+    for is_destroyed in [false, true] {
+        let (mut peer, stores) = supported_leader();
+        let sessions = [2, 3].map(|store| stores.session(store));
+        if is_destroyed {
+            peer.destroy(&mut Effects::default());
+        } else {
+            run(&mut peer, START, message(MsgAppendResponse, 7));
+        }
+        assert!(sessions.iter().all(|session| !session.is_open()));
+    }
+}
+
+#[test]
+fn a_quiet_leader_sends_heartbeats_only_for_a_commit_a_lost_message_or_after_a_long_time() {
+    let (mut peer, _stores) = supported_leader();
+    assert!(!peer.needs_tick(at(4999)));
+    assert_eq!(first_messages(&mut peer, 100), (5000, 2));
+    for (acknowledged, millis, count) in [(&[2, 3][..], 500..=500, 2), (&[2], 200..=300, 1)] {
+        let (mut peer, _stores) = supported_leader();
+        run(&mut peer, START, write("k", Box::new(drop)));
+        acknowledged.iter().for_each(|from| acknowledge(&mut peer, START, *from));
+        let sent = first_messages(&mut peer, 100);
+        assert!(millis.contains(&sent.0) && sent.1 == count, "{sent:?}");
+    }
+}
