@@ -99,7 +99,7 @@ const FLASHBACK: [&str; 4] = [
     "rejected_in_flashback",
 ];
 
-const FAULTS: [&str; 56] = [
+const FAULTS: [&str; 58] = [
     "crash",
     "crash_of_all",
     "crash_lost_log_writes",
@@ -142,6 +142,8 @@ const FAULTS: [&str; 56] = [
     "leader_queued",
     "follower_queued",
     "hibernation_ended",
+    "tick_skipped",
+    "peer_stuck",
     "store_unreachable_while_hibernating",
     "crash_of_hibernating_leader",
     "split_peer_created",

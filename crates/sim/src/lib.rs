@@ -15,6 +15,7 @@
 pub mod app_client;
 pub mod campaign;
 pub mod client;
+mod clock;
 pub mod counts;
 pub mod disk;
 pub mod fail;

@@ -163,6 +163,10 @@ pub struct Options {
     pub crash_at_merge: f64,
     /// Whether a step of a merge pauses another store for longer than the source waits for its replicas.
     pub stalls_merges: bool,
+    /// Whether store sessions stand in for the regions' heartbeats. Otherwise Raft runs at cluster level 4.
+    pub has_sessions: bool,
+    /// Each store's clocks are this much too fast or too slow.
+    pub clock_drift_percent: u64,
     /// The idle time before a region hibernates. Zero disables hibernation.
     pub hibernate_after: Duration,
     /// The idle regions that may be awake for an election or to catch up on one store.
@@ -255,6 +259,8 @@ impl Options {
             merges: None,
             crash_at_merge: 0.0,
             stalls_merges: false,
+            has_sessions: true,
+            clock_drift_percent: 0,
             hibernate_after: Duration::ZERO,
             turns_max: TURNS_MAX,
             region_heartbeat: Duration::from_secs(1),

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
+use base::{ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use engine::kv::RegionView;
 use proto::metapb::Region;
@@ -131,6 +131,7 @@ pub struct Out {
 /// The simulation parameters of a store, in addition to its configuration.
 #[derive(Clone)]
 pub struct StoreOptions {
+    pub raft_level: ClusterLevel,
     pub apply_mean: Duration,
     pub batch_max: usize,
     pub event_cost: Duration,
@@ -187,6 +188,7 @@ pub struct Store {
     poll_due: bool,
     /// The Raft thread works on its last poll until this time.
     thread_free_at: MonoTime,
+    stuck: poll::Stuck,
     pacer: Pacer,
     ticks: u64,
     liveness: StoreLiveness,
@@ -239,7 +241,7 @@ impl Store {
         out.wake.push((now + rng.span(Duration::ZERO, config.tick.0), Timer::Tick));
         out.wake
             .push((now + rng.span(Duration::ZERO, options.flush_interval), Timer::Flush));
-        let liveness = StoreLiveness::new(id, &config);
+        let liveness = StoreLiveness::new(id, &config).with_sessions(control.sessions());
         let host = Host::new(id, data.engine.clone(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
         let service = Service::start(host, &data, &options, control.registry().tap(), now, task_rng);
@@ -250,6 +252,7 @@ impl Store {
             pending_splits: PendingSplits::default(),
             pacer: Pacer::new(options.turns_max),
             thread_free_at: now,
+            stuck: poll::Stuck::default(),
             options,
             rng,
             data,

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, Span, StoreId};
+use base::{ClusterLevel, MonoTime, Span, StoreId};
 use bytes::Bytes;
 use history::History;
 use parking_lot::Mutex;
@@ -36,6 +36,7 @@ pub use self::faults::{Fault, one};
 pub use self::inspect::Replica;
 use self::txns::TxnSlot;
 use crate::app_client;
+use crate::clock::Clock;
 use crate::counts::Counts;
 use crate::disk::Disk;
 use crate::fail::FailPoints;
@@ -97,6 +98,7 @@ pub(crate) enum Event {
 /// The host of one store: its process, disk and fail points.
 struct Slot {
     incarnation: u64,
+    clock: Clock,
     disk: Disk,
     fail_points: Arc<FailPoints>,
     state: State,
@@ -256,6 +258,7 @@ impl World {
         let disk = |name: &str| Disk::new(Rng::stream(seed, name), options.disk.clone());
         let slot = |id: u64| Slot {
             incarnation: 0,
+            clock: Clock::draw(&mut Rng::stream(seed, &format!("clock{id}")), options.clock_drift_percent),
             disk: disk(&format!("disk{id}")),
             fail_points: FailPoints::new(Rng::stream(seed, &format!("fail points of store{id}"))),
             state: State::Down(Data::bootstrap(
@@ -465,8 +468,8 @@ impl World {
         let State::Up(running) = &mut slot.state else { return Ok(()) };
         let mut out = store::Out::default();
         let stepped = slot.fail_points.watch(|| match input {
-            Input::Message(from, message) => running.on_message(now, from, message, &mut out),
-            Input::Timer(timer) => running.on_timer(now, timer, &mut slot.disk, &mut out),
+            Input::Message(from, message) => running.on_message(slot.clock.read(now), from, message, &mut out),
+            Input::Timer(timer) => running.on_timer(slot.clock.read(now), timer, &mut slot.disk, &mut out),
         });
         if let Err(point) = stepped {
             self.counts.add(point);
@@ -497,10 +500,10 @@ impl World {
     }
 
     fn apply_store_effects(&mut self, store: u64, out: store::Out) -> Result<(), Failure> {
-        let incarnation = self.stores[&store].incarnation;
+        let Slot { incarnation, clock, .. } = self.stores[&store];
         for (at, timer) in out.wake {
             self.queue.push(
-                at,
+                clock.reaches(at),
                 Event::StoreTimer {
                     store,
                     incarnation,
@@ -513,6 +516,9 @@ impl World {
                 self.observer.observe(raft)?;
                 self.counts
                     .add_many("transfer_began", u64::from(raft.kind == kind::TIMEOUT_NOW));
+                if raft.kind == kind::HEARTBEAT {
+                    self.counts.add("raft_heartbeat_sent");
+                }
                 self.maybe_crash_at(store, raft);
             }
             if let Message::Snapshot { message: raft, .. } = &message {
@@ -555,6 +561,11 @@ impl World {
         slot.incarnation += 1;
         let in_memory = self.options.txn.in_memory;
         let options = StoreOptions {
+            raft_level: if self.options.has_sessions {
+                ClusterLevel::NEWEST
+            } else {
+                ClusterLevel::V0_4
+            },
             pessimistic_in_memory: in_memory,
             executes_operators: self.options.executes_operators,
             ingests: self.options.ingests,
@@ -570,7 +581,8 @@ impl World {
         };
         let rng = Rng::stream(self.seed, &format!("store{id} life{}", slot.incarnation));
         let mut out = store::Out::default();
-        let start = || Store::start(StoreId(id), self.config.clone(), options, data.clone(), rng, now, &mut out);
+        let local = slot.clock.read(now);
+        let start = || Store::start(StoreId(id), self.config.clone(), options, data.clone(), rng, local, &mut out);
         let Ok(running) = slot.fail_points.watch(start) else {
             self.counts.add("failed_start");
             slot.state = State::Down(data.crash(&mut self.rng_faults, &mut self.counts));

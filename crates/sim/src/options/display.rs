@@ -62,6 +62,7 @@ impl fmt::Display for Options {
             " crash_at_append={} crash_at_split={} crash_at_merge={} stalls_merges={}",
             self.crash_at_append, self.crash_at_split, self.crash_at_merge, self.stalls_merges
         )?;
+        write!(f, " sessions={} clock_drift={}%", self.has_sessions, self.clock_drift_percent)?;
         write!(f, " swizzle={} hibernate_after={:?}", self.swizzle, self.hibernate_after)?;
         write!(
             f,

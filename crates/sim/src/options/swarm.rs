@@ -21,6 +21,11 @@ const REAL_ENGINE_SEEDS: u64 = 23;
 const STALLED_MERGE_SEEDS: u64 = 10;
 /// One in this many seeds of raw operations splits regions during Raft snapshots, which otherwise end too soon for that.
 const SPLIT_SNAPSHOT_SEEDS: u64 = 10;
+/// Of this many consecutive seeds, the first [`SESSION_SEEDS`] have store sessions. The others run as during an upgrade.
+const LEVEL_SEEDS: u64 = 47;
+const SESSION_SEEDS: u64 = 28;
+/// A lease of 800 ms on a slow clock must end within 900 ms on a fast one.
+const CLOCK_DRIFT_PERCENT_MAX: u64 = 5;
 
 impl TxnOptions {
     fn swarm(rng: &mut Rng) -> TxnOptions {
@@ -50,6 +55,7 @@ impl Options {
         match workload {
             Workload::Feeds => Options {
                 feeds: true,
+                clock_drift_percent: 0,
                 ..Options::swarm_of(seed, Workload::under_feeds(seed))
             },
             Workload::Apps => Options::swarm_apps(seed),
@@ -63,8 +69,16 @@ impl Options {
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
             _ if seed % STALLED_MERGE_SEEDS == 4 => Options::swarm(seed).stalling_merges(),
             _ if seed % SPLIT_SNAPSHOT_SEEDS == 7 => Options::swarm(seed).splitting_at_snapshots(),
-            _ => Options::swarm(seed),
+            _ => Options::swarm(seed).with_clock_drift(seed),
         }
+    }
+
+    /// Lets the clocks of some seeds drift. The models of transactions and feeds compare the stores' times with the true one.
+    fn with_clock_drift(mut self, seed: u64) -> Options {
+        if self.has_sessions && Rng::stream(seed, "options of clocks").chance(0.5) {
+            self.clock_drift_percent = CLOCK_DRIFT_PERCENT_MAX;
+        }
+        self
     }
 
     /// Adds frequent duplicates of prewrites that contain only unlocked keys, and that skip the conflict check.
@@ -146,6 +160,7 @@ impl Options {
             turns_max: rng.between(6, 12) as usize,
             region_heartbeat: Duration::from_secs(60),
             batch_max: usize::MAX,
+            has_sessions: seed % 2 == 1,
             executes_operators: true,
             ..Options::quiet()
         }
@@ -154,8 +169,6 @@ impl Options {
     /// Returns the three nodes that [`World::fork`](crate::world::World::fork) needs. It stops and starts PD's members itself.
     fn swarm_rollback(seed: u64) -> Options {
         Options {
-            // A placement rule could leave the intact node without a replica.
-            admin_requests: None,
             // A jump can restart a member that the scenario has stopped.
             clock_jumps: None,
             stores: 3,
@@ -267,6 +280,7 @@ impl Options {
             merges: maybe(rng, 0.5, (500, 6_000), (1, 2)),
             crash_at_merge: *rng.pick(&[0.0, 0.05, 0.2]),
             stalls_merges: false,
+            has_sessions: seed % LEVEL_SEEDS < SESSION_SEEDS,
             hibernate_after: Duration::from_millis(*rng.pick(&[0, 200, 500, 1000])),
             turns_max: *Rng::stream(seed, "options of pacing").pick(&[1, 3, TURNS_MAX]),
             idle_periods: maybe(rng, 0.4, (1_000, 5_000), (1_000, 3_000)),
@@ -349,6 +363,7 @@ mod tests {
             ("operators", |mix| mix.executes_operators),
             ("admin_requests", |mix| mix.admin_requests.is_some()),
             ("hibernation", |mix| !mix.hibernate_after.is_zero()),
+            ("sessions", |mix| mix.has_sessions),
             ("lease", |mix| !mix.lease.is_zero()),
         ] {
             assert!((10..=90).contains(&share(on)), "{name} is on in {} of 100 seeds", share(on));

@@ -5,7 +5,7 @@ use proto::metapb::Region;
 use raftstore::peer::{Activity, Effects, Event};
 use raftstore::store::pacer;
 
-use super::{Out, Store};
+use super::{Cell, Out, Store};
 
 impl Store {
     pub(super) fn tick(&mut self, now: MonoTime, out: &mut Out) {
@@ -13,21 +13,33 @@ impl Store {
         self.maybe_send_store_heartbeat(out);
         self.tick_engine(now, out);
         let registry = self.control.registry().clone();
+        let stuck_ticks = self.count_stuck_ticks(now, out);
+        self.liveness.set_progress(self.options.raft_level, stuck_ticks);
         let liveness_tick = self.liveness.on_tick(now, || registry.stores());
-        liveness_tick
-            .send
-            .into_iter()
-            .for_each(|message| self.send_raft(message, out));
+        if stuck_ticks <= self.config.election_ticks {
+            liveness_tick
+                .send
+                .into_iter()
+                .for_each(|message| self.send_raft(message, out));
+        }
         if let Some((region, to)) = liveness_tick.offer {
             self.counts.add("snapshot_offered_to_full_store");
             self.post(now, region, Event::OfferSnapshot { to }, out);
         }
         self.maybe_yield_leaderships(now, out);
         let interval = self.config.hibernated_tick_interval();
-        let regions: Vec<_> = self.cells.iter().map(|(&id, cell)| (id, cell.is_awake)).collect();
-        let is_busy = self.pacer.is_busy(regions.iter().filter(|(_, is_awake)| *is_awake).count());
-        for (region, is_awake) in regions {
-            if is_awake {
+        let needs_tick = |cell: &Cell| cell.is_awake && cell.peer.needs_tick(now);
+        let regions: Vec<_> = self
+            .cells
+            .iter()
+            .map(|(&id, cell)| (id, cell.is_awake, needs_tick(cell)))
+            .collect();
+        let awake = regions.iter().filter(|(_, is_awake, _)| *is_awake).count();
+        let ticking = regions.iter().filter(|(_, _, needs_tick)| *needs_tick).count();
+        let is_busy = self.pacer.is_busy(awake, ticking);
+        self.counts.add_many("tick_skipped", (awake - ticking) as u64);
+        for (region, is_awake, needs_tick) in regions {
+            if needs_tick {
                 self.post(now, region, pacer::tick(is_busy), out);
             }
             for &store in &liveness_tick.reachable {

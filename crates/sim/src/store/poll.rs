@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::{ClusterLevel, MonoTime, RegionId};
+use base::{MonoTime, RegionId};
 use raftstore::peer::Event;
 
 use super::{Out, Store, Timer};
@@ -10,11 +10,22 @@ use super::{Out, Store, Timer};
 /// The maximum delay between a message's arrival and the poll of its mailbox, if the thread is free.
 const POLL_DELAY_MAX: Duration = Duration::from_micros(50);
 
+/// A peer that is not polled, and the ticks for which the shell's watchdog would have seen that.
+#[derive(Default)]
+pub(super) struct Stuck {
+    region: Option<RegionId>,
+    ticks: u32,
+}
+
 impl Store {
     /// Queues an event for a peer. It is dropped if the store has no peer of the region.
     pub fn post(&mut self, now: MonoTime, region: RegionId, event: Event, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         cell.mailbox.push_back(event);
+        self.schedule_poll(now, out);
+    }
+
+    fn schedule_poll(&mut self, now: MonoTime, out: &mut Out) {
         if !std::mem::replace(&mut self.poll_due, true) {
             out.wake
                 .push((now + self.rng.span(Duration::ZERO, POLL_DELAY_MAX), Timer::Poll));
@@ -26,14 +37,34 @@ impl Store {
         self.options.event_cost = cost;
     }
 
+    /// Stops polling a peer, or continues by the next tick.
+    pub fn set_stuck_peer(&mut self, region: Option<RegionId>) {
+        self.stuck.region = region;
+    }
+
+    /// Counts a tick, and returns the consecutive ones at which a peer was stuck.
+    pub(super) fn count_stuck_ticks(&mut self, now: MonoTime, out: &mut Out) -> u32 {
+        if self.due_regions().next().is_some() {
+            self.schedule_poll(now, out);
+        }
+        self.stuck.ticks = self.stuck.region.map_or(0, |_| self.stuck.ticks + 1);
+        self.stuck.ticks
+    }
+
+    fn due_regions(&self) -> impl Iterator<Item = RegionId> {
+        let waiting = self.cells.iter().filter(|(_, cell)| !cell.mailbox.is_empty());
+        waiting
+            .map(|(&region, _)| region)
+            .filter(|region| self.stuck.region != Some(*region))
+    }
+
     /// Handles one batch of events from each mailbox.
     pub(super) fn poll(&mut self, now: MonoTime, out: &mut Out) {
         if now < self.thread_free_at {
             return out.wake.push((self.thread_free_at, Timer::Poll));
         }
         self.poll_due = false;
-        let waiting = self.cells.iter().filter(|(_, cell)| !cell.mailbox.is_empty());
-        let due: Vec<_> = waiting.map(|(&region, _)| region).collect();
+        let due: Vec<_> = self.due_regions().collect();
         let mut work = 0;
         for region in due {
             let Some(cell) = self.cells.get_mut(&region) else { continue };
@@ -48,7 +79,7 @@ impl Store {
             if events.iter().any(is_early) {
                 self.counts.add("read_waited_for_commit_index");
             }
-            cell.peer.set_cluster_level(ClusterLevel::NEWEST);
+            cell.peer.set_cluster_level(self.options.raft_level);
             let fx = cell.peer.step(now, events);
             work += fx.send.len();
             if let Some(is_forked) = fx.is_forked {
@@ -61,7 +92,7 @@ impl Store {
             self.apply_effects(now, region, fx, out);
         }
         self.thread_free_at = now + self.options.event_cost * work as u32;
-        let left = self.cells.values().any(|cell| !cell.mailbox.is_empty());
+        let left = self.due_regions().next().is_some();
         if left && !std::mem::replace(&mut self.poll_due, true) {
             out.wake.push((now + POLL_DELAY_MAX, Timer::Poll));
         }

@@ -67,6 +67,8 @@ pub enum Kind {
 
 /// The minimum number of voters that random membership changes leave in a region.
 const VOTERS_MIN: usize = 3;
+/// The share of pauses that stop only one peer, while its store could keep its sessions.
+const STUCK_PEER_SHARE: f64 = 0.25;
 /// Longer than the source of a merge waits for its replicas.
 const MERGE_STALL: Duration = Duration::from_secs(5);
 
@@ -204,6 +206,11 @@ impl World {
     fn on_recurring(&mut self, kind: Kind) {
         match kind {
             Kind::Crash => self.crash_some(),
+            Kind::Pause if self.options.has_sessions && self.rng_faults.chance(STUCK_PEER_SHARE) => {
+                let (store, region, lasts) = (self.pick_store(), self.pick_region(), self.draw_duration(kind));
+                self.stall_peer(store, region);
+                self.after(lasts, Fault::Resume(store));
+            }
             Kind::Pause => {
                 let store = self.pick_store();
                 let lasts = self.draw_duration(kind);
@@ -338,9 +345,21 @@ impl World {
         }
     }
 
+    /// Stops one peer until [`World::resume`], as a stuck Raft thread would. Reads under its lease continue.
+    pub fn stall_peer(&mut self, store: u64, region: RegionId) {
+        if let Some(running) = self.running_mut(store) {
+            running.set_stuck_peer(Some(region));
+            self.counts.add("peer_stuck");
+            self.note(&format!("store{store} is stuck in r{region}"));
+        }
+    }
+
     /// Resumes a paused store, which handles its queued inputs. Threads resume in any order, so client requests may be handled
     /// before or after the Raft thread runs.
     pub fn resume(&mut self, store: u64) -> Result<(), Failure> {
+        if let Some(running) = self.running_mut(store) {
+            running.set_stuck_peer(None);
+        }
         let slot = self.stores.get_mut(&store).expect("only known stores resume");
         let Some(mut inbox) = slot.inbox.take() else { return Ok(()) };
         self.note(&format!("store{store} resumes"));
@@ -501,8 +520,8 @@ impl World {
     }
 
     pub(super) fn post(&mut self, store: u64, region: RegionId, event: peer::Event) {
-        let now = self.now();
-        let paused = self.stores.get(&store).is_some_and(|slot| slot.inbox.is_some());
+        let Some(slot) = self.stores.get(&store) else { return };
+        let (now, paused) = (slot.clock.read(self.now()), slot.inbox.is_some());
         let Some(running) = self.running_mut(store).filter(|_| !paused) else {
             return;
         };

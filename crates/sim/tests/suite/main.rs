@@ -6,3 +6,4 @@ mod progress;
 mod rollback;
 mod scenarios;
 mod seeds;
+mod sessions;

@@ -145,6 +145,16 @@ fn lease_over_pause_is_caught() {
 }
 
 #[test]
+fn lease_from_echo_arrival_is_caught() {
+    must_catch("lease-from-echo-arrival");
+}
+
+#[test]
+fn lease_from_minority_is_caught() {
+    must_catch("lease-from-minority");
+}
+
+#[test]
 fn no_epoch_check_is_caught() {
     must_catch("no-epoch-check");
 }
