@@ -8,29 +8,33 @@ use crate::TIMEOUT;
 
 /// Fetches a page of the status port. Returns its status code and body, or `None` if the request fails.
 pub fn get(status: SocketAddr, path: &str, tls: &[String]) -> Option<(String, String)> {
-    let ask = || -> std::io::Result<String> {
-        let mut socket = TcpStream::connect_timeout(&status, TIMEOUT)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {status}\r\nConnection: close\r\n\r\n");
-        let mut answer = String::new();
-        match tls {
-            [] => {
-                socket.write_all(request.as_bytes())?;
-                socket.read_to_string(&mut answer)?;
-            }
-            [_, ca, _, cert, _, key] => {
-                let mut secure = rustls::StreamOwned::new(handshake(status, [ca, cert, key]), socket);
-                secure.write_all(request.as_bytes())?;
-                // Some servers close the connection without a TLS `close_notify`.
-                let _end = secure.read_to_string(&mut answer);
-            }
-            other => panic!("expected three TLS flags with their files: {other:?}"),
-        }
-        Ok(answer)
-    };
-    let answer = ask().ok()?;
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {status}\r\nConnection: close\r\n\r\n");
+    let mut answer = String::new();
+    let end = send(status, tls, &request).ok()?.read_to_string(&mut answer);
+    // Some servers close the connection without a TLS `close_notify`.
+    if end.is_err() && tls.is_empty() {
+        return None;
+    }
     let (head, body) = answer.split_once("\r\n\r\n")?;
     Some((head.split(' ').nth(1)?.to_owned(), body.to_owned()))
+}
+
+/// Sends `request` on a new connection, and returns that connection.
+pub(crate) fn send(address: SocketAddr, tls: &[String], request: &str) -> std::io::Result<Box<dyn Read + Send>> {
+    let mut socket = TcpStream::connect_timeout(&address, TIMEOUT)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    match tls {
+        [] => {
+            socket.write_all(request.as_bytes())?;
+            Ok(Box::new(socket))
+        }
+        [_, ca, _, cert, _, key] => {
+            let mut secure = rustls::StreamOwned::new(handshake(address, [ca, cert, key]), socket);
+            secure.write_all(request.as_bytes())?;
+            Ok(Box::new(secure))
+        }
+        other => panic!("expected three TLS flags with their files: {other:?}"),
+    }
 }
 
 /// Extracts the TLS flags and their files from `args`: CA, certificate and key. The result is empty without TLS.

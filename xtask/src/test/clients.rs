@@ -88,6 +88,30 @@ pub fn redis_libraries() -> Result<Command> {
     Ok(pytest)
 }
 
+/// Sends each operation of the HTTP API this many valid and invalid requests, which Schemathesis draws from its description.
+pub fn openapi(report: &mut Report, examples: u32) -> Result<()> {
+    build_server()?;
+    report.command("the OpenAPI description", &mut openapi_command(examples)?);
+    Ok(())
+}
+
+/// Like [`openapi`], with a few valid requests on one API version, against the server that was built last.
+pub fn openapi_short(report: &mut Report) {
+    report.stage("the OpenAPI description", || match openapi_command(3) {
+        Ok(mut pytest) => stage::run(pytest.args(["-k", "v2 and not negative"])),
+        Err(error) => Outcome::missing(error),
+    });
+}
+
+/// Installs Schemathesis, and returns the command that runs it.
+pub fn openapi_command(examples: u32) -> Result<Command> {
+    let mut pytest = python("openapi")?;
+    pytest.args(["-m", "pytest", "-q", "-p", "no:cacheprovider"]);
+    pytest.env("HYPOTHESIS_STORAGE_DIRECTORY", workspace::target().join("hypothesis"));
+    pytest.env("FERRITE_OPENAPI_EXAMPLES", examples.to_string());
+    Ok(pytest)
+}
+
 /// Installs Go and downloads TiKV's Go client. Returns the path of `go`.
 pub fn install_go() -> Result<PathBuf> {
     let go = tools::go()?;

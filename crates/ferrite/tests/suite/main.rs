@@ -5,5 +5,6 @@
 mod compat;
 mod features;
 mod hostile;
+mod http_api;
 mod own_client;
 mod wire;

@@ -5,6 +5,7 @@ mod feed;
 mod ferrite_client;
 mod forward;
 mod gc;
+mod http;
 mod ingest;
 mod large;
 mod replica;

@@ -4,6 +4,7 @@ mod administration;
 mod entry;
 mod every_rpc;
 mod grants;
+mod http;
 mod keyspaces;
 mod locks;
 mod probes;
