@@ -2,6 +2,8 @@
 //!
 //! The entry port belongs to a process that runs only PD, so it relays every request. The CPU time is that of all servers.
 
+mod http;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -34,6 +36,9 @@ pub struct Args {
     /// Send unary calls instead of batches.
     #[arg(long)]
     unary: bool,
+    /// Compare gets of the HTTP API with relayed gets over gRPC instead.
+    #[arg(long, conflicts_with = "unary")]
+    http: bool,
     /// The binary to measure.
     #[arg(long, env = "FERRITE_BIN", default_value = "target/release/ferrite")]
     ferrite: PathBuf,
@@ -68,6 +73,9 @@ pub fn run(args: &Args) -> Result<()> {
     cluster.wait_until_ready()?;
     cluster.must_be_replicated();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    if args.http {
+        return runtime.block_on(http::compare(args, &cluster, &entry));
+    }
     runtime.block_on(compare(args, &cluster, &entry))
 }
 
