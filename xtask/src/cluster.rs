@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 
 use crate::stage::{self, Report};
-use crate::test::output;
+use crate::test::{docs, output};
 use crate::workspace::{self, CLUSTER_TESTS, Profile};
 use crate::{needs, system, tools};
 
@@ -117,11 +117,15 @@ enum Chaos {
     ///
     /// Covers transactions, raw writes, watches, imports, backups, restores, GC, compactions, splits, merges and moves.
     /// The faults are kills, pauses, partitions, full, slow and hung disks, bit flips and old copies of disks.
-    /// client-go runs as a second client. Full disks and partitions require root. See docs/internals/testing.md.
+    /// client-go runs too, and so do gRPC and HTTP clients behind entry ports.
+    /// Full disks and partitions require root. See docs/internals/testing.md.
     Everything {
         /// How long, in seconds. API V1 and API V2 run at the same time.
         #[arg(long, default_value_t = 1200)]
         seconds: u32,
+        /// Add this many lightly used regions to each cluster.
+        #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=10_000))]
+        regions: u32,
         /// Use the debug build.
         #[arg(long)]
         dev: bool,
@@ -188,6 +192,10 @@ enum Chaos {
         #[arg(long, value_enum, value_delimiter = ',')]
         only: Vec<entry::Suite>,
     },
+    /// Run the manual's queue and lock in Python, Go and curl while nodes are killed. Each result must commit exactly once.
+    ///
+    /// The cluster has three nodes, TLS and two tenants, and stands behind HAProxy. See tests/recipes/README.md.
+    Recipes,
     /// Purge build caches and thumbnail servers between outages, full disks and restarts. Nothing purged may return.
     ///
     /// Requires root.
@@ -237,7 +245,12 @@ impl Chaos {
     fn has_seed(&self) -> bool {
         !matches!(
             self,
-            Chaos::Upgrade | Chaos::Remedies { .. } | Chaos::Entry { .. } | Chaos::LargeTxn { .. } | Chaos::Elastic { .. }
+            Chaos::Upgrade
+                | Chaos::Recipes
+                | Chaos::Remedies { .. }
+                | Chaos::Entry { .. }
+                | Chaos::LargeTxn { .. }
+                | Chaos::Elastic { .. }
         )
     }
 }
@@ -255,6 +268,7 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     let (name, dev, variables) = match &args.chaos {
         Chaos::Upgrade => return upgrade(args),
+        Chaos::Recipes => return recipes(args),
         Chaos::Purges { seconds } => return purges::run(args, *seconds),
         Chaos::Remedies { only, seconds } => return remedies::run(args, only, *seconds),
         Chaos::Entry { only } => {
@@ -297,9 +311,10 @@ pub fn run(args: &Args) -> Result<bool> {
                 vec![("FERRITE_CHAOS_QUIET_SECONDS", *quiet_seconds), data],
             )
         }
-        Chaos::Everything { seconds, dev } => {
+        Chaos::Everything { seconds, regions, dev } => {
             let seconds = ("FERRITE_CHAOS_EVERYTHING_SECONDS", *seconds);
-            ("everything::api_v1 everything::api_v2", *dev, vec![seconds])
+            let regions = ("FERRITE_CHAOS_EVERYTHING_REGIONS", *regions);
+            ("everything::api_v1 everything::api_v2", *dev, vec![seconds, regions])
         }
         Chaos::Failover { rounds, dev } => {
             let name = "failover::random_times_and_a_promoted_standby_have_the_exact_total";
@@ -384,6 +399,14 @@ fn build_go_client() -> Result<PathBuf> {
     build.arg("-o").arg(&program).arg("./histories");
     stage::must(build.current_dir(workspace::root().join("tests/ecosystem/go")))?;
     Ok(program)
+}
+
+fn recipes(args: &Args) -> Result<bool> {
+    ensure!(!args.rocksdb, "the test of the recipes does not support --rocksdb");
+    system::ensure_with(&[needs::HAPROXY])?;
+    let mut report = Report::new("cluster");
+    docs::build_and_run(&mut report, &["tests/recipes/README.md".to_owned()])?;
+    Ok(report.finish())
 }
 
 fn upgrade(args: &Args) -> Result<bool> {

@@ -30,6 +30,7 @@ pub const LIBDPDK: Need = ("/usr/include/dpdk/rte_ethdev.h", "libdpdk-dev");
 pub const DPDK: &[Need] = &[LIBDPDK, ("pkg-config", "pkgconf"), ("ethtool", "ethtool")];
 pub const NPM: &[Need] = &[("node", "nodejs"), ("npm", "npm")];
 pub const GO: Need = ("go", "golang-go");
+pub const HAPROXY: Need = ("/usr/sbin/haproxy", "haproxy");
 pub const BROWSER: &[Need] = &[("chromium", "chromium")];
 pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
 
@@ -39,6 +40,7 @@ const FINCORE: Need = ("fincore", "util-linux-extra");
 const STRACE: Need = ("strace", "strace");
 const KILL: Need = ("kill", "procps");
 const CURL: Need = ("curl", "curl");
+const JQ: Need = ("jq", "jq");
 const OPENSSL: Need = ("openssl", "openssl");
 const CCACHE: Need = ("ccache", "ccache");
 const PYTHON: Need = ("python3", "python3");
@@ -111,7 +113,7 @@ pub fn of_docs() -> Vec<Need> {
         CODECS,
         NETWORK,
         CACHE_SERVERS,
-        &[CCACHE, CURL, ETCDCTL, KILL, OPENSSL, PYTHON],
+        &[CCACHE, CURL, ETCDCTL, JQ, KILL, OPENSSL, PYTHON],
     ]
     .concat()
 }
