@@ -1,7 +1,7 @@
 //! All features at once, on real processes, checked against a model.
 //!
 //! [`workloads`] run transactions, raw writes, imports, backups and restores, while GC, compactions, splits, merges and moves
-//! rearrange the data. [`counters`] and [`leases`] use `run`, `apply` and TTLs.
+//! rearrange the data. [`counters`] and [`leases`] use `run`, `apply` and TTLs. A campaign adds [`entry_clients`].
 //!
 //! [`faults`] injects the overlapping faults of a seeded [`plan`]. Each read must match the model, no process may exit, and
 //! [`probes`] must find the [`availability`] that Ferrite promises. In the end the cluster must be healthy, with equal replicas
@@ -10,12 +10,16 @@
 //! To cover a new feature, implement [`Workload`] for it on a key prefix of its own, and start it in [`start_workloads`].
 
 mod availability;
+mod balancer;
 mod continuous_backup;
 mod counters;
 mod damage;
+mod entry_clients;
 mod faults;
 mod go_client;
+mod http_client;
 mod leases;
+mod many_regions;
 mod plan;
 mod probes;
 mod settle;
@@ -38,9 +42,11 @@ use base::MonoTime;
 use client::{Api, ClientOptions, Keyspace, RawClient, TxnClient};
 use continuous_backup::ContinuousBackup;
 use counters::Counters;
+use entry_clients::EntryClients;
 use faults::Faults;
 use go_client::GoClient;
 use leases::Leases;
+use many_regions::ManyRegions;
 use parking_lot::Mutex;
 use plan::Shape;
 use probes::Probes;
@@ -230,6 +236,7 @@ struct Clients {
     workloads: JoinSet<Result<()>>,
     probes: Probes,
     go: Option<GoClient>,
+    entry: Option<EntryClients>,
 }
 
 impl Clients {
@@ -239,6 +246,9 @@ impl Clients {
             self.bank.check()?;
             self.mirrors.check()?;
             self.probes.check()?;
+            if let Some(entry) = &mut self.entry {
+                entry.check()?;
+            }
             if let Some(go) = &mut self.go {
                 go.check()?;
             }
@@ -254,6 +264,9 @@ impl Clients {
     async fn finish(mut self, cluster: &Cluster, run: &Run) -> Result<()> {
         // The probes end first, because a workload restores a range in which they write.
         self.probes.finish().await?;
+        if let Some(entry) = self.entry {
+            entry.finish().await?;
+        }
         run.is_over.store(true, Relaxed);
         while let Some(ended) = self.workloads.join_next().await {
             ended??;
@@ -307,7 +320,7 @@ fn start_and_run(api: Api, api_version: &str, seed: u64, has_namespaces: bool) -
     let tables = format!("{CONFIG}replicas = {replicas}\n[backup]\nlocal-dir = \"{backups}\"\n{encryption}");
     std::fs::write(&config, tables)?;
     let args = ["--config", &config.display().to_string(), "--api-version", api_version];
-    let testbed = Testbed::start(shape, &args, &dir, has_namespaces).context(kept.clone())?;
+    let testbed = Testbed::start(shape, &args, &dir, has_namespaces, campaign.is_some()).context(kept.clone())?;
     // The two APIs get different faults.
     let mut faults = Faults::new(testbed, (seed << 1) | u64::from(is_v1));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -341,13 +354,21 @@ async fn run(faults: &mut Faults, api: Api, dir: &Path, campaign: Option<Duratio
         is_over: AtomicBool::new(false),
     });
     run.ctl_until_success(&["rule", "check", "--strict"]).await?;
+    let many_regions = ManyRegions::create(&faults.testbed.cluster, &run).await?;
     let mut clients = Clients {
         bank: Bank::open(&endpoints, &options, seed, 2).await?,
         mirrors: Mirrors::start(&run.txn),
         workloads: start_workloads(&run, seed),
         probes: Probes::start(&run),
         go: GoClient::start(&run, seed)?,
+        entry: match &faults.testbed.entries[..] {
+            [] => None,
+            entries => Some(EntryClients::start(&run, entries, &options, seed).await?),
+        },
     };
+    if let Some(workload) = many_regions {
+        start(&mut clients.workloads, &run, seed, workload);
+    }
     let inject = async {
         faults.inject(&run, campaign).await?;
         run.wait_for_required_events().await

@@ -37,8 +37,7 @@ const DEADLINE: Duration = Duration::from_secs(2);
 const FAULT_MS: std::ops::Range<u64> = 500..3000;
 
 /// The transactions of one isolation level.
-#[derive(Default)]
-struct Lists {
+pub struct Lists {
     isolation: Isolation,
     /// Orders the starts and ends of operations.
     clock: AtomicU64,
@@ -61,12 +60,7 @@ async fn run(mut random: StdRng) -> Result<()> {
         ..ClientOptions::default()
     };
     let patient = TxnClient::connect(&cluster.endpoints(), options.clone()).await?;
-    let levels = [Isolation::Serializable, Isolation::Snapshot].map(|isolation| {
-        Arc::new(Lists {
-            isolation,
-            ..Lists::default()
-        })
-    });
+    let levels = [Isolation::Serializable, Isolation::Snapshot].map(|isolation| Arc::new(Lists::new(isolation)));
     let (locks, is_over, mut tasks) = (Arc::new(Locks::default()), Arc::new(AtomicBool::new(false)), JoinSet::new());
     for _ in 0..CLIENTS {
         let client = TxnClient::connect(&cluster.endpoints(), options.clone())
@@ -151,42 +145,78 @@ fn outcome_of(error: Error) -> Result<Outcome> {
 }
 
 impl Lists {
+    pub fn new(isolation: Isolation) -> Lists {
+        Lists {
+            isolation,
+            clock: AtomicU64::default(),
+            operations: Mutex::default(),
+        }
+    }
+
     async fn work(self: Arc<Self>, client: TxnClient, mut random: StdRng, is_over: Arc<AtomicBool>) -> Result<()> {
-        let client = client.with_isolation(self.isolation);
         while !is_over.load(SeqCst) {
-            let (called, mut record) = (self.clock.fetch_add(1, SeqCst), Txn::default());
-            // Under snapshot isolation, a pessimistic transaction with plain reads could lose an update.
-            let pessimistic = self.isolation == Isolation::Serializable && random.random_ratio(1, 4);
-            let txn = client.begin(TxnOptions {
-                pessimistic,
-                ..TxnOptions::default()
-            });
-            let outcome = self
-                .transact(txn, called, &mut random, &mut record)
-                .await
-                .map_or_else(outcome_of, |()| Ok(Outcome::Ok))?;
-            let returned = if outcome == Outcome::Unknown {
-                u64::MAX
-            } else {
-                self.clock.fetch_add(1, SeqCst)
-            };
-            self.operations.lock().push(Operation {
-                process: called,
-                op: Op::Txn(record),
-                called,
-                returned,
-                outcome,
-            });
+            let (id, mut record) = (self.begin(), Txn::default());
+            let outcome = self.attempt(&client, id, &mut random, &mut record).await?;
+            self.end(id, record, outcome);
         }
         Ok(())
     }
 
-    /// Gets or scans the lists of a group, and appends `id` to some of them.
-    async fn transact(&self, mut txn: Transaction, id: u64, random: &mut StdRng, record: &mut Txn) -> Result<(), Error> {
+    /// Returns the ID of a transaction that starts now.
+    pub fn begin(&self) -> u64 {
+        self.clock.fetch_add(1, SeqCst)
+    }
+
+    pub fn end(&self, id: u64, record: Txn, outcome: Outcome) {
+        let returned = if outcome == Outcome::Unknown {
+            u64::MAX
+        } else {
+            self.clock.fetch_add(1, SeqCst)
+        };
+        self.operations.lock().push(Operation {
+            process: id,
+            op: Op::Txn(record),
+            called: id,
+            returned,
+            outcome,
+        });
+    }
+
+    /// Returns the lists that a transaction reads.
+    pub fn keys(&self, id: u64, random: &mut StdRng) -> [String; LISTS.len()] {
         let (kind, group) = (char::from(lists::KIND), id / TICKS_PER_GROUP);
         let mut keys = LISTS.map(|list| format!("{list}{kind}/{:?}/{group:08}", self.isolation));
         keys.shuffle(random);
-        for key in keys {
+        keys
+    }
+
+    /// Returns the writes that append `id` to some of the lists that were read.
+    pub fn appends(id: u64, reads: &[Read], random: &mut StdRng) -> Vec<Write> {
+        let append = |Read { key, value, .. }: &Read| Write {
+            key: key.clone(),
+            value: Some(value.as_ref().map_or_else(|| id.to_string(), |list| format!("{list},{id}"))),
+        };
+        reads[..[0, 1, 1, 1, 1, 2][random.random_range(0..6)]]
+            .iter()
+            .map(append)
+            .collect()
+    }
+
+    /// Gets or scans the lists of a group, and appends `id` to some of them.
+    pub async fn attempt(&self, client: &TxnClient, id: u64, random: &mut StdRng, record: &mut Txn) -> Result<Outcome> {
+        // Under snapshot isolation, a pessimistic transaction with plain reads could lose an update.
+        let pessimistic = self.isolation == Isolation::Serializable && random.random_ratio(1, 4);
+        let txn = client.with_isolation(self.isolation).begin(TxnOptions {
+            pessimistic,
+            ..TxnOptions::default()
+        });
+        self.transact(txn, id, random, record)
+            .await
+            .map_or_else(outcome_of, |()| Ok(Outcome::Ok))
+    }
+
+    async fn transact(&self, mut txn: Transaction, id: u64, random: &mut StdRng, record: &mut Txn) -> Result<(), Error> {
+        for key in self.keys(id, random) {
             let value = if random.random() {
                 txn.get(key.clone()).await?
             } else {
@@ -196,13 +226,9 @@ impl Lists {
             let value = value.map(|value| String::from_utf8_lossy(&value).into_owned());
             record.reads.push(Read { key, value, ts: None });
         }
-        for Read { key, value, .. } in &record.reads[..[0, 1, 1, 1, 1, 2][random.random_range(0..6)]] {
-            let list = value.as_ref().map_or_else(|| id.to_string(), |list| format!("{list},{id}"));
-            txn.put(key.clone(), list.clone()).await?;
-            record.writes.push(Write {
-                key: key.clone(),
-                value: Some(list),
-            });
+        for write in Lists::appends(id, &record.reads, random) {
+            txn.put(write.key.clone(), write.value.clone().unwrap_or_default()).await?;
+            record.writes.push(write);
         }
         txn.commit().await.map(drop)
     }
@@ -218,7 +244,7 @@ impl Lists {
             .count()
     }
 
-    fn check(&self) -> Result<()> {
+    pub fn check(&self) -> Result<()> {
         let [committed, failed, unknown] = [Outcome::Ok, Outcome::Failed, Outcome::Unknown].map(|outcome| self.count(outcome));
         println!(
             "{:?}: {committed} committed, {failed} failed, {unknown} of unknown outcome",

@@ -34,18 +34,24 @@ impl Availability {
 
     /// Checks a range that has not served from `since` until `now`.
     pub fn check(&self, since: MonoTime, now: MonoTime) -> Result<()> {
-        if let Some(majority_since) = self.majority_since {
-            let waited = now.since(since.max(majority_since));
-            ensure!(
-                waited <= UNAVAILABLE_MAX,
-                "a range did not serve for {waited:.1?} although a healthy majority existed; the limit is {UNAVAILABLE_MAX:?}"
-            );
-        }
+        self.check_with_detour(since, now, Duration::ZERO)?;
         if let Some((from, to)) = self.healthy {
             let unnoticed = to.since(since.max(from));
             ensure!(
                 unnoticed <= NOTICE_WITHIN,
                 "the status stayed healthy for {unnoticed:.1?} while requests failed; the limit is {NOTICE_WITHIN:?}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks only how long a client has waited, which may need `detour` to find another way into the cluster.
+    pub fn check_with_detour(&self, since: MonoTime, now: MonoTime, detour: Duration) -> Result<()> {
+        if let Some(majority_since) = self.majority_since {
+            let (waited, limit) = (now.since(since.max(majority_since)), UNAVAILABLE_MAX + detour);
+            ensure!(
+                waited <= limit,
+                "a range did not serve for {waited:.1?} although a healthy majority existed; the limit is {limit:?}"
             );
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! The cluster with its disks and its network, and the means to put them into the state that a set of faults describes.
 
 use std::fs::File;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use anyhow::{Context, Result};
 use rustix::fs::FallocateFlags;
 use test_cluster::{Cluster, Host, Launch, Node, Part};
 
+use super::balancer::Backend;
 use super::damage;
 use super::plan::{Active, Fault, Shape};
 use super::sync_delays::{HUNG, SyncDelays};
@@ -23,6 +25,8 @@ pub struct Testbed {
     /// Declared first, so that the processes end before their disks are unmounted.
     pub cluster: Cluster,
     pub shape: Shape,
+    /// The stores' entry ports, if they have any.
+    pub entries: Vec<Backend>,
     /// The disk of each store, with the file that fills it. Empty on a machine that cannot mount images.
     disks: Vec<(File, Disk)>,
     lan: Option<Lan>,
@@ -33,7 +37,7 @@ pub struct Testbed {
 
 impl Testbed {
     /// Starts a cluster that logs to the canonical path `dir`. Only a test in private namespaces may set `has_namespaces`.
-    pub fn start(shape: Shape, args: &[&str], dir: &Path, has_namespaces: bool) -> Result<Testbed> {
+    pub fn start(shape: Shape, args: &[&str], dir: &Path, has_namespaces: bool, has_entries: bool) -> Result<Testbed> {
         let parts = [vec![Part::Pd], vec![Part::Store; shape.stores]].concat();
         let lan = has_namespaces.then(|| Lan::build(parts.len())).transpose()?;
         let delays = SyncDelays::build(dir)?;
@@ -54,11 +58,14 @@ impl Testbed {
         for (node, (_, disk)) in shape.store_nodes().zip(&disks) {
             cluster.nodes[node].set_data_dir(&disk.path().canonicalize()?.join("data"));
         }
+        let entry_nodes = shape.store_nodes().filter(|_| has_entries);
+        let entries = entry_nodes.map(|node| open_entry(&mut cluster.nodes[node])).collect();
         cluster.nodes.iter_mut().try_for_each(|node| node.try_start())?;
         cluster.wait_until_ready()?;
         Ok(Testbed {
             cluster,
             shape,
+            entries,
             disks,
             lan,
             delays,
@@ -187,6 +194,15 @@ fn supervise(node: &mut Node) -> Result<()> {
     }
     node.kill();
     node.try_start()
+}
+
+fn open_entry(node: &mut Node) -> Backend {
+    let entry = SocketAddr::new(node.addr.ip(), testkit::free_port());
+    node.add_args(&["--entry-addr", &entry.to_string()]);
+    Backend {
+        entry,
+        status: node.status,
+    }
 }
 
 fn create_disk() -> Result<(File, Disk)> {
