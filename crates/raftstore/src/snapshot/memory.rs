@@ -26,6 +26,15 @@ pub struct MemSnapshots {
     received: Mutex<BTreeMap<Place, Bytes>>,
 }
 
+impl Clone for MemSnapshots {
+    fn clone(&self) -> MemSnapshots {
+        MemSnapshots {
+            made: Mutex::new(self.made.lock().clone()),
+            received: Mutex::new(self.received.lock().clone()),
+        }
+    }
+}
+
 impl MemSnapshots {
     /// Returns the contents of a generated snapshot, for delivery to another store.
     pub fn made(&self, key: Key) -> Option<Bytes> {

@@ -65,7 +65,7 @@ impl World {
         let rolled_back = &NODES[1..rng.between(2, 3) as usize];
         let copies = Vec::from_iter(rolled_back.iter().map(|&node| {
             let mut data = self.stop_node(node).crash(&mut rng, &mut Default::default());
-            data.snapshots = Arc::default();
+            data.snapshots = Arc::new((*data.snapshots).clone());
             (node, data, self.members.disk(node).clone())
         }));
         self.stop_node(3);
