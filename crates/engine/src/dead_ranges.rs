@@ -25,12 +25,11 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU32, fence};
-
 use base::codec;
 use bytes::Bytes;
-use parking_lot::RwLock;
+use sync::RwLock;
+use sync::atomic::Ordering::{Relaxed, SeqCst};
+use sync::atomic::{AtomicBool, AtomicU32, fence};
 
 use crate::injected_bugs::{self, Bug};
 use crate::prefix;

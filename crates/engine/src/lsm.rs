@@ -70,6 +70,7 @@ mod snapshot;
 mod sst;
 mod upgrade;
 mod version;
+mod visible;
 mod workers;
 mod write;
 

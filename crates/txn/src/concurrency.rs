@@ -40,13 +40,13 @@
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use base::Ts;
 use base::expiry::SharedExpiryClock;
 use bytes::Bytes;
-use parking_lot::RwLock;
 use proto::kvrpcpb::KeyRange;
+use sync::RwLock;
+use sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use crate::error::{Error, Result};
 use crate::gc::{SafePoint, SafePoints};
@@ -266,6 +266,9 @@ impl std::fmt::Debug for Guard {
         f.debug_tuple("Guard").field(&self.keys).finish()
     }
 }
+
+#[cfg(test)]
+mod interleavings;
 
 #[cfg(test)]
 mod tests {

@@ -4,12 +4,12 @@
 //! So each batch is in the snapshot or is delivered, and its log index tells whether it is both.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use base::{RegionId, Ts};
-use parking_lot::{Mutex, RwLock};
 use proto::ferrite_raft::{Claim, RangeEvent};
+use sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use sync::{Mutex, RwLock};
 
 use super::claims::{self, Target};
 use super::expiries::Expiries;
@@ -79,12 +79,12 @@ impl Tap {
         }
         self.is_observing.store(!observed.is_empty(), Ordering::SeqCst);
         // Pairs with the fence in `observer_of`: the caller's next snapshot has every batch whose applier missed this call.
-        std::sync::atomic::fence(Ordering::SeqCst);
+        fence(Ordering::SeqCst);
     }
 
     /// Returns the observer if it observes `region`.
     pub fn observer_of(&self, region: RegionId) -> Option<&dyn Observer> {
-        std::sync::atomic::fence(Ordering::SeqCst);
+        fence(Ordering::SeqCst);
         let is_observed = self.is_observing.load(Ordering::SeqCst) && self.observed.read().contains(&region);
         self.observer.get().filter(|_| is_observed).map(|observer| &**observer)
     }

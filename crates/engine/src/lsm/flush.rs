@@ -20,7 +20,7 @@ impl Core {
         self.check_room(sealed.bytes)?;
         self.log.sync(sealed.last, &self.front)?;
         // The last writers may still be inserting their batches.
-        self.readers.wait_until_visible(sealed.last);
+        self.readers.visible.wait_for(sealed.last);
         let memory = self.readers.memory();
         let memtables = Cf::ALL.map(|cf| Some((cf, memory.sealed[cf as usize].as_ref()?)));
         let memtables: Vec<_> = memtables

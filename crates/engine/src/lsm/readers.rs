@@ -4,21 +4,17 @@
 //! copy of the current state, and a thread always uses the same stripe. A change, which is rare, replaces all copies at once.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
 use super::burst::Bursts;
 use super::memtable::Memory;
 use super::reclaim::Skips;
 use super::rows::Rows;
 use super::version::Version;
+use super::visible::Visible;
 use crate::dead_ranges::DeadRanges;
 use crate::stripe;
-
-/// A writer checks this often whether the previous batch is visible before it sleeps.
-const SPINS: u32 = 200;
 
 /// What readers share with the engine. It outlives the engine while a snapshot exists.
 pub struct Shared {
@@ -42,30 +38,22 @@ pub struct Current {
 struct Stripe(Mutex<Arc<Current>>);
 
 pub struct Readers {
-    /// Readers see the batches below this sequence number.
-    visible: AtomicU64,
+    pub visible: Visible,
     stripes: Box<[Stripe]>,
-    /// The threads that sleep until `visible` advances.
-    sleepers: AtomicUsize,
-    sleep: Mutex<()>,
-    advanced: Condvar,
 }
 
 impl Readers {
     pub fn new(visible: u64, current: Current, stripes: usize) -> Readers {
         Readers {
-            visible: AtomicU64::new(visible),
+            visible: Visible::new(visible),
             stripes: (0..stripes).map(|_| Stripe(Mutex::new(Arc::new(current.clone())))).collect(),
-            sleepers: AtomicUsize::new(0),
-            sleep: Mutex::new(()),
-            advanced: Condvar::new(),
         }
     }
 
     /// Returns the first sequence number that is not visible, and data that contains all earlier batches.
     pub fn snapshot(&self) -> (u64, Arc<Current>) {
         let current = self.stripe().lock();
-        (self.visible.load(SeqCst), current.clone())
+        (self.visible.end(), current.clone())
     }
 
     pub fn memory(&self) -> Arc<Memory> {
@@ -74,29 +62,6 @@ impl Readers {
 
     pub fn version(&self) -> Arc<Version> {
         self.stripe().lock().version.clone()
-    }
-
-    /// Makes a batch visible after all earlier ones. Call this for every sequence number, once its batch is in the memtables.
-    pub fn publish_batch(&self, seqno: u64) {
-        self.wait_until_visible(seqno - 1);
-        self.visible.store(seqno + 1, SeqCst);
-        if self.sleepers.load(SeqCst) > 0 {
-            let _sleep = self.sleep.lock();
-            self.advanced.notify_all();
-        }
-    }
-
-    pub fn wait_until_visible(&self, seqno: u64) {
-        let is_visible = || self.visible.load(SeqCst) > seqno;
-        for _ in 0..SPINS {
-            if is_visible() {
-                return;
-            }
-            std::hint::spin_loop();
-        }
-        self.sleepers.fetch_add(1, SeqCst);
-        self.advanced.wait_while(&mut self.sleep.lock(), |()| !is_visible());
-        self.sleepers.fetch_sub(1, SeqCst);
     }
 
     pub fn publish_memory(&self, memory: Arc<Memory>) {

@@ -262,7 +262,8 @@ impl<M, E> Router<M, E> {
         self.awake.write().remove(&region);
         drop(all);
         let mut queue = mailbox.queue.lock();
-        mailbox.state.store(DROPPED, Ordering::Release);
+        // A store would do, but Loom does not order one with a concurrent compare-and-exchange.
+        mailbox.state.swap(DROPPED, Ordering::Release);
         let left = std::mem::take(&mut *queue);
         drop(queue);
         self.scale.subtract(self.scale.bytes_of(&left));
