@@ -24,6 +24,7 @@ mod spread;
 mod sql;
 mod sustained;
 mod tenants;
+mod train;
 mod tso;
 mod ycsb;
 
@@ -71,6 +72,8 @@ enum Bench {
     CacheProxyDpdk(cache_proxy::dpdk::Args),
     /// Measure backup and restore, compared with zstd and batch puts.
     Backup(backup::Args),
+    /// Send every common kind of request, to train a server for profile-guided optimization.
+    Train(train::Args),
     Demo(demo::Args),
 }
 
@@ -94,6 +97,7 @@ fn main() -> ExitCode {
         Bench::CacheProxy(args) => cache_proxy::run(&args).map(|()| true),
         Bench::CacheProxyDpdk(args) => cache_proxy::dpdk::run(&args).map(|()| true),
         Bench::Backup(args) => backup::run(&args).map(|()| true),
+        Bench::Train(args) => compare::run(train::run(&args)).map(|()| true),
         Bench::Demo(args) => demo::run(&args).map(|()| true),
     };
     match done {

@@ -33,6 +33,7 @@ use crate::{dpdk, needs, system, tools};
 ///   cache-proxy  compared with nutcracker; a Ferrite pool (--only durable) compared with Redis and Kvrocks
 ///                (without arguments it includes cache-proxy-dpdk: DPDK compared with kernel sockets)
 ///   thumbnails   compared with sharp, vipsthumbnail and oximg
+///   train        measures nothing: sends every common kind of request, for the profile-guided build of `dist`
 ///   record       writes the results in target/bench to docs/reference/benchmarks.md
 ///
 /// Further arguments go to the benchmark: try `cargo xtask bench ycsb --help`. Use an idle machine.
@@ -104,10 +105,10 @@ pub fn command(arguments: &[String]) -> Result<Command> {
     harness(builds[0].0, arguments)
 }
 
-/// Returns the builds of a benchmark. The first has `ferrite-bench`, which is optimized only if it generates load itself.
+/// Returns the builds of a benchmark. The first has `ferrite-bench`, which is optimized only if it measures load of its own.
 fn builds(arguments: &[String]) -> Vec<(Profile, &'static [&'static str])> {
-    let is_load_external = matches!(name(arguments), "ycsb" | "cost" | "sustained" | "sql");
-    match (is_load_external, names_servers(arguments)) {
+    let may_be_slow = matches!(name(arguments), "ycsb" | "cost" | "sustained" | "sql" | "train");
+    match (may_be_slow, names_servers(arguments)) {
         (true, true) => vec![(Profile::Dev, HARNESS)],
         (true, false) => vec![(Profile::Dev, HARNESS), (Profile::Release, SERVER)],
         (false, true) if arguments[0] != "cache-proxy" => vec![(Profile::Release, HARNESS)],

@@ -34,7 +34,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub const CACHE_BYTES: u64 = 256 << 20;
 const POLL: Duration = Duration::from_millis(250);
 /// Turns off the splits by load and by size.
-const FIXED_REGIONS: &str = "[server]\nsplit-qps = 0\nsplit-cpu = 0\nsplit-byte-rate = '0B'\n\
+pub const FIXED_REGIONS: &str = "[server]\nsplit-qps = 0\nsplit-cpu = 0\nsplit-byte-rate = '0B'\n\
                              [raft]\nregion-max-size = '1TiB'\nregion-max-keys = 1000000000\n";
 
 /// How to start a cluster.

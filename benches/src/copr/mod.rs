@@ -3,7 +3,7 @@
 //! One server holds compacted rows of seven columns. The bare scan reads the same files without decoding rows. unistore's figure
 //! includes TiDB's SQL layer. DuckDB reads columns from memory on one thread.
 
-mod orders;
+pub mod orders;
 mod store;
 
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use copr_expr::{Decimal, FieldType, SqlType, ValueRef};
 
 /// In the order of the table's columns. The seventh is a comment, which no query reads.
 #[derive(Clone, Copy)]
-enum Column {
+pub enum Column {
     Id,
     Customer,
     Quantity,
@@ -23,12 +23,17 @@ const TYPES: [SqlType; 6] = [
     SqlType::VarChar,
     SqlType::Date,
 ];
+pub const TABLE_ID: u64 = 100;
 const UTF8MB4_BIN: i32 = -46;
 const CHUNK_ENCODING: i32 = 1;
 
+/// Encodes a number in a key.
+pub fn ordered(number: u64) -> [u8; 8] {
+    (number | 1 << 63).to_be_bytes()
+}
+
 pub fn key(id: u64) -> Vec<u8> {
-    let ordered = |number: u64| (number | 1 << 63).to_be_bytes();
-    [&b"t"[..], &ordered(100), b"_r", &ordered(id)].concat()
+    [&b"t"[..], &ordered(TABLE_ID), b"_r", &ordered(id)].concat()
 }
 
 /// A row of format 2.
@@ -100,7 +105,7 @@ pub fn queries() -> [(&'static str, DagRequest); 4] {
     ]
 }
 
-fn plan(operators: Vec<Executor>, output: impl IntoIterator<Item = u32>) -> DagRequest {
+pub fn columns() -> Vec<ColumnInfo> {
     let info = |(tp, column_id)| ColumnInfo {
         column_id,
         tp: tp as i32,
@@ -110,10 +115,14 @@ fn plan(operators: Vec<Executor>, output: impl IntoIterator<Item = u32>) -> DagR
         decimal: if tp == SqlType::Decimal { 2 } else { 0 },
         ..Default::default()
     };
-    let columns = TYPES.into_iter().zip(1..).map(info).collect();
+    TYPES.into_iter().zip(1..).map(info).collect()
+}
+
+/// Scans the table, and passes its rows through `operators`.
+pub fn plan(operators: Vec<Executor>, output: impl IntoIterator<Item = u32>) -> DagRequest {
     let scan = Executor {
         tbl_scan: Some(TableScan {
-            columns,
+            columns: columns(),
             ..Default::default()
         }),
         ..executor(ExecType::TableScan)
@@ -126,21 +135,21 @@ fn plan(operators: Vec<Executor>, output: impl IntoIterator<Item = u32>) -> DagR
     }
 }
 
-fn executor(tp: ExecType) -> Executor {
+pub fn executor(tp: ExecType) -> Executor {
     Executor {
         tp: tp as i32,
         ..Default::default()
     }
 }
 
-fn aggregation(agg_func: Vec<Expr>, group_by: Vec<Expr>) -> Executor {
+pub fn aggregation(agg_func: Vec<Expr>, group_by: Vec<Expr>) -> Executor {
     Executor {
         aggregation: Some(Aggregation { group_by, agg_func }),
         ..executor(ExecType::Aggregation)
     }
 }
 
-fn aggregate(function: ExprType, argument: Expr, result: SqlType) -> Expr {
+pub fn aggregate(function: ExprType, argument: Expr, result: SqlType) -> Expr {
     Expr {
         tp: function as i32,
         children: vec![argument],
@@ -149,6 +158,6 @@ fn aggregate(function: ExprType, argument: Expr, result: SqlType) -> Expr {
     }
 }
 
-fn value(column: Column) -> Expr {
+pub fn value(column: Column) -> Expr {
     Expr::column(column as usize, &FieldType::new(SqlType::Unspecified))
 }
