@@ -15,9 +15,8 @@ use std::time::Duration;
 use base::ClusterLevel;
 use client::{Api, ClientOptions, RawClient, TxnClient};
 use test_cluster::compat::*;
-use test_cluster::{Cluster, Host, Part, TIMEOUT};
+use test_cluster::{Cluster, Host, Part, TIMEOUT, ferrite};
 
-const CURRENT: &str = env!("CARGO_BIN_EXE_ferrite");
 const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
 
 fn newest_level() -> u32 {

@@ -4,6 +4,7 @@
 //! at the previous cluster level. This build would accept its own new formats, so [`forms`] compares what the nodes write and
 //! send with what the previous release knows.
 
+mod architectures;
 mod forms;
 mod full_disk;
 mod gates;

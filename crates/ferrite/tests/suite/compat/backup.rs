@@ -19,7 +19,7 @@ async fn format_1_is_restored() {
     let url = &format!("{}/increment", copy.path().display());
     let cluster = Cluster::one(&["--api-version", "v2"]);
     assert_eq!(cluster.ctl_json(&["backup", "verify", url])[0]["valid"], true);
-    ctl(CURRENT, &cluster, &["restore", "--from", url], "");
+    ctl(ferrite(), &cluster, &["restore", "--from", url], "");
     let (raw, txn) = connect(&cluster, data::api("v2")).await;
     let snapshot = txn.snapshot(txn.timestamp().await.unwrap());
     let txn_pairs: Vec<Pair> = snapshot.scan(.., ScanOptions::default()).try_collect().await.unwrap();
