@@ -9,9 +9,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::certificate::CertificateInfo;
+use crate::inspect::same_authority;
 use crate::names::AllowedNames;
 use crate::reload::Reloading;
-use crate::{Error, Pem, provider};
+use crate::{Check, Error, Pem, provider};
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,10 +114,23 @@ impl Acceptor {
         let shared = Arc::new(Mutex::new(options.clone()));
         let current = shared.clone();
         let reloading = Reloading::new(options.sources(), move || current.lock().load())?;
+        if let ClientAuth::Optional(authority) | ClientAuth::Required(authority) = &options.clients {
+            reloading.set_check(same_authority(&options.certificate, authority));
+        }
         Ok(Acceptor {
             loaded: Arc::new(reloading),
             options: shared,
         })
+    }
+
+    /// Replaces the check of changed files. [`Acceptor::reload`] does not apply it.
+    pub fn set_check(&self, check: Check) {
+        self.loaded.set_check(check);
+    }
+
+    /// Looks for changed files without waiting for a connection.
+    pub fn refresh(&self) {
+        self.loaded.latest();
     }
 
     /// Loads the files now, and replaces [`ServerOptions::allowed_cn`] for new connections. An error changes nothing.
@@ -125,6 +139,11 @@ impl Acceptor {
         self.loaded
             .reload()
             .inspect_err(|_| self.options.lock().allowed_cn = previous)
+    }
+
+    /// Returns false if all clients are anonymous.
+    pub fn asks_for_certificates(&self) -> bool {
+        self.options.lock().clients != ClientAuth::Anonymous
     }
 
     /// Performs the handshake with the current certificates. The caller must apply a timeout.

@@ -1,8 +1,9 @@
 //! The client side of TLS.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use parking_lot::RwLock;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -10,8 +11,12 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::accept::{mismatch, protocols};
+use crate::inspect::same_authority;
 use crate::reload::Reloading;
-use crate::{Error, Pem, provider};
+use crate::{Check, Error, Pem, provider};
+
+/// The connectors of [`Connector::share`].
+static SHARED: RwLock<Vec<Weak<Inner>>> = RwLock::new(Vec::new());
 
 /// A certificate chain, leaf first, and its private key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +56,11 @@ impl ClientOptions {
 
     fn load(&self, alpn: &[&str]) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-        let builder = builder.with_root_certificates(self.authority.authorities()?);
+        let roots = match &self.identity {
+            Some(identity) if identity.certificate == self.authority => self.authority.authorities_after_leaf()?,
+            _ => self.authority.authorities()?,
+        };
+        let builder = builder.with_root_certificates(roots);
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
             Some(Identity { certificate, key }) => builder
@@ -70,24 +79,59 @@ impl ClientOptions {
 
 /// Starts TLS on established connections. Clones share their state.
 #[derive(Clone)]
-pub struct Connector(Arc<Reloading<ClientConfig>>);
+pub struct Connector(Arc<Inner>);
+
+struct Inner {
+    options: ClientOptions,
+    protocols: &'static [&'static str],
+    config: Reloading<ClientConfig>,
+}
 
 impl Connector {
     /// Loads the certificates and the key. An error names the unusable file and the reason. `protocols` is for ALPN, as in
     /// [`crate::ServerOptions`].
     pub fn new(options: &ClientOptions, protocols: &'static [&'static str]) -> Result<Connector, Error> {
-        let owned = options.clone();
-        let reloading = Reloading::new(options.sources(), move || owned.load(protocols))?;
-        Ok(Connector(Arc::new(reloading)))
+        let is_same = |shared: &Arc<Inner>| shared.options == *options && shared.protocols == protocols;
+        if let Some(shared) = SHARED.read().iter().filter_map(Weak::upgrade).find(is_same) {
+            return Ok(Connector(shared));
+        }
+        let (options, owned) = (options.clone(), options.clone());
+        let config = Reloading::new(options.sources(), move || owned.load(protocols))?;
+        if let Some(identity) = &options.identity {
+            config.set_check(same_authority(&identity.certificate, &options.authority));
+        }
+        Ok(Connector(Arc::new(Inner {
+            options,
+            protocols,
+            config,
+        })))
+    }
+
+    /// Makes [`Connector::new`] return this connector for the same arguments, for as long as it exists. Clients that the process
+    /// creates later then get the working certificate, whatever the files contain by then.
+    pub fn share(&self) {
+        let mut shared = SHARED.write();
+        shared.retain(|known| known.strong_count() > 0);
+        shared.push(Arc::downgrade(&self.0));
+    }
+
+    /// Replaces the check of changed files. [`Connector::reload`] does not apply it.
+    pub fn set_check(&self, check: Check) {
+        self.0.config.set_check(check);
+    }
+
+    /// Looks for changed files without waiting for a connection.
+    pub fn refresh(&self) {
+        self.0.config.latest();
     }
 
     /// Loads the files now. An error changes nothing.
     pub fn reload(&self) -> Result<(), Error> {
-        self.0.reload()
+        self.0.config.reload()
     }
 
     /// Performs the handshake with the current certificates. The server's certificate must cover `name`.
     pub async fn connect<I: AsyncRead + AsyncWrite + Unpin>(&self, name: ServerName<'static>, io: I) -> io::Result<TlsStream<I>> {
-        TlsConnector::from(self.0.current()).connect(name, io).await
+        TlsConnector::from(self.0.config.current()).connect(name, io).await
     }
 }

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, RootCertStore};
 
 use crate::certificate::CertificateInfo;
-use crate::{Error, Pem, provider};
+use crate::{Check, Error, Pem, provider};
 
 /// The certificate of a process that is both a server and a client, and the CAs that its peers trust.
 pub struct NodeCertificate {
@@ -26,6 +27,11 @@ impl NodeCertificate {
             intermediates,
             roots: Arc::new(authority.authorities()?),
         })
+    }
+
+    /// Returns true if one of the CAs vouches for the certificate, as a server or as a client.
+    fn is_trusted(&self) -> bool {
+        self.verify_as_client().is_ok() || self.verify_as_server().is_ok()
     }
 
     pub fn common_names(&self) -> Vec<String> {
@@ -72,6 +78,29 @@ impl NodeCertificate {
             .verify_client_cert(&self.leaf, &self.intermediates, UnixTime::now())
             .map(drop)
     }
+}
+
+/// Returns the default [`Check`]: while `authority` accepts the working certificate, it must also accept the next one.
+///
+/// A CA file is there to verify the other side, so it need not cover the own certificate. Where it does, the other side most
+/// likely has the same file, and would reject a certificate from elsewhere.
+pub(crate) fn same_authority(certificate: &Pem, authority: &Pem) -> Check {
+    let (certificate, authority) = (certificate.clone(), authority.clone());
+    let working = Mutex::new(NodeCertificate::load(&certificate, &authority).ok());
+    Arc::new(move || {
+        let next = NodeCertificate::load(&certificate, &authority).map_err(|error| base::log::chain(&error).to_string())?;
+        let mut working = working.lock();
+        if let Some(working) = working.as_mut() {
+            working.roots = next.roots.clone();
+            if working.is_trusted() && !next.is_trusted() {
+                return Err(format!(
+                    "no CA in {authority} accepts the new certificate in {certificate}; add its CA to that file, or restart"
+                ));
+            }
+        }
+        *working = Some(next);
+        Ok(())
+    })
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //!
 //! [`Acceptor`] is for listeners, [`Connector`] for established connections, and [`Dialer`] for gRPC. Each checks its files
 //! when a connection starts, at most once a second. Open connections are not affected. Unusable files are an error at creation.
-//! Later they cause a warning, and the last valid configuration stays in use. Authorization is not part of this crate.
+//! Later they cause a warning, and the last valid configuration stays in use. Changed files must also pass a [`Check`].
+//! Authorization is not part of this crate.
 //!
 //! Invariants:
 //!
@@ -25,6 +26,7 @@ mod pem;
 mod released;
 mod reload;
 mod socket;
+mod watchdog;
 
 pub use accept::{Acceptor, ClientAuth, ServerOptions};
 pub use connect::{ClientOptions, Connector, Identity};
@@ -34,6 +36,8 @@ pub use explain::explain_error;
 pub use inspect::NodeCertificate;
 pub use names::common_names;
 pub use pem::Pem;
+pub use reload::Check;
+pub use watchdog::{Liveness, Watchdog};
 #[doc(hidden)]
 pub use {accept::ClientAuth as Clients, explain::explain_error as fault};
 

@@ -103,10 +103,24 @@ impl Pem {
 
     /// Returns the CA certificates. Skips expired ones, because during a rotation a file holds both the old and the new CA.
     pub(crate) fn authorities(&self) -> Result<RootCertStore, Error> {
+        self.roots(self.certificates()?)
+    }
+
+    /// Like [`Pem::authorities`] for a profile, whose first certificate is the client's own and must not vouch for servers. A
+    /// single certificate is its own CA.
+    pub(crate) fn authorities_after_leaf(&self) -> Result<RootCertStore, Error> {
+        let mut certificates = self.certificates()?;
+        if certificates.len() > 1 {
+            certificates.remove(0);
+        }
+        self.roots(certificates)
+    }
+
+    fn roots(&self, certificates: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Error> {
         let now = WallTime::now().seconds() as i64;
         let mut roots = RootCertStore::empty();
         let mut reason = String::new();
-        for certificate in self.certificates()? {
+        for certificate in certificates {
             match CertificateInfo::read(&certificate) {
                 Some(info) if info.not_after < now => reason = format!("expired at {}", utc(info.not_after)),
                 _ => {

@@ -15,6 +15,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Load<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
+/// Decides whether changed files may replace the working ones. An error names the file and the reason. It must not use the
+/// acceptor or the connector that it belongs to.
+pub type Check = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+
 /// The current value. There is no background task: the caller of [`Reloading::current`] checks the files.
 pub struct Reloading<T> {
     files: Vec<PathBuf>,
@@ -24,6 +28,7 @@ pub struct Reloading<T> {
 
 struct State<T> {
     current: Arc<T>,
+    check: Option<Check>,
     /// The stamps of the files at the last load, even if it failed.
     seen: Vec<Option<Stamp>>,
     /// The last load failed. It is retried even without a change, because a certificate can become valid later.
@@ -68,11 +73,16 @@ impl<T> Reloading<T> {
             load: Box::new(load),
             state: Mutex::new(State {
                 current,
+                check: None,
                 seen,
                 has_failed: false,
                 checked_at: MonoTime::now(),
             }),
         })
+    }
+
+    pub fn set_check(&self, check: Check) {
+        self.state.lock().check = Some(check);
     }
 
     /// Returns the value. The files were checked at most a second ago.
@@ -85,7 +95,7 @@ impl<T> Reloading<T> {
         self.check(&mut self.state.lock())
     }
 
-    /// Loads the files now. After an error, the current value stays.
+    /// Loads the files now, without the [`Check`]. After an error, the current value stays.
     pub fn reload(&self) -> Result<(), Error> {
         let mut state = self.state.lock();
         let seen = stamps(&self.files);
@@ -108,7 +118,7 @@ impl<T> Reloading<T> {
         let is_changed = seen != state.seen;
         if is_changed || state.has_failed {
             state.seen = seen;
-            let loaded = (self.load)();
+            let loaded = self.load_checked(state);
             state.has_failed = loaded.is_err();
             match loaded {
                 Ok(loaded) => {
@@ -117,12 +127,24 @@ impl<T> Reloading<T> {
                 }
                 // Files are replaced one at a time, so the next check may find a consistent set.
                 Err(error) if is_changed => {
-                    tracing::warn!(error = %base::log::chain(&error), "the changed TLS certificates cannot be used; keeping the previous ones");
+                    tracing::warn!(%error, "the changed TLS certificates cannot be used; keeping the previous ones");
                 }
                 Err(_) => {}
             }
         }
         state.current.clone()
+    }
+
+    fn load_checked(&self, state: &State<T>) -> Result<T, String> {
+        let loaded = (self.load)().map_err(|error| base::log::chain(&error).to_string())?;
+        if let Some(check) = &state.check {
+            check()?;
+        }
+        // The check may have seen another version than the one that was loaded.
+        if stamps(&self.files) != state.seen {
+            return Err("the files are still changing".to_owned());
+        }
+        Ok(loaded)
     }
 }
 

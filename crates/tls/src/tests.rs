@@ -112,6 +112,36 @@ async fn a_reload_replaces_the_old_ca() {
     assert!(exchange(&acceptor, &late_of_new, "localhost").await.is_err());
 }
 
+#[tokio::test]
+async fn a_renewal_from_another_ca_waits_until_that_ca_is_trusted() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (ours, other) = (Authority::new("ours"), Authority::new("other"));
+    let store = must_write(dir.path(), "store", &ours, "store");
+    let acceptor = Acceptor::new(&server(&store, &[])).expect("good files");
+    let connector = Connector::new(&store.client_options(), &["h2"]).expect("good files");
+    connector.share();
+
+    let renewed = other.issue("store");
+    store.write_identity(&renewed).expect("writes");
+    acceptor.refresh();
+    connector.refresh();
+    assert_eq!(exchange(&acceptor, &store.client_options(), "localhost").await, Ok(()));
+
+    store.write(&[&ours, &other], &renewed).expect("writes");
+    acceptor.refresh();
+    let client = must_write(dir.path(), "client", &other, "client");
+    assert_eq!(exchange(&acceptor, &client.client_options(), "localhost").await, Ok(()));
+}
+
+#[test]
+fn the_certificate_of_a_profile_is_no_ca() {
+    let ours = Authority::new("ours");
+    let issued = ours.issue("app");
+    let profile = Pem::from_option(&[issued.certificate, issued.key, ours.pem()].concat());
+    let expected = Pem::from_option(&ours.pem()).authorities().expect("a CA");
+    assert_eq!(profile.authorities_after_leaf().expect("a CA").roots, expected.roots);
+}
+
 #[test]
 fn each_file_error_is_one_clear_line() {
     let dir = tempfile::tempdir().expect("a folder");
