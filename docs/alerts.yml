@@ -164,6 +164,13 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot load its master key: do not stop it, and restore or replace the key"
+      - alert: FerriteFilesInvalid
+        expr: ferrite_health_condition{code="files_invalid", severity="warning"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} could not start again from its files: do not stop it, and see `ferrite ctl status`"
       - alert: FerriteRequestsSlow
         expr: ferrite_health_condition{code="requests_slow", severity="warning"} == 1
         for: 5m

@@ -1,11 +1,12 @@
-//! `safe-to-stop`: checks that PD and every region keep their quorum without a node.
+//! `safe-to-stop`: checks that PD and every region keep their quorum without a node, and that the node could start again.
 //!
 //! PD notices a dead store only after 20 s, and a collector after several seconds. A script that restarts nodes is faster than
-//! that, so this command contacts every node itself. It uses only requests that release 0.2.0 serves too, so that it can guide
+//! that, so this command contacts every node itself. It needs only requests that release 0.2.0 serves too, so that it can guide
 //! an upgrade.
 
 mod quorum;
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ Examples:
 ///
 /// Only nodes that can commit a write count towards a quorum. Replicas that lag do not, nor do nodes that are down, not ready or
 /// in a crash loop, or whose disk is full or hangs. The check reserves nothing, so stop one node at a time.
+///
+/// The node must also be able to start again from its present configuration, certificates and master key.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct SafeToStopArgs {
@@ -101,8 +104,9 @@ async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Optio
     }));
     let states = states.await;
     nodes.iter_mut().zip(states).for_each(|(node, state)| node.state = state);
-    if let Some(summary) = super::inspect::summary(&client).await {
-        add_collected(&mut nodes, &summary.health);
+    let health = super::inspect::summary(&client).await.map(|summary| summary.health);
+    if let Some(health) = &health {
+        add_collected(&mut nodes, health);
     }
     let Some(mut check) = Check::new(&nodes, name) else {
         return Ok(None);
@@ -128,7 +132,30 @@ async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Optio
             None => break,
         }
     }
-    Ok(Some(check.reasons()))
+    nodes.retain(|node| check.stopping.contains(&node.address));
+    let of_files = check_files(probes, &nodes, health.as_ref(), args.timeout.0).await;
+    Ok(Some([check.reasons(), of_files].concat()))
+}
+
+/// Returns why the processes of `stopping` could not start again.
+async fn check_files(probes: &Client, stopping: &[Node], health: Option<&Health>, timeout: Duration) -> Vec<String> {
+    let (mut reasons, mut processes) = (Vec::new(), BTreeSet::new());
+    for Node { address, state, .. } in stopping {
+        let Some(state) = state else {
+            // A node whose certificate has expired takes no new connection, but still serves its peers and the collectors.
+            let known = health.iter().flat_map(|health| &health.reasons);
+            let known = known.filter(|reason| reason.is(Condition::FilesInvalid) && reason.nodes.contains(address));
+            reasons.extend(known.map(|reason| reason.message.clone()));
+            continue;
+        };
+        if processes.insert(state.process) {
+            match probes.start_errors(address, timeout).await {
+                Ok(errors) => reasons.extend(errors.iter().map(|error| format!("{address} would not start again: {error}"))),
+                Err(error) => reasons.push(format!("{address} has not checked its files: {error}")),
+            }
+        }
+    }
+    reasons
 }
 
 async fn nodes(client: &RawClient) -> anyhow::Result<Vec<Node>> {

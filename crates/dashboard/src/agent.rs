@@ -30,6 +30,8 @@ pub const ACTIVITY_PATH: &str = "/dashboard/node/activity";
 /// Serves the keys of the store or PD member on whose port it is. `POST` rotates them.
 pub const ENCRYPTION_PATH: &str = "/dashboard/api/encryption";
 pub const STATE_PATH: &str = "/dashboard/api/state";
+/// Checks the process's files now, and lists why it could not start from them.
+pub const START_ERRORS_PATH: &str = "/dashboard/api/start-errors";
 /// The first sample comes early, so that a restart does not hide the process's conditions for long.
 const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(1);
 /// Limits each list of an [`Activity`].
@@ -58,6 +60,8 @@ pub struct Report {
     pub state: Option<NodeState>,
     /// By the address of the store or PD member. Release 0.2.0 has none.
     pub encryption: BTreeMap<String, crypto::Report>,
+    /// Why the process could not start again from its files. Releases up to 0.4.0 report nothing.
+    pub start_errors: Vec<String>,
 }
 
 impl Report {
@@ -164,7 +168,12 @@ pub struct LocalStore {
 /// Reads the state of encryption at rest. It may block.
 type ReadEncryption = Arc<dyn Fn() -> crypto::Report + Send + Sync>;
 
+/// Returns why the process could not start again. It may block.
+type CheckStart = Box<dyn Fn() -> Vec<String> + Send>;
+
 pub struct Agent {
+    /// Locked during a check, so that a hung one takes only one thread.
+    check_start: Arc<tokio::sync::Mutex<CheckStart>>,
     report: Mutex<Report>,
     readiness: Arc<Readiness>,
     crashes_ms: Mutex<Vec<u64>>,
@@ -185,6 +194,7 @@ impl Agent {
             ..Report::default()
         };
         let agent = Arc::new(Agent {
+            check_start: Arc::new(tokio::sync::Mutex::new(Box::new(Vec::new))),
             report: Mutex::new(report),
             readiness,
             crashes_ms: Mutex::default(),
@@ -230,12 +240,23 @@ impl Agent {
         *self.crashes_ms.lock() = crashes_ms;
     }
 
+    /// Sets what the health model reports about the process's files.
+    pub fn set_start_errors(&self, errors: Vec<String>) {
+        self.report.lock().start_errors = errors;
+    }
+
+    /// Registers the check of the process's files that `ferrite ctl safe-to-stop` requests.
+    pub async fn set_start_check(&self, check: impl Fn() -> Vec<String> + Send + 'static) {
+        *self.check_start.lock().await = Box::new(check);
+    }
+
     /// The routes for the store and PD ports.
     pub fn routes(self: &Arc<Self>) -> Router {
         Router::new()
             .route(CLOCK_PATH, get(async || Json(WallTime::now().0)))
             .route(REPORT_PATH, get(report))
             .route(STATE_PATH, get(state))
+            .route(START_ERRORS_PATH, get(start_errors))
             .route(ACTIVITY_PATH, get(activity))
             .route("/dashboard/node/replica/{store}/{region}", get(replica))
             .with_state(self.clone())
@@ -365,6 +386,11 @@ async fn report(State(agent): State<Arc<Agent>>) -> Json<Report> {
 async fn state(State(agent): State<Arc<Agent>>) -> Json<NodeState> {
     let (_, gauges) = blocking(|| sampler::read(&base::metrics::gather())).await;
     Json(agent.state(&gauges))
+}
+
+async fn start_errors(State(agent): State<Arc<Agent>>) -> Json<Vec<String>> {
+    let check = agent.check_start.clone().lock_owned().await;
+    Json(blocking(move || (*check)()).await)
 }
 
 async fn activity(State(agent): State<Arc<Agent>>) -> Json<Activity> {

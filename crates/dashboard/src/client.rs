@@ -14,7 +14,7 @@ use tls::Dialer;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::agent::{ENCRYPTION_PATH, REPORT_PATH, Report, STATE_PATH};
+use crate::agent::{ENCRYPTION_PATH, REPORT_PATH, Report, START_ERRORS_PATH, STATE_PATH};
 use crate::upgrade::RAISE_PATH;
 use crate::{NodeState, Summary};
 
@@ -116,6 +116,14 @@ impl Client {
                     ..NodeState::default()
                 })
             }
+            outcome => outcome,
+        }
+    }
+
+    /// Asks a store or PD member why its process could not start again. An older release knows no reason.
+    pub async fn start_errors(&self, address: &str, timeout: Duration) -> Result<Vec<String>, Error> {
+        match self.json(address, START_ERRORS_PATH, timeout).await {
+            Err(error) if error.status() == StatusCode::NOT_FOUND => Ok(Vec::new()),
             outcome => outcome,
         }
     }

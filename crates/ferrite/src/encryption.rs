@@ -32,9 +32,9 @@ use crate::status::Status;
 const TICK: Duration = Duration::from_secs(1);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
 /// How often a key file is read again, and a command that has failed is repeated.
-const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
+pub const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 /// Longer, because a KMS may audit or bill each request.
-const VERIFY_COMMAND_INTERVAL: Duration = Duration::from_secs(10 * 60);
+pub const VERIFY_COMMAND_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 static KEY_LOST: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(

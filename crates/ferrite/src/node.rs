@@ -10,6 +10,7 @@
 mod combined;
 mod entry_port;
 mod key_service;
+mod own_files;
 mod pd;
 mod reload;
 mod store;
@@ -32,6 +33,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
 pub use self::entry_port::EntryPort;
+pub(crate) use self::own_files::start_errors;
 pub use self::pd::{PdNode, PdPorts, PreparedPd};
 pub use self::reload::LoadConfig;
 pub use self::store::{PdLocation, PreparedStore, StoreNode};
@@ -103,6 +105,7 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let mut ports = Ports::bind(config)?;
     ports.register_advertised(config)?;
     let status = Status::new(config, &security, awaited(config.server.role));
+    let own_files = own_files::OwnFiles::guard(load.clone(), &security, &status);
     tokio::spawn(security.clone().watch());
     let status_port = ports.status.take().map(|port| serve_status(port, config, &status, &security));
     let status_port = status_port.transpose()?;
@@ -126,6 +129,7 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
         status: status.clone(),
     };
     tokio::spawn(reloader.run(hangup));
+    tokio::spawn(own_files.watch(config.timings.dashboard_poll));
     let drain = config.server.drain.0;
     // Set first, because the node recovers its data and becomes ready before `Node::start` returns.
     crash_marker.set();
@@ -255,7 +259,11 @@ pub fn serve_status(
     let (routes, tls) = (status::router(status.clone()), security.status_acceptor.clone());
     let mut policy = config.access_policy(security);
     policy.allows_anonymous_admins = true;
-    let served = listen::Served { policy, ..routes.into() };
+    let served = listen::Served {
+        policy,
+        probes: status::probe_router(status),
+        ..routes.into()
+    };
     let listener = listen::serve_within(Pools::status(), port, served, status::CONNECTIONS_MAX, tls);
     let listener = listener.context("serve the status port")?;
     info!(url = %format_args!("{}://{}/", security.dialer.scheme(), listener.address), "status port");

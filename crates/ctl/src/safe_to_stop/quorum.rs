@@ -88,6 +88,8 @@ impl Node {
 pub struct Check {
     /// Those that do not depend on a region.
     reasons: Vec<String>,
+    /// The addresses of the stores and PD members that would stop.
+    pub stopping: Vec<String>,
     stopping_stores: BTreeSet<u64>,
     /// The other stores, and their problems.
     other_stores: BTreeMap<u64, Option<String>>,
@@ -127,6 +129,7 @@ impl Check {
         }
         Some(Check {
             reasons,
+            stopping: stopping.iter().map(|node| node.address.clone()).collect(),
             stopping_stores: stopping.iter().filter_map(|node| store_id(node)).collect(),
             other_stores: others
                 .iter()

@@ -299,6 +299,10 @@ fn check_processes(cluster: &Cluster, found: &mut Vec<Finding>) {
         if report.gauges.is_master_key_lost && cluster.responds(address) {
             found.push(Finding::on_node(MasterKeyLost, address, label.clone()));
         }
+        if !report.start_errors.is_empty() && cluster.responds(address) {
+            let text = format!("{label}: {}", report.start_errors.join("; "));
+            found.push(Finding::on_node(FilesInvalid, address, text));
+        }
         // Without a PD leader, no node is ready.
         let is_unready = node.unready_polls >= FAILURES_MAX && node.failures == 0 && cluster.leader_failures == 0;
         if let Some(state) = report.state.as_ref().filter(|_| is_unready) {

@@ -123,6 +123,7 @@ fn health_with(condition: Condition) -> Health {
         DiskDegraded => writes(c, 1).is_disk_slow = true,
         StoreBehind => writes(c, 1).quarantined_replicas = 1,
         MasterKeyLost => report(c).gauges.is_master_key_lost = true,
+        FilesInvalid => report(c).start_errors.push("read node.pem".into()),
         RequestsSlow => state(c).are_requests_slow = true,
         CorruptReplicas => report(c).gauges.corrupt_replicas = 1,
         CorruptMetadata => report(c).gauges.has_corrupt_metadata = true,

@@ -39,7 +39,7 @@ const RENAMED: &[(&str, &str)] = &[
 pub struct CommonArgs {
     /// Configuration file in the format of tikv.toml or pd.toml.
     #[arg(short = 'C', long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Validate the configuration, print all errors, and exit.
     #[arg(long, alias = "check-config")]
     pub config_check: bool,

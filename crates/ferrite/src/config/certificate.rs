@@ -5,6 +5,13 @@ use tls::NodeCertificate;
 use super::{Config, Errors, strip_scheme};
 
 impl Config {
+    /// Returns the errors of [`Config::validate`] that concern TLS.
+    pub(crate) fn certificate_errors(&self) -> Vec<String> {
+        let mut errors = Errors::default();
+        self.validate_security(&mut errors);
+        errors.0
+    }
+
     pub(super) fn validate_certificate(&self, certificate: &NodeCertificate, errors: &mut Errors) {
         let security = &self.security;
         let mut expect = |expected: String| errors.add("security.cert-path", format_args!("{:?}", security.cert_path), expected);
@@ -25,7 +32,8 @@ impl Config {
             ("security.peer-allowed-cn", &security.peer_allowed_cn),
         ] {
             if !names.is_empty() && !lists_own(names) {
-                let expected = format_args!("the common name of this node's certificate, {own:?}, to be listed");
+                let file = security.cert_path.display();
+                let expected = format_args!("the common name of this node's certificate in {file}, {own:?}, to be listed");
                 errors.add(key, format_args!("{names:?}"), expected);
             }
         }

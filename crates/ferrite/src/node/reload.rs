@@ -8,6 +8,7 @@ use tokio::signal::unix::Signal;
 use tracing::{error, warn};
 
 use super::blocking;
+use super::own_files::grant_error;
 use crate::config::Config;
 use crate::failure::Failure;
 use crate::log_file::{AuditFile, LogFile};
@@ -51,12 +52,8 @@ impl Reloader {
             let errors = config.validate();
             ensure!(errors.is_empty(), "{}", errors.join("; "));
         }
-        if let Some(obstacle) = loaded
-            .security
-            .grant_obstacle()
-            .filter(|_| self.security.tenants.is_enforced())
-        {
-            bail!("the cluster enforces grants, but {obstacle}");
+        if let Some(error) = grant_error(&loaded, &self.security) {
+            bail!(error);
         }
         self.security.reload(&new.security).context("reload the certificates")?;
         let ignored = new.changed_options(&loaded);

@@ -45,6 +45,7 @@ use self::clock::ClockFollower;
 use self::connection::PdConnection;
 pub use self::connection::PdLocation;
 use self::disk::Disk;
+pub(super) use self::disk::check_api_version;
 use self::level::LevelFollower;
 pub use self::prepared::PreparedStore;
 pub(super) use self::prepared::stored_cluster;

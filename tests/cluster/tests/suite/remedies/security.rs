@@ -13,6 +13,7 @@ use super::{Outcome, Site};
 cases! {
     long certificate_expiring: CertificateExpiring;
     long certificate_expired: CertificateExpired;
+    long files_invalid: FilesInvalid;
     long ca_expiring: CaExpiring;
     long ca_expired: CaExpired;
     long node_unencrypted_and_master_key_lost: NodeUnencrypted, MasterKeyLost;
@@ -63,6 +64,30 @@ fn renew_certificate(valid: Duration, condition: Condition) -> Outcome {
         .expect("write the files");
     site.must_report(condition, "Replace the files");
     third.write_identity(&authority.issue("node")).expect("write the files");
+    site.finish()
+}
+
+fn files_invalid() -> Outcome {
+    let authority = Authority::new("ca");
+    let (mut site, [third, _]) = secure_site(&authority);
+    let address = site.cluster.nodes[2].pd_addr.to_string();
+    let safe_to_stop = ["safe-to-stop", &address];
+    site.retry(&safe_to_stop);
+    third
+        .write_identity(&Authority::new("other").issue("node"))
+        .expect("write the files");
+    assert_eq!(site.cluster.ctl(&safe_to_stop).status.code(), Some(1));
+    let reason = site.must_report(FilesInvalid, "Correct the file");
+    assert!(reason.message.contains("third.pem"), "{reason:?}");
+    // The only quorum now needs new connections to and from the third node.
+    site.cluster.nodes[0].stop();
+    site.restart(1, &[]);
+    site.write();
+    site.cluster.nodes[0].start();
+
+    third.write_identity(&authority.issue("node")).expect("write the files");
+    site.retry(&safe_to_stop);
+    site.restart(2, &[]);
     site.finish()
 }
 
