@@ -252,6 +252,15 @@ impl Configuration for Config {
         (&self.log.level, self.log.format)
     }
 
+    fn check_files(&self) -> Vec<String> {
+        let listener = crate::serve::tls(&self.tls).err();
+        let listener = listener.map(|error| format!("load the [tls] certificates: {}", base::log::chain(&error)));
+        listener
+            .into_iter()
+            .chain(self.ferrite.access().certificate_error())
+            .collect()
+    }
+
     fn check(&self, errors: &mut ConfigErrors) {
         self.server.validate(errors);
         self.store.validate(errors);

@@ -210,7 +210,7 @@ impl Connection {
 }
 
 /// Returns the TLS acceptor, or `None` if TLS is disabled.
-fn tls(config: &TlsConfig) -> Result<Option<Acceptor>, tls::Error> {
+pub(crate) fn tls(config: &TlsConfig) -> Result<Option<Acceptor>, tls::Error> {
     if config.certificate.as_os_str().is_empty() {
         return Ok(None);
     }

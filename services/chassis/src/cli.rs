@@ -58,7 +58,7 @@ impl ConfigFlags {
         if self.print_config {
             return print(&config.to_redacted_toml());
         }
-        let errors = config.validate();
+        let errors = start_errors(&config);
         anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
         let (level, format) = config.log();
         base::log::init(level, format).map_err(anyhow::Error::msg)?;
@@ -67,9 +67,15 @@ impl ConfigFlags {
     }
 }
 
+/// The one check of a start and of `--check-config`.
+fn start_errors(config: &impl Configuration) -> Vec<String> {
+    let errors = config.validate();
+    if errors.is_empty() { config.check_files() } else { errors }
+}
+
 fn check<C: Configuration>(config: &Result<C, String>) -> ExitCode {
     let errors = match config {
-        Ok(config) => config.validate(),
+        Ok(config) => start_errors(config),
         Err(error) => vec![error.clone()],
     };
     errors.iter().for_each(|error| eprintln!("{error}"));

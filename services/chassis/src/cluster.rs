@@ -89,6 +89,13 @@ impl Access<'_> {
         }
     }
 
+    /// Loads the certificates, which the client would read only at its first use.
+    pub fn certificate_error(&self) -> Option<String> {
+        let options = self.tls().ok()?.filter(|_| !self.endpoints.is_empty())?;
+        let error = tls::Connector::new(&options, &[]).err()?;
+        Some(format!("ferrite: {}", base::log::chain(&error)))
+    }
+
     fn tls(&self) -> Result<Option<TlsOptions>, &'static str> {
         let of = |path: &Path| path.to_string_lossy().into_owned();
         TlsOptions::from_options(&of(self.ca), &of(self.cert), &of(self.key))

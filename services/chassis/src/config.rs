@@ -37,6 +37,11 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
     /// Adds an error for each invalid value, except for the log options.
     fn check(&self, errors: &mut ConfigErrors);
 
+    /// Loads the certificates that valid options name, and returns one line for each error.
+    fn check_files(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Returns the values that the reference page shows as defaults. A repeatable section must appear once.
     fn documented() -> Self {
         Self::default()

@@ -357,6 +357,10 @@ impl Configuration for Config {
         (&self.log.level, self.log.format)
     }
 
+    fn check_files(&self) -> Vec<String> {
+        Vec::from_iter(self.ferrite.access().certificate_error())
+    }
+
     fn check(&self, errors: &mut ConfigErrors) {
         errors.extend(self.environment_errors.clone());
         self.server.validate(errors);

@@ -107,3 +107,28 @@ fn clear_authenticates_with_a_client_certificate() {
     let output = clear.arg("--cert").arg(cert).arg("--key").arg(key).output().expect("runs");
     assert!(output.status.success(), "{output:?}");
 }
+
+#[test]
+fn check_config_loads_the_certificates() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (authority, config) = (Authority::new("cache"), dir.path().join("cache.toml"));
+    let [own, client] = ["own", "client"].map(|name| Files::new(dir.path(), name));
+    let text = format!(
+        "[tls]\ncertificate = {:?}\nkey = {:?}\n[ferrite]\nendpoints = ['127.0.0.1:1']\nca = {:?}",
+        own.cert, own.key, client.ca
+    );
+    std::fs::write(&config, text).expect("writes");
+    let check = || {
+        let output = common::binary()
+            .args(["serve", "--check-config", "--config"])
+            .arg(&config)
+            .output();
+        String::from_utf8(output.expect("runs").stderr).expect("text")
+    };
+    let errors = check();
+    assert!(errors.contains("own.pem") && errors.contains("client-ca.pem"), "{errors}");
+    for files in [own, client] {
+        files.write(&[&authority], &authority.issue("cache")).expect("writes");
+    }
+    assert_eq!(check(), "configuration is valid\n");
+}
