@@ -5,11 +5,27 @@ use std::time::Duration;
 
 use base::{Span, Ts};
 use client::{
-    Api, ClientOptions, Isolation, KeyRange, Keyspace, LeaseOptions, LockWait, ReadFrom, RunOptions, ScanOptions, TlsOptions,
-    TxnOptions, WatchOptions,
+    Api, ClientOptions, Isolation, KeyRange, Keyspace, LeaseOptions, LockWait, Profile, ReadFrom, RunOptions, ScanOptions,
+    TlsOptions, TxnOptions, WatchOptions,
 };
 
 use crate::Failure;
+
+/// Parses the arguments of a connection: [`endpoints`] and the options of [`client()`]. The path of a [`Profile`], which ends in
+/// `.profile`, can take the place of the endpoints. The options override its keyspace and certificates.
+pub fn connection(address: &str, options: &str) -> Result<(Vec<String>, ClientOptions), Failure> {
+    let mut options = client(options)?;
+    if !address.ends_with(".profile") {
+        return Ok((endpoints(address)?, options));
+    }
+    let profile = Profile::load(address).map_err(|error| Failure::configuration(base::log::chain(&error).to_string()))?;
+    let defaults = profile.options();
+    if options.api == Api::V1 {
+        options.api = defaults.api;
+    }
+    options.tls = options.tls.or(defaults.tls);
+    Ok((profile.endpoints, options))
+}
 
 /// Parses [`ClientOptions`], such as `deadline=500ms,keyspace=orders`. `keyspace` and `keyspace-id` select API V2. `ca`, `cert`
 /// and `key` enable TLS; each is PEM text, or the path of a PEM file without a comma.

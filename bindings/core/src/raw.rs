@@ -15,7 +15,8 @@ pub struct Raw(Client<RawClient>);
 impl Raw {
     /// Connects with the text forms of [`options`]. Returns [`Reply::Raw`].
     pub async fn connect(endpoints: String, options: String) -> Outcome {
-        let client = RawClient::connect(&options::endpoints(&endpoints)?, options::client(&options)?).await?;
+        let (endpoints, options) = options::connection(&endpoints, &options)?;
+        let client = RawClient::connect(&endpoints, options).await?;
         Ok(Reply::Raw(Raw(Client::new(Ok(client)))))
     }
 

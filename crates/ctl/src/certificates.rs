@@ -1,6 +1,7 @@
 //! `certificates`: issues the certificates that `[security]` requires, from the cluster's own CA.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::json;
 use tls::authority::{self, Authority, Files};
+use tls::{NodeCertificate, Pem};
 
 use super::output::Output;
 
@@ -43,9 +45,10 @@ pub struct CertificatesArgs {
     names: Vec<Subject>,
 }
 
+/// Whom a certificate is for. Its text is `NAME[=HOST,...]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Subject {
-    name: String,
+pub struct Subject {
+    pub name: String,
     /// Starts with the name. If there are no other hosts, a renewed certificate keeps its previous ones.
     hosts: Vec<String>,
 }
@@ -70,14 +73,48 @@ impl FromStr for Subject {
     }
 }
 
-/// Runs `certificates`.
-pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Result<bool> {
-    let dir = &args.dir;
-    std::fs::create_dir_all(dir).with_context(|| format!("create directory {}", dir.display()))?;
-    let authority = open_authority(dir)?;
-    let valid = Duration::from_secs(u64::from(args.days) * 24 * 60 * 60);
-    let mut rows = Vec::new();
-    for Subject { name, hosts } in &args.names {
+impl Subject {
+    /// The name must be one that [`Subject::from_str`] accepts.
+    pub fn named(name: &str) -> Subject {
+        Subject {
+            name: name.to_owned(),
+            hosts: vec![name.to_owned()],
+        }
+    }
+}
+
+/// A directory with the cluster's CA and the certificates that it has issued.
+pub struct Issuer {
+    dir: PathBuf,
+    authority: Authority,
+}
+
+impl Issuer {
+    /// Returns `None` if the directory has no CA.
+    pub fn open(dir: &Path) -> anyhow::Result<Option<Issuer>> {
+        let dir = dir.to_owned();
+        Ok(Authority::open(&dir, AUTHORITY)?.map(|authority| Issuer { dir, authority }))
+    }
+
+    /// Creates a CA in a directory that has none.
+    pub fn create(dir: &Path) -> anyhow::Result<Issuer> {
+        std::fs::create_dir_all(dir).with_context(|| format!("create directory {}", dir.display()))?;
+        let (dir, authority) = (dir.to_owned(), Authority::new(AUTHORITY));
+        let sync = |()| {
+            ["ca.pem", "ca.key", "."]
+                .iter()
+                .try_for_each(|name| File::open(dir.join(name))?.sync_all())
+        };
+        authority
+            .save(&dir)
+            .and_then(sync)
+            .with_context(|| format!("write to {}", dir.display()))?;
+        Ok(Issuer { dir, authority })
+    }
+
+    /// Issues or renews a certificate. Returns its files and its hosts.
+    pub fn issue(&self, Subject { name, hosts }: &Subject, days: u32) -> anyhow::Result<(Files, Vec<String>)> {
+        let dir = &self.dir;
         let files = Files {
             ca: dir.join("ca.pem"),
             cert: dir.join(format!("{name}.pem")),
@@ -90,12 +127,29 @@ pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Res
         hosts.retain(|host| !DEFAULT_HOSTS.contains(&host.as_str()));
         let mut seen = BTreeSet::new();
         hosts.retain(|host| seen.insert(host.clone()));
-        let issued = authority.issue_for(name, &hosts, valid)?;
+        let valid = Duration::from_secs(u64::from(days) * 24 * 60 * 60);
+        let issued = self.authority.issue_for(name, &hosts, valid)?;
         files
             .write_identity(&issued)
             .with_context(|| format!("write to {}", dir.display()))?;
+        Ok((files, hosts))
+    }
+
+    /// Returns true if the CAs in `trusted` accept the certificates of this one.
+    pub(crate) fn is_trusted_by(&self, trusted: &Pem) -> anyhow::Result<bool> {
+        let sample = Pem::from_option(&self.authority.issue("sample").certificate);
+        Ok(NodeCertificate::load(&sample, trusted)?.rejection().is_none())
+    }
+}
+
+/// Runs `certificates`.
+pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Result<bool> {
+    let issuer = open_or_create(&args.dir)?;
+    let mut rows = Vec::new();
+    for subject in &args.names {
+        let (files, hosts) = issuer.issue(subject, args.days)?;
         rows.push(vec![
-            ("name", json!(name)),
+            ("name", json!(subject.name)),
             ("hosts", json!(hosts)),
             ("ca_path", json!(files.ca)),
             ("cert_path", json!(files.cert)),
@@ -106,12 +160,11 @@ pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Res
     Ok(true)
 }
 
-fn open_authority(dir: &Path) -> anyhow::Result<Authority> {
-    if let Some(known) = Authority::open(dir, AUTHORITY)? {
+fn open_or_create(dir: &Path) -> anyhow::Result<Issuer> {
+    if let Some(known) = Issuer::open(dir)? {
         return Ok(known);
     }
-    let made = Authority::new(AUTHORITY);
-    made.save(dir).with_context(|| format!("write to {}", dir.display()))?;
+    let made = Issuer::create(dir)?;
     eprintln!(
         "created a CA in {}; use it for all certificates of this cluster, and do not copy ca.key to the servers",
         dir.display()

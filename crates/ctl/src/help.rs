@@ -15,7 +15,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Backup commands", &["backup", "restore", "flashback", "job"]),
     ("Cluster commands", &["status", "store", "member", "safe-to-stop", "upgrade", "gc", "compact"]),
     ("Placement commands", &["region", "rule", "scheduler", "operator", "hot"]),
-    ("Tenant and security commands", &["keyspace", "grant", "revoke", "grants", "certificates", "encryption"]),
+    ("Tenant and security commands", &["tenant", "keyspace", "grant", "revoke", "grants", "certificates", "encryption"]),
     ("Diagnosis and repair commands", &["support-bundle", "locks", "mvcc", "tso", "unsafe-recover", "offline"]),
 ];
 

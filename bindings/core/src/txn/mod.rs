@@ -37,7 +37,8 @@ struct LazySnapshot {
 impl Txns {
     /// Connects with the text forms of [`options`]. Returns [`Reply::Txns`].
     pub async fn connect(endpoints: String, options: String) -> Outcome {
-        let client = TxnClient::connect(&options::endpoints(&endpoints)?, options::client(&options)?).await?;
+        let (endpoints, options) = options::connection(&endpoints, &options)?;
+        let client = TxnClient::connect(&endpoints, options).await?;
         Ok(Reply::Txns(Txns(Client::new(Ok(client)))))
     }
 

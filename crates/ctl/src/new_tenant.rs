@@ -1,0 +1,208 @@
+//! `tenant create`: gives an application a keyspace, a grant, a certificate and a profile.
+//!
+//! Each step keeps what already exists, so a repetition finishes an interrupted command, and renews the certificate.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use client::{Api, ClientOptions, Profile, RawClient};
+use futures::FutureExt as _;
+use futures::future::select_ok;
+use net::security::SecurityConfig;
+use proto::ferrite_pd::MakeKeyspaceRequest;
+use proto::ferrite_tenant::Access;
+use proto::ferrite_tenant::grant::Scope;
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use serde_json::{Value, json};
+
+use crate::certificates::{Issuer, Subject};
+use crate::output::Output;
+use crate::profile::write_profile;
+use crate::schedule::asked;
+use crate::tenants::Link;
+use crate::{Args, endpoints};
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl tenant create shop                      the keyspace shop, and shop.profile
+  ferrite ctl tenant create worker --keyspace shop    a second application in that keyspace
+  ferrite ctl --profile shop.profile put --txn greeting hello
+
+The first grant of a cluster locks out the applications that have none. See docs/operate/tenants.md.";
+
+/// Give an application a keyspace, a grant, a certificate and a profile.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct TenantArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// Create a tenant, and write NAME.profile. Repeat it to renew the certificate.
+    ///
+    /// The tenant can write to the keyspace NAME, or to that of --keyspace. On API V1, it gets the keys that start with NAME/.
+    Create {
+        /// Up to 64 letters, digits, `-` and `_`, starting with a letter.
+        #[arg(value_parser = parse_name)]
+        name: String,
+        /// The directory that contains `certificates`, and that gets the profile [default: that of --profile, or the current one].
+        #[arg(long, value_name = "DIR")]
+        dir: Option<PathBuf>,
+        /// Validity of the certificate in days.
+        #[arg(long, value_name = "NUMBER", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+        days: u32,
+    },
+}
+
+pub async fn run(args: &Args, out: &mut Output<impl Write>, tenant: &TenantArgs) -> Result<bool> {
+    let Action::Create { name, dir, days } = &tenant.action;
+    let admin = args.profile.as_ref().map(Profile::load).transpose()?;
+    let dir = dir.clone().or_else(|| Some(admin.as_ref()?.path.parent()?.to_owned()));
+    let dir = dir.unwrap_or_else(|| ".".into());
+    let issuer = open_issuer(args, &dir.join("certificates"))?;
+    let path = dir.join(format!("{name}.profile"));
+    let previous = path.exists().then(|| Profile::load(&path)).transpose()?;
+    let previous = previous.and_then(|profile| profile.keyspace);
+    let wanted = args.keyspace.as_ref().or(previous.as_ref()).unwrap_or(name);
+    ensure!(
+        previous.as_ref().is_none_or(|previous| previous == wanted),
+        "{} has another keyspace; omit --keyspace, or use `ferrite ctl grant` to add one",
+        path.display()
+    );
+    check_roles(args, name).await?;
+
+    let mut link = Link::connect(args).await?;
+    let keyspace = find_or_create_keyspace(args, &mut link, wanted).await?;
+    let prefix = format!("{name}/");
+    let scope = keyspace.as_ref().map_or_else(
+        || Scope::Prefix(Bytes::from(prefix.clone())),
+        |found| Scope::Keyspace(found.id),
+    );
+    let grants = link.describe().await?.policy.unwrap_or_default().grants;
+    // An admin may have reduced the grant to reading.
+    if !grants
+        .iter()
+        .any(|grant| grant.name == *name && grant.scope.as_ref() == Some(&scope))
+    {
+        link.grant(name, vec![scope], Access::Write).await?;
+    }
+
+    let keyspace = keyspace.map(|found| found.name);
+    let settings = [
+        ("endpoints", args.pd_addr.clone()),
+        (
+            "entry-endpoints",
+            admin.map(|admin| admin.entry_endpoints.join(",")).unwrap_or_default(),
+        ),
+        ("keyspace", keyspace.clone().unwrap_or_default()),
+    ];
+    write_profile(&path, &settings, &issuer.issue(&Subject::named(name), *days)?.0)?;
+    let read = read_with(args, &Profile::load(&path)?, &prefix).await;
+    read.with_context(|| {
+        format!(
+            "the tenant exists, but a read with {} failed; repeat the command",
+            path.display()
+        )
+    })?;
+    let scope = keyspace.map_or(("prefix", json!(prefix)), |keyspace| ("keyspace", json!(keyspace)));
+    out.card(vec![
+        ("name", json!(name)),
+        scope,
+        ("profile", json!(path.display().to_string())),
+    ])?;
+    Ok(true)
+}
+
+fn open_issuer(args: &Args, dir: &Path) -> Result<Issuer> {
+    const ADVICE: &str = "pass the directory of this cluster's `ferrite bundle create` as --dir";
+    let tls = crate::options(args)
+        .tls
+        .context("tenants require TLS; pass --profile admin.profile")?;
+    let issuer = Issuer::open(dir)?.with_context(|| format!("{} has no CA; {ADVICE}", dir.display()))?;
+    ensure!(
+        issuer.is_trusted_by(&tls.authority)?,
+        "{} has another CA; {ADVICE}",
+        dir.display()
+    );
+    Ok(issuer)
+}
+
+/// Fails unless a certificate with this name would be an ordinary client, which grants confine.
+async fn check_roles(args: &Args, name: &str) -> Result<()> {
+    let client = dashboard::Client::new(crate::entry::dialer(args).await?);
+    let ask = |member| client.get(member, "/debug/support/config", args.timeout.0).boxed_local();
+    let (config, _) = select_ok(endpoints(args).into_iter().map(ask)).await?;
+    let config: Value = serde_json::from_slice(&config).context("read the cluster's roles")?;
+    let security: SecurityConfig = serde_json::from_value(config["security"].clone()).context("read the cluster's roles")?;
+    if let Some(obstacle) = security.grant_obstacle() {
+        anyhow::bail!("the cluster cannot confine a tenant, because {obstacle}");
+    }
+    let is_in = |list: &[String]| list.iter().any(|listed| listed == name);
+    ensure!(
+        !is_in(
+            &[
+                security.peer_allowed_cn,
+                security.admin_allowed_cn,
+                security.metrics_allowed_cn
+            ]
+            .concat()
+        ),
+        "{name} is the name of a node, an admin or a reader of metrics; choose another name"
+    );
+    ensure!(
+        security.cert_allowed_cn.is_empty() || is_in(&security.cert_allowed_cn),
+        "{name} could not connect; first add it to security.cert-allowed-cn on every node"
+    );
+    Ok(())
+}
+
+/// Returns `None` on API V1.
+async fn find_or_create_keyspace(args: &Args, link: &mut Link, name: &str) -> Result<Option<KeyspaceMeta>> {
+    let options = ClientOptions {
+        api: Api::V1,
+        ..crate::options(args)
+    };
+    let client = RawClient::connect(&endpoints(args), options).await?;
+    let api = crate::inspect::api_version(client.pd()).await?;
+    if api.context("the cluster has no store yet; see `ferrite ctl status`")? != "v2" {
+        ensure!(args.keyspace.is_none(), "only API V2 has keyspaces; omit --keyspace");
+        return Ok(None);
+    }
+    let all = link.describe().await?.keyspaces;
+    if name.parse::<u32>().is_err() && all.iter().all(|keyspace| keyspace.name != name) {
+        let request = MakeKeyspaceRequest {
+            cluster_id: client.pd().cluster_id(),
+            name: name.to_owned(),
+            id: 0,
+        };
+        asked(&client, |mut link| async move { link.make_keyspace(request).await }).await?;
+    }
+    let keyspace = link.keyspace(name).await?;
+    ensure!(
+        keyspace.state() == KeyspaceState::Enabled,
+        "keyspace `{name}` is disabled or removed; see `ferrite ctl keyspace`"
+    );
+    Ok(Some(keyspace))
+}
+
+async fn read_with(args: &Args, profile: &Profile, key: &str) -> Result<(), client::Error> {
+    let options = ClientOptions {
+        deadline: args.timeout.0,
+        ..profile.options()
+    };
+    let client = RawClient::connect(&endpoints(args), options).await?;
+    client.get(key.to_owned()).await.map(drop)
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if is_plain && text.starts_with(char::is_alphabetic) && text.len() <= 64 && !text.eq_ignore_ascii_case("ca") {
+        Ok(text.to_owned())
+    } else {
+        Err("expected up to 64 letters, digits, `-` and `_` that start with a letter, other than `ca`")
+    }
+}
