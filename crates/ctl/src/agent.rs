@@ -9,7 +9,7 @@ mod supervisor;
 mod tasks;
 mod worker;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
@@ -65,9 +65,20 @@ pub async fn run_agent(args: AgentArgs) -> Result<ExitCode> {
     }
     let (agent, config) = checked?;
     base::log::init("info", config.agent.log_format).map_err(anyhow::Error::msg)?;
-    let outcome = supervisor::run(&args, &config, agent).boxed_local().await;
+    let outcome = if agent.places.is_empty() {
+        tracing::warn!("the agent has no destination, so it takes no backups; add one, and restart it");
+        stop_signal()?.await;
+        Ok(())
+    } else {
+        supervisor::run(&args, &config, agent).boxed_local().await
+    };
     base::log::flush();
     outcome.map(|()| ExitCode::SUCCESS)
+}
+
+/// Fails unless an agent can start with the configuration in `path`.
+pub fn check_agent_config(path: &Path) -> Result<()> {
+    Config::load(path)?.check().map(drop)
 }
 
 /// Handles SIGINT and SIGTERM from now on, and returns a future for the first of them.

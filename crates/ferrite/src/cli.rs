@@ -14,9 +14,9 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use futures::FutureExt;
 
+use crate::bundle::{self, BundleArgs};
 use crate::compat::{self, PdArgs, TikvArgs};
 use crate::config::{ApiVersion, Config, Role};
-use crate::encryption::Encryption;
 use crate::failure::Failure;
 use crate::node::{self, LoadConfig};
 use crate::playground::{self, PlaygroundArgs};
@@ -71,6 +71,7 @@ enum Command {
     Playground(PlaygroundArgs),
     Ctl(ctl::Args),
     Agent(ctl::AgentArgs),
+    Bundle(BundleArgs),
     #[command(version = VERSION)]
     TikvServer(Box<TikvArgs>),
     #[command(version = VERSION)]
@@ -273,7 +274,11 @@ fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
         }
         error
     })?;
-    Cli::from_arg_matches(&matches)
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    if let (Command::Ctl(args), Some((_, matches))) = (&mut cli.command, matches.subcommand()) {
+        args.apply_profile(matches)?;
+    }
+    Ok(cli)
 }
 
 fn run(command: Command) -> anyhow::Result<ExitCode> {
@@ -281,22 +286,26 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Server(args) => server(
             args.check_config,
             args.print_config,
+            args.config.clone(),
             Arc::new(move || args.clone().into_config()),
         ),
         Command::TikvServer(args) => server(
             args.common.config_check,
             args.common.print_config,
+            args.common.config.clone(),
             Arc::new(move || args.clone().into_config()),
         ),
         Command::PdServer(args) => server(
             args.common.config_check,
             args.common.print_config,
+            args.common.config.clone(),
             Arc::new(move || args.clone().into_config()),
         ),
         Command::Playground(args) => playground::run(args).map(|()| ExitCode::SUCCESS),
         // The future is boxed because tokio polls it in several places, and each would get its own compiled copy of `ctl`.
         Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
         Command::Agent(args) => ctl_runtime()?.block_on(ctl::run_agent(args).boxed_local()),
+        Command::Bundle(args) => bundle::run(&args).map(|()| ExitCode::SUCCESS),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "ferrite", &mut script);
@@ -318,7 +327,7 @@ fn offline_settings(path: Option<&Path>) -> anyhow::Result<ctl::Settings> {
     })
 }
 
-fn server(check: bool, print_config: bool, load: LoadConfig) -> anyhow::Result<ExitCode> {
+fn server(check: bool, print_config: bool, file: Option<PathBuf>, load: LoadConfig) -> anyhow::Result<ExitCode> {
     let config = load();
     if check {
         return Ok(check_config(config));
@@ -332,21 +341,19 @@ fn server(check: bool, print_config: bool, load: LoadConfig) -> anyhow::Result<E
     if !errors.is_empty() {
         return Err(Failure::Config { errors }.into());
     }
-    node::run_reloadable(&config.sized(), Arc::new(move || Ok(load()?.sized())))?;
+    // A pipe can be read only once.
+    if file.is_some_and(|file| !file.is_file()) {
+        node::run(config.sized())?;
+    } else {
+        node::run_reloadable(&config.sized(), Arc::new(move || Ok(load()?.sized())))?;
+    }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Validates the configuration, and prints its errors and warnings to standard error, one per line.
 fn check_config(config: Result<Config, Failure>) -> ExitCode {
     let (errors, warnings) = match config {
-        Ok(config) => {
-            let mut errors = config.validate();
-            if errors.is_empty() {
-                let keys = Encryption::new(&config.security.encryption).check(&config.server.data_dir, config.server.role);
-                errors.extend(keys.err().map(|error| format!("{error:#}")));
-            }
-            (errors, config.warnings())
-        }
+        Ok(config) => (node::start_errors(&config), config.warnings()),
         Err(error) => (vec![base::log::chain(&error).to_string()], Vec::new()),
     };
     for line in errors.iter().chain(&warnings) {

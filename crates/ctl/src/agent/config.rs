@@ -99,8 +99,8 @@ impl Config {
                 errors.push(format!("agent.{key} = {count}: expected 1 to {SCHEDULES_MAX}"));
             }
         }
-        if !(1..=PLACES_MAX).contains(&(self.destinations.len() + self.sources.len())) {
-            errors.push(format!("expected 1 to {PLACES_MAX} [[destinations]] and [[sources]]"));
+        if self.destinations.len() + self.sources.len() > PLACES_MAX {
+            errors.push(format!("expected at most {PLACES_MAX} [[destinations]] and [[sources]]"));
         }
         let destinations = self.destinations.iter().map(|one| ("destination", &one.name, one.place()));
         let sources = self.sources.iter().map(|one| ("source", &one.name, one.place()));

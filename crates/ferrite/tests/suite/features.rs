@@ -4,6 +4,7 @@
 //! `wire::coprocessor` the push-down of SQL. Deployment needs other programs.
 
 mod availability;
+mod certificates;
 mod locks;
 mod monitoring;
 mod recovery;

@@ -1,0 +1,278 @@
+//! `bundle install`: merges a bundle with the node's files, checks the result, and only then puts it in place.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io::{self, IsTerminal as _};
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use ctl::private_file;
+use tls::{NodeCertificate, Pem};
+
+use super::{AGENT_CONFIG, Bundle, CA, CONFIG_DIR, DATA_DIR, KEYS, SERVER_CONFIG, identity_files, lock, merge, systemd};
+use crate::config::Config;
+use crate::node::start_errors;
+
+/// The last bundle, without its keys. It tells local edits from the bundle's own settings.
+const RECORD: &str = "installed-bundle.json";
+const STAGING: &str = ".staging";
+/// The files of the package, which take the place of the last bundle at the first installation.
+pub const PACKAGED: [(&str, &str); 2] = [
+    (SERVER_CONFIG, include_str!("../../../../packaging/config/ferrite.toml")),
+    (AGENT_CONFIG, include_str!("../../../../packaging/config/agent.toml")),
+];
+
+/// Install a bundle in /etc/ferrite, and start or reload the node and its backup agent. Run it as root.
+///
+/// It keeps the node's encryption keys and the settings that you have edited, and never restarts a running node.
+#[derive(Debug, clap::Args)]
+pub struct InstallArgs {
+    /// The bundle [default: standard input].
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Only write the files, for example to edit them before the first start.
+    #[arg(long)]
+    no_start: bool,
+    /// Put the files and the data below this directory, for the current user and without systemd.
+    #[arg(long, value_name = "DIR")]
+    root: Option<PathBuf>,
+}
+
+struct Installation {
+    dir: PathBuf,
+    bundle: Bundle,
+    previous: Option<Bundle>,
+    /// The text that each file gets, by its name.
+    files: BTreeMap<String, String>,
+    /// What the operator should know afterwards.
+    notes: Vec<String>,
+}
+
+pub fn run(args: &InstallArgs) -> Result<()> {
+    let mut bundle = read_bundle(args.file.as_deref()).context("read the bundle")?;
+    let (dir, group) = match &args.root {
+        Some(root) => (move_below(&mut bundle, root)?, None),
+        None => (PathBuf::from(CONFIG_DIR), Some(systemd::service_group()?)),
+    };
+    let _lock = lock(&dir)?;
+    let config = dir.join(SERVER_CONFIG);
+    let (old_config, old_agent) = (Config::load(&config, None), fs::read(dir.join(AGENT_CONFIG)).ok());
+    let staged = Installation::prepare(&dir, bundle).and_then(|installation| installation.stage(group).map(|()| installation));
+    let done = staged.context("nothing was changed").and_then(Installation::commit);
+    // The next installation removes what is left.
+    let _ = fs::remove_dir_all(dir.join(STAGING));
+    done?;
+
+    if args.root.is_some() || args.no_start {
+        eprintln!(
+            "nothing was started or reloaded; the node runs with `ferrite server --config {}`",
+            config.display()
+        );
+        return Ok(());
+    }
+    let is_agent_changed = old_agent != fs::read(dir.join(AGENT_CONFIG)).ok();
+    let was_running = systemd::start_or_reload(is_agent_changed).context("the files are installed, but not in use")?;
+    if let (true, Ok(old), Ok(new)) = (was_running, old_config, Config::load(&config, None)) {
+        for option in old.with_reloadable(&new).changed_options(&new) {
+            eprintln!("{option} applies only after a restart; see docs/operate/restart.md");
+        }
+    }
+    Ok(())
+}
+
+impl Installation {
+    /// Only reads `dir`.
+    fn prepare(dir: &Path, bundle: Bundle) -> Result<Installation> {
+        let record = dir.join(RECORD);
+        let previous = private_file::read_optional(&record)?.map(|text| Bundle::parse(&text));
+        let mut installation = Installation {
+            dir: dir.to_owned(),
+            bundle,
+            previous: previous.transpose().with_context(|| format!("read {}", record.display()))?,
+            files: BTreeMap::new(),
+            notes: Vec::new(),
+        };
+        installation.add_certificates()?;
+        installation.check_succession()?;
+        installation.add_settings()?;
+        installation.add_keys()?;
+        Ok(installation)
+    }
+
+    fn local(&self, name: &str) -> Result<Option<String>> {
+        private_file::read_optional(&self.dir.join(name))
+    }
+
+    fn base(&self, name: &str) -> Option<&str> {
+        self.previous.as_ref()?.file(name).ok()
+    }
+
+    fn check_succession(&self) -> Result<()> {
+        let Some(previous) = &self.previous else { return Ok(()) };
+        ensure!(
+            previous.host == self.bundle.host,
+            "the bundle is for {}, but this node is {1}; install {1}.bundle",
+            self.bundle.host,
+            previous.host
+        );
+        // It could remove a newer node from the allowed names.
+        ensure!(
+            previous.created_ms <= self.bundle.created_ms,
+            "the bundle is older than the installed one; run `ferrite bundle create` again"
+        );
+        Ok(())
+    }
+
+    /// The other nodes still have the old files, so the old and the new ones must accept each other.
+    fn add_certificates(&mut self) -> Result<()> {
+        let [certificate, key] = identity_files(&self.bundle.host);
+        let (base, local) = (self.base(CA).unwrap_or_default(), self.local(CA)?.unwrap_or_default());
+        let old = merge::authorities("", &local, base);
+        let new = merge::authorities(base, &local, self.bundle.file(CA)?);
+        ensure!(
+            accepts(&old, self.bundle.file(&certificate)?) != Some(false),
+            "the bundle is from another CA than {}; create it in this cluster's directory, or see \
+             docs/operate/rotate-certificates.md",
+            self.dir.join(CA).display()
+        );
+        let working = self
+            .local(&certificate)?
+            .filter(|working| accepts(&old, working) == Some(true));
+        ensure!(
+            working.is_none_or(|working| accepts(&new, &working) != Some(false)),
+            "the bundle removes the CA of the certificates that are in use; first install bundles with both CAs"
+        );
+        if new != merge::authorities("", "", self.bundle.file(CA)?) {
+            self.notes.push(format!("kept the CAs that were added to {CA} on this node"));
+        }
+        self.files.insert(CA.to_owned(), new);
+        for name in [certificate, key] {
+            self.files.insert(name.clone(), self.bundle.file(&name)?.to_owned());
+        }
+        Ok(())
+    }
+
+    fn add_settings(&mut self) -> Result<()> {
+        for (name, packaged) in PACKAGED {
+            let base = self.base(name).unwrap_or(packaged);
+            // An empty file is the result of a failed write, not an edit.
+            let local = self.local(name)?.filter(|text| !text.trim().is_empty());
+            let merged = merge::settings(base, local.as_deref().unwrap_or(base), self.bundle.file(name)?);
+            let merged = merged.with_context(|| self.dir.join(name).display().to_string())?;
+            self.notes
+                .extend(merged.kept.iter().map(|key| format!("kept your value of {key} in {name}")));
+            self.files.insert(name.to_owned(), merged.text);
+        }
+        Ok(())
+    }
+
+    /// Adds only the keys that are missing and in use, so that a retired one does not come back.
+    fn add_keys(&mut self) -> Result<()> {
+        for name in KEYS {
+            let (path, text) = (self.dir.join(name), self.bundle.file(name)?);
+            if path.symlink_metadata().is_err() {
+                if self.files.values().any(|file| file.contains(&*path.to_string_lossy())) {
+                    self.files.insert(name.to_owned(), text.to_owned());
+                }
+            } else if path.is_file() && self.local(name)?.is_some_and(|local| local.trim() != text.trim()) {
+                self.notes.push(format!(
+                    "kept {name}, which differs from the bundle's; make sure that you have a copy"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the files to [`STAGING`], and checks them there. `group` may read them.
+    fn stage(&self, group: Option<u32>) -> Result<()> {
+        let staging = self.dir.join(STAGING);
+        fs::create_dir_all(&staging).with_context(|| format!("create {}", staging.display()))?;
+        for (name, text) in &self.files {
+            let path = staging.join(name);
+            private_file::write(&path, text)?;
+            if group.is_some() {
+                let shared = chown(&path, None, group).and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o640)));
+                shared.with_context(|| format!("let the user ferrite read {}", path.display()))?;
+            }
+        }
+        self.check_staged(&staging)
+            .map_err(|error| anyhow!(format!("{error:#}").replace(&format!("/{STAGING}"), "")))
+    }
+
+    fn check_staged(&self, staging: &Path) -> Result<()> {
+        let with_staged_paths = |config: &str| {
+            let quoted = self.files.keys().flat_map(|name| [format!("{name}\""), format!("{name}'")]);
+            quoted.fold(self.files[config].clone(), |text, name| {
+                text.replace(
+                    &*self.dir.join(&name).to_string_lossy(),
+                    &staging.join(&name).to_string_lossy(),
+                )
+            })
+        };
+        let config = Config::parse(SERVER_CONFIG, &with_staged_paths(SERVER_CONFIG), None)?;
+        // Encrypted data is this cluster's if the master key opens it.
+        let is_plain = |part: &PathBuf| part.exists() && !part.join(crypto::KEYS_FILE).exists();
+        ensure!(
+            self.previous.is_some()
+                || !["pd", "store"]
+                    .map(|part| config.server.data_dir.join(part))
+                    .iter()
+                    .any(is_plain),
+            "{} has the data of a node that was started without a bundle; stop that node, and move its data away",
+            config.server.data_dir.display()
+        );
+        let errors = start_errors(&config);
+        ensure!(errors.is_empty(), "the node would not start: {}", errors.join("; "));
+        let agent = staging.join(STAGING).join(AGENT_CONFIG);
+        fs::create_dir_all(staging.join(STAGING))?;
+        private_file::write(&agent, &with_staged_paths(AGENT_CONFIG))?;
+        ctl::check_agent_config(&agent).context("the backup agent would not start")
+    }
+
+    /// Settings follow the files that they name, and the record comes last.
+    fn commit(mut self) -> Result<()> {
+        const REPEAT: &str = "the installation is unfinished; repeat the command";
+        let mut names = Vec::from_iter(self.files.keys());
+        names.sort_by_key(|name| name.ends_with(".toml"));
+        for name in names {
+            let (staged, path) = (self.dir.join(STAGING).join(name), self.dir.join(name));
+            fs::rename(staged, &path).with_context(|| format!("{REPEAT}: replace {}", path.display()))?;
+        }
+        File::open(&self.dir).and_then(|dir| dir.sync_all()).context(REPEAT)?;
+        self.bundle.files.retain(|name, _| !name.ends_with(".key"));
+        private_file::write(&self.dir.join(RECORD), &self.bundle.to_text()).context(REPEAT)?;
+        eprintln!("installed the bundle of {} in {}", self.bundle.host, self.dir.display());
+        self.notes.iter().for_each(|note| eprintln!("{note}"));
+        Ok(())
+    }
+}
+
+fn read_bundle(file: Option<&Path>) -> Result<Bundle> {
+    if let Some(file) = file.filter(|file| *file != Path::new("-")) {
+        return Bundle::parse(&private_file::read(file)?);
+    }
+    ensure!(!io::stdin().is_terminal(), "pass its file, or send it to standard input");
+    Bundle::parse(&private_file::read_from(io::stdin())?)
+}
+
+/// Changes the paths in the bundle's settings, and returns the directory for its files.
+fn move_below(bundle: &mut Bundle, root: &Path) -> Result<PathBuf> {
+    let root = std::path::absolute(root)?;
+    let root = root.to_str().filter(|root| !root.contains(['"', '\\', '\n']));
+    let root = root
+        .context("--root must be UTF-8, without quotes and backslashes")?
+        .trim_end_matches('/');
+    for text in bundle.files.values_mut() {
+        for path in [format!("{CONFIG_DIR}/"), format!("{DATA_DIR}\"")] {
+            *text = text.replace(&format!("\"{path}"), &format!("\"{root}{path}"));
+        }
+    }
+    Ok(format!("{root}{CONFIG_DIR}").into())
+}
+
+/// Returns `None` if either text is empty, damaged or expired.
+fn accepts(authorities: &str, certificate: &str) -> Option<bool> {
+    let [authorities, certificate] = [authorities, certificate].map(|text| Pem::Text(text.as_bytes().into()));
+    Some(NodeCertificate::load(&certificate, &authorities).ok()?.rejection().is_none())
+}

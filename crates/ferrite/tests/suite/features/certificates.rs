@@ -1,0 +1,141 @@
+//! Profiles, new tenants, and a node whose files go wrong while it runs.
+
+use std::fs;
+use std::process::Command;
+
+use client::{Profile, RawClient};
+use tempfile::TempDir;
+use test_cluster::Cluster;
+
+use super::ctl;
+
+/// Runs `ferrite` in `dir`, and returns all that it prints.
+#[track_caller]
+fn ferrite(dir: &TempDir, line: &str, exit_code: i32) -> String {
+    let mut command = Command::new(test_cluster::ferrite());
+    let output = command.current_dir(dir).args(line.split(' ')).output().unwrap();
+    assert_eq!(output.status.code(), Some(exit_code), "`{line}`: {output:?}");
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+/// Starts a node with the certificates of a bundle, on free ports. `admin.profile` leads to it.
+fn start(api_version: &str) -> (Cluster, TempDir) {
+    let dir = TempDir::new().unwrap();
+    ferrite(&dir, "bundle create node", 0);
+    let [config, ca, cert, key, master, profile] = [
+        "node.toml",
+        "certificates/ca.pem",
+        "certificates/node.pem",
+        "certificates/node.key",
+        "master.key",
+        "admin.profile",
+    ]
+    .map(|name| dir.path().join(name).display().to_string());
+    let roles = "[security]\npeer-allowed-cn = ['node']\nadmin-allowed-cn = ['admin']";
+    fs::write(
+        &config,
+        format!("{roles}\nencryption.master-key = {{ type = 'file', path = {master:?} }}"),
+    )
+    .unwrap();
+    let tls = ["--ca-path", &ca, "--cert-path", &cert, "--key-path", &key];
+    let cluster = Cluster::one_short(&[&["--api-version", api_version, "--config", &config][..], &tls].concat());
+    fs::write(
+        &profile,
+        fs::read_to_string(&profile)
+            .unwrap()
+            .replace("node:2379", &cluster.endpoints()[0]),
+    )
+    .unwrap();
+    (cluster, dir)
+}
+
+#[track_caller]
+fn ctl_as(name: &str, dir: &TempDir, line: &str, exit_code: i32) -> String {
+    ferrite(dir, &format!("ctl {line} --timeout 60s --profile {name}.profile"), exit_code)
+}
+
+#[tokio::test]
+async fn a_new_tenant_connects_with_its_profile() {
+    let (cluster, dir) = start("v2");
+    ctl_as("admin", &dir, "tenant create shop", 0);
+    ctl_as("shop", &dir, "put --txn greeting hello", 0);
+    assert!(ctl_as("shop", &dir, "get greeting --keyspace 0", 2).contains("permission denied"));
+    let profile = Profile::load(dir.path().join("shop.profile")).unwrap();
+    let mut options = profile.options();
+    options.deadline *= 12;
+    let client = RawClient::connect(&profile.endpoints, options).await.unwrap();
+    client.put("raw", "value").await.unwrap();
+    assert_eq!(ctl(&cluster, "--keyspace shop get raw"), "value\n");
+
+    // A renewal keeps a grant that was reduced.
+    let before = fs::read(&profile.path).unwrap();
+    ctl(&cluster, "grant shop read --keyspace shop");
+    ctl_as("admin", &dir, "tenant create shop", 0);
+    assert_ne!(fs::read(&profile.path).unwrap(), before);
+    assert_eq!(ctl_as("shop", &dir, "get --txn greeting", 0), "hello\n");
+    assert!(ctl_as("shop", &dir, "put greeting bye", 2).contains("permission denied"));
+
+    ferrite(&dir, "ctl certificates --dir other/certificates admin", 0);
+    for (line, reason) in [("node", "choose another name"), ("bank --dir other", "another CA")] {
+        assert!(ctl_as("admin", &dir, &format!("tenant create {line}"), 2).contains(reason));
+    }
+    assert_eq!(ctl(&cluster, "keyspace --json").lines().count(), 2);
+}
+
+#[test]
+fn a_node_keeps_its_certificate_and_must_not_stop_while_a_file_is_wrong() {
+    const REFUSAL: &str = "would not start again";
+    let (cluster, dir) = start("v1");
+    ctl_as("admin", &dir, "tenant create shop", 0);
+    // A single node is never safe to stop, so only the reasons differ.
+    let reasons = || ctl_as("admin", &dir, "safe-to-stop pd-1", 1);
+    for (name, wrong) in [("node.toml", "[security".to_owned()), ("master.key", "7".repeat(64))] {
+        let path = dir.path().join(name);
+        let right = fs::read(&path).unwrap();
+        fs::write(&path, wrong).unwrap();
+        let subject = name.replace(".key", " key");
+        let is_refused = || {
+            reasons()
+                .lines()
+                .any(|line| line.split_once(REFUSAL).is_some_and(|(_, why)| why.contains(&subject)))
+        };
+        cluster.wait_until("the wrong file is a reason", is_refused).unwrap();
+        fs::write(&path, right).unwrap();
+    }
+
+    ferrite(&dir, "ctl certificates --dir other node", 0);
+    let status = || {
+        let mut status = Command::new(test_cluster::ferrite());
+        let output = status
+            .args(["ctl", "status"])
+            .env("FERRITE_PROFILE", dir.path().join("admin.profile"))
+            .output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    // The second certificate is from the right CA, but has no peer's name.
+    for (source, reason) in [
+        ("other/node", "signed by another CA"),
+        ("certificates/shop", "peer-allowed-cn"),
+    ] {
+        for ending in ["pem", "key"] {
+            let [from, to] = [source, "certificates/node"].map(|name| dir.path().join(name).with_extension(ending));
+            fs::copy(from, to).unwrap();
+        }
+        let is_named = || {
+            status()
+                .lines()
+                .any(|line| line.contains("node.pem") && line.contains(reason))
+        };
+        cluster.wait_until("the status names the file", is_named).unwrap();
+        ctl_as("shop", &dir, "put --txn shop/a 1", 0);
+    }
+    assert!(
+        !cluster.logs().contains("reloaded the TLS certificates"),
+        "{}",
+        cluster.logs()
+    );
+    ferrite(&dir, "ctl certificates node", 0);
+    cluster
+        .wait_until("the file is no reason", || !reasons().contains("node.pem"))
+        .unwrap();
+}
