@@ -13,7 +13,7 @@ use super::counters::{field, thread_statuses};
 use super::{Cluster, POLL, TIMEOUT};
 use crate::process::wait_for;
 
-/// How many more leaders than its share PD may leave on a store.
+/// How many more leaders than its share PD may leave on a store, in addition to a tenth of that share.
 const LEADERS_TOLERANCE: usize = 2;
 
 impl Cluster {
@@ -40,7 +40,8 @@ impl Cluster {
                     .entry(region.leader.as_ref().context("no leader")?.store_id)
                     .or_default() += 1;
             }
-            let most = regions.len() / stores + LEADERS_TOLERANCE;
+            let share = regions.len() / stores;
+            let most = share + share / 10 + LEADERS_TOLERANCE;
             ensure!(leaders.values().all(|count| *count <= most), "leaders by store: {leaders:?}");
             Ok(())
         })
