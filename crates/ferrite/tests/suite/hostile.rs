@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::{MonoTime, StoreId};
 use bytes::Bytes;
 use client::{ClientOptions, RawClient};
-use net::limits::{RESPONSE_BUDGET_BYTES, RESPONSES_BUSY_REASON};
+use net::limits::{BATCH_RESPONSE_BYTES, RESPONSE_BUDGET_BYTES, RESPONSES_BUSY_REASON};
 use prost::Message;
 use proto::kvrpcpb::{Context, RawGetRequest, RawPutRequest, RawScanRequest};
 use proto::tikvpb::BatchCommandsRequest;
@@ -156,12 +156,12 @@ async fn memory_of_unread_responses_is_bounded() {
     // A stream that is not read runs only the gets of its next few messages. Small responses also count against the budget.
     client.put("middling", vec![0; 60 << 10]).await.expect("put");
     let large: fn(usize) -> String = |number| format!("large{:02}", number % SCANNED);
-    for (key, streams) in [(large, 12), (|_| "middling".into(), 200)] {
+    for (key, streams, message_bytes) in [(large, 12, MIB), (|_| "middling".into(), 200, BATCH_RESPONSE_BYTES)] {
         let (mut batched, mut unread) = (TikvClient::new(connect(&address).await), Vec::new());
         for _ in 0..streams {
             unread.push(batched.batch_commands(gets(&scan, key)).await.expect("its headers come"));
         }
-        must_hold(&cluster, streams * MIB * 3 / 4..=streams * 4 * MIB).await;
+        must_hold(&cluster, streams * message_bytes * 3 / 4..=streams * 4 * message_bytes).await;
         drop(unread);
         must_hold(&cluster, 0..=0).await;
     }
