@@ -4,6 +4,7 @@
 #
 # A page sources this file in a hidden block. Each machine has its own network namespace, /etc/ferrite and /var/lib/ferrite.
 # `ssh`, `scp`, `systemctl` and `journalctl` are stand-ins, so the pages test neither the systemd unit nor the owners of files.
+# Under `cargo xtask deploy --systemd`, containers.sh replaces them with the real ones.
 (($$ == 1)) || { echo "this script changes the network; run it with cargo xtask test --docs" >&2; return 2; }
 
 machines=$HOME/machines
@@ -15,30 +16,62 @@ ip link set machines up
 # add_machine N: creates db-N, with the address 10.0.0.N.
 add_machine() {
   local root=$machines/db-$1
-  mkdir -p "$root/etc/ferrite" "$root/data"
+  mkdir -p "$root"
   echo "10.0.0.$1 db-$1" >>/etc/hosts
   unshare --net --mount sh -c "echo \$\$ >'$root/init'; exec sleep infinity" &
   retry test -s "$root/init"
   ip link add "db-$1" type veth peer name eth0 netns "$(<"$root/init")"
   ip link set "db-$1" master machines up
-  ssh "db-$1" "mount --bind etc/ferrite /etc/ferrite && mount --bind data /var/lib/ferrite &&
-    ip link set lo up && ip address add 10.0.0.$1/24 dev eth0 && ip link set eth0 up"
+  nsenter --target "$(<"$root/init")" --net sh -c "ip link set lo up && ip address add 10.0.0.$1/24 dev eth0 && ip link set eth0 up"
+  set_up "db-$1"
 }
 
-# deploy [SED_SCRIPT]: leaves the cluster, files and variables of deploy.md, up to "Check the cluster".
+# set_up HOST: gives a machine the package's directories, and the programs that `ferrite bundle install` runs.
+set_up() {
+  local root=$machines/$1
+  mkdir -p "$root/etc/ferrite" "$root/data" "$root/bin"
+  printf '#!/bin/bash\n%s\non_machine\nsystemctl "$@"\n' "$(declare -f on_machine)" >"$root/bin/systemctl"
+  printf '#!/bin/sh\necho 0\n' >"$root/bin/id"
+  chmod +x "$root"/bin/*
+  ssh "$1" "mount --bind etc/ferrite /etc/ferrite && mount --bind data /var/lib/ferrite"
+}
+
+# replace_machine HOST: cuts its power, and puts a new machine in its place.
+replace_machine() {
+  kill -KILL "$(<"$machines/$1/pid")" "$(<"$machines/$1/agent")"
+  ssh "$1" "systemctl stop ferrite && rm agent && find etc/ferrite data -mindepth 1 -delete"
+}
+
+# deploy_bundles: leaves the cluster, files and variables of deploy.md, up to "Check the cluster".
+deploy_bundles() {
+  local n
+  ferrite bundle create db-1 db-2 db-3
+  for n in 1 2 3; do
+    add_machine $n
+    ssh db-$n ferrite bundle install <db-$n.bundle
+  done
+  await_cluster
+}
+
+# deploy [SED_SCRIPT]: like deploy_bundles, but follows deploy-by-hand.md, so there are no entry ports and no agents.
 # The script edits the configuration, which is taken from that page.
 deploy() {
   local n
   ferrite ctl certificates db-1 db-2 db-3 admin prometheus
   (umask 077; openssl rand -hex 32 >master.key)
   # shellcheck disable=SC2094 # the argument names a block of the page
-  block_of deploy.md ferrite.toml >ferrite.toml
+  block_of deploy-by-hand.md ferrite.toml >ferrite.toml
   for n in 1 2 3; do
     add_machine $n
     scp certificates/ca.pem certificates/db-$n.{pem,key} master.key db-$n:/etc/ferrite/
     sed -e "s/HOST/db-$n/" -e "${1:-}" ferrite.toml >"$machines/db-$n/etc/ferrite/ferrite.toml"
     ssh db-$n systemctl start --no-block ferrite
   done
+  await_cluster
+}
+
+await_cluster() {
+  local n
   eval "$(block_of deploy.md admin.env)"
   for n in 1 2 3; do ssh db-$n systemctl start ferrite; done
   retry ferrite ctl rule check --strict
@@ -56,7 +89,7 @@ edit_config() {
 
 ssh() {
   local root=$machines/${1#root@}
-  nsenter --target "$(<"$root/init")" --net --mount env --ignore-environment --chdir="$root" PATH="$PATH" HOME="$root" \
+  nsenter --target "$(<"$root/init")" --net --mount env --ignore-environment --chdir="$root" PATH="$root/bin:$PATH" HOME="$root" \
     bash -c "$(declare -f on_machine); on_machine; ${*:2}"
 }
 
@@ -87,8 +120,18 @@ on_machine() {
     curl --silent --fail --max-time 5 --output /dev/null --cacert /etc/ferrite/ca.pem \
       --cert "/etc/ferrite/$name.pem" --key "/etc/ferrite/$name.key" "https://$name:20180/ready"
   }
+  agent_unit() {
+    if [[ $1 == restart && -s ~/agent ]]; then
+      kill "$(<~/agent)"
+      rm ~/agent
+    fi
+    [[ -s ~/agent ]] || { ferrite agent --config /etc/ferrite/agent.toml &>>~/agent-journal & echo $! >~/agent; }
+  }
   systemctl() {
+    [[ $1 != reset-failed && ($1 != enable || $* == *--now*) ]] || return 0
+    [[ $* != *ferrite-agent ]] || { agent_unit "$1"; return; }
     case $1 in
+      show) if is_running; then echo running; else echo dead; fi ;;
       start | enable)
         is_running || { rm -f ~/pid; supervise &>>~/journal & echo $! >~/supervisor; }
         until [[ -s ~/pid ]]; do sleep 0.01; done
@@ -104,9 +147,12 @@ on_machine() {
           sleep 0.1
         done
         ;;
-      restart) systemctl stop && systemctl start ;;
-      reload) kill -HUP "$(<~/pid)" ;;
+      restart) systemctl stop && systemctl start "${@:2}" ;;
+      reload | kill) kill -HUP "$(<~/pid)" ;;
       *) echo "systemctl $1 is not simulated" >&2; return 1 ;;
     esac
   }
 }
+
+# shellcheck source=/dev/null
+[[ -z ${DEBIAN_IMAGE:-} ]] || source tests/manual/containers.sh
