@@ -10,21 +10,26 @@ mod cluster;
 mod codegen;
 mod demo;
 mod deny;
+mod deploy;
 mod dist;
 mod dpdk;
 mod fuzz;
 mod gallery;
 mod glibc;
 mod lint;
+mod loom;
 mod needs;
 mod new_machine;
 mod npm;
 mod packages;
 mod pgo;
+mod platforms;
+mod rustc;
 mod seed;
 mod sim;
 mod stage;
 mod system;
+mod target;
 mod test;
 mod tidy;
 mod tools;
@@ -57,9 +62,12 @@ enum Verb {
     Test(test::Args),
     NewMachine(new_machine::Args),
     Sim(sim::Args),
+    Loom(loom::Args),
+    Platform(platforms::Args),
     Bench(bench::Args),
     Bindings(bindings::Args),
     Cluster(cluster::Args),
+    Deploy(deploy::Args),
     Dist(dist::Args),
     Demo(demo::Args),
     Codegen(codegen::Args),
@@ -75,9 +83,12 @@ fn main() -> std::process::ExitCode {
         Verb::Test(args) => test::run(&args),
         Verb::NewMachine(args) => new_machine::run(&args),
         Verb::Sim(args) => sim::run(&args),
+        Verb::Loom(_) => loom::run(),
+        Verb::Platform(args) => platforms::run(&args),
         Verb::Bench(args) => bench::run(&args),
         Verb::Bindings(args) => bindings::run(&args),
         Verb::Cluster(args) => cluster::run(&args),
+        Verb::Deploy(args) => deploy::run(&args),
         Verb::Dist(args) => dist::run(&args),
         Verb::Demo(args) => demo::run(&args),
         Verb::Codegen(args) => codegen::run(&args),

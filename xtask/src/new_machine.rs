@@ -108,7 +108,7 @@ fn from_source(report: &mut Report, root: &Path, args: &Args) -> Result<()> {
 }
 
 /// Creates a minimal system with `packages`, which are separated by commas.
-fn bootstrap(root: &Path, packages: &str, release: &str) -> Result<()> {
+pub fn bootstrap(root: &Path, packages: &str, release: &str) -> Result<()> {
     workspace::empty_dir(root.to_owned())?;
     let mut debootstrap = Command::new("debootstrap");
     debootstrap.args(["--variant=minbase", &format!("--include={packages}"), release]);
