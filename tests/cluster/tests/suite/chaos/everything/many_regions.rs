@@ -1,11 +1,15 @@
 //! Many regions with one key each. A region gets a request only now and then, so faults find most of them idle or hibernated.
 
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::MonoTime;
 use bytes::Bytes;
 use client::{Error, Hint, TxnOptions};
+use futures::future::try_join_all;
+use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 use serde_json::json;
@@ -20,12 +24,13 @@ use crate::pd_members::tikv_commands::http;
 const REGIONS: &str = "FERRITE_CHAOS_EVERYTHING_REGIONS";
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const VALUE_BYTES: usize = 100;
+const VISITS_AT_ONCE: u64 = 16;
 
 #[derive(Default)]
 pub struct ManyRegions {
     regions: u64,
-    model: Model,
-    values_written: u64,
+    model: Mutex<Model>,
+    values_written: AtomicU64,
 }
 
 impl ManyRegions {
@@ -63,35 +68,33 @@ impl ManyRegions {
     }
 
     /// Reads a key, after a write if `should_write`. Fails if its region is unavailable for too long.
-    async fn visit(&mut self, run: &Run, key: &str, should_write: bool) -> Result<()> {
-        let since = MonoTime::now();
+    async fn visit(&self, run: &Run, number: u64, should_write: bool) -> Result<()> {
+        let (key, since) = (&key(number), MonoTime::now());
         loop {
             let result = self.attempt(run, key, should_write).await;
             let checked = run.availability.lock().check(since, MonoTime::now());
             checked.with_context(|| format!("key {key}, whose last attempt returned {result:?}"))?;
             if let Some(found) = if_available(result)? {
-                return self.model.on_read(key, value::name_of(key, found.as_ref()));
+                run.record("visit to one of many regions");
+                return self.model.lock().on_read(key, value::name_of(key, found.as_ref()));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn attempt(&mut self, run: &Run, key: &str, should_write: bool) -> Result<Option<Bytes>, Error> {
+    async fn attempt(&self, run: &Run, key: &str, should_write: bool) -> Result<Option<Bytes>, Error> {
         let client = run.txn.with_deadline(ATTEMPT_TIMEOUT);
         if should_write {
-            self.values_written += 1;
-            let name = Some(value::name(key, self.values_written));
-            let put = (
-                key.to_owned().into(),
-                Some(value::of(key, self.values_written, VALUE_BYTES).into()),
-            );
+            let number = self.values_written.fetch_add(1, Relaxed);
+            let name = Some(value::name(key, number));
+            let put = (key.to_owned().into(), Some(value::of(key, number, VALUE_BYTES).into()));
             if let Err(error) = client.write(vec![put], TxnOptions::default()).await {
                 if error.hint() == Hint::Undetermined {
-                    self.model.on_undetermined_write(key, name);
+                    self.model.lock().on_undetermined_write(key, name);
                 }
                 return Err(error);
             }
-            self.model.on_write(key, name);
+            self.model.lock().on_write(key, name);
         }
         let snapshot = client.snapshot(client.timestamp().await?);
         snapshot.get(key.to_owned()).await
@@ -99,18 +102,23 @@ impl ManyRegions {
 }
 
 impl Workload for ManyRegions {
-    const PAUSE: Duration = Duration::from_millis(20);
+    const PAUSE: Duration = Duration::from_millis(300);
 
     async fn step(&mut self, run: &Run, random: &mut StdRng) -> Result<()> {
-        let (key, should_write) = (key(random.random_range(0..self.regions)), random.random());
-        self.visit(run, &key, should_write).await?;
-        run.record("visit to one of many regions");
-        Ok(())
+        // The model allows one client per key.
+        let draws = (0..VISITS_AT_ONCE).map(|_| (random.random_range(0..self.regions), random.random::<bool>()));
+        let mut visits = Vec::new();
+        for (number, should_write) in BTreeMap::from_iter(draws) {
+            visits.push(self.visit(run, number, should_write));
+        }
+        try_join_all(visits).await.map(drop)
     }
 
     async fn verify(&mut self, run: &Run) -> Result<()> {
-        for number in 0..self.regions {
-            self.visit(run, &key(number), false).await?;
+        for first in (0..self.regions).step_by(VISITS_AT_ONCE as usize) {
+            let numbers = first..self.regions.min(first + VISITS_AT_ONCE);
+            let visits = Vec::from_iter(numbers.map(|number| self.visit(run, number, false)));
+            try_join_all(visits).await?;
         }
         self.wait_for_regions(run).await
     }
