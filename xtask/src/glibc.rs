@@ -3,13 +3,13 @@
 //! Only the link step differs from a normal build. It uses the libraries of conda-forge's sysroot, so every symbol gets a version
 //! that exists in 2.28. `packaging/link_flags.rs` passes the flags on.
 
-use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::target::Target;
 use crate::{stage, system, tools, workspace};
 
 /// The oldest glibc that the packages support is 2.`MINOR`.
@@ -34,14 +34,11 @@ const LIBRARIES: [&str; 8] = [
 const INTERPRETER_SYMBOLS: [&str; 4] = ["Py", "_Py", "napi_", "node_api_"];
 
 /// Installs the sysroot, and returns a file with the arguments that make `cc` link against it.
-pub fn link_flags() -> Result<PathBuf> {
-    let platform = if ARCH == "x86_64" { "64" } else { ARCH };
-    let prefix = tools::conda_prefix("sysroot", &format!("sysroot_linux-{platform}=2.{MINOR}"))?;
-    let sysroot = prefix.join(format!("{ARCH}-conda-linux-gnu/sysroot")).display().to_string();
-    let (source, dir) = (
-        workspace::root().join("packaging/glibc_compat.c"),
-        workspace::target().join("glibc"),
-    );
+pub fn link_flags(target: Target) -> Result<PathBuf> {
+    let (arch, platform) = (target.arch(), target.conda_platform());
+    let prefix = tools::conda_prefix(&format!("sysroot-{arch}"), &format!("sysroot_{platform}=2.{MINOR}"))?;
+    let sysroot = prefix.join(format!("{arch}-conda-linux-gnu/sysroot")).display().to_string();
+    let (source, dir) = (workspace::root().join("packaging/glibc_compat.c"), target.dir().join("glibc"));
     let (object, file) = (dir.join("compat.o"), dir.join("link-flags"));
     // Debian's compiler searches the host's directories before the sysroot. The host's libgcc refers to the host's glibc.
     let flags = format!(
@@ -52,7 +49,7 @@ pub fn link_flags() -> Result<PathBuf> {
     // Rewriting an unchanged file would make cargo link again.
     tools::fill_once(&dir, &(fs::read_to_string(&source)? + &flags), |dir| {
         fs::create_dir_all(dir)?;
-        let mut compile = Command::new("cc");
+        let mut compile = Command::new(target.tool("cc"));
         compile.arg(format!("--sysroot={sysroot}")).args(["-O2", "-fPIC", "-c"]);
         stage::must(compile.arg(&source).arg("-o").arg(&object))?;
         Ok(fs::write(&file, &flags)?)

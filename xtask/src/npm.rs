@@ -5,11 +5,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
+use serde_json::{Value, json};
 
 use crate::stage;
+use crate::target::Target;
 
-/// Packs the package in `tree` into the directory `to`, and returns the archive.
-pub fn pack(tree: &Path, to: &Path) -> Result<PathBuf> {
+/// Packs the package in `tree` into the directory `to`, and returns the archive. Its name lacks the architecture, so its
+/// manifest makes npm reject it on any other than `target`.
+pub fn pack(tree: &Path, target: Target, to: &Path) -> Result<PathBuf> {
+    let path = tree.join("package.json");
+    let mut manifest: Value = serde_json::from_slice(&fs::read(&path)?)?;
+    for (field, value) in [("os", "linux"), ("cpu", target.npm_arch())] {
+        manifest[field] = json!([value]);
+    }
+    fs::write(path, format!("{manifest:#}\n"))?;
     let mut npm = Command::new("npm");
     npm.args(["pack", "--loglevel", "error", "--pack-destination"]).arg(to);
     Ok(to.join(stage::output(npm.current_dir(tree))?.trim()))

@@ -1,12 +1,12 @@
 //! Packs files that cargo has built into a Python wheel.
 
-use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
 
+use crate::target::Target;
 use crate::{glibc, stage, tools, workspace};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -29,9 +29,14 @@ impl Wheel {
     }
 
     /// Packs `tree` into the directory `to`, and returns the wheel. Its platform is the oldest on which `binary` runs.
-    pub fn pack(&self, tree: &Path, binary: &Path, to: &Path) -> Result<PathBuf> {
+    pub fn pack(&self, tree: &Path, binary: &Path, target: Target, to: &Path) -> Result<PathBuf> {
         let Wheel { name, metadata, .. } = self;
-        let tag = format!("{}-manylinux_2_{}_{ARCH}", self.python, glibc::required_minor(binary)?);
+        let tag = format!(
+            "{}-manylinux_2_{}_{}",
+            self.python,
+            glibc::required_minor(binary)?,
+            target.arch()
+        );
         let info = workspace::empty_dir(tree.join(format!("{name}-{VERSION}.dist-info")))?;
         let project = name.replace('_', "-");
         fs::write(

@@ -103,6 +103,14 @@ pub enum Profile {
 }
 
 impl Profile {
+    /// The name of cargo's output directory.
+    pub fn dir_name(self) -> &'static str {
+        match self {
+            Profile::Dev => "debug",
+            Profile::Release => "release",
+        }
+    }
+
     /// The cargo flags for building named packages with this profile.
     pub fn flags(self) -> &'static [&'static str] {
         match self {
@@ -114,11 +122,7 @@ impl Profile {
 
 /// Returns the path of one of our built binaries.
 pub fn binary(profile: Profile, name: &str) -> PathBuf {
-    let folder = match profile {
-        Profile::Dev => "debug",
-        Profile::Release => "release",
-    };
-    target().join(folder).join(name)
+    target().join(profile.dir_name()).join(name)
 }
 
 /// The command that builds `packages`.

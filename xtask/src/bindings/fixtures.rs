@@ -12,6 +12,8 @@ use crate::tools;
 use crate::workspace::{self, Profile};
 
 pub const LANGUAGES: [Language; 3] = [Language::Python, Language::Java, Language::Node];
+/// With this variable, the fixtures start no server.
+pub const RUNNING_SERVER: &str = "FERRITE_TEST_ENDPOINT";
 /// The heading of the example on a client's page.
 const SECTION: &str = "## Test your program";
 
@@ -51,7 +53,7 @@ pub(super) fn test(profile: Profile, language: Language) -> Result<Outcome> {
         }
     };
     command.env("FERRITE_BIN", workspace::binary(profile, "ferrite"));
-    stage::run(command.current_dir(built))
+    stage::run(command.current_dir(built).env_remove(RUNNING_SERVER))
 }
 
 fn example(page: &str) -> Result<String> {

@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::needs::{self, Need};
+use crate::target::{Build, Target};
 use crate::workspace::{self, Profile};
 use crate::{glibc, stage, system, tools};
 
@@ -106,10 +107,7 @@ impl Language {
 
 /// Returns the output directory of a profile.
 pub fn out(profile: Profile) -> PathBuf {
-    workspace::target().join("bindings").join(match profile {
-        Profile::Dev => "debug",
-        Profile::Release => "release",
-    })
+    workspace::target().join("bindings").join(profile.dir_name())
 }
 
 /// Builds the clients and their test programs on top of the libraries from [`native`].
@@ -131,24 +129,25 @@ pub fn build(profile: Profile, languages: &[Language]) -> Result<()> {
 pub fn native(profile: Profile) -> Result<()> {
     let mut packages = vec!["ferrite-server", "ferrite-conformance"];
     packages.extend((profile == Profile::Release).then_some("ferrite-bench"));
-    build_libraries(profile, &packages, None)
+    build_libraries(profile.into(), &packages, None)
 }
 
 /// Builds every native library together with `packages`. `link_flags` is the file of [`glibc::link_flags`].
-pub fn build_libraries(profile: Profile, packages: &[&str], link_flags: Option<&Path>) -> Result<()> {
+pub fn build_libraries(build: Build, packages: &[&str], link_flags: Option<&Path>) -> Result<()> {
     let variable = link_flags.map(|file| (glibc::LINK_FLAGS, file));
     let mut packages = packages.to_vec();
     packages.extend(["ferrite-client-python", "ferrite-client-java", "ferrite-client-node"]);
-    match profile {
+    match build.profile {
         Profile::Dev => {
             packages.push("ferrite-client-c");
-            stage::must(workspace::build(profile, &packages).envs(variable))
+            stage::must(build.cargo(&packages)?.envs(variable))
         }
         Profile::Release => {
-            stage::must(workspace::build(profile, &packages).envs(variable).envs(workspace::LTO))?;
+            stage::must(build.cargo(&packages)?.envs(variable).envs(workspace::LTO))?;
             // Omit the rlib, which only the crate's test needs. It would require different code for all dependencies, and prevent
             // whole-program optimization.
             let mut cargo = workspace::cargo(&["rustc", "--locked", "--release", "--package", "ferrite-client-c", "--lib"]);
+            build.target.configure(&mut cargo)?;
             stage::must(
                 cargo
                     .args(["--crate-type", "cdylib,staticlib"])
@@ -160,13 +159,13 @@ pub fn build_libraries(profile: Profile, packages: &[&str], link_flags: Option<&
 }
 
 /// Returns the shared libraries of all clients.
-pub fn libraries(profile: Profile) -> [PathBuf; 4] {
-    ["ferrite_client", "_native", "ferrite_client_java", "ferrite_client_node"].map(|name| library(profile, name))
+pub fn libraries(build: Build) -> [PathBuf; 4] {
+    ["ferrite_client", "_native", "ferrite_client_java", "ferrite_client_node"].map(|name| library(build, name))
 }
 
 /// Returns the path of a shared library that cargo built.
-pub fn library(profile: Profile, name: &str) -> PathBuf {
-    workspace::binary(profile, &format!("lib{name}.so"))
+pub fn library(build: Build, name: &str) -> PathBuf {
+    build.file(&format!("lib{name}.so"))
 }
 
 /// Compiles the programs against the C library.
@@ -183,7 +182,7 @@ fn programs(profile: Profile, language: Language) -> Result<()> {
 
 /// Compiles a C or C++ program.
 pub fn compile(profile: Profile, language: Language, source: &Path, program: &Path) -> Result<()> {
-    let (bindings, library) = (workspace::root().join("bindings"), library(profile, "ferrite_client"));
+    let (bindings, library) = (workspace::root().join("bindings"), library(profile.into(), "ferrite_client"));
     let libraries = library.parent().context("a library has a directory")?.display().to_string();
     let (compiler, standard) = match language {
         Language::C => ("cc", "-std=c11"),
@@ -204,21 +203,21 @@ pub fn compile(profile: Profile, language: Language, source: &Path, program: &Pa
 /// Assembles the Python package with its extension and tests.
 fn python(profile: Profile) -> Result<()> {
     let to = fresh(profile, "python")?;
-    python_package(profile, &to)?;
+    python_package(profile.into(), &to)?;
     copy_folder(&workspace::root().join("bindings/python/tests"), &to)
 }
 
 /// Assembles the Python package in a subdirectory of `to`.
-pub fn python_package(profile: Profile, to: &Path) -> Result<()> {
+pub fn python_package(build: Build, to: &Path) -> Result<()> {
     let package = to.join("ferrite_client");
     copy_folder(&workspace::root().join("bindings/python/ferrite_client"), &package)?;
-    copy_library(profile, "_native", &package.join("_native.abi3.so"))
+    copy_library(build, "_native", &package.join("_native.abi3.so"))
 }
 
 /// Builds the jar, which contains the native library, and compiles the test programs.
 fn java(profile: Profile) -> Result<()> {
     let to = fresh(profile, "java")?;
-    jar(profile, &to)?;
+    jar(profile.into(), &to)?;
     let tests = workspace::root().join("bindings/java/src/test/java/io/ferrite/client");
     let class_path = std::env::join_paths([to.join("ferrite-client.jar"), tools::junit()?])?;
     javac(&[&tests], Path::new(&class_path), &to.join("tests"))
@@ -233,13 +232,13 @@ const POM: &str = concat!(
 );
 
 /// Builds `ferrite-client.jar` in `to`.
-pub fn jar(profile: Profile, to: &Path) -> Result<()> {
+pub fn jar(build: Build, to: &Path) -> Result<()> {
     let classes = to.join("classes");
     let sources = workspace::root().join("bindings/java/src/main/java/io/ferrite/client");
     javac(&[&sources], &tools::junit()?, &classes)?;
-    let native = classes.join(format!("native/linux-{}", std::env::consts::ARCH));
+    let native = classes.join(format!("native/linux-{}", build.target.arch()));
     std::fs::create_dir_all(&native)?;
-    copy_library(profile, "ferrite_client_java", &native.join("libferrite_client_java.so"))?;
+    copy_library(build, "ferrite_client_java", &native.join("libferrite_client_java.so"))?;
     let maven = classes.join("META-INF/maven/io.ferrite/ferrite-client");
     std::fs::create_dir_all(&maven)?;
     std::fs::write(maven.join("pom.xml"), POM)?;
@@ -272,7 +271,7 @@ fn node(profile: Profile) -> Result<()> {
 }
 
 /// Assembles the npm package in `to`.
-pub fn node_package(profile: Profile, to: &Path) -> Result<()> {
+pub fn node_package(build: impl Into<Build>, to: &Path) -> Result<()> {
     let from = workspace::root().join("bindings/node");
     copy_folder(&from.join("lib"), &to.join("lib"))?;
     for file in [
@@ -285,19 +284,28 @@ pub fn node_package(profile: Profile, to: &Path) -> Result<()> {
     ] {
         copy(&from.join(file), &to.join(file))?;
     }
-    copy_library(profile, "ferrite_client_node", &to.join("ferrite.node"))
+    copy_library(build.into(), "ferrite_client_node", &to.join("ferrite.node"))
 }
 
 /// Copies a library that cargo built. Release builds are stripped, which removes most of their size.
-fn copy_library(profile: Profile, name: &str, to: &Path) -> Result<()> {
-    copy(&library(profile, name), to)?;
-    if profile == Profile::Release { strip(to) } else { Ok(()) }
+fn copy_library(build: Build, name: &str, to: &Path) -> Result<()> {
+    copy(&library(build, name), to)?;
+    if build.profile == Profile::Release {
+        strip(build.target, to)
+    } else {
+        Ok(())
+    }
 }
 
 /// Removes debug information and LTO bitcode from a library. Symbols stay.
-pub fn strip(library: &Path) -> Result<()> {
+pub fn strip(target: Target, library: &Path) -> Result<()> {
     let sections = ["--remove-section=.llvmbc", "--remove-section=.llvmcmd"];
-    stage::must(Command::new("strip").arg("--strip-debug").args(sections).arg(library))
+    stage::must(
+        Command::new(target.tool("strip"))
+            .arg("--strip-debug")
+            .args(sections)
+            .arg(library),
+    )
 }
 
 /// Returns an empty output directory.

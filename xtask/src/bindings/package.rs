@@ -8,6 +8,7 @@ use testkit::Playground;
 
 use super::languages::{self, Language};
 use super::{examples, fixtures};
+use crate::target::{Build, Target};
 use crate::wheel::{self, Wheel};
 use crate::workspace::{self, Profile};
 use crate::{npm, stage, tools};
@@ -20,20 +21,23 @@ const WHEEL: Wheel = Wheel {
     entry_points: "[pytest11]\nferrite = ferrite_client.pytest_plugin\n",
 };
 
-/// A package, and the command that runs the minimal example with an installation of it.
-type Installed = (PathBuf, Command);
-
 /// Packages the library that was built last in the directory `to`, tests it against the binary `server`, and returns the package.
-pub fn make_and_try(profile: Profile, language: Language, server: &Path, to: &Path) -> Result<PathBuf> {
+///
+/// Of another architecture's packages, only that for C is tested. The others would need that architecture's interpreters.
+pub fn make_and_try(build: impl Into<Build>, language: Language, server: &Path, to: &Path) -> Result<PathBuf> {
+    let build = build.into();
+    let package = make(build, language, to)?;
     let sandbox = workspace::empty_dir(workspace::target().join("bindings/tried").join(language.name()))?;
-    let (package, mut first) = match language {
-        Language::C => c(profile, to, &sandbox)?,
-        Language::Cpp => cpp(profile, to, &sandbox)?,
-        Language::Python => python(profile, to, &sandbox)?,
-        Language::Java => java(profile, to, &sandbox)?,
-        Language::Node => node(profile, to, &sandbox)?,
+    // Each installs the package, and returns the command that runs the minimal example.
+    let mut first = match language {
+        Language::C => c(build.target, &package, &sandbox)?,
+        _ if !build.target.is_host() => return Ok(package),
+        Language::Cpp => cpp(&package, &sandbox)?,
+        Language::Python => python(&package, &sandbox)?,
+        Language::Java => java(&package),
+        Language::Node => node(&package, &sandbox)?,
     };
-    let database = Playground::start(server, &[])?;
+    let database = Playground::start(&build.target.runnable(server)?, &[])?;
     // Cargo adds the target directory to this path, which would hide a library that the package lacks.
     first.env_remove("LD_LIBRARY_PATH");
     let output = stage::output(first.current_dir(&sandbox).arg(database.pd()))?;
@@ -60,7 +64,12 @@ pub fn try_pip_install(profile: Profile, server: &Path) -> Result<()> {
     // The page's test needs the extension, the fixture and its entry point.
     let mut pytest = Command::new(sandbox.join("venv/bin/pytest"));
     pytest.arg(fixtures::write_example(Language::Python, &sandbox)?);
-    stage::must(pytest.current_dir(&sandbox).env("FERRITE_BIN", server))
+    stage::must(
+        pytest
+            .current_dir(&sandbox)
+            .env("FERRITE_BIN", server)
+            .env_remove(fixtures::RUNNING_SERVER),
+    )
 }
 
 /// Returns the minimal example, which the language's manual page shows.
@@ -68,55 +77,80 @@ fn first(language: Language) -> PathBuf {
     examples::folder(language).join("first").with_extension(language.extension())
 }
 
-/// Builds the relocatable archive for C and C++, with headers, libraries and the CMake package. Returns it, and the directory in
-/// `sandbox` to which it was unpacked.
-fn archive(profile: Profile, to: &Path, sandbox: &Path) -> Result<(PathBuf, PathBuf)> {
-    let name = format!(
-        "ferrite-client-{}-linux-{}",
-        env!("CARGO_PKG_VERSION"),
-        std::env::consts::ARCH
-    );
+fn make(build: Build, language: Language, to: &Path) -> Result<PathBuf> {
     let staged = workspace::empty_dir(workspace::target().join("bindings/staged"))?;
-    let (build, root) = (staged.join("build"), staged.join(&name));
+    match language {
+        Language::C | Language::Cpp => archive(build, &staged, to),
+        Language::Python => {
+            languages::python_package(build, &staged)?;
+            WHEEL.pack(&staged, &languages::library(build, "_native"), build.target, to)
+        }
+        Language::Java => {
+            languages::jar(build, &staged)?;
+            let jar = to.join("ferrite-client.jar");
+            languages::copy(&staged.join("ferrite-client.jar"), &jar)?;
+            Ok(jar)
+        }
+        Language::Node => {
+            languages::node_package(build, &staged)?;
+            npm::pack(&staged, build.target, to)
+        }
+    }
+}
+
+/// Builds the relocatable archive for C and C++, with headers, libraries and the CMake package.
+fn archive(build: Build, staged: &Path, to: &Path) -> Result<PathBuf> {
+    let name = format!("ferrite-client-{}-linux-{}", env!("CARGO_PKG_VERSION"), build.target.arch());
+    let (configured, root) = (staged.join("build"), staged.join(&name));
     let mut configure = Command::new("cmake");
     configure.arg("-S").arg(workspace::root().join("bindings/cpp"));
-    configure.arg("-B").arg(&build).arg("-DFERRITE_BUILD_TESTS=OFF");
-    let libraries = workspace::binary(profile, "");
+    configure.arg("-B").arg(&configured).arg("-DFERRITE_BUILD_TESTS=OFF");
+    let libraries = build.file("");
     stage::must(configure.arg(format!("-DFERRITE_LIBRARY_DIR={}", libraries.display())))?;
-    stage::must(Command::new("cmake").arg("--install").arg(&build).arg("--prefix").arg(&root))?;
+    stage::must(
+        Command::new("cmake")
+            .arg("--install")
+            .arg(&configured)
+            .arg("--prefix")
+            .arg(&root),
+    )?;
     for library in ["libferrite_client.so", "libferrite_client.a"] {
-        languages::strip(&root.join("lib").join(library))?;
+        languages::strip(build.target, &root.join("lib").join(library))?;
     }
     let archive = to.join(format!("{name}.tar.gz"));
+    stage::must(Command::new("tar").arg("-czf").arg(&archive).arg("-C").arg(staged).arg(&name))?;
+    Ok(archive)
+}
+
+fn unpack(archive: &Path, sandbox: &Path) -> Result<PathBuf> {
+    let dir = workspace::empty_dir(sandbox.join("unpacked"))?;
     stage::must(
         Command::new("tar")
-            .arg("-czf")
-            .arg(&archive)
+            .args(["--strip-components=1", "-xzf"])
+            .arg(archive)
             .arg("-C")
-            .arg(&staged)
-            .arg(&name),
+            .arg(&dir),
     )?;
-    stage::must(Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(sandbox))?;
-    Ok((archive, sandbox.join(name)))
+    Ok(dir)
 }
 
 /// Links the static library, without CMake.
-fn c(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
-    let (package, unpacked) = archive(profile, to, sandbox)?;
+fn c(target: Target, package: &Path, sandbox: &Path) -> Result<Command> {
+    let unpacked = unpack(package, sandbox)?;
     let program = sandbox.join("first");
-    let mut compile = Command::new("cc");
+    let mut compile = Command::new(target.tool("cc"));
     compile.arg("-I").arg(unpacked.join("include"));
     compile.arg(first(Language::C)).arg("-o").arg(&program);
     compile
         .arg(unpacked.join("lib/libferrite_client.a"))
         .args(["-lpthread", "-lm", "-ldl"]);
     stage::must(&mut compile)?;
-    Ok((package, Command::new(program)))
+    Ok(Command::new(target.runnable(&program)?))
 }
 
 /// Uses the package through `find_package`.
-fn cpp(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
-    let (package, unpacked) = archive(profile, to, sandbox)?;
+fn cpp(package: &Path, sandbox: &Path) -> Result<Command> {
+    let unpacked = unpack(package, sandbox)?;
     languages::copy(&first(Language::Cpp), &sandbox.join("first.cpp"))?;
     std::fs::write(sandbox.join("CMakeLists.txt"), CMAKE)?;
     let mut configure = Command::new("cmake");
@@ -125,46 +159,32 @@ fn cpp(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
         .arg(format!("-DCMAKE_PREFIX_PATH={}", unpacked.display()));
     stage::must(configure.current_dir(sandbox))?;
     stage::must(Command::new("cmake").args(["--build", "build"]).current_dir(sandbox))?;
-    Ok((package, Command::new(sandbox.join("build/first"))))
+    Ok(Command::new(sandbox.join("build/first")))
 }
 
 /// A user's minimal CMake project.
 const CMAKE: &str = "cmake_minimum_required(VERSION 3.20)\nproject(first LANGUAGES CXX)\nfind_package(ferrite-client REQUIRED)\n\
                      add_executable(first first.cpp)\ntarget_link_libraries(first ferrite::client)\n";
 
-/// Builds the wheel, and installs it in a new virtual environment.
-fn python(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
-    let built = workspace::empty_dir(sandbox.join("build"))?;
-    languages::python_package(profile, &built)?;
-    let package = WHEEL.pack(&built, &languages::library(profile, "_native"), to)?;
-    let bin = wheel::install(std::slice::from_ref(&package), &sandbox.join("venv"))?;
+fn python(package: &Path, sandbox: &Path) -> Result<Command> {
+    let bin = wheel::install(&[package.to_owned()], &sandbox.join("venv"))?;
     let mut command = Command::new(bin.join("python"));
     command.arg(first(Language::Python));
-    Ok((package, command))
+    Ok(command)
 }
 
-/// Builds the jar, which contains the native library.
-fn java(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
-    let built = workspace::empty_dir(sandbox.join("build"))?;
-    languages::jar(profile, &built)?;
-    let jar = to.join("ferrite-client.jar");
-    languages::copy(&built.join("ferrite-client.jar"), &jar)?;
+fn java(package: &Path) -> Command {
     let mut command = Command::new("java");
-    command.arg("-cp").arg(&jar).arg(first(Language::Java));
-    Ok((jar, command))
+    command.arg("-cp").arg(package).arg(first(Language::Java));
+    command
 }
 
-/// Builds the npm archive, and installs it in a new project.
-fn node(profile: Profile, to: &Path, sandbox: &Path) -> Result<Installed> {
-    let built = workspace::empty_dir(sandbox.join("build"))?;
-    languages::node_package(profile, &built)?;
-    let package = npm::pack(&built, to)?;
-    let project = workspace::empty_dir(sandbox.join("project"))?;
-    npm::install(std::slice::from_ref(&package), &project)?;
-    languages::copy(&first(Language::Node), &project.join("first.js"))?;
+fn node(package: &Path, sandbox: &Path) -> Result<Command> {
+    npm::install(&[package.to_owned()], sandbox)?;
+    languages::copy(&first(Language::Node), &sandbox.join("first.js"))?;
     let mut command = Command::new("node");
-    command.arg(project.join("first.js"));
-    Ok((package, command))
+    command.arg(sandbox.join("first.js"));
+    Ok(command)
 }
 
 #[cfg(test)]
