@@ -1,41 +1,50 @@
 //! Builds the server with profile-guided optimization (PGO): an instrumented build, training, and an optimized build.
 //!
 //! Each stage has its own directory under `target/pgo`, and is reused until its inputs change. Cargo decides that for the builds.
-//! A training run is repeated if the instrumented binary or its arguments differ, or if it did not finish.
+//! A training run is repeated if the instrumented binary, the benchmark or its arguments differ, or if it did not finish.
 
+mod coverage;
+
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::stage::{self, Outcome, Report};
-use crate::{bench, glibc, tools, workspace};
+use crate::{bench, glibc, rustc, tools, workspace};
 
 const INSTRUMENTED: &str = "instrumented";
 const OPTIMIZED: &str = "optimized";
 const PROFILE: &str = "ferrite.profdata";
-const WITHOUT_TIDB: &str =
-    "TIDB_SERVER is not set, so the coprocessor is optimized for size, and SQL may be slower than without PGO";
+/// Without this, LLVM optimizes everything for size that the training ran rarely, which may be all that some user runs.
+const NEVER_FOR_SIZE: &str = "-Cllvm-args=-pgso=false";
 
 const KEY_VALUE: Workload = Workload {
     name: "key-value",
-    arguments: "ycsb --duration 4s --settle 5s \
+    arguments: "ycsb --rounds 1 --graceful-stop --duration 4s --settle 5s \
         --case stores=3,regions=32,size=64MiB,run=put+a+c+e \
-        --case api=txn,stores=3,size=64MiB,run=a+f+c+e+f/fair+a/2pc+put/async \
+        --case api=txn,stores=3,size=64MiB,run=a+f+c+e+f/fair+a/2pc+put/async+hot/pessimistic \
+        --case api=txn,stores=3,regions=256,tls=on,encryption=on,size=64MiB,run=a+c+e+put \
+        --case tls=on,encryption=on,size=512MiB,keys=uniform,run=c+e+a+uncached+c+e \
         --case api=txn,value=100B,size=32MiB,keys=uniform,run=c+e+f/pessimistic",
+    required_crate: "raft_engine",
+};
+const REQUESTS: Workload = Workload {
+    name: "requests",
+    arguments: "train",
     required_crate: "raft_engine",
 };
 const SQL: Workload = Workload {
     name: "sql",
-    arguments: "sql --duration 5s --table-rows 10000 --scan-rows 100000 \
+    arguments: "sql --rounds 1 --graceful-stop --duration 5s --table-rows 10000 --scan-rows 100000 \
         --only write-only,update-index,read-write,point-select,count,filtered-sum,group-by,top-n,q1,q6,tpcc",
     required_crate: "copr_expr",
 };
 
 struct Workload {
     name: &'static str,
-    /// Arguments of `ferrite-bench`.
+    /// Arguments of `ferrite-bench`. It must not kill the servers, which write their profiles when they exit.
     arguments: &'static str,
     /// A crate that runs only in a server. `ferrite --version` writes a profile too, which must not pass for training.
     required_crate: &'static str,
@@ -58,18 +67,17 @@ pub fn build(report: &mut Report, link_flags: Option<&Path>) -> Result<PathBuf> 
     let tidb = workspace::file_from_env("TIDB_SERVER")?;
     let toolchain = Toolchain::find()?;
     let instrumented = toolchain.server(INSTRUMENTED);
-    let mut trainings = vec![Training::new(KEY_VALUE, &instrumented, None)?];
-    match &tidb {
-        Some(tidb) => trainings.push(Training::new(SQL, &instrumented, Some(tidb))?),
-        None => {
-            eprintln!("warning: {WITHOUT_TIDB}");
-            report.stage("sql training", || Ok(Outcome::Skipped(WITHOUT_TIDB.into())));
-        }
+    let mut trainings = vec![
+        Training::new(REQUESTS, &instrumented, None)?,
+        Training::new(KEY_VALUE, &instrumented, None)?,
+    ];
+    if let Some(tidb) = &tidb {
+        trainings.push(Training::new(SQL, &instrumented, Some(tidb))?);
     }
 
     step(report, "instrumented server", || {
         // The commit is left out, so that one that does not change the server repeats neither this build nor the training.
-        let mut cargo = toolchain.cargo(INSTRUMENTED, "-Cprofile-generate");
+        let mut cargo = toolchain.cargo(INSTRUMENTED, &["-Cprofile-generate"])?;
         cargo.env("FERRITE_COMMIT", INSTRUMENTED);
         // The libraries have their counters before LTO, which is a third of the build and need not optimize much.
         stage::must(cargo.args(["--", "-Copt-level=1"]))
@@ -78,13 +86,16 @@ pub fn build(report: &mut Report, link_flags: Option<&Path>) -> Result<PathBuf> 
         let name = format!("{} training", training.workload.name);
         step(report, &name, || training.run(&toolchain));
     }
-    step(report, "optimized server", || {
+    let merged = dir("merged");
+    step(report, "coverage of the training", || {
         let profiles = Vec::from_iter(trainings.iter().map(|training| dir(training.workload.name).join(PROFILE)));
         // Rewriting an unchanged profile would make cargo compile everything again.
-        let merged = dir("merged");
         tools::fill_once(&merged, &checksums(&profiles)?, |dir| toolchain.merge(&profiles, dir))?;
+        coverage::check(&toolchain.show("--topn=1000000", &merged)?)
+    });
+    step(report, "optimized server", || {
         let flag = format!("-Cprofile-use={}", merged.join(PROFILE).display());
-        let mut cargo = toolchain.cargo(OPTIMIZED, &flag);
+        let mut cargo = toolchain.cargo(OPTIMIZED, &[&flag, NEVER_FOR_SIZE])?;
         stage::must(cargo.envs(link_flags.map(|file| (glibc::LINK_FLAGS, file))))
     });
     Ok(toolchain.server(OPTIMIZED))
@@ -93,9 +104,7 @@ pub fn build(report: &mut Report, link_flags: Option<&Path>) -> Result<PathBuf> 
 impl Training {
     fn new(workload: Workload, server: &Path, tidb: Option<&Path>) -> Result<Training> {
         let dir = dir(workload.name);
-        // A process writes its profile when it exits, which SIGKILL prevents.
-        let words = workload.arguments.split(' ').chain(["--rounds", "1", "--graceful-stop"]);
-        let mut arguments: Vec<String> = words.map(String::from).collect();
+        let mut arguments: Vec<String> = workload.arguments.split(' ').map(String::from).collect();
         let paths = [
             ("--ferrite", Some(server)),
             ("--out", Some(dir.as_path())),
@@ -113,14 +122,16 @@ impl Training {
 
     /// Leaves a verified profile in the workload's directory.
     fn run(&mut self, toolchain: &Toolchain) -> Result<()> {
-        let inputs = checksums(&[toolchain.server(INSTRUMENTED)])? + &stage::line_of(&self.command);
+        let programs = [
+            toolchain.server(INSTRUMENTED),
+            workspace::binary(workspace::Profile::Dev, "ferrite-bench"),
+        ];
+        let inputs = checksums(&programs)? + &stage::line_of(&self.command);
         tools::fill_once(&dir(self.workload.name), &inputs, |dir| {
             let raw = workspace::empty_dir(dir.join("raw"))?;
             stage::must(&mut self.command)?;
             toolchain.merge(&raw_profiles(&raw)?, dir)?;
-            let mut show = Command::new(&toolchain.profdata);
-            let executed = stage::output(show.args(["show", "--covered"]).arg(dir.join(PROFILE)))?;
-            self.workload.check(&executed)?;
+            self.workload.check(&toolchain.show("--covered", dir)?)?;
             Ok(fs::remove_dir_all(raw)?)
         })
     }
@@ -141,42 +152,44 @@ impl Workload {
 impl Toolchain {
     /// Uses the `llvm-profdata` of rustup's component, or else installs that of rustc's LLVM release, whose format must match.
     fn find() -> Result<Toolchain> {
-        let rustc = |argument| stage::output(Command::new("rustc").arg(argument).current_dir(workspace::root()));
-        let version = rustc("-vV")?;
-        let field = |name: &str| {
-            let value = version.lines().find_map(|line| line.strip_prefix(name));
-            value.with_context(|| format!("`rustc -vV` does not print `{name}`"))
-        };
-        let (host, llvm) = (field("host: ")?.to_owned(), field("LLVM version: ")?);
-        let mut profdata = Path::new(rustc("--print=sysroot")?.trim()).join(format!("lib/rustlib/{host}/bin/llvm-profdata"));
+        let (host, llvm) = (rustc::field("host")?, rustc::field("LLVM version")?);
+        let mut profdata = rustc::components()?.join(&host).join("bin/llvm-profdata");
         if !profdata.is_file() {
-            let major = llvm.split('.').next().unwrap_or(llvm);
+            let major = llvm.split('.').next().unwrap_or(&llvm);
             profdata = tools::conda("llvm-profdata", &format!("llvm-tools={major}"))
                 .context("PGO requires llvm-profdata; run `rustup component add llvm-tools`, or pass --no-pgo")?;
         }
         Ok(Toolchain { host, profdata })
     }
 
-    /// Returns the command that builds the server in the directory `name`, with `flag` added to the user's `RUSTFLAGS`.
-    fn cargo(&self, name: &str, flag: &str) -> Command {
-        let inherited = env::var("RUSTFLAGS").unwrap_or_default();
-        let flags: Vec<&str> = inherited.split_whitespace().chain([flag]).collect();
+    /// Returns the command that builds the server in the directory `name`, with `flags` for the compiler.
+    fn cargo(&self, name: &str, flags: &[&str]) -> Result<Command> {
         let mut cargo = workspace::cargo(&["rustc", "--locked", "--release"]);
         cargo.args(["--package", "ferrite-server", "--bin", "ferrite"]);
-        // Naming the target keeps the flags away from build scripts and macros. The encoded form allows spaces in a path.
-        cargo.args(["--target", &self.host]).env("CARGO_TARGET_DIR", dir(name));
-        cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).envs(workspace::LTO);
-        cargo
+        cargo.env("CARGO_TARGET_DIR", dir(name)).envs(workspace::LTO);
+        rustc::set_target(&mut cargo, &self.host, flags)?;
+        Ok(cargo)
     }
 
     fn server(&self, name: &str) -> PathBuf {
         dir(name).join(&self.host).join("release/ferrite")
     }
 
+    fn show(&self, flag: &str, dir: &Path) -> Result<String> {
+        stage::output(Command::new(&self.profdata).args(["show", flag]).arg(dir.join(PROFILE)))
+    }
+
+    /// Leaves out the functions that never ran. LLVM would mark them as cold, but it compiles unknown ones as usual.
     fn merge(&self, profiles: &[PathBuf], dir: &Path) -> Result<()> {
         fs::create_dir_all(dir)?;
         let mut merge = Command::new(&self.profdata);
-        stage::output(merge.args(["merge", "--output"]).arg(dir.join(PROFILE)).args(profiles)).map(drop)
+        stage::output(
+            merge
+                .args(["merge", "--sparse", "--output"])
+                .arg(dir.join(PROFILE))
+                .args(profiles),
+        )
+        .map(drop)
     }
 }
 
