@@ -1,7 +1,7 @@
 //! The stages of a command. Each reports what it ran, its outcome and its duration. All stages run, so that one run shows every
 //! failure.
 
-use std::process::{Command, ExitStatus};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -143,6 +143,19 @@ pub fn run(command: &mut Command) -> Result<Outcome> {
         .status()
         .with_context(|| format!("start {}", command.get_program().display()))?;
     Ok(Outcome::of(status))
+}
+
+/// Like [`run`] for Rust tests, but a filter that matches none is an error.
+pub fn run_tests(command: &mut Command) -> Result<Outcome> {
+    eprintln!("$ {}", line_of(command));
+    let output = command.stderr(Stdio::inherit()).output().context("start the tests")?;
+    let printed = String::from_utf8_lossy(&output.stdout);
+    print!("{printed}");
+    let has_run = printed
+        .lines()
+        .any(|line| line.starts_with("running ") && line != "running 0 tests");
+    anyhow::ensure!(has_run, "no test ran");
+    Ok(Outcome::of(output.status))
 }
 
 /// Runs `command`, and fails with its command line unless it succeeds.

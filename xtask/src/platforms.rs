@@ -1,0 +1,145 @@
+//! `platform`: the checks for Arm and macOS that an x86 Linux machine can do.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::stage::{self, Outcome, Report};
+use crate::target::{Build, Target};
+use crate::workspace::{self, Profile};
+use crate::{rustc, system};
+
+const APPLE_SILICON: &str = "aarch64-apple-darwin";
+const APPLE_CLIENTS: [&str; 4] = [
+    "ferrite-client",
+    "ferrite-client-python",
+    "ferrite-client-node",
+    "ferrite-client-java",
+];
+const SERVER: &str = "ferrite-server";
+
+/// Test the Arm server under emulation, or type-check the clients for macOS.
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    platform: Platform,
+}
+
+#[derive(clap::Subcommand)]
+enum Platform {
+    /// Run the Arm server under qemu-user with 64 KiB pages: on every release's data, and in a cluster with two x86 stores.
+    Arm {
+        /// An Arm binary, such as that of `dist --target aarch64-unknown-linux-gnu` [default: a new debug build].
+        #[arg(long)]
+        ferrite: Option<PathBuf>,
+    },
+    /// Run `cargo check` for Apple Silicon. The Rust, Python, Node and Java clients must pass, and the server must explain why not.
+    Apple,
+}
+
+pub fn run(args: &Args) -> Result<bool> {
+    let mut report = Report::new("platform");
+    match &args.platform {
+        Platform::Arm { ferrite } => arm(&mut report, ferrite.as_deref())?,
+        Platform::Apple => {
+            system::ensure()?;
+            report.command("clients", &mut apple_check(&APPLE_CLIENTS)?);
+            report.stage("the server's message", server_names_the_container);
+        }
+    }
+    Ok(report.finish())
+}
+
+fn arm(report: &mut Report, named: Option<&Path>) -> Result<()> {
+    let (profile, target) = (Profile::Dev, Target::Arm);
+    ensure!(!target.is_host(), "this is an Arm machine; run `cargo xtask test` instead");
+    system::ensure_with(target.needs())?;
+    let build = Build { profile, target };
+    if named.is_none() {
+        stage::must(&mut build.cargo(&[SERVER])?)?;
+    }
+    let binary = named.map_or_else(|| build.file("ferrite"), Path::to_owned);
+    let dir = workspace::empty_dir(target.dir().join("emulated"))?;
+    fs::copy(&binary, dir.join("ferrite")).with_context(|| format!("copy {}", binary.display()))?;
+    let server = target.runnable(&dir.join("ferrite"))?;
+    stage::must(Command::new(&server).arg("--version"))?;
+    report.stage("64 KiB pages", || check_page_size(&server));
+    report.stage("data of every release", || {
+        let mut tests = suite(SERVER)?;
+        stage::run_tests(tests.args(["compat::", "--test-threads=1"]).env("FERRITE_BIN", &server))
+    });
+    report.stage("cluster with two x86 stores", || {
+        let mut tests = suite(workspace::CLUSTER_TESTS)?;
+        tests.args(["architectures::", "--ignored", "--nocapture"]);
+        stage::run_tests(tests.env("FERRITE_OTHER_ARCHITECTURE", &server))
+    });
+    Ok(())
+}
+
+/// Asks the emulated process's loader, because newer versions of QEMU ignore the setting.
+fn check_page_size(server: &Path) -> Result<Outcome> {
+    let vector = stage::output(Command::new(server).arg("--version").env("QEMU_SET_ENV", "LD_SHOW_AUXV=1"))?;
+    let size = vector.lines().find_map(|line| line.strip_prefix("AT_PAGESZ:"));
+    Ok(match size.context("the loader reported no page size")?.trim() {
+        "65536" => Outcome::Passed,
+        bytes => Outcome::Skipped(format!(
+            "this QEMU emulates pages of {bytes} bytes; Debian 12's version 7.2 works"
+        )),
+    })
+}
+
+/// Builds a package's integration tests, and returns their program. Under `cargo test`, they would start the host's server.
+fn suite(package: &str) -> Result<Command> {
+    let mut cargo = workspace::cargo(&["test", "--locked", "--no-run", "--test=suite", "--package", package]);
+    cargo
+        .args(Profile::Dev.flags())
+        .arg("--message-format=json-render-diagnostics");
+    let messages = stage::output(&mut cargo)?;
+    let program = |line: &str| {
+        let message: Value = serde_json::from_str(line).ok()?;
+        let mut command = Command::new(message["executable"].as_str()?);
+        command.current_dir(Path::new(message["manifest_path"].as_str()?).parent()?);
+        (message["target"]["name"] == "suite").then_some(command)
+    };
+    messages
+        .lines()
+        .find_map(program)
+        .with_context(|| format!("cargo built no tests of {package}"))
+}
+
+fn apple_check(packages: &[&str]) -> Result<Command> {
+    let mut cargo = workspace::cargo(&["check", "--locked"]);
+    cargo.args(packages.iter().map(|name| format!("--package={name}")));
+    rustc::set_target(&mut cargo, APPLE_SILICON, &[])?;
+    // These settings replace the build scripts that compile C, which would require Apple's SDK.
+    let ring = stage::output(&mut workspace::cargo(&["pkgid", "ring"]))?;
+    let (_, version) = ring.trim().rsplit_once('@').context("cargo printed no version of ring")?;
+    for library in [
+        &format!("ring_core_{}_", version.replace('.', "_")),
+        "jemalloc",
+        "lz4",
+        "zstd",
+    ] {
+        cargo.arg(format!("--config=target.{APPLE_SILICON}.{library}.rustc-link-lib=[]"));
+    }
+    Ok(cargo)
+}
+
+fn server_names_the_container() -> Result<Outcome> {
+    let output = apple_check(&[SERVER])?.output()?;
+    let printed = String::from_utf8_lossy(&output.stderr);
+    eprint!("{printed}");
+    let is_explained = !output.status.success() && printed.contains("packaging/Containerfile");
+    ensure!(
+        is_explained,
+        "the build did not stop with the message of crates/engine/build.rs"
+    );
+    ensure!(
+        !printed.contains("could not compile"),
+        "a compiler error came before the message"
+    );
+    Ok(Outcome::Passed)
+}
