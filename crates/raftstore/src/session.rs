@@ -3,14 +3,14 @@
 //! # Rules
 //!
 //! Each store draws a random *nonce* for each neighbour. Its heartbeats carry that nonce and the time, and echo the last nonce and
-//! time that it has received. A store opens a [`Session`] when its nonce comes back. The two nonces identify the session.
+//! time that it has received. A store opens a `Session` when its nonce comes back. The two nonces identify the session.
 //!
 //! Either store, and any of its peers, may end a session at any time and without a message. The store then draws another nonce,
 //! from which its neighbour learns of the end. Half an election timeout without a heartbeat ends a session too.
 //!
 //! # Guarantee
 //!
-//! One store's [`Session::confirmed`] is never later, in real time, than the other's [`Session::heard`] of the same session, and
+//! One store's `Session::confirmed` is never later, in real time, than the other's `Session::heard` of the same session, and
 //! `heard` never changes after the end. A time is echoed under a session's nonce only if its heartbeat arrived before `heard` was
 //! last raised, and no nonce is used for two sessions. `peer::support` builds leases on this.
 //!

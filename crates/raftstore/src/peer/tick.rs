@@ -21,7 +21,8 @@ const OUTCOME_ELECTIONS: u32 = 3;
 
 impl Peer {
     pub(super) fn on_tick(&mut self, now: MonoTime, is_store_busy: bool, fx: &mut Effects) {
-        let is_busy = std::mem::take(&mut self.has_missed_tick) || is_store_busy;
+        // A brief delay is no reason for a leader with supporters to hibernate early, which costs more than being quiet.
+        let is_busy = (std::mem::take(&mut self.has_missed_tick) && self.support.asked.is_empty()) || is_store_busy;
         (self.quiet.ticked, self.quiet.is_store_busy) = (now, is_busy);
         if !self.tick_hibernation(now, is_busy, fx) {
             return;
