@@ -32,6 +32,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
         Workload::Progress => PROGRESS.to_vec(),
         Workload::Rollback => ROLLBACK.to_vec(),
+        Workload::Leases => LEASES.to_vec(),
         Workload::Feeds => FEEDS.to_vec(),
         Workload::Apps => APPS.to_vec(),
         Workload::Flashback => FLASHBACK.to_vec(),
@@ -39,6 +40,15 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         _ => all.chain(&OPERATIONS).copied().collect(),
     }
 }
+
+const LEASES: &[&str] = &[
+    "read_under_lease",
+    "pause_of_leader_over_lease",
+    "peer_stuck",
+    "partition_one_way",
+    "restart",
+    "hibernates",
+];
 
 const ROLLBACK: &[&str] = &[
     "replica_forked",

@@ -198,6 +198,8 @@ pub struct Options {
     pub feeds: bool,
     /// Manual operators that an administrator requests from PD.
     pub admin_requests: Option<Recurring>,
+    /// If true, the placement rules of an administrator never reduce the number of voters.
+    pub rules_keep_voters: bool,
     /// The time after which a small region is merged into a neighbour. Zero disables these merges.
     pub merge_after: Duration,
     /// The number of keys per region after a split by size. Each version of a key counts.
@@ -277,6 +279,7 @@ impl Options {
             executes_operators: false,
             ingests: false,
             admin_requests: None,
+            rules_keep_voters: false,
             merge_after: Duration::ZERO,
             region_split_keys: SPLIT_KEYS,
         }

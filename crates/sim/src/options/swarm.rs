@@ -64,6 +64,7 @@ impl Options {
             Workload::Combined => Options::swarm_combined(seed),
             Workload::Overload => Options::swarm_overload(seed),
             Workload::Rollback => Options::swarm_rollback(seed),
+            Workload::Leases => Options::swarm_leases(seed),
             Workload::Rows => Options::swarm_transactional(seed).with_late_prewrites(),
             Workload::Flashback => Options::swarm_transactional(seed).splitting_often(),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
@@ -166,9 +167,36 @@ impl Options {
         }
     }
 
+    /// Returns a healthy cluster whose leaders are often replaced without knowing it. Under all faults at once, few reads reach
+    /// such a leader after its successor has written.
+    fn swarm_leases(seed: u64) -> Options {
+        let rng = &mut Rng::stream(seed, "options of leases");
+        let stores = *rng.pick(&[3, 3, 5]);
+        Options {
+            stores,
+            replicas: stores,
+            regions: rng.between(1, 2),
+            clients: 8,
+            think: millis(rng, 50, 150),
+            sticky_clients: 0.6,
+            reads: *rng.pick(&[0.6, 0.8, 0.9]),
+            key_operations: 200,
+            chaos: Duration::from_secs(30),
+            pauses: Some(recurring(rng, (3_000, 5_000), (2_000, 4_000))),
+            partitions: maybe(rng, 0.5, (4_000, 8_000), (1_500, 3_000)),
+            crashes: maybe(rng, 0.5, (4_000, 8_000), (20, 300)),
+            transfers: maybe(rng, 0.3, (2_000, 8_000), (1, 2)),
+            hibernate_after: Duration::from_millis(*rng.pick(&[200, 10_000])),
+            clock_drift_percent: CLOCK_DRIFT_PERCENT_MAX,
+            ..Options::quiet()
+        }
+    }
+
     /// Returns the three nodes that [`World::fork`](crate::world::World::fork) needs. It stops and starts PD's members itself.
     fn swarm_rollback(seed: u64) -> Options {
         Options {
+            // The intact node needs a replica of each region.
+            rules_keep_voters: true,
             // A jump can restart a member that the scenario has stopped.
             clock_jumps: None,
             stores: 3,

@@ -44,6 +44,8 @@ pub enum Workload {
     Progress,
     /// Rolled-back disks fork the cluster, amid splits, merges and other faults. The recovery must keep the chosen writes.
     Rollback,
+    /// Clients keep reading from leaders that are paused, stuck, restarted or cut off, while clocks drift.
+    Leases,
 }
 
 impl Workload {
@@ -68,6 +70,7 @@ impl Workload {
             Workload::Apps => "apps",
             Workload::Progress => "progress",
             Workload::Rollback => "rollback",
+            Workload::Leases => "leases",
         }
     }
 
@@ -75,7 +78,7 @@ impl Workload {
     pub fn of_seed(self, seed: u64) -> Workload {
         match self {
             Workload::Elastic => [Workload::Register, Workload::Append, Workload::Bank][(seed % 3) as usize],
-            Workload::Overload | Workload::Rollback => Workload::Register,
+            Workload::Overload | Workload::Rollback | Workload::Leases => Workload::Register,
             Workload::Feeds => Workload::under_feeds(seed).of_seed(seed),
             Workload::Apps => Workload::under_apps(seed).of_seed(seed),
             Workload::Progress => Workload::under_progress(seed).of_seed(seed),
@@ -103,6 +106,7 @@ impl Workload {
                 | Workload::Feeds
                 | Workload::Progress
                 | Workload::Rollback
+                | Workload::Leases
         )
     }
 }

@@ -121,6 +121,7 @@ impl Store {
         let since = request.woken_since.filter(|cursor| cursor.incarnation == *incarnation);
         let response = ProgressResponse {
             replicas: request.regions.iter().filter_map(report).collect(),
+            resolved: Vec::new(),
             cursor: Some(WakeCursor {
                 incarnation: *incarnation,
                 sequence: wakes.len() as u64,

@@ -163,7 +163,8 @@ impl World {
     fn draw_rule(&mut self, region: RegionId) -> PlacementRule {
         let (stores, replicas) = (self.options.stores, self.options.replicas);
         // Corruption is repaired from other replicas.
-        let voters_min = if self.options.bit_flips.is_some() { replicas } else { 1 };
+        let needs_all = self.options.bit_flips.is_some() || self.options.rules_keep_voters;
+        let voters_min = if needs_all { replicas } else { 1 };
         let (role, count) = if stores > replicas && self.rng_faults.chance(0.5) {
             (Role::Learner, 1)
         } else {
