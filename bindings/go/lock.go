@@ -197,7 +197,7 @@ func (l *Lock) renew(ctx context.Context, deadline time.Time) (time.Time, error)
 	var pause backoff
 	for {
 		sent := time.Now()
-		_, err := l.transport.send(ctx, min(halfOfRest(ctx), l.transport.timeout), l.putIf(l.Guard()))
+		_, err := l.transport.send(ctx, within(min(halfOfRest(ctx).silence, l.transport.timeout)), l.putIf(l.Guard()))
 		if err == nil && time.Now().After(deadline) {
 			// After a pause of this process, the response can overtake the timer.
 			return sent, context.DeadlineExceeded

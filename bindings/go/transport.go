@@ -31,6 +31,8 @@ const (
 	// responseBytesMax allows for the API's largest response, with every byte escaped.
 	responseBytesMax = 256 << 20
 	errorBytesShown  = 100
+	// A body of up to smallBodyBytes reports no progress, because net/http would then send its headers in a packet of their own.
+	smallBodyBytes = 32 << 10
 )
 
 type transport struct {
@@ -78,6 +80,8 @@ func (t *transport) call(ctx context.Context, route string, request, response an
 func (t *transport) retry(ctx context.Context, attempt func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, t.timeout)
 	defer cancel()
+	// A retry with less time would only replace the node's error with a timeout, or with an unknown outcome.
+	retryTimeMin := min(rest(ctx)/10, time.Second)
 	var pause backoff
 	for others := len(t.endpoints) - 1; ; {
 		err := attempt(ctx)
@@ -86,18 +90,21 @@ func (t *transport) retry(ctx context.Context, attempt func(context.Context) err
 		} else if !errors.Is(err, ErrUnavailable) {
 			return err
 		}
-		if !pause.wait(ctx) {
+		if !pause.wait(ctx) || rest(ctx) < retryTimeMin {
+			<-ctx.Done()
 			return gaveUp(ctx, err)
 		}
 	}
 }
 
-// post sends a request once, and waits for at most limit. If it may have arrived, but got no answer, it is undetermined.
-func (t *transport) post(ctx context.Context, limit time.Duration, route string, request, response any) error {
-	ctx, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
+// post sends a request once. If it may have arrived, but got no answer, it is undetermined.
+func (t *transport) post(ctx context.Context, limit limits, route string, request, response any) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	silence := time.AfterFunc(limit.silence, func() { cancel(errSilent) })
+	defer silence.Stop()
 	x := t.exchange()
-	body, err := x.open(ctx, limit, route, request)
+	body, err := x.open(ctx, limit, route, request, func() { silence.Reset(limit.silence) })
 	if err != nil {
 		return err
 	}
@@ -115,9 +122,9 @@ func (t *transport) exchange() exchange {
 	return exchange{t, t.current.Load()}
 }
 
-// open returns the body of a successful response. The server gets less time than limit, so that its own error arrives first.
-func (x exchange) open(ctx context.Context, limit time.Duration, route string, request any) (io.ReadCloser, error) {
-	if ctx.Err() != nil || limit <= 0 {
+// open returns the body of a successful response. It calls onProgress for each part of either body.
+func (x exchange) open(ctx context.Context, limit limits, route string, request any, onProgress func()) (io.ReadCloser, error) {
+	if ctx.Err() != nil || limit.silence <= 0 {
 		return nil, newError(ErrUnavailable, "no time was left to send the request")
 	}
 	body, err := json.Marshal(request)
@@ -130,12 +137,18 @@ func (x exchange) open(ctx context.Context, limit time.Duration, route string, r
 		GetConn: func(string) { mayBeSent.Store(false) },
 		GotConn: func(httptrace.GotConnInfo) { mayBeSent.Store(true) },
 	})
-	post, err := http.NewRequestWithContext(traced, http.MethodPost, x.url(route, limit-limit/4), bytes.NewReader(body))
+	post, err := http.NewRequestWithContext(traced, http.MethodPost, x.url(route, limit.server), bytes.NewReader(body))
 	if err != nil {
 		return nil, newError(ErrConfiguration, "%v", err)
 	}
+	if len(body) > smallBodyBytes {
+		post.Body = progressReader{post.Body, onProgress}
+	}
 	post.Header.Set("Content-Type", "application/json")
 	response, err := x.http.RoundTrip(post)
+	if err == nil {
+		response.Body = progressReader{response.Body, onProgress}
+	}
 	switch {
 	case err == nil && response.StatusCode == http.StatusOK:
 		return response.Body, nil
@@ -213,34 +226,4 @@ func repeatable(err error) error {
 		}
 	}
 	return err
-}
-
-// rest returns the time until the deadline of a call.
-func rest(ctx context.Context) time.Duration {
-	deadline, _ := ctx.Deadline()
-	return time.Until(deadline)
-}
-
-// halfOfRest leaves time for another endpoint in case this one hangs, but does not divide the last second.
-func halfOfRest(ctx context.Context) time.Duration {
-	left := rest(ctx)
-	return max(left/2, min(left, time.Second))
-}
-
-// A backoff is a random pause that doubles from 5 to 400 ms.
-type backoff struct{ limit time.Duration }
-
-// wait returns false if ctx has ended.
-func (b *backoff) wait(ctx context.Context) bool {
-	b.limit = min(max(2*b.limit, 5*time.Millisecond), 400*time.Millisecond)
-	return sleep(ctx, b.limit-rand.N(b.limit/2))
-}
-
-// sleep returns false if ctx has ended.
-func sleep(ctx context.Context, duration time.Duration) bool {
-	select {
-	case <-ctx.Done():
-	case <-time.After(duration):
-	}
-	return ctx.Err() == nil
 }

@@ -19,8 +19,6 @@ import (
 // silenceMax is three of the intervals in which the server sends at least a comment.
 const silenceMax = 15 * time.Second
 
-var errSilent = errors.New("the entry port has stopped responding")
-
 // A ChangeKind says what a [Change] did.
 type ChangeKind string
 
@@ -246,12 +244,12 @@ type stream struct {
 	body     io.ReadCloser
 }
 
-func openStream(ctx context.Context, x exchange, limit time.Duration, request watchRequest) (_ *stream, err error) {
+func openStream(ctx context.Context, x exchange, limit limits, request watchRequest) (_ *stream, err error) {
 	s := &stream{exchange: x}
 	s.ctx, s.cancel = context.WithCancelCause(ctx)
-	s.silence = time.AfterFunc(limit, func() { s.cancel(errSilent) })
+	s.silence = time.AfterFunc(limit.silence, func() { s.cancel(errSilent) })
 	defer s.silence.Stop()
-	if s.body, err = x.open(s.ctx, limit, "watch", request); err != nil {
+	if s.body, err = x.open(s.ctx, limit, "watch", request, func() {}); err != nil {
 		s.cancel(nil)
 		return nil, err
 	}

@@ -54,7 +54,7 @@ func (db *DB) write(ctx context.Context, request writeRequest, markerPrefix []by
 			applied, err = t.send(call, halfOfRest(call), request)
 			return repeatable(err)
 		case len(markerPrefix) == 0:
-			applied, err = t.send(call, rest(call), request)
+			applied, err = t.send(call, allOfRest(call), request)
 		default:
 			applied, err = t.sendMarked(call, request, slices.Concat(markerPrefix, []byte(rand.Text())))
 		}
@@ -70,7 +70,7 @@ func (db *DB) write(ctx context.Context, request writeRequest, markerPrefix []by
 }
 
 // send makes one attempt.
-func (t *transport) send(ctx context.Context, limit time.Duration, request writeRequest) (Applied, error) {
+func (t *transport) send(ctx context.Context, limit limits, request writeRequest) (Applied, error) {
 	var response writeResponse
 	err := t.post(ctx, limit, request.route(), request, &response)
 	if failed := asKind(err, ErrCheckFailed); failed != nil && uint(failed.Check) < uint(len(request.Checks)) {
@@ -118,7 +118,7 @@ func (db *DB) settle(ctx context.Context, request writeRequest, doubt *Error) (A
 		return Applied{}, doubt
 	}
 	if !outcome.Committed {
-		return Applied{}, repeatable(doubt)
+		return Applied{}, newError(ErrUnavailable, "the write was rolled back after its attempt had ended with %q", doubt.Message)
 	}
 	counters, err := readCounters(ctx, db.SnapshotAt(outcome.CommitTS), request.Mutations)
 	if err != nil {
