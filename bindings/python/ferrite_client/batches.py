@@ -6,7 +6,11 @@ import operator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from .codec import Key, Value, encode_key, encode_value, milliseconds
+from . import codec
+from .codec import Key, Value, encode_key, encode_value
+
+#: ``ttl``, ``expires_at``, ``ttl_ms`` and ``expires_at_ms``.
+_Expiry = tuple[float | None, int | None, int | None, int | None]
 
 
 class SnapshotTs(int):
@@ -84,7 +88,7 @@ class Mutation:
     """
 
     #: The kind, the key, the value, the operand and the forms of the expiry.
-    _fields: tuple[int, bytes, bytes, int, tuple[float | None, int | None, int | None, int | None]]
+    _fields: tuple[int, bytes, bytes, int, _Expiry]
 
     @staticmethod
     def put(
@@ -92,13 +96,13 @@ class Mutation:
         value: Value,
         *,
         ttl: float | None = None,
-        expires_at: int | None = None,
+        expires_at: float | None = None,
         ttl_ms: int | None = None,
         expires_at_ms: int | None = None,
         keep_ttl: bool = False,
     ) -> Mutation:
         """Sets the key. With ``keep_ttl``, an existing key keeps its expiry, as a counter does."""
-        expiry = ttl, expires_at, ttl_ms, expires_at_ms
+        expiry = _expiry(ttl, expires_at, ttl_ms, expires_at_ms)
         return Mutation((5 if keep_ttl else 0, encode_key(key), encode_value(value), 0, expiry))
 
     @staticmethod
@@ -112,12 +116,12 @@ class Mutation:
         amount: int,
         *,
         ttl: float | None = None,
-        expires_at: int | None = None,
+        expires_at: float | None = None,
         ttl_ms: int | None = None,
         expires_at_ms: int | None = None,
     ) -> Mutation:
         """Adds ``amount``, which may be negative, to a counter."""
-        return Mutation((2, encode_key(key), b"", amount, (ttl, expires_at, ttl_ms, expires_at_ms)))
+        return Mutation((2, encode_key(key), b"", amount, _expiry(ttl, expires_at, ttl_ms, expires_at_ms)))
 
     @staticmethod
     def min(
@@ -125,12 +129,12 @@ class Mutation:
         limit: int,
         *,
         ttl: float | None = None,
-        expires_at: int | None = None,
+        expires_at: float | None = None,
         ttl_ms: int | None = None,
         expires_at_ms: int | None = None,
     ) -> Mutation:
         """Lowers a counter to ``limit`` if it is greater."""
-        return Mutation((3, encode_key(key), b"", limit, (ttl, expires_at, ttl_ms, expires_at_ms)))
+        return Mutation((3, encode_key(key), b"", limit, _expiry(ttl, expires_at, ttl_ms, expires_at_ms)))
 
     @staticmethod
     def max(
@@ -138,18 +142,18 @@ class Mutation:
         limit: int,
         *,
         ttl: float | None = None,
-        expires_at: int | None = None,
+        expires_at: float | None = None,
         ttl_ms: int | None = None,
         expires_at_ms: int | None = None,
     ) -> Mutation:
         """Raises a counter to ``limit`` if it is less."""
-        return Mutation((4, encode_key(key), b"", limit, (ttl, expires_at, ttl_ms, expires_at_ms)))
+        return Mutation((4, encode_key(key), b"", limit, _expiry(ttl, expires_at, ttl_ms, expires_at_ms)))
 
     def _with_exact_ttl(self) -> Mutation:
         kind, key, value, operand, (ttl, expires_at, ttl_ms, expires_at_ms) = self._fields
         if ttl is None or ttl_ms is not None:
             return self
-        return Mutation((kind, key, value, operand, (None, expires_at, milliseconds("ttl", ttl), expires_at_ms)))
+        return Mutation((kind, key, value, operand, (None, expires_at, codec.ttl_ms(ttl), expires_at_ms)))
 
 
 class Applied(NamedTuple):
@@ -167,3 +171,12 @@ class Applied(NamedTuple):
 
     def __bool__(self) -> bool:
         return self.committed
+
+
+def _expiry(ttl: float | None, expires_at: float | None, ttl_ms: int | None, expires_at_ms: int | None) -> _Expiry:
+    """Accepts fractions of a second, which the entries of a database have."""
+    if not isinstance(expires_at, float):
+        return ttl, expires_at, ttl_ms, expires_at_ms
+    if expires_at_ms is not None:
+        raise TypeError("a mutation has both expires_at and expires_at_ms: pass only one")
+    return ttl, None, ttl_ms, codec.expires_at_ms(expires_at)

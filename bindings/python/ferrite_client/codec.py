@@ -11,8 +11,8 @@ from . import tuples
 from ._native import prefix_end
 
 #: Text is stored as UTF-8, and a tuple is packed by :mod:`ferrite_client.tuples`.
-Key = bytes | bytearray | str | tuple[Any, ...]
-Value = bytes | bytearray | str
+Key = bytes | bytearray | memoryview | str | tuple[Any, ...]
+Value = bytes | bytearray | memoryview | str
 
 
 def encode_key(key: Key) -> bytes:
@@ -65,11 +65,21 @@ def key_decoder(decode_value: Callable[[bytes], object], *asked: Key | None) -> 
     return decode_key
 
 
-def milliseconds(name: str, time: float | timedelta | None) -> int | None:
-    """Converts the argument ``name`` from seconds."""
-    if time is None:
-        return None
-    seconds = time.total_seconds() if isinstance(time, timedelta) else time
-    if not 0 < seconds < math.inf:
-        raise ValueError(f"{name} is {seconds} seconds: expected a positive number, or None for no expiry")
-    return max(1, round(seconds * 1000))
+def seconds(duration: float | timedelta) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def ttl_ms(ttl: float | timedelta | None) -> int | None:
+    return None if ttl is None else _milliseconds("ttl", seconds(ttl), "seconds or a timedelta")
+
+
+def expires_at_ms(expires_at: float | None) -> int | None:
+    return None if expires_at is None else _milliseconds("expires_at", expires_at, "seconds since the Unix epoch")
+
+
+def _milliseconds(name: str, time: float, expected: str) -> int:
+    if not hasattr(time, "__float__"):
+        raise TypeError(f"{name} must be {expected}, not {type(time).__name__}")
+    if not 0 < time < math.inf:
+        raise ValueError(f"{name} is {time} seconds: expected a positive number, or None for no expiry")
+    return max(1, round(time * 1000))

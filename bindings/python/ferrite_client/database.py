@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
@@ -62,7 +63,7 @@ class Database(Reader[V]):
     ) -> None:
         """Sets ``key``. The value expires ``ttl`` seconds after the commit, or at ``expires_at`` in seconds since the Unix epoch,
         to the millisecond. With ``keep_ttl``, an existing key keeps its expiry. Without any of these, it becomes permanent."""
-        ttl_ms, expires_at_ms = codec.milliseconds("ttl", ttl), codec.milliseconds("expires_at", expires_at)
+        ttl_ms, expires_at_ms = codec.ttl_ms(ttl), codec.expires_at_ms(expires_at)
         self.apply([], [Mutation.put(key, value, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, keep_ttl=keep_ttl)])
 
     def delete(self, key: Key) -> None:
@@ -72,6 +73,9 @@ class Database(Reader[V]):
     def apply(self, checks: Iterable[Check], mutations: Iterable[Mutation]) -> Applied[V]:
         """Commits all ``mutations`` if all ``checks`` hold, atomically and at most once. A failed check is a result, not an error.
         The ``ttl`` of a mutation is exact."""
+        checks, mutations = list(checks), list(mutations)
+        if not (all(isinstance(item, Check) for item in checks) and all(isinstance(item, Mutation) for item in mutations)):
+            raise TypeError("apply() takes a list of checks, and then a list of mutations: make them with Check and Mutation")
         done = self._client().apply(checks, [mutation._with_exact_ttl() for mutation in mutations]).wait()
         return Applied(done.committed, done.commit_ts, done.counters, done.failed_check, self._entry(done.current))
 
@@ -82,7 +86,7 @@ class Database(Reader[V]):
         attempt commits. An exception rolls the transaction back. After UndeterminedError, it may have committed."""
         if options.get("serializable") is None:
             options["serializable"] = True
-        return self._client().run(lambda txn: function(Transaction(txn, self._decode)), **options).wait()
+        return self._client().run(lambda txn: _finished(function(Transaction(txn, self._decode))), **options).wait()
 
     @contextlib.contextmanager
     def begin(self, *, serializable: bool = True, pessimistic: bool = False) -> Iterator[Transaction[V]]:
@@ -115,9 +119,10 @@ class Database(Reader[V]):
         inner = self._client().watch(*bounds, key=only, after=after, snapshot=snapshot, old_values=old_values, **options).wait()
         return Watch(inner, codec.key_decoder(self._decode, prefix, key, start, end), self._decode)
 
-    def lock(self, key: Key, *, ttl: float = 10, wait: float | None = None, value: Value = b"") -> Lock:
+    def lock(self, key: Key, *, ttl: float | timedelta = 10, wait: float | timedelta | None = None, value: Value = b"") -> Lock:
         """Waits until the lock at ``key`` is free, and acquires it. It outlives a dead holder by up to ``ttl`` seconds. If it is
         still taken after ``wait`` seconds, this raises LockedError. Others can read ``value`` with :meth:`holder`."""
+        ttl, wait = codec.seconds(ttl), None if wait is None else codec.seconds(wait)
         return Lock(self._client().lock(codec.encode_key(key), ttl=ttl, wait=wait, value=codec.encode_value(value)))
 
     def holder(self, key: Key) -> V | None:
@@ -175,3 +180,14 @@ def open(endpoints: Endpoints = "127.0.0.1:2379", *, text: bool = False, **optio
             options[name] = os.path.abspath(source)
     clients = PerProcess(lambda: TxnClient.connect(addresses, **options).wait())
     return Database(clients, codec.decode_text if text else bytes)
+
+
+def _finished(result: T) -> T:
+    """Rejects the result of a transaction's function if its work would happen only after the commit, or never."""
+    if inspect.isgenerator(result):
+        raise TypeError("the function of run() returned a scan or a generator, which would run after the commit: return a list")
+    if inspect.iscoroutine(result):
+        result.close()
+    if inspect.iscoroutine(result) or inspect.isasyncgen(result):
+        raise TypeError("a Database cannot run an async function: remove `async`, or use TxnClient")
+    return result

@@ -118,6 +118,8 @@ class Reader(Generic[V]):
         The prefix ``("user",)`` matches the longer tuples that begin with ``"user"``. The keys are tuples if an argument is one,
         and otherwise have the type of the values. A key that does not have that form is returned as bytes."""
         bounds = codec.encode_range(prefix, start, end)
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit is {limit}: expected at least 0, or None for no limit")
         if limit == 0:
             return iter(())
         pairs = self._source().scan(*bounds, limit=limit or 0, reverse=reverse, keys_only=keys_only)
@@ -152,7 +154,7 @@ class Transaction(Reader[V]):
         keep_ttl: bool = False,
     ) -> None:
         """Sets ``key``. It takes at most one of the options of :meth:`Database.put`."""
-        ttl_ms, expires_at_ms = codec.milliseconds("ttl", ttl), codec.milliseconds("expires_at", expires_at)
+        ttl_ms, expires_at_ms = codec.ttl_ms(ttl), codec.expires_at_ms(expires_at)
         pair = codec.encode_key(key), codec.encode_value(value)
         self._txn.put(*pair, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, keep_ttl=keep_ttl).wait()
 

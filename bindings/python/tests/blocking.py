@@ -12,7 +12,7 @@ import sys
 import threading
 import traceback
 import unittest
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date, timedelta
 from pathlib import Path
@@ -86,7 +86,7 @@ class Calls(unittest.TestCase):
         async def asynchronous(txn: Transaction[str]) -> None:
             txn.put("invalid", "")
 
-        self.assertRaises(TypeError, db.run, asynchronous)
+        self.assertRaisesRegex(TypeError, "use TxnClient", db.run, asynchronous)
         with self.assertRaises(KeyError), db.begin() as txn:
             txn.put("invalid", "")
             raise KeyError
@@ -101,6 +101,41 @@ class Calls(unittest.TestCase):
             assert entry is not None
             # A timestamp is milliseconds, followed by a counter of 18 bits.
             self.assertEqual(entry.expires_at, ((entry.commit_ts >> 18) + 600_123) / 1000)
+
+    def test_an_entrys_expiry_can_be_copied(self) -> None:
+        db.put("expiry/first", "", expires_at=4_000_000_000.125)
+        first = db.get_entry("expiry/first")
+        assert first is not None
+        at = first.expires_at
+        db.apply([], [Mutation.put("expiry/put", "", expires_at=at), Mutation.add("expiry/add", 1, expires_at=at)])
+        entries = [db.get_entry(key) for key in keys("expiry/")]
+        self.assertEqual([entry and entry.expires_at for entry in entries], [4_000_000_000.125] * 3)
+
+    def test_a_run_whose_work_would_come_after_its_commit_fails(self) -> None:
+        def generator(txn: Transaction[str]) -> Iterator[None]:
+            txn.put("lazy", "")
+            yield
+
+        def unread_scan(txn: Transaction[str]) -> object:
+            txn.put("lazy", "")
+            return txn.scan("lazy")
+
+        for function in generator, unread_scan:
+            self.assertRaisesRegex(TypeError, "return a list", db.run, function)
+        self.assertIsNone(db.get("lazy"))
+
+    def test_an_error_names_the_wrong_argument(self) -> None:
+        self.assertRaisesRegex(TypeError, "ttl must be", db.put, "invalid", "", ttl="60")
+        self.assertRaisesRegex(TypeError, "expires_at must be", db.put, "invalid", "", expires_at=date.max)
+        # As a time since the epoch, this would delete the key.
+        self.assertRaisesRegex(TypeError, "expires_at must be", db.put, "invalid", "", expires_at=timedelta(hours=1))
+        self.assertRaisesRegex(ValueError, "limit is -1", db.scan, limit=-1)
+        self.assertRaisesRegex(TypeError, "checks, and then", db.apply, [Mutation.delete("invalid")], [Check.absent("invalid")])
+
+    def test_buffers_are_values_and_timedeltas_are_durations(self) -> None:
+        with db.lock("buffer", ttl=timedelta(minutes=10), value=memoryview(b"some")[2:]):
+            self.assertEqual(db.holder("buffer"), "me")
+            self.assertRaises(ferrite_client.LockedError, db.lock, "buffer", wait=timedelta())
 
     def test_a_failed_check_returns_the_current_value(self) -> None:
         batch = [Check.absent(("name", "ada"))], [Mutation.put(("name", "ada"), "1"), Mutation.add("names", 1)]
