@@ -23,7 +23,7 @@ const EDGES: &[(&str, &str)] = &[
     ("limits", "base proto"),
     ("net", "base crypto proto tls http-guard limits"),
     ("entry", "base proto tls net"),
-    ("http-api", "base tls client net"),
+    ("http-api", "base proto tls client net"),
     ("storage", "base proto tls engine raftstore txn feed pd client limits"),
     ("copr-expr", ""),
     ("copr", "base copr-expr"),
