@@ -13,7 +13,7 @@ use raft::StateRole;
 use super::{Effects, Peer};
 use crate::apply::ApplyTask;
 
-/// Entries are released by the first step after this time (at the latest the next tick), or when they reach `BYTES_MAX`.
+/// Entries are released by the first step after this time (a tick or a heartbeat at the latest), or when they reach `BYTES_MAX`.
 const WAIT: Duration = Duration::from_millis(25);
 const BYTES_MAX: usize = 256 << 10;
 

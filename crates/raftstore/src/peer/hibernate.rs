@@ -36,8 +36,8 @@
 //!   full election timeout.
 //! - A follower that has reason to think that its leader is gone counts the time since its timer stopped towards that timeout.
 //!   Any heartbeat or append would have woken it, so it has acknowledged nothing in that time.
-//! - A follower's [support](super::support) continues, and has its own rule for votes. So does the lease that rests on it, and a
-//!   read under that lease wakes no peer.
+//! - A follower's [support](super::support) continues, and has its own rule for votes. It extends the lease again as soon as
+//!   the leader wakes.
 //! - An absent follower is an ordinary Raft peer that gets no messages.
 //!
 //! # Why no replica is left behind
@@ -211,6 +211,7 @@ impl Peer {
         (self.hibernation.idle_ticks, self.quiet.ticked) = (0, now);
         if self.is_leader() {
             self.node.raft.election_elapsed = 0;
+            self.update_lease_quorum();
             // Followers sent nothing during hibernation, so treat those on reachable stores as active now.
             self.remotes.assume_contact(now, &self.region);
             for peer in self.region.peers.iter().filter(|peer| !self.remotes.is_unreachable(peer)) {
@@ -247,6 +248,7 @@ impl Peer {
             self.hibernation.since = now;
         }
         self.hibernation.state = state;
+        self.update_lease_quorum();
         self.end_turn(fx);
     }
 

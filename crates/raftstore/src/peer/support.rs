@@ -265,10 +265,13 @@ impl Peer {
     }
 
     /// Tells the lease which sessions extend it. None do in a joint configuration, which is brief.
+    ///
+    /// None do during hibernation either, so that a read wakes the followers. They would not notice the end of a session.
     pub(super) fn update_lease_quorum(&mut self) {
         let voters = || self.region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
         let is_eligible = self.is_leader()
             && self.sessions().is_some()
+            && (self.is_ticking() || voters().count() == 1)
             && !region::is_joint(&self.region)
             && voters().any(|voter| voter.id == self.me.id);
         let supporters = voters().filter_map(|voter| self.support.supporter(voter.id));

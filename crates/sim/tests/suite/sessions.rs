@@ -91,9 +91,13 @@ fn a_lightly_used_region_sends_one_heartbeat_per_write_and_none_for_reads() {
         run_millis(&mut world, 4000);
     }
     assert_eq!(heartbeats(&world) - before, 3 * 2, "one for each write and follower");
-    run_millis(&mut world, 7000);
     let before = heartbeats(&world);
     assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("4"));
-    assert!(world.leader(REGION).unwrap().1.is_hibernating());
     assert_eq!(heartbeats(&world), before);
+
+    // A hibernated region fails over more slowly, so one that is read must not stay that way.
+    run_millis(&mut world, 7000);
+    assert!(world.leader(REGION).unwrap().1.is_hibernating());
+    assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("4"));
+    assert!(!world.leader(REGION).unwrap().1.is_hibernating());
 }

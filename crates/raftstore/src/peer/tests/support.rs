@@ -178,3 +178,21 @@ fn a_quiet_leader_sends_heartbeats_only_for_a_commit_a_lost_message_or_after_a_l
         assert!(millis.contains(&sent.0) && sent.1 == count, "{sent:?}");
     }
 }
+
+#[test]
+fn sessions_extend_a_lease_only_while_the_leader_is_awake() {
+    let (mut peer, stores) = supported_leader();
+    let (lease, now) = (peer.lease.end().clone(), at(11_000));
+    [2, 3].into_iter().for_each(|store| stores.beat(store, now));
+    for mut message in run(&mut peer, now, Event::Tick) {
+        assert!(lease.holds(now));
+        std::mem::swap(&mut message.from, &mut message.to);
+        message.hibernate.as_mut().expect("a request to hibernate").agreed = true;
+        run(&mut peer, now, Event::Raft(Box::new(message)));
+    }
+    assert!(peer.is_hibernating());
+    assert!(!lease.holds(now), "a read must reach the peer");
+    run(&mut peer, now, Event::Lead);
+    assert!(lease.holds(now), "it needs no round trip after it wakes");
+    assert_eq!(first_messages(&mut peer, 11_100).1, 2, "it wakes both followers");
+}

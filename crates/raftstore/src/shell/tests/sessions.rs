@@ -8,11 +8,17 @@ fn leader_with_session_lease(cluster: &Cluster) -> RaftStore {
         store.shared.level.raise(base::ClusterLevel::V0_5);
     }
     let ctx = cluster.ctx(&regions(3)[0]);
-    must("a lease during hibernation", || {
+    must("a lease after hibernation", || {
         let leader = threads::small_leader(cluster);
         leader.snapshot(&ctx, MonoTime::now(), Box::new(drop));
         must("hibernation", || (leader.hibernating() == 2).then_some(()));
-        // The idle time before hibernation is longer than a lease.
+        // The idle time before hibernation is longer than a lease, and this event wakes the peer without renewing one.
+        let cursor = Some(leader.woken_since(None).0);
+        leader.shared.send_request(RegionId(1), Event::Lead);
+        must("the leader to wake", || {
+            let has_woken = leader.woken_since(cursor).1.is_none_or(|woken| woken.contains(&1));
+            (has_woken || !leader.is_hibernating(RegionId(1))).then_some(())
+        });
         leader.local_snapshot(&ctx, MonoTime::now()).map(|_| leader)
     })
 }
