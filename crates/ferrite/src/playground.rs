@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use base::ByteSize;
+use clap::builder::BoolishValueParser;
 use kv_server::disk::data_dir::DataDir;
 use net::listen::{self, Listener};
 use net::security::Security;
@@ -69,6 +70,9 @@ pub struct PlaygroundArgs {
     /// [default: 127.0.0.1:2370].
     #[arg(long, value_name = "IP:PORT")]
     entry_addr: Option<String>,
+    /// Allow a non-loopback --entry-addr. Without --tls, anyone who reaches it can read and write all data.
+    #[arg(long, env = "FERRITE_ALLOW_INSECURE", value_parser = BoolishValueParser::new())]
+    allow_insecure: bool,
     /// Print the addresses as one line of JSON.
     #[arg(long)]
     json: bool,
@@ -130,6 +134,7 @@ pub fn run(mut args: PlaygroundArgs) -> anyhow::Result<()> {
     args.log.clone().apply(&mut config);
     config.server.api_version = args.api_version.unwrap_or_default();
     config.server.entry_addr = args.entry_addr.clone().unwrap_or_default();
+    config.server.allow_insecure = args.allow_insecure;
     let mut errors = config.validate();
     if !(1..=STORES_MAX).contains(&args.stores) {
         errors.push(format!("--stores {}: expected 1 to {STORES_MAX}", args.stores));
