@@ -1,6 +1,7 @@
 //! [`Call`]: an admitted request, with its client, its deadline and its memory.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::{MonoTime, Ts};
@@ -45,12 +46,20 @@ impl Call {
         self.deadline.since(MonoTime::now())
     }
 
-    /// Returns the timestamp that the request names, or else a new one.
+    /// Returns the timestamp that the request names, or else a new one. A future one is no snapshot, because writes can still
+    /// commit below it, and `commit` would take those as read.
     pub async fn read_ts(&self, named: Option<Ts>) -> Result<Ts, Failure> {
-        match named {
-            Some(ts) => Ok(ts),
-            None => Ok(self.client().timestamp().await?),
+        let newest = &self.session.newest_ts;
+        if let Some(past) = named.filter(|ts| ts.0 <= newest.load(Ordering::Relaxed)) {
+            return Ok(past);
         }
+        let now = self.client().timestamp().await?;
+        newest.fetch_max(now.0, Ordering::Relaxed);
+        if let Some(future) = named.filter(|ts| *ts > now) {
+            let message = format!("{future} is after the current timestamp, {now}: use one from a response of this cluster");
+            return Err(Failure::new(Code::Refused, message).in_field("ts"));
+        }
+        Ok(named.unwrap_or(now))
     }
 
     /// Counts a response until it is sent. Returns its size instead if there is no memory for it.

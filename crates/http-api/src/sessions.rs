@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
@@ -41,9 +42,12 @@ struct Cached {
 pub struct Session {
     /// The same for all sessions of a certificate, or without one, of an IP address.
     pub shares: Arc<Budgets<Share>>,
+    /// The greatest timestamp that its reads have got from PD.
+    pub newest_ts: AtomicU64,
     pipes: Pipes,
     api: Api,
     client: OnceCell<TxnClient>,
+    is_connecting_in_background: AtomicBool,
 }
 
 impl Sessions {
@@ -74,9 +78,11 @@ impl Sessions {
         }
         let session = Arc::new(Session {
             shares,
+            newest_ts: AtomicU64::new(0),
             pipes,
             api: key.1.clone().map_or(Api::V1, |name| Api::V2(Keyspace::Name(name))),
             client: OnceCell::new(),
+            is_connecting_in_background: AtomicBool::new(false),
         });
         all.entry(key).or_insert(Cached { session, used_at }).session.clone()
     }
@@ -99,18 +105,29 @@ impl Cached {
 
 impl Session {
     /// Returns the client, and connects it within `timeout` if necessary.
-    pub async fn client(&self, timeout: Duration) -> Result<&TxnClient, Failure> {
+    pub async fn client(self: &Arc<Self>, timeout: Duration) -> Result<&TxnClient, Failure> {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
         let connected = Box::pin(tokio::time::timeout(timeout, self.client.get_or_try_init(|| self.connect()))).await;
         let late = |_| {
+            self.clone().connect_in_background();
             Failure::new(
                 Code::Unavailable,
                 format!("PD did not respond within {timeout:?}: retry later"),
             )
         };
         connected.map_err(late)?
+    }
+
+    /// Connecting takes longer than a request, so a caller with a short timeout might otherwise never get a client.
+    fn connect_in_background(self: Arc<Self>) {
+        if !self.is_connecting_in_background.swap(true, Ordering::Relaxed) {
+            tokio::spawn(async move {
+                let _best_effort = self.client.get_or_try_init(|| self.connect()).await;
+                self.is_connecting_in_background.store(false, Ordering::Relaxed);
+            });
+        }
     }
 
     async fn connect(&self) -> Result<TxnClient, Failure> {

@@ -101,6 +101,34 @@ fn a_commit_fails_if_and_only_if_a_read_has_changed() {
     // A timestamp from the future would make every read look current.
     let future = json!({"ts": i64::MAX.to_string(), "reads": [{"key": "z"}], "mutations": [put("z", "")]});
     api.must_fail("commit", future, "refused");
+    for read in ["get", "scan"] {
+        let refusal = api.must_fail(read, json!({"key": "z", "ts": i64::MAX.to_string()}), "refused");
+        assert_eq!(refusal["field"], "ts");
+    }
+}
+
+#[test]
+fn a_caller_whose_timeout_is_too_short_to_connect_gets_a_client() {
+    let (cluster, mut api) = start();
+    api.timeout = Duration::from_millis(1);
+    let has_client = || {
+        let response = api.call("timestamp", &json!({})).expect("a response");
+        !response.to_string().contains("PD did not respond within")
+    };
+    cluster.wait_until("the session connects", has_client).expect("in time");
+}
+
+#[test]
+fn a_playground_has_the_flag_that_its_error_advises() {
+    for (flag, is_allowed) in [("--json", false), ("--allow-insecure", true)] {
+        // The number of stores keeps it from starting.
+        let mut playground = std::process::Command::new(env!("CARGO_BIN_EXE_ferrite"));
+        playground.args(["playground", "--stores=0", "--entry-addr=0.0.0.0:2370", flag]);
+        let output = playground.env_remove("FERRITE_ALLOW_INSECURE").output().expect("run");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(errors.contains("--stores 0"), "{errors}");
+        assert_eq!(errors.contains("--allow-insecure"), !is_allowed, "{errors}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
