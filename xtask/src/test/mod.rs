@@ -18,7 +18,7 @@ use crate::workspace::{self, Profile};
 use crate::{bindings, codegen, dpdk, needs, sim, system};
 
 /// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds`, `apps` and `progress` would need 100.
-const SIMULATIONS: [(&str, &[&str], &str); 8] = [
+const SIMULATIONS: [(&str, &[&str], &str); 9] = [
     ("simulation: raw operations", &[], "200"),
     ("simulation: transactions", &["txn"], "1000"),
     ("simulation: splits, merges and moves", &["elastic"], "300"),
@@ -27,6 +27,7 @@ const SIMULATIONS: [(&str, &[&str], &str); 8] = [
     ("simulation: the Rust client", &["apps"], "15"),
     ("simulation: overload", &["overload"], "16"),
     ("simulation: progress under lasting faults", &["progress"], "32"),
+    ("simulation: leases", &["leases"], "20"),
 ];
 const QUICK_SEEDS: &str = "4";
 
