@@ -91,7 +91,7 @@ impl Dialled {
         }
     }
 
-    /// Leaves one member, which stands for the leader if there is one. Without a leader, a client tries its other addresses.
+    /// Leaves one member, which represents the leader if there is one. Without a leader, a client tries its other addresses.
     fn in_members(&self, response: &mut GetMembersResponse) {
         let member = response.leader.as_ref().or(response.members.first()).map(|member| Member {
             peer_urls: vec![self.url.clone()],

@@ -22,7 +22,7 @@ use crate::directory::View;
 use crate::links::Links;
 use crate::node::Node;
 
-/// What the clients of such a node are told.
+/// The error message for the clients of such a node.
 pub const CUT_OFF: &str = "this entry node is cut off from the cluster, or most nodes are down: try another entry port";
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -52,7 +52,7 @@ pub struct Judge {
     suspect_since: Option<MonoTime>,
 }
 
-/// What one PD leader has heard from the stores that are down for this node.
+/// The heartbeats that one PD leader has received from the stores that are down for this node.
 #[derive(Default)]
 pub struct Heartbeats {
     leader: String,
@@ -109,7 +109,7 @@ impl Heartbeats {
     /// Takes the ID and the last heartbeat of each store that is down, and returns how many of them are alive.
     pub fn count_alive(&mut self, now: MonoTime, leader: &str, down: &[(u64, i64)]) -> usize {
         let mut known = std::mem::take(&mut self.stores);
-        // A new leader reports the time of its election for a store that it has not heard from.
+        // A new leader reports the time of its election for a store that has sent it no heartbeat.
         if self.leader != leader {
             leader.clone_into(&mut self.leader);
             known.clear();

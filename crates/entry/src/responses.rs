@@ -130,7 +130,7 @@ impl Messages {
 
     fn take_arrived(&mut self, length: usize) -> Option<Bytes> {
         let framed = (self.unread.len() >= length).then(|| self.unread.split_to(length))?;
-        // Only the local store hands over a large message at once. It counts against that store's budget, as on its own port.
+        // Only the local store returns a large message at once. It counts against that store's budget, as on its own port.
         Some(if length > UNCOUNTED_BYTES {
             net::limits::counted(framed)
         } else {

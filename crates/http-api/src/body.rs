@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::budget::{Held, Share};
 use crate::failure::{Code, Failure};
 
-/// Has room for the largest default value in hexadecimal.
+/// Fits the largest default value in hexadecimal.
 const BYTES_MAX: usize = 20 << 20;
 /// A body up to this size is limited only by the number of requests.
 const UNCOUNTED_BYTES: usize = 16 << 10;

@@ -1,7 +1,7 @@
 //! Parses JSON within limits, into a tree from which `request` takes its fields.
 //!
 //! `serde_json::Value` would take many times the body's memory for a long list of zeros, would let a repeated field silently
-//! replace the first, and could not tell in which field a syntax error lies. No error here quotes a value.
+//! replace the first, and could not name the field that has a syntax error. No error here quotes a value.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ pub const EXACT_MAX: i64 = (1 << 53) - 1;
 const DEPTH_MAX: usize = 4;
 const FIELDS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 64;
-/// The values of a whole body. It has room for three full lists.
+/// The values of a whole body. Three full lists fit.
 const VALUES_MAX: usize = 20 * ITEMS_MAX;
 /// Windows programs start a file with it.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";

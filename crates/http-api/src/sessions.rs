@@ -23,7 +23,7 @@ const SESSIONS_MAX: usize = 1024;
 const IDLE: Duration = Duration::from_secs(30);
 /// Appears in error messages. A pipe has no address.
 const ENDPOINT: &str = "entry-port:0";
-/// The limit on a store's response, which has room for the first step of a scan over the largest default values.
+/// The limit on a store's response, which allows for the first step of a scan over the largest default values.
 const STORE_RESPONSE_BYTES_MAX: usize = 40 << 20;
 
 /// A caller and a keyspace.
@@ -138,7 +138,7 @@ impl Session {
         };
         let pipes = self.pipes.clone();
         let client = TxnClient::connect_with(Dialer::in_process(Arc::new(move || pipes.open())), &[ENDPOINT], options).await?;
-        // The stores do not notice every mismatch. A watch would stay silent, and on API V2 a key such as `task/1` would be TiDB's.
+        // The stores do not notice every mismatch. A watch would be empty, and on API V2 a key such as `task/1` would be TiDB's.
         let mut labels = client.pd().stores(true).await?.into_iter().flat_map(|store| store.labels);
         let is_v2 = labels
             .find(|label| label.key == proto::API_LABEL)
