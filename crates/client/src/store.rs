@@ -200,11 +200,28 @@ struct Known {
     store: Arc<Store>,
     /// True if the address must be reloaded.
     in_doubt: bool,
+    /// True once the client has left the entry port through which the store's connections go.
+    is_left_behind: bool,
 }
 
 impl From<Arc<Store>> for Known {
     fn from(store: Arc<Store>) -> Known {
-        Known { store, in_doubt: false }
+        Known {
+            store,
+            in_doubt: false,
+            is_left_behind: false,
+        }
+    }
+}
+
+impl Known {
+    /// Returns true for the one caller that must reload the store. The others keep using the cached one.
+    ///
+    /// The stores follow PD's connection to another entry port. If the old one hangs, each would otherwise time out on its own.
+    fn take_doubt(&mut self, dialer: &Dialer) -> bool {
+        let has_left = !self.is_left_behind && self.store.entry.is_some() && self.store.entry != dialer.entry();
+        self.is_left_behind |= has_left;
+        std::mem::take(&mut self.in_doubt) || has_left
     }
 }
 
@@ -221,12 +238,12 @@ impl Stores {
     /// unknown or removed.
     pub async fn get(&self, call: &mut Call, id: StoreId) -> Result<Option<Arc<Store>>, Error> {
         let doubted = match self.known.lock().get_mut(&id) {
-            // One caller reloads the address. The others keep using the cached one.
-            Some(known) if known.in_doubt => {
-                known.in_doubt = false;
+            Some(known) => {
+                if !known.take_doubt(self.pd.dialer()) {
+                    return Ok(Some(known.store.clone()));
+                }
                 Some(known.store.clone())
             }
-            Some(known) => return Ok(Some(known.store.clone())),
             None => None,
         };
         let Some(doubted) = doubted else {
@@ -281,5 +298,25 @@ impl Stores {
         if let Some(known) = self.known.lock().get_mut(&id) {
             known.in_doubt |= Arc::ptr_eq(&known.store, store);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_store_is_reloaded_once_after_the_client_has_left_its_entry_port() {
+        let dialer = Dialer::new(None).unwrap().with_entry(Some("127.0.0.1:1"));
+        let meta = metapb::Store {
+            address: "127.0.0.1:3".into(),
+            ..Default::default()
+        };
+        let mut known = Known::from(Arc::new(Store::new(meta, &ClientOptions::default(), &dialer).unwrap()));
+        assert!(!known.take_doubt(&dialer));
+
+        dialer.set_entry(Some("127.0.0.1:2"));
+        assert!(known.take_doubt(&dialer));
+        assert!(!known.take_doubt(&dialer));
     }
 }
