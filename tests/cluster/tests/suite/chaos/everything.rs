@@ -184,7 +184,7 @@ impl Run {
 
     /// Repeats a command until it succeeds.
     async fn ctl_until_success(&self, args: &[&str]) -> Result<()> {
-        let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
+        let deadline = MonoTime::now() + RECOVERY_TIMEOUT + many_regions::rebuild_time();
         loop {
             let output = self.ctl(args).await?;
             if output.status.success() {
@@ -196,7 +196,7 @@ impl Run {
     }
 
     async fn wait_until_healthy(&self, ignored: &[&str]) -> Result<()> {
-        let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
+        let deadline = MonoTime::now() + RECOVERY_TIMEOUT + many_regions::rebuild_time();
         loop {
             let output = self.ctl(&["status"]).await?;
             if is_healthy(&output, ignored) {
