@@ -141,6 +141,11 @@ impl Acceptor {
             .inspect_err(|_| self.options.lock().allowed_cn = previous)
     }
 
+    /// Loads the files now, if they pass the [`Check`]. An error changes nothing.
+    pub fn reload_checked(&self) -> Result<(), String> {
+        self.loaded.reload_checked()
+    }
+
     /// Returns false if all clients are anonymous.
     pub fn asks_for_certificates(&self) -> bool {
         self.options.lock().clients != ClientAuth::Anonymous

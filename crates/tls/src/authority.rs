@@ -46,6 +46,10 @@ impl Authority {
         if !file.exists() && !key.exists() {
             return Ok(None);
         }
+        if !file.exists() {
+            // Finishes a `save` that was killed between its renames. Otherwise the missing file is reported below.
+            let _ = std::fs::rename(staged(&file), &file);
+        }
         let mismatch = |reason: String| Error::Mismatch {
             certificate: file.display().to_string(),
             key: key.display().to_string(),
@@ -69,8 +73,10 @@ impl Authority {
 
     /// Writes the files that [`Authority::open`] reads.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
-        replace(&dir.join("ca.pem"), &self.pem(), CERTIFICATE_MODE)?;
-        replace(&dir.join("ca.key"), &self.0.key().serialize_pem(), KEY_MODE)
+        replace(&[
+            (&dir.join("ca.key"), &self.0.key().serialize_pem(), KEY_MODE),
+            (&dir.join("ca.pem"), &self.pem(), CERTIFICATE_MODE),
+        ])
     }
 
     /// Like [`Authority::new`], but the CA's own certificate expires after `valid`.
@@ -168,14 +174,16 @@ impl Files {
     /// Writes or replaces all three files, one at a time.
     pub fn write(&self, trusted: &[&Authority], issued: &Issued) -> io::Result<()> {
         let trusted: String = trusted.iter().map(|authority| authority.pem()).collect();
-        replace(&self.ca, &trusted, CERTIFICATE_MODE)?;
+        replace(&[(&self.ca, &trusted, CERTIFICATE_MODE)])?;
         self.write_identity(issued)
     }
 
     /// Writes or replaces only the certificate and the key.
     pub fn write_identity(&self, issued: &Issued) -> io::Result<()> {
-        replace(&self.cert, &issued.certificate, CERTIFICATE_MODE)?;
-        replace(&self.key, &issued.key, KEY_MODE)
+        replace(&[
+            (&self.cert, &issued.certificate, CERTIFICATE_MODE),
+            (&self.key, &issued.key, KEY_MODE),
+        ])
     }
 
     /// Returns the options of a client that presents this certificate.
@@ -200,12 +208,21 @@ pub fn hosts(certificate: &Path) -> Option<Vec<String>> {
 const CERTIFICATE_MODE: u32 = 0o644;
 const KEY_MODE: u32 = 0o600;
 
-/// Replaces a file atomically.
-fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let mut next = path.to_owned().into_os_string();
-    next.push(".next");
-    let mut options = std::fs::OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&next)?;
-    file.write_all(text.as_bytes())?;
-    std::fs::rename(&next, path)
+/// Gives each path its text and mode atomically. All files are written first, so a full disk changes none of them.
+fn replace(files: &[(&Path, &str, u32)]) -> io::Result<()> {
+    for (path, text, mode) in files {
+        let mut options = std::fs::OpenOptions::new();
+        let mut file = options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(*mode)
+            .open(staged(path))?;
+        file.write_all(text.as_bytes())?;
+    }
+    files.iter().try_for_each(|(path, ..)| std::fs::rename(staged(path), path))
+}
+
+fn staged(path: &Path) -> PathBuf {
+    path.with_added_extension("next")
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -14,6 +14,9 @@ use crate::accept::{mismatch, protocols};
 use crate::inspect::same_authority;
 use crate::reload::Reloading;
 use crate::{Check, Error, Pem, provider};
+
+/// The ALPN protocols of a [`crate::Dialer`].
+pub const GRPC_PROTOCOLS: &[&str] = &["h2"];
 
 /// The connectors of [`Connector::share`].
 static SHARED: RwLock<Vec<Weak<Inner>>> = RwLock::new(Vec::new());
@@ -111,7 +114,7 @@ impl Connector {
     /// creates later then get the working certificate, whatever the files contain by then.
     pub fn share(&self) {
         let mut shared = SHARED.write();
-        shared.retain(|known| known.strong_count() > 0);
+        shared.retain(|known| known.strong_count() > 0 && known.as_ptr() != Arc::as_ptr(&self.0));
         shared.push(Arc::downgrade(&self.0));
     }
 
@@ -130,8 +133,41 @@ impl Connector {
         self.0.config.reload()
     }
 
+    /// Loads the files now, if they pass the [`Check`]. An error changes nothing.
+    pub fn reload_checked(&self) -> Result<(), String> {
+        self.0.config.reload_checked()
+    }
+
     /// Performs the handshake with the current certificates. The server's certificate must cover `name`.
     pub async fn connect<I: AsyncRead + AsyncWrite + Unpin>(&self, name: ServerName<'static>, io: I) -> io::Result<TlsStream<I>> {
         TlsConnector::from(self.0.config.current()).connect(name, io).await
+    }
+}
+
+/// Certificates that take the place of files, for an owner that decides by itself when to renew them.
+pub struct Pinned {
+    connector: Connector,
+    /// Read by each load, so it must not be locked during a call to `connector`.
+    contents: Arc<Mutex<ClientOptions>>,
+}
+
+impl Pinned {
+    /// While the result exists, each new [`crate::Dialer`] for `files` uses `contents`, and does not read the files.
+    pub fn new(files: ClientOptions, contents: ClientOptions) -> Result<Pinned, Error> {
+        let contents = Arc::new(Mutex::new(contents));
+        let current = contents.clone();
+        let connector = Connector(Arc::new(Inner {
+            options: files,
+            protocols: GRPC_PROTOCOLS,
+            config: Reloading::new([], move || current.lock().load(GRPC_PROTOCOLS))?,
+        }));
+        connector.share();
+        Ok(Pinned { connector, contents })
+    }
+
+    /// Changes the certificates of all later connections. An error changes nothing.
+    pub fn replace(&self, contents: ClientOptions) -> Result<(), Error> {
+        let previous = std::mem::replace(&mut *self.contents.lock(), contents);
+        self.connector.reload().inspect_err(|_| *self.contents.lock() = previous)
     }
 }

@@ -75,7 +75,9 @@ impl Dialer {
 
     /// Uses TLS if there are options. An error names the unusable file and the reason.
     pub fn new(options: Option<&ClientOptions>) -> Result<Dialer, Error> {
-        let connector = options.map(|options| Connector::new(options, &["h2"])).transpose()?;
+        let connector = options
+            .map(|options| Connector::new(options, crate::GRPC_PROTOCOLS))
+            .transpose()?;
         Ok(Dialer {
             connector,
             ..Dialer::default()
@@ -127,12 +129,12 @@ impl Dialer {
         self.connector.as_ref().map_or(Ok(()), Connector::reload)
     }
 
-    /// Returns true if its connections use TLS, or stay within the process.
     /// Returns `None` without TLS.
     pub fn connector(&self) -> Option<&Connector> {
         self.connector.as_ref()
     }
 
+    /// Returns true if its connections use TLS, or stay within the process.
     pub fn is_secure(&self) -> bool {
         self.connector.is_some() || self.open_pipe.is_some()
     }

@@ -29,7 +29,7 @@ mod socket;
 mod watchdog;
 
 pub use accept::{Acceptor, ClientAuth, ServerOptions};
-pub use connect::{ClientOptions, Connector, Identity};
+pub use connect::{ClientOptions, Connector, GRPC_PROTOCOLS, Identity, Pinned};
 pub use dial::{Dialer, ENTRY_USER_AGENT, PEER_USER_AGENT, Stream, register_own_listener};
 pub use error::Error;
 pub use explain::explain_error;

@@ -43,7 +43,8 @@ impl Pem {
         }
     }
 
-    fn read(&self) -> Result<Arc<[u8]>, Error> {
+    /// Returns the text, or what the file contains now.
+    pub fn read(&self) -> Result<Arc<[u8]>, Error> {
         let path = match self {
             Pem::Text(text) => return Ok(text.clone()),
             Pem::File(path) => path,

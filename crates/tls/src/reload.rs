@@ -104,6 +104,15 @@ impl<T> Reloading<T> {
         Ok(())
     }
 
+    /// Like [`Reloading::reload`], but the files must pass the [`Check`].
+    pub fn reload_checked(&self) -> Result<(), String> {
+        let mut state = self.state.lock();
+        (state.seen, state.has_failed) = (stamps(&self.files), true);
+        state.current = Arc::new(self.load_checked(&state)?);
+        state.has_failed = false;
+        Ok(())
+    }
+
     fn at(&self, now: MonoTime) -> Arc<T> {
         let mut state = self.state.lock();
         if self.files.is_empty() || now.since(state.checked_at) < CHECK_INTERVAL {

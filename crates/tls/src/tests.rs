@@ -133,6 +133,20 @@ async fn a_renewal_from_another_ca_waits_until_that_ca_is_trusted() {
     assert_eq!(exchange(&acceptor, &client.client_options(), "localhost").await, Ok(()));
 }
 
+#[tokio::test]
+async fn pinned_certificates_take_the_place_of_the_files() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let ours = Authority::new("ours");
+    let [allowed, other] = ["allowed", "other"].map(|name| must_write(dir.path(), name, &ours, name));
+    let acceptor = Acceptor::new(&server(&allowed, &["allowed"])).expect("good files");
+    let absent = Files::new(dir.path(), "absent").client_options();
+    let pinned = Pinned::new(absent.clone(), other.client_options()).expect("good files");
+    assert!(exchange(&acceptor, &absent, "localhost").await.is_err());
+    pinned.replace(allowed.client_options()).expect("good files");
+    pinned.replace(absent.clone()).expect_err("no files");
+    assert_eq!(exchange(&acceptor, &absent, "localhost").await, Ok(()));
+}
+
 #[test]
 fn the_certificate_of_a_profile_is_no_ca() {
     let ours = Authority::new("ours");
