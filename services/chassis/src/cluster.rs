@@ -7,6 +7,7 @@ use std::time::Duration;
 use base::Span;
 use client::{ClientOptions, Keyspace, RawClient, TlsOptions};
 use serde::{Deserialize, Serialize};
+use tls::Connector;
 use tokio::sync::OnceCell;
 
 use crate::ConfigErrors;
@@ -92,7 +93,7 @@ impl Access<'_> {
     /// Loads the certificates, which the client would read only at its first use.
     pub fn certificate_error(&self) -> Option<String> {
         let options = self.tls().ok()?.filter(|_| !self.endpoints.is_empty())?;
-        let error = tls::Connector::new(&options, &[]).err()?;
+        let error = Connector::new(&options, &[]).err()?;
         Some(format!("ferrite: {}", base::log::chain(&error)))
     }
 
@@ -123,12 +124,20 @@ pub struct Cluster {
     endpoints: Vec<String>,
     options: ClientOptions,
     client: OnceCell<RawClient>,
+    /// Keeps the working certificate for the client, which may connect only after a bad renewal.
+    _connector: Option<Connector>,
 }
 
 impl Cluster {
     /// Creates a cluster from the `HOST:PORT` addresses of its PD members.
     pub fn new(endpoints: Vec<String>, options: ClientOptions) -> Cluster {
+        // The client reports files that are unusable already.
+        let connector = options
+            .tls
+            .as_ref()
+            .and_then(|files| Connector::new(files, tls::GRPC_PROTOCOLS).ok());
         Cluster {
+            _connector: connector.inspect(Connector::share),
             endpoints,
             options,
             client: OnceCell::new(),
@@ -144,5 +153,29 @@ impl Cluster {
     pub async fn client(&self) -> Result<&RawClient, client::Error> {
         let connect = || RawClient::connect(&self.endpoints, self.options.clone());
         self.client.get_or_try_init(connect).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tls::authority::{Authority, Files};
+
+    use super::*;
+
+    #[test]
+    fn a_late_first_connection_gets_the_working_certificate() {
+        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("ours"));
+        let files = Files::new(dir.path(), "service");
+        files.write(&[&authority], &authority.issue("service")).unwrap();
+        let tls = Some(files.client_options());
+        let cluster = Cluster::new(
+            Vec::new(),
+            ClientOptions {
+                tls,
+                ..Default::default()
+            },
+        );
+        std::fs::write(&files.cert, "").unwrap();
+        tls::Dialer::new(cluster.options.tls.as_ref()).map(drop).unwrap();
     }
 }

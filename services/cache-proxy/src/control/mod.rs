@@ -256,8 +256,8 @@ fn make_plan(pool: &PoolConfig, pools: &[PoolConfig], old: Option<&PoolState>) -
     };
     let tls = |error: String| anyhow::anyhow!("pool {}: {error}", pool.name);
     let plan = PoolPlan {
-        acceptor: crate::tls::acceptor(pool).map_err(tls)?,
-        connector: crate::tls::connector(pool).map_err(tls)?,
+        acceptor: crate::tls::next_acceptor(pool, old.map(|old| &*old.plan)).map_err(tls)?,
+        connector: crate::tls::next_connector(pool, old.map(|old| &*old.plan)).map_err(tls)?,
         config: Arc::new(pool.clone()),
         topology: Arc::new(topology),
         users: users(pool, &table),

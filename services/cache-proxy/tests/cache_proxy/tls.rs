@@ -2,6 +2,8 @@
 
 use std::io::Read as _;
 
+use test_cluster::{Cluster, Host, Part};
+
 use crate::harness::*;
 
 /// Writes a new self-signed certificate and its key to `dir`, and returns their paths.
@@ -116,4 +118,53 @@ fn a_reload_that_changes_the_client_certificate_replaces_server_connections() {
     });
     proxy.reload(&config(&trusted));
     eventually("the server accepts the proxy again", || client.ask("GET a") == "1");
+}
+
+#[test]
+fn a_reload_rejects_a_renewal_from_another_ca() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let ([cert, key], authority) = (certificate(dir.path(), "server"), dir.path().join("ca.pem"));
+    std::fs::copy(&cert, &authority).expect("copies");
+    let (server, port) = redis_with_tls(&cert, &key);
+    assert_eq!(Client::connect(&server.addr).ask("CONFIG SET tls-auth-clients yes"), "OK");
+    let proxies = [
+        format!("server-tls = true\nserver-tls-ca = {authority:?}\nserver-tls-certificate = {cert:?}\nserver-tls-key = {key:?}"),
+        format!("tls-client-ca = {authority:?}\ntls-certificate = {cert:?}\ntls-key = {key:?}"),
+    ]
+    .map(|options| Proxy::start(&pool(&[&server], &options).replace(&server.addr, &format!("127.0.0.1:{port}"))));
+    certificate(dir.path(), "server");
+    for proxy in &proxies {
+        proxy.process.signal(rustix::process::Signal::HUP);
+        eventually("the reload ends", || proxy.log().contains("configuration re"));
+        let log = proxy.log();
+        assert!(log.contains("configuration rejected") && log.contains(&cert), "{log}");
+    }
+    eventually("the server accepts the proxy", || proxies[0].client().ask("SET a 1") == "OK");
+}
+
+#[test]
+fn a_ferrite_pool_keeps_its_certificate_until_it_reaches_the_cluster() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [cert, key] = certificate(dir.path(), "node");
+    let flags = [
+        "--api-version",
+        "v2",
+        "--ca-path",
+        &cert,
+        "--cert-path",
+        &cert,
+        "--key-path",
+        &key,
+    ];
+    let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &flags);
+    let own = dir.path().join("proxy.pem");
+    std::fs::copy(&cert, &own).expect("copies");
+    let options = format!(
+        "backend = 'ferrite'\nserver-tls = true\nserver-tls-ca = {cert:?}\n\
+         server-tls-certificate = {own:?}\nserver-tls-key = {key:?}"
+    );
+    let proxy = Proxy::start(&pool(&[], &options).replace("[]", &format!("{:?}", cluster.endpoints())));
+    std::fs::write(&own, "").expect("writes");
+    cluster.start_all();
+    eventually("the cluster accepts the proxy", || proxy.client().ask("SET a 1") == "OK");
 }
