@@ -2,9 +2,10 @@
 //!
 //! The agent keeps no state and opens no port. It claims tasks with each heartbeat, and starts a `worker` process for each run,
 //! so that a crash or a hung file system affects one run only. A worker reads the configuration itself. No secret is therefore
-//! on a command line, and new credentials apply from the next run on.
+//! on a command line, and a destination's new credentials apply from the next run on.
 
 mod config;
+mod credentials;
 mod supervisor;
 mod tasks;
 mod worker;

@@ -10,10 +10,11 @@ use base::MonoTime;
 use proto::ferrite_agent::{Agent, Assignment, Outcome, Report};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
-use tokio::process::{Child, ChildStderr, ChildStdin, Command};
+use tokio::process::{Child, ChildStderr, Command};
 use tracing::{Instrument, Span, info, info_span, warn};
 
 use super::config::Config;
+use super::credentials::Credentials;
 use super::{AgentArgs, stop_signal, worker};
 use crate::backups::failures::describe;
 use crate::backups::schedule::Link;
@@ -26,6 +27,7 @@ const LINE_BYTES_MAX: u64 = 16 << 10;
 struct Supervisor<'a> {
     args: &'a AgentArgs,
     config: &'a Config,
+    credentials: &'a Credentials,
     /// Found at the start, because an upgrade replaces the file.
     program: PathBuf,
     agent: Agent,
@@ -36,18 +38,17 @@ struct Supervisor<'a> {
 
 struct Worker {
     child: Child,
-    /// The worker stops when this is closed, so it does not outlive a killed agent.
-    _lifeline: Option<ChildStdin>,
     span: Span,
     stopped: Option<MonoTime>,
 }
 
 pub async fn run(args: &AgentArgs, config: &Config, agent: Agent) -> Result<()> {
-    let stop = stop_signal()?;
+    let (stop, credentials) = (stop_signal()?, Credentials::load(config)?);
     info!(name = agent.name, pd_addr = config.agent.pd_addr.join(","), "agent started");
     let mut supervisor = Supervisor {
         args,
         config,
+        credentials: &credentials,
         program: std::env::current_exe().context("find the agent's program")?,
         agent,
         link: None,
@@ -55,6 +56,7 @@ pub async fn run(args: &AgentArgs, config: &Config, agent: Agent) -> Result<()> 
     };
     tokio::select! {
         () = supervisor.serve() => {}
+        never = credentials.follow_files(config, args.timings.job_renewal) => match never {},
         () = stop => {}
     }
     supervisor.shut_down().await;
@@ -78,7 +80,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// A failure drops the link, so the next call finds a PD that was rebuilt, and reads the certificates again.
+    /// A failure drops the link, so the next call finds a PD that was rebuilt, and uses renewed certificates.
     async fn heartbeat(&mut self) -> Result<()> {
         let link = match self.link.take() {
             Some(link) => link,
@@ -122,9 +124,16 @@ impl Supervisor<'_> {
         let task = assignment.run.as_ref().map(|run| run.kind().name());
         let span = info_span!("run", id, schedule = assignment.schedule, task);
         info!(parent: &span, pid = child.id(), "worker started");
-        tokio::spawn(log_output(child.stderr.take().expect("it is piped")).instrument(span.clone()));
+        // The worker stops when its input is closed, so it does not outlive a killed agent.
+        let input = self.credentials.send_to(child.stdin.take().expect("it is piped"));
+        let output = log_output(child.stderr.take().expect("it is piped")).instrument(span.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                never = input => match never {},
+                () = output => {}
+            }
+        });
         let worker = Worker {
-            _lifeline: child.stdin.take(),
             child,
             span,
             stopped: None,

@@ -11,6 +11,7 @@ use proto::ferrite_agent::{Outcome, Report};
 use rustix::process::{Signal, getpid, kill_process};
 
 use super::config::Config;
+use super::credentials::Credentials;
 use super::stop_signal;
 use super::tasks::Task;
 use crate::backups::failures::describe;
@@ -20,7 +21,7 @@ use crate::backups::schedule::Link;
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn run(config: &Config, run_id: u64, timings: Timings) -> Result<()> {
-    let (mut signal, mut orphaned) = (pin!(stop_signal()?), pin!(agent_exit()));
+    let (mut signal, mut orphaned) = (pin!(stop_signal()?), pin!(agent_exit(Credentials::receive()?)));
     let link = Link::connect(&config.connection()?).await?;
     let assignment = link.report(&Report::new(run_id, Outcome::Running)).await?;
     let assignment = assignment.context("PD no longer has this run")?;
@@ -80,7 +81,7 @@ async fn wind_down(task: &Task<'_>, work: impl Future<Output = Result<Report>>) 
     }
 }
 
-/// Returns when the agent has closed standard input, to which it never writes.
-async fn agent_exit() {
-    let _closed = tokio::task::spawn_blocking(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink())).await;
+/// Keeps the certificates up to date, and returns when the agent has closed standard input.
+async fn agent_exit(credentials: Credentials) {
+    let _closed = tokio::task::spawn_blocking(move || credentials.follow_agent()).await;
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use backup::job::Connections;
 use base::ClusterLevel;
-use client::Pd;
+use client::{Pd, TlsOptions};
 use proto::ferrite_agent::backup_schedules_client::BackupSchedulesClient;
 use proto::ferrite_agent::{
     Agent, Assignment, Backups, ClaimRequest, Edit, EditRequest, ListRequest, Report, ReportRequest, edit,
@@ -26,14 +26,14 @@ pub struct Link {
 impl Link {
     /// Fails if the cluster's level has no schedules.
     pub async fn connect(args: &Args) -> Result<Link> {
-        let (link, level) = Link::open(args).await?;
+        let (link, level) = Link::open(args, crate::options(args).tls).await?;
         level.require(ClusterLevel::V0_5, "a backup schedule")?;
         Ok(link)
     }
 
     /// Returns `None` if the cluster's level has no schedules.
     pub async fn connect_if_supported(args: &Args) -> Result<Option<Link>> {
-        let (link, level) = Link::open(args).await?;
+        let (link, level) = Link::open(args, crate::options(args).tls).await?;
         Ok((level >= ClusterLevel::V0_5).then_some(link))
     }
 
@@ -75,9 +75,10 @@ impl Link {
         Ok(self.call(report).await?.assignments.pop())
     }
 
-    async fn open(args: &Args) -> Result<(Link, ClusterLevel)> {
+    /// Connects with `tls` in place of the certificates of `args`.
+    pub async fn open(args: &Args, tls: Option<TlsOptions>) -> Result<(Link, ClusterLevel)> {
         let (endpoints, timeout) = (crate::endpoints(args), args.timeout.0);
-        let pd = match &crate::options(args).tls {
+        let pd = match &tls {
             Some(tls) => Pd::connect_secure(&endpoints, timeout, tls).await?,
             None => Pd::connect(&endpoints, timeout).await?,
         };
