@@ -10,6 +10,7 @@ use tls::{ClientOptions as TlsOptions, Identity, Pem};
 use crate::options::{Api, ClientOptions, Keyspace};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
+const SETTINGS: [&str; 3] = ["endpoints", "entry-endpoints", "keyspace"];
 
 /// The addresses, keyspace and certificates of a client, as `ferrite ctl tenant create` writes them.
 ///
@@ -80,6 +81,9 @@ impl Profile {
             let (name, value) = line
                 .split_once('=')
                 .ok_or_else(|| format!("line {number} is not `name = value`"))?;
+            if SETTINGS.contains(&name.trim()) && value.contains(['"', '\'', '#']) {
+                return Err(format!("line {number} has quotes or a comment in its value; remove them"));
+            }
             if settings.insert(name.trim(), value.trim()).is_some() {
                 return Err(format!("line {number} repeats a setting"));
             }

@@ -83,23 +83,28 @@ impl Subject {
     }
 }
 
-/// A directory with the cluster's CA and the certificates that it has issued.
+/// A directory with the cluster's CA and the certificates that it has issued. A second one for the same directory waits.
 pub struct Issuer {
     dir: PathBuf,
     authority: Authority,
+    _lock: Option<File>,
 }
 
 impl Issuer {
     /// Returns `None` if the directory has no CA.
     pub fn open(dir: &Path) -> anyhow::Result<Option<Issuer>> {
-        let dir = dir.to_owned();
-        Ok(Authority::open(&dir, AUTHORITY)?.map(|authority| Issuer { dir, authority }))
+        let (dir, _lock) = (dir.to_owned(), lock(dir));
+        Ok(Authority::open(&dir, AUTHORITY)?.map(|authority| Issuer { dir, authority, _lock }))
     }
 
-    /// Creates a CA in a directory that has none.
+    /// Creates a CA, unless another command has just done so.
     pub fn create(dir: &Path) -> anyhow::Result<Issuer> {
         std::fs::create_dir_all(dir).with_context(|| format!("create directory {}", dir.display()))?;
-        let (dir, authority) = (dir.to_owned(), Authority::new(AUTHORITY));
+        let (dir, _lock) = (dir.to_owned(), lock(dir));
+        if let Some(authority) = Authority::open(&dir, AUTHORITY)? {
+            return Ok(Issuer { dir, authority, _lock });
+        }
+        let authority = Authority::new(AUTHORITY);
         let sync = |()| {
             ["ca.pem", "ca.key", "."]
                 .iter()
@@ -109,7 +114,7 @@ impl Issuer {
             .save(&dir)
             .and_then(sync)
             .with_context(|| format!("write to {}", dir.display()))?;
-        Ok(Issuer { dir, authority })
+        Ok(Issuer { dir, authority, _lock })
     }
 
     /// Issues or renews a certificate. Returns its files and its hosts.
@@ -158,6 +163,11 @@ pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Res
     }
     out.table(rows)?;
     Ok(true)
+}
+
+/// Waits for the directory's lock. Returns `None` if it does not exist, or its file system cannot lock it, as with NFS.
+fn lock(dir: &Path) -> Option<File> {
+    File::open(dir).ok().filter(|dir| dir.lock().is_ok())
 }
 
 fn open_or_create(dir: &Path) -> anyhow::Result<Issuer> {

@@ -3,13 +3,15 @@
 //! Each step keeps what already exists, so a repetition finishes an interrupted command, and renews the certificate.
 
 use std::io::Write;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Profile, RawClient};
 use futures::FutureExt as _;
-use futures::future::select_ok;
+use futures::future::{join_all, select_ok};
 use net::security::SecurityConfig;
 use proto::ferrite_pd::MakeKeyspaceRequest;
 use proto::ferrite_tenant::Access;
@@ -23,6 +25,9 @@ use crate::profile::write_profile;
 use crate::schedule::asked;
 use crate::tenants::Link;
 use crate::{Args, endpoints};
+
+/// How long to wait for the other members once one has sent its configuration.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,51 +69,39 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, tenant: &TenantArgs)
     let dir = dir.clone().or_else(|| Some(admin.as_ref()?.path.parent()?.to_owned()));
     let dir = dir.unwrap_or_else(|| ".".into());
     let issuer = open_issuer(args, &dir.join("certificates"))?;
+    // The cluster does not know a new host until the bundles are installed.
+    ensure!(
+        !dir.join(format!("{name}.bundle")).exists(),
+        "{name} is the name of a node; choose another name"
+    );
     let path = dir.join(format!("{name}.profile"));
     let previous = path.exists().then(|| Profile::load(&path)).transpose()?;
-    let previous = previous.and_then(|profile| profile.keyspace);
-    let wanted = args.keyspace.as_ref().or(previous.as_ref()).unwrap_or(name);
-    ensure!(
-        previous.as_ref().is_none_or(|previous| previous == wanted),
-        "{} has another keyspace; omit --keyspace, or use `ferrite ctl grant` to add one",
-        path.display()
-    );
-    check_roles(args, name).await?;
+    let configs = member_configs(args).await?;
+    configs.iter().try_for_each(|(_, config)| check_roles(config, name))?;
+    let (keyspace, prefix) = provide_access(args, name, previous.as_ref()).await?;
 
-    let mut link = Link::connect(args).await?;
-    let keyspace = find_or_create_keyspace(args, &mut link, wanted).await?;
-    let prefix = format!("{name}/");
-    let scope = keyspace.as_ref().map_or_else(
-        || Scope::Prefix(Bytes::from(prefix.clone())),
-        |found| Scope::Keyspace(found.id),
-    );
-    let grants = link.describe().await?.policy.unwrap_or_default().grants;
-    // An admin may have reduced the grant to reading.
-    if !grants
-        .iter()
-        .any(|grant| grant.name == *name && grant.scope.as_ref() == Some(&scope))
-    {
-        link.grant(name, vec![scope], Access::Write).await?;
-    }
-
-    let keyspace = keyspace.map(|found| found.name);
+    // The admin's profile may name a load balancer.
+    let entries = admin.map(|admin| admin.entry_endpoints).filter(|entries| !entries.is_empty());
+    let entries = entries.unwrap_or_else(|| {
+        configs
+            .iter()
+            .filter_map(|(member, config)| entry_of(member, config))
+            .collect()
+    });
     let settings = [
         ("endpoints", args.pd_addr.clone()),
-        (
-            "entry-endpoints",
-            admin.map(|admin| admin.entry_endpoints.join(",")).unwrap_or_default(),
-        ),
+        ("entry-endpoints", entries.join(",")),
         ("keyspace", keyspace.clone().unwrap_or_default()),
     ];
     write_profile(&path, &settings, &issuer.issue(&Subject::named(name), *days)?.0)?;
-    let read = read_with(args, &Profile::load(&path)?, &prefix).await;
+    let read = read_with(args, &Profile::load(&path)?, prefix.clone()).await;
     read.with_context(|| {
         format!(
             "the tenant exists, but a read with {} failed; repeat the command",
             path.display()
         )
     })?;
-    let scope = keyspace.map_or(("prefix", json!(prefix)), |keyspace| ("keyspace", json!(keyspace)));
+    let scope = keyspace.map_or(("prefix", out.form.key(&prefix)), |keyspace| ("keyspace", json!(keyspace)));
     out.card(vec![
         ("name", json!(name)),
         scope,
@@ -131,12 +124,43 @@ fn open_issuer(args: &Args, dir: &Path) -> Result<Issuer> {
     Ok(issuer)
 }
 
+/// Returns the configuration of each endpoint that responds. There is at least one.
+async fn member_configs(args: &Args) -> Result<Vec<(&str, Value)>> {
+    let client = &dashboard::Client::new(crate::entry::dialer(args).await?);
+    let ask = |member| async move {
+        let config = client.get(member, "/debug/support/config", args.timeout.0).await?;
+        anyhow::Ok((
+            member,
+            serde_json::from_slice::<Value>(&config).context("read the cluster's roles")?,
+        ))
+    };
+    let (first, others) = select_ok(endpoints(args).into_iter().map(|member| ask(member).boxed_local())).await?;
+    let others = join_all(others.into_iter().map(|other| tokio::time::timeout(STRAGGLER_TIMEOUT, other))).await;
+    let mut configs = Vec::from_iter(others.into_iter().flatten().flatten().chain([first]));
+    configs.sort_by_key(|(member, _)| *member);
+    Ok(configs)
+}
+
+/// Returns the entry port of the node at `endpoint`, if that is the node's PD port. Another port is an entry port already, or is
+/// forwarded.
+fn entry_of(endpoint: &str, config: &Value) -> Option<String> {
+    let (host, port) = endpoint.rsplit("://").next()?.rsplit_once(':')?;
+    let (pd_host, pd_port) = config["pd"]["addr"].as_str()?.rsplit_once(':')?;
+    let (entry_host, entry_port) = config["server"]["entry-addr"].as_str()?.rsplit_once(':')?;
+    let is_everywhere = entry_host
+        .trim_matches(['[', ']'])
+        .parse()
+        .is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    let host = if is_everywhere || entry_host == pd_host {
+        host
+    } else {
+        entry_host
+    };
+    (port == pd_port).then(|| format!("{host}:{entry_port}"))
+}
+
 /// Fails unless a certificate with this name would be an ordinary client, which grants confine.
-async fn check_roles(args: &Args, name: &str) -> Result<()> {
-    let client = dashboard::Client::new(crate::entry::dialer(args).await?);
-    let ask = |member| client.get(member, "/debug/support/config", args.timeout.0).boxed_local();
-    let (config, _) = select_ok(endpoints(args).into_iter().map(ask)).await?;
-    let config: Value = serde_json::from_slice(&config).context("read the cluster's roles")?;
+fn check_roles(config: &Value, name: &str) -> Result<()> {
     let security: SecurityConfig = serde_json::from_value(config["security"].clone()).context("read the cluster's roles")?;
     if let Some(obstacle) = security.grant_obstacle() {
         anyhow::bail!("the cluster cannot confine a tenant, because {obstacle}");
@@ -158,6 +182,64 @@ async fn check_roles(args: &Args, name: &str) -> Result<()> {
         "{name} could not connect; first add it to security.cert-allowed-cn on every node"
     );
     Ok(())
+}
+
+/// Gives a new tenant its keyspace and its grant. A renewal changes no grant, because an admin may have reduced or revoked it.
+///
+/// Returns the name of the keyspace, and a prefix that the tenant can read.
+async fn provide_access(args: &Args, name: &str, previous: Option<&Profile>) -> Result<(Option<String>, Bytes)> {
+    let mut link = Link::connect(args).await?;
+    let described = link.describe().await?;
+    let grants = described.policy.unwrap_or_default().grants.into_iter();
+    let scopes = Vec::from_iter(grants.filter(|grant| grant.name == name).filter_map(|grant| grant.scope));
+    let is_granted = |keyspace: &&KeyspaceMeta| scopes.contains(&Scope::Keyspace(keyspace.id));
+    let granted = Vec::from_iter(
+        described
+            .keyspaces
+            .iter()
+            .filter(is_granted)
+            .map(|keyspace| keyspace.name.as_str()),
+    );
+    let wanted = match (
+        args.keyspace.as_deref(),
+        previous.and_then(|profile| profile.keyspace.as_deref()),
+    ) {
+        (Some(given), Some(kept)) => {
+            ensure!(
+                given == kept || link.keyspace(given).await?.name == kept,
+                "{name}.profile has another keyspace; omit --keyspace, or use `ferrite ctl grant` to add one"
+            );
+            kept
+        }
+        (Some(only), None) | (None, Some(only)) => only,
+        (None, None) => {
+            // The profile may have moved to the application, which would find a new keyspace empty.
+            ensure!(
+                granted.is_empty() || granted.contains(&name),
+                "{name} already has a grant for {}; pass the keyspace of its profile as --keyspace",
+                granted.join(" and ")
+            );
+            name
+        }
+    };
+    let keyspace = find_or_create_keyspace(args, &mut link, wanted).await?;
+    let prefixes = scopes.iter().filter_map(|scope| match scope {
+        Scope::Prefix(prefix) => Some(prefix.clone()),
+        _ => None,
+    });
+    let own = Bytes::from(format!("{name}/"));
+    let prefix = prefixes.min_by_key(|prefix| *prefix != own).unwrap_or(own);
+    let scope = keyspace
+        .as_ref()
+        .map_or(Scope::Prefix(prefix.clone()), |found| Scope::Keyspace(found.id));
+    if !scopes.contains(&scope) {
+        ensure!(
+            previous.is_none(),
+            "the grant of {name} was revoked; to give it access again, use `ferrite ctl grant`, or delete {name}.profile"
+        );
+        link.grant(name, vec![scope], Access::Write).await?;
+    }
+    Ok((keyspace.map(|found| found.name), prefix))
 }
 
 /// Returns `None` on API V1.
@@ -189,13 +271,13 @@ async fn find_or_create_keyspace(args: &Args, link: &mut Link, name: &str) -> Re
     Ok(Some(keyspace))
 }
 
-async fn read_with(args: &Args, profile: &Profile, key: &str) -> Result<(), client::Error> {
+async fn read_with(args: &Args, profile: &Profile, key: Bytes) -> Result<(), client::Error> {
     let options = ClientOptions {
         deadline: args.timeout.0,
         ..profile.options()
     };
     let client = RawClient::connect(&endpoints(args), options).await?;
-    client.get(key.to_owned()).await.map(drop)
+    client.get(key).await.map(drop)
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {

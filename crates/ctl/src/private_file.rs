@@ -5,7 +5,6 @@ use std::io::{self, Read, Write as _};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use tempfile::NamedTempFile;
 
 const BYTES_MAX: u64 = 4 << 20;
 
@@ -30,12 +29,22 @@ pub fn read_from(input: impl Read) -> io::Result<String> {
     Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
-/// Replaces a file atomically and durably. Only its owner can read it. `path` must include a directory.
+/// Replaces a file atomically and durably. Only its owner can read it. `path` must include a directory, which the caller must
+/// have locked.
 pub fn write(path: &Path, text: &str) -> Result<()> {
-    let dir = path.parent().expect("the path includes a directory");
+    write_with(path, text, &|_| Ok(()))
+}
+
+/// Like [`write()`], but `prepare` can change the owner and the mode before the file takes its place.
+pub fn write_with(path: &Path, text: &str, prepare: &dyn Fn(&File) -> io::Result<()>) -> Result<()> {
+    let (dir, name) = path.parent().zip(path.file_name()).expect("the path includes a directory");
+    // With a fixed name, a repetition removes the copy of a key that a killed command has left.
+    let next = format!(".{}.next", name.display());
+    let _usually_absent = std::fs::remove_file(dir.join(&next));
     let replace = || -> io::Result<()> {
-        let mut file = NamedTempFile::new_in(dir)?;
-        file.write_all(text.as_bytes())?;
+        let mut file = tempfile::Builder::new().prefix(&next).rand_bytes(0).tempfile_in(dir)?;
+        file.as_file_mut().write_all(text.as_bytes())?;
+        prepare(file.as_file())?;
         file.as_file().sync_all()?;
         file.persist(path)?;
         File::open(dir)?.sync_all()

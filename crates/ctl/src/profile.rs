@@ -7,7 +7,7 @@ use clap::error::ErrorKind;
 use client::Profile;
 use tls::authority::Files;
 
-use crate::{Args, private_file};
+use crate::{Args, Command, private_file};
 
 impl Args {
     /// Takes the connection's options from the profile. Flags override `--profile`, which overrides the variables. Those
@@ -20,7 +20,8 @@ impl Args {
         if overrides("pd_addr") {
             self.pd_addr = profile.endpoints.join(",");
         }
-        if overrides("keyspace") {
+        // A new tenant must not get access to the keyspace in which the admin happens to work.
+        if overrides("keyspace") && !matches!(self.command, Command::Tenant(_)) {
             self.keyspace = profile.keyspace;
         }
         for (option, file) in [

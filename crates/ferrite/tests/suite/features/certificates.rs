@@ -5,7 +5,7 @@ use std::process::Command;
 
 use client::{Profile, RawClient};
 use tempfile::TempDir;
-use test_cluster::Cluster;
+use test_cluster::{Agent, Cluster};
 
 use super::ctl;
 
@@ -31,10 +31,12 @@ fn start(api_version: &str) -> (Cluster, TempDir) {
         "admin.profile",
     ]
     .map(|name| dir.path().join(name).display().to_string());
+    let entry = format!("server.entry-addr = '127.0.0.1:{}'", testkit::free_port());
+    let backups = format!("backup.local-dir = {:?}", dir.path());
     let roles = "[security]\npeer-allowed-cn = ['node']\nadmin-allowed-cn = ['admin']";
     fs::write(
         &config,
-        format!("{roles}\nencryption.master-key = {{ type = 'file', path = {master:?} }}"),
+        format!("{entry}\n{backups}\n{roles}\nencryption.master-key = {{ type = 'file', path = {master:?} }}"),
     )
     .unwrap();
     let tls = ["--ca-path", &ca, "--cert-path", &cert, "--key-path", &key];
@@ -138,4 +140,75 @@ fn a_node_keeps_its_certificate_and_must_not_stop_while_a_file_is_wrong() {
     cluster
         .wait_until("the file is no reason", || !reasons().contains("node.pem"))
         .unwrap();
+}
+
+#[test]
+fn a_tenant_gets_no_access_by_accident() {
+    let (cluster, dir) = start("v2");
+    let path = |name: &str| dir.path().join(name).with_extension("profile");
+    let admin = fs::read_to_string(path("admin")).unwrap();
+    fs::write(path("admin"), format!("keyspace = shop\n{admin}")).unwrap();
+    fs::write(path("quoted"), format!("keyspace = 'shop'\n{admin}")).unwrap();
+    assert!(ctl_as("quoted", &dir, "tso", 2).contains("line 1 has quotes"));
+    ctl_as("admin", &dir, "tenant create bank", 0);
+    assert_eq!(Profile::load(path("bank")).unwrap().keyspace.unwrap(), "bank");
+
+    ctl_as("admin", &dir, "tenant create teller --keyspace bank", 0);
+    fs::remove_file(path("teller")).unwrap();
+    ctl(&cluster, "revoke bank");
+    ferrite(&dir, "bundle create planned", 0);
+    let grants = ctl(&cluster, "grants");
+    for (name, reason) in [
+        ("teller", "a grant for bank"),
+        ("bank", "revoked"),
+        ("planned", "name of a node"),
+    ] {
+        assert!(ctl_as("admin", &dir, &format!("tenant create {name}"), 2).contains(reason));
+    }
+    assert_eq!(ctl(&cluster, "grants"), grants);
+}
+
+#[test]
+fn concurrent_commands_without_a_profile_give_a_tenant_the_entry_port() {
+    let (cluster, dir) = start("v2");
+    let create = || ctl(&cluster, &format!("tenant create shop --dir {}", dir.path().display()));
+    std::thread::scope(|scope| {
+        scope.spawn(create);
+        create();
+    });
+    let profile = Profile::load(dir.path().join("shop.profile")).unwrap();
+    assert_eq!(profile.entry_endpoints.len(), 1);
+    assert_ne!(profile.entry_endpoints, profile.endpoints);
+    ctl_as("shop", &dir, &format!("put a 1 --pd-addr {}", profile.entry_endpoints[0]), 0);
+}
+
+#[test]
+fn the_agent_takes_only_a_renewal_that_the_cluster_accepts() {
+    let (cluster, dir) = start("v2");
+    let file = dir.path().join("agent.profile");
+    let renew_as = |name: &str| {
+        let files = [format!("{name}.pem"), format!("{name}.key"), "ca.pem".to_owned()];
+        let texts = files.map(|file| fs::read(dir.path().join("certificates").join(file)).unwrap());
+        fs::write(file.with_extension("next"), texts.concat()).unwrap();
+        fs::rename(file.with_extension("next"), &file).unwrap();
+    };
+    ferrite(&dir, "ctl certificates stranger", 0);
+    renew_as("admin");
+    let config = format!(
+        "ca-path = {file:?}\ncert-path = {file:?}\nkey-path = {file:?}\n[[destinations]]\nname = 'here'\nurl = {:?}",
+        dir.path()
+    );
+    let agent = Agent::start("agent", dir.path(), &cluster.endpoints(), &config).unwrap();
+    let await_log = |text: &str| cluster.wait_until(text, || agent.log().contains(text)).unwrap();
+    await_log("registered with PD");
+
+    // This certificate is valid, but lacks the admin role.
+    renew_as("stranger");
+    ctl(&cluster, "backup schedule create daily --to here --every 24h --keep 14d");
+    await_log("wrote and verified");
+    await_log("keeping the previous ones");
+    assert!(!agent.log().contains("reloaded"), "{}", agent.log());
+    renew_as("node");
+    await_log("reloaded the TLS certificates");
+    assert!(!agent.log().contains("PRIVATE KEY"));
 }
