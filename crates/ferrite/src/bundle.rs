@@ -18,7 +18,7 @@ mod systemd;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::Path;
 
@@ -63,7 +63,10 @@ enum Action {
 struct Bundle {
     format: u32,
     host: String,
-    /// Milliseconds since the Unix epoch.
+    /// As in the plan.
+    hosts: Vec<String>,
+    known_hosts: BTreeSet<String>,
+    /// Milliseconds since the Unix epoch. It grows with each bundle for the host, even if the clock goes back.
     created_ms: u64,
     /// The text of each file in [`CONFIG_DIR`], by its name.
     files: BTreeMap<String, String>,

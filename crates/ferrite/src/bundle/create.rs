@@ -1,6 +1,6 @@
 //! `bundle create`: writes the bundles and the admin's profile, and keeps what the next run needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -22,10 +22,10 @@ const RESTORE: &str = "put your copy back, or use another directory for a new cl
 
 const KEEP_SAFE: &str = "\
 Keep this directory secret, and keep a copy in a safe place. These files cannot be recreated:
-  master.key           the data cannot be read without it
-  backup.key           no backup can be restored without it
-  certificates/ca.key  it renews the certificates, and can give anyone access
-  cluster.toml         it lists the hosts for the next run";
+  master.key     the data cannot be read without it
+  backup.key     no backup can be restored without it
+  certificates/  its CA renews the certificates, and can give anyone access
+  cluster.toml   it lists the hosts for the next run";
 
 /// Write a bundle for each node and a profile for the administrator, without connecting to anything.
 ///
@@ -55,7 +55,13 @@ pub fn run(args: &CreateArgs) -> Result<()> {
     let existing = read_plan(dir)?;
     // The profile is written last, so an interrupted first run still counts as the first.
     let (is_new, is_first) = (existing.is_none(), !dir.join(ADMIN_PROFILE).exists());
-    ensure!(is_first || !is_new, "{} is missing; {RESTORE}", dir.join(PLAN).display());
+    // A bundle may have the last copy of the keys.
+    let has_bundles = args.hosts.iter().any(|host| bundle_path(dir, &host.name).exists());
+    ensure!(
+        !is_new || (is_first && !has_bundles),
+        "{} is missing; {RESTORE}",
+        dir.join(PLAN).display()
+    );
     let plan = updated_plan(existing, args)?;
     let certificates = dir.join("certificates");
     let issuer = match Issuer::open(&certificates)? {
@@ -73,8 +79,11 @@ pub fn run(args: &CreateArgs) -> Result<()> {
     for host in &plan.hosts {
         let given = args.hosts.iter().find(|subject| subject.name == *host);
         issuer.issue(given.unwrap_or(&Subject::named(host)), args.days)?;
-        let path = dir.join(format!("{host}.bundle"));
-        private_file::write(&path, &bundle_of(&plan, host, &certificates, shared.clone())?.to_text())?;
+        let (path, mut bundle) = (bundle_path(dir, host), bundle_of(&plan, host, &certificates, shared.clone())?);
+        if let Ok(previous) = private_file::read(&path).and_then(|text| Bundle::parse(&text)) {
+            bundle.created_ms = bundle.created_ms.max(previous.created_ms.saturating_add(1));
+        }
+        private_file::write(&path, &bundle.to_text())?;
         let path = path.strip_prefix(".").unwrap_or(&path).display();
         commands += &format!("\n  ssh root@{host} ferrite bundle install < {path}");
     }
@@ -90,6 +99,8 @@ pub fn run(args: &CreateArgs) -> Result<()> {
     );
     if is_first {
         eprintln!("{KEEP_SAFE}");
+    } else if !args.hosts.is_empty() || args.backup_to.is_some() {
+        eprintln!("Update your safe copy of this directory.");
     }
     if plan.pd_members.len() < PD_MEMBERS {
         eprintln!("Warning: with fewer than {PD_MEMBERS} PD members, the cluster stops when one of them fails.");
@@ -99,6 +110,10 @@ pub fn run(args: &CreateArgs) -> Result<()> {
         eprintln!("Then schedule backups:\n  ferrite ctl backup schedule create nightly --to backups --every 24h --keep 14d");
     }
     Ok(())
+}
+
+fn bundle_path(dir: &Path, host: &str) -> PathBuf {
+    dir.join(format!("{host}.bundle"))
 }
 
 fn read_plan(dir: &Path) -> Result<Option<Plan>> {
@@ -124,6 +139,7 @@ fn updated_plan(existing: Option<Plan>, args: &CreateArgs) -> Result<Plan> {
             // Two members would tolerate no more failures than one.
             pd_members: hosts.get(..PD_MEMBERS).unwrap_or(&hosts[..1]).to_vec(),
             backup_to: None,
+            known_hosts: BTreeSet::from_iter(hosts.clone()),
         },
     };
     ensure!(
@@ -132,7 +148,7 @@ fn updated_plan(existing: Option<Plan>, args: &CreateArgs) -> Result<Plan> {
         plan.api_version.name()
     );
     hosts.retain(|host| !plan.hosts.contains(host));
-    plan.hosts.extend(hosts);
+    plan.hosts.extend(hosts.clone());
     plan.backup_to = args.backup_to.clone().or(plan.backup_to);
     plan.check()?;
     if let Some(host) = plan
@@ -142,6 +158,14 @@ fn updated_plan(existing: Option<Plan>, args: &CreateArgs) -> Result<Plan> {
     {
         bail!("a tenant is named {host}, and would get the rights of a node; use the host's full name or its IP address");
     }
+    for host in hosts.iter().filter(|host| !plan.known_hosts.contains(*host)) {
+        ensure!(
+            !args.dir.join(format!("certificates/{host}.pem")).exists(),
+            "whoever has certificates/{host}.pem would get the rights of a node; if that is this host, add it to `hosts` in \
+             {PLAN}, and otherwise use the host's full name or its IP address"
+        );
+    }
+    plan.known_hosts.extend(plan.hosts.clone());
     Ok(plan)
 }
 
@@ -168,6 +192,8 @@ fn bundle_of(plan: &Plan, host: &str, certificates: &Path, mut files: BTreeMap<S
     Ok(Bundle {
         format: FORMAT,
         host: host.to_owned(),
+        hosts: plan.hosts.clone(),
+        known_hosts: plan.known_hosts.clone(),
         created_ms: WallTime::now().0,
         files,
     })

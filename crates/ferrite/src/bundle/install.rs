@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _};
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::net::TcpListener;
+use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use ctl::private_file;
 use tls::{NodeCertificate, Pem};
 
@@ -17,6 +18,8 @@ use crate::node::start_errors;
 /// The last bundle, without its keys. It tells local edits from the bundle's own settings.
 const RECORD: &str = "installed-bundle.json";
 const STAGING: &str = ".staging";
+/// Exists from a change of the agent's settings until its restart, which a later command may have to make up for.
+const AGENT_CHANGED: &str = ".agent-changed";
 /// The files of the package, which take the place of the last bundle at the first installation.
 pub const PACKAGED: [(&str, &str); 2] = [
     (SERVER_CONFIG, include_str!("../../../../packaging/config/ferrite.toml")),
@@ -41,6 +44,8 @@ pub struct InstallArgs {
 
 struct Installation {
     dir: PathBuf,
+    /// The group of the units, which may read the files. `None` with `--root`.
+    group: Option<u32>,
     bundle: Bundle,
     previous: Option<Bundle>,
     /// The text that each file gets, by its name.
@@ -57,8 +62,8 @@ pub fn run(args: &InstallArgs) -> Result<()> {
     };
     let _lock = lock(&dir)?;
     let config = dir.join(SERVER_CONFIG);
-    let (old_config, old_agent) = (Config::load(&config, None), fs::read(dir.join(AGENT_CONFIG)).ok());
-    let staged = Installation::prepare(&dir, bundle).and_then(|installation| installation.stage(group).map(|()| installation));
+    let old_config = Config::load(&config, None);
+    let staged = Installation::prepare(&dir, group, bundle).and_then(Installation::stage);
     let done = staged.context("nothing was changed").and_then(Installation::commit);
     // The next installation removes what is left.
     let _ = fs::remove_dir_all(dir.join(STAGING));
@@ -71,8 +76,9 @@ pub fn run(args: &InstallArgs) -> Result<()> {
         );
         return Ok(());
     }
-    let is_agent_changed = old_agent != fs::read(dir.join(AGENT_CONFIG)).ok();
-    let was_running = systemd::start_or_reload(is_agent_changed).context("the files are installed, but not in use")?;
+    let marker = dir.join(AGENT_CHANGED);
+    let was_running = systemd::start_or_reload(marker.exists()).context("the files are installed, but not in use")?;
+    let _often_absent = fs::remove_file(marker);
     if let (true, Ok(old), Ok(new)) = (was_running, old_config, Config::load(&config, None)) {
         for option in old.with_reloadable(&new).changed_options(&new) {
             eprintln!("{option} applies only after a restart; see docs/operate/restart.md");
@@ -83,16 +89,22 @@ pub fn run(args: &InstallArgs) -> Result<()> {
 
 impl Installation {
     /// Only reads `dir`.
-    fn prepare(dir: &Path, bundle: Bundle) -> Result<Installation> {
+    fn prepare(dir: &Path, group: Option<u32>, bundle: Bundle) -> Result<Installation> {
         let record = dir.join(RECORD);
         let previous = private_file::read_optional(&record)?.map(|text| Bundle::parse(&text));
         let mut installation = Installation {
             dir: dir.to_owned(),
+            group,
             bundle,
-            previous: previous.transpose().with_context(|| format!("read {}", record.display()))?,
+            previous: previous
+                .transpose()
+                .with_context(|| format!("delete the damaged {}", record.display()))?,
             files: BTreeMap::new(),
             notes: Vec::new(),
         };
+        if group.is_some() && installation.previous.is_none() {
+            check_machine(&installation.bundle)?;
+        }
         installation.add_certificates()?;
         installation.check_succession()?;
         installation.add_settings()?;
@@ -108,7 +120,7 @@ impl Installation {
         self.previous.as_ref()?.file(name).ok()
     }
 
-    fn check_succession(&self) -> Result<()> {
+    fn check_succession(&mut self) -> Result<()> {
         let Some(previous) = &self.previous else { return Ok(()) };
         ensure!(
             previous.host == self.bundle.host,
@@ -121,6 +133,18 @@ impl Installation {
             previous.created_ms <= self.bundle.created_ms,
             "the bundle is older than the installed one; run `ferrite bundle create` again"
         );
+        if let Some(host) = previous.hosts.iter().find(|host| !self.bundle.known_hosts.contains(*host)) {
+            bail!(
+                "the bundle is from an old copy of the directory, which does not know {host} and would lock it out; run \
+                 `ferrite bundle create {host}`"
+            );
+        }
+        let added = self.bundle.hosts.iter().filter(|host| !previous.hosts.contains(host));
+        for host in added.filter(|host| previous.known_hosts.contains(*host)) {
+            self.notes.push(format!(
+                "warning: {host} was removed earlier, and now has the rights of a node again"
+            ));
+        }
         Ok(())
     }
 
@@ -158,7 +182,8 @@ impl Installation {
             let base = self.base(name).unwrap_or(packaged);
             // An empty file is the result of a failed write, not an edit.
             let local = self.local(name)?.filter(|text| !text.trim().is_empty());
-            let merged = merge::settings(base, local.as_deref().unwrap_or(base), self.bundle.file(name)?);
+            let (local, new) = (local.as_deref().unwrap_or(base), self.bundle.file(name)?);
+            let merged = merge::settings(base, if local == packaged { new } else { local }, new);
             let merged = merged.with_context(|| self.dir.join(name).display().to_string())?;
             self.notes
                 .extend(merged.kept.iter().map(|key| format!("kept your value of {key} in {name}")));
@@ -184,23 +209,54 @@ impl Installation {
         Ok(())
     }
 
-    /// Writes the files to [`STAGING`], and checks them there. `group` may read them.
-    fn stage(&self, group: Option<u32>) -> Result<()> {
+    /// Writes the files to [`STAGING`], and checks them there.
+    fn stage(mut self) -> Result<Installation> {
         let staging = self.dir.join(STAGING);
         fs::create_dir_all(&staging).with_context(|| format!("create {}", staging.display()))?;
-        for (name, text) in &self.files {
-            let path = staging.join(name);
-            private_file::write(&path, text)?;
-            if group.is_some() {
-                let shared = chown(&path, None, group).and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o640)));
-                shared.with_context(|| format!("let the user ferrite read {}", path.display()))?;
-            }
+        for name in self.files.keys() {
+            self.write(name, &staging.join(name))?;
         }
-        self.check_staged(&staging)
-            .map_err(|error| anyhow!(format!("{error:#}").replace(&format!("/{STAGING}"), "")))
+        let checked = self.check_staged(&staging);
+        let config = checked.map_err(|error| anyhow!(format!("{error:#}").replace(&format!("/{STAGING}"), "")))?;
+        self.check_identity(&config.security.cert_path)?;
+        Ok(self)
     }
 
-    fn check_staged(&self, staging: &Path) -> Result<()> {
+    /// A certificate stays readable for those who could read it, such as an application on the same machine.
+    fn write(&self, name: &str, path: &Path) -> Result<()> {
+        let public = self.dir.join(name).metadata().ok().filter(|_| name.ends_with(".pem"));
+        let readers = public.map_or(0, |old| old.permissions().mode() & 0o044);
+        let mode = readers | if self.group.is_some() { 0o640 } else { 0o600 };
+        private_file::write_with(path, &self.files[name], &|file| {
+            fchown(file, None, self.group)?;
+            file.set_permissions(Permissions::from_mode(mode))
+        })
+    }
+
+    /// Compares the bundle's certificate with the node's. `configured` is the file that the staged settings name.
+    fn check_identity(&mut self, configured: &Path) -> Result<()> {
+        let (host, [name, _]) = (&self.bundle.host, identity_files(&self.bundle.host));
+        let hosts = |path: &Path| tls::authority::hosts(path).unwrap_or_default();
+        let (staged, names) = (self.dir.join(STAGING).join(&name), hosts(configured));
+        if configured == staged {
+            for lost in hosts(&self.dir.join(name)).iter().filter(|old| !names.contains(old)) {
+                self.notes.push(format!(
+                    "warning: the certificate no longer covers {lost}; if clients use it, run `ferrite bundle create {host}={lost}`"
+                ));
+            }
+            return Ok(());
+        }
+        ensure!(
+            self.previous.is_some() || names.contains(host),
+            "the bundle is for {host}, but security.cert-path = {configured:?} names a certificate for {names:?}"
+        );
+        self.notes.push(format!(
+            "warning: the node's certificate was not renewed, because security.cert-path is {configured:?} instead of {name}"
+        ));
+        Ok(())
+    }
+
+    fn check_staged(&self, staging: &Path) -> Result<Config> {
         let with_staged_paths = |config: &str| {
             let quoted = self.files.keys().flat_map(|name| [format!("{name}\""), format!("{name}'")]);
             quoted.fold(self.files[config].clone(), |text, name| {
@@ -227,17 +283,30 @@ impl Installation {
         let agent = staging.join(STAGING).join(AGENT_CONFIG);
         fs::create_dir_all(staging.join(STAGING))?;
         private_file::write(&agent, &with_staged_paths(AGENT_CONFIG))?;
-        ctl::check_agent_config(&agent).context("the backup agent would not start")
+        ctl::check_agent_config(&agent).context("the backup agent would not start")?;
+        Ok(config)
     }
 
     /// Settings follow the files that they name, and the record comes last.
     fn commit(mut self) -> Result<()> {
         const REPEAT: &str = "the installation is unfinished; repeat the command";
+        if self.group.is_some() && self.local(AGENT_CONFIG)?.as_ref() != self.files.get(AGENT_CONFIG) {
+            File::create(self.dir.join(AGENT_CHANGED)).context(REPEAT)?;
+        }
         let mut names = Vec::from_iter(self.files.keys());
         names.sort_by_key(|name| name.ends_with(".toml"));
         for name in names {
             let (staged, path) = (self.dir.join(STAGING).join(name), self.dir.join(name));
-            fs::rename(staged, &path).with_context(|| format!("{REPEAT}: replace {}", path.display()))?;
+            // The operator edits linked settings at their target.
+            match path
+                .canonicalize()
+                .ok()
+                .filter(|_| name.ends_with(".toml") && path.is_symlink())
+            {
+                Some(_) if self.local(name)?.as_ref() == self.files.get(name) => {}
+                Some(target) => self.write(name, &target).context(REPEAT)?,
+                None => fs::rename(staged, &path).with_context(|| format!("{REPEAT}: replace {}", path.display()))?,
+            }
         }
         File::open(&self.dir).and_then(|dir| dir.sync_all()).context(REPEAT)?;
         self.bundle.files.retain(|name, _| !name.ends_with(".key"));
@@ -246,6 +315,17 @@ impl Installation {
         self.notes.iter().for_each(|note| eprintln!("{note}"));
         Ok(())
     }
+}
+
+/// Fails if this machine is evidently another of the cluster's hosts. Behind NAT, it has the address of none.
+fn check_machine(Bundle { host, hosts, .. }: &Bundle) -> Result<()> {
+    let is_local = |host: &String| TcpListener::bind((host.as_str(), 0)).is_ok();
+    if !is_local(host)
+        && let Some(own) = hosts.iter().find(|other| is_local(other))
+    {
+        bail!("the bundle is for {host}, but this machine has the address of {own}; install {own}.bundle");
+    }
+    Ok(())
 }
 
 fn read_bundle(file: Option<&Path>) -> Result<Bundle> {

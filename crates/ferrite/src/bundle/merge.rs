@@ -11,7 +11,6 @@ use anyhow::{Result, anyhow, ensure};
 use toml::Value;
 use toml::de::{DeTable, DeValue};
 
-#[derive(Default)]
 pub struct Merged {
     pub text: String,
     /// The keys of the edited settings for which the bundle has a new value.
@@ -30,18 +29,16 @@ struct Document {
 
 /// Merges TOML files.
 pub fn settings(base: &str, local: &str, new: &str) -> Result<Merged> {
-    let mut merged = Merged::default();
-    if local == base {
-        merged.text = new.to_owned();
-        return Ok(merged);
-    }
-    merged.text = local.to_owned();
+    let mut merged = Merged {
+        text: local.to_owned(),
+        kept: Vec::new(),
+    };
     let (base, local, new) = (Document::parse(base)?, Document::parse(local)?, Document::parse(new)?);
     for name @ (section, key) in BTreeSet::from_iter(base.values.keys().chain(new.values.keys())) {
         let value = match [&base, &local, &new].map(|document| document.values.get(name)) {
             [base, local, new] if new == base || new == local => continue,
             // A schedule may still use the destination.
-            [_, _, None] if section.starts_with("[[") => continue,
+            [_, _, None] if section.starts_with("[[") || section == "[backup]" => continue,
             [base, local, new] if local == base => new.cloned(),
             // An empty list allows every name.
             [base, Some(Value::Array(local)), Some(Value::Array(new))] if key == "peer-allowed-cn" && !local.is_empty() => {

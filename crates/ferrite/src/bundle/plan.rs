@@ -1,5 +1,6 @@
 //! [`Plan`]: the description of a cluster, from which each node's configuration follows.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Result, ensure};
@@ -31,6 +32,9 @@ pub struct Plan {
     pub pd_members: Vec<String>,
     /// The agents' destination.
     pub backup_to: Option<String>,
+    /// Every host that was ever listed. It tells a removed host from one that an old copy of the plan does not know.
+    #[serde(default)]
+    pub known_hosts: BTreeSet<String>,
 }
 
 impl Plan {

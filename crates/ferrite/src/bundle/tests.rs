@@ -229,15 +229,126 @@ fn invalid_arguments_leave_the_plan_as_it_was() {
     let site = Site::new();
     let plan = site.read("ours/cluster.toml");
     site.write("ours/shop.profile", "");
+    site.write("ours/certificates/bank.pem", "");
     for (args, reason) in [
         ("db-4:2379", "without a port"),
         ("DB-1", "twice"),
         ("master", "reserved"),
         ("shop", "a tenant"),
+        ("bank", "rights of a node"),
         ("--api-version v1", "cannot change"),
         ("--backup-to backups", "absolute"),
     ] {
         let error = site.run(&format!("create --dir @/ours {args}")).unwrap_err();
         assert!(error.contains(reason) && site.read("ours/cluster.toml") == plan, "{error}");
     }
+}
+
+#[test]
+fn bundles_are_not_overwritten_when_they_have_the_last_copy_of_the_keys() {
+    let site = Site::new();
+    let bundle = site.read("ours/db-1.bundle");
+    site.write("rest/db-1.bundle", &bundle);
+    let error = site.run("create --dir @/rest db-1 db-2 db-3").unwrap_err();
+    assert!(error.contains("cluster.toml is missing"), "{error}");
+    assert!(site.read("rest/db-1.bundle") == bundle);
+}
+
+#[test]
+fn a_repetition_finishes_the_ca() {
+    let site = Site::new();
+    let obstacle = site.path("failed/certificates/ca.key.next");
+    fs::create_dir_all(&obstacle).unwrap();
+    site.run("create --dir @/failed db-1").unwrap_err();
+    fs::remove_dir(obstacle).unwrap();
+    site.run("create --dir @/failed db-1").unwrap();
+
+    // A kill between the two renames.
+    site.write("killed/certificates/ca.key", &site.read("ours/certificates/ca.key"));
+    site.write("killed/certificates/ca.pem.next", &site.read("ours/certificates/ca.pem"));
+    site.write("killed/.master.key.next", "77");
+    site.run("create --dir @/killed db-1").unwrap();
+    assert!(!site.path("killed/.master.key.next").exists());
+}
+
+#[test]
+fn a_lost_ca_can_be_replaced() {
+    let site = Site::new();
+    site.run("create --dir @/next db-1").unwrap();
+    let new = site.read("next/certificates/ca.pem");
+    let both = site.read("node/etc/ferrite/ca.pem") + &new;
+    site.write("node/etc/ferrite/ca.pem", &both);
+    site.write("ours/certificates/ca.key", &site.read("next/certificates/ca.key"));
+    for authorities in [both, new] {
+        site.write("ours/certificates/ca.pem", &authorities);
+        site.renew("");
+        assert_eq!(site.read("node/etc/ferrite/ca.pem"), authorities);
+    }
+}
+
+#[test]
+fn an_old_copy_of_the_plan_locks_no_node_out() {
+    let site = Site::new();
+    let copy = site.read("ours/cluster.toml");
+    site.renew("db-4");
+    let current = site.read("ours/cluster.toml");
+    site.write("ours/cluster.toml", &copy);
+    site.run("create --dir @/ours").unwrap();
+    site.must_reject("ours/db-1.bundle", "does not know db-4");
+
+    site.write("ours/cluster.toml", &current.replacen(", \"db-4\"", "", 1));
+    site.renew("");
+    assert_eq!(site.config("node").security.peer_allowed_cn, ["db-1", "db-2", "db-3"]);
+}
+
+#[test]
+fn an_old_copy_of_the_plan_stops_no_backups() {
+    let site = Site::new();
+    let copy = site.read("ours/cluster.toml");
+    site.renew("--backup-to /mnt/ours");
+    site.write("ours/cluster.toml", &copy);
+    site.renew("");
+    assert_eq!(site.config("node").backup.local_dir, "/mnt/ours");
+    assert!(site.read("node/etc/ferrite/agent.toml").contains("/mnt/ours"));
+}
+
+#[test]
+fn a_clock_that_was_ahead_blocks_no_renewal() {
+    let site = Site::new();
+    let mut bundle = Bundle::parse(&site.read("ours/db-1.bundle")).unwrap();
+    bundle.created_ms *= 2;
+    site.write("ours/db-1.bundle", &bundle.to_text());
+    site.run("install --root @/node @/ours/db-1.bundle").unwrap();
+    site.renew("");
+}
+
+#[test]
+fn a_node_without_a_record_rejects_the_bundle_of_another_host() {
+    let site = Site::new();
+    fs::remove_file(site.path("node/etc/ferrite/installed-bundle.json")).unwrap();
+    site.must_reject("ours/db-2.bundle", "the bundle is for db-2");
+    site.renew("");
+}
+
+#[test]
+fn linked_settings_stay_linked() {
+    let site = Site::new();
+    fs::rename(site.path(CONFIG), site.path("managed.toml")).unwrap();
+    std::os::unix::fs::symlink(site.path("managed.toml"), site.path(CONFIG)).unwrap();
+    site.renew("db-4");
+    assert!(site.path(CONFIG).is_symlink() && site.read("managed.toml").contains("db-4"));
+}
+
+#[test]
+fn only_certificates_stay_readable_by_everyone() {
+    let site = Site::new();
+    let paths = [CA, "db-1.key"].map(|name| site.path("node/etc/ferrite").join(name));
+    for path in &paths {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
+    }
+    site.renew("");
+    assert_eq!(
+        paths.map(|path| path.metadata().unwrap().permissions().mode() & 0o777),
+        [0o644, 0o600]
+    );
 }
