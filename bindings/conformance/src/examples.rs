@@ -56,7 +56,7 @@ impl std::str::FromStr for Program {
 /// An example that every language must have.
 struct Example {
     name: &'static str,
-    /// `None` for the short examples, which take only an address. The others take these flags and those for TLS.
+    /// `None` for the short examples, which take an address or a profile. The others take these flags and those for TLS.
     arguments: Option<&'static [&'static str]>,
     /// The raw and the transactional keys that an earlier run would have left.
     left_behind: [&'static [&'static str]; 2],
@@ -108,21 +108,17 @@ pub fn run(setup: &Setup) -> Result<bool> {
     languages.dedup();
     let mut table = Table::new(languages.iter().cloned());
     for tls in [false, true] {
-        let examples: Vec<&Example> = EXAMPLES
-            .iter()
-            .filter(|example| !tls || example.arguments.is_some())
-            .collect();
-        let mut rows: Vec<Row> = examples.iter().map(|_| Row::new()).collect();
+        let mut rows: Vec<Row> = EXAMPLES.iter().map(|_| Row::new()).collect();
         for language in &languages {
             let database = Playground::start(&setup.ferrite, if tls { &["--tls"] } else { &[] })?;
             let clients = runtime.block_on(Clients::connect(&database))?;
-            for (example, row) in examples.iter().zip(&mut rows) {
+            for (example, row) in EXAMPLES.iter().zip(&mut rows) {
                 let outcome = run_example(setup, &runtime, &database, &clients, language, example);
                 row.insert(language.clone(), outcome.err().map(|error| format!("{error:#}")));
             }
         }
         let suffix = if tls { ", mTLS" } else { "" };
-        for (example, row) in examples.iter().zip(rows) {
+        for (example, row) in EXAMPLES.iter().zip(rows) {
             table.add(&format!("{}{suffix}", example.name), row);
         }
     }
@@ -154,9 +150,15 @@ fn run_example(
     let mut words = program.command.split_whitespace();
     let mut command = Command::new(words.next().context("the command is empty")?);
     command.args(words);
-    match example.arguments {
-        None => command.arg(database.pd()),
-        Some(arguments) => command.args(flags(database)).args(arguments),
+    let profile = tempfile::NamedTempFile::with_suffix(".profile")?;
+    match (example.arguments, &database.tls) {
+        (None, None) => command.arg(database.pd()),
+        (None, Some(files)) => {
+            let [ca, cert, key] = files.each_ref().map(std::fs::read_to_string);
+            std::fs::write(&profile, format!("endpoints = {}\n{}{}{}", database.pd(), cert?, key?, ca?))?;
+            command.arg(profile.path())
+        }
+        (Some(arguments), _) => command.args(flags(database)).args(arguments),
     };
     (example.check)(runtime, clients, &finish(&mut command)?)
 }
