@@ -12,6 +12,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -99,6 +100,9 @@ func parseProfile(text string) (*profile, error) {
 		name = strings.TrimSpace(name)
 		if _, isRepeated := settings[name]; isRepeated || !isSetting {
 			return nil, fmt.Errorf("line %d: expected `name = value`, with each name at most once", i+1)
+		}
+		if slices.Contains([]string{"endpoints", "entry-endpoints", "keyspace"}, name) && strings.ContainsAny(value, `"'#`) {
+			return nil, fmt.Errorf("line %d has quotes or a comment in its value; remove them", i+1)
 		}
 		settings[name] = strings.TrimSpace(value)
 	}

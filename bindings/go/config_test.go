@@ -39,7 +39,8 @@ func TestTLSAndProfiles(t *testing.T) {
 	equal(t, string(must(db.Get(ctx, []byte("a")))), "1")
 
 	unconnected := open(t, "", profile)
-	for _, invalid := range []string{"", head, head + identity, "secret\n" + head, head + head + identity + ca} {
+	quoted := strings.Replace(head, "DEFAULT", `"DEFAULT"`, 1) + identity + ca
+	for _, invalid := range []string{"", head, head + identity, "secret\n" + head, head + head + identity + ca, quoted} {
 		write(invalid)
 		err := errorOf(ferrite.Open(ferrite.Config{Endpoints: []string{profile}}))
 		is(t, err, ferrite.ErrConfiguration)
