@@ -69,8 +69,8 @@ impl Work {
         if let Some(replay) = &source.replay {
             match replay.find_gap(&selected).await? {
                 Some(Error::Gap { keys, .. }) if options.allow_gaps => source.warnings.push(format!(
-                    "the log has a gap at this time, so the restored {keys} may be incomplete, and so may other deleted or \
-                     ingested ranges; see `ferrite ctl backup list`"
+                    "the log has a gap at this time, so the restore of {keys} may be incomplete, and so may that of other deleted \
+                     or ingested ranges; see `ferrite ctl backup list`"
                 )),
                 Some(gap) => return Err(gap),
                 None => {}
