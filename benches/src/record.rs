@@ -253,7 +253,9 @@ mod tests {
         assert_eq!(sections(small, "Footprint"), ["start"]);
         assert_eq!(sections(small, "Head, compacted"), ["queue"]);
         assert_eq!(sections(large, "Idle, per second"), ["idle"]);
-        assert_eq!(sections(&format!("{large}, 1000 regions"), "C"), ["regions", "cores"]);
+        assert_eq!(sections(&format!("{large}, 1000 regions"), "Put"), ["regions", "cores"]);
+        assert_eq!(sections(&format!("{large}, 1000 regions"), "C"), ["regions"]);
+        assert!(sections(&small.replace("1 store", "3 stores"), "Footprint").is_empty());
         assert!(sections(small, "Load").is_empty());
     }
 

@@ -41,7 +41,8 @@ pub static SECTIONS: [Section; 11] = [
     Section {
         name: "cores",
         file: YCSB,
-        selects: has_many_regions,
+        // Reads use none of the parts from which the ceiling is estimated.
+        selects: |row| has_many_regions(row) && row.name != "C",
         figures: &[
             Figure::RaftThreadShare,
             Figure::RaftLogShare,
@@ -74,7 +75,7 @@ pub static SECTIONS: [Section; 11] = [
     Section {
         name: "start",
         file: YCSB,
-        selects: |row| is_footprint(row) && is_almost_empty(row),
+        selects: |row| is_footprint(row) && is_almost_empty(row) && row.group.contains(", 1 store"),
         figures: &[Start, Memory],
     },
     Section {
