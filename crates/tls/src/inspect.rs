@@ -91,11 +91,16 @@ pub(crate) fn same_authority(certificate: &Pem, authority: &Pem) -> Check {
         let next = NodeCertificate::load(&certificate, &authority).map_err(|error| base::log::chain(&error).to_string())?;
         let mut working = working.lock();
         if let Some(working) = working.as_mut() {
+            let was_trusted = working.is_trusted();
             working.roots = next.roots.clone();
             if working.is_trusted() && !next.is_trusted() {
                 return Err(format!(
                     "no CA in {authority} accepts the new certificate in {certificate}; add its CA to that file, or restart"
                 ));
+            }
+            // This is no error, because the removal of a CA must take effect: its key may have leaked.
+            if was_trusted && !next.is_trusted() {
+                tracing::warn!(%authority, %certificate, "the new CA file lacks the certificate's CA; connections may fail");
             }
         }
         *working = Some(next);
