@@ -161,7 +161,7 @@ fn updated_plan(existing: Option<Plan>, args: &CreateArgs) -> Result<Plan> {
     for host in hosts.iter().filter(|host| !plan.known_hosts.contains(*host)) {
         ensure!(
             !args.dir.join(format!("certificates/{host}.pem")).exists(),
-            "whoever has certificates/{host}.pem would get the rights of a node; if that is this host, add it to `hosts` in \
+            "the owner of certificates/{host}.pem would get the rights of a node; if that is this host, add it to `hosts` in \
              {PLAN}, and otherwise use the host's full name or its IP address"
         );
     }

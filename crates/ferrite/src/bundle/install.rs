@@ -15,7 +15,7 @@ use super::{AGENT_CONFIG, Bundle, CA, CONFIG_DIR, DATA_DIR, KEYS, SERVER_CONFIG,
 use crate::config::Config;
 use crate::node::start_errors;
 
-/// The last bundle, without its keys. It tells local edits from the bundle's own settings.
+/// The last bundle, without its keys. It distinguishes local edits from the bundle's own settings.
 const RECORD: &str = "installed-bundle.json";
 const STAGING: &str = ".staging";
 /// Exists from a change of the agent's settings until its restart, which a later command may have to make up for.

@@ -32,7 +32,7 @@ pub struct Plan {
     pub pd_members: Vec<String>,
     /// The agents' destination.
     pub backup_to: Option<String>,
-    /// Every host that was ever listed. It tells a removed host from one that an old copy of the plan does not know.
+    /// Every host that was ever listed. It distinguishes a removed host from one that an old copy of the plan lacks.
     #[serde(default)]
     pub known_hosts: BTreeSet<String>,
 }
