@@ -146,6 +146,9 @@ async fn check_files(probes: &Client, stopping: &[Node], health: Option<&Health>
             let known = health.iter().flat_map(|health| &health.reasons);
             let known = known.filter(|reason| reason.is(Condition::FilesInvalid) && reason.nodes.contains(address));
             reasons.extend(known.map(|reason| reason.message.clone()));
+            if let tls::Handshake::Rejected(reason) = probes.dialer().probe(address).await {
+                reasons.push(format!("{address} runs, but its certificates may be wrong: {reason}"));
+            }
             continue;
         };
         if processes.insert(state.process) {

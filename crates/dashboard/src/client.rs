@@ -81,6 +81,10 @@ impl Client {
         Client { dialer, channels }
     }
 
+    pub fn dialer(&self) -> &Dialer {
+        &self.dialer
+    }
+
     /// Asks PD members in order, and returns the address and the summary of the best one. It prefers a member that reaches the
     /// leader, and then one that is newer than release 0.2.0, which knows fewer conditions.
     pub async fn summary(&self, members: &[String], timeout: Duration) -> Result<(String, Summary), Error> {

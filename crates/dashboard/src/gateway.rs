@@ -103,6 +103,16 @@ impl Gateway {
         Some(self.failure.lock().as_ref().map_or(health, Health::without_pd))
     }
 
+    /// The last known addresses of the other processes: first the PD members, and then the stores.
+    pub fn other_nodes(&self) -> Vec<String> {
+        let local = self.local.lock().clone();
+        let latest = self.latest.lock();
+        let all = latest
+            .iter()
+            .flat_map(|(_, summary)| summary.members.iter().chain(&summary.stores));
+        all.filter(|address| !local.contains(address)).cloned().collect()
+    }
+
     /// The routes for the status port.
     pub fn routes(self: &Arc<Self>) -> Router {
         Router::new()

@@ -12,6 +12,7 @@ mod entry_port;
 mod key_service;
 mod own_files;
 mod pd;
+mod peer_trust;
 mod reload;
 mod store;
 

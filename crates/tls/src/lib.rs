@@ -23,6 +23,7 @@ mod explain;
 mod inspect;
 mod names;
 mod pem;
+mod probe;
 mod released;
 mod reload;
 mod socket;
@@ -36,6 +37,7 @@ pub use explain::explain_error;
 pub use inspect::NodeCertificate;
 pub use names::common_names;
 pub use pem::Pem;
+pub use probe::Handshake;
 pub use reload::Check;
 pub use watchdog::{Liveness, Watchdog};
 #[doc(hidden)]

@@ -147,6 +147,39 @@ async fn pinned_certificates_take_the_place_of_the_files() {
     assert_eq!(exchange(&acceptor, &absent, "localhost").await, Ok(()));
 }
 
+#[tokio::test]
+async fn a_probe_shows_a_rejection_by_either_side() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let store = must_write(dir.path(), "store", &Authority::new("ours"), "store");
+    let foreign = must_write(dir.path(), "stranger", &Authority::new("other"), "store");
+    let acceptor = Acceptor::new(&server(&store, &[])).expect("good files");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let probe = async |options: ClientOptions| {
+        let serve = async {
+            let (mut io, _) = listener.accept().await.expect("a connection");
+            drop(acceptor.accept(&mut io).await);
+            drop(io.read_to_end(&mut Vec::new()).await);
+        };
+        let dialer = Dialer::new(Some(&options)).expect("good files");
+        tokio::join!(serve, dialer.probe(&address)).1
+    };
+    assert_eq!(probe(store.client_options()).await, Handshake::Accepted);
+    for (authority, expected) in [(&foreign.ca, "the given CA"), (&store.ca, "the server's CA")] {
+        let mut options = foreign.client_options();
+        options.authority = authority.as_path().into();
+        let outcome = probe(options).await;
+        assert!(
+            matches!(&outcome, Handshake::Rejected(reason) if reason.contains(expected)),
+            "{outcome:?}"
+        );
+    }
+
+    // The listener no longer responds.
+    let dialer = Dialer::new(Some(&store.client_options())).expect("good files");
+    assert_eq!(dialer.probe(&address).await, Handshake::Unknown);
+}
+
 #[test]
 fn the_certificate_of_a_profile_is_no_ca() {
     let ours = Authority::new("ours");

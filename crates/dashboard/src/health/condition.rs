@@ -100,7 +100,7 @@ conditions! {
     MasterKeyLost: "master_key_lost", Warning, Node, "The master key cannot be loaded",
         "Do not stop the node. Restore the key, or configure a new one and send SIGHUP. Its log has the cause.";
     FilesInvalid: "files_invalid", Warning, Node, "The node could not start again from its files",
-        "Do not stop the node. It keeps its working certificate and settings. Correct the file, or put the previous one back.";
+        "Do not stop the node. Correct the file, or put the previous one back.";
     RequestsSlow: "requests_slow", Warning, Node, "Requests are slow or need retries",
         "See the dashboard's slow requests. Check the disks, reduce the load or add stores.";
     CorruptReplicas: "corrupt_replicas", Warning, Node, "Corrupt replicas",

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tracing::{error, info};
 
 use super::store::check_api_version;
-use super::{LoadConfig, blocking};
+use super::{LoadConfig, blocking, peer_trust};
 use crate::config::Config;
 use crate::encryption::{Encryption, VERIFY_COMMAND_INTERVAL, VERIFY_INTERVAL};
 use crate::failure::Failure;
@@ -22,6 +22,8 @@ use crate::status::Status;
 /// The limits of what a node reports.
 const ERRORS_MAX: usize = 3;
 const ERROR_CHARS_MAX: usize = 500;
+/// Handshakes with other nodes cost more than reading the files, so only one of this many polls has them.
+const POLLS_PER_PROBE: u64 = 6;
 
 /// The files of a running node.
 pub(super) struct OwnFiles {
@@ -30,6 +32,8 @@ pub(super) struct OwnFiles {
     status: Arc<Status>,
     /// A KMS may audit or bill each request, so the result of a command for the master key is reused.
     last_command: Mutex<Option<KeyCheck>>,
+    /// The last result of [`peer_trust::mismatch`].
+    mismatch: Mutex<Option<String>>,
 }
 
 struct KeyCheck {
@@ -62,6 +66,7 @@ impl OwnFiles {
             security: security.clone(),
             status: status.clone(),
             last_command: Mutex::default(),
+            mismatch: Mutex::default(),
         })
     }
 
@@ -72,8 +77,11 @@ impl OwnFiles {
             .set_start_check(move || weak.upgrade().map(|files| files.check_now()).unwrap_or_default())
             .await;
         let mut reported = Vec::new();
-        loop {
+        for poll in 1_u64.. {
             tokio::time::sleep(interval).await;
+            if poll.is_multiple_of(POLLS_PER_PROBE) || self.mismatch.lock().is_some() {
+                self.probe_other_nodes().await;
+            }
             let files = self.clone();
             let Ok(errors) = blocking(move || Ok(files.poll())).await else {
                 return;
@@ -88,6 +96,13 @@ impl OwnFiles {
             agent.set_start_errors(errors.clone());
             reported = errors;
         }
+    }
+
+    async fn probe_other_nodes(&self) {
+        let files = self.status.config().borrow().security.clone();
+        let others = self.status.gateway.other_nodes();
+        let mismatch = peer_trust::mismatch(&self.security.dialer, &others, &files).await;
+        *self.mismatch.lock() = mismatch;
     }
 
     fn check_now(&self) -> Vec<String> {
@@ -114,6 +129,9 @@ impl OwnFiles {
             Ok(config) => {
                 let mut errors = errors_with(&config, key_error);
                 errors.extend(grant_error(&config, &self.security));
+                if errors.is_empty() {
+                    errors.extend(self.mismatch.lock().clone());
+                }
                 errors
             }
             Err(error) => vec![base::log::chain(&error).to_string()],

@@ -14,6 +14,7 @@ cases! {
     long certificate_expiring: CertificateExpiring;
     long certificate_expired: CertificateExpired;
     long files_invalid: FilesInvalid;
+    quick files_of_another_cluster: FilesInvalid;
     long ca_expiring: CaExpiring;
     long ca_expired: CaExpired;
     long node_unencrypted_and_master_key_lost: NodeUnencrypted, MasterKeyLost;
@@ -88,6 +89,26 @@ fn files_invalid() -> Outcome {
     third.write_identity(&authority.issue("node")).expect("write the files");
     site.retry(&safe_to_stop);
     site.restart(2, &[]);
+    site.finish()
+}
+
+fn files_of_another_cluster() -> Outcome {
+    let (ours, other) = (Authority::new("ca"), Authority::new("other"));
+    let (mut site, [third, _]) = secure_site(&ours);
+    site.cluster.nodes[2].set_flag("--ca-path", &third.ca);
+    site.restart(2, &[]);
+    let address = site.cluster.nodes[2].pd_addr.to_string();
+    let safe_to_stop = ["safe-to-stop", &address];
+    // The node rejects the others in the first case, and only they reject it in the second.
+    for trusted in [&[&other][..], &[&other, &ours]] {
+        site.retry(&safe_to_stop);
+        site.must_be_healthy();
+        third.write(trusted, &other.issue("node")).expect("write the files");
+        let reason = site.must_report(FilesInvalid, "put the previous one back");
+        assert!(reason.message.contains("third.pem") && reason.nodes.len() == 1, "{reason:?}");
+        assert_eq!(site.cluster.ctl(&safe_to_stop).status.code(), Some(1));
+        third.write(&[&ours], &ours.issue("node")).expect("write the files");
+    }
     site.finish()
 }
 
