@@ -51,10 +51,12 @@ impl ClusterLevel {
     pub const V0_4: ClusterLevel = ClusterLevel(4);
     /// Release 0.5.0.
     pub const V0_5: ClusterLevel = ClusterLevel(5);
+    /// Release 0.6.0.
+    pub const V0_6: ClusterLevel = ClusterLevel(6);
     /// The level of the previous release, which a cluster keeps until its upgrade is finished.
-    pub const PREVIOUS: ClusterLevel = ClusterLevel::V0_4;
+    pub const PREVIOUS: ClusterLevel = ClusterLevel::V0_5;
     /// The highest level that this binary supports.
-    pub const NEWEST: ClusterLevel = ClusterLevel::V0_5;
+    pub const NEWEST: ClusterLevel = ClusterLevel::V0_6;
 
     /// Fails unless this level includes `required`. `feature` is the subject of the error message.
     pub fn require(self, required: ClusterLevel, feature: &'static str) -> Result<(), LevelError> {
