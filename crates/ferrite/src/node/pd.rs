@@ -319,8 +319,10 @@ async fn level_if_new(stored: &Stored, me: &Member, dialer: &Dialer) -> anyhow::
     }
     let level = bootstrap::founding_level(&stored.identity.founders, me, dialer).await;
     // The upgrade tests create an unfinished upgrade this way when they have no binary of the previous release.
-    if std::env::var_os("FERRITE_TEST_PREVIOUS_LEVEL").is_some() {
-        return Ok(level.min(ClusterLevel::PREVIOUS));
+    // The variable counts the levels to go back.
+    if let Ok(back) = std::env::var("FERRITE_TEST_PREVIOUS_LEVEL") {
+        let back: u32 = back.parse().context("FERRITE_TEST_PREVIOUS_LEVEL must be a number")?;
+        return Ok(level.min(u32::from(ClusterLevel::NEWEST).saturating_sub(back).into()));
     }
     Ok(level)
 }
