@@ -119,7 +119,7 @@ async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> 
         };
         for (region, fault) in report.faults {
             match fault {
-                Fault::NoMajority | Fault::Unreported { .. } => found.down.add(region, fault),
+                Fault::NoMajority | Fault::Partitioned | Fault::Unreported { .. } => found.down.add(region, fault),
                 Fault::MissingPeer { .. } | Fault::Lags { .. } => found.lacking.add(region, fault),
                 // These regions are available and fully replicated.
                 Fault::SpansRuleBoundary | Fault::SurplusPeer { .. } | Fault::Learner | Fault::Leader { .. } => {}

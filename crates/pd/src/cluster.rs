@@ -1,8 +1,9 @@
-//! The model of the cluster: its regions, stores, label rules, placement rules and keyspaces.
+//! The model of the cluster: its regions, stores, links, label rules, placement rules and keyspaces.
 
 pub mod keyspaces;
 pub mod labels;
 pub(crate) mod leases;
+pub mod links;
 pub mod regions;
 pub mod rules;
 mod space;

@@ -35,7 +35,7 @@
 //! |---|---|
 //! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`injected_bugs`] | Self-contained parts, including the etcd store |
 //! | `error` | [`Error`] |
-//! | [`cluster`], [`tso`] | Regions, stores, labels, placement rules and keyspaces; timestamps |
+//! | [`cluster`], [`tso`] | Regions, stores, links, labels, placement rules and keyspaces; timestamps |
 //! | [`gc`], [`schedule`], [`backups`] | All GC policy; operators, store scores and the schedulers; backup schedules |
 //! | [`request`], [`wire`] | Requests and replies; the wire form of heartbeats and operators |
 //! | [`state`] | The replicated state |
@@ -75,7 +75,7 @@ pub mod wire;
 pub use self::cluster::leases::lease_label;
 pub use self::cluster::regions::{DownPeer, Flow, KeyRange, Lookup, RegionInfo};
 pub use self::cluster::stores::{Liveness, StoreView};
-pub use self::cluster::{rules, stores};
+pub use self::cluster::{links, rules, stores};
 pub use self::error::Error;
 pub use self::gc::GcRequest;
 pub use self::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};

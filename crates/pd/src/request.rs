@@ -13,6 +13,7 @@ use proto::metapb::{Peer, Region, Store};
 use proto::pdpb::StoreStats;
 
 use crate::MemberId;
+use crate::cluster::links::LinkReport;
 use crate::cluster::regions::{KeyRange, Lookup, RegionInfo};
 use crate::cluster::rules::Rule;
 use crate::cluster::stores::StoreView;
@@ -100,6 +101,8 @@ pub enum TenantRequest {
 pub enum ClusterRequest {
     Store(StoreId),
     AllStores,
+    /// Returns the state of the links between stores.
+    Links,
     StoreHeartbeat(StoreStats),
     /// A region as its leader sees it.
     RegionHeartbeat(RegionInfo),
@@ -205,6 +208,8 @@ pub enum Fault {
     /// The region has no leader, or will soon lose it.
     #[error("most of its voters are on stores that are down: it cannot serve reads or writes")]
     NoMajority,
+    #[error("broken links leave none of its voters connected to a majority: it cannot serve reads or writes")]
+    Partitioned,
     /// Most of the range's stores may be down, or this PD leader may be new.
     #[error("no region leader reports the keys from \"{}\" to \"{}\"", .start.escape_ascii(), .end.escape_ascii())]
     Unreported { start: Bytes, end: Bytes },
@@ -262,6 +267,7 @@ pub enum Reply {
     SplitKeys(SplitKeys),
     Store(Box<StoreView>),
     Stores(Vec<StoreView>),
+    Links(LinkReport),
     Operators(Vec<RunningOperator>),
     OperatorHistory(Vec<(RunningOperator, Progress)>),
     OperatorOf(Option<(OperatorKind, Progress)>),

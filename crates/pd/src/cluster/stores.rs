@@ -9,6 +9,7 @@ use proto::metapb::Store;
 use proto::pdpb::StoreStats;
 
 use crate::cluster::leases;
+use crate::cluster::links::LinkStates;
 use crate::cluster::regions::{StoreLoad, invalid_reason};
 use crate::{Error, upgrade};
 
@@ -131,6 +132,7 @@ pub struct StoreHeartbeats {
     /// A store without a heartbeat is treated as if it had sent one at this time.
     since: (MonoTime, WallTime),
     timings: Timings,
+    links: LinkStates,
 }
 
 impl StoreHeartbeats {
@@ -139,12 +141,18 @@ impl StoreHeartbeats {
             last: BTreeMap::new(),
             since: (now, wall),
             timings,
+            links: LinkStates::default(),
         }
     }
 
     /// Records a heartbeat. `left` is the size of the regions that have left the store since its previous one.
     pub fn put(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats, known: StoreLoad, left: u64) {
         let store = StoreId(stats.store_id);
+        let has_restarted = self.last(store).is_some_and(|last| last.stats.start_time != stats.start_time);
+        if has_restarted || !self.is_running(now, store) {
+            self.links.forget(store.0);
+        }
+        self.links.on_report(now, store.0, &stats.ferrite_links);
         let beat = StoreHeartbeat {
             at: now,
             wall,
@@ -160,6 +168,18 @@ impl StoreHeartbeats {
     /// Returns the store's last heartbeat to this leader.
     pub fn last(&self, store: StoreId) -> Option<&StoreHeartbeat> {
         self.last.get(&store)
+    }
+
+    pub fn links(&self) -> &LinkStates {
+        &self.links
+    }
+
+    /// Returns true if other stores should hear from the store: it sends heartbeats, and neither stops nor hangs.
+    pub fn is_running(&self, now: MonoTime, store: StoreId) -> bool {
+        self.last(store).is_some_and(|beat| {
+            let is_recent = now.since(beat.at) < self.disconnected_after(store);
+            is_recent && !beat.stats.is_stopping && DiskCondition::of(&beat.stats) != DiskCondition::Hung
+        })
     }
 
     /// Returns the time without a heartbeat after which the store is [`Liveness::Disconnected`].

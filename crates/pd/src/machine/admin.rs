@@ -1,7 +1,7 @@
 //! Serves manual scheduling requests, and reports on operators, rules and load.
 
 use bytes::Bytes;
-use proto::metapb::{Peer, PeerRole, Region};
+use proto::metapb::{Peer, Region};
 
 use super::*;
 use crate::cluster::stores::Liveness;
@@ -253,9 +253,14 @@ fn is_store_connected(fit: &Fit<'_>, peer: &Peer) -> bool {
     fit.store_of(peer).is_some_and(|store| store.liveness == Liveness::Up)
 }
 
-fn has_majority(fit: &Fit<'_>) -> bool {
-    let voters = || fit.peers().iter().filter(|peer| peer.role() != PeerRole::Learner);
-    2 * voters().filter(|voter| is_store_connected(fit, voter)).count() > voters().count()
+/// Returns the reason why a region has no quorum, if there is one.
+fn quorum_fault(fit: &Fit<'_>) -> Option<Fault> {
+    let up = fit.voters().filter(|voter| is_store_connected(fit, voter));
+    let (up, voters) = (up.map(|voter| voter.store_id), fit.voters().count());
+    if 2 * up.clone().count() <= voters {
+        return Some(Fault::NoMajority);
+    }
+    (!fit.fleet.confirmed_links().has_quorum(up, voters)).then_some(Fault::Partitioned)
 }
 
 /// Returns the reason why a region does not satisfy its rules, if there is one.
@@ -273,8 +278,8 @@ fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
         return Some(Fault::SpansRuleBoundary);
     }
     let fit = Fit::new(info, fleet, held, None);
-    if !has_majority(&fit) {
-        return Some(Fault::NoMajority);
+    if let Some(fault) = quorum_fault(&fit) {
+        return Some(fault);
     }
     if let Some(rule) = fit.unsatisfied_rule() {
         return Some(Fault::MissingPeer { rule: rule.name() });

@@ -25,6 +25,10 @@ impl<T> Machine<T> {
         let reply = match request {
             ClusterRequest::Store(id) => Reply::Store(Box::new(self.view(now, self.store(id)?))),
             ClusterRequest::AllStores => Reply::Stores(self.listed_stores().map(|store| self.view(now, store)).collect()),
+            ClusterRequest::Links => {
+                let runs = |store| self.heartbeats.is_running(now, StoreId(store)) && self.live_store(StoreId(store)).is_ok();
+                Reply::Links(self.heartbeats.links().report(now, runs))
+            }
             ClusterRequest::StoreHeartbeat(stats) => {
                 let store = StoreId(stats.store_id);
                 self.maybe_record_mark(store, stats.ferrite_log_mark, effects);
@@ -121,9 +125,13 @@ impl<T> Machine<T> {
         }
     }
 
-    fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats) -> Result<Reply, Error> {
+    fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, mut stats: StoreStats) -> Result<Reply, Error> {
         let store = StoreId(stats.store_id);
         self.live_store(store)?;
+        stats
+            .ferrite_links
+            .retain(|link| self.live_store(StoreId(link.store_id)).is_ok());
+        stats.ferrite_links.truncate(self.state.stores.len());
         // Regions may be waiting for a store that is new, was disconnected, has restarted, or had reached its rate limit.
         let has_restarted = !stats.is_busy && self.heartbeats.last(store).is_some_and(|last| last.stats.is_busy);
         self.reports_due |= !self.is_up(now, store) || has_restarted || self.pacing.was_busy(now, store);

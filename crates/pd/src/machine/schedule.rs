@@ -9,7 +9,7 @@ use proto::metapb::StoreLabel;
 
 use super::*;
 use crate::cluster::regions::invalid_reason;
-use crate::schedule::balance::{balance_leader, balance_region, shuffle_leader, shuffle_region};
+use crate::schedule::balance::{balance_leader, balance_region, reconnect_leader, shuffle_leader, shuffle_region};
 use crate::schedule::checker::{Verdict, check_limited};
 use crate::schedule::fit::Fit;
 use crate::schedule::fleet::Sources;
@@ -149,7 +149,8 @@ impl<T> Machine<T> {
         };
         self.fleet.recount(touched.into_iter(), sources);
         let living = self.state.stores.values().filter(|store| !is_tombstone(store));
-        self.fleet.renew(now, living, sources);
+        // Regions may have waited for a link, or must react to its failure.
+        self.reports_due |= self.fleet.renew(now, living, sources);
         let knew = std::mem::replace(&mut self.knows_regions, self.fleet.knows_regions());
         // No region has moved so far, so all of them must be checked again.
         self.reports_due |= self.knows_regions && !knew;
@@ -170,7 +171,7 @@ impl<T> Machine<T> {
         // Other regions may have waited for this operator to finish.
         self.reports_due |= self.operators.review(now, &info);
         self.renew_fleet(now);
-        if let Some(to_repeat) = self.operators.to_repeat(id, &self.fleet) {
+        if let Some(to_repeat) = self.operators.to_repeat(&info, &self.fleet) {
             return Some(to_repeat);
         }
         self.labels.refresh(self.state.scheduling.label_rules(), wall.seconds());
@@ -206,6 +207,10 @@ impl<T> Machine<T> {
             LastStep::Halve => return Due::Operator(Operator::Split(Vec::new())),
             // The rule checker may have chosen the same store.
             LastStep::AddPeer(to) if info.region.peers.iter().any(|peer| peer.store_id == to.0) => return Due::Nothing,
+            LastStep::AddPeer(to) if !self.fleet.leader_reaches(info, to) => {
+                self.operators.remember(id, OperatorKind::Manual, Progress::Cancelled);
+                return Due::Nothing;
+            }
             LastStep::AddPeer(to) => return Due::Plan(Plan::AddLearner { to, instead_of: None }, OperatorKind::Manual),
             LastStep::MergeInto(target) => target,
         };
@@ -249,6 +254,15 @@ impl<T> Machine<T> {
         }
         if !cuts.is_empty() {
             return Due::Operator(Operator::Split(cuts));
+        }
+        // Unlike other balancing, this must not wait for lagging peers, because it lets them catch up.
+        if let Some(plan) = reconnect_leader(&fit)
+            && self.state.scheduling.runs(Scheduler::BalanceLeader, wall.seconds())
+            && self.operators.admits(OperatorKind::BalanceLeader, &self.settings)
+            && self.labels.allows_scheduling(&info.region)
+            && self.manual.kind(id).is_none()
+        {
+            return Due::Plan(plan, OperatorKind::BalanceLeader);
         }
         if verdict == Verdict::Wait && !self.manual.can_precede_repair(&fit) {
             return Due::Nothing;

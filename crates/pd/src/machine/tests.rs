@@ -17,6 +17,7 @@ mod gc;
 mod keyspaces;
 mod labels;
 mod level;
+mod links;
 mod marks;
 mod overload;
 mod placement;

@@ -33,7 +33,21 @@ pub fn balance_leader(fit: &Fit<'_>) -> Option<Plan> {
         return None;
     }
     let (peer, to) = next_leader(fit)?;
-    (from.leader_load().should_give(1, to.leader_load()) && to.grants == from.grants).then_some(Plan::TransferLeader(*peer))
+    let is_better = from.leader_load().should_give(1, to.leader_load()) && to.grants == from.grants;
+    (is_better && fit.keeps_followers(to.store)).then_some(Plan::TransferLeader(*peer))
+}
+
+/// Transfers leadership from a store that cannot reach a follower to one that reaches more of them. No optional transfer loses a
+/// follower, so none undoes this.
+pub fn reconnect_leader(fit: &Fit<'_>) -> Option<Plan> {
+    let cut_off = fit.peers().iter().filter(|peer| fit.is_cut_off(peer)).count();
+    if cut_off == 0 {
+        return None;
+    }
+    let (peer, to) = next_leader(fit)?;
+    let is_better = fit.peers_cut_off_from(to.store) < cut_off && fit.keeps_followers(to.store);
+    // The checker moves leadership away from the source of a move.
+    (is_better && !fit.is_move_source(peer)).then_some(Plan::TransferLeader(*peer))
 }
 
 /// Adds a peer on a store that is lighter or has more free space. The old peer is removed once the new one has caught up.
@@ -77,7 +91,9 @@ fn draw(now: MonoTime, region: u64, of: usize) -> usize {
 /// Transfers leadership to a random eligible peer.
 pub fn shuffle_leader(fit: &Fit<'_>, now: MonoTime) -> Option<(Plan, OperatorKind)> {
     let able = |(at, peer): &(usize, &Peer)| {
-        let store = fit.store_of(peer).is_some_and(|store| store.may_lead());
+        let store = fit
+            .store_of(peer)
+            .is_some_and(|store| store.may_lead() && fit.keeps_followers(store.store));
         store && !fit.is_leader(peer) && fit.may_lead(*at)
     };
     let able: Vec<&Peer> = fit.peers().iter().enumerate().filter(able).map(|(_, peer)| peer).collect();

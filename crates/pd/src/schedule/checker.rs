@@ -76,7 +76,7 @@ fn check_learners(fit: &Fit<'_>) -> Verdict {
             Some(_) => true,
             None => fit.store_of(learner).is_some_and(may_vote),
         };
-        let is_useful = becomes_voter && fit.is_healthy(learner) && !fit.is_lost(learner);
+        let is_useful = becomes_voter && fit.is_healthy(learner) && !fit.is_lost(learner) && !delays_repair(fit, at);
         let verdict = if !is_useful {
             Verdict::Do(Plan::Remove(*learner), OperatorKind::Remove)
         } else if fit.has_caught_up(learner) {
@@ -91,6 +91,13 @@ fn check_learners(fit: &Fit<'_>) -> Verdict {
         }
     }
     Verdict::Fine
+}
+
+/// Returns true if the region needs the learner at index `at`, the leader cannot reach it, and another store could take it. Any
+/// other unreachable learner stays until it is lost, because it makes the stores report when the link works again.
+fn delays_repair(fit: &Fit<'_>, at: usize) -> bool {
+    let rule = fit.rule_at(at).or(fit.unsatisfied_rule());
+    fit.is_cut_off(&fit.peers()[at]) && rule.is_some_and(|rule| fit.best_target(rule, fit.staying_of(rule)).is_some())
 }
 
 /// Promotes a learner that has caught up. If there are enough voters, it replaces the one that the rules would drop. If the rules
@@ -180,7 +187,15 @@ pub fn next_leader<'a>(fit: &Fit<'a>) -> Option<(&'a Peer, &'a Candidate)> {
     let others = others.filter(|(at, peer)| !fit.is_leader(peer) && peer.role() == PeerRole::Voter && fit.may_lead(*at));
     let able = others.filter_map(|(_, peer)| Some((peer, fit.store_of(peer)?)));
     let able = able.filter(|(peer, store)| store.may_lead() && fit.has_caught_up(peer));
-    able.min_by_key(|(peer, store)| (!store.grants, store.leader_load().score(), peer.id))
+    let able = able.filter(|(_, store)| fit.fleet.links_allow_leader(fit.info, store.store));
+    able.min_by_key(|(peer, store)| {
+        (
+            fit.peers_cut_off_from(store.store),
+            !store.grants,
+            store.leader_load().score(),
+            peer.id,
+        )
+    })
 }
 
 /// Transfers leadership if the rules, `evict-leader`, a drain, the store's disk or `grant-leader` require it.
@@ -191,7 +206,7 @@ fn change_leader(fit: &Fit<'_>) -> Option<(Plan, OperatorKind)> {
     let kind = match leads_on {
         _ if fit.rule_at(at).is_some() && !fit.may_lead(at) => OperatorKind::LeaderRule,
         store if store.sheds_leaders() => OperatorKind::EvictLeader,
-        store if to.grants && !store.grants => OperatorKind::GrantLeader,
+        store if to.grants && !store.grants && fit.keeps_followers(to.store) => OperatorKind::GrantLeader,
         _ => return None,
     };
     Some((Plan::TransferLeader(*peer), kind))

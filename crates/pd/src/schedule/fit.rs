@@ -115,6 +115,34 @@ impl<'a> Fit<'a> {
         &self.info.region.peers
     }
 
+    pub fn voters(&self) -> impl Iterator<Item = &'a Peer> + Clone + use<'a> {
+        self.peers().iter().filter(|peer| peer.role() != PeerRole::Learner)
+    }
+
+    /// Returns the number of peers from which a broken link separates `store`.
+    pub fn peers_cut_off_from(&self, store: StoreId) -> usize {
+        let links = self.fleet.avoided_links();
+        self.peers()
+            .iter()
+            .filter(|peer| !links.connects(store.0, peer.store_id))
+            .count()
+    }
+
+    /// Returns true if `store` is connected to every peer that the leader is connected to. Optional transfers require that.
+    pub fn keeps_followers(&self, store: StoreId) -> bool {
+        let (links, leader) = (self.fleet.avoided_links(), self.info.leader.store_id);
+        let keeps = |peer: &Peer| links.connects(store.0, peer.store_id) || !links.connects(leader, peer.store_id);
+        self.peers().iter().all(keeps) && self.fleet.links_allow_leader(self.info, store)
+    }
+
+    /// Returns true if a confirmed break separates the peer from the leader.
+    pub fn is_cut_off(&self, peer: &Peer) -> bool {
+        !self
+            .fleet
+            .confirmed_links()
+            .connects(self.info.leader.store_id, peer.store_id)
+    }
+
     pub fn store_of(&self, peer: &Peer) -> Option<&'a Candidate> {
         self.fleet.get(StoreId(peer.store_id))
     }
@@ -237,12 +265,14 @@ impl<'a> Fit<'a> {
     /// Returns true if `store` has no peer of the region and could take one for `rule`, now or later.
     fn is_open(&self, store: &Candidate, rule: &Rule) -> bool {
         let holds = || self.peers().iter().any(|peer| peer.store_id == store.store.0);
-        store.is_open() && !holds() && rule.allows(&store.labels)
+        store.is_open() && !holds() && rule.allows(&store.labels) && self.fleet.leader_reaches(self.info, store.store)
     }
 
-    /// Returns true if a peer of `rule` may move to `store` now. A slow store gets only the peers that the rules require.
+    /// Returns true if a peer of `rule` may move to `store` now. A store that is slow, or cut off from a follower, gets
+    /// only the peers that the rules require.
     pub fn is_free(&self, store: &Candidate, rule: &Rule) -> bool {
-        store.takes_peers() && store.disk == DiskCondition::Healthy && serves(store, rule) && self.is_open(store, rule)
+        let is_able = store.takes_peers() && store.disk == DiskCondition::Healthy && serves(store, rule);
+        is_able && self.is_open(store, rule) && self.peers_cut_off_from(store.store) == 0
     }
 
     /// Returns all stores that a peer of `rule` may move to now.
@@ -259,7 +289,8 @@ impl<'a> Fit<'a> {
             if isolation > furthest {
                 (furthest, best) = (isolation, None);
             }
-            let is_better = best.is_none_or(|best| (store.region_score(), store.store) < (best.region_score(), best.store));
+            let rank = |store: &Candidate| (self.peers_cut_off_from(store.store), store.region_score(), store.store);
+            let is_better = best.is_none_or(|best| rank(store) < rank(best));
             if isolation == furthest && store.takes_peers() && is_better {
                 best = Some(store);
             }

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use base::{MonoTime, StoreId};
 use proto::ferrite_pd::StoreShares;
-use proto::metapb::{Store, StoreLabel, StoreState};
+use proto::metapb::{PeerRole, Store, StoreLabel, StoreState};
 
-use crate::cluster::regions::Directory;
+use crate::cluster::links::BrokenLinks;
+use crate::cluster::regions::{Directory, RegionInfo};
 use crate::cluster::stores::{DiskCondition, Liveness, StoreHeartbeat, StoreHeartbeats};
 use crate::schedule::config::Scheduling;
 use crate::schedule::operator::Operators;
@@ -213,6 +214,8 @@ pub struct Sources<'a> {
 pub struct Fleet {
     /// In ascending order of their ids.
     stores: Vec<Candidate>,
+    avoided_links: BrokenLinks,
+    confirmed_links: BrokenLinks,
     knows_regions: bool,
     least_regions: Load,
     least_leaders: Load,
@@ -232,15 +235,24 @@ impl Fleet {
         fleet
     }
 
+    /// Adds confirmed breaks to a fixed table.
+    #[cfg(test)]
+    pub fn with_broken(mut self, links: &[(u64, u64)]) -> Fleet {
+        self.avoided_links = links.iter().copied().collect();
+        self.confirmed_links = self.avoided_links.clone();
+        self
+    }
+
     /// Makes the next [`Fleet::renew`] rebuild the table.
     pub fn invalidate(&mut self) {
         self.renewed = None;
     }
 
-    /// Rebuilds the table from `stores` if it is stale. The caller leaves out tombstones.
-    pub fn renew<'a>(&mut self, now: MonoTime, stores: impl Iterator<Item = &'a Store>, sources: Sources<'_>) {
+    /// Rebuilds the table from `stores` if it is stale. The caller leaves out tombstones. Returns true if a break was
+    /// confirmed or has ended.
+    pub fn renew<'a>(&mut self, now: MonoTime, stores: impl Iterator<Item = &'a Store>, sources: Sources<'_>) -> bool {
         if self.renewed.is_some_and(|at| now.since(at) < RENEW) {
-            return;
+            return false;
         }
         self.renewed = Some(now);
         self.stores.clear();
@@ -250,6 +262,14 @@ impl Fleet {
         }
         self.tolerate_common_slowness();
         self.summarize();
+        let (links, runs) = (sources.heartbeats.links(), |store| {
+            sources.heartbeats.is_running(now, StoreId(store))
+        });
+        let (avoided, confirmed) = (links.avoided(now, runs), links.confirmed(now, runs));
+        let has_changed =
+            confirmed != self.confirmed_links || self.avoided_links.iter().any(|(from, to)| avoided.connects(from, to));
+        (self.avoided_links, self.confirmed_links) = (avoided, confirmed);
+        has_changed
     }
 
     /// Updates the counts of the `touched` stores.
@@ -273,6 +293,35 @@ impl Fleet {
 
     pub fn get(&self, store: StoreId) -> Option<&Candidate> {
         self.index_of(store).map(|at| &self.stores[at])
+    }
+
+    /// The links across which nothing may move.
+    pub fn avoided_links(&self) -> &BrokenLinks {
+        &self.avoided_links
+    }
+
+    /// The breaks that are certain enough to be the reason for a move.
+    pub fn confirmed_links(&self) -> &BrokenLinks {
+        &self.confirmed_links
+    }
+
+    /// Returns true if the region's leader and `store` are connected in both directions.
+    pub fn leader_reaches(&self, info: &RegionInfo, store: StoreId) -> bool {
+        self.avoided_links.connects(info.leader.store_id, store.0)
+    }
+
+    /// Returns true if the links allow a leader transfer to `to`: it is connected to the leader, and to a majority.
+    pub fn links_allow_leader(&self, info: &RegionInfo, to: StoreId) -> bool {
+        let voters = info.region.peers.iter().filter(|peer| peer.role() != PeerRole::Learner);
+        let voters = voters.map(|peer| peer.store_id);
+        if voters.clone().all(|voter| self.avoided_links.connects(to.0, voter)) {
+            return true;
+        }
+        let is_up = |store: &u64| self.get(StoreId(*store)).is_some_and(|store| store.liveness == Liveness::Up);
+        self.leader_reaches(info, to)
+            && self
+                .avoided_links
+                .can_lead(to.0, voters.clone().filter(is_up), voters.count())
     }
 
     /// Returns the stores that are avoided because of their disks.

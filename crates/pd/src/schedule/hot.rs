@@ -279,14 +279,14 @@ impl Hot {
     fn move_leader(&self, now: MonoTime, fit: &Fit<'_>, rates: Rates) -> Option<(Plan, PendingMove)> {
         let (from, load) = (StoreId(fit.info.leader.store_id), rates.load());
         let busy = self.load(from, true);
-        let (peer, to) = next_leader(fit)?;
+        let (peer, to) = next_leader(fit).filter(|(_, to)| fit.keeps_followers(to.store))?;
         if fit.store_of(&fit.info.leader).is_some_and(|store| store.grants && !to.grants) {
             return None;
         }
         let others = fit.peers().iter().enumerate().filter(|(at, other)| {
             let able = fit
                 .store_of(other)
-                .is_some_and(|store| store.may_lead() && store.grants == to.grants);
+                .is_some_and(|store| store.may_lead() && store.grants == to.grants && fit.keeps_followers(store.store));
             able && !fit.is_leader(other) && fit.may_lead(*at) && fit.has_caught_up(other)
         });
         let (idle, to) = others

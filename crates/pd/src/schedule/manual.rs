@@ -136,6 +136,11 @@ impl ManualOperators {
         if !is_voter || !fit.may_lead(at) || !fit.store_of(&fit.peers()[at]).is_some_and(Candidate::may_lead) {
             return Err(invalid_reason(format!("the peer on store {to} must not be the leader")));
         }
+        if !fit.fleet.links_allow_leader(fit.info, to) {
+            return Err(invalid_reason(format!(
+                "store {to} is down, or has a broken link to the region's leader or to its majority; see `ferrite ctl status`"
+            )));
+        }
         let leader = StoreId(fit.info.leader.store_id);
         if fit.fleet.grants(leader) && !fit.fleet.grants(to) {
             return Err(invalid_reason(format!("leaders must be on store {leader} (`grant-leader`)")));
@@ -269,10 +274,12 @@ impl ManualOperator {
         if self.until <= now {
             return Next::End(self.kind, Progress::TimedOut);
         }
+        // A request outlasts a break that is only suspected.
+        let is_cut_off = |store: StoreId| !fit.fleet.confirmed_links().connects(fit.info.leader.store_id, store.0);
         let holds = |store: StoreId| fit.peers().iter().find(|peer| peer.store_id == store.0);
         if let Some((from, to)) = self.moves.iter().find(|(_, to)| holds(*to).is_none()) {
-            return match fit.fleet.get(*to) {
-                Some(store) if store.takes_peers() && holds(*from).is_some() => {
+            return match fit.fleet.get(*to).filter(|_| !is_cut_off(*to)) {
+                Some(store) if store.takes_peers() && holds(*from).is_some() && fit.fleet.leader_reaches(fit.info, *to) => {
                     let (to, instead_of) = (*to, Some(*from));
                     Next::Do(Plan::AddLearner { to, instead_of }, self.kind)
                 }
@@ -284,8 +291,8 @@ impl ManualOperator {
         match self.leader.map(|leader| (leader, holds(leader))) {
             None => self.last_step.map_or(Next::End(self.kind, Progress::Done), Next::Finish),
             Some((_, Some(peer))) if fit.is_leader(peer) => Next::End(self.kind, Progress::Done),
-            Some((leader, Some(peer))) if fit.fleet.get(leader).is_some_and(Candidate::may_lead) => {
-                if fit.has_caught_up(peer) {
+            Some((leader, Some(peer))) if fit.fleet.get(leader).is_some_and(Candidate::may_lead) && !is_cut_off(leader) => {
+                if fit.has_caught_up(peer) && fit.fleet.links_allow_leader(fit.info, leader) {
                     Next::Do(Plan::TransferLeader(*peer), self.kind)
                 } else {
                     Next::Wait
@@ -324,7 +331,8 @@ impl ScatterGroup {
                 let from = fit.fleet.get(here);
                 let has_space = store.is_open() && from.is_none_or(|from| store.keeps(fit.info.approximate_bytes, from));
                 let is_open = has_space && !is_taken && !is_chosen && rule.allows(&store.labels);
-                is_open && serves(store, rule) && isolation(store) >= kept && suits_chosen(store)
+                let is_connected = fit.peers_cut_off_from(store.store) == 0;
+                is_open && is_connected && serves(store, rule) && isolation(store) >= kept && suits_chosen(store)
             };
             let free = fit.fleet.all().iter().filter(is_free);
             let best = free.min_by_key(|store| (held(store.store), store.weight, store.store));
@@ -339,7 +347,7 @@ impl ScatterGroup {
         let leads = |store: StoreId| self.leaders.get(&store).copied().unwrap_or_default();
         let able = |(at, store): &&(usize, StoreId)| {
             let is_voter = |peer: &Peer| peer.role() == PeerRole::Voter;
-            let store = fit.fleet.get(*store).is_some_and(Candidate::may_lead);
+            let store = fit.fleet.get(*store).is_some_and(Candidate::may_lead) && fit.keeps_followers(*store);
             store && fit.may_lead(*at) && fit.peers().get(*at).is_some_and(is_voter)
         };
         let now = StoreId(fit.info.leader.store_id);
@@ -419,6 +427,12 @@ fn check_target(fit: &Fit<'_>, rule: Option<&Rule>, to: StoreId) -> Result<(), E
     let allows = |rule: &Rule| rule.allows(&target.labels) && serves(target, rule);
     if !target.is_open() || !rule.is_some_and(allows) {
         return Err(invalid_reason(format!("store {to} is not eligible for that peer")));
+    }
+    if !fit.fleet.leader_reaches(fit.info, to) {
+        let leader = fit.info.leader.store_id;
+        return Err(invalid_reason(format!(
+            "store {to} is down, or has a broken link to the region's leader on store {leader}; see `ferrite ctl status`"
+        )));
     }
     Ok(())
 }

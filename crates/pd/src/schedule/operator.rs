@@ -338,11 +338,13 @@ impl Operators {
     }
 
     /// Returns the operator to repeat: a new peer on a store that is still usable, or a transfer to a store that may still lead.
-    pub fn to_repeat(&self, region: RegionId, fleet: &Fleet) -> Option<Operator> {
-        let issued = self.issued.get(&region)?;
+    pub fn to_repeat(&self, info: &RegionInfo, fleet: &Fleet) -> Option<Operator> {
+        let issued = self.issued.get(&info.id())?;
         let waits = match (issued.arrives_at(), issued.leads()) {
-            (Some(target), _) => fleet.get(target).is_some_and(Candidate::stays),
-            (None, Some((_, target))) => fleet.get(target).is_some_and(Candidate::may_lead),
+            (Some(target), _) => fleet.get(target).is_some_and(Candidate::stays) && fleet.leader_reaches(info, target),
+            (None, Some((_, target))) => {
+                fleet.get(target).is_some_and(Candidate::may_lead) && fleet.links_allow_leader(info, target)
+            }
             (None, None) => false,
         };
         waits.then(|| issued.operator.clone())

@@ -1,5 +1,6 @@
 use super::*;
 use crate::schedule::balance::{balance_leader, balance_region};
+use crate::schedule::fleet::Fleet;
 use crate::schedule::testkit::{fleet, region, rules, short};
 
 /// Returns the next plan of the checker or, if it has none, of the balancers.
@@ -8,14 +9,50 @@ fn next_plan(of: &str, peers: &str, on: &str) -> String {
 }
 
 fn next_plan_while_moving(from: Option<StoreId>, of: &str, peers: &str, on: &str) -> String {
-    let (info, fleet, rules) = (region(peers), fleet(on), rules(of));
-    let fit = Fit::new(&info, &fleet, rules.at(b""), from);
+    next_plan_on(&fleet(on), from, of, peers)
+}
+
+fn next_plan_on(fleet: &Fleet, from: Option<StoreId>, of: &str, peers: &str) -> String {
+    let (info, rules) = (region(peers), rules(of));
+    let fit = Fit::new(&info, fleet, rules.at(b""), from);
     let plan = match check(&fit) {
         Verdict::Do(plan, _) => Some(plan),
         Verdict::Fine if fit.all_caught_up() => balance_leader(&fit).or_else(|| balance_region(&fit)),
         Verdict::Fine | Verdict::Wait => None,
     };
     plan.map_or("-".to_owned(), |plan| short(&plan))
+}
+
+#[test]
+fn nothing_moves_across_a_broken_link() {
+    let check = |peers, on, broken: &[(u64, u64)], expected: [&str; 2]| {
+        let plans = [&[], broken].map(|broken| next_plan_on(&fleet(on).with_broken(broken), None, "", peers));
+        assert_eq!(plans, expected, "{peers} on {on} without {broken:?}");
+    };
+    check("1 2 3", "1:5/5 2:5/5 3:5/0", &[(1, 3), (2, 3)], ["lead 3", "-"]);
+    check("1 2 3", "1:5/5 2:5/1 3:5/0", &[(1, 3), (2, 3)], ["lead 3", "lead 2"]);
+    // Only a transfer that is required may cut off a follower.
+    check("1 2 3", "1:5/5 2:5/1 3:5/0", &[(3, 2)], ["lead 3", "-"]);
+    check("1 2 3", "1:5/1 2:5/1 3:5/1g", &[(3, 2)], ["lead 3", "-"]);
+    check("1 2 3", "1:5/5e 2:5/1 3:5/0", &[(3, 2)], ["lead 3", "lead 3"]);
+    check("1 2 3", "1:5/5l 2:5/1 3:5/0", &[(3, 1)], ["lead 3", "lead 2"]);
+    check("1 2 3", "1:9/2 2:9/2 3:9/2 4:0/0", &[(2, 4)], ["add 4", "-"]);
+    check("1 2", "1:5/2 2:5/2 3:5/2 4:0/0", &[(2, 4)], ["add 4", "add 3"]);
+    check("1 2", "1:5/2 2:5/2 4:0/0", &[(2, 4)], ["add 4", "add 4"]);
+    check("1 2", "1:5/2 2:5/2 4:0/0", &[(4, 1)], ["add 4", "-"]);
+    check("1 2 +?4", "1:5/2 2:5/2 4:0/0", &[(1, 4)], ["-", "-"]);
+}
+
+#[test]
+fn a_new_leader_needs_links_to_a_majority_that_is_up() {
+    let allows = |on, broken| {
+        fleet(on)
+            .with_broken(broken)
+            .links_allow_leader(&region("1 2 3 4 5"), StoreId(2))
+    };
+    assert!(allows("1:1/1 2:1/0 3:1/0 4:1/0 5:1/0", &[(2, 3), (4, 2)]));
+    assert!(!allows("1:1/1 2:1/0 3:1/0 4:1/0 5:1/0s", &[(2, 3), (4, 2)]));
+    assert!(!allows("1:1/1 2:1/0 3:1/0 4:1/0 5:1/0", &[(2, 3), (4, 2), (2, 5)]));
 }
 
 #[test]

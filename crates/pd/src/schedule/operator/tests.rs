@@ -22,10 +22,10 @@ fn operators_run_until_done_or_timed_out() {
     let arriving = |operators: &Operators, store| operators.moving(StoreId(store)).arriving;
     assert_eq!((arriving(&operators, 4), arriving(&operators, 3)), (1, 0));
     assert_eq!(operators.progress(info.id()), Some((OperatorKind::Repair, Progress::Running)));
-    assert_eq!(operators.to_repeat(info.id(), &all), Some(first));
+    assert_eq!(operators.to_repeat(&info, &all), Some(first));
     assert!(!operators.review(now + Duration::from_secs(599), &info));
     assert!(operators.review(now + MOVE_TIMEOUT, &info), "too old");
-    assert_eq!((operators.to_repeat(info.id(), &all), arriving(&operators, 4)), (None, 0));
+    assert_eq!((operators.to_repeat(&info, &all), arriving(&operators, 4)), (None, 0));
     assert_eq!(
         operators.progress(info.id()),
         Some((OperatorKind::Repair, Progress::TimedOut))
