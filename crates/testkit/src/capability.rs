@@ -42,6 +42,8 @@ pub enum Capability {
     PacketSockets,
     /// The user can open `AF_XDP` sockets.
     XdpSockets,
+    /// A process can intercept its own system calls with a seccomp listener. Emulators lack that.
+    SyscallTraps,
 }
 
 impl Capability {
@@ -59,6 +61,7 @@ impl Capability {
             Capability::BridgeFilters => "bridge-filters",
             Capability::PacketSockets => "packet-sockets",
             Capability::XdpSockets => "xdp-sockets",
+            Capability::SyscallTraps => "syscall-traps",
         }
     }
 
@@ -80,6 +83,7 @@ impl Capability {
             )),
             Capability::PacketSockets => check_socket(AddressFamily::PACKET),
             Capability::XdpSockets => check_socket(AddressFamily::XDP),
+            Capability::SyscallTraps => crate::power::trap::probe().map_err(Into::into),
         };
         outcome.with_context(|| format!("this machine or user lacks {}", self.name()))
     }

@@ -1,5 +1,5 @@
-//! Test support: allocates ports, runs child processes, checks the order of modules, and reports tests that cannot run so that a
-//! skip is never mistaken for a pass.
+//! Test support: allocates ports, runs child processes, simulates power cuts, checks the order of modules, and reports tests that
+//! cannot run so that a skip is never mistaken for a pass.
 
 mod alone;
 mod capability;
@@ -7,6 +7,7 @@ mod cores;
 mod layers;
 mod playground;
 mod ports;
+pub mod power;
 pub mod process;
 mod skip;
 mod wait;
