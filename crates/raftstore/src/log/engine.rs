@@ -1,5 +1,7 @@
 //! The Raft log on disk, built on the `raft-engine` crate. All regions append to one sequence of recycled files.
 
+mod batches;
+mod recovery;
 mod seal;
 
 use std::path::{Path, PathBuf};
@@ -142,7 +144,9 @@ impl EngineLog {
             enable_log_recycle: true,
             ..raft_engine::Config::default()
         };
-        let synced_marker = SyncedMarker::open(dir).map_err(|e| describe(raft_engine::Error::Io(e), "open", dir))?;
+        let open_error = |error| describe(raft_engine::Error::Io(error), "open", dir);
+        let synced_marker = SyncedMarker::open(dir).map_err(open_error)?;
+        recovery::remove_torn_batches(dir, &synced_marker).map_err(open_error)?;
         let error_dir = dir.to_owned();
         let failed = move |error: io::Error| {
             on_failed_sync(&Error::Sync {
@@ -156,10 +160,15 @@ impl EngineLog {
             failed: Arc::new(failed),
             synced_marker: Arc::new(synced_marker),
             space,
+            appends: Arc::default(),
             has_started: AtomicBool::new(false),
             discards_recycled: AtomicBool::new(false),
         });
         let opened = Engine::open_with_file_system(options, files.clone()).map_err(|e| describe(e, "open", dir))?;
+        // The crate does not sync the names of its first files.
+        for path in [dir, &dir.join("..")] {
+            (std::fs::File::open(path).and_then(|dir| dir.sync_all())).map_err(open_error)?;
+        }
         files.has_started.store(true, Ordering::Release);
         Ok(EngineLog {
             engine: opened,
@@ -189,13 +198,18 @@ impl EngineLog {
     }
 
     /// Replaces the ledger. It and all earlier writes are durable when this returns.
+    ///
+    /// This also syncs the file `SYNCED`. A store calls it every few seconds, which limits how old that file is after a power cut.
     pub fn write_ledger(&self, ledger: &Ledger) -> Result<()> {
-        let _writing = self.writing.read();
+        let writing = self.writing.read();
         let mut batch = LogBatch::default();
         batch
             .put(STORE_GROUP, LEDGER.to_vec(), ledger.0.encode_to_vec())
             .map_err(self.failed("write"))?;
-        self.write_batch(&mut batch, true)
+        self.write_batch(&mut batch, true)?;
+        drop(writing);
+        self.files.synced_marker.sync();
+        Ok(())
     }
 
     fn failed(&self, act: &'static str) -> impl Fn(raft_engine::Error) -> Error {

@@ -1,18 +1,20 @@
-//! The file system layer under the Raft log. It adds three things to the `raft-engine` crate:
+//! The file system layer under the Raft log. It adds four things to the `raft-engine` crate:
 //!
 //! - A failed sync produces one clear error instead of a panic, and the next start rewrites the file that it affected.
 //! - Recovery never truncates data that is known to be synced ([`SyncedMarker`]).
+//! - A purge never acts on writes that a power cut could still undo ([`Appends`]).
 //! - Syncing a new file is as cheap as syncing a recycled one ([`ZerosAhead`]).
 
 use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
-use super::synced_marker::{Name, SyncedMarker};
+use super::synced_marker::{Name, Queue, SyncedMarker};
 use crate::space::{Need, Space};
 
 /// The crate's file handle.
@@ -28,6 +30,7 @@ pub(super) struct Files {
     pub failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
     pub synced_marker: Arc<SyncedMarker>,
     pub space: Space,
+    pub appends: Arc<Appends>,
     /// Set when recovery has finished reading the existing files.
     pub has_started: AtomicBool,
     /// While this is set, a recycled file is replaced by an empty one, so that nothing of its old contents remains.
@@ -40,9 +43,40 @@ pub(super) struct Watched {
     name: Option<Name>,
     /// The end of the data that this process has written. It starts at zero, because recovery does not verify all existing data.
     end: Arc<AtomicU64>,
+    /// The durable part of `end`. It is locked during a sync, because of two concurrent syncs only one would see a failure.
+    synced: Mutex<u64>,
     sync: fn(&Fd) -> io::Result<()>,
     failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
     synced_marker: Arc<SyncedMarker>,
+}
+
+/// The file that receives the log's writes.
+///
+/// A purge decides from memory what to copy and what to delete, and memory includes unsynced writes. For example, an unsynced state
+/// of a region makes the file with its previous state obsolete. If the purge deleted that file and the power then failed, the region
+/// would have no state at all. So this file is synced before each deletion, and before each write to the rewrite queue.
+#[derive(Default)]
+pub(super) struct Appends(Mutex<Weak<Watched>>);
+
+impl Appends {
+    /// Does not update the marker, because a write may be in progress, and the marker must not point into a batch.
+    fn sync(&self) -> io::Result<()> {
+        let Some(file) = self.0.lock().upgrade() else { return Ok(()) };
+        let (end, mut synced) = (file.end.load(Ordering::Relaxed), file.synced.lock());
+        if *synced < end {
+            file.sync_locked(&mut synced)?;
+        }
+        Ok(())
+    }
+}
+
+impl Watched {
+    fn sync_locked(&self, synced: &mut u64) -> io::Result<()> {
+        let end = self.end.load(Ordering::Relaxed);
+        (self.sync)(&self.fd).map_err(|error| (self.failed)(error))?;
+        *synced = end;
+        Ok(())
+    }
 }
 
 impl Files {
@@ -51,13 +85,14 @@ impl Files {
             fd: Arc::new(fd),
             name: Name::of(path),
             end: Arc::default(),
+            synced: Mutex::default(),
             sync: self.sync,
             failed: self.failed.clone(),
             synced_marker: self.synced_marker.clone(),
         }
     }
 
-    /// Returns the file's name during recovery, when the only file of a kind that is opened for writing is the newest.
+    /// Returns the file's name during recovery, when the only file of a queue that is opened for writing is the newest.
     fn newest_at_start(&self, path: &Path) -> Option<Name> {
         Name::of(path).filter(|_| !self.has_started.load(Ordering::Acquire))
     }
@@ -79,10 +114,10 @@ impl Handle for Watched {
 
     fn sync(&self) -> io::Result<()> {
         // The crate holds one lock across writes and syncs.
-        let end = self.end.load(Ordering::Relaxed);
-        (self.sync)(&self.fd).map_err(|error| (self.failed)(error))?;
+        let mut synced = self.synced.lock();
+        self.sync_locked(&mut synced)?;
         if let Some(name) = self.name {
-            self.synced_marker.note(name, end);
+            self.synced_marker.note(name, *synced);
         }
         Ok(())
     }
@@ -116,6 +151,7 @@ impl FileSystem for Files {
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
+        self.appends.sync()?;
         DefaultFileSystem.delete(path)
     }
 
@@ -144,7 +180,13 @@ impl FileSystem for Files {
     fn new_writer(&self, handle: Arc<Watched>) -> io::Result<Self::Writer> {
         let file = DefaultFileSystem.new_writer(handle.fd.clone())?;
         let space = self.space.clone();
-        Ok(ZerosAhead::new(Retrying { file, space }, handle.end.clone()))
+        let queue = handle.name.map(|name| name.queue);
+        if queue == Some(Queue::Append) {
+            // The crate has synced the previous file.
+            *self.appends.0.lock() = Arc::downgrade(&handle);
+        }
+        let follows = (queue == Some(Queue::Rewrite)).then(|| self.appends.clone());
+        Ok(ZerosAhead::new(Retrying { file, space, follows }, handle.end.clone()))
     }
 }
 
@@ -155,10 +197,13 @@ impl FileSystem for Files {
 pub(super) struct Retrying<W> {
     file: W,
     space: Space,
+    /// What must be durable before each write.
+    follows: Option<Arc<Appends>>,
 }
 
 impl<W: Write> Write for Retrying<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.follows.as_deref().map_or(Ok(()), Appends::sync)?;
         // A write that fails does not move the position.
         self.space.retry_io(Need::Urgent, || self.file.write(bytes))
     }

@@ -2,7 +2,7 @@
 //!
 //! If the log's tail fails its checksum, recovery cannot determine from the log alone whether a crash tore it or whether it was
 //! durable and is now corrupt. A torn tail must be truncated. Truncating a durable one would lose acknowledged entries and votes.
-//! Each sync therefore records its end offset in the marker file. That file is never synced, so it is a lower bound.
+//! Each sync therefore records its end offset in the marker file. That file is synced only now and then, so it is a lower bound.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,23 +11,40 @@ use std::path::{Path, PathBuf};
 
 pub(super) const FILE: &str = "SYNCED";
 
-/// The extensions of the log's files. Each kind has its own file numbers and its own record in the marker file.
-const KINDS: [&str; 2] = ["raftlog", "rewrite"];
 /// A record holds a file number, the synced length, and a checksum of both.
 const RECORD_BYTES: usize = 20;
 /// A file of at most this size holds only its header, and its directory entry may not be durable yet.
-const HEAD_BYTES_MAX: u64 = 32;
+pub(super) const HEAD_BYTES_MAX: u64 = 69;
+const QUEUES: [Queue; 2] = [Queue::Append, Queue::Rewrite];
+
+/// A sequence of log files. Each has its own file numbers and its own record in the marker file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Queue {
+    /// Receives all writes.
+    Append,
+    /// Receives what a purge moves out of old files.
+    Rewrite,
+}
 
 /// The name of a log file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Name {
-    kind: usize,
-    number: u64,
+    pub queue: Queue,
+    pub number: u64,
+}
+
+impl Queue {
+    fn extension(self) -> &'static str {
+        match self {
+            Queue::Append => "raftlog",
+            Queue::Rewrite => "rewrite",
+        }
+    }
 }
 
 impl std::fmt::Display for Name {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:016}.{}", self.number, KINDS[self.kind])
+        write!(f, "{:016}.{}", self.number, self.queue.extension())
     }
 }
 
@@ -36,7 +53,7 @@ impl Name {
     pub fn of(path: &Path) -> Option<Name> {
         let (number, extension) = path.file_name()?.to_str()?.split_once('.')?;
         Some(Name {
-            kind: KINDS.iter().position(|kind| *kind == extension)?,
+            queue: QUEUES.into_iter().find(|queue| queue.extension() == extension)?,
             number: number.parse().ok()?,
         })
     }
@@ -45,8 +62,8 @@ impl Name {
 pub(super) struct SyncedMarker {
     path: PathBuf,
     file: File,
-    /// The newest file and its synced length for each kind, as recorded before this start.
-    found: [(u64, u64); KINDS.len()],
+    /// The newest file and its synced length for each queue, as recorded before this start.
+    found: [(u64, u64); QUEUES.len()],
 }
 
 impl SyncedMarker {
@@ -60,27 +77,45 @@ impl SyncedMarker {
             .truncate(false)
             .open(&path)?;
         let mut bytes = Vec::new();
-        (&file).take((KINDS.len() * RECORD_BYTES) as u64).read_to_end(&mut bytes)?;
+        (&file).take((QUEUES.len() * RECORD_BYTES) as u64).read_to_end(&mut bytes)?;
         let mut records = bytes.chunks_exact(RECORD_BYTES);
-        let found = KINDS.map(|_| records.next().and_then(decode).unwrap_or_default());
+        let found = QUEUES.map(|queue| match records.next().and_then(decode).unwrap_or_default() {
+            // Releases up to 0.5.0 recorded a header before its file had a durable name. That only proves the previous file complete.
+            (next @ 1.., ..=HEAD_BYTES_MAX) => {
+                let number = next - 1;
+                let previous = dir.join(Name { queue, number }.to_string()).metadata();
+                (number, previous.map_or(0, |meta| meta.len()))
+            }
+            record => record,
+        });
         Ok(SyncedMarker { path, file, found })
     }
 
-    /// Records that the first `bytes` of a file are synced. Calls for one kind must not overlap.
+    /// Records that the first `bytes` of a file are synced. Calls for one queue must not overlap.
     pub fn note(&self, name: Name, bytes: u64) {
         if bytes > HEAD_BYTES_MAX {
             let _lower_bound_stays_valid = self
                 .file
-                .write_all_at(&encode(name.number, bytes), (name.kind * RECORD_BYTES) as u64);
+                .write_all_at(&encode(name.number, bytes), (name.queue as usize * RECORD_BYTES) as u64);
         }
+    }
+
+    /// Makes the records durable, if it can.
+    pub fn sync(&self) {
+        let _lower_bound_stays_valid = self.file.sync_data();
+    }
+
+    /// Returns true if the byte at `offset` of this file is known to have been synced before this start.
+    pub fn is_synced(&self, name: Name, offset: u64) -> bool {
+        (name.number, offset) < self.found[name.queue as usize]
     }
 
     /// Checks during recovery that the log may end at offset `bytes` of this file. Fails with `InvalidData` if more was synced.
     pub fn check_end(&self, name: Name, bytes: u64) -> io::Result<()> {
-        let (number, synced) = self.found[name.kind];
-        if (name.number, bytes) >= (number, synced) {
+        if !self.is_synced(name, bytes) {
             return Ok(());
         }
+        let (number, synced) = self.found[name.queue as usize];
         let noted = Name { number, ..name };
         let message = format!(
             "it is readable up to byte {bytes} of {name}, but was synced up to byte {synced} of {noted}; replace this store, or if there is no other replica, remove {} to start without the lost entries, and follow `ferrite ctl status`",

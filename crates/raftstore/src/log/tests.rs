@@ -1,6 +1,7 @@
 //! A contract test for both implementations, and tests of disk faults.
 
 mod encrypted;
+mod power;
 
 use super::*;
 use base::ByteSize;

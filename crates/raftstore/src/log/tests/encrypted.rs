@@ -14,7 +14,7 @@ const CONFIG: LogConfig = LogConfig {
     purge_threshold: ByteSize::mib(4),
 };
 
-fn keyring(dir: &Path) -> Keyring {
+pub fn keyring(dir: &Path) -> Keyring {
     let masters = MasterKeys::of(MasterKey::from_bytes(&[1; 32]).unwrap());
     Keyring::open(dir, &masters, false, WallTime(0)).unwrap()
 }
@@ -38,7 +38,7 @@ fn has_marker(dir: &Path) -> bool {
     contents.any(|bytes| bytes.windows(MARKER.len()).any(|window| window == MARKER))
 }
 
-fn retire(log: &EngineLog, keyring: &Keyring) {
+pub fn retire(log: &EngineLog, keyring: &Keyring) {
     let usage = || Ok::<_, crypto::Error>(log.key_usage());
     keyring.retire(usage, || Ok(())).unwrap();
 }
