@@ -12,8 +12,8 @@ pub mod addresses;
 mod config;
 mod frames;
 mod incoming;
-mod link;
 mod metrics;
+mod queue;
 mod rate_limiter;
 pub mod service;
 mod snapshot;
@@ -37,7 +37,7 @@ use tonic::transport::Channel;
 use txn::gc::SafePoint;
 
 pub use self::config::TransportConfig;
-use link::Queue;
+use queue::Queue;
 use rate_limiter::RateLimiter;
 
 /// The maximum message size. It fits the largest Raft entry with its envelope, and a snapshot chunk with one large pair.
@@ -113,7 +113,7 @@ impl Network {
             return queue.clone();
         }
         let queue = Arc::new(Queue::new(self.0.config.queue_max));
-        self.0.runtime.spawn(link::run(self.clone(), store, queue.clone()));
+        self.0.runtime.spawn(queue::run(self.clone(), store, queue.clone()));
         links.insert(store, queue.clone());
         let share = self.0.queue_memory.0 as usize / links.len();
         links.values().for_each(|queue| queue.set_share(share));
