@@ -20,6 +20,11 @@ const IDLE: u8 = 0;
 const NOTIFIED: u8 = 1;
 const DROPPED: u8 = 2;
 
+/// The events that each mailbox can always take. Further ones are its *backlog*, and only those touch a shared counter.
+const OWN_EVENTS: usize = 8;
+/// The limit on the backlogs of all mailboxes, unless one alone may be longer. A hung Raft log fills all of them at once.
+const BACKLOG_MAX: usize = 65_536;
+
 /// A state machine and its pending events.
 pub struct Mailbox<M, E> {
     state: AtomicU8,
@@ -37,6 +42,8 @@ pub struct Mailbox<M, E> {
 struct Scale<E> {
     weigh: fn(&E) -> u64,
     bytes: AtomicU64,
+    /// The sum of the backlogs. A mailbox changes its part under the lock of its queue.
+    backlog: AtomicU64,
 }
 
 impl<E> Scale<E> {
@@ -49,6 +56,14 @@ impl<E> Scale<E> {
 
     fn bytes_of(&self, events: &VecDeque<E>) -> u64 {
         events.iter().map(self.weigh).sum()
+    }
+
+    /// Records that a mailbox's length has changed.
+    fn on_resized(&self, before: usize, after: usize) {
+        let [before, after] = [before, after].map(|events| events.saturating_sub(OWN_EVENTS) as u64);
+        if before != after {
+            self.backlog.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+        }
     }
 
     fn subtract(&self, bytes: u64) {
@@ -109,10 +124,12 @@ impl<M, E> Mailbox<M, E> {
         if self.state.load(Ordering::Acquire) == DROPPED {
             return Err(Rejected::Gone(event));
         }
-        if queue.len() >= max {
+        let is_crowded = queue.len() >= OWN_EVENTS && self.scale.backlog.load(Ordering::Relaxed) >= max.max(BACKLOG_MAX) as u64;
+        if queue.len() >= max || is_crowded {
             return Err(Rejected::Full(event));
         }
         self.scale.add(&event);
+        self.scale.on_resized(queue.len(), queue.len() + 1);
         queue.push_back(event);
         Ok(queue.len() == 1)
     }
@@ -134,6 +151,7 @@ impl<M, E> Mailbox<M, E> {
     fn poll(&self, count: usize, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) {
         let mut slot = self.machine.lock();
         let mut queue = self.queue.lock();
+        self.scale.on_resized(queue.len(), queue.len().saturating_sub(count));
         let events = if count < queue.len() {
             queue.drain(..count).collect()
         } else {
@@ -212,14 +230,14 @@ impl<M, E> Router<M, E> {
     /// Returns a router and the queue that its threads poll. The queue holds each mailbox at most once, which bounds its size.
     /// `weigh` returns the size of an event, for [`Router::queued_bytes`].
     pub fn new(requests_max: usize, weigh: fn(&E) -> u64) -> (Arc<Router<M, E>>, Ready<M, E>) {
-        let (ready, bytes) = (Arc::new(Queue::new()), AtomicU64::new(0));
+        let (ready, bytes, backlog) = (Arc::new(Queue::new()), AtomicU64::new(0), AtomicU64::new(0));
         (
             Arc::new(Router {
                 mailboxes: RegionMap::default(),
                 awake: RwLock::default(),
                 requests_max,
                 ready: ready.clone(),
-                scale: Arc::new(Scale { weigh, bytes }),
+                scale: Arc::new(Scale { weigh, bytes, backlog }),
             }),
             Ready {
                 queue: ready,
@@ -264,6 +282,7 @@ impl<M, E> Router<M, E> {
         let mut queue = mailbox.queue.lock();
         // A store would do, but Loom does not order one with a concurrent compare-and-exchange.
         mailbox.state.swap(DROPPED, Ordering::Release);
+        self.scale.on_resized(queue.len(), 0);
         let left = std::mem::take(&mut *queue);
         drop(queue);
         self.scale.subtract(self.scale.bytes_of(&left));
@@ -314,7 +333,10 @@ impl<M, E> Router<M, E> {
     /// Sends to every region.
     pub fn broadcast(&self, event: impl Fn() -> E) {
         let all = self.mailboxes.collect(|_, mailbox| Some(mailbox.clone()));
-        send_all(&all, event);
+        for mailbox in all {
+            // The region may have been removed in the meantime.
+            let _gone = mailbox.send(event());
+        }
     }
 
     /// Returns the awake regions whose machines match `filter` or are being polled. It waits for no machine.
@@ -326,7 +348,7 @@ impl<M, E> Router<M, E> {
         self.awake.read().values().filter(matches).cloned().collect()
     }
 
-    /// Sends to the hibernated regions that match `filter`.
+    /// Sends a periodic event to the hibernated regions that match `filter`.
     pub fn broadcast_hibernating(&self, filter: impl Fn(RegionId) -> bool, event: impl Fn() -> E) {
         let matching = self
             .mailboxes
@@ -364,10 +386,17 @@ impl<M, E> Router<M, E> {
     }
 }
 
+/// Sends a periodic event, except where two of its variant are still pending. The second tells a machine that it is behind, and
+/// more would only pile up.
 pub(super) fn send_all<M, E>(mailboxes: &[Arc<Mailbox<M, E>>], event: impl Fn() -> E) {
     for mailbox in mailboxes {
-        // The region may have been removed in the meantime.
-        let _gone = mailbox.send(event());
+        let event = event();
+        let is_same = |pending: &&E| std::mem::discriminant(*pending) == std::mem::discriminant(&event);
+        let is_behind = mailbox.queue.lock().iter().filter(is_same).nth(1).is_some();
+        if !is_behind {
+            // The region may have been removed in the meantime.
+            let _gone = mailbox.send(event);
+        }
     }
 }
 

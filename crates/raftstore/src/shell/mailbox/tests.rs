@@ -104,6 +104,32 @@ fn requests_are_bounded_and_the_stores_own_events_are_not() {
 }
 
 #[test]
+fn all_mailboxes_share_one_limit_on_their_backlogs() {
+    let (router, ready) = Router::<(), u32>::new(4096, |_| 0);
+    let all: Vec<_> = (1..=20).map(|id| router.insert(RegionId(id), ())).collect();
+    let fill = |mailbox: &Arc<Mailbox<(), u32>>| (0..5000).take_while(|event| mailbox.try_send(*event).is_ok()).count();
+    for _ in 0..2 {
+        drop(ready.poll(&mut |(), _| {}));
+        assert_eq!(all.iter().map(fill).sum::<usize>(), BACKLOG_MAX + 20 * OWN_EVENTS);
+        assert!(router.send(ONE, 0).is_ok());
+    }
+    assert!(router.remove(ONE).is_some());
+    assert_eq!(fill(&all[19]), 4096 - OWN_EVENTS);
+}
+
+#[test]
+fn periodic_events_do_not_pile_up() {
+    let (router, _ready) = Router::<(), Option<u32>>::new(10, |_| 0);
+    let all = [router.insert(ONE, ())];
+    for number in 0..3 {
+        router.broadcast(|| Some(number));
+        send_all(&all, || None);
+    }
+    let ((), left) = router.remove(ONE).expect("it exists");
+    assert_eq!(left, [Some(0), None, Some(1), None, Some(2)]);
+}
+
+#[test]
 fn removed_machine_rejects_events() {
     let (router, ready) = Router::<(), u32>::new(2, |_| 0);
     let mailbox = router.insert(ONE, ());
