@@ -1,4 +1,4 @@
-//! The transport between stores. Raft messages use one connection to each other store, and Raft snapshots use gRPC. Both share
+//! The transport between stores. Raft messages use two connections to each other store, and Raft snapshots use gRPC. All share
 //! the store's port.
 //!
 //! The transport may lose messages, because Raft retransmits. A full queue drops the newest message, and a broken connection
@@ -12,6 +12,7 @@ pub mod addresses;
 mod config;
 mod frames;
 mod incoming;
+mod link;
 mod metrics;
 mod queue;
 mod rate_limiter;
@@ -37,7 +38,7 @@ use tonic::transport::Channel;
 use txn::gc::SafePoint;
 
 pub use self::config::TransportConfig;
-use queue::Queue;
+use link::{Link, Pushed};
 use rate_limiter::RateLimiter;
 
 /// The maximum message size. It fits the largest Raft entry with its envelope, and a snapshot chunk with one large pair.
@@ -65,7 +66,7 @@ struct Inner {
     resolve: Resolve,
     snapshots: Arc<FileSnapshots>,
     dialer: Dialer,
-    links: Mutex<BTreeMap<StoreId, Arc<Queue>>>,
+    links: Mutex<BTreeMap<StoreId, Arc<Link>>>,
     outgoing: snapshot::Outgoing,
     stop: CancellationToken,
 }
@@ -107,17 +108,17 @@ impl Network {
         self.0.stop.cancel();
     }
 
-    fn queue(&self, store: StoreId) -> Arc<Queue> {
+    fn link(&self, store: StoreId) -> Arc<Link> {
         let mut links = self.0.links.lock();
-        if let Some(queue) = links.get(&store) {
-            return queue.clone();
+        if let Some(link) = links.get(&store) {
+            return link.clone();
         }
-        let queue = Arc::new(Queue::new(self.0.config.queue_max));
-        self.0.runtime.spawn(queue::run(self.clone(), store, queue.clone()));
-        links.insert(store, queue.clone());
+        let link = Arc::new(Link::new(self.0.config.queue_max));
+        self.0.runtime.spawn(link::run(self.clone(), store, link.clone()));
+        links.insert(store, link.clone());
         let share = self.0.queue_memory.0 as usize / links.len();
-        links.values().for_each(|queue| queue.set_share(share));
-        queue
+        links.values().for_each(|link| link.set_share(share));
+        link
     }
 
     async fn resolve(&self, store: StoreId) -> Result<String, ConnectError> {
@@ -126,11 +127,12 @@ impl Network {
             .map_err(|reason| ConnectError::Unknown { store, reason })
     }
 
-    /// Opens a connection for Raft messages.
-    async fn dial(&self, store: StoreId) -> Result<Box<dyn tls::Stream>, ConnectError> {
+    /// Opens the two connections for Raft messages.
+    async fn dial(&self, store: StoreId) -> Result<(Box<dyn tls::Stream>, Box<dyn tls::Stream>), ConnectError> {
         let address = self.resolve(store).await?;
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.0.dialer.stream(&address, enable_keepalive)).await;
-        stream
+        let open = || self.0.dialer.stream(&address, enable_keepalive);
+        let streams = tokio::time::timeout(CONNECT_TIMEOUT, futures::future::try_join(open(), open())).await;
+        streams
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             .map_err(|source| ConnectError::Stream { address, source })
     }
@@ -174,7 +176,7 @@ impl raftstore::Transport for Network {
             return;
         }
         // The messages of one Raft round usually go to only one or two stores, so a linear search is enough.
-        let mut links: Vec<(StoreId, Arc<Queue>)> = Vec::new();
+        let mut links: Vec<(StoreId, Arc<Link>, Pushed)> = Vec::new();
         for message in messages {
             let Some(to) = message
                 .to
@@ -185,16 +187,14 @@ impl raftstore::Transport for Network {
                 metrics::DROPPED.with_label_values(&["no_store"]).inc();
                 continue;
             };
-            match links.iter().find(|(store, _)| *store == to) {
-                Some((_, queue)) => queue.push(message),
-                None => {
-                    let queue = self.queue(to);
-                    queue.push(message);
-                    links.push((to, queue));
-                }
-            }
+            let position = links.iter().position(|(store, ..)| *store == to).unwrap_or_else(|| {
+                links.push((to, self.link(to), Pushed::default()));
+                links.len() - 1
+            });
+            let (_, link, pushed) = &mut links[position];
+            link.push(message, pushed);
         }
-        links.iter().for_each(|(_, queue)| queue.send());
+        links.iter().for_each(|(_, link, pushed)| link.send(pushed));
     }
 
     fn send_snapshot(&self, message: RaftMessage, key: Key, done: Box<dyn FnOnce(bool) + Send>) {

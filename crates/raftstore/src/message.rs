@@ -4,10 +4,13 @@
 //! never reach it: the wire carries our own messages (`ferrite_raft.proto`), which this module converts field by field. PD's Raft
 //! group, which has its own log and snapshots, uses the same conversions.
 
+mod repeats;
+
 use proto::ferrite_raft as wire;
 use protobuf::ProtobufEnum;
 use raft::eraftpb;
 
+pub use self::repeats::Repeats;
 use crate::log::LogPosition;
 
 /// Converts a Raft membership to its stored and wire form.
@@ -157,6 +160,22 @@ fn is_well_formed(kind: eraftpb::MessageType, message: &wire::RaftMessage) -> bo
 pub fn lost_index(message: &eraftpb::Message, term: u64, last_index: u64) -> Option<u64> {
     let is_heartbeat = message.msg_type == eraftpb::MessageType::MsgHeartbeat;
     (is_heartbeat && message.term >= term && message.commit > last_index).then_some(message.commit)
+}
+
+/// Returns true for the small messages that elect a leader or keep it in office. A transport lets them overtake all others.
+///
+/// None depends on an earlier append: a heartbeat commits only what its receiver has acknowledged, and a leader transfer ends only
+/// after the target's acknowledgement. An append without entries must keep its place, or it would be rejected. So must a request
+/// to hibernate, or an older append would wake the follower again.
+pub fn is_control(message: &wire::RaftMessage) -> bool {
+    use eraftpb::MessageType::*;
+    let is_election = matches!(
+        eraftpb::MessageType::from_i32(message.kind as i32),
+        Some(MsgRequestPreVote | MsgRequestPreVoteResponse | MsgRequestVote | MsgRequestVoteResponse | MsgTimeoutNow)
+    );
+    let is_heartbeat = message.is_beat || [MsgHeartbeat as u32, MsgHeartbeatResponse as u32].contains(&message.kind);
+    // A membership query wakes a hibernated leader, before its follower gives up on it.
+    is_election || is_heartbeat || message.asks_membership
 }
 
 /// Returns true for vote and pre-vote requests.

@@ -11,6 +11,8 @@ use super::MESSAGE_MAX;
 
 /// The first bytes of a connection. They distinguish it from HTTP, whose requests never start with a lowercase letter.
 pub const PREFACE: &[u8; 8] = b"ferraft1";
+/// The buffer of a larger frame is freed, or each connection would keep one of the largest size that it has ever carried.
+pub const REUSED_BYTES_MAX: usize = 2 << 20;
 
 /// Returns the codec that reads frames.
 pub fn codec() -> LengthDelimitedCodec {

@@ -70,6 +70,10 @@ impl Reader {
     /// Handles the complete frames in the buffer.
     fn take_frames(&mut self) -> Result<(), String> {
         while let Some(frame) = self.codec.decode(&mut self.buffer).map_err(|error| error.to_string())? {
+            if frame.len() > frames::REUSED_BYTES_MAX {
+                let rest = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(BUFFER_BYTES));
+                self.buffer.extend_from_slice(&rest);
+            }
             (self.on_frame)(frame.freeze())?;
         }
         Ok(())

@@ -1,26 +1,24 @@
-//! The connection to one other store, with a bounded message queue.
+//! One connection to another store, with a bounded message queue.
 //!
-//! The thread that queues a message also writes it to the socket, if it can do so without blocking. A background task connects,
-//! and writes whatever remains.
+//! The thread that queues a message also writes it to the socket, if it can do so without blocking. The task of the
+//! [link](super::link) writes whatever remains.
 
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
 
 use base::metrics::SerialTimer;
-use base::{ClusterId, MonoTime, StoreId};
+use base::{ClusterId, MonoTime};
 use bytes::{Buf as _, BytesMut};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use proto::ferrite_raft::{RaftBatch, RaftMessage};
+use raftstore::message::Repeats;
 use tokio::io::{AsyncWrite as _, WriteHalf};
 use tokio::sync::Notify;
 use tokio_util::codec::FramedRead;
-use tracing::{debug, info, warn};
 use txn::gc::SafePoint;
 
 use super::{Network, frames, metrics};
@@ -30,9 +28,6 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The target size of a batch: large enough to amortize the cost of a frame, and small enough to decode quickly.
 const BATCH_BYTES: usize = 512 << 10;
 const BATCH_MESSAGES: usize = 256;
-/// The bounds of the exponential backoff between connection attempts. The maximum limits how long a restarted store waits.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_millis(800);
 
 /// Messages that wait to be sent. Bounded by count and by bytes. A full queue drops the newest message.
 pub struct Queue {
@@ -49,6 +44,9 @@ pub struct Queue {
 struct Waiting {
     messages: VecDeque<RaftMessage>,
     bytes: usize,
+    /// The size of the batch that is being written.
+    writing_bytes: usize,
+    repeats: Repeats,
 }
 
 fn bytes_of(message: &RaftMessage) -> usize {
@@ -87,11 +85,17 @@ impl Queue {
             }
             return waiting.messages.push_front(message);
         }
-        // The last message may exceed the byte limit. Votes and acknowledgements have no entries, and are exempt from it.
+        // The last message may exceed the byte limit. Acknowledgements have no entries, and are exempt from it.
         let lacks_memory = bytes > 0 && waiting.bytes >= self.bytes_max.load(Ordering::Relaxed);
         if lacks_memory || waiting.messages.len() >= self.messages_max {
             drop(waiting);
             metrics::DROPPED.with_label_values(&["full"]).inc();
+            return;
+        }
+        let backlog_bytes = waiting.writing_bytes + waiting.bytes + bytes;
+        if !waiting.repeats.admit(&message, backlog_bytes, MonoTime::now) {
+            drop(waiting);
+            metrics::DROPPED.with_label_values(&["repeat"]).inc();
             return;
         }
         waiting.bytes += bytes;
@@ -102,6 +106,13 @@ impl Queue {
 
     fn is_empty(&self) -> bool {
         self.waiting.lock().messages.is_empty()
+    }
+
+    /// Waits until a message has been queued and [sent](Queue::send).
+    pub async fn wait_for_message(&self) {
+        while self.is_empty() {
+            self.has_pending.notified().await;
+        }
     }
 
     /// Removes the next batch from the queue, in order.
@@ -116,9 +127,17 @@ impl Queue {
             batch_bytes += bytes;
             batch.push(message);
         }
+        waiting.writing_bytes = batch_bytes;
         drop(waiting);
         metrics::QUEUED.sub(batch.len() as i64);
         batch
+    }
+
+    /// Records that the last batch is written, and returns the size of its entries.
+    fn on_written(&self) -> usize {
+        let waiting = &mut *self.waiting.lock();
+        waiting.repeats.on_written(waiting.messages.len(), MonoTime::now);
+        std::mem::take(&mut waiting.writing_bytes)
     }
 
     /// Writes one batch on the calling thread without blocking, which is cheaper than waking another thread. The background task
@@ -145,6 +164,30 @@ impl Queue {
         self.writer.lock().as_ref().is_none_or(|writer| writer.is_idle)
     }
 
+    /// Sends over `connection` until the receiver closes it or an error occurs. Call [`Queue::clear`] afterwards.
+    pub async fn serve(&self, network: &Network, connection: Box<dyn tls::Stream>, has_entries: bool) -> io::Result<()> {
+        let (reader, connection) = tokio::io::split(connection);
+        *self.writer.lock() = Some(Writer {
+            cluster: network.0.cluster,
+            safe_point: network.0.safe_point.clone(),
+            safe_point_sent: has_entries.then_some(0),
+            connection,
+            bytes: BytesMut::from(&frames::PREFACE[..]),
+            is_idle: false,
+            task: Waker::noop().clone(),
+        });
+        let mut rejections = FramedRead::new(reader, frames::codec());
+        let rejected = |text: BytesMut| Err(io::Error::other(String::from_utf8_lossy(&text)));
+        tokio::select! {
+            ended = rejections.next() => ended.transpose()?.map_or(Ok(()), rejected),
+            // The receiver may have sent a reason before it closed the connection.
+            error = self.send_loop() => match rejections.next().await {
+                Some(Ok(text)) => rejected(text),
+                _ => Err(error),
+            },
+        }
+    }
+
     /// Sends queued and future messages until the connection breaks.
     async fn send_loop(&self) -> io::Error {
         loop {
@@ -166,7 +209,7 @@ impl Queue {
     }
 
     /// Drops the connection and the queued messages. After a reconnect, Raft sends newer ones.
-    fn clear(&self) {
+    pub fn clear(&self) {
         *self.writer.lock() = None;
         let dropped = std::mem::take(&mut *self.waiting.lock()).messages.len();
         metrics::QUEUED.sub(dropped as i64);
@@ -178,8 +221,9 @@ impl Queue {
 struct Writer {
     cluster: ClusterId,
     safe_point: SafePoint,
-    /// The version of the safe points that this connection carried last.
-    safe_point_sent: u64,
+    /// The version of the safe points that this connection carried last. Only entries depend on them, so a connection without
+    /// entries has `None` and omits the list, which can be long.
+    safe_point_sent: Option<u64>,
     connection: WriteHalf<Box<dyn tls::Stream>>,
     /// Encoded bytes that have not been written yet.
     bytes: BytesMut,
@@ -193,14 +237,17 @@ impl Writer {
     /// Finishes writing the previous batch, then writes the next one.
     fn poll_batch(&mut self, cx: &mut Context<'_>, queue: &Queue) -> Poll<io::Result<()>> {
         let _serial = SerialTimer::start("raft_send");
-        ready!(self.poll_flush_buffer(cx))?;
+        ready!(self.poll_flush_buffer(cx, queue))?;
         let messages = queue.take();
         if messages.is_empty() {
             return Poll::Ready(Ok(()));
         }
         metrics::SENT.inc_by(messages.len() as u64);
         let version = self.safe_point.version();
-        let has_changed = std::mem::replace(&mut self.safe_point_sent, version) != version;
+        let has_changed = self
+            .safe_point_sent
+            .as_mut()
+            .is_some_and(|sent| std::mem::replace(sent, version) != version);
         let batch = RaftBatch {
             cluster_id: self.cluster.0,
             messages,
@@ -209,10 +256,10 @@ impl Writer {
         };
         frames::put(&batch, &mut self.bytes);
         self.is_idle = false;
-        self.poll_flush_buffer(cx)
+        self.poll_flush_buffer(cx, queue)
     }
 
-    fn poll_flush_buffer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush_buffer(&mut self, cx: &mut Context<'_>, queue: &Queue) -> Poll<io::Result<()>> {
         if self.is_idle {
             return Poll::Ready(Ok(()));
         }
@@ -224,72 +271,10 @@ impl Writer {
         }
         ready!(Pin::new(&mut self.connection).poll_flush(cx))?;
         self.is_idle = true;
-        Poll::Ready(Ok(()))
-    }
-}
-
-/// Maintains a connection to `store` until the transport stops. Connects only when a message is queued.
-pub async fn run(network: Network, store: StoreId, queue: Arc<Queue>) {
-    let stop = network.0.stop.clone();
-    let keep = async {
-        let mut backoff = BACKOFF_MIN;
-        let mut has_logged = false;
-        loop {
-            while queue.is_empty() {
-                queue.has_pending.notified().await;
-            }
-            let began = MonoTime::now();
-            let outcome = connection(&network, store, &queue).await;
-            queue.clear();
-            // Warn only about the first of consecutive failures.
-            match outcome {
-                Err(error) if !has_logged => warn!(store_id = store.0, %error, "connection to store failed"),
-                outcome => debug!(store_id = store.0, ?outcome, "connection to store closed"),
-            }
-            let was_stable = MonoTime::now().since(began) > BACKOFF_MAX * 4;
-            (backoff, has_logged) = if was_stable {
-                (BACKOFF_MIN, false)
-            } else {
-                ((backoff * 2).min(BACKOFF_MAX), true)
-            };
-            tokio::time::sleep(backoff).await;
+        if queue.on_written() > frames::REUSED_BYTES_MAX {
+            self.bytes = BytesMut::new();
         }
-    };
-    let _stopped = stop.run_until_cancelled(keep).await;
-    queue.clear();
-}
-
-/// Connects and sends until the receiver closes the connection or an error occurs.
-async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<(), String> {
-    let connection = network.dial(store).await.map_err(|error| {
-        metrics::CONNECTS.with_label_values(&["failed"]).inc();
-        base::log::chain(&error).to_string()
-    })?;
-    metrics::CONNECTS.with_label_values(&["ok"]).inc();
-    info!(store_id = store.0, "connected to store");
-    let (reader, connection) = tokio::io::split(connection);
-    *queue.writer.lock() = Some(Writer {
-        cluster: network.0.cluster,
-        safe_point: network.0.safe_point.clone(),
-        safe_point_sent: 0,
-        connection,
-        bytes: BytesMut::from(&frames::PREFACE[..]),
-        is_idle: false,
-        task: Waker::noop().clone(),
-    });
-    let mut rejections = FramedRead::new(reader, frames::codec());
-    let rejected = |text: BytesMut| Err(String::from_utf8_lossy(&text).into_owned());
-    tokio::select! {
-        ended = rejections.next() => match ended {
-            None => Ok(()),
-            Some(Ok(text)) => rejected(text),
-            Some(Err(error)) => Err(error.to_string()),
-        },
-        // The receiver may have sent a reason before it closed the connection.
-        error = queue.send_loop() => match rejections.next().await {
-            Some(Ok(text)) => rejected(text),
-            _ => Err(error.to_string()),
-        },
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -1,11 +1,13 @@
 //! Sends Raft snapshots, with limits on their concurrency and rate. A blocking thread reads the data of each.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::StoreId;
+use base::{MonoTime, StoreId};
 use futures::StreamExt;
+use parking_lot::Mutex;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::ferrite_raft::store_transport_client::StoreTransportClient;
 use proto::ferrite_raft::{RaftMessage, SnapshotHead, SnapshotPart, SnapshotTransfer};
@@ -38,6 +40,8 @@ const RETRY_BACKOFFS: [Duration; 4] = [
 pub struct Outgoing {
     waiting: Arc<Semaphore>,
     sending: Arc<Semaphore>,
+    /// When a snapshot last failed to reach each store. Those that were queued by then fail too, and free their turns for others.
+    unreachable: Mutex<BTreeMap<u64, MonoTime>>,
     pub limiter: Arc<RateLimiter>,
 }
 
@@ -66,6 +70,7 @@ impl Outgoing {
         Outgoing {
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
             sending: Arc::new(Semaphore::new(concurrency)),
+            unreachable: Mutex::default(),
             limiter: Arc::new(limiter),
         }
     }
@@ -81,14 +86,22 @@ impl Outgoing {
             return;
         };
         let (sending, limiter, stop) = (self.sending.clone(), self.limiter.clone(), network.0.stop.clone());
-        let runtime = network.0.runtime.clone();
+        let (runtime, queued) = (network.0.runtime.clone(), MonoTime::now());
         let work = async move {
             let _permit = sending.acquire_owned().await.expect("the semaphore is never closed");
             drop(permit);
             let (region_id, to) = (message.region_id, message.to.as_ref().map_or(0, |peer| peer.store_id));
+            let unreachable = &network.0.outgoing.unreachable;
+            if unreachable.lock().get(&to).is_some_and(|failed| queued < *failed) {
+                metrics::SNAPSHOTS.with_label_values(&["sent", "failed"]).inc();
+                return;
+            }
             let is_offer = message.region_bytes > 0 && !message.is_needed;
             let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, &limiter)).await;
             let sent = sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+            if sent.as_ref().is_err_and(|status| status.code() == Code::Unavailable) {
+                unreachable.lock().insert(to, MonoTime::now());
+            }
             let result = match &sent {
                 Ok(bytes) => {
                     info!(region_id, store_id = to, bytes, "raft snapshot sent");

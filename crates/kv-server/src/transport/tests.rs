@@ -19,9 +19,11 @@ use raftstore::shell::poller::{Events, Poller};
 use raftstore::snapshot::{Generate, Generated, Snapshots};
 use tokio::io::AsyncReadExt;
 
+use super::queue::Queue;
 use super::*;
 
 mod connections;
+mod slow_links;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const SENDER: StoreId = StoreId(1);
@@ -437,6 +439,26 @@ async fn a_corrupt_or_missing_raft_snapshot_is_rejected() {
         "a corrupt snapshot was delivered"
     );
     assert_eq!(send(parts).await, Ok(()));
+}
+
+/// Otherwise each would hold a slot for all its attempts, and the snapshots for healthy stores would wait for up to an hour.
+#[tokio::test]
+async fn the_queued_snapshots_for_an_unreachable_store_fail_together() {
+    let (dir, attempts) = (
+        tempfile::tempdir().expect("a temporary directory"),
+        Arc::new(AtomicU64::new(0)),
+    );
+    let (mut network, counted) = (network(free_port().local_addr().expect("an address"), &dir), attempts.clone());
+    Arc::get_mut(&mut network.0).expect("it has no tasks yet").resolve = Arc::new(move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        async { Err("it is down".to_owned()) }.boxed()
+    });
+    let (message, generated) = make_snapshot(&network, 1);
+    let sends = (0..12).map(|_| send_snapshot(&network, message.clone(), generated.key));
+    assert_eq!(futures::future::join_all(sends).await, [false; 12]);
+    assert_eq!(attempts.load(Ordering::Relaxed), 20, "five for each of four slots");
+    network.send_snapshot(message, generated.key, Box::new(|_| {}));
+    must("a later snapshot is attempted", || attempts.load(Ordering::Relaxed) > 20).await;
 }
 
 #[tokio::test]

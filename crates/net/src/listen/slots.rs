@@ -43,7 +43,8 @@ impl Slots {
             pending: permits(PENDING_MAX),
             http: permits(connections_max),
             other: permits(connections_max),
-            peers: permits(connections_max),
+            // A peer opens two connections for its Raft messages.
+            peers: permits(2 * connections_max),
         }
     }
 

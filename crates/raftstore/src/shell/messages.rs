@@ -24,6 +24,8 @@ use crate::store::{Decision, Store};
 const STORE_WAIT: Duration = Duration::from_millis(10);
 /// The size of the messages that wait for `raft-inbox`. Further ones are dropped, and their senders retry.
 const INBOX_BYTES_MAX: usize = 32 << 20;
+/// Further room for heartbeats and votes, so that appends cannot crowd them out.
+const CONTROL_BYTES: usize = 4 << 20;
 /// The messages that share one [`STORE_WAIT`].
 const BATCH_MESSAGES: usize = 256;
 
@@ -41,7 +43,12 @@ impl Inbox {
     }
 
     fn push(&self, message: RaftMessage) {
-        if self.bytes.load(Ordering::Relaxed) < INBOX_BYTES_MAX {
+        let reserved = if crate::message::is_control(&message) {
+            CONTROL_BYTES
+        } else {
+            0
+        };
+        if self.bytes.load(Ordering::Relaxed) < INBOX_BYTES_MAX + reserved {
             self.bytes.fetch_add(weight(&message), Ordering::Relaxed);
             // The thread exits only at shutdown.
             let _stopped = self.sender.send(message);
