@@ -136,6 +136,7 @@ pub fn level_of(release: &str) -> u32 {
     match release {
         "0.1.0" | "0.2.0" | "0.3.0" => 3,
         "0.4.0" => 4,
+        "0.5.0" => 5,
         _ => panic!("{release} is not a release"),
     }
 }

@@ -4,6 +4,7 @@
 
 mod backup;
 mod data;
+mod deployment;
 mod formats;
 mod level;
 
@@ -17,7 +18,7 @@ use client::{Api, ClientOptions, RawClient, TxnClient};
 use test_cluster::compat::*;
 use test_cluster::{Cluster, Host, Part, TIMEOUT, ferrite};
 
-const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
+const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 
 fn newest_level() -> u32 {
     ClusterLevel::NEWEST.into()

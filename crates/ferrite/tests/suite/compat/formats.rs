@@ -1,5 +1,5 @@
 //! The optional formats of the releases open: zstd, encryption, a tenant policy, backups and change logs. From release 0.4.0
-//! on, they include blob files and transactional expiries.
+//! on, they include blob files and transactional expiries, and from 0.5.0 on exact expiries and lineages.
 //!
 //! Each fixture is a data directory. Its `backups` has a continuous backup, whose base is empty, and the full backup `last`.
 
@@ -12,6 +12,7 @@ use super::*;
 
 /// In the year 2128.
 const EXPIRES_AT: u64 = 5_000_000_000;
+const EXPIRES_AT_MS: u64 = EXPIRES_AT * 1000 + 123;
 const ROUNDS: usize = 20;
 const BACKUP_KEY: &str = "echo 8888888888888888888888888888888888888888888888888888888888888888";
 
@@ -60,10 +61,11 @@ async fn write_fixtures() {
         let (raw, txn) = connect(&cluster, api("v2")).await;
         if level_of(release) >= 4 {
             raw.put("blob", blob(release)).await.unwrap();
-            let puts = vec![
+            let mut puts = vec![
                 Mutation::put("blob", blob(release)).until(EXPIRES_AT),
                 Mutation::put("short", "1").until(EXPIRES_AT),
             ];
+            puts.extend((level_of(release) >= 5).then(|| Mutation::put("exact", "2").until_ms(EXPIRES_AT_MS)));
             assert!(matches!(txn.apply(vec![], puts).await.unwrap(), Applied::Committed { .. }));
         }
         for round in 0..ROUNDS {
@@ -107,6 +109,10 @@ async fn must_have_data(cluster: &Cluster, release: &str) {
             let entry = snapshot.get_entry(key).await.unwrap().unwrap();
             assert_eq!((entry.value, entry.expires_at), (value, Some(EXPIRES_AT)));
         }
+    }
+    if level_of(release) >= 5 {
+        let exact = snapshot.get_exact_entry("exact").await.unwrap().unwrap();
+        assert_eq!((exact.entry.value, exact.expires_at_ms), ("2".into(), Some(EXPIRES_AT_MS)));
     }
 }
 
@@ -167,4 +173,24 @@ async fn plain_blob_files_and_expiries_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_blob_files_and_expiries_open() {
     check_fixture("0.4.0", "encrypted", "ferrite engine 5 (encrypted)", 6, 256).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_exact_expiries_open() {
+    check_fixture("0.5.0", "plain", "ferrite engine 5 key", 5, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypted_exact_expiries_open() {
+    check_fixture("0.5.0", "encrypted", "ferrite engine 5 (encrypted)", 6, 256).await;
+}
+
+#[test]
+fn lineages_are_read() {
+    let cluster = stopped_node("plain");
+    let dir = cluster.nodes[0].data_dir();
+    tar("-xzf", "0.5.0", "plain", dir);
+    let report = ctl(ferrite(), &cluster, &["offline", "report", dir.to_str().unwrap()], "");
+    let starts = r#""term-starts":[[7,51,6,5005638234055944576],[6,6,5,3188179674665303975]]"#;
+    assert!(String::from_iter(report.split_whitespace()).contains(starts), "{report}");
 }
