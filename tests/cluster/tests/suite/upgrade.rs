@@ -20,8 +20,15 @@ use client::{Api, ClientOptions, RawClient, TxnClient};
 use test_cluster::compat::*;
 use test_cluster::{Cluster, Host, Launch, Node, Part, TIMEOUT, ferrite};
 
-/// The argument of `env` with which this build creates a cluster at the previous level.
-const AT_PREVIOUS_LEVEL: &str = "FERRITE_TEST_PREVIOUS_LEVEL=1";
+/// The releases whose forms are recorded, in ascending order.
+const RECORDED: [&str; 2] = ["0.4.0", "0.5.0"];
+const PREVIOUS: &str = RECORDED[RECORDED.len() - 1];
+
+/// Returns the argument of `env` with which this build creates a cluster at the level of `release`.
+fn at_level_of(release: &str) -> String {
+    let levels_back = u32::from(ClusterLevel::NEWEST) - level_of(release);
+    format!("FERRITE_TEST_PREVIOUS_LEVEL={levels_back}")
+}
 
 fn has_release() -> bool {
     std::env::var_os("FERRITE_RELEASED").is_some()
@@ -45,18 +52,18 @@ fn old_cluster(parts: &[Part], config: &str) -> Cluster {
         return released_cluster(parts, "v1", config);
     }
     let mut launch = Launch::for_tests(&["--config", fixture(config).to_str().unwrap()]);
-    launch.wrapper.extend(["env".into(), AT_PREVIOUS_LEVEL.into()]);
+    launch.wrapper.extend(["env".into(), at_level_of(PREVIOUS)]);
     let mut cluster = launch.stopped(parts).unwrap();
     cluster.start_all();
     cluster
 }
 
-/// Checks that the previous release could open the directory of a stopped node.
+/// Checks that the old release could open the directory of a stopped node.
 fn must_have_old_formats(node: &Node) {
-    if old_level() == u32::from(ClusterLevel::PREVIOUS) {
+    if let Some(release) = RECORDED.into_iter().find(|release| level_of(release) == old_level()) {
         let mut forms = forms::Forms::default();
         forms.add_directory(node.data_dir());
-        forms.must_be_released();
+        forms.must_be_known_to(release);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Names the forms that messages and data directories use, and compares them with those of the previous release.
+//! Names the forms that messages and data directories use, and compares them with those of a release.
 //!
 //! A form is anything that an older binary may not know:
 //!
@@ -10,7 +10,8 @@
 //! pd-snapshot:5             the version of a file
 //! ```
 //!
-//! The release's protobuf forms are in its `descriptors.bin`, and the others in its `forms.txt`.
+//! The release's protobuf forms are in its `descriptors.bin`, and the others in its `forms.txt`. Its `additions.txt` has
+//! those that were new in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -25,7 +26,6 @@ use regex::Regex;
 
 use super::*;
 
-const PREVIOUS: &str = "0.4.0";
 const PD_HEADER_BYTES: usize = 16;
 const PD_FRAME_HEAD_BYTES: usize = 20;
 
@@ -48,17 +48,17 @@ impl Forms {
         self.0.contains(form)
     }
 
-    /// Returns the forms that the previous release neither knows nor may ignore.
-    pub fn unreleased(&self) -> BTreeSet<String> {
-        &(&self.0 - &released_forms()) - &additions("ignorable")
+    /// Returns the forms that `release` neither knows nor may ignore.
+    pub fn unknown_to(&self, release: &str) -> BTreeSet<String> {
+        &(&self.0 - &released_forms(release)) - &added_since(release, "ignorable")
     }
 
     #[track_caller]
-    pub fn must_be_released(&self) {
-        let unreleased = self.unreleased();
+    pub fn must_be_known_to(&self, release: &str) {
+        let unknown = self.unknown_to(release);
         assert!(
-            unreleased.is_empty(),
-            "release {PREVIOUS} does not know {unreleased:?}; gate them by the cluster level, or see tests/releases/additions.txt"
+            unknown.is_empty(),
+            "release {release} does not know {unknown:?}; gate them by the cluster level, or see tests/releases/additions.txt"
         );
     }
 
@@ -226,12 +226,12 @@ impl Forms {
         while let Some(tag) = rest.split_off_first() {
             self.add(format!("{family}-tag:{}", tag.escape_ascii()));
             match (family, tag) {
-                (_, b'e') | ("lock", b'f' | b'm') | ("write", b'l') => rest = &rest[8..],
-                (_, b't') | ("lock", b'g' | b's') => _ = varint(&mut rest),
+                (_, b'd' | b'e') | ("lock", b'f' | b'm') | ("write", b'l') => rest = &rest[8..],
+                (_, b't') | ("lock", b'b' | b'c' | b'g' | b's') => _ = varint(&mut rest),
                 (_, b'v') => _ = bytes(&mut rest),
                 ("lock", b'a') => (0..varint(&mut rest)).for_each(|_| _ = bytes(&mut rest)),
                 ("lock", b'x') => (0..varint(&mut rest)).for_each(|_| self.add_record(family, bytes(&mut rest))),
-                ("lock", b'w') | ("write", b'o' | b'p') => {}
+                ("lock", b'n' | b'w') | ("write", b'o' | b'p' | b'x') => {}
                 _ => return,
             }
         }
@@ -242,10 +242,10 @@ pub fn is_encrypted(dir: &Path) -> bool {
     dir.join("store/KEYS").exists() || dir.join("pd/KEYS").exists()
 }
 
-/// Returns the forms that the previous release knows.
-pub fn released_forms() -> BTreeSet<String> {
-    let descriptors = std::fs::read(fixture(PREVIOUS).join("descriptors.bin")).unwrap();
-    let list = std::fs::read_to_string(fixture(PREVIOUS).join("forms.txt")).unwrap();
+/// Returns the forms that `release` knows.
+pub fn released_forms(release: &str) -> BTreeSet<String> {
+    let descriptors = std::fs::read(fixture(release).join("descriptors.bin")).unwrap();
+    let list = std::fs::read_to_string(fixture(release).join("forms.txt")).unwrap();
     let listed = list
         .lines()
         .filter(|line| !line.starts_with('#'))
@@ -253,9 +253,11 @@ pub fn released_forms() -> BTreeSet<String> {
     schema(&descriptors).into_keys().chain(listed.map(str::to_owned)).collect()
 }
 
-/// Returns the forms that `additions.txt` lists as `class`.
-pub fn additions(class: &str) -> BTreeSet<String> {
-    let list = std::fs::read_to_string(fixture("additions.txt")).unwrap();
+/// Returns the forms that this build and the releases after `release` list as `class`.
+pub fn added_since(release: &str, class: &str) -> BTreeSet<String> {
+    let later = RECORDED.into_iter().filter(|other| level_of(other) > level_of(release));
+    let read = |dir| std::fs::read_to_string(fixture(dir).join("additions.txt")).unwrap();
+    let list: String = later.chain(["."]).map(read).collect();
     let forms = list
         .lines()
         .filter_map(|line| line.strip_prefix(class)?.split_whitespace().next());

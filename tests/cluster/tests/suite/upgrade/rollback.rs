@@ -57,7 +57,7 @@ fn must_have_no_way_back(node: &mut Node, reason: &str) {
     } else if !forms::is_encrypted(node.data_dir()) {
         let mut forms = forms::Forms::default();
         forms.add_directory(node.data_dir());
-        let unreleased = forms.unreleased();
+        let unreleased = forms.unknown_to(PREVIOUS);
         assert!(
             unreleased.contains(&format!("level:{}", ClusterLevel::NEWEST)),
             "{unreleased:?}"
