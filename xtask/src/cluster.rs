@@ -10,6 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 
+use crate::scope::Scope;
 use crate::stage::{self, Report};
 use crate::test::{docs, output};
 use crate::workspace::{self, CLUSTER_TESTS, Profile};
@@ -116,7 +117,7 @@ enum Chaos {
     /// Run all features at once against a model, with overlapping faults, and check availability and the status.
     ///
     /// Covers transactions, raw writes, watches, imports, backups, restores, GC, compactions, splits, merges and moves.
-    /// The faults are kills, pauses, partitions, full, slow and hung disks, bit flips and old copies of disks.
+    /// The faults are kills, pauses, partitions, broken links, long outages, full, slow and hung disks, bit flips and old copies of disks.
     /// client-go runs too, and so do gRPC and HTTP clients behind entry ports.
     /// Full disks and partitions require root. See docs/internals/testing.md.
     Everything {
@@ -168,7 +169,7 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
-    /// Upgrade a cluster from each release to this checkout, and return it to 0.3.0 or 0.4.0 before the upgrade is finished.
+    /// Upgrade a cluster from each release to this checkout, and return it to 0.3.0 or later before the upgrade is finished.
     ///
     /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
     Upgrade,
@@ -218,14 +219,15 @@ enum Chaos {
 }
 
 /// The releases and their commits.
-const RELEASES: [(&str, &str); 4] = [
+const RELEASES: [(&str, &str); 5] = [
     ("0.1.0", "c9b6826"),
     ("0.2.0", "5c103c48"),
     ("0.3.0", "616ad68f"),
     ("0.4.0", "3e24feb0"),
+    ("0.5.0", "1843cf32"),
 ];
 /// The releases to which a node can return until the upgrade is finished.
-const WITH_ROLLBACK: [&str; 2] = ["0.3.0", "0.4.0"];
+const WITH_ROLLBACK: [&str; 3] = ["0.3.0", "0.4.0", "0.5.0"];
 /// Tells the tests how much to load.
 const PRELOAD: &str = "FERRITE_CHAOS_PRELOAD_MIB";
 /// Data with which a store must serve again within 2 s.
@@ -405,7 +407,7 @@ fn recipes(args: &Args) -> Result<bool> {
     ensure!(!args.rocksdb, "the test of the recipes does not support --rocksdb");
     system::ensure_with(&[needs::HAPROXY])?;
     let mut report = Report::new("cluster");
-    docs::build_and_run(&mut report, &["tests/recipes/README.md".to_owned()])?;
+    docs::build_and_run(&mut report, &["tests/recipes/README.md".to_owned()], &Scope::default())?;
     Ok(report.finish())
 }
 

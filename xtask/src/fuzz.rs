@@ -21,6 +21,9 @@ use crate::workspace;
 pub struct Args {
     /// Prefixes of target or service names.
     targets: Vec<String>,
+    /// Run every target.
+    #[arg(long, conflicts_with_all = ["targets", "input"])]
+    all: bool,
     /// How long each target runs.
     #[arg(long, default_value_t = 60)]
     seconds: u32,
@@ -54,16 +57,18 @@ struct Target {
 
 pub fn run(args: &Args) -> Result<bool> {
     let all = targets(&fs::read_to_string(workspace::root().join("fuzz/Cargo.toml"))?);
-    if args.targets.is_empty() {
+    if args.targets.is_empty() && !args.all {
         all.iter()
             .for_each(|target| println!("{:28} {}", target.name, target.feature));
         return Ok(true);
     }
     let is_selected = |target: &&Target| {
         let feature = target.feature.replace('-', "_");
-        args.targets
-            .iter()
-            .any(|word| target.name.starts_with(word) || feature.starts_with(word))
+        args.all
+            || args
+                .targets
+                .iter()
+                .any(|word| target.name.starts_with(word) || feature.starts_with(word))
     };
     let selected: Vec<&Target> = all.iter().filter(is_selected).collect();
     if selected.is_empty() {

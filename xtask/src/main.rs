@@ -20,11 +20,13 @@ mod lint;
 mod loom;
 mod needs;
 mod new_machine;
+mod nightly;
 mod npm;
 mod packages;
 mod pgo;
 mod platforms;
 mod rustc;
+mod scope;
 mod seed;
 mod sim;
 mod stage;
@@ -52,6 +54,9 @@ use clap::{Parser, Subcommand};
 struct Cli {
     #[command(subcommand)]
     verb: Verb,
+    /// Also write the summary of the stages to this file.
+    #[arg(long, global = true, hide = true)]
+    summary: Option<std::path::PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -60,6 +65,7 @@ enum Verb {
     Tidy(tidy::Args),
     Lint(lint::Args),
     Test(test::Args),
+    Nightly(nightly::Args),
     NewMachine(new_machine::Args),
     Sim(sim::Args),
     Loom(loom::Args),
@@ -76,11 +82,16 @@ enum Verb {
 }
 
 fn main() -> std::process::ExitCode {
-    let done = match Cli::parse().verb {
-        Verb::Check(_) => check::run(),
+    let cli = Cli::parse();
+    if let Some(path) = cli.summary {
+        stage::SUMMARY_FILE.get_or_init(|| path);
+    }
+    let done = match cli.verb {
+        Verb::Check(args) => check::run(&args),
         Verb::Tidy(args) => tidy::run(&args),
         Verb::Lint(args) => lint::run(&args),
         Verb::Test(args) => test::run(&args),
+        Verb::Nightly(args) => nightly::run(&args),
         Verb::NewMachine(args) => new_machine::run(&args),
         Verb::Sim(args) => sim::run(&args),
         Verb::Loom(_) => loom::run(),

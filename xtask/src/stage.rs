@@ -1,13 +1,18 @@
 //! The stages of a command. Each reports what it ran, its outcome and its duration. All stages run, so that one run shows every
 //! failure.
 
+use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use testkit::ExpectedSkips;
 
 use crate::workspace;
+
+/// Gets a copy of the summary, which `.ci/run` repeats at its end.
+pub static SUMMARY_FILE: OnceLock<PathBuf> = OnceLock::new();
 
 /// How a stage ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,20 +123,26 @@ impl Report {
 
     /// Prints the summary, and returns true if nothing failed.
     pub fn finish(self) -> bool {
-        eprintln!("== {} summary", self.verb);
+        let mut summary = String::new();
         for (name, outcome, took) in &self.stages {
             let (word, reason) = match outcome {
                 Outcome::Passed => ("passed", String::new()),
                 Outcome::Failed => ("FAILED", String::new()),
                 Outcome::Skipped(reason) => ("skipped", format!("  ({reason})")),
             };
-            eprintln!("{word:>8} {:>7.1}s  {name}{reason}", took.as_secs_f64());
+            summary += &format!("{word:>8} {:>7.1}s  {name}{reason}\n", took.as_secs_f64());
         }
         if let Ok(skips) = std::fs::read_to_string(workspace::skip_log()) {
-            skips.lines().for_each(|skip| eprintln!("skipped {skip}"));
+            summary.extend(skips.lines().flat_map(|skip| ["skipped ", skip, "\n"]));
             let _ = std::fs::remove_file(workspace::skip_log());
         }
-        self.notes.iter().for_each(|note| eprintln!("{note}"));
+        summary.extend(self.notes.iter().flat_map(|note| [note.as_str(), "\n"]));
+        eprint!("== {} summary\n{summary}", self.verb);
+        if let Some(path) = SUMMARY_FILE.get()
+            && let Err(error) = std::fs::write(path, summary)
+        {
+            eprintln!("warning: write {}: {error}", path.display());
+        }
         !self.has_failed()
     }
 }
@@ -195,11 +206,16 @@ pub fn line_of(command: &Command) -> String {
     let program = std::path::Path::new(command.get_program());
     let program = program.file_name().unwrap_or(program.as_os_str());
     let words = std::iter::once(program).chain(command.get_args());
-    words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+    let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+    // CI ends its test commands with hundreds of these.
+    match (line.split_once(" --skip "), line.matches(" --skip ").count()) {
+        (Some((start, _)), count @ 10..) => format!("{start} (and {count} times --skip)"),
+        _ => line,
+    }
 }
 
 #[allow(clippy::disallowed_methods)] // a tool outside the database, kept free of its crates so that it builds in seconds
-fn now() -> Instant {
+pub fn now() -> Instant {
     Instant::now()
 }
 

@@ -12,6 +12,7 @@ use anyhow::{Context, Result};
 
 use self::database::Database;
 pub use self::languages::{Language, build_libraries, libraries};
+use crate::scope::Scope;
 use crate::stage::{self, Outcome, Report};
 use crate::tools;
 use crate::workspace::{self, Profile};
@@ -132,7 +133,8 @@ pub fn run(args: &Args) -> Result<bool> {
             let profile = if *release { Profile::Release } else { Profile::Dev };
             if build(&mut report, profile, which.languages())? {
                 let has_go = which.languages.is_empty() && test_go(&mut report, profile);
-                test(&mut report, profile, which.languages(), has_go, case.as_deref(), LEAKS_CALLS);
+                test(&mut report, profile, which.languages(), has_go, case.as_deref());
+                examples_and_leaks(&mut report, profile, which.languages(), LEAKS_CALLS);
             }
             for language in which.languages().iter().filter(|_| !no_types) {
                 types(&mut report, profile, *language);
@@ -212,7 +214,7 @@ fn build_wrappers(report: &mut Report, profile: Profile, languages: &[Language])
 }
 
 /// Runs the client tests of `cargo xtask test`, after the workspace has been built.
-pub fn short_test(report: &mut Report) {
+pub fn short_test(report: &mut Report, scope: &Scope) {
     let mut found = Vec::new();
     for language in Language::ALL {
         match Language::require(&[language]) {
@@ -222,7 +224,10 @@ pub fn short_test(report: &mut Report) {
     }
     if build_wrappers(report, Profile::Dev, &found) {
         let has_go = test_go(report, Profile::Dev);
-        test(report, Profile::Dev, &found, has_go, None, LEAKS_CALLS / 10);
+        test(report, Profile::Dev, &found, has_go, None);
+        if !scope.is_ci {
+            examples_and_leaks(report, Profile::Dev, &found, LEAKS_CALLS / 10);
+        }
     }
 }
 
@@ -240,10 +245,9 @@ fn test_go(report: &mut Report, profile: Profile) -> bool {
     is_built
 }
 
-/// Runs the conformance suite, the examples, random transactions and each language's own tests.
-fn test(report: &mut Report, profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>, leaks_calls: u32) {
+/// Runs the conformance suite, random transactions and each language's own tests.
+fn test(report: &mut Report, profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>) {
     report.stage("conformance of the clients", || conformance(profile, languages, has_go, case));
-    report.stage("examples of the clients", || examples::run(profile, languages));
     report.stage("atomicity of the clients", || {
         atomicity(profile, languages, ATOMICITY_SEED, ATOMICITY_SECONDS)
     });
@@ -260,6 +264,10 @@ fn test(report: &mut Report, profile: Profile, languages: &[Language], has_go: b
         report.stage("blocking API of python", || blocking(profile));
         report.stage("tuples of the clients", || tuples(profile, languages, has_go));
     }
+}
+
+fn examples_and_leaks(report: &mut Report, profile: Profile, languages: &[Language], leaks_calls: u32) {
+    report.stage("examples of the clients", || examples::run(profile, languages));
     if languages.contains(&Language::Java) {
         report.stage("leaks of java", || leaks(profile, leaks_calls));
     }

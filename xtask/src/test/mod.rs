@@ -10,26 +10,51 @@ mod prerequisites;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use clap::ValueEnum;
 
 use self::prerequisites::Available;
 use crate::packages::{self, Package};
+use crate::scope::Scope;
 use crate::stage::{self, Report};
 use crate::workspace::{self, Profile};
 use crate::{bindings, codegen, dpdk, needs, sim, system};
 
-/// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds`, `apps` and `progress` would need 100.
-const SIMULATIONS: [(&str, &[&str], &str); 9] = [
-    ("simulation: raw operations", &[], "200"),
-    ("simulation: transactions", &["txn"], "1000"),
-    ("simulation: splits, merges and moves", &["elastic"], "300"),
-    ("simulation: combined features", &["combined"], "16"),
-    ("simulation: change feeds", &["feeds"], "28"),
-    ("simulation: the Rust client", &["apps"], "15"),
-    ("simulation: overload", &["overload"], "16"),
-    ("simulation: progress under lasting faults", &["progress"], "32"),
-    ("simulation: leases", &["leases"], "20"),
+/// Each simulator workload, with enough seeds to reach all of its coverage sites, and with the number of seeds in CI. For their
+/// sites, `feeds`, `apps` and `progress` would need 100.
+const SIMULATIONS: [(&str, &str, u32, u32); 10] = [
+    ("simulation: raw operations", "all", 200, 20),
+    ("simulation: transactions", "txn", 1000, 50),
+    ("simulation: splits, merges and moves", "elastic", 300, 20),
+    ("simulation: combined features", "combined", 16, 2),
+    ("simulation: change feeds", "feeds", 28, 7),
+    ("simulation: the Rust client", "apps", 15, 5),
+    ("simulation: overload", "overload", 16, 1),
+    ("simulation: progress under lasting faults", "progress", 32, 4),
+    ("simulation: leases", "leases", 20, 5),
+    // Any 80 consecutive seeds cover all 64 states of the links between three nodes.
+    ("simulation: broken links", "links", 80, 80),
 ];
-const QUICK_SEEDS: &str = "4";
+const QUICK_SEEDS: u32 = 4;
+/// CI has other tests of the protocols that these third-party clients use, and of the code in the services' doctests.
+const NOT_IN_CI: [Part; 4] = [Part::ClientGo, Part::RedisLibraries, Part::Openapi, Part::Doctests];
+
+/// The parts of the suite, in their order. Those that run cargo are first or last, because clippy locks the target directory
+/// meanwhile in CI.
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Part {
+    Simulations,
+    Rust,
+    Bindings,
+    ClientGo,
+    RedisLibraries,
+    Openapi,
+    Dashboard,
+    Cli,
+    Manual,
+    External,
+    Doctests,
+    Dpdk,
+}
 
 /// Run the tests that `cargo test` leaves out.
 ///
@@ -50,6 +75,15 @@ const QUICK_SEEDS: &str = "4";
     group(clap::ArgGroup::new("generated"))
 )]
 pub struct Args {
+    /// Omit what CI leaves to `cargo xtask nightly`. Also applies to --database, --build, --only, --docs and cargo's arguments.
+    #[arg(long)]
+    ci: bool,
+    /// Run `cargo test`, and install nothing.
+    #[arg(long, group = "suite")]
+    database: bool,
+    /// Build the workspace, but run only these parts. `manual` uses the Python client that `bindings` builds.
+    #[arg(long, group = "suite", value_name = "PART", value_delimiter = ',')]
+    only: Vec<Part>,
     /// Test the crates with uncommitted changes, or those of the last commit. Omits the chaos tests.
     #[arg(long, group = "suite")]
     quick: bool,
@@ -98,10 +132,21 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("test");
+    let scope = &Scope::new(args.ci)?;
+    let mut parts = Part::value_variants().to_vec();
+    if !args.only.is_empty() {
+        parts.retain(|part| args.only.contains(part));
+    } else if args.ci {
+        parts.retain(|part| !NOT_IN_CI.contains(part));
+    }
     match args {
+        Args { database: true, .. } => {
+            let mut test = workspace::cargo(&["test", "--locked", "--no-fail-fast", "--quiet", "--"]);
+            report.command("cargo test", test.args(scope.skips()));
+        }
         Args { quick: true, .. } => quick(&mut report, args.since.as_deref())?,
-        Args { build: true, .. } => drop(build(&mut report, &["--tests"])?),
-        Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages)?,
+        Args { build: true, .. } => drop(build(&mut report, scope, &parts, &["--tests"])?),
+        Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages, scope)?,
         Args { dashboard: true, .. } => dashboard::build_and_run(&mut report)?,
         Args { helm: true, .. } => helm::build_and_run(&mut report)?,
         Args { clients: true, .. } => clients::build_tools(&mut report)?,
@@ -113,65 +158,90 @@ pub fn run(args: &Args) -> Result<bool> {
         Args { functions: true, .. } => clients::functions(&mut report, &args.rounds),
         Args { rav1e: true, .. } => rav1e(&mut report)?,
         Args { dpdk: true, .. } => dpdk::test(&mut report, &["--workspace".into()], "dpdk::"),
-        _ if args.cargo.is_empty() => beyond_cargo_test(&mut report)?,
-        _ => selection(&mut report, &args.cargo)?,
+        _ if args.cargo.is_empty() => beyond_cargo_test(&mut report, scope, &parts)?,
+        _ => selection(&mut report, scope, &args.cargo)?,
     }
     Ok(report.finish())
 }
 
 /// Installs the prerequisites, and builds the libraries, programs and examples that tests start, with further `targets`.
-fn build(report: &mut Report, targets: &[&str]) -> Result<Available> {
+fn build(report: &mut Report, scope: &Scope, parts: &[Part], targets: &[&str]) -> Result<Available> {
     system::ensure()?;
     // Installing mostly waits for downloads, and the shared dependencies require only a C compiler and make.
     let dependencies = ("shared dependencies", workspace::build(Profile::Dev, &[]));
     let mut available = Ok(Available::default());
-    report.with_background(vec![dependencies], |report| available = prerequisites::install_all(report));
-    let available = available?;
+    report.with_background(vec![dependencies], |report| {
+        available = prerequisites::install_all(report, parts)
+    });
+    let mut available = available?;
     if !report.has_failed() {
-        let mut build = workspace::cargo(&["build", "--locked", "--lib", "--bins", "--examples"]);
-        report.command("build", build.args(targets).args(available.workspace()));
+        let mut build = workspace::cargo(&["build", "--locked", "--lib", "--bins"]);
+        if scope.is_ci {
+            // Clippy still checks the benchmarks, and CI's pages start no example. Without any test or example, cargo would resolve
+            // other features, and compile crates again.
+            available.exclude("ferrite-bench");
+            build.arg("--tests");
+        } else {
+            build.arg("--examples").args(targets);
+        }
+        report.command("build", build.args(available.workspace()));
     }
     Ok(available)
 }
 
-fn beyond_cargo_test(report: &mut Report) -> Result<()> {
-    let available = build(report, &[])?;
+fn beyond_cargo_test(report: &mut Report, scope: &Scope, parts: &[Part]) -> Result<()> {
+    let available = build(report, scope, parts, &[])?;
     if report.has_failed() {
         return Ok(());
     }
     let selection = available.beyond_default(&packages::all()?);
-    // These only compute, and the other tests mostly wait for timers and processes.
-    let mut background = Vec::from_iter(clients::compile_go().map(|go| ("compile TiKV's Go client", go)));
-    background.extend(bindings::go::compile_tests().map(|go| ("compile the tests of our Go client", go)));
-    background.extend(SIMULATIONS.map(|(name, workload, seeds)| (name, simulation(workload, seeds))));
+    // In reverse, so that the simulations, for which nothing waits, come last.
+    let background = parts.iter().rev().flat_map(|part| background_of(*part, scope)).collect();
     report.with_background(background, |report| {
-        rust_tests(report, &selection, &[]);
-        let mut external = workspace::cargo(&["test", "--locked", "--quiet", "--no-fail-fast", "--test=suite"]);
-        external.args(["--", "--ignored", "external::"]);
-        output::stage(report, "database tests that require root or other programs", &mut external);
-        let mut doctests = workspace::cargo(&["test", "--locked", "--doc", "--quiet"]);
-        report.command("doctests", doctests.args(&selection));
-        bindings::short_test(report);
-        clients::go(report);
-        clients::redis_short(report);
-        clients::openapi_short(report);
-        dashboard::run(report);
-        if available.builds_everything() {
-            report.stage("command-line reference", codegen::check_cli);
-        } else {
-            report
-                .notes
-                .push("skipped the command-line reference, because a program was not built".into());
+        for part in parts {
+            match part {
+                Part::Simulations => {}
+                Part::Rust => rust_tests(report, &selection, &scope.skips()),
+                Part::Bindings => bindings::short_test(report, scope),
+                Part::ClientGo => clients::go(report),
+                Part::RedisLibraries => clients::redis_short(report),
+                Part::Openapi => clients::openapi_short(report),
+                Part::Dashboard => dashboard::run(report),
+                Part::Cli if available.builds_services() => report.stage("command-line reference", codegen::check_cli),
+                Part::Cli => report
+                    .notes
+                    .push("skipped the command-line reference, because a program was not built".into()),
+                Part::Manual => docs::run(report, scope),
+                Part::External => {
+                    let mut external = workspace::cargo(&["test", "--locked", "--quiet", "--no-fail-fast", "--test=suite"]);
+                    external.args(["--", "--ignored", "external::"]).args(scope.skips());
+                    output::stage(report, "database tests that require root or other programs", &mut external);
+                }
+                Part::Doctests => {
+                    let mut doctests = workspace::cargo(&["test", "--locked", "--doc", "--quiet"]);
+                    report.command("doctests", doctests.args(&selection));
+                }
+                Part::Dpdk => dpdk::test(report, &available.workspace(), "af_packet"),
+            }
         }
-        docs::run(report);
-        dpdk::test(report, &available.workspace(), "af_packet");
     });
     Ok(())
 }
 
-fn simulation(workload: &[&str], seeds: &str) -> Command {
+/// Returns the commands of `part` that only compute. They run beside the other tests, which mostly wait for timers and processes.
+fn background_of(part: Part, scope: &Scope) -> Vec<(&'static str, Command)> {
+    let simulate = |(name, workload, all, in_ci)| (name, simulation(workload, if scope.is_ci { in_ci } else { all }));
+    match part {
+        Part::Simulations => SIMULATIONS.map(simulate).into(),
+        Part::Bindings => Vec::from_iter(bindings::go::compile_tests().map(|go| ("compile the tests of our Go client", go))),
+        Part::ClientGo => Vec::from_iter(clients::compile_go().map(|go| ("compile TiKV's Go client", go))),
+        _ => Vec::new(),
+    }
+}
+
+fn simulation(workload: &str, seeds: u32) -> Command {
     let mut command = sim::command();
-    command.args(workload).args(["--start", "0", "--seeds", seeds]);
+    command.args([workload, "--start", "0", "--seeds", &seeds.to_string()]);
     command
 }
 
@@ -190,14 +260,14 @@ fn quick(report: &mut Report, since: Option<&str>) -> Result<()> {
         report.command("build the simulator", &mut workspace::build(Profile::Dev, &["ferrite-sim"]));
     }
     if !report.has_failed() {
-        for (name, workload, _) in SIMULATIONS {
+        for (name, workload, ..) in SIMULATIONS {
             report.command(name, &mut simulation(workload, QUICK_SEEDS));
         }
     }
     Ok(())
 }
 
-fn selection(report: &mut Report, arguments: &[String]) -> Result<()> {
+fn selection(report: &mut Report, scope: &Scope, arguments: &[String]) -> Result<()> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let selected = packages::selected(&arguments)?;
     let available = prerequisites::install(report, &selected)?;
@@ -212,6 +282,9 @@ fn selection(report: &mut Report, arguments: &[String]) -> Result<()> {
         test.args(["--package", workspace::FEATURES]);
     }
     test.args(&arguments);
+    if scope.is_ci {
+        test.args((!arguments.contains(&"--")).then_some("--")).args(scope.skips());
+    }
     if arguments.iter().any(|word| ["--no-run", "--list"].contains(word)) {
         report.command("cargo test", &mut test)
     } else {
@@ -235,7 +308,7 @@ fn rust_tests(report: &mut Report, selection: &[String], filter: &[&str]) {
     let mut test = workspace::cargo(&["test", "--tests", "--no-fail-fast"]);
     if let Ok(nextest) = prerequisites::nextest() {
         test = Command::new(nextest);
-        workspace::configure(test.args(["nextest", "run"]));
+        workspace::configure(test.args(["nextest", "run", "--tests"]));
         if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
             // Two slots per core, because most tests wait for other processes. CPU-bound tests take both.
             let cores = std::thread::available_parallelism().map_or(1, usize::from);

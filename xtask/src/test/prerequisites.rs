@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use super::{clients, dashboard};
+use super::{Part, clients, dashboard};
 use crate::bindings::{self, Language};
 use crate::needs::{self, Need};
 use crate::packages::{self, Package};
@@ -27,8 +27,13 @@ impl Available {
         !self.unbuilt.contains(&package.name) && !self.untested.contains(&package.name)
     }
 
-    pub fn builds_everything(&self) -> bool {
-        self.unbuilt.is_empty()
+    pub fn builds_services(&self) -> bool {
+        !self.unbuilt.iter().any(|name| workspace::SERVICES.contains(&name.as_str()))
+    }
+
+    /// Neither builds nor tests `package`.
+    pub fn exclude(&mut self, package: &str) {
+        self.unbuilt.push(package.to_owned());
     }
 
     /// The cargo flags that select every package that can be built.
@@ -61,8 +66,8 @@ impl Available {
     }
 }
 
-/// Installs the prerequisites of the whole suite, as a stage.
-pub fn install_all(report: &mut Report) -> Result<Available> {
+/// Installs the prerequisites of the build and of `parts`, as a stage.
+pub(super) fn install_all(report: &mut Report, parts: &[Part]) -> Result<Available> {
     system::ensure()?;
     let packages = packages::all()?;
     report.stage("prerequisites", || {
@@ -70,16 +75,7 @@ pub fn install_all(report: &mut Report) -> Result<Available> {
         all.extend(Language::ALL.iter().flat_map(|language| language.needs()));
         all.extend([needs::GO, needs::VENV]);
         optional(system::ensure_with(&all))?;
-        optional(dashboard::install())?;
-        optional(bindings::install_gevent())?;
-        optional(bindings::install_gunicorn_and_foundationdb())?;
-        optional(bindings::fixtures::install_pytest())?;
-        optional(tools::junit())?;
-        optional(clients::install_go())?;
-        optional(clients::redis_libraries())?;
-        optional(clients::openapi_command(0))?;
-        optional(tools::s3_server())?;
-        optional(nextest())?;
+        parts.iter().copied().try_for_each(install_tools)?;
         Ok(Outcome::Passed)
     });
     Ok(Available::of(report, &packages, system::ensure_with))
@@ -97,6 +93,24 @@ pub fn install(report: &mut Report, packages: &[Package]) -> Result<Available> {
 
 pub fn nextest() -> Result<PathBuf> {
     tools::cargo_tool("cargo-nextest", "0.9.132")
+}
+
+/// Installs what `part` requires besides system packages.
+fn install_tools(part: Part) -> Result<()> {
+    match part {
+        Part::Rust => optional(tools::s3_server()).and_then(|()| optional(nextest())),
+        Part::Bindings => {
+            optional(bindings::install_gevent())?;
+            optional(bindings::install_gunicorn_and_foundationdb())?;
+            optional(bindings::fixtures::install_pytest())?;
+            optional(tools::junit())
+        }
+        Part::ClientGo => optional(clients::install_go()),
+        Part::RedisLibraries => optional(clients::redis_libraries()),
+        Part::Openapi => optional(clients::openapi_command(0)),
+        Part::Dashboard => optional(dashboard::install()),
+        Part::Simulations | Part::Cli | Part::Manual | Part::External | Part::Doctests | Part::Dpdk => Ok(()),
+    }
 }
 
 fn needs_of(packages: &[Package]) -> Vec<Need> {

@@ -26,6 +26,7 @@ const MACHINES: &[&str] = &[
     "crates/sim/src/",
     "crates/engine/src/memory",
     "crates/client/src/cache",
+    "crates/client/src/relay.rs",
     "crates/client/src/retry",
     "crates/client/src/watch/order",
     "crates/history/src/check",

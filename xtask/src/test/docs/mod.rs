@@ -19,6 +19,7 @@ use self::page::Page;
 pub use self::page::Step;
 use self::sandbox::Programs;
 use crate::bindings::{self, Language};
+use crate::scope::Scope;
 use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{needs, system, tidy};
@@ -37,9 +38,13 @@ struct Job {
     script: String,
 }
 
-/// Builds the programs that `pages` use and runs the pages. An empty list selects all pages.
-pub fn build_and_run(report: &mut Report, pages: &[String]) -> Result<()> {
-    let jobs = if pages.is_empty() { all_jobs()? } else { named_jobs(pages)? };
+/// Builds the programs that `pages` use and runs the pages. An empty list selects all pages of `scope`.
+pub fn build_and_run(report: &mut Report, pages: &[String], scope: &Scope) -> Result<()> {
+    let jobs = if pages.is_empty() {
+        all_jobs(scope)?
+    } else {
+        named_jobs(pages)?
+    };
     if let Some(programs) = programs_for(report, &jobs)? {
         report.stage(STAGE, || run_jobs(&jobs, &programs));
     }
@@ -75,10 +80,10 @@ fn programs_for(report: &mut Report, jobs: &[Job]) -> Result<Option<Programs>> {
     }))
 }
 
-/// Runs all pages with the binaries that were built last.
-pub fn run(report: &mut Report) {
+/// Runs the pages of `scope` with the binaries that were built last.
+pub fn run(report: &mut Report, scope: &Scope) {
     report.stage(STAGE, || match system::ensure_with(&needs::of_docs()) {
-        Ok(()) => run_jobs(&all_jobs()?, &Programs::built_last()),
+        Ok(()) => run_jobs(&all_jobs(scope)?, &Programs::built_last()),
         Err(error) => Outcome::missing(error),
     });
 }
@@ -100,17 +105,31 @@ pub fn steps(markdown: &str) -> Result<Vec<Step<'_>>> {
     Ok(steps)
 }
 
+/// Returns the API versions on which a file runs as a page. An invalid page has none, and fails the manual's stage.
+pub fn api_versions(file: &tidy::File) -> Vec<&'static str> {
+    if !is_page(&file.path) {
+        return Vec::new();
+    }
+    let jobs = jobs_of(&file.path, &file.text).unwrap_or_default();
+    jobs.iter().map(|job| job.api_version).collect()
+}
+
+fn is_page(path: &str) -> bool {
+    path == "README.md" || path.starts_with("docs/") && path.ends_with(".md")
+}
+
 fn read(page: &str) -> Result<String> {
     fs::read_to_string(workspace::root().join(page)).with_context(|| format!("read {page}"))
 }
 
-fn all_jobs() -> Result<Vec<Job>> {
+fn all_jobs(scope: &Scope) -> Result<Vec<Job>> {
     let mut jobs = Vec::new();
     for tidy::File { path, text } in tidy::files()? {
-        if path == "README.md" || path.starts_with("docs/") && path.ends_with(".md") {
+        if is_page(&path) {
             jobs.extend(jobs_of(&path, &text).context(path)?);
         }
     }
+    jobs.retain(|job| scope.has_page(&job.page, job.api_version));
     Ok(jobs)
 }
 
