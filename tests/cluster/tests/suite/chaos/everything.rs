@@ -16,9 +16,11 @@ mod counters;
 mod damage;
 mod entry_clients;
 mod faults;
+mod flood;
 mod go_client;
 mod http_client;
 mod leases;
+mod links;
 mod many_regions;
 mod plan;
 mod probes;
@@ -26,6 +28,7 @@ mod settle;
 pub mod sync_delays;
 mod table;
 mod testbed;
+mod watch_progress;
 mod workloads;
 
 use std::collections::BTreeMap;
@@ -56,6 +59,7 @@ use table::Table;
 use test_cluster::Cluster;
 use testbed::Testbed;
 use tokio::task::JoinSet;
+use watch_progress::WatchProgress;
 use workloads::{Expiry, Imports, Maintenance, Restores, Writes};
 
 use crate::chaos::bank::Bank;
@@ -65,14 +69,26 @@ use crate::chaos::{count, namespaces, runtime};
 
 /// The duration of a campaign. Without it, the run has one short round of faults.
 const SECONDS: &str = "FERRITE_CHAOS_EVERYTHING_SECONDS";
+/// The first lasting faults of a campaign, such as `Firewall,LongOutage`.
+const FIRST_FAULTS: &str = "FERRITE_CHAOS_EVERYTHING_FIRST";
 /// Set for the process that runs in private namespaces.
 const IN_NAMESPACES: &str = "FERRITE_CHAOS_IN_NAMESPACES";
 /// One store is spare, so that a replica has somewhere to move.
-const SMALL: Shape = Shape { stores: 4, replicas: 3 };
+const SMALL: Shape = Shape {
+    stores: 4,
+    replicas: 3,
+    members: 3,
+};
+/// A short run saves the processes of two PD members.
+const SHORT: Shape = Shape { members: 1, ..SMALL };
 /// Survives two sick stores at once. The campaign on API V1 uses it.
-const LARGE: Shape = Shape { stores: 6, replicas: 5 };
+const LARGE: Shape = Shape {
+    stores: 6,
+    replicas: 5,
+    members: 3,
+};
 /// Makes flushes, GC, merges and Raft snapshots happen within seconds, on the threads of a large machine.
-/// `pd.replicas` is appended.
+/// Only the budget of the whole Raft log limits its bytes. `pd.replicas` is appended.
 const CONFIG: &str = r#"
 [server]
 disk-reserve = "64MiB"
@@ -83,6 +99,7 @@ cache-size = "1MiB"
 blob-threshold = "64B"
 [raft]
 log-entries-max = 200
+log-bytes-max = "1GiB"
 flush-interval = "1s"
 hibernate-after = "4s"
 raft-threads = 4
@@ -100,11 +117,12 @@ data-key-rotation-period = "5s"
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// A run continues until each of these events has happened, so that even a short one covers them.
-const REQUIRED_EVENTS: [&str; 13] = [
+const REQUIRED_EVENTS: [&str; 14] = [
     "raw write",
     "transaction",
     "run",
     "batch",
+    "watch progress",
     "failed check",
     "expiry",
     "import",
@@ -309,7 +327,10 @@ fn must_pass(api: Api, api_version: &str) {
 fn start_and_run(api: Api, api_version: &str, seed: u64, has_namespaces: bool) -> Result<()> {
     let campaign = std::env::var_os(SECONDS).map(|_| Duration::from_secs(count(SECONDS, 0)));
     let is_v1 = api == Api::V1;
-    let shape = if is_v1 && campaign.is_some() { LARGE } else { SMALL };
+    let (shape, raft_log) = match campaign {
+        Some(_) => (if is_v1 { LARGE } else { SMALL }, flood::CONFIG),
+        None => (SHORT, ""),
+    };
     let dir = tempfile::TempDir::with_prefix("ferrite-everything-")?.keep().canonicalize()?;
     let kept = format!("the logs are kept in {}", dir.display());
     eprintln!("everything on {api_version}: seed {seed}, {shape:?}; if it fails, {kept}");
@@ -317,7 +338,7 @@ fn start_and_run(api: Api, api_version: &str, seed: u64, has_namespaces: bool) -
     let config = dir.join("ferrite.toml");
     let encryption = if is_v1 { "" } else { ENCRYPTION };
     let (replicas, backups) = (shape.replicas, dir.display());
-    let tables = format!("{CONFIG}replicas = {replicas}\n[backup]\nlocal-dir = \"{backups}\"\n{encryption}");
+    let tables = format!("{CONFIG}replicas = {replicas}\n[backup]\nlocal-dir = \"{backups}\"\n{raft_log}{encryption}");
     std::fs::write(&config, tables)?;
     let args = ["--config", &config.display().to_string(), "--api-version", api_version];
     let testbed = Testbed::start(shape, &args, &dir, has_namespaces, campaign.is_some()).context(kept.clone())?;
@@ -402,6 +423,9 @@ fn start_workloads(run: &Arc<Run>, seed: u64) -> JoinSet<Result<()>> {
     }
     start(&mut tasks, run, seed, Counters::new("count-"));
     start(&mut tasks, run, seed, Leases::new("lease-"));
+    for prefix in ["count-", "write-"] {
+        start(&mut tasks, run, seed, WatchProgress::new(prefix));
+    }
     tasks
 }
 

@@ -1,15 +1,16 @@
 //! Carries out the rounds of a plan, and records when each fault began and ended.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use base::MonoTime;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::plan::{Active, Fault, Plan, Round};
+use super::plan::{Active, Fault, PD, Plan, Round};
 use super::testbed::Testbed;
-use super::{AFTEREFFECTS, Run, damage, problems};
+use super::{AFTEREFFECTS, FIRST_FAULTS, Run, damage, flood, links, problems};
 
 /// How often the disks are filled again, and the processes are checked.
 const TICK: Duration = Duration::from_millis(200);
@@ -27,6 +28,10 @@ pub struct Faults {
     plan: Plan,
     /// Separate from the plan's, because the number of draws depends on the stores' files.
     random: StdRng,
+    /// Draws the broken links.
+    links_random: StdRng,
+    /// The packets that each active fault drops.
+    lost_packets: BTreeMap<(usize, Fault), Vec<String>>,
 }
 
 impl Faults {
@@ -36,6 +41,8 @@ impl Faults {
             testbed,
             timeline: Vec::new(),
             random: StdRng::seed_from_u64(!seed),
+            links_random: StdRng::seed_from_u64(seed.rotate_left(32)),
+            lost_packets: BTreeMap::new(),
         }
     }
 
@@ -46,6 +53,10 @@ impl Faults {
             let round = self.plan.short_round();
             return self.inject_round(run, &round).await;
         };
+        if let Ok(names) = std::env::var(FIRST_FAULTS) {
+            let known = self.plan.begin_with(&names);
+            known.with_context(|| format!("{FIRST_FAULTS}={names} names a fault that is unknown, or that needs root"))?;
+        }
         let end = MonoTime::now() + duration;
         while MonoTime::now() < end {
             let round = self.plan.long_round();
@@ -57,20 +68,24 @@ impl Faults {
 
     async fn inject_round(&mut self, run: &Run, round: &Round) -> Result<()> {
         self.take_copies(round).await?;
+        let absent = round.nodes_with(Fault::LongOutage);
+        for node in &absent {
+            flood::prepare(run, self.testbed.cluster.nodes[*node].store_id()).await?;
+        }
         let mut corrupt = Vec::new();
         for node in round.nodes_with(Fault::BitFlip) {
             let sst = damage::flip_bit(&self.testbed.cluster.nodes[node], run, &mut self.random).await?;
             corrupt.push((node, sst));
         }
 
-        let (start, mut alone_until, mut current) = (MonoTime::now(), round.alone_until(), Active::new());
-        for (ms, active) in round.changes() {
-            self.wait_until(start + Duration::from_millis(ms)).await?;
-            if alone_until.take_if(|until| ms >= *until).is_some() && self.testbed.shape.has_majority(&current) {
-                self.check_reported(run, &current).await?;
+        if absent.is_empty() {
+            self.inject_changes(run, round).await?;
+        } else {
+            tokio::try_join!(self.inject_changes(run, round), flood::write(run))?;
+            for node in self.testbed.shape.store_nodes().filter(|node| !absent.contains(node)) {
+                flood::wait_for_budget(&self.testbed.cluster.nodes[node]).await?;
             }
-            self.change(run, &active)?;
-            current = active;
+            self.change(run, &Active::new())?;
         }
 
         self.testbed.cluster.wait_until_ready()?;
@@ -81,6 +96,21 @@ impl Faults {
                 sst.display()
             ));
             damage::wait_for_repair(&mut self.testbed.cluster.nodes[node], run, &sst, should_restart).await?;
+        }
+        Ok(())
+    }
+
+    /// Begins and ends the faults of a round at their times, but ends no long outage.
+    async fn inject_changes(&mut self, run: &Run, round: &Round) -> Result<()> {
+        let (start, mut alone_until, mut current) = (MonoTime::now(), round.alone_until(), Active::new());
+        for (ms, mut active) in round.changes() {
+            self.wait_until(start + Duration::from_millis(ms)).await?;
+            if alone_until.take_if(|until| ms >= *until).is_some() && self.testbed.shape.has_majority(&current) {
+                self.check_reported(run, &current).await?;
+            }
+            active.extend(current.iter().filter(|(_, fault)| *fault == Fault::LongOutage));
+            self.change(run, &active)?;
+            current = active;
         }
         Ok(())
     }
@@ -102,7 +132,8 @@ impl Faults {
         }
         let outage = if has_majority { "" } else { " (no healthy majority)" };
         self.note(format!("faults by node: {active:?}{outage}"));
-        let before = self.testbed.set_faults(active.clone())?;
+        let lost_packets = self.update_lost_packets(run, active);
+        let before = self.testbed.set_faults(active.clone(), &lost_packets)?;
         for _ in active.difference(&before) {
             run.record("fault");
         }
@@ -110,6 +141,25 @@ impl Faults {
             run.availability.lock().on_majority(MonoTime::now());
         }
         Ok(())
+    }
+
+    /// Returns the packets that `active` drops. A fault keeps its links for as long as it lasts.
+    fn update_lost_packets(&mut self, run: &Run, active: &Active) -> Vec<String> {
+        let (shape, leader_url) = (self.testbed.shape, run.raw.pd().leader_url());
+        let leads = |node: &usize| leader_url.ends_with(&self.testbed.cluster.nodes[*node].pd_addr.to_string());
+        let pd_leader = shape.pd_nodes().find(leads).unwrap_or(PD);
+        let mut before = std::mem::take(&mut self.lost_packets);
+        for &(node, fault) in active {
+            let packets = before.remove(&(node, fault)).unwrap_or_else(|| {
+                let packets = links::lost_packets(shape, node, fault, pd_leader, &mut self.links_random);
+                if matches!(fault, Fault::BrokenLinks | Fault::PdLeaderLink) {
+                    self.note(format!("node {node}: {fault:?} drops {packets:?}"));
+                }
+                packets
+            });
+            self.lost_packets.insert((node, fault), packets);
+        }
+        self.lost_packets.values().flatten().cloned().collect()
     }
 
     /// Fails unless the status names each of these faults, which have been alone for a long time.

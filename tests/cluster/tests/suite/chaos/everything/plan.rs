@@ -20,7 +20,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
-/// The node that runs PD. The stores follow it.
+/// The node of PD's first member, whose faults hit all members. The stores follow it, and then the other members.
 pub const PD: usize = 0;
 /// A lasting fault that is alone for this long exceeds the limit on unavailability, so the cluster must recover by itself.
 const ALONE_MS: u64 = 16_000;
@@ -50,6 +50,15 @@ pub enum Fault {
     Partition,
     /// The store reaches nothing.
     Isolation,
+    /// Some of the directed links between the store and the other nodes are broken.
+    BrokenLinks,
+    /// Nothing reaches the store's port, but the connections that it opens work.
+    Firewall,
+    /// The store is cut off from the member that leads PD when the fault begins.
+    PdLeaderLink,
+    /// The store is killed, and stays down until the others have written more than their Raft logs may keep. That can outlast the
+    /// round's other faults.
+    LongOutage,
     /// An SST has a flipped bit from the start of the round.
     BitFlip,
     /// The store is killed, and restarts on a copy of its data from before the round.
@@ -57,8 +66,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// The faults that leave the data intact.
-    pub const TRANSIENT: [Fault; 10] = [
+    /// The faults that leave the data intact, and can have any length.
+    pub const TRANSIENT: [Fault; 13] = [
         Fault::Kill,
         Fault::Pause,
         Fault::AlmostFull,
@@ -69,16 +78,20 @@ impl Fault {
         Fault::HungEngine,
         Fault::Partition,
         Fault::Isolation,
+        Fault::BrokenLinks,
+        Fault::Firewall,
+        Fault::PdLeaderLink,
     ];
 
     /// The reason that `ferrite ctl status` must give for a store that has only this fault.
     pub fn status_code(self) -> Option<&'static str> {
         match self {
-            Fault::Kill | Fault::Pause | Fault::Isolation => Some("store_down"),
+            Fault::Kill | Fault::Pause | Fault::Isolation | Fault::LongOutage => Some("store_down"),
             Fault::AlmostFull | Fault::Full => Some("disk_full"),
             Fault::SlowLog | Fault::SlowEngine => Some("disk_slow"),
             Fault::HungLog | Fault::HungEngine => Some("disk_hung"),
-            Fault::Partition | Fault::BitFlip | Fault::OldCopy => None,
+            Fault::Firewall => Some("link_broken"),
+            Fault::Partition | Fault::BrokenLinks | Fault::PdLeaderLink | Fault::BitFlip | Fault::OldCopy => None,
         }
     }
 }
@@ -90,11 +103,17 @@ pub type Active = BTreeSet<(usize, Fault)>;
 pub struct Shape {
     pub stores: usize,
     pub replicas: usize,
+    /// The number of PD members.
+    pub members: usize,
 }
 
 impl Shape {
     pub fn store_nodes(self) -> RangeInclusive<usize> {
         1..=self.stores
+    }
+
+    pub fn pd_nodes(self) -> impl Iterator<Item = usize> {
+        std::iter::once(PD).chain(self.stores + 1..self.stores + self.members)
     }
 
     /// Returns whether PD is healthy, and a majority of the replicas of any region is too.
@@ -172,7 +191,14 @@ impl Plan {
         }
     }
 
-    /// Returns the only round of a short run. It has every fault but [`Fault::OldCopy`], whose copy must age first.
+    /// Makes the faults with these comma-separated names the next lasting ones. Returns `None` if one is not supported.
+    pub fn begin_with(&mut self, names: &str) -> Option<()> {
+        let find = |name| self.lasting().find(|fault| format!("{fault:?}") == name);
+        self.upcoming = names.rsplit(',').map(find).collect::<Option<_>>()?;
+        Some(())
+    }
+
+    /// Returns the only round of a short run. It has every fault but [`Fault::OldCopy`] and [`Fault::LongOutage`], which take long.
     pub fn short_round(&mut self) -> Round {
         let victim = self.random.random_range(self.shape.store_nodes());
         // Other short tests cover a store that is dead or unreachable.
@@ -238,9 +264,13 @@ impl Plan {
         }
     }
 
+    fn lasting(&self) -> impl Iterator<Item = Fault> {
+        self.supported.iter().copied().chain([Fault::LongOutage])
+    }
+
     fn next_lasting(&mut self) -> Fault {
         if self.upcoming.is_empty() {
-            self.upcoming.clone_from(&self.supported);
+            self.upcoming = self.lasting().collect();
             self.upcoming.shuffle(&mut self.random);
         }
         self.upcoming.pop().expect("any machine can kill")

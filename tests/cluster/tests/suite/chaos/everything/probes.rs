@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use base::MonoTime;
 use bytes::Bytes;
-use client::{Error, TxnOptions};
+use client::{Error, Mutation, TxnOptions};
 use tokio::task::JoinSet;
 
 use super::table::{self, KEYS};
@@ -156,6 +156,8 @@ async fn attempt(run: &Run, target: &Target) -> Result<(), Error> {
         Kind::Txn => {
             let client = run.txn.with_deadline(ATTEMPT_TIMEOUT);
             if target.is_writable {
+                let batch = vec![Mutation::put(key.clone(), value.clone())];
+                let _has_no_checks = client.apply(Vec::new(), batch).await?;
                 client.write(vec![(key.clone(), Some(value))], TxnOptions::default()).await?;
             }
             let snapshot = client.snapshot(client.timestamp().await?);

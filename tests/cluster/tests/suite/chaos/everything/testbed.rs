@@ -11,10 +11,10 @@ use test_cluster::{Cluster, Host, Launch, Node, Part};
 
 use super::balancer::Backend;
 use super::damage;
-use super::plan::{Active, Fault, Shape};
+use super::plan::{Active, Fault, PD, Shape};
 use super::sync_delays::{HUNG, SyncDelays};
 use crate::chaos::disk::Disk;
-use crate::chaos::network::lan::{self, Lan};
+use crate::chaos::network::lan::Lan;
 
 const DISK_MIB: u64 = 1024;
 /// Half of the configured `server.disk-reserve`.
@@ -38,7 +38,12 @@ pub struct Testbed {
 impl Testbed {
     /// Starts a cluster that logs to the canonical path `dir`. Only a test in private namespaces may set `has_namespaces`.
     pub fn start(shape: Shape, args: &[&str], dir: &Path, has_namespaces: bool, has_entries: bool) -> Result<Testbed> {
-        let parts = [vec![Part::Pd], vec![Part::Store; shape.stores]].concat();
+        let parts = [
+            vec![Part::Pd],
+            vec![Part::Store; shape.stores],
+            vec![Part::Pd; shape.members - 1],
+        ]
+        .concat();
         let lan = has_namespaces.then(|| Lan::build(parts.len())).transpose()?;
         let delays = SyncDelays::build(dir)?;
         let mut launch = Launch::for_tests(args);
@@ -78,7 +83,9 @@ impl Testbed {
     pub fn supported(&self) -> Vec<Fault> {
         let is_supported = |fault: &Fault| match fault {
             Fault::AlmostFull | Fault::Full => !self.disks.is_empty(),
-            Fault::Partition | Fault::Isolation => self.lan.is_some(),
+            Fault::Partition | Fault::Isolation | Fault::BrokenLinks | Fault::Firewall | Fault::PdLeaderLink => {
+                self.lan.is_some()
+            }
             _ => true,
         };
         Fault::TRANSIENT.into_iter().filter(is_supported).collect()
@@ -89,14 +96,14 @@ impl Testbed {
         damage::take_copy(&self.cluster.nodes[node], &self.copy_path(node))
     }
 
-    /// Injects the faults in `active`, heals all others, and returns the previous ones.
-    pub fn set_faults(&mut self, active: Active) -> Result<Active> {
+    /// Injects the faults in `active`, heals all others, and returns the previous ones. The network drops `lost_packets`.
+    pub fn set_faults(&mut self, active: Active, lost_packets: &[String]) -> Result<Active> {
         let before = std::mem::replace(&mut self.active, active);
         // This comes first, because a kill would hide that a process had already exited.
         self.maintain()?;
         self.delays.set(&self.sync_delays())?;
         if let Some(lan) = &self.lan {
-            lan.drop_packets(&self.lost_packets())?;
+            lan.drop_packets(lost_packets)?;
         }
         for node in 0..self.cluster.nodes.len() {
             self.update_process(node)?;
@@ -127,7 +134,9 @@ impl Testbed {
     }
 
     fn update_process(&mut self, number: usize) -> Result<()> {
-        let should_run = !self.has(number, Fault::Kill) && !self.has(number, Fault::OldCopy);
+        let should_run = ![Fault::Kill, Fault::LongOutage, Fault::OldCopy]
+            .into_iter()
+            .any(|fault| self.has(number, fault));
         let should_pause = self.has(number, Fault::Pause);
         let node = &mut self.cluster.nodes[number];
         if !should_run {
@@ -157,23 +166,8 @@ impl Testbed {
         delays
     }
 
-    fn lost_packets(&self) -> Vec<String> {
-        let mut rules = Vec::new();
-        for node in self.shape.store_nodes() {
-            let address = lan::address(node);
-            if self.has(node, Fault::Isolation) {
-                rules.extend([format!("ip saddr {address}"), format!("ip daddr {address}")]);
-            } else if self.has(node, Fault::Partition) {
-                for other in self.shape.store_nodes().map(lan::address) {
-                    rules.push(format!("ip saddr {address} ip daddr {other}"));
-                    rules.push(format!("ip saddr {other} ip daddr {address}"));
-                }
-            }
-        }
-        rules
-    }
-
     fn has(&self, node: usize, fault: Fault) -> bool {
+        let node = if node > self.shape.stores { PD } else { node };
         self.active.contains(&(node, fault))
     }
 

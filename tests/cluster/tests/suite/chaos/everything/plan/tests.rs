@@ -2,8 +2,16 @@
 
 use super::*;
 
-const THREE: Shape = Shape { stores: 4, replicas: 3 };
-const FIVE: Shape = Shape { stores: 6, replicas: 5 };
+const THREE: Shape = Shape {
+    stores: 4,
+    replicas: 3,
+    members: 3,
+};
+const FIVE: Shape = Shape {
+    stores: 6,
+    replicas: 5,
+    members: 3,
+};
 
 fn rounds(seed: u64, shape: Shape, count: usize) -> Vec<Round> {
     let mut plan = Plan::new(seed, shape, Fault::TRANSIENT.to_vec());
@@ -51,7 +59,7 @@ fn a_round_damages_only_a_minority_and_ends_without_faults() {
 fn faults_overlap_while_a_majority_exists() {
     for shape in [THREE, FIVE] {
         let rounds = rounds(1, shape, 200);
-        assert_eq!(faults(&rounds).len(), Fault::TRANSIENT.len() + 2);
+        assert_eq!(faults(&rounds).len(), Fault::TRANSIENT.len() + 3);
         let states: Vec<Active> = rounds.iter().flat_map(Round::changes).map(|(_, active)| active).collect();
         let (survivable, outages): (Vec<_>, Vec<_>) = states.into_iter().partition(|active| shape.has_majority(active));
         assert!(!outages.is_empty() && survivable.len() > 2 * outages.len());
@@ -71,12 +79,12 @@ fn some_victims_are_killed_while_they_lead_ahead_of_a_hung_log() {
 
 #[test]
 fn every_fault_lasts_once_before_any_repeats() {
-    let rounds = rounds(1, THREE, Fault::TRANSIENT.len());
+    let rounds = rounds(1, THREE, Fault::TRANSIENT.len() + 1);
     let lasting = rounds.iter().map(|round| &round.0[0]);
     assert!(lasting.clone().all(|it| it.span_ms.end - it.span_ms.start > ALONE_MS));
     assert_eq!(
         BTreeSet::from_iter(lasting.map(|it| it.fault)),
-        BTreeSet::from(Fault::TRANSIENT)
+        BTreeSet::from_iter(Fault::TRANSIENT.into_iter().chain([Fault::LongOutage]))
     );
 }
 
