@@ -33,6 +33,7 @@ pub fn deadline() -> MonoTime {
 use remote::Remote;
 
 mod remote;
+mod rpcs;
 #[cfg(test)]
 mod tests;
 mod tso_stream;

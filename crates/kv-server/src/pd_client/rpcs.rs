@@ -1,0 +1,212 @@
+//! Translates a store's requests to PD's unary RPCs, and their responses to replies.
+
+use std::sync::Arc;
+
+use base::ClockMap;
+use pd::{ClusterRequest, Liveness, RegionInfo, Reply, Request, StoreView};
+use proto::ferrite_clock::GetJumpsRequest;
+use proto::ferrite_clock::clock_client::ClockClient;
+use proto::ferrite_tenant::tenants_client::TenantsClient;
+use proto::metapb::Store;
+use proto::pdpb::pd_client::PdClient;
+use proto::pdpb::*;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{Error, unsupported};
+
+/// Above the size of the most grants and quotas that PD accepts.
+const POLICY_BYTES_MAX: usize = 32 << 20;
+
+/// Why a request to the leader failed.
+pub enum CallError {
+    Header(proto::pdpb::Error),
+    Status(Status),
+}
+
+impl From<Status> for CallError {
+    fn from(status: Status) -> CallError {
+        CallError::Status(status)
+    }
+}
+
+pub fn of_header(error: proto::pdpb::Error) -> Error {
+    match error.r#type() {
+        ErrorType::AlreadyBootstrapped => Error::AlreadyBootstrapped,
+        ErrorType::NotBootstrapped => Error::NotBootstrapped,
+        ErrorType::StoreTombstone => Error::StoreTombstone,
+        _ => Error::Rejected { reason: error.message },
+    }
+}
+
+pub fn check(header: Option<ResponseHeader>) -> Result<(), CallError> {
+    header
+        .and_then(|header| header.error)
+        .map_or(Ok(()), |error| Err(CallError::Header(error)))
+}
+
+pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> Result<Reply, CallError> {
+    let (mut client, header) = (PdClient::new(channel.clone()), Some(header));
+    match request {
+        Request::IsBootstrapped => {
+            let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+            check(response.header).map(|()| Reply::Bootstrapped(response.bootstrapped))
+        }
+        Request::ClusterLevel => {
+            let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+            check(response.header).map(|()| Reply::ClusterLevel(response.ferrite_cluster_level.into()))
+        }
+        Request::SplitKeys => {
+            let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+            let (raw, txn) = (response.ferrite_split_keys, response.ferrite_split_txn_keys);
+            check(response.header).map(|()| Reply::SplitKeys(pd::SplitKeys { raw, txn }))
+        }
+        Request::Bootstrap { store, regions } => {
+            let mut regions = regions.into_iter();
+            let (store, region) = (Some(store), regions.next());
+            let request = BootstrapRequest {
+                header,
+                store,
+                region,
+                ferrite_regions: regions.collect(),
+            };
+            check(client.bootstrap(request).await?.into_inner().header).map(|()| Reply::Done)
+        }
+        Request::AllocIds { count } => {
+            let count = u32::try_from(count).unwrap_or(u32::MAX);
+            let response = client.alloc_id(AllocIdRequest { header, count }).await?.into_inner();
+            // The response contains the last id of the range.
+            check(response.header).map(|()| Reply::Ids {
+                first: response.id + 1 - u64::from(count),
+                count: count.into(),
+            })
+        }
+        Request::PutStore(store) => {
+            let request = PutStoreRequest {
+                header,
+                store: Some(store),
+            };
+            check(client.put_store(request).await?.into_inner().header).map(|()| Reply::Done)
+        }
+        Request::Cluster(ClusterRequest::StoreHeartbeat(stats)) => {
+            let request = StoreHeartbeatRequest {
+                header,
+                stats: Some(stats),
+                ..StoreHeartbeatRequest::default()
+            };
+            let response = client.store_heartbeat(request).await?.into_inner();
+            unsupported::log_for_store(&response);
+            check(response.header).map(|()| Reply::Done)
+        }
+        Request::Cluster(ClusterRequest::Store(id)) => {
+            let response = client
+                .get_store(GetStoreRequest { header, store_id: id.0 })
+                .await?
+                .into_inner();
+            let view = view(response.store.unwrap_or_default(), response.stats);
+            check(response.header).map(|()| Reply::Store(Box::new(view)))
+        }
+        Request::Cluster(ClusterRequest::AllStores) => {
+            let request = GetAllStoresRequest {
+                header,
+                exclude_tombstone_stores: true,
+            };
+            let response = client.get_all_stores(request).await?.into_inner();
+            let views = response.stores.into_iter().map(|store| view(store, None));
+            check(response.header).map(|()| Reply::Stores(views.collect()))
+        }
+        Request::Cluster(ClusterRequest::Regions(lookups)) => {
+            let mut found = Vec::new();
+            for lookup in lookups {
+                let header = header.clone();
+                let response = match lookup {
+                    pd::Lookup::Id(id) => {
+                        let request = GetRegionByIdRequest {
+                            header,
+                            region_id: id.0,
+                            need_buckets: false,
+                        };
+                        client.get_region_by_id(request).await?.into_inner()
+                    }
+                    pd::Lookup::Key(region_key) => {
+                        let request = GetRegionRequest {
+                            header,
+                            region_key,
+                            need_buckets: false,
+                        };
+                        client.get_region(request).await?.into_inner()
+                    }
+                    pd::Lookup::Previous(_) => unreachable!("stores look up regions by id or key"),
+                };
+                check(response.header)?;
+                let info = |region| RegionInfo {
+                    region,
+                    leader: response.leader.unwrap_or_default(),
+                    ..RegionInfo::default()
+                };
+                found.push(response.region.map(info).map(Arc::new));
+            }
+            Ok(Reply::Regions(found))
+        }
+        Request::ClockMap => match ClockClient::new(channel).get_jumps(GetJumpsRequest { header }).await {
+            Ok(response) => {
+                let response = response.into_inner();
+                check(response.header)?;
+                Ok(Reply::ClockMap(ClockMap::new(pd::tso::decode_jumps(&response.jumps))))
+            }
+            // TiKV's PD, or release 0.3.0.
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Reply::Done),
+            Err(status) => Err(status.into()),
+        },
+        Request::Gc(pd::GcRequest::SafePoints) => {
+            let request = GetAllKeyspacesGcStatesRequest { header: header.clone() };
+            let mut all = proto::ferrite_raft::SafePoints::default();
+            match client
+                .get_all_keyspaces_gc_states(request)
+                .await
+                .map(|response| response.into_inner())
+            {
+                Ok(response) => {
+                    check(response.header)?;
+                    for state in response.gc_states {
+                        match state.keyspace_scope.filter(|_| state.is_keyspace_level_gc) {
+                            Some(scope) => _ = all.keyspaces.insert(scope.keyspace_id, state.gc_safe_point),
+                            None => all.shared = all.shared.max(state.gc_safe_point),
+                        }
+                    }
+                }
+                // TiKV's PD before version 9.
+                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                    let response = client.get_gc_safe_point(GetGcSafePointRequest { header }).await?.into_inner();
+                    check(response.header)?;
+                    all.shared = response.safe_point;
+                }
+                Err(status) => return Err(status.into()),
+            }
+            Ok(Reply::SafePoints(all))
+        }
+        Request::Tenants(pd::TenantRequest::Sync(report)) => {
+            let mut tenants = TenantsClient::new(channel).max_decoding_message_size(POLICY_BYTES_MAX);
+            match tenants.sync(report).await {
+                Ok(response) => Ok(Reply::TenantSync(Box::new(response.into_inner()))),
+                // An older member cannot lead once there is a policy. Only a leader serves the second call.
+                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                    let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+                    check(response.header).map(|()| Reply::TenantSync(Box::default()))
+                }
+                Err(status) => Err(status.into()),
+            }
+        }
+        other => unreachable!("stores do not send {other:?}"),
+    }
+}
+
+/// Builds a view from the store fields that a response contains.
+fn view(store: Store, stats: Option<StoreStats>) -> StoreView {
+    StoreView {
+        store,
+        stats,
+        liveness: Liveness::Up,
+        load: Default::default(),
+    }
+}
