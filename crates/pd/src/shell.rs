@@ -231,6 +231,7 @@ impl Pd {
             fatal,
             inbox: inbox.clone(),
             sender_urls: BTreeMap::new(),
+            registered_urls: BTreeMap::new(),
         };
         let raft_thread = base::thread::spawn("pd-raft", move || raft.run(&queue));
         let machine_thread = base::thread::spawn("pd", move || run_machine(&inbox));
@@ -489,6 +490,8 @@ struct RaftThread<T> {
     inbox: Arc<Inbox>,
     /// The address in each member's latest message. It overrides the state, which cannot record a move without a quorum.
     sender_urls: BTreeMap<u64, String>,
+    /// The address of each member in the state. A change of it ends the override, because a learner never sends first.
+    registered_urls: BTreeMap<u64, String>,
 }
 
 impl<T: Transport> RaftThread<T> {
@@ -592,6 +595,11 @@ impl<T: Transport> RaftThread<T> {
         let status = self.inbox.status.lock().clone();
         for (to, messages) in by_receiver {
             let registered = status.member(MemberId(to)).and_then(|member| member.peer_urls.first());
+            if let Some(url) = registered.filter(|url| self.registered_urls.get(&to) != Some(url))
+                && self.registered_urls.insert(to, url.clone()).is_some()
+            {
+                self.sender_urls.remove(&to);
+            }
             if let Some(url) = self.sender_urls.get(&to).or(registered) {
                 self.transport.send(MemberId(to), url, messages);
             }

@@ -18,7 +18,7 @@ use net::addr::NamedAddr;
 use pd::log::Stored;
 use pd::{Handle, MemberId};
 use proto::ferrite_pd::pd_peers_client::PdPeersClient;
-use proto::ferrite_pd::{EnlistRequest, HelloAnswer, HelloRequest, Member};
+use proto::ferrite_pd::{EnlistRequest, HelloAnswer, HelloRequest, Member, MembersRequest};
 use tls::Dialer;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -29,6 +29,8 @@ use crate::service::forward::FORWARD_HOST_HEADER;
 
 /// The pause between polling rounds.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
+/// The pause between checks of a registered member's record.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of one request. A membership change takes a few disk writes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of rounds between log lines about missing members.
@@ -173,18 +175,30 @@ fn decide(
     complete.then(|| Stored::founding(id, founders))
 }
 
-/// Registers `me` with the leader, retrying until this member's state lists it with its current name and addresses.
+/// Registers `me` with the leader, and again whenever its record has another name or address. Runs until the member is removed.
+///
+/// This member's own state may be outdated. After a run at a wrong address, it still has the right one, because the leader sent
+/// the change to the wrong one. So a member that hears from no leader compares the leader's record instead.
 pub async fn register(handle: Handle, group: u64, me: Member, seeds: Vec<String>, dialer: Dialer) {
     let mut last_reason = String::new();
     // The audit log limits repeats per connection, so retries must not reconnect.
     let mut clients = BTreeMap::new();
+    let mut was_registered = false;
     loop {
         let status = handle.status();
         let known = status.member(MemberId(me.id));
         let is_current =
             |known: &Member| (&known.name, &known.client_urls, &known.peer_urls) == (&me.name, &me.client_urls, &me.peer_urls);
-        if status.removed || known.is_some_and(is_current) {
+        if status.removed {
             return;
+        }
+        let seems_current = known.is_some_and(is_current);
+        if seems_current || was_registered {
+            was_registered = true;
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
+            if seems_current && handle.status().leader.is_some() {
+                continue;
+            }
         }
         let members = status.members.iter().flat_map(|member| member.peer_urls.iter());
         let mut urls: Vec<&String> = members.chain(&seeds).filter(|url| !me.peer_urls.contains(url)).collect();
@@ -194,6 +208,14 @@ pub async fn register(handle: Handle, group: u64, me: Member, seeds: Vec<String>
             let Ok(endpoint) = endpoint(url, &dialer) else { continue };
             let client = clients.entry(url.clone());
             let client = client.or_insert_with(|| PdPeersClient::new(dialer.connect_lazy(endpoint)));
+            // A member that is no longer listed was removed, and must not join again.
+            if was_registered
+                && record_at(client, url, status.cluster, me.id)
+                    .await
+                    .is_none_or(|record| is_current(&record))
+            {
+                continue;
+            }
             if let Some(reason) = register_at(client, url, group, &me).await
                 && reason != last_reason
             {
@@ -203,6 +225,17 @@ pub async fn register(handle: Handle, group: u64, me: Member, seeds: Vec<String>
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Returns the record of the member `id`, from the leader of the member at `url` if that has one.
+async fn record_at(client: &mut PdPeersClient<Channel>, url: &str, cluster: ClusterId, id: u64) -> Option<Member> {
+    let mut request = tonic::Request::new(MembersRequest { cluster_id: cluster.0 });
+    request.metadata_mut().insert(FORWARD_HOST_HEADER, url.parse().ok()?);
+    let listed = tokio::time::timeout(REQUEST_TIMEOUT, client.list_members(request))
+        .await
+        .ok()?
+        .ok()?;
+    listed.into_inner().members.into_iter().find(|member| member.id == id)
 }
 
 /// Sends one registration, and returns the reason if the leader rejects it. Any member forwards the request, because a joining

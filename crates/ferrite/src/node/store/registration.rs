@@ -1,5 +1,8 @@
 //! Registers an admitted store with PD, and loads what the store must know before it serves.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::Context;
 use base::{StoreId, WallTime};
 use kv_server::adapters::feed;
@@ -9,6 +12,7 @@ use kv_server::tasks::marks::Marks;
 use proto::API_LABEL;
 use proto::metapb::{Store, StoreLabel};
 use tls::Dialer;
+use tracing::warn;
 use txn::gc::SafePoint;
 
 use super::admission::ClusterView;
@@ -29,6 +33,8 @@ pub struct Registration {
     pub marks: Marks,
     /// The stores that PD listed before this one registered.
     pub stores: Vec<Store>,
+    /// What this store has registered.
+    meta: Store,
 }
 
 impl Registration {
@@ -55,7 +61,7 @@ impl Registration {
         record_api_version(&disk.dir, config.server.api_version)?;
         disk.maybe_bootstrap(config, link, &meta).await?;
         let is_upgrading = feed::upgrade::check(link, disk.engine.clone()).await?;
-        link.put_store(meta, deadline()).await.context(ACTION)?;
+        link.put_store(meta.clone(), deadline()).await.context(ACTION)?;
 
         // Load the safe point before serving reads or receiving data, because a previous run may have garbage-collected up to it.
         let safe_point = SafePoint::default();
@@ -69,8 +75,41 @@ impl Registration {
             safe_point,
             marks,
             stores: view.stores.clone(),
+            meta,
         })
     }
+
+    /// Returns a task that registers the store again whenever PD has other addresses for it, or none. For example, the only PD
+    /// member withholds all addresses after it has started at a new one.
+    pub fn reconcile(&self, link: Arc<dyn PdLink>, interval: Duration) -> impl Future<Output = ()> + use<> {
+        let (id, meta) = (self.id, self.meta.clone());
+        async move {
+            loop {
+                tokio::time::sleep(interval).await;
+                link.forget_store(id);
+                let Ok(record) = link.store(id, deadline()).await else {
+                    continue;
+                };
+                if is_outdated(&record, &meta) {
+                    match link.put_store(meta.clone(), deadline()).await {
+                        Ok(()) => warn!(
+                            old = record.address,
+                            new = meta.address,
+                            "corrected this store's address in PD"
+                        ),
+                        Err(error) => warn!(%error, "failed to correct this store's address in PD"),
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The `record` of a later run is not outdated: a copy has replaced this store, which then stops.
+fn is_outdated(record: &Store, own: &Store) -> bool {
+    let run = |store: &Store| (store.ferrite_log_mark.map(|mark| mark.run), store.start_timestamp);
+    let differs = record.address != own.address || record.status_address != own.status_address;
+    differs && run(record) <= run(own) && !pd::state::is_tombstone(record)
 }
 
 /// Returns the description that PD keeps of this store.

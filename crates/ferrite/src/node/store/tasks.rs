@@ -63,6 +63,7 @@ impl Tasks {
             split_hot_regions(base, replication),
             watch_disk_space(base, replication),
             tokio::spawn(base.registration.marks.clone().run()),
+            tokio::spawn(base.registration.reconcile(link.clone(), base.config.timings.store_heartbeat)),
             watch_for_rollback(base),
             tokio::spawn(feeds.clone().run()),
             tokio::spawn(base.level.clone().run()),

@@ -163,3 +163,44 @@ fn a_running_store_stops_once_its_copy_has_replaced_it() {
     assert!(log.contains("a copy of this store has started"), "{log}");
     assert_eq!(must_ctl(&original, "get k"), "before\n");
 }
+
+/// The leader sends the wrong address only to that address, so the member's own state still has the right one.
+#[test]
+fn a_member_corrects_its_address_after_one_start_at_a_wrong_one() {
+    let mut cluster = Cluster::start(&[Part::Both, Part::Pd, Part::Pd], &[]);
+    let (right, wrong) = (cluster.nodes[2].pd_addr, test_cluster::free_ports(1)[0]);
+    for advertised in [wrong, right] {
+        let node = &mut cluster.nodes[2];
+        node.stop();
+        let flags = format!(
+            "--pd-addr {right} --advertise-pd-addr {advertised} --status-addr {}",
+            node.status
+        );
+        node.set_command(test_cluster::ferrite(), &format!("server --role pd {flags}"));
+        node.start();
+        eventually(&cluster, "PD has the advertised address", || {
+            must_ctl(&cluster, "member --json")
+                .contains(&advertised.to_string())
+                .then_some(())
+        });
+    }
+    cluster.nodes[2].must_be_ready();
+}
+
+#[test]
+fn running_stores_register_again_after_the_only_member_has_started_at_a_wrong_address() {
+    let mut cluster = Cluster::start_short(&[Part::Pd, Part::Store], &[]);
+    must_ctl(&cluster, "put k before");
+    let (addresses, member) = (store_addresses(&cluster), &mut cluster.nodes[0]);
+    for address in [test_cluster::free_ports(1)[0], member.pd_addr] {
+        member.stop();
+        let flags = format!("server --role pd --pd-addr {address} --status-addr {}", member.status);
+        member.set_command(test_cluster::ferrite(), &flags);
+        member.start();
+        member.must_be_ready();
+    }
+    eventually(&cluster, "the store has its address", || {
+        (store_addresses(&cluster) == addresses).then_some(())
+    });
+    assert_eq!(must_ctl(&cluster, "get k"), "before\n");
+}
