@@ -92,10 +92,10 @@ pub(crate) struct BatchStream {
 
 impl BatchStream {
     /// Opens a stream as soon as the connection allows; it lives until dropped or broken.
-    pub fn open(client: TikvClient<Channel>) -> BatchStream {
+    pub fn open(client: TikvClient<Channel>, target: Option<Arc<str>>) -> BatchStream {
         let (waiting, requests) = mpsc::channel(WAITING_MAX);
         let in_flight = InFlight::new();
-        tokio::spawn(run(client, requests, in_flight.clone()));
+        tokio::spawn(run(client, target, requests, in_flight.clone()));
         BatchStream { waiting, in_flight }
     }
 
@@ -122,12 +122,17 @@ impl BatchStream {
     }
 }
 
-async fn run(mut client: TikvClient<Channel>, requests: mpsc::Receiver<Entry>, in_flight: Arc<InFlight>) {
+async fn run(
+    mut client: TikvClient<Channel>,
+    target: Option<Arc<str>>,
+    requests: mpsc::Receiver<Entry>,
+    in_flight: Arc<InFlight>,
+) {
     let outgoing = stream::unfold(Outgoing::new(requests, in_flight.clone()), |mut outgoing| async move {
         let batch = outgoing.next().await?;
         Some((batch, outgoing))
     });
-    let ended = match client.batch_commands(outgoing).await {
+    let ended = match client.batch_commands(tls::forwarded_to(target.as_deref(), outgoing)).await {
         Ok(responses) => receive(responses.into_inner(), &in_flight).await,
         Err(status) => status,
     };

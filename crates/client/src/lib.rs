@@ -32,6 +32,8 @@ mod options;
 mod pd;
 mod profile;
 mod raw;
+#[doc(hidden)]
+pub mod relay;
 mod request;
 mod retry;
 mod route;

@@ -40,7 +40,7 @@ pub(crate) fn url(dialer: &Dialer, address: &str) -> String {
 }
 
 /// Builds an endpoint. `address` may use either scheme, but `https` requires TLS to be configured.
-fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
+fn endpoint(dialer: &Dialer, address: &str, is_pd_relay: bool) -> Result<Endpoint, Error> {
     let bad = || Error::BadAddress {
         address: address.to_owned(),
     };
@@ -50,7 +50,7 @@ fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
             what: "no CA certificate was given to verify the server's certificate".to_owned(),
         });
     }
-    let endpoint = dialer.endpoint(address).map_err(|_| bad())?;
+    let endpoint = dialer.pd_endpoint(address, is_pd_relay).map_err(|_| bad())?;
     if endpoint.uri().port_u16().is_none() {
         return Err(bad());
     }
@@ -64,12 +64,12 @@ fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
 
 /// Returns a channel to a store that connects on first use and reconnects after failures. Fails only for an invalid address.
 pub(crate) fn to_store(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
-    Ok(dialer.connect_watched(endpoint(dialer, address)?, LIVENESS))
+    Ok(dialer.connect_watched(endpoint(dialer, address, false)?, LIVENESS))
 }
 
-/// Like [`to_store`], for a PD member.
-pub(crate) fn to_pd(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
-    let endpoint = endpoint(dialer, address)?
+/// Like [`to_store`], for a PD member. A relay passes the requests on to its leader.
+pub(crate) fn to_pd(dialer: &Dialer, address: &str, is_relay: bool) -> Result<Channel, Error> {
+    let endpoint = endpoint(dialer, address, is_relay)?
         .http2_keep_alive_interval(PD_PING_EVERY)
         .keep_alive_timeout(LIVENESS.timeout)
         .tcp_keepalive(Some(PD_PROBE_EVERY))
@@ -91,7 +91,7 @@ pub(crate) async fn stream_to_pd(dialer: &Dialer, address: &str) -> io::Result<B
 
 /// Returns true if a connection can be established.
 pub(crate) async fn reachable(dialer: &Dialer, address: &str) -> bool {
-    match endpoint(dialer, address) {
+    match endpoint(dialer, address, false) {
         Ok(endpoint) => dialer.connect(endpoint).await.is_ok(),
         Err(_) => false,
     }

@@ -7,12 +7,14 @@ mod response;
 mod tso;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::{ClusterLevel, RegionId, StoreId, Ts, runtime};
 use bytes::Bytes;
 use proto::{keyspacepb, metapb, pdpb};
 use tls::{ClientOptions as TlsOptions, Dialer};
+use tonic::transport::Endpoint;
 
 use self::connection::Shared;
 use self::tso::Tso;
@@ -27,7 +29,7 @@ use crate::simulator;
 /// A client of the placement driver (PD). Clones share the connection.
 ///
 /// Calls follow the PD leader. They retry while PD is unreachable, has no leader or is not bootstrapped, up to the deadline
-/// passed to [`Pd::connect`].
+/// passed to [`Pd::connect`]. If only other members reach the leader, one of them relays the calls.
 #[derive(Clone)]
 pub struct Pd {
     shared: Arc<Shared>,
@@ -80,6 +82,31 @@ impl Pd {
     /// Returns the URL of the member that currently receives requests.
     pub fn leader_url(&self) -> String {
         self.shared.leader_url()
+    }
+
+    /// Returns an endpoint for other services of the leader at `url`. It goes through the member that relays this client's
+    /// requests, if there is one.
+    #[doc(hidden)]
+    pub fn leader_endpoint(&self, url: &str) -> Result<Endpoint, Error> {
+        let relay = self.shared.link().path.relay.clone();
+        let endpoint = self.dialer().pd_endpoint(relay.as_deref().unwrap_or(url), relay.is_some());
+        endpoint.map_err(|_| Error::BadAddress { address: url.to_owned() })
+    }
+
+    /// Returns true if a follower relays the requests, because this client cannot reach the leader.
+    pub fn is_relayed(&self) -> bool {
+        self.shared.link().path.is_relayed()
+    }
+
+    /// Lets the clients built on this one reach a store through another store, except for watches. It is for the cluster's own
+    /// nodes: the probes of thousands of applications would burden a cluster that has just lost a store.
+    #[doc(hidden)]
+    pub fn allow_store_relays(&self) {
+        self.shared.allows_store_relays.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn allows_store_relays(&self) -> bool {
+        self.shared.allows_store_relays.load(Ordering::Relaxed)
     }
 
     fn begin(&self) -> Call {

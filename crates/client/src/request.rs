@@ -1,6 +1,7 @@
 //! A common interface for single-region requests, whether they are sent as unary RPCs or in batches.
 
 use std::future::Future;
+use std::sync::Arc;
 
 use prost::Message;
 use proto::tikvpb::tikv_client::TikvClient;
@@ -73,8 +74,12 @@ pub(crate) trait Request: Message + Clone + 'static {
     /// Returns the context. The caller sets its options once, and routing fills in the rest for each attempt.
     fn context_mut(&mut self) -> &mut Option<Box<kvrpcpb::Context>>;
 
-    /// Sends the request as a unary RPC.
-    fn send(self, client: TikvClient<Channel>) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+    /// Sends the request as a unary RPC. With a `target`, the store passes it on to that address.
+    fn send(
+        self,
+        client: TikvClient<Channel>,
+        target: Option<Arc<str>>,
+    ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
     /// Converts the request to a batch entry, or returns it if it cannot be batched.
     fn into_command(self) -> Result<batch_request::request::Cmd, Self>;
@@ -125,8 +130,8 @@ macro_rules! request {
             fn context_mut(&mut self) -> &mut Option<Box<kvrpcpb::Context>> {
                 &mut self.context
             }
-            async fn send(self, mut client: TikvClient<Channel>) -> Result<Self::Response, Status> {
-                Ok(client.$rpc(self).await?.into_inner())
+            async fn send(self, mut client: TikvClient<Channel>, target: Option<Arc<str>>) -> Result<Self::Response, Status> {
+                Ok(client.$rpc(tls::forwarded_to(target.as_deref(), self)).await?.into_inner())
             }
             $($batched)*
         }

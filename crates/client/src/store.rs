@@ -19,6 +19,7 @@ use crate::batch::{BATCH_BYTES_MAX, BatchStream};
 use crate::call::Call;
 use crate::error::{PdError, with_entry_advice};
 use crate::pd::Pd;
+use crate::relay::{CHECK_INTERVAL, Path, probe};
 use crate::request::{Effect, Request};
 use crate::{ClientOptions, Error, net, simulator};
 
@@ -33,6 +34,8 @@ pub(crate) struct Store {
     batched: bool,
     /// The entry port through which the connections go.
     pub entry: Option<String>,
+    /// The store through which they go.
+    relay: Option<String>,
     made: MonoTime,
     /// The time of the last response, as a [`MonoTime`].
     answered: AtomicU64,
@@ -41,21 +44,28 @@ pub(crate) struct Store {
 /// The time that a new connection may need. A call's deadline can be shorter.
 const CONNECTS_WITHIN: Duration = Duration::from_millis(700);
 
+/// How long a relay is used before the direct path is tried again.
+const RELAY_LIFETIME: Duration = Duration::from_secs(10);
+
 const TURN_BYTES: usize = 256 << 10;
 
 /// One connection and its lazily opened batch stream.
 struct Connection {
     client: TikvClient<Channel>,
+    /// The address of the store, if `client` is connected to a relay.
+    target: Option<Arc<str>>,
     batch: Mutex<Option<Arc<BatchStream>>>,
 }
 
 impl Store {
-    fn new(meta: metapb::Store, options: &ClientOptions, dialer: &Dialer) -> Result<Store, Error> {
+    fn new(meta: metapb::Store, relay: Option<String>, options: &ClientOptions, dialer: &Dialer) -> Result<Store, Error> {
         let (address, entry) = (meta.address, dialer.entry());
         let connection = |_| {
-            let client = TikvClient::new(net::to_store(dialer, &address)?).max_decoding_message_size(options.answer_bytes_max);
+            let channel = net::to_store(dialer, relay.as_ref().unwrap_or(&address))?;
+            let client = TikvClient::new(channel).max_decoding_message_size(options.answer_bytes_max);
             Ok(Connection {
                 client: client.max_encoding_message_size(usize::MAX),
+                target: relay.is_some().then(|| address.as_str().into()),
                 batch: Mutex::default(),
             })
         };
@@ -70,6 +80,7 @@ impl Store {
             turns: Default::default(),
             batched: options.batch_commands,
             entry,
+            relay,
             made: runtime::now(),
             answered: AtomicU64::new(0),
         })
@@ -85,6 +96,7 @@ impl Store {
             turns: Default::default(),
             batched: true,
             entry: None,
+            relay: None,
             made: runtime::now(),
             answered: AtomicU64::new(0),
         }
@@ -169,14 +181,16 @@ impl Connection {
             // The write is already applied when its response arrives, so accept a response of any size.
             _ => self.client.clone().max_decoding_message_size(usize::MAX),
         };
-        Box::pin(request.send(client))
+        Box::pin(request.send(client, self.target.clone()))
     }
 
     fn batch(&self) -> Arc<BatchStream> {
         let mut held = self.batch.lock();
         match &*held {
             Some(stream) if !stream.is_over() => stream.clone(),
-            _ => held.insert(Arc::new(BatchStream::open(self.client.clone()))).clone(),
+            _ => held
+                .insert(Arc::new(BatchStream::open(self.client.clone(), self.target.clone())))
+                .clone(),
         }
     }
 }
@@ -193,7 +207,9 @@ pub(crate) const PD_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Stores {
     pd: Pd,
     options: Arc<ClientOptions>,
-    known: Mutex<BTreeMap<StoreId, Known>>,
+    known: Arc<Mutex<BTreeMap<StoreId, Known>>>,
+    /// When the path to each store was last checked. Locked after `known`.
+    checked: Mutex<BTreeMap<StoreId, MonoTime>>,
 }
 
 struct Known {
@@ -230,7 +246,8 @@ impl Stores {
         Stores {
             pd,
             options,
-            known: Mutex::default(),
+            known: Arc::default(),
+            checked: Mutex::default(),
         }
     }
 
@@ -239,6 +256,9 @@ impl Stores {
     pub async fn get(&self, call: &mut Call, id: StoreId) -> Result<Option<Arc<Store>>, Error> {
         let doubted = match self.known.lock().get_mut(&id) {
             Some(known) => {
+                if known.store.relay.is_some() {
+                    self.maybe_check_path(&known.store, RELAY_LIFETIME);
+                }
                 if !known.take_doubt(self.pd.dialer()) {
                     return Ok(Some(known.store.clone()));
                 }
@@ -285,7 +305,33 @@ impl Stores {
         if meta.address.is_empty() {
             return Ok(None);
         }
-        Ok(Some(Arc::new(Store::new(meta, &self.options, self.pd.dialer())?)))
+        let relay = self.known.lock().get(&id).and_then(|known| known.store.relay.clone());
+        Ok(Some(Arc::new(Store::new(meta, relay, &self.options, self.pd.dialer())?)))
+    }
+
+    /// Looks for a better path to `store` in the background, unless that was done within `interval`.
+    fn maybe_check_path(&self, store: &Store, interval: Duration) {
+        let (id, now, mut checked) = (store.id, runtime::now(), self.checked.lock());
+        if checked.get(&id).is_some_and(|last| now.since(*last) < interval) {
+            return;
+        }
+        checked.insert(id, now);
+        let (pd, options, known, relay) = (self.pd.clone(), self.options.clone(), self.known.clone(), store.relay.clone());
+        tokio::spawn(async move {
+            let stores = pd.stores(true).await.ok()?;
+            let meta = stores.iter().find(|store| store.id == id.0)?.clone();
+            let target = meta.address.clone();
+            let path = Path { target, relay };
+            // A store that is down gets the direct path, whose errors show that a request was not sent.
+            let relay = probe::check_store(pd.dialer(), &path, stores)
+                .await
+                .and_then(|found| found.relay);
+            if relay != path.relay {
+                let store = Store::new(meta, relay, &options, pd.dialer()).ok()?;
+                known.lock().insert(id, Arc::new(store).into());
+            }
+            Some(())
+        });
     }
 
     /// Returns true if the store is cached and runs Ferrite.
@@ -295,6 +341,9 @@ impl Stores {
 
     /// Marks a store's address for reloading after a failure. The address stays if PD does not respond.
     pub fn mark_stale(&self, id: StoreId, store: &Arc<Store>) {
+        if self.pd.allows_store_relays() {
+            self.maybe_check_path(store, CHECK_INTERVAL);
+        }
         if let Some(known) = self.known.lock().get_mut(&id) {
             known.in_doubt |= Arc::ptr_eq(&known.store, store);
         }
@@ -312,7 +361,7 @@ mod tests {
             address: "127.0.0.1:3".into(),
             ..Default::default()
         };
-        let mut known = Known::from(Arc::new(Store::new(meta, &ClientOptions::default(), &dialer).unwrap()));
+        let mut known = Known::from(Arc::new(Store::new(meta, None, &ClientOptions::default(), &dialer).unwrap()));
         assert!(!known.take_doubt(&dialer));
 
         dialer.set_entry(Some("127.0.0.1:2"));

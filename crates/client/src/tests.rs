@@ -12,7 +12,7 @@ const LAYERS: [&[&str]; 9] = [
         "testing",
     ],
     &["batch", "cache", "keys", "metrics", "net", "profile"],
-    &["call", "routing", "tuple"],
+    &["call", "relay", "routing", "tuple"],
     &["pd"],
     &["store"],
     &["route"],

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use base::MonoTime;
 use client::RawClient;
-use pd_server::peers::connect;
 use proto::ferrite_pd::pd_peers_client::PdPeersClient;
 use proto::ferrite_pd::{MembersRequest, RemoveMemberRequest, TransferLeaderRequest};
 use proto::pdpb::{GetMembersResponse, Member};
@@ -16,6 +15,8 @@ use tonic::transport::Channel;
 
 use super::output::Output;
 
+/// The interval and the timeout of pings, which fail a call soon after the leader's host dies.
+const KEEPALIVE: Duration = Duration::from_secs(2);
 /// The interval between checks of the leader.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a live member may take to become the leader after a transfer.
@@ -146,10 +147,15 @@ pub(super) async fn leader(client: &RawClient) -> anyhow::Result<Option<(PdPeers
         return Ok(None);
     };
     let url = leader.client_urls.first().context("the leader has no address")?;
-    let link = connect(url, client.pd().dialer())
+    let endpoint = client.pd().leader_endpoint(url)?.connect_timeout(crate::CONNECT_TIMEOUT);
+    let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+    let channel = client
+        .pd()
+        .dialer()
+        .connect(endpoint)
         .await
         .with_context(|| format!("connect to the leader at {url}"))?;
-    Ok(Some((link, leader.member_id)))
+    Ok(Some((PdPeersClient::new(channel), leader.member_id)))
 }
 
 async fn transfer(client: &RawClient, to: &Member, deadline: MonoTime) -> anyhow::Result<()> {

@@ -183,7 +183,7 @@ impl Link {
             .context("PD has no leader; see `ferrite ctl member`")?;
         let url = leader.client_urls.first().context("the leader has no address")?;
         let channel = dialer
-            .connect(dialer.endpoint(url)?.connect_timeout(crate::CONNECT_TIMEOUT))
+            .connect(pd.leader_endpoint(url)?.connect_timeout(crate::CONNECT_TIMEOUT))
             .await;
         let channel = channel.with_context(|| format!("connect to the leader at {url}"))?;
         Ok(Link {

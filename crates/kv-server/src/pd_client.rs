@@ -95,6 +95,16 @@ pub type PdEventHandler = Arc<dyn Fn(PdEvent) + Send + Sync>;
 pub trait PdLink: Send + Sync + 'static {
     fn cluster(&self) -> ClusterId;
 
+    /// Returns true if a PD follower relays the requests, because this store cannot reach the leader.
+    fn is_relayed(&self) -> bool {
+        false
+    }
+
+    /// Returns for how long requests have had no response from a PD leader, by any path. A running store sends one every second.
+    fn unanswered_for(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Returns the cluster level. With TiKV's PD, it is always the lowest.
     async fn cluster_level(&self, deadline: MonoTime) -> Result<ClusterLevel, Error>;
 
@@ -279,6 +289,17 @@ fn mismatch(reply: Reply) -> ! {
 impl PdLink for StorePd {
     fn cluster(&self) -> ClusterId {
         self.cluster
+    }
+
+    fn is_relayed(&self) -> bool {
+        matches!(&self.link, Link::Remote(remote) if remote.is_relayed())
+    }
+
+    fn unanswered_for(&self) -> Duration {
+        match &self.link {
+            Link::Local { .. } => Duration::ZERO,
+            Link::Remote(remote) => remote.unanswered_for(),
+        }
     }
 
     async fn cluster_level(&self, deadline: MonoTime) -> Result<ClusterLevel, Error> {

@@ -201,7 +201,9 @@ async fn connect(reach: &LocalPdEndpoint) -> Result<Vec<TxnClient>, client::Erro
             tls: reach.tls.clone(),
             ..ClientOptions::default()
         };
-        clients.push(TxnClient::connect(&[&reach.address], options).await?);
+        let client = TxnClient::connect(&[&reach.address], options).await?;
+        client.pd().allow_store_relays();
+        clients.push(client);
     }
     Ok(clients)
 }

@@ -2,11 +2,14 @@
 
 use std::error::Error;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
-use futures::future::join_all;
+use base::ClusterLevel;
+use futures::future::{join_all, select_ok};
+use net::addr::strip_scheme;
 use net::tenants::{Caller, Registry};
-use pd::{ClusterRequest, Handle, Reply, Request, TenantRequest};
+use pd::{ClusterRequest, Handle, Liveness, Reply, Request, TenantRequest};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::tenant_node_client::TenantNodeClient;
 use proto::ferrite_tenant::tenants_server::{Tenants, TenantsServer};
@@ -21,6 +24,9 @@ use crate::service::{ask, check_cluster_id, check_is_leader};
 
 /// How long a node may take to confirm a change. Stores ask for changes every second.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node that has not confirmed by then is also asked through this many stores, because only the link to it may be broken.
+const RELAY_AFTER: Duration = Duration::from_secs(2);
+const RELAYS_MAX: usize = 3;
 
 struct TenantService {
     handle: Handle,
@@ -148,13 +154,52 @@ impl TenantService {
     }
 
     async fn confirm(&self, node: &Node, version: u64) -> Result<ConfirmResponse, Status> {
-        let endpoint = self.dialer.endpoint(&node.address);
+        let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, self.confirm_by_any_path(&node.address, version)).await;
+        confirmed.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")))
+    }
+
+    /// An error is that of the direct path.
+    async fn confirm_by_any_path(&self, address: &str, version: u64) -> Result<ConfirmResponse, Status> {
+        let mut direct = pin!(self.send_confirm(address, None, version));
+        let relayed = self.confirm_through_stores(strip_scheme(address), version);
+        match tokio::time::timeout(RELAY_AFTER, &mut direct).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(status)) => tokio::time::timeout(RELAY_AFTER, relayed).await.ok().flatten().ok_or(status),
+            Err(_) => tokio::select! {
+                outcome = direct => outcome,
+                Some(response) = relayed => Ok(response),
+            },
+        }
+    }
+
+    async fn confirm_through_stores(&self, target: &str, version: u64) -> Option<ConfirmResponse> {
+        // A store of an older release would confirm in the target's place.
+        if self.handle.status().cluster_level < ClusterLevel::V0_6 {
+            return None;
+        }
+        let Ok(Reply::Stores(mut views)) = ask(&self.handle, ClusterRequest::AllStores).await else {
+            return None;
+        };
+        views.retain(|view| {
+            view.liveness == Liveness::Up && !pd::state::is_tombstone(&view.store) && view.store.address != target
+        });
+        let relays = client::relay::probe::relays_among(views.into_iter().map(|view| view.store).collect());
+        let mut attempts = Vec::new();
+        for relay in relays.iter().take(RELAYS_MAX) {
+            attempts.push(Box::pin(self.send_confirm(relay, Some(target), version)));
+        }
+        if attempts.is_empty() {
+            return None;
+        }
+        Some(select_ok(attempts).await.ok()?.0)
+    }
+
+    async fn send_confirm(&self, address: &str, target: Option<&str>, version: u64) -> Result<ConfirmResponse, Status> {
+        let endpoint = self.dialer.endpoint(address);
         let endpoint = endpoint.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = TenantNodeClient::new(self.dialer.connect_lazy(endpoint));
-        match tokio::time::timeout(CONFIRM_TIMEOUT, client.confirm(ConfirmRequest { version })).await {
-            Ok(outcome) => outcome.map(Response::into_inner),
-            Err(_) => Err(Status::deadline_exceeded("the request timed out")),
-        }
+        let request = tls::forwarded_to(target, ConfirmRequest { version });
+        client.confirm(request).await.map(Response::into_inner)
     }
 }
 

@@ -18,6 +18,7 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
+use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::socket::Socket;
@@ -29,6 +30,12 @@ pub const PEER_USER_AGENT: &str = "ferrite-peer";
 /// Starts the user agent of a dialer that uses an entry port. The address of the node that a request is for follows it, or
 /// nothing for PD's leader. The user agent is the only header that a channel can add to all its requests.
 pub const ENTRY_USER_AGENT: &str = "ferrite-entry/";
+
+/// A word in the user agent, which asks a PD follower to pass all requests on to its leader. Releases before 0.6.0 ignore it.
+pub const RELAY_USER_AGENT: &str = "ferrite-relay";
+
+/// Marks a response that a PD follower has received from its leader.
+pub const RELAYED_HEADER: &str = "ferrite-relayed";
 
 /// Longer than the system's own limits for resolving a name and connecting.
 const RESOLVE_AND_CONNECT_MAX: Duration = Duration::from_secs(600);
@@ -45,6 +52,17 @@ pub fn register_own_listener(advertised: &str, mut bound: SocketAddr) {
         SocketAddr::V6(_) => bound.set_ip(Ipv6Addr::LOCALHOST.into()),
     }
     OWN_LISTENERS.write().insert(without_scheme(advertised).to_owned(), bound);
+}
+
+/// Returns a request for a store. With a `target`, that store passes it on to the node at that `host:port`.
+pub fn forwarded_to<T>(target: Option<&str>, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    if let Some(target) = target {
+        // The store rejects an empty address. Without the header, it would respond in the target's place.
+        let target = target.parse().unwrap_or(MetadataValue::from_static(""));
+        request.metadata_mut().insert("tikv-forwarded-host", target);
+    }
+    request
 }
 
 fn own_listener(address: &str) -> Option<SocketAddr> {
@@ -161,6 +179,17 @@ impl Dialer {
             .filter(|node| *node != entry)
             .unwrap_or_default();
         self.direct_endpoint(&entry)?.user_agent(format!("{ENTRY_USER_AGENT}{node}"))
+    }
+
+    /// Like [`Dialer::endpoint`]. If `is_relay`, the PD member at `address` passes the requests on to its leader.
+    pub fn pd_endpoint(&self, address: &str, is_relay: bool) -> Result<Endpoint, tonic::transport::Error> {
+        match (is_relay, self.is_peer) {
+            (false, _) => self.endpoint(address),
+            (true, false) => self.direct_endpoint(address)?.user_agent(RELAY_USER_AGENT),
+            (true, true) => self
+                .direct_endpoint(address)?
+                .user_agent(format!("{PEER_USER_AGENT} {RELAY_USER_AGENT}")),
+        }
     }
 
     fn direct_endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {

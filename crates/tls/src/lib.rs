@@ -31,7 +31,9 @@ mod watchdog;
 
 pub use accept::{Acceptor, ClientAuth, ServerOptions};
 pub use connect::{ClientOptions, Connector, GRPC_PROTOCOLS, Identity, Pinned};
-pub use dial::{Dialer, ENTRY_USER_AGENT, PEER_USER_AGENT, Stream, register_own_listener};
+pub use dial::{
+    Dialer, ENTRY_USER_AGENT, PEER_USER_AGENT, RELAY_USER_AGENT, RELAYED_HEADER, Stream, forwarded_to, register_own_listener,
+};
 pub use error::Error;
 pub use explain::explain_error;
 pub use inspect::NodeCertificate;

@@ -21,7 +21,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A call may wait for a thread and for slow storage. Pings detect a dead peer much sooner.
 const CALL_TIMEOUT: Duration = Duration::from_secs(900);
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval and the timeout of pings. A call to PD must leave a broken link before a job's lease expires.
+const STORE_PINGS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(20));
+const PD_PINGS: (Duration, Duration) = (Duration::from_secs(6), Duration::from_secs(3));
 
 /// Connects on demand, with the addresses and certificates of a PD client.
 pub struct Connections {
@@ -80,7 +82,8 @@ impl Connections {
         retry(async || {
             // Only the leader issues timestamps, so this makes the client find it.
             self.pd().timestamp().await?;
-            unpack("PD".to_owned(), call(self.channel(&self.pd().leader_url())?).await)
+            let (url, is_relayed) = (self.pd().leader_url(), self.pd().is_relayed());
+            unpack("PD".to_owned(), call(self.channel(&url, is_relayed, PD_PINGS)?).await)
         })
         .await
     }
@@ -94,7 +97,7 @@ impl Connections {
         let (store, _) = self.pd().store(StoreId(id)).await?;
         unpack(
             format!("store {id} at {}", store.address),
-            call(self.channel(&store.address)?).await,
+            call(self.channel(&store.address, false, STORE_PINGS)?).await,
         )
     }
 
@@ -107,17 +110,20 @@ impl Connections {
         self.call_store(store, call).await
     }
 
-    fn channel(&self, address: &str) -> Result<Channel> {
+    fn channel(&self, address: &str, is_pd_relay: bool, (interval, timeout): (Duration, Duration)) -> Result<Channel> {
         let dialer = self.pd().dialer();
-        let endpoint = dialer.endpoint(address).map_err(|_| client::Error::BadAddress {
-            address: address.to_owned(),
-        })?;
+        let endpoint = dialer
+            .pd_endpoint(address, is_pd_relay)
+            .map_err(|_| client::Error::BadAddress {
+                address: address.to_owned(),
+            })?;
         // The client may have moved to another entry port, which the endpoint then names.
-        let key = format!("{address} {}", endpoint.uri());
+        let key = format!("{address} {is_pd_relay} {}", endpoint.uri());
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(CALL_TIMEOUT)
-            .http2_keep_alive_interval(PING_INTERVAL);
+            .http2_keep_alive_interval(interval)
+            .keep_alive_timeout(timeout);
         let mut channels = self.channels.lock();
         Ok(channels.entry(key).or_insert_with(|| dialer.connect_lazy(endpoint)).clone())
     }

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::{MonoTime, runtime};
-use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt};
 use parking_lot::RwLock;
 use proto::ferrite_clock::clock_client::ClockClient;
 use proto::keyspacepb::keyspace_client::KeyspaceClient;
@@ -23,6 +24,7 @@ use super::response::{PdResponse, check_header};
 use crate::call::{Call, Seeds};
 use crate::error::{PdError, is_rejection, was_not_sent};
 use crate::metrics::RequestOutcome;
+use crate::relay::{CHECK_AFTER, CHECK_INTERVAL, PROBE_TIMEOUT, Path, probe};
 use crate::request::Command;
 use crate::retry::Cause;
 use crate::{Error, Hint, net, simulator};
@@ -32,9 +34,8 @@ const MEMBERS_MAX: Duration = Duration::from_secs(2);
 /// How long to wait for the other endpoints' cluster IDs after the first response. Without this check, a race would choose
 /// between two clusters.
 const OTHERS_MAX: Duration = Duration::from_millis(100);
-/// A request that is pending for this long checks for a new leader, because a hung or partitioned member returns no error.
-const LEADER_CHECK_AFTER: Duration = Duration::from_millis(700);
-/// The interval between such checks, which all pending requests share.
+/// A request that is pending for [`CHECK_AFTER`] checks for a new leader, because a hung or partitioned member returns no error.
+/// This is the interval between such checks, which all pending requests share.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state shared by all clones of a [`Pd`](super::Pd).
@@ -50,12 +51,17 @@ pub(crate) struct Shared {
     link: RwLock<Option<Arc<Link>>>,
     /// The time of the last leader check. The lock is held during discovery, so that only one caller performs it.
     looking: tokio::sync::Mutex<MonoTime>,
+    /// Set during a check of the path to the leader, and during the pause after it.
+    is_checking_path: AtomicBool,
+    pub(super) allows_store_relays: AtomicBool,
     pub(super) jitter: Seeds,
 }
 
-/// A connection to the member that was the leader when it was opened.
+/// A connection to the member that was the leader when it was opened, or to a member that relays to it.
 pub(crate) struct Link {
+    /// The first hop of `path`.
     pub url: String,
+    pub path: Path,
     pub client: PdClient<Channel>,
     /// True if the member serves timestamps over plain frames in addition to gRPC.
     pub has_tso_frames: bool,
@@ -67,6 +73,22 @@ pub(crate) struct Link {
 }
 
 impl Link {
+    fn new(dialer: &Dialer, path: Path, reply: pdpb::GetMembersResponse) -> Result<Link, Error> {
+        let url = path.first_hop().clone();
+        let is_entry = reply.leader.as_ref().is_some_and(|leader| leader.ferrite_is_entry);
+        let channel = net::to_pd(&dialer.with_entry(is_entry.then_some(url.as_str())), &url, path.is_relayed())?;
+        Ok(Link {
+            url,
+            path,
+            is_entry,
+            client: PdClient::new(channel.clone()),
+            has_tso_frames: reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
+            clock: ClockClient::new(channel.clone()),
+            keyspaces: KeyspaceClient::new(channel),
+            members: reply.members.into_iter().flat_map(|member| member.client_urls).collect(),
+        })
+    }
+
     fn entry(&self) -> Option<&str> {
         self.is_entry.then_some(self.url.as_str())
     }
@@ -117,6 +139,8 @@ impl Shared {
             cluster_id,
             link: RwLock::new(Some(Arc::new(link))),
             looking: Default::default(),
+            is_checking_path: AtomicBool::new(false),
+            allows_store_relays: AtomicBool::new(false),
             jitter,
         })
     }
@@ -130,6 +154,8 @@ impl Shared {
             cluster_id: 0,
             link: RwLock::new(None),
             looking: Default::default(),
+            is_checking_path: AtomicBool::new(false),
+            allows_store_relays: AtomicBool::new(false),
             jitter: Seeds::new(runtime::now().0, Arc::default()),
         }
     }
@@ -144,8 +170,9 @@ impl Shared {
     }
 
     fn switch_to(&self, link: Link) {
+        let mut current = self.link.write();
         self.dialer.set_entry(link.entry());
-        *self.link.write() = Some(Arc::new(link));
+        *current = Some(Arc::new(link));
     }
 
     pub fn header(&self) -> pdpb::RequestHeader {
@@ -157,7 +184,7 @@ impl Shared {
     }
 
     /// Sends a request to the leader, and retries transport failures and transient PD errors.
-    pub(super) async fn ask<A: PdResponse, F, Fut>(&self, call: &mut Call, request: F) -> Result<A, Error>
+    pub(super) async fn ask<A: PdResponse, F, Fut>(self: &Arc<Self>, call: &mut Call, request: F) -> Result<A, Error>
     where
         F: Fn(&Link, pdpb::RequestHeader) -> Fut,
         Fut: Future<Output = Result<Response<A>, Status>>,
@@ -176,7 +203,7 @@ impl Shared {
     }
 
     /// Sends a request to the leader, and retries until there is a response.
-    pub(super) async fn ask_once<A: PdResponse, F, Fut>(&self, call: &mut Call, request: F) -> Result<A, Error>
+    pub(super) async fn ask_once<A: PdResponse, F, Fut>(self: &Arc<Self>, call: &mut Call, request: F) -> Result<A, Error>
     where
         F: Fn(&Link, pdpb::RequestHeader) -> Fut,
         Fut: Future<Output = Result<Response<A>, Status>>,
@@ -193,6 +220,8 @@ impl Shared {
                 Err(_) => RequestOutcome::Deadline,
             });
             let Ok(response) = response else {
+                // Its deadline may have been too short to start a check.
+                self.maybe_check_path(&link);
                 return Err(call.deadline_error(None));
             };
             match response {
@@ -212,18 +241,25 @@ impl Shared {
         }
     }
 
-    /// Waits for a response, and fails early if the member loses its leadership.
+    /// Waits for a response, and fails early if the member loses its leadership or the path to it changes.
     pub async fn wait_while_leading<A>(
-        &self,
+        self: &Arc<Self>,
         asked: &Arc<Link>,
         response: impl Future<Output = Result<A, Status>>,
     ) -> Result<A, Status> {
+        if asked.path.is_relayed() {
+            self.maybe_check_path(asked);
+        }
         let mut response = pin!(response);
-        if let Ok(response) = tokio::time::timeout(LEADER_CHECK_AFTER, &mut response).await {
+        if let Ok(response) = tokio::time::timeout(CHECK_AFTER, &mut response).await {
             return response;
         }
         let replaced = async {
-            while !self.is_replaced(asked).await {
+            loop {
+                self.maybe_check_path(asked);
+                if self.is_replaced(asked).await {
+                    break;
+                }
                 tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             }
         };
@@ -231,6 +267,29 @@ impl Shared {
             response = response => response,
             () = replaced => Err(Status::unavailable("the PD leader changed")),
         }
+    }
+
+    /// Looks for a better path than that of `link` in the background, unless that has just been done.
+    fn maybe_check_path(self: &Arc<Self>, link: &Arc<Link>) {
+        if link.is_entry
+            || (link.members.len() < 2 && !link.path.is_relayed())
+            || self.is_checking_path.swap(true, Ordering::Relaxed)
+        {
+            return;
+        }
+        let (shared, link) = (self.clone(), link.clone());
+        tokio::spawn(async move {
+            let pause = tokio::time::sleep(CHECK_INTERVAL);
+            if let Some((path, reply)) = probe::check_pd(&shared.direct, shared.cluster_id, &link.path, &link.members).await
+                && path != link.path
+                && Arc::ptr_eq(&link, &shared.link())
+                && let Ok(link) = Link::new(&shared.direct, path, reply)
+            {
+                shared.switch_to(link);
+            }
+            pause.await;
+            shared.is_checking_path.store(false, Ordering::Relaxed);
+        });
     }
 
     /// Returns true if `asked` is no longer the leader, and switches to the new one.
@@ -256,9 +315,9 @@ impl Shared {
             && let Some((address, reply)) = responses.next().await
         {
             match reply {
-                Ok(reply) if leader_urls(&reply).is_some_and(|urls| !urls.contains(&asked.url)) => {
+                Ok(reply) if leader_urls(&reply).is_some_and(|urls| !urls.contains(&asked.path.target)) => {
                     match connect_to_leader(&self.direct, address, reply).await {
-                        Ok((link, _)) if link.url != asked.url => {
+                        Ok((link, _)) if link.path != asked.path => {
                             self.switch_to(link);
                             return true;
                         }
@@ -304,12 +363,19 @@ async fn find_leader<'a>(
     left: Duration,
 ) -> Result<(Link, u64), Error> {
     let time = MEMBERS_MAX.min(left);
-    let mut asked: FuturesUnordered<_> = candidates
-        .map(|address| async move {
+    let candidates: &Vec<&String> = &candidates.collect();
+    let mut asked = FuturesUnordered::new();
+    for address in candidates {
+        asked.push(async move {
             let members = fetch_members(dialer, address, expected, time).await?;
+            if leader_urls(&members).is_none()
+                && let Some(found) = ask_other_members(dialer, &members, candidates, time).await
+            {
+                return Ok(found);
+            }
             connect_to_leader(dialer, address, members).await
-        })
-        .collect();
+        });
+    }
     // Prefer a permanent error as the cause. Another server's port ranks lowest, because the other endpoints may recover.
     let rank = |error: &Error| (!error.is_not_pd(), error.hint() == Hint::Configuration);
     let mut last = None;
@@ -325,9 +391,32 @@ async fn find_leader<'a>(
     }))
 }
 
+/// Asks the members in `reply` that are not among the `asked`. Its sender knows no leader, but may only be cut off from it.
+async fn ask_other_members(
+    dialer: &Dialer,
+    reply: &pdpb::GetMembersResponse,
+    asked: &[&String],
+    time: Duration,
+) -> Option<(Link, u64)> {
+    let (cluster_id, mut pending) = (reply.header.as_ref()?.cluster_id, FuturesUnordered::new());
+    for member in &reply.members {
+        if let Some(address) = member.client_urls.first().filter(|url| !asked.contains(url)) {
+            pending.push(async move {
+                let members = fetch_members(dialer, address, cluster_id, time.min(PROBE_TIMEOUT)).await?;
+                connect_to_leader(dialer, address, members).await
+            });
+        }
+    }
+    loop {
+        if let Ok(found) = pending.next().await? {
+            return Some(found);
+        }
+    }
+}
+
 /// Fetches the member list from one member.
 async fn fetch_members(dialer: &Dialer, address: &str, expected: u64, time: Duration) -> Result<pdpb::GetMembersResponse, Error> {
-    let mut client = PdClient::new(net::to_pd(dialer, address)?);
+    let mut client = PdClient::new(net::to_pd(dialer, address, false)?);
     let asked = client.get_members(pdpb::GetMembersRequest {
         header: Some(Default::default()),
     });
@@ -359,27 +448,26 @@ async fn connect_to_leader(dialer: &Dialer, address: &str, reply: pdpb::GetMembe
         kind: PdError::Other,
         message: "PD has no leader: a majority of its members must be up and connected".into(),
     })?;
-    let url = reachable_url(dialer, urls, address).await;
-    let is_entry = reply.leader.as_ref().is_some_and(|leader| leader.ferrite_is_entry);
-    let channel = net::to_pd(&dialer.with_entry(is_entry.then_some(url.as_str())), &url)?;
-    let link = Link {
-        url,
-        is_entry,
-        client: PdClient::new(channel.clone()),
-        has_tso_frames: reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
-        clock: ClockClient::new(channel.clone()),
-        keyspaces: KeyspaceClient::new(channel),
-        members: reply.members.into_iter().flat_map(|member| member.client_urls).collect(),
-    };
-    Ok((link, reply.header.map_or(0, |header| header.cluster_id)))
+    let cluster_id = reply.header.as_ref().map_or(0, |header| header.cluster_id);
+    let path = path_to_leader(dialer, cluster_id, urls, address).await;
+    Ok((Link::new(dialer, path, reply)?, cluster_id))
 }
 
-/// Returns the first reachable advertised URL. Falls back to `answered`, the address that just responded, which may be a
-/// forwarded port.
-async fn reachable_url(dialer: &Dialer, advertised: &[String], answered: &str) -> String {
+/// Returns the path to the first reachable advertised URL, or else through `answered`, the address that just responded. If that
+/// does not relay, it may be a forwarded port of the leader.
+async fn path_to_leader(dialer: &Dialer, cluster_id: u64, advertised: &[String], answered: &str) -> Path {
+    let attempt = |path: Path| {
+        let found = async move {
+            if path.is_relayed() {
+                return Some(probe::pd(dialer, cluster_id, path).await?.0);
+            }
+            (path.target == answered || net::reachable(dialer, &path.target).await).then_some(path)
+        };
+        found.boxed()
+    };
     for url in advertised {
-        if url == answered || net::reachable(dialer, url).await {
-            return url.clone();
+        if let Some(path) = probe::race(&Path::direct(url.clone()), &[answered.to_owned()], attempt).await {
+            return path;
         }
     }
     tracing::warn!(
@@ -387,7 +475,7 @@ async fn reachable_url(dialer: &Dialer, advertised: &[String], answered: &str) -
         used = answered,
         "the placement driver's advertised URLs cannot be reached"
     );
-    answered.to_owned()
+    Path::direct(answered.to_owned())
 }
 
 fn unreachable(endpoints: &[String], waited: Duration, over: Error) -> Error {

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use base::{ClusterId, ClusterLevel, MonoTime};
+use dashboard::{Obstacle, Readiness};
+use kv_server::pd_client::StorePd;
 use net::listen::{self, Listener, Served};
 use net::security::Security;
 use pd::log::file::FileLog;
@@ -37,6 +39,9 @@ use crate::status::{PdReport, Status, probes};
 
 /// The interval between log messages while startup waits for a PD leader.
 const LEADER_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// How long startup waits for a leader before it asks the other members for one, and the pause before it asks again.
+const ASK_OTHERS_AFTER: Duration = Duration::from_secs(5);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A running PD member.
 pub struct PdNode {
@@ -150,7 +155,17 @@ impl PdNode {
         tasks.push(tokio::spawn(collector.run()));
         tasks.push(tokio::spawn(encrypted.maintain(status.clone())));
         tasks.push(tokio::spawn(pd_server::jobs::watch(handle.clone())));
-        wait_for_leader(&handle).await?;
+        // A member at a new address may have the wrong configuration, which its store must not register.
+        let may_be_cut_off = config.server.role.has_store() && plan.is_none();
+        let mut is_cut_off = false;
+        tokio::select! {
+                    found = wait_for_leader(&handle) => found?,
+                    () = others_have_leader(&handle, dialer), if may_be_cut_off => {
+                        warn!("this PD member does not hear from the leader; the store starts through another member");
+                        status.readiness.set(Obstacle::MemberWithoutLeader, true);
+        is_cut_off = true;
+                    }
+                }
         if handle.status().removed {
             warn!("this PD member was removed; set server.role = \"store\" and pd.join to run only the store")
         } else {
@@ -161,7 +176,11 @@ impl PdNode {
         }
         register_status(&handle, &address, status);
         status.part_ready(PD);
-        tasks.push(tokio::spawn(probes::watch_member(status.readiness.clone(), handle.clone())));
+        tasks.push(tokio::spawn(watch_readiness(
+            status.readiness.clone(),
+            handle.clone(),
+            is_cut_off,
+        )));
         tasks.push(tokio::spawn(pd_server::distribute::run(handle.clone())));
         tasks.push(tokio::spawn(pd_server::leader_priority::run(handle.clone(), dialer.clone())));
         tasks.push(tokio::spawn(clock::watch(handle.clone(), started)));
@@ -353,6 +372,33 @@ async fn wait_for_leader(handle: &Handle) -> anyhow::Result<()> {
              offline unsafe-recover-pd` on a survivor"
         );
     }
+}
+
+/// Completes once a leader is reachable that still lists this member, although this member does not hear from it.
+async fn others_have_leader(handle: &Handle, dialer: &Dialer) {
+    loop {
+        tokio::time::sleep(ASK_OTHERS_AFTER).await;
+        let status = handle.status();
+        let Some(me) = status.member(status.me).filter(|_| status.cluster.is_some()) else {
+            continue;
+        };
+        for member in &status.members {
+            if let Some(url) = member.client_urls.first().filter(|_| member.id != me.id)
+                && let Some(link) = StorePd::try_connect(Some(status.cluster), url, dialer).await
+                && link.endpoints().iter().any(|url| me.client_urls.contains(url))
+            {
+                return;
+            }
+        }
+    }
+}
+
+/// A member that `is_cut_off` at its start gets no grace period: it is not ready before it has heard from a leader.
+async fn watch_readiness(readiness: Arc<Readiness>, handle: Handle, is_cut_off: bool) {
+    while is_cut_off && handle.status().leader.is_none() && !handle.status().removed {
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+    }
+    probes::watch_member(readiness, handle).await;
 }
 
 fn register_status(handle: &Handle, address: &str, status: &Status) {

@@ -59,6 +59,7 @@ impl StoreFlashbackHost {
         };
         let endpoints = self.pd.endpoints();
         let client = TxnClient::connect(&Vec::from_iter(endpoints.iter().map(String::as_str)), options).await?;
+        client.pd().allow_store_relays();
         let now = client.pd().timestamp().await?;
         client.resolve_locks_for_gc(now, &AllLocks(region)).await
     }

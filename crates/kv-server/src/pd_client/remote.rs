@@ -1,23 +1,28 @@
 //! The gRPC client of PD. It finds the leader, sends requests to it and keeps a region heartbeat stream open.
+//!
+//! If only other members reach the leader, one of them relays all of this ([`client::relay`]).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::{ClusterId, MonoTime, RegionId, Ts};
-use futures::StreamExt;
+use client::relay::{CHECK_AFTER, CHECK_INTERVAL, Path, probe};
+use futures::{FutureExt as _, StreamExt};
 use parking_lot::Mutex;
 use pd::wire::{heartbeat_to_wire, operator_of_wire};
 use pd::{ClusterRequest, RegionInfo, Reply, Request};
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::*;
 use tls::Dialer;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
+use tracing::{info, warn};
 
 use super::rpcs::{CallError, call, check, of_header};
 use super::tso_stream::TsoStream;
@@ -30,12 +35,18 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for asking one endpoint for the leader. It is short, so that a dead member does not use up the time for a
 /// failover.
 const FIND_TIMEOUT: Duration = Duration::from_millis(700);
+/// Also covers the connection to the leader that the endpoint names, which may need a relay.
+const FIND_AND_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most members that one search asks in addition to those that it starts with.
+const DISCOVERED_MAX: usize = 7;
 /// The keepalive interval and timeout. They are short, so that an unreachable former leader does not keep region heartbeats from
 /// its successor.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The capacity of the stream's send queue. Further heartbeats wait in a map that keeps only the latest of each region.
 const HEARTBEAT_QUEUE_MAX: usize = 64;
+
+const PATH_CHANGED: &str = "the path to PD's leader changed";
 
 /// A connection to PD that follows its leader.
 pub struct Remote {
@@ -47,16 +58,34 @@ pub struct Remote {
     /// Held during a search for the leader, so that the requests that failed together share one new connection.
     search: tokio::sync::Mutex<()>,
     heartbeats: Arc<Heartbeats>,
-    sender: Mutex<Option<JoinHandle<()>>>,
+    /// The path of the latest connection. It changes only while `leader` is locked.
+    path: watch::Sender<Path>,
+    /// Requests a check of that path.
+    doubt: Arc<Notify>,
+    /// When the first request since the last response was sent.
+    unanswered_since: Mutex<Option<MonoTime>>,
+    tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 struct Leader {
     /// The known URLs of the members.
     endpoints: Vec<String>,
     /// `None` after a failure, until the leader is found again.
-    client: Option<Channel>,
+    connection: Option<Arc<Connection>>,
+}
+
+struct Connection {
+    path: Path,
+    channel: Channel,
     /// An idle stream. A request takes it, so a response cannot reach another request.
-    tso: Option<TsoStream>,
+    tso: Mutex<Option<TsoStream>>,
+}
+
+impl Connection {
+    fn new(path: Path, channel: Channel) -> Arc<Connection> {
+        let tso = Mutex::default();
+        Arc::new(Connection { path, channel, tso })
+    }
 }
 
 /// The latest unsent heartbeat of each region.
@@ -104,8 +133,7 @@ impl Remote {
     fn new(found: Found, endpoints: Vec<String>, dialer: &Dialer, on_pd_event: PdEventHandler) -> Arc<Remote> {
         let leader = Mutex::new(Leader {
             endpoints: found.endpoints,
-            client: Some(found.client),
-            tso: None,
+            connection: Some(found.connection.clone()),
         });
         let heartbeats = Arc::<Heartbeats>::default();
         let remote = Arc::new(Remote {
@@ -115,16 +143,30 @@ impl Remote {
             leader,
             search: tokio::sync::Mutex::default(),
             heartbeats,
-            sender: Mutex::default(),
+            path: watch::Sender::new(found.connection.path.clone()),
+            doubt: Arc::default(),
+            unanswered_since: Mutex::default(),
+            tasks: Mutex::default(),
         });
-        // The task holds a weak reference, so that dropping the client stops it.
+        // The tasks hold weak references, so that dropping the client stops them.
         let task = send_heartbeats(Arc::downgrade(&remote), remote.heartbeats.clone(), on_pd_event);
-        *remote.sender.lock() = Some(tokio::spawn(task));
+        let checks = check_paths(Arc::downgrade(&remote), remote.path.subscribe(), remote.doubt.clone());
+        *remote.tasks.lock() = vec![tokio::spawn(task), tokio::spawn(checks)];
         remote
     }
 
     pub fn cluster(&self) -> ClusterId {
         self.cluster
+    }
+
+    pub fn is_relayed(&self) -> bool {
+        self.path.borrow().is_relayed()
+    }
+
+    pub fn unanswered_for(&self) -> Duration {
+        self.unanswered_since
+            .lock()
+            .map_or(Duration::ZERO, |since| MonoTime::now().since(since))
     }
 
     pub fn region_heartbeat(&self, info: RegionInfo) {
@@ -134,7 +176,30 @@ impl Remote {
 
     /// Makes one attempt at a request that began at `started`. Later attempts wait longer, because PD's disks may be slow.
     pub async fn request_pd(&self, request: Request, started: MonoTime) -> Result<Reply, Failure> {
-        let client = self.client().await?;
+        self.unanswered_since.lock().get_or_insert_with(MonoTime::now);
+        let connection = self.unless_path_changes(pin!(self.connection())).await?;
+        self.unless_path_changes(pin!(self.send(&connection, request, started))).await
+    }
+
+    /// Has the path checked while `work` is slow, and gives up on it once there is another one.
+    async fn unless_path_changes<T>(&self, mut work: impl Future<Output = Result<T, Failure>> + Unpin) -> Result<T, Failure> {
+        let mut paths = self.path.subscribe();
+        if let Ok(outcome) = tokio::time::timeout(CHECK_AFTER, &mut work).await {
+            return outcome;
+        }
+        loop {
+            self.doubt.notify_one();
+            tokio::select! {
+                biased;
+                outcome = &mut work => return outcome,
+                _ = paths.changed() => return Err(Failure::Transient(PATH_CHANGED.to_owned())),
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn send(&self, connection: &Arc<Connection>, request: Request, started: MonoTime) -> Result<Reply, Failure> {
+        let client = connection.channel.clone();
         if matches!(request, Request::Cluster(ClusterRequest::StoreHeartbeat(_))) {
             self.refresh_members(PdClient::new(client.clone())).await;
         }
@@ -145,26 +210,35 @@ impl Remote {
         };
         let attempt = async {
             match request {
-                Request::Tso { count } => self.timestamps(client, count).await,
+                Request::Tso { count } => self.timestamps(connection, count).await,
                 other => call(client, self.header(), other).await,
             }
         };
         let outcome = tokio::time::timeout(timeout, attempt).await;
         let outcome = outcome.unwrap_or_else(|_| Err(CallError::Status(Status::deadline_exceeded(TIMED_OUT))));
-        outcome.map_err(|error| self.on_call_error(error))
+        if !matches!(&outcome, Err(CallError::Status(status)) if status.code() != tonic::Code::ResourceExhausted) {
+            *self.unanswered_since.lock() = None;
+        }
+        outcome.map_err(|error| match error {
+            CallError::Header(error) => Failure::Permanent(of_header(error)),
+            CallError::Status(status) => {
+                self.forget(connection);
+                Failure::Transient(status.message().to_owned())
+            }
+        })
     }
 
     /// Keeps one stream open, because atomic batches request timestamps all the time.
-    async fn timestamps(&self, channel: Channel, count: u32) -> Result<Reply, CallError> {
+    async fn timestamps(&self, connection: &Connection, count: u32) -> Result<Reply, CallError> {
         let request = TsoRequest {
             header: Some(self.header()),
             count,
             ..TsoRequest::default()
         };
-        let idle = self.leader.lock().tso.take();
-        let (stream, response) = TsoStream::request(idle, channel, request).await?;
+        let idle = connection.tso.lock().take();
+        let (stream, response) = TsoStream::request(idle, connection.channel.clone(), request).await?;
         check(response.header)?;
-        self.leader.lock().tso = Some(stream);
+        *connection.tso.lock() = Some(stream);
         let timestamp = response.timestamp.unwrap_or_default();
         Ok(Reply::Timestamps {
             last: Ts(((timestamp.physical as u64) << Ts::LOGICAL_BITS) + timestamp.logical as u64),
@@ -196,15 +270,15 @@ impl Remote {
     }
 
     /// Returns the cached connection to the leader, or finds the leader.
-    async fn client(&self) -> Result<Channel, Failure> {
-        if let Some(client) = self.leader.lock().client.clone() {
-            return Ok(client);
+    async fn connection(&self) -> Result<Arc<Connection>, Failure> {
+        if let Some(connection) = self.leader.lock().connection.clone() {
+            return Ok(connection);
         }
         let _searching = self.search.lock().await;
         let mut endpoints = {
             let leader = self.leader.lock();
-            match &leader.client {
-                Some(client) => return Ok(client.clone()),
+            match &leader.connection {
+                Some(connection) => return Ok(connection.clone()),
                 None => leader.endpoints.clone(),
             }
         };
@@ -216,30 +290,66 @@ impl Remote {
             .collect();
         endpoints.extend(others);
         let found = find_leader(&endpoints, &self.dialer, Some(self.cluster)).await?;
-        *self.leader.lock() = Leader {
-            endpoints: found.endpoints,
-            client: Some(found.client.clone()),
-            tso: None,
-        };
-        Ok(found.client)
+        self.leader.lock().endpoints = found.endpoints;
+        self.switch_to(found.connection.clone());
+        Ok(found.connection)
     }
 
-    fn on_call_error(&self, error: CallError) -> Failure {
-        match error {
-            CallError::Header(error) => Failure::Permanent(of_header(error)),
-            CallError::Status(status) => {
-                self.leader.lock().client = None;
-                Failure::Transient(status.message().to_owned())
+    fn switch_to(&self, connection: Arc<Connection>) {
+        let (mut leader, path) = (self.leader.lock(), &connection.path);
+        if *self.path.borrow() != *path {
+            let old = self.path.send_replace(path.clone());
+            match &path.relay {
+                Some(relay) => warn!(
+                    leader = path.target,
+                    relay, "cannot reach PD's leader; another member relays the requests"
+                ),
+                None if old.is_relayed() => info!(leader = path.target, "reached PD's leader directly again"),
+                None => {}
             }
+        }
+        leader.connection = Some(connection);
+    }
+
+    /// Makes the next request search for the leader, unless `failed` has already been replaced.
+    fn forget(&self, failed: &Arc<Connection>) {
+        self.leader.lock().connection.take_if(|current| Arc::ptr_eq(current, failed));
+    }
+
+    /// Switches to a better path if there is one.
+    async fn check_path(&self) {
+        let (path, members) = (self.path.borrow().clone(), self.endpoints());
+        // A direct path that delivers other responses is only slow.
+        let is_in_doubt = || *self.path.borrow() == path && (path.is_relayed() || self.unanswered_since.lock().is_some());
+        if is_in_doubt()
+            && let Some((found, _)) = probe::check_pd(&self.dialer, self.cluster.0, &path, &members).await
+            && found != path
+            && let Ok(connection) = dial(found, &self.dialer).await
+            && is_in_doubt()
+        {
+            self.switch_to(connection);
         }
     }
 }
 
 impl Drop for Remote {
     fn drop(&mut self) {
-        if let Some(sender) = self.sender.lock().take() {
-            sender.abort();
+        self.tasks.lock().iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// Checks the path while it is in doubt or has a relay, until the client is dropped.
+async fn check_paths(remote: Weak<Remote>, mut paths: watch::Receiver<Path>, doubt: Arc<Notify>) {
+    loop {
+        tokio::select! {
+            () = doubt.notified() => {}
+            () = paths.wait_for(Path::is_relayed).map(drop) => {}
         }
+        let pause = tokio::time::sleep(CHECK_INTERVAL);
+        let Some(link) = remote.upgrade() else { return };
+        link.check_path().await;
+        drop(link);
+        pause.await;
     }
 }
 
@@ -247,16 +357,20 @@ struct Found {
     cluster: ClusterId,
     /// All members' URLs.
     endpoints: Vec<String>,
-    client: Channel,
+    connection: Arc<Connection>,
 }
 
 /// Asks each endpoint in turn for the leader. Another cluster may have reused an address, so a cluster id mismatch is a permanent
 /// failure only if all endpoints have it.
 async fn find_leader(endpoints: &[String], dialer: &Dialer, expected: Option<ClusterId>) -> Result<Found, Failure> {
     let (mut transient, mut foreign) = (None, None);
-    for endpoint in endpoints {
+    let mut endpoints = endpoints.to_vec();
+    for index in 0..endpoints.len() + DISCOVERED_MAX {
+        let Some(endpoint) = endpoints.get(index).cloned() else {
+            break;
+        };
         let due = MonoTime::now() + FIND_TIMEOUT;
-        match tokio::time::timeout(FIND_TIMEOUT, leader_via(endpoint, dialer)).await {
+        match tokio::time::timeout(FIND_AND_DIAL_TIMEOUT, leader_via(&endpoint, dialer, &mut endpoints)).await {
             Ok(Ok(found)) => match expected.filter(|&expected| expected != found.cluster) {
                 None => return Ok(found),
                 Some(expected) => {
@@ -278,37 +392,64 @@ async fn find_leader(endpoints: &[String], dialer: &Dialer, expected: Option<Clu
     })
 }
 
-async fn leader_via(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
-    let seed = dial(endpoint, dialer).await?;
-    let response = PdClient::new(seed.clone())
-        .get_members(GetMembersRequest::default())
-        .await
-        .map_err(|status| tls::explain_error(&status).unwrap_or_else(|| status.message().to_owned()))?
-        .into_inner();
+/// A member that knows no leader may only be cut off from it, so the members that it lists are added to `to_ask`.
+async fn leader_via(endpoint: &str, dialer: &Dialer, to_ask: &mut Vec<String>) -> Result<Found, String> {
+    let asked = async {
+        let seed = dial(Path::direct(endpoint.to_owned()), dialer).await?;
+        match PdClient::new(seed.channel.clone())
+            .get_members(GetMembersRequest::default())
+            .await
+        {
+            Ok(response) => Ok((seed, response.into_inner())),
+            Err(status) => Err(tls::explain_error(&status).unwrap_or_else(|| status.message().to_owned())),
+        }
+    };
+    let (seed, response) = tokio::time::timeout(FIND_TIMEOUT, asked).await.map_err(|_| TIMED_OUT)??;
     let cluster = ClusterId(response.header.unwrap_or_default().cluster_id);
-    // A member of a new cluster can know its leader before the cluster has an id.
-    let leader = response.leader.filter(|_| cluster.0 != 0).ok_or(NO_LEADER)?;
     let mut endpoints: Vec<String> = response.members.into_iter().flat_map(|member| member.client_urls).collect();
+    // A member of a new cluster can know its leader before the cluster has an id.
+    let Some(leader) = response.leader.filter(|_| cluster.0 != 0) else {
+        endpoints.retain(|url| !to_ask.contains(url));
+        to_ask.extend(endpoints);
+        return Err(NO_LEADER.to_owned());
+    };
     // Keep the endpoint that worked, in case the advertised addresses are unreachable.
     endpoints.push(endpoint.to_owned());
     endpoints.sort();
     endpoints.dedup();
-    let mut client = seed;
+    let mut connection = seed;
     if !leader.client_urls.iter().any(|url| url == endpoint)
         && let Some(url) = leader.client_urls.first()
     {
-        client = dial(url, dialer).await?;
+        connection = dial_leader(url, endpoint, cluster, dialer).await?;
     }
     Ok(Found {
         cluster,
         endpoints,
-        client,
+        connection,
     })
 }
 
-async fn dial(url: &str, dialer: &Dialer) -> Result<Channel, String> {
-    let endpoint = dialer.endpoint(url).map_err(|error| error.to_string())?;
+/// Connects to the leader at `url`, or else through `follower`. An error is that of the direct path.
+async fn dial_leader(url: &str, follower: &str, cluster: ClusterId, dialer: &Dialer) -> Result<Arc<Connection>, String> {
+    let reason = &Mutex::new(String::new());
+    let attempt = |path: Path| {
+        let dialled = async move {
+            if path.is_relayed() {
+                return dial(probe::pd(dialer, cluster.0, path).await?.0, dialer).await.ok();
+            }
+            dial(path, dialer).await.map_err(|error| *reason.lock() = error).ok()
+        };
+        dialled.boxed()
+    };
+    let connection = probe::race(&Path::direct(url.to_owned()), &[follower.to_owned()], attempt).await;
+    connection.ok_or_else(|| reason.lock().clone())
+}
+
+async fn dial(path: Path, dialer: &Dialer) -> Result<Arc<Connection>, String> {
+    let endpoint = dialer.pd_endpoint(path.first_hop(), path.is_relayed());
     let endpoint = endpoint
+        .map_err(|error| error.to_string())?
         .tcp_nodelay(true)
         .connect_timeout(FIND_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -317,25 +458,29 @@ async fn dial(url: &str, dialer: &Dialer) -> Result<Channel, String> {
     dialer
         .connect(endpoint)
         .await
+        .map(|channel| Connection::new(path, channel))
         .map_err(|error| tls::explain_error(&error).unwrap_or_else(|| base::log::chain(&error).to_string()))
 }
 
 /// Keeps a heartbeat stream open until the client is dropped.
-async fn send_heartbeats(remote: std::sync::Weak<Remote>, heartbeats: Arc<Heartbeats>, on_pd_event: PdEventHandler) {
+async fn send_heartbeats(remote: Weak<Remote>, heartbeats: Arc<Heartbeats>, on_pd_event: PdEventHandler) {
     let mut backoff = BACKOFF_MIN;
     loop {
         let Some(link) = remote.upgrade() else { return };
-        let (header, client) = (link.header(), link.client().await);
+        let (header, mut paths, connection) = (link.header(), link.path.subscribe(), link.connection().await);
         drop(link);
-        let reason = match client {
-            Ok(client) => {
+        let reason = match connection {
+            Ok(connection) => {
                 let opened = MonoTime::now();
-                let status = run_stream(PdClient::new(client), header, &heartbeats, &on_pd_event).await;
+                let status = tokio::select! {
+                    status = run_stream(PdClient::new(connection.channel.clone()), header, &heartbeats, &on_pd_event) => status,
+                    _ = paths.wait_for(|path| *path != connection.path) => Status::unavailable(PATH_CHANGED),
+                };
                 if MonoTime::now().since(opened) > BACKOFF_MAX {
                     backoff = BACKOFF_MIN;
                 }
                 let Some(link) = remote.upgrade() else { return };
-                link.leader.lock().client = None;
+                link.forget(&connection);
                 status.message().to_owned()
             }
             Err(Failure::Permanent(error)) => error.to_string(),
@@ -476,8 +621,7 @@ mod tests {
 
         *remote.leader.lock() = Leader {
             endpoints: vec![GONE.to_owned()],
-            client: None,
-            tso: None,
+            connection: None,
         };
         assert!(remote.request_pd(Request::IsBootstrapped, MonoTime::now()).await.is_ok());
     }

@@ -74,7 +74,9 @@ impl LockResolver {
         };
         let endpoints = self.pd.endpoints();
         let connect = || TxnClient::connect(&endpoints, options);
-        self.clients[usize::from(in_keyspace)].get_or_try_init(connect).await
+        let client = self.clients[usize::from(in_keyspace)].get_or_try_init(connect).await?;
+        client.pd().allow_store_relays();
+        Ok(client)
     }
 }
 

@@ -34,6 +34,8 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(300);
 /// Deadlocks that are kept for the dashboard.
 const RECENT_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stream goes through another store before the direct path is tried again.
+const RELAY_LIFETIME: Duration = Duration::from_secs(30);
 
 /// Locates the store that runs the deadlock detector.
 pub trait DetectorLocator: Send + Sync + 'static {
@@ -49,9 +51,14 @@ pub trait DetectorLocator: Send + Sync + 'static {
     fn dialer(&self) -> Dialer {
         Dialer::plain()
     }
+    /// Returns the `host:port` of a store that forwards to the given address, if this store cannot reach that itself.
+    fn relay_to(&self, _address: String) -> BoxFuture<'static, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
     /// Opens a link to the detector at `address`, by default a gRPC stream. Its responses go to `reporter`.
     fn connect(&self, address: String, reporter: Reporter) -> Option<Box<dyn Link>> {
-        Some(Box::new(open_stream(self.dialer(), address, reporter)?))
+        let relay = self.relay_to(address.clone());
+        Some(Box::new(open_stream(self.dialer(), address, relay, reporter)))
     }
 }
 
@@ -182,24 +189,28 @@ pub async fn run(deadlocks: Arc<Deadlocks>, mut inbox: mpsc::Receiver<Detect>, r
 }
 
 /// Opens a stream to the detector. The sender closes when that store ends the stream.
-fn open_stream(dialer: Dialer, address: String, reporter: Reporter) -> Option<mpsc::Sender<DeadlockRequest>> {
-    let endpoint = dialer
-        .endpoint(&address)
-        .ok()?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(CONNECT_TIMEOUT)
-        .keep_alive_timeout(CONNECT_TIMEOUT)
-        .keep_alive_while_idle(true);
+fn open_stream(
+    dialer: Dialer,
+    address: String,
+    relay: BoxFuture<'static, Option<String>>,
+    reporter: Reporter,
+) -> mpsc::Sender<DeadlockRequest> {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
     tokio::spawn(async move {
         let outcome = async {
-            let channel = dialer
-                .connect(endpoint)
-                .await
-                .map_err(|error| Status::from_error(Box::new(error)))?;
-            let mut responses = DeadlockClient::new(channel)
-                .detect(ReceiverStream::new(receiver))
+            let (relay, failed) = (relay.await, |error| Status::from_error(Box::new(error)));
+            let endpoint = dialer
+                .endpoint(relay.as_ref().unwrap_or(&address))
+                .map_err(failed)?
+                .connect_timeout(CONNECT_TIMEOUT)
+                .tcp_nodelay(true)
+                .http2_keep_alive_interval(CONNECT_TIMEOUT)
+                .keep_alive_timeout(CONNECT_TIMEOUT)
+                .keep_alive_while_idle(true);
+            let lifetime = if relay.is_some() { RELAY_LIFETIME } else { Duration::MAX };
+            let requests = ReceiverStream::new(receiver).take_until(tokio::time::sleep(lifetime));
+            let mut responses = DeadlockClient::new(dialer.connect(endpoint).await.map_err(failed)?)
+                .detect(tls::forwarded_to(relay.is_some().then_some(&address), requests))
                 .await?
                 .into_inner();
             while let Some(response) = responses.message().await? {
@@ -211,7 +222,7 @@ fn open_stream(dialer: Dialer, address: String, reporter: Reporter) -> Option<mp
             tracing::debug!(address, reason = status.message(), "looking up the deadlock detector again");
         }
     });
-    Some(sender)
+    sender
 }
 
 fn request_of(detect: Detect) -> DeadlockRequest {

@@ -34,9 +34,9 @@ pub(super) enum TsoTransport {
 }
 
 impl TsoTransport {
-    /// Opens a framed connection if the member offers one and it works, and a gRPC stream otherwise.
+    /// Opens a framed connection if the member offers one and it works, and a gRPC stream otherwise. Members relay only gRPC.
     pub async fn open(dialer: &Dialer, link: &Link) -> TsoTransport {
-        if link.has_tso_frames {
+        if link.has_tso_frames && !link.path.is_relayed() {
             let greeted = tokio::time::timeout(GREETING_MAX, greet(dialer, &link.url)).await;
             match greeted.unwrap_or_else(|late| Err(late.into())) {
                 Ok(frames) => return TsoTransport::Frames(frames),

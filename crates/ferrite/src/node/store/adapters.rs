@@ -6,6 +6,7 @@ use ::txn::gc::{LeaderRegion, SafePoint, SafePoints};
 use ::txn::scheduler::Deadlock;
 use base::RegionId;
 use bytes::Bytes;
+use client::relay::{Path, probe};
 use engine::kv::{self, RegionView, SnapshotRef};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -68,6 +69,15 @@ impl DetectorLocator for Cluster {
 
     fn dialer(&self) -> Dialer {
         self.dialer.clone()
+    }
+
+    fn relay_to(&self, address: String) -> BoxFuture<'static, Option<String>> {
+        let (link, dialer) = (self.link.clone(), self.dialer.clone());
+        async move {
+            let stores = link.stores(deadline()).await.ok()?;
+            probe::check_store(&dialer, &Path::direct(address), stores).await?.relay
+        }
+        .boxed()
     }
 
     fn leader_address(&self) -> BoxFuture<'static, Option<String>> {

@@ -56,9 +56,8 @@ pub(super) fn serve(
         .into_axum_router()
         .merge(status.node_routes())
         .merge(base.level.routes())
-        .merge(base.disk.encrypted.register(&base.address, status))
-        .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
-        .fallback(listen::unknown_route);
+        .merge(base.disk.encrypted.register(&base.address, status));
+    let routes = forward::extend(routes, base.pd.client.clone(), security.dialer.clone()).fallback(listen::unknown_route);
     let local = LocalStore {
         id: base.registration.id,
         tikv: tikv.into_server(),
