@@ -7,7 +7,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, Version, header};
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use http_body_util::{Full, StreamBody};
+use http_body_util::{BodyStream, Full, StreamBody};
 use hyper::body::Frame;
 use net::listen::{ConnectionState, FORWARDED_HOST};
 use net::request_memory::{self, METER, Metered};
@@ -31,6 +31,9 @@ use crate::uploads::Uploads;
 /// With this header, a PD follower passes a request on to the leader.
 pub const PD_FORWARDED_HOST: &str = "pd-forwarded-host";
 const ENCODING: &str = "grpc-encoding";
+/// The services whose requests one store forwards to another.
+const FORWARDED_SERVICES: [&str; 2] = ["/tikvpb.Tikv/", "/cdcpb.ChangeData/"];
+const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
 /// The limit on a compressed message, whose size can grow a thousandfold.
 const INFLATED_MAX: usize = 64 << 20;
 
@@ -147,14 +150,26 @@ impl Call {
     }
 
     /// Sends the request with this body to `node`, at most once.
-    pub async fn send(&self, node: &Arc<Node>, body: Body) -> Result<Response<Body>, Failure> {
+    pub async fn send(&self, node: &Arc<Node>, mut body: Body) -> Result<Response<Body>, Failure> {
         if let Some(local) = &node.local {
             return Ok(self.send_to_local(local, body).await);
         }
+        let detour = node
+            .detour()
+            .filter(|_| FORWARDED_SERVICES.iter().any(|service| self.path().starts_with(service)));
+        let host = detour.as_ref().map(|_| HeaderValue::try_from(&node.address)).transpose();
+        let host = host.map_err(|error| node.unreachable(&error.to_string()))?;
+        if detour.is_some() && self.path() == BATCH_COMMANDS {
+            body = until(body, node.clone().reached());
+        }
+        let node = detour.as_ref().unwrap_or(node);
         let target = self.uri.path_and_query().map_or("/", |target| target.as_str());
         let uri = Uri::builder().scheme(self.shared.dialer.scheme());
         let uri = uri.authority(node.address.as_str()).path_and_query(target).build();
-        let request = self.request(uri.map_err(|error| node.unreachable(&error.to_string()))?, body);
+        let mut request = self.request(uri.map_err(|error| node.unreachable(&error.to_string()))?, body);
+        if let Some(host) = host {
+            request.headers_mut().insert(FORWARDED_HOST, host);
+        }
         let mut sender = self.links.get(node).await?;
         let mut error = match sender.try_send_request(request).await {
             Ok(response) if self.is_rpc => return Ok(response.map(|body| Relayed::wrap(body, node))),
@@ -259,6 +274,11 @@ impl BodySender {
 /// Returns a body of one message, which has its prefix.
 pub fn whole(framed: Bytes) -> Body {
     Body::new(Full::new(framed))
+}
+
+/// Ends a stream of requests once `end` completes, so that the next one takes a better path.
+pub fn until(body: Body, end: impl Future<Output = ()> + Send + 'static) -> Body {
+    Body::new(StreamBody::new(futures::StreamExt::take_until(BodyStream::new(body), end)))
 }
 
 pub fn no_message() -> Status {

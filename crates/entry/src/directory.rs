@@ -18,9 +18,11 @@ use proto::pdpb::{GetAllStoresRequest, GetMembersRequest, GetMembersResponse, Ge
 use tls::Dialer;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 
 use crate::Options;
+use crate::call::PD_FORWARDED_HOST;
 use crate::node::{Failure, LocalStore, Node};
 
 /// The longest time between two refreshes, and that time while PD has no leader.
@@ -45,6 +47,8 @@ pub struct View {
     pub pd: Arc<Node>,
     /// False in that case.
     pub is_pd_leading: bool,
+    /// True if `pd` is a follower that has delivered a response from the leader.
+    pub is_pd_relaying: bool,
     /// For the entry port's own calls to `pd`. Absent before the first refresh.
     channel: Option<Channel>,
 }
@@ -84,6 +88,7 @@ impl Directory {
             nodes: BTreeMap::new(),
             pd: Node::new(strip_scheme(first), None, &options.dialer),
             is_pd_leading: false,
+            is_pd_relaying: false,
             channel: None,
         }));
         let directory = Directory {
@@ -119,7 +124,7 @@ impl Directory {
         !self.is_current.load(Ordering::Relaxed) || self.view.borrow().stores.values().any(|store| store.is_down())
     }
 
-    /// Asks the PD member of `view` now. Only a leader lists the stores.
+    /// Asks the PD member of `view` now. Only a leader, or a member that reaches it, lists the stores.
     pub async fn list_stores(&self, view: &View) -> Option<Vec<Store>> {
         ask_for_stores(view.channel.clone()?, self.cluster).await
     }
@@ -192,7 +197,7 @@ impl Directory {
             region_id,
             need_buckets: false,
         };
-        let Ok(Ok(found)) = tokio::time::timeout(PD_TIMEOUT, client.get_region_by_id(request)).await else {
+        let Ok(Ok(found)) = tokio::time::timeout(PD_TIMEOUT, client.get_region_by_id(for_leader(request))).await else {
             self.doubt();
             return Err(Status::unavailable("the entry port cannot reach PD's leader"));
         };
@@ -227,7 +232,7 @@ impl Follower {
         // A leader that is only slow keeps its requests, which a follower would reject.
         let leader = response.leader.as_ref().and_then(address_of);
         if let Some(leader) = leader.filter(|leader| *leader != address.as_str() && !self.is_down(leader)) {
-            self.publish(leader, true);
+            self.publish(leader, true, false);
             return false;
         }
         let listed = ask_for_stores(self.channels[&address].clone(), self.cluster).await;
@@ -235,7 +240,8 @@ impl Follower {
         if let Some(listed) = listed {
             self.stores = listed;
         }
-        self.publish(&address, leader == Some(address.as_str()));
+        let is_leading = leader == Some(address.as_str());
+        self.publish(&address, is_leading, has_leader && !is_leading);
         has_leader
     }
 
@@ -259,26 +265,35 @@ impl Follower {
         }
     }
 
-    /// Returns the address and the response of the member that names itself as the leader, or else of the first that responds.
+    /// Returns the address and the response of the member that names itself as the leader, or else of the best
+    /// follower: one that knows a leader, and preferably the one that relays now.
     async fn find_leader(&self) -> Option<(String, GetMembersResponse)> {
         let mut responses = FuturesUnordered::new();
         for (address, channel) in &self.channels {
             responses.push(ask_for_members(address.clone(), channel.clone(), self.cluster));
         }
-        let (mut first, mut timeout) = (None, PD_TIMEOUT);
+        let view = self.view.borrow().clone();
+        // The current member comes last if it has failed to relay.
+        let rank = |(address, response): &(String, GetMembersResponse)| {
+            (
+                response.leader.is_some(),
+                (*address == view.pd.address) == view.is_pd_relaying,
+            )
+        };
+        let (mut best, mut timeout) = (None, PD_TIMEOUT);
         while let Ok(Some(response)) = tokio::time::timeout(timeout, responses.next()).await {
             let Some((address, response)) = response else { continue };
             if response.leader.as_ref().and_then(address_of) == Some(address.as_str()) {
                 return Some((address, response));
             }
-            first.get_or_insert((address, response));
+            best = [(address, response)].into_iter().chain(best).max_by_key(rank);
             timeout = LEADER_TIMEOUT;
         }
-        first
+        best
     }
 
     /// Keeps the nodes that have not changed, with their state.
-    fn publish(&self, pd: &str, is_pd_leading: bool) {
+    fn publish(&self, pd: &str, is_pd_leading: bool, is_pd_relaying: bool) {
         let old = self.view.borrow().clone();
         let node = |address: &str, local: Option<&LocalStore>| match old.nodes.get(address) {
             Some(node) if node.local.is_some() == local.is_some() => node.clone(),
@@ -301,6 +316,7 @@ impl Follower {
             nodes,
             pd,
             is_pd_leading,
+            is_pd_relaying,
             channel,
         }));
     }
@@ -319,9 +335,18 @@ async fn ask_for_stores(channel: Channel, cluster: ClusterId) -> Option<Vec<Stor
         exclude_tombstone_stores: true,
     };
     let mut client = PdClient::new(channel);
-    let listed = tokio::time::timeout(PD_TIMEOUT, client.get_all_stores(request)).await;
+    let listed = tokio::time::timeout(PD_TIMEOUT, client.get_all_stores(for_leader(request))).await;
     let listed = listed.ok()?.ok()?.into_inner();
     listed.header?.error.is_none().then_some(listed.stores)
+}
+
+/// Returns a request that a follower passes on. It ignores the header's value.
+fn for_leader<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request
+        .metadata_mut()
+        .insert(PD_FORWARDED_HOST, MetadataValue::from_static(""));
+    request
 }
 
 fn address_of(member: &Member) -> Option<&str> {

@@ -138,7 +138,11 @@ impl Dispatcher {
             None => {
                 // Any store but the leader responds with the error that makes the client look the region up again.
                 let replicas = directory.replicas(region).await?;
-                let is_up = |store: &u64| directory.store(*store).is_ok_and(|node| !node.is_down());
+                let is_up = |store: &u64| {
+                    directory
+                        .store(*store)
+                        .is_ok_and(|node| !node.is_down() || node.detour().is_some())
+                };
                 replicas
                     .into_iter()
                     .find(is_up)

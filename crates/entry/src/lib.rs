@@ -19,12 +19,13 @@
 //! - The port answers with a region error only if it has not passed the request to a store. It never sends a request twice.
 //! - It keeps no state that a client needs after it reconnects, so several entry ports can share one load balancer.
 //! - A request never waits for a store other than its own, except behind a response that exceeds its connection's `budget`.
-//! - A node that is cut off from the cluster keeps no client (`reach`).
+//! - A node that is cut off from the cluster keeps no client (`reach`). It goes around a single broken link (`detours`).
 
 mod addresses;
 mod batch;
 mod budget;
 mod call;
+mod detours;
 mod directory;
 mod fan_out;
 mod feed;
@@ -92,6 +93,7 @@ impl Entry {
             stop,
         });
         tokio::spawn(shared.stop.clone().run_until_cancelled_owned(reach::watch(shared.clone())));
+        tokio::spawn(shared.stop.clone().run_until_cancelled_owned(detours::watch(shared.clone())));
         Entry { shared }
     }
 

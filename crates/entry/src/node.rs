@@ -1,8 +1,8 @@
 //! [`Node`]: what the entry port knows about one store or PD member, for all clients together.
 
 use std::error::Error as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Router;
@@ -15,6 +15,7 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use net::descriptors::Pools;
 use net::inline_wake;
+use parking_lot::Mutex;
 use proto::errorpb;
 use proto::tikvpb::tikv_server::TikvServer;
 use tls::{Dialer, Stream};
@@ -56,6 +57,7 @@ pub struct Node {
     dialer: Dialer,
     /// While this is set, no client waits for a new connection, and one task probes the node.
     is_down: AtomicBool,
+    detour: Mutex<Weak<Node>>,
     /// The bytes of the requests that wait to be sent.
     queued: AtomicUsize,
     queued_max: AtomicUsize,
@@ -84,6 +86,7 @@ impl Node {
             local,
             dialer: dialer.clone(),
             is_down: AtomicBool::new(false),
+            detour: Mutex::default(),
             queued: AtomicUsize::new(0),
             queued_max: AtomicUsize::new(0),
         })
@@ -91,6 +94,23 @@ impl Node {
 
     pub fn is_down(&self) -> bool {
         self.is_down.load(Ordering::Relaxed)
+    }
+
+    /// Returns the store that forwards requests to this one while it is down for this node.
+    pub fn detour(&self) -> Option<Arc<Node>> {
+        let detour = self.is_down().then(|| self.detour.lock().upgrade())?;
+        detour.filter(|detour| !detour.is_down())
+    }
+
+    pub fn set_detour(&self, detour: Option<&Arc<Node>>) {
+        *self.detour.lock() = detour.map_or_else(Weak::new, Arc::downgrade);
+    }
+
+    /// Completes once the node is not down.
+    pub async fn reached(self: Arc<Node>) {
+        while self.is_down() {
+            tokio::time::sleep(PING_INTERVAL).await;
+        }
     }
 
     /// Returns how its requests count in the metrics.

@@ -13,26 +13,31 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::addresses;
-use crate::call::{Call, Shared};
+use crate::call::{Call, Shared, until};
 use crate::node::CONNECT_TIMEOUT;
 use crate::reach::CUT_OFF;
 
 /// Clients call it when they suspect a new leader.
 const GET_MEMBERS: &str = "/pdpb.PD/GetMembers";
+const TSO: &str = "/pdpb.PD/Tso";
 
-pub async fn relay(mut call: Call, body: Body) -> Result<Response<Body>, Status> {
+pub async fn relay(mut call: Call, mut body: Body) -> Result<Response<Body>, Status> {
     let is_pdpb = call.path().starts_with("/pdpb.PD/");
     // Even if this node reaches PD, because only an error from PD makes a client look for another entry port.
     if is_pdpb && call.path() != GET_MEMBERS && *call.shared.is_cut_off.borrow() {
         return Err(not_leader(CUT_OFF));
     }
-    let mut member = call.shared.directory.view().pd.clone();
-    if call.connect(&member).await.is_err() {
-        let view = call.shared.directory.refreshed(|view| !view.pd.is_down()).await;
-        member = view.pd.clone();
+    let mut view = call.shared.directory.view();
+    if call.connect(&view.pd).await.is_err() {
+        view = call.shared.directory.refreshed(|view| !view.pd.is_down()).await;
+    }
+    let member = view.pd.clone();
+    if view.is_pd_relaying && call.path() == TSO {
+        let (shared, member) = (call.shared.clone(), member.clone());
+        body = until(body, async move { shared.directory.pd_replaced(&member).await });
     }
     // The clients of `pdpb.PD` retry when a member is no longer the leader. The others expect any member to serve them.
-    if !is_pdpb {
+    if !is_pdpb || view.is_pd_relaying {
         call.allow_forwarding(&member);
     }
     let sent = call.send(&member, body).await;
@@ -59,7 +64,8 @@ pub fn tso_frames(shared: Arc<Shared>) -> Protocol {
 
 /// A member that hangs never closes the connection, so it also ends when another member leads.
 async fn copy_frames(shared: Arc<Shared>, mut client: Connection) -> io::Result<()> {
-    if *shared.is_cut_off.borrow() {
+    // Members relay only gRPC, to which the client falls back.
+    if *shared.is_cut_off.borrow() || shared.directory.view().is_pd_relaying {
         return Ok(());
     }
     let member = shared.directory.view().pd.clone();

@@ -7,6 +7,8 @@
 //! - It does not reach PD's leader, but another store's node is ready, and so does.
 //! - It reaches PD's leader, which hears from more stores that this node cannot reach than it can.
 //!
+//! PD's leader also counts as reached through another member.
+//!
 //! While the directory is current and no node is down, this sends no requests.
 
 use std::collections::BTreeMap;
