@@ -472,4 +472,21 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn the_purge_records_of_release_0_5_0_are_found() {
+        let config = UpstreamConfig {
+            url: "memory:///p".into(),
+            ..UpstreamConfig::default()
+        };
+        let tier = Objects::new(&config).expect("the URL is valid");
+        let id = Id {
+            key: blob_store::Key([0xab; 32]),
+            content: Content::Named,
+            instance: "ci/main",
+        };
+        let [blob, instance] = [Purge::Blob(id), Purge::Instance("ci/main")].map(|what| tier.purge_path(what).to_string());
+        assert_eq!(blob, format!("p/purged/key/{}", "ab".repeat(32)));
+        assert_eq!(instance, "p/purged/instance/d1638ee2e401d968");
+    }
 }

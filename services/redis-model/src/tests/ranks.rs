@@ -220,3 +220,26 @@ async fn the_index_has_the_bytes_of_release_0_4_0() {
     assert_eq!([&time.to_be_bytes()[..], &counter.to_be_bytes()[4..]].concat(), value.stamp.0);
     assert_eq!(rest, [1, 0, 0]);
 }
+
+#[tokio::test]
+async fn pages_have_the_bytes_of_release_0_5_0() {
+    // One page, from after m55 up to m185, in slot 0 and with the weight 1.
+    const DIRECTORY: &[u8] = b"\x0ds\xc0\x4b\x80\0\0\0\0\0m55\0\x0ds\xc0\x67\x20\0\0\0\0\0m185\0\x01";
+    let (memory, layout) = (Memory::default(), Layout::new(PREFIX.into()));
+    let proxy = open_quiet(&memory);
+    proxy.run(&Expected::default().add(0..2048, |n| n)).await;
+    // The hash of this entry makes its tombstone a sample.
+    assert_eq!(proxy.run("zrem z m120").await, "1");
+
+    let records = memory.state().records.clone();
+    let latest = |key: &Bytes| records[key].last().and_then(|(_, record)| record.clone()).expect("exists");
+    let element = |subkey: &str| {
+        let has_subkey = |key: &&Bytes| layout.collection_of(key).is_some() && layout.parse_element(key) == subkey;
+        latest(records.keys().find(has_subkey).expect("the set has a page"))
+    };
+    assert_eq!(element("a"), DIRECTORY);
+    let page = element("a\0");
+    assert!(page.starts_with(b"\x0cs\xc0\x4c\0\0\0\0\0\0m56\x0cs") && page.ends_with(b"\x0ds\xc0\x67\0\0\0\0\0\0m184"));
+    let value = Head::decode(latest(&layout.head(0, b"z"))).expect("a head").value;
+    assert_eq!(value.numbers[4], 1);
+}
