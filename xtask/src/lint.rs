@@ -20,8 +20,6 @@ use crate::{system, tools, workspace};
 pub struct Args {}
 
 const EXEMPT: &str = include_str!("../lint/exempt.txt");
-/// To vet these, Go compiles TiKV's client and gRPC, which CI needs for nothing else.
-const CLIENT_GO_USERS: [&str; 2] = ["benches/client-go/", "tests/ecosystem/go/"];
 /// eslint 10 does not run on Node 18, which Debian 12 has.
 const TYPESCRIPT_TOOLS: [&str; 4] = [
     "eslint@9.39.1",
@@ -40,15 +38,12 @@ enum Language {
 
 pub fn run(_args: &Args) -> Result<bool> {
     let mut report = Report::new("lint");
-    stages(&mut report, false)?;
+    stages(&mut report)?;
     Ok(report.finish())
 }
 
-pub fn stages(report: &mut Report, is_ci: bool) -> Result<()> {
-    let mut files = tidy::files()?;
-    if is_ci {
-        files.retain(|file| !CLIENT_GO_USERS.iter().any(|dir| file.path.starts_with(dir)));
-    }
+pub fn stages(report: &mut Report) -> Result<()> {
+    let files = tidy::files()?;
     let paths = |language| -> Vec<&str> {
         let matching = files.iter().filter(|file| language_of(file) == Some(language));
         matching.map(|file| file.path.as_str()).collect()

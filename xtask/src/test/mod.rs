@@ -36,7 +36,7 @@ const SIMULATIONS: [(&str, &str, u32, u32); 10] = [
 ];
 const QUICK_SEEDS: u32 = 4;
 /// CI has other tests of the protocols that these third-party clients use, and of the code in the services' doctests.
-const NOT_IN_CI: [Part; 4] = [Part::ClientGo, Part::RedisLibraries, Part::Openapi, Part::Doctests];
+const NOT_IN_CI: [Part; 3] = [Part::RedisLibraries, Part::Openapi, Part::Doctests];
 
 /// The parts of the suite, in their order. Those that run cargo are first or last, because clippy locks the target directory
 /// meanwhile in CI.
