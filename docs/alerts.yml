@@ -124,6 +124,13 @@ groups:
           severity: warning
         annotations:
           summary: "A store is down: see `ferrite ctl status`"
+      - alert: FerriteLinkBroken
+        expr: avg by (job) (ferrite_health_condition{code="link_broken", severity="warning"}) >= 0.5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A running node cannot reach another: see `ferrite ctl status`"
       - alert: FerriteCrashLoop
         expr: avg by (job) (ferrite_health_condition{code="crash_loop", severity="warning"}) >= 0.5
         labels:
@@ -219,6 +226,20 @@ groups:
           severity: warning
         annotations:
           summary: "Data has only one replica, although there are several stores: see `ferrite ctl rule list`"
+      - alert: FerriteZoneDependency
+        expr: avg by (job) (ferrite_health_condition{code="zone_dependency", severity="warning"}) >= 0.5
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster would not survive the loss of a zone: see `ferrite ctl status`"
+      - alert: FerriteStoreWithoutZone
+        expr: ferrite_health_condition{code="store_without_zone", severity="warning"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has no zone, so PD avoids it"
       - alert: FerriteEtcdAlmostFull
         expr: avg by (job) (ferrite_health_condition{code="etcd_full", severity="warning"}) >= 0.5
         for: 5m

@@ -61,6 +61,7 @@ describe('three nodes', () => {
     await tab.find('Health', 'The cluster is healthy');
     await tab.go('Nodes');
     await tab.find('Stores', cluster.nodes[2].address, `zone=${MARKUP}`);
+    await tab.find('Zones', MARKUP, 'would survive its loss');
   });
 
   it('show a hot key, its Raft group and its load', async test => {

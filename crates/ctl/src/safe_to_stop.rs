@@ -1,8 +1,8 @@
 //! `safe-to-stop`: checks that PD and every region keep their quorum without a node, and that the node could start again.
 //!
 //! PD notices a dead store only after 20 s, and a collector after several seconds. A script that restarts nodes is faster than
-//! that, so this command contacts every node itself. It needs only requests that release 0.2.0 serves too, so that it can guide
-//! an upgrade.
+//! that, so this command contacts every node itself. It does without the requests that an older release lacks, so that it
+//! can guide an upgrade.
 
 mod quorum;
 
@@ -36,7 +36,8 @@ Examples:
 /// Check that PD and every region keep their quorum without a node; exit code 1 if not.
 ///
 /// Only nodes that can commit a write count towards a quorum. Replicas that lag do not, nor do nodes that are down, not ready or
-/// in a crash loop, or whose disk is full or hangs. The check reserves nothing, so stop one node at a time.
+/// in a crash loop, or whose disk is full or hangs. The remaining majority must be connected in both directions. The check
+/// reserves nothing, so stop one node at a time.
 ///
 /// The node must also be able to start again from its present configuration, certificates and master key.
 #[derive(Debug, clap::Args)]
@@ -104,6 +105,7 @@ async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Optio
     }));
     let states = states.await;
     nodes.iter_mut().zip(states).for_each(|(node, state)| node.state = state);
+    join_all(nodes.iter_mut().map(|node| add_member_links(probes, node))).await;
     let health = super::inspect::summary(&client).await.map(|summary| summary.health);
     if let Some(health) = &health {
         add_collected(&mut nodes, health);
@@ -176,10 +178,21 @@ async fn nodes(client: &RawClient) -> anyhow::Result<Vec<Node>> {
         part: Part::Member {
             is_voter: !learners.contains(&member.member_id),
             name: member.name,
+            unreachable: Vec::new(),
         },
         state: None,
     });
     Ok(stores.chain(members).collect())
+}
+
+/// Asks a running PD member which others it cannot reach. A store's links are part of its state.
+async fn add_member_links(probes: &Client, node: &mut Node) {
+    if let (Part::Member { unreachable, .. }, Some(state)) = (&mut node.part, &mut node.state) {
+        match probes.unreachable_members(&node.address).await {
+            Ok(names) => *unreachable = names,
+            Err(error) => state.obstacles.push(format!("it has not checked its links: {error}")),
+        }
+    }
 }
 
 /// Only the collectors know the crash loops of release 0.2.0, and the full disks of releases up to 0.3.0.

@@ -26,6 +26,8 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
             ("members_up", json!(summary.members_up)),
             ("regions", json!(summary.regions)),
             ("reasons", json!(health.reasons)),
+            ("broken_links", json!(summary.broken_links)),
+            ("zones", json!(summary.zones)),
         ]);
     } else {
         fields.extend([
@@ -39,6 +41,10 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
             ),
             ("regions", json!(summary.regions)),
         ]);
+        for zone in &summary.zones {
+            let text = format!("{}: {}", zone.name, zone.outcome);
+            fields.push(("zone", json!(text.replace(char::is_control, " "))));
+        }
         for reason in &health.reasons {
             let since = reason.since_ms.filter(|_| reason.severity != Severity::Notice);
             let since = since.and_then(|ms| jiff::Timestamp::from_second((ms / 1000) as i64).ok());

@@ -62,6 +62,8 @@ pub struct Report {
     pub encryption: BTreeMap<String, crypto::Report>,
     /// Why the process could not start again from its files. Releases up to 0.4.0 report nothing.
     pub start_errors: Vec<String>,
+    /// `server.labels`, for a PD member without a store. Releases up to 0.5.0 report none.
+    pub labels: BTreeMap<String, String>,
 }
 
 impl Report {
@@ -187,10 +189,12 @@ pub struct Agent {
 
 impl Agent {
     /// Samples the process until the agent is dropped. Call it on the runtime.
-    pub fn start(version: String, readiness: Arc<Readiness>, timings: Timings) -> Arc<Agent> {
+    pub fn start(version: String, labels: &[String], readiness: Arc<Readiness>, timings: Timings) -> Arc<Agent> {
+        let labels = labels.iter().filter_map(|label| label.split_once('='));
         let report = Report {
             process: net::random_id(),
             version,
+            labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
             ..Report::default()
         };
         let agent = Arc::new(Agent {
@@ -297,6 +301,7 @@ impl Agent {
             are_requests_failing: requests.are_failing(),
             are_requests_slow: requests.are_slow(),
             is_master_key_lost: gauges.is_master_key_lost,
+            links: BTreeMap::new(),
         }
     }
 

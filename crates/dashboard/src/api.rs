@@ -17,7 +17,7 @@ use tower::limit::GlobalConcurrencyLimitLayer;
 
 use crate::agent::{ACTIVITY_MAX, ACTIVITY_PATH, Activity};
 use crate::client::{self, TIMEOUT};
-use crate::collector::{Cluster, JOURNAL_PATH, TOPOLOGY_PATH};
+use crate::collector::{Cluster, JOURNAL_PATH, TOPOLOGY_PATH, relay};
 use crate::heat::HeatMap;
 use crate::history::Timeline;
 use crate::journal::{Event, Journal};
@@ -53,10 +53,13 @@ impl Collector {
             .route("/dashboard/api/keyspaces", get(keyspaces::list))
             .route("/dashboard/api/keyspace-names", get(keyspaces::names))
             .route("/dashboard/api/backups", get(backups::show))
+            .route(relay::UNREACHABLE_MEMBERS_PATH, get(relay::unreachable_members))
             .route_layer(GlobalConcurrencyLimitLayer::new(CONCURRENCY_MAX))
             .route("/dashboard/api/overview", get(overview))
             .route("/dashboard/api/events", get(events))
             .route(JOURNAL_PATH, get(journal))
+            .route(relay::LINKS_PATH, get(relay::links))
+            .route("/dashboard/node/relay/{node}/{*path}", get(relay::relay))
             .route(Summary::PATH, get(summary))
             .route(TOPOLOGY_PATH, get(topology))
             .route(voters::LEADER_PATH, get(voter_sets))
@@ -100,13 +103,15 @@ async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
     let members = cluster
         .members
         .iter()
-        .map(|member| node(&cluster, member, &member.address, cluster.responds(&member.address)));
+        .map(|member| node(&cluster, member, &member.address, cluster.runs(&member.address)));
     Ok(Json(json!({
         "cluster_id": collector.pd.cluster().to_string(),
         "time_ms": cluster.time_ms,
         "health": cluster.health(),
         "stores": stores.collect::<Value>(),
         "members": members.collect::<Value>(),
+        "broken_links": cluster.listed_links(),
+        "zones": cluster.zones(),
         "regions": topology.regions,
         "regions_down": topology.regions_down,
         "regions_lacking": topology.regions_lacking,

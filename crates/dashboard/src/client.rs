@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 use tower::ServiceExt;
 
 use crate::agent::{ENCRYPTION_PATH, REPORT_PATH, Report, START_ERRORS_PATH, STATE_PATH};
+use crate::collector::relay::UNREACHABLE_MEMBERS_PATH;
 use crate::upgrade::RAISE_PATH;
 use crate::{NodeState, Summary};
 
@@ -127,6 +128,14 @@ impl Client {
     /// Asks a store or PD member why its process could not start again. An older release knows no reason.
     pub async fn start_errors(&self, address: &str, timeout: Duration) -> Result<Vec<String>, Error> {
         match self.json(address, START_ERRORS_PATH, timeout).await {
+            Err(error) if error.status() == StatusCode::NOT_FOUND => Ok(Vec::new()),
+            outcome => outcome,
+        }
+    }
+
+    /// Asks a PD member for the names of the members to which it cannot connect. An older release knows none.
+    pub async fn unreachable_members(&self, address: &str) -> Result<Vec<String>, Error> {
+        match self.json(address, UNREACHABLE_MEMBERS_PATH, 2 * TIMEOUT).await {
             Err(error) if error.status() == StatusCode::NOT_FOUND => Ok(Vec::new()),
             outcome => outcome,
         }

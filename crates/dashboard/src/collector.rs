@@ -1,5 +1,7 @@
 //! The part that runs in every PD member. It polls all agents, and keeps the cluster's state and history.
 
+pub mod relay;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use tokio::sync::Notify;
 
 use crate::agent::{CLOCK_PATH, REPORT_PATH, Report};
 use crate::client::{self, TIMEOUT};
+use crate::health::links::Observations;
 use crate::heat::{Heat, KeyLoad};
 use crate::history::{History, Point};
 use crate::jobs::JobsView;
@@ -25,7 +28,7 @@ use crate::journal::{Journal, Progress};
 use crate::node_history::NodeHistory;
 use crate::topology::{Reader, Store, Topology};
 use crate::voters::{self, VoterSets};
-use crate::{CRASH_LOOP_CRASHES, Client, Error, Health, STARTUP_INTERVAL, WriteState, blocking, health};
+use crate::{BrokenLink, CRASH_LOOP_CRASHES, Client, Error, Health, STARTUP_INTERVAL, WriteState, Zone, blocking, health};
 
 /// Followers forward the paths below `/pd/` to the leader.
 pub const TOPOLOGY_PATH: &str = "/pd/api/dashboard/topology";
@@ -57,6 +60,11 @@ pub struct Summary {
     /// The latest known version at each address. A collector of release 0.2.0 has none.
     #[serde(default)]
     pub versions: Option<BTreeMap<String, String>>,
+    /// Collectors up to release 0.5.0 know no links and no zones.
+    #[serde(default)]
+    pub broken_links: Vec<BrokenLink>,
+    #[serde(default)]
+    pub zones: Vec<Zone>,
 }
 
 impl Summary {
@@ -64,11 +72,21 @@ impl Summary {
     pub const PATH: &str = "/dashboard/api/summary";
 }
 
-#[derive(Clone, Serialize)]
+#[derive(Clone, Default, Serialize)]
 pub struct Member {
     pub name: String,
     pub address: String,
     pub is_leader: bool,
+    #[serde(skip)]
+    pub id: u64,
+    /// Where it takes Raft messages.
+    #[serde(skip)]
+    pub peer_address: String,
+    #[serde(skip)]
+    pub is_learner: bool,
+    /// It runs this collector.
+    #[serde(skip)]
+    pub is_me: bool,
 }
 
 impl Member {
@@ -81,8 +99,10 @@ impl Member {
 /// What polling has shown about one address.
 #[derive(Clone, Default)]
 pub struct Node {
-    /// Failed polls in a row.
+    /// Polls in a row that failed, also through the other members.
     pub failures: u32,
+    /// Polls in a row at which this member did not reach it.
+    pub direct_failures: u32,
     /// The latest one. Release 0.1.0 responds, but has none.
     pub report: Option<Report>,
     /// The node's clock is at least this far ahead of the collector's, or behind if negative.
@@ -109,6 +129,7 @@ impl Node {
         let is_ready = state.is_none_or(|state| state.obstacles.is_empty());
         Node {
             failures: 0,
+            direct_failures: 0,
             report,
             clock_offset_ms,
             unready_polls: if is_ready { 0 } else { self.unready_polls + 1 },
@@ -132,6 +153,7 @@ pub struct Cluster {
     pub is_leader_outdated: bool,
     pub members: Vec<Member>,
     pub nodes: BTreeMap<String, Node>,
+    pub links: Observations,
     pub journal: Journal,
     pub timings: Timings,
 }
@@ -141,8 +163,9 @@ impl Cluster {
         self.nodes.get(address).is_none_or(|node| node.failures < FAILURES_MAX)
     }
 
-    pub fn is_up(&self, store: &Store) -> bool {
-        !store.is_silent && self.responds(&store.address)
+    /// Returns true unless this member failed to reach the node in the last round.
+    fn is_direct(&self, address: &str) -> bool {
+        self.nodes.get(address).is_none_or(|node| node.direct_failures == 0)
     }
 
     /// Returns true if the store started from an old copy of its disk, and still has replicas that do not vote.
@@ -217,12 +240,14 @@ impl Cluster {
         Summary {
             health: self.health(),
             members: self.members.iter().map(|member| member.address.clone()).collect(),
-            members_up: self.members.iter().filter(|member| self.responds(&member.address)).count(),
+            members_up: self.members.iter().filter(|member| self.runs(&member.address)).count(),
             stores: stores.iter().map(|store| store.address.clone()).collect(),
             stores_up: stores.iter().filter(|store| self.is_up(store)).count(),
             regions: self.topology.regions,
             is_current: self.leader_failures == 0,
             versions: Some(self.addresses().filter_map(version).collect()),
+            broken_links: self.listed_links(),
+            zones: self.zones(),
         }
     }
 
@@ -231,6 +256,20 @@ impl Cluster {
     }
 
     fn set_topology(&mut self, mut topology: Topology) {
+        if !self.members.iter().any(|member| member.is_leader) {
+            // Another member has relayed it. One that has missed a change of the members must leave the status to the others.
+            if !self.members.iter().map(|member| &member.id).eq(&topology.members) {
+                self.leader_failures += 1;
+                return;
+            }
+            self.members
+                .iter_mut()
+                .for_each(|member| member.is_leader = member.id == topology.leader);
+        }
+        // A new PD leader has not surveyed the zones yet.
+        if topology.zones.label.is_empty() && topology.leader != 0 {
+            topology.zones = std::mem::take(&mut self.topology.zones);
+        }
         // A new PD leader knows a store's disk only after its next heartbeat.
         for store in topology
             .stores
@@ -250,8 +289,12 @@ impl Cluster {
     }
 }
 
-/// A node's unparsed report and its clock offset.
-type Poll = Result<(Bytes, i64), Error>;
+struct Poll {
+    /// The node's unparsed report and its clock offset.
+    direct: Result<(Bytes, i64), Error>,
+    /// Its report, as another member has fetched it.
+    relayed: Option<Bytes>,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Round {
@@ -358,9 +401,15 @@ impl Collector {
         Ok(cluster)
     }
 
-    /// Sends a request to the PD leader, which may be this member.
+    /// Sends a request to the PD leader, which may be this member. The other members forward it if this one is cut off.
     pub(crate) async fn ask_leader(&self, path: &str) -> Result<Bytes, Error> {
         let leader = self.members().into_iter().find(|member| member.is_leader);
+        let cluster = self.cluster.lock().clone();
+        if leader.as_ref().is_none_or(|leader| !cluster.is_direct(&leader.address))
+            && let Some(body) = self.ask_others(&cluster, path).await
+        {
+            return Ok(body);
+        }
         let leader = leader.ok_or_else(|| Error::unavailable("PD has no leader"))?;
         match self.client.get(&leader.address, path, TIMEOUT).await {
             Err(error) if error.status() == 404 => Err(Error::new(
@@ -374,10 +423,15 @@ impl Collector {
     fn members(&self) -> Vec<Member> {
         let status = self.pd.status();
         let members = status.members.iter().filter_map(|member| {
+            let client_url = member.client_urls.first()?;
             Some(Member {
                 name: member.name.clone(),
-                address: strip_scheme(member.client_urls.first()?).to_owned(),
+                address: strip_scheme(client_url).to_owned(),
                 is_leader: status.leader == Some(pd::MemberId(member.id)),
+                id: member.id,
+                peer_address: strip_scheme(member.peer_urls.first().unwrap_or(client_url)).to_owned(),
+                is_learner: member.is_learner,
+                is_me: member.id == status.me.0,
             })
         });
         members.collect()
@@ -395,9 +449,13 @@ impl Collector {
         }
         self.update_voter_sets(&mut cluster).await;
         let addresses: Vec<String> = cluster.addresses().cloned().collect();
-        self.client.retain(&addresses);
-        let polls = join_all(addresses.iter().map(|address| self.poll(address)));
-        let (polls, (leader, others)) = tokio::join!(polls, self.other_journals());
+        let peer_addresses = cluster.members.iter().map(|member| &member.peer_address);
+        self.client
+            .retain(&Vec::from_iter(addresses.iter().chain(peer_addresses).cloned()));
+        let polls = join_all(addresses.iter().map(|address| self.poll(&cluster, address)));
+        let links = futures::future::join(self.links_of_others(&cluster), self.closed_peer_ports(&cluster));
+        let (polls, links, (leader, others)) = tokio::join!(polls, links, self.other_journals());
+        (cluster.links.of_others, cluster.links.closed_peer_ports) = links;
         cluster.journal = cluster.journal.best(leader, others, is_starting);
         let collector = self.clone();
         blocking(move || collector.record(round, cluster, addresses.into_iter().zip(polls))).await
@@ -436,7 +494,12 @@ impl Collector {
         self.client.json(address, JOURNAL_PATH, TIMEOUT).await
     }
 
-    async fn poll(&self, address: &str) -> Poll {
+    async fn poll(&self, cluster: &Cluster, address: &str) -> Poll {
+        let (direct, relayed) = tokio::join!(self.poll_directly(address), self.maybe_relay(cluster, address, REPORT_PATH));
+        Poll { direct, relayed }
+    }
+
+    async fn poll_directly(&self, address: &str) -> Result<(Bytes, i64), Error> {
         let report = self.client.get(address, REPORT_PATH, TIMEOUT).await?;
         let sent = WallTime::now().0 as i64;
         let clock: i64 = self.client.json(address, CLOCK_PATH, TIMEOUT).await?;
@@ -450,10 +513,16 @@ impl Collector {
         let mut keys = BTreeMap::new();
         for (address, poll) in polls {
             let old = previous.remove(&address).unwrap_or_default();
-            let mut node = match poll {
-                Ok((body, clock_offset_ms)) => old.with_report(client::parse(&body).ok(), clock_offset_ms, cluster.time_ms),
-                Err(Error::Rejected { .. }) => Node::default(),
-                Err(Error::Unreachable { .. }) => Node {
+            let (direct_failures, old_offset_ms) = (old.direct_failures + 1, old.clock_offset_ms);
+            let mut node = match (poll.direct, poll.relayed) {
+                (Ok((body, clock_offset_ms)), _) => old.with_report(client::parse(&body).ok(), clock_offset_ms, cluster.time_ms),
+                (Err(Error::Rejected { .. }), _) => Node::default(),
+                (Err(Error::Unreachable { .. }), Some(body)) => Node {
+                    direct_failures,
+                    ..old.with_report(client::parse(&body).ok(), old_offset_ms, cluster.time_ms)
+                },
+                (Err(Error::Unreachable { .. }), None) => Node {
+                    direct_failures,
                     failures: old.failures + 1,
                     ..old
                 },
@@ -463,6 +532,7 @@ impl Collector {
             }
             cluster.nodes.insert(address, node);
         }
+        cluster.update_links();
         if round == Round::Regular {
             self.record_history(&cluster, keys.into_values().flatten().collect());
         }

@@ -16,12 +16,14 @@
 
 mod checks;
 mod condition;
+pub(crate) mod links;
 pub(crate) mod metrics;
 pub(crate) mod readiness;
 pub(crate) mod requests;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod writes;
+pub(crate) mod zones;
 
 use serde::{Deserialize, Serialize};
 

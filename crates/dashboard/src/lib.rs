@@ -42,8 +42,10 @@ pub use agent::{Agent, ENCRYPTION_PATH, LocalStore};
 pub use client::{Client, Error};
 pub use collector::{Collector, Summary};
 pub use gateway::{Audience, Gateway};
+pub use health::links::BrokenLink;
 pub use health::readiness::{CRASH_LOOP_CRASHES, NodeState, Obstacle, Readiness};
 pub use health::writes::WriteState;
+pub use health::zones::Zone;
 pub use health::{Condition, Health, Reason, Severity, Verdict};
 
 /// Replaces [`base::Timings::dashboard_poll`] until the cluster has started.

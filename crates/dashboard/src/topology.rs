@@ -10,7 +10,7 @@ use pd::gc::{Gc, GcStates, Scope};
 use pd::rules::RuleSet;
 use pd::schedule::config::Scheduling;
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, Request, StoreView};
-use pd_server::health::{Faults, LatestSurvey};
+use pd_server::health::{Dependents, Faults, LatestSurvey, ZoneSurvey};
 use pd_server::peers::convert;
 use pd_server::service::{ask, gc_states};
 use proto::metapb::{self, StoreState};
@@ -59,6 +59,41 @@ pub struct Topology {
     pub etcd_bytes: usize,
     /// The names of the keyspaces that have reached their space quota.
     pub full_keyspaces: Vec<String>,
+    /// The ids of the sending and the receiving store. Releases up to 0.5.0 provide neither this nor the following fields.
+    pub broken_links: Vec<(u64, u64)>,
+    pub zones: Zones,
+    /// The ids of PD's leader and of all members, for a member that is cut off from the leader.
+    pub leader: u64,
+    pub members: Vec<u64>,
+}
+
+/// The result of a [`ZoneSurvey`].
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Zones {
+    pub label: String,
+    pub is_spread: bool,
+    /// For each zone that has a store.
+    pub regions: BTreeMap<String, ZoneRegions>,
+}
+
+/// See [`Dependents`].
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ZoneRegions {
+    pub now: usize,
+    pub misplaced: usize,
+}
+
+impl From<ZoneSurvey> for Zones {
+    fn from(survey: ZoneSurvey) -> Zones {
+        let convert = |(zone, Dependents { now, misplaced })| (zone, ZoneRegions { now, misplaced });
+        Zones {
+            label: survey.label,
+            is_spread: survey.is_spread,
+            regions: survey.dependents.into_iter().map(convert).collect(),
+        }
+    }
 }
 
 impl Topology {
@@ -103,6 +138,12 @@ pub struct Store {
     pub disk_free: u64,
     /// Why the other stores cannot take its replicas, if it is being removed.
     pub drain_obstacle: Option<String>,
+    /// Its start time, and when its latest heartbeat reached this PD leader. Only their changes matter.
+    pub heartbeat: Option<(u32, i64)>,
+    /// It reaches PD's leader only through another member.
+    pub is_relayed: bool,
+    /// Some stores that receive its heartbeats.
+    pub heard_by: Vec<u64>,
 }
 
 impl Store {
@@ -163,11 +204,15 @@ impl Reader {
         let Reply::MaxPeerCount(replicas) = ask(pd, ClusterRequest::MaxPeerCount).await? else {
             unreachable!("unexpected reply type");
         };
-        let ((stores, shortfalls), has_single_replica) = blocking(move || {
+        let ((mut stores, shortfalls), has_single_replica) = blocking(move || {
             let rules = Scheduling::from_record(scheduling.unwrap_or_default()).rules(replicas);
             (check_capacity(stores, &rules), has_single_replica(&rules))
         })
         .await;
+        let (mut links, status) = (pd_server::health::links(pd).await?, pd.status());
+        for store in &mut stores {
+            store.heard_by = links.heard_by.remove(&store.id).unwrap_or_default();
+        }
         let survey = self.survey.lock().clone();
         let [down, lacking] =
             [survey.down, survey.lacking].map(|faults| if faults.is_lasting { faults } else { Faults::default() });
@@ -197,10 +242,14 @@ impl Reader {
             safe_points: self.due_safe_points(&gc_states(pd).await?),
             shortfalls,
             jobs: JobsView::read(pd).await?,
-            cluster_level: pd.status().cluster_level,
+            cluster_level: status.cluster_level,
             has_single_replica,
             etcd_bytes: etcd_bytes(pd).await?,
             full_keyspaces: keyspaces::full(pd).await?,
+            broken_links: links.confirmed.iter().collect(),
+            zones: survey.zones.into(),
+            leader: status.me.0,
+            members: status.members.iter().map(|member| member.id).collect(),
         })
     }
 
@@ -287,6 +336,9 @@ fn check_capacity(mut views: Vec<StoreView>, rules: &RuleSet) -> (Vec<Store>, Ve
             disk_used: view.stats.as_ref().map_or(0, |stats| stats.used_size),
             disk_free: view.stats.as_ref().map_or(0, |stats| stats.available),
             drain_obstacle: shortfall.map(|shortfall| format!("without it {shortfall}")),
+            heartbeat: view.stats.as_ref().map(|stats| (stats.start_time, view.store.last_heartbeat)),
+            is_relayed: view.stats.as_ref().is_some_and(|stats| stats.ferrite_is_relayed),
+            heard_by: Vec::new(),
         }
     });
     let shortfalls = shortfalls.iter().take(SHORTFALLS_MAX).map(ToString::to_string);

@@ -19,9 +19,11 @@
  *   leaders: number, disk_used: number, disk_free: number}} Store
  * @typedef {{region: number, step: string, store: number | null, reason: string, age_seconds: number}} Operator
  * @typedef {{region: number, message: string, start_key: string | null}} Fault
+ * @typedef {{from: string, from_address: string, to: string, to_address: string}} BrokenLink
+ * @typedef {{name: string, stores: number, members: number, survives_loss: boolean | null, outcome: string}} Zone
  * @typedef {{cluster_id: string, time_ms: number, health: Health, stores: Store[], members: Member[], regions: number,
  *   regions_down: number, regions_lacking: number, faults: Fault[], operator_count: number, operators: Operator[],
- *   last_backup_ms: number | null}} Overview
+ *   last_backup_ms: number | null, broken_links?: BrokenLink[], zones?: Zone[]}} Overview
  *
  * @typedef {{start_ms: number, step_ms: number, slots: number}} Timeline
  * @typedef {{timeline: Timeline, points: (Record<string, number | null> | null)[]}} History

@@ -1,6 +1,6 @@
 // Stores and PD members.
 
-/** @import { ClusterNode, Store } from './api.mjs' */
+/** @import { BrokenLink, ClusterNode, Store, Zone } from './api.mjs' */
 import { get } from './api.mjs';
 import { chart } from './chart.mjs';
 import { badge, card, el, form, href, meter, muted, nodeLink, row, table } from './dom.mjs';
@@ -51,6 +51,35 @@ const PROCESS_COLUMNS = [
 const withDownSince = ({ down_since_ms }, state, nowMs) =>
   down_since_ms ? el('span', 'row wrap', state, muted(`since ${format.moment(down_since_ms, nowMs)}`)) : state;
 
+/** @type {(links: BrokenLink[]) => HTMLElement[]} */
+const linkCards = links => {
+  if (links.length === 0) return [];
+  const body = table(links, '', [
+    ['From', link => row(el('b', '', link.from), nodeLink(link.from_address))],
+    ['To', link => row(el('b', '', link.to), nodeLink(link.to_address))],
+    ['State', () => badge('bad', 'nothing arrives')],
+  ]);
+  return [card('Broken links', 'one row for each direction', body)];
+};
+
+/** @type {(zone: Zone) => Node} */
+const survival = ({ survives_loss }) => {
+  if (survives_loss === null) return badge('plain', 'unknown');
+  return survives_loss ? badge('good', 'yes') : badge('warn', 'no');
+};
+
+/** @type {(zones: Zone[]) => HTMLElement[]} */
+const zoneCards = zones => {
+  if (zones.length === 0) return [];
+  const body = table(zones, '', [
+    ['Zone', zone => el('b', '', zone.name)],
+    ['May fail', zone => el('span', 'row wrap', survival(zone), muted(zone.outcome))],
+    ['Stores', zone => format.integer(zone.stores), 'number'],
+    ['PD members', zone => format.integer(zone.members), 'number'],
+  ]);
+  return [card('Zones', '', body)];
+};
+
 /** Charts with a line per store. @type {(stores: Store[]) => Promise<HTMLElement[]>} */
 const comparison = async stores => {
   // Release 0.2.0 keeps no history per node, and the tables are still useful without it.
@@ -85,7 +114,7 @@ export const nodesPage = (params, closed) => {
   const input = Object.assign(el('input'), { value: filter, placeholder: 'Address, label or state', ariaLabel: 'Filter stores' });
   return {
     controls: [form('Filter', [input], () => (location.hash = href('nodes', { filter: input.value })))],
-    async render({ stores, members, time_ms }) {
+    async render({ stores, members, time_ms, broken_links = [], zones = [] }) {
       const shown = stores.filter(store =>
         [store.id, store.address, state(store)[1], ...labels(store)].join(' ').includes(filter),
       );
@@ -113,8 +142,10 @@ export const nodesPage = (params, closed) => {
         ...PROCESS_COLUMNS,
       ]);
       return [
+        ...linkCards(broken_links),
         card('Stores', `${shown.length} of ${stores.length}, problems first`, storeTable),
         card('PD members', '', memberTable),
+        ...zoneCards(zones),
         ...encryptionCards([...shown, ...members]),
         ...(await comparison(shown.slice(0, COLORS.length).sort((a, b) => a.id - b.id))),
       ];

@@ -1,5 +1,7 @@
 //! Surveys the cluster's stores and regions on the PD leader, for the metrics, the log and the dashboard.
 
+mod zones;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,11 +9,14 @@ use std::time::Duration;
 use base::RegionId;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pd::links::LinkReport;
 use pd::shell::events;
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView, metrics};
 use proto::metapb::StoreState;
 use tracing::{info, warn};
 
+pub use self::zones::{Dependents, ZoneSurvey};
+use crate::peers::convert;
 use crate::service::ask;
 use crate::walk::Walk;
 
@@ -33,6 +38,7 @@ pub struct Survey {
     pub closed: usize,
     /// Region keys that divide the regions into groups of equal number, ascending.
     pub boundaries: Vec<Bytes>,
+    pub zones: ZoneSurvey,
 }
 
 #[derive(Clone, Default)]
@@ -79,6 +85,14 @@ pub async fn watch(handle: Handle, latest: LatestSurvey) {
     }
 }
 
+/// Returns the state of the links between stores. Fails on a follower.
+pub async fn links(handle: &Handle) -> Result<LinkReport, pd::Error> {
+    match ask(handle, ClusterRequest::Links).await? {
+        Reply::Links(report) => Ok(report),
+        other => unreachable!("unexpected reply type: {other:?}"),
+    }
+}
+
 /// Returns the state of a store, and logs it if it differs from the previous survey.
 fn log_change(view: &StoreView, previous: &BTreeMap<u64, &str>) -> &'static str {
     let (kind, is_fault, message) = match (view.store.state(), view.liveness) {
@@ -110,7 +124,12 @@ async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> 
         Reply::Stores(stores) => stores,
         other => unreachable!("unexpected reply type: {other:?}"),
     };
-    let mut found = Survey::default();
+    let scheduling = convert::scheduling(ask(handle, ClusterRequest::Scheduling).await?).scheduling;
+    let location_labels = scheduling.unwrap_or_default().location_labels;
+    let mut found = Survey {
+        zones: ZoneSurvey::new(&stores, &location_labels, links(handle).await?.confirmed),
+        ..Survey::default()
+    };
     let mut next = Some(Bytes::new());
     while let Some(start) = next {
         let report = match ask(handle, ClusterRequest::CheckRules { start, limit: PAGE }).await? {
@@ -129,7 +148,10 @@ async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> 
         next = report.next;
     }
     let all = Walk::new(handle.clone(), Bytes::new(), Bytes::new());
-    all.for_each(|info| found.closed += usize::from(info.region.is_in_flashback))
-        .await?;
+    all.for_each(|info| {
+        found.closed += usize::from(info.region.is_in_flashback);
+        found.zones.add(info);
+    })
+    .await?;
     Ok((stores, found))
 }

@@ -1,9 +1,10 @@
-//! Counts the voters that would remain in PD and in each region. It does no I/O.
+//! Counts the voters that would remain connected in PD and in each region. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dashboard::{NodeState, WriteState};
+use pd::links::BrokenLinks;
 use proto::metapb::{Peer, PeerRole};
 use proto::pdpb::Region;
 
@@ -18,7 +19,12 @@ pub struct Node {
 pub enum Part {
     Store(u64),
     RemovedStore(u64),
-    Member { name: String, is_voter: bool },
+    Member {
+        name: String,
+        is_voter: bool,
+        /// The names of the members to which it cannot connect.
+        unreachable: Vec<String>,
+    },
 }
 
 impl Node {
@@ -93,6 +99,7 @@ pub struct Check {
     stopping_stores: BTreeSet<u64>,
     /// The other stores, and their problems.
     other_stores: BTreeMap<u64, Option<String>>,
+    links: BrokenLinks,
     /// The first key that no region has covered yet. `None` after the last region.
     next_key: Option<Bytes>,
     has_gap: bool,
@@ -127,6 +134,7 @@ impl Check {
         if stopping.iter().any(|node| store_id(node).is_some()) {
             reasons.extend(nodes.iter().filter_map(Node::recovery));
         }
+        let links_of = |node: &Node| Some((store_id(node)?, node.state.as_ref()?.links_of(store_id(node)?)));
         Some(Check {
             reasons,
             stopping: stopping.iter().map(|node| node.address.clone()).collect(),
@@ -135,6 +143,7 @@ impl Check {
                 .iter()
                 .filter_map(|node| Some((store_id(node)?, node.problem())))
                 .collect(),
+            links: BrokenLinks::of_reports(nodes.iter().filter_map(links_of)),
             next_key: Some(Bytes::new()),
             has_gap: false,
             regions_lost: 0,
@@ -163,8 +172,16 @@ impl Check {
                 .filter(|peer| [PeerRole::Voter, joint_role].contains(&peer.role()));
             let (stopping, others): (Vec<&Peer>, Vec<&Peer>) =
                 voters.partition(|peer| self.stopping_stores.contains(&peer.store_id));
-            let problems: Vec<String> = others.iter().filter_map(|peer| self.problem(region, peer)).collect();
-            if !stopping.is_empty() && 2 * (others.len() - problems.len()) <= stopping.len() + others.len() {
+            let usable = others.iter().filter(|peer| self.problem(region, peer).is_none());
+            if !stopping.is_empty()
+                && !self
+                    .links
+                    .has_quorum(usable.map(|peer| peer.store_id), stopping.len() + others.len())
+            {
+                let mut problems: Vec<String> = others.iter().filter_map(|peer| self.problem(region, peer)).collect();
+                let remains = |store: &u64| others.iter().any(|peer| peer.store_id == *store);
+                let broken = self.links.iter().filter(|(from, to)| remains(from) && remains(to));
+                problems.extend(broken.map(|(from, to)| format!("the link from store {from} to store {to} is broken")));
                 is_lost = true;
                 if problems.is_empty() {
                     self.causes.insert(TOO_FEW_REPLICAS.to_owned());
@@ -215,11 +232,36 @@ fn check_pd(stopping: &[&Node], others: &[&Node]) -> Vec<String> {
     let [stopping_voters, other_voters] = [stopping, others].map(|nodes| nodes.iter().filter(is_voter).count());
     let problems: Vec<String> = others.iter().filter(is_voter).filter_map(|node| node.problem()).collect();
     let (remaining, voters) = (other_voters - problems.len(), stopping_voters + other_voters);
-    if stopping_voters == 0 || 2 * remaining > voters {
+    if stopping_voters == 0 {
         return Vec::new();
+    }
+    if 2 * remaining > voters {
+        return check_pd_links(others, voters);
     }
     let summary = format!("PD would have no quorum, with {remaining} of {voters} members");
     [summary].into_iter().chain(problems).collect()
+}
+
+fn check_pd_links(others: &[&Node], voters: usize) -> Vec<String> {
+    let usable = Vec::from_iter(others.iter().filter_map(|node| match &node.part {
+        Part::Member {
+            name,
+            is_voter: true,
+            unreachable,
+        } if node.problem().is_none() => Some((name, unreachable)),
+        _ => None,
+    }));
+    let (mut links, mut reasons) = (Vec::new(), vec!["PD would have no quorum that is connected".to_owned()]);
+    for (from, (sender, unreachable)) in (0..).zip(&usable) {
+        for (to, (receiver, _)) in (0..).zip(&usable).filter(|(_, (name, _))| unreachable.contains(name)) {
+            links.push((from, to));
+            reasons.push(format!("the link from PD member {sender} to {receiver} is broken"));
+        }
+    }
+    if BrokenLinks::from_iter(links).has_quorum(0..usable.len() as u64, voters) {
+        reasons.clear();
+    }
+    reasons
 }
 
 #[cfg(test)]
@@ -241,6 +283,7 @@ mod tests {
         let member = |id| Part::Member {
             name: format!("pd-{id}"),
             is_voter: true,
+            unreachable: Vec::new(),
         };
         let stores = (1..=4).map(|id| node(Part::Store(id), id, 20160));
         stores.chain((1..=3).map(|id| node(member(id), id, 2379))).collect()
@@ -297,6 +340,23 @@ mod tests {
         ] {
             assert_eq!(reasons(&cluster(), "1", region(peers)).is_empty(), is_safe, "{peers}");
         }
+    }
+
+    #[test]
+    fn the_remaining_majority_must_be_connected_in_both_directions() {
+        let mut nodes = cluster();
+        nodes[1].state.as_mut().unwrap().links.insert(2, vec![(3, false, true)]);
+        let of_each = |nodes: &[Node]| ["1", "2", "3"].map(|name| reasons(nodes, name, region("1 2 3")));
+        let expected = "region 9 would have no quorum; the link from store 2 to store 3 is broken";
+        assert_eq!(of_each(&nodes), [expected, "", ""]);
+        assert_eq!(reasons(&nodes, "1", region("1 2 3 4")), "", "store 4 reaches both");
+
+        let mut nodes = cluster();
+        if let Part::Member { unreachable, .. } = &mut nodes[6].part {
+            unreachable.push("pd-1".into());
+        }
+        let expected = "PD would have no quorum that is connected; the link from PD member pd-3 to pd-1 is broken";
+        assert_eq!(of_each(&nodes), ["", expected, ""]);
     }
 
     #[test]

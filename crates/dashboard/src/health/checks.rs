@@ -8,7 +8,7 @@ use pd::etcd::ORDINARY_BYTES_MAX;
 
 use super::Condition::{self, *};
 use super::readiness::is_crash_loop;
-use super::{Finding, NAMES_MAX};
+use super::{Finding, NAMES_MAX, links, zones};
 use crate::collector::{Cluster, FAILURES_MAX};
 use crate::topology::Store;
 
@@ -24,12 +24,16 @@ const DRAIN_STALL: Duration = Duration::from_secs(10 * 60);
 const FLASHBACK_STALL: Duration = Duration::from_secs(15);
 /// With less free space, the etcd store rejects ordinary writes.
 const ETCD_FREE_BYTES_MIN: usize = 64 << 10;
+/// Replaces the advice to give up stores, whose data may only be out of reach.
+const REPAIR_LINKS: &str = "Repair the broken links, and start any store that is down. See `ferrite ctl rule check`.";
 
 pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     let mut found: Vec<_> = cluster.topology.jobs.findings().collect();
     for check in [
         check_pd,
         check_stores,
+        links::check,
+        zones::check,
         check_hung_disks,
         check_rollbacks,
         check_forks,
@@ -59,7 +63,7 @@ fn check_pd(cluster: &Cluster, found: &mut Vec<Finding>) {
     } else if !has_stores {
         found.push(Finding::new(NoStores));
     }
-    let down = cluster.members.iter().filter(|member| !cluster.responds(&member.address));
+    let down = cluster.members.iter().filter(|member| !cluster.runs(&member.address));
     found.extend(down.map(|member| Finding::on_node(PdMemberDown, &member.address, member.label())));
     let slow = cluster
         .members
@@ -232,8 +236,13 @@ fn check_regions(cluster: &Cluster, found: &mut Vec<Finding>) {
     } else if topology.regions_down > 0 {
         let message = regions_have(topology.regions_down) + " no quorum";
         let is_any_down = topology.stores.iter().any(|store| !cluster.is_up(store));
+        let action = if cluster.broken_links().is_empty() {
+            is_any_down.then(|| recovery_advice(cluster))
+        } else {
+            Some(REPAIR_LINKS.to_owned())
+        };
         found.push(Finding {
-            action: is_any_down.then(|| recovery_advice(cluster)),
+            action,
             ..Finding::with_message(RegionsUnavailable, message)
         });
     }
@@ -241,7 +250,10 @@ fn check_regions(cluster: &Cluster, found: &mut Vec<Finding>) {
         found.push(Finding::new(SingleStore));
     } else if topology.regions_lacking > 0 {
         let message = regions_have(topology.regions_lacking) + " a missing or lagging replica";
-        found.push(Finding::with_message(RegionsUnderReplicated, message));
+        found.push(Finding {
+            action: (!cluster.broken_links().is_empty()).then(|| REPAIR_LINKS.to_owned()),
+            ..Finding::with_message(RegionsUnderReplicated, message)
+        });
     }
     if topology.has_single_replica && topology.stores.len() > 1 {
         found.push(Finding::new(SingleReplica));
@@ -372,6 +384,6 @@ fn minutes(time: Duration) -> String {
     count(time.as_secs() as usize / 60, "minute")
 }
 
-fn count(number: usize, noun: &str) -> String {
+pub(super) fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

@@ -87,6 +87,8 @@ conditions! {
         "Start or replace it.";
     StoreDown: "store_down", Warning, Cluster, "Store down",
         "Start it, or remove it with `ferrite ctl store remove`.";
+    LinkBroken: "link_broken", Warning, Cluster, "Broken link",
+        "Both ends are running. Check firewalls, routes, DNS and certificates, and the receiver's advertised address.";
     CrashLoop: "crash_loop", Warning, Cluster, "Crashing repeatedly",
         "Read its log, and look for out-of-memory kills in the kernel log.";
     NodeNotReady: "node_not_ready", Warning, Node, "Not ready",
@@ -115,6 +117,11 @@ conditions! {
         "Start or replace the stores that are down, or add one. See `ferrite ctl rule check`.";
     SingleReplica: "single_replica", Warning, Cluster, "Data has only one replica, although there are several stores",
         "The loss of one disk loses data. With three stores, raise the count to 3. See `ferrite ctl rule list`.";
+    ZoneDependency: "zone_dependency", Warning, Cluster, "The cluster would not survive the loss of a zone",
+        "Move PD members to other zones. PD spreads replicas itself if rules and space allow it. \
+         See docs/operate/place-replicas.md.";
+    StoreWithoutZone: "store_without_zone", Warning, Node, "PD avoids stores without a zone",
+        "Add the label to `server.labels`, or use `ferrite bundle create --zone`. Then restart the store.";
     EtcdAlmostFull: "etcd_full", Warning, Cluster, "PD's etcd store is more than 90% full",
         "Delete keys or leases with etcdctl. Elections, sessions and jobs need space in it.";
     KeyspaceFull: "keyspace_full", Warning, Cluster, "Keyspaces at their space quota reject writes",
@@ -162,6 +169,8 @@ conditions! {
          Nodes cannot return to the previous release after that.";
     SingleStore: "single_store", Notice, Cluster, "The data is on a single store",
         "Add two more to tolerate a failure.";
+    ZonesNotSpread: "zone_dependency", Notice, Cluster, "The cluster would not survive the loss of a zone",
+        "Put stores and PD members in three zones, and run `ferrite ctl scheduler location-labels zone,host`.";
     JobRunning: "job_running", Notice, Cluster, "A job is running",
         "Keep clients away from its keys. See `ferrite ctl job`.";
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
+use proto::pdpb::StoreLink;
 use serde::{Deserialize, Serialize};
 
 use super::writes::WriteState;
@@ -76,6 +77,26 @@ pub struct NodeState {
     pub are_requests_slow: bool,
     /// The process could not start again.
     pub is_master_key_lost: bool,
+    /// For each store of the process: the other stores, and whether the links from and to each are broken. A collector's poll
+    /// leaves this out, as do releases up to 0.5.0.
+    pub links: BTreeMap<u64, Vec<(u64, bool, bool)>>,
+}
+
+impl NodeState {
+    pub fn set_links(&mut self, store: u64, links: &[StoreLink]) {
+        let fields = |link: &StoreLink| (link.store_id, link.is_inbound_broken, link.is_outbound_broken);
+        self.links.insert(store, links.iter().map(fields).collect());
+    }
+
+    /// Returns the links of a store as its heartbeat has them.
+    pub fn links_of(&self, store: u64) -> Vec<StoreLink> {
+        let link = |&(store_id, is_inbound_broken, is_outbound_broken)| StoreLink {
+            store_id,
+            is_inbound_broken,
+            is_outbound_broken,
+        };
+        self.links.get(&store).into_iter().flatten().map(link).collect()
+    }
 }
 
 /// Decides from the ascending times of a node's crashes. The loop has ended once the node has run for as long as its last

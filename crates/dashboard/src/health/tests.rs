@@ -26,6 +26,8 @@ pub fn healthy(stores: u64) -> Cluster {
         name: "pd".into(),
         address: "db-0".into(),
         is_leader: true,
+        is_me: true,
+        ..Member::default()
     });
     for id in 0..=stores {
         let address = format!("db-{id}");
@@ -94,6 +96,16 @@ fn set_data_key(cluster: &mut Cluster, store: u64, id: Option<&str>) {
     node(cluster, store).report.as_mut().unwrap().encryption = serde_json::from_value(keys).unwrap();
 }
 
+/// Each letter is the zone of a store, or `-` for none.
+fn set_zones(cluster: &mut Cluster, zones: &str, misplaced: usize) {
+    let topology = &mut cluster.topology;
+    (topology.zones.label, topology.zones.is_spread) = ("zone".into(), true);
+    for (store, zone) in topology.stores.iter_mut().zip(zones.chars()).filter(|(_, zone)| *zone != '-') {
+        store.labels.insert("zone".into(), zone.into());
+        topology.zones.regions.entry(zone.into()).or_default().misplaced = misplaced;
+    }
+}
+
 /// Causes `condition` and nothing else. It affects store 1 if it concerns a node.
 fn health_with(condition: Condition) -> Health {
     use Condition::*;
@@ -117,6 +129,10 @@ fn health_with(condition: Condition) -> Health {
         PdOutdated => (c.is_leader_outdated, c.leader_failures) = (true, 9),
         PdMemberDown => node(c, 0).failures = 2,
         StoreDown => node(c, 1).failures = 2,
+        LinkBroken => c.topology.broken_links.push((2, 1)),
+        ZoneDependency => set_zones(c, "abc", 1),
+        ZonesNotSpread => set_zones(c, "aab", 1),
+        StoreWithoutZone => set_zones(c, "-bc", 0),
         CrashLoop => state(c).is_crash_looping = true,
         NodeNotReady => node(c, 1).unready_polls = 2,
         DiskHung => writes(c, 1).is_disk_hung = true,
@@ -362,4 +378,102 @@ fn outage_of_a_zone_is_one_reason() {
 #[test]
 fn a_slow_disk_of_a_pd_member_is_reported() {
     assert_eq!(codes_after(|c| writes(c, 0).is_disk_slow = true), "disk_slow");
+}
+
+/// Returns the messages after two rounds that are `seconds` apart.
+fn messages_after(cluster: &mut Cluster, seconds: u64) -> String {
+    cluster.update_links();
+    cluster.time_ms += seconds * 1000;
+    cluster.update_links();
+    Vec::from_iter(cluster.health().reasons.into_iter().map(|reason| reason.message)).join("; ")
+}
+
+fn fail_polls(cluster: &mut Cluster, id: u64) {
+    let node = node(cluster, id);
+    (node.failures, node.direct_failures) = (2, 2);
+}
+
+#[test]
+fn links_are_grouped_by_receiver_and_need_running_ends() {
+    let c = &mut healthy(100);
+    c.topology.broken_links.extend((2..=100).map(|from| (from, 1)));
+    assert!(messages_after(c, 0).ends_with("and 94 more to store 1 (db-1)"));
+    c.topology.broken_links = vec![(1, 2), (2, 1), (3, 1)];
+    assert_eq!(
+        messages_after(c, 0),
+        "Broken link: from store 2 and store 3 to store 1 (db-1), from store 1 to store 2 (db-2)"
+    );
+    fail_polls(c, 1);
+    assert_eq!(messages_after(c, 60), "Store down: store 1 (db-1)");
+}
+
+#[test]
+fn a_store_that_shows_any_sign_of_life_is_not_down() {
+    let signs: [fn(&mut Cluster); 3] = [
+        |c| node(c, 1).failures = 0,
+        |c| c.topology.stores[0].heard_by = vec![2],
+        |c| c.topology.stores[0].heartbeat = Some((7, 2)),
+    ];
+    for sign in signs {
+        let c = &mut healthy(3);
+        c.topology.stores[0].heartbeat = Some((7, 1));
+        fail_polls(c, 1);
+        assert_eq!(messages_after(c, 5), "Store down: store 1 (db-1)");
+        sign(c);
+        assert_eq!(messages_after(c, 4), "");
+        assert_eq!(messages_after(c, 1), "Broken link: from pd to store 1 (db-1)");
+    }
+}
+
+#[test]
+fn stores_that_die_together_do_not_vouch_for_each_other() {
+    let c = &mut healthy(3);
+    (c.topology.stores[0].heard_by, c.topology.stores[1].heard_by) = (vec![2], vec![1]);
+    (1..=2).for_each(|id| fail_polls(c, id));
+    assert_eq!(messages_after(c, 5), "Store down: store 1 (db-1), store 2 (db-2)");
+}
+
+#[test]
+fn a_store_that_cannot_reach_pd_has_a_broken_link() {
+    let (c, expected) = (&mut healthy(3), "Broken link: from store 1 to pd (db-0)");
+    c.topology.stores[0].is_relayed = true;
+    assert_eq!([10, 5].map(|seconds| messages_after(c, seconds)), ["", expected]);
+    let c = &mut healthy(3);
+    c.topology.stores[0].is_silent = true;
+    state(c).obstacles.push(crate::Obstacle::StoreWithoutPd.to_string());
+    assert_eq!(messages_after(c, 0), expected);
+}
+
+#[test]
+fn pd_must_keep_a_connected_majority_without_each_zone() {
+    let with_members = |stores: [u64; 3]| {
+        let mut cluster = healthy(4);
+        set_zones(&mut cluster, "aabc", 0);
+        cluster.members = Vec::from(stores.map(|id| Member {
+            address: format!("pd-{id}"),
+            ..Member::default()
+        }));
+        for id in stores {
+            let process = node(&mut cluster, id).clone();
+            cluster.nodes.insert(format!("pd-{id}"), process);
+        }
+        cluster.update_journal();
+        cluster
+    };
+    let survives = |cluster: &Cluster| Vec::from_iter(cluster.zones().iter().map(|zone| zone.survives_loss));
+    let c = &mut with_members([1, 2, 3]);
+    assert_eq!(survives(c), [false, true, true].map(Some));
+    assert!(messages_after(c, 0).ends_with("zone a has 2 of 3 PD members"));
+
+    let c = &mut with_members([1, 3, 4]);
+    assert_eq!(survives(c), [Some(true); 3]);
+    c.links.of_others.push(("pd-1".into(), "pd-3".into()));
+    assert_eq!(survives(c), [true, true, false].map(Some));
+
+    // Process 0 has no store.
+    let c = &mut with_members([0, 3, 4]);
+    assert_eq!(survives(c), [Some(true), None, None]);
+    let report = c.nodes.get_mut("pd-0").unwrap().report.as_mut().unwrap();
+    report.labels.insert("zone".into(), "b".into());
+    assert_eq!(survives(c), [true, false, true].map(Some));
 }

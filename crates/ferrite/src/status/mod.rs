@@ -119,6 +119,7 @@ impl Status {
         Arc::new(Status {
             agent: Agent::start(
                 format!("{} ({})", crate::VERSION, crate::COMMIT),
+                &config.server.labels,
                 readiness.clone(),
                 config.timings,
             ),

@@ -7,6 +7,7 @@ use super::{Outcome, Site};
 
 cases! {
     quick store_down: StoreDown, PdMemberDown;
+    quick link_broken: LinkBroken;
     long store_down_for_good: StoreDown, PdMemberDown, RegionsUnderReplicated;
     long store_down_everywhere: AllStoresDown;
     long pd_no_leader_and_pd_unreachable: PdNoLeader, PdUnreachable;
@@ -28,6 +29,33 @@ fn store_down() -> Outcome {
     let members = site.retry(&["member"]);
     assert!(members.contains("pd-3  down"), "{members}");
     site.cluster.nodes[2].start();
+    site.finish()
+}
+
+/// The store advertises a port on which nothing responds, so it can send but not receive, as behind a firewall.
+fn link_broken() -> Outcome {
+    let mut site = Site::start("");
+    let port = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = port.local_addr().expect("its address").to_string();
+    // The others would find the store at its old address.
+    let listener = test_cluster::free_ports(1)[0];
+    let (usual, sender) = (site.cluster.nodes[2].addr, site.cluster.nodes[0].store_id());
+    let restart_at = |site: &mut Site, listener: std::net::SocketAddr, args: &[&str]| {
+        let node = &mut site.cluster.nodes[2];
+        node.stop();
+        node.set_flag("--addr", listener.to_string().as_ref());
+        node.addr = listener;
+        node.try_start_with(args).expect("start the node");
+    };
+    restart_at(&mut site, listener, &["--advertise-addr", &address]);
+    site.until("the status names the direction, and no store is down", |site| {
+        let reason = site.reason(LinkBroken, "advertised address")?;
+        let is_named = reason.nodes == [address.as_str()] && reason.message.contains(&format!("store {sender} "));
+        (is_named && !site.health()?.is_down(&address)).then_some(())
+    });
+    site.write();
+    restart_at(&mut site, usual, &[]);
+    drop(port);
     site.finish()
 }
 

@@ -8,6 +8,7 @@ use super::{Outcome, Site};
 
 cases! {
     long rule_unsatisfiable: RuleUnsatisfiable;
+    long zones: ZonesNotSpread, StoreWithoutZone, ZoneDependency;
     long single_replica: SingleReplica;
     long drain_stuck_and_store_draining: StoreDraining, DrainStuck;
     long drain_stuck_and_cancelled: DrainStuck;
@@ -31,6 +32,28 @@ fn rule_unsatisfiable() -> Outcome {
     assert!(site.follow(&reason, "rule list", &[]).contains("zone=far"));
     site.cluster.add_store().must_be_ready();
     site.restart(3, &["--labels", "zone=far"]);
+    site.finish()
+}
+
+fn zones() -> Outcome {
+    let mut site = Site::stopped("", |_, _| {});
+    for (node, zone) in site.cluster.nodes.iter_mut().zip(["zone=a", "zone=a", "zone=b"]) {
+        node.add_args(&["--labels", zone]);
+    }
+    site.boot();
+    let reason = site.must_report(ZonesNotSpread, "three zones");
+    site.follow(&reason, "scheduler location-labels", &[]);
+    site.cluster.add_store().must_be_ready();
+    site.must_report(StoreWithoutZone, "Add the label");
+    site.restart(3, &["--labels", "zone=c"]);
+    let reason = site.must_report(ZoneDependency, "Move PD members");
+    assert!(reason.message.contains("zone a has 2 of 3 PD members"), "{reason:?}");
+    site.cluster.add_pd().must_be_ready();
+    site.restart(4, &["--labels", "zone=c"]);
+    site.retry(&["member", "remove", "pd-2", "--yes"]);
+    site.until("each zone may fail", |site| {
+        (site.retry(&["status"]).matches("would survive its loss").count() == 3).then_some(())
+    });
     site.finish()
 }
 

@@ -101,14 +101,15 @@ fn files_of_another_cluster() -> Outcome {
     let safe_to_stop = ["safe-to-stop", &address];
     // The node rejects the others in the first case, and only they reject it in the second.
     for trusted in [&[&other][..], &[&other, &ours]] {
-        // A collector without an open connection, as just after the restart, reports the node as down instead.
+        // A collector without an open connection, as just after the restart, reports it as down or cut off instead.
         let reason = (0..5).find_map(|_| {
             site.retry(&safe_to_stop);
             site.must_be_healthy();
             third.write(trusted, &other.issue("node")).expect("write the files");
             let reason = site.until("the status reports the node", |site| {
                 let reason = site.reason(FilesInvalid, "put the previous one back");
-                (reason.is_some() || site.reason(StoreDown, "").is_some()).then_some(reason)
+                (reason.is_some() || site.reason(StoreDown, "").or_else(|| site.reason(LinkBroken, "")).is_some())
+                    .then_some(reason)
             });
             assert!(reason.is_none() || !site.cluster.ctl(&safe_to_stop).status.success());
             third.write(&[&ours], &ours.issue("node")).expect("write the files");
