@@ -17,6 +17,7 @@ mod plan;
 mod systemd;
 #[cfg(test)]
 mod tests;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -41,6 +42,7 @@ Examples:
   ssh root@db-1 ferrite bundle install < db-1.bundle       and so on for each host
   ferrite bundle create                                    renew the certificates
   ferrite bundle create db-4                               add a store
+  ferrite bundle create db-4 --zone z1=db-4                add a store to a cluster with zones
 
 Install all bundles again after each `create`. See docs/operate/deploy.md.";
 

@@ -11,13 +11,13 @@ use crypto::{KeySource, MasterKey};
 use ctl::{Issuer, Subject, private_file};
 
 use super::plan::{ADMIN, ENTRY_PORT, MONITOR, PD_PORT, Plan};
+use super::zones::{PD_MEMBERS, ZoneArg, Zones};
 use super::{AGENT_CONFIG, Bundle, CA, FORMAT, KEYS, SERVER_CONFIG, identity_files, lock};
 use crate::config::ApiVersion;
 
 const PLAN: &str = "cluster.toml";
 const PLAN_HEADER: &str = "# The input of `ferrite bundle create`. See docs/reference/bundles.md.\n";
 const ADMIN_PROFILE: &str = "admin.profile";
-const PD_MEMBERS: usize = 3;
 const RESTORE: &str = "put your copy back, or use another directory for a new cluster";
 
 const KEEP_SAFE: &str = "\
@@ -32,10 +32,13 @@ Keep this directory secret, and keep a copy in a safe place. These files cannot 
 /// Repeat it in the same directory to renew all certificates, or to add hosts. It never replaces the CA or an encryption key.
 #[derive(Debug, clap::Args)]
 pub struct CreateArgs {
-    /// Host names or IP addresses. The first three of a new cluster also run PD. Further names for a node's certificate, such
-    /// as a load balancer's, follow `=`.
+    /// Host names or IP addresses. Three of a new cluster also run PD: the first ones in different zones. Further names for a
+    /// node's certificate, such as a load balancer's, follow `=`.
     #[arg(value_name = "HOST[=NAME,...]")]
     hosts: Vec<Subject>,
+    /// A zone and its hosts. Repeat it until every host has one. PD members and replicas are spread over the zones.
+    #[arg(long = "zone", value_name = "ZONE=HOST,...")]
+    zones: Vec<ZoneArg>,
     /// Directory for the bundles, the keys and the CA.
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
@@ -62,6 +65,7 @@ pub fn run(args: &CreateArgs) -> Result<()> {
         "{} is missing; {RESTORE}",
         dir.join(PLAN).display()
     );
+    let lacked_zones = existing.as_ref().is_some_and(|plan| plan.zones.is_empty());
     let plan = updated_plan(existing, args)?;
     let certificates = dir.join("certificates");
     let issuer = match Issuer::open(&certificates)? {
@@ -99,13 +103,20 @@ pub fn run(args: &CreateArgs) -> Result<()> {
     );
     if is_first {
         eprintln!("{KEEP_SAFE}");
-    } else if !args.hosts.is_empty() || args.backup_to.is_some() {
+    } else if !args.hosts.is_empty() || !args.zones.is_empty() || args.backup_to.is_some() {
         eprintln!("Update your safe copy of this directory.");
     }
     if plan.pd_members.len() < PD_MEMBERS {
         eprintln!("Warning: with fewer than {PD_MEMBERS} PD members, the cluster stops when one of them fails.");
+    } else if let Some(zone) = plan.zones.needed_by(&plan.pd_members) {
+        eprintln!(
+            "Warning: PD has no majority without the zone {zone}. Its members need three zones; see docs/operate/place-replicas.md."
+        );
     }
     eprintln!("Install the bundles in this order:{commands}");
+    if lacked_zones && !plan.zones.is_empty() {
+        eprintln!("Then restart one node at a time, and spread the replicas:\n  ferrite ctl scheduler location-labels zone,host");
+    }
     if args.backup_to.is_some() {
         eprintln!("Then schedule backups:\n  ferrite ctl backup schedule create nightly --to backups --every 24h --keep 14d");
     }
@@ -127,6 +138,7 @@ fn read_plan(dir: &Path) -> Result<Option<Plan>> {
 /// New hosts come last, because the other nodes must allow a name before its node starts.
 fn updated_plan(existing: Option<Plan>, args: &CreateArgs) -> Result<Plan> {
     let mut hosts = Vec::from_iter(args.hosts.iter().map(|subject| subject.name.clone()));
+    let is_new = existing.is_none();
     let mut plan = match existing {
         Some(plan) => plan,
         None if hosts.is_empty() => bail!(
@@ -136,8 +148,8 @@ fn updated_plan(existing: Option<Plan>, args: &CreateArgs) -> Result<Plan> {
         None => Plan {
             api_version: args.api_version.unwrap_or(ApiVersion::V2),
             hosts: Vec::new(),
-            // Two members would tolerate no more failures than one.
-            pd_members: hosts.get(..PD_MEMBERS).unwrap_or(&hosts[..1]).to_vec(),
+            pd_members: Vec::new(),
+            zones: Zones::default(),
             backup_to: None,
             known_hosts: BTreeSet::from_iter(hosts.clone()),
         },
@@ -150,6 +162,10 @@ fn updated_plan(existing: Option<Plan>, args: &CreateArgs) -> Result<Plan> {
     hosts.retain(|host| !plan.hosts.contains(host));
     plan.hosts.extend(hosts.clone());
     plan.backup_to = args.backup_to.clone().or(plan.backup_to);
+    plan.zones.update(&plan.hosts, &args.zones)?;
+    if is_new {
+        plan.pd_members = plan.zones.choose_members(&plan.hosts);
+    }
     plan.check()?;
     if let Some(host) = plan
         .hosts

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
+use super::zones::Zones;
 use super::{CONFIG_DIR, DATA_DIR};
 use crate::config::ApiVersion;
 
@@ -35,6 +36,9 @@ pub struct Plan {
     /// Every host that was ever listed. It distinguishes a removed host from one that an old copy of the plan lacks.
     #[serde(default)]
     pub known_hosts: BTreeSet<String>,
+    /// Release 0.5.0 reads only a plan without zones.
+    #[serde(default, skip_serializing_if = "Zones::is_empty")]
+    pub zones: Zones,
 }
 
 impl Plan {
@@ -72,6 +76,7 @@ impl Plan {
         } else {
             format!("join = {}", Value::from(self.members(PD_PORT)))
         };
+        let zone = self.zones.of(host).map(|zone| format!("zone={zone}"));
         let backup = self.backup_to.as_deref().filter(|url| url.starts_with('/'));
         let backup = backup.map(|dir| format!("\n[backup]\nlocal-dir = {}\n", Value::from(dir)));
         format!(
@@ -86,7 +91,7 @@ advertise-addr = "{advertised_store}"
 entry-addr = "{entry}"
 status-addr = "{status}"
 advertise-status-addr = "{advertised_status}"
-labels = ["host={label}"]
+labels = {labels}
 
 [pd]
 {pd}
@@ -104,7 +109,7 @@ master-key = {{ type = "file", path = "{CONFIG_DIR}/master.key" }}
             api_version = self.api_version.name(),
             advertised_store = address(host, STORE_PORT),
             advertised_status = address(host, STATUS_PORT),
-            label = label(host),
+            labels = Value::from(Vec::from_iter(zone.into_iter().chain([format!("host={}", label(host))]))),
             backup = backup.unwrap_or_default(),
             certificates = certificate_settings(host),
             peers = Value::from(self.hosts.clone()),
@@ -128,10 +133,15 @@ master-key = {{ type = "file", path = "{CONFIG_DIR}/master.key" }}
             .zip(self.members(PD_PORT))
             .map(|(number, address)| format!("pd-{number}={address}"));
         format!(
-            "addr = \"{}\"\nadvertise-addr = \"{}\"\ninitial-cluster = {}\nlocation-labels = [\"host\"]",
+            "addr = \"{}\"\nadvertise-addr = \"{}\"\ninitial-cluster = {}\nlocation-labels = {}",
             listener(host, PD_PORT),
             address(host, PD_PORT),
-            Value::from(Vec::from_iter(founders))
+            Value::from(Vec::from_iter(founders)),
+            Value::from(if self.zones.is_empty() {
+                vec!["host"]
+            } else {
+                vec!["zone", "host"]
+            })
         )
     }
 }

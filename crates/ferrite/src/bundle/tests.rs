@@ -352,3 +352,41 @@ fn only_certificates_stay_readable_by_everyone() {
         [0o644, 0o600]
     );
 }
+
+#[test]
+fn pd_and_replicas_are_spread_over_zones_and_every_host_needs_one() {
+    let site = Site::new();
+    let create = |args: &str| site.run(&format!("create --dir @/zoned {args}"));
+    create("a1 a2 b1 c1 --zone a=a1,a2 --zone b=b1 --zone c=c1").unwrap();
+    let plan = site.read("zoned/cluster.toml");
+    assert!(plan.contains(r#"pd-members = ["a1", "b1", "c1"]"#), "{plan}");
+    for (args, reason) in [
+        ("b2", "add --zone ZONE=b2"),
+        ("--zone b=b2", "not one of the hosts"),
+        ("b2 --zone b=b2 --zone c=b2", "twice"),
+        ("b2 --zone =b2", "must have 1 to"),
+        ("b2 --zone b,c=b2", "must have 1 to"),
+    ] {
+        assert!(create(args).unwrap_err().contains(reason), "{args}");
+        assert_eq!(site.read("zoned/cluster.toml"), plan);
+    }
+    create("b2 --zone b=b2").unwrap();
+    let [member, added] = ["c1", "b2"].map(|host| {
+        site.run(&format!("install --root @/{host} @/zoned/{host}.bundle")).unwrap();
+        site.config(host)
+    });
+    assert_eq!(member.pd.location_labels, ["zone", "host"]);
+    assert_eq!(added.server.labels, ["zone=b", "host=b2"]);
+}
+
+#[test]
+fn a_cluster_that_gets_zones_later_keeps_its_pd_members() {
+    let site = Site::new();
+    assert!(!site.read("ours/cluster.toml").contains("zones"));
+    site.renew("db-4 --zone a=db-1,db-2 --zone b=db-3 --zone c=db-4");
+    assert!(
+        site.read("ours/cluster.toml")
+            .contains(r#"pd-members = ["db-1", "db-2", "db-3"]"#)
+    );
+    assert_eq!(site.config("node").server.labels, ["zone=a", "host=db-1"]);
+}
