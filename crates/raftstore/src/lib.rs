@@ -13,6 +13,7 @@
 //! | Modules | Contents |
 //! |---|---|
 //! | [`config`], [`space`], [`disk_health`], `metrics`, [`injected_bugs`] | Self-contained parts, such as the wait for space |
+//! | `timers` | The election timer, the quorum check, and when a peer may vote |
 //! | [`log`], [`sync_times`], [`session`] | The Raft log and its files; how elections wait for its syncs; store sessions |
 //! | `error`, [`region`] | [`Error`]; region metadata, and how splits, merges and flashbacks change it |
 //! | [`data`], [`registry`] | The store's records and region data in the engine; the ranges that the store holds |
@@ -60,6 +61,7 @@ pub mod store;
 pub mod sync_times;
 #[cfg(test)]
 mod tests;
+mod timers;
 pub mod unsafe_recovery;
 
 pub use config::Config;

@@ -85,6 +85,7 @@ use crate::peer::lease::Lease;
 use crate::peer::log_cache::LogCache;
 use crate::region::quarantine::Quarantine;
 use crate::region::{AdminError, AdminReply};
+use crate::timers::{Moment, Timers};
 
 pub use compaction::MemoryPressure;
 pub use event::{Activity, Effects, Event, ServeRead, Transition};
@@ -131,6 +132,7 @@ pub struct Peer {
     writes: writes::Writes,
     backlog: backlog::Backlog,
 
+    timers: Timers,
     election: election::Election,
     support: support::Support,
     quiet: quiet::Quiet,
@@ -170,11 +172,7 @@ impl Peer {
         let first_wait = rng.random_range(config.election_range());
         let reads = read::Reads::new(peer.id, rng.random());
         let restarted = log.hard_state().term > 0 && !is_new;
-        let votes_from = if restarted {
-            now + config.election_timeout()
-        } else {
-            MonoTime::default()
-        };
+        let timers = Timers::new(&config, first_wait, restarted.then_some(now));
         let raft = config.of_raft(peer.id, applied.index);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&raft, log, &logger).expect("options were validated at start");
@@ -197,7 +195,8 @@ impl Peer {
             proposals: propose::Proposals::default(),
             writes: writes::Writes::starting_after(now.0),
             backlog: backlog::Backlog::default(),
-            election: election::Election::new(first_wait, votes_from),
+            timers,
+            election: election::Election::default(),
             support: support::Support::default(),
             quiet: quiet::Quiet::new(now),
             remotes: remotes::Remotes::default(),
@@ -335,7 +334,12 @@ impl Peer {
         self.merge.on_response(from.id);
         self.election.sync_times.on_message(from.id, &message);
         let asks_for_vote = crate::message::is_vote_request(message.kind);
-        if !self.check_support(now, from.id, &message) || (asks_for_vote && self.must_withhold_vote(now)) {
+        self.note_support(now, from.id, &message);
+        let moment = Moment {
+            time: now,
+            tick: self.ticks,
+        };
+        if asks_for_vote && !self.timers.admits(&self.node.raft, moment, &message) {
             return;
         }
         if crate::message::starts_campaign(message.kind) && (self.is_installing() || self.needs_rebuild()) {
@@ -375,8 +379,7 @@ impl Peer {
             // Otherwise the crate ignores a snapshot whose last entry is in the log.
             self.node.raft.pending_request_snapshot = position.index;
         }
-        // Raft rejects messages that are invalid for this sender or state. Dropping them is correct.
-        let _dropped = self.node.step(raft);
+        self.timers.step(&mut self.node, &self.config, moment, raft);
         self.node.raft.pending_request_snapshot = raft::INVALID_INDEX;
         if is_snapshot && self.forget_unwanted_snapshot() {
             self.reject_snapshot(position, fx);
@@ -386,7 +389,7 @@ impl Peer {
             fx.snapshots_unwanted.retain(|unwanted| *unwanted != position);
         }
         if self.node.raft.leader_id == from.id && !asks_for_vote {
-            self.election.record_leader_contact(self.ticks);
+            self.timers.record_leader_contact(self.ticks);
             if term == self.term() {
                 self.on_leader_message(now, StoreId(from.store_id), session_id);
             }

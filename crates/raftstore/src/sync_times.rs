@@ -35,6 +35,7 @@ use raft::eraftpb::MessageType::{
 use raft::{INVALID_ID, Raft, StateRole, Storage};
 
 use crate::injected_bugs::{self, Bug};
+use crate::timers;
 
 /// A disk is hung if one operation takes this many election timeouts. It is generous because a slow disk is better than an
 /// election, and all nodes may share that disk.
@@ -153,8 +154,8 @@ impl SyncTimes {
             .lead_transferee
             .filter(|id| self.transfer_ticks <= 2 * self.transfer_allowance(raft, *id));
         // The target is silent while it syncs its vote. A leader that stepped down for that would start a competing election.
-        if let Some(progress) = awaited.and_then(|id| raft.mut_prs().get_mut(id)) {
-            progress.recent_active = true;
+        if let Some(target) = awaited {
+            timers::excuse(raft, target);
         }
         raft.tick();
         if awaited.is_some() && raft.state == StateRole::Leader {

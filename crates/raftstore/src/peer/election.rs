@@ -1,7 +1,6 @@
-//! Decides when a peer campaigns, and when it must not vote.
+//! Decides when a peer campaigns, within the rules of [`crate::timers`].
 //!
-//! A leader's lease requires that its followers neither campaign nor vote for an election timeout after its last message. The
-//! randomized timeout is drawn from the peer's seed after each campaign.
+//! The randomized timeout is drawn from the peer's seed after each campaign.
 //!
 //! A campaign can fail although there is no leader: another voter may have received the old leader's last message a tick later,
 //! have a longer log, or campaign at the same time. Waiting another full timeout would prolong the outage, so the peer retries
@@ -10,7 +9,6 @@
 
 use std::time::Duration;
 
-use base::MonoTime;
 use proto::metapb::PeerRole;
 use raft::{INVALID_ID, StateRole};
 use rand::Rng;
@@ -22,56 +20,15 @@ use crate::sync_times::SyncTimes;
 /// a transfer, so this allows only for a round trip and a fast sync.
 const LEADER_TRANSFER_TICKS: u32 = 3;
 
+#[derive(Default)]
 pub(super) struct Election {
-    /// The randomized election timeout in ticks: 1 to 1.5 times the configured one.
-    wait: u32,
-    /// The tick of the last message from a leader since this peer started.
-    leader_contact: Option<u64>,
     /// The tick of the next campaign, while there is no leader and all leases have expired.
     retry_tick: Option<u64>,
     /// The number of campaigns since the last leader that were abandoned while votes may have been in flight.
     abandoned_votes: u32,
-    /// See [`Peer::must_withhold_vote`].
-    votes_from: MonoTime,
     /// The ticks for which this leader has waited for the target of a leader transfer.
     transfer_ticks: u32,
     pub sync_times: SyncTimes,
-}
-
-impl Election {
-    pub fn new(wait: u32, votes_from: MonoTime) -> Election {
-        Election {
-            wait,
-            leader_contact: None,
-            retry_tick: None,
-            abandoned_votes: 0,
-            votes_from,
-            transfer_ticks: 0,
-            sync_times: SyncTimes::default(),
-        }
-    }
-
-    pub fn wait(&self) -> u32 {
-        self.wait
-    }
-
-    pub fn votes_from(&self) -> MonoTime {
-        self.votes_from
-    }
-
-    /// Returns the ticks since the last message from a leader.
-    pub fn silence(&self, tick: u64) -> u64 {
-        tick - self.leader_contact.unwrap_or(0)
-    }
-
-    pub fn record_leader_contact(&mut self, tick: u64) {
-        self.leader_contact = Some(tick);
-    }
-
-    /// Returns true if a leader sent a message in the `timeout` ticks before `tick`.
-    pub fn had_recent_leader(&self, tick: u64, timeout: u64) -> bool {
-        self.leader_contact.is_some_and(|contact| tick < contact + timeout)
-    }
 }
 
 impl Peer {
@@ -91,8 +48,7 @@ impl Peer {
         let was = (self.node.raft.state, self.node.raft.term);
         let transfers = self.node.raft.lead_transferee.is_some();
         self.tick_leader_transfer();
-        // Override the crate's random timeout, which cannot be seeded.
-        self.node.raft.set_randomized_election_timeout(self.election.wait as usize);
+        self.timers.arm(&mut self.node.raft);
         // The crate would abandon the vote after its timeout, even if earlier votes took longer than that.
         let awaits_votes = was.0 == StateRole::Candidate && self.election.abandoned_votes > 0;
         if !self.is_installing() && !awaits_votes {
@@ -108,18 +64,16 @@ impl Peer {
         let campaigns = matches!(self.node.raft.state, StateRole::PreCandidate | StateRole::Candidate);
         if campaigns && was != (self.node.raft.state, self.node.raft.term) {
             let timeout = self.config.election_ticks;
-            self.election.wait = self.rng.random_range(timeout..timeout + timeout / 2 + 1);
+            self.timers
+                .set_wait(self.rng.random_range(timeout..timeout + timeout / 2 + 1));
         }
         self.maybe_campaign_again();
     }
 
-    /// Sets the election timer to at least `waited`, a time without ticks in which no leader sent a message. Ticks that were
-    /// counted before are not added, because each stretch of ticks can be almost a tick shorter than its count.
+    /// Counts a time without ticks, in which no leader sent a message, towards the election timeout.
     pub(super) fn count_as_silence(&mut self, waited: Duration) {
-        let ticks = waited.min(self.config.election_timeout()).as_nanos() / self.config.tick.0.as_nanos();
-        let raft = &mut self.node.raft;
-        raft.election_elapsed = raft.election_elapsed.max(ticks as usize);
-        self.ticks += (ticks as u64).saturating_sub(self.election.silence(self.ticks));
+        self.timers
+            .count_as_silence(&mut self.node.raft, &self.config, &mut self.ticks, waited);
     }
 
     /// Repeats `MsgTimeoutNow`, which the target ignores while it has an unapplied membership change, and eventually aborts the
@@ -152,7 +106,7 @@ impl Peer {
 
     fn maybe_campaign_again(&mut self) {
         let timeout = u64::from(self.config.election_ticks);
-        let silence = self.election.silence(self.ticks);
+        let silence = self.timers.silence(self.ticks);
         if self.is_leader() || self.node.raft.leader_id != INVALID_ID || silence < timeout {
             (self.election.retry_tick, self.election.abandoned_votes) = (None, 0);
             return;
@@ -169,17 +123,8 @@ impl Peer {
     }
 
     pub(super) fn on_campaign(&mut self) {
-        if self.node.raft.promotable() && !self.is_installing() && !self.is_quarantined() && !self.support.is_bound() {
-            // The crate fails only while a membership change is unapplied. The election timeout then retries.
-            drop(self.node.campaign());
+        if self.node.raft.promotable() && !self.is_installing() && !self.is_quarantined() {
+            self.timers.maybe_campaign(&mut self.node);
         }
-    }
-
-    /// Returns true while a lease that this peer supported may still be valid. The crate rejects vote requests only while it
-    /// knows a leader, and it forgets the leader on a restart or when a response carries a later term.
-    pub(super) fn must_withhold_vote(&self, now: MonoTime) -> bool {
-        let timeout = u64::from(self.config.election_ticks);
-        let had_recent_leader = self.election.had_recent_leader(self.ticks, timeout);
-        self.node.raft.leader_id == INVALID_ID && (had_recent_leader || now < self.election.votes_from)
     }
 }

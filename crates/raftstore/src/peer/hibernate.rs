@@ -68,7 +68,7 @@ use super::{Effects, Event, Peer};
 use crate::data::size::Limits;
 use crate::injected_bugs::{self, Bug};
 use crate::peer::Activity;
-use crate::{RaftMessage, message, region};
+use crate::{RaftMessage, message, region, timers};
 
 #[derive(Default)]
 enum State {
@@ -210,19 +210,17 @@ impl Peer {
         let before = std::mem::take(&mut self.hibernation.state);
         (self.hibernation.idle_ticks, self.quiet.ticked) = (0, now);
         if self.is_leader() {
-            self.node.raft.election_elapsed = 0;
+            timers::restart(&mut self.node.raft);
             self.update_lease_quorum();
             // Followers sent nothing during hibernation, so treat those on reachable stores as active now.
             self.remotes.assume_contact(now, &self.region);
             for peer in self.region.peers.iter().filter(|peer| !self.remotes.is_unreachable(peer)) {
-                if let Some(progress) = self.node.raft.mut_prs().get_mut(peer.id) {
-                    progress.recent_active = true;
-                }
+                timers::excuse(&mut self.node.raft, peer.id);
             }
         } else if matches!(before, State::Queued) {
             self.count_as_silence(now.since(self.hibernation.since));
         } else {
-            self.node.raft.election_elapsed = 0;
+            timers::restart(&mut self.node.raft);
         }
     }
 

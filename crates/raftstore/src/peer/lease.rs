@@ -15,7 +15,7 @@
 //! # Why this is safe
 //!
 //! - A follower neither votes nor campaigns for an election timeout after a message from its leader, even if it restarts
-//!   (`peer::election`). It received the message after the leader issued it, and the lease is shorter than that timeout. Every
+//!   (`timers`). It received the message after the leader issued it, and the lease is shorter than that timeout. Every
 //!   electing majority includes such a follower, so no other leader exists during the lease. This assumes that clocks run at
 //!   similar rates; they need not agree.
 //! - The vote request of a leader transfer bypasses that protection, and the message that triggers it can arrive arbitrarily

@@ -20,7 +20,7 @@ use super::support::{Asked, CONTACT_ELECTIONS};
 use super::tick::MAINTENANCE_TICKS;
 use super::{MemoryPressure, Peer};
 use crate::data::size::Limits;
-use crate::region;
+use crate::{region, timers};
 
 /// The ticks for which a commit index waits for an append to carry it.
 const COMMIT_TICKS: u32 = 5;
@@ -76,7 +76,7 @@ impl Peer {
             self.hibernation.skip(skipped);
             self.count_sessions_as_responses();
         } else {
-            self.election.record_leader_contact(self.ticks);
+            self.timers.record_leader_contact(self.ticks);
         }
     }
 
@@ -86,7 +86,7 @@ impl Peer {
         if self.quiet.until.is_some() {
             self.quiet.was_quiet = true;
             // A follower has a live leader, and a leader has a quorum.
-            self.node.raft.election_elapsed = 0;
+            timers::restart(&mut self.node.raft);
         }
     }
 
@@ -125,9 +125,8 @@ impl Peer {
     fn count_sessions_as_responses(&mut self) {
         let last = self.last_index();
         for asked in self.support.asked.iter().filter(|asked| asked.has_agreed) {
-            let progress = self.node.raft.mut_prs().get_mut(asked.peer);
-            if let Some(progress) = progress.filter(|progress| progress.matched == last) {
-                progress.recent_active = true;
+            if self.matched(asked.peer) == last {
+                timers::excuse(&mut self.node.raft, asked.peer);
                 let contact = self.remotes.last_contact.entry(asked.peer).or_default();
                 *contact = asked.session.heard().max(*contact);
             }

@@ -9,7 +9,7 @@ use engine::kv::Error;
 use proto::metapb::{Region, RegionEpoch};
 use rand::Rng;
 
-use super::{Effects, Peer, Report, Start, Transition, election};
+use super::{Effects, Peer, Report, Start, Transition};
 use crate::apply::ApplyTask;
 use crate::log::{INITIAL, initial_log};
 use crate::peer::log_cache::LogCache;
@@ -110,7 +110,7 @@ impl Peer {
             is_new: false,
         };
         let mut next = Peer::new(self.config.clone(), start);
-        next.election = election::Election::new(next.election.wait(), self.election.votes_from());
+        next.timers.succeed(&self.timers);
         next.support.sessions = self.support.sessions.take();
         next.fork = std::mem::take(&mut self.fork);
         next.writes = self.writes.take_for_replacement();

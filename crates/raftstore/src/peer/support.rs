@@ -32,14 +32,14 @@ use std::sync::Arc;
 
 use base::{ClusterLevel, MonoTime, PeerId, StoreId};
 use proto::metapb::{self, PeerRole};
+use raft::INVALID_ID;
 use raft::eraftpb::MessageType;
-use raft::{CAMPAIGN_TRANSFER, INVALID_ID};
 
 use super::Peer;
 use super::lease::Quorum;
 use crate::injected_bugs::{self, Bug};
 use crate::session::{Session, Sessions};
-use crate::{RaftMessage, message, region};
+use crate::{RaftMessage, message, region, timers};
 
 /// An awake leader sends each supporter a message at least once in this many election timeouts.
 pub(super) const CONTACT_ELECTIONS: u32 = 5;
@@ -53,8 +53,6 @@ pub(super) struct Support {
     leadership: (u64, u64),
     pub given: Option<Given>,
     pub asked: Vec<Asked>,
-    /// A lease may depend on this peer's former support until this time.
-    bound_until: Option<MonoTime>,
     /// The ticks for which `leadership` has been over.
     vacant_ticks: u32,
     /// A follower's election timer has started again, so the next tick must send heartbeats.
@@ -80,11 +78,6 @@ pub(super) struct Asked {
 }
 
 impl Support {
-    /// Returns true if the peer must neither vote nor campaign, except in a leader transfer.
-    pub fn is_bound(&self) -> bool {
-        self.given.is_some() || self.bound_until.is_some()
-    }
-
     pub fn has_ended_session(&self) -> bool {
         self.used_sessions().any(|session| !session.is_open())
     }
@@ -125,21 +118,19 @@ impl Peer {
         if let Some(given) = self.support.given.take_if(|given| !given.session.is_open()) {
             let (tick, timeout, heard) = (self.config.tick.0, self.config.election_timeout(), given.session.heard());
             let until = heard.max(given.contact) + (timeout - tick);
-            self.support.bound_until = self.support.bound_until.max(Some(until));
+            self.timers.end_support(Some(until));
             if self.is_ticking() {
                 // A longer silence was this store's own pause. The added tick is the one in which a store notices a stuck thread.
                 let silence = now.since(heard).min(timeout / 2) + tick;
                 self.count_as_silence(silence.min(now.since(given.contact)));
             }
         }
-        self.support.bound_until.take_if(|until| *until <= now);
+        self.timers.expire_support(now);
 
         let (raft, count) = (&mut self.node.raft, self.support.asked.len());
         for lost in self.support.asked.extract_if(.., |asked| !asked.session.is_open()) {
-            // The next quorum check counts the follower only if it responds, provided that there is time for that.
-            let must_respond = lost.has_agreed && raft.election_elapsed < raft.election_timeout() / 2;
-            if let Some(progress) = raft.mut_prs().get_mut(lost.peer).filter(|_| must_respond) {
-                progress.recent_active = false;
+            if lost.has_agreed {
+                timers::require_response(raft, lost.peer);
             }
         }
         // The lease keeps an ended session until it has a new one. What that session has confirmed stays true.
@@ -157,6 +148,7 @@ impl Peer {
         let is_transfer = is_later && self.node.raft.vote != INVALID_ID && support.vacant_ticks < TRANSFER_TICKS;
         if is_later && leader != INVALID_ID {
             support.given = None;
+            self.timers.end_support(None);
             support.asked.clear();
         } else if !is_transfer {
             support.end_sessions();
@@ -172,13 +164,8 @@ impl Peer {
         if self.support.given.as_ref().is_some_and(|given| now >= given.deadline) {
             self.support.end_sessions();
         }
-        if self.supports_leader() {
-            self.node.raft.election_elapsed = 0;
-            self.election.record_leader_contact(self.ticks);
-        } else if self.support.is_bound() && !self.is_leader() {
-            let raft = &mut self.node.raft;
-            raft.election_elapsed = raft.election_elapsed.min(self.election.wait() as usize - 2);
-        }
+        let has_leader = self.supports_leader();
+        self.timers.hold_for_support(&mut self.node.raft, self.ticks, has_leader);
     }
 
     /// Makes a leader send heartbeats, and a follower expect one.
@@ -190,14 +177,10 @@ impl Peer {
         }
     }
 
-    /// Notes what a Raft message says about support. Returns false if it is a vote request that must be dropped.
-    pub(super) fn check_support(&mut self, now: MonoTime, from: u64, message: &RaftMessage) -> bool {
+    /// Notes what a Raft message says about support.
+    pub(super) fn note_support(&mut self, now: MonoTime, from: u64, message: &RaftMessage) {
         if message::is_vote_request(message.kind) && message.term > self.support.leadership.0 {
             self.require_contact(now);
-        }
-        if message::is_vote_request(message.kind) {
-            let is_harmless = message.term < self.term() || message.context == CAMPAIGN_TRANSFER;
-            return is_harmless || !self.support.is_bound();
         }
         if (message.term, self.me.id) == self.support.leadership
             && message::is_follower_response(message)
@@ -209,7 +192,6 @@ impl Peer {
                 self.update_lease_quorum();
             }
         }
-        true
     }
 
     /// Handles a message of the current leader and term, which asks for support unless `session_id` is zero.
@@ -225,6 +207,9 @@ impl Peer {
                 contact: now,
                 deadline,
             });
+            if self.support.given.is_some() {
+                self.timers.begin_support();
+            }
         }
     }
 

@@ -69,7 +69,7 @@ impl Peer {
     /// uninitialized peers never campaign.
     fn tick_membership(&self, fx: &mut Effects) {
         let pause = QUERY_ELECTIONS * u64::from(self.config.election_ticks);
-        let silence = self.election.silence(self.ticks);
+        let silence = self.timers.silence(self.ticks);
         if self.is_leader() || silence == 0 || !silence.is_multiple_of(pause) {
             return;
         }

@@ -7,7 +7,7 @@
 //! campaign and its vote. [`super::hibernate`] explains why it may count the wait towards its election timeout.
 
 use base::MonoTime;
-use raft::{INVALID_ID, StateRole};
+use raft::StateRole;
 
 use super::{Effects, Lifecycle, Peer};
 use crate::RaftMessage;
@@ -84,11 +84,9 @@ impl Peer {
 
     /// Returns true if the peer is about to campaign, or has had no leader since it started.
     fn lacks_leader(&self) -> bool {
-        let (raft, timeout) = (&self.node.raft, self.config.election_ticks);
+        let raft = &self.node.raft;
         // A candidate has raised the term, so it finishes its election.
-        matches!(raft.state, StateRole::Follower | StateRole::PreCandidate)
-            && !self.election.had_recent_leader(self.ticks, u64::from(timeout))
-            && (raft.leader_id == INVALID_ID || raft.election_elapsed >= timeout as usize)
+        matches!(raft.state, StateRole::Follower | StateRole::PreCandidate) && self.timers.has_expired(raft, self.ticks)
     }
 
     /// Returns true if nothing but an election needs ticks.
