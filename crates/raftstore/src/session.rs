@@ -113,6 +113,11 @@ impl Sessions {
         session.filter(|session| session.is_open())
     }
 
+    /// Returns the ID of the open session with a store.
+    pub fn id_with(&self, store: StoreId) -> Option<u64> {
+        self.with(store).map(|session| session.id())
+    }
+
     /// Returns the part of a heartbeat that is sent to a store at or after `now`.
     pub(crate) fn beat(&self, to: StoreId, now: MonoTime) -> Option<SessionBeat> {
         if !self.is_enabled {

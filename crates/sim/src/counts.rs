@@ -33,6 +33,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Progress => PROGRESS.to_vec(),
         Workload::Rollback => ROLLBACK.to_vec(),
         Workload::Leases => LEASES.to_vec(),
+        Workload::Links => LINKS.to_vec(),
         Workload::Feeds => FEEDS.to_vec(),
         Workload::Apps => APPS.to_vec(),
         Workload::Flashback => FLASHBACK.to_vec(),
@@ -40,6 +41,8 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         _ => all.chain(&OPERATIONS).copied().collect(),
     }
 }
+
+const LINKS: &[&str] = &["links_served", "links_without_majority", "lasting_idleness"];
 
 const LEASES: &[&str] = &[
     "read_under_lease",

@@ -1,8 +1,9 @@
-//! The parameters of a run. `swarm`, `combined`, `apps` and `progress` draw them from a seed.
+//! The parameters of a run. `swarm`, `combined`, `apps`, `links` and `progress` draw them from a seed.
 
 mod apps;
 mod combined;
 mod display;
+mod links;
 mod progress;
 mod swarm;
 mod workload;
@@ -16,6 +17,7 @@ use raftstore::store::pacer::TURNS_MAX;
 use storage::ApiVersion;
 
 pub use self::combined::TableOptions;
+pub use self::links::LINK_SEEDS;
 pub use self::workload::Workload;
 use crate::disk::DiskOptions;
 use crate::network::NetworkOptions;
@@ -149,6 +151,8 @@ pub struct Options {
     pub throttles_disks: bool,
     /// Whether the cluster must make progress before it is healed.
     pub has_lasting_faults: bool,
+    /// The directed links between nodes without which the cluster must then make progress.
+    pub broken_links: Option<Vec<(u64, u64)>>,
     pub clock_jumps: Option<Recurring>,
     pub transfers: Option<Recurring>,
     pub campaigns: Option<Recurring>,
@@ -251,6 +255,7 @@ impl Options {
             slow_disks: None,
             throttles_disks: false,
             has_lasting_faults: false,
+            broken_links: None,
             clock_jumps: None,
             transfers: None,
             campaigns: None,

@@ -124,6 +124,9 @@ fn run_phases(world: &mut World) -> Result<(), Failure> {
     if world.options.has_lasting_faults {
         world.check_progress()?;
     }
+    if let Some(broken) = world.options.broken_links.clone() {
+        world.check_links(&broken)?;
+    }
     world.heal();
     finish(world)
 }

@@ -9,6 +9,7 @@ mod disks;
 mod faults;
 mod feeds;
 mod inspect;
+mod links;
 mod members;
 mod overload;
 mod progress;

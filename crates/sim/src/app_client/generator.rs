@@ -22,6 +22,9 @@ pub const SESSIONS: [&str; 4] = ["az0", "az1", "b!0", "b!1"];
 /// Contains the sessions, and no other key.
 pub const SESSION_RANGE: [&str; 2] = ["az", "b#"];
 
+/// One counter for each letter of the key space. Only probes use them, so they meet no conflict.
+pub const PROBED: [&str; 4] = ["aq9", "bq9", "cq9", "dq9"];
+
 /// The deadlines of single calls. A short one often ends before a lost response is noticed.
 const DEADLINES_MS: [u64; 3] = [200, 1_000, 1_500];
 /// Long enough for GC to pass a transaction.
@@ -32,6 +35,13 @@ pub fn keys() -> Vec<&'static str> {
     [&COUNTERS[..], &[GAUGE, WINDOW, LEASE], &SESSIONS].concat()
 }
 
+/// A write that must commit within a bound.
+#[derive(Clone, Copy, Debug)]
+pub enum Probe {
+    Transaction(&'static str),
+    Batch(&'static str),
+}
+
 /// Generates the jobs of all applications.
 #[derive(Default)]
 pub struct Generator {
@@ -40,6 +50,20 @@ pub struct Generator {
 }
 
 impl Generator {
+    /// Returns the job of one attempt.
+    pub fn probe(&mut self, rng: &mut Rng, probe: Probe) -> Job {
+        self.tag += 1;
+        let add = |key| Intent::of([(key, Effect::Counter(CounterOp::Add(self.tag), Ttl::Never))]);
+        let work = match probe {
+            Probe::Transaction(key) => Work::Run(add(key)),
+            Probe::Batch(key) => Work::Apply(add(key)),
+        };
+        Job {
+            outcome_after: Duration::ZERO,
+            ..job(rng, work)
+        }
+    }
+
     /// Returns a job on the keys of the model.
     pub fn next(&mut self, rng: &mut Rng) -> Job {
         self.tag += 1;

@@ -64,6 +64,7 @@ impl Options {
             Workload::Combined => Options::swarm_combined(seed),
             Workload::Overload => Options::swarm_overload(seed),
             Workload::Rollback => Options::swarm_rollback(seed),
+            Workload::Links => Options::swarm_links(seed),
             Workload::Leases => Options::swarm_leases(seed),
             Workload::Rows => Options::swarm_transactional(seed).with_late_prewrites(),
             Workload::Flashback => Options::swarm_transactional(seed).splitting_often(),

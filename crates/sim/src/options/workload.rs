@@ -46,6 +46,9 @@ pub enum Workload {
     Rollback,
     /// Clients keep reading from leaders that are paused, stuck, restarted or cut off, while clocks drift.
     Leases,
+    /// Directed links between nodes stay broken, and transactions, batches and watches must go on. 80 seeds cover all states of
+    /// three nodes.
+    Links,
 }
 
 impl Workload {
@@ -71,6 +74,7 @@ impl Workload {
             Workload::Progress => "progress",
             Workload::Rollback => "rollback",
             Workload::Leases => "leases",
+            Workload::Links => "links",
         }
     }
 
@@ -82,6 +86,7 @@ impl Workload {
             Workload::Feeds => Workload::under_feeds(seed).of_seed(seed),
             Workload::Apps => Workload::under_apps(seed).of_seed(seed),
             Workload::Progress => Workload::under_progress(seed).of_seed(seed),
+            Workload::Links => Workload::Txn,
             one => one,
         }
     }

@@ -81,6 +81,11 @@ impl Store {
         self.give_turns(now, out);
     }
 
+    /// Returns the ID of the open session with another store.
+    pub fn session_id(&self, other: StoreId) -> Option<u64> {
+        self.control.sessions().id_with(other)
+    }
+
     fn give_turns(&mut self, now: MonoTime, out: &mut Out) {
         while let Some(region) = self.pacer.next_turn() {
             self.post(now, region, Event::Turn, out);

@@ -1,6 +1,6 @@
 //! Schedules the jobs and crashes of applications, loses and repeats their requests, and feeds their [`Model`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use storage::ApiVersion;
 use txn::{Key, WriteKind, mvcc};
 
 use super::{Event, Failure, World};
-use crate::app_client::generator::{self, Generator};
+use crate::app_client::generator::{self, Generator, PROBED, Probe};
 use crate::app_client::job::{Job, Progress, Work};
 use crate::app_client::link::LinkOptions;
 use crate::app_client::model::{Ending, Model, Report, Version};
@@ -36,6 +36,7 @@ const DELAYS_MAX_MS: [u64; 4] = [5, 100, 1_000, 4_000];
 const UNANSWERED: u64 = 1 << 63;
 /// How long an attempt usually uses a timestamp. GC waits for that, and for late requests.
 const TIMESTAMP_USE: Duration = Duration::from_secs(2);
+const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
 /// The applications of a run.
 #[derive(Default)]
@@ -50,6 +51,10 @@ pub(super) struct Apps {
     copied_below: Ts,
     /// The timestamp of the first final read.
     read_at: Option<Ts>,
+    /// The first application repeats each of these until it commits, instead of its other jobs.
+    pub probes: VecDeque<Probe>,
+    /// The commit timestamp of the last probe.
+    pub probed_at: Ts,
 }
 
 struct Slot {
@@ -68,6 +73,7 @@ struct Slot {
 struct Running {
     is_script: bool,
     is_final_read: bool,
+    is_probe: bool,
     progress: Arc<Mutex<Progress>>,
     /// The number of steps until the client crashes.
     crashes_after: Option<u64>,
@@ -111,10 +117,21 @@ impl World {
         self.apps.slots.contains_key(&id)
     }
 
+    pub(super) fn begin_app_probes(&mut self) {
+        self.apps.probes = PROBED
+            .into_iter()
+            .flat_map(|key| [Probe::Transaction(key), Probe::Batch(key)])
+            .collect();
+        let client = *self.apps.slots.keys().next().expect("the run has an application");
+        self.queue.push(self.queue.now(), Event::ClientNext { client });
+    }
+
     pub(super) fn begin_job(&mut self, id: u64) {
+        let is_probe = !self.apps.probes.is_empty() && self.apps.slots.keys().next() == Some(&id);
         let slot = self.apps.slots.get_mut(&id).expect("the ID is that of an application");
         let job: Job = match slot.goal {
             _ if slot.running.is_some() => return,
+            _ if is_probe => self.apps.generator.probe(&mut slot.rng, self.apps.probes[0]),
             Goal::Stop => return,
             Goal::Verify => generator::final_read(&mut slot.rng),
             Goal::Work if slot.rng.chance(SCRIPT_SHARE) => {
@@ -135,6 +152,7 @@ impl World {
         slot.running = Some(Running {
             is_script: invocation.is_some(),
             is_final_read: matches!(slot.goal, Goal::Verify),
+            is_probe,
             progress: progress.clone(),
             crashes_after: will_crash.then(|| slot.rng.between(0, STEPS_MAX)),
         });
@@ -239,14 +257,22 @@ impl World {
         let running = slot.running.take().expect("a job is running");
         let mut progress = std::mem::take(&mut *running.progress.lock());
         let ending = progress.ending.take().unwrap_or(Ending::Unknown);
-        if matches!(ending, Ending::Committed { .. }) {
+        if let Ending::Committed { commit_ts, .. } = ending {
+            if running.is_probe {
+                self.apps.probes.pop_front();
+                self.apps.probed_at = commit_ts.expect("a probe writes");
+            }
             slot.has_progressed = true;
             if running.is_final_read {
                 slot.goal = Goal::Stop;
                 self.apps.read_at.get_or_insert(progress.begun);
             }
         }
-        let after = slot.rng.exponential(self.options.think);
+        let after = if running.is_probe {
+            PROBE_PAUSE
+        } else {
+            slot.rng.exponential(self.options.think)
+        };
         self.queue.push(now + after, Event::ClientNext { client: id });
         self.counts.add(site_of(&ending));
         self.counts.add_many("run_retried", progress.abandoned.len() as u64);
@@ -356,12 +382,13 @@ impl World {
             return;
         }
         self.apps.model.locks.clear();
+        let probed: &[&str] = if self.options.broken_links.is_some() { &PROBED } else { &[] };
         for store in self.store_ids() {
             let Some(running) = self.running(store).filter(|running| !running.data().may_be_corrupt) else {
                 continue;
             };
             let view = RegionView::new(running.data().engine.snapshot(), Arc::default(), 0);
-            for key in generator::keys() {
+            for &key in generator::keys().iter().chain(probed) {
                 let stored = Key::from_user(&[self.options.txn.key_prefix, key.as_bytes()].concat());
                 let history = mvcc::history(&view, &stored, usize::MAX).expect("reads do not fail");
                 let (history, model) = (history.expect("there is no limit"), &mut self.apps.model);
