@@ -34,7 +34,7 @@ pub(crate) static QUEUED: LazyLock<IntGauge> = LazyLock::new(|| {
 pub(crate) static SILENT: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_silent_stores",
-        "Stores that share regions with this one and have sent no message for an election timeout",
+        "Stores that share regions with this one and have not responded for an election timeout",
     )
 });
 pub(crate) static SESSIONS_ENDED: LazyLock<IntCounter> = LazyLock::new(|| {

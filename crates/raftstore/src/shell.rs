@@ -315,7 +315,22 @@ impl RaftStore {
         self.shared.is_hibernating(region)
     }
 
-    /// Returns true if the store has sent no heartbeat for an election timeout.
+    /// Returns the state of the links to and from the other stores.
+    pub fn links(&self) -> Vec<proto::pdpb::StoreLink> {
+        self.shared.liveness.lock().links()
+    }
+
+    /// Whether the cluster level lets heartbeats carry the state of links.
+    pub fn shares_links(&self) -> bool {
+        self.shared.liveness.lock().shares_links()
+    }
+
+    /// Sets whether this store reaches PD through no member. It then leaves its leaderships to the stores that do.
+    pub fn set_lacks_pd(&self, lacks_pd: bool) {
+        self.shared.liveness.lock().set_lacks_pd(lacks_pd);
+    }
+
+    /// Returns true if the link to or from the store is broken.
     pub fn is_unreachable(&self, store: StoreId) -> bool {
         self.shared.liveness.lock().is_unreachable(store)
     }

@@ -1,4 +1,4 @@
-//! Store heartbeats, which report liveness, the usage and health of the disks, and an imminent shutdown to PD.
+//! Store heartbeats, which report liveness, the usage and health of the disks, the links, and an imminent shutdown to PD.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -22,8 +22,10 @@ use crate::tasks::marks::Marks;
 
 /// The timeout of the final heartbeat. It is short because it delays the shutdown.
 const FINAL_TIMEOUT: Duration = Duration::from_millis(700);
-/// The time between two checks of the disks' state. A change is reported without waiting for the next regular heartbeat.
+/// The time between two checks of the disks and the links. A change is reported at once.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A store that gets no response for this long is cut off from PD. An election takes up to three seconds.
+const PD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a regular heartbeat waits for the disk usage, which a hung disk may never return.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -80,7 +82,7 @@ impl StoreHeartbeat {
                 let _elapsed = tokio::time::timeout(due.since(MonoTime::now()), changed.notified()).await;
             }
         };
-        futures::future::join(heartbeats, self.watch_disks(&changed)).await;
+        futures::future::join3(heartbeats, self.watch_disks(&changed), self.watch_links(&changed)).await;
     }
 
     /// Reports that the store is shutting down. PD moves no leaders to it until its next heartbeat.
@@ -105,6 +107,20 @@ impl StoreHeartbeat {
                 changed.notify_one();
             }
             (disks, space) = (new_disks, new_space);
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Notifies `changed` when a link breaks or recovers. A store that reaches no member of PD gives up its leaders.
+    async fn watch_links(&self, changed: &Notify) {
+        let mut reported = (Vec::new(), false);
+        loop {
+            self.raft.set_lacks_pd(self.link.unanswered_for() >= PD_TIMEOUT);
+            let mut broken = self.raft.links();
+            broken.retain(|link| link.is_inbound_broken || link.is_outbound_broken);
+            if std::mem::replace(&mut reported, (broken, self.link.is_relayed())) != reported {
+                changed.notify_one();
+            }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
@@ -139,6 +155,7 @@ impl StoreHeartbeat {
         let (used, available) = (usage.used.0, usage.free.0);
         let capacity = used + available;
         CAPACITY.set(i64::try_from(capacity).unwrap_or(i64::MAX));
+        let shares_links = self.raft.shares_links();
         let stats = StoreStats {
             store_id: self.raft.store_id().0,
             capacity,
@@ -151,6 +168,8 @@ impl StoreHeartbeat {
             interval: self.announced_interval(),
             ferrite_log_mark: Some(self.marks.latest()),
             ferrite_reserve: self.reserve.0,
+            ferrite_links: if shares_links { self.raft.links() } else { Vec::new() },
+            ferrite_is_relayed: shares_links && self.link.is_relayed(),
             slow_score: match self.raft.disk_health().worst().state {
                 DiskState::Healthy => SCORE_HEALTHY,
                 DiskState::Slow => SCORE_SLOW,

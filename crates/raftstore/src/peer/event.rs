@@ -113,9 +113,9 @@ pub enum Event {
     Report,
     /// Replaces ticks for a hibernated or queued peer, once per `raft.region-heartbeat`.
     HibernatedTick,
-    /// A store has sent no heartbeat for an election timeout. Every peer gets this, also later if its region gains a peer there.
+    /// The link to or from a store is broken. Every peer gets this, also later if its region gains a peer there.
     StoreUnreachable(StoreId),
-    /// An unreachable store has sent a heartbeat.
+    /// Both links of an unreachable store work again.
     StoreReachable(StoreId),
     /// The log write with this number and all earlier ones are durable.
     Persisted {

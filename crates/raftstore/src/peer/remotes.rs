@@ -17,7 +17,7 @@ pub(super) struct Remotes {
     pub leader: (u64, u64),
     /// When each peer last sent a message, by peer ID.
     pub last_contact: BTreeMap<u64, MonoTime>,
-    /// The stores that send no store heartbeats.
+    /// The stores to or from which the link is broken.
     unreachable: BTreeSet<StoreId>,
 }
 

@@ -163,7 +163,7 @@ impl Shared {
             self.peers.broadcast(|| Event::StoreReachable(store));
         }
         for store in beat.unreachable {
-            tracing::warn!(store_id = store.0, "a store has sent no message for an election timeout");
+            tracing::warn!(store_id = store.0, "a store has not responded for an election timeout");
             self.peers.broadcast(|| Event::StoreUnreachable(store));
         }
         if number.is_multiple_of(HIBERNATED_PASS_TICKS) {

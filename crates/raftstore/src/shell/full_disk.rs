@@ -126,7 +126,7 @@ impl Shared {
         self.liveness.lock().check_transfer(&region, to)
     }
 
-    /// Transfers a limited number of leaderships away from a full or hung disk. Each pass over them tries another successor.
+    /// Transfers a limited number of leaderships away from an impaired store. Each pass over them tries another successor.
     pub(super) fn maybe_yield_leaderships(&self, attempt: u64) {
         if !self.liveness.lock().is_impaired() {
             return;

@@ -1,7 +1,8 @@
 //! Store heartbeats: which other stores are reachable, and which have a full or hung disk.
 //!
 //! A hibernated region sends no messages, so it cannot detect a failed peer. Stores therefore exchange one heartbeat for all
-//! their regions. Each peer is notified when a store becomes unreachable and when it returns (`peer::hibernate`).
+//! their regions. Each peer is notified when a store becomes unreachable and when it returns (`peer::hibernate`). The module
+//! `links` decides that for each direction.
 //!
 //! From cluster level 5 on, they maintain the [sessions](crate::session) on which awake regions and leases rely too.
 //!
@@ -11,6 +12,7 @@
 //! Release 0.2.0 neither sends nor obeys one.
 
 mod disks;
+mod links;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +23,7 @@ use engine::limiter::Limit;
 use proto::metapb::Peer;
 
 pub use self::disks::admit_snapshot;
+use self::links::Link;
 use crate::RaftMessage;
 use crate::config::{Config, DOWN_ELECTIONS};
 use crate::session::Sessions;
@@ -47,8 +50,14 @@ pub struct StoreLiveness {
     interval_ticks: u64,
     timeout: Duration,
     ticks: u64,
-    /// The time of the last heartbeat from each store that shares a region with this one. It starts when the store is discovered.
-    last_heartbeat: BTreeMap<StoreId, MonoTime>,
+    /// The time of the last tick.
+    ticked: MonoTime,
+    level: ClusterLevel,
+    /// The stores that share a region with this one.
+    neighbours: BTreeMap<StoreId, Link>,
+    /// The other stores that send heartbeats.
+    guests: BTreeMap<StoreId, Link>,
+    lacks_pd_since: Option<MonoTime>,
     unreachable: BTreeSet<StoreId>,
     /// The unreachable stores whose peers count as down.
     down: BTreeSet<StoreId>,
@@ -79,7 +88,11 @@ impl StoreLiveness {
             interval_ticks: u64::from(config.heartbeat_ticks),
             timeout: config.election_timeout(),
             ticks: 0,
-            last_heartbeat: BTreeMap::new(),
+            ticked: MonoTime::default(),
+            level: ClusterLevel::default(),
+            neighbours: BTreeMap::new(),
+            guests: BTreeMap::new(),
+            lacks_pd_since: None,
             unreachable: BTreeSet::new(),
             down: BTreeSet::new(),
             returned: Vec::new(),
@@ -106,6 +119,10 @@ impl StoreLiveness {
     /// so it is not renewed once one has been stuck for a whole tick.
     pub fn set_progress(&mut self, level: ClusterLevel, stuck_ticks: u32) {
         self.renews_sessions = level >= ClusterLevel::V0_5 && stuck_ticks <= 1;
+        self.level = level;
+        if stuck_ticks > 1 {
+            self.neighbours.values_mut().for_each(Link::forget_missed);
+        }
     }
 
     /// Sets the state of this store's disk.
@@ -136,7 +153,7 @@ impl StoreLiveness {
 
     /// Returns the number of other stores that share a region with this one.
     pub fn neighbours(&self) -> usize {
-        self.last_heartbeat.len()
+        self.neighbours.len()
     }
 
     /// A store that lacks space limits nothing. Writes to it are withheld or rejected, which a delay would only hide.
@@ -191,11 +208,17 @@ impl StoreLiveness {
             return;
         };
         let store = StoreId(from.store_id);
-        if let Some(last_heartbeat) = self.last_heartbeat.get_mut(&store).filter(|_| to.store_id == self.me.0) {
-            *last_heartbeat = now;
-            if let (Some(sessions), Some(beat)) = (&self.sessions, &message.session_beat) {
-                sessions.on_beat(store, beat, now);
-            }
+        if to.store_id != self.me.0 {
+            return;
+        }
+        let Some(link) = self.neighbours.get_mut(&store) else {
+            return self.on_guest_beat(store, message, now);
+        };
+        link.on_beat(message, now, self.timeout);
+        if let (Some(sessions), Some(beat)) = (&self.sessions, &message.session_beat) {
+            sessions.on_beat(store, beat, now);
+        }
+        if link.doubt(now) < self.timeout {
             self.returned.extend(self.unreachable.take(&store));
             let space = match (message.disk_exhausted, message.disk_full) {
                 (true, _) => DiskSpace::Full,
@@ -213,7 +236,7 @@ impl StoreLiveness {
     pub fn on_tick(&mut self, now: MonoTime, neighbours: impl FnOnce() -> BTreeSet<StoreId>) -> TickOutput {
         if self.ticks.is_multiple_of(REFRESH_TICKS) {
             let neighbours = neighbours();
-            self.last_heartbeat.retain(|store, _| neighbours.contains(store));
+            self.neighbours.retain(|store, _| neighbours.contains(store));
             self.returned
                 .extend(self.unreachable.extract_if(.., |store| !neighbours.contains(store)));
             self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
@@ -223,11 +246,13 @@ impl StoreLiveness {
             self.write_limits
                 .retain(|store, _| *store == self.me || neighbours.contains(store));
             for store in neighbours.into_iter().filter(|store| *store != self.me) {
-                self.last_heartbeat.entry(store).or_insert(now);
+                self.neighbours.entry(store).or_insert_with(|| Link::new(now));
             }
         }
+        self.ticked = now;
+        self.expire_guests(now);
         if let Some(sessions) = &self.sessions {
-            sessions.on_tick(now, |store| self.last_heartbeat.contains_key(&store));
+            sessions.on_tick(now, |store| self.neighbours.contains_key(&store));
         }
         self.down.retain(|store| self.unreachable.contains(store));
         let mut beat = TickOutput {
@@ -238,25 +263,32 @@ impl StoreLiveness {
         if self.ticks.is_multiple_of(self.interval_ticks) {
             let space = self.space(self.me);
             let sessions = self.sessions.as_ref().filter(|_| self.renews_sessions);
-            let heartbeat = |&to| RaftMessage {
+            let heartbeat = |(&to, link): (&StoreId, &Link)| RaftMessage {
+                misses_beats: self.shares_links() && link.is_silent(now, self.timeout),
+                lacks_pd: self.lacks_pd_since.is_some(),
                 session_beat: sessions.and_then(|sessions| sessions.beat(to, now)).map(Box::new),
                 write_rate_max: self.announced_limit.unwrap_or(0),
                 disk_hung: self.is_hung(self.me),
                 disk_slow: self.slow.contains(&self.me),
                 ..message(self.me, to, space)
             };
-            beat.send = self.last_heartbeat.keys().map(heartbeat).collect();
+            beat.send = self
+                .neighbours
+                .iter()
+                .map(heartbeat)
+                .chain(self.replies_to_guests())
+                .collect();
         }
         self.ticks += 1;
-        for (&store, &last_heartbeat) in &self.last_heartbeat {
-            if now.since(last_heartbeat) >= self.timeout && self.unreachable.insert(store) {
+        for (&store, link) in &self.neighbours {
+            if link.doubt(now) >= self.timeout && self.unreachable.insert(store) {
                 beat.unreachable.push(store);
                 // An unreachable store accepts no writes, so its disk and its engine do not matter.
                 self.full.remove(&store);
                 self.hung.remove(&store);
                 self.slow.remove(&store);
                 self.write_limits.remove(&store);
-            } else if now.since(last_heartbeat) >= self.timeout * (DOWN_ELECTIONS + 2) && self.down.insert(store) {
+            } else if link.doubt(now) >= self.timeout * (DOWN_ELECTIONS + 2) && self.down.insert(store) {
                 // The margin covers the delay with which the peers were notified the first time.
                 beat.unreachable.push(store);
             }
@@ -264,12 +296,12 @@ impl StoreLiveness {
         beat
     }
 
-    /// Returns the number of stores that have sent no heartbeat for an election timeout.
+    /// Returns the number of unreachable stores.
     pub fn unreachable(&self) -> usize {
         self.unreachable.len()
     }
 
-    /// Returns true if the store has sent no heartbeat for an election timeout.
+    /// Returns true if the link to or from the store is broken.
     pub fn is_unreachable(&self, store: StoreId) -> bool {
         self.unreachable.contains(&store)
     }

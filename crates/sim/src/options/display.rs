@@ -87,6 +87,9 @@ impl fmt::Display for Options {
         write!(f, " pipelined={} shared_locks={}", txn.pipelined, txn.shared_locks)?;
         write!(f, " replays={} value_padding={}", txn.replays, txn.value_padding)?;
         write!(f, " members={} executes_operators={}", self.members, self.executes_operators)?;
+        if let Some(links) = &self.broken_links {
+            write!(f, " broken_links={links:?}")?;
+        }
         write!(f, " ingests={} apps={}", self.ingests, self.apps)?;
         write!(f, " merge_after={:?} split_keys={}", self.merge_after, self.region_split_keys)
     }

@@ -2,8 +2,9 @@
 //!
 //! # Rules
 //!
-//! - **Leaders.** Stores are ranked: healthy, almost full, full, hung. A leader transfers to the best reachable voter if that is
-//!   better than itself, and rejects a transfer to a worse one. Leaderships only move up, so they cannot move in circles.
+//! - **Leaders.** Stores are ranked: healthy, cut off from PD, almost full, full, hung. A leader transfers to the best reachable
+//!   voter if that is better than itself, and rejects a transfer to a worse one. Leaderships only move up, so they cannot move in
+//!   circles.
 //! - **Writes.** A leader rejects a write if its own disk should not take it, or if no majority has the space for it. Without a
 //!   healthy majority, one full voter stops the deletes of single keys, because it could never catch up with them. Range deletions
 //!   and GC are always accepted.
@@ -142,7 +143,7 @@ impl StoreLiveness {
 
     /// Whether this store has a reason to give up its leaderships.
     pub fn is_impaired(&self) -> bool {
-        self.space(self.me) != DiskSpace::Enough || self.is_hung(self.me)
+        self.space(self.me) != DiskSpace::Enough || self.is_hung(self.me) || self.lacks_pd(self.me)
     }
 
     /// The voter that should lead `region` instead of this store. Successive `attempt`s take turns among equally good ones.
@@ -158,13 +159,17 @@ impl StoreLiveness {
         (best < self.rank(self.me)).then_some(successor)
     }
 
-    /// Fails if the peer `to` must not receive the leadership, because its disk is worse than this store's.
+    /// Fails if the peer `to` must not receive the leadership, because its store ranks below this one.
     pub fn check_transfer(&self, region: &Region, to: PeerId) -> Result<(), AdminError> {
         let store = crate::region::peer_of(region, to).map(|peer| StoreId(peer.store_id));
         match store.filter(|store| self.rank(*store) > self.rank(self.me)) {
             Some(store) if self.is_hung(store) => Err(AdminError::Rejected {
                 region: RegionId(region.id),
                 reason: "the peer's disk is hung",
+            }),
+            Some(store) if self.space(store) == self.space(self.me) => Err(AdminError::Rejected {
+                region: RegionId(region.id),
+                reason: "the peer's store cannot reach PD",
             }),
             Some(store) => Err(Error::DiskFull { store: store.0 }.into()),
             None => Ok(()),
@@ -177,8 +182,8 @@ impl StoreLiveness {
     }
 
     /// Lower is better.
-    fn rank(&self, store: StoreId) -> (bool, DiskSpace) {
-        (self.is_hung(store), self.space(store))
+    fn rank(&self, store: StoreId) -> (bool, DiskSpace, bool) {
+        (self.is_hung(store), self.space(store), self.lacks_pd(store))
     }
 
     /// Whether the voters on the stores that `counts` accepts form a majority, in both halves of a joint configuration.
