@@ -64,6 +64,7 @@ mod snapshot;
 mod split;
 mod support;
 mod tick;
+mod transfer;
 mod turn;
 mod unsafe_recovery;
 mod writes;
@@ -134,6 +135,7 @@ pub struct Peer {
 
     timers: Timers,
     election: election::Election,
+    transfer: transfer::Transfer,
     support: support::Support,
     quiet: quiet::Quiet,
     remotes: remotes::Remotes,
@@ -197,6 +199,7 @@ impl Peer {
             backlog: backlog::Backlog::default(),
             timers,
             election: election::Election::default(),
+            transfer: transfer::Transfer::default(),
             support: support::Support::default(),
             quiet: quiet::Quiet::new(now),
             remotes: remotes::Remotes::default(),

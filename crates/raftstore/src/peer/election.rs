@@ -16,18 +16,12 @@ use rand::Rng;
 use super::Peer;
 use crate::sync_times::SyncTimes;
 
-/// The ticks that the target of a leader transfer has to start its election once it has the whole log. Writes are blocked during
-/// a transfer, so this allows only for a round trip and a fast sync.
-const LEADER_TRANSFER_TICKS: u32 = 3;
-
 #[derive(Default)]
 pub(super) struct Election {
     /// The tick of the next campaign, while there is no leader and all leases have expired.
     retry_tick: Option<u64>,
     /// The number of campaigns since the last leader that were abandoned while votes may have been in flight.
     abandoned_votes: u32,
-    /// The ticks for which this leader has waited for the target of a leader transfer.
-    transfer_ticks: u32,
     pub sync_times: SyncTimes,
 }
 
@@ -74,24 +68,6 @@ impl Peer {
     pub(super) fn count_as_silence(&mut self, waited: Duration) {
         self.timers
             .count_as_silence(&mut self.node.raft, &self.config, &mut self.ticks, waited);
-    }
-
-    /// Repeats `MsgTimeoutNow`, which the target ignores while it has an unapplied membership change, and eventually aborts the
-    /// transfer. The target may still win an election later. That is safe because this leader's lease stays revoked.
-    fn tick_leader_transfer(&mut self) {
-        let (last, raft) = (self.last_index(), &mut self.node.raft);
-        let successor = raft.lead_transferee.filter(|_| raft.state == StateRole::Leader);
-        let has_all = |id: &u64| raft.prs().get(*id).is_some_and(|progress| progress.matched == last);
-        let Some(successor) = successor.filter(has_all) else {
-            self.election.transfer_ticks = 0;
-            return;
-        };
-        self.election.transfer_ticks += 1;
-        if self.election.transfer_ticks < LEADER_TRANSFER_TICKS + self.election.sync_times.transfer_allowance(raft, successor) {
-            raft.send_timeout_now(successor)
-        } else {
-            raft.abort_leader_transfer()
-        }
     }
 
     /// Asks a follower to campaign immediately, after this leader has stepped down for lack of a quorum. The followers may still

@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base::{MonoTime, PeerId};
+use base::MonoTime;
 use engine::kv::{Context, Error, Modify, Reply, feed_state};
 use proto::ferrite_raft::{Ingest, Stamp};
 use proto::metapb::RegionEpoch;
 
-use super::{Effects, Peer, Transition};
+use super::{Effects, Peer};
 use crate::command::{self, ConfOne};
 use crate::region::{self, AdminError, AdminReply};
 
@@ -343,51 +343,6 @@ impl Peer {
             Ok(()) => self.track_proposal(now, Vec::new(), Some(reply)),
             Err(error) => fx.admin_results.push((reply, Err(error))),
         }
-    }
-
-    pub(super) fn on_transfer_leader(&mut self, now: MonoTime, to: PeerId, reply: AdminReply, fx: &mut Effects) {
-        // A leader cannot propose during a transfer.
-        self.flush_writes(now, fx);
-        let outcome = self.transfer_leader(now, to);
-        if outcome.is_err() {
-            self.reporting.retry_after = Some(self.config.election_timeout());
-        } else if to != self.peer_id() {
-            let to_store = self.store_of(to.0);
-            fx.transitions.push(Transition::LeaderTransfer { to_store });
-        }
-        fx.admin_results.push((reply, outcome));
-    }
-
-    fn transfer_leader(&mut self, now: MonoTime, to: PeerId) -> Result<(), AdminError> {
-        let rejected = |reason| AdminError::Rejected {
-            region: self.region_id(),
-            reason,
-        };
-        if !self.is_leader() {
-            return Err(self.not_leader().into());
-        }
-        if to == self.peer_id() {
-            return Ok(());
-        }
-        match self.node.raft.prs().get(to.0) {
-            None => return Err(rejected("the peer does not belong to this region")),
-            Some(_) if !self.node.raft.prs().conf().voters().contains(to.0) => {
-                return Err(rejected("a learner cannot be the leader"));
-            }
-            Some(progress) if self.last_index().saturating_sub(progress.matched) > self.config.log_entries_max => {
-                return Err(rejected("the peer is too far behind"));
-            }
-            Some(_) if self.rebuild.is_requested_by(to.0) => return Err(rejected("the peer's replica must be rebuilt first")),
-            // Writes would be blocked until the transfer times out.
-            Some(_) if self.silence(now, to.0) >= self.config.election_timeout() / 2 => {
-                return Err(rejected("the peer does not respond"));
-            }
-            Some(_) => {}
-        }
-        // Revoke before the message is sent. From then on, another peer can be elected without waiting for the lease.
-        self.lease.revoke();
-        self.node.transfer_leader(to.0);
-        Ok(())
     }
 }
 
