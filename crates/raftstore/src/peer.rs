@@ -236,6 +236,7 @@ impl Peer {
             self.observe_role(now, &mut fx);
             self.fork.guard.observe(&self.node.raft);
             self.maybe_finish_merge_probe(now, &mut fx);
+            self.maybe_finish_transfer_probe(now, &mut fx);
         }
         self.maybe_apply_ahead();
         self.maybe_flush_writes(now, &mut fx);
@@ -333,8 +334,13 @@ impl Peer {
             return;
         }
         let Some(from) = message.from else { return };
-        self.remotes.on_message(now, &self.region, from, message.epoch);
-        self.merge.on_response(from.id);
+        self.remotes.on_message(&self.region, from, message.epoch);
+        // A peer that receives nothing still sends requests, so only a response shows that it takes part.
+        if crate::message::is_follower_response(&message) && message.term == self.term() {
+            self.remotes.last_contact.insert(from.id, now);
+            self.merge.on_response(from.id);
+            self.transfer.on_response(from.id);
+        }
         self.election.sync_times.on_message(from.id, &message);
         let asks_for_vote = crate::message::is_vote_request(message.kind);
         self.note_support(now, from.id, &message);

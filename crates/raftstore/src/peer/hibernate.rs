@@ -7,7 +7,7 @@
 //!
 //! # Rule
 //!
-//! A follower is *absent* if its store is unreachable ([`crate::store::liveness`]) and it sends no messages. A leader that is
+//! A follower is *absent* if its store is unreachable ([`crate::store::liveness`]) and it does not respond. A leader that is
 //! idle, whose other followers have its whole log, and that forms a quorum with them, stops ticking and asks them to hibernate. A
 //! follower that has applied that log hibernates immediately and agrees. The leader hibernates when all that it asked have
 //! agreed. Otherwise it resumes after a third of an election timeout, and waits twice as long before it asks again.
@@ -377,7 +377,7 @@ impl Peer {
             && votes
             && self.is_published
             && self.has_settled()
-            && self.node.raft.lead_transferee.is_none()
+            && !self.is_transferring()
             && !self.snapshots.is_generating
             && self.merge.probe.is_none()
             && self.reporting.retry_after.is_none()

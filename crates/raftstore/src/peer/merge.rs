@@ -37,7 +37,7 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    /// Records that a message arrived from `peer`.
+    /// Records that `peer` has responded.
     pub fn on_response(&mut self, peer: u64) {
         if let Some(probe) = &mut self.probe {
             probe.waiting.remove(&peer);
@@ -151,7 +151,7 @@ impl Peer {
             .map_err(|_| self.dropped_proposal_error().into())
     }
 
-    fn rejected(&self, reason: &'static str) -> AdminError {
+    pub(super) fn rejected(&self, reason: &'static str) -> AdminError {
         AdminError::Rejected {
             region: self.region_id(),
             reason,

@@ -154,7 +154,7 @@ impl Peer {
     fn needs_all_heartbeats(&self) -> bool {
         let raft = &self.node.raft;
         raft.pending_read_count() > 0
-            || raft.lead_transferee.is_some()
+            || self.is_transferring()
             || self.merge.probe.is_some()
             || self.merge.prepared.is_some()
             || region::is_joint(&self.region)

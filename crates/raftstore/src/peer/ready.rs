@@ -339,7 +339,7 @@ impl Peer {
     fn on_membership_changed(&mut self, now: MonoTime, fx: &mut Effects) {
         self.drop_generated();
         fx.transitions.push(Transition::Membership(self.region.clone()));
-        self.remotes.on_membership_changed(&self.region);
+        self.remotes.on_membership_changed(now, &self.region);
         self.dismiss_removed_supporters();
         self.update_lease_quorum();
         self.reporting.reset_backoff();
@@ -379,6 +379,8 @@ impl Peer {
         let batched = std::mem::take(&mut self.proposals.batch).into_replies();
         fx.write_results
             .extend(batched.into_iter().map(|reply| (reply, Err(gone.clone()))));
+        fx.admin_results
+            .extend(self.transfer.cancel_probe().map(|reply| (reply, Err(gone.clone().into()))));
         self.fail_all_reads(&gone, fx);
     }
 

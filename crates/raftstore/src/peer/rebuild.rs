@@ -30,7 +30,7 @@ use raft::{INVALID_ID, INVALID_INDEX, ProgressState};
 use super::{Effects, Peer};
 use crate::apply::ApplyTask;
 use crate::log::LogPosition;
-use crate::{region, timers};
+use crate::region;
 
 /// A leader considers a follower rebuilt when it has sent no request for this many election timeouts.
 const REQUEST_LIFETIME_ELECTIONS: u64 = 3;
@@ -126,7 +126,6 @@ impl Peer {
         }
         let (last, committed, can_serve) = (self.last_index(), self.committed_index(), self.can_serve_rebuild());
         let expiry_tick = self.ticks + REQUEST_LIFETIME_ELECTIONS * self.election_ticks();
-        timers::excuse(&mut self.node.raft, message.from);
         let Some(progress) = self.node.raft.mut_prs().get_mut(message.from) else {
             return;
         };

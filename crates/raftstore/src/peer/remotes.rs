@@ -15,15 +15,14 @@ pub(super) struct Remotes {
     pub epoch: RegionEpoch,
     /// The ID of the last known leader, and its term.
     pub leader: (u64, u64),
-    /// When each peer last sent a message, by peer ID.
+    /// When each peer last responded, by peer ID.
     pub last_contact: BTreeMap<u64, MonoTime>,
     /// The stores to or from which the link is broken.
     unreachable: BTreeSet<StoreId>,
 }
 
 impl Remotes {
-    pub fn on_message(&mut self, now: MonoTime, region: &Region, from: metapb::Peer, epoch: Option<RegionEpoch>) {
-        self.last_contact.insert(from.id, now);
+    pub fn on_message(&mut self, region: &Region, from: metapb::Peer, epoch: Option<RegionEpoch>) {
         if let Some(epoch) = epoch.filter(|epoch| epoch.conf_ver > self.epoch.conf_ver) {
             self.epoch = epoch;
         }
@@ -62,8 +61,11 @@ impl Remotes {
         }
     }
 
-    /// Forgets the unlisted peers that the region now lists.
-    pub fn on_membership_changed(&mut self, region: &Region) {
+    /// Forgets the unlisted peers that the region now lists, and counts the silence of new members from now.
+    pub fn on_membership_changed(&mut self, now: MonoTime, region: &Region) {
+        for peer in &region.peers {
+            self.last_contact.entry(peer.id).or_insert(now);
+        }
         self.unlisted.retain(|id, _| region::peer_of(region, PeerId(*id)).is_none());
     }
 

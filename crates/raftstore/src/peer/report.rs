@@ -27,7 +27,7 @@ pub struct Report {
     pub term: u64,
     /// Peers that are far behind or have no data yet.
     pub pending: Vec<metapb::Peer>,
-    /// Unreachable peers, with the seconds since their last message.
+    /// Unreachable peers, with the seconds since their last response.
     pub down: Vec<(metapb::Peer, u64)>,
     /// The approximate size of the region, or zero if it is unknown.
     pub bytes: u64,

@@ -13,6 +13,7 @@ mod rejection;
 mod slow;
 mod split;
 mod support;
+mod transfer;
 mod trim;
 
 use std::collections::BTreeMap;
@@ -473,7 +474,14 @@ fn batched_write_is_proposed_before_leader_transfer() {
     let mut peer = lead_three_of_seed(1);
     let _pending = peer.step(START, [write("a", Box::new(|_| ()))]);
     let (last, to, reply) = (peer.last_index(), PeerId(2), Box::new(|_| ()));
-    let _proposed = peer.step(START, [write("b", Box::new(|_| ())), Event::TransferLeader { to, reply }]);
+    let _proposed = peer.step(
+        START,
+        [
+            write("b", Box::new(|_| ())),
+            Event::TransferLeader { to, reply },
+            message(MsgHeartbeatResponse, 6),
+        ],
+    );
     assert_eq!((peer.last_index(), peer.node.raft.lead_transferee), (last + 1, Some(2)));
 }
 

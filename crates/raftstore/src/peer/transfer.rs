@@ -1,7 +1,10 @@
 //! Leader transfers.
+//!
+//! A transfer blocks the region's writes until it ends, and costs the leader its lease. The leader therefore first sends a
+//! heartbeat, and starts only when the target has responded. A target that is down or behind a firewall costs no request.
 
 use base::{MonoTime, PeerId};
-use raft::StateRole;
+use raft::{ProgressState, StateRole};
 
 use super::{Effects, Peer, Transition};
 use crate::region::{AdminError, AdminReply};
@@ -9,57 +12,111 @@ use crate::region::{AdminError, AdminReply};
 /// The ticks that the target of a leader transfer has to start its election once it has the whole log. Writes are blocked during
 /// a transfer, so this allows only for a round trip and a fast sync.
 const LEADER_TRANSFER_TICKS: u32 = 3;
+const UNRESPONSIVE: &str = "the peer does not respond";
 
 #[derive(Default)]
 pub(super) struct Transfer {
     /// The ticks for which this leader has waited for the target to campaign.
     ticks: u32,
+    probe: Option<Box<Probe>>,
+}
+
+/// A transfer that waits for a response of its target.
+struct Probe {
+    to: PeerId,
+    reply: AdminReply,
+    has_responded: bool,
+    deadline_tick: u64,
+}
+
+impl Transfer {
+    pub fn on_response(&mut self, peer: u64) {
+        if let Some(probe) = &mut self.probe {
+            probe.has_responded |= probe.to.0 == peer;
+        }
+    }
+
+    /// Ends the probe, and returns the callback of its request.
+    pub fn cancel_probe(&mut self) -> Option<AdminReply> {
+        self.probe.take().map(|probe| probe.reply)
+    }
 }
 
 impl Peer {
     pub(super) fn on_transfer_leader(&mut self, now: MonoTime, to: PeerId, reply: AdminReply, fx: &mut Effects) {
-        // A leader cannot propose during a transfer.
-        self.flush_writes(now, fx);
-        let outcome = self.transfer_leader(now, to);
+        let checked = self.check_transfer(now, to);
+        if checked.is_err() || to == self.peer_id() || self.node.raft.lead_transferee == Some(to.0) {
+            return self.answer_transfer(reply, checked, fx);
+        }
+        if let Some(replaced) = self.transfer.cancel_probe() {
+            fx.admin_results
+                .push((replaced, Err(self.rejected("another leader transfer was requested"))));
+        }
+        let deadline_tick = self.ticks + u64::from(self.config.election_ticks);
+        self.transfer.probe = Some(Box::new(Probe {
+            to,
+            reply,
+            has_responded: false,
+            deadline_tick,
+        }));
+        self.node.ping();
+    }
+
+    /// Returns true from the request for a transfer until its end.
+    pub(super) fn is_transferring(&self) -> bool {
+        self.transfer.probe.is_some() || self.node.raft.lead_transferee.is_some()
+    }
+
+    /// Starts the transfer once its target has responded, or rejects it after an election timeout.
+    pub(super) fn maybe_finish_transfer_probe(&mut self, now: MonoTime, fx: &mut Effects) {
+        let (ticks, is_leader) = (self.ticks, self.is_leader());
+        let is_finished = |probe: &mut Box<Probe>| probe.has_responded || ticks >= probe.deadline_tick || !is_leader;
+        let Some(probe) = self.transfer.probe.take_if(is_finished) else {
+            return;
+        };
+        let outcome = match self.check_transfer(now, probe.to) {
+            Ok(()) if !probe.has_responded => Err(self.rejected(UNRESPONSIVE)),
+            checked => checked,
+        };
+        if outcome.is_ok() {
+            // A leader cannot propose during a transfer.
+            self.flush_writes(now, fx);
+            // Revoke before the message is sent. From then on, another peer can be elected without waiting for the lease.
+            self.lease.revoke();
+            self.node.transfer_leader(probe.to.0);
+            let to_store = self.store_of(probe.to.0);
+            fx.transitions.push(Transition::LeaderTransfer { to_store });
+        }
+        self.answer_transfer(probe.reply, outcome, fx);
+    }
+
+    fn answer_transfer(&mut self, reply: AdminReply, outcome: Result<(), AdminError>, fx: &mut Effects) {
         if outcome.is_err() {
             self.reporting.retry_after = Some(self.config.election_timeout());
-        } else if to != self.peer_id() {
-            let to_store = self.store_of(to.0);
-            fx.transitions.push(Transition::LeaderTransfer { to_store });
         }
         fx.admin_results.push((reply, outcome));
     }
 
-    fn transfer_leader(&mut self, now: MonoTime, to: PeerId) -> Result<(), AdminError> {
-        let rejected = |reason| AdminError::Rejected {
-            region: self.region_id(),
-            reason,
-        };
+    fn check_transfer(&self, now: MonoTime, to: PeerId) -> Result<(), AdminError> {
         if !self.is_leader() {
             return Err(self.not_leader().into());
         }
         if to == self.peer_id() {
             return Ok(());
         }
-        match self.node.raft.prs().get(to.0) {
-            None => return Err(rejected("the peer does not belong to this region")),
-            Some(_) if !self.node.raft.prs().conf().voters().contains(to.0) => {
-                return Err(rejected("a learner cannot be the leader"));
-            }
+        let reason = match self.node.raft.prs().get(to.0) {
+            None => "the peer does not belong to this region",
+            Some(_) if !self.node.raft.prs().conf().voters().contains(to.0) => "a learner cannot be the leader",
             Some(progress) if self.last_index().saturating_sub(progress.matched) > self.config.log_entries_max => {
-                return Err(rejected("the peer is too far behind"));
+                "the peer is too far behind"
             }
-            Some(_) if self.rebuild.is_requested_by(to.0) => return Err(rejected("the peer's replica must be rebuilt first")),
-            // Writes would be blocked until the transfer times out.
-            Some(_) if self.silence(now, to.0) >= self.config.election_timeout() / 2 => {
-                return Err(rejected("the peer does not respond"));
-            }
-            Some(_) => {}
-        }
-        // Revoke before the message is sent. From then on, another peer can be elected without waiting for the lease.
-        self.lease.revoke();
-        self.node.transfer_leader(to.0);
-        Ok(())
+            Some(progress) if progress.state == ProgressState::Snapshot => "the peer is receiving a snapshot",
+            Some(_) if self.rebuild.is_requested_by(to.0) => "the peer's replica must be rebuilt first",
+            // The caller can try another peer at once.
+            Some(_) if self.silence(now, to.0) >= self.config.election_timeout() / 2 => UNRESPONSIVE,
+            Some(_) => return Ok(()),
+        };
+        Err(self.rejected(reason))
     }
 
     /// Repeats `MsgTimeoutNow`, which the target ignores while it has an unapplied membership change, and eventually aborts the

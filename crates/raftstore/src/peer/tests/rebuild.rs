@@ -106,7 +106,9 @@ fn a_corrupt_leader_transfers_to_a_follower_that_is_not_corrupt() {
         for follower in corrupt {
             run(&mut peer, request(*follower));
         }
-        assert_eq!(successors(&run(&mut peer, Event::Corrupt(true)).0), expected);
+        run(&mut peer, Event::Corrupt(true));
+        let sent = [2, 3].map(|from| run(&mut peer, from_peer(from, MsgHeartbeatResponse, 6, |_| {})).0);
+        assert_eq!(successors(&sent.concat()), expected);
     }
 }
 

@@ -276,7 +276,13 @@ fn aborted_leader_transfer_triggers_report() {
     );
 
     let (_begun, reply) = slot();
-    let fx = peer.step(START, [Event::TransferLeader { to: PeerId(2), reply }]);
+    let fx = peer.step(
+        START,
+        [
+            Event::TransferLeader { to: PeerId(2), reply },
+            message(MsgHeartbeatResponse, 6),
+        ],
+    );
     let _effects = settle(&mut peer, START, fx);
     let reports = ticks_with_reports(&mut peer, 2 * config.election_ticks);
     assert!(
@@ -293,7 +299,7 @@ fn transfer_to_unresponsive_peer_is_rejected() {
     let mut transfer_to = |to, before: Option<Event>| {
         let (outcome, reply) = slot();
         let transfer = Event::TransferLeader { to: PeerId(to), reply };
-        let mut fx = peer.step(now, before.into_iter().chain([transfer]));
+        let mut fx = peer.step(now, before.into_iter().chain([transfer, message(MsgHeartbeatResponse, 6)]));
         fx.admin_results.drain(..).for_each(|(reply, outcome)| reply(outcome));
         let outcome = outcome.lock().take().expect("an answer");
         (outcome, peer.node.raft.lead_transferee)
@@ -311,7 +317,13 @@ fn transfer_to_unresponsive_peer_is_rejected() {
 fn transfer_is_aborted_early_if_target_does_not_campaign() {
     let (mut peer, mut now, mut asked) = (lead_three_of_seed(1), START, 0);
     let (_begun, reply) = slot();
-    let mut fx = peer.step(now, [Event::TransferLeader { to: PeerId(2), reply }]);
+    let mut fx = peer.step(
+        now,
+        [
+            Event::TransferLeader { to: PeerId(2), reply },
+            message(MsgHeartbeatResponse, 6),
+        ],
+    );
     loop {
         let sent = settle(&mut peer, now, fx).send;
         asked += sent.iter().filter(|message| message.kind == MsgTimeoutNow as u32).count();

@@ -148,6 +148,7 @@ fn only_the_sessions_that_followers_have_agreed_to_extend_a_lease() {
     assert!(lease.holds(at(4500)));
     let (to, reply) = (PeerId(3), Box::new(drop));
     let _fx = peer.step(at(4200), [Event::Tick, Event::TransferLeader { to, reply }]);
+    acknowledge(&mut peer, at(4200), 3);
     assert!(!lease.holds(at(4200)));
 }
 
