@@ -343,7 +343,7 @@ impl Peer {
         }
         self.election.sync_times.on_message(from.id, &message);
         let asks_for_vote = crate::message::is_vote_request(message.kind);
-        self.note_support(now, from.id, &message);
+        self.note_support(now, from.id, &message, fx);
         let moment = Moment {
             time: now,
             tick: self.ticks,

@@ -192,8 +192,8 @@ impl Peer {
         if request.from.is_some_and(|from| from.id == leader.id) {
             // The leader has restarted or stepped down.
             self.hibernation.state = State::Queued;
-        } else {
-            // The candidate may not reach the leader, which must wake to keep this follower.
+        } else if !self.supports_leader() || request.term <= self.term() {
+            // The candidate may not reach the leader, which must wake to keep this follower. Otherwise `note_support` asks it.
             fx.send.push(self.membership_query_to(leader));
         }
     }

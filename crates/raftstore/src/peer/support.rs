@@ -13,6 +13,7 @@
 //! - The leader's lease counts from the last store heartbeat that the supporters of a quorum have echoed.
 //! - A peer that leaves its role in any other way ends the session. So does a follower that waits in vain for its leader. All
 //!   regions of the two stores then use their own heartbeats, until the next session.
+//! - A supporter that gets a pre-vote request asks its leader for a heartbeat, and waits half an election timeout for it.
 //!
 //! # Why this is safe
 //!
@@ -35,8 +36,8 @@ use proto::metapb::{self, PeerRole};
 use raft::INVALID_ID;
 use raft::eraftpb::MessageType;
 
-use super::Peer;
 use super::lease::Quorum;
+use super::{Effects, Peer};
 use crate::injected_bugs::{self, Bug};
 use crate::session::{Session, Sessions};
 use crate::{RaftMessage, message, region, timers};
@@ -178,9 +179,13 @@ impl Peer {
     }
 
     /// Notes what a Raft message says about support.
-    pub(super) fn note_support(&mut self, now: MonoTime, from: u64, message: &RaftMessage) {
+    pub(super) fn note_support(&mut self, now: MonoTime, from: u64, message: &RaftMessage, fx: &mut Effects) {
         if message::is_vote_request(message.kind) && message.term > self.support.leadership.0 {
             self.require_contact(now);
+            // The candidate may not reach the leader, which would stay quiet until this peer ends their session.
+            let must_ask = message::asks_for_pre_vote(message.kind) && self.supports_leader();
+            let leader = self.leader().filter(|leader| must_ask && leader.id != from);
+            fx.send.extend(leader.map(|leader| self.membership_query_to(leader)));
         }
         if (message.term, self.me.id) == self.support.leadership
             && message::is_follower_response(message)

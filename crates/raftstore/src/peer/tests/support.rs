@@ -117,7 +117,11 @@ fn a_supporter_whose_leader_has_forgotten_it_campaigns() {
     let (mut peer, _stores) = supporter();
     assert!((7000..8000).contains(&first_messages(&mut peer, 100).0));
     let (mut peer, _stores) = supporter();
-    assert_eq!(run(&mut peer, START, from_peer(3, MsgRequestPreVote, 7, |_| {})), []);
+    let sent = run(&mut peer, START, from_peer(3, MsgRequestPreVote, 7, |_| {}));
+    assert!(
+        matches!(&sent[..], [query] if query.asks_membership && query.to.unwrap().id == 2),
+        "{sent:?}"
+    );
     assert!((900..=1500).contains(&first_messages(&mut peer, 100).0));
 }
 
