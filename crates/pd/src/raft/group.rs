@@ -66,6 +66,7 @@ mod slow;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 /// The interval between ticks. Timeouts are counted in ticks, so ticks must never come faster, even after a pause.
 pub const TICK: Duration = Duration::from_millis(100);
@@ -153,6 +154,9 @@ pub struct Group {
     led_from_tick: u64,
     /// The tick of the last message from each member.
     last_seen: BTreeMap<u64, u64>,
+    /// The same for responses. A member that receives nothing still asks for votes.
+    last_response: BTreeMap<u64, u64>,
+    transfer_probe: Option<transfer::Probe>,
     /// The feature level of the applied state.
     feature_level: u32,
     /// The level that each member last reported.
@@ -232,6 +236,8 @@ impl Group {
             led_from: now,
             led_from_tick: 0,
             last_seen: BTreeMap::new(),
+            last_response: BTreeMap::new(),
+            transfer_probe: None,
             feature_level: stored.snapshot.state.feature_level,
             member_levels: BTreeMap::new(),
             lease_allowed: false,
@@ -274,7 +280,7 @@ impl Group {
 
     fn on_event(&mut self, now: MonoTime, event: Event, fx: &mut Effects) {
         match event {
-            Event::Tick => self.on_tick(now, fx),
+            Event::Tick => self.on_tick(now),
             Event::Message(message) => self.on_message(now, *message, fx),
             Event::Propose(proposals) => {
                 for proposal in proposals {
@@ -283,7 +289,7 @@ impl Group {
             }
             Event::Persisted { number } => self.on_persisted(number, fx),
             Event::Snapshot { index, state } => self.on_snapshot(index, *state, fx),
-            Event::TransferLeader(to) => self.on_transfer_leader(to, fx),
+            Event::TransferLeader(to) => self.on_transfer_leader(to),
         }
     }
 
@@ -304,7 +310,7 @@ impl Group {
         self.node.raft.state
     }
 
-    fn on_tick(&mut self, now: MonoTime, fx: &mut Effects) {
+    fn on_tick(&mut self, now: MonoTime) {
         self.ticks += 1;
         if self.is_forked() {
             return self.tick_forked();
@@ -331,7 +337,7 @@ impl Group {
             self.maybe_renew_lease(now);
             self.maybe_promote();
         }
-        self.maybe_yield_to_faster_disk(fx);
+        self.maybe_yield_to_faster_disk();
     }
 
     /// Retries a failed campaign early. Waiting for another full timeout would only prolong the outage (RFC 3).
@@ -384,27 +390,6 @@ impl Group {
     fn renew_lease(&mut self, asked: MonoTime, fx: &mut Effects) {
         if self.lease_allowed && self.role.announced {
             fx.events.push(LogEvent::Lease { until: asked + LEASE });
-        }
-    }
-
-    fn on_transfer_leader(&mut self, to: MemberId, fx: &mut Effects) {
-        let is_voter = self.node.raft.prs().conf().voters().contains(to.0);
-        if !self.is_leader() || to == self.me || !is_voter {
-            return;
-        }
-        // The lease must end before the message is sent, because the target will not wait for it to expire.
-        self.lease_allowed = false;
-        self.asked.clear();
-        fx.events.push(LogEvent::Lease {
-            until: MonoTime::default(),
-        });
-        self.node.transfer_leader(to.0);
-    }
-
-    /// Steps down if a leadership transfer has timed out. A leader without a lease cannot serve, so it needs a new term.
-    fn maybe_step_down_after_transfer(&mut self) {
-        if !self.lease_allowed && self.node.raft.lead_transferee.is_none() {
-            self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
         }
     }
 
@@ -505,10 +490,10 @@ impl Group {
         self.node.propose(context, Vec::new()).map_err(|_| crate::Error::NotLeader)
     }
 
-    /// Returns true if a majority of the voters other than `member` has sent a message recently, and can write.
+    /// Returns true if a majority of the voters other than `member` has responded recently, and can write.
     fn has_majority_without(&self, member: u64) -> bool {
-        let is_recent = |last_seen: &u64| self.ticks < last_seen + 2 * u64::from(ELECTION_TICKS);
-        let runs = |id: &u64| *id == self.me.0 || (self.last_seen.get(id).is_some_and(is_recent) && !self.has_hung_disk(*id));
+        let is_recent = |tick: &u64| self.ticks < tick + 2 * u64::from(ELECTION_TICKS);
+        let runs = |id: &u64| *id == self.me.0 || (self.last_response.get(id).is_some_and(is_recent) && !self.has_hung_disk(*id));
         let voters = self.node.raft.prs().conf().voters().ids();
         let (running, unreachable): (Vec<u64>, Vec<u64>) = voters.iter().filter(|id| *id != member).partition(runs);
         running.len() > unreachable.len()
@@ -560,8 +545,16 @@ impl Group {
         if raft.msg_type == MessageType::MsgSnapshot && !self.admit_snapshot(&mut raft, &state) {
             return;
         }
+        let is_response = matches!(
+            raft.msg_type,
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse
+        ) && raft.term == self.term();
         // An error means that Raft does not accept this message from this sender in this state. Dropping it is correct.
         let _dropped = self.node.step(raft);
+        if is_response {
+            self.last_response.insert(from, self.ticks);
+            self.maybe_start_transfer(from, fx);
+        }
         if self.node.snap().is_none_or(|snapshot| snapshot.is_empty()) {
             // Raft has ignored the snapshot that was just admitted.
             self.incoming.take_if(|(_, number)| number.is_none());

@@ -38,7 +38,7 @@ impl Group {
         self.sync_times.of(member) >= HUNG_ELECTIONS * ELECTION_TICKS && self.matched(member) < self.last_index()
     }
 
-    pub(super) fn maybe_yield_to_faster_disk(&mut self, fx: &mut Effects) {
+    pub(super) fn maybe_yield_to_faster_disk(&mut self) {
         let (raft, waited) = (&self.node.raft, self.unsynced_ticks().unwrap_or(0));
         let is_outrun = waited >= u64::from(ELECTION_TICKS) && raft.raft_log.committed > raft.raft_log.persisted;
         if !is_outrun || !self.is_leader() || raft.lead_transferee.is_some() {
@@ -48,7 +48,7 @@ impl Group {
         let current = voters.iter().filter(|id| self.matched(*id) >= raft.raft_log.committed);
         let fastest = current.map(|id| (u64::from(self.sync_times.of(id)), id)).min();
         if let Some((_, id)) = fastest.filter(|(ticks, _)| SPEEDUP_MIN * ticks < waited) {
-            self.on_transfer_leader(MemberId(id), fx);
+            self.on_transfer_leader(MemberId(id));
         }
     }
 

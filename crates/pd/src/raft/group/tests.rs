@@ -470,13 +470,28 @@ fn a_running_member_is_not_replaced_by_its_namesake() {
     );
 }
 
+#[test]
+fn a_transfer_to_a_member_that_does_not_respond_costs_no_timestamp() {
+    let mut cluster = Cluster::found(&[1, 2, 3]);
+    let leader = cluster.must_lead();
+    cluster.cut = BTreeSet::from([leader % 3 + 1]);
+    cluster.step(leader, vec![Event::TransferLeader(MemberId(leader % 3 + 1))]);
+    for tick in 0..4 * ELECTION_TICKS {
+        cluster.cut.retain(|_| tick < 2 * ELECTION_TICKS);
+        cluster.tick();
+        assert!(matches!(cluster.tso(leader), Some(Ok(_))), "tick {tick}");
+    }
+}
+
 /// The error must be retryable. A permanent one would make a starting store exit.
 #[test]
 fn a_proposal_during_a_leader_transfer_fails_with_a_retryable_error() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     let leader = cluster.must_lead();
-    cluster.cut = BTreeSet::from([leader % 3 + 1]);
+    // The target responds, but cannot sync its vote.
+    cluster.members.get_mut(&(leader % 3 + 1)).expect("it runs").is_hung = true;
     cluster.step(leader, vec![Event::TransferLeader(MemberId(leader % 3 + 1))]);
+    cluster.settle();
     // The machine proposes before it learns of the transfer.
     let command = Command::ReserveIds(record::ReserveIds { count: 1 });
     let proposal = Proposal {
