@@ -88,6 +88,15 @@ pub struct Found {
     pub term_runs: Vec<LogPosition>,
 }
 
+/// What a purge has left.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// The size of the files, without those that wait to be reused.
+    pub bytes: u64,
+    /// The regions whose entries keep the oldest files from being freed.
+    pub oldest: Vec<RegionId>,
+}
+
 /// The storage for the Raft logs of all regions on a store.
 pub trait RaftLog: Send + Sync {
     /// Appends the writes of many regions in order. With `sync`, these and all earlier writes are durable when this returns.
@@ -118,12 +127,29 @@ pub trait RaftLog: Send + Sync {
     /// Deletes a region's entries and state.
     fn remove(&self, region: RegionId) -> Result<()>;
 
-    /// Reclaims the disk space of compacted entries. This is slow, so call it from a background thread.
-    fn purge(&self) -> Result<()>;
+    /// Reclaims the disk space of compacted entries. This is slow, so call it from a background thread. Returns `None` if
+    /// the files are being replaced anyway.
+    fn purge(&self) -> Result<Option<Usage>>;
+
+    /// Returns the size of the files below which a purge frees nothing.
+    fn purge_threshold(&self) -> u64;
+
+    /// Returns the regions that have entries, with their number. Uses no I/O.
+    fn lengths(&self) -> Vec<(RegionId, u64)> {
+        let length = |region| {
+            self.peek(region)
+                .map(|(state, last)| (region, last.saturating_sub(state.truncated_index)))
+        };
+        self.regions()
+            .into_iter()
+            .filter_map(length)
+            .filter(|(_, entries)| *entries > 0)
+            .collect()
+    }
 
     /// Replaces all files, so that none contains a compacted entry. This copies the other entries, and is slow.
     fn erase_compacted(&self) -> Result<()> {
-        self.purge()
+        self.purge().map(drop)
     }
 
     /// As [`RaftLog::erase_compacted`], if that frees much more than it writes, and writes at most `room_bytes`.

@@ -115,3 +115,15 @@ pub(crate) static LOCK_HOLD: LazyLock<HistogramVec> = LazyLock::new(|| {
         &["lock"],
     )
 });
+pub(crate) static LOG_USED: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_raftstore_log_used_bytes",
+        "Size of the Raft log's files that were in use after the last purge",
+    )
+});
+pub(crate) static LOG_BUDGET: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_raftstore_log_budget_bytes",
+        "Budget of the Raft log. From three quarters of it on, leaders stop keeping entries for stores that are down",
+    )
+});

@@ -88,7 +88,7 @@ use crate::region::quarantine::Quarantine;
 use crate::region::{AdminError, AdminReply};
 use crate::timers::{Moment, Timers};
 
-pub use compaction::MemoryPressure;
+pub use compaction::{LogSize, MemoryPressure};
 pub use event::{Activity, Effects, Event, ServeRead, Transition};
 pub use report::Report;
 pub use size::SplitWanted;
@@ -304,8 +304,9 @@ impl Peer {
             Event::OfferSnapshot { to } => self.on_offer_snapshot(to),
             Event::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok, fx),
             Event::Measured(measured) => self.on_measured(measured, fx),
-            Event::Durable { applied } => self.on_durable(applied, fx),
-            Event::TrimLog => self.on_trim_log(fx),
+            Event::Durable { applied } => self.on_durable(now, applied, fx),
+            Event::TrimLog => self.on_trim_log(now, fx),
+            Event::LimitLog(share) => self.on_limit_log(now, share, fx),
             Event::DiscardLog => self.on_discard_log(fx),
         }
     }

@@ -27,6 +27,7 @@ mod full_disk;
 mod io;
 mod large_writes;
 mod log_queue;
+mod log_space;
 pub mod mailbox;
 mod memory;
 mod messages;
@@ -47,7 +48,7 @@ mod write_limit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, SharedLevel, StoreId};
@@ -161,8 +162,7 @@ pub(crate) struct Shared {
     large_writes: Arc<large_writes::LargeWrites>,
     crew: Arc<Crew>,
     log_queue: LogQueue,
-    /// Bytes of entries written since the last request for a flush.
-    unflushed_bytes: AtomicU64,
+    log_space: log_space::LogSpace,
     inbox: messages::Inbox,
     stall: stall::Stall,
     watchdog: watchdog::Watchdog,
@@ -235,6 +235,7 @@ impl RaftStore {
             config,
             level: parts.level,
             engine: parts.engine,
+            log_space: log_space::LogSpace::new(parts.log.purge_threshold(), parts.entry_memory),
             log: parts.log,
             snapshots: parts.snapshots,
             transport: parts.transport,
@@ -258,7 +259,6 @@ impl RaftStore {
             watchdog: watchdog::Watchdog::new(crew.threads(), MonoTime::now()),
             crew,
             log_queue: LogQueue::new(poller),
-            unflushed_bytes: AtomicU64::new(0),
             inbox,
             stall: stall::Stall::default(),
             delegates: RegionMap::default(),

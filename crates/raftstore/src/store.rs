@@ -5,6 +5,7 @@
 
 mod fork;
 pub mod liveness;
+pub mod log_budget;
 pub mod pacer;
 pub mod repair;
 mod short_log;

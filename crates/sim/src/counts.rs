@@ -42,7 +42,12 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
     }
 }
 
-const LINKS: &[&str] = &["links_served", "links_without_majority", "lasting_idleness"];
+const LINKS: &[&str] = &[
+    "links_served",
+    "log_limited_by_budget",
+    "links_without_majority",
+    "lasting_idleness",
+];
 
 const LEASES: &[&str] = &[
     "read_under_lease",

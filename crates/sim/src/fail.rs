@@ -262,7 +262,11 @@ impl<D: RaftLog> RaftLog for Failing<D> {
         self.inner.entries(region, low, high, bytes_max)
     }
 
-    fn purge(&self) -> log::Result<()> {
+    fn purge_threshold(&self) -> u64 {
+        self.inner.purge_threshold()
+    }
+
+    fn purge(&self) -> log::Result<Option<log::Usage>> {
         self.inner.purge()
     }
 

@@ -182,6 +182,8 @@ pub struct Options {
     /// The leader lease. With zero, every read needs a quorum.
     pub lease: Duration,
     pub log_entries_max: u64,
+    /// The purge threshold from which the budget of each store's Raft log follows, if it has one.
+    pub log_threshold_bytes: Option<u64>,
     pub flush_interval: Duration,
     /// Mean time that applying a batch of entries takes.
     pub apply_mean: Duration,
@@ -274,6 +276,7 @@ impl Options {
             idle_periods: None,
             lease: Duration::from_millis(800),
             log_entries_max: 10_000,
+            log_threshold_bytes: None,
             flush_interval: Duration::from_secs(10),
             apply_mean: Duration::from_micros(100),
             batch_max: 64,

@@ -39,6 +39,7 @@ use raftstore::peer::{Effects, Event, Peer};
 use raftstore::registry::NewSplitPeer;
 use raftstore::snapshot::{Key, Snapshots};
 use raftstore::store::liveness::StoreLiveness;
+use raftstore::store::log_budget::LogBudget;
 use raftstore::store::pacer::Pacer;
 use raftstore::store::{Decision, Store as Control};
 use raftstore::{Config, RaftMessage};
@@ -137,6 +138,7 @@ pub struct StoreOptions {
     pub event_cost: Duration,
     pub turns_max: usize,
     pub flush_interval: Duration,
+    pub log_threshold_bytes: Option<u64>,
     /// Whether pessimistic locks stay in the leader's memory.
     pub pessimistic_in_memory: bool,
     /// Whether the store executes PD's operators.
@@ -192,6 +194,7 @@ pub struct Store {
     pacer: Pacer,
     ticks: u64,
     liveness: StoreLiveness,
+    log_budget: LogBudget,
     integrity: Integrity,
     /// Raft log writes that wait for the sync in flight to complete.
     writes: Vec<RaftWrite>,
@@ -261,6 +264,7 @@ impl Store {
             poll_due: false,
             ticks: 0,
             liveness,
+            log_budget: LogBudget::default(),
             integrity: Integrity::default(),
             writes: Vec::new(),
             syncing: Vec::new(),
@@ -491,6 +495,7 @@ impl Store {
         for (region, peer, applied) in applied {
             self.post_to(now, region, peer, Event::Durable { applied }, out);
         }
+        self.check_log_budget(now, out);
     }
 
     fn apply_effects(&mut self, now: MonoTime, region: RegionId, mut fx: Effects, out: &mut Out) {

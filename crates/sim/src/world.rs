@@ -577,6 +577,7 @@ impl World {
             batch_max: self.options.batch_max,
             event_cost: self.options.event_cost,
             turns_max: self.options.turns_max,
+            log_threshold_bytes: self.options.log_threshold_bytes,
             flush_interval: self.options.flush_interval,
             fail_points: slot.fail_points.clone(),
         };

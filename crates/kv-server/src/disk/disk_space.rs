@@ -151,6 +151,7 @@ impl Watcher {
         FREE.set(i64::try_from(space.usable).unwrap_or(i64::MAX));
         FULL.set((watched.state != DiskSpace::Enough).into());
         self.raft.set_ballast_low(space.room < (space.ballast / 2).max(FREE_MIN.0));
+        self.raft.set_spare_bytes(space.unreserved.saturating_sub(self.reserve.0));
         self.raft.set_out_of_room(space.room < ROOM_BYTES_MIN);
         if watched.state == before {
             return;

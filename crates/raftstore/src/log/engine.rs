@@ -16,12 +16,13 @@ use prost::Message;
 use proto::ferrite_raft::{Lineage, RaftState};
 use raft::eraftpb::Entry;
 use raft_engine::env::Handle;
+use raft_engine::internals::{FileId, FileNameExt, LogQueue};
 use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 use super::files::{Fd, Files, OnFailedSync};
 use super::ledger::Ledger;
 use super::synced_marker::SyncedMarker;
-use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result};
+use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result, Usage};
 use crate::space::Space;
 
 section! { "raft-log",
@@ -30,14 +31,15 @@ section! { "raft-log",
         /// Size at which a log file is rotated. From "1MiB" to "1GiB". Fixed at start.
         pub file_size: ByteSize = ByteSize::mib(32),
         /// Total size of log files above which old ones are deleted or recycled. At least four times `file-size`.
-        /// Both are lowered on a disk of less than 64 times this size. Fixed at start.
+        /// The log may grow to 16 times this size while it keeps entries for a store that is down.
+        /// Both settings are lowered if the disk or `server.capacity` is less than 64 times this size. Fixed at start.
         pub purge_threshold: ByteSize = ByteSize::mib(256),
     }
 }
 
 impl LogConfig {
     /// Obsolete and recycled files take up to 2.5 times the purge threshold, which must not crowd out a small disk's data.
-    fn for_disk(&self, capacity: u64) -> LogConfig {
+    pub fn for_disk(&self, capacity: u64) -> LogConfig {
         let threshold_max = (capacity / 64).max(4 << 20);
         LogConfig {
             file_size: self.file_size.min(ByteSize(threshold_max / 4)),
@@ -100,6 +102,7 @@ pub struct EngineLog {
     files: Arc<Files>,
     /// The size on disk without any entries.
     empty_bytes: u64,
+    purge_threshold: ByteSize,
 }
 
 impl fmt::Debug for EngineLog {
@@ -180,6 +183,7 @@ impl EngineLog {
             keyring: Keyring::default(),
             files,
             empty_bytes: 2 * ALLOCATION_BYTES.min(config.file_size.0),
+            purge_threshold: config.purge_threshold,
         })
     }
 
@@ -473,14 +477,30 @@ impl RaftLog for EngineLog {
         self.write_batch(&mut batch, false)
     }
 
-    fn purge(&self) -> Result<()> {
+    fn purge(&self) -> Result<Option<Usage>> {
         // Resealing takes long, and purges too.
         let Some(_purging) = self.purging.try_lock() else {
-            return Ok(());
+            return Ok(None);
         };
-        // The crate rewrites old entries that are still needed, and returns the regions that should be compacted. That list can
-        // be ignored, because regions compact their logs as they grow and when they hibernate.
-        self.engine.purge_expired_files().map(drop).map_err(self.failed("purge"))
+        let oldest = self.engine.purge_expired_files().map_err(self.failed("purge"))?;
+        // The crate's own figure assumes that each file has the configured size, which one large write exceeds.
+        let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let (first, _) = self.engine.file_span(LogQueue::Append);
+        let is_used = |id: FileId| id.queue == LogQueue::Rewrite || id.seq >= first;
+        let used = files.filter(|file| {
+            file.file_name()
+                .to_str()
+                .and_then(FileId::parse_file_name)
+                .is_some_and(is_used)
+        });
+        Ok(Some(Usage {
+            bytes: used.filter_map(|file| file.metadata().ok()).map(|meta| meta.len()).sum(),
+            oldest: oldest.into_iter().map(RegionId).collect(),
+        }))
+    }
+
+    fn purge_threshold(&self) -> u64 {
+        self.purge_threshold.0
     }
 
     fn erase_compacted(&self) -> Result<()> {

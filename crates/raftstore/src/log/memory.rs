@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use proto::ferrite_raft::{Lineage, RaftState};
 use raft::eraftpb::Entry;
 
-use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result};
+use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result, Usage};
 
 #[derive(Clone, Debug, Default)]
 struct RegionLog {
@@ -233,8 +233,17 @@ impl RaftLog for MemLog {
         Ok(())
     }
 
-    fn purge(&self) -> Result<()> {
-        Ok(())
+    fn purge(&self) -> Result<Option<Usage>> {
+        let inner = self.0.lock();
+        let entries = inner.now.values().flat_map(|log| log.entries.values());
+        Ok(Some(Usage {
+            bytes: entries.map(|entry| entry.data.len() as u64).sum(),
+            oldest: inner.now.keys().copied().collect(),
+        }))
+    }
+
+    fn purge_threshold(&self) -> u64 {
+        0
     }
 
     fn disk_bytes(&self) -> u64 {

@@ -10,7 +10,8 @@
 //! A peer deletes only entries that it has applied, and that the log and the engine have synced. Within that bound, it compacts
 //! when the log reaches `raft.log-entries-max` or `raft.log-bytes-max`, when it hibernates, and when a large log is no longer
 //! needed. A leader keeps the entries that a reachable follower lacks, until the log reaches the size limit or four times the
-//! entry limit. The store can also request a compaction, so that deleted data leaves the disk.
+//! entry limit. The store can also request a compaction, so that deleted data leaves the disk, or to keep all its logs within
+//! [one budget](crate::store::log_budget).
 //!
 //! # Why this is safe
 //!
@@ -54,6 +55,13 @@ pub enum MemoryPressure {
     High,
 }
 
+/// A limit on one log, or on the sum of a store's logs.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogSize {
+    pub bytes: u64,
+    pub entries: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Compaction {
     /// The engine has synced everything up to this index. Later entries are needed to recover from a power cut.
@@ -76,21 +84,28 @@ impl Peer {
         self.compaction.pressure = pressure;
     }
 
-    pub(super) fn on_durable(&mut self, applied: u64, fx: &mut Effects) {
+    pub(super) fn on_durable(&mut self, now: MonoTime, applied: u64, fx: &mut Effects) {
         self.compaction.durable_index = self.compaction.durable_index.max(applied);
         if self.hibernates_with_all() {
             self.compact_hibernated(fx);
         } else if self.compaction.log_bytes >= TRIM_BYTES {
-            self.trim(fx);
+            self.trim(now, fx);
         }
     }
 
     /// Compacts the log whatever its size. A leader keeps only the entries that a follower lacks.
-    pub(super) fn on_trim_log(&mut self, fx: &mut Effects) {
+    pub(super) fn on_trim_log(&mut self, now: MonoTime, fx: &mut Effects) {
         if self.is_leader() {
-            self.trim(fx);
+            self.trim(now, fx);
         } else {
             self.on_discard_log(fx);
+        }
+    }
+
+    pub(super) fn on_limit_log(&mut self, now: MonoTime, share: LogSize, fx: &mut Effects) {
+        self.on_trim_log(now, fx);
+        if self.is_leader() && (self.compaction.log_bytes > share.bytes || self.log_entries() > share.entries) {
+            self.compact(self.matched_by_all(now), fx);
         }
     }
 
@@ -98,16 +113,25 @@ impl Peer {
         self.compact(self.applied.index, fx);
     }
 
-    fn trim(&mut self, fx: &mut Effects) {
+    fn trim(&mut self, now: MonoTime, fx: &mut Effects) {
         let (tick, index) = self.compaction.next_trim;
         if self.is_leader() {
             // Unreachable followers count too, so that a restart does not cost them a snapshot.
-            let matched = self.node.raft.prs().iter().map(|(_, progress)| progress.matched).min();
+            let awaited = self.node.raft.prs().iter().filter(|(id, _)| !self.is_given_up(now, **id));
+            let matched = awaited.map(|(_, progress)| progress.matched).min();
             self.compact(matched.unwrap_or(0), fx);
         } else if self.ticks >= tick {
             self.compaction.next_trim = (self.ticks + FOLLOWER_TRIM_TICKS, self.applied.index);
             self.compact(index, fx);
         }
+    }
+
+    /// Returns true if a follower is absent, and will need a snapshot whatever the log keeps.
+    fn is_given_up(&self, now: MonoTime, follower: u64) -> bool {
+        let (matched, truncated) = (self.matched(follower), self.node.store().truncated());
+        // A follower that has never responded to this leader may have any entry of an earlier term.
+        let lacks_truncated = matched < truncated.index && (matched > 0 || truncated.term == self.term());
+        lacks_truncated && self.silence(now, follower) >= self.config.election_timeout()
     }
 
     /// Returns the highest index that every reachable follower has.

@@ -8,7 +8,7 @@ use engine::kv::{Context, Error, Modify, Reply, SnapshotRef};
 use proto::metapb;
 use raft::eraftpb::Entry;
 
-use super::{Report, SplitWanted};
+use super::{LogSize, Report, SplitWanted};
 use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask};
 use crate::command::ConfOne;
@@ -146,7 +146,9 @@ pub enum Event {
     },
     /// Compact the log as far as possible, whatever its size. It may hold data that must leave the disk.
     TrimLog,
-    /// As `TrimLog`, but a leader keeps no entries for its followers, because its disk is full.
+    /// As `TrimLog`, but a log that is still larger than this keeps no entries for absent followers.
+    LimitLog(LogSize),
+    /// As `TrimLog`, but a leader keeps no entries for its followers, because its disk or its budget is full.
     DiscardLog,
 }
 

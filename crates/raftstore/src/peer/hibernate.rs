@@ -157,7 +157,8 @@ impl Peer {
     fn should_wake(&self, event: &Event) -> bool {
         match event {
             Event::Tick | Event::BusyTick | Event::HibernatedTick | Event::Turn | Event::Report | Event::Durable { .. } => false,
-            Event::StoreUnreachable(_) | Event::StoreReachable(_) | Event::TrimLog | Event::DiscardLog => false,
+            Event::StoreUnreachable(_) | Event::StoreReachable(_) => false,
+            Event::TrimLog | Event::LimitLog(_) | Event::DiscardLog => false,
             // A write that only orders messages can complete after the peer has settled.
             Event::Persisted { .. } => !self.writes.pending.is_empty(),
             Event::Measured(measured) => measured.as_ref().is_some_and(|measured| !measured.cuts.is_empty()),

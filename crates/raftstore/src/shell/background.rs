@@ -17,6 +17,7 @@ use crate::data::digest;
 use crate::data::size::{self, Limits, Measured};
 use crate::peer::Event;
 use crate::space::DiskSpace;
+use crate::store::log_budget::LogBudget;
 use crate::{Error, Result};
 
 /// Data on disk is compressed. A region below this fraction of the maximum size is certainly within the limit.
@@ -43,7 +44,18 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
     base::thread::spawn("raft-back", move || {
         let (mut reported, mut boundaries_version, mut low_shrinks) = (HashMap::new(), 0, 0_u32);
         update_boundaries(&shared, &mut boundaries_version);
-        while let Some(job) = shared.shutdown.receive(&inbox) {
+        let (mut budget, mut deferred) = (LogBudget::default(), None);
+        // A flush that is due goes before a queue of scans, during which the log could fill the disk.
+        let mut next_job = || {
+            deferred.take().or_else(|| match shared.shutdown.receive(&inbox)? {
+                job @ (Job::Measure(_) | Job::Digest(_)) if shared.log_space.is_flush_due() => {
+                    deferred = Some(job);
+                    Some(Job::Flush)
+                }
+                job => Some(job),
+            })
+        };
+        while let Some(job) = next_job() {
             let outcome = match job {
                 Job::Measure(region) => {
                     measure(&shared, &region);
@@ -56,8 +68,9 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
                     Ok(())
                 }
                 Job::Flush => {
+                    shared.log_space.on_flush();
                     update_boundaries(&shared, &mut boundaries_version);
-                    flush(&shared, &mut reported)
+                    flush(&shared, &mut reported, &mut budget)
                 }
                 Job::ShrinkLog { room_bytes } => {
                     let is_low = shared.is_ballast_low.load(Ordering::Relaxed);
@@ -111,31 +124,22 @@ fn is_surely_small(bytes: u64, limits: &Limits) -> bool {
     bytes < limits.bytes_max / SMALL_SHARE && bytes + ESTIMATE_ERROR_BYTES < limits.keys_max
 }
 
-fn flush(shared: &Shared, reported: &mut HashMap<RegionId, u64>) -> Result<()> {
+fn flush(shared: &Shared, reported: &mut HashMap<RegionId, u64>, budget: &mut LogBudget) -> Result<()> {
     // A purge copies entries without a limit, and keeps the old files for reuse.
     if shared.disk_space() == DiskSpace::Full {
         return Ok(());
     }
     sync_engine(shared, reported)?;
-    shared.log.purge().map_err(|source| Error::Log { act: "purge", source })
+    shared.purge_log(budget).map_err(|source| Error::Log { act: "purge", source })
 }
 
 /// Frees the entries that are compacted. On a full disk, it then asks the peers to compact more for the next call.
 fn shrink_log(shared: &Shared, room_bytes: u64, keeps_for_followers: bool) {
-    // A failed write has poisoned the log, which stops the store at the next one.
-    if let Err(error) = shared.log.shrink(room_bytes) {
-        warn!(error = %base::log::chain(&error), "failed to shrink the Raft log");
-    }
+    shared.shrink_log_files(room_bytes);
     if shared.disk_space() != DiskSpace::Full {
         return;
     }
-    let has_entries = |region: &RegionId| {
-        shared
-            .log
-            .peek(*region)
-            .is_some_and(|(state, last)| state.truncated_index < last)
-    };
-    for region in shared.log.regions().into_iter().filter(has_entries) {
+    for (region, _) in shared.log.lengths() {
         let event = if keeps_for_followers {
             Event::TrimLog
         } else {

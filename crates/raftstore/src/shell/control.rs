@@ -194,7 +194,7 @@ pub(super) fn start_ticks(shared: Arc<Shared>) -> JoinHandle<()> {
             if number.is_multiple_of(LIMIT_LOG_TICKS) {
                 shared.write_limits.log_change(&mut limiting_stores);
             }
-            if now.since(flushed) >= shared.config.flush_interval.0 {
+            if now.since(flushed) >= shared.log_space.flush_interval(shared.config.flush_interval.0) {
                 flushed = now;
                 // If the queue is full, the next interval retries.
                 let _busy = shared.background.try_send(background::Job::Flush);

@@ -1,19 +1,18 @@
 //! Executes the I/O of the [`LogQueue`](super::log_queue::LogQueue), and reports the results to the peers.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use base::RegionId;
 
+use super::Shared;
 use super::log_queue::Io;
-use super::{Shared, background};
 use crate::log::RaftWrite;
 use crate::peer::Event;
 use crate::peer::log_cache::Fetch;
 use crate::{Error, RaftMessage, Result, metrics};
 
-/// The engine is synced and the log purged after this many bytes of entries, even if `flush-interval` has not passed.
-const FLUSH_BYTES: u64 = 32 << 20;
+/// The size of a fetch while many entries are queued. A store that returns makes every leader fetch at the same time.
+const SMALL_FETCH_BYTES: u64 = 4 << 10;
 
 /// Waits until all queued I/O is done. Returns false if the store shuts down first.
 pub(super) fn wait_written(shared: &Shared) -> bool {
@@ -35,11 +34,7 @@ pub(super) fn write(shared: &Shared, group: &Io) -> Result<()> {
     written.map_err(|source| Error::Log { act: "write", source })?;
     timer.observe_duration();
     metrics::LOG_GROUP.observe(group.writes.len() as f64);
-    let unflushed = &shared.unflushed_bytes;
-    if unflushed.fetch_add(group.entry_bytes() as u64, Ordering::Relaxed) >= FLUSH_BYTES {
-        unflushed.store(0, Ordering::Relaxed);
-        let _busy = shared.background.try_send(background::Job::Flush);
-    }
+    shared.on_entries_written(group.entry_bytes() as u64);
     Ok(())
 }
 
@@ -60,7 +55,12 @@ pub(super) fn on_written(shared: &Shared, writes: Vec<RaftWrite>) -> Vec<RaftMes
 
 pub(super) fn fetch(shared: &Shared, fetches: Vec<(RegionId, Fetch)>) -> Result<()> {
     for (region, fetch) in fetches {
-        let read = || shared.log.entries(region, fetch.low, fetch.high, fetch.bytes_max);
+        let bytes_max = if shared.admits_fetches() {
+            fetch.bytes_max
+        } else {
+            fetch.bytes_max.min(SMALL_FETCH_BYTES)
+        };
+        let read = || shared.log.entries(region, fetch.low, fetch.high, bytes_max);
         let entries = shared
             .stall
             .watch(read)

@@ -4,6 +4,8 @@
 //! |---|---|---|
 //! | Writes, until they are applied or have failed | 1/4 of the budget | Further writes [wait](super::large_writes) |
 //! | Entries that wait for their peer, the log or their applier | 1/2 | Appends are dropped, and leaders resend them |
+//! | Of those, the ones in the peers' mailboxes | 1/4 | Leaders read less of the log at once |
+//! | The log's index | 1/4 | Peers compact their logs ([`crate::store::log_budget`]) |
 //! | Entries in the peers' caches | 1/8, and 1/4 | Peers cache less, and then accept less ([`MemoryPressure`]) |
 //!
 //! The last write or append that is admitted may exceed its limit, so any size makes progress. Small ones are neither counted nor
@@ -106,6 +108,11 @@ impl Shared {
         is_admitted
     }
 
+    /// Returns false if leaders must read the entries for their followers in small parts.
+    pub(super) fn admits_fetches(&self) -> bool {
+        self.peers.queued_bytes() < self.memory.budget / 4
+    }
+
     pub(super) fn queued_entry_bytes(&self) -> u64 {
         self.peers.queued_bytes() + self.memory.unwritten.load(Ordering::Relaxed) + self.appliers.queued_bytes()
     }
@@ -115,6 +122,7 @@ impl Shared {
 pub(super) fn event_bytes(event: &Event) -> u64 {
     match event {
         Event::Raft(message) => append_bytes(message),
+        Event::Fetched { entries, .. } => counted(entries.iter().map(|entry| entry.data.len()).sum()),
         _ => 0,
     }
 }

@@ -14,6 +14,7 @@ use engine::{Cf, MemEngine};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
 mod full_disk;
+mod log_budget;
 mod memory;
 mod observers;
 mod sessions;
@@ -31,6 +32,7 @@ struct Net {
     groups: slow::Groups,
     /// Replaces the usual length of a tick.
     tick: Option<base::Span>,
+    log: LogConfig,
 }
 
 struct Link {
@@ -109,7 +111,7 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
         slow: net.slow.clone(),
     });
     let dir = dir.join(id.to_string());
-    let log = EngineLog::open(&dir.join("log"), &LogConfig::default(), Box::new(|error| panic!("{error}"))).expect("open log");
+    let log = EngineLog::open(&dir.join("log"), &net.log, Box::new(|error| panic!("{error}"))).expect("open log");
     let log: Arc<dyn RaftLog> = Arc::new(slow::Log::new(log, id, net.slow.clone(), net.groups.clone()));
     store::write_ident(&*engine, ClusterId(7), StoreId(id)).expect("ident");
     store::write_regions(&*engine, &*log, StoreId(id), regions).expect("regions");
@@ -160,9 +162,13 @@ struct Cluster {
 impl Cluster {
     /// Starts `stores` stores, of which the first `members` have the regions' peers.
     fn new(stores: u64, members: u64) -> Cluster {
+        Cluster::on(Net::default(), stores, members)
+    }
+
+    fn on(net: Net, stores: u64, members: u64) -> Cluster {
         testkit::reserve_core();
         let cluster = Cluster {
-            net: Arc::default(),
+            net: Arc::new(net),
             dir: tempfile::tempdir().expect("temp dir"),
         };
         for id in 1..=stores {

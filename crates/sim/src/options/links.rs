@@ -51,7 +51,7 @@ impl Options {
             splits: maybe(rng, 0.3, (1_000, 3_000), (1, 2)),
             executes_operators: rng.chance(0.7),
             hibernate_after: Duration::from_millis(*rng.pick(&[0, 500, 10_000])),
-            log_entries_max: *rng.pick(&[8, 10_000]),
+            log_threshold_bytes: rng.chance(0.5).then_some(512),
             flush_interval: millis(rng, 500, 2_000),
             ..Options::quiet()
         }

@@ -299,6 +299,7 @@ impl Options {
                 Duration::ZERO
             },
             log_entries_max: *rng.pick(&[8, 30, 100, 10_000]),
+            log_threshold_bytes: Rng::stream(seed, "options of the log").chance(0.2).then_some(512),
             flush_interval: millis(rng, 200, 5_000),
             apply_mean: *rng.pick(&[Duration::from_micros(50), Duration::from_millis(1), Duration::from_millis(20)]),
             batch_max: *rng.pick(&[1, 4, 64]),

@@ -1,11 +1,14 @@
-//! Applies the rules of [`raftstore::store::liveness`] for full disks to leaderships, entries and Raft snapshots.
+//! Applies the rules of [`raftstore::store::liveness`] for full disks to leaderships, entries and Raft snapshots, and the budget
+//! of the Raft log.
 
 use base::{MonoTime, RegionId};
 use raftstore::RaftMessage;
 use raftstore::data::size;
+use raftstore::log::RaftLog;
 use raftstore::peer::Event;
 use raftstore::region::AdminReply;
 use raftstore::store::liveness::admit_snapshot;
+use raftstore::store::log_budget::Allowance;
 
 use super::{Out, Store};
 
@@ -13,6 +16,23 @@ use super::{Out, Store};
 const YIELD_TICKS: u64 = 10;
 
 impl Store {
+    pub(super) fn check_log_budget(&mut self, now: MonoTime, out: &mut Out) {
+        let Some(threshold_bytes) = self.options.log_threshold_bytes else {
+            return;
+        };
+        let allowance = Allowance {
+            threshold_bytes,
+            spare_bytes: self.data.free_bytes().unwrap_or(u64::MAX),
+            memory_bytes: u64::MAX,
+        };
+        let usage = self.data.log.purge().expect("memory reads").unwrap_or_default();
+        for (region, event) in self.log_budget.check(&*self.data.log, &usage, allowance) {
+            self.counts
+                .add_many("log_limited_by_budget", u64::from(matches!(event, Event::LimitLog(_))));
+            self.post(now, region, event, out);
+        }
+    }
+
     /// Transfers the leaderships to stores with more space.
     pub(super) fn maybe_yield_leaderships(&mut self, now: MonoTime, out: &mut Out) {
         if !self.ticks.is_multiple_of(YIELD_TICKS) || !self.liveness.is_impaired() {

@@ -59,9 +59,10 @@ impl Disk {
             let guard = SpaceGuard::open(&files, &dir, reserve, memtable).context("open the ballast file")?;
             let engine = engine::open_on(&files, &dir.join("engine"), &config.engine)?;
             migrate::run(&*engine, &dir)?;
+            let capacity = Some(config.server.capacity.0).filter(|bytes| *bytes > 0);
             let log = EngineLog::open_waiting(
                 &dir.join("raft-log"),
-                &config.raft_log,
+                &config.raft_log.for_disk(capacity.unwrap_or(u64::MAX)),
                 Box::new(|error| exit_on_fatal_error(STORE, error)),
                 guard.space(),
             )?;

@@ -64,3 +64,32 @@ fn a_leader_generates_snapshots_less_often_while_they_fail() {
     }
     assert_eq!(attempts, [0, 1, 2, 4, 8, 16, 32, 64, 104, 144]);
 }
+
+#[test]
+fn a_log_above_its_share_gives_up_an_absent_follower_and_then_keeps_nothing_for_it() {
+    let (mut peer, later) = (lead_three_of_seed(1), START + Duration::from_secs(2));
+    let limit = |entries| {
+        Event::LimitLog(LogSize {
+            bytes: u64::MAX,
+            entries,
+        })
+    };
+    let first = peer.first_index();
+    let mut applied = Vec::new();
+    for _ in 0..2 {
+        let fx = peer.step(START, [write("a", Box::new(drop))]);
+        let _sent = settle(&mut peer, START, fx);
+        applied.push(peer.last_index());
+    }
+    let mut step = |now, applied, event| {
+        for event in [acknowledged(applied, 6), Event::Durable { applied }, event] {
+            let fx = peer.step(now, [event]);
+            let _sent = settle(&mut peer, now, fx);
+        }
+        peer.first_index()
+    };
+    assert_eq!(step(START, applied[0], limit(0)), first, "peer 3 is not absent yet");
+    assert_eq!(step(later, applied[0], limit(2)), first, "the log is within its share");
+    assert_eq!(step(later, applied[0], limit(1)), applied[0] + 1);
+    assert_eq!(step(later, applied[1], Event::TrimLog), applied[1] + 1);
+}

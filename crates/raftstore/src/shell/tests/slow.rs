@@ -95,7 +95,11 @@ impl RaftLog for Log {
         self.log.remove(region)
     }
 
-    fn purge(&self) -> Result<()> {
+    fn purge_threshold(&self) -> u64 {
+        self.log.purge_threshold()
+    }
+
+    fn purge(&self) -> Result<Option<crate::log::Usage>> {
         self.log.purge()
     }
 

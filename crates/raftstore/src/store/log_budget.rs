@@ -1,0 +1,169 @@
+//! One budget for the Raft logs of all regions on a store, for their files and for the memory of their index.
+//!
+//! # Problem
+//!
+//! A leader keeps the entries that an absent follower lacks, so that a restart costs no snapshot. Each region has a limit, but the
+//! sum of those limits is far more than a disk holds.
+//!
+//! # Rules
+//!
+//! After each purge, the store compares the log with its budget:
+//!
+//! | The log takes | What is compacted |
+//! |---|---|
+//! | Half of it | The entries that no follower needs, in the regions that hold the oldest files |
+//! | Three quarters, or the disk is about to reject writes | The same in all regions. Large logs also give up absent followers |
+//! | All of it | All logs give up absent followers |
+//! | All of it, at three purges in a row | Everything that is applied, also if a slow follower needs it |
+//!
+//! Giving up a follower costs one snapshot however long its log was, so small logs keep their entries longest. Every step is safe,
+//! because a peer compacts only what its engine has synced.
+//!
+//! # Example
+//!
+//! The budget is 4 GiB, and a store is down. At 3 GiB, 1,000 regions have entries. Those with more than 1 MiB give up their absent
+//! follower, which leaves at most 1 GiB. When the store returns, only they send it snapshots.
+
+use base::RegionId;
+
+use crate::log::{RaftLog, Usage};
+use crate::peer::{Event, LogSize};
+
+/// The bounds of the budget, in purge thresholds. Up to one threshold and a few files hold only garbage.
+const THRESHOLDS_MIN: u64 = 3;
+const THRESHOLDS_MAX: u64 = 16;
+/// The log takes at most one part in this many of the space that it could get. A purge copies entries before it frees their files.
+const ROOM_PARTS: u64 = 3;
+/// The memory of one entry in the log's index.
+const INDEX_BYTES: u64 = 64;
+/// A compaction frees its files only at the next purge, so fewer would not show that it was too little.
+const OVERRUNS_MAX: u32 = 3;
+
+/// What the log of a store may use.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    /// The log keeps this much garbage before it frees any.
+    pub threshold_bytes: u64,
+    /// The disk space that is left until the store rejects writes.
+    pub spare_bytes: u64,
+    pub memory_bytes: u64,
+}
+
+#[derive(Default)]
+pub struct LogBudget {
+    /// The consecutive checks at which the log has exceeded its budget.
+    overruns: u32,
+}
+
+impl Allowance {
+    /// Returns the budget of a log whose files take `used_bytes`.
+    pub fn budget(&self, used_bytes: u64) -> LogSize {
+        let [least, most] = [THRESHOLDS_MIN, THRESHOLDS_MAX].map(|times| self.threshold_bytes.max(1).saturating_mul(times));
+        LogSize {
+            bytes: (used_bytes.saturating_add(self.spare_bytes) / ROOM_PARTS).clamp(least, most),
+            entries: (self.memory_bytes / INDEX_BYTES).max(1),
+        }
+    }
+}
+
+impl LogBudget {
+    /// Returns the events that bring the log within its budget. `usage` is the result of a purge.
+    pub fn check(&mut self, log: &dyn RaftLog, usage: &Usage, allowance: Allowance) -> Vec<(RegionId, Event)> {
+        let (budget, logs) = (allowance.budget(usage.bytes), log.lengths());
+        let entries: u64 = logs.iter().map(|(_, entries)| entries).sum();
+        let quarters = (4 * usage.bytes / budget.bytes).max(4 * entries / budget.entries);
+        let is_cramped = allowance.spare_bytes < allowance.threshold_bytes && usage.bytes > allowance.threshold_bytes;
+        self.overruns = if quarters >= 4 { self.overruns.saturating_add(1) } else { 0 };
+        let share = |total: u64| total / 4 / logs.len().max(1) as u64;
+        let share = match quarters {
+            0 | 1 if !is_cramped => return Vec::new(),
+            2 if !is_cramped => return usage.oldest.iter().map(|region| (*region, Event::TrimLog)).collect(),
+            0..=3 => LogSize {
+                bytes: share(budget.bytes),
+                entries: share(budget.entries),
+            },
+            4.. => LogSize::default(),
+        };
+        let event = || {
+            if self.is_exhausted() {
+                Event::DiscardLog
+            } else {
+                Event::LimitLog(share)
+            }
+        };
+        logs.iter().map(|(region, _)| (*region, event())).collect()
+    }
+
+    /// Returns true if giving up the absent followers has not been enough.
+    pub fn is_exhausted(&self) -> bool {
+        self.overruns >= OVERRUNS_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::{Entry, MemLog, RaftWrite};
+
+    const ROOMY: Allowance = Allowance {
+        threshold_bytes: 100,
+        spare_bytes: u64::MAX,
+        memory_bytes: 1 << 20,
+    };
+
+    /// Checks a log of two regions with ten entries each.
+    fn check(budget: &mut LogBudget, bytes: u64, allowance: Allowance) -> String {
+        let (log, entry) = (MemLog::new(), |index| Entry {
+            index,
+            ..Entry::default()
+        });
+        let write = |id| RaftWrite {
+            region: RegionId(id),
+            entries: (1..=10).map(entry).collect(),
+            ..RaftWrite::default()
+        };
+        log.write(&[write(1), write(2)], true).unwrap();
+        let usage = Usage {
+            bytes,
+            oldest: vec![RegionId(2)],
+        };
+        let describe = |(region, event)| match event {
+            Event::TrimLog => format!("trim {region}"),
+            Event::LimitLog(share) => format!("limit {region} to {}", share.bytes),
+            _ => format!("discard {region}"),
+        };
+        Vec::from_iter(budget.check(&log, &usage, allowance).into_iter().map(describe)).join(", ")
+    }
+
+    #[test]
+    fn more_is_given_up_as_the_log_grows() {
+        let mut budget = LogBudget::default();
+        for (bytes, expected) in [
+            (799, ""),
+            (800, "trim 2"),
+            (1200, "limit 1 to 200, limit 2 to 200"),
+            (1600, "limit 1 to 0, limit 2 to 0"),
+            (1600, "limit 1 to 0, limit 2 to 0"),
+            (1600, "discard 1, discard 2"),
+            (100, ""),
+            (1600, "limit 1 to 0, limit 2 to 0"),
+        ] {
+            assert_eq!(check(&mut budget, bytes, ROOMY), expected);
+        }
+    }
+
+    #[test]
+    fn a_small_log_yields_to_a_filling_disk_and_to_its_memory_limit() {
+        for (bytes, spare_bytes, memory_bytes) in [(400, 800, 1 << 20), (101, 99, 1 << 20), (0, u64::MAX, 20 * INDEX_BYTES)] {
+            let allowance = Allowance {
+                spare_bytes,
+                memory_bytes,
+                ..ROOMY
+            };
+            assert!(
+                check(&mut LogBudget::default(), bytes, allowance).starts_with("limit"),
+                "{allowance:?}"
+            );
+        }
+    }
+}
