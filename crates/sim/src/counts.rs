@@ -44,6 +44,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
 
 const LINKS: &[&str] = &[
     "links_served",
+    "pd_response_relayed",
     "log_limited_by_budget",
     "links_without_majority",
     "lasting_idleness",

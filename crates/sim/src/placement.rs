@@ -59,6 +59,32 @@ pub enum Message {
     },
     /// Requests heartbeats from region leaders.
     RequestHeartbeats,
+    /// Asks a member to pass a message on.
+    Relay {
+        to: Node,
+        message: Box<Message>,
+    },
+    /// A message that a member has passed on.
+    Relayed {
+        from: Node,
+        message: Box<Message>,
+    },
+}
+
+impl Message {
+    /// Returns the first hop towards `to`, and what is sent there.
+    fn routed(self, to: Node, relay: Option<Node>) -> (Node, Message) {
+        match relay {
+            Some(relay) => (
+                relay,
+                Message::Relay {
+                    to,
+                    message: Box::new(self),
+                },
+            ),
+            None => (to, self),
+        }
+    }
 }
 
 impl fmt::Display for Message {
@@ -73,6 +99,8 @@ impl fmt::Display for Message {
             Message::Ask { id, .. } => write!(f, "ask {id}"),
             Message::Answer { id, reply } => write!(f, "answer {id} ok={}", reply.is_ok()),
             Message::RequestHeartbeats => f.write_str("request-heartbeats"),
+            Message::Relay { to, message } => write!(f, "{message} for {to}"),
+            Message::Relayed { from, message } => write!(f, "{message} of {from}"),
         }
     }
 }

@@ -467,6 +467,9 @@ impl World {
             return Ok(());
         }
         let State::Up(running) = &mut slot.state else { return Ok(()) };
+        if matches!(input, Input::Timer(Timer::Tick)) {
+            running.set_pd_silence(self.links.unanswered_for(now, Node::Store(store)));
+        }
         let mut out = store::Out::default();
         let stepped = slot.fail_points.watch(|| match input {
             Input::Message(from, message) => running.on_message(slot.clock.read(now), from, message, &mut out),

@@ -1,12 +1,13 @@
 //! A simulated PD client, which finds the leader and sends requests to it, as `kv_server::pd_client` does.
 //!
 //! A request that a non-leader rejects is resent to the leader. A request without a response is dropped, because each process has
-//! its own timeouts.
+//! its own timeouts. It also starts a check of the paths to the leader, by the rules of [`client::relay`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId};
+use client::relay::{CHECK_INTERVAL, HEAD_START, Path};
 use pd::{ClusterRequest, Lookup, MemberId, RegionInfo, Reply, Request};
 use proto::metapb::RegionEpoch;
 use raftstore::peer::Report;
@@ -30,12 +31,15 @@ pub struct Out {
     /// Messages for the process that owns the link.
     pub deliver: Vec<Message>,
     pub wake: Option<MonoTime>,
+    pub was_relayed: bool,
     pub rejected: Option<pd::Error>,
 }
 
 enum Purpose {
     /// A leader lookup.
     Leader,
+    /// A check of this path to the leader.
+    Probe(Path<u64>),
     /// A region heartbeat.
     Report(RegionId, RegionEpoch),
     Request(Message),
@@ -50,6 +54,13 @@ struct InFlight {
 #[derive(Default)]
 struct Link {
     leader: Option<u64>,
+    /// The path to the last known leader.
+    path: Option<Path<u64>>,
+    /// The rounds that remain of the current check, and the time of the next round or check.
+    rounds: VecDeque<Vec<Path<u64>>>,
+    probe_at: Option<MonoTime>,
+    /// The time of the first request since a leader last responded.
+    unanswered_since: Option<MonoTime>,
     /// The member that received the last leader lookup.
     endpoint: u64,
     sent: BTreeMap<u64, InFlight>,
@@ -82,9 +93,15 @@ impl Links {
         self.links.remove(&node);
     }
 
+    /// Returns how long a process has waited for any response of PD's leader.
+    pub fn unanswered_for(&self, now: MonoTime, node: Node) -> Duration {
+        now.since(self.links.get(&node).and_then(|link| link.unanswered_since).unwrap_or(now))
+    }
+
     /// Sends a process's request or heartbeat to PD.
     pub fn ask(&mut self, now: MonoTime, node: Node, message: Message, out: &mut Out) {
         let link = self.links.entry(node).or_default();
+        link.unanswered_since.get_or_insert(now);
         match link.leader {
             Some(leader) => link.send(now, leader, message, &mut self.last_id, out),
             None => {
@@ -104,7 +121,13 @@ impl Links {
                     link.on_answer(now, node, sent, reply, &mut self.last_id, out);
                 }
             }
-            PdMessage::Group(_) | PdMessage::Ask { .. } => unreachable!("only members receive this message"),
+            PdMessage::Relayed { message, .. } => {
+                out.was_relayed = true;
+                return self.on_message(now, node, *message, out);
+            }
+            PdMessage::Group(_) | PdMessage::Ask { .. } | PdMessage::Relay { .. } => {
+                unreachable!("only members receive this message")
+            }
         }
         self.advance(now, node, out);
     }
@@ -118,15 +141,16 @@ impl Links {
         }
     }
 
-    /// Starts a leader lookup if one is due, and schedules the link's next timer.
+    /// Starts a leader lookup or a probe if one is due, and schedules the link's next timer.
     fn advance(&mut self, now: MonoTime, node: Node, out: &mut Out) {
         let Some(link) = self.links.get_mut(&node) else { return };
         if link.lookup_at.take_if(|at| *at <= now).is_some() {
             link.endpoint = link.endpoint % self.members + 1;
             link.send_request(now, link.endpoint, Purpose::Leader, Request::Members, &mut self.last_id, out);
         }
+        link.maybe_probe(now, self.members, &mut self.last_id, out);
         let oldest = link.sent.first_key_value().map(|(_, sent)| sent.at + REQUEST_TIMEOUT);
-        let due = link.lookup_at.into_iter().chain(oldest).min();
+        let due = link.lookup_at.into_iter().chain(link.probe_at).chain(oldest).min();
         if let Some(due) = due.filter(|due| link.wake_at.is_none_or(|at| *due < at)) {
             link.wake_at = Some(due);
             out.wake = Some(due);
@@ -135,6 +159,27 @@ impl Links {
 }
 
 impl Link {
+    fn maybe_probe(&mut self, now: MonoTime, members: u64, last_id: &mut u64, out: &mut Out) {
+        let (Some(_), Some(path)) = (self.probe_at.take_if(|at| *at <= now), &self.path) else {
+            return;
+        };
+        if self.rounds.is_empty() {
+            self.rounds = path.candidates(&Vec::from_iter(1..=members)).into();
+        }
+        for path in self.rounds.pop_front().unwrap_or_default() {
+            self.send_request(now, path.target, Purpose::Probe(path), Request::Members, last_id, out);
+        }
+        self.probe_at = (!self.rounds.is_empty()).then(|| now + HEAD_START);
+    }
+
+    /// Ends the current check, and uses `path` from now on.
+    fn set_path(&mut self, now: MonoTime, path: Path<u64>) {
+        self.sent.retain(|_, sent| !matches!(sent.purpose, Purpose::Probe(_)));
+        self.rounds.clear();
+        self.probe_at = path.is_relayed().then(|| now + CHECK_INTERVAL);
+        self.path = Some(path);
+    }
+
     fn send(&mut self, now: MonoTime, member: u64, message: Message, last_id: &mut u64, out: &mut Out) {
         let (purpose, request) = match message {
             Message::RegionHeartbeat(report) => {
@@ -151,6 +196,11 @@ impl Link {
     }
 
     fn send_request(&mut self, now: MonoTime, member: u64, purpose: Purpose, request: Request, last_id: &mut u64, out: &mut Out) {
+        let path = match &purpose {
+            Purpose::Probe(path) => Some(path),
+            _ => self.path.as_ref().filter(|path| path.target == member),
+        };
+        let relay = path.and_then(|path| path.relay).map(Node::Member);
         *last_id += 1;
         self.sent.insert(
             *last_id,
@@ -161,7 +211,7 @@ impl Link {
             },
         );
         let ask = PdMessage::Ask { id: *last_id, request };
-        out.send.push((Node::Member(member), ask));
+        out.send.push(ask.routed(Node::Member(member), relay));
     }
 
     /// Queues a request until a leader is found. Heartbeats are dropped, because finding a leader triggers new ones for all
@@ -184,7 +234,11 @@ impl Link {
         last_id: &mut u64,
         out: &mut Out,
     ) {
+        if reply.is_ok() && matches!(sent.purpose, Purpose::Report(..) | Purpose::Request(_)) {
+            self.unanswered_since = None;
+        }
         match (sent.purpose, reply) {
+            (Purpose::Probe(path), _) => self.set_path(now, path),
             (
                 Purpose::Leader,
                 Ok(Reply::Members {
@@ -194,6 +248,9 @@ impl Link {
             ) => {
                 let leader = super::replace::slot_number(leader);
                 self.leader = Some(leader);
+                if self.path.as_ref().is_none_or(|path| path.target != leader) {
+                    self.set_path(now, Path::direct(leader));
+                }
                 // The leader may not know the regions yet.
                 if matches!(node, Node::Store(_)) {
                     out.deliver.push(Message::RequestHeartbeats);
@@ -237,7 +294,13 @@ impl Link {
             .first_entry()
             .filter(|first| first.get().at + REQUEST_TIMEOUT <= now)
         {
-            let member = first.remove().member;
+            let InFlight { purpose, member, .. } = first.remove();
+            if matches!(purpose, Purpose::Probe(_)) {
+                continue;
+            }
+            if self.path.as_ref().is_some_and(|path| path.target == member) {
+                self.probe_at.get_or_insert(now);
+            }
             self.forget_leader(now, member);
         }
     }

@@ -17,6 +17,8 @@ use crate::network::Node;
 #[derive(Clone, Debug)]
 struct Requester {
     node: Node,
+    /// The member through which the request came, and the response goes.
+    relay: Option<Node>,
     id: u64,
     /// The region, if the request is a region heartbeat.
     region: Option<RegionId>,
@@ -42,8 +44,8 @@ pub(super) struct Member {
     /// Writes that are not synced yet, each with its number in the disk's queue.
     unsynced: VecDeque<(u64, NumberedWrite)>,
     writes: u64,
-    /// Stores that send region heartbeats to this member.
-    reporters: BTreeSet<Node>,
+    /// Stores that send region heartbeats to this member, each with its relay.
+    reporters: BTreeMap<Node, Option<Node>>,
     /// Regions whose last heartbeat response contained an operator.
     with_operator: BTreeSet<RegionId>,
     /// Timestamp and id reservations in flight, by proposal.
@@ -72,7 +74,7 @@ impl Member {
             stored: stored.clone(),
             unsynced: VecDeque::new(),
             writes: 0,
-            reporters: BTreeSet::new(),
+            reporters: BTreeMap::new(),
             with_operator: BTreeSet::new(),
             reserving: BTreeMap::new(),
         }
@@ -111,7 +113,13 @@ impl Member {
     }
 
     pub fn on_message(&mut self, now: MonoTime, wall: WallTime, from: Node, message: Message, out: &mut Out) {
+        let (from, relay, message) = match message {
+            Message::Relayed { from: origin, message } => (origin, Some(from), *message),
+            message => (from, None, message),
+        };
         match message {
+            Message::Relay { to, message } => out.send.push((to, Message::Relayed { from, message })),
+            Message::Relayed { .. } => unreachable!("a message passes at most one relay"),
             Message::Group(message) => self.step_group(now, wall, vec![group::Event::Message(message)], out),
             Message::Ask { id, request } => {
                 let region = match &request {
@@ -119,9 +127,20 @@ impl Member {
                     _ => None,
                 };
                 if region.is_some() {
-                    self.reporters.insert(from);
+                    self.reporters.insert(from, relay);
                 }
-                self.ask(now, wall, Requester { node: from, id, region }, request, out);
+                self.ask(
+                    now,
+                    wall,
+                    Requester {
+                        node: from,
+                        relay,
+                        id,
+                        region,
+                    },
+                    request,
+                    out,
+                );
             }
             Message::Answer { .. } | Message::RequestHeartbeats => {}
         }
@@ -142,6 +161,7 @@ impl Member {
     pub fn ask_for(&mut self, now: MonoTime, wall: WallTime, id: u64, request: Request, out: &mut Out) {
         let requester = Requester {
             node: Node::Pd,
+            relay: None,
             id,
             region: None,
         };
@@ -213,17 +233,20 @@ impl Member {
     }
 
     fn apply_effects(&mut self, effects: machine::Effects<Requester>, out: &mut Out) -> Vec<group::Event> {
-        for (Requester { node, id, region }, reply) in effects.reply {
+        for (Requester { node, relay, id, region }, reply) in effects.reply {
             match (region, &reply) {
                 (Some(region), Ok(Reply::Operator(Some(_)))) => drop(self.with_operator.insert(region)),
                 (Some(region), _) => drop(self.with_operator.remove(&region)),
                 (None, _) => {}
             }
-            out.send.push((node, Message::Answer { id, reply }));
+            out.send.push(Message::Answer { id, reply }.routed(node, relay));
         }
         if !effects.heartbeat_requests.is_empty() {
-            out.send
-                .extend(self.reporters.iter().map(|node| (*node, Message::RequestHeartbeats)));
+            out.send.extend(
+                self.reporters
+                    .iter()
+                    .map(|(node, relay)| Message::RequestHeartbeats.routed(*node, *relay)),
+            );
         }
         for proposal in &effects.propose {
             match proposal.command {

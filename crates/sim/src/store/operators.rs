@@ -2,6 +2,7 @@
 //! and splits regions with ids from PD.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use base::{MonoTime, PeerId, RegionId};
 use bytes::Bytes;
@@ -21,6 +22,8 @@ use crate::network::Node;
 const HEARTBEAT_TICKS: u64 = 10;
 /// The maximum number of splits that wait for ids. The oldest are dropped, and their requesters retry.
 const WAITING_MAX: usize = 16;
+/// A store that gets no response for this long is cut off from PD.
+const PD_TIMEOUT: Duration = Duration::from_secs(5);
 const DISK_BYTES: u64 = 1 << 40;
 
 #[derive(Default)]
@@ -35,6 +38,11 @@ impl Store {
     /// Whether a split with ids from PD is in flight.
     pub fn is_splitting(&self) -> bool {
         !self.pending_splits.in_flight.is_empty()
+    }
+
+    /// Sets how long the store has waited for a response of PD.
+    pub fn set_pd_silence(&mut self, silence: Duration) {
+        self.liveness.set_lacks_pd(silence >= PD_TIMEOUT);
     }
 
     pub(super) fn maybe_send_store_heartbeat(&mut self, out: &mut Out) {

@@ -33,7 +33,7 @@ impl Store {
         }
     }
 
-    /// Transfers the leaderships to stores with more space.
+    /// Transfers the leaderships to stores that have more space, or that reach PD.
     pub(super) fn maybe_yield_leaderships(&mut self, now: MonoTime, out: &mut Out) {
         if !self.ticks.is_multiple_of(YIELD_TICKS) || !self.liveness.is_impaired() {
             return;
@@ -45,7 +45,7 @@ impl Store {
             .filter_map(|peer| Some((peer.region_id(), self.liveness.successor(peer.region(), attempt)?)))
             .collect();
         for (region, to) in transfers {
-            self.counts.add("leadership_left_full_store");
+            self.counts.add("leadership_left_impaired_store");
             let reply: AdminReply = Box::new(drop);
             self.post(now, region, Event::TransferLeader { to, reply }, out);
         }

@@ -45,6 +45,9 @@ impl World {
             self.trace.note(now, format_args!("pd rejects {node}: {error}"));
             self.counts.add("pd_request_rejected");
         }
+        if out.was_relayed {
+            self.counts.add("pd_response_relayed");
+        }
         if let Some(at) = out.wake {
             self.queue.push(at, Event::Link { node });
         }
