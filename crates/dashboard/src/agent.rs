@@ -390,7 +390,11 @@ async fn report(State(agent): State<Arc<Agent>>) -> Json<Report> {
 /// Reads the metrics again, because a script acts on the result at once.
 async fn state(State(agent): State<Arc<Agent>>) -> Json<NodeState> {
     let (_, gauges) = blocking(|| sampler::read(&base::metrics::gather())).await;
-    Json(agent.state(&gauges))
+    let mut state = agent.state(&gauges);
+    for store in agent.stores() {
+        state.set_links(store.raft.store_id().0, &store.raft.links());
+    }
+    Json(state)
 }
 
 async fn start_errors(State(agent): State<Arc<Agent>>) -> Json<Vec<String>> {
