@@ -1,11 +1,11 @@
 //! Simulates a power cut at each sync of an operation. It needs no root, and no hook in the code under test.
 //!
-//! [`record`] runs the operation once, and stops it at each `fsync` and `fdatasync` to note what is not durable yet. That includes
-//! the threads and processes that it starts. [`Recording::check`] then builds directories as a cut at those points could have left
-//! them, and calls the test's recovery on each. It cuts some of those recoveries in the same way.
+//! [`record`] runs the operation once, and stops it at each `fsync` and `fdatasync` to note what is not durable yet. That
+//! includes the threads and processes that it starts. [`Recording::check`] then builds directories as a cut at those points could
+//! have left them, and calls the test's recovery on each. It cuts some of those recoveries in the same way.
 //!
-//! A cut just before a sync completes can lose everything that an earlier cut since the previous sync could. The model of the disk
-//! promises less than ext4 and XFS do:
+//! A cut just before a sync completes can lose everything that an earlier cut since the previous sync could. The model of the
+//! disk promises less than ext4 and XFS do:
 //!
 //! - Each sector of a file, and its length, has any value that was seen since the file's last sync.
 //! - Each directory has any list of names that was seen since its own last sync. Syncing a file does not make its name durable.
@@ -52,7 +52,8 @@ struct Cut {
 
 /// Runs `operation`, which writes below the existing directory `dir`. What `dir` already contains counts as durable.
 ///
-/// The operation must end its threads and processes. If the kernel cannot intercept syncs, this reports a skip, and records no cuts.
+/// The operation must end its threads and processes. If the kernel cannot intercept syncs, this reports a skip, and records no
+/// cuts.
 pub fn record(dir: &Path, operation: impl FnOnce(&Progress) + Send) -> Recording {
     reserve_core();
     if !has_or_skip(Capability::SyscallTraps) {

@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
-use super::synced_marker::{Name, Queue, SyncedMarker};
+use super::synced_marker::{HEAD_BYTES_MAX, Name, Queue, SyncedMarker};
 use crate::space::{Need, Space};
 
 /// The crate's file handle.
@@ -52,9 +52,10 @@ pub(super) struct Watched {
 
 /// The file that receives the log's writes.
 ///
-/// A purge decides from memory what to copy and what to delete, and memory includes unsynced writes. For example, an unsynced state
-/// of a region makes the file with its previous state obsolete. If the purge deleted that file and the power then failed, the region
-/// would have no state at all. So this file is synced before each deletion, and before each write to the rewrite queue.
+/// A purge decides from memory what to copy and what to delete, and memory includes unsynced writes. For example, an unsynced
+/// state of a region makes the file with its previous state obsolete. If the purge deleted that file and the power then failed,
+/// the region would have no state at all. So this file is synced before each deletion, and before each write to the rewrite
+/// queue.
 #[derive(Default)]
 pub(super) struct Appends(Mutex<Weak<Watched>>);
 
@@ -118,6 +119,10 @@ impl Handle for Watched {
         self.sync_locked(&mut synced)?;
         if let Some(name) = self.name {
             self.synced_marker.note(name, *synced);
+            // This queue is rarely written, so a record that a power cut has lost would stay out of date for long.
+            if name.queue == Queue::Rewrite && *synced > HEAD_BYTES_MAX {
+                self.synced_marker.sync();
+            }
         }
         Ok(())
     }

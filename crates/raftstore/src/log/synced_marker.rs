@@ -80,7 +80,8 @@ impl SyncedMarker {
         (&file).take((QUEUES.len() * RECORD_BYTES) as u64).read_to_end(&mut bytes)?;
         let mut records = bytes.chunks_exact(RECORD_BYTES);
         let found = QUEUES.map(|queue| match records.next().and_then(decode).unwrap_or_default() {
-            // Releases up to 0.5.0 recorded a header before its file had a durable name. That only proves the previous file complete.
+            // Releases up to 0.5.0 recorded a header before its file had a durable name. That only proves the previous file
+            // complete.
             (next @ 1.., ..=HEAD_BYTES_MAX) => {
                 let number = next - 1;
                 let previous = dir.join(Name { queue, number }.to_string()).metadata();

@@ -2,14 +2,15 @@
 //!
 //! A disk may keep any of the blocks that were not synced. The crate stops at the first batch with a bad header or footer, but it
 //! verifies the entries only of the last batch. Given unsynced batches A, B and C, it would accept a B that lacks a block in its
-//! middle, and every read of those entries would fail. So each batch beyond [`SyncedMarker`] is verified here, and the file is cut
-//! before B. Only the newest file of each queue can have such batches.
+//! middle, and every read of those entries would fail. So each batch beyond [`SyncedMarker`] is verified here, and the file is
+//! cut before B. Only the newest file of each queue can have such batches.
 //!
 //! # Logs that release 0.5.0 has failed to open
 //!
-//! Each failed start synced a ledger behind B, so B now counts as synced, and PD may know the ledger's mark. The file cannot be cut.
-//! But B is a copy that [`EngineLog::reseal`](super::EngineLog::reseal) made, and the originals still exist. It is blanked if the
-//! earlier batches prove that: B repeats one region's state and indexes, and Raft cannot have replaced the entries at those indexes.
+//! Each failed start synced a ledger behind B, so B now counts as synced, and PD may know the ledger's mark. The file cannot be
+//! cut. But B is a copy that [`EngineLog::reseal`](super::EngineLog::reseal) made, and the originals still exist. It is blanked
+//! if the earlier batches prove that: B repeats one region's state and indexes, and Raft cannot have replaced the entries at
+//! those indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

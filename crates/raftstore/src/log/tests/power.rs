@@ -127,7 +127,7 @@ fn plain(_: &Path) -> Keyring {
 #[test]
 fn the_first_start_and_new_files_survive_cuts() {
     check_cuts(plain, |writer| {
-        (0..20).for_each(|n| writer.append(1 + n % 3, 6000, n % 5 == 0))
+        (0..20_u64).for_each(|n| writer.append(1 + n % 3, 6000, n.is_multiple_of(5)))
     });
 }
 
@@ -272,4 +272,21 @@ fn old_entries_under_a_new_footer_are_truncated() {
     bytes.copy_within(old.start - 6..old.end + 4, torn.start - 6);
     fs::write(file, bytes).unwrap();
     assert_eq!(contents(&open(dir.path()))[&RegionId(1)].1.last(), Some(&entry(19, 5)));
+}
+
+/// Release 0.5.0 recorded the header of a new file before it synced the directory.
+#[test]
+fn a_marker_of_release_0_5_may_name_a_file_that_was_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    open(dir.path()).write(&[append(1, &[entry(6, 5)])], true).unwrap();
+    let record = [2, synced_marker::HEAD_BYTES_MAX].map(u64::to_le_bytes).concat();
+    let marker = [&record[..], &crc32fast::hash(&record).to_le_bytes()].concat();
+    fs::write(dir.path().join(synced_marker::FILE), marker).unwrap();
+    assert_eq!(indexes(&open(dir.path()), 1, 6, 7), [(6, 5)]);
+
+    let (path, mut bytes, data) = locate(dir.path(), &entry(6, 5));
+    bytes[data.start] ^= 1;
+    fs::write(path, bytes).unwrap();
+    let opened = EngineLog::open(dir.path(), &TINY_FILES, unexpected());
+    assert!(matches!(opened, Err(Error::Corrupt { .. })), "the previous file was synced");
 }
