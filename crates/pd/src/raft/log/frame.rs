@@ -122,15 +122,14 @@ fn read_frame_head(bytes: &[u8]) -> Result<FrameHead, &'static str> {
 /// Returns true if the invalid frame at the start of `rest` may be a torn write: no valid frame follows, and it is short or has a
 /// zeroed sector. `rest` extends from file offset `at` to the end of the file.
 fn may_be_torn(rest: &[u8], at: usize) -> bool {
-    if (1..rest.len()).any(|skip| read_frame(&rest[skip..]).is_ok()) {
-        return false;
-    }
+    // A payload can contain a client's copy of a frame, so this is only for a frame of unknown length.
+    let is_last = || (1..rest.len()).all(|skip| read_frame(&rest[skip..]).is_err());
     match read_frame_head(rest) {
         Ok(head) => match rest.len().checked_sub(FRAME_HEAD_BYTES + head.payload_bytes) {
             None => true,
             Some(behind) => behind == 0 && has_zero_sector(rest, at),
         },
-        Err(_) => rest.len() < FRAME_HEAD_BYTES || has_zero_sector(rest, at),
+        Err(_) => rest.len() < FRAME_HEAD_BYTES || (has_zero_sector(rest, at) && is_last()),
     }
 }
 

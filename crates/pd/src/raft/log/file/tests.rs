@@ -1,4 +1,5 @@
 mod encrypted;
+mod power;
 
 use std::fs;
 use std::path::Path;

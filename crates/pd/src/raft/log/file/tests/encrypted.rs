@@ -5,7 +5,7 @@ use crypto::{KEYS_FILE, MasterKey, MasterKeys};
 
 use super::*;
 
-fn open(dir: &Path, encrypts: bool) -> Result<FileLog, Error> {
+pub fn open(dir: &Path, encrypts: bool) -> Result<FileLog, Error> {
     let masters = MasterKeys::of(MasterKey::from_bytes(&[1; 32]).unwrap()).encrypting(encrypts);
     let keyring = Keyring::open(dir, &masters, is_encrypted(dir), WallTime(0)).unwrap();
     FileLog::open_with(dir, ME, keyring)
