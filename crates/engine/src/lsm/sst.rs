@@ -187,9 +187,10 @@ impl Files {
     pub fn delete_unlisted(&self, cf: Cf, listed: &BTreeSet<u64>) -> Result<()> {
         let dir = tables_dir(&self.dir, cf);
         let io = |e| Error::from_io("remove obsolete SSTs", &dir, e);
-        if !dir.exists() {
+        // An unused directory may exist without being durable, if the process that created it was killed.
+        if listed.is_empty() {
             fs::create_dir_all(&dir).map_err(io)?;
-            return sync_dir(&self.dir.join(cf.name()));
+            sync_dir(&self.dir.join(cf.name()))?;
         }
         for (id, path) in self.list(cf)? {
             if !listed.contains(&id) {

@@ -12,6 +12,7 @@ mod ingest;
 mod levels;
 mod open;
 mod parallel_writer;
+mod power;
 mod prefixes;
 mod shortage;
 mod writer;

@@ -13,7 +13,7 @@ use crate::common::{Model, assert_same, contents, keys, small};
 const NUMBER: &[u8] = b"number";
 
 /// Derives a batch from its `number`, with several column families, some long values and some deletes.
-fn changes(number: u64) -> Batch {
+pub fn changes(number: u64) -> Batch {
     let mut random = number;
     let mut next = |below: u64| {
         random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -57,7 +57,7 @@ fn reload(engine: &dyn Engine, number: u64) {
     engine.sync().unwrap();
 }
 
-fn number(engine: &dyn Engine) -> u64 {
+pub fn number(engine: &dyn Engine) -> u64 {
     engine
         .get(Cf::Local, NUMBER)
         .unwrap()
