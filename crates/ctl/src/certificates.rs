@@ -105,15 +105,7 @@ impl Issuer {
             return Ok(Issuer { dir, authority, _lock });
         }
         let authority = Authority::new(AUTHORITY);
-        let sync = |()| {
-            ["ca.pem", "ca.key", "."]
-                .iter()
-                .try_for_each(|name| File::open(dir.join(name))?.sync_all())
-        };
-        authority
-            .save(&dir)
-            .and_then(sync)
-            .with_context(|| format!("write to {}", dir.display()))?;
+        authority.save(&dir).with_context(|| format!("write to {}", dir.display()))?;
         Ok(Issuer { dir, authority, _lock })
     }
 

@@ -208,7 +208,7 @@ pub fn hosts(certificate: &Path) -> Option<Vec<String>> {
 const CERTIFICATE_MODE: u32 = 0o644;
 const KEY_MODE: u32 = 0o600;
 
-/// Gives each path its text and mode atomically. All files are written first, so a full disk changes none of them.
+/// Gives each path its text and mode atomically and durably. All files are written first, so a full disk changes none of them.
 fn replace(files: &[(&Path, &str, u32)]) -> io::Result<()> {
     for (path, text, mode) in files {
         let mut options = std::fs::OpenOptions::new();
@@ -219,8 +219,12 @@ fn replace(files: &[(&Path, &str, u32)]) -> io::Result<()> {
             .mode(*mode)
             .open(staged(path))?;
         file.write_all(text.as_bytes())?;
+        file.sync_all()?;
     }
-    files.iter().try_for_each(|(path, ..)| std::fs::rename(staged(path), path))
+    files.iter().try_for_each(|(path, ..)| std::fs::rename(staged(path), path))?;
+    let mut dirs = Vec::from_iter(files.iter().map(|(path, ..)| path.with_file_name(".")));
+    dirs.dedup();
+    dirs.iter().try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
 }
 
 fn staged(path: &Path) -> PathBuf {

@@ -68,7 +68,7 @@ pub fn found(
         );
         return Ok(true);
     }
-    std::fs::create_dir_all(&dir).with_context(|| format!("create directory {}", dir.display()))?;
+    kv_server::disk::private_dir::create(&dir).with_context(|| format!("create directory {}", dir.display()))?;
     FileLog::open_with(&dir, member, keys.of_new_pd(&dir)?)?
         .begin(begun)
         .context("write the initial PD state")?;

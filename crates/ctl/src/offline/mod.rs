@@ -142,7 +142,7 @@ pub(super) struct Disk {
 impl Disk {
     fn open(dir: &Path, config: &Settings, keys: &Keys) -> anyhow::Result<Disk> {
         let data = dir.join("store");
-        if !data.join("engine").is_dir() {
+        if !kv_server::disk::migrate::engine_dir(&data).is_dir() {
             bail!(
                 "{} is not a store's data directory: pass the --data-dir of `ferrite server`",
                 dir.display()

@@ -1,7 +1,7 @@
 //! Keeps other users of the machine out of the directories that hold data.
 
-use std::fs::{self, DirBuilder, Permissions};
-use std::io;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
@@ -9,10 +9,21 @@ use tracing::warn;
 
 const OWNER_ONLY: u32 = 0o700;
 
-/// Creates a directory that only its owner can enter, unless it exists. Missing parents get the usual permissions.
+/// Durably creates a directory that only its owner can enter, unless it exists. Missing parents get the usual permissions.
 pub fn create(path: &Path) -> io::Result<()> {
+    let path = &std::path::absolute(path)?;
+    let missing = path.ancestors().take_while(|path| !path.exists()).count();
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    DirBuilder::new().recursive(true).mode(OWNER_ONLY).create(path)
+    DirBuilder::new().recursive(true).mode(OWNER_ONLY).create(path)?;
+    // An existing directory may be the work of a process that was killed before this sync.
+    for parent in path.ancestors().skip(1).take(missing.max(1)) {
+        match File::open(parent).and_then(|parent| parent.sync_all()) {
+            // The parent of a volume can be unreadable, or on a file system that cannot sync.
+            Err(error) if missing == 0 || error.kind() == ErrorKind::PermissionDenied => {}
+            outcome => outcome?,
+        }
+    }
+    Ok(())
 }
 
 /// Like [`create`], but also restricts an existing directory, so it must not be one that the operator uses for other files.

@@ -7,6 +7,7 @@ mod encryption;
 mod full_disk;
 mod health;
 mod logs;
+mod power;
 mod reload;
 mod repair;
 mod running;
