@@ -84,6 +84,9 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
     let (probes, is_json) = (dashboard::Client::new(client.pd().dialer().clone()), out.is_json());
     let states = futures::future::join_all(answer.members.iter().map(|member| state(&probes, member))).await;
     let rows = answer.members.iter().zip(states).map(|(member, state)| {
+        // The leader has just responded through another member.
+        let is_relayed_leader = member.member_id == leads && client.pd().is_relayed();
+        let state = if is_relayed_leader { "up" } else { state };
         let role = match member.member_id {
             // JSON keeps the released roles, and has the state in a field of its own.
             _ if state != "up" && !is_json => state,

@@ -55,6 +55,7 @@ fn one_broken_link_stops_nothing() -> Result<()> {
 
         world.cut_leader_from(&[&lan::address(CUT).to_string(), APPLICATION])?;
         ensure!(client.timestamp().await? > safe_point && client.pd().is_relayed());
+        ensure!(must_ctl(&world.cluster, "member").contains("leader"));
         // The first grant requires a confirmation from every node.
         must_ctl(&world.cluster, "grant app write --prefix k/");
         must_keep_its_rights(&world.connect("app", &world.cluster.endpoints()[CUT]).await?).await?;
