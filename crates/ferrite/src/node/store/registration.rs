@@ -79,8 +79,8 @@ impl Registration {
         })
     }
 
-    /// Returns a task that registers the store again whenever PD has other addresses for it, or none. For example, the only PD
-    /// member withholds all addresses after it has started at a new one.
+    /// Returns a task that registers the store again whenever PD has other addresses for it. For example, the registration
+    /// of an earlier run may arrive late, or PD may be recovered from a member that has missed the latest one.
     pub fn reconcile(&self, link: Arc<dyn PdLink>, interval: Duration) -> impl Future<Output = ()> + use<> {
         let (id, meta) = (self.id, self.meta.clone());
         async move {

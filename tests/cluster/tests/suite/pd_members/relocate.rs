@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use proto::pdpb::pd_client::PdClient;
-use proto::pdpb::{GetMembersRequest, GetStoreRequest, RequestHeader};
+use proto::pdpb::{GetMembersRequest, GetStoreRequest, PutStoreRequest, RequestHeader};
 use test_cluster::{Cluster, Host, Node, Part};
 
 use crate::pd_members::tikv_commands::{eventually, must_ctl};
@@ -187,20 +187,28 @@ fn a_member_corrects_its_address_after_one_start_at_a_wrong_one() {
     cluster.nodes[2].must_be_ready();
 }
 
-#[test]
-fn running_stores_register_again_after_the_only_member_has_started_at_a_wrong_address() {
-    let mut cluster = Cluster::start_short(&[Part::Pd, Part::Store], &[]);
-    must_ctl(&cluster, "put k before");
-    let (addresses, member) = (store_addresses(&cluster), &mut cluster.nodes[0]);
-    for address in [test_cluster::free_ports(1)[0], member.pd_addr] {
-        member.stop();
-        let flags = format!("server --role pd --pd-addr {address} --status-addr {}", member.status);
-        member.set_command(test_cluster::ferrite(), &flags);
-        member.start();
-        member.must_be_ready();
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_corrects_its_address_after_a_late_registration_of_an_earlier_run() {
+    let cluster = Cluster::one_short(&[]);
+    let (addresses, client) = (store_addresses(&cluster), crate::pd_members::connect(&cluster).await);
+    let mut store = client.pd().stores(true).await.unwrap().remove(0);
+    store.address = test_cluster::free_ports(1)[0].to_string();
+    store.start_timestamp -= 1;
+    let header = Some(RequestHeader {
+        cluster_id: client.pd().cluster_id(),
+        ..RequestHeader::default()
+    });
+    let mut pd = PdClient::connect(client.pd().leader_url()).await.unwrap();
+    let response = pd
+        .put_store(PutStoreRequest {
+            header,
+            store: Some(store),
+        })
+        .await
+        .unwrap();
+    assert_eq!(response.into_inner().header.unwrap().error, None);
     eventually(&cluster, "the store has its address", || {
         (store_addresses(&cluster) == addresses).then_some(())
     });
-    assert_eq!(must_ctl(&cluster, "get k"), "before\n");
+    must_ctl(&cluster, "put k after");
 }
