@@ -19,7 +19,9 @@ const BUDGET_MIB: u64 = 64;
 const LOG_MIB_MAX: u64 = BUDGET_MIB + 16;
 const KEY: &str = "flood-";
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(200);
+/// Within these bounds, a pause lasts as long as the write before it, so that a busy machine has time for the other clients.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Gives the key a region of its own, with a replica on `store`.
 pub async fn prepare(run: &Run, store: u64) -> Result<()> {
@@ -48,13 +50,14 @@ pub async fn write(run: &Run) -> Result<()> {
     );
     let (mut written_mib, mut since) = (0, MonoTime::now());
     while written_mib < 2 * BUDGET_MIB {
+        let sent = MonoTime::now();
         let result = client.put(KEY, value.clone()).await;
         let checked = run.availability.lock().check(since, MonoTime::now());
         checked.with_context(|| format!("key {KEY} after {written_mib} MiB, whose last attempt returned {result:?}"))?;
         if if_available(result)?.is_some() {
             (written_mib, since) = (written_mib + 1, MonoTime::now());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(MonoTime::now().since(sent).clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }
     run.record("long outage");
     Ok(())

@@ -1,7 +1,7 @@
 //! Sends requests to every region of the workloads and polls the status, for the checks of [`super::availability`].
 //!
 //! Regions split at the workloads' keys, so a probe key follows each of those. A sweep uses one raw and one transactional probe
-//! key of each current region.
+//! key of each current region, and sends an atomic batch to a key next to the latter.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -36,6 +36,18 @@ struct Target {
     /// The key as PD encodes it.
     boundary: Bytes,
     is_writable: bool,
+    is_batch: bool,
+}
+
+impl Target {
+    /// Returns the target for an atomic batch in the same region. Its own key keeps it from conflicting with the transaction.
+    fn batch(&self) -> Option<Target> {
+        (self.kind == Kind::Txn && self.is_writable).then(|| Target {
+            key: format!("{}batch{SUFFIX}", self.key),
+            is_batch: true,
+            ..self.clone()
+        })
+    }
 }
 
 impl Probes {
@@ -88,8 +100,9 @@ async fn sweep(run: &Run, should_stop: &AtomicBool) -> Result<()> {
                 }
             }
         }
+        let batches: Vec<Target> = targets.iter().filter_map(Target::batch).collect();
         let mut probes = Vec::new();
-        for target in &targets {
+        for target in targets.iter().chain(&batches) {
             probes.push(wait_until_served(run, target));
         }
         futures::future::try_join_all(probes).await?;
@@ -116,6 +129,7 @@ fn candidates(run: &Run, kind: Kind) -> Vec<Target> {
                 key,
                 boundary,
                 is_writable,
+                is_batch: false,
             });
         }
     }
@@ -153,11 +167,13 @@ async fn attempt(run: &Run, target: &Target) -> Result<(), Error> {
             }
             client.get(key).await?;
         }
+        Kind::Txn if target.is_batch => {
+            let client = run.txn.with_deadline(ATTEMPT_TIMEOUT);
+            let _has_no_checks = client.apply(Vec::new(), vec![Mutation::put(key, value)]).await?;
+        }
         Kind::Txn => {
             let client = run.txn.with_deadline(ATTEMPT_TIMEOUT);
             if target.is_writable {
-                let batch = vec![Mutation::put(key.clone(), value.clone())];
-                let _has_no_checks = client.apply(Vec::new(), batch).await?;
                 client.write(vec![(key.clone(), Some(value))], TxnOptions::default()).await?;
             }
             let snapshot = client.snapshot(client.timestamp().await?);
