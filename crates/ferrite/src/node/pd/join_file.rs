@@ -21,7 +21,8 @@ pub async fn write(data_dir: &Path, members: &[Member]) {
         let mut file = File::create(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        Ok(std::fs::rename(temporary, path)?)
+        std::fs::rename(temporary, &path)?;
+        Ok(File::open(path.with_file_name("."))?.sync_all()?)
     };
     if let Err(error) = blocking(replace).await {
         warn!(%error, "failed to write the join file");
