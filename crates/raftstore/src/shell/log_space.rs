@@ -97,7 +97,7 @@ impl Shared {
         }
         if budget.is_exhausted() {
             // A purge counts entries and not bytes, so it can leave a few large ones that are garbage.
-            self.shrink_log_files(allowance.threshold_bytes.min(allowance.spare_bytes));
+            self.shrink_log_files(allowance.spare_bytes.min(FLUSH_BYTES_MAX));
         }
         Ok(())
     }
