@@ -149,7 +149,9 @@ impl Queue {
             Some(writer) => {
                 // The socket keeps only one waker, which must be the background task's.
                 let task = writer.task.clone();
-                writer.poll_batch(&mut Context::from_waker(&task), self)
+                let sent = writer.poll_batch(&mut Context::from_waker(&task), self);
+                writer.has_timed_out |= matches!(&sent, Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::TimedOut);
+                sent
             }
             None => Poll::Pending,
         };
@@ -174,18 +176,23 @@ impl Queue {
             connection,
             bytes: BytesMut::from(&frames::PREFACE[..]),
             is_idle: false,
+            has_timed_out: false,
             task: Waker::noop().clone(),
         });
         let mut rejections = FramedRead::new(reader, frames::codec());
         let rejected = |text: BytesMut| Err(io::Error::other(String::from_utf8_lossy(&text)));
-        tokio::select! {
+        let outcome = tokio::select! {
             ended = rejections.next() => ended.transpose()?.map_or(Ok(()), rejected),
             // The receiver may have sent a reason before it closed the connection.
             error = self.send_loop() => match rejections.next().await {
                 Some(Ok(text)) => rejected(text),
                 _ => Err(error),
             },
+        };
+        if self.writer.lock().as_ref().is_some_and(|writer| writer.has_timed_out) {
+            return Err(io::ErrorKind::TimedOut.into());
         }
+        outcome
     }
 
     /// Sends queued and future messages until the connection breaks.
@@ -229,6 +236,8 @@ struct Writer {
     bytes: BytesMut,
     /// Whether everything has been written and flushed.
     is_idle: bool,
+    /// A socket reports its error only once, and may have done so to a Raft thread.
+    has_timed_out: bool,
     /// Wakes the connection's task.
     task: Waker,
 }
