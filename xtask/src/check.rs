@@ -12,7 +12,7 @@ use crate::{codegen, deny, dpdk, lint, needs, system, tidy, workspace};
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Omit rustdoc, which CI leaves to `cargo xtask nightly`.
+    /// Omit rustdoc and the check of xtask/features, which CI leaves to `cargo xtask nightly`.
     #[arg(long)]
     ci: bool,
 }
@@ -37,6 +37,7 @@ pub fn run(args: &Args) -> Result<bool> {
     );
     report.stage("clippy with DPDK", dpdk::clippy);
     if !args.ci {
+        report.stage("dependency features", codegen::check_features);
         let mut doc = workspace::cargo(&["doc", "--workspace", "--no-deps", "--locked", "--quiet"]);
         report.command("docs", doc.env("RUSTDOCFLAGS", "-D warnings"));
     }

@@ -71,10 +71,14 @@ pub fn run(args: &Args) -> Result<bool> {
 
 /// Checks the files that can be generated without a build.
 pub fn check(report: &mut Report) {
-    report.stage("dependency features", features::check);
     report.stage("RPC reference", || compare(rpcs::PATH, &rpcs::page()?));
     report.stage("metrics reference", || compare(metrics::PATH, &metrics::page()?));
     report.stage("Grafana dashboard", || compare(grafana::PATH, &grafana::dashboard()));
+}
+
+/// Checks `xtask/features`. This takes minutes, because it resolves the dependencies of every package twice.
+pub fn check_features() -> Result<Outcome> {
+    features::check()
 }
 
 /// Checks the command-line reference against the binaries that were built last.
