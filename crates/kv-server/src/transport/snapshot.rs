@@ -197,6 +197,7 @@ async fn send_remaining(
         first_chunk,
         safe_point: network.0.safe_point.lowest().0,
         safe_points: network.0.safe_point.all().to_wire(),
+        is_balancing: false,
     };
     let head = futures::stream::iter([SnapshotPart {
         part: Some(WirePart::Head(head)),
