@@ -27,6 +27,7 @@ pub use tap::{AppliedBatch, Observer, Tap};
 pub use times::{WriteStages, WriteTimes};
 pub use view::RegionView;
 
+use crate::summary::Slice;
 use crate::{Cf, Cursor, Result as EngineResult};
 
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -167,6 +168,11 @@ pub trait RegionSnapshot: Send + Sync {
     /// Returns a cursor over `[start, end)`, clipped to the region. An empty `end` means the region's end. Keys have no engine
     /// prefix.
     fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> EngineResult<Box<dyn Cursor>>;
+    /// As [`Snapshot::slices`](crate::Snapshot::slices), with the range and the keys of a [cursor](RegionSnapshot::cursor). The
+    /// default scans the range, so a wrapper must pass this call on.
+    fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> EngineResult<Vec<Slice>> {
+        crate::traits::scan_slices(cf, self.cursor(cf, start, end)?)
+    }
 }
 
 pub type SnapshotRef = std::sync::Arc<dyn RegionSnapshot>;

@@ -11,7 +11,7 @@
 //! - Batches become visible atomically, in the order of the `write` calls.
 //! - After a crash or power cut, the engine holds a prefix of the batches across all column families. The prefix includes
 //!   everything written before the last completed [`Engine::sync`].
-//! - The engine has no notion of regions, transactions or timestamps.
+//! - The engine has no notion of regions or transactions. Only its [summaries](summary) and hints know of timestamps and expiries.
 //! - A `write` does not sync. Opening, `sync`, large range deletions, large ingestions and manual compactions do.
 //!
 //! The modules form layers, which `tests.rs` lists and enforces.
@@ -40,6 +40,7 @@ mod rocksdb;
 mod span;
 pub mod staging;
 mod stripe;
+pub mod summary;
 #[cfg(test)]
 mod tests;
 mod traits;

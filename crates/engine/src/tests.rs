@@ -16,7 +16,7 @@ const LAYERS: [&[&str]; 10] = [
     &["batch", "filter", "nowait"],
     &["span"],
     &["prefix"],
-    &["dead_ranges"],
+    &["dead_ranges", "summary"],
     &["traits"],
     &["lsm", "memory"],
     &["kv", "rocksdb"],

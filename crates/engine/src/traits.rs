@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crypto::{KeyId, Usage};
 
 use crate::dead_ranges::Stretch;
+use crate::summary::{Builder, Slice};
 use crate::{Batch, Cf, Filter, Pressure, Result};
 
 /// A key range in which reads can fail with [`Error::Corrupt`](crate::Error::Corrupt). Deleting the range ends the corruption.
@@ -109,6 +110,12 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Estimates the bytes that `[start, end)` takes on disk and in memory. Reads no data.
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64>;
 
+    /// Returns key ranges, of any column family, whose size has changed without a write: by a compaction, an ingestion or a range
+    /// deletion. They may overlap, or be wider than necessary. Start with a `position` of zero, which each call advances.
+    fn resized_since(&self, _position: &mut u64) -> Vec<(Bytes, Bytes)> {
+        Vec::new()
+    }
+
     /// Bytes on disk of the whole engine, for reports.
     fn disk_bytes(&self) -> u64;
 
@@ -154,6 +161,23 @@ pub trait Snapshot: Send + Sync + 'static {
 
     /// A cursor over `[start, end)` of `cf`, placed before its first key.
     fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<Box<dyn Cursor>>;
+
+    /// Returns the [slices](crate::summary) in `[start, end)` of `cf`, sorted by source and then by key. It may wait for the disk.
+    /// A GiB has up to a few thousand slices, so ask for one region at a time. The default scans the range.
+    fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<Vec<Slice>> {
+        scan_slices(cf, self.cursor(cf, start, end)?)
+    }
+}
+
+/// Summarizes the pairs of a new cursor as one source.
+pub fn scan_slices(cf: Cf, mut cursor: Box<dyn Cursor>) -> Result<Vec<Slice>> {
+    let mut builder = Builder::new(cf);
+    cursor.bypass_cache();
+    cursor.walk_sizes(&mut |key, value_bytes, tail| {
+        builder.add_scanned(key, Some((value_bytes, tail)));
+        true
+    })?;
+    Ok(builder.finish())
 }
 
 /// A bidirectional cursor over a range. Every move returns the current pair, or `None` past either end. After `None`, `next` and

@@ -278,6 +278,10 @@ impl RegionSnapshot for View {
         self.inner.feed_state()
     }
 
+    fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<Vec<engine::summary::Slice>> {
+        self.inner.slices(cf, start, end)
+    }
+
     fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
         self.inner.get(cf, key)
     }

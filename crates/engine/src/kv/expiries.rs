@@ -20,6 +20,8 @@ use base::{RegionId, WallTime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+pub use crate::summary::expiry_of_record as of_record;
+
 /// An expiry that has always passed.
 pub const UNKNOWN: Expiry = Expiry::from_ms(1);
 
@@ -52,17 +54,6 @@ struct State {
 struct Region {
     horizon: Expiry,
     listed: BTreeMap<Bytes, Expiry>,
-}
-
-/// Returns the expiry of a commit record. The format is that of `txn::Write`.
-#[inline]
-pub fn of_record(record: &[u8]) -> Expiry {
-    let number = |rest: &[u8]| rest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-    match record {
-        [b'P', _, _, _, _, _, _, _, _, b'd', rest @ ..] => Expiry::from_ms(number(rest)),
-        [b'P', _, _, _, _, _, _, _, _, b'e', rest @ ..] => Expiry::from_seconds(number(rest)),
-        _ => Expiry::NEVER,
-    }
 }
 
 impl Expiries {

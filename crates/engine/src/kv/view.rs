@@ -10,6 +10,7 @@ use proto::metapb::Region;
 
 use super::{Context, Error, FeedState, Modify, RegionSnapshot, region_range};
 use crate::dead_ranges::Stretch;
+use crate::summary::Slice;
 use crate::{Cf, Cursor, Result as EngineResult, Snapshot, VisitSize, keys};
 
 /// Returns true if `region` contains a region key.
@@ -89,6 +90,16 @@ impl RegionView {
     pub fn new(snapshot: Arc<dyn Snapshot>, region: Arc<Region>, term: u64) -> RegionView {
         RegionView { snapshot, region, term }
     }
+
+    /// Limits a range to the region.
+    fn clip<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> (&'a [u8], &'a [u8]) {
+        let end = match (end, &*self.region.end_key) {
+            (b"", limit) => limit,
+            (end, b"") => end,
+            (end, limit) => end.min(limit),
+        };
+        (start.max(&self.region.start_key), end)
+    }
 }
 
 impl RegionSnapshot for RegionView {
@@ -123,17 +134,22 @@ impl RegionSnapshot for RegionView {
     }
 
     fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> EngineResult<Box<dyn Cursor>> {
-        let start = start.max(&self.region.start_key);
-        let end = match (end, &*self.region.end_key) {
-            (b"", limit) => limit,
-            (end, b"") => end,
-            (end, limit) => end.min(limit),
-        };
+        let (start, end) = self.clip(start, end);
         let inner = keys::with_data_key(start, |start| match end {
             b"" => self.snapshot.cursor(cf, start, &keys::data_end_key(end)),
             _ => keys::with_data_key(end, |end| self.snapshot.cursor(cf, start, end)),
         })?;
         Ok(Box::new(RegionCursor { inner, buf: Vec::new() }))
+    }
+
+    fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> EngineResult<Vec<Slice>> {
+        let (start, end) = self.clip(start, end);
+        let mut slices = self.snapshot.slices(cf, &keys::data_key(start), &keys::data_end_key(end))?;
+        for slice in &mut slices {
+            slice.start.advance(1);
+            slice.end.advance(1);
+        }
+        Ok(slices)
     }
 }
 

@@ -317,6 +317,10 @@ impl RegionSnapshot for TrackingSnapshot {
         self.inner.feed_state()
     }
 
+    fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> EngineResult<Vec<engine::summary::Slice>> {
+        self.inner.slices(cf, start, end)
+    }
+
     fn get(&self, cf: Cf, key: &[u8]) -> EngineResult<Option<Bytes>> {
         self.begin();
         let found = self.inner.get(cf, key)?;
