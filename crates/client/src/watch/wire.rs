@@ -75,7 +75,11 @@ pub(super) fn deregister(source: &dyn Source, span: SpanId, region: &Region) -> 
 }
 
 pub(super) fn resolve(source: &dyn Source, ts: Ts) -> ChangeDataRequest {
-    envelope(source, request::Request::Resolve(request::Resolve { ts: ts.0 }))
+    let resolve = request::Resolve {
+        ts: ts.0,
+        accepts_idle_set: false,
+    };
+    envelope(source, request::Request::Resolve(resolve))
 }
 
 /// Decodes rows. The error describes how one violates the protocol.

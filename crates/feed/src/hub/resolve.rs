@@ -125,6 +125,7 @@ impl Hub {
                 ts,
                 request_id,
                 raw,
+                ..ResolvedTs::default()
             });
         }
     }

@@ -116,6 +116,7 @@ impl World {
         if consumer.rng.chance(AWAIT_SHARE) {
             let request = ChangeDataRequest {
                 request: Some(Request::Resolve(Resolve {
+                    accepts_idle_set: false,
                     ts: consumer.replay.newest.0,
                 })),
                 extensions: Some(Extensions::default()),

@@ -36,7 +36,7 @@ impl Feed {
             regions: vec![to.region_id],
             request_id: if self.features.is_some() { to.request_id } else { 0 },
             ts,
-            raw: false,
+            ..Default::default()
         });
         let events = Vec::new();
         self.events.send(ChangeDataEvent { events, resolved_ts }).await.expect("send");
