@@ -111,6 +111,7 @@ pub async fn run(global: &Args, client: &RawClient, out: &mut Output<impl Write>
 async fn safe_points(connections: &Connections) -> Result<Vec<Point>> {
     let request = GetAllKeyspacesGcStatesRequest {
         header: connections.header(),
+        ferrite_only_distinct: false,
     };
     let get = async |channel| PdClient::new(channel).get_all_keyspaces_gc_states(request.clone()).await;
     let response = connections.call_pd(get).await?;

@@ -118,7 +118,10 @@ impl Pd {
         let mut call = self.begin();
         let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.client.clone();
-            let request = pdpb::GetAllKeyspacesGcStatesRequest { header: Some(header) };
+            let request = pdpb::GetAllKeyspacesGcStatesRequest {
+                header: Some(header),
+                ferrite_only_distinct: false,
+            };
             async move { client.get_all_keyspaces_gc_states(request).await }
         });
         let states = response.await?.gc_states;

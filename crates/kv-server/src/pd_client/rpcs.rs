@@ -159,7 +159,10 @@ pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> 
             Err(status) => Err(status.into()),
         },
         Request::Gc(pd::GcRequest::SafePoints) => {
-            let request = GetAllKeyspacesGcStatesRequest { header: header.clone() };
+            let request = GetAllKeyspacesGcStatesRequest {
+                header: header.clone(),
+                ferrite_only_distinct: false,
+            };
             let mut all = proto::ferrite_raft::SafePoints::default();
             match client
                 .get_all_keyspaces_gc_states(request)

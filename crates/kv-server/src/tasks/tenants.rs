@@ -135,6 +135,7 @@ impl Enforcer {
             was_enforced: known.is_enforced(),
             usage: self.usage().await,
             regions: self.measure_regions(raft).await,
+            ..SyncRequest::default()
         };
         let response = self.link.sync_tenants(request, deadline()).await?;
         let policy = response.policy.as_ref().unwrap_or(known.policy());

@@ -62,6 +62,7 @@ impl Planner<'_> {
             GcRequest::AdvanceGcSafePoint { scope, target } => Command::AdvanceGcSafePoint(record::AdvanceGcSafePoint {
                 keyspace: self.check_scope(scope)?,
                 target: target.0,
+                more_keyspaces: Vec::new(),
             }),
             GcRequest::AdvanceTxnSafePoint { scope, target } => {
                 Command::AdvanceTxnSafePoint(self.client_advance(wall, scope, target, now_seconds)?)
@@ -191,6 +192,7 @@ impl Planner<'_> {
                 0
             },
             reader: None,
+            more_keyspaces: Vec::new(),
         };
         self.scopes.hold_for_tidb(self.etcd, &mut command);
         Ok(command)
@@ -211,6 +213,7 @@ impl Planner<'_> {
             by_client: false,
             lease_seconds: if may_resume { life.as_secs().max(1) } else { u64::MAX },
             reader: None,
+            more_keyspaces: Vec::new(),
         };
         self.scopes.hold_for_tidb(self.etcd, &mut command);
         if self.scopes.is_noop(&command) {

@@ -56,6 +56,7 @@ impl<T> Machine<T> {
             policy: (report.version != state.tenants.version).then(|| Policy::clone(&state.tenants)),
             allowances: state.tenants.keyspaces.iter().filter_map(allowance).collect(),
             measure: self.usage.take_measured(now, store, &state.keyspaces),
+            ..SyncResponse::default()
         }
     }
 

@@ -214,7 +214,10 @@ async fn barriers_for_all_keyspaces() {
     };
     let moved = client.advance_txn_safe_point(advance.clone()).await.unwrap().into_inner();
     assert_eq!(moved.new_txn_safe_point, 70);
-    let states = GetAllKeyspacesGcStatesRequest { header: header() };
+    let states = GetAllKeyspacesGcStatesRequest {
+        header: header(),
+        ferrite_only_distinct: false,
+    };
     let all = client.get_all_keyspaces_gc_states(states).await.unwrap().into_inner();
     assert_eq!(all.global_gc_barriers, [barrier]);
     let [state] = &all.gc_states[..] else { panic!("{all:?}") };
