@@ -120,6 +120,9 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("Raft",           Peer,   Denied,   Unlogged).endless(),
         rpc("Enlist",         Peer,   Denied,   Routine(message::<ferrite_pd::EnlistRequest>, message::<ferrite_pd::Done>)),
     ]),
+    ("ferrite_pd.Failover", &[
+        rpc("GetWantedRegions", Peer, Denied, Unlogged),
+    ]),
     ("ferrite_clock.Clock", &[
         rpc("GetJumps", Client, Allowed,  Unlogged),
     ]),
