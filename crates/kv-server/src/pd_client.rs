@@ -6,14 +6,17 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pd::{ClusterRequest, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request, SplitKeys, TenantRequest};
+use pd::{
+    ClusterRequest, Dispatch, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request, SplitKeys, StoreLimits,
+    TenantRequest,
+};
 use proto::ferrite_tenant::{SyncRequest, SyncResponse};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
@@ -80,6 +83,8 @@ pub enum PdEvent {
         leader: Peer,
         operator: Operator,
     },
+    /// The next operator adds this learner, and is not a repair.
+    Balancing(base::PeerId),
     /// PD may have lost its region state, or has more operators. The store should send a heartbeat for every region that it
     /// leads.
     ReportAllRegions,
@@ -123,7 +128,7 @@ pub trait PdLink: Send + Sync + 'static {
     /// Registers this store's address, version and labels. Call it at every start.
     async fn put_store(&self, store: Store, deadline: MonoTime) -> Result<(), Error>;
 
-    async fn store_heartbeat(&self, stats: StoreStats, deadline: MonoTime) -> Result<(), Error>;
+    async fn store_heartbeat(&self, stats: StoreStats, deadline: MonoTime) -> Result<StoreLimits, Error>;
 
     /// Returns a store's address and state. The result is cached until [`PdLink::forget_store`] is called.
     async fn store(&self, id: StoreId, deadline: MonoTime) -> Result<Store, Error>;
@@ -174,6 +179,8 @@ enum Link {
     Local {
         pd: pd::Handle,
         on_pd_event: PdEventHandler,
+        /// The first region heartbeat names this store, and subscribes to the operators that PD pushes to it.
+        subscription: Once,
     },
     Remote(Arc<Remote>),
 }
@@ -193,7 +200,11 @@ impl StorePd {
         }));
         StorePd {
             cluster: pd.cluster(),
-            link: Link::Local { pd, on_pd_event },
+            link: Link::Local {
+                pd,
+                on_pd_event,
+                subscription: Once::new(),
+            },
             stores: Mutex::default(),
             ignores_deadlines: AtomicBool::new(false),
         }
@@ -340,10 +351,11 @@ impl PdLink for StorePd {
         self.request_pd(Request::PutStore(store), deadline).await.map(drop)
     }
 
-    async fn store_heartbeat(&self, stats: StoreStats, deadline: MonoTime) -> Result<(), Error> {
-        self.request_pd(ClusterRequest::StoreHeartbeat(stats), deadline)
-            .await
-            .map(drop)
+    async fn store_heartbeat(&self, stats: StoreStats, deadline: MonoTime) -> Result<StoreLimits, Error> {
+        match self.request_pd(ClusterRequest::StoreHeartbeat(stats), deadline).await? {
+            Reply::StoreLimits(limits) => Ok(limits),
+            other => unreachable!("unexpected reply type: {other:?}"),
+        }
     }
 
     async fn store(&self, id: StoreId, deadline: MonoTime) -> Result<Store, Error> {
@@ -431,7 +443,14 @@ impl PdLink for StorePd {
 
     fn region_heartbeat(&self, info: RegionInfo) {
         match &self.link {
-            Link::Local { pd, on_pd_event } => heartbeat_local(pd, on_pd_event.clone(), info),
+            Link::Local {
+                pd,
+                on_pd_event,
+                subscription,
+            } => {
+                subscription.call_once(|| subscribe_local(pd, on_pd_event, StoreId(info.leader.store_id)));
+                heartbeat_local(pd, on_pd_event.clone(), info);
+            }
             Link::Remote(remote) => remote.region_heartbeat(info),
         }
     }
@@ -501,15 +520,35 @@ async fn request_local(pd: &pd::Handle, request: Request) -> Result<Reply, Failu
         })
 }
 
+fn deliver(dispatch: Dispatch, on_pd_event: &PdEventHandler) {
+    if let Operator::AddLearner(learner) = &dispatch.operator
+        && dispatch.is_balancing
+    {
+        on_pd_event(PdEvent::Balancing(base::PeerId(learner.id)));
+    }
+    on_pd_event(PdEvent::Operator {
+        region: dispatch.region,
+        epoch: dispatch.epoch,
+        leader: dispatch.leader,
+        operator: dispatch.operator,
+    });
+}
+
+fn subscribe_local(pd: &pd::Handle, on_pd_event: &PdEventHandler, store: StoreId) {
+    let listener = Arc::downgrade(on_pd_event);
+    pd.on_pushed_operators(Box::new(move |dispatch| {
+        let Some(on_pd_event) = listener.upgrade() else { return false };
+        if dispatch.leader.store_id == store.0 {
+            deliver(dispatch.clone(), &on_pd_event);
+        }
+        true
+    }));
+}
+
 fn heartbeat_local(pd: &pd::Handle, on_pd_event: PdEventHandler, info: RegionInfo) {
-    let (region, epoch, leader) = (info.id(), info.region.region_epoch.unwrap_or_default(), info.leader);
+    let region = info.id();
     let on_reply = move |outcome| match outcome {
-        Ok(Reply::Operator(Some(operator))) => on_pd_event(PdEvent::Operator {
-            region,
-            epoch,
-            leader,
-            operator,
-        }),
+        Ok(Reply::Operator(Some(dispatch))) => deliver(dispatch, &on_pd_event),
         Ok(_) => {}
         Err(error) => tracing::debug!(region_id = region.0, %error, "region heartbeat was rejected"),
     };

@@ -25,7 +25,7 @@ use crate::schedule::fleet::Fleet;
 use crate::schedule::hot::Hot;
 use crate::schedule::manual::ManualOperators;
 use crate::schedule::merges::{self, Merges};
-use crate::schedule::operator::{Operator, Operators};
+use crate::schedule::operator::{Dispatch, Operator, Operators};
 use crate::schedule::pacing::Pacing;
 use crate::schedule::settings::Settings;
 use crate::schedule::splits::Splits;
@@ -82,6 +82,8 @@ pub struct Effects<T> {
     pub reply: Vec<(T, Result<Reply, Error>)>,
     /// Heartbeats to request from region leaders.
     pub heartbeat_requests: Vec<HeartbeatRequest>,
+    /// Operators to send to region leaders without waiting for their heartbeats. They may be lost.
+    pub push: Vec<Dispatch>,
     /// For the log: the state at this index, which replaces the commands up to it.
     pub snapshot: Option<(u64, Box<record::State>)>,
     /// For the group: transfer leadership to this member.
@@ -133,6 +135,7 @@ impl<T> Default for Effects<T> {
             propose: Vec::new(),
             reply: Vec::new(),
             heartbeat_requests: Vec::new(),
+            push: Vec::new(),
             snapshot: None,
             transfer: None,
             status_changed: false,

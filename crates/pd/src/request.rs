@@ -21,7 +21,7 @@ use crate::etcd;
 use crate::gc::{Advanced, GcRequest, GcStates, ServiceSafePoint};
 use crate::schedule::hot::{Rates, StoreHeat};
 use crate::schedule::manual::Scattered;
-use crate::schedule::operator::{Operator, OperatorKind, Progress};
+use crate::schedule::operator::{Dispatch, Operator, OperatorKind, Progress};
 
 /// A request to PD. Only the leader serves it, unless its variant says otherwise.
 #[derive(Clone, Debug, PartialEq)]
@@ -181,6 +181,14 @@ pub enum ManualRequest {
     Halve,
 }
 
+/// How many replicas may move to a store at once. Zero is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreLimits {
+    pub own: u32,
+    /// The highest limit of any store, which the sender of Raft snapshots must keep up with.
+    pub max: u32,
+}
+
 /// A running operator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RunningOperator {
@@ -283,7 +291,9 @@ pub enum Reply {
     },
     Hot(HotReport),
     /// The next operator for the region's leader.
-    Operator(Option<Operator>),
+    Operator(Option<Dispatch>),
+    /// The reply to a store heartbeat.
+    StoreLimits(StoreLimits),
     Regions(Vec<Option<Arc<RegionInfo>>>),
     Scanned(Vec<Arc<RegionInfo>>),
     Etcd(Box<etcd::EtcdResponse>),

@@ -30,6 +30,7 @@ use crate::raft::group::{self, Group, NumberedWrite, TICK};
 use crate::raft::log::file::FileLog;
 use crate::raft::log::{self, LogEvent, Proposal};
 use crate::request::{Reply, Request};
+use crate::schedule::operator::Dispatch;
 use crate::state::State;
 use crate::{Error, MemberId, metrics};
 
@@ -60,6 +61,8 @@ pub type Listener = Box<dyn FnMut() -> bool + Send>;
 
 /// Like [`Listener`], but receives the regions whose heartbeats are requested.
 pub type ReportListener = Box<dyn FnMut(HeartbeatRequest) -> bool + Send>;
+/// Like [`Listener`], but receives an operator for a region's leader.
+pub type PushListener = Box<dyn FnMut(&Dispatch) -> bool + Send>;
 
 /// Called with a fatal log error, after the member has stopped serving. It must end the process, because only a restart can find
 /// out what is durable.
@@ -143,6 +146,11 @@ impl Handle {
     /// Registers a listener that is called whenever region leaders should send heartbeats immediately.
     pub fn on_heartbeat_requests(&self, listener: ReportListener) {
         self.inbox.report_listeners.lock().push(listener);
+    }
+
+    /// Registers a listener for the operators that are not the reply to a heartbeat. It receives those for all stores.
+    pub fn on_pushed_operators(&self, listener: PushListener) {
+        self.inbox.push_listeners.lock().push(listener);
     }
 
     /// Returns a handle for listeners, which the member owns and which therefore must not keep it alive.
@@ -263,6 +271,7 @@ struct Inbox {
     queue: Mutex<Queue>,
     filled: Condvar,
     report_listeners: Mutex<Vec<ReportListener>>,
+    push_listeners: Mutex<Vec<PushListener>>,
     status_listeners: Mutex<Vec<Listener>>,
     in_flight: AtomicUsize,
     /// The number of messages queued for the thread `pd-raft`.
@@ -432,6 +441,7 @@ impl Driver {
             propose,
             mut reply,
             heartbeat_requests,
+            push,
             snapshot,
             transfer,
             status_changed,
@@ -448,6 +458,9 @@ impl Driver {
         }
         if status_changed {
             inbox.publish(&self.machine);
+        }
+        for dispatch in &push {
+            inbox.push_listeners.lock().retain_mut(|listener| listener(dispatch));
         }
         for wanted in heartbeat_requests {
             inbox.report_listeners.lock().retain_mut(|listener| listener(wanted));

@@ -4,7 +4,7 @@ use proto::eraftpb::ConfChangeType;
 use proto::pdpb::{self, PeerStats, RegionHeartbeatRequest, RegionHeartbeatResponse, TimeInterval};
 
 use crate::cluster::regions::{DownPeer, Flow, RegionInfo};
-use crate::schedule::operator::Operator;
+use crate::schedule::operator::{Dispatch, Operator};
 
 /// The wire protocol gives sizes in MiB.
 const MIB: u64 = 1 << 20;
@@ -65,18 +65,19 @@ pub fn heartbeat_to_wire(info: RegionInfo) -> RegionHeartbeatRequest {
 }
 
 /// Builds the response that sends an operator to the region's leader, without a header.
-pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbeatResponse {
+pub fn operator_to_wire(dispatch: Dispatch) -> RegionHeartbeatResponse {
     let base_response = RegionHeartbeatResponse {
-        region_id: info.region.id,
-        region_epoch: info.region.region_epoch,
-        target_peer: Some(info.leader),
+        region_id: dispatch.region.0,
+        region_epoch: Some(dispatch.epoch),
+        target_peer: Some(dispatch.leader),
+        ferrite_is_balancing: dispatch.is_balancing,
         ..RegionHeartbeatResponse::default()
     };
     let change = |kind: ConfChangeType, peer| pdpb::ChangePeer {
         peer: Some(peer),
         change_type: kind as i32,
     };
-    let change_peer = match operator {
+    let change_peer = match dispatch.operator {
         Operator::AddLearner(peer) => change(ConfChangeType::AddLearnerNode, peer),
         Operator::Promote { peer, instead_of: None } => change(ConfChangeType::AddNode, peer),
         Operator::Promote {
@@ -84,7 +85,8 @@ pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbea
             instead_of: Some(old),
         } => {
             let changes = vec![(ConfChangeType::AddNode, peer), (ConfChangeType::AddLearnerNode, old)];
-            return operator_to_wire(info, Operator::ChangePeers(changes));
+            let operator = Operator::ChangePeers(changes);
+            return operator_to_wire(Dispatch { operator, ..dispatch });
         }
         Operator::ChangePeers(changes) => {
             let changes = changes.into_iter().map(|(kind, peer)| change(kind, peer)).collect();
@@ -181,7 +183,8 @@ mod tests {
     #[test]
     fn change_peer_v2_may_have_any_number_of_changes() {
         let [a, b, c] = [4, 5, 6].map(|store| peer(store, PeerRole::Learner));
-        let read = |changes| operator_of_wire(&operator_to_wire(&region("1 2 3"), Operator::ChangePeers(changes)));
+        let dispatch = |changes| Dispatch::new(&region("1 2 3"), Operator::ChangePeers(changes));
+        let read = |changes| operator_of_wire(&operator_to_wire(dispatch(changes)));
         assert_eq!(read(vec![(AddLearnerNode, a)]), Some(Operator::AddLearner(a)));
         assert_eq!(read(vec![(RemoveNode, a)]), Some(Operator::Remove(a)));
         let promote = |instead_of| Some(Operator::Promote { peer: a, instead_of });

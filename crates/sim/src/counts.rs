@@ -194,6 +194,7 @@ const PLACEMENT: [&str; 21] = [
     "pd_lost_leader_while_splitting",
     "pd_lost_leader_while_merging",
     "operator_add",
+    "operator_pushed",
     "operator_promote",
     "operator_replace",
     "operator_remove",

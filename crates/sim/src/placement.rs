@@ -59,6 +59,8 @@ pub enum Message {
     },
     /// Requests heartbeats from region leaders.
     RequestHeartbeats,
+    /// An operator that is not the reply to a heartbeat.
+    Push(Box<pd::Dispatch>),
     /// Asks a member to pass a message on.
     Relay {
         to: Node,
@@ -99,6 +101,7 @@ impl fmt::Display for Message {
             Message::Ask { id, .. } => write!(f, "ask {id}"),
             Message::Answer { id, reply } => write!(f, "answer {id} ok={}", reply.is_ok()),
             Message::RequestHeartbeats => f.write_str("request-heartbeats"),
+            Message::Push(dispatch) => write!(f, "push region={}", dispatch.region),
             Message::Relay { to, message } => write!(f, "{message} for {to}"),
             Message::Relayed { from, message } => write!(f, "{message} of {from}"),
         }

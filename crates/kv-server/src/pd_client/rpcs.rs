@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use base::ClockMap;
-use pd::{ClusterRequest, Liveness, RegionInfo, Reply, Request, StoreView};
+use pd::{ClusterRequest, Liveness, RegionInfo, Reply, Request, StoreLimits, StoreView};
 use proto::ferrite_clock::GetJumpsRequest;
 use proto::ferrite_clock::clock_client::ClockClient;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
@@ -96,7 +96,8 @@ pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> 
             };
             let response = client.store_heartbeat(request).await?.into_inner();
             unsupported::log_for_store(&response);
-            check(response.header).map(|()| Reply::Done)
+            let (own, max) = (response.ferrite_store_limit, response.ferrite_store_limit_max);
+            check(response.header).map(|()| Reply::StoreLimits(StoreLimits { own, max }))
         }
         Request::Cluster(ClusterRequest::Store(id)) => {
             let response = client

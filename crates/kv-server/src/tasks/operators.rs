@@ -71,6 +71,7 @@ pub fn on_pd_event(started: RunningStoreCell, splitter: Arc<OnceLock<Splitter>>)
         match pd_events {
             PdEvent::ReportAllRegions => running.raft.report_all(),
             PdEvent::ReportRegion(region) => running.raft.report(region),
+            PdEvent::Balancing(_) => {}
             PdEvent::Operator {
                 region,
                 epoch,

@@ -28,6 +28,7 @@ pub(crate) mod keyspace;
 mod lookups;
 mod meta_storage;
 pub(crate) mod operators;
+mod pushes;
 mod regions;
 pub(crate) mod resource_groups;
 mod rpc;
@@ -75,6 +76,7 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
     let meta_storage = MetaStorageServer::new(meta_storage::MetaStorageService(handle.clone()));
     let resource_groups = ResourceManagerServer::new(resource_groups::ResourceGroups::new(handle.clone()));
     let service = PdService {
+        pushes: pushes::Pushes::listen(&handle),
         handle,
         reports_wanted,
         role_changed,
@@ -101,6 +103,7 @@ struct PdService {
     handle: Handle,
     /// Broadcasts heartbeat requests to all region heartbeat streams.
     reports_wanted: Arc<broadcast::Sender<HeartbeatRequest>>,
+    pushes: pushes::Pushes,
     /// Changes whenever the leader may have changed.
     role_changed: Arc<watch::Sender<()>>,
 }

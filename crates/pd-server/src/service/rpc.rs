@@ -176,8 +176,11 @@ impl Pd for PdService {
 
     async fn store_heartbeat(&self, call: Call<StoreHeartbeatRequest>) -> Outcome<StoreHeartbeatResponse> {
         let StoreHeartbeatRequest { header, stats, .. } = call.into_inner();
-        let to_response = fill!(Reply::Done => {
-            StoreHeartbeatResponse { cluster_version: crate::tikv_version::get().to_owned(), ..StoreHeartbeatResponse::default() }
+        let to_response = fill!(Reply::StoreLimits(limits) => StoreHeartbeatResponse {
+            cluster_version: crate::tikv_version::get().to_owned(),
+            ferrite_store_limit: limits.own,
+            ferrite_store_limit_max: limits.max,
+            ..StoreHeartbeatResponse::default()
         });
         self.answer(header, ClusterRequest::StoreHeartbeat(stats.unwrap_or_default()), to_response)
             .await
@@ -188,7 +191,11 @@ impl Pd for PdService {
         call: Call<Streaming<RegionHeartbeatRequest>>,
     ) -> Outcome<BoxStream<RegionHeartbeatResponse>> {
         let service = self.clone();
+        let (mut set_store, pushed) = self.pushes.open();
         let answers = call.into_inner().map(move |request| {
+            if let Some(leader) = request.as_ref().ok().and_then(|request| request.leader) {
+                set_store(StoreId(leader.store_id));
+            }
             let service = service.clone();
             async move { service.heartbeat(request?).await }
         });
@@ -203,11 +210,14 @@ impl Pd for PdService {
                 Ok(HeartbeatRequest::Region(region)) => region.0,
                 Ok(HeartbeatRequest::AllRegions) | Err(BroadcastStreamRecvError::Lagged(_)) => 0,
             };
-            Ok(RegionHeartbeatResponse {
-                header: Some(header.clone()),
+            RegionHeartbeatResponse {
                 region_id,
                 ..RegionHeartbeatResponse::default()
-            })
+            }
+        });
+        let unsolicited = stream::select(requested, pushed.map(operator_to_wire)).map(move |response| {
+            let header = Some(header.clone());
+            Some(Ok(RegionHeartbeatResponse { header, ..response }))
         });
         // The end of the request stream ends the merged stream.
         let operators = operators.map(Some).chain(stream::once(ready(None)));
@@ -217,7 +227,7 @@ impl Pd for PdService {
             service.leadership_lost().await;
             Some(Err(error::to_status(pd::Error::NotLeader)))
         });
-        let all = stream::select(stream::select(operators, requested.map(Some)), deposed);
+        let all = stream::select(stream::select(operators, unsolicited), deposed);
         Ok(Response::new(Box::pin(all.scan((), |(), answer| ready(answer)))))
     }
 
@@ -716,12 +726,12 @@ impl PdService {
     async fn heartbeat(&self, request: RegionHeartbeatRequest) -> Result<Option<RegionHeartbeatResponse>, Status> {
         self.check_cluster(request.header.clone())?;
         let info = heartbeat_of_wire(request);
-        let (response, error) = match ask(&self.handle, ClusterRequest::RegionHeartbeat(info.clone())).await {
+        let (region_id, target_peer) = (info.region.id, Some(info.leader));
+        let (response, error) = match ask(&self.handle, ClusterRequest::RegionHeartbeat(info)).await {
             Ok(Reply::Operator(None)) => return Ok(None),
-            Ok(Reply::Operator(Some(operator))) => (operator_to_wire(&info, operator), None),
+            Ok(Reply::Operator(Some(dispatch))) => (operator_to_wire(dispatch), None),
             Ok(other) => mismatch(other),
             Err(error) => {
-                let (region_id, target_peer) = (info.region.id, Some(info.leader));
                 let response = RegionHeartbeatResponse {
                     region_id,
                     target_peer,

@@ -468,7 +468,7 @@ fn a_joint_change_survives_the_wire_form() {
         peer: peer(104, 4),
         instead_of: Some(peer(101, 1)),
     };
-    let response = operator_to_wire(&pd::RegionInfo::default(), operator_step.clone());
+    let response = operator_to_wire(pd::Dispatch::new(&pd::RegionInfo::default(), operator_step.clone()));
     assert_eq!(
         (&response.change_peer, operator_of_wire(&response)),
         (&None, Some(operator_step))

@@ -206,9 +206,12 @@ impl World {
         }
         self.reports_wanted |= effects.heartbeat_requests.contains(&HeartbeatRequest::AllRegions);
         for (asker, reply) in effects.reply {
-            if let (Requester::Region(at), Reply::Operator(Some(operator))) = (asker, reply.expect("no request is rejected")) {
-                self.on_operator(at, operator);
+            if let (Requester::Region(at), Reply::Operator(Some(dispatch))) = (asker, reply.expect("no request is rejected")) {
+                self.on_operator(at, dispatch.operator);
             }
+        }
+        for dispatch in effects.push {
+            self.on_operator(dispatch.region.0 as usize - 1, dispatch.operator);
         }
     }
 

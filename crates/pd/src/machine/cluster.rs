@@ -5,6 +5,7 @@ use raftstore::log::ledger::is_later;
 
 use super::*;
 use crate::cluster::regions::invalid_reason;
+use crate::request::StoreLimits;
 
 impl<T> Machine<T> {
     pub(super) fn on_cluster_request(
@@ -138,7 +139,21 @@ impl<T> Machine<T> {
         let left = self.regions.take_left(store);
         self.heartbeats.put(now, wall, stats, self.regions.load(store), left);
         self.fleet.invalidate();
-        Ok(Reply::Done)
+        Ok(Reply::StoreLimits(self.store_limits(store)))
+    }
+
+    fn store_limits(&self, store: StoreId) -> StoreLimits {
+        let limit = |store| {
+            self.state
+                .scheduling
+                .arriving_max(store)
+                .unwrap_or(self.settings.arriving_max) as u32
+        };
+        let living = self.state.stores.iter().filter(|(_, store)| !is_tombstone(store));
+        StoreLimits {
+            own: limit(store),
+            max: living.map(|(id, _)| limit(*id)).max().unwrap_or(0),
+        }
     }
 
     fn scan(&self, ranges: &[KeyRange], limit: usize, no_gaps: bool) -> Result<Reply, Error> {

@@ -161,26 +161,34 @@ impl<T> Machine<T> {
         let id = info.id();
         self.merges.on_heartbeat(now, &info.region, &self.regions);
         self.regions.put(info)?;
-        Ok(Reply::Operator(self.operator(now, wall, id)))
+        let info = self
+            .regions
+            .get(&Lookup::Id(id))
+            .expect("the region was just recorded")
+            .clone();
+        let operator = self.operator(now, wall, &info);
+        Ok(Reply::Operator(
+            operator.map(|operator| self.operators.address(&info, operator)),
+        ))
     }
 
     /// Returns the next operator for the region. An operator is repeated until it is done.
-    fn operator(&mut self, now: MonoTime, wall: WallTime, id: RegionId) -> Option<Operator> {
-        let info = self.regions.get(&Lookup::Id(id))?.clone();
-        self.hot.on_heartbeat(now, &info, self.settings.hot_load_min);
+    fn operator(&mut self, now: MonoTime, wall: WallTime, info: &Arc<RegionInfo>) -> Option<Operator> {
+        let id = info.id();
+        self.hot.on_heartbeat(now, info, self.settings.hot_load_min);
         // Other regions may have waited for this operator to finish.
-        self.reports_due |= self.operators.review(now, &info);
+        self.reports_due |= self.operators.review(now, info);
         self.renew_fleet(now);
-        if let Some(to_repeat) = self.operators.to_repeat(&info, &self.fleet) {
+        if let Some(to_repeat) = self.operators.to_repeat(info, &self.fleet) {
             return Some(to_repeat);
         }
         self.labels.refresh(self.state.scheduling.label_rules(), wall.seconds());
-        match self.due(now, wall, &info) {
+        match self.due(now, wall, info) {
             Due::Plan(plan, kind) => {
                 if let Plan::AddLearner { to, .. } = plan {
                     self.pace(now, to);
                 }
-                self.operators.issue(now, &info, (plan, kind), || self.ids.next().map(PeerId))
+                self.operators.issue(now, info, (plan, kind), || self.ids.next().map(PeerId))
             }
             due => {
                 self.operators.settle(id, Progress::Cancelled);

@@ -34,6 +34,7 @@ struct Bench {
     tokens: u64,
     replies: Vec<(u64, Result<Reply, Error>)>,
     heartbeat_requests: Vec<HeartbeatRequest>,
+    pushed: Vec<Dispatch>,
 }
 
 fn options() -> Options {
@@ -60,6 +61,7 @@ impl Bench {
             tokens: 0,
             replies: Vec::new(),
             heartbeat_requests: Vec::new(),
+            pushed: Vec::new(),
         };
         bench.settle();
         bench
@@ -77,6 +79,7 @@ impl Bench {
         self.log.propose(effects.propose);
         self.replies.extend(effects.reply);
         self.heartbeat_requests.extend(effects.heartbeat_requests);
+        self.pushed.extend(effects.push);
     }
 
     /// Syncs the log and delivers its events until there are none.
@@ -141,7 +144,7 @@ impl Bench {
 
     fn beat(&mut self, info: RegionInfo) -> Result<Option<Operator>, Error> {
         self.ask(ClusterRequest::RegionHeartbeat(info)).map(|reply| match reply {
-            Reply::Operator(operator) => operator,
+            Reply::Operator(dispatch) => dispatch.map(|dispatch| dispatch.operator),
             other => panic!("{other:?}"),
         })
     }

@@ -38,7 +38,7 @@ use std::time::Duration;
 use base::{MonoTime, PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use proto::eraftpb::ConfChangeType;
-use proto::metapb::{Peer, PeerRole};
+use proto::metapb::{Peer, PeerRole, RegionEpoch};
 
 use crate::cluster::regions::RegionInfo;
 use crate::schedule::fleet::{Candidate, Fleet, REGION_WEIGHT};
@@ -69,6 +69,30 @@ pub enum Operator {
     TransferLeader(Peer),
     /// Any other membership change. Only TiKV's PD sends it.
     ChangePeers(Vec<(ConfChangeType, Peer)>),
+}
+
+/// An [`Operator`], addressed to the leader of its region.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Dispatch {
+    pub region: RegionId,
+    /// The operator is valid only at this epoch.
+    pub epoch: RegionEpoch,
+    pub leader: Peer,
+    pub operator: Operator,
+    /// The operator adds a peer that is not a repair, so its Raft snapshot yields to those of repairs.
+    pub is_balancing: bool,
+}
+
+impl Dispatch {
+    pub fn new(info: &RegionInfo, operator: Operator) -> Dispatch {
+        Dispatch {
+            region: info.id(),
+            epoch: info.region.region_epoch.unwrap_or_default(),
+            leader: info.leader,
+            operator,
+            is_balancing: false,
+        }
+    }
 }
 
 /// An [`Operator`] whose new peer has no id yet.
@@ -231,6 +255,15 @@ impl Operators {
     /// Returns the latest operators that have ended, oldest first.
     pub fn history(&self) -> impl Iterator<Item = &(RegionId, Issued, Progress)> {
         self.history.iter()
+    }
+
+    /// Addresses the region's current operator to its leader.
+    pub fn address(&self, info: &RegionInfo, operator: Operator) -> Dispatch {
+        let is_balancing = |issued: &Issued| issued.arrives_at().is_some() && issued.kind != OperatorKind::Repair;
+        Dispatch {
+            is_balancing: self.issued.get(&info.id()).is_some_and(is_balancing),
+            ..Dispatch::new(info, operator)
+        }
     }
 
     /// Returns the moves in flight to and from a store.

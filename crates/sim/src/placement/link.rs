@@ -9,7 +9,6 @@ use std::time::Duration;
 use base::{MonoTime, RegionId, StoreId};
 use client::relay::{CHECK_INTERVAL, HEAD_START, Path};
 use pd::{ClusterRequest, Lookup, MemberId, RegionInfo, Reply, Request};
-use proto::metapb::RegionEpoch;
 use raftstore::peer::Report;
 use raftstore::store;
 
@@ -41,7 +40,7 @@ enum Purpose {
     /// A check of this path to the leader.
     Probe(Path<u64>),
     /// A region heartbeat.
-    Report(RegionId, RegionEpoch),
+    Report,
     Request(Message),
 }
 
@@ -116,6 +115,7 @@ impl Links {
         let link = self.links.entry(node).or_default();
         match message {
             PdMessage::RequestHeartbeats => out.deliver.push(Message::RequestHeartbeats),
+            PdMessage::Push(dispatch) => out.deliver.push(operator(*dispatch)),
             PdMessage::Answer { id, reply } => {
                 if let Some(sent) = link.sent.remove(&id) {
                     link.on_answer(now, node, sent, reply, &mut self.last_id, out);
@@ -182,11 +182,7 @@ impl Link {
 
     fn send(&mut self, now: MonoTime, member: u64, message: Message, last_id: &mut u64, out: &mut Out) {
         let (purpose, request) = match message {
-            Message::RegionHeartbeat(report) => {
-                let epoch = raftstore::region::epoch(&report.region);
-                let purpose = Purpose::Report(RegionId(report.region.id), epoch);
-                (purpose, ClusterRequest::RegionHeartbeat(info(*report)).into())
-            }
+            Message::RegionHeartbeat(report) => (Purpose::Report, ClusterRequest::RegionHeartbeat(info(*report)).into()),
             message => {
                 let request = request(&message);
                 (Purpose::Request(message), request)
@@ -234,7 +230,7 @@ impl Link {
         last_id: &mut u64,
         out: &mut Out,
     ) {
-        if reply.is_ok() && matches!(sent.purpose, Purpose::Report(..) | Purpose::Request(_)) {
+        if reply.is_ok() && matches!(sent.purpose, Purpose::Report | Purpose::Request(_)) {
             self.unanswered_since = None;
         }
         match (sent.purpose, reply) {
@@ -267,12 +263,8 @@ impl Link {
                 self.forget_leader(now + PAUSE, sent.member);
             }
             (_, Err(error)) => out.rejected = Some(error),
-            (Purpose::Report(region, epoch), Ok(Reply::Operator(Some(operator)))) => out.deliver.push(Message::Operator {
-                region,
-                epoch,
-                operator: Box::new(operator),
-            }),
-            (Purpose::Report(..), Ok(_)) => {}
+            (Purpose::Report, Ok(Reply::Operator(Some(dispatch)))) => out.deliver.push(operator(dispatch)),
+            (Purpose::Report, Ok(_)) => {}
             (Purpose::Request(message), Ok(reply)) => match answer(message, reply) {
                 Some(more @ Message::AskAllStores(_)) => self.send(now, sent.member, more, last_id, out),
                 response => out.deliver.extend(response),
@@ -303,6 +295,14 @@ impl Link {
             }
             self.forget_leader(now, member);
         }
+    }
+}
+
+fn operator(dispatch: pd::Dispatch) -> Message {
+    Message::Operator {
+        region: dispatch.region,
+        epoch: dispatch.epoch,
+        operator: Box::new(dispatch.operator),
     }
 }
 

@@ -142,7 +142,7 @@ impl Member {
                     out,
                 );
             }
-            Message::Answer { .. } | Message::RequestHeartbeats => {}
+            Message::Answer { .. } | Message::RequestHeartbeats | Message::Push(_) => {}
         }
     }
 
@@ -240,6 +240,14 @@ impl Member {
                 (None, _) => {}
             }
             out.send.push(Message::Answer { id, reply }.routed(node, relay));
+        }
+        for dispatch in effects.push {
+            let node = Node::Store(dispatch.leader.store_id);
+            if let Some(relay) = self.reporters.get(&node) {
+                out.notes.push("operator_pushed");
+                self.with_operator.insert(dispatch.region);
+                out.send.push(Message::Push(Box::new(dispatch)).routed(node, *relay));
+            }
         }
         if !effects.heartbeat_requests.is_empty() {
             out.send.extend(

@@ -181,8 +181,10 @@ async fn an_added_peer_appears_in_the_history() {
     )
     .await;
     let mut info = heartbeat(region(11, b"g", b"\xff", 1), 4, false);
-    let Reply::Operator(Some(pd::Operator::AddLearner(peer))) =
-        ask(handle, ClusterRequest::RegionHeartbeat(info.clone())).await.unwrap()
+    let Reply::Operator(Some(pd::Dispatch {
+        operator: pd::Operator::AddLearner(peer),
+        ..
+    })) = ask(handle, ClusterRequest::RegionHeartbeat(info.clone())).await.unwrap()
     else {
         panic!("no peer was added")
     };

@@ -160,7 +160,11 @@ async fn label_rules_are_stored_and_split_regions() {
     ask(handle, ClusterRequest::PutMaxPeerCount(1)).await.unwrap();
     let beat = ClusterRequest::RegionHeartbeat(heartbeat(region(11, b"g", b"\xff", 1), 1, false));
     let split = Operator::Split(vec!["j".into(), "k".into()]);
-    assert_eq!(ask(handle, beat).await.unwrap(), Reply::Operator(Some(split)));
+    let reply = ask(handle, beat).await.unwrap();
+    assert!(
+        matches!(&reply, Reply::Operator(Some(sent)) if sent.operator == split),
+        "{reply:?}"
+    );
 
     for (field, value, text) in [
         ("rule_type", json!("prefix"), "invalid rule_type"),

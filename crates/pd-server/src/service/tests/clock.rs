@@ -40,6 +40,7 @@ async fn a_pd_without_the_service_has_no_jumps() {
     let pd = open_alone(&dir.path().join("pd"), format!("http://{address}"));
     let service = PdService {
         handle: pd.handle().clone(),
+        pushes: Default::default(),
         reports_wanted: Arc::new(broadcast::Sender::new(1)),
         role_changed: Arc::new(watch::Sender::new(())),
     };
