@@ -27,6 +27,7 @@ use crate::schedule::manual::ManualOperators;
 use crate::schedule::merges::{self, Merges};
 use crate::schedule::operator::{Dispatch, Operator, Operators};
 use crate::schedule::pacing::Pacing;
+use crate::schedule::repair::RepairQueue;
 use crate::schedule::settings::Settings;
 use crate::schedule::splits::Splits;
 use crate::state::{State, is_tombstone};
@@ -43,6 +44,7 @@ mod level;
 mod log;
 mod members;
 pub mod memory_log;
+mod repair;
 mod schedule;
 mod tenants;
 
@@ -191,6 +193,7 @@ pub struct Machine<T> {
     heartbeats: StoreHeartbeats,
     timings: Timings,
     operators: Operators,
+    repairs: RepairQueue,
     splits: Splits,
     merges: Merges,
     merge_after: Duration,
@@ -275,6 +278,7 @@ impl<T> Machine<T> {
             heartbeats: StoreHeartbeats::default(),
             timings: options.timings,
             operators: Operators::default(),
+            repairs: RepairQueue::default(),
             splits: Splits::default(),
             merges: Merges::default(),
             merge_after: options.merge_after,
@@ -344,6 +348,7 @@ impl<T> Machine<T> {
                 Event::Log(event) => self.on_log(now, wall, event, &mut effects),
             }
         }
+        self.maybe_repair(now, wall, &mut effects);
         self.maybe_reserve(&mut effects);
         self.maybe_publish_safe_points(&mut effects);
         self.maybe_expire_leases(now, &mut effects);
@@ -701,6 +706,7 @@ impl<T> Machine<T> {
         effects.status_changed = true;
         self.heartbeats = StoreHeartbeats::new(now, wall, self.timings);
         self.usage = UsageReports::default();
+        self.repairs = RepairQueue::default();
         self.fleet.invalidate();
         self.forget_leases();
         self.republish_safe_points();

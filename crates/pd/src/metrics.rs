@@ -51,6 +51,30 @@ pub static REGIONS_LACKING: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
+pub static REPAIR_REGIONS: LazyLock<IntGauge> =
+    LazyLock::new(|| base::metrics::gauge("ferrite_pd_repair_regions", "Regions that need a new replica; 0 on followers"));
+
+pub static REPAIR_BLOCKED_REGIONS: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_pd_repair_blocked_regions",
+        "Regions that need a new replica, but have no quorum or no store for it; 0 on followers",
+    )
+});
+
+pub static REPAIR_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_pd_repair_remaining_bytes",
+        "Size of the replicas that are left to repair; 0 on followers",
+    )
+});
+
+pub static REPAIR_SECONDS: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_pd_repair_remaining_seconds",
+        "Expected time for the repairs that are not blocked; 0 if it is unknown, and on followers",
+    )
+});
+
 pub static EVENTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_pd_events_total",

@@ -22,6 +22,7 @@ use crate::gc::{Advanced, GcRequest, GcStates, ServiceSafePoint};
 use crate::schedule::hot::{Rates, StoreHeat};
 use crate::schedule::manual::Scattered;
 use crate::schedule::operator::{Dispatch, Operator, OperatorKind, Progress};
+use crate::schedule::repair::RepairProgress;
 
 /// A request to PD. Only the leader serves it, unless its variant says otherwise.
 #[derive(Clone, Debug, PartialEq)]
@@ -125,6 +126,8 @@ pub enum ClusterRequest {
     ManualRequest(RegionId, ManualRequest),
     /// Cancels a region's operator.
     CancelOperator(RegionId),
+    /// Returns what is left to repair.
+    RepairProgress,
     /// Lists the running operators.
     Operators,
     /// Lists the latest operators that have ended under this leader.
@@ -276,6 +279,7 @@ pub enum Reply {
     Store(Box<StoreView>),
     Stores(Vec<StoreView>),
     Links(LinkReport),
+    RepairProgress(RepairProgress),
     Operators(Vec<RunningOperator>),
     OperatorHistory(Vec<(RunningOperator, Progress)>),
     OperatorOf(Option<(OperatorKind, Progress)>),

@@ -1,10 +1,11 @@
-//! Decides where peers and leaders go, one region heartbeat at a time.
+//! Decides where peers and leaders go, one region at a time.
 //!
 //! | Part | Modules |
 //! |---|---|
 //! | What administrators configure | [`config`], [`settings`] |
 //! | Running operators and their rate limits | [`operator`], [`pacing`] |
-//! | Store scores, and how a region fits its rules | [`fleet`], [`fit`] |
+//! | Region sizes, store scores, and how a region fits its rules | [`sizes`], [`fleet`], [`fit`] |
+//! | The order of repairs | [`repair`] |
 //! | The schedulers, by priority | [`checker`], [`splits`], [`manual`], [`hot`], [`balance`], [`merges`] |
 
 pub mod balance;
@@ -17,8 +18,10 @@ pub mod manual;
 pub mod merges;
 pub mod operator;
 pub mod pacing;
+pub mod repair;
 pub mod settings;
 pub mod share;
+pub mod sizes;
 pub mod splits;
 #[cfg(test)]
 pub(crate) mod testkit;

@@ -446,8 +446,10 @@ async fn heartbeats_return_operators_and_errors() {
         ..StoreHeartbeatRequest::default()
     };
     client.store_heartbeat(of_store).await.unwrap();
+    let pushed = answers.next().await.unwrap().unwrap();
     sender.send(beat(region(11, b"m", b"", 2))).await.unwrap();
     let response = answers.next().await.unwrap().unwrap();
+    assert_eq!(response, pushed, "a repair starts without a heartbeat, and is repeated");
     must_be_ok(response.header.clone());
     let change = response.change_peer.unwrap();
     assert_eq!(

@@ -30,6 +30,7 @@ pub struct RegionInfo {
     pub down_peers: Vec<DownPeer>,
     /// Peers that lag too far behind to count.
     pub pending_peers: Vec<Peer>,
+    /// Zero if the size is unknown. An empty region has at least one byte.
     pub approximate_bytes: u64,
     pub approximate_keys: u64,
     /// What was read and written since the leader's last report.
@@ -64,6 +65,8 @@ pub struct StoreLoad {
     pub leader_bytes: u64,
     /// Its peers that lag behind their leaders.
     pub pending: u64,
+    /// Its regions whose sizes are unknown, and therefore missing from `bytes`.
+    pub sizeless: u64,
 }
 
 /// Selects a region.
@@ -79,6 +82,17 @@ pub enum Lookup {
 impl RegionInfo {
     pub fn id(&self) -> RegionId {
         RegionId(self.region.id)
+    }
+
+    pub fn range(&self) -> KeyRange {
+        KeyRange {
+            start: self.region.start_key.clone(),
+            end: self.region.end_key.clone(),
+        }
+    }
+
+    pub fn has_size(&self) -> bool {
+        self.approximate_bytes > 0
     }
 
     /// Builds the entry of a region that has sent no heartbeat yet. Its first peer is assumed to be the leader.
@@ -298,6 +312,7 @@ impl Directory {
             }
             let is_pending = info.pending_peers.iter().any(|pending| pending.id == peer.id);
             change(&mut load.pending, u64::from(is_pending));
+            change(&mut load.sizeless, u64::from(!info.has_size()));
             change(&mut load.bytes, info.approximate_bytes);
             if load.regions == 0 {
                 self.loads.remove(&store);
@@ -399,6 +414,7 @@ mod tests {
                     let held: Vec<_> = after.iter().filter(|info| info.region.peers.iter().any(|peer| peer.store_id == store)).collect();
                     let load = StoreLoad {
                         regions: held.len() as u64,
+                        sizeless: held.iter().filter(|info| !info.has_size()).count() as u64,
                         leaders: held.iter().filter(|info| info.leader.store_id == store).count() as u64,
                         bytes: held.iter().map(|info| info.approximate_bytes).sum(),
                         leader_bytes: held.iter().filter(|info| info.leader.store_id == store).map(|info| info.approximate_bytes).sum(),

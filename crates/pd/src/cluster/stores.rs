@@ -35,6 +35,11 @@ pub fn is_reserved_label(key: &str) -> bool {
     is_internal_label(key) || key == "engine"
 }
 
+/// A store's total is usable if it lacks at most one region in this many. That is well within the balancer's margin of 5%.
+const REGIONS_PER_UNKNOWN_MIN: u64 = 50;
+/// Every region with a leader reports to a new PD leader within this time.
+const LEARNING_TIME: Duration = Duration::from_secs(120);
+
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 256;
 
@@ -98,9 +103,24 @@ pub struct StoreHeartbeat {
     known: StoreLoad,
     /// The bytes of removed regions that are still on the disk. Only compaction frees them, which may never run without writes.
     gone: u64,
+    /// This PD leader is new, and has not yet heard from all the store's regions. Once it has, a higher count in `stats` only
+    /// means that the store has not deleted a removed peer yet.
+    is_learning: bool,
 }
 
 impl StoreHeartbeat {
+    /// Returns true if `load` includes the sizes of nearly all the store's regions.
+    pub fn is_sized(&self, load: StoreLoad) -> bool {
+        let reported = if self.is_learning { self.stats.region_count } else { 0 };
+        let unknown = load.sizeless + u64::from(reported).saturating_sub(load.regions);
+        unknown <= load.regions / REGIONS_PER_UNKNOWN_MIN
+    }
+
+    /// Returns true if that was so at the time of the heartbeat.
+    pub fn was_sized(&self) -> bool {
+        self.is_sized(self.known)
+    }
+
     /// Returns true if the directory knew about as many regions as the store reported. It may know more, because it lists a peer
     /// before the store has created it.
     pub fn is_known(&self) -> bool {
@@ -153,7 +173,9 @@ impl StoreHeartbeats {
             self.links.forget(store.0);
         }
         self.links.on_report(now, store.0, &stats.ferrite_links);
+        let is_new = now.since(self.since.0) < LEARNING_TIME && self.last(store).is_none_or(|last| last.is_learning);
         let beat = StoreHeartbeat {
+            is_learning: is_new && u64::from(stats.region_count) > known.regions,
             at: now,
             wall,
             gone: self

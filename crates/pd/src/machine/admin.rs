@@ -4,7 +4,6 @@ use bytes::Bytes;
 use proto::metapb::{Peer, Region};
 
 use super::*;
-use crate::cluster::stores::Liveness;
 use crate::request::{Fault, HotReport, ManualRequest, RuleReport, RunningOperator};
 use crate::schedule::config::SCHEDULERS;
 use crate::schedule::fit::Fit;
@@ -55,7 +54,7 @@ impl<T> Machine<T> {
         if let Some(kind) = manual_kind {
             self.operators.remember(region, kind, Progress::Cancelled);
         }
-        let is_running = matches!(self.operators.progress(region), Some((_, Progress::Running)));
+        let is_running = self.operators.is_running(region);
         self.operators.settle(region, Progress::Cancelled);
         self.operators.end_move(region);
         if manual_kind.is_some() || is_running {
@@ -248,21 +247,6 @@ fn unreported(start: &Bytes, end: &Bytes) -> Fault {
     Fault::Unreported { start, end }
 }
 
-/// Returns true if the peer's store sends heartbeats.
-fn is_store_connected(fit: &Fit<'_>, peer: &Peer) -> bool {
-    fit.store_of(peer).is_some_and(|store| store.liveness == Liveness::Up)
-}
-
-/// Returns the reason why a region has no quorum, if there is one.
-fn quorum_fault(fit: &Fit<'_>) -> Option<Fault> {
-    let up = fit.voters().filter(|voter| is_store_connected(fit, voter));
-    let (up, voters) = (up.map(|voter| voter.store_id), fit.voters().count());
-    if 2 * up.clone().count() <= voters {
-        return Some(Fault::NoMajority);
-    }
-    (!fit.fleet.confirmed_links().has_quorum(up, voters)).then_some(Fault::Partitioned)
-}
-
 /// Returns the reason why a region does not satisfy its rules, if there is one.
 fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
     let held = rules.at(&info.region.start_key);
@@ -278,8 +262,11 @@ fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
         return Some(Fault::SpansRuleBoundary);
     }
     let fit = Fit::new(info, fleet, held, None);
-    if let Some(fault) = quorum_fault(&fit) {
-        return Some(fault);
+    if !fit.has_majority() {
+        return Some(Fault::NoMajority);
+    }
+    if !fit.has_quorum() {
+        return Some(Fault::Partitioned);
     }
     if let Some(rule) = fit.unsatisfied_rule() {
         return Some(Fault::MissingPeer { rule: rule.name() });
@@ -298,7 +285,7 @@ fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
         return Some(Fault::Leader { store });
     }
     // The rules are satisfied, but a lagging peer reduces the region's fault tolerance.
-    let is_healthy = |peer: &&Peer| fit.has_caught_up(peer) && is_store_connected(&fit, peer);
+    let is_healthy = |peer: &&Peer| fit.has_caught_up(peer) && fit.is_connected(peer);
     let lags = fit.peers().iter().find(|peer| !is_healthy(peer))?;
     let store = StoreId(lags.store_id);
     Some(Fault::Lags { store })

@@ -18,11 +18,7 @@ impl<T> Machine<T> {
         if !self.state.is_bootstrapped() {
             return Err(Error::NotBootstrapped);
         }
-        self.settings = self
-            .state
-            .scheduling
-            .settings()
-            .resolve(Settings::defaults(self.merge_after), wall.seconds());
+        self.resolve_settings(wall);
         let reply = match request {
             ClusterRequest::Store(id) => Reply::Store(Box::new(self.view(now, self.store(id)?))),
             ClusterRequest::AllStores => Reply::Stores(self.listed_stores().map(|store| self.view(now, store)).collect()),
@@ -54,6 +50,7 @@ impl<T> Machine<T> {
                 self.on_manual_operator(now, region, &want)?
             }
             ClusterRequest::CancelOperator(region) => self.on_cancel_operator(region)?,
+            ClusterRequest::RepairProgress => Reply::RepairProgress(self.repairs.progress(now)),
             ClusterRequest::Operators => self.running_operators(now),
             ClusterRequest::OperatorHistory => self.operator_history(now),
             ClusterRequest::OperatorOf(region) => Reply::OperatorOf(self.operator_of(region)),

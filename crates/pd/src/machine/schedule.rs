@@ -15,6 +15,7 @@ use crate::schedule::fit::Fit;
 use crate::schedule::fleet::Sources;
 use crate::schedule::manual::{LastStep, Next};
 use crate::schedule::operator::{OperatorKind, Plan, Progress};
+use crate::schedule::sizes::maybe_keep_size;
 
 /// The minimum interval between shuffle moves. A higher rate would be a load test.
 const SHUFFLE_PAUSE: Duration = Duration::from_millis(200);
@@ -92,6 +93,13 @@ impl<T> Machine<T> {
         self.rules = self.state.scheduling.rules(self.state.max_peer_count);
         self.labels = LabelMap::default();
         self.fleet.invalidate();
+        self.repairs.request_patrol();
+    }
+
+    /// Updates the settings, whose temporary values expire.
+    pub(super) fn resolve_settings(&mut self, wall: WallTime) {
+        let defaults = Settings::defaults(self.merge_after);
+        self.settings = self.state.scheduling.settings().resolve(defaults, wall.seconds());
     }
 
     /// Rejects invalid rule boundaries, and rejects declaring a connected store lost. Such a store must be drained instead: it
@@ -149,18 +157,24 @@ impl<T> Machine<T> {
         };
         self.fleet.recount(touched.into_iter(), sources);
         let living = self.state.stores.values().filter(|store| !is_tombstone(store));
-        // Regions may have waited for a link, or must react to its failure.
-        self.reports_due |= self.fleet.renew(now, living, sources);
+        self.fleet.renew(now, living, sources);
+        let changes = self.fleet.take_changes();
+        // Regions may have waited for sizes or for a link, or must react to its failure.
+        self.reports_due |= changes.links || changes.sizes;
+        if changes.links || changes.stores {
+            self.repairs.request_patrol();
+        }
         let knew = std::mem::replace(&mut self.knows_regions, self.fleet.knows_regions());
         // No region has moved so far, so all of them must be checked again.
         self.reports_due |= self.knows_regions && !knew;
     }
 
-    pub(super) fn on_region_heartbeat(&mut self, now: MonoTime, wall: WallTime, info: RegionInfo) -> Result<Reply, Error> {
+    pub(super) fn on_region_heartbeat(&mut self, now: MonoTime, wall: WallTime, mut info: RegionInfo) -> Result<Reply, Error> {
         self.live_store(StoreId(info.leader.store_id))?;
         let id = info.id();
         self.merges.on_heartbeat(now, &info.region, &self.regions);
-        self.regions.put(info)?;
+        maybe_keep_size(&mut info, &self.regions);
+        self.put_region(info)?;
         let info = self
             .regions
             .get(&Lookup::Id(id))
@@ -176,20 +190,15 @@ impl<T> Machine<T> {
     fn operator(&mut self, now: MonoTime, wall: WallTime, info: &Arc<RegionInfo>) -> Option<Operator> {
         let id = info.id();
         self.hot.on_heartbeat(now, info, self.settings.hot_load_min);
-        // Other regions may have waited for this operator to finish.
-        self.reports_due |= self.operators.review(now, info);
+        // Other regions may have waited for this operator to finish. Repairs go first, and need no heartbeats to start.
+        self.reports_due |= self.operators.review(now, info) && !self.has_waiting_repairs();
         self.renew_fleet(now);
         if let Some(to_repeat) = self.operators.to_repeat(info, &self.fleet) {
             return Some(to_repeat);
         }
         self.labels.refresh(self.state.scheduling.label_rules(), wall.seconds());
         match self.due(now, wall, info) {
-            Due::Plan(plan, kind) => {
-                if let Plan::AddLearner { to, .. } = plan {
-                    self.pace(now, to);
-                }
-                self.operators.issue(now, info, (plan, kind), || self.ids.next().map(PeerId))
-            }
+            Due::Plan(plan, kind) if !self.yields_to_repair(id, &plan, kind) => self.issue(now, info, plan, kind),
             due => {
                 self.operators.settle(id, Progress::Cancelled);
                 match due {
@@ -198,6 +207,18 @@ impl<T> Machine<T> {
                 }
             }
         }
+    }
+
+    /// Turns a plan into the region's running operator. Returns `None` if it needs a peer id, and none is left.
+    pub(super) fn issue(&mut self, now: MonoTime, info: &RegionInfo, plan: Plan, kind: OperatorKind) -> Option<Operator> {
+        let operator = self
+            .operators
+            .issue(now, info, (plan, kind), || self.ids.next().map(PeerId))?;
+        if let Operator::AddLearner(peer) = &operator {
+            self.pace(now, StoreId(peer.store_id));
+        }
+        self.repairs.set_running(info.id());
+        Some(operator)
     }
 
     /// Counts a new peer against the rate limit of its store.
@@ -237,6 +258,7 @@ impl<T> Machine<T> {
         if fit.is_exact() {
             self.operators.end_move(id);
         }
+        self.repairs.update(now, &fit);
         let verdict = check_limited(&fit, |kind| self.operators.admits(kind, &self.settings));
         if let Verdict::Do(plan, kind) = verdict {
             // The manual operator conflicts with the rules, so the two would undo each other forever.
@@ -295,6 +317,7 @@ impl<T> Machine<T> {
         let is_to_merge = self.merges.holds(now, id);
         if runs(Scheduler::HotRegion)
             && admits(OperatorKind::HotPeer)
+            && info.has_size()
             && !is_to_merge
             && let Some((plan, kind)) = self.hot.plan(now, &fit)
         {
@@ -311,6 +334,7 @@ impl<T> Machine<T> {
         if runs(Scheduler::BalanceRegion)
             && admits(OperatorKind::BalanceRegion)
             && !is_cooling_down
+            && info.has_size()
             && let Some(plan) = balance_region(&fit)
         {
             return Due::Plan(plan, OperatorKind::BalanceRegion);
@@ -392,6 +416,7 @@ impl<T> Machine<T> {
             self.operators.remember(region, kind, Progress::TimedOut);
         }
         self.hot.prune(now);
+        self.review_repairs(now, id, effects);
         let Some(store) = self.state.stores.get(&id) else { return };
         if self.state.unconfirmed_stores.contains(&id) && !is_tombstone(store) {
             // The store kept running while PD moved, so its address is still valid.

@@ -21,6 +21,7 @@ mod links;
 mod marks;
 mod overload;
 mod placement;
+mod repair;
 mod settings;
 mod tenants;
 mod unique;

@@ -19,6 +19,9 @@ use crate::schedule::operator::{OperatorKind, Plan};
 /// 5% more of its disk free.
 fn is_better_on(to: &Candidate, from: &Candidate, size: u64) -> bool {
     let (is_lighter, is_low_on_space) = (from.region_load().should_give(size, to.region_load()), from.is_low_on_space());
+    if !from.is_sized || !to.is_sized {
+        return false;
+    }
     if !is_lighter && !is_low_on_space {
         return false;
     }

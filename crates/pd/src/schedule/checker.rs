@@ -13,6 +13,7 @@
 use base::StoreId;
 use proto::metapb::{Peer, PeerRole};
 
+use crate::cluster::rules::Rule;
 use crate::cluster::stores::{DiskCondition, Liveness};
 use crate::schedule::fit::{Fit, levels_of, serves};
 use crate::schedule::fleet::Candidate;
@@ -34,8 +35,7 @@ pub fn check(fit: &Fit<'_>) -> Verdict {
 
 /// Like [`check`], but postpones a repair or a move for which `admits` returns false.
 pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(OperatorKind) -> bool) -> Verdict {
-    let is_steady = |peer: &Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::Learner);
-    if !fit.peers().iter().all(is_steady) {
+    if fit.is_joint() {
         return Verdict::Wait;
     }
     let steps = [check_learners, add_missing_peer, remove_surplus_peer];
@@ -60,6 +60,11 @@ pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(OperatorKind) -> bool) -> Ve
             _ => Verdict::Fine,
         },
     }
+}
+
+/// Returns the rule that needs a new peer, if adding one is the region's next step.
+pub fn rule_awaiting_peer<'a>(fit: &Fit<'a>) -> Option<&'a Rule> {
+    fit.unsatisfied_rule().filter(|_| check_learners(fit) == Verdict::Fine)
 }
 
 /// Promotes learners that should vote and have caught up, and removes learners that cannot become useful.
@@ -239,7 +244,9 @@ fn spread(fit: &Fit<'_>) -> Verdict {
     if !fit.all_caught_up() || !fit.is_exact() {
         return Verdict::Fine;
     }
-    for (at, peer, rule) in fit.assigned() {
+    // Without location labels, no store is better isolated than another.
+    let has_locations = |rule: &Rule| fit.fleet.has_locations() || !rule.location_labels.is_empty();
+    for (at, peer, rule) in fit.assigned().filter(|(.., rule)| has_locations(rule)) {
         let Some(store) = fit.store_of(peer) else { continue };
         let others = fit.others_of(rule, Some(at));
         let here = fit.isolation(store, others, rule);

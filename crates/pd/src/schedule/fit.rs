@@ -1,6 +1,6 @@
 //! Matches a region's peers to its placement rules, and finds missing and surplus peers.
 //!
-//! This runs for every region heartbeat, so it is pure and does not allocate. Each rule in turn takes the best peers that no
+//! The matching runs for every region heartbeat, so it does not allocate. Each rule in turn takes the best peers that no
 //! earlier rule has taken: first those with the required role, then learners that could be promoted. A peer that no rule takes is
 //! surplus.
 
@@ -117,6 +117,28 @@ impl<'a> Fit<'a> {
 
     pub fn voters(&self) -> impl Iterator<Item = &'a Peer> + Clone + use<'a> {
         self.peers().iter().filter(|peer| peer.role() != PeerRole::Learner)
+    }
+
+    /// Returns true if the region is in the middle of a joint change.
+    pub fn is_joint(&self) -> bool {
+        self.voters().any(|peer| peer.role() != PeerRole::Voter)
+    }
+
+    /// Returns true if the peer's store sends heartbeats.
+    pub fn is_connected(&self, peer: &Peer) -> bool {
+        self.store_of(peer).is_some_and(|store| store.liveness == Liveness::Up)
+    }
+
+    /// Returns true if the stores of most voters send heartbeats.
+    pub fn has_majority(&self) -> bool {
+        2 * self.voters().filter(|voter| self.is_connected(voter)).count() > self.voters().count()
+    }
+
+    /// Returns true if, in addition, the confirmed breaks leave one of them connected to a majority.
+    pub fn has_quorum(&self) -> bool {
+        let up = self.voters().filter(|voter| self.is_connected(voter));
+        let up = up.map(|voter| voter.store_id);
+        self.has_majority() && self.fleet.confirmed_links().has_quorum(up, self.voters().count())
     }
 
     /// Returns the number of peers from which a broken link separates `store`.
@@ -280,22 +302,26 @@ impl<'a> Fit<'a> {
         self.fleet.all().iter().filter(move |store| self.is_free(store, rule))
     }
 
-    /// Returns the best store for a new peer of `rule`, given the peers in `others`. Returns `None` if the most isolated stores
-    /// are busy: a peer placed elsewhere would have to move again.
-    pub fn best_target(&self, rule: &'a Rule, others: Mask) -> Option<&'a Candidate> {
-        let (mut furthest, mut best): (usize, Option<&Candidate>) = (0, None);
+    /// Returns the stores that could take a new peer of `rule`, now or later, and are the most isolated from the peers in `others`.
+    pub fn targets(&self, rule: &'a Rule, others: Mask) -> Vec<&'a Candidate> {
+        let (mut furthest, mut targets) = (0, Vec::new());
         for store in self.fleet.all().iter().filter(|store| self.is_open(store, rule)) {
             let isolation = self.isolation(store, others, rule);
             if isolation > furthest {
-                (furthest, best) = (isolation, None);
+                furthest = isolation;
+                targets.clear();
             }
-            let rank = |store: &Candidate| (self.peers_cut_off_from(store.store), store.region_score(), store.store);
-            let is_better = best.is_none_or(|best| rank(store) < rank(best));
-            if isolation == furthest && store.takes_peers() && is_better {
-                best = Some(store);
+            if isolation == furthest {
+                targets.push(store);
             }
         }
-        best
+        targets
+    }
+
+    /// Returns the best of the [targets](Fit::targets), or `None` if all are busy: a peer placed elsewhere would have to move again.
+    pub fn best_target(&self, rule: &'a Rule, others: Mask) -> Option<&'a Candidate> {
+        let free = self.targets(rule, others).into_iter().filter(|store| store.takes_peers());
+        free.min_by_key(|store| (self.peers_cut_off_from(store.store), store.region_score(), store.store))
     }
 }
 

@@ -101,7 +101,7 @@ pub struct Candidate {
     /// The number of incoming peers, and its limit.
     pub arriving: u64,
     pub arriving_max: u64,
-    /// It has more lagging peers than `max-pending-peer-count`.
+    /// It has more lagging peers than `max-pending-peer-count`, apart from the incoming ones.
     pub is_behind: bool,
     pub shares: StoreShares,
     pub marks: SpaceMarks,
@@ -109,6 +109,8 @@ pub struct Candidate {
     pub space: Option<DiskSpace>,
     /// The directory knew the store's regions at its last heartbeat.
     pub is_known: bool,
+    /// `weight` includes the sizes of nearly all its regions. Otherwise the store is heavier than it looks.
+    pub is_sized: bool,
     /// The store is being drained.
     pub is_draining: bool,
     /// The store must not have leaders, because of `evict-leader` or because it reports that it is busy.
@@ -209,6 +211,17 @@ pub struct Sources<'a> {
     pub pacing: &'a Pacing,
 }
 
+/// The changes of the table that regions must react to.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Changes {
+    /// A break was confirmed or has ended.
+    pub links: bool,
+    /// A store has come or gone, has another liveness, or has started or ceased to take peers.
+    pub stores: bool,
+    /// A store's sizes have become known, so it can be balanced.
+    pub sizes: bool,
+}
+
 /// The table of all stores that are not tombstones.
 #[derive(Debug, Default)]
 pub struct Fleet {
@@ -217,6 +230,10 @@ pub struct Fleet {
     avoided_links: BrokenLinks,
     confirmed_links: BrokenLinks,
     knows_regions: bool,
+    has_locations: bool,
+    /// The number of stores with [`Candidate::is_sized`].
+    sized: usize,
+    changes: Changes,
     least_regions: Load,
     least_leaders: Load,
     renewed: Option<MonoTime>,
@@ -248,28 +265,33 @@ impl Fleet {
         self.renewed = None;
     }
 
-    /// Rebuilds the table from `stores` if it is stale. The caller leaves out tombstones. Returns true if a break was
-    /// confirmed or has ended.
-    pub fn renew<'a>(&mut self, now: MonoTime, stores: impl Iterator<Item = &'a Store>, sources: Sources<'_>) -> bool {
+    /// Rebuilds the table from `stores` if it is stale. The caller leaves out tombstones.
+    pub fn renew<'a>(&mut self, now: MonoTime, stores: impl Iterator<Item = &'a Store>, sources: Sources<'_>) {
         if self.renewed.is_some_and(|at| now.since(at) < RENEW) {
-            return false;
+            return;
         }
         self.renewed = Some(now);
-        self.stores.clear();
+        let before = std::mem::take(&mut self.stores);
         for store in stores {
             self.stores.push(candidate(now, store, sources));
             self.count(self.stores.len() - 1, sources);
         }
         self.tolerate_common_slowness();
         self.summarize();
+        let state = |store: &Candidate| (store.store, store.liveness, store.is_open());
+        self.changes.stores |= !before.iter().map(state).eq(self.stores.iter().map(state));
         let (links, runs) = (sources.heartbeats.links(), |store| {
             sources.heartbeats.is_running(now, StoreId(store))
         });
         let (avoided, confirmed) = (links.avoided(now, runs), links.confirmed(now, runs));
-        let has_changed =
+        self.changes.links |=
             confirmed != self.confirmed_links || self.avoided_links.iter().any(|(from, to)| avoided.connects(from, to));
         (self.avoided_links, self.confirmed_links) = (avoided, confirmed);
-        has_changed
+    }
+
+    /// Returns what has changed since the last call.
+    pub fn take_changes(&mut self) -> Changes {
+        std::mem::take(&mut self.changes)
     }
 
     /// Updates the counts of the `touched` stores.
@@ -341,6 +363,11 @@ impl Fleet {
         self.knows_regions
     }
 
+    /// Returns true if any store has one of the cluster's location labels.
+    pub fn has_locations(&self) -> bool {
+        self.has_locations
+    }
+
     /// Returns a load that is as good a target as any store that can take a peer.
     pub fn least_regions(&self) -> Load {
         self.least_regions
@@ -363,7 +390,15 @@ impl Fleet {
         store.weight = (weight + moving.arriving_weight).saturating_sub(moving.departing_weight);
         store.leaders = load.leaders.saturating_add_signed(moving.leading);
         store.arriving = moving.arriving + moving.catching_up;
-        store.is_behind = (1..load.pending).contains(&sources.settings.pending_max);
+        store.is_behind = (1..load.pending.saturating_sub(moving.catching_up)).contains(&sources.settings.pending_max);
+        let Some(beat) = sources.heartbeats.last(store.store) else {
+            return;
+        };
+        store.is_sized = beat.is_sized(load);
+        // Sizes that became known after the heartbeat are not new data on the disk.
+        if let Some(space) = store.space.as_mut().filter(|_| !beat.was_sized()) {
+            space.held = space.held.max(load.bytes);
+        }
     }
 
     /// Treats slow stores as healthy if they outnumber the healthy ones, which could not take over their work.
@@ -382,6 +417,9 @@ impl Fleet {
         // A disconnected store cannot update its last report, so it does not count.
         let mut connected = self.stores.iter().filter(|store| store.liveness == Liveness::Up);
         self.knows_regions = connected.all(|store| store.is_known);
+        let sized = self.stores.iter().filter(|store| store.is_sized).count();
+        self.changes.sizes |= sized > std::mem::replace(&mut self.sized, sized) && self.knows_regions;
+        self.has_locations = self.stores.iter().any(|store| !store.location.is_empty());
         let takers = self.stores.iter().filter(|store| store.takes_peers());
         self.least_regions = Load::lower_bound(takers.map(Candidate::region_load));
         let leaders = self.stores.iter().filter(|store| store.may_lead());
@@ -411,6 +449,7 @@ fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
             sources.scheduling.arriving_max(id).unwrap_or(sources.settings.arriving_max)
         },
         is_behind: false,
+        is_sized: false,
         shares: sources.scheduling.shares(id),
         marks: sources.settings.space_marks(),
         space: beat.map(DiskSpace::of),

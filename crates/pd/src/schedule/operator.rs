@@ -2,7 +2,7 @@
 //!
 //! # Problem
 //!
-//! PD can send a command only in a heartbeat response, which may be lost, and it sees the result only in a later heartbeat. Until
+//! A command to a region's leader may be lost, and PD sees the result only in a later heartbeat. Until
 //! then the stores look unchanged. PD could add two peers where one is missing, or send every region to the same empty store.
 //!
 //! # Rule
@@ -304,6 +304,18 @@ impl Operators {
     pub fn progress(&self, region: RegionId) -> Option<(OperatorKind, Progress)> {
         let running = self.issued.get(&region).map(|issued| (issued.kind, Progress::Running));
         running.or_else(|| self.ended.get(&region).copied())
+    }
+
+    pub fn is_running(&self, region: RegionId) -> bool {
+        self.issued.contains_key(&region)
+    }
+
+    /// Stops counting the region's new peer against the limit of its store.
+    pub fn free_slot(&mut self, region: RegionId) {
+        if self.issued.get(&region).is_some_and(|issued| issued.arrives_at().is_some()) {
+            self.settle(region, Progress::Cancelled);
+        }
+        self.end_catching_up(region);
     }
 
     /// Ends the region's move, because it is complete or was abandoned.

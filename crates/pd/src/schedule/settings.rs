@@ -14,8 +14,10 @@ use crate::cluster::regions::invalid_reason;
 use crate::cluster::stores;
 use crate::schedule::{fleet, hot, merges};
 
-/// The default limit on the concurrent operators of one scheduler. The per-store limits normally apply first.
+/// The default limit on the concurrent operators of one scheduler.
 const OPERATORS_MAX: u64 = 2048;
+/// The default limit on concurrent repairs, and on balancing moves. It is so high that the store limits decide.
+const MOVES_MAX: u64 = 100_000;
 /// The stored value of a ratio of 1.
 pub const RATIO_ONE: u64 = 1000;
 const COUNT: Unit = Unit::Count(0, u32::MAX as u64);
@@ -66,7 +68,7 @@ const WITHOUT_MEANING: [(&[&str], &str); 7] = [
     (&["tolerant-size-ratio", "region-score-formula-version"],
         "a replica moves when two stores differ by 5% plus twice its size; use `store weight` to change a store's share"),
     (&["patrol-region-interval", "patrol-region-worker-count", "scheduler-max-waiting-operator"],
-        "PD checks each region when its heartbeat arrives, so there is no patrol and no operator queue"),
+        "PD checks each region when its heartbeat arrives, and all regions when a store or a rule changes"),
     (&["enable-joint-consensus", "enable-make-up-replica", "enable-remove-down-replica", "enable-remove-extra-replica",
         "enable-replace-offline-replica"],
         "this is always on; set replica-schedule-limit to 0 to stop repairs"),
@@ -152,8 +154,8 @@ impl Settings {
     pub fn defaults(merge_after: Duration) -> Settings {
         Settings {
             leader_limit: OPERATORS_MAX,
-            region_limit: OPERATORS_MAX,
-            replica_limit: OPERATORS_MAX,
+            region_limit: MOVES_MAX,
+            replica_limit: MOVES_MAX,
             hot_limit: OPERATORS_MAX,
             merge_limit: if merge_after.is_zero() { 0 } else { merges::AT_ONCE },
             merge_mib_max: merges::BYTES_MAX >> 20,

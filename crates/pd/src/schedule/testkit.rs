@@ -115,6 +115,7 @@ fn store(text: &str) -> Candidate {
             held: 0,
         }),
         is_known: true,
+        is_sized: true,
         is_draining: flags == "l",
         evicts: flags == "e",
         grants: flags == "g",

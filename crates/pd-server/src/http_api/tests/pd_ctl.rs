@@ -109,7 +109,7 @@ async fn settings_are_applied_or_rejected_with_the_reason() {
 
     for (path, body, reason) in [
         ("config", json!({ "low-space-ratio": 1 }), "0.001 to 0.999"),
-        ("config", json!({ "patrol-region-interval": "50ms" }), "there is no patrol"),
+        ("config", json!({ "patrol-region-interval": "50ms" }), "PD checks each region"),
         ("members/name/pd-1", json!({ "leader-priority": 0.5 }), "integer"),
         (
             "scheduler-config/balance-leader-scheduler/config",

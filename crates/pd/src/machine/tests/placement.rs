@@ -557,7 +557,7 @@ fn a_lost_store_is_replaced_at_once_and_never_comes_back() {
 }
 
 /// Executes an operator as the region's leader would.
-fn execute(info: &mut RegionInfo, operator: Operator) {
+pub(super) fn execute(info: &mut RegionInfo, operator: Operator) {
     let peers = &mut info.region.peers;
     match operator {
         Operator::AddLearner(peer) => peers.push(peer),

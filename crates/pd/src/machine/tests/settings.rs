@@ -87,7 +87,6 @@ fn limits_bound_concurrent_repairs() {
 fn a_store_rate_limit_spaces_new_peers() {
     let (mut bench, [first, second]) = small_regions(3);
     bench.must_ask(Request::PutStore(store(2)));
-    beat_of_store(&mut bench, 2, 0);
     schedule(
         &mut bench,
         Kind::StorePatch(StorePatch {
@@ -97,6 +96,7 @@ fn a_store_rate_limit_spaces_new_peers() {
         }),
     )
     .unwrap();
+    beat_of_store(&mut bench, 2, 0);
     assert_eq!(new_peer_store(&mut bench, &first), Some(2));
     assert_eq!(new_peer_store(&mut bench, &second), None);
     bench.now = bench.now + Duration::from_secs(15);
@@ -184,7 +184,6 @@ fn a_store_that_is_too_full_or_too_far_behind_gets_no_peer() {
         ..StoreStats::default()
     }));
     assert_eq!(new_peer_store(&mut bench, &first), None);
-    set(&mut bench, "low-space-ratio", "0.95", None);
     set(&mut bench, "max-pending-peer-count", "1", None);
     second.region.end_key = "t".into();
     let third = heartbeat(region(12, b"t", b"", 1, &[peer(112, 1)]), 6);
@@ -193,6 +192,7 @@ fn a_store_that_is_too_full_or_too_far_behind_gets_no_peer() {
         lagging.region.peers.push(lagging.pending_peers[0]);
         assert_eq!(bench.beat(lagging), Ok(None));
     }
+    set(&mut bench, "low-space-ratio", "0.95", None);
     assert_eq!(new_peer_store(&mut bench, &first), None);
     set(&mut bench, "max-pending-peer-count", "2", None);
     assert_eq!(new_peer_store(&mut bench, &first), Some(2));
