@@ -5,7 +5,8 @@ use bytes::Bytes;
 use pd::{ClusterRequest, ManualRequest, Reply, Request, State};
 use proto::ferrite_pd::placement_rule::Role;
 use proto::ferrite_pd::schedule::Kind as Change;
-use proto::ferrite_pd::{PlacementRule, RuleName, Schedule, Scheduler, SchedulerSwitch};
+use proto::ferrite_pd::{PlacementRule, RuleName, Schedule, Scheduler, SchedulerSwitch, StoreLimit};
+use proto::metapb::StoreState;
 
 use super::{Event, World};
 use crate::message::Message;
@@ -100,11 +101,19 @@ impl World {
             limit: usize::MAX,
         };
         match self.ask_pd(request).flatten() {
-            Some(Reply::RulesChecked(report)) => {
-                let (region, fault) = report.faults.into_iter().next()?;
-                Some(format!("region {region}: {fault}"))
-            }
+            Some(Reply::RulesChecked(report)) => match report.faults.first() {
+                Some((region, fault)) => Some(format!("region {region}: {fault}")),
+                None => self.leftover_repairs(),
+            },
             _ => Some("PD did not respond".to_owned()),
+        }
+    }
+
+    /// Describes the repair queue unless it is empty, as it must be once all regions satisfy their rules.
+    fn leftover_repairs(&mut self) -> Option<String> {
+        match self.ask_pd(ClusterRequest::RepairProgress).flatten() {
+            Some(Reply::RepairProgress(left)) if left.regions == 0 && left.bytes == 0 => None,
+            other => Some(format!("the repair queue is not empty: {other:?}")),
         }
     }
 
@@ -126,7 +135,7 @@ impl World {
         let store = *self.rng_faults.pick(&stores);
         let other = *self.rng_faults.pick(&stores);
         let on = self.rng_faults.chance(0.5);
-        match self.rng_faults.below(8) {
+        match self.rng_faults.below(10) {
             0 => {
                 let regions = self.region_ids().into_iter().collect();
                 let group = "sim".to_owned();
@@ -157,6 +166,15 @@ impl World {
                 self.change_schedule("admin_rule", Change::PutRule(rule));
             }
             6 => self.change_schedule("admin_no_rule", drop_rule()),
+            7 => self.change_schedule("admin_drain", Change::DrainStore(store)),
+            8 if on => {
+                let limit = StoreLimit {
+                    store: 0,
+                    arriving_max: self.rng_faults.between(1, 2) as u32,
+                };
+                self.change_schedule("admin_store_limit", Change::StoreLimit(limit));
+            }
+            8 => self.change_schedule("admin_keep", Change::KeepStore(store)),
             _ => self.send_admin_request("admin_cancel_operator", ClusterRequest::CancelOperator(region)),
         }
     }
@@ -186,19 +204,21 @@ impl World {
         }
     }
 
-    /// Disables the shuffle schedulers and leader evictions, and returns whether that is complete. Call it until it returns true,
+    /// Ends shuffling, drains and leader evictions, and returns whether that is complete. Call it until it returns true,
     /// because a request is lost if PD's leader changes.
     pub fn undo_admin_requests(&mut self) -> bool {
         let stores = self.store_ids();
         let is_calm = |state: &State| {
             let evicts = |&store: &u64| state.scheduling.evicts(StoreId(store));
-            !stores.iter().any(evicts) && !SHUFFLERS.iter().any(|&one| state.scheduling.is_on(one))
+            let drains = state.stores.values().any(|store| store.state() == StoreState::Offline);
+            !drains && !stores.iter().any(evicts) && !SHUFFLERS.iter().any(|&one| state.scheduling.is_on(one))
         };
         if self.members.leader().is_some() && self.members.states().all(is_calm) {
             return true;
         }
         let calm = SHUFFLERS.map(|one| switch(one, false)).into_iter();
-        for kind in calm.chain(stores.into_iter().map(Change::AdmitLeaders)) {
+        let restore = |store| [Change::AdmitLeaders(store), Change::KeepStore(store)];
+        for kind in calm.chain(stores.into_iter().flat_map(restore)) {
             self.ask_pd(ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
         }
         false
