@@ -202,7 +202,7 @@ impl Run {
 
     /// Repeats a command until it succeeds.
     async fn ctl_until_success(&self, args: &[&str]) -> Result<()> {
-        let deadline = MonoTime::now() + RECOVERY_TIMEOUT + many_regions::rebuild_time();
+        let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
         loop {
             let output = self.ctl(args).await?;
             if output.status.success() {
@@ -214,7 +214,7 @@ impl Run {
     }
 
     async fn wait_until_healthy(&self, ignored: &[&str]) -> Result<()> {
-        let deadline = MonoTime::now() + RECOVERY_TIMEOUT + many_regions::rebuild_time();
+        let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
         loop {
             let output = self.ctl(&["status"]).await?;
             if is_healthy(&output, ignored) {

@@ -25,12 +25,6 @@ const REGIONS: &str = "FERRITE_CHAOS_EVERYTHING_REGIONS";
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const VALUE_BYTES: usize = 100;
 const VISITS_AT_ONCE: u64 = 16;
-const REBUILD_TIME_PER_REPLICA: Duration = Duration::from_millis(400);
-
-/// Returns the time that a store may need to get back its replicas of these regions.
-pub fn rebuild_time() -> Duration {
-    REBUILD_TIME_PER_REPLICA.mul_f64(count(REGIONS, 0) as f64)
-}
 
 #[derive(Default)]
 pub struct ManyRegions {
