@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use base::MonoTime;
-use dashboard::{Client, Severity, Summary, Verdict};
+use dashboard::{Client, Repair, Severity, Summary, Verdict};
 use serde_json::json;
 
 use super::Args;
-use super::output::Output;
+use super::output::{Output, size};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -28,6 +28,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
             ("reasons", json!(health.reasons)),
             ("broken_links", json!(summary.broken_links)),
             ("zones", json!(summary.zones)),
+            ("repair", json!(summary.repair)),
         ]);
     } else {
         fields.extend([
@@ -41,6 +42,9 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
             ),
             ("regions", json!(summary.regions)),
         ]);
+        if summary.repair.regions > 0 {
+            fields.push(("repair", json!(describe_repair(summary.repair))));
+        }
         for zone in &summary.zones {
             let text = format!("{}: {}", zone.name, zone.outcome);
             fields.push(("zone", json!(text.replace(char::is_control, " "))));
@@ -76,5 +80,46 @@ pub async fn fetch(args: &Args) -> anyhow::Result<(Client, Summary)> {
             return Ok((client, outcome.context(advice)?));
         }
         tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+fn describe_repair(repair: Repair) -> String {
+    let plural = if repair.regions == 1 { "" } else { "s" };
+    let time = match repair.seconds_left {
+        None => String::new(),
+        Some(seconds @ 0..120) => format!(", about {seconds} s"),
+        Some(seconds @ 120..7200) => format!(", about {} min", seconds / 60),
+        Some(seconds) => format!(", about {:.1} h", seconds as f64 / 3600.0),
+    };
+    let blocked = match repair.regions_blocked {
+        0 => String::new(),
+        regions => format!("; {regions} waiting for a quorum or a suitable store"),
+    };
+    format!(
+        "{} region{plural} ({}) left{time}{blocked}",
+        repair.regions,
+        size(repair.bytes)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repair_shows_its_size_and_its_time_or_obstacle() {
+        let describe = |regions, regions_blocked, seconds_left| {
+            describe_repair(Repair {
+                regions,
+                bytes: 3 << 29,
+                regions_blocked,
+                seconds_left,
+            })
+        };
+        assert_eq!(describe(16, 0, Some(150)), "16 regions (1.5GiB) left, about 2 min");
+        assert_eq!(
+            describe(1, 1, None),
+            "1 region (1.5GiB) left; 1 waiting for a quorum or a suitable store"
+        );
     }
 }

@@ -115,6 +115,7 @@ async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
         "regions": topology.regions,
         "regions_down": topology.regions_down,
         "regions_lacking": topology.regions_lacking,
+        "repair": topology.repair,
         "faults": topology.faults,
         "operator_count": topology.operator_count,
         "operators": topology.operators,

@@ -26,6 +26,7 @@ use crate::history::{History, Point};
 use crate::jobs::JobsView;
 use crate::journal::{Journal, Progress};
 use crate::node_history::NodeHistory;
+use crate::repair::Repair;
 use crate::topology::{Reader, Store, Topology};
 use crate::voters::{self, VoterSets};
 use crate::{BrokenLink, CRASH_LOOP_CRASHES, Client, Error, Health, STARTUP_INTERVAL, WriteState, Zone, blocking, health};
@@ -60,11 +61,13 @@ pub struct Summary {
     /// The latest known version at each address. A collector of release 0.2.0 has none.
     #[serde(default)]
     pub versions: Option<BTreeMap<String, String>>,
-    /// Collectors up to release 0.5.0 know no links and no zones.
+    /// Collectors up to release 0.5.0 know no links, zones or repairs.
     #[serde(default)]
     pub broken_links: Vec<BrokenLink>,
     #[serde(default)]
     pub zones: Vec<Zone>,
+    #[serde(default)]
+    pub repair: Repair,
 }
 
 impl Summary {
@@ -248,6 +251,7 @@ impl Cluster {
             versions: Some(self.addresses().filter_map(version).collect()),
             broken_links: self.listed_links(),
             zones: self.zones(),
+            repair: self.topology.repair,
         }
     }
 

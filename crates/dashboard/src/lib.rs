@@ -27,6 +27,7 @@ mod keys;
 mod keyspaces;
 mod node_history;
 mod regions;
+mod repair;
 mod sampler;
 mod topology;
 pub mod upgrade;
@@ -47,6 +48,7 @@ pub use health::readiness::{CRASH_LOOP_CRASHES, NodeState, Obstacle, Readiness};
 pub use health::writes::WriteState;
 pub use health::zones::Zone;
 pub use health::{Condition, Health, Reason, Severity, Verdict};
+pub use repair::Repair;
 
 /// Replaces [`base::Timings::dashboard_poll`] until the cluster has started.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(500);

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::heat::evenly;
 use crate::jobs::JobsView;
 use crate::journal::Progress;
+use crate::repair::Repair;
 use crate::{blocking, keys, keyspaces};
 
 const OPERATORS_MAX: usize = 100;
@@ -62,6 +63,7 @@ pub struct Topology {
     /// The ids of the sending and the receiving store. Releases up to 0.5.0 provide neither this nor the following fields.
     pub broken_links: Vec<(u64, u64)>,
     pub zones: Zones,
+    pub repair: Repair,
     /// The ids of PD's leader and of all members, for a member that is cut off from the leader.
     pub leader: u64,
     pub members: Vec<u64>,
@@ -248,6 +250,7 @@ impl Reader {
             full_keyspaces: keyspaces::full(pd).await?,
             broken_links: links.confirmed.iter().collect(),
             zones: survey.zones.into(),
+            repair: pd_server::health::repair_progress(pd).await?.into(),
             leader: status.me.0,
             members: status.members.iter().map(|member| member.id).collect(),
         })

@@ -21,9 +21,10 @@
  * @typedef {{region: number, message: string, start_key: string | null}} Fault
  * @typedef {{from: string, from_address: string, to: string, to_address: string}} BrokenLink
  * @typedef {{name: string, stores: number, members: number, survives_loss: boolean | null, outcome: string}} Zone
+ * @typedef {{regions: number, bytes: number, regions_blocked: number, seconds_left: number | null}} Repair
  * @typedef {{cluster_id: string, time_ms: number, health: Health, stores: Store[], members: Member[], regions: number,
  *   regions_down: number, regions_lacking: number, faults: Fault[], operator_count: number, operators: Operator[],
- *   last_backup_ms: number | null, broken_links?: BrokenLink[], zones?: Zone[]}} Overview
+ *   last_backup_ms: number | null, broken_links?: BrokenLink[], zones?: Zone[], repair?: Repair}} Overview
  *
  * @typedef {{start_ms: number, step_ms: number, slots: number}} Timeline
  * @typedef {{timeline: Timeline, points: (Record<string, number | null> | null)[]}} History

@@ -1,6 +1,6 @@
 // The first page: the health verdict, totals and charts.
 
-/** @import { History, Overview } from './api.mjs' */
+/** @import { History, Overview, Repair } from './api.mjs' */
 import { get } from './api.mjs';
 import { PERIODS, chart } from './chart.mjs';
 import { TONES, badge, el, icon, muted, stats, tabs, withCode } from './dom.mjs';
@@ -13,13 +13,22 @@ const HEADLINES = {
   critical: 'The cluster needs attention now',
 };
 
+/** @type {(repair: Repair) => HTMLElement} */
+const repairLine = ({ regions, bytes, regions_blocked, seconds_left }) => {
+  const count = `${format.integer(regions)} ${regions === 1 ? 'region' : 'regions'}`;
+  const time = seconds_left === null ? '' : `, about ${format.age(seconds_left)}`;
+  const blocked = regions_blocked > 0 ? `${format.integer(regions_blocked)} waiting for a quorum or a suitable store.` : '';
+  return el('p', '', badge(TONES.notice, 'repair'), ` ${count} (${format.bytes(bytes)}) left${time}. `, muted(blocked));
+};
+
 /** @type {(overview: Overview) => HTMLElement} */
-const banner = ({ health: { verdict, reasons }, time_ms }) => {
+const banner = ({ health: { verdict, reasons }, time_ms, repair }) => {
   const lines = reasons.map(({ severity, message, action, since_ms }) => {
     const since = since_ms && severity !== 'notice' ? `Since ${format.moment(since_ms, time_ms)}. ` : '';
     return el('p', '', badge(TONES[severity], severity), ' ', ...withCode(`${message}. `), muted(since, ...withCode(action)));
   });
   if (lines.length === 0) lines.push(el('p', 'muted', 'Every node can write, and no other problem is known.'));
+  if (repair && repair.regions > 0) lines.push(repairLine(repair));
   const symbol = icon(verdict === 'healthy' ? 'M5 13l5 5 9-11' : 'M12 5v9M12 19v.1');
   const section = el(
     'section',

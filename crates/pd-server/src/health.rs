@@ -10,6 +10,7 @@ use base::RegionId;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pd::links::LinkReport;
+use pd::schedule::repair::RepairProgress;
 use pd::shell::events;
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView, metrics};
 use proto::metapb::StoreState;
@@ -73,6 +74,11 @@ pub async fn watch(handle: Handle, latest: LatestSurvey) {
         metrics::SILENT_STORES.set(stores.iter().filter(is_unreachable).count() as i64);
         metrics::REGIONS_DOWN.set(found.down.count as i64);
         metrics::REGIONS_LACKING.set(found.lacking.count as i64);
+        let repair = repair_progress(&handle).await.unwrap_or_default();
+        metrics::REPAIR_REGIONS.set(repair.regions as i64);
+        metrics::REPAIR_BLOCKED_REGIONS.set(repair.regions_blocked as i64);
+        metrics::REPAIR_BYTES.set(repair.bytes as i64);
+        metrics::REPAIR_SECONDS.set(repair.seconds_left.unwrap_or(0) as i64);
         states = stores.iter().map(|view| (view.store.id, log_change(view, &states))).collect();
         let pause = PAUSE_MAX.min(PAUSE_PER_PAGE * (found.boundaries.len() as u32 + 1));
         {
@@ -89,6 +95,14 @@ pub async fn watch(handle: Handle, latest: LatestSurvey) {
 pub async fn links(handle: &Handle) -> Result<LinkReport, pd::Error> {
     match ask(handle, ClusterRequest::Links).await? {
         Reply::Links(report) => Ok(report),
+        other => unreachable!("unexpected reply type: {other:?}"),
+    }
+}
+
+/// Returns what is left to repair. Fails on a follower.
+pub async fn repair_progress(handle: &Handle) -> Result<RepairProgress, pd::Error> {
+    match ask(handle, ClusterRequest::RepairProgress).await? {
+        Reply::RepairProgress(progress) => Ok(progress),
         other => unreachable!("unexpected reply type: {other:?}"),
     }
 }

@@ -34,6 +34,9 @@ const SECTIONS: &[(&str, &[Panel])] = &[
         ("Stores down", Gauge, "ferrite_pd_silent_stores", "job", "short"),
         ("Regions without a quorum", Gauge, "ferrite_pd_regions_down", "job", "short"),
         ("Under-replicated regions", Gauge, "ferrite_pd_regions_lacking", "job", "short"),
+        ("Regions to repair", Gauge, "ferrite_pd_repair_regions", "job", "short"),
+        ("Data to repair", Gauge, "ferrite_pd_repair_remaining_bytes", "job", "bytes"),
+        ("Expected repair time", Gauge, "ferrite_pd_repair_remaining_seconds", "job", "s"),
     ]),
     ("Nodes", &[
         ("CPU cores", Rate, "process_cpu_seconds_total", "instance", "short"),
