@@ -8,6 +8,7 @@ use pd::log::{LogEvent, ProposalId, Stored};
 use pd::machine::{self, Machine};
 use pd::{ClusterRequest, MemberId, Options, Reply, Request, State};
 use proto::ferrite_pd::command::Kind as Command;
+use proto::ferrite_pd::schedule::Kind as Change;
 use proto::ferrite_pd::{GroupMessage, Member as Record};
 
 use super::{Message, replace};
@@ -263,7 +264,10 @@ impl Member {
                 _ => {}
             }
         }
-        let propose = Some(effects.propose).filter(|propose| !propose.is_empty());
+        // A drained store stays in the cluster, because faults go on moving replicas to every store.
+        let mut propose = effects.propose;
+        propose.retain(|proposal| !removes_store(&proposal.command));
+        let propose = Some(propose).filter(|propose| !propose.is_empty());
         let snapshot = effects.snapshot.map(|(index, state)| group::Event::Snapshot { index, state });
         propose
             .map(group::Event::Propose)
@@ -272,6 +276,10 @@ impl Member {
             .chain(effects.transfer.map(group::Event::TransferLeader))
             .collect()
     }
+}
+
+fn removes_store(command: &Command) -> bool {
+    matches!(command, Command::Schedule(change) if matches!(change.kind, Some(Change::RemoveStore(_))))
 }
 
 fn send_all(messages: Vec<GroupMessage>, out: &mut Out) {

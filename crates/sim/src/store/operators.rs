@@ -51,8 +51,7 @@ impl Store {
                 store_id: self.id.0,
                 capacity: DISK_BYTES,
                 available: DISK_BYTES / 2,
-                // PD would remove a drained store that is empty, but faults go on moving replicas to every store.
-                region_count: self.cells.len().max(1) as u32,
+                region_count: self.cells.len() as u32,
                 ferrite_links: if self.liveness.shares_links() {
                     self.liveness.links()
                 } else {
