@@ -2,7 +2,8 @@
 //!
 //! Their stream gets one stream to each store that leads one of its regions, and ends when any of those does. A resolved
 //! timestamp applies to all subscriptions of a region, but covers only the events that the same store has sent. A region
-//! therefore stays with one store until that store has ended all its subscriptions.
+//! therefore stays with one store until that store has ended all its subscriptions. For the same reason, such a stream cannot have
+//! an idle set, whose messages do not name their regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -113,13 +114,17 @@ impl Dispatcher {
     }
 
     async fn on_request(&mut self, message: Bytes) -> Result<(), Status> {
-        let framed = Bytes::from(wire::framed(&message));
-        let request = ChangeDataRequest::decode(message).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let mut framed = Bytes::from(wire::framed(&message));
+        let mut request = ChangeDataRequest::decode(message).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (region, request_id) = (request.region_id, request.request_id);
         let mut store = self.state.lock().pins.stores.get(&region).copied();
-        match request.request {
+        match &mut request.request {
             None | Some(Kind::Register(_)) => store = Some(self.register(region, request_id, store).await?),
             Some(Kind::Deregister(_)) => self.state.lock().pins.deregister(region, request_id),
+            Some(Kind::Resolve(resolve)) if resolve.accepts_idle_set => {
+                resolve.accepts_idle_set = false;
+                framed = wire::framed(&request.encode_to_vec()).into();
+            }
             Some(Kind::NotifyTxnStatus(_) | Kind::Resolve(_)) => {}
         }
         for (id, sender) in &self.senders {
