@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use proto::cdcpb::Follower;
 use proto::cdcpb::change_data_client::ChangeDataClient;
 use proto::cdcpb::event::{Event, LogType};
-use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest};
+use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest, ResolvedTs};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -83,6 +83,7 @@ struct FeedStream {
     requests: mpsc::UnboundedSender<ChangeDataRequest>,
     /// The highest resolved timestamp that was requested.
     requested: Ts,
+    has_accepted_idle_set: bool,
 }
 
 /// One watch of a hub.
@@ -300,6 +301,7 @@ impl Hub {
                 store,
                 requests,
                 requested: Ts(0),
+                has_accepted_idle_set: false,
             }
         });
     }
@@ -380,12 +382,24 @@ impl Hub {
                     None => {}
                 }
             }
-            match message.resolved_ts {
-                Some(all) if all.request_id == 0 => state.machine.on_regions_resolved(now, store, &all.regions, Ts(all.ts)),
-                Some(one) => state.machine.on_span_resolved(now, SpanId(one.request_id), Ts(one.ts)),
-                None => {}
+            if let Some(resolved) = message.resolved_ts {
+                self.on_resolved(state, now, store, &resolved);
             }
         });
+    }
+
+    fn on_resolved(&self, state: &mut State, now: MonoTime, store: StoreId, resolved: &ResolvedTs) {
+        let stream = state.streams.get_mut(&store);
+        if let Some(stream) = stream.filter(|stream| resolved.offers_idle_set && !stream.has_accepted_idle_set) {
+            stream.has_accepted_idle_set = true;
+            state.send(store, wire::accept_idle_set(&*self.source));
+        }
+        let ts = Ts(resolved.ts);
+        match (&resolved.idle_set, resolved.request_id) {
+            (Some(change), _) => state.machine.on_idle_set_resolved(now, store, change, ts),
+            (None, 0) => state.machine.on_regions_resolved(now, store, &resolved.regions, ts),
+            (None, span) => state.machine.on_span_resolved(now, SpanId(span), ts),
+        }
     }
 
     fn on_ending(&self, state: &mut State, span: SpanId, ending: Ending) {

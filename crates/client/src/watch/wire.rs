@@ -82,6 +82,14 @@ pub(super) fn resolve(source: &dyn Source, ts: Ts) -> ChangeDataRequest {
     envelope(source, request::Request::Resolve(resolve))
 }
 
+pub(super) fn accept_idle_set(source: &dyn Source) -> ChangeDataRequest {
+    let resolve = request::Resolve {
+        ts: 0,
+        accepts_idle_set: true,
+    };
+    envelope(source, request::Request::Resolve(resolve))
+}
+
 /// Decodes rows. The error describes how one violates the protocol.
 pub(super) fn rows(rows: &[cdcpb::event::Row]) -> Result<Vec<Row>, String> {
     // TiKV sends an empty row when a transaction commits a key that it has locked but not written.

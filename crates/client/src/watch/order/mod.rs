@@ -6,7 +6,8 @@
 //! timestamp, so the store sends the rest again and the sorter discards duplicates.
 //!
 //! An idle watch costs nothing when its region's resolved timestamp advances. The timestamp is stored once per region, and only
-//! *active* watches, which wait for it, look at it.
+//! *active* watches, which wait for it, look at it. An idle region costs nothing either, because `idle` stores one timestamp for
+//! all those of a store.
 //!
 //! Invariants:
 //!
@@ -14,6 +15,7 @@
 //! - A span's ID is the request ID of at most one registration, so events of an earlier registration are ignored.
 
 mod breaks;
+mod idle;
 mod matcher;
 mod sorter;
 mod spans;
@@ -26,6 +28,7 @@ use base::{MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 
 use breaks::Breaks;
+use idle::IdleSet;
 use matcher::Matcher;
 pub(super) use matcher::{Outcome, Row};
 pub(super) use sorter::{Chunk, ChunkId, SpillJob, Spilled};
@@ -93,6 +96,9 @@ pub(super) struct Machine {
     watches: BTreeMap<WatchId, WatchState>,
     spans: BTreeMap<SpanId, Span>,
     feeds: BTreeMap<FeedId, Feed>,
+    /// The feeds that may have a span outside the idle set, and so can stall on their own.
+    timed_feeds: BTreeSet<FeedId>,
+    idle_sets: BTreeMap<StoreId, IdleSet>,
     /// The watches that wait for their frontier to advance.
     active: BTreeSet<WatchId>,
     /// The watches that have changes on the way to their file.
@@ -111,8 +117,10 @@ struct WatchState {
     breaks: Breaks,
     /// The spans by start key.
     spans: BTreeMap<Bytes, SpanId>,
-    /// The spans by [`Span::resolved`].
+    /// The spans that are not idle, by [`Span::resolved`].
     by_resolved: BTreeSet<(Ts, SpanId)>,
+    /// The same for the idle spans on each store.
+    idle: BTreeMap<StoreId, BTreeSet<(Ts, SpanId)>>,
     /// The number of registrations on each store.
     stores: BTreeMap<StoreId, usize>,
     /// The timestamp of the last [`Effect::Resolve`].
@@ -133,6 +141,8 @@ struct Span {
     range: KeyRange,
     /// A lower bound of the resolved timestamp. [`Span::latest_resolved`] includes what the region has reported since.
     resolved: Ts,
+    /// The store whose idle set has this span.
+    idle_on: Option<StoreId>,
     /// The number of consecutive attempts that made no progress.
     failures: u32,
     registration: Option<Registration>,
@@ -153,6 +163,8 @@ struct Feed {
     /// The last resolved timestamp that was reported for all registrations, and the number of such reports.
     resolved: Ts,
     reports: u64,
+    /// The region has joined the idle set, and has not left it.
+    has_joined: bool,
     /// When to check the region, unless its resolved timestamp advances first. `None` during a check.
     check_at: Option<MonoTime>,
 }
@@ -173,6 +185,7 @@ impl Machine {
             options: Arc::new(options),
             spans: BTreeMap::new(),
             by_resolved: BTreeSet::new(),
+            idle: BTreeMap::new(),
             stores: BTreeMap::new(),
             requested: Ts(0),
             initialized: 0,
@@ -290,7 +303,9 @@ impl Machine {
     /// Handles a resolved timestamp for all initialized registrations of `regions` on a store.
     pub fn on_regions_resolved(&mut self, now: MonoTime, store: StoreId, regions: &[u64], ts: Ts) {
         for region in regions {
-            if let Some(feed) = self.feeds.get_mut(&(store, RegionId(*region))) {
+            let id = (store, RegionId(*region));
+            self.set_idle(now, id, false);
+            if let Some(feed) = self.feeds.get_mut(&id) {
                 if ts > feed.resolved {
                     feed.on_progress(now);
                 }
@@ -298,9 +313,7 @@ impl Machine {
                 feed.reports += 1;
             }
         }
-        for id in Vec::from_iter(self.active.iter().copied()) {
-            self.update(id);
-        }
+        self.update_active();
     }
 
     /// Handles a resolved timestamp for one registration.
@@ -338,10 +351,11 @@ impl Machine {
             self.watch(id).progress_at = None;
             self.update(id);
         }
-        let is_due = |feed: &&mut Feed| feed.check_at.is_some_and(|at| at <= now);
-        let mut stalled: Vec<_> = self.feeds.values_mut().filter(is_due).collect();
-        stalled.sort_by_key(|feed| feed.check_at);
-        for feed in stalled.into_iter().take(CHECKS_MAX - self.checks_in_flight) {
+        let due = |id| Some((self.feeds[&id].check_at.filter(|at| *at <= now)?, id));
+        let mut stalled: Vec<_> = self.feeds_to_time(now).filter_map(due).collect();
+        stalled.sort_unstable();
+        for (_, id) in stalled.into_iter().take(CHECKS_MAX - self.checks_in_flight) {
+            let feed = self.feeds.get_mut(&id).expect("the feed was just found");
             feed.check_at = None;
             self.checks_in_flight += 1;
             self.effects.push(Effect::Check(feed.region.clone()));
@@ -387,6 +401,12 @@ impl Machine {
         }
     }
 
+    fn update_active(&mut self) {
+        for id in Vec::from_iter(self.active.iter().copied()) {
+            self.update(id);
+        }
+    }
+
     /// Advances a watch after any change of its state.
     fn update(&mut self, id: WatchId) {
         self.advance_frontier(id);
@@ -419,14 +439,20 @@ impl Machine {
         }
     }
 
-    /// Refreshes the span with the lowest known resolved timestamp until that one is current, and passes it to the sorter.
+    /// Refreshes the span with the lowest known resolved timestamp until that one is current, and passes the frontier to the
+    /// sorter.
     fn advance_frontier(&mut self, id: WatchId) {
         while let Some(&(known, span)) = self.watch(id).by_resolved.first() {
-            let latest = self.spans[&span].latest_resolved(&self.feeds);
+            let latest = self.spans[&span].latest_resolved(&self.feeds, &self.idle_sets);
             if latest == known {
-                return self.watch(id).sorter.on_resolved(known);
+                break;
             }
             self.raise_resolved(span, latest);
+        }
+        let watch = &self.watches[&id];
+        let lowest = watch.by_resolved.first().map(|(ts, _)| *ts);
+        if let Some(frontier) = lowest.into_iter().chain(self.idle_frontier(watch)).min() {
+            self.watch(id).sorter.on_resolved(frontier);
         }
     }
 

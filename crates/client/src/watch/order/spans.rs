@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, StoreId, Ts};
+use base::{MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 
-use super::{Effect, Feed, FeedId, Machine, Matcher, Registration, Request, Row, STALLED_AFTER, Span, SpanId, WatchId, feed_id};
+use super::{
+    Effect, Feed, FeedId, IdleSet, Machine, Matcher, Registration, Request, Row, STALLED_AFTER, Span, SpanId, WatchId, feed_id,
+};
 use crate::cache::Region;
 use crate::keys::{KeyRange, min_end};
 use crate::scan::is_empty;
@@ -29,8 +31,7 @@ impl Machine {
 
     /// Returns the spans that are registered with a store.
     pub fn spans_on(&self, store: StoreId) -> Vec<SpanId> {
-        let feeds = self.feeds.iter().filter(|((id, _), _)| *id == store);
-        feeds.flat_map(|(_, feed)| &feed.spans).copied().collect()
+        self.feeds_on(store).flat_map(|(_, feed)| &feed.spans).copied().collect()
     }
 
     /// Registers the part of a span that is in `region`, which contains its start and ends at `region_end`. The rest is located
@@ -61,10 +62,14 @@ impl Machine {
             spans: BTreeSet::new(),
             resolved: Ts(0),
             reports: 0,
+            has_joined: false,
             check_at: Some(now + STALLED_AFTER),
         });
         feed.region = region.clone();
         feed.spans.insert(id);
+        if self.timed_feeds.insert(feed_id(&region)) {
+            feed.on_progress(now);
+        }
         let watch = &self.watches[&span.watch];
         self.effects.push(Effect::Register(Request {
             span: id,
@@ -91,6 +96,10 @@ impl Machine {
         self.locate(span.watch, span.range, span.resolved, failures);
     }
 
+    pub(super) fn feeds_on(&self, store: StoreId) -> impl Iterator<Item = (&FeedId, &Feed)> {
+        self.feeds.range((store, RegionId(0))..=(store, RegionId(u64::MAX)))
+    }
+
     /// Adds a span that is not registered yet.
     pub(super) fn locate(&mut self, watch: WatchId, range: KeyRange, resolved: Ts, failures: u32) {
         let id = SpanId(self.next_id());
@@ -107,6 +116,7 @@ impl Machine {
             watch,
             range,
             resolved,
+            idle_on: None,
             failures,
             registration: None,
         };
@@ -131,9 +141,9 @@ impl Machine {
     pub(super) fn raise_resolved(&mut self, id: SpanId, ts: Ts) {
         let span = self.spans.get_mut(&id).expect("the span exists");
         let watch = self.watches.get_mut(&span.watch).expect("a span has a watch");
-        watch.by_resolved.remove(&(span.resolved, id));
-        watch.by_resolved.insert((ts, id));
+        watch.unlist(id, span);
         span.resolved = ts;
+        watch.list(id, span);
     }
 
     /// Returns the spans on either side of `span`, which was removed, that are registered with the same region.
@@ -149,7 +159,7 @@ impl Machine {
     fn insert_span(&mut self, id: SpanId, span: Span) {
         let watch = self.watch(span.watch);
         watch.spans.insert(span.range.start.clone(), id);
-        watch.by_resolved.insert((span.resolved, id));
+        watch.list(id, &span);
         if let Some(region) = span.region() {
             *watch.stores.entry(region.store()).or_default() += 1;
         }
@@ -161,9 +171,10 @@ impl Machine {
         let mut span = self.spans.remove(&id)?;
         let watch = self.watches.get_mut(&span.watch).expect("a span has a watch");
         watch.spans.remove(&span.range.start);
-        watch.by_resolved.remove(&(span.resolved, id));
+        watch.unlist(id, &span);
         watch.initialized -= usize::from(span.is_initialized());
-        span.resolved = span.latest_resolved(&self.feeds);
+        span.resolved = span.latest_resolved(&self.feeds, &self.idle_sets);
+        span.idle_on = None;
         if let Some(registration) = &span.registration {
             watch.pending_bytes -= registration.matcher.bytes();
             let feed_id = feed_id(&registration.region);
@@ -171,11 +182,13 @@ impl Machine {
             *on_store -= 1;
             if *on_store == 0 {
                 watch.stores.remove(&feed_id.0);
+                watch.idle.remove(&feed_id.0);
             }
             let feed = self.feeds.get_mut(&feed_id).expect("a registration has a feed");
             feed.spans.remove(&id);
             if feed.spans.is_empty() {
                 self.feeds.remove(&feed_id);
+                self.timed_feeds.remove(&feed_id);
             }
         }
         Some(span)
@@ -191,7 +204,10 @@ impl Span {
         self.registration.as_ref().is_some_and(|it| it.initialized_at.is_some())
     }
 
-    pub(super) fn latest_resolved(&self, feeds: &BTreeMap<FeedId, Feed>) -> Ts {
+    pub(super) fn latest_resolved(&self, feeds: &BTreeMap<FeedId, Feed>, idle_sets: &BTreeMap<StoreId, IdleSet>) -> Ts {
+        if let Some(store) = self.idle_on {
+            return self.resolved.max(idle_sets[&store].resolved);
+        }
         let Some(registration) = &self.registration else {
             return self.resolved;
         };

@@ -1,5 +1,6 @@
 //! Scripted cases for the state machine. `model` runs it against random histories.
 
+mod idle;
 mod model;
 
 use proto::metapb;

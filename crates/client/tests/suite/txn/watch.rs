@@ -89,6 +89,37 @@ async fn a_follower_sends_its_kind_and_its_name() {
 }
 
 #[tokio::test]
+async fn a_watch_accepts_an_offered_idle_set_and_follows_it() {
+    let (fake, client) = start_v1().await;
+    let mut watch = watch_after_100(&client, "a".."c").await;
+    let mut feed = fake.next_feed().await;
+    let request = feed.request().await;
+    feed.rows(&request, vec![initialized()]).await;
+    let resolved = |ts, joined: Option<Vec<u64>>| ChangeDataEvent {
+        events: Vec::new(),
+        resolved_ts: Some(cdcpb::ResolvedTs {
+            ts,
+            offers_idle_set: joined.is_none(),
+            idle_set: joined.map(|joined| cdcpb::IdleSetChange {
+                left: Vec::new(),
+                joined,
+            }),
+            ..Default::default()
+        }),
+    };
+    feed.events.send(resolved(100, None)).await.expect("send");
+    assert!(matches!(feed.request().await.request, Some(Request::Resolve(resolve)) if resolve.accepts_idle_set));
+    feed.events
+        .send(resolved(100, Some(vec![request.region_id])))
+        .await
+        .expect("send");
+    feed.rows(&request, vec![row(LogType::Committed, b"b", 105)]).await;
+    feed.events.send(resolved(110, Some(Vec::new()))).await.expect("send");
+    let batch = watch.try_next().await.expect("a batch").expect("the watch is open");
+    assert_eq!((batch.changes.len(), watch.checkpoint()), (1, Ts(110)));
+}
+
+#[tokio::test]
 async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
     let (fake, client) = start_tikv().await;
     let mut watch = watch_after_100(&client, "a".."c").await;

@@ -2,10 +2,11 @@
 //! Each watch must deliver exactly the log of its range.
 //!
 //! The stores send rows as Ferrite does, and as TiKV does: in two phases, without generations, and with an empty row for a key
-//! that was locked but not written.
+//! that was locked but not written. Their regions join and leave idle sets at random.
 
 use std::collections::VecDeque;
 
+use proto::cdcpb::IdleSetChange;
 use proto::cdcpb::event::{LogType, Row as WireRow};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -27,6 +28,7 @@ enum Message {
     Rows(SpanId, Vec<WireRow>),
     Error(SpanId),
     Resolved(Vec<u64>, Ts),
+    IdleSet(IdleSetChange, Ts),
 }
 
 /// A registration that a store serves.
@@ -293,8 +295,17 @@ impl Model {
     fn resolve(&mut self) {
         let store = self.store();
         let regions = self.regions.values().filter(|region| region.store() == store);
-        let regions = regions.map(|region| region.meta.id).collect();
-        self.send(store, Message::Resolved(regions, self.ts));
+        let (mut named, mut change) = (Vec::new(), IdleSetChange::default());
+        for region in regions {
+            match self.random.random_range(0..8) {
+                0..4 => named.push(region.meta.id),
+                4..6 => change.joined.push(region.meta.id),
+                6 => change.left.push(region.meta.id),
+                _ => {}
+            }
+        }
+        self.send(store, Message::Resolved(named, self.ts));
+        self.send(store, Message::IdleSet(change, self.ts));
     }
 
     fn receive(&mut self) {
@@ -307,6 +318,7 @@ impl Model {
                 Some(Message::Rows(span, rows)) => self.machine.on_rows(span, wire::rows(&rows).expect("valid rows"), Ts(0)),
                 Some(Message::Error(span)) => self.machine.retry(span),
                 Some(Message::Resolved(regions, ts)) => self.machine.on_regions_resolved(self.now, store, &regions, ts),
+                Some(Message::IdleSet(change, ts)) => self.machine.on_idle_set_resolved(self.now, store, &change, ts),
                 None => break,
             }
         }
@@ -436,6 +448,7 @@ fn watches_deliver_exactly_the_log() {
         let machine = &model.machine;
         assert!(model.served.is_empty(), "a registration was left on a store");
         assert!(machine.spans.is_empty() && machine.feeds.is_empty() && machine.active.is_empty() && machine.timers.is_empty());
+        assert!(machine.timed_feeds.is_empty());
     }
 }
 
