@@ -1,109 +1,156 @@
-//! [`Hibernated`]: confirms that hibernated regions have not changed, without waking them.
+//! [`Hibernated`]: confirms that hibernated regions have not changed, without waking or visiting them.
 //!
-//! If a majority of a region's voters hibernate at the leader's applied index, no later entry has committed. A later leader takes
-//! a fresh timestamp after its first entry, so its writes are above any timestamp from before the reports. The stores of those
+//! If a majority of a region's voters hibernate at the leader's applied index, no later entry has committed. The stores of those
 //! voters are the region's *witnesses*. Each store also lists the replicas that have woken since its last response, so a region
-//! that stays asleep is named in no further request.
+//! that stays asleep is named in no further request. A store that cannot give that list is no longer a witness of any region.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use proto::ferrite_read::{ProgressRequest, ProgressResponse, WakeCursor};
+use base::RegionId;
+use bytes::Bytes;
+use engine::kv::view;
+use proto::ferrite_read::{ProgressRequest, ProgressResponse, ReplicaProgress, WakeCursor};
 use proto::metapb::{PeerRole, Region};
 
-/// What a pass has found out about a region.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// No entry had committed after the leader's applied index when the pass began.
-    Unchanged,
-    /// It has lost witnesses. The next pass asks all its stores again.
-    Unknown,
-    /// Too few of its replicas hibernate. Only a read index can confirm its leader.
-    Awake,
-}
+use crate::injected_bugs::{self, Bug};
 
-/// The hibernated regions that one store leads.
+/// The responses to [`Hibernated::requests`], by store ID. That of a store that has failed is empty.
+pub type Responses = BTreeMap<u64, ProgressResponse>;
+
+/// The hibernating replicas in some [`Responses`], by region ID and store ID.
+pub struct Reports<'a>(BTreeMap<(u64, u64), &'a ReplicaProgress>);
+
+/// The hibernated regions that one store leads and has witnesses for.
 pub struct Hibernated {
     own: u64,
-    /// The witnesses of the regions that are known to be asleep.
-    asleep: BTreeMap<u64, Vec<u64>>,
-    cursors: BTreeMap<u64, WakeCursor>,
+    regions: BTreeMap<RegionId, Asleep>,
+    by_start_key: BTreeSet<(Bytes, RegionId)>,
+    /// The witnesses of at least one region, by store ID.
+    stores: BTreeMap<u64, Witness>,
+}
+
+struct Asleep {
+    region: Arc<Region>,
+    witnesses: Vec<u64>,
+}
+
+struct Witness {
+    /// How far its wake log has been read.
+    cursor: Option<WakeCursor>,
+    regions: usize,
+}
+
+impl Reports<'_> {
+    pub fn of(responses: &Responses) -> Reports<'_> {
+        let mut reports = BTreeMap::new();
+        for (store, response) in responses {
+            let hibernating = response.replicas.iter().filter(|replica| replica.is_hibernating);
+            reports.extend(hibernating.map(|replica| ((replica.region_id, *store), replica)));
+        }
+        Reports(reports)
+    }
 }
 
 impl Hibernated {
     pub fn new(own_store: u64) -> Hibernated {
         Hibernated {
             own: own_store,
-            asleep: BTreeMap::new(),
-            cursors: BTreeMap::new(),
+            regions: BTreeMap::new(),
+            by_start_key: BTreeSet::new(),
+            stores: BTreeMap::new(),
         }
     }
 
-    /// Returns the requests of a pass over `regions`. Their cluster ID is not set.
-    pub fn requests(&self, regions: &[Arc<Region>]) -> Vec<ProgressRequest> {
-        let mut by_store: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for region in regions {
-            match self.asleep.get(&region.id) {
-                Some(witnesses) => witnesses.iter().for_each(|store| _ = by_store.entry(*store).or_default()),
-                None => (region.peers.iter()).for_each(|peer| by_store.entry(peer.store_id).or_default().push(region.id)),
-            }
+    pub fn count(&self) -> usize {
+        self.regions.len()
+    }
+
+    pub fn contains(&self, region: RegionId) -> bool {
+        self.regions.contains_key(&region)
+    }
+
+    /// Returns the region that has this region key.
+    pub fn find(&self, key: &Bytes) -> Option<RegionId> {
+        let (_, id) = self.by_start_key.range(..=(key.clone(), RegionId(u64::MAX))).next_back()?;
+        view::contains(&self.regions[id].region, key).then_some(*id)
+    }
+
+    /// Asks each witness what has woken, and the stores of `candidates` for their reports. The cluster ID is not set.
+    pub fn requests<'a>(&self, candidates: impl Iterator<Item = &'a Region>) -> Vec<ProgressRequest> {
+        let mut by_store: BTreeMap<u64, Vec<u64>> = self.stores.keys().map(|store| (*store, Vec::new())).collect();
+        for region in candidates {
+            (region.peers.iter()).for_each(|peer| by_store.entry(peer.store_id).or_default().push(region.id));
         }
         let request = |(store_id, regions)| ProgressRequest {
             store_id,
             regions,
-            woken_since: self.cursors.get(&store_id).copied(),
+            woken_since: self.stores.get(&store_id).and_then(|witness| witness.cursor),
             ..ProgressRequest::default()
         };
         by_store.into_iter().map(request).collect()
     }
 
-    /// Takes the responses to [`Hibernated::requests`] by store, and returns a verdict for each region. A store that has failed
-    /// has an empty response.
-    pub fn on_responses(&mut self, regions: &[Arc<Region>], responses: &[(u64, ProgressResponse)]) -> Vec<Verdict> {
-        let was_asleep: Vec<bool> = regions.iter().map(|region| self.asleep.contains_key(&region.id)).collect();
-        let mut reports = BTreeMap::new();
-        for (store, response) in responses {
-            self.on_wakes(*store, response);
-            let hibernating = response.replicas.iter().filter(|replica| replica.is_hibernating);
-            reports.extend(hibernating.map(|replica| ((replica.region_id, *store), replica)));
+    /// Drops the witnesses on which a region may have woken. Returns the regions that have too few left, which the caller must
+    /// remove.
+    pub fn on_responses(&mut self, responses: &Responses) -> BTreeSet<RegionId> {
+        let mut unconfirmed = BTreeSet::new();
+        for (store, witness) in &mut self.stores {
+            let response = responses.get(store);
+            witness.cursor = response.and_then(|response| response.cursor);
+            if injected_bugs::on(Bug::FeedIgnoresWakes) {
+                continue;
+            }
+            let woken: Vec<RegionId> = match response.and_then(|response| response.woken.as_ref()) {
+                Some(woken) => woken.regions.iter().copied().map(RegionId).collect(),
+                None => self.regions.keys().copied().collect(),
+            };
+            for id in woken {
+                let Some(asleep) = self.regions.get_mut(&id) else { continue };
+                witness.regions -= asleep.witnesses.extract_if(.., |other| other == store).count();
+                if *store == self.own || !is_quorum(&asleep.region, &asleep.witnesses) {
+                    unconfirmed.insert(id);
+                }
+            }
         }
-        let judge = |(region, was_asleep): (&Arc<Region>, bool)| {
-            let witnesses = self.asleep.entry(region.id).or_default();
-            if !was_asleep && let Some(own) = reports.get(&(region.id, self.own)).filter(|own| own.is_leader) {
-                let agrees = |store: &u64| {
-                    reports
-                        .get(&(region.id, *store))
-                        .is_some_and(|other| other.applied == own.applied)
-                };
-                witnesses.extend(region.peers.iter().map(|peer| peer.store_id).filter(agrees));
-            }
-            if witnesses.contains(&self.own) && is_quorum(region, witnesses) {
-                return Verdict::Unchanged;
-            }
-            self.asleep.remove(&region.id);
-            if was_asleep { Verdict::Unknown } else { Verdict::Awake }
-        };
-        regions.iter().zip(was_asleep).map(judge).collect()
+        self.stores.retain(|_, witness| witness.regions > 0);
+        unconfirmed
     }
 
-    /// Removes a store from the witnesses of the regions that may have woken on it.
-    fn on_wakes(&mut self, store: u64, response: &ProgressResponse) {
-        match response.cursor {
-            Some(cursor) => self.cursors.insert(store, cursor),
-            None => self.cursors.remove(&store),
-        };
-        let woken = response
-            .woken
-            .as_ref()
-            .map(|woken| woken.regions.iter().collect::<BTreeSet<_>>());
-        if woken.as_ref().is_some_and(BTreeSet::is_empty) {
-            return;
+    /// Returns the witnesses of a candidate, if they confirm it. `region` must have the members that its leader had when it reported.
+    pub fn witnesses_of(&self, region: &Region, reports: &Reports) -> Option<Vec<u64>> {
+        let report = |store: u64| reports.0.get(&(region.id, store));
+        let own = report(self.own).filter(|own| own.is_leader)?;
+        let agrees = |store: &u64| report(*store).is_some_and(|other| other.applied == own.applied);
+        let witnesses: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).filter(agrees).collect();
+        (witnesses.contains(&self.own) && is_quorum(region, &witnesses)).then_some(witnesses)
+    }
+
+    /// Adds a candidate, after [`Hibernated::on_responses`] for the responses that have confirmed it.
+    pub fn insert(&mut self, region: Arc<Region>, witnesses: Vec<u64>, responses: &Responses) {
+        for store in &witnesses {
+            let cursor = responses[store].cursor;
+            self.stores.entry(*store).or_insert(Witness { cursor, regions: 0 }).regions += 1;
         }
-        self.asleep.retain(|region, witnesses| {
-            let has_woken = woken.as_ref().is_none_or(|woken| woken.contains(region));
-            witnesses.retain(|witness| !has_woken || *witness != store);
-            !has_woken || store != self.own
-        });
+        let id = RegionId(region.id);
+        self.by_start_key.insert((region.start_key.clone(), id));
+        let replaced = self.regions.insert(id, Asleep { region, witnesses });
+        assert!(
+            replaced.is_none(),
+            "region {id}: it was a candidate although it had witnesses"
+        );
+    }
+
+    pub fn remove(&mut self, id: RegionId) {
+        let Some(asleep) = self.regions.remove(&id) else { return };
+        self.by_start_key.remove(&(asleep.region.start_key.clone(), id));
+        for store in asleep.witnesses {
+            let witness = self.stores.get_mut(&store).expect("each witness is counted");
+            witness.regions -= 1;
+            if witness.regions == 0 {
+                self.stores.remove(&store);
+            }
+        }
     }
 }
 
@@ -112,63 +159,4 @@ fn is_quorum(region: &Region, stores: &[u64]) -> bool {
     let is_joint = (region.peers.iter()).any(|peer| matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter));
     let voters = || region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
     !is_joint && 2 * voters().filter(|voter| stores.contains(&voter.store_id)).count() > voters().count()
-}
-
-#[cfg(test)]
-mod tests {
-    use proto::ferrite_read::{ReplicaProgress, WokenRegions};
-    use proto::metapb::Peer;
-
-    use super::*;
-
-    /// Runs a pass over region 7, which store 1 leads. Each store has the index at which it hibernates, and whether the region
-    /// has woken since the last pass, or `None` if it is down. Returns the verdict and whether any request named the region.
-    fn pass(hibernated: &mut Hibernated, stores: [Option<(u64, bool)>; 3]) -> (Verdict, bool) {
-        let peer = |store_id| Peer {
-            store_id,
-            ..Peer::default()
-        };
-        let regions = [Arc::new(Region {
-            id: 7,
-            peers: [1, 2, 3].map(peer).into(),
-            ..Region::default()
-        })];
-        let requests = hibernated.requests(&regions);
-        let respond = |request: &ProgressRequest| {
-            let response = stores[request.store_id as usize - 1].map(|(applied, has_woken)| ProgressResponse {
-                replicas: Vec::from_iter(request.regions.iter().map(|region_id| ReplicaProgress {
-                    region_id: *region_id,
-                    applied,
-                    is_leader: request.store_id == 1,
-                    is_hibernating: true,
-                })),
-                resolved: Vec::new(),
-                cursor: Some(WakeCursor::default()),
-                woken: request.woken_since.map(|_| WokenRegions {
-                    regions: Vec::from_iter(has_woken.then_some(7)),
-                }),
-            });
-            (request.store_id, response.unwrap_or_default())
-        };
-        let verdicts = hibernated.on_responses(&regions, &requests.iter().map(respond).collect::<Vec<_>>());
-        (verdicts[0], requests.iter().any(|request| !request.regions.is_empty()))
-    }
-
-    #[test]
-    fn a_region_stays_confirmed_while_a_majority_sleeps() {
-        let (mut hibernated, asleep) = (Hibernated::new(1), Some((5, false)));
-        assert_eq!(pass(&mut hibernated, [asleep; 3]), (Verdict::Unchanged, true));
-        assert_eq!(pass(&mut hibernated, [asleep; 3]), (Verdict::Unchanged, false));
-        assert_eq!(pass(&mut hibernated, [asleep, asleep, None]), (Verdict::Unchanged, false));
-        assert_eq!(pass(&mut hibernated, [asleep, None, asleep]), (Verdict::Unknown, false));
-        assert_eq!(pass(&mut hibernated, [asleep, None, asleep]), (Verdict::Unchanged, true));
-    }
-
-    #[test]
-    fn a_deposed_leader_is_not_confirmed() {
-        let (mut hibernated, old, new) = (Hibernated::new(1), Some((5, false)), Some((6, true)));
-        assert_eq!(pass(&mut hibernated, [old; 3]).0, Verdict::Unchanged);
-        assert_eq!(pass(&mut hibernated, [old, new, new]).0, Verdict::Unknown);
-        assert_eq!(pass(&mut hibernated, [old, new, new]).0, Verdict::Awake);
-    }
 }

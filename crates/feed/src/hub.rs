@@ -1,11 +1,14 @@
 //! [`Hub`]: the state machine of a store's feeds. It owns the streams, their subscriptions and the observed regions.
 //!
 //! `subscribe` starts and ends subscriptions, `deliver` sends them the applied batches, and `resolve` their resolved timestamps.
-//! `invariants` checks the state after each step.
+//! `idle` resolves the regions that do not change, `stream` knows what each consumer was sent, and `invariants` checks the state
+//! after each step.
 
 mod deliver;
+mod idle;
 mod invariants;
 mod resolve;
+mod stream;
 mod subscribe;
 #[cfg(test)]
 mod tests;
@@ -14,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, Ts, WallTime};
+use base::{MonoTime, RegionId, SharedLevel, StoreId, Ts, WallTime};
 use engine::Engine;
 use engine::kv::{self, AppliedBatch, Tap};
 use proto::ferrite_feed::Feed;
@@ -24,9 +27,11 @@ use proto::metapb::Region;
 use txn::gc::SafePoint;
 use txn::resolved_ts::MinCommitTsCache;
 
+pub use self::idle::{Pass, Passed};
+use self::stream::Stream;
 use crate::index::RangeIndex;
 use crate::locks::Locks;
-use crate::{Charge, Chunk, Dialect, Error, Outbox, Quota, RawFormat, Registration, Scan, metrics};
+use crate::{Charge, Chunk, Dialect, Error, Limits, Outbox, Quota, RawFormat, Registration, Scan, metrics};
 
 /// The bounds of the time between a stream's resolved timestamps. The upper one is the default.
 const RESOLVE_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -59,26 +64,28 @@ impl Leadership {
 #[derive(Clone, Debug)]
 pub struct Target {
     pub leadership: Leadership,
+    /// A pass could not confirm it, so the answer must not be [`Check::Hibernating`].
+    pub needs_read: bool,
     /// Distinguishes the periods in which the region was observed.
     observation: u64,
+}
+
+impl Target {
+    pub fn region(&self) -> RegionId {
+        RegionId(self.leadership.region.id)
+    }
 }
 
 /// The result of confirming a [`Target`].
 #[derive(Clone, Debug)]
 pub enum Check {
     Confirmed(Limits),
+    /// The leader hibernates with these members, so a [`Pass`] must confirm it.
+    Hibernating(Arc<Region>),
     /// The leadership has ended, or the range has changed.
     Lost(kv::Error),
     /// The next round tries again.
     Inconclusive,
-}
-
-/// A TSO timestamp at which a region had no newer leader, and that timestamp lowered below the writes that were in flight.
-#[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    pub now: Ts,
-    pub txn: Ts,
-    pub raw: Ts,
 }
 
 pub enum Event {
@@ -105,6 +112,8 @@ pub enum Event {
         stream: StreamId,
         ts: Ts,
     },
+    /// The consumer keeps track of the stream's idle set from now on.
+    AcceptsIdleSet(StreamId),
     Applied(AppliedBatch),
     /// See [`kv::Observer::on_reset`].
     Reset(RegionId),
@@ -117,6 +126,8 @@ pub enum Event {
         chunk: Result<Chunk, Error>,
     },
     Checked(Vec<(Target, Check)>),
+    /// `None` if the TSO did not respond.
+    Passed(Option<Passed>),
     /// Ends the streams whose consumers have read nothing of their backlog since the previous such event.
     Sweep,
     /// Releases memory that was counted for earlier events.
@@ -145,6 +156,7 @@ impl ScanJob {
 pub struct Effects {
     pub scans: Vec<ScanJob>,
     pub checks: Vec<Target>,
+    pub pass: Option<Pass>,
     /// A lock of each transaction that holds a resolved timestamp back.
     pub stalled: Vec<LockInfo>,
     /// When to step again, even without events.
@@ -153,6 +165,8 @@ pub struct Effects {
 
 /// The dependencies of a hub.
 pub struct Parts {
+    pub store: StoreId,
+    pub level: SharedLevel,
     pub engine: Arc<dyn Engine>,
     pub tap: Arc<Tap>,
     pub quota: Arc<Quota>,
@@ -168,29 +182,7 @@ pub struct Hub {
     regions: BTreeMap<RegionId, Observed>,
     next_id: u64,
     rounds: resolve::Rounds,
-}
-
-struct Stream {
-    client: String,
-    dialect: Dialect,
-    outbox: Arc<Outbox>,
-    /// By request ID and region.
-    subscriptions: BTreeMap<(u64, RegionId), SubscriptionId>,
-    /// By region, and by whether they are raw.
-    groups: BTreeMap<(RegionId, bool), Group>,
-    resolve_interval: Duration,
-    next_resolve: MonoTime,
-    /// The highest resolved timestamp that the consumer has asked for, and whether a group may be below it.
-    awaited: Ts,
-    is_waiting: bool,
-}
-
-/// The initialized subscriptions of a stream that share a resolved timestamp. Never empty.
-#[derive(Default)]
-struct Group {
-    request_ids: BTreeSet<u64>,
-    /// The last resolved timestamp that all of them were sent.
-    sent: Ts,
+    idle: idle::Idle,
 }
 
 struct Subscription {
@@ -212,6 +204,7 @@ struct Observed {
     subscriptions: BTreeSet<SubscriptionId>,
     /// Of `subscriptions`. Built when a change needs it.
     index: Option<RangeIndex<SubscriptionId>>,
+    /// While the region is idle, the timestamp that it shares can be above these.
     resolved_txn: Ts,
     resolved_raw: Ts,
     /// The streams that get the result of the next check.
@@ -219,9 +212,21 @@ struct Observed {
     is_checking: bool,
 }
 
+impl Observed {
+    fn is_of(&self, target: &Target) -> bool {
+        self.target.observation == target.observation
+    }
+
+    /// Returns true if a change can get a timestamp that the TSO has already issued, without being in flight.
+    fn is_held_back(&self) -> bool {
+        self.locks.count_by_key() > 0 || self.target.leadership.region.is_in_flashback
+    }
+}
+
 impl Hub {
     pub fn new(parts: Parts) -> Hub {
         Hub {
+            idle: idle::Idle::new(parts.store),
             parts,
             streams: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
@@ -237,10 +242,14 @@ impl Hub {
         for event in events {
             self.on_event(now, event, &mut fx);
         }
+        // A later event may have ended the observation that an earlier one wanted checked.
+        (fx.checks).retain(|target| self.regions.get(&target.region()).is_some_and(|it| it.is_of(target)));
         self.maybe_start_round(now, &mut fx);
         self.check_invariants(&fx);
         metrics::STREAMS.set(self.streams.len() as i64);
         metrics::SUBSCRIPTIONS.set(self.subscriptions.len() as i64);
+        metrics::IDLE_REGIONS.set(self.idle.regions.count() as i64);
+        metrics::CHECKS.inc_by(fx.checks.len() as u64);
         metrics::MEMORY.set(self.parts.quota.used() as i64);
         fx
     }
@@ -260,8 +269,7 @@ impl Hub {
                 raw: subscribed.is_raw,
                 ..Feed::default()
             });
-            let group = stream.groups.get(&(subscribed.region, subscribed.is_raw));
-            let sent = group.filter(|_| subscription.scanning.is_none()).map(|group| group.sent);
+            let sent = (subscription.scanning.is_none()).then(|| stream.sent_to((subscribed.region, subscribed.is_raw)));
             feed.subscriptions += 1;
             feed.scanning += u64::from(subscription.scanning.is_some());
             feed.resolved_ts = feed.resolved_ts.min(subscribed.checkpoint.max(sent.unwrap_or_default()).0);
@@ -298,12 +306,14 @@ impl Hub {
                 region,
             } => self.on_deregister(stream, request_id, region),
             Event::Awaits { stream, ts } => self.on_awaits(now, stream, ts),
-            Event::Applied(applied) => self.on_applied(&applied),
+            Event::AcceptsIdleSet(stream) => self.on_accepts_idle_set(stream),
+            Event::Applied(applied) => self.on_applied(now, &applied),
             Event::Reset(region) => self.fail_region(region, &Error::region_changed()),
             Event::Overflowed(region) => self.fail_region(region, &Error::Congested),
             Event::StoreBreak(event) => self.on_store_break(&event),
             Event::Scanned { subscription, chunk } => self.on_scanned(now, subscription, chunk),
             Event::Checked(checks) => self.on_checked(checks, fx),
+            Event::Passed(passed) => self.on_passed(now, passed, fx),
             Event::Sweep => self.on_sweep(),
             Event::Release(charge) => drop(charge),
         }

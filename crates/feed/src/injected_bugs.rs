@@ -7,5 +7,7 @@ base::injected_bugs! {
         FeedScanSkipsVersions = "feed-scan-skips-versions",
         /// The resolved timestamp ignores the locks that existed before a region was observed.
         FeedResolvesPastLocks = "feed-resolves-past-locks",
+        /// A region keeps the resolved timestamp of the idle regions although its replicas have woken or do not respond.
+        FeedIgnoresWakes = "feed-ignores-wakes",
     }
 }

@@ -16,6 +16,7 @@
 //! The shell takes `now` from the TSO, notes the writes that have a timestamp but are not applied yet, and confirms that the
 //! region had no newer leader at `now`. It queues the result behind every batch that was applied by then. The hub lowers it below
 //! the earliest possible commit of each lock that it tracks. Any other write takes its timestamp later, so it is above `now`.
+//! Idle regions are confirmed together, and `hub::idle` has the argument for them.
 //!
 //! # Example
 //!
@@ -34,6 +35,7 @@ mod breaks;
 mod error;
 mod hibernated;
 mod hub;
+mod in_flight;
 mod index;
 pub mod injected_bugs;
 mod locks;
@@ -44,8 +46,8 @@ mod rows;
 mod scan;
 
 pub use error::Error;
-pub use hibernated::{Hibernated, Verdict};
-pub use hub::{Check, Effects, Event, Hub, Leadership, Limits, Parts, ScanJob, StreamId, SubscriptionId, Target};
+pub use hub::{Check, Effects, Event, Hub, Leadership, Parts, Pass, Passed, ScanJob, StreamId, SubscriptionId, Target};
+pub use in_flight::{InFlight, Limits};
 pub use outbox::{Charge, Outbox, Quota};
 pub use request::{Dialect, Registration, check_bounds};
 pub use rows::RawFormat;

@@ -188,7 +188,8 @@ impl Outbox {
     }
 
     pub(crate) fn push_resolved(&self, resolved: ResolvedTs) {
-        let charge = self.charge(size_of::<(ChangeDataEvent, Charge)>() + size_of_val(&resolved.regions[..]));
+        let changed = resolved.idle_set.as_ref().map_or(0, |set| set.left.len() + set.joined.len());
+        let charge = self.charge(size_of::<(ChangeDataEvent, Charge)>() + (resolved.regions.len() + changed) * size_of::<u64>());
         let message = ChangeDataEvent {
             events: Vec::new(),
             resolved_ts: Some(resolved),

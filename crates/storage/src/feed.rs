@@ -19,7 +19,7 @@ use base::{ClusterId, RegionId, SharedLevel, StoreId, Ts, WallTime, runtime};
 use bytes::Bytes;
 use engine::Engine;
 use engine::kv::{self, Kv, Reply, Tap, feed_state};
-use feed::{Effects, Event, Hibernated, Hub, Leadership, Quota, RawFormat};
+use feed::{Effects, Event, Hub, Leadership, Quota, RawFormat};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::ferrite_feed::Feed;
@@ -79,8 +79,6 @@ pub struct Feeds {
     stamper: Arc<Stamper>,
     sessions: session::Sessions,
     scans: scans::Scans,
-    /// Held during a pass.
-    hibernated: tokio::sync::Mutex<Hibernated>,
     /// The `start_ts` and a key of each lock that is being pushed.
     pushing: Mutex<BTreeSet<(u64, Bytes)>>,
 }
@@ -123,6 +121,8 @@ impl Feeds {
         parts.txn.set_stamper(stamper.clone());
         parts.txn.set_level(parts.level.clone());
         let hub = Hub::new(feed::Parts {
+            store: parts.store,
+            level: parts.level.clone(),
             engine: parts.engine.clone(),
             tap: parts.tap.clone(),
             quota: quota.clone(),
@@ -137,7 +137,6 @@ impl Feeds {
             stamper,
             sessions: session::Sessions::default(),
             scans: scans::Scans::default(),
-            hibernated: tokio::sync::Mutex::new(Hibernated::new(parts.store.0)),
             pushing: Mutex::default(),
             parts,
         })
@@ -187,6 +186,9 @@ impl Feeds {
         effects.scans.into_iter().for_each(|job| self.queue_scan(job));
         if !effects.checks.is_empty() {
             runtime::spawn(self.clone().check(effects.checks));
+        }
+        if let Some(pass) = effects.pass {
+            runtime::spawn(self.clone().run_pass(pass));
         }
         effects.stalled.into_iter().for_each(|lock| self.maybe_push(lock));
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::{RegionId, Ts};
+use base::{MonoTime, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{self, AppliedBatch, RegionView, journal};
 use engine::{Cf, Op, keys};
@@ -27,7 +27,7 @@ struct Delivery<'a> {
 }
 
 impl Hub {
-    pub(super) fn on_applied(&mut self, applied: &AppliedBatch) {
+    pub(super) fn on_applied(&mut self, now: MonoTime, applied: &AppliedBatch) {
         // An older batch is in the snapshots of the locks and of all scans.
         if self
             .regions
@@ -36,6 +36,7 @@ impl Hub {
         {
             return;
         }
+        self.make_active(now, applied.region);
         self.deliver(applied.region, applied.index, |delivery| {
             delivery.observed.applied = applied.index;
             let view = RegionView::new(
@@ -68,6 +69,7 @@ impl Hub {
             index,
             failed: BTreeMap::new(),
         };
+        self.idle.refresh(delivery.observed);
         let result = work(&mut delivery);
         for (id, error) in delivery.failed {
             self.fail(id, &error);

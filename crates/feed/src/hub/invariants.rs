@@ -6,6 +6,7 @@
 //! - No group was sent more than its region has resolved. `deliver` rejects commits at or below the latter, so no commit arrives
 //!   at or below a feed's resolved timestamp.
 //! - Every tracked lock counts for one transaction, which holds the resolved timestamp back.
+//! - An idle region is observed, has no lock and is not being checked. A stream's idle set has exactly its groups of such regions.
 //!
 //! Release builds check the subscriptions and regions for which the step has started a scan or a check, which costs less than
 //! that work. Debug builds also check the whole of a small hub.
@@ -13,8 +14,9 @@
 use base::RegionId;
 use engine::kv::region_range;
 
+use super::stream::{GroupId, Stream};
 use super::subscribe::SUBSCRIPTIONS_MAX;
-use super::{Effects, Group, Hub, SubscriptionId};
+use super::{Effects, Hub, SubscriptionId};
 
 /// Debug builds check everything while there are at most this many streams and subscriptions.
 const FULL_CHECK_MAX: usize = 256;
@@ -31,7 +33,7 @@ impl Hub {
             self.check_subscription(job.subscription);
         }
         for target in &fx.checks {
-            self.check_region(RegionId(target.leadership.region.id));
+            self.check_region(target.region());
         }
         if cfg!(debug_assertions) && self.streams.len() + subscriptions <= FULL_CHECK_MAX {
             self.check_everything();
@@ -72,25 +74,38 @@ impl Hub {
             observed.locks.count_by_key() == observed.locks.count_by_txn(),
             "region {region}: the locks differ from those of their transactions"
         );
+        assert!(
+            !(self.idle.regions.contains(region) && (observed.is_held_back() || observed.is_checking)),
+            "region {region}: it is idle, but needs a resolved timestamp of its own"
+        );
         for stream in observed.due.iter().filter_map(|id| self.streams.get(id)) {
-            for (key, group) in stream.groups.range((region, false)..=(region, true)) {
-                self.check_group(*key, group);
+            for (id, _) in stream.groups.range((region, false)..=(region, true)) {
+                self.check_group(stream, *id);
             }
         }
     }
 
-    fn check_group(&self, (region, is_raw): (RegionId, bool), group: &Group) {
+    fn check_group(&self, stream: &Stream, id @ (region, is_raw): GroupId) {
         let observed = &self.regions[&region];
-        let resolved = if is_raw {
+        let own = if is_raw {
             observed.resolved_raw
         } else {
             observed.resolved_txn
         };
-        assert!(!group.request_ids.is_empty(), "region {region}: a group is empty");
+        let (is_idle, sent) = (self.idle.regions.contains(region), stream.sent_to(id));
+        let resolved = if is_idle { own.max(self.idle.resolved) } else { own };
         assert!(
-            group.sent <= resolved,
-            "region {region}: a stream was sent {}, but only {resolved} is resolved",
-            group.sent
+            !stream.groups[&id].request_ids.is_empty(),
+            "region {region}: a group is empty"
+        );
+        assert_ne!(
+            is_idle,
+            stream.active.contains(&id),
+            "region {region}: a stream disagrees on whether it is idle"
+        );
+        assert!(
+            sent <= resolved,
+            "region {region}: a stream was sent {sent}, but only {resolved} is resolved"
         );
     }
 
@@ -98,7 +113,16 @@ impl Hub {
         self.subscriptions.keys().for_each(|id| self.check_subscription(*id));
         self.regions.keys().for_each(|region| self.check_region(*region));
         let groups = || self.streams.values().flat_map(|stream| &stream.groups);
-        groups().for_each(|(key, group)| self.check_group(*key, group));
+        for stream in self.streams.values() {
+            stream.groups.keys().for_each(|id| self.check_group(stream, *id));
+            assert_eq!(
+                stream.active.len() + stream.count_idle(),
+                stream.groups.len(),
+                "each group must be either active or idle"
+            );
+        }
+        let idle = self.regions.keys().filter(|region| self.idle.regions.contains(**region));
+        assert_eq!(idle.count(), self.idle.regions.count(), "an idle region is not observed");
         let of_streams: usize = self.streams.values().map(|stream| stream.subscriptions.len()).sum();
         let of_regions: usize = self.regions.values().map(|observed| observed.subscriptions.len()).sum();
         let of_groups: usize = groups().map(|(_, group)| group.request_ids.len()).sum();

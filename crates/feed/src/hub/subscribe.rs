@@ -1,6 +1,6 @@
 //! Starts and ends streams and subscriptions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base::{MonoTime, RegionId, Ts};
@@ -20,18 +20,7 @@ pub(super) const SUBSCRIPTIONS_MAX: usize = 200_000;
 
 impl Hub {
     pub(super) fn on_opened(&mut self, id: StreamId, client: String, dialect: Dialect, outbox: Arc<Outbox>) {
-        let stream = Stream {
-            client,
-            dialect,
-            outbox,
-            subscriptions: BTreeMap::new(),
-            groups: BTreeMap::new(),
-            resolve_interval: RESOLVE_INTERVAL_MAX,
-            next_resolve: MonoTime(0),
-            awaited: Ts(0),
-            is_waiting: false,
-        };
-        self.streams.insert(id, stream);
+        self.streams.insert(id, Stream::new(id, client, dialect, outbox));
     }
 
     pub(super) fn on_closed(&mut self, id: StreamId) {
@@ -117,9 +106,10 @@ impl Hub {
         }
         if chunk.is_last {
             subscription.scanning = None;
-            let group = stream.groups.entry((region, is_raw)).or_default();
-            group.request_ids.insert(request_id);
-            group.sent = Ts(0);
+            stream.add_to_group((region, is_raw), request_id);
+            if self.idle.regions.contains(region) {
+                stream.make_idle((region, is_raw));
+            }
             stream.is_waiting = true;
             let stream = subscription.stream;
             self.resolve_soon(now, stream, region);
@@ -194,6 +184,7 @@ impl Hub {
                 locks: Locks::load(&view, &self.parts.quota)?,
                 target: Target {
                     leadership: leadership.clone(),
+                    needs_read: false,
                     observation: self.next_id(),
                 },
                 applied,
@@ -253,12 +244,7 @@ impl Hub {
             .get_mut(&subscription.stream)
             .expect("a subscription has its stream");
         stream.subscriptions.remove(&(request_id, region));
-        if let Some(group) = stream.groups.get_mut(&(region, is_raw)) {
-            group.request_ids.remove(&request_id);
-            if group.request_ids.is_empty() {
-                stream.groups.remove(&(region, is_raw));
-            }
-        }
+        stream.remove_from_group((region, is_raw), request_id);
         let observed = self.regions.get_mut(&region).expect("a subscription's region is observed");
         observed.subscriptions.remove(&id);
         observed.index = None;
@@ -273,6 +259,7 @@ impl Hub {
             .is_none_or(|observed| observed.subscriptions.is_empty())
         {
             self.regions.remove(&region);
+            self.idle.regions.remove(region);
             self.parts.tap.set_observed(region, false);
         }
     }

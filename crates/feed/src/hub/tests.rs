@@ -1,6 +1,7 @@
 //! Drives a hub over an engine in memory, as the appliers and the shell would.
 
 mod history;
+mod idle;
 
 use std::task::{Context, Poll, Waker};
 
@@ -31,6 +32,7 @@ struct Fixture {
     index: u64,
     scans: Vec<ScanJob>,
     checks: Vec<Target>,
+    passes: Vec<Pass>,
     stalled: Vec<LockInfo>,
 }
 
@@ -46,6 +48,8 @@ impl Fixture {
         let mut fixture = Fixture {
             outbox: Outbox::new(quota.clone()),
             hub: Hub::new(Parts {
+                store: StoreId(1),
+                level: SharedLevel::default(),
                 engine,
                 tap: Arc::default(),
                 quota,
@@ -60,6 +64,7 @@ impl Fixture {
             index: 0,
             scans: Vec::new(),
             checks: Vec::new(),
+            passes: Vec::new(),
             stalled: Vec::new(),
         };
         fixture.step(Event::Opened {
@@ -75,6 +80,7 @@ impl Fixture {
         let fx = self.hub.step(self.now, [event]);
         self.scans.extend(fx.scans);
         self.checks.extend(fx.checks);
+        self.passes.extend(fx.pass);
         self.stalled.extend(fx.stalled);
     }
 

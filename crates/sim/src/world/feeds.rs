@@ -30,6 +30,8 @@ const PAUSE_MEAN: Duration = Duration::from_secs(1);
 const DISCONNECT_SHARE: f64 = 0.02;
 /// The share of polls after which a consumer asks for the timestamp of its newest change.
 const AWAIT_SHARE: f64 = 0.3;
+/// The share of those requests that accept the idle set. Until then, a stream gets lists of regions.
+const ACCEPT_SHARE: f64 = 0.3;
 
 pub(super) struct Consumer {
     is_raw: bool,
@@ -60,6 +62,22 @@ struct Subscription {
     region: Region,
     request_id: u64,
     is_initialized: bool,
+    /// Whether it is in its stream's idle set.
+    is_idle: bool,
+}
+
+impl Subscription {
+    /// Joins or leaves the idle set as the message says. Returns true if its timestamp applies.
+    fn on_resolved(&mut self, resolved: &ResolvedTs) -> bool {
+        let id = &self.region.id;
+        let Some(change) = &resolved.idle_set else {
+            let is_named = resolved.regions.contains(id);
+            self.is_idle &= !is_named;
+            return is_named;
+        };
+        self.is_idle = change.joined.contains(id) || (self.is_idle && !change.left.contains(id));
+        self.is_idle
+    }
 }
 
 impl Consumer {
@@ -116,7 +134,7 @@ impl World {
         if consumer.rng.chance(AWAIT_SHARE) {
             let request = ChangeDataRequest {
                 request: Some(Request::Resolve(Resolve {
-                    accepts_idle_set: false,
+                    accepts_idle_set: consumer.rng.chance(ACCEPT_SHARE),
                     ts: consumer.replay.newest.0,
                 })),
                 extensions: Some(Extensions::default()),
@@ -208,11 +226,23 @@ impl World {
     fn on_resolved(&mut self, consumer: &mut Consumer, store: u64, resolved: &ResolvedTs) -> Result<(), String> {
         let ts = Ts(resolved.ts);
         for span in &mut consumer.spans {
-            let applies =
-                |own: &&Subscription| own.store == store && own.is_initialized && resolved.regions.contains(&own.region.id);
-            let Some(subscription) = span.subscription.as_ref().filter(applies).filter(|_| ts > span.resolved) else {
+            let Some(subscription) = span
+                .subscription
+                .as_mut()
+                .filter(|own| own.store == store && own.is_initialized)
+            else {
                 continue;
             };
+            let was_idle = subscription.is_idle;
+            let applies = subscription.on_resolved(resolved);
+            match (was_idle, subscription.is_idle) {
+                (true, true) => self.counts.add("feed_stayed_in_idle_set"),
+                (true, false) => self.counts.add("feed_left_idle_set"),
+                (false, _) => {}
+            }
+            if !applies || ts <= span.resolved {
+                continue;
+            }
             span.resolved = ts;
             if let Some(snapshot) = self.leader_snapshot(store, &subscription.region) {
                 self.counts.add("feed_checked");
@@ -272,6 +302,7 @@ impl World {
                 region,
                 request_id: consumer.next_request_id,
                 is_initialized: false,
+                is_idle: false,
             });
             consumer.spans[at] = Span {
                 range,

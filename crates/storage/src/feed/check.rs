@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{RegionId, Ts, runtime};
-use engine::kv::{self, region_range};
-use feed::{Check, Event, Limits, Target, Verdict};
+use engine::kv;
+use feed::{Check, Event, InFlight, Pass, Passed, Target};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use proto::kvrpcpb::LockInfo;
-use proto::metapb::Region;
-use txn::Key;
 
 use super::Feeds;
 use crate::call;
@@ -25,51 +23,64 @@ const PUSHES_MAX: usize = 256;
 /// The minimum time between two attempts on one lock.
 const PUSH_PAUSE: Duration = Duration::from_millis(200);
 
-/// A timestamp, and the writes that were in flight after the TSO had issued it.
-struct InFlight {
-    now: Ts,
-    /// The keys and `min_commit_ts` of async commits and 1PCs, in key order.
-    commits: Vec<(Key, Ts)>,
-    /// For each stamped write, its region and a timestamp below its own. Region zero stands for all.
-    stamps: Vec<(RegionId, Ts)>,
-}
-
-impl InFlight {
-    fn confirmed(&self, region: &Region) -> Check {
-        let stamps = self.stamps.iter().filter(|(of, _)| of.0 == region.id || !of.is_some());
-        let raw = stamps.map(|(_, below)| *below).fold(self.now, Ts::min);
-        let range = region_range(region);
-        let first = self.commits.partition_point(|(key, _)| *key.encoded() < range.start);
-        let commits = self.commits[first..]
-            .iter()
-            .take_while(|(key, _)| range.ends_after(key.encoded()));
-        let txn = commits.map(|(_, min_commit_ts)| Ts(min_commit_ts.0 - 1)).fold(raw, Ts::min);
-        Check::Confirmed(Limits { now: self.now, txn, raw })
-    }
-}
-
 impl Feeds {
     /// Posts one result for each target. A region without a quorum does not delay the others.
     pub(super) async fn check(self: Arc<Self>, targets: Vec<Target>) {
-        let is_led = |target: &Target| {
-            let current = self.parts.replicas.leadership(id_of(target));
-            current.is_some_and(|current| current.key() == target.leadership.key())
+        let (mut known, mut awake) = (Vec::new(), Vec::new());
+        for target in targets {
+            match self.check_locally(&target) {
+                Some(check) => known.push((target, check)),
+                None => awake.push(target),
+            }
+        }
+        self.inbox.post((!known.is_empty()).then_some(Event::Checked(known)));
+        if awake.is_empty() {
+            return;
+        }
+        match self.in_flight().await {
+            Some(in_flight) => self.check_awake(awake, &in_flight).await,
+            None => {
+                let results = awake.into_iter().map(|target| (target, Check::Inconclusive));
+                self.inbox.post([Event::Checked(results.collect())]);
+            }
+        }
+    }
+
+    /// Asks the stores about the hibernated regions, and posts their responses.
+    pub(super) async fn run_pass(self: Arc<Self>, pass: Pass) {
+        let Some(in_flight) = self.in_flight().await else {
+            return self.inbox.post([Event::Passed(None)]);
         };
-        let (led, lost): (Vec<_>, Vec<_>) = targets.into_iter().partition(is_led);
-        self.report(lost, |target| Check::Lost(not_leader(target)));
-        let Some(now) = self.stamper.timestamp(runtime::now() + CHECK_TIMEOUT).await else {
-            return self.report(led, |_| Check::Inconclusive);
-        };
-        let in_flight = InFlight {
+        let (replicas, requests) = (&self.parts.replicas, pass.requests.into_iter());
+        let responses = join_all(requests.map(async |request| (request.store_id, replicas.progress(request).await))).await;
+        if pass.candidates.is_empty() {
+            runtime::reach("feed_resolved_hibernated_region");
+        }
+        self.inbox.post([Event::Passed(Some(Passed {
+            in_flight,
+            responses: responses.into_iter().collect(),
+            leaders: pass.candidates.iter().map(|region| replicas.leadership(*region)).collect(),
+        }))]);
+    }
+
+    /// Takes a timestamp from the TSO, and then notes the writes in flight.
+    async fn in_flight(&self) -> Option<InFlight> {
+        let now = self.stamper.timestamp(runtime::now() + CHECK_TIMEOUT).await?;
+        Some(InFlight {
             now,
             commits: self.parts.txn.concurrency().locks_in_flight(),
             stamps: self.stamper.in_flight(),
+        })
+    }
+
+    /// Returns the result of a check that needs no read.
+    fn check_locally(&self, target: &Target) -> Option<Check> {
+        let current = self.parts.replicas.leadership(target.region());
+        let Some(current) = current.filter(|current| current.key() == target.leadership.key()) else {
+            return Some(Check::Lost(not_leader(target)));
         };
-        let (hibernated, awake) = (led.into_iter()).partition(|target| self.parts.replicas.is_hibernating(id_of(target)));
-        tokio::join!(
-            self.check_awake(awake, &in_flight),
-            self.check_hibernated(hibernated, &in_flight)
-        );
+        let is_candidate = !target.needs_read && self.parts.replicas.is_hibernating(target.region());
+        is_candidate.then_some(Check::Hibernating(current.region))
     }
 
     async fn check_awake(&self, targets: Vec<Target>, in_flight: &InFlight) {
@@ -94,7 +105,7 @@ impl Feeds {
         };
         let call = call::internal_call(ctx, runtime::now() + CHECK_TIMEOUT);
         let check = match call::snapshot(&*self.parts.kv, &call, call.now).await {
-            Ok(snapshot) if snapshot.term() == target.leadership.term => in_flight.confirmed(region),
+            Ok(snapshot) if snapshot.term() == target.leadership.term => Check::Confirmed(in_flight.limits_of(region)),
             Ok(_) => Check::Lost(not_leader(&target)),
             Err(error @ (kv::Error::NotLeader { .. } | kv::Error::RegionNotFound { .. } | kv::Error::EpochNotMatch { .. })) => {
                 Check::Lost(error)
@@ -102,39 +113,6 @@ impl Feeds {
             Err(_) => Check::Inconclusive,
         };
         (target, check)
-    }
-
-    async fn check_hibernated(&self, mut targets: Vec<Target>, in_flight: &InFlight) {
-        let mut awake = Vec::new();
-        // A region is unknown at most once.
-        while !targets.is_empty() {
-            let (verdicts, mut unchanged) = (self.run_pass(&targets).await, Vec::new());
-            for (target, verdict) in std::mem::take(&mut targets).into_iter().zip(verdicts) {
-                match verdict {
-                    Verdict::Unchanged => unchanged.push(target),
-                    Verdict::Unknown => targets.push(target),
-                    Verdict::Awake => awake.push(target),
-                }
-            }
-            if !unchanged.is_empty() {
-                runtime::reach("feed_resolved_hibernated_region");
-            }
-            self.report(unchanged, |target| in_flight.confirmed(&target.leadership.region));
-        }
-        self.check_awake(awake, in_flight).await;
-    }
-
-    async fn run_pass(&self, targets: &[Target]) -> Vec<Verdict> {
-        let regions: Vec<_> = targets.iter().map(|target| target.leadership.region.clone()).collect();
-        let mut hibernated = self.hibernated.lock().await;
-        let requests = hibernated.requests(&regions).into_iter();
-        let responses = join_all(requests.map(async |request| (request.store_id, self.parts.replicas.progress(request).await)));
-        hibernated.on_responses(&regions, &responses.await)
-    }
-
-    fn report(&self, targets: Vec<Target>, check: impl Fn(&Target) -> Check) {
-        let results: Vec<_> = targets.into_iter().map(|target| (target.clone(), check(&target))).collect();
-        self.inbox.post((!results.is_empty()).then_some(Event::Checked(results)));
     }
 
     /// Starts pushing a lock, unless that is in progress. The hub reports it again for as long as it is stalled.
@@ -157,11 +135,7 @@ impl Feeds {
     }
 }
 
-fn id_of(target: &Target) -> RegionId {
-    RegionId(target.leadership.region.id)
-}
-
 fn not_leader(target: &Target) -> kv::Error {
-    let region = id_of(target);
+    let region = target.region();
     kv::Error::NotLeader { region, leader: None }
 }

@@ -140,10 +140,13 @@ impl Session {
                 request_id: request.request_id,
                 region: RegionId(request.region_id),
             },
-            Some(Request::Resolve(resolve)) => Event::Awaits {
-                stream,
-                ts: Ts(resolve.ts),
-            },
+            Some(Request::Resolve(resolve)) => {
+                if resolve.accepts_idle_set {
+                    inbox.post([Event::AcceptsIdleSet(stream)]);
+                }
+                let ts = Ts(resolve.ts);
+                Event::Awaits { stream, ts }
+            }
             Some(Request::NotifyTxnStatus(_)) => return,
         };
         let bytes = 2 * size_of::<Event>() + request.start_key.len() + request.end_key.len();
