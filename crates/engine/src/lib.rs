@@ -59,4 +59,4 @@ pub use memory::{Fault, MemEngine};
 pub use open::{open, open_on, peek, stored_kind};
 pub use pressure::{Backlog, Pressure};
 pub use resources::Resources;
-pub use traits::{Corruption, Cursor, Engine, Scrubbed, Snapshot, VALUE_TAIL_BYTES, VisitSize};
+pub use traits::{Corruption, Cursor, Engine, Scrubbed, Shrunk, Snapshot, VALUE_TAIL_BYTES, VisitSize};

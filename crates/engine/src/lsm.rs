@@ -66,6 +66,8 @@ mod rows;
 mod run;
 mod schedule;
 mod scrub;
+mod shrinkage;
+mod slices;
 mod snapshot;
 mod sst;
 mod upgrade;
@@ -108,6 +110,7 @@ use record::Body;
 use rows::Rows;
 use schedule::Schedule;
 use scrub::Scrub;
+use shrinkage::Shrinkage;
 use snapshot::{ReadState, View};
 use sst::Files;
 
@@ -143,6 +146,7 @@ struct Core {
     levels: Mutex<Levels>,
     /// Wakes manual compactions that wait under `levels`.
     piece_ended: Condvar,
+    shrinkage: Shrinkage,
     boundaries: Boundaries,
     gauges: Gauges,
     readers: Readers,
@@ -210,6 +214,9 @@ impl Core {
         if format.has_bound_blocks() {
             files.bind_blocks();
         }
+        if format.has_summaries() {
+            files.summarize();
+        }
         let (version, base, manifest_usage) = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
         let memory = Arc::new(Memory::new(stripes));
         let mut bytes = 0;
@@ -252,6 +259,7 @@ impl Core {
                 manifest: ManifestWriter::new(disk, dir, format, base, manifest_usage, config.memtable_size.0),
             }),
             piece_ended: Condvar::new(),
+            shrinkage: Shrinkage::default(),
             boundaries: Boundaries::default(),
             gauges: Gauges::default(),
             readers: Readers::new(next_seqno, current, stripes),
@@ -259,7 +267,7 @@ impl Core {
             filters: Filters::default(),
             background: Background::default(),
             ticks: Mutex::default(),
-            scrub: Mutex::default(),
+            scrub: Mutex::new(Scrub::resume(dir)),
             is_inline,
             overlap: Mutex::default(),
             poisoned: AtomicBool::new(false),
@@ -351,7 +359,9 @@ impl Engine for LsmEngine {
     }
 
     fn delete_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
-        ranges::delete(&self.core, cf, start, end)
+        let outcome = ranges::delete(&self.core, cf, start, end);
+        self.core.shrinkage.on_range_deleted(cf, Span::new(start, end));
+        outcome
     }
 
     fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()> {
@@ -384,7 +394,11 @@ impl Engine for LsmEngine {
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64> {
-        Ok(ranges::approximate_size(&self.core, cf, start, end))
+        ReadState::new(&self.core.readers).stored_bytes(cf, &Span::new(start, end))
+    }
+
+    fn take_shrunk(&self) -> Vec<crate::Shrunk> {
+        self.core.shrinkage.take()
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -415,6 +429,9 @@ impl Engine for LsmEngine {
     fn set_cluster_level(&self, level: ClusterLevel) {
         if level >= ClusterLevel::V0_4 {
             self.core.files.bind_blocks();
+        }
+        if level >= ClusterLevel::V0_6 {
+            self.core.files.summarize();
         }
     }
 

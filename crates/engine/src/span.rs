@@ -116,7 +116,8 @@ impl Span {
         others.iter().fold(vec![self.clone()], cut)
     }
 
-    /// Estimates the share of this span's keys that are in `part`, assuming that they are evenly distributed.
+    /// Estimates the share of this span's keys that are in `part`, assuming that they are evenly distributed. That is
+    /// good enough only to schedule compactions, which must not wait for the disk. Sizes come from [summaries](crate::summary).
     pub fn share_of(&self, part: &Span) -> f64 {
         (self.position(&part.end) - self.position(&part.start)).max(0.0)
     }

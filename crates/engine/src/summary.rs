@@ -59,13 +59,20 @@ pub struct Summary {
     pub bytes: u64,
     /// The space on disk, including blob files. For a memtable, the size of the keys and values.
     pub stored_bytes: u64,
-    /// Inclusive bounds of the entries' timestamps in [`Cf::Write`](crate::Cf::Write). Elsewhere they have no meaning.
+    /// Inclusive bounds of the timestamps in [`Cf::Write`](crate::Cf::Write). Only `ts_max` includes those of tombstones.
     pub ts_min: Ts,
     pub ts_max: Ts,
-    /// Below this safe point, no commit record here is garbage, except because of a version in another source. A record is
-    /// garbage from its own timestamp on unless it is a put, and a put from the timestamp of the next put or delete.
+    /// Below this safe point, no commit record here is garbage, except because of a version in another source or outside the
+    /// requested range. A put is garbage from the timestamp of the next put or delete on, and any other record from its own.
     /// [`Ts::MAX`] means never.
     pub garbage_at: Ts,
+    /// The same for the garbage that cannot be left to compactions: a delete, a put with a long value, and the many records of
+    /// one key.
+    pub urgent_at: Ts,
+    /// The commit records that are garbage at some safe point.
+    pub garbage: u64,
+    /// Whether a put may have its value in [`Cf::Default`](crate::Cf::Default).
+    pub has_long_values: bool,
     /// The expiries of commit records, or of raw values in the layout of API V1TTL.
     pub expiring: Expiring,
     /// The expiries of raw values in the layout of API V2. The engine does not know which layout the store uses.
@@ -93,6 +100,9 @@ impl Default for Summary {
             ts_min: Ts::MAX,
             ts_max: Ts(0),
             garbage_at: Ts::MAX,
+            urgent_at: Ts::MAX,
+            garbage: 0,
+            has_long_values: false,
             expiring: Expiring::default(),
             expiring_v2: Expiring::default(),
         }
@@ -106,6 +116,8 @@ impl Summary {
             ts_min: Ts(0),
             ts_max: Ts::MAX,
             garbage_at: Ts(0),
+            urgent_at: Ts(0),
+            has_long_values: true,
             expiring: Expiring::UNKNOWN,
             expiring_v2: Expiring::UNKNOWN,
             ..Summary::default()
@@ -139,8 +151,31 @@ impl Summary {
         self.ts_min = self.ts_min.min(other.ts_min);
         self.ts_max = self.ts_max.max(other.ts_max);
         self.garbage_at = self.garbage_at.min(other.garbage_at);
+        self.urgent_at = self.urgent_at.min(other.urgent_at);
+        self.garbage += other.garbage;
+        self.has_long_values |= other.has_long_values;
         self.expiring.add(&other.expiring);
         self.expiring_v2.add(&other.expiring_v2);
+    }
+
+    /// Estimates a `part` out of `whole` of the entries. It has the same bounds.
+    pub(crate) fn scaled(&self, part: u64, whole: u64) -> Summary {
+        let scale = |count| share(count, part, whole);
+        let expiring = |all: Expiring| Expiring {
+            bytes: scale(all.bytes),
+            ..all
+        };
+        Summary {
+            entries: scale(self.pairs()) + scale(self.tombstones),
+            keys: scale(self.keys),
+            tombstones: scale(self.tombstones),
+            bytes: scale(self.bytes),
+            stored_bytes: scale(self.stored_bytes),
+            garbage: scale(self.garbage),
+            expiring: expiring(self.expiring),
+            expiring_v2: expiring(self.expiring_v2),
+            ..*self
+        }
     }
 }
 
@@ -161,4 +196,9 @@ impl Expiring {
             self.bytes += other.bytes;
         }
     }
+}
+
+/// Returns `count * part / whole`. It rounds up, so that no estimate reports nothing where something may be.
+pub(crate) fn share(count: u64, part: u64, whole: u64) -> u64 {
+    (u128::from(count) * u128::from(part)).div_ceil(whole.max(1).into()) as u64
 }

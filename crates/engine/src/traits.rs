@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use base::ClusterLevel;
+use base::expiry::Expiry;
 use bytes::Bytes;
 use crypto::{KeyId, Usage};
 
@@ -28,6 +29,16 @@ pub struct Scrubbed {
     pub bytes: u64,
     /// The step has reached the end of the last file. The next one starts with the first file again.
     pub is_pass_complete: bool,
+}
+
+/// A key range that has lost pairs. See [`Engine::take_shrunk`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shrunk {
+    pub start: Bytes,
+    /// Exclusive, and never empty.
+    pub end: Bytes,
+    /// Their uncompressed size, or `u64::MAX` if it is unknown.
+    pub bytes: u64,
 }
 
 /// The *tail* of a value has at least this many of its last bytes, or all of them. It includes the expiry and the flags of a raw
@@ -107,12 +118,12 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
         })
     }
 
-    /// Estimates the bytes that `[start, end)` takes on disk and in memory. Reads no data.
+    /// Estimates the bytes that `[start, end)` takes on disk and in memory. It may read a few blocks at each end.
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64>;
 
-    /// Returns key ranges, of any column family, whose size has changed without a write: by a compaction, an ingestion or a range
-    /// deletion. They may overlap, or be wider than necessary. Start with a `position` of zero, which each call advances.
-    fn resized_since(&self, _position: &mut u64) -> Vec<(Bytes, Bytes)> {
+    /// Returns where compactions and range deletions have removed pairs of [`Cf::DATA`] since the last call, if the engine can
+    /// tell. Compactions report each interval between two [boundaries](Engine::set_boundaries) separately.
+    fn take_shrunk(&self) -> Vec<Shrunk> {
         Vec::new()
     }
 
@@ -202,6 +213,11 @@ pub trait Cursor: Send {
     /// A hint before the first move over [`Cf::Write`]: the caller ignores the keys whose timestamp is at most `ts`. The engine
     /// may then omit such keys, or return them although they were deleted.
     fn skip_versions_up_to(&mut self, _ts: u64) {}
+
+    /// A hint before the first move, which replaces the previous one: the caller ignores the pairs that expire after `time`, or
+    /// never. The engine may then omit those, and return pairs that were overwritten or deleted. `is_v2` selects the layout of
+    /// raw values.
+    fn skip_expiries_after(&mut self, _time: Expiry, _is_v2: bool) {}
 
     /// The records without a result after which a scan should first call [`pass_dead_ranges`](Cursor::pass_dead_ranges).
     fn dead_range_step(&self) -> usize {

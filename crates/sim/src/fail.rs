@@ -221,6 +221,10 @@ impl Engine for Failing<dyn Engine> {
         self.inner.approximate_size(cf, start, end)
     }
 
+    fn take_shrunk(&self) -> Vec<engine::Shrunk> {
+        self.inner.take_shrunk()
+    }
+
     fn disk_bytes(&self) -> u64 {
         self.inner.disk_bytes()
     }

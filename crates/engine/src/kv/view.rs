@@ -204,6 +204,10 @@ impl Cursor for RegionCursor {
         self.inner.skip_versions_up_to(ts);
     }
 
+    fn skip_expiries_after(&mut self, time: base::expiry::Expiry, is_v2: bool) {
+        self.inner.skip_expiries_after(time, is_v2);
+    }
+
     fn dead_range_step(&self) -> usize {
         self.inner.dead_range_step()
     }

@@ -39,13 +39,17 @@ impl Boundaries {
 }
 
 impl BoundaryCursor {
+    /// Moves to `key`, and returns the last boundary at or before it, or else the empty key.
+    pub fn interval_of(&mut self, key: &[u8]) -> &[u8] {
+        self.pass(key);
+        self.keys[..self.next].last().map_or(&[], |boundary| boundary)
+    }
+
     /// Ends the open file if a boundary is after the previous key, and at or before `key`. A small file continues if it
     /// started at a boundary, so that small regions share files.
     #[inline]
     pub fn cut_before(&mut self, key: &[u8], output: &mut Output<'_>) -> Result<()> {
-        let rest = &self.keys[self.next..];
-        if rest.first().is_some_and(|next| **next <= *key) {
-            self.next += rest.partition_point(|boundary| **boundary <= *key);
+        if self.pass(key) {
             if std::mem::take(&mut self.is_tail) || !output.is_file_small() {
                 output.finish_file()?;
             }
@@ -53,5 +57,16 @@ impl BoundaryCursor {
             self.is_tail |= output.is_between_files();
         }
         Ok(())
+    }
+
+    /// Passes the boundaries up to and including `key`. Returns true if there were any.
+    #[inline]
+    fn pass(&mut self, key: &[u8]) -> bool {
+        let rest = &self.keys[self.next..];
+        let has_passed = rest.first().is_some_and(|next| **next <= *key);
+        if has_passed {
+            self.next += rest.partition_point(|boundary| **boundary <= *key);
+        }
+        has_passed
     }
 }

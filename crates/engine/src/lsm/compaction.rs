@@ -37,6 +37,7 @@ use super::live_filter::LiveFilter;
 use super::merge::Merge;
 use super::pace::Pace;
 use super::picker::LEVEL0_RUNS_MAX;
+use super::shrinkage::Drops;
 use super::sst::{Access, Output};
 use super::version::Family;
 use super::workers::Progress;
@@ -55,6 +56,7 @@ struct Step<'a> {
     output: Output<'a>,
     start: Bytes,
     filtered: bool,
+    drops: Drops,
 }
 
 impl Core {
@@ -80,6 +82,7 @@ impl Core {
             output,
             start: span.start,
             filtered: false,
+            drops: Drops::default(),
         };
         let mut count = 0u64;
         let mut pace = task.is_paced.then(|| Pace::new(MonoTime::now()));
@@ -102,10 +105,15 @@ impl Core {
             {
                 return Ok(Progress::Interrupted);
             }
+            let mut dropped_bytes = entries.hidden_bytes();
             if let Some((filter, stored)) = filter.as_mut().zip(value)
                 && filter.drops(key, stored)?
             {
                 (value, step.filtered) = (None, true);
+                dropped_bytes += (key.len() + value_bytes(&entries)) as u64;
+            }
+            if dropped_bytes > 0 {
+                step.drops.add(boundaries.interval_of(key), key, dropped_bytes);
             }
             // No output file may span a skipped range, in which the target run keeps its extents.
             while skipped.next_if(|skipped| *skipped.end <= *key).is_some() {
@@ -158,6 +166,8 @@ impl Core {
         let done = Span::new(&step.start, end);
         if !done.is_empty() {
             self.commit_step(task, &done, &step.output.take()?, step.filtered)?;
+            self.shrinkage
+                .on_compacted(task.piece.job.cf, std::mem::take(&mut step.drops));
             self.files.delete_unused();
         }
         (step.start, step.filtered) = (done.end, false);

@@ -6,11 +6,15 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use base::Ts;
+use base::expiry::Expiry;
 use bytes::{Bytes, BytesMut};
 
 use super::SHARE_FROM;
 use super::merge::Merge;
 use super::reclaim::Skipped;
+use super::run::Run;
+use super::slices::Wanted;
 use super::snapshot::ReadState;
 use super::sst::Access;
 use crate::dead_ranges::{DeadRun, Kind, Stretch};
@@ -43,8 +47,9 @@ struct Scope {
     cf: Cf,
     span: Span,
     forward_access: Access,
-    /// See [`Cursor::skip_versions_up_to`].
-    skipped_up_to: Option<u64>,
+    wanted: Option<Wanted>,
+    /// The parts of the runs that may have wanted pairs, from the first move on.
+    wanted_runs: Option<Vec<Run>>,
 }
 
 enum At {
@@ -62,7 +67,8 @@ impl TreeCursor {
                 cf,
                 span,
                 forward_access: Access::Forward,
-                skipped_up_to: None,
+                wanted: None,
+                wanted_runs: None,
             },
             omits_values: false,
             at: At::Fresh,
@@ -74,6 +80,9 @@ impl TreeCursor {
     /// Moves to the first pair from `from` on, in a direction.
     fn enter(&mut self, from: Bound<&[u8]>, forward: bool) -> Result<()> {
         self.at = At::Past;
+        if let (Some(wanted), None) = (self.scope.wanted, &self.scope.wanted_runs) {
+            self.scope.wanted_runs = Some(self.scope.state.runs_with(self.scope.cf, &self.scope.span, wanted)?);
+        }
         if let Some(mut merge) = self.scope.merge_from(from, forward)?
             && self.scope.skip_tombstones(&mut merge)?
         {
@@ -186,7 +195,11 @@ impl Cursor for TreeCursor {
 
     fn skip_versions_up_to(&mut self, ts: u64) {
         assert_eq!(self.scope.cf, Cf::Write, "only the write column family records timestamps");
-        self.scope.skipped_up_to = Some(ts);
+        self.scope.wanted = Some(Wanted::NewerThan(Ts(ts)));
+    }
+
+    fn skip_expiries_after(&mut self, time: Expiry, is_v2: bool) {
+        self.scope.wanted = Some(Wanted::ExpiredBy { time, is_v2 });
     }
 
     fn dead_range_step(&self) -> usize {
@@ -250,12 +263,14 @@ impl Scope {
             return Ok(None);
         }
         let access = if forward { self.forward_access } else { Access::Reverse };
-        self.state.merge(self.cf, &span, access, self.skipped_up_to).map(Some)
+        self.state
+            .merge(self.cf, &span, access, self.wanted_runs.as_deref())
+            .map(Some)
     }
 
-    /// A cursor that leaves out SSTs cannot tell what is dead, and one that bypasses the cache must not evict ranges.
+    /// A cursor that leaves out slices cannot tell what is dead, and one that bypasses the cache must not evict ranges.
     fn dead_range_step(&self) -> usize {
-        if self.skipped_up_to.is_some() || self.forward_access == Access::Uncached {
+        if self.wanted.is_some() || self.forward_access == Access::Uncached {
             return usize::MAX;
         }
         self.state.shared().dead_ranges.step

@@ -28,6 +28,9 @@ pub(super) const FORMAT_4: &str = "ferrite engine 4 (encrypted)";
 /// permanent.
 pub(super) const FORMAT_5: &str = "ferrite engine 5";
 pub(super) const FORMAT_5_ENCRYPTED: &str = "ferrite engine 5 (encrypted)";
+/// Adds the summaries of SSTs to format 5. It requires cluster level 6, and is permanent.
+pub(super) const FORMAT_6: &str = "ferrite engine 6";
+pub(super) const FORMAT_6_ENCRYPTED: &str = "ferrite engine 6 (encrypted)";
 
 /// The contents of [`FORMAT_FILE`].
 #[derive(Clone, Copy)]
@@ -38,7 +41,11 @@ pub struct Format {
 
 impl Format {
     pub fn has_bound_blocks(self) -> bool {
-        matches!(self.name, FORMAT_5 | FORMAT_5_ENCRYPTED)
+        matches!(self.name, FORMAT_5 | FORMAT_5_ENCRYPTED) || self.has_summaries()
+    }
+
+    pub fn has_summaries(self) -> bool {
+        matches!(self.name, FORMAT_6 | FORMAT_6_ENCRYPTED)
     }
 }
 
@@ -82,6 +89,7 @@ pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
     }
     let encrypted = match name {
         FORMAT_5 | FORMAT_5_ENCRYPTED => FORMAT_5_ENCRYPTED,
+        FORMAT_6 | FORMAT_6_ENCRYPTED => FORMAT_6_ENCRYPTED,
         _ => FORMAT_4,
     };
     if manifest.is_some() || (has_secrets && name != encrypted) {
@@ -94,7 +102,10 @@ pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
 
 /// Returns true if the engine in `dir` may contain encrypted data.
 pub fn is_encrypted(dir: &Path) -> bool {
-    matches!(read_format(dir), Ok(Some((FORMAT_4 | FORMAT_5_ENCRYPTED, _))))
+    matches!(
+        read_format(dir),
+        Ok(Some((FORMAT_4 | FORMAT_5_ENCRYPTED | FORMAT_6_ENCRYPTED, _)))
+    )
 }
 
 /// Returns the directory's format and key, or `None` if its creation has not completed.
@@ -113,13 +124,22 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
     let format = || Error::Format {
         dir: dir.display().to_string(),
         found: format!("{:?}", found.trim_end()),
-        wanted: format!("{FORMAT_5} and earlier"),
+        wanted: format!("{FORMAT_6} and earlier"),
     };
-    [FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_5_ENCRYPTED]
-        .into_iter()
-        .find_map(parse)
-        .map(Some)
-        .ok_or_else(format)
+    [
+        FORMAT_1,
+        FORMAT_2,
+        FORMAT_3,
+        FORMAT_4,
+        FORMAT_5,
+        FORMAT_5_ENCRYPTED,
+        FORMAT_6,
+        FORMAT_6_ENCRYPTED,
+    ]
+    .into_iter()
+    .find_map(parse)
+    .map(Some)
+    .ok_or_else(format)
 }
 
 /// Returns true if anything was ever written. A missing `FORMAT` file is then corruption.

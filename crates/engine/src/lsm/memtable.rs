@@ -39,8 +39,6 @@ const WALKS_LAZY: u32 = 8;
 const INSERTED_PER_LOCK: usize = 16;
 /// Cursors wait for at most this many insertions into the sorted index, unless it grows by more than an eighth at once.
 const SORTED_PER_LOCK: usize = 32;
-/// The number of keys sampled for a size estimate.
-const SAMPLE: usize = 4096;
 
 /// The memtables of all families at one moment.
 pub struct Memory {
@@ -183,6 +181,12 @@ impl Memtable {
         Walk::new(self.clone(), None, bounds, seqno, forward)
     }
 
+    /// As a forward [`Memtable::walk`], for a background task. However often it is called, writers do not begin to sort.
+    pub fn walk_in_background(self: &Arc<Self>, span: &Span, seqno: u64) -> Walk {
+        self.maybe_sort();
+        Walk::new(self.clone(), None, span.bounds(), seqno, true)
+    }
+
     /// As [`Memtable::walk`], for bounds within which all keys have `prefix`. Returns `None` if there is no such key.
     pub fn walk_prefix(self: &Arc<Self>, prefix: &[u8], bounds: [Bound<&[u8]>; 2], seqno: u64, forward: bool) -> Option<Walk> {
         assert_eq!(self.cf, prefix::CF, "only this column family groups its keys by prefix");
@@ -221,15 +225,6 @@ impl Memtable {
     /// Returns true if it has a value or a tombstone in `span`.
     pub fn overlaps(&self, span: &Span) -> bool {
         (self.stripes.iter()).any(|stripe| stripe.0.read().overlaps(span))
-    }
-
-    /// Estimates the size of the pairs in `[start, end)`. An empty `end` is unbounded.
-    pub fn bytes_in(&self, start: &[u8], end: &[u8]) -> u64 {
-        let sample = SAMPLE / self.stripes.len();
-        self.stripes
-            .iter()
-            .map(|stripe| stripe.0.read().bytes_in(start, end, sample))
-            .sum()
     }
 
     /// Returns true if a batch from `seqno` on has changed a key of `span`.

@@ -99,16 +99,6 @@ impl Merge {
         Ok(())
     }
 
-    /// Adds the SSTs of a run that may have a timestamp above `ts`. Timestamps are inverted in keys.
-    pub fn add_newer_than(&mut self, run: &Run, ts: u64) -> Result<()> {
-        let newer = run.overlapping(&self.span).filter(|extent| !extent.sst.suffix_min > ts);
-        let mut extents: Vec<_> = newer.cloned().collect();
-        if !self.is_forward() {
-            extents.reverse();
-        }
-        self.add_extents(Extents::Owned(extents.into_iter()))
-    }
-
     /// Adds `span` of a run as the input of a compaction.
     pub fn add_input(&mut self, run: &Run, span: &Span) -> Result<()> {
         let extents: Vec<_> = run.overlapping(span).map(|extent| extent.narrow(span)).collect();
@@ -152,6 +142,16 @@ impl Merge {
             Some(Source::Run(cursor, _)) => cursor.fetch_separated(),
             _ => Ok(None),
         }
+    }
+
+    /// The uncompressed size of the older pairs that the current entry hides.
+    #[inline]
+    pub fn hidden_bytes(&self) -> u64 {
+        let older = self.order.iter().rev().skip(1).map(|older| self.source(*older));
+        older
+            .take_while(|older| Some(older.key()) == self.key())
+            .map(Source::pair_bytes)
+            .sum()
     }
 
     /// Moves to the following key.
@@ -284,6 +284,18 @@ impl Merge {
 }
 
 impl Source {
+    /// Zero for a tombstone.
+    fn pair_bytes(&self) -> u64 {
+        let len = match self {
+            Source::Memtable(entry, _) => entry.value.as_ref().map(Bytes::len),
+            Source::Run(SstCursor { entry, .. }, _) => match entry.separated() {
+                Some(separated) => Some(separated.value_bytes),
+                None => entry.value().map(|(value, _)| value.len()),
+            },
+        };
+        len.map_or(0, |len| (self.key().len() + len) as u64)
+    }
+
     #[inline]
     fn key(&self) -> &[u8] {
         match self {

@@ -1,4 +1,4 @@
-//! Operations on key ranges: deletion, ingestion and size estimates.
+//! Operations on key ranges: deletion and ingestion.
 
 use bytes::Bytes;
 
@@ -94,34 +94,4 @@ pub fn ingest(core: &Core, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes
     core.flush_if_overlapping(cf, &span.expect("at least one pair was written"))?;
     core.sync()?;
     core.add_ssts(&[(cf, ssts)], None)
-}
-
-/// Interpolates within the SSTs that cross a bound, and samples the memtables. As a flush ends, its pairs count twice for a moment.
-pub fn approximate_size(core: &Core, cf: Cf, start: &[u8], end: &[u8]) -> u64 {
-    let span = Span::new(start, end);
-    if span.is_empty() {
-        return 0;
-    }
-    // The memtables come first, because a flush releases them after it has added its SSTs.
-    let (memory, version) = (core.readers.memory(), core.readers.version());
-    let stored: u64 = version[cf].overlapping(&span).map(|extent| extent.narrow(&span).bytes).sum();
-    stored + memory.of(cf).map(|memtable| memtable.bytes_in(start, end)).sum::<u64>()
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::{Batch, Cf, Engine, EngineConfig, LsmEngine};
-
-    #[test]
-    fn the_size_estimate_includes_memtables_that_wait_for_a_flush() {
-        let dir = tempfile::tempdir().unwrap();
-        let (engine, mut batch) = (
-            LsmEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap(),
-            Batch::new(),
-        );
-        batch.put(Cf::Default, "key", "value");
-        engine.write(batch).unwrap();
-        engine.core.maybe_seal(&mut engine.core.front.lock()).unwrap();
-        assert_eq!(engine.approximate_size(Cf::Default, b"", b"").unwrap(), 8);
-    }
 }

@@ -2,7 +2,13 @@
 //!
 //! The scrub verifies one file after another, so that corruption in cold data is found while other replicas can still
 //! repair it. It also has each file of an older format rewritten, so the conversion proceeds at the rate of the scrub.
+//!
+//! A pass over terabytes takes days, so the scrub records the last file that it has finished. A pass takes the files by descending
+//! ID from there, and then wraps around. New files are therefore never in the way of old ones, however often the store restarts.
+//! Every recorded ID gives a complete pass, so the record needs neither a sync nor a checksum.
 
+use std::fs;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,6 +26,9 @@ const STEP_PAUSE: Duration = Duration::from_secs(1);
 const PASS_INTERVAL_MIN: Duration = Duration::from_secs(30);
 /// The free space that the conversion of a file leaves. Its rewrite may use the space that writes need, but frees none.
 const CONVERSION_FREE_BYTES_MIN: u64 = 256 << 20;
+/// Has the ID of the last finished file. It is written whenever a pass has verified this many times the memtable size.
+const POSITION_FILE: &str = "SCRUB";
+const POSITION_MEMTABLES: u64 = 16;
 
 /// The state of the current pass.
 #[derive(Default)]
@@ -27,6 +36,18 @@ pub struct Scrub {
     /// The files that remain, with the next one last. Files that are written during a pass wait for the next one.
     remaining: Vec<Weak<Sst>>,
     position: BlockPosition,
+    last_id: u64,
+    unrecorded_bytes: u64,
+}
+
+impl Scrub {
+    pub fn resume(dir: &Path) -> Scrub {
+        let recorded = fs::read(dir.join(POSITION_FILE)).unwrap_or_default();
+        Scrub {
+            last_id: recorded.try_into().map_or(0, u64::from_le_bytes),
+            ..Scrub::default()
+        }
+    }
 }
 
 impl Core {
@@ -35,9 +56,12 @@ impl Core {
         if scrub.remaining.is_empty() {
             let version = self.readers.version();
             let extents = Cf::ALL.into_iter().flat_map(|cf| version[cf].extents());
-            scrub.remaining = extents.map(|extent| Arc::downgrade(&extent.sst)).collect();
+            let mut files: Vec<_> = extents.map(|extent| extent.sst.clone()).collect();
             let blobs = Cf::ALL.into_iter().flat_map(|cf| blobs::in_use(&version[cf]));
-            scrub.remaining.extend(blobs.map(|used| Arc::downgrade(&used.blob.file)));
+            files.extend(blobs.map(|used| used.blob.file.clone()));
+            files.sort_by_key(|file| (file.id < scrub.last_id, file.id));
+            files.dedup_by(|a, b| Arc::ptr_eq(a, b));
+            (scrub.remaining, scrub.unrecorded_bytes) = (files.iter().map(Arc::downgrade).collect(), 0);
         }
         let mut bytes = 0;
         while let Some(sst) = scrub.remaining.last().filter(|_| bytes < bytes_max) {
@@ -46,6 +70,7 @@ impl Core {
                     let (verified, next) = sst.verify(std::mem::take(&mut scrub.position), bytes_max - bytes)?;
                     if next.is_none() {
                         self.maybe_convert(&sst);
+                        self.on_file_scrubbed(scrub, &sst);
                     }
                     (verified, next)
                 }
@@ -64,11 +89,25 @@ impl Core {
         })
     }
 
+    /// The record stays before known corruption, which a restart forgets.
+    fn on_file_scrubbed(&self, scrub: &mut Scrub, file: &Sst) {
+        scrub.last_id = file.id;
+        scrub.unrecorded_bytes += file.file_bytes();
+        if scrub.unrecorded_bytes >= POSITION_MEMTABLES * self.config.memtable_size.0 && !self.files.corruption.has_losses() {
+            scrub.unrecorded_bytes = 0;
+            if let Err(error) = fs::write(self.dir.join(POSITION_FILE), file.id.to_le_bytes()) {
+                tracing::warn!(%error, "cannot record the position of the scrub");
+            }
+        }
+    }
+
     /// Without free space, the file waits for a later pass. A snapshot can keep the original on disk after its rewrite.
     fn maybe_convert(&self, sst: &Sst) {
         let free_min = CONVERSION_FREE_BYTES_MIN + sst.bytes;
         let has_space = || self.unreserved_bytes().is_ok_and(|free| free >= free_min);
-        let is_due = self.files.binds_blocks() && !sst.identity().binds_blocks && has_space();
+        let is_sst = sst.is_readable && sst.blob_pair_bytes == 0;
+        let lacks_summary = self.files.summarizes() && is_sst && !sst.has_summary();
+        let is_due = (lacks_summary || (self.files.binds_blocks() && !sst.identity().binds_blocks)) && has_space();
         if is_due && !sst.is_outdated.swap(true, Ordering::Relaxed) {
             self.request_compaction(&mut self.levels.lock());
         }
@@ -109,5 +148,36 @@ impl Core {
             }));
         }
         found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::ByteSize;
+
+    use crate::{Cf, Compression, Engine, EngineConfig, LsmEngine};
+
+    #[test]
+    fn a_scrub_that_restarts_often_still_reaches_every_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = EngineConfig {
+            memtable_size: ByteSize::kib(4),
+            compression: Compression::None,
+            ..EngineConfig::default()
+        };
+        let open = || LsmEngine::open_inline(dir.path(), &config).unwrap();
+        let mut pairs = (0..100).map(|byte| (vec![byte].into(), vec![0; 4000].into()));
+        open().ingest(Cf::Default, &mut pairs).unwrap();
+        let paths = open().sst_paths(Cf::Default);
+        let middle = paths[0].with_file_name((paths.len() / 2).to_string());
+        let mut bytes = std::fs::read(&middle).unwrap();
+        bytes[100] ^= 1;
+        std::fs::write(middle, bytes).unwrap();
+        let finds = [(); 5].map(|()| {
+            let engine = open();
+            engine.scrub(100_000).unwrap();
+            engine.corruptions().len()
+        });
+        assert!(matches!(finds, [0, _, _, 1, 1]), "{finds:?}");
     }
 }

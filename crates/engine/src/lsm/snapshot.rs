@@ -5,14 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::cursor::TreeCursor;
-use super::memtable::hand_out;
+use super::memtable::{Walk, hand_out};
 use super::merge::Merge;
 use super::readers::{Current, Readers, Shared};
+use super::run::Run;
 use super::sst::Access;
+use super::version::Family;
 use crate::dead_ranges::{Kind, Moment, Stretch};
 use crate::metrics::Lookup;
 use crate::prefix;
 use crate::span::Span;
+use crate::summary::Slice;
 use crate::{Cf, Cursor, Result, Snapshot};
 
 /// The data that was visible at one moment. It keeps its memtables and SSTs alive.
@@ -30,6 +33,15 @@ impl ReadState {
 
     pub fn shared(&self) -> &Shared {
         &self.data.shared
+    }
+
+    pub fn family(&self, cf: Cf) -> &Family {
+        &self.data.version[cf]
+    }
+
+    /// The entries of each memtable in `span`, which must not be empty. The newest memtable comes first.
+    pub fn unflushed(&self, cf: Cf, span: &Span) -> impl Iterator<Item = Walk> {
+        (self.data.memory.of(cf)).map(move |memtable| memtable.walk_in_background(span, self.seqno))
     }
 
     pub fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
@@ -59,8 +71,8 @@ impl ReadState {
         self.shared().dead_ranges.pass(kind, stretch, moment, is_unchanged)
     }
 
-    /// Starts reading `span`, which must not be empty. SSTs without a timestamp above `skipped_up_to` are left out.
-    pub fn merge(&self, cf: Cf, span: &Span, access: Access, skipped_up_to: Option<u64>) -> Result<Merge> {
+    /// Starts reading `span`, which must not be empty. `runs` replaces those of the column family.
+    pub fn merge(&self, cf: Cf, span: &Span, access: Access, runs: Option<&[Run]>) -> Result<Merge> {
         let prefix = (cf == prefix::CF).then(|| prefix::of_span(span)).flatten();
         let mut merge = Merge::new(span.clone(), access);
         for memtable in self.data.memory.of(cf) {
@@ -77,11 +89,9 @@ impl ReadState {
             Some(prefix) => merge.set_prefix(prefix),
             None => self.shared().bursts.on_seek(cf),
         }
-        for (_, run) in self.data.version[cf].runs() {
-            match skipped_up_to {
-                Some(ts) => merge.add_newer_than(run, ts)?,
-                None => merge.add_run(run)?,
-            }
+        match runs {
+            Some(runs) => runs.iter().try_for_each(|run| merge.add_run(run))?,
+            None => self.family(cf).runs().try_for_each(|(_, run)| merge.add_run(run))?,
         }
         Ok(merge)
     }
@@ -103,5 +113,9 @@ impl Snapshot for View {
 
     fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<Box<dyn Cursor>> {
         Ok(Box::new(TreeCursor::new(self.0.clone(), cf, Span::new(start, end))))
+    }
+
+    fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<Vec<Slice>> {
+        self.0.slices(cf, &Span::new(start, end))
     }
 }

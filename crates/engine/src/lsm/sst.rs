@@ -16,6 +16,8 @@ mod identity;
 mod output;
 mod reader;
 mod seal;
+mod slices;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -89,6 +91,8 @@ pub struct Files {
     next_id: AtomicU64,
     /// True if new files get checksums that require engine format 5.
     binds_blocks: AtomicBool,
+    /// True if new SSTs get a summary, which requires engine format 6.
+    summarizes: AtomicBool,
     /// The files that a manifest has listed, and that were not deleted yet.
     listed: Mutex<Usage>,
 }
@@ -102,6 +106,7 @@ impl Files {
             shared: Arc::new(Shared::new(cache_bytes)),
             next_id: AtomicU64::new(0),
             binds_blocks: AtomicBool::new(false),
+            summarizes: AtomicBool::new(false),
             listed: Mutex::default(),
         }
     }
@@ -113,6 +118,15 @@ impl Files {
 
     pub fn binds_blocks(&self) -> bool {
         self.binds_blocks.load(Ordering::Relaxed)
+    }
+
+    /// Gives all later SSTs a summary.
+    pub fn summarize(&self) {
+        self.summarizes.store(true, Ordering::Relaxed);
+    }
+
+    pub fn summarizes(&self) -> bool {
+        self.summarizes.load(Ordering::Relaxed)
     }
 
     /// Opens an SST that the manifest lists.

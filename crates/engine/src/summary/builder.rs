@@ -14,6 +14,9 @@ use crate::span::successor;
 const V2_HAS_EXPIRY: u8 = 1;
 const V2_IS_DELETED: u8 = 2;
 
+/// GC leaves up to this many old records of a key to compactions.
+const DEFERRED_PER_KEY_MAX: u64 = 8;
+
 /// A slice that is made on request ends at either limit. They are small, because such slices are not stored.
 const SCANNED_ENTRIES: u64 = 256;
 const SCANNED_BYTES: u64 = 64 << 10;
@@ -28,8 +31,9 @@ pub struct Builder {
     last_key: Vec<u8>,
     /// Whether the last key, without its timestamp, has had a pair.
     has_pair: bool,
-    /// The timestamp of that key's oldest put or delete so far.
+    /// The timestamp of that key's oldest put or delete so far, and the number of its garbage records.
     hidden_at: Ts,
+    key_garbage: u64,
 }
 
 /// Returns the expiry of a commit record. The format is that of `txn::Write`.
@@ -53,6 +57,7 @@ impl Builder {
             last_key: Vec::new(),
             has_pair: false,
             hidden_at: Ts::MAX,
+            key_garbage: 0,
         }
     }
 
@@ -108,14 +113,24 @@ impl Builder {
     fn add_record(&mut self, key: &[u8], record: Option<&[u8]>, bytes: u64) {
         let (user_key, ts) = base::codec::decode_ts_desc(key).unwrap_or((key, Ts::MAX));
         if key.len() != self.last_key.len() || !self.last_key.starts_with(user_key) {
-            (self.has_pair, self.hidden_at) = (false, Ts::MAX);
+            (self.has_pair, self.hidden_at, self.key_garbage) = (false, Ts::MAX, 0);
         }
         let summary = &mut self.summary;
-        (summary.ts_min, summary.ts_max) = (summary.ts_min.min(ts), summary.ts_max.max(ts));
+        summary.ts_max = summary.ts_max.max(ts);
         let Some(record) = record else { return };
+        summary.ts_min = summary.ts_min.min(ts);
         summary.keys += u64::from(!std::mem::replace(&mut self.has_pair, true));
-        let garbage_at = if record.starts_with(b"P") { self.hidden_at } else { ts };
-        summary.garbage_at = summary.garbage_at.min(garbage_at);
+        let is_put = record.starts_with(b"P");
+        let (garbage_at, is_long) = (if is_put { self.hidden_at } else { ts }, is_put && !has_short_value(record));
+        summary.has_long_values |= is_long;
+        if garbage_at < Ts::MAX {
+            self.key_garbage += 1;
+            summary.garbage += 1;
+            summary.garbage_at = summary.garbage_at.min(garbage_at);
+            if is_long || record.starts_with(b"D") || self.key_garbage > DEFERRED_PER_KEY_MAX {
+                summary.urgent_at = summary.urgent_at.min(garbage_at);
+            }
+        }
         if matches!(record, [b'P' | b'D', ..]) {
             self.hidden_at = ts;
         }
@@ -131,6 +146,20 @@ impl Builder {
         };
         add_expiry(&mut self.summary.expiring, at_end(tail), bytes);
         add_expiry(&mut self.summary.expiring_v2, v2, bytes);
+    }
+}
+
+/// Skips the fields of a commit record that come before its value. An unknown field gives false, which is the safe answer.
+fn has_short_value(record: &[u8]) -> bool {
+    let mut fields = record.get(9..).unwrap_or_default();
+    loop {
+        let len = match fields {
+            [b'd' | b'e' | b'l', ..] => 9,
+            [b'o' | b'p', ..] => 1,
+            [b't', varint @ ..] => 2 + varint.iter().take_while(|byte| **byte >= 0x80).count(),
+            _ => return fields.starts_with(b"v"),
+        };
+        fields = fields.get(len..).unwrap_or_default();
     }
 }
 

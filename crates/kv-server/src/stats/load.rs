@@ -390,6 +390,14 @@ impl Cursor for TrackingCursor {
         self.inner.omit_values();
     }
 
+    fn skip_versions_up_to(&mut self, ts: u64) {
+        self.inner.skip_versions_up_to(ts);
+    }
+
+    fn skip_expiries_after(&mut self, time: base::expiry::Expiry, is_v2: bool) {
+        self.inner.skip_expiries_after(time, is_v2);
+    }
+
     fn dead_range_step(&self) -> usize {
         self.inner.dead_range_step()
     }

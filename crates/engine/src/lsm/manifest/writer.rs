@@ -12,7 +12,9 @@ use super::base::Base;
 use crate::Result;
 use crate::disk::Disk;
 use crate::lsm::dir::Dir;
-use crate::lsm::format::{self, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_5_ENCRYPTED, Format};
+use crate::lsm::format::{
+    self, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_5_ENCRYPTED, FORMAT_6, FORMAT_6_ENCRYPTED, Format,
+};
 use crate::lsm::sst::Sst;
 use crate::lsm::version::Version;
 
@@ -55,8 +57,11 @@ impl ManifestWriter {
 
     /// Writes the manifest of `version`, in which the SSTs `new` appear for the first time. A failure changes no data.
     pub fn prepare(&mut self, version: &Version, new: &[Arc<Sst>]) -> Result<Prepared> {
+        let has_secrets = self.disk.keyring().has_secrets();
+        if !self.format.has_summaries() && new.iter().any(|sst| sst.has_summary()) {
+            self.write_format(if has_secrets { FORMAT_6_ENCRYPTED } else { FORMAT_6 })?;
+        }
         if !self.format.has_bound_blocks() && new.iter().any(|sst| sst.identity().binds_blocks) {
-            let has_secrets = self.disk.keyring().has_secrets();
             self.write_format(if has_secrets { FORMAT_5_ENCRYPTED } else { FORMAT_5 })?;
         }
         if new.iter().any(|sst| sst.is_zstd()) {
@@ -118,6 +123,9 @@ impl ManifestWriter {
 
     /// Returns the directory to format 2 if the installed `version` allows it, so that release 0.2.0 can open it again.
     pub fn lower_format(&mut self, version: &Version) -> Result<()> {
+        if self.format.name == FORMAT_6_ENCRYPTED && !self.disk.keyring().has_secrets() {
+            self.write_format(FORMAT_6)?;
+        }
         if self.format.name == FORMAT_5_ENCRYPTED && !self.disk.keyring().has_secrets() {
             self.write_format(FORMAT_5)?;
         }
@@ -140,7 +148,7 @@ impl ManifestWriter {
     }
 
     fn set_format(&mut self, name: &'static str) -> Result<()> {
-        // Formats 4 and 5 include the others.
+        // Formats 4 to 6 include the others.
         if self.format.name != name && !self.disk.keyring().has_secrets() && !self.format.has_bound_blocks() {
             self.write_format(name)?;
         }

@@ -211,19 +211,6 @@ impl Stripe {
         })
     }
 
-    /// Estimates the size of the pairs in `[start, end)` from at most `sample` of them. An empty `end` is unbounded.
-    pub fn bytes_in(&self, start: &[u8], end: &[u8], sample: usize) -> u64 {
-        let (count, sample) = (self.slots.len(), self.slots.len().min(sample));
-        // Add jitter, because a fixed stride could align with writes that alternate between ranges.
-        let draw = |number: usize| number * count / sample + (spread(number as u32) >> 32) as usize % (count / sample);
-        let drawn = (0..sample).map(|number| draw(number) as u32);
-        let inside = drawn.filter(|slot| *self.key(*slot) >= *start && (end.is_empty() || *self.key(*slot) < *end));
-        let bytes: usize = inside
-            .map(|slot| self.key(slot).len() + self.newest_value(slot).map_or(0, <[u8]>::len))
-            .sum();
-        (bytes as u64 * count as u64).checked_div(sample as u64).unwrap_or(0)
-    }
-
     /// Returns how many keys at the start of `group` satisfy `is_above`. It tries both ends first, because most ranges include all
     /// versions of a key, and each step of a search misses the CPU's cache.
     pub fn count_above(&self, group: &[u32], is_above: impl Fn(&[u8]) -> bool) -> usize {

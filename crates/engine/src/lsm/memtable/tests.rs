@@ -108,15 +108,15 @@ fn reading_the_versions_of_a_key_sorts_nothing() {
 }
 
 #[test]
-fn size_estimate_handles_interleaved_ranges() {
+fn background_walks_do_not_make_writers_sort() {
     let memory = Memory::new(1);
     let memtable = &memory.active[CF as usize];
-    assert_eq!(memtable.bytes_in(b"", b""), 0);
-    let (count, value) = (4 * SAMPLE as u16, Bytes::from(vec![0; 100 - key(0).len()]));
-    for number in 0..count {
-        insert(&memory, 1, &[(((number % 4) << 14) | (number / 4), Some(value.clone()))]);
+    for number in 0..2 * WALKS_LAZY as u16 {
+        insert(&memory, 1, &[(number, None)]);
+        assert_eq!(memtable.order.read().len(), usize::from(number));
+        assert_eq!(
+            memtable.walk_in_background(&Span::new(b"", b""), 2).count(),
+            usize::from(number) + 1
+        );
     }
-    assert_eq!(memtable.bytes_in(b"", b""), u64::from(count) * 100);
-    let quarter = memtable.bytes_in(&key(1 << 14), &key(2 << 14)) as f64 / (f64::from(count) * 25.0);
-    assert!((0.9..1.1).contains(&quarter), "{quarter}");
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use crypto::KeyId;
@@ -31,11 +31,18 @@ use crate::nowait::{self, Miss};
 pub const HEADER_BYTES: usize = 33;
 /// The memory that a cached block takes in addition to its contents.
 const CACHE_ENTRY_BYTES: u64 = 128;
+/// The cache yields its memory to pinned blocks in this many steps, because each change locks all its shards.
+const CAPACITY_STEPS: u64 = 64;
 
 /// What the SSTs of an engine share.
 pub struct Shared {
     /// By file number and offset.
     blocks: Cache<(u64, u64), Bytes, ByBytes, foldhash::fast::RandomState>,
+    /// The limit for `blocks` and the pinned blocks together.
+    budget_bytes: u64,
+    pinned_bytes: AtomicU64,
+    /// What `blocks` has yielded. It covers the peak of `pinned_bytes`.
+    yielded_bytes: Mutex<u64>,
     /// The listed files that were dropped, with their keys and sizes.
     unused: Mutex<Vec<(PathBuf, KeyId, u64)>>,
 }
@@ -59,6 +66,9 @@ impl Shared {
             .expect("all options are set");
         Shared {
             blocks: Cache::with_options(options, ByBytes, Default::default(), DefaultLifecycle::default()),
+            budget_bytes: block_bytes,
+            pinned_bytes: AtomicU64::new(0),
+            yielded_bytes: Mutex::new(0),
             unused: Mutex::default(),
         }
     }
@@ -94,6 +104,7 @@ pub struct BlockFile {
     pub is_synced: bool,
     /// True if a manifest may list the file, or an SST that lists it.
     is_listed: AtomicBool,
+    pinned_bytes: AtomicU64,
 }
 
 impl BlockFile {
@@ -118,6 +129,7 @@ impl BlockFile {
             is_new: false,
             is_synced: true,
             is_listed: AtomicBool::new(false),
+            pinned_bytes: AtomicU64::new(0),
         }
     }
 
@@ -139,6 +151,26 @@ impl BlockFile {
 
     pub fn close(&self) {
         self.descriptor.close();
+    }
+
+    /// Returns true if the cache can spare the memory to keep a block outside it. Top-level indexes get less than whole indexes
+    /// and filters do, because they are cheap to load again.
+    pub fn may_pin(&self, handle: Handle, is_top_level: bool) -> bool {
+        let quarters = if is_top_level { 1 } else { 3 };
+        self.shared.pinned_bytes.load(Ordering::Relaxed) + handle.bytes as u64 <= self.shared.budget_bytes / 4 * quarters
+    }
+
+    /// Counts a block against the cache's budget until the file is dropped.
+    pub fn pin(&self, block: Bytes) -> Bytes {
+        let (shared, bytes) = (&self.shared, block.len() as u64);
+        self.pinned_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let total = shared.pinned_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let mut yielded = shared.yielded_bytes.lock();
+        if total > *yielded {
+            *yielded = total + shared.budget_bytes / CAPACITY_STEPS;
+            shared.blocks.set_capacity(shared.budget_bytes.saturating_sub(*yielded));
+        }
+        block
     }
 
     /// Returns a block from the cache, or reads and caches it.
@@ -206,6 +238,9 @@ impl BlockFile {
 impl Drop for BlockFile {
     fn drop(&mut self) {
         self.close();
+        self.shared
+            .pinned_bytes
+            .fetch_sub(*self.pinned_bytes.get_mut(), Ordering::Relaxed);
         if *self.is_listed.get_mut() {
             let unused = (std::mem::take(&mut self.path), self.seal.key_id(), self.bytes);
             self.shared.unused.lock().push(unused);
@@ -246,4 +281,35 @@ pub fn unpack(
         },
     };
     block.ok_or(MISMATCH)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Cf;
+    use crate::disk::Disk;
+    use crate::lsm::sst::{Files, Layout, Output, key_hash, tables_dir};
+
+    #[test]
+    fn top_level_indexes_share_the_budget_of_the_cache() {
+        let (dir, budget) = (tempfile::tempdir().unwrap(), 64 << 10);
+        fs::create_dir_all(tables_dir(dir.path(), Cf::Default)).unwrap();
+        let files = Files::new(&Disk::new(dir.path()), dir.path(), budget);
+        let layout = Layout {
+            table_bytes: 1,
+            partitioned: true,
+            codec: Codec::None,
+            blob_threshold: None,
+        };
+        let mut output = Output::new(&files, Cf::Default, layout);
+        (0..40).for_each(|byte| output.add(&[byte; 2000], Some(b"value")).unwrap());
+        let ssts = output.take().unwrap();
+        for sst in &ssts {
+            assert!(sst.get(&sst.span.start, key_hash(&sst.span.start)).unwrap().is_some());
+        }
+        let pinned = || files.shared.pinned_bytes.load(Ordering::Relaxed);
+        assert!((1..=budget / 4).contains(&pinned()) && pinned() + files.shared.blocks.weight() <= budget);
+        drop(ssts);
+        assert_eq!(pinned(), 0);
+    }
 }

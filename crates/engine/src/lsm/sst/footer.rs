@@ -54,6 +54,9 @@ pub struct Sections {
     pub filter: Option<Handle>,
     /// The top-level index of a partitioned Bloom filter.
     pub filter_index: Option<Handle>,
+    pub summary: Option<Handle>,
+    /// The stored size of the data blocks.
+    pub data_bytes: u64,
     metadata: Handle,
     seal: Option<Handle>,
 }
@@ -148,6 +151,8 @@ impl Sections {
             };
             let name_bytes = usize::from(u16::from_le_bytes(take(&mut rest)?));
             match rest.split_off(..name_bytes)? {
+                b"data" => sections.data_bytes = handle.bytes as u64,
+                b"summary" => sections.summary = Some(handle),
                 b"tli" => sections.index = handle,
                 b"index" => sections.is_index_partitioned = true,
                 b"filter" => sections.filter = Some(handle),

@@ -241,8 +241,11 @@ impl OpenFile {
             .create_new(&path)
             .map_err(|e| Error::from_io("create SST", &path, e))?;
         let (path, identity) = (DeleteOnDrop(path), Identity::for_new_file(files.binds_blocks()));
-        let writer = Writer::new(&files.disk, file, id, identity, layout.codec, layout.partitioned, role)
+        let mut writer = Writer::new(&files.disk, file, id, identity, layout.codec, layout.partitioned, role)
             .map_err(|e| Error::from_io("create SST", &path.0, e))?;
+        if role != Role::Blob && files.summarizes() {
+            writer.summarize(cf, layout.table_bytes);
+        }
         Ok(OpenFile { writer, id, role, path })
     }
 

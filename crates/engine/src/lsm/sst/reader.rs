@@ -51,6 +51,11 @@ pub struct Sst {
     pub(super) file: BlockFile,
     pub(super) index: Root,
     pub(super) filter: Option<Root>,
+    pub(super) summary: Option<Handle>,
+    /// The stored size of the data blocks.
+    pub(super) data_bytes: u64,
+    /// An estimate of their uncompressed size, which is needed only without a summary.
+    pub(super) sampled_bytes: OnceLock<u64>,
     has_prefixes: bool,
     pub(super) data_codec: Codec,
     pub(super) index_codec: Codec,
@@ -61,21 +66,25 @@ pub(super) struct Root {
     pub handle: Handle,
     pub codec: Codec,
     pub is_partitioned: bool,
-    /// Keeps the block from its first use. Without it, the block competes for the cache.
+    /// Keeps the block from its first use, while the cache can spare the memory. Otherwise the block competes for the cache.
     pinned: Option<OnceLock<Bytes>>,
 }
 
 impl Root {
     fn load(&self, file: &BlockFile) -> Result<Cow<'_, Bytes>> {
-        let window = &mut Window::default();
-        let Some(pinned) = &self.pinned else {
-            return file.load(self.handle, self.codec, window).map(Cow::Owned);
-        };
-        if let Some(block) = pinned.get() {
+        if let Some(block) = self.pinned.as_ref().and_then(OnceLock::get) {
             return Ok(Cow::Borrowed(block));
         }
+        let window = &mut Window::default();
+        let Some(pinned) = self
+            .pinned
+            .as_ref()
+            .filter(|_| file.may_pin(self.handle, self.is_partitioned))
+        else {
+            return file.load(self.handle, self.codec, window).map(Cow::Owned);
+        };
         let block = file.read(self.handle, self.codec, window)?;
-        Ok(Cow::Borrowed(pinned.get_or_init(|| block)))
+        Ok(Cow::Borrowed(pinned.get_or_init(|| file.pin(block))))
     }
 }
 
@@ -111,6 +120,9 @@ impl Sst {
                 Some(top) => Some(root(top, index_codec, true)),
                 None => sections.filter.map(|filter| root(filter, Codec::None, false)),
             },
+            summary: sections.summary,
+            data_bytes: sections.data_bytes,
+            sampled_bytes: OnceLock::new(),
             has_prefixes: footer.has_prefixes,
             data_codec: footer.data_codec,
             index_codec,
@@ -133,6 +145,9 @@ impl Sst {
             blobs: Blobs::default(),
             blob_pair_bytes: 0,
             is_readable: false,
+            summary: None,
+            data_bytes: file.bytes,
+            sampled_bytes: OnceLock::new(),
             file,
             index: Root {
                 handle: Handle::default(),
@@ -186,6 +201,10 @@ impl Sst {
 
     pub fn identity(&self) -> Identity {
         self.file.identity
+    }
+
+    pub fn has_summary(&self) -> bool {
+        self.summary.is_some()
     }
 
     pub fn is_zstd(&self) -> bool {
@@ -299,7 +318,7 @@ impl Sst {
     }
 
     /// Returns the index block that lists the data block for `key`.
-    fn index_for(&self, key: &[u8]) -> Result<Cow<'_, Bytes>> {
+    pub(super) fn index_for(&self, key: &[u8]) -> Result<Cow<'_, Bytes>> {
         let root = self.root_index()?;
         if self.index.is_partitioned {
             self.child(&root, key, self.index_codec).map(Cow::Owned)
@@ -308,7 +327,7 @@ impl Sst {
         }
     }
 
-    fn child(&self, index: &[u8], key: &[u8], codec: Codec) -> Result<Bytes> {
+    pub(super) fn child(&self, index: &[u8], key: &[u8], codec: Codec) -> Result<Bytes> {
         let index = Index::new(index);
         let number = index.find(key);
         let block = self.file.load(index.handle(number), codec, &mut Window::default());
@@ -323,8 +342,10 @@ impl Sst {
     pub(super) fn on_child_error(&self, error: Error, index: &Index<'_>, number: usize) -> Error {
         self.on_error(error, || {
             let last = index.last_key(number);
-            let previous = number.checked_sub(1).map(|previous| index.last_key(previous));
-            Span::inclusive(previous.unwrap_or_else(|| self.key_before_partition(last)), last)
+            match number.checked_sub(1) {
+                Some(previous) => Span::inclusive(index.last_key(previous), last),
+                None => Span::inclusive(self.key_before_partition(last).as_ref().unwrap_or(&self.span.start), last),
+            }
         })
     }
 
@@ -334,18 +355,11 @@ impl Sst {
         self.on_error(error, || Span::inclusive(key, key))
     }
 
-    /// Returns the last key of the index partition before that of `key`, or else the first key of the file.
-    fn key_before_partition(&self, key: &[u8]) -> &[u8] {
-        let top = self
-            .index
-            .pinned
-            .as_ref()
-            .and_then(OnceLock::get)
-            .filter(|_| self.index.is_partitioned);
-        let previous = top
-            .map(|top| Index::new(top))
-            .and_then(|top| Some(top.last_key(top.find(key).checked_sub(1)?)));
-        previous.unwrap_or(&self.span.start)
+    /// Returns the last key of the index partition before that of `key`, if there is one and the top-level index is readable.
+    fn key_before_partition(&self, key: &[u8]) -> Option<Bytes> {
+        let top = self.index.is_partitioned.then(|| self.index.load(&self.file))?.ok()?;
+        let top = Index::new(&top);
+        Some(Bytes::copy_from_slice(top.last_key(top.find(key).checked_sub(1)?)))
     }
 
     #[cold]

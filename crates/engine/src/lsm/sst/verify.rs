@@ -79,6 +79,9 @@ impl Sst {
             self.file.read(handle, codec, &mut Window::default())
         };
         read(self.index.handle, self.index.codec)?;
+        if let Some(summary) = self.summary {
+            read(summary, Codec::None)?;
+        }
         let Some(filter) = &self.filter else { return Ok(()) };
         let root = read(filter.handle, filter.codec)?;
         if filter.is_partitioned {
@@ -92,7 +95,7 @@ impl Sst {
 }
 
 /// For reads that have recorded their corruption already.
-fn unless_corrupt<T>(outcome: Result<T>) -> Result<Option<T>> {
+pub(super) fn unless_corrupt<T>(outcome: Result<T>) -> Result<Option<T>> {
     match outcome {
         Err(Error::Corrupt { .. }) => Ok(None),
         outcome => outcome.map(Some),

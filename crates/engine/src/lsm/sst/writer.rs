@@ -1,4 +1,5 @@
-//! Encodes one SST or blob file: its data blocks, and then the sections for the index, the Bloom filter and the metadata.
+//! Encodes one SST or blob file: its data blocks, and then the sections for the index, the Bloom filter, the summary and the
+//! metadata.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -14,13 +15,13 @@ use super::codec::{Codec, Compressor};
 use super::file::HEADER_BYTES;
 use super::identity::Identity;
 use super::seal::{self, Seal};
+use super::summary::SummaryWriter;
 use super::{
     BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY,
     UNIQUE_ID_PROPERTY, key_hash,
 };
 use crate::disk::{BallastedFile, Disk};
-use crate::prefix;
-use crate::writeback;
+use crate::{Cf, prefix, writeback};
 
 /// The keys of a block between two that are stored without prefix compression. A lookup decodes half of them on average.
 const RESTART_INTERVAL: u8 = 8;
@@ -69,6 +70,7 @@ pub struct Writer {
     tombstones: u64,
     pair_bytes: u64,
     suffix_min: u64,
+    summary: Option<SummaryWriter>,
 }
 
 /// A finished block of the index or the filter.
@@ -115,7 +117,13 @@ impl Writer {
             tombstones: 0,
             pair_bytes: 0,
             suffix_min: u64::MAX,
+            summary: None,
         })
+    }
+
+    /// Gives an SST with the target size `table_bytes` a summary. Call it before the first entry.
+    pub fn summarize(&mut self, cf: Cf, table_bytes: u64) {
+        self.summary = Some(SummaryWriter::new(cf, table_bytes));
     }
 
     /// The stored size of the finished blocks.
@@ -128,6 +136,9 @@ impl Writer {
         self.start_entry(key)?;
         self.tombstones += u64::from(value.is_none());
         self.pair_bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+        if let Some(summary) = &mut self.summary {
+            summary.add(self.data.bytes(), key, value, None);
+        }
         self.data.add(key, value);
         Ok(())
     }
@@ -135,6 +146,9 @@ impl Writer {
     /// As [`Writer::add`], for a value that is in a blob file.
     pub fn add_reference(&mut self, key: &[u8], separated: Separated, tail: &[u8]) -> io::Result<()> {
         self.start_entry(key)?;
+        if let Some(summary) = &mut self.summary {
+            summary.add(self.data.bytes(), key, Some(tail), Some(separated.value_bytes));
+        }
         self.data.add_reference(key, separated, tail);
         Ok(())
     }
@@ -173,11 +187,15 @@ impl Writer {
     pub fn finish(mut self, blobs: &[Listed]) -> io::Result<(File, Seal)> {
         self.finish_block(true)?;
         let metadata = self.metadata(blobs);
+        let summary = self.summary.take().map(|summary| summary.finish(self.bytes()));
         let (indexes, filters) = (std::mem::take(&mut self.indexes), std::mem::take(&mut self.filters));
         self.root_section("index", "tli", BlockType::Index, &indexes)?;
         if self.role != Role::Blob {
             let top_name = if self.is_partitioned { "filter_tli" } else { "filter" };
             self.root_section("filter", top_name, BlockType::Filter, &filters)?;
+        }
+        if let Some(summary) = summary {
+            self.section("summary", BlockType::Meta, &summary)?;
         }
         // A reader needs the last two blocks to learn the identity.
         self.identity = Identity::default();
@@ -199,6 +217,9 @@ impl Writer {
         let handle = self.append(BlockType::Data, &block)?;
         self.index.add_handle(&self.last_key, handle);
         self.blocks += 1;
+        if let Some(summary) = &mut self.summary {
+            summary.on_block(handle, block.len());
+        }
         let partition = |block| Partition {
             last_key: self.last_key.clone(),
             block,

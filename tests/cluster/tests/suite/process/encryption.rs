@@ -171,7 +171,7 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     assert!(
         fs::read_to_string(dir.join("store/engine/FORMAT"))
             .unwrap()
-            .starts_with("ferrite engine 5 key ")
+            .starts_with("ferrite engine 6 key ")
     );
 }
 
