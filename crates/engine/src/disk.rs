@@ -31,9 +31,10 @@ pub use self::renew::{NEW, renew};
 pub use self::sealed::stream_usage;
 pub use self::space::{BallastedFile, FreeSpace};
 
-/// An engine takes a quarter of the process's descriptors, within these limits.
+/// An engine takes a quarter of the process's descriptors, within these limits. A store of 4 TB has 60,000 SSTs, and can have as
+/// many blob files.
 const ENGINE_DESCRIPTORS_MIN: u64 = 40;
-const ENGINE_DESCRIPTORS_MAX: u64 = 16_384;
+const ENGINE_DESCRIPTORS_MAX: u64 = 131_072;
 /// The part of them that is not for cached files: the lock, WAL segments, directories and files that are being written.
 const UNCACHED_DESCRIPTORS: u64 = 32;
 /// An open that fails for lack of descriptors is repeated this often, each time after closing a few cached files.
