@@ -159,6 +159,8 @@ pub struct Applied {
     /// The amount written, for the region's size estimate.
     pub put_bytes: u64,
     pub put_keys: u64,
+    /// Without locks. After a range deletion, it is `u64::MAX`.
+    pub deleted_keys: u64,
     /// The region of the Raft snapshot that was installed, if any.
     pub installed: Option<Region>,
     /// The next entry ingests files that this store could not load.
@@ -222,6 +224,7 @@ pub struct Applier {
     /// The amount written since the last report to the peer.
     put_bytes: u64,
     put_keys: u64,
+    deleted_keys: u64,
     feed_state: Arc<FeedState>,
     /// What the region's observer must learn with the next batch.
     range_events: Vec<RangeEvent>,
@@ -263,6 +266,7 @@ impl Applier {
             waiting: Vec::new(),
             put_bytes: 0,
             put_keys: 0,
+            deleted_keys: 0,
             feed_state: Arc::default(),
             range_events: Vec::new(),
             is_feed_reset: false,
@@ -314,6 +318,7 @@ impl Applier {
                 self.write_batch()?;
                 applied.position = self.applied;
                 (applied.put_bytes, applied.put_keys) = (std::mem::take(&mut self.put_bytes), std::mem::take(&mut self.put_keys));
+                applied.deleted_keys = std::mem::take(&mut self.deleted_keys);
                 outcome.applied = Some(applied);
             }
             ApplyTask::Install { key, region } => {
@@ -519,8 +524,12 @@ impl Applier {
                 }
                 self.batch.put(cf, data_keys.split_to(key.len() + 1), value);
             }
-            Modify::Delete { cf, key } => self.batch.delete(cf, data_keys.split_to(key.len() + 1)),
+            Modify::Delete { cf, key } => {
+                self.deleted_keys = self.deleted_keys.saturating_add(u64::from(cf != Cf::Lock));
+                self.batch.delete(cf, data_keys.split_to(key.len() + 1));
+            }
             Modify::DeleteRange { cf, start, end } => {
+                self.deleted_keys = u64::MAX;
                 // A range deletion is not part of the batch, so earlier changes must be written first. A crash repeats all of it.
                 if !self.batch.is_empty() {
                     self.write_batch()?;

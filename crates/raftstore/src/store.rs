@@ -9,6 +9,7 @@ pub mod log_budget;
 pub mod pacer;
 pub mod repair;
 mod short_log;
+pub mod shrinkage;
 pub mod sweep;
 
 use std::sync::Arc;

@@ -1,23 +1,24 @@
 //! Measures a region's size and chooses its split keys.
 //!
-//! A scan of each column family, and of the raw journal, takes samples of about equal size. Merged in key order, they show where each part reaches the
-//! target size. A split key never separates the versions of one user key.
+//! `samples` estimates the data near each possible split key. In key order, the samples show where each part reaches the target
+//! size. A split key never separates the versions of one user key.
+
+mod samples;
 
 use std::collections::BTreeMap;
 
 use base::codec;
 use bytes::Bytes;
-use engine::kv::{journal, region_range};
 use engine::{Cf, Engine, keys};
 use proto::metapb::Region;
 
 use crate::config::Config;
-use crate::region::split::safe_boundary;
+use samples::Samples;
 
-/// The result of scanning a region.
+/// The estimated size of a region.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Measured {
-    /// The region's version when the scan started.
+    /// The region's version when it was measured.
     pub version: u64,
     /// The uncompressed size of the keys and values.
     pub bytes: u64,
@@ -51,9 +52,6 @@ impl Limits {
     }
 }
 
-/// The samples per part: enough for nearly equal parts, and few enough to merge in memory.
-const SAMPLES: u64 = 64;
-
 #[derive(Clone, Copy, Default)]
 struct Weight {
     bytes: u64,
@@ -61,13 +59,42 @@ struct Weight {
 }
 
 impl Weight {
+    /// Locks do not count as keys. A transactional value that is stored apart from its commit record does.
+    fn new(cf: Cf, bytes: u64, pairs: u64) -> Weight {
+        let keys = if cf == Cf::Lock { 0 } else { pairs };
+        Weight { bytes, keys }
+    }
+
+    fn without(self, part: Weight) -> Weight {
+        Weight {
+            bytes: self.bytes - part.bytes,
+            keys: self.keys - part.keys,
+        }
+    }
+
+    /// Reduces this by the ratio of `part` to `whole`.
+    fn scaled(self, part: Weight, whole: Weight) -> Weight {
+        let scale = |count: u64, part: u64, whole: u64| {
+            if part < whole {
+                (count as f64 * part as f64 / whole as f64).round() as u64
+            } else {
+                count
+            }
+        };
+        Weight {
+            bytes: scale(self.bytes, part.bytes, whole.bytes),
+            keys: scale(self.keys, part.keys, whole.keys),
+        }
+    }
+
     fn add(&mut self, other: Weight) {
         self.bytes += other.bytes;
         self.keys += other.keys;
     }
 
-    fn reaches(&self, bytes: u64, keys: u64) -> bool {
-        self.bytes >= bytes || self.keys >= keys
+    /// Returns true if this is at least the target size of a part, divided by `divisor`.
+    fn reaches(&self, limits: &Limits, divisor: u64) -> bool {
+        self.bytes >= limits.bytes / divisor || self.keys >= limits.keys / divisor
     }
 }
 
@@ -78,47 +105,16 @@ pub fn stored_bytes(engine: &dyn Engine, region: &Region) -> u64 {
     sizes.map(|bytes| bytes.unwrap_or(0)).sum()
 }
 
-/// Scans the keys of a region, without reading large values. This is slow, so call it from a background thread.
+/// Measures a region from the engine's summaries. This can wait for the disk, so call it from a background thread.
 pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine::Result<Measured> {
-    let data = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
-    let journal = (journal::CF, journal::engine_range(&region_range(region)));
-    let snapshot = engine.snapshot();
-    let mut samples: BTreeMap<Bytes, Weight> = BTreeMap::new();
-    let mut total = Weight::default();
-    for (cf, (start, end)) in Cf::DATA.map(|cf| (cf, data.clone())).into_iter().chain([journal]) {
-        let mut cursor = snapshot.cursor(cf, &start, &end)?;
-        cursor.bypass_cache();
-        let mut since = Weight::default();
-        let mut last = Vec::new();
-        let mut sample = |key: &[u8], weight| {
-            let key = journal::region_key(key).unwrap_or_else(|| keys::region_key(&Bytes::copy_from_slice(key)));
-            samples.entry(safe_boundary(key)).or_default().add(weight);
-        };
-        cursor.walk_sizes(&mut |key, value_bytes, _| {
-            let entry = Weight {
-                bytes: (key.len() + value_bytes) as u64,
-                // Locks are not counted. A transactional value that is stored apart from its commit record counts as another key.
-                keys: u64::from(cf != Cf::Lock),
-            };
-            total.add(entry);
-            since.add(entry);
-            if since.reaches(limits.bytes / SAMPLES, limits.keys / SAMPLES) {
-                sample(key, std::mem::take(&mut since));
-            }
-            key.clone_into(&mut last);
-            true
-        })?;
-        if since.bytes > 0 {
-            sample(&last, since);
-        }
-    }
+    let Samples { by_key, total } = Samples::of(&*engine.snapshot(), region, limits)?;
     let should_split = limits.exceeds(total.bytes, total.keys);
     Ok(Measured {
         version: crate::region::epoch(region).version,
         bytes: total.bytes,
         keys: total.keys,
         cuts: if should_split {
-            cuts(region, limits, total, &samples)
+            cuts(region, limits, total, &by_key)
         } else {
             Vec::new()
         },
@@ -132,13 +128,9 @@ fn cuts(region: &Region, limits: &Limits, total: Weight, samples: &BTreeMap<Byte
     for (key, weight) in samples {
         part.add(*weight);
         seen.add(*weight);
-        let left = Weight {
-            bytes: total.bytes - seen.bytes,
-            keys: total.keys - seen.keys,
-        };
-        let enough_left = left.reaches(limits.bytes / 2, limits.keys / 2);
+        let enough_left = total.without(seen).reaches(limits, 2);
         let is_inside = *key > region.start_key && (region.end_key.is_empty() || *key < region.end_key);
-        if part.reaches(limits.bytes, limits.keys) && enough_left && is_inside && cuts.len() < crate::region::split::SPLIT_MAX {
+        if part.reaches(limits, 1) && enough_left && is_inside && cuts.len() < crate::region::split::SPLIT_MAX {
             cuts.push(prefer_encoded(key, limits, samples));
             part = Weight::default();
         }
@@ -165,16 +157,17 @@ fn prefer_encoded(cut: &Bytes, limits: &Limits, samples: &BTreeMap<Bytes, Weight
 
 /// Returns a key that splits the region into two halves of equal size, if there is one.
 pub fn middle(engine: &dyn Engine, region: &Region) -> engine::Result<Option<Bytes>> {
-    let fine = |bytes: u64| Limits {
-        bytes,
+    let halves = |total_bytes: u64| Limits {
+        bytes: (total_bytes / 2).max(1),
         bytes_max: 0,
         keys: u64::MAX,
         keys_max: u64::MAX,
     };
-    // The first scan measures the total size.
-    let whole = measure(engine, region, &fine(u64::MAX))?;
-    let halves = measure(engine, region, &fine((whole.bytes / 2).max(1)))?;
-    Ok(halves.cuts.into_iter().next())
+    // The first estimate decides how fine the samples must be.
+    let snapshot = engine.snapshot();
+    let whole = Samples::of(&*snapshot, region, &halves(u64::MAX))?.total;
+    let Samples { by_key, total } = Samples::of(&*snapshot, region, &halves(whole.bytes))?;
+    Ok(cuts(region, &halves(total.bytes), total, &by_key).into_iter().next())
 }
 
 #[cfg(test)]
@@ -236,6 +229,67 @@ mod tests {
         std::fs::write(blob, "").expect("truncates");
         let measured = measure(&engine, &region("", ""), &limits(400_000, 600_000)).expect("reads only keys");
         assert_eq!((measured.bytes, measured.keys), (200_000, 10));
+    }
+
+    /// Returns an engine on disk whose slices have 16 KiB.
+    fn summarizing(dir: &std::path::Path) -> LsmEngine {
+        let config = EngineConfig {
+            memtable_size: base::ByteSize::mib(2),
+            ..EngineConfig::default()
+        };
+        let engine = LsmEngine::open_inline(dir, &config).expect("opens");
+        engine.set_cluster_level(base::ClusterLevel::NEWEST);
+        engine
+    }
+
+    fn row_key(row: u32) -> Bytes {
+        keys::data_key(format!("k{row:04}").as_bytes())
+    }
+
+    /// Adds a run with rows of 200 bytes.
+    fn ingest(engine: &LsmEngine, rows: std::ops::Range<u32>) {
+        let mut pairs = rows.map(|row| (row_key(row), vec![0; 194].into()));
+        engine.ingest(Cf::RawDefault, &mut pairs).expect("ingests");
+    }
+
+    fn row_of(cut: &Bytes) -> u32 {
+        String::from_utf8_lossy(&cut[1..5]).parse().expect("a number")
+    }
+
+    #[test]
+    fn a_region_is_measured_and_split_without_reading_its_data() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = summarizing(dir.path());
+        ingest(&engine, 0..9000);
+        assert!(engine.flip_bit(&[Cf::RawDefault], 8 * 5000).expect("corrupts a data block"));
+        let measured = measure(&engine, &region("", ""), &limits(600_000, 900_000)).expect("reads only the summary");
+        assert_eq!((measured.bytes, measured.keys), (1_800_000, 9000));
+        let half = middle(&engine, &region("", "")).expect("reads only the summary");
+        let rows = Vec::from_iter(measured.cuts.iter().chain(&half).map(row_of));
+        assert!(matches!(rows[..], [2900..3100, 5900..6200, 4400..4600]), "{rows:?}");
+    }
+
+    #[test]
+    fn overwritten_and_deleted_pairs_do_not_count_while_they_wait_for_a_compaction() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (engine, all) = (summarizing(dir.path()), region("", ""));
+        [0..4000, 10..2000, 30..2000]
+            .into_iter()
+            .for_each(|rows| ingest(&engine, rows));
+        let measured = |bytes_max| measure(&engine, &all, &limits(600_000, bytes_max)).expect("reads");
+        assert!(measured(u64::MAX).bytes > 1_500_000, "the runs were not compacted");
+        let live = measured(900_000);
+        assert!(live.cuts.is_empty() && live.bytes.abs_diff(800_000) < 80_000, "{live:?}");
+        let half = row_of(&middle(&engine, &all).expect("reads").expect("a middle"));
+        assert!(half.abs_diff(2000) < 300, "{half}");
+
+        let mut batch = Batch::new();
+        (0..4000)
+            .filter(|row| row % 4 > 0)
+            .for_each(|row| batch.delete(Cf::RawDefault, row_key(row)));
+        engine.write(batch).expect("writes");
+        let live = measured(u64::MAX);
+        assert!(live.bytes.abs_diff(200_000) < 50_000, "{live:?}");
     }
 
     #[test]

@@ -140,6 +140,10 @@ pub enum Event {
     },
     /// The result of [`Effects::measure`], or `None` if it failed.
     Measured(Option<Measured>),
+    /// The engine has dropped up to this many bytes of the region's pairs.
+    Shrunk {
+        bytes: u64,
+    },
     /// The engine has synced everything up to this applied index.
     Durable {
         applied: u64,

@@ -162,6 +162,7 @@ impl Peer {
             // A write that only orders messages can complete after the peer has settled.
             Event::Persisted { .. } => !self.writes.pending.is_empty(),
             Event::Measured(measured) => measured.as_ref().is_some_and(|measured| !measured.cuts.is_empty()),
+            Event::Shrunk { .. } => false,
             Event::Raft(message) if message.hibernate.is_some() => false,
             Event::Raft(message) if message.asks_membership => self.is_leader(),
             Event::Raft(message) if self.is_leader() && message::is_follower_response(message) => {

@@ -219,7 +219,7 @@ impl Peer {
             MergeStep::Committed(_) => {
                 fx.transitions.push(Transition::MergeCommitted);
                 self.siblings = Arc::default();
-                self.size.on_merged();
+                self.size.forget();
                 self.rebuild.lacks_source = false;
             }
             MergeStep::Aborted => {}

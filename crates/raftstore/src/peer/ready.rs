@@ -266,12 +266,14 @@ impl Peer {
             self.siblings = Arc::default();
             (self.merge.prepared, self.snapshots.is_replacing) = (None, false);
             self.rebuild.on_installed();
+            self.size.forget();
             // The snapshot has replaced all waiting apply tasks, which may have included generating a snapshot.
             self.snapshots.is_generating = false;
             self.node.mut_store().set_conf_state(conf_state);
         }
         self.set_ingest_paused(applied.is_ingest_paused);
         self.size.on_put(applied.put_bytes, applied.put_keys);
+        self.size.on_deleted(applied.deleted_keys);
         for change in applied.changes {
             let conf = match change {
                 Change::Conf(conf) => conf,

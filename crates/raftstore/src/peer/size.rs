@@ -1,5 +1,9 @@
-//! A leader's estimate of its region's size: the result of the last scan, plus the writes since then.
+//! A leader's estimate of its region's size: the last measurement, plus the puts since then.
+//!
+//! The leader measures again when the estimate asks for a split, or when a quarter of it may be gone. It learns that from the
+//! deletes that it applies, and from [`Event::Shrunk`](super::Event::Shrunk). A hibernated leader measures without waking.
 
+use base::MonoTime;
 use bytes::Bytes;
 use proto::metapb::Region;
 
@@ -7,12 +11,14 @@ use super::{Effects, Peer};
 use crate::data::size::{Limits, Measured};
 use crate::region;
 
-/// The ticks after which a region is scanned again if its split has not happened.
-const RESCAN_TICKS: u64 = 100;
-/// A region is scanned again only after this fraction of the split size has been written.
-const SCAN_FRACTION: u64 = 16;
-/// Overwrites do not grow a region. At most this many written bytes count as one, which limits how late a split can come.
-const WRITES_PER_GROWTH_MAX: u64 = 4;
+/// The ticks after which a region is measured again if its split has not happened.
+const RETRY_TICKS: u64 = 100;
+/// A growing region is measured again only after this fraction of the split size has been written.
+const GROWTH_FRACTION: u64 = 16;
+/// A shrinking region is measured again when it may have lost this fraction of its size.
+const LOSS_FRACTION: u64 = 4;
+/// Below this fraction of the split size, it does not matter to PD how small a region is.
+const NEGLIGIBLE_FRACTION: u64 = 128;
 
 /// A request to split a region at these keys.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,19 +29,22 @@ pub struct SplitWanted {
 
 #[derive(Default)]
 pub(super) struct Size {
-    /// The result of the last scan. `put_bytes` and `put_keys` count the writes since then.
+    /// The last measurement. `put_bytes` and `put_keys` count the writes since it was requested.
     bytes: u64,
     keys: u64,
     is_known: bool,
     put_bytes: u64,
     put_keys: u64,
-    /// The ratio of writes to growth between the last two scans, or zero if it is unknown.
-    writes_per_growth: u64,
+    /// What the region may have lost since then.
+    dropped_bytes: u64,
+    deleted_keys: u64,
+    /// Another measurement is due, and the estimate is reported until then.
+    is_stale: bool,
     /// The amount written since the last report.
     flow_bytes: u64,
     flow_keys: u64,
     measuring: bool,
-    /// The earliest tick of the next scan, while a requested split has not happened. Otherwise zero.
+    /// The earliest tick of the next measurement, while a requested split has not happened. Otherwise zero.
     next_scan: u64,
 }
 
@@ -43,47 +52,50 @@ impl Size {
     /// Returns the approximate bytes and keys. The bytes are zero exactly if the size is unknown.
     pub fn estimate(&self) -> (u64, u64) {
         if self.is_known {
-            let (bytes, keys) = self.growth();
-            ((self.bytes + bytes).max(1), self.keys + keys)
+            ((self.bytes + self.put_bytes).max(1), self.keys + self.put_keys)
         } else {
             (0, 0)
         }
     }
 
-    /// Returns the bytes and keys that the writes since the last scan have probably added.
-    fn growth(&self) -> (u64, u64) {
-        let divisor = self.writes_per_growth.max(1);
-        (self.put_bytes / divisor, self.put_keys / divisor)
-    }
-
-    /// Returns true if the size is unknown or may exceed the limits.
+    /// Returns true if the size is unknown, may exceed the limits, or may have fallen much.
     pub fn needs_scan(&self, limits: &Limits) -> bool {
-        let (bytes, keys) = self.growth();
-        let grew = bytes >= limits.bytes / SCAN_FRACTION || keys >= limits.keys.div_ceil(SCAN_FRACTION);
-        !self.is_known || (grew && limits.exceeds(self.bytes + bytes, self.keys + keys))
+        !self.is_known || self.is_stale || self.may_exceed(limits) || self.may_have_shrunk(limits)
     }
 
-    /// Replaces the estimate with the result of a scan.
+    fn may_exceed(&self, limits: &Limits) -> bool {
+        let (bytes, keys) = self.estimate();
+        let grew = self.put_bytes >= limits.bytes / GROWTH_FRACTION || self.put_keys >= limits.keys.div_ceil(GROWTH_FRACTION);
+        grew && limits.exceeds(bytes, keys)
+    }
+
+    fn may_have_shrunk(&self, limits: &Limits) -> bool {
+        let (bytes, keys) = self.estimate();
+        (self.dropped_bytes > bytes / LOSS_FRACTION || self.deleted_keys > keys / LOSS_FRACTION)
+            && (bytes > limits.bytes / NEGLIGIBLE_FRACTION || keys > limits.keys / NEGLIGIBLE_FRACTION)
+    }
+
+    /// Starts counting anew, because the measurement may miss any later change.
+    fn on_requested(&mut self) {
+        self.bytes += std::mem::take(&mut self.put_bytes);
+        self.keys += std::mem::take(&mut self.put_keys);
+        (self.dropped_bytes, self.deleted_keys) = (0, 0);
+        (self.measuring, self.is_stale) = (true, false);
+    }
+
     fn on_measured(&mut self, measured: &Measured) {
-        let ratio = |written: u64, before: u64, after: u64| written / after.saturating_sub(before).max(1);
-        let writes_per_growth = ratio(self.put_bytes, self.bytes, measured.bytes)
-            .min(ratio(self.put_keys, self.keys, measured.keys))
-            .min(if self.is_known { WRITES_PER_GROWTH_MAX } else { 0 });
-        *self = Size {
-            bytes: measured.bytes,
-            keys: measured.keys,
-            is_known: true,
-            writes_per_growth,
-            flow_bytes: self.flow_bytes,
-            flow_keys: self.flow_keys,
-            ..Size::default()
-        };
+        (self.bytes, self.keys) = (measured.bytes, measured.keys);
+        (self.is_known, self.next_scan) = (true, 0);
     }
 
-    /// Returns true if the region has grown, or a scan has requested a split. An unknown size does not count, because a store may
-    /// take very long to scan all regions that it has begun to lead.
+    /// Returns true if the region has grown, or has requested a split. An unknown size does not count, because a store takes some
+    /// time to measure all regions that it has begun to lead.
     pub fn may_need_split(&self, limits: &Limits) -> bool {
-        self.next_scan > 0 || (self.is_known && self.needs_scan(limits))
+        self.next_scan > 0 || self.may_exceed(limits)
+    }
+
+    pub fn on_deleted(&mut self, keys: u64) {
+        self.deleted_keys = self.deleted_keys.saturating_add(keys);
     }
 
     pub fn on_put(&mut self, bytes: u64, keys: u64) {
@@ -98,45 +110,59 @@ impl Size {
         (std::mem::take(&mut self.flow_bytes), std::mem::take(&mut self.flow_keys))
     }
 
-    /// Invalidates the estimate after a merge.
-    pub fn on_merged(&mut self) {
-        (self.is_known, self.next_scan) = (false, 0);
+    /// Invalidates the estimate, and any running measurement, after a merge or a Raft snapshot.
+    pub fn forget(&mut self) {
+        (self.is_known, self.is_stale, self.next_scan) = (false, true, 0);
     }
 
-    /// Divides the estimate after a split into `parts` regions of about equal size.
+    /// Divides the estimate after a split into `parts` regions. They need not be equal, so the region is measured again.
     pub fn on_split_applied(&mut self, parts: u64) {
         for count in [&mut self.bytes, &mut self.keys, &mut self.put_bytes, &mut self.put_keys] {
             *count /= parts;
         }
-        // The scan that caused the split is recent enough.
-        (self.is_known, self.next_scan) = (self.bytes > 0, 0);
+        (self.is_stale, self.next_scan) = (true, 0);
     }
 }
 
 impl Peer {
-    /// Requests a scan if the region may have grown too large.
+    /// Requests a measurement if one is due.
     pub(super) fn maybe_scan(&mut self, fx: &mut Effects) {
         let size = &mut self.size;
         if self.is_published && !size.measuring && self.ticks >= size.next_scan && size.needs_scan(&Limits::of(&self.config)) {
-            size.measuring = true;
+            size.on_requested();
             fx.measure = Some(self.region.clone());
         }
     }
 
-    /// Handles the result of a scan, which is `None` if it failed.
-    pub(super) fn on_measured(&mut self, measured: Option<Measured>, fx: &mut Effects) {
+    pub(super) fn on_shrunk(&mut self, bytes: u64, fx: &mut Effects) {
+        self.size.dropped_bytes = self.size.dropped_bytes.saturating_add(bytes);
+        self.maybe_scan(fx);
+    }
+
+    /// Handles a measurement, which is `None` if it failed.
+    pub(super) fn on_measured(&mut self, now: MonoTime, measured: Option<Measured>, fx: &mut Effects) {
         self.size.measuring = false;
         let version = region::epoch(&self.region).version;
         let Some(measured) = measured.filter(|measured| measured.version == version) else {
+            self.size.is_stale = true;
             return;
         };
+        let (before, _) = self.size.estimate();
         self.size.on_measured(&measured);
-        if measured.cuts.is_empty() || !self.is_leader() {
+        // Measure again in case the split does not happen, for example because PD is unreachable.
+        self.size.is_stale |= !measured.cuts.is_empty();
+        if !self.is_leader() {
             return;
         }
-        // Scan again later in case the split does not happen, for example because PD is unreachable.
-        self.size.is_known = false;
-        self.size.next_scan = self.ticks + RESCAN_TICKS;
+        // PD does not schedule a region of unknown size, and must not merge one that is much larger than it has heard.
+        let change_min = (before / 2).max(self.config.region_split_size.0 / NEGLIGIBLE_FRACTION);
+        if before == 0 || before.abs_diff(measured.bytes) > change_min {
+            self.report(now, fx);
+        }
+        if measured.cuts.is_empty() {
+            return;
+        }
+        self.size.next_scan = self.ticks + RETRY_TICKS;
         fx.split_wanted = Some(SplitWanted {
             region: (*self.region).clone(),
             keys: measured.cuts,
@@ -163,27 +189,28 @@ mod tests {
         }
     }
 
-    /// Writes rows of 100 bytes until a scan is due, and returns their number.
-    fn rows_until_scan(size: &mut Size) -> u64 {
-        let mut rows = 0;
-        while !size.needs_scan(&LIMITS) {
-            size.on_put(100, 1);
-            rows += 1;
-        }
-        rows
+    #[test]
+    fn a_region_is_measured_again_when_it_may_be_too_large_or_much_smaller() {
+        let rows_until_due = |change: fn(&mut Size)| {
+            let mut size = Size::default();
+            size.on_measured(&measured(9600));
+            (1..100).find(|_| {
+                change(&mut size);
+                size.needs_scan(&LIMITS)
+            })
+        };
+        assert_eq!(rows_until_due(|size| size.on_put(100, 1)), Some(49));
+        assert_eq!(rows_until_due(|size| size.on_deleted(1)), Some(25));
     }
 
     #[test]
-    fn a_region_is_scanned_less_often_while_its_writes_are_overwrites() {
+    fn changes_during_a_measurement_still_count() {
         let mut size = Size::default();
-        size.on_measured(&measured(9600));
-        assert_eq!(rows_until_scan(&mut size), 49);
-        size.on_measured(&measured(9600));
-        assert_eq!(rows_until_scan(&mut size), 193);
-
-        // Those rows were inserts. The split leaves parts of a third.
-        size.on_measured(&measured(28_900));
-        size.on_split_applied(3);
-        assert_eq!(rows_until_scan(&mut size), 48);
+        size.on_put(700, 7);
+        size.on_requested();
+        size.on_put(100, 1);
+        size.on_deleted(u64::MAX);
+        size.on_measured(&measured(5000));
+        assert_eq!((size.estimate(), size.needs_scan(&LIMITS)), ((5100, 51), true));
     }
 }

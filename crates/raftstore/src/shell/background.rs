@@ -1,4 +1,4 @@
-//! Slow background work: scanning regions, syncing the engine, passing it the regions' boundaries, and purging the Raft log.
+//! Slow background work: measuring regions, syncing the engine, passing it the regions' boundaries, and purging the Raft log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,22 +9,16 @@ use crossbeam_channel::Receiver;
 use tracing::warn;
 
 use base::RegionId;
-use engine::{Cf, keys};
 use proto::metapb::Region;
 
 use super::Shared;
 use crate::data::digest;
-use crate::data::size::{self, Limits, Measured};
+use crate::data::size::{self, Limits};
 use crate::peer::Event;
 use crate::space::DiskSpace;
 use crate::store::log_budget::LogBudget;
+use crate::store::shrinkage::Shrinkage;
 use crate::{Error, Result};
-
-/// Data on disk is compressed. A region below this fraction of the maximum size is certainly within the limit.
-const SMALL_SHARE: u64 = 32;
-
-/// The engine estimates sizes in blocks, so it can report zero for a small range.
-const ESTIMATE_ERROR_BYTES: u64 = 64 << 10;
 
 /// After this many attempts in a row to shrink the log while the ballast is low, leaders stop keeping entries for their followers.
 const PATIENT_SHRINKS: u32 = 8;
@@ -45,6 +39,7 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
         let (mut reported, mut boundaries_version, mut low_shrinks) = (HashMap::new(), 0, 0_u32);
         update_boundaries(&shared, &mut boundaries_version);
         let (mut budget, mut deferred) = (LogBudget::default(), None);
+        let mut shrinkage = Shrinkage::default();
         // A flush that is due goes before a queue of scans, during which the log could fill the disk.
         let mut next_job = || {
             deferred.take().or_else(|| match shared.shutdown.receive(&inbox)? {
@@ -69,6 +64,9 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
                 }
                 Job::Flush => {
                     shared.log_space.on_flush();
+                    for (region, event) in shrinkage.check(&*shared.engine, &shared.registry) {
+                        let _gone = shared.peers.send(region, event);
+                    }
                     update_boundaries(&shared, &mut boundaries_version);
                     flush(&shared, &mut reported, &mut budget)
                 }
@@ -93,35 +91,13 @@ fn update_boundaries(shared: &Shared, version: &mut u64) {
     }
 }
 
-/// Measures a region. A small estimate from the engine is trusted, so that a store with thousands of regions does not scan them
-/// all at startup.
 fn measure(shared: &Shared, region: &Region) {
-    let limits = Limits::of(&shared.config);
-    let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
-    let sizes = Cf::DATA
-        .into_iter()
-        .map(|cf| shared.engine.approximate_size(cf, &start, &end));
-    let measured = sizes.sum::<engine::Result<u64>>().and_then(|bytes| {
-        if is_surely_small(bytes, &limits) {
-            Ok(Measured {
-                version: crate::region::epoch(region).version,
-                bytes,
-                ..Measured::default()
-            })
-        } else {
-            size::measure(&*shared.engine, region, &limits)
-        }
-    });
+    let measured = size::measure(&*shared.engine, region, &Limits::of(&shared.config));
     if let Err(error) = &measured {
-        warn!(region_id = region.id, error = %base::log::chain(error), "scan a region");
+        warn!(region_id = region.id, error = %base::log::chain(error), "measure a region");
     }
     // The region may have been destroyed.
     let _gone = shared.peers.send(RegionId(region.id), Event::Measured(measured.ok()));
-}
-
-/// Whether a region with about this many bytes on disk is within both limits. A key takes at least one byte.
-fn is_surely_small(bytes: u64, limits: &Limits) -> bool {
-    bytes < limits.bytes_max / SMALL_SHARE && bytes + ESTIMATE_ERROR_BYTES < limits.keys_max
 }
 
 fn flush(shared: &Shared, reported: &mut HashMap<RegionId, u64>, budget: &mut LogBudget) -> Result<()> {
@@ -164,17 +140,4 @@ fn sync_engine(shared: &Shared, reported: &mut HashMap<RegionId, u64>) -> Result
     }
     *reported = applied.into_iter().collect();
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_region_of_few_bytes_is_scanned_if_it_may_exceed_the_key_limit() {
-        let default = Limits::of(&crate::config::Config::default());
-        assert!(is_surely_small(100_000, &default));
-        assert!(!is_surely_small(default.keys_max, &default));
-        assert!(!is_surely_small(0, &Limits { keys_max: 10, ..default }));
-    }
 }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use raftstore::peer::Event;
 use raftstore::space::{DiskSpace, Space};
 use raftstore::store::repair::{Repair, Status};
+use raftstore::store::shrinkage::Shrinkage;
 use raftstore::store::sweep::Sweep;
 
 use super::{Data, Out, Store};
@@ -29,11 +30,12 @@ const SCRUB_BYTES: u64 = 48 << 10;
 /// The share of writes that wait for space and are ended by a crash.
 const CRASHES_WHILE_WAITING: f64 = 0.5;
 
-/// The search for corruption and unowned data since the store started.
+/// The search for corruption, unowned data and shrunk regions since the store started.
 #[derive(Default)]
 pub struct Integrity {
     repair: Repair,
     sweep: Sweep,
+    shrinkage: Shrinkage,
     /// The scrub passes that have ended since a bit was flipped or corruption was seen.
     clean_passes: u32,
 }
@@ -83,6 +85,9 @@ impl Store {
             // The SSTs that a store writes before this have the format of level 3, so runs mix the formats.
             engine.set_cluster_level(ClusterLevel::NEWEST);
             engine.tick().unwrap_or_else(|error| self.stop(&error));
+            for (region, event) in self.integrity.shrinkage.check(&*self.data.engine, self.control.registry()) {
+                self.post(now, region, event, out);
+            }
             if let Some(keyring) = self.data.keyring() {
                 self.tick_keys(&*engine, &keyring);
             }

@@ -78,6 +78,24 @@ fn hibernated_follower() -> Peer {
 }
 
 #[test]
+fn a_hibernated_leader_reports_a_smaller_size_without_waking() {
+    let mut peer = lead_alone();
+    let (now, _) = tick_until_hibernation(&mut peer, START, LONG);
+    let measured = |bytes| {
+        Event::Measured(Some(Measured {
+            version: 1,
+            bytes,
+            ..Measured::default()
+        }))
+    };
+    let _report = peer.step(now, [measured(80 << 20)]);
+    let measures = [(); 2].map(|()| peer.step(now, [Event::Shrunk { bytes: 15 << 20 }]).measure.is_some());
+    assert_eq!(measures, [false, true]);
+    assert_eq!(peer.step(now, [measured(0)]).report.map(|report| report.bytes), Some(1));
+    assert!(peer.is_hibernating() && peer.step(now, [Event::HibernatedTick]).measure.is_none());
+}
+
+#[test]
 fn sole_leader_hibernates_and_wakes_on_write() {
     let mut peer = lead_alone();
     let (now, fx) = tick_until_hibernation(&mut peer, START, LONG);
