@@ -10,11 +10,14 @@ mod cluster;
 mod compare;
 mod copr;
 mod cost;
+mod database;
 mod demo;
 mod engine;
 mod entry;
 mod feed;
+mod growth;
 mod idle;
+mod large;
 mod load;
 mod process;
 mod record;
@@ -26,6 +29,7 @@ mod sustained;
 mod tenants;
 mod train;
 mod tso;
+mod values;
 mod ycsb;
 
 use std::process::ExitCode;
@@ -41,6 +45,10 @@ enum Bench {
     Sql(sql::Args),
     /// Count the instructions, allocations, syncs and messages of fixed operations, or check them against their baseline.
     Cost(cost::Args),
+    /// Check that the same work costs the same with ten times the data, regions, versions, stores and tenants.
+    Growth(growth::Args),
+    /// Serve verified load from ten times more data than memory, through a repair, restarts, a backup, a deletion and a restore.
+    Large(large::Args),
     /// Measure each second of minutes of writes, with the causes of slow seconds, compared with an older build and RocksDB.
     Sustained(sustained::Args),
     /// Measure the latency of one tenant while another sends ten times its rate quota.
@@ -82,6 +90,8 @@ fn main() -> ExitCode {
         Bench::Ycsb(args) => ycsb::run(&args).map(|()| true),
         Bench::Sql(args) => compare::run(sql::run(&args)).map(|()| true),
         Bench::Cost(args) => compare::run(cost::run(&args)),
+        Bench::Growth(args) => compare::run(growth::run(&args)),
+        Bench::Large(args) => compare::run(large::run(&args)).map(|()| true),
         Bench::Sustained(args) => compare::run(sustained::run(&args)).map(|()| true),
         Bench::Tenants(args) => compare::run(tenants::run(&args)),
         Bench::Record(args) => record::run(&args).map(|()| true),

@@ -29,6 +29,13 @@ pub fn disk_bytes(dir: &Path) -> Result<u64> {
     Ok(sum)
 }
 
+/// Returns a counter of `/proc/PID/io`.
+pub fn io_counter(pid: u32, name: &str) -> Result<u64> {
+    let io = std::fs::read_to_string(format!("/proc/{pid}/io")).context("read I/O counters")?;
+    let value = io.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+    Ok(value.with_context(|| format!("no {name} counter"))?.parse()?)
+}
+
 /// Calls `done` every few milliseconds until it succeeds. After `timeout`, fails with its last error.
 pub async fn wait_for<T>(what: &str, timeout: Duration, mut done: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let end = MonoTime::now() + timeout;

@@ -17,6 +17,8 @@ use crate::{dpdk, needs, system, tools};
 ///   txn          an alias for the ycsb workloads of 1PC, async commit, 2PC and pessimistic locks
 ///   sql          sysbench, TPC-C and scans through the TiDB that TIDB_SERVER names, compared likewise
 ///   cost         instructions, allocations, syncs and messages per operation; --check compares them with their baseline
+///   growth       fails if the same work costs more with ten times the data, regions, versions, stores or tenants
+///   large        an hour of verified load on 20 GiB, with the times of a repair, a backup and a restore
 ///   sustained    each second of ten minutes of writes; --db-bench includes RocksDB
 ///   tenants      one tenant's p99 while another sends ten times its rate quota
 ///   engine       the storage engines; --rocksdb includes RocksDB
@@ -107,7 +109,10 @@ pub fn command(arguments: &[String]) -> Result<Command> {
 
 /// Returns the builds of a benchmark. The first has `ferrite-bench`, which is optimized only if it measures load of its own.
 fn builds(arguments: &[String]) -> Vec<(Profile, &'static [&'static str])> {
-    let may_be_slow = matches!(name(arguments), "ycsb" | "cost" | "sustained" | "sql" | "train");
+    let may_be_slow = matches!(
+        name(arguments),
+        "ycsb" | "cost" | "growth" | "large" | "sustained" | "sql" | "train"
+    );
     match (may_be_slow, names_servers(arguments)) {
         (true, true) => vec![(Profile::Dev, HARNESS)],
         (true, false) => vec![(Profile::Dev, HARNESS), (Profile::Release, SERVER)],

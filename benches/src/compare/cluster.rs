@@ -23,7 +23,7 @@ use test_cluster::{Launch, Node, Part};
 use testkit::Process;
 
 pub use self::counters::Sleeps;
-use self::memory_limit::MemoryLimit;
+pub use self::memory_limit::MemoryLimit;
 use super::security::{ADMIN, Access, CLIENT, Certificates};
 use crate::cluster::launch;
 use crate::process::wait_for;

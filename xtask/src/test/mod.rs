@@ -49,6 +49,7 @@ enum Part {
     RedisLibraries,
     Openapi,
     Dashboard,
+    Growth,
     Cli,
     Manual,
     External,
@@ -173,13 +174,11 @@ fn build(report: &mut Report, scope: &Scope, parts: &[Part], targets: &[&str]) -
     report.with_background(vec![dependencies], |report| {
         available = prerequisites::install_all(report, parts)
     });
-    let mut available = available?;
+    let available = available?;
     if !report.has_failed() {
         let mut build = workspace::cargo(&["build", "--locked", "--lib", "--bins"]);
         if scope.is_ci {
-            // Clippy still checks the benchmarks, and CI's pages start no example. Without any test or example, cargo would resolve
-            // other features, and compile crates again.
-            available.exclude("ferrite-bench");
+            // CI's pages start no example. Without any test or example, cargo would resolve other features, and compile crates again.
             build.arg("--tests");
         } else {
             build.arg("--examples").args(targets);
@@ -207,6 +206,9 @@ fn beyond_cargo_test(report: &mut Report, scope: &Scope, parts: &[Part]) -> Resu
                 Part::RedisLibraries => clients::redis_short(report),
                 Part::Openapi => clients::openapi_short(report),
                 Part::Dashboard => dashboard::run(report),
+                Part::Growth => {
+                    report.command("costs that grow with size", &mut growth());
+                }
                 Part::Cli if available.builds_services() => report.stage("command-line reference", codegen::check_cli),
                 Part::Cli => report
                     .notes
@@ -237,6 +239,13 @@ fn background_of(part: Part, scope: &Scope) -> Vec<(&'static str, Command)> {
         Part::ClientGo => Vec::from_iter(clients::compile_go().map(|go| ("compile TiKV's Go client", go))),
         _ => Vec::new(),
     }
+}
+
+fn growth() -> Command {
+    let mut command = Command::new(workspace::binary(Profile::Dev, "ferrite-bench"));
+    command.args(["growth", "--small", "--dir"]).arg(std::env::temp_dir());
+    command.env("FERRITE_BIN", workspace::binary(Profile::Dev, "ferrite"));
+    command
 }
 
 fn simulation(workload: &str, seeds: u32) -> Command {

@@ -31,11 +31,6 @@ impl Available {
         !self.unbuilt.iter().any(|name| workspace::SERVICES.contains(&name.as_str()))
     }
 
-    /// Neither builds nor tests `package`.
-    pub fn exclude(&mut self, package: &str) {
-        self.unbuilt.push(package.to_owned());
-    }
-
     /// The cargo flags that select every package that can be built.
     pub fn workspace(&self) -> Vec<String> {
         let excluded = self.unbuilt.iter().map(|name| format!("--exclude={name}"));
@@ -109,7 +104,7 @@ fn install_tools(part: Part) -> Result<()> {
         Part::RedisLibraries => optional(clients::redis_libraries()),
         Part::Openapi => optional(clients::openapi_command(0)),
         Part::Dashboard => optional(dashboard::install()),
-        Part::Simulations | Part::Cli | Part::Manual | Part::External | Part::Doctests | Part::Dpdk => Ok(()),
+        Part::Simulations | Part::Growth | Part::Cli | Part::Manual | Part::External | Part::Doctests | Part::Dpdk => Ok(()),
     }
 }
 

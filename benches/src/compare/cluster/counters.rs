@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use testkit::Process;
 
 use super::Cluster;
+use crate::process::io_counter;
 
 /// How often each thread has gone to sleep, by its ID.
 #[derive(Default)]
@@ -74,11 +75,7 @@ impl Cluster {
     }
 
     fn io_counter(&self, name: &str) -> Result<u64> {
-        let read = |server: &Process| {
-            let io = fs::read_to_string(format!("/proc/{}/io", server.id())).context("read I/O counters")?;
-            field(&io, name).with_context(|| format!("no {name} counter"))
-        };
-        self.processes().map(read).sum()
+        self.processes().map(|server| io_counter(server.id(), name)).sum()
     }
 }
 
