@@ -25,8 +25,11 @@ pub use transport::{Links, connect};
 use crate::access::visible_keyspaces;
 use crate::service::{ask, error};
 
-/// The largest message is a snapshot of the state. The etcd store can take up half of this.
+/// The limit on requests and responses. The largest is the list of keyspaces.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// The limit on Raft messages, which only members may send. The largest is a snapshot of the state, so this must exceed the sum
+/// of the state's limits. That is about 140 MiB, or 340 MiB if all keyspace configurations consist of tiny entries.
+const RAFT_BYTES_MAX: usize = 512 << 20;
 
 /// The service of one member.
 #[derive(Clone)]
@@ -71,6 +74,7 @@ impl Peers {
     pub fn into_server(self) -> PdPeersServer {
         PdPeersServer::new(self)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_joined_message_size(RAFT_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 

@@ -65,3 +65,33 @@ async fn a_queue_drops_repeats_and_is_bounded_by_bytes() {
     assert!(queue.next().await == [large_append(0)]);
     assert!(queue.push(large_append(32)));
 }
+
+/// With 10,000 tenants, the limits allow 32 MiB of etcd data, and 8 to 11 MiB each of keyspaces, grants, GC pins and rules.
+#[tokio::test]
+async fn a_member_accepts_a_snapshot_of_ten_thousand_tenants() {
+    let keyspace = proto::keyspacepb::KeyspaceMeta {
+        // This stands for a tenant's share of all that.
+        name: "k".repeat((72 << 20) / 10_000),
+        ..Default::default()
+    };
+    let state = proto::ferrite_pd::State {
+        keyspaces: vec![keyspace; 10_000],
+        ..Default::default()
+    };
+    let snapshot = GroupMessage {
+        state: prost::Message::encode_to_vec(&state).into(),
+        ..GroupMessage::default()
+    };
+    let batch = GroupBatch {
+        messages: vec![snapshot],
+        ..GroupBatch::default()
+    };
+    let peers = crate::peers::Peers::new(pd::Handle::not_started(MemberId(2)), Default::default(), Default::default());
+    let port = net::listen::bind(([127, 0, 0, 1], 0).into(), "--pd-addr").expect("a free port");
+    let routes = tonic::service::Routes::new(peers.into_server()).into_axum_router();
+    let member = net::listen::serve(port, routes, 1, None).expect("it listens");
+    let mut client = PdPeersClient::connect(format!("http://{}", member.address))
+        .await
+        .expect("it listens");
+    client.raft(futures::stream::iter([batch])).await.expect("the snapshot fits");
+}
