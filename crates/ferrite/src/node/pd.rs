@@ -24,7 +24,7 @@ use pd_server::http_api;
 use pd_server::peers::bootstrap::{self, Bootstrap};
 use pd_server::peers::{Links, Peers};
 use pd_server::service;
-use pd_server::{clock, gc_driver, health};
+use pd_server::{clock, gc_driver, health, offload};
 use proto::ferrite_pd::Member;
 use tls::Dialer;
 use tokio::task::JoinHandle;
@@ -151,8 +151,8 @@ impl PdNode {
         let started = base::WallTime::now();
         let pd = Pd::start(handle.clone(), log, options, links, random_id(), fatal);
         let register = bootstrap::register(handle.clone(), group, me.clone(), mode.urls(dialer), dialer.clone());
-        let mut tasks = vec![tokio::spawn(register), tokio::spawn(health::watch(handle.clone(), survey))];
-        tasks.push(tokio::spawn(collector.run()));
+        let mut tasks = vec![tokio::spawn(register), offload::spawn(health::watch(handle.clone(), survey))];
+        tasks.push(offload::spawn(collector.run()));
         tasks.push(tokio::spawn(encrypted.maintain(status.clone())));
         tasks.push(tokio::spawn(pd_server::jobs::watch(handle.clone())));
         // A member at a new address may have the wrong configuration, which its store must not register.
@@ -181,10 +181,10 @@ impl PdNode {
             handle.clone(),
             is_cut_off,
         )));
-        tasks.push(tokio::spawn(pd_server::distribute::run(handle.clone())));
+        tasks.push(offload::spawn(pd_server::distribute::run(handle.clone())));
         tasks.push(tokio::spawn(pd_server::leader_priority::run(handle.clone(), dialer.clone())));
         tasks.push(tokio::spawn(clock::watch(handle.clone(), started)));
-        tasks.push(tokio::spawn(gc_driver::run(handle, endpoint, config.pd.gc_life_time.0)));
+        tasks.push(offload::spawn(gc_driver::run(handle, endpoint, config.pd.gc_life_time.0)));
         Ok(PdNode {
             address,
             pd,
@@ -246,7 +246,7 @@ fn serve(
         .merge(pages)
         .merge(status.pd_routes())
         .fallback(listen::unknown_route);
-    let routes = service::forward::layer(routes, handle.clone(), security.dialer.clone());
+    let routes = service::forward::layer(offload::layer(routes), handle.clone(), security.dialer.clone());
     let served = Served {
         routes: pd_server::tidb::extend(routes, handle.clone(), security.dialer.clone()),
         extra_protocol: Some(service::tso::frames(handle.clone())),
