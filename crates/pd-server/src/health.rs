@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::RegionId;
+use base::{MonoTime, RegionId};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pd::links::LinkReport;
+use pd::links::{BrokenLinks, LinkReport};
 use pd::schedule::repair::RepairProgress;
 use pd::shell::events;
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView, metrics};
+use proto::ferrite_pd::Scheduling;
 use proto::metapb::StoreState;
 use tracing::{info, warn};
 
@@ -24,7 +25,10 @@ use crate::walk::Walk;
 /// A survey visits every region, so the pause after it grows with their number.
 const PAUSE_PER_PAGE: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Regions per request. Each request blocks timestamp requests while it runs.
+/// How long a survey without faults stands for each of its pages, while the [`Conditions`] stay the same. That is five minutes for
+/// a million regions, and less than the pause for up to 33,000.
+const VALID_PER_PAGE: Duration = Duration::from_millis(60);
+/// Regions per request. Each request blocks lookups and heartbeats while it runs.
 const PAGE: usize = 200;
 const EXAMPLES_MAX: usize = 50;
 
@@ -59,17 +63,33 @@ impl Faults {
     }
 }
 
+/// What nearly every fault of a region changes too, and is cheap to read.
+#[derive(PartialEq)]
+struct Conditions {
+    /// With each store's numbers of replicas, leaders and lagging replicas.
+    stores: Vec<(StoreState, Liveness, [u64; 3])>,
+    broken_links: BrokenLinks,
+    scheduling: Scheduling,
+}
+
+/// A survey that found no faults.
+struct Healthy {
+    survey: Survey,
+    conditions: Conditions,
+    valid_until: MonoTime,
+}
+
 /// The latest survey, which is empty on a follower.
 pub type LatestSurvey = Arc<Mutex<Survey>>;
 
 /// Runs until aborted.
 pub async fn watch(handle: Handle, latest: LatestSurvey) {
-    let mut states = BTreeMap::new();
+    let (mut states, mut healthy) = (BTreeMap::new(), None);
     loop {
         let status = handle.status();
         // A removed member receives no messages from the leader.
         metrics::LEADER_KNOWN.set(i64::from(status.leader.is_some() || status.removed));
-        let (stores, mut found) = survey(&handle).await.unwrap_or_default();
+        let (stores, mut found) = survey(&handle, &mut healthy).await.unwrap_or_default();
         let is_unreachable = |view: &&StoreView| view.liveness != Liveness::Up && view.store.state() != StoreState::Tombstone;
         metrics::SILENT_STORES.set(stores.iter().filter(is_unreachable).count() as i64);
         metrics::REGIONS_DOWN.set(found.down.count as i64);
@@ -133,15 +153,32 @@ fn log_change(view: &StoreView, previous: &BTreeMap<u64, &str>) -> &'static str 
 }
 
 /// Fails on a follower, and until the cluster is bootstrapped.
-async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> {
+async fn survey(handle: &Handle, healthy: &mut Option<Healthy>) -> Result<(Vec<StoreView>, Survey), pd::Error> {
+    let previous = healthy.take();
     let stores = match ask(handle, ClusterRequest::AllStores).await? {
         Reply::Stores(stores) => stores,
         other => unreachable!("unexpected reply type: {other:?}"),
     };
     let scheduling = convert::scheduling(ask(handle, ClusterRequest::Scheduling).await?).scheduling;
-    let location_labels = scheduling.unwrap_or_default().location_labels;
+    let condition = |view: &StoreView| {
+        let counts = [view.load.regions, view.load.leaders, view.load.pending];
+        (view.store.state(), view.liveness, counts)
+    };
+    let conditions = Conditions {
+        stores: stores.iter().map(condition).collect(),
+        broken_links: links(handle).await?.confirmed,
+        scheduling: scheduling.unwrap_or_default(),
+    };
+    *healthy = previous.filter(|previous| previous.conditions == conditions && MonoTime::now() < previous.valid_until);
+    if let Some(healthy) = healthy {
+        return Ok((stores, healthy.survey.clone()));
+    }
     let mut found = Survey {
-        zones: ZoneSurvey::new(&stores, &location_labels, links(handle).await?.confirmed),
+        zones: ZoneSurvey::new(
+            &stores,
+            &conditions.scheduling.location_labels,
+            conditions.broken_links.clone(),
+        ),
         ..Survey::default()
     };
     let mut next = Some(Bytes::new());
@@ -167,5 +204,10 @@ async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> 
         found.zones.add(info);
     })
     .await?;
+    *healthy = (found.down.count + found.lacking.count + found.closed == 0).then(|| Healthy {
+        survey: found.clone(),
+        conditions,
+        valid_until: MonoTime::now() + VALID_PER_PAGE * found.boundaries.len() as u32,
+    });
     Ok((stores, found))
 }
