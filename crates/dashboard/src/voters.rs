@@ -9,7 +9,7 @@ use pd_server::service::ask;
 use proto::metapb::PeerRole;
 
 pub const LEADER_PATH: &str = "/pd/api/dashboard/voters";
-/// Regions per request. Each request blocks timestamp requests while it runs.
+/// Regions per request. Each request blocks lookups and heartbeats while it runs.
 const PAGE: usize = 200;
 
 /// The store ids of each region's voters. Regions on the same stores share an entry.

@@ -35,6 +35,7 @@ pub fn deadline() -> MonoTime {
 
 use remote::Remote;
 
+mod heartbeats;
 mod remote;
 mod rpcs;
 #[cfg(test)]

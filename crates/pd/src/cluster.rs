@@ -4,6 +4,7 @@ pub mod keyspaces;
 pub mod labels;
 pub(crate) mod leases;
 pub mod links;
+pub mod outbox;
 pub mod regions;
 pub mod rules;
 mod space;

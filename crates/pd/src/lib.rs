@@ -12,6 +12,8 @@
 //! | Timestamps and ids | From a range that an earlier command reserved, so most requests do not wait for the disk ([`tso`]) |
 //! | A heartbeat | It updates the region directory or the store statistics. Both are in memory only; a new leader rebuilds them |
 //!
+//! An [`Oracle`] beside the machine serves the timestamps, so that they wait for no other request.
+//!
 //! Region heartbeats drive scheduling. For each one, the leader matches the region's peers to the placement rules
 //! ([`fit`](schedule::fit)) and picks at most one step: a repair ([`checker`](schedule::checker)), a split, a requested move, a
 //! balancing move ([`hot`](schedule::hot), [`balance`](schedule::balance)) or a merge ([`merges`]), in that order. The reply
@@ -40,7 +42,7 @@
 //! | [`request`], [`wire`] | Requests and replies; the wire form of heartbeats and operators |
 //! | [`state`] | The replicated state |
 //! | [`machine`] | The pure state machine |
-//! | [`raft`] | The members' Raft group, its log, and recovery |
+//! | [`oracle`], [`raft`] | The state machine for timestamps; the members' Raft group, its log, and recovery |
 //! | [`shell`] | Threads |
 //!
 //! # Invariants
@@ -49,8 +51,8 @@
 //! - The regions in the directory never overlap, and each has a leader.
 //! - Safe points never decrease.
 //!
-//! `Machine` and `Group` are pure: they use no threads, I/O or clocks. [`shell`] runs them on threads and files, and the
-//! simulator runs them under virtual time. The `pd-server` crate provides the gRPC and HTTP APIs.
+//! `Machine`, `Oracle` and `Group` are pure: they use no threads, I/O or clocks. [`shell`] runs them on threads and files,
+//! and the simulator runs them under virtual time. The `pd-server` crate provides the gRPC and HTTP APIs.
 
 pub mod backups;
 pub mod cluster;
@@ -60,6 +62,7 @@ pub mod gc;
 pub mod injected_bugs;
 pub mod machine;
 pub mod metrics;
+pub mod oracle;
 pub mod raft;
 pub mod request;
 pub mod schedule;
@@ -79,6 +82,7 @@ pub use self::cluster::{links, rules, stores};
 pub use self::error::Error;
 pub use self::gc::GcRequest;
 pub use self::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};
+pub use self::oracle::Oracle;
 pub use self::raft::recovery;
 pub use self::raft::{group, log};
 pub use self::request::{ClusterRequest, Fault, ManualRequest, Reply, Request, SplitKeys, StoreLimits, TenantRequest};

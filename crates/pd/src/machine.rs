@@ -1,14 +1,15 @@
 //! The placement driver as a state machine.
 //!
-//! A request that changes the replicated state becomes a proposal, and its reply waits until the command is committed. Timestamps
-//! and ids come from ranges that were reserved in advance, so they rarely wait. All other requests are served immediately.
+//! A request that changes the replicated state becomes a proposal, and its reply waits until the command is committed. Ids
+//! come from a range that was reserved in advance, so they rarely wait. A new leader briefly holds the lookups of regions that it
+//! has yet to learn. All other requests are served immediately. Timestamps are the job of the [`Oracle`](crate::Oracle).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId, Timings, WallTime};
+use base::{ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId, Timings, WallTime};
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::metapb::{Store, StoreState};
@@ -31,7 +32,6 @@ use crate::schedule::repair::RepairQueue;
 use crate::schedule::settings::Settings;
 use crate::schedule::splits::Splits;
 use crate::state::{State, is_tombstone};
-use crate::tso::{self, Tso};
 use crate::upgrade::{self, FEATURE_LEVEL};
 use crate::{Error, MemberId};
 
@@ -45,6 +45,7 @@ mod log;
 mod members;
 pub mod memory_log;
 mod repair;
+mod routes;
 mod schedule;
 mod tenants;
 
@@ -128,6 +129,12 @@ impl Status {
     /// Returns true if this member is the leader.
     pub fn leads(&self) -> bool {
         self.leader == Some(self.me)
+    }
+
+    /// Returns the reply to [`Request::Members`].
+    pub(crate) fn to_reply(&self) -> Reply {
+        let (all, leader) = (self.members.clone(), self.leader);
+        Reply::Members { all, leader }
     }
 }
 
@@ -219,15 +226,11 @@ pub struct Machine<T> {
     /// Regions may be waiting for an operator, so another round of heartbeats should be requested.
     reports_due: bool,
     reports_asked: MonoTime,
-    tso: Tso,
-    /// The requests that wait for the lease or for the end of a pause.
-    tso_waiting: VecDeque<(T, u32)>,
-    /// The requests that wait for a higher bound, each with its last timestamp.
-    tso_assigned: VecDeque<(T, u32, base::Ts)>,
+    routes: routes::Routes<T>,
     ids: Range<u64>,
     ids_waiting: VecDeque<(T, u64)>,
     ids_in_flight: bool,
-    /// A proposal without a caller was rejected, so timestamps or ids may have to be reserved again.
+    /// A proposal without a caller was rejected, so ids may have to be reserved again.
     reserve_rejected: bool,
     proposals: u64,
     /// The caller of each pending proposal.
@@ -253,7 +256,6 @@ impl<T> Machine<T> {
             client_urls: options.client_urls,
             is_learner: false,
         };
-        let tso = Tso::new(state.tso_bound_ms, state.clock_map.jumps());
         let regions = first_regions(&state);
         let rules = state.scheduling.rules(state.max_peer_count);
         Machine {
@@ -297,9 +299,7 @@ impl<T> Machine<T> {
             knows_regions: false,
             reports_due: false,
             reports_asked: MonoTime::default(),
-            tso,
-            tso_waiting: VecDeque::new(),
-            tso_assigned: VecDeque::new(),
+            routes: routes::Routes::new(MonoTime::default()),
             ids: 0..0,
             ids_waiting: VecDeque::new(),
             ids_in_flight: false,
@@ -349,6 +349,7 @@ impl<T> Machine<T> {
             }
         }
         self.maybe_repair(now, wall, &mut effects);
+        self.maybe_release_lookups(now, wall, &mut effects);
         self.maybe_reserve(&mut effects);
         self.maybe_publish_safe_points(&mut effects);
         self.maybe_expire_leases(now, &mut effects);
@@ -364,7 +365,7 @@ impl<T> Machine<T> {
                 index,
                 proposal,
                 command,
-            } => self.on_committed(now, wall, index, proposal, command.as_ref(), effects),
+            } => self.on_committed(now, index, proposal, command.as_ref(), effects),
             LogEvent::Restored { index, state } => self.on_restored(index, *state, effects),
             LogEvent::Leads => self.on_became_leader(now, wall, effects),
             LogEvent::Follows { leader } => self.on_became_follower(leader, effects),
@@ -393,11 +394,9 @@ impl<T> Machine<T> {
     pub fn take_waiting(&mut self) -> Vec<T> {
         self.held_replies.clear();
         let proposed = std::mem::take(&mut self.waiting).into_values();
-        let assigned = self.tso_assigned.drain(..).map(|(token, ..)| token);
-        let tso = assigned.chain(self.tso_waiting.drain(..).map(|(token, _)| token));
         let ids = self.ids_waiting.drain(..).map(|(token, _)| token);
         let parked = self.parked.drain(..).map(|(token, _)| token);
-        proposed.chain(tso).chain(ids).chain(parked).collect()
+        proposed.chain(self.routes.take_waiting()).chain(ids).chain(parked).collect()
     }
 
     fn on_request(&mut self, now: MonoTime, wall: WallTime, token: T, request: Request, effects: &mut Effects<T>) {
@@ -410,16 +409,12 @@ impl<T> Machine<T> {
             }
         }
         let step = match request {
+            Request::Tso { .. } | Request::RaiseTso { .. } | Request::ClockMap => unreachable!("the oracle serves this request"),
             // These keep the token, because they may have to wait for something other than one proposal.
-            Request::Tso { count } => return self.on_tso(now, wall, token, count, effects),
-            Request::RaiseTso { above } => match self.tso.raise(now, wall, above) {
-                Ok(()) => return self.on_tso(now, wall, token, 1, effects),
-                Err(error) => Err(error),
-            },
+            Request::Cluster(request) => return self.serve_or_hold(now, wall, token, request, effects),
             Request::AllocIds { count } => return self.on_alloc_ids(token, count, effects),
             Request::Etcd(ask) => return self.on_etcd(now, token, ask, effects),
-            Request::ClockMap => Ok(Step::Reply(Reply::ClockMap(self.clock_map()))),
-            Request::Members => Ok(Step::Reply(self.members())),
+            Request::Members => Ok(Step::Reply(self.status().to_reply())),
             Request::LeaderPriorities => Ok(Step::Reply(self.leader_priorities())),
             Request::RegisterMember(member, supported) => self.plan_registration(member, supported),
             Request::RemoveMember(id) => Ok(members::plan_removal(id)),
@@ -446,8 +441,11 @@ impl<T> Machine<T> {
             Request::Backups => Ok(Step::Reply(Reply::Backups(self.state.backups.clone()))),
             Request::ChangeBackups(change) => self.plan_backups(wall, change),
             Request::Gc(request) => self.plan_gc(wall, request),
-            Request::Cluster(request) => self.on_cluster_request(now, wall, request, effects),
         };
+        self.finish(token, step, effects);
+    }
+
+    fn finish(&mut self, token: T, step: Result<Step, Error>, effects: &mut Effects<T>) {
         match step {
             Ok(Step::Propose(command)) => self.propose(command, Some(token), effects),
             Ok(Step::Reply(reply)) => effects.reply.push((token, Ok(reply))),
@@ -459,7 +457,7 @@ impl<T> Machine<T> {
     fn any_member_serves(&self, request: &Request) -> bool {
         match request {
             Request::Members | Request::LeaderPriorities => self.state.cluster.is_some(),
-            Request::ClockMap | Request::Backups => true,
+            Request::Backups => true,
             Request::Etcd(ask) => ask.any_member_serves(),
             _ => false,
         }
@@ -469,7 +467,7 @@ impl<T> Machine<T> {
         now < self.lease_until || injected_bugs::on(Bug::LeaseIgnored)
     }
 
-    /// Updates the lease, and serves the requests that waited for it or for the end of the TSO's pause.
+    /// Updates the lease, and serves the requests that waited for it.
     fn on_lease(&mut self, now: MonoTime, wall: WallTime, until: MonoTime, effects: &mut Effects<T>) {
         let could_answer = self.has_lease(now);
         self.lease_until = until;
@@ -477,7 +475,6 @@ impl<T> Machine<T> {
             if !could_answer {
                 self.restart_leases(now);
             }
-            self.serve_tso(now, wall, effects);
             for (token, request) in std::mem::take(&mut self.parked) {
                 self.on_request(now, wall, token, request, effects);
             }
@@ -504,53 +501,6 @@ impl<T> Machine<T> {
         effects.status_changed = true;
     }
 
-    fn members(&self) -> Reply {
-        let Status { members, leader, .. } = self.status();
-        Reply::Members { all: members, leader }
-    }
-
-    /// The leader includes the jumps that are not durable yet, because it may have issued their timestamps.
-    fn clock_map(&self) -> ClockMap {
-        let unrecorded = self.tso.unrecorded();
-        if !self.leads || unrecorded.is_empty() {
-            return self.state.clock_map.clone();
-        }
-        let safe_point = self.state.gc.lowest_gc_safe_point();
-        self.state.clock_map.with(unrecorded.iter().copied(), safe_point)
-    }
-
-    fn on_tso(&mut self, now: MonoTime, wall: WallTime, token: T, count: u32, effects: &mut Effects<T>) {
-        if count == 0 || count > tso::BATCH_MAX {
-            let reason = format!("{count} timestamps were requested: expected 1 to {}", tso::BATCH_MAX);
-            return effects.reply.push((token, Err(Error::Invalid { reason })));
-        }
-        self.tso_waiting.push_back((token, count));
-        self.serve_tso(now, wall, effects);
-    }
-
-    /// Serves waiting requests in order, as far as the bound allows. This requires the lease: without it, another member may have
-    /// issued greater timestamps.
-    fn serve_tso(&mut self, now: MonoTime, wall: WallTime, effects: &mut Effects<T>) {
-        if !self.has_lease(now) {
-            return;
-        }
-        while let Some((token, count, last)) = self.tso_assigned.pop_front_if(|(.., last)| self.tso.covers(*last)) {
-            effects.reply.push((token, Ok(Reply::Timestamps { last, count })));
-        }
-        while let Some((token, count)) = self.tso_waiting.pop_front() {
-            if injected_bugs::on(Bug::TsoBoundNotPersisted) {
-                self.tso.on_bound(wall.0 + tso::BOUND_AHEAD_MS);
-            }
-            if let Some(last) = self.tso.grant(now, wall, count) {
-                effects.reply.push((token, Ok(Reply::Timestamps { last, count })));
-            } else if let Some(last) = self.tso.assign(now, wall, count) {
-                self.tso_assigned.push_back((token, count, last));
-            } else {
-                return self.tso_waiting.push_front((token, count));
-            }
-        }
-    }
-
     fn on_alloc_ids(&mut self, token: T, count: u64, effects: &mut Effects<T>) {
         if count == 0 || count > ID_COUNT_MAX {
             let reason = format!("{count} ids were requested: expected 1 to {ID_COUNT_MAX}");
@@ -572,16 +522,10 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Reserves timestamps and ids in advance, with at most one reservation of each in flight.
+    /// Reserves ids in advance, with at most one reservation in flight.
     fn maybe_reserve(&mut self, effects: &mut Effects<T>) {
         if !self.is_ready() {
             return;
-        }
-        if let Some(bound_ms) = self.tso.take_due_bound() {
-            let gap = crate::gc::clock::gap_between(self.state.tso_bound_ms, bound_ms);
-            let jumps = tso::encode_jumps(self.tso.unrecorded());
-            let reserve = record::ReserveTso { bound_ms, gap, jumps };
-            self.propose(Command::ReserveTso(reserve), None, effects);
         }
         // Operators cannot wait for ids, so some are always kept in reserve.
         let needed = self.ids_waiting.front().map_or(ID_LEFT_MIN, |&(_, count)| count);
@@ -622,7 +566,6 @@ impl<T> Machine<T> {
     fn on_committed(
         &mut self,
         now: MonoTime,
-        wall: WallTime,
         index: u64,
         proposal: Option<ProposalId>,
         command: Option<&Command>,
@@ -632,7 +575,6 @@ impl<T> Machine<T> {
         self.applied = index;
         // The log accepts proposals again.
         if std::mem::take(&mut self.reserve_rejected) {
-            self.tso.forget_bound_in_flight();
             self.ids_in_flight = false;
             self.republish_safe_points();
         }
@@ -671,11 +613,6 @@ impl<T> Machine<T> {
         }
         let Some(id) = proposal else { return };
         match (command, &outcome) {
-            (Command::ReserveTso(reserve), _) => {
-                self.tso.on_bound(self.state.tso_bound_ms);
-                self.tso.on_recorded(&tso::decode_jumps(&reserve.jumps));
-                self.serve_tso(now, wall, effects);
-            }
             (Command::ReserveIds(_), Ok(_)) if injected_bugs::on(Bug::IdsNotReserved) => self.ids_in_flight = false,
             (Command::ReserveIds(_), Ok(Reply::Ids { first, count })) => self.on_ids(*first, *count, effects),
             _ => {}
@@ -710,8 +647,8 @@ impl<T> Machine<T> {
         self.fleet.invalidate();
         self.forget_leases();
         self.republish_safe_points();
-        self.tso = Tso::new(self.state.tso_bound_ms, self.state.clock_map.jumps());
-        self.tso.maybe_pause(now, wall, &self.state.clock_map);
+        self.regions.inherit();
+        self.routes = routes::Routes::new(now);
         self.ids = 0..0;
         self.ids_in_flight = false;
         if !self.state.cluster.is_some() {

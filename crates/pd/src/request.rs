@@ -14,6 +14,7 @@ use proto::pdpb::StoreStats;
 
 use crate::MemberId;
 use crate::cluster::links::LinkReport;
+use crate::cluster::outbox::Receipt;
 use crate::cluster::regions::{KeyRange, Lookup, RegionInfo};
 use crate::cluster::rules::Rule;
 use crate::cluster::stores::StoreView;
@@ -86,6 +87,13 @@ pub enum Request {
     Cluster(ClusterRequest),
 }
 
+impl Request {
+    /// Returns true if the [`Oracle`](crate::Oracle) serves this request. The [`Machine`](crate::Machine) serves all others.
+    pub fn is_for_oracle(&self) -> bool {
+        matches!(self, Request::Tso { .. } | Request::RaiseTso { .. } | Request::ClockMap)
+    }
+}
+
 /// A request about grants, quotas and the states of keyspaces.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TenantRequest {
@@ -107,6 +115,12 @@ pub enum ClusterRequest {
     StoreHeartbeat(StoreStats),
     /// A region as its leader sees it.
     RegionHeartbeat(RegionInfo),
+    /// Several heartbeats of one store.
+    RegionHeartbeats {
+        heartbeats: Vec<RegionInfo>,
+        /// If the store waits for a receipt: whether it has more heartbeats to send.
+        has_backlog: Option<bool>,
+    },
     /// Looks up several regions. The reply has the same order.
     Regions(Vec<Lookup>),
     /// Lists the regions of ascending, disjoint ranges, each once. With `no_gaps`, a gap before the limit is reached is an error.
@@ -296,6 +310,11 @@ pub enum Reply {
     Hot(HotReport),
     /// The next operator for the region's leader.
     Operator(Option<Dispatch>),
+    RegionHeartbeats {
+        /// The operators and errors, each with the index of its heartbeat.
+        responses: Vec<(usize, Result<Dispatch, crate::Error>)>,
+        receipt: Receipt,
+    },
     /// The reply to a store heartbeat.
     StoreLimits(StoreLimits),
     Regions(Vec<Option<Arc<RegionInfo>>>),

@@ -1,17 +1,17 @@
 //! Runs a [`Machine`] and a [`Group`] on threads. The thread `pd` steps the machine. The thread `pd-raft` steps the group, and
 //! only the thread `pd-log` waits for the disk.
 //!
-//! A caller that requests timestamps steps the machine itself if it is idle, because two thread wakeups take longer than the
-//! request.
+//! Timestamps never wait for the machine. Their callers step the [`Oracle`](crate::Oracle) themselves, and `pd-raft` renews its
+//! lease and its bound. Clients first ask for the members, and get those from the published status.
 //!
-//! Everything that arrives during one batch forms the next batch. One disk write therefore serves many requests, and timestamps
-//! are served during the write.
+//! Everything else that arrives during one batch forms the next batch. One disk write therefore serves many requests.
 //!
 //! Requests beyond [`IN_FLIGHT_MAX`] are rejected as busy. Messages from other members beyond [`MESSAGES_MAX`] are dropped, and
 //! Raft retransmits them. The queues between the threads contain only what those requests and messages produce, so they are
 //! bounded too. A request whose caller has stopped waiting is skipped, so retries do not queue behind their own predecessors.
 
 pub mod events;
+mod timestamps;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{ClusterId, MonoTime, WallTime};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use proto::ferrite_pd::{self as record, GroupBatch, GroupMessage};
 
 use crate::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};
@@ -34,7 +34,7 @@ use crate::schedule::operator::Dispatch;
 use crate::state::State;
 use crate::{Error, MemberId, metrics};
 
-/// Requests in flight: enough for every connection of a large cluster to have several.
+/// Requests in flight to the machine: enough for every connection of a large cluster to have several.
 pub const IN_FLIGHT_MAX: usize = 1 << 16;
 /// The limit on queued messages from other members. It is far above what Raft has in flight.
 pub const MESSAGES_MAX: usize = 1 << 12;
@@ -177,6 +177,12 @@ impl Handle {
     }
 
     fn submit_for(&self, caller: Option<Weak<()>>, request: Request, callback: Callback) {
+        if request.is_for_oracle() {
+            return self.inbox.timestamps.submit(request, callback);
+        }
+        if matches!(request, Request::Members) {
+            return callback(self.inbox.members());
+        }
         if let Err((callback, error)) = self.inbox.push(caller, request, callback) {
             callback(Err(error));
         }
@@ -224,6 +230,7 @@ impl Pd {
         // Bounded by `IN_FLIGHT_MAX` and `MESSAGES_MAX`, as the module documentation explains.
         let (tasks, queue) = mpsc::channel();
         let inbox = handle.inbox.clone();
+        inbox.timestamps.start(machine.state(), tasks.clone());
         inbox.publish(&machine);
         *inbox.running.lock() = Some(Running {
             group: identity.group,
@@ -264,10 +271,11 @@ impl Drop for Pd {
     }
 }
 
-/// The state that handles and threads share. Lock `driver` first, and hold at most one of the other locks at a time.
+/// The state that handles and threads share. Lock `driver` first, then `timestamps`, and then at most one of the others.
 #[derive(Default)]
 struct Inbox {
     driver: Mutex<Option<Driver>>,
+    timestamps: timestamps::Timestamps,
     queue: Mutex<Queue>,
     filled: Condvar,
     report_listeners: Mutex<Vec<ReportListener>>,
@@ -322,7 +330,6 @@ impl Inbox {
             return Err((callback, error));
         }
         let was_empty = queue.is_empty();
-        let is_cheap = matches!(request, Request::Tso { .. });
         queue.requests.push(Submitted {
             request,
             callback,
@@ -330,18 +337,22 @@ impl Inbox {
         });
         drop(queue);
         if was_empty {
-            match is_cheap.then(|| self.driver.try_lock()).flatten() {
-                Some(driver) => self.turn(driver),
-                None => drop(self.filled.notify_one()),
-            }
+            self.filled.notify_one();
         }
         Ok(())
     }
 
     fn push_log(&self, events: Vec<LogEvent>) {
-        let mut queue = self.queue.lock();
-        queue.log.extend(events);
+        self.timestamps.on_log(events, |events| self.queue.lock().log.extend(events));
         self.filled.notify_one();
+    }
+
+    fn members(&self) -> Result<Reply, Error> {
+        if self.queue.lock().closed {
+            return Err(Error::Stopped);
+        }
+        let status = self.status.lock().clone();
+        status.cluster.is_some().then(|| status.to_reply()).ok_or(Error::NotLeader)
     }
 
     /// Waits for work. Returns false once the inbox is closed.
@@ -361,7 +372,8 @@ impl Inbox {
     }
 
     /// Steps the machine with all queued work. The callbacks run after the machine is unlocked.
-    fn turn(&self, mut driver: MutexGuard<'_, Option<Driver>>) {
+    fn turn(&self) {
+        let mut driver = self.driver.lock();
         let (requests, log) = self.take();
         let Some(running) = driver.as_mut().filter(|_| !requests.is_empty() || !log.is_empty()) else {
             return;
@@ -376,6 +388,7 @@ impl Inbox {
 
     /// Rejects all queued and future requests.
     fn close(&self) {
+        self.timestamps.stop();
         let left = {
             let mut queue = self.queue.lock();
             queue.closed = true;
@@ -389,13 +402,12 @@ impl Inbox {
 
     fn publish(&self, machine: &Machine<Callback>) {
         let status = Arc::new(machine.status());
-        let old = {
-            let mut published = self.status.lock();
-            if *published == status {
-                return;
-            }
-            std::mem::replace(&mut *published, status.clone())
-        };
+        // Timestamp requests read the status, so it is not locked while the policies of all tenants are compared.
+        let old = self.status.lock().clone();
+        if old == status {
+            return;
+        }
+        *self.status.lock() = status.clone();
         events::on_status(&old, &status, self.term.load(Ordering::Relaxed));
         self.status_changed.notify_all();
         self.status_listeners.lock().retain_mut(|listener| listener());
@@ -436,6 +448,7 @@ impl Driver {
             }
             Some(Event::Request(submitted.callback, submitted.request))
         });
+        let applied = self.machine.applied();
         let events = log.into_iter().map(Event::Log).chain(requests);
         let Effects {
             propose,
@@ -446,6 +459,9 @@ impl Driver {
             transfer,
             status_changed,
         } = self.machine.step(MonoTime::now(), WallTime::now(), events);
+        if self.machine.applied() > applied {
+            inbox.timestamps.on_applied(&self.machine);
+        }
         if !propose.is_empty() {
             self.send_task(Task::Propose(propose));
         }
@@ -478,7 +494,7 @@ impl Driver {
 /// The thread `pd`.
 fn run_machine(inbox: &Inbox) {
     while inbox.wait() {
-        inbox.turn(inbox.driver.lock());
+        inbox.turn();
     }
     let Some(mut driver) = inbox.driver.lock().take() else {
         return;

@@ -9,7 +9,7 @@ const LAYERS: [&[&str]; 9] = [
     &["request", "wire"],
     &["state"],
     &["machine"],
-    &["raft"],
+    &["oracle", "raft"],
     &["shell"],
 ];
 

@@ -12,7 +12,7 @@
 //!
 //! # Why it is safe
 //!
-//! Every issued timestamp is below a bound that was already committed, so a new leader starts above all of them. The machine
+//! Every issued timestamp is below a bound that was already committed, so a new leader starts above all of them. The oracle
 //! calls [`Tso::grant`] only under the leader lease, so the old leader has stopped by then.
 //!
 //! While the clock is behind, timestamps advance at 7/8 of real time. They must keep advancing, because locks expire by them.

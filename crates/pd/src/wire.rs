@@ -1,9 +1,11 @@
 //! Converts region heartbeats and operators to and from their wire form.
 
+use base::RegionId;
 use proto::eraftpb::ConfChangeType;
 use proto::pdpb::{self, PeerStats, RegionHeartbeatRequest, RegionHeartbeatResponse, TimeInterval};
 
-use crate::cluster::regions::{DownPeer, Flow, RegionInfo};
+use crate::cluster::outbox::{Receipt, Wanted};
+use crate::cluster::regions::{DownPeer, Flow, KeyRange, RegionInfo};
 use crate::schedule::operator::{Dispatch, Operator};
 
 /// The wire protocol gives sizes in MiB.
@@ -160,6 +162,37 @@ pub fn operator_of_wire(response: &RegionHeartbeatResponse) -> Option<Operator> 
         },
         _ => Operator::ChangePeers(changes),
     })
+}
+
+pub fn receipt_to_wire(receipt: &Receipt) -> pdpb::HeartbeatReceipt {
+    let mut wire = pdpb::HeartbeatReceipt {
+        idle_skips: receipt.idle_skips,
+        ..Default::default()
+    };
+    for wanted in receipt.wanted.iter().cloned() {
+        match wanted {
+            Wanted::Id(id) => wire.wanted_ids.push(id.0),
+            Wanted::Range(range) => wire.wanted_ranges.push(pdpb::KeyRange {
+                start_key: range.start,
+                end_key: range.end,
+            }),
+            Wanted::EndingAt(key) => wire.wanted_ends.push(key),
+        }
+    }
+    wire
+}
+
+pub fn receipt_of_wire(wire: pdpb::HeartbeatReceipt) -> Receipt {
+    let ids = wire.wanted_ids.into_iter().map(RegionId).map(Wanted::Id);
+    let ends = wire.wanted_ends.into_iter().map(Wanted::EndingAt);
+    let ranges = wire
+        .wanted_ranges
+        .iter()
+        .map(|range| KeyRange::new(&range.start_key, &range.end_key));
+    Receipt {
+        wanted: ids.chain(ends).chain(ranges.map(Wanted::Range)).collect(),
+        idle_skips: wire.idle_skips,
+    }
 }
 
 /// The peers of a region that are down, in wire form.

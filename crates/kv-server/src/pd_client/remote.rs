@@ -2,17 +2,16 @@
 //!
 //! If only other members reach the leader, one of them relays all of this ([`client::relay`]).
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, RegionId, Ts};
+use base::{ClusterId, ClusterLevel, MonoTime, RegionId, Ts};
 use client::relay::{CHECK_AFTER, CHECK_INTERVAL, Path, probe};
 use futures::{FutureExt as _, StreamExt};
 use parking_lot::Mutex;
-use pd::wire::{heartbeat_to_wire, operator_of_wire};
+use pd::cluster::outbox::BATCH_MAX;
+use pd::wire::operator_of_wire;
 use pd::{ClusterRequest, RegionInfo, Reply, Request};
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::*;
@@ -24,6 +23,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tracing::{info, warn};
 
+use super::heartbeats::Heartbeats;
 use super::rpcs::{CallError, call, check, of_header};
 use super::tso_stream::TsoStream;
 use super::{
@@ -43,8 +43,8 @@ const DISCOVERED_MAX: usize = 7;
 /// its successor.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The capacity of the stream's send queue. Further heartbeats wait in a map that keeps only the latest of each region.
-const HEARTBEAT_QUEUE_MAX: usize = 64;
+/// The longest pause between attempts to open the heartbeat stream. A new leader lacks this store's routes until one succeeds.
+const REOPEN_PAUSE_MAX: Duration = Duration::from_millis(300);
 
 const PATH_CHANGED: &str = "the path to PD's leader changed";
 
@@ -85,23 +85,6 @@ impl Connection {
     fn new(path: Path, channel: Channel) -> Arc<Connection> {
         let tso = Mutex::default();
         Arc::new(Connection { path, channel, tso })
-    }
-}
-
-/// The latest unsent heartbeat of each region.
-#[derive(Default)]
-struct Heartbeats {
-    waiting: Mutex<BTreeMap<RegionId, RegionInfo>>,
-    filled: Notify,
-}
-
-impl Heartbeats {
-    /// Removes the heartbeat that follows the region `last`, wrapping around. Regions that report often then starve no others.
-    fn pop_after(&self, last: RegionId) -> Option<RegionInfo> {
-        let mut waiting = self.waiting.lock();
-        let next = waiting.range((Bound::Excluded(last), Bound::Unbounded)).next();
-        let id = *next.or_else(|| waiting.first_key_value())?.0;
-        waiting.remove(&id)
     }
 }
 
@@ -170,8 +153,7 @@ impl Remote {
     }
 
     pub fn region_heartbeat(&self, info: RegionInfo) {
-        self.heartbeats.waiting.lock().insert(info.id(), info);
-        self.heartbeats.filled.notify_one();
+        self.heartbeats.push(info);
     }
 
     /// Makes one attempt at a request that began at `started`. Later attempts wait longer, because PD's disks may be slow.
@@ -473,7 +455,7 @@ async fn send_heartbeats(remote: Weak<Remote>, heartbeats: Arc<Heartbeats>, on_p
             Ok(connection) => {
                 let opened = MonoTime::now();
                 let status = tokio::select! {
-                    status = run_stream(PdClient::new(connection.channel.clone()), header, &heartbeats, &on_pd_event) => status,
+                    status = open_stream(connection.channel.clone(), header, &heartbeats, &on_pd_event) => status,
                     _ = paths.wait_for(|path| *path != connection.path) => Status::unavailable(PATH_CHANGED),
                 };
                 if MonoTime::now().since(opened) > BACKOFF_MAX {
@@ -488,36 +470,32 @@ async fn send_heartbeats(remote: Weak<Remote>, heartbeats: Arc<Heartbeats>, on_p
         };
         tracing::debug!(reason, "reopening the heartbeat stream");
         tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        backoff = (backoff * 2).min(REOPEN_PAUSE_MAX);
     }
+}
+
+/// Runs a stream in the form that the cluster level allows. A stream that is open when the level rises keeps its form.
+async fn open_stream(channel: Channel, header: RequestHeader, heartbeats: &Heartbeats, on_pd_event: &PdEventHandler) -> Status {
+    let has_receipts = match call(channel.clone(), header.clone(), Request::ClusterLevel).await {
+        Err(CallError::Status(status)) => return status,
+        reply => matches!(reply, Ok(Reply::ClusterLevel(level)) if level >= ClusterLevel::V0_6),
+    };
+    run_stream(PdClient::new(channel), header, has_receipts, heartbeats, on_pd_event).await
 }
 
 /// Sends heartbeats and passes the responses to `on_pd_event` until the stream breaks.
 async fn run_stream(
     mut client: PdClient<Channel>,
     header: RequestHeader,
+    has_receipts: bool,
     heartbeats: &Heartbeats,
     on_pd_event: &PdEventHandler,
 ) -> Status {
-    let (sender, receiver) = mpsc::channel(HEARTBEAT_QUEUE_MAX);
+    let ((sender, receiver), receipts) = (mpsc::channel(BATCH_MAX), Notify::new());
     // A new PD leader may know nothing about the regions.
+    heartbeats.expedite(RegionId::default());
     on_pd_event(PdEvent::ReportAllRegions);
-    let send = async {
-        let mut last = RegionId::default();
-        loop {
-            heartbeats.filled.notified().await;
-            while let Some(info) = heartbeats.pop_after(last) {
-                last = info.id();
-                let request = RegionHeartbeatRequest {
-                    header: Some(header.clone()),
-                    ..heartbeat_to_wire(info)
-                };
-                if sender.send(request).await.is_err() {
-                    return Status::unavailable("the heartbeat stream closed");
-                }
-            }
-        }
-    };
+    let send = heartbeats.send(sender, header, has_receipts.then_some(&receipts));
     let receive = async {
         // Sending must not wait for this: Go servers send their response headers only with the first reply.
         let mut responses = match client.region_heartbeat(ReceiverStream::new(receiver)).await {
@@ -526,14 +504,24 @@ async fn run_stream(
         };
         loop {
             match responses.next().await {
-                Some(Ok(response)) => on_heartbeat_response(response, on_pd_event),
+                Some(Ok(RegionHeartbeatResponse {
+                    ferrite_receipt: Some(receipt),
+                    ..
+                })) => {
+                    heartbeats.on_receipt(receipt);
+                    receipts.notify_one();
+                }
+                Some(Ok(response)) => {
+                    heartbeats.expedite(RegionId(response.region_id));
+                    on_heartbeat_response(response, on_pd_event);
+                }
                 Some(Err(status)) => return status,
                 None => return Status::unavailable("the heartbeat stream ended"),
             }
         }
     };
     tokio::select! {
-        status = send => status,
+        () = send => Status::unavailable("the heartbeat stream closed"),
         status = receive => status,
     }
 }
@@ -548,12 +536,16 @@ fn on_heartbeat_response(response: RegionHeartbeatResponse, on_pd_event: &PdEven
         return;
     }
     match (operator_of_wire(&response), response.target_peer) {
-        (Some(operator), leader) => on_pd_event(PdEvent::Operator {
-            region,
-            epoch: response.region_epoch.unwrap_or_default(),
-            leader: leader.unwrap_or_default(),
-            operator,
-        }),
+        (Some(operator), leader) => {
+            let dispatch = pd::Dispatch {
+                region,
+                epoch: response.region_epoch.unwrap_or_default(),
+                leader: leader.unwrap_or_default(),
+                operator,
+                is_balancing: response.ferrite_is_balancing,
+            };
+            super::deliver(dispatch, on_pd_event)
+        }
         (None, None) => on_pd_event(PdEvent::ReportRegion(region)),
         // Another heartbeat would only return the same operator again.
         (None, Some(_)) => unsupported::log_for_region(&response),
@@ -577,30 +569,11 @@ mod tests {
         let pd = net::listen::serve(port, axum::Router::new().fallback(withhold_headers), 1, None).unwrap();
         let client = PdClient::connect(format!("http://{}", pd.address)).await.unwrap();
         let (heartbeats, on_pd_event): (Heartbeats, PdEventHandler) = (Heartbeats::default(), Arc::new(|_| {}));
-        heartbeats.waiting.lock().insert(RegionId(1), RegionInfo::default());
-        heartbeats.filled.notify_one();
+        heartbeats.push(RegionInfo::default());
         tokio::select! {
-            status = run_stream(client, RequestHeader::default(), &heartbeats, &on_pd_event) => panic!("{status}"),
+            status = run_stream(client, RequestHeader::default(), false, &heartbeats, &on_pd_event) => panic!("{status}"),
             receipt = tokio::time::timeout(Duration::from_secs(20), receipts.recv()) => assert_eq!(receipt, Ok(Some(true))),
         }
-    }
-
-    #[test]
-    fn frequent_heartbeats_do_not_starve_other_regions() {
-        let heartbeats = Heartbeats::default();
-        let report = |id| {
-            let mut info = RegionInfo::default();
-            info.region.id = id;
-            heartbeats.waiting.lock().insert(RegionId(id), info);
-        };
-        (1..=3).for_each(report);
-        let mut last = RegionId::default();
-        let sent = [(); 4].map(|()| {
-            last = heartbeats.pop_after(last).expect("one is waiting").id();
-            report(1);
-            last.0
-        });
-        assert_eq!(sent, [1, 2, 3, 1]);
     }
 
     /// A store must also learn of membership changes that happen without a leader change.

@@ -8,6 +8,8 @@ use tokio::sync::mpsc;
 
 use super::*;
 
+mod routes;
+
 fn soon() -> MonoTime {
     MonoTime::now() + Duration::from_secs(20)
 }

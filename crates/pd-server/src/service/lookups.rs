@@ -1,8 +1,9 @@
 //! Serves region lookups by key and by id, in the form that the caller needs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use base::RegionId;
+use base::{MonoTime, RegionId};
 use net::tenants::Caller;
 use pd::{Lookup, RegionInfo};
 use proto::ferrite_tenant::Access;
@@ -15,9 +16,9 @@ use super::error::to_status;
 use super::regions::Regions;
 use super::txn_view::Client;
 
-/// The number of retries for a key without a region, and the pause between them. Clients treat an empty result as final.
-const GAP_RETRIES: u32 = 10;
-const GAP_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
+/// How long a key without a region is retried, and the pause between retries. Clients treat an empty result as final.
+const GAP_WAIT: Duration = Duration::from_millis(200);
+const GAP_PAUSE: Duration = Duration::from_millis(20);
 
 /// What decides how a caller sees the regions.
 #[derive(Clone)]
@@ -39,7 +40,7 @@ impl PdService {
         lookup: Lookup,
     ) -> Result<Response<GetRegionResponse>, Status> {
         self.check_cluster(header.clone())?;
-        let mut retries = 0;
+        let deadline = MonoTime::now() + GAP_WAIT;
         loop {
             let infos = viewer
                 .client
@@ -53,10 +54,9 @@ impl PdService {
             let has_error = found.header.as_ref().is_some_and(|header| header.error.is_some());
             // After a split, part of the range has no region until both leaders have reported.
             let is_gap = found.region.is_none() && !has_error && matches!(lookup, Lookup::Key(_));
-            if !is_gap || retries == GAP_RETRIES {
+            if !is_gap || MonoTime::now() >= deadline {
                 return Ok(answer);
             }
-            retries += 1;
             tokio::time::sleep(GAP_PAUSE).await;
         }
     }

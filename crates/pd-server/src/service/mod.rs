@@ -24,6 +24,7 @@ pub(crate) mod error;
 pub mod forward;
 pub(crate) mod gc;
 pub(crate) mod global_config;
+mod heartbeats;
 pub(crate) mod keyspace;
 mod lookups;
 mod meta_storage;

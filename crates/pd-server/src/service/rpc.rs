@@ -1,18 +1,14 @@
 //! The RPCs of `pdpb.PD`. Each method converts a request for `pd`, and converts its reply.
 
-use std::future::ready;
 use std::sync::Arc;
 
 use base::{RegionId, StoreId, Ts};
-use futures::{StreamExt, stream};
+use futures::StreamExt;
 use net::tenants::Caller;
-use pd::wire::{heartbeat_of_wire, operator_to_wire};
-use pd::{ClusterRequest, HeartbeatRequest, KeyRange, Lookup, RegionInfo, Reply, Request};
+use pd::{ClusterRequest, KeyRange, Lookup, RegionInfo, Reply, Request};
 use proto::metapb;
 use proto::pdpb::pd_server::Pd;
 use proto::pdpb::*;
-use tokio_stream::wrappers::BroadcastStream;
-use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
 use tonic::codegen::BoxStream;
 use tonic::{Request as Call, Response, Status, Streaming};
 
@@ -67,7 +63,7 @@ impl Pd for PdService {
 
     async fn tso(&self, call: Call<Streaming<TsoRequest>>) -> Outcome<BoxStream<TsoResponse>> {
         let (handle, client) = (self.handle.clone(), Client::of(&call));
-        // One at a time, because the machine nearly always replies on this thread.
+        // One at a time, because the oracle nearly always replies on this thread.
         let answers = call.into_inner().then(move |request| {
             // Not when the stream opens: the raw Go client opens one too, and sends nothing.
             client.on_timestamp_request();
@@ -190,45 +186,7 @@ impl Pd for PdService {
         &self,
         call: Call<Streaming<RegionHeartbeatRequest>>,
     ) -> Outcome<BoxStream<RegionHeartbeatResponse>> {
-        let service = self.clone();
-        let (mut set_store, pushed) = self.pushes.open();
-        let answers = call.into_inner().map(move |request| {
-            if let Some(leader) = request.as_ref().ok().and_then(|request| request.leader) {
-                set_store(StoreId(leader.store_id));
-            }
-            let service = service.clone();
-            async move { service.heartbeat(request?).await }
-        });
-        // Most heartbeats need no response.
-        let operators = answers
-            .buffered(STREAM_PIPELINE)
-            .filter_map(|answer| async { answer.transpose() });
-        // A response without a target peer requests a heartbeat of its region, if the store leads it. Region 0 means all regions.
-        let header = self.header(None);
-        let requested = BroadcastStream::new(self.reports_wanted.subscribe()).map(move |requested| {
-            let region_id = match requested {
-                Ok(HeartbeatRequest::Region(region)) => region.0,
-                Ok(HeartbeatRequest::AllRegions) | Err(BroadcastStreamRecvError::Lagged(_)) => 0,
-            };
-            RegionHeartbeatResponse {
-                region_id,
-                ..RegionHeartbeatResponse::default()
-            }
-        });
-        let unsolicited = stream::select(requested, pushed.map(operator_to_wire)).map(move |response| {
-            let header = Some(header.clone());
-            Some(Ok(RegionHeartbeatResponse { header, ..response }))
-        });
-        // The end of the request stream ends the merged stream.
-        let operators = operators.map(Some).chain(stream::once(ready(None)));
-        // After a leader change, stores must reconnect to the new leader, which knows no regions yet.
-        let service = self.clone();
-        let deposed = stream::once(async move {
-            service.leadership_lost().await;
-            Some(Err(error::to_status(pd::Error::NotLeader)))
-        });
-        let all = stream::select(stream::select(operators, unsolicited), deposed);
-        Ok(Response::new(Box::pin(all.scan((), |(), answer| ready(answer)))))
+        Ok(Response::new(self.heartbeat_stream(call.into_inner())))
     }
 
     async fn get_region(&self, call: Call<GetRegionRequest>) -> Outcome<GetRegionResponse> {
@@ -255,7 +213,8 @@ impl Pd for PdService {
             let (service, viewer) = (service.clone(), viewer.clone());
             async move { service.query(&viewer, request?).await }
         });
-        Ok(Response::new(Box::pin(answers.buffered(STREAM_PIPELINE))))
+        let answers = crate::offload::stream(answers.buffered(STREAM_PIPELINE), 1);
+        Ok(Response::new(Box::pin(answers)))
     }
 
     async fn scan_regions(&self, call: Call<ScanRegionsRequest>) -> Outcome<ScanRegionsResponse> {
@@ -720,30 +679,6 @@ impl PdService {
             return Err(pd::Error::Invalid { reason });
         }
         ask(&self.handle, ClusterRequest::SetExternalTs(ts)).await.map(drop)
-    }
-
-    /// Returns the response to a heartbeat, if it needs one: an operator or an error.
-    async fn heartbeat(&self, request: RegionHeartbeatRequest) -> Result<Option<RegionHeartbeatResponse>, Status> {
-        self.check_cluster(request.header.clone())?;
-        let info = heartbeat_of_wire(request);
-        let (region_id, target_peer) = (info.region.id, Some(info.leader));
-        let (response, error) = match ask(&self.handle, ClusterRequest::RegionHeartbeat(info)).await {
-            Ok(Reply::Operator(None)) => return Ok(None),
-            Ok(Reply::Operator(Some(dispatch))) => (operator_to_wire(dispatch), None),
-            Ok(other) => mismatch(other),
-            Err(error) => {
-                let response = RegionHeartbeatResponse {
-                    region_id,
-                    target_peer,
-                    ..RegionHeartbeatResponse::default()
-                };
-                (response, Some(error::to_wire(error)?))
-            }
-        };
-        Ok(Some(RegionHeartbeatResponse {
-            header: Some(self.header(error)),
-            ..response
-        }))
     }
 }
 

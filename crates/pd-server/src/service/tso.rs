@@ -24,7 +24,11 @@ const PREFACE_MAX: Duration = Duration::from_secs(10);
 
 /// Returns errors as a status, because clients treat every response on the stream as a timestamp.
 pub(super) async fn timestamps(handle: &Handle, request: TsoRequest) -> Result<TsoResponse, Status> {
-    check_cluster(handle, request.header)?;
+    // The oracle knows whether this member leads. The status comes from the machine, and can lag.
+    let cluster = handle.cluster();
+    if !cluster.is_some() || request.header.as_ref().is_none_or(|header| header.cluster_id != cluster.0) {
+        check_cluster(handle, request.header)?;
+    }
     let start = MonoTime::now();
     let asked = ask(handle, Request::Tso { count: request.count }).await;
     pd::metrics::TSO_SECONDS.observe(MonoTime::now().since(start).as_secs_f64());

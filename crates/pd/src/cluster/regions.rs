@@ -8,7 +8,7 @@
 //! - Every region has a leader, because clients retry forever on a region without one. Before the first heartbeat, it is the
 //!   first peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -157,6 +157,8 @@ pub(crate) fn ends_after(end: &[u8], key: &[u8]) -> bool {
 pub struct Directory {
     by_id: BTreeMap<RegionId, Arc<RegionInfo>>,
     by_start: BTreeMap<Bytes, RegionId>,
+    /// The regions that have not reported since this member became the leader. Their entries may be very old.
+    inherited: BTreeSet<RegionId>,
     loads: BTreeMap<StoreId, StoreLoad>,
     /// Bytes of regions that left a store.
     left: BTreeMap<StoreId, u64>,
@@ -199,6 +201,21 @@ impl Directory {
         }
     }
 
+    /// Like [`Directory::get`], but only for a region that has reported since [`Directory::inherit`].
+    pub fn reported(&self, lookup: &Lookup) -> Option<&Arc<RegionInfo>> {
+        self.get(lookup).filter(|info| !self.inherited.contains(&info.id()))
+    }
+
+    /// Returns the number of regions that have reported since [`Directory::inherit`].
+    pub fn reported_len(&self) -> usize {
+        self.by_id.len() - self.inherited.len()
+    }
+
+    /// Notes that all entries are from before this member's election.
+    pub fn inherit(&mut self) {
+        self.inherited = self.by_id.keys().copied().collect();
+    }
+
     /// Regions that overlap `range`, in order, at most `limit`. Gaps are left out.
     pub fn scan<'a>(&'a self, range: &'a KeyRange, limit: usize) -> impl Iterator<Item = &'a Arc<RegionInfo>> {
         let first = self.holding(&range.start).map_or(&range.start, |info| &info.region.start_key);
@@ -217,12 +234,13 @@ impl Directory {
         if let Some(known) = self.by_id.get(&info.id()) {
             check_not_stale(&info, known)?;
             if known.epoch().version == info.epoch().version && has_same_range(&info.region, &known.region) {
+                self.inherited.remove(&info.id());
                 self.renew(info);
                 return Ok(());
             }
         }
         let displaced = self.others_in_range(&info);
-        if let Some(newer) = displaced.iter().find(|other| info.epoch().version < other.epoch().version) {
+        if let Some(newer) = displaced.iter().rfind(|other| info.epoch().version < other.epoch().version) {
             return Err(stale(&info, newer));
         }
         for id in displaced.iter().map(|other| other.id()).chain([info.id()]) {
@@ -277,11 +295,17 @@ impl Directory {
     }
 
     fn others_in_range(&self, info: &RegionInfo) -> Vec<Arc<RegionInfo>> {
-        let range = KeyRange {
-            start: info.region.start_key.clone(),
-            end: info.region.end_key.clone(),
+        let Region { start_key, end_key, .. } = &info.region;
+        let end = if end_key.is_empty() {
+            Bound::Unbounded
+        } else {
+            Bound::Excluded(end_key)
         };
-        self.scan(&range, usize::MAX)
+        // Backwards from the end, this takes one search of the tree.
+        let before_end = self.by_start.range::<Bytes, _>((Bound::Unbounded, end)).rev();
+        before_end
+            .map(|(_, id)| &self.by_id[id])
+            .take_while(|other| ends_after(&other.region.end_key, start_key))
             .filter(|other| other.id() != info.id())
             .cloned()
             .collect()
@@ -295,6 +319,7 @@ impl Directory {
 
     fn remove(&mut self, id: RegionId) {
         let Some(info) = self.by_id.remove(&id) else { return };
+        self.inherited.remove(&id);
         self.by_start.remove(&info.region.start_key);
         self.count(&info, false);
     }

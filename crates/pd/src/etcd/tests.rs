@@ -428,7 +428,7 @@ fn oversized_writes_are_rejected_and_history_is_compacted() {
     );
 }
 
-/// 128 comparisons over all keys would delay timestamps, even if the keys are deleted.
+/// 128 comparisons over all keys would delay other requests, even if the keys are deleted.
 #[test]
 fn a_transaction_looks_at_a_bounded_number_of_keys() {
     let mut etcd = Etcd::default();

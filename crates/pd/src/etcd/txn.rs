@@ -23,7 +23,7 @@ use super::{Error, Etcd, EtcdRange, OPS_MAX, OVERHEAD, REQUEST_BYTES_MAX, header
 /// The limit on the bytes that a transaction reads. Its response is one message, and building it blocks other requests.
 const READ_BYTES_MAX: usize = 64 << 20;
 /// The limit on the keys in all compared ranges, and separately on those in all operations. It matches the read limit. Visiting
-/// the keys blocks other requests, including timestamps.
+/// the keys blocks other requests.
 const KEYS_MAX: usize = READ_BYTES_MAX / OVERHEAD;
 
 /// Rejects a malformed command before it is proposed.

@@ -33,6 +33,9 @@ impl<T> Machine<T> {
                 self.after_store_heartbeat(now, store, effects);
                 outcome?
             }
+            ClusterRequest::RegionHeartbeats { heartbeats, has_backlog } => {
+                self.on_region_heartbeats(now, wall, heartbeats, has_backlog)
+            }
             ClusterRequest::RegionHeartbeat(info) => self.on_region_heartbeat(now, wall, info)?,
             ClusterRequest::Regions(lookups) => {
                 Reply::Regions(lookups.iter().map(|lookup| self.regions.get(lookup).cloned()).collect())

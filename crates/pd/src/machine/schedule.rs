@@ -381,7 +381,8 @@ impl<T> Machine<T> {
     /// Requests heartbeats from all regions. This is rate limited, so that requested heartbeats do not dominate the regular ones.
     pub(super) fn request_heartbeats(&mut self, now: MonoTime, effects: &mut Effects<T>) {
         if self.regions.len() > REQUESTED_MAX {
-            return;
+            self.reports_due = false;
+            return self.routes.on_activity(now);
         }
         let pause = Duration::from_secs(self.regions.len() as u64 / REQUESTS_PER_SECOND);
         self.reports_due = now.since(self.reports_asked) < pause;

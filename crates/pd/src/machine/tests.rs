@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, RegionId, StoreId, Ts, WallTime};
+use base::{ClockMap, ClusterId, MonoTime, RegionId, StoreId, Ts, WallTime};
 use bytes::Bytes;
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
@@ -9,6 +9,7 @@ use super::*;
 use crate::cluster::stores::Liveness;
 use crate::gc::{GC_WORKER, GcRequest, TTL_FOREVER};
 use crate::machine::memory_log::MemoryLog;
+use crate::{Oracle, tso};
 
 mod backups;
 mod clock;
@@ -22,13 +23,15 @@ mod marks;
 mod overload;
 mod placement;
 mod repair;
+mod routes;
 mod settings;
 mod tenants;
 mod unique;
 
-/// A machine with an in-memory log and manual clocks.
+/// A machine and its oracle, with an in-memory log and manual clocks.
 struct Bench {
     machine: Machine<u64>,
+    oracle: Oracle<u64>,
     log: MemoryLog,
     now: MonoTime,
     wall: WallTime,
@@ -55,6 +58,7 @@ impl Bench {
         let now = MonoTime(1_000_000_000_000);
         let machine = Machine::new(options(), State::default(), 0);
         let mut bench = Bench {
+            oracle: Oracle::new(machine.state()),
             machine,
             log: MemoryLog::new(),
             now,
@@ -76,7 +80,29 @@ impl Bench {
     }
 
     fn step(&mut self, events: Vec<Event<u64>>) {
-        let effects = self.machine.step(self.now, self.wall, events);
+        let mut for_machine = Vec::new();
+        for event in events {
+            let effects = match event {
+                Event::Request(token, request) if request.is_for_oracle() => {
+                    self.oracle.on_request(self.now, self.wall, token, request)
+                }
+                Event::Request(..) => {
+                    for_machine.push(event);
+                    continue;
+                }
+                Event::Log(event) => {
+                    for_machine.push(Event::Log(event.clone()));
+                    self.oracle.on_log(self.now, self.wall, &[event])
+                }
+            };
+            self.execute(effects);
+        }
+        let effects = self.machine.step(self.now, self.wall, for_machine);
+        self.oracle.on_applied(self.machine.applied(), self.machine.state());
+        self.execute(effects);
+    }
+
+    fn execute(&mut self, effects: Effects<u64>) {
         self.log.propose(effects.propose);
         self.replies.extend(effects.reply);
         self.heartbeat_requests.extend(effects.heartbeat_requests);
@@ -154,6 +180,7 @@ impl Bench {
     fn crash(&mut self, kept: usize) {
         let recovered = self.log.crash(kept);
         let state = recovered.state.map(State::from_record).unwrap_or_default();
+        self.oracle = Oracle::new(&state);
         self.machine = Machine::new(options(), state, recovered.index);
         self.replies.clear();
         self.settle();
@@ -254,6 +281,7 @@ fn a_new_member_makes_its_cluster_and_finds_itself_after_a_restart() {
         ..options()
     };
     bench.machine = Machine::new(other_draw, State::from_record(recovered.state.unwrap()), recovered.index);
+    bench.oracle = Oracle::new(bench.machine.state());
     bench.settle();
     assert_eq!(bench.machine.state().cluster, ClusterId(77));
     let Reply::Members { all, leader } = bench.must_ask(Request::Members) else {

@@ -227,7 +227,7 @@ fn requests_beyond_the_limit_are_rejected_and_the_rest_are_served() {
     // A callback that blocks keeps the thread from taking more.
     let (open, gate) = mpsc::channel::<()>();
     pd.handle().submit(
-        Request::Members,
+        Request::IsBootstrapped,
         Box::new(move |_| assert!(gate.recv().is_err(), "it waits until the other end is dropped")),
     );
     for _ in 0..IN_FLIGHT_MAX + 100 {
@@ -275,4 +275,42 @@ fn cancelled_requests_are_skipped() {
     drop(machine);
     let outcomes: Vec<_> = outcomes.iter().take(2).collect();
     assert_eq!(outcomes, [Ok(Reply::Bootstrapped(false)), Err(Error::Busy)]);
+}
+
+/// The machine stays blocked for longer than the lease and the bound last.
+#[test]
+fn timestamps_do_not_wait_for_a_blocked_machine_or_its_full_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let pd = must_open(dir.path());
+    let ask = |request: Request| {
+        let (sender, outcome) = mpsc::channel();
+        pd.handle()
+            .submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
+        outcome
+            .recv_timeout(Duration::from_secs(30))
+            .expect("it does not wait for the machine")
+    };
+    let timestamp = |request| match ask(request) {
+        Ok(Reply::Timestamps { last, .. }) => last,
+        other => panic!("{other:?}"),
+    };
+    let first = must_tso(pd.handle(), 1);
+    let machine = pd.handle().inbox.driver.lock();
+    (0..IN_FLIGHT_MAX).for_each(|_| pd.handle().submit(Request::IsBootstrapped, Box::new(drop)));
+    assert_eq!(ask(Request::IsBootstrapped), Err(Error::Busy));
+    let mut last = first;
+    while last.physical_ms() <= first.physical_ms() + crate::tso::BOUND_AHEAD_MS {
+        std::thread::park_timeout(TICK);
+        let previous = std::mem::replace(&mut last, timestamp(Request::Tso { count: 1 }));
+        assert!(last > previous);
+    }
+    let above = Ts::compose(last.physical_ms() + 3_600_000, 0);
+    let raised = timestamp(Request::RaiseTso { above });
+    assert!(matches!(ask(Request::ClockMap), Ok(Reply::ClockMap(map)) if map.jumps().iter().any(|jump| jump.is_break())));
+    assert!(matches!(ask(Request::Members), Ok(Reply::Members { leader: Some(ME), .. })));
+    // The machine never applies those bounds.
+    pd.handle().inbox.close();
+    drop(machine);
+    drop(pd);
+    assert!(raised > above && must_tso(must_open(dir.path()).handle(), 1) > raised);
 }

@@ -1,4 +1,4 @@
-//! One PD member's process. It drives the state machine and the Raft group as the threads of `pd::shell` do.
+//! One PD member's process. It drives the state machine, the oracle and the Raft group as the threads of `pd::shell` do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,7 +6,7 @@ use base::{MonoTime, RegionId, WallTime};
 use pd::group::{self, Group, NumberedWrite};
 use pd::log::{LogEvent, ProposalId, Stored};
 use pd::machine::{self, Machine};
-use pd::{ClusterRequest, MemberId, Options, Reply, Request, State};
+use pd::{ClusterRequest, MemberId, Options, Oracle, Reply, Request, State};
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Change;
 use proto::ferrite_pd::{GroupMessage, Member as Record};
@@ -40,6 +40,7 @@ pub(super) struct Out {
 /// A running PD member.
 pub(super) struct Member {
     machine: Machine<Requester>,
+    oracle: Oracle<Requester>,
     group: Group,
     stored: Stored,
     /// Writes that are not synced yet, each with its number in the disk's queue.
@@ -70,6 +71,7 @@ impl Member {
         };
         let state = State::from_record(stored.snapshot.state.clone());
         Member {
+            oracle: Oracle::new(&state),
             machine: Machine::new(options, state, stored.snapshot.position.index),
             group: Group::new(stored, seed, now),
             stored: stored.clone(),
@@ -183,7 +185,11 @@ impl Member {
     }
 
     fn ask(&mut self, now: MonoTime, wall: WallTime, requester: Requester, request: Request, out: &mut Out) {
-        let effects = self.machine.step(now, wall, [machine::Event::Request(requester, request)]);
+        let effects = if request.is_for_oracle() {
+            self.oracle.on_request(now, wall, requester, request)
+        } else {
+            self.machine.step(now, wall, [machine::Event::Request(requester, request)])
+        };
         let events = self.apply_effects(effects, out);
         if !events.is_empty() {
             self.step_group(now, wall, events, out);
@@ -202,10 +208,14 @@ impl Member {
                 self.unsynced.push_back((self.writes, numbered));
             }
             effects.events.iter().for_each(|event| self.note(event, out));
+            let timestamps = self.oracle.on_log(now, wall, &effects.events);
+            let mut next = self.apply_effects(timestamps, out);
             let step = self
                 .machine
                 .step(now, wall, effects.events.into_iter().map(machine::Event::Log));
-            events = Some(self.apply_effects(step, out)).filter(|events| !events.is_empty());
+            self.oracle.on_applied(self.machine.applied(), self.machine.state());
+            next.extend(self.apply_effects(step, out));
+            events = Some(next).filter(|events| !events.is_empty());
         }
     }
 

@@ -180,8 +180,8 @@ fn times_follow_a_clock_that_was_set_back() {
 fn the_leader_reports_a_jump_before_it_is_durable_and_proposes_it_again_after_a_rejection() {
     let mut bench = Bench::new();
     let above = Ts::compose(bench.must_tso(1).physical_ms() + 500, 0);
-    let raise = Event::Request(0, Request::RaiseTso { above });
-    let proposal = bench.machine.step(bench.now, bench.wall, [raise]).propose[0].id;
+    let raise = Request::RaiseTso { above };
+    let proposal = bench.oracle.on_request(bench.now, bench.wall, 0, raise).propose[0].id;
     let reported = bench.clock_map();
     assert_eq!(
         (reported.jumps().len(), bench.machine.state().clock_map.jumps().len()),
@@ -194,4 +194,15 @@ fn the_leader_reports_a_jump_before_it_is_durable_and_proposes_it_again_after_a_
     bench.must_ask(bootstrap(&[]));
     bench.crash(0);
     assert_eq!(bench.machine.state().clock_map, reported);
+}
+
+#[test]
+fn timestamps_that_wait_for_the_lease_are_limited_and_fail_with_the_leadership() {
+    let mut bench = Bench::new();
+    bench.step(vec![Event::Log(LogEvent::Lease { until: bench.now })]);
+    let requests = (0..crate::oracle::WAITING_MAX).map(|_| Event::Request(0, Request::Tso { count: 1 }));
+    bench.step(requests.collect());
+    assert_eq!(bench.ask(Request::Tso { count: 1 }), Err(Error::Busy));
+    bench.step(vec![Event::Log(LogEvent::Follows { leader: None })]);
+    assert!(bench.replies == vec![(0, Err(Error::NotLeader)); crate::oracle::WAITING_MAX]);
 }

@@ -272,6 +272,9 @@ fn a_stray_min_start_ts_does_not_stop_gc() {
 fn a_mixed_group_stores_only_what_the_previous_release_understands() {
     let mut bench = Bench::bootstrapped();
     bench.machine.state.feature_level = 0;
+    bench.oracle = Oracle::new(bench.machine.state());
+    let until = MonoTime(u64::MAX);
+    bench.step([LogEvent::Leads, LogEvent::Lease { until }].map(Event::Log).into());
     let snapshot = bench.run_for(10);
     bench.must_ask(barrier(Some(1), "backup", snapshot, TTL_FOREVER));
     bench.must_ask(service(Some(2), "feed", snapshot, TTL_FOREVER));

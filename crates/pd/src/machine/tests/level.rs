@@ -54,6 +54,7 @@ fn only_a_new_cluster_starts_at_the_configured_level() {
         };
         bench.log.crash(0);
         bench.machine = Machine::new(options, State::default(), 0);
+        bench.oracle = Oracle::new(bench.machine.state());
         bench.settle();
     };
     let mut bench = Bench::new();

@@ -5,7 +5,7 @@ use base::{Ts, WallTime};
 use super::*;
 use crate::machine::{self, Machine, Options};
 use crate::request::{Reply, Request};
-use crate::{Error, State};
+use crate::{Error, Oracle, State};
 
 mod slow;
 
@@ -16,6 +16,10 @@ struct Member {
     disk: Stored,
     group: Group,
     machine: Machine<u64>,
+    oracle: Oracle<u64>,
+    /// While the machine is blocked, the log's events wait in `unapplied`.
+    is_blocked: bool,
+    unapplied: Vec<LogEvent>,
     replies: BTreeMap<u64, Result<Reply, Error>>,
 }
 
@@ -97,6 +101,9 @@ impl Cluster {
             is_hung: false,
             unsynced: Vec::new(),
             group: Group::new(&disk, self.seed, self.now),
+            oracle: Oracle::new(&state),
+            is_blocked: false,
+            unapplied: Vec::new(),
             machine: Machine::new(options, state, disk.snapshot.position.index),
             disk,
             replies: BTreeMap::new(),
@@ -131,9 +138,14 @@ impl Cluster {
                 events.push(Event::Persisted { number });
             }
             let wall = self.wall[&id];
-            let machine = member
-                .machine
-                .step(self.now, wall, effect.events.into_iter().map(machine::Event::Log));
+            events.extend(to_group(
+                member.oracle.on_log(self.now, wall, &effect.events),
+                &mut member.replies,
+            ));
+            member.unapplied.extend(effect.events);
+            let log = member.unapplied.extract_if(.., |_| !member.is_blocked);
+            let machine = member.machine.step(self.now, wall, log.map(machine::Event::Log));
+            member.oracle.on_applied(member.machine.applied(), member.machine.state());
             events.extend(to_group(machine, &mut member.replies));
             if !events.is_empty() {
                 effects.push(member.group.step(self.now, events));
@@ -168,8 +180,12 @@ impl Cluster {
     fn send(&mut self, id: u64, request: Request) -> u64 {
         self.tokens += 1;
         let member = self.members.get_mut(&id).expect("it runs");
-        let event = machine::Event::Request(self.tokens, request);
-        let effects = member.machine.step(self.now, self.wall[&id], [event]);
+        let (now, wall, token) = (self.now, self.wall[&id], self.tokens);
+        let effects = if request.is_for_oracle() {
+            member.oracle.on_request(now, wall, token, request)
+        } else {
+            member.machine.step(now, wall, [machine::Event::Request(token, request)])
+        };
         let events = to_group(effects, &mut member.replies);
         self.step(id, events);
         self.settle();
@@ -679,4 +695,30 @@ fn a_member_of_release_0_3_takes_part_until_the_cluster_level_is_raised() {
 
     cluster.old = [2, 3].into();
     assert_eq!(elect_again(&mut cluster), None);
+}
+
+#[test]
+fn timestamps_increase_across_elections_while_every_machine_is_blocked() {
+    let mut cluster = Cluster::found(&[1, 2, 3]);
+    cluster.members.values_mut().for_each(|member| member.is_blocked = true);
+    let mut last = Ts(0);
+    for _ in 0..4 {
+        let leader = cluster.must_lead();
+        cluster.cut.clear();
+        for _ in 0..50 {
+            cluster.tick();
+            let previous = std::mem::replace(&mut last, cluster.tso(leader).expect("it does not wait").unwrap());
+            assert!(last > previous);
+        }
+        cluster.cut.insert(leader);
+        cluster.wall.values_mut().for_each(|wall| wall.0 -= 10_000);
+    }
+    cluster.members.values_mut().for_each(|member| member.is_blocked = false);
+    let leader = cluster.must_lead();
+    let state = cluster.members[&leader].machine.state().clone();
+    assert!(state.tso_bound_ms > last.physical_ms() && state.clock_map.jumps().len() >= 4);
+    assert_eq!(
+        cluster.ask(leader, Request::ClockMap),
+        Some(Ok(Reply::ClockMap(state.clock_map)))
+    );
 }
