@@ -15,6 +15,8 @@ base::injected_bugs! {
         LeaseFromEchoArrival = "lease-from-echo-arrival",
         /// Sessions extend a lease although they are one short of a quorum.
         LeaseFromMinority = "lease-from-minority",
+        /// A hibernated leader keeps its lease until it learns that its followers are unreachable.
+        LeaseUntilWake = "lease-until-wake",
         /// Requests are served without checking their epoch, term and range.
         NoEpochCheck = "no-epoch-check",
         /// Entries already covered by a raft snapshot are applied again on top of it.

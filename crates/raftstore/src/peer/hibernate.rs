@@ -13,11 +13,11 @@
 //! agreed. Otherwise it resumes after a third of an election timeout, and waits twice as long before it asks again.
 //!
 //! The idle time is `raft.hibernate-after`. It is a few ticks if the store is busy, or if the peer has had no request since it
-//! woke.
+//! woke. Reads do not count while sessions extend the lease.
 //!
-//! A request or a Raft message wakes a peer. A leader that wakes sends heartbeats, which wake the followers. A follower that
-//! wakes and finds no leader campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query
-//! instead.
+//! A hibernated leader serves reads under its lease. Any other request or a Raft message wakes a peer. A leader that wakes sends
+//! heartbeats, which wake the followers. A follower that wakes and finds no leader campaigns, which wakes the leader. A learner
+//! cannot campaign, so it sends a membership query instead.
 //!
 //! A change of a store concerns many regions at once, so these peers queue for a turn ([`crate::store::pacer`]) before they wake:
 //!
@@ -36,8 +36,8 @@
 //!   full election timeout.
 //! - A follower that has reason to think that its leader is gone counts the time since its timer stopped towards that timeout.
 //!   Any heartbeat or append would have woken it, so it has acknowledged nothing in that time.
-//! - A follower's [support](super::support) continues, and has its own rule for votes. It extends the lease again as soon as
-//!   the leader wakes.
+//! - A follower's [support](super::support) continues, and has its own rule for votes. That rule needs no ticks: the
+//!   follower checks its session before it handles any event, and each read checks the leader's sessions against the clock.
 //! - An absent follower is an ordinary Raft peer that gets no messages.
 //!
 //! # Why no replica is left behind
@@ -94,6 +94,15 @@ struct Terms {
     needs_all: bool,
 }
 
+/// The requests that a peer has had since it woke.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Requests {
+    None,
+    OnlyReads,
+    #[default]
+    Any,
+}
+
 #[derive(Default)]
 pub(super) struct Hibernation {
     state: State,
@@ -101,8 +110,7 @@ pub(super) struct Hibernation {
     since: MonoTime,
     /// The number of ticks for which the leader has been idle.
     idle_ticks: u32,
-    /// The peer has woken and has had no request since.
-    is_unused: bool,
+    requests: Requests,
     /// The consecutive requests to hibernate to which a follower did not agree.
     failures: u32,
 }
@@ -137,7 +145,7 @@ impl Peer {
 
     /// Wakes the peer and resets its idle count if the event requires that.
     pub(super) fn wake_for(&mut self, now: MonoTime, event: &Event, fx: &mut Effects) {
-        if !self.should_wake(event) {
+        if !self.should_wake(now, event) {
             return;
         }
         if let Event::Raft(message) = event
@@ -148,13 +156,17 @@ impl Peer {
         self.hibernation.idle_ticks = 0;
         self.wake(now, fx);
         if is_request(event) {
-            (self.hibernation.is_unused, self.hibernation.failures) = (false, 0);
+            let request = match event {
+                Event::Read { .. } => Requests::OnlyReads,
+                _ => Requests::Any,
+            };
+            (self.hibernation.requests, self.hibernation.failures) = (self.hibernation.requests.max(request), 0);
             self.end_turn(fx);
             self.stay_awake();
         }
     }
 
-    fn should_wake(&self, event: &Event) -> bool {
+    fn should_wake(&self, now: MonoTime, event: &Event) -> bool {
         match event {
             Event::Tick | Event::BusyTick | Event::HibernatedTick | Event::Turn | Event::Report | Event::Durable { .. } => false,
             Event::StoreUnreachable(_) | Event::StoreReachable(_) => false,
@@ -170,6 +182,7 @@ impl Peer {
             }
             Event::Read { at: Some(index), .. } => *index > self.applied.index,
             Event::Read { ctx, .. } if ctx.allows_hibernation && self.is_awake() => false,
+            Event::Read { .. } if !self.is_awake() && self.lease.end().holds(now) => false,
             Event::Read { ctx, .. } if ctx.replica_read => true,
             // A hibernated follower only names its leader. A queued one may have none.
             Event::Read { .. }
@@ -207,7 +220,7 @@ impl Peer {
         self.require_contact(now);
         if !self.is_ticking() {
             fx.activity = Some(Activity::Awake);
-            self.hibernation.is_unused = true;
+            self.hibernation.requests = Requests::None;
         }
         let before = std::mem::take(&mut self.hibernation.state);
         (self.hibernation.idle_ticks, self.quiet.ticked) = (0, now);
@@ -298,7 +311,12 @@ impl Peer {
         // Each time includes a round of heartbeats. Followers learn the commit index from it, and cannot agree without that.
         let configured = config.hibernate_after.0.as_nanos().div_ceil(config.tick.0.as_nanos());
         let configured = configured.max(u128::from(config.heartbeat_ticks));
-        let shortened = if self.hibernation.is_unused {
+        let is_unused = match self.hibernation.requests {
+            Requests::None => true,
+            Requests::OnlyReads => self.has_supporting_quorum(),
+            Requests::Any => false,
+        };
+        let shortened = if is_unused {
             config.heartbeat_ticks
         } else if is_busy {
             config.heartbeat_ticks.max(config.election_ticks / 2)

@@ -12,7 +12,8 @@
 //!   old, less one tick. A leader transfer is exempt, and a leader of a later term releases the follower.
 //! - The leader's lease counts from the last store heartbeat that the supporters of a quorum have echoed.
 //! - A peer that leaves its role in any other way ends the session. So does a follower that waits in vain for its leader. All
-//!   regions of the two stores then use their own heartbeats, until the next session.
+//!   awake regions of the two stores then use their own heartbeats, until the next session.
+//! - Support and the lease continue during hibernation. A hibernated region asks for new support only when a request wakes it.
 //! - A supporter that gets a pre-vote request asks its leader for a heartbeat, and waits half an election timeout for it.
 //!
 //! # Why this is safe
@@ -112,6 +113,13 @@ impl Peer {
     /// Returns true if this peer supports the leader that it follows.
     pub(super) fn supports_leader(&self) -> bool {
         self.support.given.is_some() && self.support.leadership == self.leadership()
+    }
+
+    /// Returns true if this leader forms a majority with the voters that support it.
+    pub(super) fn has_supporting_quorum(&self) -> bool {
+        let voters = || self.region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
+        let supporters = voters().filter_map(|voter| self.support.supporter(voter.id));
+        self.sessions().is_some() && supporters.count() >= voters().count() / 2
     }
 
     /// Lets go of the sessions that have ended, and resumes the timers for which they stood in.
@@ -255,20 +263,18 @@ impl Peer {
     }
 
     /// Tells the lease which sessions extend it. None do in a joint configuration, which is brief.
-    ///
-    /// None do during hibernation either, so that a read wakes the followers. They would not notice the end of a session.
     pub(super) fn update_lease_quorum(&mut self) {
         let voters = || self.region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
         let is_eligible = self.is_leader()
             && self.sessions().is_some()
-            && (self.is_ticking() || voters().count() == 1)
             && !region::is_joint(&self.region)
             && voters().any(|voter| voter.id == self.me.id);
         let supporters = voters().filter_map(|voter| self.support.supporter(voter.id));
+        let is_stretched = self.is_hibernating() && injected_bugs::on(Bug::LeaseUntilWake);
         let quorum = is_eligible.then(|| Quorum {
             sessions: supporters.map(|asked| asked.session.clone()).collect(),
             needed: (voters().count() / 2).saturating_sub(usize::from(injected_bugs::on(Bug::LeaseFromMinority))),
-            span: self.config.lease.0,
+            span: self.config.lease.0 * if is_stretched { 1000 } else { 1 },
         });
         self.lease.set_quorum(quorum);
     }

@@ -184,20 +184,65 @@ fn a_quiet_leader_sends_heartbeats_only_for_a_commit_a_lost_message_or_after_a_l
     }
 }
 
-#[test]
-fn sessions_extend_a_lease_only_while_the_leader_is_awake() {
-    let (mut peer, stores) = supported_leader();
-    let (lease, now) = (peer.lease.end().clone(), at(11_000));
+/// Returns a leader that has hibernated at 11 s.
+fn hibernated_leader() -> (Peer, Stores) {
+    let ((mut peer, stores), now) = (supported_leader(), at(11_000));
     [2, 3].into_iter().for_each(|store| stores.beat(store, now));
     for mut message in run(&mut peer, now, Event::Tick) {
-        assert!(lease.holds(now));
         std::mem::swap(&mut message.from, &mut message.to);
         message.hibernate.as_mut().expect("a request to hibernate").agreed = true;
         run(&mut peer, now, Event::Raft(Box::new(message)));
     }
     assert!(peer.is_hibernating());
-    assert!(!lease.holds(now), "a read must reach the peer");
-    run(&mut peer, now, Event::Lead);
-    assert!(lease.holds(now), "it needs no round trip after it wakes");
-    assert_eq!(first_messages(&mut peer, 11_100).1, 2, "it wakes both followers");
+    (peer, stores)
+}
+
+/// Returns a supporter of peer 2 that has hibernated since `START`.
+fn hibernated_supporter() -> (Peer, Stores) {
+    let (mut peer, stores) = supporter();
+    let index = peer.last_index();
+    let ask = |request: &mut RaftMessage| (request.index, request.hibernate) = (index, Some(Default::default()));
+    run(&mut peer, START, from_peer(2, MsgHeartbeat, 6, ask));
+    assert!(peer.is_hibernating());
+    (peer, stores)
+}
+
+fn leader_read() -> Event {
+    Event::Read {
+        ctx: ctx(),
+        at: None,
+        reply: Box::new(drop),
+    }
+}
+
+#[test]
+fn a_hibernated_leader_serves_reads_only_under_the_sessions_of_its_supporters() {
+    let (mut peer, stores) = hibernated_leader();
+    let lease = peer.lease.end().clone();
+    stores.session(2).end();
+    stores.beat(3, at(60_000));
+    assert!(lease.holds(at(60_799)) && !lease.holds(at(60_800)));
+    let fx = peer.step(at(60_500), [leader_read()]);
+    assert!(fx.serve.len() == 1 && fx.send.is_empty() && peer.is_hibernating(), "{fx:?}");
+
+    stores.session(3).end();
+    [2, 3].into_iter().for_each(|store| stores.beat(store, at(61_000)));
+    assert_eq!(run(&mut peer, at(61_000), Event::HibernatedTick), []);
+    assert!(peer.is_hibernating() && !lease.holds(at(61_000)));
+    let fx = peer.step(at(61_000), [leader_read()]);
+    assert!(fx.serve.is_empty() && fx.send.len() == 2, "it asks a quorum: {fx:?}");
+}
+
+#[test]
+fn a_hibernated_supporter_withholds_its_vote_until_its_last_echo_has_expired() {
+    for (has_ended, millis, grants) in [(false, 61_000, false), (true, 60_899, false), (true, 60_900, true)] {
+        let (mut peer, stores) = hibernated_supporter();
+        stores.beat(2, at(60_000));
+        if has_ended {
+            stores.session(2).end();
+        }
+        run(&mut peer, at(millis), Event::StoreUnreachable(StoreId(2)));
+        let sent = run(&mut peer, at(millis), from_peer(3, MsgRequestVote, 7, |_| {}));
+        assert_eq!(sent.iter().any(|vote| !vote.reject), grants, "at {millis} ms");
+    }
 }

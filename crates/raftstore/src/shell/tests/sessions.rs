@@ -12,13 +12,8 @@ fn leader_with_session_lease(cluster: &Cluster) -> RaftStore {
         let leader = threads::small_leader(cluster);
         leader.snapshot(&ctx, MonoTime::now(), Box::new(drop));
         must("hibernation", || (leader.hibernating() == 2).then_some(()));
-        // The idle time before hibernation is longer than a lease, and this event wakes the peer without renewing one.
-        let cursor = Some(leader.woken_since(None).0);
-        leader.shared.send_request(RegionId(1), Event::Lead);
-        must("the leader to wake", || {
-            let has_woken = leader.woken_since(cursor).1.is_none_or(|woken| woken.contains(&1));
-            (has_woken || !leader.is_hibernating(RegionId(1))).then_some(())
-        });
+        // By this time, the lease that the read has earned is over.
+        std::thread::sleep(leader.shared.config.lease.0);
         leader.local_snapshot(&ctx, MonoTime::now()).map(|_| leader)
     })
 }
