@@ -43,6 +43,7 @@ mod compaction;
 pub mod delegate;
 mod election;
 mod event;
+mod failover;
 mod flashback;
 mod fork;
 mod hibernate;
@@ -146,6 +147,7 @@ pub struct Peer {
     compaction: compaction::Compaction,
     merge: merge::Merge,
     hibernation: hibernate::Hibernation,
+    failover: failover::Failover,
     turn: turn::Turn,
     size: size::Size,
     reporting: report::Reporting,
@@ -210,6 +212,7 @@ impl Peer {
             compaction: compaction::Compaction::default(),
             merge: merge::Merge::default(),
             hibernation: hibernate::Hibernation::default(),
+            failover: failover::Failover::default(),
             turn: turn::Turn::default(),
             size: size::Size::default(),
             reporting: report::Reporting::default(),
@@ -255,6 +258,7 @@ impl Peer {
         if self.is_destroyed() {
             return reject(event, self.region_id(), fx);
         }
+        self.maybe_fail_over_for(now, &event, fx);
         self.wake_for(now, &event, fx);
         match event {
             Event::Tick => self.on_tick(now, false, fx),
@@ -292,7 +296,7 @@ impl Peer {
             Event::Lead if self.node.raft.leader_id == raft::INVALID_ID => self.on_campaign(),
             Event::Lead => {}
             Event::Report if self.is_leader() => self.report(now, fx),
-            Event::Report => {}
+            Event::Report | Event::Wanted => {}
             Event::HibernatedTick => self.on_hibernated_tick(now, fx),
             Event::StoreUnreachable(store) => self.on_store_unreachable(now, store, fx),
             Event::StoreReachable(store) => self.on_store_reachable(now, store, fx),

@@ -265,6 +265,14 @@ impl Registry {
         stores
     }
 
+    /// Returns the regions that also have a peer on `store`.
+    pub fn shared_with(&self, store: StoreId) -> Vec<RegionId> {
+        let inner = self.inner.lock();
+        let regions = inner.held.values().filter_map(|held| held.region.as_ref());
+        let shared = regions.filter(|region| region::peer_on(region, store).is_some());
+        shared.map(|region| RegionId(region.id)).collect()
+    }
+
     pub fn ids(&self) -> Vec<RegionId> {
         self.inner.lock().held.keys().copied().collect()
     }

@@ -62,6 +62,8 @@ struct Link {
     /// The next heartbeat, with the time of the last one.
     beat: SessionBeat,
     session: Option<Arc<Session>>,
+    /// When the last heartbeat of any session arrived.
+    heard: Option<MonoTime>,
 }
 
 impl Session {
@@ -113,6 +115,11 @@ impl Sessions {
         session.filter(|session| session.is_open())
     }
 
+    /// Returns when a store last opened or renewed a session, if it ever has.
+    pub(crate) fn heard_from(&self, store: StoreId) -> Option<MonoTime> {
+        self.links.lock().by_store.get(&store)?.heard
+    }
+
     /// Returns the ID of the open session with a store.
     pub fn id_with(&self, store: StoreId) -> Option<u64> {
         self.with(store).map(|session| session.id())
@@ -150,6 +157,7 @@ impl Sessions {
         if beat.echoed_nonce != link.beat.nonce {
             return;
         }
+        link.heard = Some(now);
         let session = link.session.get_or_insert_with(|| {
             Arc::new(Session {
                 id: (beat.nonce ^ beat.echoed_nonce).max(1),

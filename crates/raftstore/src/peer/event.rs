@@ -30,6 +30,8 @@ pub enum Event {
     BusyTick,
     /// A queued peer may wake.
     Turn,
+    /// A client has asked PD for the region, whose leader is on an unreachable store.
+    Wanted,
     Raft(Box<RaftMessage>),
     Write {
         ctx: Context,
@@ -113,7 +115,7 @@ pub enum Event {
     Report,
     /// Replaces ticks for a hibernated or queued peer, once per `raft.region-heartbeat`.
     HibernatedTick,
-    /// The link to or from a store is broken. Every peer gets this, also later if its region gains a peer there.
+    /// The link to or from a store is broken. A peer gets this if its region has a peer there, or when it gains one.
     StoreUnreachable(StoreId),
     /// Both links of an unreachable store work again.
     StoreReachable(StoreId),
@@ -258,6 +260,8 @@ pub struct Effects {
     pub snapshots_unwanted: Vec<LogPosition>,
     /// The peer has stopped or resumed its ticks.
     pub activity: Option<Activity>,
+    /// If the peer is queued, it gets its turn before the ordinary ones.
+    pub goes_first: bool,
     /// The peer's turn is over.
     pub ends_turn: bool,
     /// No known peer has answered whether this one is still a member; they may all have moved. The shell asks PD for the

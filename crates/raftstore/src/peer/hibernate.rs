@@ -23,7 +23,7 @@
 //!
 //! | Peer | Change | Purpose |
 //! |---|---|---|
-//! | Follower | The leader's store becomes unreachable | Elect another leader |
+//! | Follower | The leader's store becomes unreachable | [Elect another leader](super::failover) |
 //! | Leader | The reachable stores no longer form a quorum | Step down |
 //! | Leader | A follower's store becomes reachable | Send the follower what it has missed |
 //!
@@ -151,7 +151,7 @@ impl Peer {
         if let Event::Raft(message) = event
             && message::asks_for_pre_vote(message.kind)
         {
-            self.before_pre_vote(message, fx);
+            self.before_pre_vote(now, message, fx);
         }
         self.hibernation.idle_ticks = 0;
         self.wake(now, fx);
@@ -169,7 +169,7 @@ impl Peer {
     fn should_wake(&self, now: MonoTime, event: &Event) -> bool {
         match event {
             Event::Tick | Event::BusyTick | Event::HibernatedTick | Event::Turn | Event::Report | Event::Durable { .. } => false,
-            Event::StoreUnreachable(_) | Event::StoreReachable(_) => false,
+            Event::StoreUnreachable(_) | Event::StoreReachable(_) | Event::Wanted => false,
             Event::TrimLog | Event::LimitLog(_) | Event::DiscardLog => false,
             // A write that only orders messages can complete after the peer has settled.
             Event::Persisted { .. } => !self.writes.pending.is_empty(),
@@ -199,13 +199,13 @@ impl Peer {
         }
     }
 
-    fn before_pre_vote(&mut self, request: &RaftMessage, fx: &mut Effects) {
+    fn before_pre_vote(&mut self, now: MonoTime, request: &RaftMessage, fx: &mut Effects) {
         self.stay_awake_if_ahead_of(request);
         let Some(leader) = self.leader().filter(|_| self.is_hibernating() && !self.is_leader()) else {
             return;
         };
-        if request.from.is_some_and(|from| from.id == leader.id) {
-            // The leader has restarted or stepped down.
+        if request.from.is_some_and(|from| from.id == leader.id) || self.has_lost_leader(now) {
+            // The leader has restarted, stepped down or failed.
             self.hibernation.state = State::Queued;
         } else if !self.supports_leader() || request.term <= self.term() {
             // The candidate may not reach the leader, which must wake to keep this follower. Otherwise `note_support` asks it.
@@ -251,7 +251,7 @@ impl Peer {
     }
 
     /// Makes the peer wait for a turn.
-    fn queue(&mut self, now: MonoTime, fx: &mut Effects) {
+    pub(super) fn queue(&mut self, now: MonoTime, fx: &mut Effects) {
         self.stop_ticks(now, State::Queued, fx);
         fx.activity = Some(Activity::Queued);
     }
@@ -478,7 +478,7 @@ impl Peer {
                     self.report(now, fx);
                 }
             }
-            State::Hibernating(_) if self.node.raft.leader_id == peer.id => self.queue(now, fx),
+            State::Hibernating(_) if self.node.raft.leader_id == peer.id => self.on_leader_unreachable(now, fx),
             State::Hibernating(_) => {}
         }
     }

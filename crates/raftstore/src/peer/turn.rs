@@ -42,7 +42,11 @@ impl Peer {
             fx.ends_turn = true;
             return;
         }
+        let was_queued = !self.is_ticking();
         self.wake(now, fx);
+        if was_queued {
+            self.maybe_campaign_as_successor(now);
+        }
         self.stay_awake();
         self.turn.is_granted = true;
         // A learner or a quarantined peer cannot campaign, so it wakes a hibernated leader with a query.

@@ -164,7 +164,10 @@ impl Shared {
         }
         for store in beat.unreachable {
             tracing::warn!(store_id = store.0, "a store has not responded for an election timeout");
-            self.peers.broadcast(|| Event::StoreUnreachable(store));
+            for region in self.registry.shared_with(store) {
+                // The region may have been destroyed.
+                let _gone = self.peers.send(region, Event::StoreUnreachable(store));
+            }
         }
         if number.is_multiple_of(HIBERNATED_PASS_TICKS) {
             crate::metrics::HIBERNATING.set(self.count_hibernating() as i64);

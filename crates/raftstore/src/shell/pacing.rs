@@ -1,11 +1,26 @@
 //! Connects the [`Pacer`] to the mailboxes. Both change under the pacer's lock, so that they always agree.
 
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, StoreId};
 
-use super::{Shared, mailbox};
+use super::{RaftStore, Shared, mailbox};
 use crate::metrics;
 use crate::peer::{Activity, Effects, Event};
 use crate::store::pacer::{self, Pacer};
+
+impl RaftStore {
+    /// Returns the unreachable stores, if any peer waits for its turn.
+    pub fn stores_in_failover(&self) -> Vec<StoreId> {
+        if self.shared.pacer.lock().queued() == 0 {
+            return Vec::new();
+        }
+        self.shared.liveness.lock().unreachable_stores()
+    }
+
+    /// Lets a region that has lost its leader elect another one without waiting for its turn.
+    pub fn on_wanted(&self, region: RegionId) {
+        self.shared.send_request(region, Event::Wanted);
+    }
+}
 
 impl Shared {
     /// Starts or stops a peer's ticks, and passes on its turn, as the effects of its step require.

@@ -301,6 +301,10 @@ impl StoreLiveness {
         self.unreachable.len()
     }
 
+    pub fn unreachable_stores(&self) -> Vec<StoreId> {
+        self.unreachable.iter().copied().collect()
+    }
+
     /// Returns true if the link to or from the store is broken.
     pub fn is_unreachable(&self, store: StoreId) -> bool {
         self.unreachable.contains(&store)

@@ -9,7 +9,8 @@
 //!
 //! Such a peer stays without ticks and joins the store's queue. The [`Pacer`] gives a turn to a limited number of peers, and to
 //! the next one when a turn ends. The rate therefore follows the speed of the stores. A request or a message wakes a queued peer
-//! immediately, so the regions that clients use never wait for the others.
+//! immediately, so the regions that clients use never wait for the others. Each region's successor (`peer::failover`) goes first on
+//! its store, so that the stores do not spend their turns on the same regions.
 //!
 //! The store is *busy* while peers are queued or many are awake. Its peers then hibernate sooner, and those that have no leader
 //! queue instead of campaigning (`peer::turn`).
@@ -30,6 +31,8 @@ use crate::peer::{Activity, Effects, Event};
 pub const TURNS_MAX: usize = 1024;
 /// Quiet peers cost next to nothing, but they all need ticks when a session ends, so their number is limited too.
 const AWAKE_PER_TURN: usize = 4;
+/// The tickets below this one are for the peers that go first. Each does so once per lost leader, so the others cannot starve.
+const ORDINARY_TICKETS: u64 = 1 << 63;
 
 /// A store's queue of peers that wait for a turn. It holds each region at most once.
 pub struct Pacer {
@@ -71,8 +74,9 @@ impl Pacer {
             Some(Activity::Queued) => {
                 self.forget(region);
                 self.next_ticket += 1;
-                self.tickets.insert(region, self.next_ticket);
-                self.queue.insert(self.next_ticket, region);
+                let ticket = self.next_ticket + if fx.goes_first { 0 } else { ORDINARY_TICKETS };
+                self.tickets.insert(region, ticket);
+                self.queue.insert(ticket, region);
             }
         }
     }
@@ -134,6 +138,20 @@ mod tests {
         };
         pacer.on_step(RegionId(region), &fx);
         std::iter::from_fn(|| pacer.next_turn()).map(|region| region.0).collect()
+    }
+
+    #[test]
+    fn a_successor_overtakes_the_other_peers() {
+        let mut pacer = Pacer::new(4);
+        for region in 1..=4 {
+            let fx = Effects {
+                activity: Some(Activity::Queued),
+                goes_first: region > 2,
+                ..Effects::default()
+            };
+            pacer.on_step(RegionId(region), &fx);
+        }
+        assert_eq!(step(&mut pacer, 9, None), [3, 4, 1, 2]);
     }
 
     #[test]

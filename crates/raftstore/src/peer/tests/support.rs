@@ -1,5 +1,7 @@
 //! Tests of a follower's support, and of the lease and the quiet that rest on it.
 
+mod failover;
+
 use raft::eraftpb::MessageType::{MsgAppend, MsgRequestPreVote};
 
 use super::*;
