@@ -17,6 +17,7 @@
 //! The modules form layers, which `tests.rs` lists and enforces.
 
 mod batch;
+pub mod bulk;
 mod cf;
 mod config;
 pub mod dead_ranges;

@@ -46,6 +46,7 @@ mod inline;
 mod job;
 mod levels;
 mod live_filter;
+mod loads;
 mod log;
 #[cfg(test)]
 mod made_up;
@@ -87,6 +88,7 @@ use bytes::Bytes;
 use crypto::Usage;
 use parking_lot::{Condvar, Mutex};
 
+use crate::bulk::{BulkLoader, LoadId};
 use crate::dead_ranges::DeadRanges;
 use crate::disk::Disk;
 use crate::filter::Filters;
@@ -160,6 +162,8 @@ struct Core {
     is_inline: bool,
     /// No other lock is taken under this one.
     overlap: Mutex<Overlap>,
+    /// The bulk loads that the next tick removes from the manifest. No other lock is taken under this one.
+    released_loads: Mutex<Vec<LoadId>>,
     poisoned: AtomicBool,
 }
 
@@ -270,6 +274,7 @@ impl Core {
             scrub: Mutex::new(Scrub::resume(dir)),
             is_inline,
             overlap: Mutex::default(),
+            released_loads: Mutex::default(),
             poisoned: AtomicBool::new(false),
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
@@ -366,6 +371,10 @@ impl Engine for LsmEngine {
 
     fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()> {
         ranges::ingest(&self.core, cf, pairs)
+    }
+
+    fn bulk_loader(&self) -> Option<&dyn BulkLoader> {
+        Some(self)
     }
 
     fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {

@@ -13,7 +13,7 @@ const LAYERS: [&[&str]; 10] = [
         "writeback",
     ],
     &["config", "error", "limiter", "metrics"],
-    &["batch", "filter", "nowait"],
+    &["batch", "bulk", "filter", "nowait"],
     &["span"],
     &["prefix"],
     &["dead_ranges", "summary"],

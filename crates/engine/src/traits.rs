@@ -9,6 +9,7 @@ use base::expiry::Expiry;
 use bytes::Bytes;
 use crypto::{KeyId, Usage};
 
+use crate::bulk::BulkLoader;
 use crate::dead_ranges::Stretch;
 use crate::summary::{Builder, Slice};
 use crate::{Batch, Cf, Filter, Pressure, Result};
@@ -81,6 +82,11 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Loads sorted pairs in bounded memory. They are visible and durable after the next [`sync`](Engine::sync) at the latest.
     /// This is not atomic. Panics unless the keys ascend strictly.
     fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()>;
+
+    /// Returns the engine's [bulk loads](crate::bulk), if it supports them.
+    fn bulk_loader(&self) -> Option<&dyn BulkLoader> {
+        None
+    }
 
     /// Rewrites the keys of `cf` in `[start, end)` without their tombstones, overwritten values and filtered pairs, and returns
     /// when that is done. Engines also do this automatically. Snapshots keep the old files on disk until they are dropped.

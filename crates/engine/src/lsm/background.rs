@@ -461,6 +461,7 @@ impl Core {
     pub(super) fn tick(&self, is_idle: bool) -> Result<()> {
         let (ticks, finds) = (&mut *self.ticks.lock(), self.files.corruption.finds());
         self.reads.dead_ranges.on_tick();
+        ignore_transient(self.remove_released_loads())?;
         let mut has_work = self.reads.bursts.on_tick();
         has_work |= std::mem::replace(&mut ticks.corruption_finds, finds) != finds;
         let is_short = self.files.disk.is_short_of_space();

@@ -193,7 +193,7 @@ impl Core {
 
     /// Makes `version` durable and current. It ingests or deletes pairs in the `replaced` ranges. `source` labels the metric of
     /// the new SSTs.
-    fn commit(
+    pub(super) fn commit(
         &self,
         levels: &mut Levels,
         version: Version,

@@ -24,6 +24,7 @@ use super::parallel;
 use super::run::{Extent, Run};
 use super::sst::{Blob, Expected, Files, Sst, corrupt, read_error};
 use super::version::{BOTTOM, Position, Version};
+use crate::bulk::LoadId;
 use crate::disk::Disk;
 use crate::span::Span;
 use crate::{Cf, Error, Result};
@@ -60,6 +61,18 @@ pub struct FamilyRecord {
     /// Newest first.
     #[prost(message, repeated, tag = "2")]
     pub runs: Vec<RunRecord>,
+    /// From cluster level 6 on.
+    #[prost(message, repeated, tag = "3")]
+    pub loads: Vec<LoadRecord>,
+}
+
+/// One run of a bulk load. It never refers to the base.
+#[derive(Message)]
+pub struct LoadRecord {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub extents: Vec<ExtentRecord>,
 }
 
 #[derive(Message)]
@@ -89,6 +102,13 @@ pub struct ExtentRecord {
     pub unique_id: u64,
 }
 
+impl FamilyRecord {
+    fn extents(&self) -> impl Iterator<Item = &ExtentRecord> {
+        let of_loads = self.loads.iter().flat_map(|load| &load.extents);
+        self.runs.iter().flat_map(|run| &run.extents).chain(of_loads)
+    }
+}
+
 impl ExtentRecord {
     fn of(extent: &Extent) -> ExtentRecord {
         let is_omitted = extent.span.start.len() + extent.span.end.len() > OPTIONAL_BOUNDS_BYTES_MAX
@@ -114,9 +134,20 @@ impl Manifest {
                 None => run.extents().map(ExtentRecord::of).collect(),
             },
         };
+        // Without its bounds, an unreadable SST of a load would get those of the part that the levels still use.
+        let with_bounds = |extent: &Extent| ExtentRecord {
+            start: extent.span.start.clone(),
+            end: extent.span.end.clone(),
+            ..ExtentRecord::of(extent)
+        };
+        let load = |(id, run): &(LoadId, Run)| LoadRecord {
+            id: id.0,
+            extents: run.extents().map(with_bounds).collect(),
+        };
         let family = |cf| FamilyRecord {
             flushed: version[cf].flushed,
             runs: version[cf].runs().map(run).collect(),
+            loads: version[cf].loads.iter().map(load).collect(),
         };
         Manifest {
             families: Cf::ALL.into_iter().map(family).collect(),
@@ -227,7 +258,7 @@ pub fn open_family(
     pinned_bytes: u64,
 ) -> Result<BTreeSet<u64>> {
     let mut listed = BTreeSet::new();
-    let ids = record.runs.iter().flat_map(|run| &run.extents).map(|extent| extent.sst);
+    let ids = record.extents().map(|extent| extent.sst);
     let ids: Vec<_> = ids.filter(|id| listed.insert(*id)).collect();
     let expected = expected_ssts(&record);
     let mut opened = open_all(&ids, |id| open_sst(files, cf, *id, &expected[id]))?;
@@ -236,12 +267,19 @@ pub fn open_family(
     let ssts: BTreeMap<_, _> = (opened.into_iter().map(|sst| (sst.id, Extent::whole(Arc::new(sst))))).collect();
     let family = &mut version[cf];
     family.flushed = record.flushed;
+    let extent = |record: ExtentRecord| ssts[&record.sst].narrow(&Span::new(&record.start, &record.end));
+    for load in record.loads {
+        let extents: Vec<_> = load.extents.into_iter().map(extent).collect();
+        if !Run::is_ordered(&extents) {
+            return Err(corrupt(&dir.join(FILE), "lists overlapping SSTs in a bulk load"));
+        }
+        family.loads.extend(Run::new(extents).map(|run| (LoadId(load.id), run)));
+    }
     for run in record.runs.into_iter().rev() {
         let position = match run.level {
             0 => family.new_level0_position(),
             level => Position::of_level(level as u8),
         };
-        let extent = |record: ExtentRecord| ssts[&record.sst].narrow(&Span::new(&record.start, &record.end));
         let mut extents: Vec<_> = run.extents.into_iter().map(extent).collect();
         extents.sort_by(|a, b| a.span.start.cmp(&b.span.start));
         if family.run(position).is_some() || !Run::is_ordered(&extents) {
@@ -295,7 +333,7 @@ fn pin_first(ssts: &mut [Sst], pinned_bytes: u64) {
 
 fn expected_ssts(family: &FamilyRecord) -> BTreeMap<u64, Expected> {
     let mut ssts = BTreeMap::<u64, Expected>::new();
-    for extent in family.runs.iter().flat_map(|run| &run.extents) {
+    for extent in family.extents() {
         let expected = ssts.entry(extent.sst).or_default();
         expected.unique_id = expected.unique_id.max(extent.unique_id);
         if !extent.end.is_empty() {

@@ -11,7 +11,7 @@ use crate::{Ascending, Batch, Cf, Error, Op, Result, Snapshot};
 const BATCH_KEYS_MAX: usize = 1024;
 
 /// Below this size, a batch is cheaper than the syncs for a new manifest.
-fn batch_bytes_max(core: &Core) -> u64 {
+pub fn batch_bytes_max(core: &Core) -> u64 {
     (core.config.memtable_size.0 / 16).min(1 << 20)
 }
 

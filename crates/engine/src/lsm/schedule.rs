@@ -159,10 +159,12 @@ impl Schedule {
 
     /// Returns true if the output of a job could overlap `span`.
     pub fn is_reserved(&self, cf: Cf, span: &Span) -> bool {
-        let running = self.running.iter().map(|running| &running.piece.job);
-        running
-            .chain(&self.pending)
-            .any(|job| job.cf == cf && job.span().overlaps(span))
+        self.jobs_at(cf, span).next().is_some()
+    }
+
+    /// Returns true if it could do so in the bottom level.
+    pub fn is_bottom_reserved(&self, cf: Cf, span: &Span) -> bool {
+        self.jobs_at(cf, span).any(|job| job.target.level == BOTTOM)
     }
 
     /// Starts the next piece of a kind, if there is one.
@@ -358,6 +360,11 @@ impl Schedule {
     fn reservations(&self) -> impl Iterator<Item = &Job> {
         let pending = self.pending.iter().filter(|job| job.kind != Kind::Reclaim);
         self.running.iter().map(|running| &running.piece.job).chain(pending)
+    }
+
+    fn jobs_at(&self, cf: Cf, span: &Span) -> impl Iterator<Item = &Job> {
+        let jobs = self.running.iter().map(|running| &running.piece.job).chain(&self.pending);
+        jobs.filter(move |job| job.cf == cf && job.span().overlaps(span))
     }
 
     fn is_free(&self, job: &Job) -> bool {

@@ -50,7 +50,7 @@ pub use footer::take;
 pub use identity::Expected;
 #[cfg(test)]
 pub use output::BLOBS_MAX;
-pub use output::{Layout, Output};
+pub use output::{Layout, Output, SuspendedOutput};
 pub use reader::Sst;
 use seal::Seal;
 pub use verify::BlockPosition;

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::run::{Extent, Run};
 use super::sst::{self, Sst};
+use crate::bulk::LoadId;
 use crate::span::{Span, coalesce};
 use crate::{Cf, Result};
 
@@ -93,6 +94,8 @@ pub struct Family {
     pub flushed: u64,
     /// Changes whenever the result of a read can change. The row cache uses it.
     pub generation: u64,
+    /// The runs of [bulk loads](super::loads), which reads and compactions ignore. Their SSTs may be in the levels too.
+    pub loads: Vec<(LoadId, Run)>,
 }
 
 impl Family {

@@ -1,6 +1,7 @@
 //! Tests the engines through their public interface, on real files.
 
 mod bad_files;
+mod bulk;
 mod common;
 mod conformance;
 mod corruption;

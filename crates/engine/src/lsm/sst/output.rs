@@ -46,6 +46,14 @@ pub struct Output<'a> {
     finished: Vec<Arc<Sst>>,
 }
 
+/// An [`Output`] without its reference to the files, for a writer that outlives a call.
+pub struct SuspendedOutput {
+    cf: Cf,
+    layout: Layout,
+    open: Option<OpenSst>,
+    finished: Vec<Arc<Sst>>,
+}
+
 struct OpenSst {
     keys: OpenFile,
     /// The SST's own blob file.
@@ -91,6 +99,23 @@ impl<'a> Output<'a> {
             layout,
             open: None,
             finished: Vec::new(),
+        }
+    }
+
+    pub fn suspend(self) -> SuspendedOutput {
+        SuspendedOutput {
+            cf: self.cf,
+            layout: self.layout,
+            open: self.open,
+            finished: self.finished,
+        }
+    }
+
+    pub fn resume(files: &'a Files, suspended: SuspendedOutput) -> Output<'a> {
+        Output {
+            open: suspended.open,
+            finished: suspended.finished,
+            ..Output::new(files, suspended.cf, suspended.layout)
         }
     }
 
@@ -184,6 +209,14 @@ impl<'a> Output<'a> {
             self.finish_file()?;
         }
         Ok(())
+    }
+}
+
+impl SuspendedOutput {
+    /// The size of the files so far.
+    pub fn bytes(&self) -> u64 {
+        let open = self.open.as_ref().map(OpenSst::written_bytes);
+        self.finished.iter().map(|sst| sst.bytes).chain(open).sum()
     }
 }
 
