@@ -360,6 +360,7 @@ impl Peer {
         if crate::message::starts_campaign(message.kind) && (self.is_installing() || self.needs_rebuild()) {
             return;
         }
+        self.maybe_keep_handover(now, &message);
         if crate::message::is_append(message.kind) && self.is_apply_backlog_full() {
             return;
         }

@@ -25,6 +25,7 @@ impl Peer {
         }
         self.serve_ready_reads(fx);
         self.collect_wanted(fx);
+        self.maybe_report_caught_up(now, fx);
     }
 
     fn on_ready(&mut self, now: MonoTime, mut ready: Ready, fx: &mut Effects) {
@@ -329,6 +330,7 @@ impl Peer {
             self.report(now, fx);
         }
         self.evict(now);
+        self.maybe_repeat_handover(now, fx);
     }
 
     /// Returns the index of the snapshot that the crate is restoring, or else the truncated index.
@@ -352,6 +354,7 @@ impl Peer {
                 if self.is_leader() {
                     self.publish(fx);
                     self.report(now, fx);
+                    self.maybe_contact_new_learners();
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::PeerId;
+use base::{MonoTime, PeerId};
 use bytes::Bytes;
 use proto::metapb;
 use raft::{INVALID_INDEX, ProgressState, eraftpb};
@@ -146,7 +146,35 @@ impl Peer {
         meta.set_conf_state(region::conf_state(&generated.region));
         self.node.mut_store().put_snapshot(snapshot);
         (self.snapshots.generated, self.snapshots.generated_tick) = (Some(generated), self.ticks);
-        // Raft retries for the waiting followers at their next heartbeat response.
+        // Raft retries for the other waiting followers at their next heartbeat response.
+        for learner in self.new_learners() {
+            self.node.raft.send_append(learner);
+        }
+    }
+
+    /// Sends the heartbeat that creates a new learner's peer. A move holds one of PD's few slots, so no step of it waits for a tick.
+    pub(super) fn maybe_contact_new_learners(&mut self) {
+        if !self.new_learners().is_empty() {
+            self.node.ping();
+        }
+    }
+
+    /// Reports at once if a learner has caught up since the last report, because PD waits for that to promote it.
+    pub(super) fn maybe_report_caught_up(&mut self, now: MonoTime, fx: &mut Effects) {
+        let learners = self.node.raft.prs().conf().learners();
+        let has_caught_up = |id: u64| learners.contains(&id) && self.unhealthy(now).all(|still| still.peer != id);
+        if self.is_leader() && !self.is_destroyed() && self.reporting.unhealthy.iter().any(|was| has_caught_up(was.peer)) {
+            self.report(now, fx);
+        }
+    }
+
+    /// Returns the learners that have acknowledged nothing to this leader, and that any snapshot would serve.
+    fn new_learners(&self) -> Vec<u64> {
+        let followers = self.node.raft.prs();
+        let is_new = |progress: &raft::Progress| progress.matched == 0 && progress.pending_request_snapshot == INVALID_INDEX;
+        let ids = self.region.peers.iter().map(|peer| peer.id);
+        ids.filter(|id| self.is_leader() && followers.conf().learners().contains(id) && followers.get(*id).is_some_and(is_new))
+            .collect()
     }
 
     /// Drops the generated snapshot. Raft requests a new one when it needs it.

@@ -6,6 +6,7 @@ mod fork;
 mod hibernate;
 mod memory;
 mod merge;
+mod moves;
 mod quarantine;
 mod rebuild;
 mod regressions;

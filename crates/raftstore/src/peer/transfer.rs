@@ -7,6 +7,7 @@ use base::{MonoTime, PeerId};
 use raft::{ProgressState, StateRole};
 
 use super::{Effects, Peer, Transition};
+use crate::RaftMessage;
 use crate::region::{AdminError, AdminReply};
 
 /// The ticks that the target of a leader transfer has to start its election once it has the whole log. Writes are blocked during
@@ -19,6 +20,8 @@ pub(super) struct Transfer {
     /// The ticks for which this leader has waited for the target to campaign.
     ticks: u32,
     probe: Option<Box<Probe>>,
+    /// On the target: a `MsgTimeoutNow` that has met unapplied entries, and the time of its arrival.
+    handover: Option<Box<(RaftMessage, MonoTime)>>,
 }
 
 /// A transfer that waits for a response of its target.
@@ -117,6 +120,24 @@ impl Peer {
             Some(_) => return Ok(()),
         };
         Err(self.rejected(reason))
+    }
+
+    /// Keeps a `MsgTimeoutNow` that Raft may ignore. In a move, it often arrives before the target has applied its own promotion.
+    pub(super) fn maybe_keep_handover(&mut self, now: MonoTime, message: &RaftMessage) {
+        if message.kind == raft::eraftpb::MessageType::MsgTimeoutNow as u32 && self.is_behind() {
+            self.transfer.handover = Some(Box::new((message.clone(), now)));
+        }
+    }
+
+    /// Delivers that message again once the entries are applied, as the network could have. After a tick, the leader repeats it.
+    pub(super) fn maybe_repeat_handover(&mut self, now: MonoTime, fx: &mut Effects) {
+        let is_applied = !self.is_behind();
+        if let Some((message, arrived)) = self.transfer.handover.take_if(|_| is_applied).map(|kept| *kept)
+            && message.term == self.term()
+            && now.since(arrived) < self.config.tick.0
+        {
+            self.on_message(now, message, fx);
+        }
     }
 
     /// Repeats `MsgTimeoutNow`, which the target ignores while it has an unapplied membership change, and eventually aborts the
