@@ -7,7 +7,8 @@
 //!
 //! # Rule
 //!
-//! 1. The leader streams the region from an engine snapshot. The receiver verifies it and syncs it to a file.
+//! 1. The leader streams the region from an engine snapshot. The receiver verifies it and syncs it to a file. From
+//!    cluster level 6 on, the large column families become a [bulk load](engine::bulk) of the engine, which the file names.
 //! 2. The store reserves the snapshot's range in the [registry](crate::registry), and passes the message to the peer.
 //! 3. The peer resets its log to the snapshot's index, and acknowledges the snapshot when that is durable.
 //! 4. The applier clears the range, loads the file and syncs the engine. Only then does it delete the file.
@@ -15,6 +16,7 @@
 //! # Why this is safe
 //!
 //! - The file exists from before the log reset until the data is durable, so recovery can always repeat step 4.
+//! - A load is durable before its file exists, and is released only when the deletion of that file is durable.
 //! - The reservation keeps the installation from overwriting another region's data.
 //! - The peer neither serves reads nor campaigns between steps 3 and 4.
 //!
@@ -26,9 +28,11 @@
 //! # Format
 //!
 //! A file is a sequence of checksummed chunks, followed by a trailer with their count. Each chunk holds pairs of one column
-//! family in ascending order. The stream between stores carries the same chunks. See `docs/reference/formats.md`.
+//! family in ascending order. The stream between stores carries the same chunks, compressed from level 6 on. See
+//! `docs/reference/formats.md`.
 
 mod file;
+mod loading;
 mod memory;
 
 use std::any::Any;
@@ -37,6 +41,7 @@ use std::sync::Arc;
 
 use base::RegionId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use engine::bulk::LoadId;
 use engine::kv::{FeedState, journal, region_range};
 use engine::{Batch, Cf, Engine, Snapshot, keys};
 use prost::Message;
@@ -76,6 +81,9 @@ pub struct Generate {
 
 /// Stores Raft snapshots. Generated and received snapshots are kept separately.
 pub trait Snapshots: Send + Sync {
+    /// Lets snapshots keep their data in `engine`, and releases the bulk loads that a crash has left without a snapshot. Call it
+    /// at each start, before any snapshot arrives.
+    fn attach(&self, engine: &Arc<dyn Engine>);
     /// Generates a snapshot to send.
     fn generate(&self, job: &Generate) -> Result<Generated>;
     /// Returns the region of a received snapshot.
@@ -101,6 +109,15 @@ const FEED_STATE: u8 = 0xfe;
 /// Stands for the raw journal, whose chunks have engine keys. The store's local records are never in a snapshot.
 const JOURNAL: Cf = Cf::Local;
 const MAGIC: &[u8; 8] = b"FRSNAP01";
+/// Starts a file whose header names a bulk load.
+const MAGIC_WITH_LOAD: &[u8; 8] = b"FRSNAP02";
+
+/// The header of a snapshot's file.
+struct Head {
+    region: Region,
+    /// Has the pairs that are not in the file.
+    load: Option<LoadId>,
+}
 
 /// A part of a Raft snapshot, in a file or on the wire.
 #[derive(Clone, Debug, PartialEq)]
@@ -114,6 +131,23 @@ pub enum Part {
 }
 
 impl Part {
+    fn chunk(cf: Cf, pairs: Bytes) -> Part {
+        let crc = checksum(cf, &pairs);
+        Part::Chunk { cf, pairs, crc }
+    }
+
+    /// As [`Part::into_wire`], but compresses a chunk if that saves a sixteenth. It requires cluster level 6.
+    pub fn into_compressed_wire(self) -> WirePart {
+        let mut wire = self.into_wire();
+        if let WirePart::Chunk(chunk) = &mut wire {
+            let (bytes, compressed) = (chunk.pairs.len(), lz4_flex::compress(&chunk.pairs));
+            if compressed.len() < bytes - bytes / 16 {
+                (chunk.uncompressed_bytes, chunk.pairs) = (bytes as u32, compressed.into());
+            }
+        }
+        wire
+    }
+
     /// The form sent between stores, which stores of format 1 also understand.
     pub fn into_wire(self) -> WirePart {
         match self {
@@ -134,7 +168,7 @@ impl Part {
         }
     }
 
-    /// The inverse of [`Part::into_wire`].
+    /// The inverse of [`Part::into_wire`] and [`Part::into_compressed_wire`].
     pub fn from_wire(part: WirePart) -> io::Result<Part> {
         match part {
             WirePart::Head(_) => Err(bad("duplicate header")),
@@ -145,11 +179,22 @@ impl Part {
                 let cf = cf.ok_or_else(|| bad(&format!("column family {} does not exist", chunk.cf)))?;
                 Ok(Part::Chunk {
                     cf,
-                    pairs: chunk.pairs,
+                    pairs: decompress(chunk.pairs, chunk.uncompressed_bytes as usize)?,
                     crc: chunk.crc32 ^ raw_mask(cf),
                 })
             }
         }
+    }
+}
+
+fn decompress(pairs: Bytes, uncompressed_bytes: usize) -> io::Result<Bytes> {
+    match uncompressed_bytes {
+        0 => Ok(pairs),
+        1..=CHUNK_BYTES_MAX => match lz4_flex::decompress(&pairs, uncompressed_bytes) {
+            Ok(pairs) => Ok(pairs.into()),
+            Err(error) => Err(bad(&format!("a chunk cannot be decompressed: {error}"))),
+        },
+        _ => Err(bad("a chunk is too large")),
     }
 }
 
@@ -160,11 +205,7 @@ pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Par
     let mut give = |cf, pairs: &mut BytesMut| {
         let pairs = pairs.split().freeze();
         (chunks, bytes) = (chunks + 1, bytes + pairs.len() as u64);
-        out(Part::Chunk {
-            cf,
-            crc: checksum(cf, &pairs),
-            pairs,
-        })
+        out(Part::chunk(cf, pairs))
     };
     for cf in Cf::DATA.into_iter().chain([JOURNAL]) {
         let mut pairs = BytesMut::new();
@@ -174,15 +215,21 @@ pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Par
         };
         let mut cursor = data.cursor(stored_cf, &start, &end).map_err(io::Error::other)?;
         cursor.bypass_cache();
-        while let Some((key, value)) = cursor.next().map_err(io::Error::other)? {
-            let key = if cf == JOURNAL { key } else { keys::region_key(&key) };
-            for part in [&key, &value] {
-                pairs.put_u32(part.len() as u32);
-                pairs.put_slice(part);
+        let prefix_bytes = if cf == JOURNAL { 0 } else { keys::data_key(b"").len() };
+        loop {
+            let walked = cursor.walk(true, &mut |key, value| {
+                for part in [&key[prefix_bytes..], value] {
+                    pairs.put_u32(part.len() as u32);
+                    pairs.put_slice(part);
+                }
+                pairs.len() < CHUNK_BYTES
+            });
+            walked.map_err(io::Error::other)?;
+            if pairs.len() < CHUNK_BYTES {
+                break;
             }
-            if pairs.len() >= CHUNK_BYTES {
-                give(cf, &mut pairs)?;
-            }
+            give(cf, &mut pairs)?;
+            pairs.reserve(CHUNK_BYTES + CHUNK_BYTES / 8);
         }
         // There is always a chunk of this column family. It distinguishes the snapshot from one of format 1, and for a receiver
         // of format 1 it starts a new ascending run of keys.
@@ -250,30 +297,56 @@ impl Checker {
     }
 }
 
-/// Writes the file header, which holds the format and the region.
-pub fn write_head(region: &Region, out: &mut dyn Write) -> io::Result<()> {
-    let region = region.encode_to_vec();
-    out.write_all(MAGIC)?;
-    out.write_all(&(region.len() as u32).to_be_bytes())?;
-    out.write_all(&crc32fast::hash(&region).to_be_bytes())?;
-    out.write_all(&region)
-}
-
-/// Reads what [`write_head`] wrote.
-pub fn read_head(input: &mut dyn Read) -> io::Result<Region> {
-    let mut head = [0; 16];
-    input.read_exact(&mut head)?;
-    let (magic, mut rest) = head.split_at(MAGIC.len());
-    let (len, crc) = (rest.get_u32() as usize, rest.get_u32());
-    if magic != MAGIC || len > CHUNK_BYTES_MAX {
-        return Err(bad("unsupported format"));
+impl Head {
+    /// The header of a file that has all pairs.
+    fn without_load(region: &Region) -> Head {
+        let region = region.clone();
+        Head { region, load: None }
     }
-    let mut region = vec![0; len];
-    input.read_exact(&mut region)?;
-    if crc32fast::hash(&region) == crc {
-        Region::decode(&region[..]).map_err(|e| bad(&format!("its region cannot be read: {e}")))
-    } else {
-        Err(bad("region checksum mismatch"))
+
+    fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+        let mut body = self.load.map_or_else(Vec::new, |id| id.0.to_be_bytes().into());
+        body.extend(self.region.encode_to_vec());
+        out.write_all(if self.load.is_some() { MAGIC_WITH_LOAD } else { MAGIC })?;
+        out.write_all(&(body.len() as u32).to_be_bytes())?;
+        out.write_all(&crc32fast::hash(&body).to_be_bytes())?;
+        out.write_all(&body)
+    }
+
+    fn read(input: &mut dyn Read) -> io::Result<Head> {
+        let mut start = [0; 16];
+        input.read_exact(&mut start)?;
+        let (magic, mut rest) = start.split_at(MAGIC.len());
+        let (len, crc, has_load) = (rest.get_u32() as usize, rest.get_u32(), magic == MAGIC_WITH_LOAD);
+        if (magic != MAGIC && !has_load) || len > CHUNK_BYTES_MAX {
+            return Err(bad("unsupported format"));
+        }
+        let mut body = vec![0; len];
+        input.read_exact(&mut body)?;
+        if crc32fast::hash(&body) != crc {
+            return Err(bad("region checksum mismatch"));
+        }
+        let mut body = &body[..];
+        let load = has_load.then(|| body.try_get_u64().map(LoadId)).transpose();
+        Ok(Head {
+            load: load.map_err(|_| bad("its header is truncated"))?,
+            region: Region::decode(body).map_err(|e| bad(&format!("its region cannot be read: {e}")))?,
+        })
+    }
+
+    /// Installs the bulk load, and then the `parts` that follow this header.
+    fn install(&self, key: Key, engine: &dyn Engine, parts: &mut dyn Read) -> Result<()> {
+        if let Some(id) = self.load {
+            let loader = engine.bulk_loader().ok_or_else(|| Error::Inconsistent {
+                region: key.region,
+                what: "its raft snapshot was received by another kind of engine".to_owned(),
+            })?;
+            loader.install(id).map_err(|source| Error::Engine {
+                act: "install a raft snapshot in",
+                source,
+            })?;
+        }
+        load_parts(key, &self.region, engine, &mut || read_part(parts))
     }
 }
 
@@ -334,26 +407,28 @@ pub fn read_part(input: &mut dyn Read) -> io::Result<Part> {
 
 /// Iterates over the pairs of a chunk, with the keys converted to engine keys.
 fn pairs(cf: Cf, mut chunk: Bytes) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> {
-    let mut take = move || -> io::Result<Option<Bytes>> {
-        if chunk.is_empty() {
-            return Ok(None);
-        }
-        let len = chunk.try_get_u32().map_err(|_| bad("a key-value pair is truncated"))? as usize;
-        if len > chunk.len() {
-            return Err(bad("a key-value pair is truncated"));
-        }
-        Ok(Some(chunk.split_to(len)))
-    };
     std::iter::from_fn(move || {
-        let pair = (|| match take()? {
-            None => Ok(None),
-            Some(key) => Ok(Some((
-                if cf == JOURNAL { key } else { keys::data_key(&key) },
-                take()?.ok_or_else(|| bad("a key has no value"))?,
-            ))),
-        })();
-        pair.transpose()
+        let whole = std::mem::take(&mut chunk);
+        let mut rest = Some(&whole[..]).filter(|rest| !rest.is_empty())?;
+        Some(take_pair(&mut rest).map(|(key, value)| {
+            chunk = whole.slice_ref(rest);
+            let key = if cf == JOURNAL {
+                whole.slice_ref(key)
+            } else {
+                keys::data_key(key)
+            };
+            (key, whole.slice_ref(value))
+        }))
     })
+}
+
+/// Removes the first pair from the rest of a chunk.
+fn take_pair<'a>(rest: &mut &'a [u8]) -> io::Result<(&'a [u8], &'a [u8])> {
+    let mut take = || {
+        let len = rest.try_get_u32().ok()? as usize;
+        rest.split_off(..len)
+    };
+    take().zip(take()).ok_or_else(|| bad("a key-value pair is truncated"))
 }
 
 /// Loads parts into the engine. It ingests each column family in one call, because every ingestion creates a table and stalls

@@ -131,6 +131,7 @@ impl Store {
 
     /// Loads all peers at startup, and finishes any work that a crash interrupted.
     pub fn recover(&mut self, now: MonoTime) -> Result<Vec<(Peer, Applier)>> {
+        self.snapshots.attach(&self.engine);
         self.registry.set_quarantine(read_quarantine(&*self.engine)?);
         let own = FeedState::read(&*self.engine.snapshot(), feed_state::STORE);
         let own = own.map_err(|source| Error::Engine { act: "read", source })?;

@@ -231,6 +231,7 @@ const COMBINED: &[&str] = &[
     "txn_data_in_three_levels",
     "raw_data_in_three_levels",
     "raw_values_in_blob_files",
+    "raft_snapshot_bulk_loaded",
     "range_compacted",
     "compaction_pieces_overlapped",
     "raw_file_ingested",

@@ -189,6 +189,10 @@ impl Engine for Failing<dyn Engine> {
         self.inner.ingest(cf, pairs)
     }
 
+    fn bulk_loader(&self) -> Option<&dyn engine::bulk::BulkLoader> {
+        self.inner.bulk_loader()
+    }
+
     fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
         self.inner.get(cf, key)
     }
@@ -286,6 +290,10 @@ impl<D: Snapshots> Snapshots for Failing<D> {
             resume_unwind(Box::new(Stopped));
         }
         self.inner.remove(key);
+    }
+
+    fn attach(&self, engine: &Arc<dyn Engine>) {
+        self.inner.attach(engine);
     }
 
     fn generate(&self, job: &Generate) -> raftstore::Result<Generated> {

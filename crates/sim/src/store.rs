@@ -377,7 +377,8 @@ impl Store {
     fn on_raft(&mut self, now: MonoTime, message: RaftMessage, file: Option<Bytes>, out: &mut Out) -> bool {
         let region = RegionId(message.region_id);
         if let (Some(file), Some(key)) = (file, snapshot_key(&message)) {
-            self.data.snapshots.receive(key, file);
+            let has_load = self.data.snapshots.receive_as_load(key, file);
+            self.counts.add_many("raft_snapshot_bulk_loaded", u64::from(has_load));
         }
         let decision = self
             .control

@@ -10,12 +10,16 @@ use std::sync::{Arc, Weak};
 
 use base::{ByteSize, RegionId};
 use crypto::{Keyring, Purpose, Usage, stream};
+use engine::bulk::LoadId;
 use engine::disk::{self, BallastedFile, Disk, Reservation};
 use engine::{Engine, Snapshot};
 use parking_lot::Mutex;
+use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::metapb::Region;
+use tracing::warn;
 
-use super::{Checker, Generate, Generated, Key, Part, Snapshots};
+use super::loading::{Loading, Loads};
+use super::{Checker, Generate, Generated, Head, Key, Part, Snapshots};
 use crate::log::LogPosition;
 use crate::space::Reserve;
 use crate::{Error, Result};
@@ -26,31 +30,33 @@ const KEEP_FREE_MIN: ByteSize = ByteSize::mib(8);
 /// The directory of received snapshots, and the outgoing snapshots. A file gets its final name only once it is complete and
 /// durable.
 pub struct FileSnapshots {
-    dir: PathBuf,
+    dir: Arc<Directory>,
     /// The newest outgoing snapshot of each region. The reference is weak, because a snapshot pins overwritten data in the
     /// engine.
     made: Mutex<HashMap<RegionId, (Key, Weak<OutgoingSnapshot>)>>,
-    space: Arc<Reservations>,
-    discarded: Arc<Discarded>,
 }
 
-/// The received snapshots that count as deleted, although their files still exist.
-#[derive(Debug, Default)]
-struct Discarded {
-    /// Held while a file is deleted or gets its final name, so that a late deletion cannot remove a snapshot that was received
-    /// again. Lock it before `names`.
-    files: Mutex<()>,
-    /// Never held during I/O.
-    names: Mutex<BTreeSet<String>>,
-}
-
-/// The disk space for installing received snapshots. A snapshot's file and its SSTs exist at the same time.
-#[derive(Debug)]
-struct Reservations {
+struct Directory {
+    path: PathBuf,
+    /// Stays open, so that a sync needs no free descriptor.
+    handle: File,
     disk: Disk,
     keep_free: ByteSize,
-    /// By file name.
-    held: Mutex<HashMap<String, Reservation>>,
+    loads: Loads,
+    /// By file name. It is locked while a file is deleted or gets its final name, so that a late deletion cannot remove a
+    /// snapshot that was received again. Lock it before `discarded`.
+    held: Mutex<HashMap<String, Held>>,
+    /// The files that count as deleted, although they still exist. Never locked during I/O.
+    discarded: Mutex<BTreeSet<String>>,
+}
+
+/// What a received snapshot holds until its file is deleted.
+#[derive(Default)]
+struct Held {
+    /// The disk space for installing it.
+    reservation: Option<Reservation>,
+    /// Includes the loads of the duplicates that the file has replaced, because the applier may be installing one of those.
+    loads: Vec<LoadId>,
 }
 
 fn name(key: Key) -> String {
@@ -76,6 +82,7 @@ pub struct OutgoingSnapshot {
     region: Region,
     data: Arc<dyn Snapshot>,
     stored_bytes: u64,
+    may_compress: bool,
     /// The chunks' checksums from the first read.
     checksums: Mutex<Vec<u32>>,
 }
@@ -107,6 +114,15 @@ impl OutgoingSnapshot {
         })
     }
 
+    /// Returns the smallest form of a part that the cluster level permits.
+    pub fn to_wire(&self, part: Part) -> WirePart {
+        if self.may_compress {
+            part.into_compressed_wire()
+        } else {
+            part.into_wire()
+        }
+    }
+
     fn check_chunk(&self, chunk: usize, crc: u32) -> io::Result<()> {
         let mut checksums = self.checksums.lock();
         match checksums.get(chunk) {
@@ -118,20 +134,25 @@ impl OutgoingSnapshot {
     }
 }
 
-/// A Raft snapshot that is being received. Dropping it before [`finish`](Receiving::finish) deletes its file.
-#[derive(Debug)]
+/// A Raft snapshot that is being received. Dropping it before [`finish`](Receiving::finish) deletes its files.
 pub struct Receiving {
     temporary: PathBuf,
-    dir: PathBuf,
+    dir: Arc<Directory>,
     key: Key,
-    out: Option<FileWriter>,
+    sink: Option<Sink>,
     /// Held until the file has its final name.
-    _data_key: crypto::Key,
+    data_key: crypto::Key,
     checker: Checker,
-    space: Arc<Reservations>,
-    discarded: Arc<Discarded>,
+    /// The durable load, until a file with its final name has it.
+    load: Option<LoadId>,
     reservation: Option<Reservation>,
     reserve: Reserve,
+}
+
+/// Where the parts of an incoming snapshot go.
+enum Sink {
+    File(FileWriter),
+    Engine(Loading),
 }
 
 impl FileSnapshots {
@@ -154,23 +175,25 @@ impl FileSnapshots {
             }
         }
         Ok(FileSnapshots {
-            dir: dir.to_owned(),
-            made: Mutex::default(),
-            space: Arc::new(Reservations {
+            dir: Arc::new(Directory {
+                path: dir.to_owned(),
+                handle: File::open(dir)?,
                 disk: disk.clone(),
                 keep_free,
+                loads: Loads::default(),
                 held: Mutex::default(),
+                discarded: Mutex::default(),
             }),
-            discarded: Arc::default(),
+            made: Mutex::default(),
         })
     }
 
     pub fn key_usage(&self) -> io::Result<Usage> {
-        disk::stream_usage(&self.dir)
+        disk::stream_usage(&self.dir.path)
     }
 
     fn received_path(&self, key: Key) -> PathBuf {
-        self.dir.join(name(key))
+        self.dir.path.join(name(key))
     }
 
     /// As [`Snapshots::generate`], and records the snapshot's [`stored_bytes`](OutgoingSnapshot::stored_bytes).
@@ -180,6 +203,7 @@ impl FileSnapshots {
             region: job.region.clone(),
             data: job.data.clone(),
             stored_bytes,
+            may_compress: self.dir.loads.has_level_6(),
             checksums: Mutex::default(),
         });
         let mut made = self.made.lock();
@@ -203,18 +227,20 @@ impl FileSnapshots {
     /// before the directory was opened.
     pub fn receive(&self, key: Key, region: &Region) -> io::Result<Receiving> {
         let attempt = RandomState::new().hash_one(key.position.index);
-        let temporary = self.dir.join(format!("{}.{attempt}.tmp", name(key)));
-        let data_key = self.space.disk.keyring().current();
-        let out = create(&self.space.disk, &temporary, region, &data_key)?;
+        let temporary = self.dir.path.join(format!("{}.{attempt}.tmp", name(key)));
+        let data_key = self.dir.disk.keyring().current();
+        let sink = match self.dir.loads.begin(region) {
+            Some(loading) => Sink::Engine(loading),
+            None => Sink::File(create(&self.dir.disk, &temporary, &Head::without_load(region), &data_key)?),
+        };
         Ok(Receiving {
             temporary,
             dir: self.dir.clone(),
             key,
-            out: Some(out),
-            _data_key: data_key,
+            sink: Some(sink),
+            data_key,
             checker: Checker::default(),
-            space: self.space.clone(),
-            discarded: self.discarded.clone(),
+            load: None,
             reservation: None,
             reserve: Reserve::Keep,
         })
@@ -222,29 +248,52 @@ impl FileSnapshots {
 
     /// Makes a received snapshot count as deleted, without I/O. [`FileSnapshots::delete_discarded`] deletes its file.
     pub fn discard(&self, key: Key) {
-        self.discarded.names.lock().insert(name(key));
+        self.dir.discarded.lock().insert(name(key));
     }
 
     /// Deletes the files of the discarded snapshots that have not been received again.
     pub fn delete_discarded(&self) {
-        let _files = self.discarded.files.lock();
-        let names = self.discarded.names.lock().clone();
+        let (mut held, mut loads) = (self.dir.held.lock(), Vec::new());
+        let names = self.dir.discarded.lock().clone();
         for name in names {
-            self.delete(&name);
-            self.discarded.names.lock().remove(&name);
+            loads.extend(self.delete(&mut held, &name));
+            self.dir.discarded.lock().remove(&name);
+        }
+        drop(held);
+        self.release(loads);
+    }
+
+    /// Returns the loads that the file no longer names.
+    fn delete(&self, held: &mut HashMap<String, Held>, name: &str) -> Vec<LoadId> {
+        // A file that cannot be deleted now only wastes disk space.
+        let is_deleted = fs::remove_file(self.dir.path.join(name)).is_ok();
+        held.remove(name).filter(|_| is_deleted).unwrap_or_default().loads
+    }
+
+    /// Releases the loads of deleted files. A file that a power cut brought back without its load could not be installed.
+    fn release(&self, loads: Vec<LoadId>) {
+        if loads.is_empty() {
+            return;
+        }
+        match self.dir.handle.sync_all() {
+            Ok(()) => self.dir.loads.release(loads),
+            Err(error) => warn!(%error, "cannot free the data of a raft snapshot before the next start"),
         }
     }
 
-    fn delete(&self, name: &str) {
-        // A file that cannot be deleted now only wastes disk space.
-        drop(fs::remove_file(self.dir.join(name)));
-        self.space.held.lock().remove(name);
+    /// Assigns the engine's `loads` to the files that name them, and returns the others.
+    fn claim(&self, mut loads: Vec<LoadId>) -> io::Result<Vec<LoadId>> {
+        for key in self.received()? {
+            let (head, _) = self.open_received(key).map_err(io::Error::other)?;
+            loads.retain(|id| Some(*id) != head.load);
+            self.dir.held.lock().entry(name(key)).or_default().loads = Vec::from_iter(head.load);
+        }
+        Ok(loads)
     }
 
-    fn open_received(&self, key: Key) -> Result<(Region, FileReader)> {
-        self.space
-            .disk
-            .retry_open(|| open(&self.received_path(key), self.space.disk.keyring()))
+    fn open_received(&self, key: Key) -> Result<(Head, FileReader)> {
+        let disk = &self.dir.disk;
+        disk.retry_open(|| open(&self.received_path(key), disk.keyring()))
             .map_err(|source| Error::Snapshot {
                 act: "open",
                 region: key.region,
@@ -280,7 +329,7 @@ impl Write for SyncingWriter {
     }
 }
 
-fn create(disk: &Disk, path: &Path, region: &Region, key: &crypto::Key) -> io::Result<FileWriter> {
+fn create(disk: &Disk, path: &Path, head: &Head, key: &crypto::Key) -> io::Result<FileWriter> {
     let file = disk.retry_open(|| File::create(path))?;
     let out = BallastedFile {
         disk: disk.clone(),
@@ -288,22 +337,15 @@ fn create(disk: &Disk, path: &Path, region: &Region, key: &crypto::Key) -> io::R
     };
     let out = BufWriter::with_capacity(256 << 10, SyncingWriter { out, unsynced: 0 });
     let mut out = stream::Writer::new(out, key, Purpose::Snapshot)?;
-    super::write_head(region, &mut out)?;
+    head.write(&mut out)?;
     Ok(out)
 }
 
-/// Opens a snapshot file. Returns its region and a reader at the first part.
-fn open(path: &Path, keyring: &Keyring) -> io::Result<(Region, FileReader)> {
+/// Opens a snapshot file. Returns its header and a reader at the first part.
+fn open(path: &Path, keyring: &Keyring) -> io::Result<(Head, FileReader)> {
     let input = stream::Reader::new(File::open(path)?, keyring, Purpose::Snapshot)?;
     let mut input = BufReader::with_capacity(256 << 10, input);
-    Ok((super::read_head(&mut input)?, input))
-}
-
-/// Makes a file durable under its final name.
-fn publish(out: FileWriter, from: &Path, to: &Path, dir: &Path) -> io::Result<()> {
-    out.finish()?.into_inner().map_err(|e| e.into_error())?.out.file.sync_all()?;
-    fs::rename(from, to)?;
-    File::open(dir)?.sync_all()
+    Ok((Head::read(&mut input)?, input))
 }
 
 impl Receiving {
@@ -317,18 +359,28 @@ impl Receiving {
     /// Verifies and writes the next part.
     pub fn part(&mut self, part: &Part) -> io::Result<()> {
         self.checker.check(part)?;
-        let Reservations { disk, keep_free, .. } = &*self.space;
+        let Directory { disk, keep_free, .. } = &*self.dir;
         let (space, least) = (disk.space()?, keep_free.0.min(KEEP_FREE_MIN.0));
         let (free_bytes, keep_free) = match self.reserve {
             Reserve::Keep => (space.usable, keep_free.0),
             Reserve::Use => (space.room, space.ballast + least),
             Reserve::UseBallast => (space.room, least.min(space.ballast / 4)),
         };
+        let sink = self.sink.as_mut().expect("only finish takes the sink");
+        let bytes = match (&*sink, part) {
+            // The file and its SSTs will exist at the same time.
+            (Sink::File(_), _) => self.checker.bytes,
+            // The store's capacity does not account for an unfinished load.
+            (Sink::Engine(loading), Part::Chunk { pairs, .. }) => loading.stored_bytes() + pairs.len() as u64,
+            (Sink::Engine(loading), _) => loading.stored_bytes(),
+        };
         // The new reservation replaces the old one.
         self.reservation = None;
-        self.reservation = Some(disk.reserve_within(free_bytes, self.checker.bytes, keep_free)?);
-        let out = self.out.as_mut().expect("only finish takes the file");
-        super::write_part(part, out)
+        self.reservation = Some(disk.reserve_within(free_bytes, bytes, keep_free)?);
+        match sink {
+            Sink::File(out) => super::write_part(part, out),
+            Sink::Engine(loading) => loading.add(part),
+        }
     }
 
     /// Returns the number of chunks received.
@@ -341,13 +393,25 @@ impl Receiving {
         if !self.checker.whole {
             return Err(super::bad("the stream ended early"));
         }
-        let out = self.out.take().expect("finish is called once");
-        let _files = self.discarded.files.lock();
-        self.discarded.names.lock().remove(&name(self.key));
-        publish(out, &self.temporary, &self.dir.join(name(self.key)), &self.dir)?;
-        let reservation = self.reservation.take().map(|reservation| (name(self.key), reservation));
-        self.space.held.lock().extend(reservation);
-        Ok(())
+        let out = match self.sink.take().expect("finish is called once") {
+            Sink::File(out) => out,
+            Sink::Engine(loading) => {
+                let remainder = loading.finish()?;
+                self.load = remainder.head.load;
+                let mut out = create(&self.dir.disk, &self.temporary, &remainder.head, &self.data_key)?;
+                remainder.write_parts(&mut out)?;
+                out
+            }
+        };
+        out.finish()?.into_inner().map_err(|e| e.into_error())?.out.file.sync_all()?;
+        let (name, mut all) = (name(self.key), self.dir.held.lock());
+        fs::rename(&self.temporary, self.dir.path.join(&name))?;
+        self.dir.discarded.lock().remove(&name);
+        let held = all.entry(name).or_default();
+        held.reservation = self.reservation.take();
+        held.loads.extend(self.load.take());
+        drop(all);
+        self.dir.handle.sync_all()
     }
 }
 
@@ -355,34 +419,44 @@ impl Drop for Receiving {
     fn drop(&mut self) {
         // The file no longer exists after `finish`. If deleting it fails, the next start does so.
         drop(fs::remove_file(&self.temporary));
+        self.dir.loads.release(self.load);
     }
 }
 
 impl Snapshots for FileSnapshots {
+    fn attach(&self, engine: &Arc<dyn Engine>) {
+        match self.claim(self.dir.loads.attach(engine)) {
+            Ok(unclaimed) => self.release(unclaimed),
+            // The unreadable file may name any load.
+            Err(error) => warn!(error = %base::log::chain(&error), "cannot tell which data the raft snapshots need"),
+        }
+    }
+
     fn generate(&self, job: &Generate) -> Result<Generated> {
         Ok(self.generate_sized(job, 0))
     }
 
     fn region(&self, key: Key) -> Result<Region> {
-        Ok(self.open_received(key)?.0)
+        Ok(self.open_received(key)?.0.region)
     }
 
     fn load(&self, key: Key, engine: &dyn Engine) -> Result<()> {
-        let (region, mut input) = self.open_received(key)?;
-        super::load_parts(key, &region, engine, &mut || super::read_part(&mut input))
+        let (head, mut parts) = self.open_received(key)?;
+        head.install(key, engine, &mut parts)
     }
 
     fn contains(&self, key: Key) -> bool {
-        let is_discarded = self.discarded.names.lock().contains(&name(key));
+        let is_discarded = self.dir.discarded.lock().contains(&name(key));
         !is_discarded && self.received_path(key).exists()
     }
 
     fn received(&self) -> io::Result<Vec<Key>> {
-        let files = fs::read_dir(&self.dir)?.collect::<io::Result<Vec<_>>>()?;
+        let files = fs::read_dir(&self.dir.path)?.collect::<io::Result<Vec<_>>>()?;
         Ok(files.iter().filter_map(|file| parse(file.file_name().to_str()?)).collect())
     }
 
     fn remove(&self, key: Key) {
-        self.delete(&name(key));
+        let loads = self.delete(&mut self.dir.held.lock(), &name(key));
+        self.release(loads);
     }
 }

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use base::RegionId;
 use bytes::Bytes;
 use engine::Engine;
+use engine::bulk::LoadId;
 use parking_lot::Mutex;
 use proto::metapb::Region;
 
-use super::{Generate, Generated, Key, Snapshots};
+use super::loading::{Loading, Loads};
+use super::{Generate, Generated, Head, Key, Part, Snapshots};
 use crate::log::LogPosition;
 use crate::{Error, Result};
 
@@ -24,6 +26,7 @@ fn place(key: Key) -> Place {
 pub struct MemSnapshots {
     made: Mutex<BTreeMap<Place, Bytes>>,
     received: Mutex<BTreeMap<Place, Bytes>>,
+    loads: Loads,
 }
 
 impl Clone for MemSnapshots {
@@ -31,6 +34,7 @@ impl Clone for MemSnapshots {
         MemSnapshots {
             made: Mutex::new(self.made.lock().clone()),
             received: Mutex::new(self.received.lock().clone()),
+            loads: Loads::default(),
         }
     }
 }
@@ -41,8 +45,8 @@ impl MemSnapshots {
         self.made.lock().get(&place(key)).cloned()
     }
 
-    /// Returns the region and the parts of a received snapshot.
-    fn open(&self, key: Key) -> Result<(Region, Bytes)> {
+    /// Returns the header and the parts of a received snapshot.
+    fn open(&self, key: Key) -> Result<(Head, Bytes)> {
         let broken = |source| Error::Snapshot {
             act: "read",
             region: key.region,
@@ -51,21 +55,54 @@ impl MemSnapshots {
         let bytes = self.received.lock().get(&place(key)).cloned();
         let bytes = bytes.ok_or_else(|| broken(io::ErrorKind::NotFound.into()))?;
         let mut rest = &bytes[..];
-        let region = super::read_head(&mut rest).map_err(broken)?;
+        let head = Head::read(&mut rest).map_err(broken)?;
         let parts = bytes.slice(bytes.len() - rest.len()..);
-        Ok((region, parts))
+        Ok((head, parts))
     }
 
     /// Stores a snapshot that another store generated.
     pub fn receive(&self, key: Key, bytes: Bytes) {
-        self.received.lock().insert(place(key), bytes);
+        let replaced = self.received.lock().insert(place(key), bytes);
+        self.loads.release(replaced.as_ref().and_then(load_of));
+    }
+
+    /// As [`MemSnapshots::receive`], with a bulk load where the engine can write one. Returns true if it has.
+    pub fn receive_as_load(&self, key: Key, bytes: Bytes) -> bool {
+        let mut parts = &bytes[..];
+        let loading = Head::read(&mut parts).ok().and_then(|head| self.loads.begin(&head.region));
+        let file = loading.and_then(|loading| write_load(loading, parts).ok()).unwrap_or(bytes);
+        let has_load = load_of(&file).is_some();
+        self.receive(key, file);
+        has_load
     }
 }
 
+fn load_of(file: &Bytes) -> Option<LoadId> {
+    Head::read(&mut &file[..]).ok()?.load
+}
+
+/// Returns the file that remains.
+fn write_load(mut loading: Loading, mut parts: &[u8]) -> io::Result<Bytes> {
+    while !parts.is_empty() {
+        loading.add(&Part::from_wire(super::read_part(&mut parts)?.into_compressed_wire())?)?;
+    }
+    let (remainder, mut file) = (loading.finish()?, Vec::new());
+    remainder.head.write(&mut file)?;
+    remainder.write_parts(&mut file)?;
+    Ok(file.into())
+}
+
 impl Snapshots for MemSnapshots {
+    fn attach(&self, engine: &Arc<dyn Engine>) {
+        let named: Vec<_> = self.received.lock().values().filter_map(load_of).collect();
+        let found = self.loads.attach(engine);
+        self.loads.release(found.into_iter().filter(|id| !named.contains(id)));
+    }
+
     fn generate(&self, job: &Generate) -> Result<Generated> {
         let mut bytes = Vec::new();
-        super::write_head(&job.region, &mut bytes)
+        Head::without_load(&job.region)
+            .write(&mut bytes)
             .and_then(|()| super::write_parts(&*job.data, &job.region, &mut |part| super::write_part(&part, &mut bytes)))
             .map_err(|source| Error::Snapshot {
                 act: "make",
@@ -83,13 +120,12 @@ impl Snapshots for MemSnapshots {
     }
 
     fn region(&self, key: Key) -> Result<Region> {
-        Ok(self.open(key)?.0)
+        Ok(self.open(key)?.0.region)
     }
 
     fn load(&self, key: Key, engine: &dyn Engine) -> Result<()> {
-        let (region, bytes) = self.open(key)?;
-        let mut input = &bytes[..];
-        super::load_parts(key, &region, engine, &mut || super::read_part(&mut input))
+        let (head, parts) = self.open(key)?;
+        head.install(key, engine, &mut &parts[..])
     }
 
     fn contains(&self, key: Key) -> bool {
@@ -105,6 +141,7 @@ impl Snapshots for MemSnapshots {
     }
 
     fn remove(&self, key: Key) {
-        self.received.lock().remove(&place(key));
+        let removed = self.received.lock().remove(&place(key));
+        self.loads.release(removed.as_ref().and_then(load_of));
     }
 }

@@ -1,3 +1,5 @@
+mod loads;
+
 use super::*;
 use engine::Batch;
 use engine::MemEngine;
