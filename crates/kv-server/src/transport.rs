@@ -14,9 +14,11 @@ mod frames;
 mod incoming;
 mod link;
 mod metrics;
+mod pacing;
 mod queue;
 mod rate_limiter;
 pub mod service;
+mod slots;
 mod snapshot;
 mod transfers;
 
@@ -25,7 +27,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ByteSize, ClusterId, StoreId};
+use base::{ByteSize, ClusterId, PeerId, StoreId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::ferrite_raft::RaftMessage;
@@ -39,7 +41,6 @@ use txn::gc::SafePoint;
 
 pub use self::config::TransportConfig;
 use link::{Link, Pushed};
-use rate_limiter::RateLimiter;
 
 /// The maximum message size. It fits the largest Raft entry with its envelope, and a snapshot chunk with one large pair.
 const MESSAGE_MAX: usize = 96 << 20;
@@ -93,14 +94,20 @@ impl Network {
             snapshots,
             dialer,
             links: Mutex::default(),
-            outgoing: snapshot::Outgoing::new(config.snapshots_max, RateLimiter::new(config.snapshot_rate)),
+            outgoing: snapshot::Outgoing::new(config),
             stop: CancellationToken::new(),
         }))
     }
 
-    /// Changes `transport.snapshot-rate` for outgoing Raft snapshots.
-    pub fn set_snapshot_rate(&self, rate: ByteSize) {
-        self.0.outgoing.limiter.set_max(rate);
+    /// Changes the concurrency and the rates of outgoing Raft snapshots. `store_limit` is the highest of any store, or zero if it is
+    /// unknown.
+    pub fn set_snapshot_limits(&self, config: &TransportConfig, store_limit: usize) {
+        self.0.outgoing.pacing.set_limits(config, store_limit);
+    }
+
+    /// Notes that PD adds `learner` only to balance the stores. All other Raft snapshots count as repairs.
+    pub fn on_balancing(&self, learner: PeerId) {
+        self.0.outgoing.on_balancing(learner);
     }
 
     /// Closes all connections. Later messages are dropped.

@@ -610,8 +610,10 @@ impl Config {
     fn validate_transport(&self, errors: &mut Errors) {
         let transport = &self.transport;
         errors.within("transport.queue-max", transport.queue_max, 128, 1_048_576);
-        errors.at_least("transport.snapshot-rate", transport.snapshot_rate, ByteSize::mib(1));
-        errors.within("transport.snapshots-max", transport.snapshots_max, 1, 64);
+        if transport.snapshot_rate.0 > 0 {
+            errors.at_least("transport.snapshot-rate", transport.snapshot_rate, ByteSize::mib(1));
+        }
+        errors.within("transport.snapshots-max", transport.snapshots_max, 0, 64);
     }
 
     /// Serializes the configuration as TOML.

@@ -180,7 +180,7 @@ mod tests {
             ("log.level", json!("loud"), "not a log level"),
             ("split.qps-threshold", json!("many"), "invalid type"),
             ("split.qps-threshold", json!(-1), "invalid value"),
-            ("transport.snapshot-rate", json!(0), "at least 1MiB"),
+            ("transport.snapshot-rate", json!(1), "at least 1MiB"),
         ] {
             let errors = change(json!({ "server.split-cpu": 1, key: value })).unwrap_err();
             assert!(

@@ -11,7 +11,7 @@ use proto::pdpb::{StoreStats, TimeInterval};
 use raftstore::disk_health::{DiskHealth, DiskState, StoreDisks};
 use raftstore::shell::RaftStore;
 use raftstore::space::DiskSpace;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
@@ -64,6 +64,8 @@ pub struct StoreHeartbeat {
     pub started: WallTime,
     pub marks: Marks,
     pub timings: Timings,
+    /// Gets the store limits of each response.
+    pub limits: watch::Sender<pd::StoreLimits>,
 }
 
 impl StoreHeartbeat {
@@ -177,8 +179,9 @@ impl StoreHeartbeat {
             },
             ..StoreStats::default()
         };
-        if let Err(error) = self.link.store_heartbeat(stats, deadline).await {
-            warn!(error = %base::log::chain(&error), "store heartbeat to PD failed");
+        match self.link.store_heartbeat(stats, deadline).await {
+            Ok(limits) => self.limits.send_modify(|known| *known = limits),
+            Err(error) => warn!(error = %base::log::chain(&error), "store heartbeat to PD failed"),
         }
     }
 }

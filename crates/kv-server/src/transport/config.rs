@@ -8,10 +8,10 @@ section! { "transport",
         /// Raft messages queued for one other store. When the queue is full, new messages are dropped and Raft resends them. From
         /// 128 to 1048576.
         pub queue_max: usize = 8_192,
-        /// Bytes per second of Raft snapshots that a store sends, and separately receives. Reduced while snapshots slow down Raft
-        /// log writes. At least 1MiB.
-        pub snapshot_rate: ByteSize = ByteSize::mib(128),
-        /// Raft snapshots sent, and separately received, at once. From 1 to 64.
-        pub snapshots_max: usize = 4,
+        /// Compressed bytes per second of Raft snapshots that a store sends, and separately receives. Reduced while snapshots slow
+        /// down Raft log writes. At least 1MiB, or 0 for 32MiB times the store limit, from 128MiB to 2GiB.
+        pub snapshot_rate: ByteSize = ByteSize(0),
+        /// Raft snapshots sent, and separately received, at once. Others wait. At most 64, or 0 for the store limit, from 4 to 64.
+        pub snapshots_max: usize = 0,
     }
 }

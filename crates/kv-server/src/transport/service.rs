@@ -11,21 +11,30 @@ use net::listen::Protocol;
 use prost::Message as _;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::ferrite_raft::store_transport_server::{StoreTransport, StoreTransportServer};
-use proto::ferrite_raft::{Done, RaftBatch, RaftMessage, SnapshotHeld, SnapshotPart, SnapshotTransfer};
+use proto::ferrite_raft::{Done, RaftBatch, RaftMessage, SnapshotHead, SnapshotHeld, SnapshotPart, SnapshotTransfer};
 use raftstore::shell::poller::Poller;
 use raftstore::snapshot::{Part, Receiving};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 use txn::gc::SafePoint;
 
-use super::rate_limiter::RateLimiter;
+use super::pacing::{self, Pacing};
+use super::slots::{Priority, Slot};
 use super::transfers::{Stream, Transfers};
 use super::{MESSAGE_MAX, frames, incoming, metrics};
 use crate::transport::TransportConfig;
 
 /// The timeout for the next part of a snapshot. It frees the slot of a stalled sender for others.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
+/// The snapshots of each priority that may wait for a slot, in addition to the store limit. Each holds an HTTP/2 window of data.
+/// The spare places are for lagging followers, and for a limit that this store learns only with its next heartbeat.
+const WAITING_SPARE: usize = 32;
+const WAITING_MAX: usize = 256;
+/// A snapshot waits this long for a slot. It holds one of its sender's meanwhile, which a hung disk here must not keep.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Parts received ahead of the disk.
+const WRITE_BEHIND: usize = 2;
 
 /// Delivers messages to the store.
 pub type Deliver = Arc<dyn Fn(Vec<RaftMessage>) + Send + Sync>;
@@ -44,9 +53,8 @@ pub struct Receiver {
     pub deliver_snapshot: Deliver,
     pub begin: BeginSnapshot,
     safe_point: SafePoint,
-    permits: Arc<Semaphore>,
     transfers: Transfers,
-    limiter: Arc<RateLimiter>,
+    pacing: Arc<Pacing>,
 }
 
 impl Receiver {
@@ -66,15 +74,14 @@ impl Receiver {
             deliver_snapshot,
             begin,
             safe_point,
-            permits: Arc::new(Semaphore::new(config.snapshots_max)),
             transfers: Transfers::default(),
-            limiter: Arc::new(RateLimiter::new(config.snapshot_rate)),
+            pacing: Arc::new(Pacing::new(config)),
         }
     }
 
-    /// Changes `transport.snapshot-rate` for incoming Raft snapshots.
-    pub fn set_snapshot_rate(&self, rate: base::ByteSize) {
-        self.limiter.set_max(rate);
+    /// Changes the concurrency and the rates of incoming Raft snapshots. `store_limit` is this store's, or zero if it is unknown.
+    pub fn set_snapshot_limits(&self, config: &TransportConfig, store_limit: usize) {
+        self.pacing.set_limits(config, store_limit);
     }
 
     pub fn into_service(self) -> StoreTransportServer {
@@ -139,17 +146,26 @@ impl Receiver {
         )))
     }
 
+    async fn wait_for_slot(&self, priority: Priority) -> Result<Slot, Status> {
+        let waiting_max = WAITING_MAX.min(WAITING_SPARE + self.pacing.store_limit());
+        let slot = self.pacing.slots.request(priority, waiting_max);
+        let slot = slot.ok_or_else(|| Status::resource_exhausted("this store's queue of incoming raft snapshots is full"))?;
+        let slot = tokio::time::timeout(SLOT_TIMEOUT, slot).await.ok().and_then(Result::ok);
+        slot.ok_or_else(|| Status::deadline_exceeded("timed out waiting for this store's other incoming raft snapshots"))
+    }
+
     /// Receives a Raft snapshot, or the rest of one, and reports the result. If the stream breaks, the received part is kept for
     /// resumption.
     async fn receive_snapshot(
         self,
+        head: SnapshotHead,
         mut parts: Streaming<SnapshotPart>,
-        permit: OwnedSemaphorePermit,
+        slot: Slot,
         sender: oneshot::Sender<Result<(), Status>>,
     ) {
         let mut broken = None;
-        let outcome = self.receive_parts(&mut parts, &mut broken).await;
-        drop(permit);
+        let outcome = self.receive_parts(head, &mut parts, &mut broken).await;
+        drop(slot);
         metrics::SNAPSHOTS
             .with_label_values(&["received", if outcome.is_ok() { "ok" } else { "failed" }])
             .inc();
@@ -170,12 +186,11 @@ impl Receiver {
 
     async fn receive_parts(
         &self,
+        head: SnapshotHead,
         parts: &mut Streaming<SnapshotPart>,
         broken: &mut Option<(Stream, Receiving)>,
     ) -> Result<(), Status> {
-        let Some(WirePart::Head(head)) = next_part(parts).await? else {
-            return Err(Status::invalid_argument("a raft snapshot must begin with its header"));
-        };
+        let priority = priority_of(&head);
         self.check_cluster(head.cluster_id)?;
         let message = head
             .message
@@ -183,7 +198,7 @@ impl Receiver {
         self.check_store(&message)?;
         self.raise_safe_points(head.safe_point, head.safe_points);
         let (stream, held) = self.transfers.begin(head.transfer).await;
-        let mut receiving = match held.filter(|held| held.chunks() == head.first_chunk) {
+        let receiving = match held.filter(|held| held.chunks() == head.first_chunk) {
             Some(held) => held,
             None if head.first_chunk == 0 => {
                 let (begin, message) = (self.begin.clone(), message.clone());
@@ -191,25 +206,17 @@ impl Receiver {
             }
             None => return Err(Status::aborted("the partially received raft snapshot no longer exists")),
         };
-        let mut is_complete = false;
-        while !is_complete {
-            let part = tokio::select! {
-                biased;
-                () = stream.stopped() => Err(Status::aborted("the sender resumed on another stream")),
-                part = next_part(parts) => part.and_then(|part| part.ok_or_else(|| Status::data_loss("the stream ended early"))),
-            };
-            let part = match part {
-                Ok(part) => from_wire(part)?,
-                Err(status) => {
-                    *broken = Some((stream, receiving));
-                    return Err(status);
-                }
-            };
-            if let Part::Chunk { pairs, .. } = &part {
-                self.limiter.acquire(pairs.len() as u64).await;
-            }
-            is_complete = matches!(part, Part::Tail { .. });
-            receiving = blocking(move || receiving.part(&part).map(|()| receiving)).await?;
+        let (writer, written) = start_writer(receiving);
+        let forwarded = tokio::select! {
+            biased;
+            () = stream.stopped() => Err(Status::aborted("the sender resumed on another stream")),
+            forwarded = self.forward_parts(priority, parts, writer) => forwarded,
+        };
+        let written = written.await.map_err(|_| Status::aborted("the store is shutting down"))?;
+        let receiving = written.map_err(status_of)?;
+        if forwarded.is_err() {
+            *broken = Some((stream, receiving));
+            return forwarded;
         }
         blocking(move || Receiving::finish(receiving)).await?;
         let index = message.snapshot.as_ref().map_or(0, |meta| meta.index);
@@ -217,20 +224,39 @@ impl Receiver {
         (self.deliver_snapshot)(vec![message]);
         Ok(())
     }
+
+    /// Passes the parts on until the last one, or until the writer has failed. If this is cancelled, the writer has a prefix.
+    async fn forward_parts(
+        &self,
+        priority: Priority,
+        parts: &mut Streaming<SnapshotPart>,
+        writer: mpsc::Sender<WirePart>,
+    ) -> Result<(), Status> {
+        loop {
+            let part = next_part(parts)
+                .await?
+                .ok_or_else(|| Status::data_loss("the stream ended early"))?;
+            self.pacing.admit(priority, &part).await;
+            let is_last = matches!(part, WirePart::Tail(_));
+            if writer.send(part).await.is_err() || is_last {
+                return Ok(());
+            }
+        }
+    }
 }
 
 #[tonic::async_trait]
 impl StoreTransport for Receiver {
     async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<Done>, Status> {
-        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
-            metrics::SNAPSHOTS.with_label_values(&["received", "refused"]).inc();
-            return Err(Status::resource_exhausted(
-                "this store has reached its limit of concurrent incoming raft snapshots",
-            ));
+        let mut parts = request.into_inner();
+        let Some(WirePart::Head(head)) = next_part(&mut parts).await? else {
+            return Err(Status::invalid_argument("a raft snapshot must begin with its header"));
         };
+        let slot = self.wait_for_slot(priority_of(&head)).await;
+        let slot = slot.inspect_err(|_| metrics::SNAPSHOTS.with_label_values(&["received", "refused"]).inc())?;
         // Spawn a task, because this call is cancelled if the connection breaks, and the received part should be kept.
         let (sender, receiver) = oneshot::channel();
-        tokio::spawn(self.clone().receive_snapshot(request.into_inner(), permit, sender));
+        tokio::spawn(self.clone().receive_snapshot(head, parts, slot, sender));
         let outcome = receiver.await.map_err(|_| Status::aborted("the store is shutting down"))?;
         outcome.map(|()| Response::new(Done {}))
     }
@@ -249,8 +275,26 @@ async fn next_part(parts: &mut Streaming<SnapshotPart>) -> Result<Option<WirePar
     Ok(part.and_then(|part| part.part))
 }
 
-fn from_wire(part: WirePart) -> Result<Part, Status> {
-    Part::from_wire(part).map_err(|error| Status::invalid_argument(error.to_string()))
+fn priority_of(head: &SnapshotHead) -> Priority {
+    if head.is_balancing {
+        Priority::Balancing
+    } else {
+        Priority::Repair
+    }
+}
+
+/// Starts the thread that decompresses and writes parts. It returns the snapshot once the sender is dropped, or its first error.
+fn start_writer(mut receiving: Receiving) -> (mpsc::Sender<WirePart>, oneshot::Receiver<io::Result<Receiving>>) {
+    let ((sender, mut parts), (report, outcome)) = (mpsc::channel(WRITE_BEHIND), oneshot::channel());
+    base::thread::spawn("snapshot-write", move || {
+        let mut numbered = std::iter::from_fn(|| parts.blocking_recv()).enumerate();
+        let written = numbered.try_for_each(|(number, part)| {
+            pacing::maybe_lower_thread_priority(number);
+            receiving.part(&Part::from_wire(part)?)
+        });
+        let _stopped = report.send(written.map(|()| receiving));
+    });
+    (sender, outcome)
 }
 
 /// Runs disk I/O on a blocking thread.
@@ -258,10 +302,14 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     let outcome = tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| Status::aborted(error.to_string()))?;
-    outcome.map_err(|error| match error.kind() {
+    outcome.map_err(status_of)
+}
+
+fn status_of(error: io::Error) -> Status {
+    match error.kind() {
         io::ErrorKind::InvalidData => Status::data_loss(error.to_string()),
         io::ErrorKind::InvalidInput => Status::invalid_argument(error.to_string()),
         io::ErrorKind::StorageFull => Status::resource_exhausted(error.to_string()),
         _ => Status::internal(error.to_string()),
-    })
+    }
 }

@@ -1,26 +1,28 @@
-//! Sends Raft snapshots, with limits on their concurrency and rate. A blocking thread reads the data of each.
+//! Sends Raft snapshots, with limits on their concurrency and rate. Each has a thread that reads and compresses its data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, StoreId};
+use base::{MonoTime, PeerId, StoreId};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::ferrite_raft::store_transport_client::StoreTransportClient;
 use proto::ferrite_raft::{RaftMessage, SnapshotHead, SnapshotPart, SnapshotTransfer};
+use proto::metapb::PeerRole;
 use raftstore::snapshot::{Key, OutgoingSnapshot, Part};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
-use super::rate_limiter::RateLimiter;
-use super::{MESSAGE_MAX, Network, metrics};
+use super::pacing::{self, Pacing};
+use super::slots::Priority;
+use super::{MESSAGE_MAX, Network, TransportConfig, metrics};
 
-/// The maximum number of queued snapshots. More are rejected immediately, and Raft retries later.
+/// The maximum number of queued snapshots of each priority. More are rejected immediately, and Raft retries later.
 const WAITING_MAX: usize = 1024;
 /// Parts read ahead of the network.
 const READ_AHEAD: usize = 2;
@@ -38,11 +40,11 @@ const RETRY_BACKOFFS: [Duration; 4] = [
 
 /// The snapshots that this store is sending.
 pub struct Outgoing {
-    waiting: Arc<Semaphore>,
-    sending: Arc<Semaphore>,
+    /// The learners that PD has most recently added for balancing, and that have not got their snapshot.
+    balancing: Mutex<VecDeque<PeerId>>,
     /// When a snapshot last failed to reach each store. Those that were queued by then fail too, and free their turns for others.
     unreachable: Mutex<BTreeMap<u64, MonoTime>>,
-    pub limiter: Arc<RateLimiter>,
+    pub pacing: Pacing,
 }
 
 /// Reports the result exactly once, as `false` if it is dropped first. Raft pauses replication to the peer until it has the
@@ -66,13 +68,18 @@ impl Drop for Outcome {
 }
 
 impl Outgoing {
-    pub fn new(concurrency: usize, limiter: RateLimiter) -> Outgoing {
+    pub fn new(config: &TransportConfig) -> Outgoing {
         Outgoing {
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-            sending: Arc::new(Semaphore::new(concurrency)),
+            balancing: Mutex::default(),
             unreachable: Mutex::default(),
-            limiter: Arc::new(limiter),
+            pacing: Pacing::new(config),
         }
+    }
+
+    pub fn on_balancing(&self, learner: PeerId) {
+        let mut balancing = self.balancing.lock();
+        balancing.push_front(learner);
+        balancing.truncate(WAITING_MAX);
     }
 
     pub fn send(&self, network: Network, message: RaftMessage, key: Key, done: Box<dyn FnOnce(bool) + Send>) {
@@ -81,30 +88,35 @@ impl Outgoing {
         let Some(made) = network.0.snapshots.made(key) else {
             return;
         };
-        let Ok(permit) = self.waiting.clone().try_acquire_owned() else {
+        let peer = message.to.unwrap_or_default();
+        let is_balancing = peer.role() == PeerRole::Learner && self.balancing.lock().contains(&PeerId(peer.id));
+        let priority = if is_balancing { Priority::Balancing } else { Priority::Repair };
+        let Some(slot) = self.pacing.slots.request(priority, WAITING_MAX) else {
             metrics::SNAPSHOTS.with_label_values(&["sent", "refused"]).inc();
             return;
         };
-        let (sending, limiter, stop) = (self.sending.clone(), self.limiter.clone(), network.0.stop.clone());
-        let (runtime, queued) = (network.0.runtime.clone(), MonoTime::now());
+        let (runtime, stop, queued) = (network.0.runtime.clone(), network.0.stop.clone(), MonoTime::now());
         let work = async move {
-            let _permit = sending.acquire_owned().await.expect("the semaphore is never closed");
-            drop(permit);
-            let (region_id, to) = (message.region_id, message.to.as_ref().map_or(0, |peer| peer.store_id));
+            let Ok(_slot) = slot.await else { return };
+            let (region_id, to) = (message.region_id, peer.store_id);
             let unreachable = &network.0.outgoing.unreachable;
             if unreachable.lock().get(&to).is_some_and(|failed| queued < *failed) {
                 metrics::SNAPSHOTS.with_label_values(&["sent", "failed"]).inc();
                 return;
             }
             let is_offer = message.region_bytes > 0 && !message.is_needed;
-            let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, &limiter)).await;
+            let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, priority)).await;
             let sent = sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-            if sent.as_ref().is_err_and(|status| status.code() == Code::Unavailable) {
+            if sent
+                .as_ref()
+                .is_err_and(|status| matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded))
+            {
                 unreachable.lock().insert(to, MonoTime::now());
             }
             let result = match &sent {
                 Ok(bytes) => {
                     info!(region_id, store_id = to, bytes, "raft snapshot sent");
+                    network.0.outgoing.balancing.lock().retain(|learner| learner.0 != peer.id);
                     "ok"
                 }
                 // An almost full store rejects every offer that would not free space.
@@ -128,11 +140,11 @@ async fn send(
     to: StoreId,
     message: RaftMessage,
     made: &Arc<OutgoingSnapshot>,
-    limiter: &Arc<RateLimiter>,
+    priority: Priority,
 ) -> Result<u64, Status> {
     let mut waits = RETRY_BACKOFFS.iter();
     loop {
-        let status = match send_remaining(network, to, message.clone(), made, limiter).await {
+        let status = match send_remaining(network, to, message.clone(), made, priority).await {
             Ok(bytes) => return Ok(bytes),
             Err(status) => status,
         };
@@ -153,7 +165,7 @@ async fn send_remaining(
     to: StoreId,
     message: RaftMessage,
     made: &Arc<OutgoingSnapshot>,
-    limiter: &Arc<RateLimiter>,
+    priority: Priority,
 ) -> Result<u64, Status> {
     let channel = network
         .connect(to)
@@ -177,19 +189,7 @@ async fn send_remaining(
         );
         metrics::SNAPSHOTS.with_label_values(&["sent", "resumed"]).inc();
     }
-    let (sender, parts) = mpsc::channel::<SnapshotPart>(READ_AHEAD);
-    let made = made.clone();
-    let reader = tokio::task::spawn_blocking(move || {
-        let mut sent = 0;
-        let read = made.read(first_chunk, &mut |part| {
-            if let Part::Tail { bytes, .. } = part {
-                sent = bytes;
-            }
-            let sent = sender.blocking_send(to_wire(part));
-            sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
-        });
-        read.map(|()| sent)
-    });
+    let (parts, reader) = start_reader(made.clone(), first_chunk);
     let head = SnapshotHead {
         cluster_id,
         message: Some(message),
@@ -197,17 +197,17 @@ async fn send_remaining(
         first_chunk,
         safe_point: network.0.safe_point.lowest().0,
         safe_points: network.0.safe_point.all().to_wire(),
-        is_balancing: false,
+        is_balancing: priority == Priority::Balancing,
     };
     let head = futures::stream::iter([SnapshotPart {
         part: Some(WirePart::Head(head)),
     }]);
-    let limiter = limiter.clone();
+    let network = network.clone();
     let throttled = ReceiverStream::new(parts).then(move |part| {
-        let limiter = limiter.clone();
+        let network = network.clone();
         async move {
-            limiter.acquire(bytes_of(&part)).await;
-            part
+            network.0.outgoing.pacing.admit(priority, &part).await;
+            SnapshotPart { part: Some(part) }
         }
     });
     let response = client.snapshot(head.chain(throttled)).await;
@@ -220,15 +220,23 @@ async fn send_remaining(
     }
 }
 
-pub fn to_wire(part: Part) -> SnapshotPart {
-    SnapshotPart {
-        part: Some(part.into_wire()),
-    }
-}
-
-fn bytes_of(part: &SnapshotPart) -> u64 {
-    match &part.part {
-        Some(WirePart::Chunk(chunk)) => chunk.pairs.len() as u64,
-        _ => 0,
-    }
+/// Returns the parts, and then the bytes of their pairs. The thread ends early if the parts are dropped.
+fn start_reader(made: Arc<OutgoingSnapshot>, first_chunk: u64) -> (mpsc::Receiver<WirePart>, oneshot::Receiver<io::Result<u64>>) {
+    let ((sender, parts), (report, outcome)) = (mpsc::channel(READ_AHEAD), oneshot::channel());
+    base::thread::spawn("snapshot-send", move || {
+        let (mut pair_bytes, mut number) = (0, 0);
+        let read = made.read(first_chunk, &mut |part| {
+            if let Part::Tail { bytes, .. } = part {
+                pair_bytes = bytes;
+            }
+            pacing::maybe_lower_thread_priority(number);
+            number += 1;
+            sender
+                .blocking_send(made.to_wire(part))
+                .map_err(|_| io::ErrorKind::BrokenPipe.into())
+        });
+        drop(made);
+        let _cancelled = report.send(read.map(|()| pair_bytes));
+    });
+    (parts, outcome)
 }

@@ -23,6 +23,7 @@ use super::queue::Queue;
 use super::*;
 
 mod connections;
+mod queueing;
 mod slow_links;
 
 const CLUSTER: ClusterId = ClusterId(7);
@@ -396,8 +397,10 @@ async fn a_corrupt_or_missing_raft_snapshot_is_rejected() {
     let (message, generated) = make_snapshot(&network, 2000);
     let key = generated.key;
     let mut parts = Vec::new();
-    let mut take = |part| {
-        parts.push(snapshot::to_wire(part));
+    let mut take = |part: raftstore::snapshot::Part| {
+        parts.push(SnapshotPart {
+            part: Some(part.into_wire()),
+        });
         Ok(())
     };
     let made = network.0.snapshots.made(key).expect("just made");

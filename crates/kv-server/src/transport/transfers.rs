@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raftstore::snapshot::Receiving;
 use tokio::sync::OwnedMutexGuard;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 
 /// How long a partial snapshot is kept. After that, the sender must start over.
 const RESUME_WINDOW: Duration = Duration::from_secs(60);
@@ -67,8 +67,8 @@ impl Transfers {
 
 impl Stream {
     /// Waits until another stream replaces this one.
-    pub async fn stopped(&self) {
-        self.transfer.stop.cancelled().await;
+    pub fn stopped(&self) -> WaitForCancellationFuture<'_> {
+        self.transfer.stop.cancelled()
     }
 
     /// Keeps a partial snapshot until another stream resumes it or the time expires.

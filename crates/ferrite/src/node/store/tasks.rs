@@ -15,6 +15,7 @@ use storage::feed::Feeds;
 use storage::raw::expiry;
 use storage::txn::gc::{self, Source as _};
 use storage::txn::sweep;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::Base;
@@ -53,9 +54,10 @@ impl Tasks {
             started: WallTime::now(),
             timings: base.config.timings,
             marks: base.registration.marks.clone(),
+            limits: watch::Sender::default(),
         };
         let mut others = vec![
-            follow_rate_limits(base, replication, backups.service),
+            follow_rate_limits(base, replication, backups.service, heartbeat.limits.subscribe()),
             tokio::spawn(probes::watch_store(base.status.readiness.clone(), link.clone())),
             tokio::spawn(gc::run(requests.txn.clone(), requests.cluster.clone())),
             sweep_expired(base, requests),
@@ -96,17 +98,26 @@ impl Tasks {
     }
 }
 
-/// Applies the rate limits of the configuration whenever it changes.
-fn follow_rate_limits(base: &Base<'_>, replication: &Replication, backups: BackupService) -> JoinHandle<()> {
+/// Applies the rate limits of the configuration and PD's store limits whenever they change.
+fn follow_rate_limits(
+    base: &Base<'_>,
+    replication: &Replication,
+    backups: BackupService,
+    mut store_limits: watch::Receiver<pd::StoreLimits>,
+) -> JoinHandle<()> {
     let (outgoing, incoming) = (replication.network.clone(), replication.receiver.clone());
     let mut changes = base.status.config();
     tokio::spawn(async move {
         changes.mark_changed();
-        while changes.changed().await.is_ok() {
-            let config = changes.borrow_and_update();
-            outgoing.set_snapshot_rate(config.transport.snapshot_rate);
-            incoming.set_snapshot_rate(config.transport.snapshot_rate);
-            backups.set_rate_limit(config.backup.rate_limit);
+        loop {
+            tokio::select! {
+                Ok(()) = changes.changed() => backups.set_rate_limit(changes.borrow().backup.rate_limit),
+                Ok(()) = store_limits.changed() => {}
+                else => return,
+            }
+            let (config, limits) = (changes.borrow(), *store_limits.borrow());
+            outgoing.set_snapshot_limits(&config.transport, limits.max as usize);
+            incoming.set_snapshot_limits(&config.transport, limits.own as usize);
         }
     })
 }

@@ -73,6 +73,7 @@ fn start_store(dir: &Path, pd: &TestPd, reporter: Arc<Trap>) -> StoreHeartbeat {
         started: WallTime::now(),
         marks: Marks::start(log, Ledger(Default::default())).unwrap(),
         timings: Timings::SHORT,
+        limits: watch::Sender::default(),
     }
 }
 
