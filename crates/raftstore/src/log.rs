@@ -95,6 +95,8 @@ pub struct Usage {
     pub bytes: u64,
     /// The regions whose entries keep the oldest files from being freed.
     pub oldest: Vec<RegionId>,
+    /// The number of entries that were written since the log was opened.
+    pub appended: u64,
 }
 
 /// The storage for the Raft logs of all regions on a store.

@@ -7,6 +7,8 @@
 //! stays taken meanwhile, even for its new owner. The owner can write to it, but gets no snapshot, and leaves its data to the
 //! sweep if it is destroyed.
 
+mod footprint;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,6 +20,7 @@ use engine::kv::{Tap, journal, region_range};
 use parking_lot::{Mutex, MutexGuard};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
+use self::footprint::Footprint;
 use crate::RaftMessage;
 use crate::log::LogPosition;
 use crate::region::map::RegionMap;
@@ -118,6 +121,8 @@ pub struct NewSplitPeer {
 #[derive(Default)]
 struct Inner {
     held: BTreeMap<RegionId, RegionEntry>,
+    /// Of the `region` of each entry in `held`.
+    footprint: Footprint,
     tombstones: BTreeMap<RegionId, Tombstone>,
     /// The regions in `held` whose peers are forked.
     forked: BTreeSet<RegionId>,
@@ -177,6 +182,26 @@ pub(crate) fn gaps_between(regions: &[Region], start: &Bytes, end: &Bytes) -> Ve
 }
 
 impl Inner {
+    fn insert(&mut self, id: RegionId, held: RegionEntry) {
+        self.remove(id);
+        self.footprint.add(held.region.as_ref());
+        self.held.insert(id, held);
+    }
+
+    fn remove(&mut self, id: RegionId) -> Option<RegionEntry> {
+        let held = self.held.remove(&id)?;
+        self.footprint.remove(held.region.as_ref());
+        Some(held)
+    }
+
+    /// Sets the range and the members of a region, if it is registered.
+    fn set_region(&mut self, region: &Region) {
+        if let Some(held) = self.held.get_mut(&RegionId(region.id)) {
+            self.footprint.add(Some(region));
+            self.footprint.remove(held.region.replace(region.clone()).as_ref());
+        }
+    }
+
     /// Returns the ranges that peers hold, expect, have reserved or may still read.
     fn owned(&self) -> Vec<Region> {
         let ranges = self.held.values().flat_map(|held| {
@@ -227,7 +252,7 @@ impl Registry {
         &self.tap
     }
 
-    /// Returns a number that changes whenever [`Registry::stores`] or [`Registry::boundaries`] may have, or a range may have
+    /// Returns a number that changes whenever [`Registry::boundaries`] may have, or a range may have
     /// become [unowned](Registry::unowned). Read it before them.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
@@ -242,27 +267,17 @@ impl Registry {
 
     /// Returns the start and end keys of the regions, as engine keys in ascending order.
     pub fn boundaries(&self) -> Vec<Bytes> {
-        let inner = self.inner.lock();
-        let regions = inner.held.values().filter_map(|held| held.region.as_ref());
-        let ranges: Vec<_> = regions
-            .map(|region| (region.start_key.clone(), region.end_key.clone()))
-            .collect();
-        drop(inner);
-        let engine_keys = |(start, end): &(Bytes, Bytes)| [keys::data_key(start), keys::data_end_key(end)];
-        let mut boundaries: Vec<Bytes> = ranges.iter().flat_map(engine_keys).collect();
-        boundaries.sort_unstable();
-        boundaries.dedup();
-        boundaries
+        self.inner.lock().footprint.boundaries()
     }
 
     /// Returns the stores that share a region with this one, including this one.
     pub fn stores(&self) -> BTreeSet<StoreId> {
-        let inner = self.inner.lock();
-        let regions = inner.held.values().filter_map(|held| held.region.as_ref());
-        // Collecting would first sort a list with an item for each peer.
-        let mut stores = BTreeSet::new();
-        stores.extend(regions.flat_map(|region| &region.peers).map(|peer| StoreId(peer.store_id)));
-        stores
+        self.inner.lock().footprint.stores()
+    }
+
+    /// Returns the number of peers.
+    pub fn count(&self) -> usize {
+        self.peers.len()
     }
 
     /// Returns the regions that also have a peer on `store`.
@@ -333,10 +348,10 @@ impl Registry {
     pub fn hold(&self, id: RegionId, peer: PeerId, region: Option<Region>) {
         let mut inner = self.change();
         let mut held = RegionEntry::new(peer, region);
-        if let Some(before) = inner.held.remove(&id) {
+        if let Some(before) = inner.remove(id) {
             (held.incoming, held.incoming_at) = (before.incoming, before.incoming_at);
         }
-        inner.held.insert(id, held);
+        inner.insert(id, held);
         self.peers.insert(id, peer);
     }
 
@@ -354,7 +369,7 @@ impl Registry {
                 ..Region::default()
             }));
             let held = RegionEntry::new(peer, None);
-            inner.held.insert(id, RegionEntry { expected, ..held });
+            inner.insert(id, RegionEntry { expected, ..held });
             self.peers.insert(id, peer);
         }
         is_free
@@ -410,7 +425,7 @@ impl Registry {
     /// Releases the range of a [destroyed](Registry::mark_destroyed) peer whose data has been deleted.
     pub fn free(&self, id: RegionId) {
         let mut inner = self.change();
-        inner.held.remove(&id);
+        inner.remove(id);
         inner.forked.remove(&id);
         inner.still_read.retain(|old| old.id != id.0);
         self.peers.remove(id);
@@ -558,7 +573,7 @@ impl Registry {
     pub fn merge<T>(&self, source: RegionId, whole: &Region, write: impl FnOnce(PeerId) -> T) -> Option<T> {
         let _transfer = self.transfer.lock();
         let mut inner = self.change();
-        let gone = inner.held.remove(&source)?;
+        let gone = inner.remove(source)?;
         inner.forked.remove(&source);
         self.peers.remove(source);
         let tombstone = Tombstone {
@@ -570,9 +585,7 @@ impl Registry {
             applied: gone.merging.map(|merging| merging.at).unwrap_or_default(),
         };
         inner.tombstones.insert(source, tombstone);
-        if let Some(held) = inner.held.get_mut(&RegionId(whole.id)) {
-            held.region = Some(whole.clone());
-        }
+        inner.set_region(whole);
         drop(inner);
         Some(write(gone.peer))
     }
@@ -620,9 +633,9 @@ impl Registry {
         let mut inner = self.change();
         if let Some(held) = inner.held.get_mut(&RegionId(region.id)) {
             (held.since, held.merging) = (region::epoch(region), None);
-            held.region = Some(region.clone());
             (held.expected, held.incoming, held.is_paused) = (None, None, false);
         }
+        inner.set_region(region);
     }
 
     /// Records a region's new range and membership. A late update with an older epoch is ignored.
@@ -633,10 +646,10 @@ impl Registry {
         };
         held.is_initializing = false;
         let epoch = region::epoch(region);
-        if held.region.as_ref().is_none_or(|known| reaches(epoch, region::epoch(known))) {
-            held.region = Some(region.clone());
-        }
         held.incoming.take_if(|incoming| reaches(epoch, region::epoch(incoming)));
+        if held.region.as_ref().is_none_or(|known| reaches(epoch, region::epoch(known))) {
+            inner.set_region(region);
+        }
     }
 
     /// As [`Registry::on_region_changed`], once the peer itself has `region` and so serves no reads of an older range.
@@ -653,9 +666,7 @@ impl Registry {
         let _transfer = self.transfer.lock();
         let mut inner = self.change();
         inner.keep_readable(RegionId(parts.region.id));
-        if let Some(held) = inner.held.get_mut(&RegionId(parts.region.id)) {
-            held.region = Some(parts.region.clone());
-        }
+        inner.set_region(&parts.region);
         let mut created = Vec::with_capacity(parts.children.len());
         for child in &parts.children {
             let id = RegionId(child.id);
@@ -675,7 +686,7 @@ impl Registry {
                 is_initializing: was_waiting,
                 ..RegionEntry::new(PeerId(peer.id), Some(child.clone()))
             };
-            inner.held.insert(id, held);
+            inner.insert(id, held);
             self.peers.insert(id, PeerId(peer.id));
             created.push(NewSplitPeer {
                 region: child.clone(),

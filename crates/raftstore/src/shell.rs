@@ -172,6 +172,8 @@ pub(crate) struct Shared {
     transitions: transitions::TransitionLog,
     /// Applied index of each region, for compaction and reports.
     applied: RegionMap<u64>,
+    /// The part of `applied` that has changed since the last sync of the engine.
+    unsynced: RegionMap<u64>,
     control: Sender<control::Control>,
     background: Sender<background::Job>,
     digests: Digests,
@@ -265,6 +267,7 @@ impl RaftStore {
             first_regions: RwLock::default(),
             transitions: transitions::TransitionLog::default(),
             applied: RegionMap::default(),
+            unsynced: RegionMap::default(),
             control,
             background,
             digests: Digests::default(),
@@ -493,10 +496,12 @@ impl Shared {
     fn install(&self, peer: Peer, applier: Applier) {
         let region = peer.region_id();
         let members = peer.region().clone();
-        self.applied.insert(region, peer.applied().index);
+        let applied = peer.applied().index;
+        self.applied.insert(region, applied);
         self.appliers.insert(region, applier);
         self.memory.on_cache_changed(0, peer.cached_bytes());
         let mailbox = self.peers.insert(region, peer);
+        self.note_unsynced(region, applied);
         self.wakes.lock().push(region);
         self.notify_of_unreachable_stores(&members);
         if members.peers.len() == 1 {

@@ -6,7 +6,7 @@ mod seal;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{fmt, io};
 
 use base::{ByteSize, RegionId, section};
@@ -92,6 +92,8 @@ pub struct EngineLog {
     engine: Engine<Files>,
     dir: PathBuf,
     poisoned: AtomicBool,
+    /// See [`Usage::appended`].
+    appended: AtomicU64,
     /// Held during a purge, and by a read that must not overlap one.
     purging: Mutex<()>,
     /// Shared by all writes, so that [`EngineLog::reseal`] can exclude them. Taken after `purging`.
@@ -177,6 +179,7 @@ impl EngineLog {
             engine: opened,
             dir: dir.to_owned(),
             poisoned: AtomicBool::new(false),
+            appended: AtomicU64::new(0),
             purging: Mutex::default(),
             writing: RwLock::default(),
             spare: Mutex::default(),
@@ -377,6 +380,8 @@ impl RaftLog for EngineLog {
         }
         let is_small = batch.approximate_size() <= SPARE_BYTES_MAX;
         self.write_batch(&mut batch, sync)?;
+        let entries = writes.iter().map(|write| write.entries.len() as u64);
+        self.appended.fetch_add(entries.sum(), Ordering::Relaxed);
         assert!(batch.is_empty(), "the crate drains a batch that it has written");
         *self.spare.lock() = is_small.then_some(batch);
         Ok(())
@@ -495,6 +500,7 @@ impl RaftLog for EngineLog {
         });
         Ok(Some(Usage {
             bytes: used.filter_map(|file| file.metadata().ok()).map(|meta| meta.len()).sum(),
+            appended: self.appended.load(Ordering::Relaxed),
             oldest: oldest.into_iter().map(RegionId).collect(),
         }))
     }

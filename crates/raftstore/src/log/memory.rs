@@ -38,6 +38,7 @@ struct Inner {
     durable: Regions,
     /// Changes since the last sync, oldest first.
     unsynced: Vec<Change>,
+    appended: u64,
     fail_next: bool,
     poisoned: bool,
 }
@@ -146,6 +147,7 @@ impl RaftLog for MemLog {
             if !write.reset && write.entries.is_empty() && write.state.is_none() && write.compact_to.is_none() {
                 continue;
             }
+            inner.appended += write.entries.len() as u64;
             inner.change(Change::Write {
                 region: write.region,
                 reset: write.reset,
@@ -237,6 +239,7 @@ impl RaftLog for MemLog {
         let inner = self.0.lock();
         let entries = inner.now.values().flat_map(|log| log.entries.values());
         Ok(Some(Usage {
+            appended: inner.appended,
             bytes: entries.map(|entry| entry.data.len() as u64).sum(),
             oldest: inner.now.keys().copied().collect(),
         }))

@@ -70,6 +70,9 @@ use crate::injected_bugs::{self, Bug};
 use crate::peer::Activity;
 use crate::{RaftMessage, message, region, timers};
 
+/// The most hibernated ticks between two membership queries of a supporter.
+const QUERY_ROUNDS_MAX: u32 = 32;
+
 #[derive(Default)]
 enum State {
     #[default]
@@ -113,6 +116,8 @@ pub(super) struct Hibernation {
     requests: Requests,
     /// The consecutive requests to hibernate to which a follower did not agree.
     failures: u32,
+    /// The hibernated ticks that a follower has had since its ticks stopped.
+    rounds: u32,
 }
 
 impl Hibernation {
@@ -258,7 +263,7 @@ impl Peer {
 
     fn stop_ticks(&mut self, now: MonoTime, state: State, fx: &mut Effects) {
         if self.is_ticking() {
-            self.hibernation.since = now;
+            (self.hibernation.since, self.hibernation.rounds) = (now, 0);
         }
         self.hibernation.state = state;
         self.update_lease_quorum();
@@ -504,6 +509,12 @@ impl Peer {
             self.report(now, fx);
             self.maybe_scan(fx);
             return self.probe_absent_followers(now);
+        }
+        // A leader that removes a supporter ends their session. The query is then needed only after a missed leader transfer.
+        self.hibernation.rounds = self.hibernation.rounds.wrapping_add(1);
+        let rounds = self.hibernation.rounds;
+        if self.supports_leader() && !rounds.is_power_of_two() && !rounds.is_multiple_of(QUERY_ROUNDS_MAX) {
+            return;
         }
         let question = |leader| RaftMessage {
             asks_membership: true,

@@ -49,6 +49,23 @@ impl<V> RegionMap<V> {
         self.0.iter().map(|stripe| stripe.0.read().len()).sum()
     }
 
+    /// Removes and returns all entries, stripe by stripe.
+    pub fn take(&self) -> Vec<(RegionId, V)> {
+        self.0
+            .iter()
+            .flat_map(|stripe| std::mem::take(&mut *stripe.0.write()))
+            .collect()
+    }
+
+    /// Divides the stripes into `shares` shares, and returns the entries of one of them.
+    pub fn share(&self, share: u64, shares: u64) -> Vec<(RegionId, V)>
+    where
+        V: Clone,
+    {
+        let [first, end] = [share, share + 1].map(|share| ((share << STRIPE_BITS) / shares) as usize);
+        self.0[first..end].iter().flat_map(|stripe| stripe.0.read().clone()).collect()
+    }
+
     /// Collects what `select` returns for each region, stripe by stripe. The result is not a snapshot of one moment.
     pub fn collect<T>(&self, mut select: impl FnMut(RegionId, &V) -> Option<T>) -> Vec<T> {
         let mut selected = Vec::new();
@@ -62,6 +79,18 @@ impl<V> RegionMap<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_region_is_in_one_small_share() {
+        let map = RegionMap::default();
+        (0..6400).for_each(|n| map.insert(RegionId(4 * n), ()));
+        for shares in [60, 600] {
+            let all = Vec::from_iter((0..shares).map(|share| map.share(share, shares)));
+            assert!(all.iter().all(|share| share.len() < 240));
+            assert_eq!(all.concat(), map.collect(|region, ()| Some((region, ()))));
+        }
+        assert_eq!((map.take().len(), map.len()), (6400, 0));
+    }
 
     #[test]
     fn regions_with_regular_ids_spread_over_all_stripes() {

@@ -231,6 +231,7 @@ fn report(shared: &Shared, region: RegionId, outcome: Outcome) -> Result<()> {
     }
     if let Some(applied) = outcome.applied {
         shared.applied.insert(region, applied.position.index);
+        shared.note_unsynced(region, applied.position.index);
         // The peer may have been destroyed.
         let _gone = shared.peers.send(region, Event::Applied(applied));
     }

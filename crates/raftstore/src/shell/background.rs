@@ -1,6 +1,5 @@
 //! Slow background work: measuring regions, syncing the engine, passing it the regions' boundaries, and purging the Raft log.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
@@ -36,7 +35,7 @@ pub(super) enum Job {
 
 pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()> {
     base::thread::spawn("raft-back", move || {
-        let (mut reported, mut boundaries_version, mut low_shrinks) = (HashMap::new(), 0, 0_u32);
+        let (mut boundaries_version, mut low_shrinks) = (0, 0_u32);
         update_boundaries(&shared, &mut boundaries_version);
         let (mut budget, mut deferred) = (LogBudget::default(), None);
         let mut shrinkage = Shrinkage::default();
@@ -68,12 +67,14 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
                         let _gone = shared.peers.send(region, event);
                     }
                     update_boundaries(&shared, &mut boundaries_version);
-                    flush(&shared, &mut reported, &mut budget)
+                    flush(&shared, &mut budget)
                 }
                 Job::ShrinkLog { room_bytes } => {
                     let is_low = shared.is_ballast_low.load(Ordering::Relaxed);
                     low_shrinks = if is_low { low_shrinks.saturating_add(1) } else { 0 };
-                    sync_engine(&shared, &mut reported).map(|()| shrink_log(&shared, room_bytes, low_shrinks <= PATIENT_SHRINKS))
+                    shared
+                        .sync_engine()
+                        .map(|()| shrink_log(&shared, room_bytes, low_shrinks <= PATIENT_SHRINKS))
                 }
             };
             if let Err(error) = outcome {
@@ -100,12 +101,12 @@ fn measure(shared: &Shared, region: &Region) {
     let _gone = shared.peers.send(RegionId(region.id), Event::Measured(measured.ok()));
 }
 
-fn flush(shared: &Shared, reported: &mut HashMap<RegionId, u64>, budget: &mut LogBudget) -> Result<()> {
+fn flush(shared: &Shared, budget: &mut LogBudget) -> Result<()> {
     // A purge copies entries without a limit, and keeps the old files for reuse.
     if shared.disk_space() == DiskSpace::Full {
         return Ok(());
     }
-    sync_engine(shared, reported)?;
+    shared.sync_engine()?;
     shared.purge_log(budget).map_err(|source| Error::Log { act: "purge", source })
 }
 
@@ -123,21 +124,4 @@ fn shrink_log(shared: &Shared, room_bytes: u64, keeps_for_followers: bool) {
         };
         let _gone = shared.peers.send(region, event);
     }
-}
-
-/// Syncs the engine and notifies the regions. `reported` holds the last reported indexes, so that unchanged regions are skipped.
-fn sync_engine(shared: &Shared, reported: &mut HashMap<RegionId, u64>) -> Result<()> {
-    // Read the indexes before the sync, so that it covers them.
-    let applied = shared.applied.collect(|region, index| Some((region, *index)));
-    match shared.engine.sync() {
-        Err(source) if source.is_transient() => return Ok(()),
-        synced => synced.map_err(|source| Error::Engine { act: "sync", source })?,
-    }
-    for (region, applied) in &applied {
-        if reported.get(region) != Some(applied) {
-            let _gone = shared.peers.send(*region, Event::Durable { applied: *applied });
-        }
-    }
-    *reported = applied.into_iter().collect();
-    Ok(())
 }

@@ -1,10 +1,9 @@
 //! The control thread, which destroys peers and deletes unwanted Raft snapshots, and the tick thread.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use base::{MonoTime, PeerId, RegionId, StoreId};
+use base::{MonoTime, PeerId, RegionId};
 use crossbeam_channel::Receiver;
 use engine::kv::Error as KvError;
 use tracing::info;
@@ -14,7 +13,6 @@ use crate::Result;
 use crate::apply::ApplyTask;
 use crate::metrics;
 use crate::peer::{Effects, Event, Peer};
-use crate::registry::Registry;
 use crate::sync_times::HUNG_ELECTIONS;
 
 pub(super) enum Control {
@@ -97,6 +95,7 @@ fn remove_peer(shared: &Shared, region: RegionId) -> Option<Peer> {
     shared.forget_activity(region);
     shared.publish(region, None);
     shared.applied.remove(region);
+    shared.unsynced.remove(region);
     shared.reporter.forget(region);
     Some(peer)
 }
@@ -114,40 +113,20 @@ fn fail_task(task: ApplyTask) {
     }
 }
 
-/// The ticks between passes over the hibernated regions. Each pass visits all mailboxes.
+/// The ticks between two passes, each over a share of the hibernated regions.
 const HIBERNATED_PASS_TICKS: u64 = 10;
 /// The ticks between checks whether a change of the write limits should be logged. A limit can last less than a second.
 const LIMIT_LOG_TICKS: u64 = 100;
 
-/// The stores that share a region with this one, as of a version of the registry. Finding them visits all regions.
-#[derive(Default)]
-struct Neighbours {
-    version: u64,
-    stores: BTreeSet<StoreId>,
-}
-
-impl Neighbours {
-    fn get(&mut self, registry: &Registry) -> BTreeSet<StoreId> {
-        let version = registry.version();
-        if std::mem::replace(&mut self.version, version) != version {
-            self.stores = registry.stores();
-        }
-        self.stores.clone()
-    }
-}
-
 impl Shared {
     /// Ticks the peers that are awake, and sends store heartbeats.
-    fn tick(&self, number: u64, now: MonoTime, neighbours: &mut Neighbours) {
+    fn tick(&self, number: u64, now: MonoTime) {
         let election_ticks = self.config.election_ticks;
         let stuck_ticks = self.watchdog.on_tick(now, election_ticks, self.log_queue.is_full());
         self.maybe_update_write_limit(now);
         let (beat, unreachable) = self.with_liveness(|liveness| {
             liveness.set_progress(self.level.get(), stuck_ticks);
-            (
-                liveness.on_tick(now, || neighbours.get(&self.registry)),
-                liveness.unreachable(),
-            )
+            (liveness.on_tick(now, || self.registry.stores()), liveness.unreachable())
         });
         crate::metrics::SILENT.set(unreachable as i64);
         // The peers of a session that has just ended need this tick.
@@ -175,8 +154,7 @@ impl Shared {
             // Spread the events over time, so that PD does not receive thousands of reports at once.
             let turns = (self.config.hibernated_tick_interval() / HIBERNATED_PASS_TICKS).max(1);
             let turn = number / HIBERNATED_PASS_TICKS % turns;
-            self.peers
-                .broadcast_hibernating(|region| region.0 % turns == turn, || Event::HibernatedTick);
+            self.peers.broadcast_hibernating(turn, turns, || Event::HibernatedTick);
         }
     }
 }
@@ -186,13 +164,13 @@ pub(super) fn start_ticks(shared: Arc<Shared>) -> JoinHandle<()> {
     base::thread::spawn("raft-tick", move || {
         let (tick, mut flushed) = (shared.config.tick.0, MonoTime::now());
         let mut due = flushed + tick;
-        let (mut number, mut neighbours, mut limiting_stores) = (0u64, Neighbours::default(), Vec::new());
+        let (mut number, mut limiting_stores) = (0u64, Vec::new());
         while shared.shutdown.sleep_until(due) {
             let now = MonoTime::now();
             // A late tick must not shorten the next one, which would use up a lease's margin for clock drift.
             due = now + tick;
             number += 1;
-            shared.tick(number, now, &mut neighbours);
+            shared.tick(number, now);
             shared.maybe_wake_repair();
             if number.is_multiple_of(LIMIT_LOG_TICKS) {
                 shared.write_limits.log_change(&mut limiting_stores);

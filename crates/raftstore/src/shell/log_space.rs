@@ -3,12 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::ByteSize;
+use base::{ByteSize, RegionId};
 
 use super::background::Job;
 use super::{RaftStore, Shared};
+use crate::peer::Event;
 use crate::store::log_budget::{Allowance, LogBudget};
-use crate::{log, metrics};
+use crate::{Error, Result, log, metrics};
 
 /// The engine is synced and the log purged after at most this many bytes of entries, even if `flush-interval` has not passed.
 const FLUSH_BYTES_MAX: u64 = 32 << 20;
@@ -82,6 +83,33 @@ impl Shared {
         if self.log_space.is_flush_due() && self.background.is_empty() {
             let _busy = self.background.try_send(Job::Flush);
         }
+    }
+
+    /// Makes the next sync of the engine notify the region.
+    pub(super) fn note_unsynced(&self, region: RegionId, applied: u64) {
+        let mut stripe = self.unsynced.stripe(region).write();
+        let noted = stripe.entry(region).or_default();
+        *noted = applied.max(*noted);
+    }
+
+    /// Syncs the engine, and lets the regions that have applied entries since the last sync compact them.
+    pub(super) fn sync_engine(&self) -> Result<()> {
+        // Take the indexes before the sync, so that it covers them.
+        let changed = self.unsynced.take();
+        let is_synced = match self.engine.sync() {
+            Ok(()) => true,
+            Err(source) if source.is_transient() => false,
+            Err(source) => return Err(Error::Engine { act: "sync", source }),
+        };
+        for (region, applied) in changed {
+            // The peer may have been destroyed or replaced.
+            if is_synced {
+                let _gone = self.peers.send(region, Event::Durable { applied });
+            } else if let Some(current) = self.applied.get(region, |index| *index) {
+                self.note_unsynced(region, current);
+            }
+        }
+        Ok(())
     }
 
     /// Frees the files of compacted entries, and asks the peers for as much compaction as the budget requires.

@@ -348,11 +348,9 @@ impl<M, E> Router<M, E> {
         self.awake.read().values().filter(matches).cloned().collect()
     }
 
-    /// Sends a periodic event to the hibernated regions that match `filter`.
-    pub fn broadcast_hibernating(&self, filter: impl Fn(RegionId) -> bool, event: impl Fn() -> E) {
-        let matching = self
-            .mailboxes
-            .collect(|id, mailbox| filter(id).then(|| (id, mailbox.clone())));
+    /// Sends a periodic event to the hibernated regions in one of `shares` shares. It does not visit the others.
+    pub fn broadcast_hibernating(&self, share: u64, shares: u64, event: impl Fn() -> E) {
+        let matching = self.mailboxes.share(share, shares);
         let awake = self.awake.read();
         let hibernating = matching.into_iter().filter(|(id, _)| !awake.contains_key(id));
         let hibernating: Vec<_> = hibernating.map(|(_, mailbox)| mailbox).collect();

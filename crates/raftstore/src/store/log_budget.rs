@@ -38,6 +38,8 @@ const ROOM_PARTS: u64 = 3;
 const INDEX_BYTES: u64 = 64;
 /// A compaction frees its files only at the next purge, so fewer would not show that it was too little.
 const OVERRUNS_MAX: u32 = 3;
+/// The entries of all logs are counted this often while as many are written as the budget allows.
+const CENSUSES_PER_BUDGET: u64 = 8;
 
 /// What the log of a store may use.
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +55,15 @@ pub struct Allowance {
 pub struct LogBudget {
     /// The consecutive checks at which the log has exceeded its budget.
     overruns: u32,
+    census: Option<Census>,
+}
+
+/// The result of the last visit of all logs.
+#[derive(Clone, Copy)]
+struct Census {
+    entries: u64,
+    /// [`Usage::appended`] just before it.
+    appended: u64,
 }
 
 impl Allowance {
@@ -69,10 +80,23 @@ impl Allowance {
 impl LogBudget {
     /// Returns the events that bring the log within its budget. `usage` is the result of a purge.
     pub fn check(&mut self, log: &dyn RaftLog, usage: &Usage, allowance: Allowance) -> Vec<(RegionId, Event)> {
-        let (budget, logs) = (allowance.budget(usage.bytes), log.lengths());
-        let entries: u64 = logs.iter().map(|(_, entries)| entries).sum();
-        let quarters = (4 * usage.bytes / budget.bytes).max(4 * entries / budget.entries);
+        let budget = allowance.budget(usage.bytes);
+        let quarters_with = |entries: u64| (4 * usage.bytes / budget.bytes).max(4 * entries / budget.entries);
         let is_cramped = allowance.spare_bytes < allowance.threshold_bytes && usage.bytes > allowance.threshold_bytes;
+        // Only the steps that concern all logs need their list. For the others, a close upper bound of the entries is enough.
+        let bound = self.census.and_then(|census| {
+            let added = usage.appended.checked_sub(census.appended)?;
+            (added <= budget.entries / CENSUSES_PER_BUDGET).then_some(census.entries + added)
+        });
+        let (quarters, logs) = match bound.map(quarters_with) {
+            Some(quarters @ 0..=2) if !is_cramped => (quarters, Vec::new()),
+            _ => {
+                let (logs, appended) = (log.lengths(), usage.appended);
+                let entries = logs.iter().map(|(_, entries)| entries).sum();
+                self.census = Some(Census { entries, appended });
+                (quarters_with(entries), logs)
+            }
+        };
         self.overruns = if quarters >= 4 { self.overruns.saturating_add(1) } else { 0 };
         let share = |total: u64| total / 4 / logs.len().max(1) as u64;
         let share = match quarters {
@@ -126,6 +150,7 @@ mod tests {
         let usage = Usage {
             bytes,
             oldest: vec![RegionId(2)],
+            appended: 20,
         };
         let describe = |(region, event)| match event {
             Event::TrimLog => format!("trim {region}"),
@@ -150,6 +175,20 @@ mod tests {
         ] {
             assert_eq!(check(&mut budget, bytes, ROOMY), expected);
         }
+    }
+
+    #[test]
+    fn the_logs_are_visited_only_after_many_writes() {
+        let (mut budget, log) = (LogBudget::default(), MemLog::new());
+        let mut counted_at = |appended| {
+            let usage = Usage {
+                appended,
+                ..Usage::default()
+            };
+            assert!(budget.check(&log, &usage, ROOMY).is_empty());
+            budget.census.unwrap().appended
+        };
+        assert_eq!([0, 1, 2048, 2049, 2050].map(&mut counted_at), [0, 0, 0, 2049, 2049]);
     }
 
     #[test]

@@ -42,8 +42,10 @@ use crate::registry::{engine_ranges, gaps_between};
 use crate::store::Store;
 use crate::{Error, Result};
 
-/// The checks between two passes. The start of a pass visits all regions.
+/// The checks between two passes on a small store.
 const PAUSE_CHECKS: u32 = 40;
+/// The start of a pass visits all regions. The pause grows by one check for this many, so that the cost per check stays the same.
+const REGIONS_PER_CHECK: usize = 25;
 /// The gaps that one check looks into. Each costs a seek per column family.
 const GAPS_PER_CHECK: usize = 8;
 
@@ -111,7 +113,8 @@ impl Sweep {
         if self.pause > 0 || self.version == version {
             return;
         }
-        (self.version, self.pause) = (version, PAUSE_CHECKS);
+        let pause = PAUSE_CHECKS.max((store.registry.count() / REGIONS_PER_CHECK) as u32);
+        (self.version, self.pause) = (version, pause);
         let families: [&'static [Cf]; 2] = [&[journal::CF], &Cf::DATA];
         for (families, (start, end)) in families.into_iter().zip(engine_ranges(&Region::default())) {
             let gaps = store.registry.unowned(&start, &end).into_iter();

@@ -248,3 +248,12 @@ fn a_hibernated_supporter_withholds_its_vote_until_its_last_echo_has_expired() {
         assert_eq!(sent.iter().any(|vote| !vote.reject), grants, "at {millis} ms");
     }
 }
+
+#[test]
+fn a_hibernated_follower_rarely_queries_its_membership_while_its_session_lasts() {
+    let (mut peer, stores) = hibernated_supporter();
+    let mut queries = |rounds| (0..rounds).flat_map(|_| run(&mut peer, START, Event::HibernatedTick)).count();
+    assert_eq!([queries(32), queries(96)], [6, 3]);
+    stores.session(2).end();
+    assert_eq!(queries(3), 3);
+}

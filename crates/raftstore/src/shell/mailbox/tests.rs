@@ -180,9 +180,10 @@ fn broadcasts_distinguish_hibernated_machines() {
     assert!(router.select_awake(|_| false).is_empty());
     send_all(&router.select_awake(|_| true), || 1);
     assert_eq!(received(), 1);
-    router.broadcast_hibernating(|_| true, || 10);
-    router.broadcast_hibernating(|id| id == RegionId(2), || 100);
-    assert_eq!(received(), 120);
+    router.broadcast_hibernating(0, 1, || 10);
+    assert_eq!(received(), 20);
+    (0..7).for_each(|share| router.broadcast_hibernating(share, 7, || 100));
+    assert_eq!(received(), 200);
     router.broadcast(|| 1);
     assert_eq!(received(), 3);
     router.set_hibernates(RegionId(2), false);
