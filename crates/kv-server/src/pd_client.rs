@@ -143,6 +143,9 @@ pub trait PdLink: Send + Sync + 'static {
     /// Returns the store that, according to PD, leads the region containing the region key `key`.
     async fn leader_of(&self, key: Bytes, deadline: MonoTime) -> Result<Option<StoreId>, Error>;
 
+    /// Returns the regions of `store` for which PD has just sent clients to one of `leaders`. Requires cluster level 6.
+    async fn wanted_regions(&self, store: StoreId, leaders: Vec<StoreId>, deadline: MonoTime) -> Result<Vec<RegionId>, Error>;
+
     /// Returns a timestamp that is allocated after this call starts.
     async fn timestamp(&self, deadline: MonoTime) -> Result<Ts, Error> {
         self.timestamp_range(1, deadline).await
@@ -402,6 +405,16 @@ impl PdLink for StorePd {
                 let leader = found.pop().flatten().map(|info| StoreId(info.leader.store_id));
                 Ok(leader.filter(|leader| leader.is_some()))
             }
+            other => mismatch(other),
+        }
+    }
+
+    async fn wanted_regions(&self, store: StoreId, leaders: Vec<StoreId>, deadline: MonoTime) -> Result<Vec<RegionId>, Error> {
+        match self
+            .request_pd(ClusterRequest::WantedRegions { store, leaders }, deadline)
+            .await?
+        {
+            Reply::WantedRegions(regions) => Ok(regions),
             other => mismatch(other),
         }
     }

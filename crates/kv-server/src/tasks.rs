@@ -1,6 +1,7 @@
 //! A store's background work: what it reports to PD, what PD and Raft ask of it, and the state that it keeps current.
 
 pub mod drain;
+mod failover;
 pub mod heartbeat;
 pub mod marks;
 pub mod operators;

@@ -48,6 +48,7 @@ mod repair;
 mod routes;
 mod schedule;
 mod tenants;
+mod wanted;
 
 pub use self::log::{LogEvent, Proposal, ProposalId};
 
@@ -204,6 +205,7 @@ pub struct Machine<T> {
     splits: Splits,
     merges: Merges,
     merge_after: Duration,
+    lookups: wanted::RecentLookups,
     /// The values in effect, as of the latest cluster request.
     settings: Settings,
     pacing: Pacing,
@@ -284,6 +286,7 @@ impl<T> Machine<T> {
             splits: Splits::default(),
             merges: Merges::default(),
             merge_after: options.merge_after,
+            lookups: wanted::RecentLookups::default(),
             settings: Settings::defaults(options.merge_after),
             pacing: Pacing::default(),
             rules,

@@ -129,6 +129,11 @@ pub enum ClusterRequest {
         limit: Option<usize>,
         no_gaps: bool,
     },
+    /// Lists the regions of `store` that clients have just looked up, and whose leaders were on one of `leaders`.
+    WantedRegions {
+        store: StoreId,
+        leaders: Vec<StoreId>,
+    },
     /// Asks region leaders to split at these region keys. The reply does not wait for the splits.
     SplitAt(Vec<Bytes>),
     /// Moves peers and leaders to the stores that hold the fewest regions of `group`.
@@ -319,6 +324,7 @@ pub enum Reply {
     StoreLimits(StoreLimits),
     Regions(Vec<Option<Arc<RegionInfo>>>),
     Scanned(Vec<Arc<RegionInfo>>),
+    WantedRegions(Vec<RegionId>),
     Etcd(Box<etcd::EtcdResponse>),
     /// The keyspaces that were found, or the one that was created.
     Keyspaces(Vec<KeyspaceMeta>),

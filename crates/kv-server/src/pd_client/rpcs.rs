@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use base::ClockMap;
+use base::{ClockMap, RegionId};
 use pd::{ClusterRequest, Liveness, RegionInfo, Reply, Request, StoreLimits, StoreView};
 use proto::ferrite_clock::GetJumpsRequest;
 use proto::ferrite_clock::clock_client::ClockClient;
+use proto::ferrite_pd::WantedRegionsRequest;
+use proto::ferrite_pd::failover_client::FailoverClient;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
 use proto::metapb::Store;
 use proto::pdpb::pd_client::PdClient;
@@ -148,6 +150,15 @@ pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> 
                 found.push(response.region.map(info).map(Arc::new));
             }
             Ok(Reply::Regions(found))
+        }
+        Request::Cluster(ClusterRequest::WantedRegions { store, leaders }) => {
+            let request = WantedRegionsRequest {
+                cluster_id: header.map_or(0, |header| header.cluster_id),
+                store_id: store.0,
+                leader_store_ids: leaders.iter().map(|store| store.0).collect(),
+            };
+            let response = FailoverClient::new(channel).get_wanted_regions(request).await?.into_inner();
+            Ok(Reply::WantedRegions(response.region_ids.into_iter().map(RegionId).collect()))
         }
         Request::ClockMap => match ClockClient::new(channel).get_jumps(GetJumpsRequest { header }).await {
             Ok(response) => {

@@ -84,7 +84,8 @@ impl StoreHeartbeat {
                 let _elapsed = tokio::time::timeout(due.since(MonoTime::now()), changed.notified()).await;
             }
         };
-        futures::future::join3(heartbeats, self.watch_disks(&changed), self.watch_links(&changed)).await;
+        let failover = super::failover::wake_wanted_regions(&*self.link, &self.raft);
+        futures::future::join4(heartbeats, failover, self.watch_disks(&changed), self.watch_links(&changed)).await;
     }
 
     /// Reports that the store is shutting down. PD moves no leaders to it until its next heartbeat.

@@ -10,6 +10,7 @@ use axum::Router;
 use base::ClusterId;
 use pd::{Handle, HeartbeatRequest, Reply, Request};
 use proto::ferrite_clock::clock_server::ClockServer;
+use proto::ferrite_pd::failover_server::FailoverServer;
 use proto::keyspacepb::keyspace_server::KeyspaceServer;
 use proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use proto::pdpb::pd_server::PdServer;
@@ -21,6 +22,7 @@ use tonic::{Response, Status};
 mod clock;
 mod convert;
 pub(crate) mod error;
+mod failover;
 pub mod forward;
 pub(crate) mod gc;
 pub(crate) mod global_config;
@@ -85,6 +87,7 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
     let pd = PdServer::new(service.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
     tonic::service::Routes::new(pd)
         .add_service(ClockServer::new(service.clone()))
+        .add_service(FailoverServer::new(service.clone()))
         .add_service(KeyspaceServer::new(service))
         .add_service(meta_storage)
         .add_service(resource_groups)

@@ -38,8 +38,11 @@ impl<T> Machine<T> {
             }
             ClusterRequest::RegionHeartbeat(info) => self.on_region_heartbeat(now, wall, info)?,
             ClusterRequest::Regions(lookups) => {
-                Reply::Regions(lookups.iter().map(|lookup| self.regions.get(lookup).cloned()).collect())
+                let found: Vec<_> = lookups.iter().map(|lookup| self.regions.get(lookup).cloned()).collect();
+                found.iter().flatten().for_each(|info| self.lookups.record(now, info));
+                Reply::Regions(found)
             }
+            ClusterRequest::WantedRegions { store, leaders } => Reply::WantedRegions(self.lookups.wanted(now, store, &leaders)),
             ClusterRequest::Scan { ranges, limit, no_gaps } => self.scan(&ranges, limit.unwrap_or(usize::MAX), no_gaps)?,
             ClusterRequest::SplitAt(keys) => self.on_split_at(now, keys, effects)?,
             ClusterRequest::Scatter { regions, group } => {
