@@ -52,6 +52,7 @@ const LINKS: &[&str] = &[
 
 const LEASES: &[&str] = &[
     "read_under_lease",
+    "read_of_hibernated_region",
     "pause_of_leader_over_lease",
     "peer_stuck",
     "partition_one_way",

@@ -25,6 +25,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("lease-from-echo-arrival", 5),
     ("lease-over-pause", 405),
     ("lease-over-split", 1321),
+    ("lease-until-wake", 7),
     ("lost-lock-fails-assertion", 60),
     ("max-ts-forgotten", 238),
     ("merge-over-epoch", 2359),
@@ -110,9 +111,11 @@ impl Bug {
             Bug::Raft(
                 raftstore::injected_bugs::Bug::HeartbeatWaitsForSync | raftstore::injected_bugs::Bug::ElectionIgnoresSyncTime,
             ) => Workload::Progress,
-            Bug::Raft(raftstore::injected_bugs::Bug::LeaseFromEchoArrival | raftstore::injected_bugs::Bug::LeaseFromMinority) => {
-                Workload::Leases
-            }
+            Bug::Raft(
+                raftstore::injected_bugs::Bug::LeaseFromEchoArrival
+                | raftstore::injected_bugs::Bug::LeaseFromMinority
+                | raftstore::injected_bugs::Bug::LeaseUntilWake,
+            ) => Workload::Leases,
             Bug::Raft(_) => Workload::All,
             Bug::Feed(_) => Workload::Feeds,
             Bug::Client(_)

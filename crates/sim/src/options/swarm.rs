@@ -173,7 +173,7 @@ impl Options {
     fn swarm_leases(seed: u64) -> Options {
         let rng = &mut Rng::stream(seed, "options of leases");
         let stores = *rng.pick(&[3, 3, 5]);
-        Options {
+        let mut options = Options {
             stores,
             replicas: stores,
             regions: rng.between(1, 2),
@@ -190,7 +190,13 @@ impl Options {
             hibernate_after: Duration::from_millis(*rng.pick(&[200, 10_000])),
             clock_drift_percent: CLOCK_DRIFT_PERCENT_MAX,
             ..Options::quiet()
+        };
+        // Writes are so rare that most reads and faults meet a hibernated leader.
+        if seed % 3 == 1 {
+            (options.regions, options.reads) = (1, 0.96);
+            (options.think, options.hibernate_after) = (Duration::from_millis(250), Duration::from_millis(200));
         }
+        options
     }
 
     /// Returns the three nodes that [`World::fork`](crate::world::World::fork) needs. It stops and starts PD's members itself.

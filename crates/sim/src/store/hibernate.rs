@@ -7,6 +7,9 @@ use raftstore::store::pacer;
 
 use super::{Cell, Out, Store};
 
+/// The ticks between two wanted regions.
+const WANTED_TICKS: u64 = 13;
+
 impl Store {
     pub(super) fn tick(&mut self, now: MonoTime, out: &mut Out) {
         self.ticks += 1;
@@ -54,8 +57,20 @@ impl Store {
                 self.post(now, region, Event::HibernatedTick, out);
             }
         }
+        self.maybe_want_region(now, out);
         // A destroyed peer may have had a turn.
         self.give_turns(now, out);
+    }
+
+    /// Stands in for PD's list of wanted regions, which may name any region while a store is unreachable.
+    fn maybe_want_region(&mut self, now: MonoTime, out: &mut Out) {
+        if self.liveness.unreachable() > 0
+            && self.ticks.is_multiple_of(WANTED_TICKS)
+            && let Some(at) = ((self.ticks / WANTED_TICKS) as usize).checked_rem(self.cells.len())
+            && let Some(&region) = self.cells.keys().nth(at)
+        {
+            self.post(now, region, Event::Wanted, out);
+        }
     }
 
     /// Starts or stops a peer's ticks, and passes on its turn, as the effects of its step require.

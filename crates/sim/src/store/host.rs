@@ -45,6 +45,7 @@ pub enum Action {
     /// Calls back into the `storage` crate, which requires the store's runtime.
     Call(Box<dyn FnOnce() + Send>),
     Count(&'static str),
+    CountLeaseRead(RegionId),
     /// An operator from PD ended, successfully or not.
     OperatorEnded(RegionId, bool),
 }
@@ -203,7 +204,7 @@ impl Kv for Host {
         let served = self.0.delegates.lock().get(&ctx.region).and_then(lease_read);
         match served {
             Some(Ok(view)) => {
-                self.enqueue(Action::Count("read_under_lease"));
+                self.enqueue(Action::CountLeaseRead(ctx.region));
                 reply(Ok(Arc::new(view)));
             }
             Some(Err(error)) => reply(Err(error)),

@@ -312,6 +312,11 @@ impl Store {
             Action::Post(..) => {}
             Action::Call(callback) => callback(),
             Action::Count(site) => self.counts.add(site),
+            Action::CountLeaseRead(region) => {
+                let hibernates = self.cells.get(&region).is_some_and(|cell| cell.peer.is_hibernating());
+                self.counts.add("read_under_lease");
+                self.counts.add_many("read_of_hibernated_region", u64::from(hibernates));
+            }
             Action::OperatorEnded(region, is_done) => self.on_operator_ended(region, is_done),
         }
     }

@@ -150,6 +150,11 @@ fn lease_from_echo_arrival_is_caught() {
 }
 
 #[test]
+fn lease_until_wake_is_caught() {
+    must_catch("lease-until-wake");
+}
+
+#[test]
 fn lease_from_minority_is_caught() {
     must_catch("lease-from-minority");
 }

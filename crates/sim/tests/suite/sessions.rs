@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use base::RegionId;
+use pd::ClusterRequest;
 use sim::network::Node;
 use sim::options::Options;
 use sim::world::World;
@@ -95,9 +96,95 @@ fn a_lightly_used_region_sends_one_heartbeat_per_write_and_none_for_reads() {
     assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("4"));
     assert_eq!(heartbeats(&world), before);
 
-    // A hibernated region fails over more slowly, so one that is read must not stay that way.
     run_millis(&mut world, 7000);
-    assert!(world.leader(REGION).unwrap().1.is_hibernating());
-    assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("4"));
-    assert!(!world.leader(REGION).unwrap().1.is_hibernating());
+    assert!(hibernates(&world));
+    let before = heartbeats(&world);
+    for _ in 0..3 {
+        assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("4"));
+        assert!(hibernates(&world));
+        run_millis(&mut world, 2000);
+    }
+    assert_eq!(heartbeats(&world), before);
+}
+
+/// Returns true if every region has a leader, and it hibernates.
+fn hibernates(world: &World) -> bool {
+    let hibernates = |region| world.leader(region).is_some_and(|(_, peer)| peer.is_hibernating());
+    world.region_ids().into_iter().all(hibernates)
+}
+
+/// Returns a cluster of hibernated regions with one turn per store, and the store that leads the key "ar0".
+fn idle_world(regions: usize) -> (World, u64) {
+    let options = Options {
+        hibernate_after: Duration::from_secs(3),
+        region_heartbeat: Duration::from_secs(60),
+        turns_max: 1,
+        executes_operators: true,
+        ..Options::quiet()
+    };
+    let mut world = world(0, options);
+    run_millis(&mut world, 3000);
+    world.ask_pd(ClusterRequest::SplitAt(
+        (1..regions)
+            .map(|at| format!("a{at:03}").into())
+            .chain(["z".into()])
+            .collect(),
+    ));
+    let is_ready = |world: &World| world.region_ids().len() > regions && hibernates(world);
+    assert!(world.run_until(Duration::from_secs(30), is_ready).unwrap());
+    // The key is in the newest region, which is the last to queue.
+    must_put(&mut world, "ar0", "1");
+    assert!(world.run_until(Duration::from_secs(10), hibernates).unwrap());
+    let newest = world.region_ids().pop_last().unwrap();
+    let (store, _) = world.leader(newest).unwrap();
+    (world, store)
+}
+
+#[test]
+fn after_the_end_of_sessions_only_a_region_that_is_read_wakes_and_only_once() {
+    let (mut world, store) = idle_world(20);
+    let wakes = |world: &World| world.all_counts().get("hibernation_ended");
+    let before = wakes(&world);
+    world.pause(store);
+    run_millis(&mut world, 650);
+    world.resume(store).unwrap();
+    run_millis(&mut world, 3000);
+    assert_eq!(wakes(&world), before);
+    for _ in 0..3 {
+        assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("1"));
+        run_millis(&mut world, 1000);
+        assert!(hibernates(&world));
+        assert_eq!(wakes(&world), before + 1);
+    }
+}
+
+#[test]
+fn a_request_does_not_wait_for_the_elections_of_idle_regions() {
+    for regions in [6, 60] {
+        let (mut world, store) = idle_world(regions);
+        let is_lost = |region: &RegionId| world.leader(*region).unwrap().0 == store;
+        let (start, lost) = (world.now(), world.region_ids().into_iter().filter(is_lost).count());
+        world.crash(store);
+        must_put(&mut world, "ar0", "2");
+        let request = world.now().since(start);
+        let is_led = |world: &World| world.region_ids().into_iter().all(|region| world.leader(region).is_some());
+        assert!(world.run_until(Duration::from_secs(60), is_led).unwrap());
+        let all = world.now().since(start);
+        println!("{lost} leaders were lost: {request:?} for the request, {all:?} for all");
+        assert!(request < Duration::from_secs(2));
+        // A turn takes three ticks, and the two stores use theirs for different regions.
+        assert!(all < Duration::from_millis(1500 + 200 * lost as u64));
+    }
+}
+
+#[test]
+fn a_hibernated_region_fails_over_as_soon_as_its_followers_notice_the_crash() {
+    for seed in 0..6 {
+        let mut world = settled_world(seed, true);
+        assert!(world.run_until(Duration::from_secs(15), hibernates).unwrap());
+        run_millis(&mut world, 1000);
+        world.crash(world.leader(REGION).unwrap().0);
+        run_millis(&mut world, 1150);
+        assert!(world.leader(REGION).is_some(), "seed {seed}");
+    }
 }
