@@ -87,6 +87,13 @@ async fn a_store_bootstraps_with_a_local_or_remote_client() {
         )
         .await;
         assert!(matches!(found, Ok(Reply::Regions(found)) if found[0].as_ref().unwrap().id() == RegionId(11)));
+        let wanted = async |store, leader| {
+            link.wanted_regions(StoreId(store), vec![StoreId(leader)], soon())
+                .await
+                .unwrap()
+        };
+        assert_eq!(wanted(1, 1).await, [RegionId(11)]);
+        assert!(wanted(1, 2).await.is_empty() && wanted(2, 1).await.is_empty());
     }
 }
 
