@@ -38,7 +38,7 @@ section! { "raft",
         pub flush_interval: Span = Span::secs(10),
         /// How often a leader reports an unchanged region to PD. Fixed at start.
         pub region_heartbeat: Span = Span::secs(60),
-        /// Idle time after which a region hibernates: it stops ticking and sending messages until the next request. It is
+        /// Idle time after which a region hibernates: it stops ticking and sending messages, but still serves reads. It is
         /// shorter while over a thousand regions are awake. "0ms" disables hibernation, and with it the pacing of elections.
         /// Fixed at start.
         pub hibernate_after: Span = Span::secs(10),
