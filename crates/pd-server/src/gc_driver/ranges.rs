@@ -32,7 +32,9 @@ pub async fn to_scan(dialer: &Dialer, cluster_id: u64, stores: &[Store], max_ts:
             ),
         }
     }
-    complement(lock_free)
+    // There can be a range per replica. Sorting millions of them must not hold up a thread that serves timestamps.
+    let gaps = tokio::task::spawn_blocking(move || complement(lock_free)).await;
+    gaps.unwrap_or_else(|_| vec![KeyRange::default()])
 }
 
 async fn ask(dialer: &Dialer, cluster_id: u64, store: &Store, max_ts: Ts) -> anyhow::Result<Vec<RegionKeyRange>> {
