@@ -1,5 +1,6 @@
 //! Takes a backup. If a break in history makes its snapshot unreadable, it starts over at a new one.
 
+mod digests;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,6 +68,8 @@ struct Job<'a> {
     abandoned: Vec<String>,
     /// The manifest can mark a keyspace as incomplete, so that a job on one keyspace does not fail the backup of all others.
     isolates_keyspaces: bool,
+    /// The stores read only the keys that have changed since the base. See [`digests`].
+    skips_unchanged: bool,
 }
 
 /// Takes a backup, or finishes the one that was interrupted at the same location.
@@ -116,6 +119,10 @@ async fn run_until_readable(
             if let Some(base) = &job.base {
                 survey.check_increment(&job.header, base)?;
             }
+        }
+        if let Some(base) = &job.base {
+            let is_in_doubt = survey.may_have_changed(snapshot::oldest_ts(&base.manifest));
+            job.skips_unchanged = !is_in_doubt && job.cluster.level().await? >= ClusterLevel::V0_6;
         }
         lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
         let reason = if resumed_files.is_some() && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
@@ -247,6 +254,7 @@ impl<'a> Job<'a> {
             pieces: Mutex::default(),
             abandoned: Vec::new(),
             isolates_keyspaces,
+            skips_unchanged: false,
         })
     }
 
@@ -328,6 +336,7 @@ impl<'a> Job<'a> {
                     base_ts: base.map_or(0, |base| snapshot::ts_of(base, part).0),
                     rate_limit: self.options.rate_limit,
                     format: self.header.format,
+                    skips_unchanged: self.skips_unchanged,
                     ..ExportRequest::default()
                 };
                 let step = async |route: Route| {
@@ -375,20 +384,19 @@ impl<'a> Job<'a> {
         span::arrange(&self.header.spans, &mut pieces);
         invariants::check_manifest(&self.header.spans, &pieces);
         let header = self.final_header().await?;
+        let matches_base = self
+            .base
+            .as_ref()
+            .is_none_or(|base| digests::complete(&mut pieces, &base.manifest.pieces));
         // An increment without changes has no files either, but its snapshot has a digest.
         if !self.options.allow_empty && pieces.iter().all(|piece| piece.file.is_none() && piece.digest == 0) {
             return Err(Error::NoData(Coverage::of(self.cluster.api, &self.header.spans)));
         }
-        // Stores of release 0.3.0 report no breaks, but a range deletion or an ingestion changes what the base's snapshot reads.
-        if let Some(base) = &self.base {
-            let then = base.manifest.pieces.iter().fold(0, |sum, piece| sum ^ piece.digest);
-            if then != pieces.iter().fold(0, |sum, piece| sum ^ piece.base_digest) {
-                return Err(bad_base(
-                    base,
-                    "a range deletion, restore or bulk import has changed its snapshot, or a keyspace was removed; take a full \
-                     backup",
-                ));
-            }
+        if let Some(base) = self.base.as_ref().filter(|_| !matches_base) {
+            return Err(bad_base(
+                base,
+                "a range deletion, restore or bulk import has changed its snapshot, or a keyspace was removed; take a full backup",
+            ));
         }
         // A prune that had not seen this backup yet may delete its base.
         if let (Some(base), Some(link)) = (&self.base, &self.header.base) {

@@ -178,6 +178,8 @@ impl BackupService {
                 .collect(),
             rate_limit: Some(request.rate_limit).filter(|limit| *limit > 0),
             format: Format::Tikv.into(),
+            // TiKV's format has no digests.
+            skips_unchanged: true,
             ..ExportRequest::default()
         };
         let stem = format!("{}_{}", source.region_id, random_id());

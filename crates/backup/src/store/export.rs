@@ -84,6 +84,7 @@ impl BackupService {
             },
             piece: Piece {
                 starts_region: span.start == snapshot.region().start_key,
+                skips_unchanged: request.skips_unchanged && base_ts.is_some() && span.family() == Family::Txn,
                 ..Piece::default()
             },
             pacer: self.pacer.clone(),
@@ -167,7 +168,12 @@ impl FileSink {
             if !locks.is_empty() {
                 return Ok((Exported::Locked(locks), Vec::new()));
             }
-            mvcc::scan_changes(snapshot, (&span.start, &span.end), (base_ts, options.ts), &mut self).map_err(read_error)?
+            let scan = if self.piece.skips_unchanged {
+                mvcc::scan_changed_keys
+            } else {
+                mvcc::scan_changes
+            };
+            scan(snapshot, (&span.start, &span.end), (base_ts, options.ts), &mut self).map_err(read_error)?
         };
         if self.has_expiries && matches!(self.encoder, Encoder::Tikv(_)) {
             return Err(Error::TtlInTikvFormat.into());

@@ -55,24 +55,59 @@ pub fn scan_changes(
     if base_ts == Ts(0) {
         values.bypass_cache();
     }
-    let mut scan = ChangeScan {
-        base_ts,
-        ts,
-        values,
-        value_key: Vec::new(),
-        key: Vec::new(),
-        visible_up_to: None,
-        scanned_bytes: 0,
-    };
+    let mut scan = ChangeScan::new(base_ts, ts, values);
+    let is_complete = walk(&mut *records, |versioned, record| scan.on_record(versioned, record, sink))?;
+    Ok((!is_complete).then(|| scan.key.into()))
+}
+
+/// As [`scan_changes`], but skips the slices of the engine that have nothing above `base_ts`. [`ChangeSink::on_visible`] therefore
+/// misses puts that are visible in both snapshots.
+pub fn scan_changed_keys(
+    snapshot: &dyn RegionSnapshot,
+    (start, end): (&[u8], &[u8]),
+    (base_ts, ts): (Ts, Ts),
+    sink: &mut impl ChangeSink,
+) -> Result<Option<Bytes>> {
+    let (mut newer, mut records) = (
+        snapshot.cursor(Cf::Write, start, end)?,
+        snapshot.cursor(Cf::Write, start, end)?,
+    );
+    newer.bypass_cache();
+    newer.skip_versions_up_to(base_ts.0);
+    let mut scan = ChangeScan::new(base_ts, ts, snapshot.cursor(Cf::Default, start, end)?);
+    let is_complete = walk(&mut *newer, |versioned, record| {
+        let (key, commit_ts) = split(versioned)?;
+        if !scan.enter(key, sink) {
+            return Ok(false);
+        }
+        if scan.visible_up_to.is_some() && base_ts < commit_ts && commit_ts <= ts {
+            scan.read_key(&mut *records, versioned, sink)?;
+        } else {
+            scan.scanned_bytes += versioned.len() + record.len();
+        }
+        Ok(true)
+    })?;
+    Ok((!is_complete).then(|| scan.key.into()))
+}
+
+/// Returns false if `visit` has ended the walk.
+fn walk(cursor: &mut dyn Cursor, mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>) -> Result<bool> {
     let mut proceeds = Ok(true);
-    records.walk(true, &mut |versioned, record| {
-        match scan.on_record(versioned, record, sink) {
+    cursor.walk(true, &mut |versioned, record| {
+        match visit(versioned, record) {
             Ok(true) => return true,
             other => proceeds = other,
         }
         false
     })?;
-    Ok((!proceeds?).then(|| scan.key.into()))
+    proceeds
+}
+
+#[inline]
+fn split(versioned: &[u8]) -> Result<(&[u8], Ts)> {
+    codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
+        what: "version of a key",
+    })
 }
 
 struct ChangeScan {
@@ -88,17 +123,47 @@ struct ChangeScan {
 }
 
 impl ChangeScan {
+    fn new(base_ts: Ts, ts: Ts, values: Box<dyn Cursor>) -> ChangeScan {
+        ChangeScan {
+            base_ts,
+            ts,
+            values,
+            value_key: Vec::new(),
+            key: Vec::new(),
+            visible_up_to: None,
+            scanned_bytes: 0,
+        }
+    }
+
+    /// Makes `key` the current key. Returns false if the sink ends the scan before it.
+    #[inline]
+    fn enter(&mut self, key: &[u8], sink: &mut impl ChangeSink) -> bool {
+        if key == self.key {
+            return true;
+        }
+        key.clone_into(&mut self.key);
+        self.visible_up_to = Some(self.ts);
+        sink.proceed(std::mem::take(&mut self.scanned_bytes))
+    }
+
+    /// Reads the current key from the record at `first` on, until its versions in both snapshots are known.
+    fn read_key(&mut self, records: &mut dyn Cursor, first: &[u8], sink: &mut impl ChangeSink) -> Result<()> {
+        let mut next = records.seek(first)?;
+        while let Some((versioned, record)) = next
+            && split(&versioned)?.0 == self.key
+        {
+            self.on_record(&versioned, &record, sink)?;
+            next = if self.visible_up_to.is_some() { records.next()? } else { None };
+        }
+        self.visible_up_to = None;
+        Ok(())
+    }
+
     #[inline]
     fn on_record(&mut self, versioned: &[u8], record: &[u8], sink: &mut impl ChangeSink) -> Result<bool> {
-        let (key, commit_ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
-            what: "version of a key",
-        })?;
-        if key != self.key {
-            key.clone_into(&mut self.key);
-            self.visible_up_to = Some(self.ts);
-            if !sink.proceed(std::mem::take(&mut self.scanned_bytes)) {
-                return Ok(false);
-            }
+        let (key, commit_ts) = split(versioned)?;
+        if !self.enter(key, sink) {
+            return Ok(false);
         }
         self.scanned_bytes += versioned.len() + record.len();
         if self.visible_up_to.is_none_or(|limit| commit_ts > limit) {

@@ -20,6 +20,10 @@ use crate::job::{Cluster, history, lease};
 use crate::stored::{Backup, keyspace_name};
 use crate::{Coverage, Error, Result, span};
 
+/// A break may change keys for this long after its timestamp. Each store dates a destruction by itself, and the exports of release
+/// 0.5.0 do not wait for a break in progress.
+const BREAK_DURATION_MS: u64 = 600_000;
+
 /// The state of a backup's keys. Take it with the lease, so that no restore can begin afterwards.
 #[derive(Clone)]
 pub struct Survey<'a> {
@@ -97,6 +101,16 @@ impl<'a> Survey<'a> {
         let is_later_break = |found: &Break| found.cause() == Cause::Restore && found.times().contains(&ts);
         let is_later_job = |job: &Job| job.kind == RESTORE && job.started_ms > ts.physical_ms();
         self.history.breaks.iter().any(is_later_break) || self.jobs.succeeded.iter().any(is_later_job)
+    }
+
+    /// Returns true if a break may have changed what a backup has read at `ts`, although it fails no increment.
+    pub fn may_have_changed(&self, ts: Ts) -> bool {
+        use Cause::{Destruction, Drop, IndexBackfill, Ingestion, RangeDeletion};
+        self.history.breaks.iter().any(|found| {
+            matches!(found.cause(), Drop | Destruction | RangeDeletion | Ingestion | IndexBackfill)
+                && found.span().family() == Family::Txn
+                && found.times().end.physical_ms() + BREAK_DURATION_MS > ts.physical_ms()
+        })
     }
 
     /// Sets the snapshot of `header`. Without `reads_points`, that is the present even for the keys of standbys.

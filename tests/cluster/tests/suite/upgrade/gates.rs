@@ -76,6 +76,15 @@ async fn use_features(cluster: &Cluster) {
         must_exit(cluster, &schedule, 2, "requires cluster level 5");
     }
     let full = backups.path().join("full");
+    let next = backups.path().join("next");
+    run(&[
+        "backup",
+        "create",
+        "--to",
+        next.to_str().unwrap(),
+        "--base",
+        full.to_str().unwrap(),
+    ]);
     let revived = cluster.ctl(&["restore", "--from", full.to_str().unwrap(), "--revive-expired", "--dry-run"]);
     let is_rejected = String::from_utf8_lossy(&revived.stderr).contains("level 5");
     assert_eq!(is_rejected, !has_level_5, "{revived:?}");

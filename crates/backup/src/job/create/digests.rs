@@ -1,0 +1,43 @@
+//! Links the digest of an incremental backup to that of its base.
+//!
+//! A backup's digest is the XOR of the hashes of its visible versions. An increment that reads every key also computes the digest
+//! at its base's snapshot, which shows whether a range deletion or an ingestion has changed that snapshot. This is needed only
+//! where the breaks in history do not decide: with stores of release 0.3.0, after the removal of a table or a keyspace, and after
+//! a break just before the base.
+//!
+//! Otherwise the stores skip the unchanged keys, whose share of the digest follows from the base. For example, the base has
+//! `a ^ b`, and a store reports that `b` has become `c`. The unchanged keys have `a`, so the new digest is `a ^ c`.
+
+use proto::ferrite_backup::Piece;
+
+/// Adds the skipped keys to the digests of `pieces`. Returns false if none were skipped, and the base's snapshot has changed.
+pub fn complete(pieces: &mut [Piece], base: &[Piece]) -> bool {
+    let of_base = base.iter().fold(0, |sum, piece| sum ^ piece.digest);
+    let mut missing = pieces.iter().fold(of_base, |sum, piece| sum ^ piece.base_digest);
+    for piece in pieces.iter_mut().filter(|piece| piece.skips_unchanged) {
+        piece.digest ^= missing;
+        piece.base_digest ^= missing;
+        (piece.skips_unchanged, missing) = (false, 0);
+    }
+    missing == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_increment_that_skips_keys_can_be_the_base_of_one_that_reads_all() {
+        let piece = |base_digest, digest, skips_unchanged| Piece {
+            digest,
+            base_digest,
+            skips_unchanged,
+            ..Piece::default()
+        };
+        let [a, b, c] = [1, 2, 4];
+        let mut increment = [piece(0, 0, true), piece(b, c, true)];
+        assert!(complete(&mut increment, &[piece(0, a ^ b, false)]));
+        assert!(complete(&mut [piece(a ^ c, a ^ c, false)], &increment));
+        assert!(!complete(&mut [piece(c, c, false)], &increment));
+    }
+}
