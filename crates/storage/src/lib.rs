@@ -8,7 +8,7 @@
 //! |---|---|
 //! | [`trace`], `api_version`, [`injected_bugs`] | Where a request spends its time; [`ApiVersion`] |
 //! | [`call`], [`budget`], [`panic`](mod@panic), [`read_pool`], [`disk_reads`], `inbox` | A request's resources; feed events |
-//! | [`offload`], [`throttle`], `stamps` | The thread of a read; the delay of a write, and its timestamp for feeds |
+//! | [`offload`], [`throttle`], `stamps`, [`led`] | A read's thread; a write's delay and timestamp; the regions to sweep |
 //! | [`raw`], [`txn`] | Raw and transactional requests |
 //! | [`feed`], [`import`] | Change feeds and ingestion, for both kinds of data |
 //! | [`error`] | The conversion of all their errors to wire errors |
@@ -22,6 +22,7 @@ pub mod feed;
 pub mod import;
 mod inbox;
 pub mod injected_bugs;
+pub mod led;
 pub mod offload;
 pub mod panic;
 pub mod raw;

@@ -4,7 +4,7 @@
 const LAYERS: [&[&str]; 6] = [
     &["trace", "api_version", "injected_bugs"],
     &["call", "budget", "panic", "read_pool", "disk_reads", "inbox"],
-    &["offload", "throttle", "stamps"],
+    &["offload", "throttle", "stamps", "led"],
     &["raw", "txn"],
     &["feed", "import"],
     &["error"],

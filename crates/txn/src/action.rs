@@ -179,7 +179,7 @@ impl<'a> Action<'a> {
                 keys,
             }) => self.resolve_keys(keys, *start_ts, *commit_ts),
             Command::ResolveLock(ResolveLock::Region { txns, found, scan }) => self.resolve_region(txns, found, scan.as_ref()),
-            Command::Gc { safe_point, keys, scan } => self.gc(safe_point, keys, scan.as_ref()),
+            Command::Gc { safe_point, keys } => self.gc(safe_point, keys),
             Command::PersistLocks { keys } => Ok(self.persist_locks(keys)),
             Command::DeleteRange { start, end, notify_only } => self.delete_range(start, end, *notify_only),
         }

@@ -56,14 +56,10 @@ pub enum Command {
         start_ts: Ts,
     },
     ResolveLock(ResolveLock),
-    /// Deletes one slice of the records that no read at or above `safe_point` needs. The output says where the next slice begins.
+    /// Deletes the records of `keys` that no read at or above `safe_point` needs, as far as they fit one write.
     Gc {
         safe_point: SafePoints,
-        /// Keys with garbage; empty in a request.
         keys: Vec<Key>,
-        /// The encoded key to continue from, as in [`Command::PessimisticRollback`]. `None` or empty means the start of the
-        /// region.
-        scan: Option<Bytes>,
     },
     /// Persists the in-memory pessimistic locks before the region's leader or range changes, and disables new ones for a while.
     /// Without keys it only scans, as [`Command::PessimisticRollback`] does.
@@ -421,13 +417,11 @@ pub enum Output {
     },
     Status(TxnStatus),
     Secondaries(SecondaryStatus),
-    /// `next` is where the next slice begins, or `None` at the end of the region.
     GcProgress {
         /// The number of deleted records, not counting their values.
         deleted: u64,
-        next: Option<Bytes>,
-        /// The slice has nothing to collect until the safe point reaches this timestamp or the slice is written to.
-        due: Ts,
+        /// This many of the first keys have no garbage left.
+        keys_done: usize,
     },
 }
 

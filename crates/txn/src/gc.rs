@@ -31,14 +31,15 @@
 //!
 //! # The worker
 //!
-//! A round starts when the safe point advances, and covers the regions that the store leads at that time. It skips regions that
-//! were clean and have not been written since, because scanning them would read the whole store and wake hibernated regions.
+//! A round starts when the safe point advances, and covers the regions that the store leads at that time. It skips a region that
+//! was clean and has not been written since. In the others, the engine's summaries decide what it reads (`plan`).
 //!
-//! The worker submits [`Command::Gc`] to the scheduler like a client, one slice at a time, and pauses after each. A slice is
-//! bounded in keys, records and bytes. A region that moves or splits during a round is left to its leader's next round.
-//! The slices of a hibernated region are first tried with [`skip_clean_slice`], so that only garbage wakes it.
+//! The worker alternates between a step of a [`Search`], which only reads, and a [`Command::Gc`] for the keys that the step has
+//! found. So only garbage wakes a hibernated region. Each step is bounded, and the worker pauses after it. A region that moves or
+//! splits during a round is left to its leader's next round.
 
 mod filter;
+mod plan;
 mod safe_point;
 mod scan;
 
@@ -46,23 +47,22 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, Ts};
-use bytes::Bytes;
 use engine::kv;
 
 pub(crate) use self::filter::{Decision, GcFilter};
 pub use self::filter::{garbage_filter, install_compaction_filter};
+use self::plan::Searched;
 pub use self::safe_point::{SafePoint, SafePoints};
-pub(crate) use self::scan::GarbageScan;
-pub use self::scan::skip_clean_slice;
+pub use self::scan::Search;
 use crate::command::{Command, Output};
 use crate::error::{Error, Result};
 use crate::metrics;
 
-/// The pause after a slice, as a multiple of the slice's duration. GC therefore runs for at most a third of the time.
+/// The pause after a step, as a multiple of the step's duration. GC therefore runs for at most a third of the time.
 const SLEEP_FACTOR: u32 = 2;
 /// The pause after a transient failure.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
-/// The maximum number of retries of one slice. After that, its region is left to the next round.
+/// The maximum number of retries of one step. After that, its region is left to the next round.
 const FAILURES_MAX: u32 = 5;
 
 /// A region that this store leads.
@@ -82,8 +82,10 @@ pub enum Event {
     },
     /// The regions that this store leads. Repeats the last round for those that it has missed or abandoned.
     Resume { regions: Vec<LeaderRegion> },
-    /// The response to [`Effects::submit`].
-    Finished(Result<Output>),
+    /// The result of [`Work::Search`].
+    Searched(Result<Search>),
+    /// The result of [`Work::Collect`].
+    Collected(Result<Output>),
     /// The timer event, due at [`Effects::wake_at`].
     Tick,
 }
@@ -92,10 +94,18 @@ pub enum Event {
 #[must_use]
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// A command to submit to the scheduler.
-    pub submit: Option<(kv::Context, Command)>,
+    pub work: Option<(kv::Context, Work)>,
     /// When the next [`Event::Tick`] is due.
     pub wake_at: Option<MonoTime>,
+}
+
+/// One step in a region.
+#[derive(Debug, PartialEq)]
+pub enum Work {
+    /// Run [`Search::step`] on a snapshot of the region.
+    Search(Search),
+    /// Submit the command to the scheduler.
+    Collect(Command),
 }
 
 /// The worker's cumulative statistics.
@@ -108,30 +118,21 @@ pub struct Counts {
     pub regions_skipped: u64,
 }
 
-/// The state of a region after a complete scan.
+/// The state of a region after a complete search.
 struct Clean {
     /// The version in the region's epoch.
     version: u64,
-    /// The applied index before the scan.
-    applied: u64,
-    /// The region has nothing to collect until the safe point reaches this timestamp or the region is written to.
-    due: Ts,
-}
-
-impl Clean {
-    fn is_still_clean(&self, leader_region: &LeaderRegion, safe_point: Ts) -> bool {
-        (self.version, self.applied) == (leader_region.ctx.epoch.version, leader_region.applied) && safe_point < self.due
-    }
+    /// The applied index before the search. `None` once a round has found that the region needs another.
+    applied: Option<u64>,
+    searched: Searched,
 }
 
 struct Round {
     safe_point: SafePoints,
     regions: VecDeque<LeaderRegion>,
-    /// Where the current or next slice begins in the first region.
-    from: Bytes,
+    /// The search of the first region, once it has begun.
+    search: Option<Search>,
     failures: u32,
-    /// The `due` of [`Clean`] for the scanned part of the first region.
-    due: Ts,
 }
 
 impl Round {
@@ -139,16 +140,21 @@ impl Round {
         Round {
             safe_point,
             regions,
-            from: Bytes::new(),
+            search: None,
             failures: 0,
-            due: Ts::MAX,
         }
+    }
+
+    /// Removes the first region, and returns it with its search.
+    fn next_region(&mut self) -> Option<(LeaderRegion, Search)> {
+        self.failures = 0;
+        self.regions.pop_front().zip(self.search.take())
     }
 }
 
 enum State {
     Idle,
-    /// A slice is in flight.
+    /// A step is in flight.
     Busy {
         round: Round,
         since: MonoTime,
@@ -195,18 +201,24 @@ impl Worker {
 
     pub fn step(&mut self, now: MonoTime, event: Event) -> Effects {
         let state = std::mem::replace(&mut self.state, State::Idle);
-        let (state, submit) = match (state, event) {
+        let (state, work) = match (state, event) {
             (State::Idle, Event::SafePoint { safe_point, regions }) if safe_point.exceeds(&self.done) => {
-                let regions = self.skip_clean_regions(safe_point.highest(), regions);
-                self.submit(now, Round::new(safe_point, regions))
+                let regions = self.skip_clean_regions(&safe_point, regions);
+                self.proceed(now, Round::new(safe_point, regions))
             }
             (State::Idle, Event::Resume { mut regions }) => {
-                let scanned_version = |led: &LeaderRegion| self.clean.get(&led.ctx.region).map(|clean| clean.version);
-                regions.retain(|led| scanned_version(led) != Some(led.ctx.epoch.version));
-                self.submit(now, Round::new(self.done.clone(), regions.into()))
+                regions.retain(|led| self.needs_search(led));
+                self.proceed(now, Round::new(self.done.clone(), regions.into()))
             }
-            (State::Busy { round, since }, Event::Finished(result)) => self.on_result(now, round, now.since(since), result),
-            (State::Sleeping { round, until }, Event::Tick) if now >= until => self.submit(now, round),
+            (State::Busy { mut round, since }, Event::Searched(result)) => {
+                let result = result.map(|search| round.search = Some(search));
+                self.on_result(now, round, now.since(since), result)
+            }
+            (State::Busy { mut round, since }, Event::Collected(result)) => {
+                let result = result.map(|output| self.on_collected(&mut round, output));
+                self.on_result(now, round, now.since(since), result)
+            }
+            (State::Sleeping { round, until }, Event::Tick) if now >= until => self.proceed(now, round),
             (state, _) => (state, None),
         };
         let wake_at = match &state {
@@ -214,36 +226,59 @@ impl Worker {
             State::Idle | State::Busy { .. } => None,
         };
         self.state = state;
-        Effects { submit, wake_at }
+        Effects { work, wake_at }
     }
 
-    /// Returns the regions that need a scan. Also forgets the regions that this store no longer leads.
-    fn skip_clean_regions(&mut self, safe_point: Ts, regions: Vec<LeaderRegion>) -> VecDeque<LeaderRegion> {
+    fn last_search(&self, led: &LeaderRegion) -> Option<&Clean> {
+        self.clean
+            .get(&led.ctx.region)
+            .filter(|clean| clean.version == led.ctx.epoch.version)
+    }
+
+    fn needs_search(&self, led: &LeaderRegion) -> bool {
+        self.last_search(led).is_none_or(|clean| clean.applied.is_none())
+    }
+
+    /// Returns the regions that need a search. Also forgets the regions that this store no longer leads.
+    fn skip_clean_regions(&mut self, safe_point: &SafePoints, mut regions: Vec<LeaderRegion>) -> VecDeque<LeaderRegion> {
         let mut known = std::mem::take(&mut self.clean);
-        let mut left = VecDeque::new();
-        for leader_region in regions {
-            let clean = known.remove(&leader_region.ctx.region);
-            match clean.filter(|clean| clean.is_still_clean(&leader_region, safe_point)) {
-                Some(clean) => {
-                    self.clean.insert(leader_region.ctx.region, clean);
+        for led in &regions {
+            if let Some(mut clean) = known.remove(&led.ctx.region) {
+                if clean.applied != Some(led.applied) || clean.searched.is_due(safe_point) {
+                    clean.applied = None;
                 }
-                None => left.push_back(leader_region),
+                self.clean.insert(led.ctx.region, clean);
             }
         }
-        left
+        regions.retain(|led| self.needs_search(led));
+        regions.into()
     }
 
-    fn submit(&mut self, now: MonoTime, round: Round) -> (State, Option<(kv::Context, Command)>) {
-        let Some(LeaderRegion { ctx, .. }) = round.regions.front().cloned() else {
+    fn proceed(&mut self, now: MonoTime, mut round: Round) -> (State, Option<(kv::Context, Work)>) {
+        let Some(led) = round.regions.front().cloned() else {
             self.done = round.safe_point;
             return (State::Idle, None);
         };
-        let command = Command::Gc {
-            safe_point: round.safe_point.clone(),
-            keys: Vec::new(),
-            scan: Some(round.from.clone()),
+        let search = round.search.get_or_insert_with(|| {
+            let searched = self.last_search(&led).map(|clean| clean.searched.clone());
+            Search::new(round.safe_point.clone(), searched.unwrap_or_default())
+        });
+        let work = if search.keys.is_empty() {
+            Work::Search(search.clone())
+        } else {
+            let (safe_point, keys) = (search.safe_point.clone(), search.keys.clone());
+            Work::Collect(Command::Gc { safe_point, keys })
         };
-        (State::Busy { round, since: now }, Some((ctx, command)))
+        (State::Busy { round, since: now }, Some((led.ctx, work)))
+    }
+
+    fn on_collected(&mut self, round: &mut Round, output: Output) {
+        let (Output::GcProgress { deleted, keys_done }, Some(search)) = (output, &mut round.search) else {
+            unreachable!("the worker submits only GC commands, for the keys of a search");
+        };
+        self.counts.deleted += deleted;
+        metrics::GC_RECORDS.inc_by(deleted);
+        search.keys.drain(..keys_done);
     }
 
     fn on_result(
@@ -251,20 +286,21 @@ impl Worker {
         now: MonoTime,
         mut round: Round,
         took: Duration,
-        result: Result<Output>,
-    ) -> (State, Option<(kv::Context, Command)>) {
+        result: Result<()>,
+    ) -> (State, Option<(kv::Context, Work)>) {
         let pause = match result {
-            Ok(Output::GcProgress { deleted, next, due }) => {
-                self.counts.deleted += deleted;
-                metrics::GC_RECORDS.inc_by(deleted);
+            Ok(()) => {
                 round.failures = 0;
-                round.due = round.due.min(due);
-                match next {
-                    Some(next) => round.from = next,
-                    None => {
-                        self.counts.regions_done += 1;
-                        self.clean.extend(next_region(&mut round));
-                    }
+                if round.search.as_ref().is_some_and(Search::is_done)
+                    && let Some((led, search)) = round.next_region()
+                {
+                    let clean = Clean {
+                        version: led.ctx.epoch.version,
+                        applied: Some(led.applied),
+                        searched: search.searched,
+                    };
+                    self.clean.insert(led.ctx.region, clean);
+                    self.counts.regions_done += 1;
                 }
                 took * SLEEP_FACTOR
             }
@@ -272,33 +308,18 @@ impl Worker {
                 round.failures += 1;
                 RETRY_BACKOFF
             }
-            Ok(_) | Err(_) => {
+            Err(_) => {
                 self.counts.regions_skipped += 1;
-                next_region(&mut round);
+                round.next_region();
                 took * SLEEP_FACTOR
             }
         };
         if pause.is_zero() || round.regions.is_empty() {
-            return self.submit(now, round);
+            return self.proceed(now, round);
         }
         let until = now + pause;
         (State::Sleeping { round, until }, None)
     }
-}
-
-/// Removes the first region from the round. The returned state is valid only if the region was scanned to its end.
-fn next_region(round: &mut Round) -> Option<(RegionId, Clean)> {
-    round.from = Bytes::new();
-    round.failures = 0;
-    let due = std::mem::replace(&mut round.due, Ts::MAX);
-    round.regions.pop_front().map(|leader_region| {
-        let clean = Clean {
-            version: leader_region.ctx.epoch.version,
-            applied: leader_region.applied,
-            due,
-        };
-        (leader_region.ctx.region, clean)
-    })
 }
 
 /// Returns true if a retry with the same region on this store may succeed.

@@ -27,7 +27,7 @@ use bytes::Bytes;
 
 pub use batch::{BatchScanner, Times, Visit};
 pub use changes::{ChangeSink, Version, scan_changed_keys, scan_changes};
-pub use expired::ExpiredSlice;
+pub use expired::{ExpiredSlice, ExpirySearch};
 pub use get::{get, get_counted, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
 pub(crate) use reader::{Reader, TxnCommitRecord, Versions, value_of_write};

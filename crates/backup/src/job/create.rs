@@ -395,7 +395,8 @@ impl<'a> Job<'a> {
         if let Some(base) = self.base.as_ref().filter(|_| !matches_base) {
             return Err(bad_base(
                 base,
-                "a range deletion, restore or bulk import has changed its snapshot, or a keyspace was removed; take a full backup",
+                "a range deletion, restore or bulk import has changed its snapshot, or a keyspace was removed; take a full \
+                 backup",
             ));
         }
         // A prune that had not seen this backup yet may delete its base.

@@ -3,10 +3,11 @@
 //! # Rule
 //!
 //! Each key with an expiry is either *listed* with a time, or covered by its region's *horizon*. Both are lower bounds for the
-//! expiry. The sweep reads a listed key when its time has passed, and searches a whole region only when the horizon has.
+//! expiry. The sweep reads a listed key when its time has passed, and searches a region only when the horizon has.
 //!
 //! - The applier lists a key *after* it has written the put.
 //! - The sweep takes what is due *before* its first snapshot, and lists the keys again that still have an expiry.
+//! - A search reads the slices whose summaries have the next expiries. The earliest expiry of the others is the new horizon.
 //! - A full list drops its latest key, and lowers the horizon to that key's time.
 //! - The horizon is [`UNKNOWN`] when a replica gets data other than from its log: at a start, a split, a merge or a Raft snapshot.
 //!
@@ -20,6 +21,8 @@ use base::{RegionId, WallTime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::Range;
+use crate::summary::Slice;
 pub use crate::summary::expiry_of_record as of_record;
 
 /// An expiry that has always passed.
@@ -35,11 +38,12 @@ const KEY_OVERHEAD_BYTES: usize = 176;
 pub struct Expiries(Mutex<State>);
 
 /// What the sweep must read in a region.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Due {
-    All,
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Due {
     /// Encoded keys, in any order. They may have changed, or have left the region.
-    Keys(Vec<Bytes>),
+    pub keys: Vec<Bytes>,
+    /// The horizon, if it has passed.
+    pub horizon: Option<Expiry>,
 }
 
 #[derive(Default)]
@@ -54,6 +58,20 @@ struct State {
 struct Region {
     horizon: Expiry,
     listed: BTreeMap<Bytes, Expiry>,
+}
+
+/// Returns the keys of `slices` as disjoint ranges, in order.
+pub fn ranges_of(slices: &[Slice]) -> Vec<Range> {
+    let mut ranges = Vec::from_iter(slices.iter().map(|slice| Range::new(&slice.start, &slice.end)));
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
+    ranges.dedup_by(|next, kept| {
+        let continues = kept.end.is_empty() || next.start <= kept.end;
+        if continues {
+            *kept = kept.hull(next);
+        }
+        continues
+    });
+    ranges
 }
 
 impl Expiries {
@@ -93,15 +111,13 @@ impl Expiries {
 
     /// Removes and returns what may have expired at `now`. The caller must note again what it does not delete.
     pub fn take_due(&self, now: WallTime) -> BTreeMap<RegionId, Due> {
-        let mut keys: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
+        let mut due: BTreeMap<RegionId, Due> = BTreeMap::new();
         while let Some((region, key)) = self.take_key(now) {
-            keys.entry(region).or_default().push(key);
+            due.entry(region).or_default().keys.push(key);
         }
-        let mut due = BTreeMap::from_iter(keys.into_iter().map(|(region, keys)| (region, Due::Keys(keys))));
         for (id, region) in &mut self.0.lock().regions {
             if region.horizon.has_passed(now) {
-                region.horizon = Expiry::NEVER;
-                due.insert(*id, Due::All);
+                due.entry(*id).or_default().horizon = Some(std::mem::replace(&mut region.horizon, Expiry::NEVER));
             }
         }
         due
@@ -141,10 +157,15 @@ mod tests {
         for (byte, ms) in [(3, 30), (1, 50), (1, 10), (1, 60), (2, 20)] {
             expiries.list(region, &key(byte), Expiry::from_ms(ms));
         }
-        let due = |ms| expiries.take_due(WallTime(ms)).remove(&region);
+        let due = |ms| {
+            expiries
+                .take_due(WallTime(ms))
+                .remove(&region)
+                .map(|due| (due.keys, due.horizon))
+        };
         assert!(due(9).is_none());
-        assert!(due(29) == Some(Due::Keys(vec![key(1), key(2)])));
-        assert!(due(30) == Some(Due::All));
+        assert!(due(29) == Some((vec![key(1), key(2)], None)));
+        assert!(due(30) == Some((vec![], Some(Expiry::from_ms(30)))));
         assert!(due(99).is_none());
         assert_eq!(expiries.0.lock().bytes, 0);
     }

@@ -20,6 +20,7 @@ use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
 use proto::kvrpcpb::{ReadIndexRequest, ReadIndexResponse};
 use raftstore::peer::Event;
 use raftstore::peer::delegate::Delegate;
+use storage::led::LedRegions;
 use storage::txn::deadlock::{DetectorLocator, Link, Reporter};
 use storage::txn::gc::Source;
 use storage::txn::replica::Leaders;
@@ -314,6 +315,12 @@ impl Source for Host {
         Box::pin(pushed.map(|_| self.0.safe_point.lock().0.into()))
     }
 
+    fn poll_interval(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+impl LedRegions for Host {
     fn regions(&self) -> Vec<LeaderRegion> {
         let led = |(&region, delegate): (&RegionId, &Delegate)| LeaderRegion {
             applied: self.view(delegate).applied().expect("reads have no fail points"),
@@ -324,9 +331,5 @@ impl Source for Host {
             },
         };
         self.0.delegates.lock().iter().map(led).collect()
-    }
-
-    fn poll_interval(&self) -> Duration {
-        Duration::ZERO
     }
 }

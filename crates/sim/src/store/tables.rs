@@ -9,7 +9,6 @@ use proto::kvrpcpb::{KeyRange, KvPair};
 use storage::call::Call;
 use storage::import::Importer;
 use storage::raw::{self, Raw, expiry};
-use storage::txn::gc::Source;
 use storage::txn::{Txn, read};
 use txn::mvcc::ReadOptions;
 
@@ -38,8 +37,7 @@ pub async fn sweep_expired(host: Host, raw: Arc<Raw>) {
             continue;
         };
         let cutoff = expiry::cutoff(base::WallTime(ts.physical_ms()), SWEEP_GRACE);
-        let led = host.regions().into_iter().map(|led| led.ctx).collect();
-        if expiry::round(&raw, led, SWEEP_INTERVAL, cutoff).await > 0 {
+        if expiry::round(&raw, &host, SWEEP_INTERVAL, cutoff).await > 0 {
             host.enqueue(Action::Count("expired_value_removed"));
         }
     }

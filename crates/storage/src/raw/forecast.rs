@@ -1,7 +1,8 @@
 //! Predicts when a region holds enough expired data to be worth a sweep.
 //!
-//! A sweep records when the values that it leaves will expire, and later writes add theirs. Overwrites and deletes are not
-//! subtracted, so a sweep can come early. Its cost stays proportional to the bytes that were written with a TTL.
+//! A sweep records when the values that it has read will expire, and later writes add theirs. A slice that the sweep has skipped
+//! counts as expiring at the earliest time of its summary. Overwrites and deletes are not subtracted. So a sweep can come early,
+//! but its cost stays proportional to the bytes that were written with a TTL.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +14,21 @@ const BUCKETS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct Forecast {
-    bytes: u64,
+    /// The size of the region, or its change in a forecast that will be merged.
+    bytes: i64,
     /// Bytes by the second at which they have expired.
     expiring: BTreeMap<u64, u64>,
 }
 
 impl Forecast {
-    /// Counts a pair. An `expiry` of zero means never.
-    pub fn add(&mut self, expiry: u64, bytes: usize) {
-        self.bytes += bytes as u64;
-        if expiry > 0 {
-            self.add_bucket(expiry.div_ceil(BUCKET_SECONDS).saturating_mul(BUCKET_SECONDS), bytes as u64);
-        }
+    /// Counts bytes that expire. They must be part of the region's size too.
+    pub fn add(&mut self, expiry_seconds: u64, bytes: u64) {
+        self.add_bucket(expiry_seconds.div_ceil(BUCKET_SECONDS).saturating_mul(BUCKET_SECONDS), bytes);
+    }
+
+    /// Changes the region's size.
+    pub fn resize(&mut self, bytes: i64) {
+        self.bytes += bytes;
     }
 
     pub fn merge(&mut self, other: Forecast) {
@@ -36,7 +40,7 @@ impl Forecast {
 
     pub fn is_due(&self, now_seconds: u64) -> bool {
         let expired: u64 = self.expiring.range(..=now_seconds).map(|(_, bytes)| bytes).sum();
-        expired > 0 && expired * EXPIRED_SHARE >= self.bytes
+        expired > 0 && (expired * EXPIRED_SHARE) as i64 >= self.bytes
     }
 
     fn add_bucket(&mut self, second: u64, bytes: u64) {
@@ -58,7 +62,7 @@ mod tests {
     #[test]
     fn a_sweep_is_due_once_a_quarter_has_expired() {
         let mut forecast = Forecast::default();
-        forecast.add(0, 70);
+        forecast.resize(100);
         assert!(!forecast.is_due(u64::MAX));
         for expiry in [101, 201, 201] {
             forecast.add(expiry, 10);
@@ -69,6 +73,7 @@ mod tests {
     #[test]
     fn many_expiry_times_take_bounded_memory_and_never_delay_the_sweep() {
         let mut forecast = Forecast::default();
+        forecast.resize(10_001);
         (1..=10_000).chain([u64::MAX]).for_each(|expiry| forecast.add(expiry, 1));
         assert_eq!(forecast.expiring.len(), BUCKETS_MAX);
         assert!(!forecast.is_due(1000) && forecast.is_due(2500));

@@ -5,30 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::runtime;
-use engine::kv::{self, SnapshotRef};
+use engine::kv;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tracing::info;
-use txn::gc::{Effects, Event, LeaderRegion, SafePoints, Worker};
-use txn::{Command, Output};
+use txn::gc::{Effects, Event, SafePoints, Search, Work, Worker};
 
 use super::Txn;
+use crate::call::internal_call;
+use crate::led::{self, LedRegions};
 
 /// The interval at which the safe point is fetched from PD.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The timeout of one slice. A slice takes milliseconds, so this covers the waits for admission and latches. It is then retried.
-const SLICE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of one step. A step takes milliseconds, so this covers the waits for admission and latches. It is then retried.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Supplies the safe points and regions for GC.
-pub trait Source: Send + Sync + 'static {
+pub trait Source: LedRegions {
     /// Returns the cluster's GC safe points, or zero if they are currently unknown.
     fn safe_point(&self) -> BoxFuture<'_, SafePoints>;
-    /// Returns the regions that this store leads.
-    fn regions(&self) -> Vec<LeaderRegion>;
-    /// Returns the local data of a region if it hibernates and still has the context's epoch. This does not wake it.
-    fn hibernated_view(&self, _ctx: &kv::Context) -> Option<SnapshotRef> {
-        None
-    }
     /// Returns true if a store lacks disk space. A region that a round has missed then does not wait for the next safe point.
     fn is_urgent(&self) -> bool {
         false
@@ -83,12 +78,12 @@ async fn round(txn: &Txn, source: &dyn Source, worker: &mut Worker, safe_point: 
         Event::Resume { regions }
     };
     loop {
-        let Effects { submit, wake_at } = worker.step(runtime::now(), event);
-        event = if let Some((ctx, command)) = submit {
-            Event::Finished(match skip_clean_slice(source, &ctx, &command).await {
-                Some(output) => Ok(output),
-                None => txn.submit(ctx, command, runtime::now() + SLICE_TIMEOUT).await,
-            })
+        let Effects { work, wake_at } = worker.step(runtime::now(), event);
+        event = if let Some((ctx, work)) = work {
+            match work {
+                Work::Search(search) => Event::Searched(continue_search(txn, source, ctx, search).await),
+                Work::Collect(command) => Event::Collected(txn.submit(ctx, command, runtime::now() + STEP_TIMEOUT).await),
+            }
         } else if let Some(at) = wake_at {
             runtime::sleep(at.since(runtime::now())).await;
             Event::Tick
@@ -103,22 +98,21 @@ async fn round(txn: &Txn, source: &dyn Source, worker: &mut Worker, safe_point: 
     }
 }
 
-/// Returns the result of a slice without submitting it, if its region hibernates and it has no garbage.
-async fn skip_clean_slice(source: &dyn Source, ctx: &kv::Context, command: &Command) -> Option<Output> {
-    let Command::Gc { safe_point, scan, .. } = command else {
-        return None;
-    };
-    let (view, safe_point, from) = (source.hibernated_view(ctx)?, safe_point.clone(), scan.clone());
-    // After an error the command runs, and reports it.
-    runtime::unblock(move || txn::gc::skip_clean_slice(&*view, &safe_point, from.as_ref()).ok()?).await?
+async fn continue_search(txn: &Txn, source: &dyn Source, ctx: kv::Context, search: Search) -> txn::Result<Search> {
+    let failed = |source| txn::Error::Region { proposed: false, source };
+    let call = internal_call(ctx, runtime::now() + STEP_TIMEOUT);
+    let view = led::view(source, &*txn.kv, &call).await.map_err(failed)?;
+    let stepped = runtime::unblock(move || search.step(&*view)).await;
+    stepped.ok_or_else(|| failed(kv::Error::Shutdown))?
 }
 
 #[cfg(test)]
 mod tests {
     use base::{MonoTime, Ts};
     use bytes::Bytes;
-    use engine::kv::{Kv, MemKv, Modify, RegionView, memory};
+    use engine::kv::{Kv, MemKv, Modify, RegionView, SnapshotRef, memory};
     use engine::{Cf, keys};
+    use txn::gc::LeaderRegion;
     use txn::{Key, Write, WriteKind};
 
     use super::*;
@@ -134,7 +128,9 @@ mod tests {
         fn safe_point(&self) -> BoxFuture<'_, SafePoints> {
             unreachable!("the tests start the rounds")
         }
+    }
 
+    impl LedRegions for Whole {
         fn regions(&self) -> Vec<LeaderRegion> {
             let ctx = memory::context(1);
             vec![LeaderRegion { ctx, applied: 0 }]

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::expiry::Ttl;
+use base::expiry::{Expiry, Ttl};
 use base::{ClusterLevel, Ts, runtime};
 use bytes::Bytes;
 use engine::kv::expiries::{self, Due};
@@ -26,14 +26,14 @@ use proto::kvrpcpb::LockInfo;
 use tracing::debug;
 use txn::command::{Assertion, AssertionLevel, Mutation, Op, PessimisticCheck, Prewrite};
 use txn::lock::Locked;
-use txn::mvcc::ExpiredSlice;
+use txn::mvcc::{ExpiredSlice, ExpirySearch};
 use txn::{Command, Key};
 
-use super::gc::Source;
 use super::read::{region, run_blocking_read};
 use super::wire::lock_info;
 use super::{Result, Txn};
 use crate::call::{Call, internal_call};
+use crate::led::{self, LedRegions};
 use crate::stamps::NO_TIMESTAMP;
 
 static FOUND: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
@@ -55,8 +55,13 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Releases a lock if its transaction has ended or has expired at the timestamp.
 pub type ResolveLock = Arc<dyn Fn(LockInfo, Ts) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Encoded keys in order, or `None` for all keys of a region.
-type Selection = Option<Arc<[Bytes]>>;
+/// The keys of a region to read.
+#[derive(Clone)]
+enum Selection {
+    /// Encoded, and in order.
+    Keys(Arc<[Bytes]>),
+    Search(Arc<ExpirySearch>),
+}
 
 /// The sweep of one store.
 pub struct Sweep {
@@ -67,55 +72,67 @@ pub struct Sweep {
 
 impl Sweep {
     /// Sweeps until aborted.
-    pub async fn run(self, source: Arc<dyn Source>, interval: Duration) {
+    pub async fn run(self, led: Arc<dyn LedRegions>, interval: Duration) {
         let mut next_round = runtime::now() + interval;
         loop {
             runtime::sleep(next_round.since(runtime::now())).await;
             next_round = runtime::now() + interval;
-            self.round(|| source.regions().into_iter().map(|led| led.ctx).collect()).await;
+            self.round(&*led).await;
         }
     }
 
-    /// `led` returns the regions that this store leads.
-    async fn round(&self, led: impl FnOnce() -> Vec<kv::Context>) {
+    async fn round(&self, led: &dyn LedRegions) {
         let mut due = self.tap.expiries().take_due(self.txn.expiry_time(runtime::now()));
         if due.is_empty() {
             return;
         }
         let queue = Mutex::new(Vec::from_iter(
-            led().into_iter().filter_map(|ctx| Some((due.remove(&ctx.region)?, ctx))),
+            led.regions()
+                .into_iter()
+                .filter_map(|led| Some((due.remove(&led.ctx.region)?, led.ctx))),
         ));
         // A follower stops listing keys, and searches its region once it leads.
         for region in due.into_keys() {
             self.tap.expiries().lower_horizon(region, expiries::UNKNOWN);
         }
-        let workers = Vec::from_iter((0..CONCURRENCY).map(|_| self.drain(&queue)));
+        let workers = Vec::from_iter((0..CONCURRENCY).map(|_| self.drain(led, &queue)));
         join_all(workers).await;
     }
 
-    async fn drain(&self, queue: &Mutex<Vec<(Due, kv::Context)>>) {
+    async fn drain(&self, led: &dyn LedRegions, queue: &Mutex<Vec<(Due, kv::Context)>>) {
         loop {
             let Some((due, ctx)) = queue.lock().pop() else { return };
-            let keys: Selection = match due {
-                Due::All => None,
-                Due::Keys(keys) => Some(BTreeSet::from_iter(keys).into_iter().collect()),
-            };
-            if let Err(error) = self.sweep_region(&ctx, &keys).await {
+            if let Err(error) = self.sweep_region(led, &ctx, &due).await {
                 debug!(region_id = ctx.region.0, error = %base::log::chain(&error), "sweep of expired keys failed");
                 let noted = self.tap.expiries();
-                match keys {
-                    None => noted.lower_horizon(ctx.region, expiries::UNKNOWN),
-                    Some(keys) => keys.iter().for_each(|key| noted.list(ctx.region, key, expiries::UNKNOWN)),
-                }
+                noted.lower_horizon(ctx.region, due.horizon.unwrap_or(Expiry::NEVER));
+                due.keys.iter().for_each(|key| noted.list(ctx.region, key, expiries::UNKNOWN));
             }
         }
     }
 
-    async fn sweep_region(&self, ctx: &kv::Context, keys: &Selection) -> Result<()> {
+    async fn sweep_region(&self, led: &dyn LedRegions, ctx: &kv::Context, due: &Due) -> Result<()> {
+        if !due.keys.is_empty() {
+            let keys = BTreeSet::from_iter(&due.keys).into_iter().cloned().collect();
+            self.sweep_selection(led, ctx, Selection::Keys(keys)).await?;
+        }
+        let Some(horizon) = due.horizon else { return Ok(()) };
+        let call = internal_call(ctx.clone(), runtime::now() + SLICE_TIMEOUT);
+        let view = led::view(led, &*self.txn.kv, &call).await.map_err(region)?;
+        let now = self.txn.expiry_time(call.now);
+        let search = run_blocking_read(move || Ok(ExpirySearch::plan(&*view, horizon, now)?)).await?;
+        if search.new_horizon.is_some() {
+            runtime::reach("expiry_search_postponed");
+            self.tap.expiries().lower_horizon(ctx.region, search.new_horizon);
+        }
+        self.sweep_selection(led, ctx, Selection::Search(Arc::new(search))).await
+    }
+
+    async fn sweep_selection(&self, led: &dyn LedRegions, ctx: &kv::Context, keys: Selection) -> Result<()> {
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let call = internal_call(ctx.clone(), runtime::now() + SLICE_TIMEOUT);
-            let slice = self.read_slice(&call, keys.clone(), from).await?;
+            let slice = self.read_slice(led, &call, keys.clone(), from).await?;
             if !slice.expired.is_empty() {
                 FOUND.inc_by(slice.expired.len() as u64);
                 let start_ts = (self.txn.timestamps)(call.deadline).await;
@@ -123,7 +140,11 @@ impl Sweep {
                 self.resolve_abandoned_locks(&call, &slice.expired, start_ts).await?;
                 let found = slice.expired.iter().map(|(key, _)| key.encoded().clone()).collect();
                 self.delete(&call, slice.expired, start_ts).await?;
-                for (left, _) in self.read_slice(&call, Some(found), Bytes::new()).await?.expired {
+                for (left, _) in self
+                    .read_slice(led, &call, Selection::Keys(found), Bytes::new())
+                    .await?
+                    .expired
+                {
                     self.tap.expiries().list(ctx.region, left.encoded(), expiries::UNKNOWN);
                 }
             }
@@ -133,13 +154,13 @@ impl Sweep {
     }
 
     /// Also lists the keys of the slice that expire later.
-    async fn read_slice(&self, call: &Call, keys: Selection, from: Bytes) -> Result<ExpiredSlice> {
-        let snapshot = self.txn.snapshot(call).await?;
+    async fn read_slice(&self, led: &dyn LedRegions, call: &Call, keys: Selection, from: Bytes) -> Result<ExpiredSlice> {
+        let snapshot = led::view(led, &*self.txn.kv, call).await.map_err(region)?;
         let (now, tap, region) = (self.txn.expiry_time(call.now), self.tap.clone(), call.ctx.region);
         run_blocking_read(move || {
             let slice = match keys {
-                None => ExpiredSlice::read(&*snapshot, from, now)?,
-                Some(keys) => ExpiredSlice::read_keys(&*snapshot, &keys, from, now)?,
+                Selection::Search(search) => ExpiredSlice::read(&*snapshot, &search, from, now)?,
+                Selection::Keys(keys) => ExpiredSlice::read_keys(&*snapshot, &keys, from, now)?,
             };
             for (key, expires_at) in &slice.later {
                 tap.expiries().list(region, key.encoded(), *expires_at);

@@ -1,9 +1,8 @@
-//! Finds garbage and deletes it on all replicas. This covers the records that [compactions](crate::gc::filter) cannot drop, and
-//! those that accumulate before a compaction reaches them.
+//! Deletes garbage on all replicas. This covers the records that [compactions](crate::gc::filter) cannot drop, and those that
+//! accumulate before a compaction reaches them.
 //!
-//! It takes two steps, like a lock sweep. The first step finds keys with garbage, and the second reads them again under their
-//! latches. The latches are needed because a late rollback can rewrite a record to mark it as overlapped, which must not restore
-//! a collected record.
+//! A [`Search`](crate::gc::Search) has found the keys, and the action reads them again under their latches. The latches are
+//! needed because a late rollback can rewrite a record to mark it as overlapped, which must not restore a collected record.
 
 use base::Ts;
 use bytes::Bytes;
@@ -11,9 +10,9 @@ use engine::Cf;
 use engine::kv::Modify;
 
 use super::Action;
-use crate::command::{Command, Output};
+use crate::command::Output;
 use crate::error::Result;
-use crate::gc::{Decision, GarbageScan, GcFilter, SafePoints};
+use crate::gc::{Decision, GcFilter, SafePoints};
 use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::mvcc::Versions;
@@ -22,22 +21,9 @@ use crate::mvcc::Versions;
 const DELETED_BYTES_MAX: usize = 256 << 10;
 
 impl Action<'_> {
-    pub(super) fn gc(&mut self, safe_point: &SafePoints, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
+    pub(super) fn gc(&mut self, safe_point: &SafePoints, keys: &[Key]) -> Result<Output> {
         self.input.concurrency.safe_point().raise_each(safe_point);
-        if !keys.is_empty() {
-            return self.gc_keys(safe_point, keys, scan);
-        }
-        let found = GarbageScan::of(self.input.snapshot, safe_point, scan)?;
-        let (keys, GarbageScan { next, due, .. }) = (found.keys_to_gc(), found);
-        if !keys.is_empty() {
-            let (safe_point, scan) = (safe_point.clone(), next.clone());
-            self.next = Some(Command::Gc { safe_point, keys, scan });
-        }
-        Ok(Output::GcProgress { deleted: 0, next, due })
-    }
-
-    fn gc_keys(&mut self, safe_point: &SafePoints, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
-        let (mut bytes, mut deletes, mut next) = (0, Vec::new(), scan);
+        let (mut bytes, mut deletes, mut keys_done) = (0, Vec::new(), 0);
         'keys: for key in keys {
             let safe_point = safe_point.of(key.encoded());
             let mut versions = Versions::open(self.input.snapshot, key, safe_point)?;
@@ -52,21 +38,19 @@ impl Action<'_> {
                     Decision::DropLast => last = Some(ts),
                 }
                 if bytes > DELETED_BYTES_MAX {
-                    next = Some(key.encoded());
                     break 'keys;
                 }
             }
             // The key appears three times: in the delete and in both bounds of the range.
             bytes += last.map_or(0, |_| 3 * key.encoded().len());
             deletes.extend(last.map(|ts| (key, ts)));
+            keys_done += 1;
         }
         self.drop_deletes(&deletes);
         let is_record = |change: &&Modify| matches!(change, Modify::Delete { cf: Cf::Write, .. });
         Ok(Output::GcProgress {
             deleted: self.changes.iter().filter(is_record).count() as u64,
-            next: next.cloned(),
-            // This step has just written to the slice.
-            due: safe_point.lowest(),
+            keys_done,
         })
     }
 

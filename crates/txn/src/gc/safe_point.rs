@@ -28,12 +28,23 @@ impl SafePoints {
     /// An upper bound of the safe points in the encoded range `[start, end)`. It is exact for a range within one keyspace or
     /// outside of all. An empty end is unbounded.
     pub fn of_range(&self, start: &[u8], end: &[u8]) -> Ts {
+        self.bounds(start, end).1
+    }
+
+    /// A lower bound of the safe points in a range, and [`SafePoints::of_range`].
+    pub(super) fn bounds(&self, start: &[u8], end: &[u8]) -> (Ts, Ts) {
         let ends_by = |limit: &[u8]| !end.is_empty() && end <= limit;
         let end_of = |id: u32| codec::encode_bytes(&((u32::from(TXN_MODE) << 24) + id + 1).to_be_bytes());
         match keyspace_of(start) {
-            Some(id) if ends_by(&end_of(id)) => self.of_keyspace(id),
-            None if ends_by(&[TXN_MODE]) || start.first() > Some(&TXN_MODE) => self.shared,
-            _ => self.highest(),
+            Some(id) if ends_by(&end_of(id)) => (self.of_keyspace(id), self.of_keyspace(id)),
+            None if ends_by(&[TXN_MODE]) || start.first() > Some(&TXN_MODE) => (self.shared, self.shared),
+            first => {
+                let last = keyspace_of(end).unwrap_or(u32::MAX);
+                let within = self.keyspaces.range(first.unwrap_or(0)..).take_while(|(id, _)| **id <= last);
+                within.fold((self.shared, self.shared), |(low, high), (_, ts)| {
+                    (low.min(*ts), high.max(*ts))
+                })
+            }
         }
     }
 
@@ -146,13 +157,18 @@ impl SafePoint {
     /// Raises the safe point of every key to at least the one that `to` has for it.
     pub fn raise_each(&self, to: &SafePoints) {
         let mut all = self.0.all.write();
-        let raised = all.union(to);
+        // Each command of a GC round comes here with the same map, and a union takes time per keyspace.
+        if to.shared <= all.shared && Arc::ptr_eq(&to.keyspaces, &all.keyspaces) {
+            return;
+        }
+        let union = all.union(to);
+        let raised = if union == *to { to.clone() } else { union };
         if raised != *all {
             self.0.highest.store(raised.highest().0, SeqCst);
             self.0.lowest.store(raised.lowest().0, SeqCst);
             self.0.version.fetch_add(1, SeqCst);
-            *all = raised;
         }
+        *all = raised;
     }
 }
 
@@ -176,7 +192,8 @@ mod tests {
         assert_eq!(of_range(b"x\xff\xff\xff", b"y\0\0\0"), 20);
         assert_eq!(of_range(b"m", b"u"), 50);
         assert_eq!(of_range(b"x\0\0\0", b"x\0\0\x01k"), 90);
-        assert_eq!(points.of_range(b"", b""), Ts(90));
+        assert_eq!(points.bounds(b"", b""), (Ts(10), Ts(90)));
+        assert_eq!(points.bounds(&key(b"x\0\0\x02k"), &key(b"x\0\0\x09")), (Ts(10), Ts(50)));
     }
 
     #[test]

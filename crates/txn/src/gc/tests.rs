@@ -1,3 +1,5 @@
+mod summaries;
+
 use engine::Cf;
 use engine::kv::Modify;
 
@@ -28,7 +30,7 @@ fn leader_region(applied: u64) -> LeaderRegion {
     }
 }
 
-/// Runs a full round and returns the number of slices.
+/// Runs a full round and returns the number of its search steps.
 fn collect(driver: &mut Driver, worker: &mut Worker, safe_point: u64) -> u64 {
     collect_at(driver, worker, safe_point, 1)
 }
@@ -44,13 +46,18 @@ fn collect_at(driver: &mut Driver, worker: &mut Worker, safe_point: u64, applied
         },
     );
     let mut slices = 0;
-    while let Some((_, command)) = effects.submit.take() {
-        slices += 1;
-        let answer = driver.try_run(command);
+    while let Some((_, work)) = effects.work.take() {
+        let event = match work {
+            Work::Search(search) => {
+                slices += 1;
+                Event::Searched(search.step(&*driver.view()))
+            }
+            Work::Collect(command) => Event::Collected(driver.try_run(command)),
+        };
         driver.advance(3);
-        effects = worker.step(driver.now, Event::Finished(answer));
+        effects = worker.step(driver.now, event);
         if let Some(at) = effects.wake_at {
-            assert!(effects.submit.is_none(), "the worker sleeps");
+            assert!(effects.work.is_none(), "the worker sleeps");
             driver.advance(at.since(driver.now).as_millis() as u64 + 1);
             effects = worker.step(driver.now, Event::Tick);
         }
@@ -164,19 +171,18 @@ fn a_delete_is_collected_after_the_versions_that_it_hides() {
     }
     record(&mut changes, &name, 5001, Write::new(WriteKind::Delete, Ts(5000), None));
     driver.store(changes);
-    let (mut from, mut slices) = (Some(Bytes::new()), 0);
-    while let Some(scan) = from {
+    let (mut is_done, mut slices) = (false, 0);
+    while !is_done {
         slices += 1;
         let command = Command::Gc {
             safe_point: Ts(6000).into(),
-            keys: Vec::new(),
-            scan: Some(scan),
+            keys: vec![key(&name)],
         };
-        let Output::GcProgress { next, .. } = driver.must(command) else {
+        let Output::GcProgress { keys_done, .. } = driver.must(command) else {
             panic!("not collected");
         };
         assert_eq!(driver.read(&name, 6000).expect("no locks"), None, "after {slices} slices");
-        from = next;
+        is_done = keys_done == 1;
     }
     assert!(slices > 3, "{slices}");
     assert_eq!(rows(&driver, Cf::Write), 0);
@@ -294,8 +300,7 @@ fn a_deleted_key_does_not_reappear_on_an_uncompacted_replica() {
     leader.hold_writes = true;
     leader.submit(Command::Gc {
         safe_point: Ts(30).into(),
-        keys: Vec::new(),
-        scan: Some(Bytes::new()),
+        keys: vec![key("k")],
     });
     follower.store(leader.held.pop_front().expect("the delete is collected").changes);
     assert_eq!(rows(&follower, Cf::Write), 0);
@@ -322,24 +327,22 @@ fn transient_failures_are_retried_and_moved_regions_are_skipped() {
         safe_point: Ts(9).into(),
         regions,
     };
-    assert!(worker.step(now, begin).submit.is_some());
-    let error = |source| Event::Finished(Err(Error::Region { proposed: false, source }));
+    assert!(worker.step(now, begin).work.is_some());
+    let error = |source| Event::Searched(Err(Error::Region { proposed: false, source }));
     let paused = worker.step(now, error(kv::Error::StaleCommand));
-    assert_eq!((paused.submit, paused.wake_at), (None, Some(now + RETRY_BACKOFF)));
-    assert!(worker.step(now, Event::Tick).submit.is_none(), "not yet");
-    assert!(worker.step(now + RETRY_BACKOFF, Event::Tick).submit.is_some());
+    assert_eq!((paused.work, paused.wake_at), (None, Some(now + RETRY_BACKOFF)));
+    assert!(worker.step(now, Event::Tick).work.is_none(), "not yet");
+    assert!(worker.step(now + RETRY_BACKOFF, Event::Tick).work.is_some());
     let moved = kv::Error::NotLeader {
         region: base::RegionId(1),
         leader: None,
     };
     let next = worker.step(now + RETRY_BACKOFF, error(moved));
-    assert!(next.submit.is_some(), "the other region");
-    let done = Event::Finished(Ok(Output::GcProgress {
-        deleted: 0,
-        next: None,
-        due: Ts::MAX,
-    }));
-    assert!(worker.step(now + RETRY_BACKOFF, done).submit.is_none());
+    let Some((_, Work::Search(search))) = next.work else {
+        panic!("the other region is not searched");
+    };
+    let done = Event::Searched(search.step(&*Driver::new(Config::default()).view()));
+    assert!(worker.step(now + RETRY_BACKOFF, done).work.is_none());
     let counts = Counts {
         deleted: 0,
         regions_done: 1,

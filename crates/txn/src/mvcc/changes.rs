@@ -60,8 +60,8 @@ pub fn scan_changes(
     Ok((!is_complete).then(|| scan.key.into()))
 }
 
-/// As [`scan_changes`], but skips the slices of the engine that have nothing above `base_ts`. [`ChangeSink::on_visible`] therefore
-/// misses puts that are visible in both snapshots.
+/// As [`scan_changes`], but skips the slices of the engine that have nothing above `base_ts`. [`ChangeSink::on_visible`]
+/// therefore misses puts that are visible in both snapshots.
 pub fn scan_changed_keys(
     snapshot: &dyn RegionSnapshot,
     (start, end): (&[u8], &[u8]),

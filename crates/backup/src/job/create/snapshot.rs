@@ -20,8 +20,8 @@ use crate::job::{Cluster, history, lease};
 use crate::stored::{Backup, keyspace_name};
 use crate::{Coverage, Error, Result, span};
 
-/// A break may change keys for this long after its timestamp. Each store dates a destruction by itself, and the exports of release
-/// 0.5.0 do not wait for a break in progress.
+/// A break may change keys for this long after its timestamp. Each store dates a destruction by itself, and the exports of
+/// release 0.5.0 do not wait for a break in progress.
 const BREAK_DURATION_MS: u64 = 600_000;
 
 /// The state of a backup's keys. Take it with the lease, so that no restore can begin afterwards.

@@ -108,6 +108,12 @@ impl txn::gc::Source for Cluster {
         .boxed()
     }
 
+    fn is_urgent(&self) -> bool {
+        self.raft.is_any_disk_full()
+    }
+}
+
+impl storage::led::LedRegions for Cluster {
     fn regions(&self) -> Vec<LeaderRegion> {
         let led = |region: Arc<Region>| LeaderRegion {
             applied: self.raft.applied(RegionId(region.id)),
@@ -118,10 +124,6 @@ impl txn::gc::Source for Cluster {
             },
         };
         self.raft.led_regions().into_iter().map(led).collect()
-    }
-
-    fn is_urgent(&self) -> bool {
-        self.raft.is_any_disk_full()
     }
 
     fn hibernated_view(&self, ctx: &kv::Context) -> Option<SnapshotRef> {

@@ -13,8 +13,7 @@ use kv_server::tasks::marks::Witnesses;
 use kv_server::tasks::tenants::Enforcer;
 use storage::feed::Feeds;
 use storage::raw::expiry;
-use storage::txn::gc::{self, Source as _};
-use storage::txn::sweep;
+use storage::txn::{gc, sweep};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -129,8 +128,7 @@ fn watch_for_rollback(base: &Base<'_>) -> JoinHandle<()> {
 }
 
 fn sweep_expired(base: &Base<'_>, requests: &Requests) -> JoinHandle<()> {
-    let cluster = requests.cluster.clone();
-    let led = move || cluster.regions().into_iter().map(|led| led.ctx).collect();
+    let led = requests.cluster.clone();
     let (timestamps, map) = (base.clock.timestamps(), base.clock.shared());
     let time_of = move |ts| map.lock().time_of(ts);
     let interval = base.config.server.expired_sweep.0;

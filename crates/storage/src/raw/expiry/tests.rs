@@ -1,7 +1,10 @@
+mod summaries;
+
 use engine::kv::{Kv, MemKv, memory};
 use engine::{Engine, EngineConfig, LsmEngine};
 
 use super::*;
+use crate::led::AppliedUpTo;
 use crate::raw::api::{Value, encode_value};
 use ApiVersion::{V1Ttl, V2};
 
@@ -25,7 +28,7 @@ fn value(api: ApiVersion, expiry: u64) -> Bytes {
     encode_value(api, Value { user, expiry })
 }
 
-/// The data spans several slices. Values without a TTL, live values, values in the grace period and non-raw data must stay.
+/// The data spans several chunks. Values without a TTL, live values, values in the grace period and non-raw data must stay.
 #[tokio::test]
 async fn a_round_removes_expired_values() {
     let now = WallTime::now().seconds();
@@ -42,22 +45,16 @@ async fn a_round_removes_expired_values() {
             store(&memory, Cf::RawDefault, b"x-transaction", value(V1Ttl, 1));
         }
         let raw = Raw::new(memory.clone(), api);
-        let removed = round(
-            &raw,
-            vec![memory::context(1)],
-            Duration::ZERO,
-            cutoff(WallTime::now(), 10 * GRACE),
-        )
-        .await;
+        let removed = round(&raw, &AppliedUpTo(0), Duration::ZERO, cutoff(WallTime::now(), 10 * GRACE)).await;
         assert_eq!(removed, 1_400, "{api:?}");
         assert_eq!(left(&memory, Cf::RawDefault), 2_100 + usize::from(api == V2), "{api:?}");
         assert_eq!(
-            round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await,
+            round(&raw, &AppliedUpTo(0), Duration::ZERO, WallTime::now()).await,
             700,
             "{api:?}"
         );
         assert_eq!(
-            round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await,
+            round(&raw, &AppliedUpTo(0), Duration::ZERO, WallTime::now()).await,
             0,
             "{api:?}"
         );
@@ -73,7 +70,7 @@ async fn a_value_stays_until_it_has_expired_by_both_clocks() {
     let raw = Raw::new(memory.clone(), V1Ttl);
     for (pd_seconds, kept) in [(now - 5_000, 2), (now + 5_000, 1)] {
         let cutoff = cutoff(WallTime(pd_seconds * 1000), GRACE);
-        round(&raw, vec![memory::context(1)], Duration::ZERO, cutoff).await;
+        round(&raw, &AppliedUpTo(0), Duration::ZERO, cutoff).await;
         assert_eq!(left(&memory, Cf::RawDefault), kept);
     }
 }
@@ -97,7 +94,7 @@ async fn a_sweep_reads_no_blob_file() {
         engine.compact_range(Cf::RawDefault, b"", b"").expect("compacts");
         std::fs::write(&engine.blob_paths(Cf::RawDefault)[0], "").expect("truncates");
         let raw = Raw::new(memory, api);
-        let removed = round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await;
+        let removed = round(&raw, &AppliedUpTo(0), Duration::ZERO, WallTime::now()).await;
         assert_eq!((removed, engine.corruptions().len()), (2, 0), "{api:?}");
     }
 }
@@ -106,16 +103,16 @@ async fn a_sweep_reads_no_blob_file() {
 async fn a_region_is_swept_again_only_when_its_values_have_expired() {
     let hour = Duration::from_secs(3600);
     let (raw, ctx) = (Raw::new(Arc::new(MemKv::whole()), V1Ttl), memory::context(1));
-    let call = call(V1Ttl, ctx.clone(), MonoTime::now(), WallTime::now());
+    let call = call(V1Ttl, ctx, MonoTime::now(), WallTime::now());
     let reason_after = |seconds: u64| {
         let due = raw
             .sweeps
-            .due(vec![ctx.clone()], hour, WallTime(call.wall.0 + seconds * 1000));
+            .due(AppliedUpTo(0).regions(), hour, WallTime(call.wall.0 + seconds * 1000));
         due.first().map(|(reason, _)| *reason)
     };
     raw.put(&call, "", "old".into(), "value".into(), 900).await.expect("serves");
     assert_eq!(reason_after(0), Some(Reason::Unknown));
-    assert_eq!(round(&raw, vec![ctx.clone()], hour, call.wall).await, 0);
+    assert_eq!(round(&raw, &AppliedUpTo(0), hour, call.wall).await, 0);
     assert_eq!([890, 910].map(reason_after), [None, Some(Reason::Expired)]);
     raw.put(&call, "", "new".into(), "value".into(), 100).await.expect("serves");
     assert_eq!([90, 110].map(reason_after), [None, Some(Reason::Expired)]);
@@ -124,7 +121,7 @@ async fn a_region_is_swept_again_only_when_its_values_have_expired() {
     assert_eq!(reason_after(0), Some(Reason::Unknown));
 }
 
-/// A client writes the key again after the sweep has read its slice.
+/// A client writes the key again after the sweep has read its chunk.
 #[tokio::test]
 async fn a_value_written_during_the_sweep_is_kept() {
     let memory = Arc::new(MemKv::whole());
@@ -134,7 +131,12 @@ async fn a_value_written_during_the_sweep_is_kept() {
     let raw = Raw::new(memory.clone(), V1Ttl);
     let call = call(V1Ttl, memory::context(1), MonoTime::now(), WallTime::now());
     let snapshot = raw.snapshot(&call, call.now, OpKind::Read).await.expect("serves");
-    let Slice { expired, next, .. } = read_slice(V1Ttl, call.wall, &*snapshot, Cf::RawDefault, b"").expect("memory");
+    let all = Part {
+        cf: Cf::RawDefault,
+        range: Range::default(),
+        skips_after: None,
+    };
+    let Chunk { expired, next, .. } = read_chunk(V1Ttl, call.wall, &*snapshot, &all).expect("memory");
     assert_eq!((expired.len(), next), (2, None));
     store(&memory, Cf::RawDefault, b"a", value(V1Ttl, 0));
     assert_eq!(raw.remove_expired(&call, Cf::RawDefault, expired).await.expect("serves"), 1);
@@ -147,12 +149,6 @@ async fn an_unavailable_region_is_swept_in_the_next_round() {
     store(&memory, Cf::RawDefault, b"a", value(V1Ttl, 1));
     memory.fail_next([kv::Error::StaleCommand]);
     let raw = Raw::new(memory.clone(), V1Ttl);
-    assert_eq!(
-        round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await,
-        0
-    );
-    assert_eq!(
-        round(&raw, vec![memory::context(1)], Duration::ZERO, WallTime::now()).await,
-        1
-    );
+    assert_eq!(round(&raw, &AppliedUpTo(0), Duration::ZERO, WallTime::now()).await, 0);
+    assert_eq!(round(&raw, &AppliedUpTo(0), Duration::ZERO, WallTime::now()).await, 1);
 }

@@ -4,10 +4,9 @@ use std::future::ready;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use base::clock_map::{Jump, JumpCause};
-use base::expiry::Expiry;
 use base::{ClockMap, ClusterLevel, RegionId, SharedLevel, WallTime};
 use engine::Batch;
-use engine::kv::{FeedState, MemKv, memory};
+use engine::kv::{FeedState, MemKv};
 use futures::FutureExt;
 use proto::ferrite_raft::BreakUpdate;
 use proto::ferrite_raft::break_update::Action;
@@ -106,7 +105,7 @@ impl Store {
     }
 
     async fn round(&self) {
-        self.sweep.round(|| vec![memory::context(1)]).await;
+        self.sweep.round(&led::AppliedUpTo(0)).await;
     }
 
     fn take_due(&self, second: u64) -> Option<Due> {
@@ -202,7 +201,10 @@ async fn a_round_deletes_the_expired_keys_once_and_learns_the_next_expiry() {
     assert_eq!(store.take_due(1_999), None);
     assert_eq!(
         store.take_due(2_000),
-        Some(Due::Keys(vec![Key::from_user(b"b").encoded().clone()]))
+        Some(Due {
+            keys: vec![Key::from_user(b"b").encoded().clone()],
+            horizon: None
+        })
     );
     let records = [store.records("a").await, store.records("b").await, store.records("c").await];
     assert_eq!(records, [2, 1, 1]);
@@ -256,7 +258,11 @@ async fn only_a_live_lock_keeps_an_expired_key() {
 async fn a_round_reads_only_the_listed_keys_and_follows_their_renewals() {
     let store = Store::upgraded().await;
     store.put("renewed", until(1_050)).await.unwrap();
-    store.search().await;
+    store
+        .sweep
+        .tap
+        .expiries()
+        .list(REGION, Key::from_user(b"renewed").encoded(), Expiry::from_seconds(1_050));
     // No applier lists these puts.
     store.put("renewed", until(1_150)).await.unwrap();
     store.put("unlisted", until(1)).await.unwrap();
@@ -268,4 +274,21 @@ async fn a_round_reads_only_the_listed_keys_and_follows_their_renewals() {
             [records, 1]
         );
     }
+}
+
+#[tokio::test]
+async fn a_search_waits_for_the_first_expiry_and_keeps_the_listed_keys() {
+    let store = Store::upgraded().await;
+    store.put("searched", until(1_060)).await.unwrap();
+    store.search().await;
+    assert_eq!(store.take_due(1_059), None);
+    store.put("listed", until(1_050)).await.unwrap();
+    store
+        .sweep
+        .tap
+        .expiries()
+        .list(REGION, Key::from_user(b"listed").encoded(), Expiry::from_seconds(1_050));
+    store.advance_to(1_100).await;
+    store.round().await;
+    assert_eq!([store.records("listed").await, store.records("searched").await], [2, 2]);
 }

@@ -4,7 +4,7 @@ use base::WallTime;
 use base::expiry::{Expiry, Ttl};
 
 use super::*;
-use crate::mvcc::{Cutoff, ExpiredSlice};
+use crate::mvcc::{Cutoff, ExpiredSlice, ExpirySearch};
 
 /// The first timestamp at which the puts of these tests have expired.
 fn expiry() -> u64 {
@@ -69,7 +69,6 @@ fn an_expired_put_hides_older_values_also_after_gc() {
     let gc = Command::Gc {
         safe_point: Ts(expiry()).into(),
         keys: keys(&["k"]),
-        scan: None,
     };
     store.run(gc).expect("collects");
     assert_eq!((store.get_unexpired("k", expiry()), store.records("k").len()), (None, 1));
@@ -198,8 +197,9 @@ fn the_search_finds_each_expired_key_once_and_only_newest_versions() {
     store.must_commit(&names, 20, 21);
     store.must_rollback(&["a000"], 25);
     let (mut found, mut slices, mut next) = (Vec::new(), 0, Some(Bytes::new()));
+    let search = ExpirySearch::plan(&*store.snapshot(), engine::kv::expiries::UNKNOWN, WallTime(5_000)).expect("memory");
     while let Some(from) = next {
-        let slice = ExpiredSlice::read(&*store.snapshot(), from, WallTime(5_000)).expect("memory");
+        let slice = ExpiredSlice::read(&*store.snapshot(), &search, from, WallTime(5_000)).expect("memory");
         found.extend(slice.expired);
         (slices, next) = (slices + 1, slice.next);
     }

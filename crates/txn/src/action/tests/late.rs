@@ -102,8 +102,7 @@ fn no_command_changes_anything_after_its_transaction_has_ended() {
             store.must_commit(&["row", "index"], 20, 21);
             let collect = Command::Gc {
                 safe_point: Ts(30).into(),
-                keys: Vec::new(),
-                scan: None,
+                keys: keys(&["index", "row"]),
             };
             store.run(collect).unwrap();
         },

@@ -517,8 +517,7 @@ fn writes_below_the_safe_point_are_rejected() {
     store.must_commit(&["k"], 20, 21);
     let collect = Command::Gc {
         safe_point: Ts(30).into(),
-        keys: Vec::new(),
-        scan: None,
+        keys: keys(&["k"]),
     };
     store.run(collect).expect("collects");
     assert!(store.records("k").is_empty(), "no record of the delete remains");
