@@ -73,7 +73,7 @@ const ROLLBACK: &[&str] = &[
     "message_lost",
 ];
 
-const FEEDS: [&str; 12] = [
+const FEEDS: [&str; 15] = [
     "feed_checked",
     "feed_commit_live",
     "feed_commit_scanned",
@@ -86,6 +86,9 @@ const FEEDS: [&str; 12] = [
     "feed_congested",
     "feed_pushed_transaction",
     "feed_resolved_hibernated_region",
+    "feed_stayed_in_idle_set",
+    "feed_left_idle_set",
+    "feed_leader_replaced_unnoticed",
 ];
 
 /// The paths of the real client, and of the stores' batches.

@@ -16,6 +16,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("expiry-uncovers-older-value", 10),
     ("fair-insert-unchecked", 113),
     ("fair-lock-not-taken", 120),
+    ("feed-ignores-wakes", 52),
     ("feed-resolves-past-locks", 5),
     ("filter-sees-deleted-pairs", 7),
     ("hibernation-needs-all", 1),

@@ -443,8 +443,10 @@ impl World {
                 self.apply_link_effects(to, out);
             }
             (Node::Store(store), message) => {
-                if let Message::SafePoint(safe_point) = &message {
-                    self.before_safe_point(*safe_point);
+                match &message {
+                    Message::SafePoint(safe_point) => self.before_safe_point(*safe_point),
+                    Message::Timestamp { ts, .. } => self.before_store_timestamp(store, *ts),
+                    _ => {}
                 }
                 if self.stores.contains_key(&store) {
                     self.store_input(store, Input::Message(from, message))?;

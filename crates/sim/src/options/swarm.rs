@@ -21,6 +21,8 @@ const REAL_ENGINE_SEEDS: u64 = 23;
 const STALLED_MERGE_SEEDS: u64 = 10;
 /// One in this many seeds of raw operations splits regions during Raft snapshots, which otherwise end too soon for that.
 const SPLIT_SNAPSHOT_SEEDS: u64 = 10;
+/// One in this many seeds of feeds has mostly idle regions. A busy region rarely loses its leader while it hibernates.
+const IDLE_FEED_SEEDS: u64 = 5;
 /// Of this many consecutive seeds, the first [`SESSION_SEEDS`] have store sessions. The others run as during an upgrade.
 const LEVEL_SEEDS: u64 = 47;
 const SESSION_SEEDS: u64 = 28;
@@ -53,11 +55,7 @@ impl Options {
     /// Returns the options of `seed` for a workload.
     pub fn swarm_of(seed: u64, workload: Workload) -> Options {
         match workload {
-            Workload::Feeds => Options {
-                feeds: true,
-                clock_drift_percent: 0,
-                ..Options::swarm_of(seed, Workload::under_feeds(seed))
-            },
+            Workload::Feeds => Options::swarm_feeds(seed),
             Workload::Apps => Options::swarm_apps(seed),
             Workload::Progress => Options::swarm_progress(seed),
             Workload::Elastic => Options::swarm_elastic(seed),
@@ -72,6 +70,29 @@ impl Options {
             _ if seed % STALLED_MERGE_SEEDS == 4 => Options::swarm(seed).stalling_merges(),
             _ if seed % SPLIT_SNAPSHOT_SEEDS == 7 => Options::swarm(seed).splitting_at_snapshots(),
             _ => Options::swarm(seed).with_clock_drift(seed),
+        }
+    }
+
+    fn swarm_feeds(seed: u64) -> Options {
+        let usual = Options {
+            feeds: true,
+            clock_drift_percent: 0,
+            ..Options::swarm_of(seed, Workload::under_feeds(seed))
+        };
+        if seed % IDLE_FEED_SEEDS != 2 {
+            return usual;
+        }
+        let rng = &mut Rng::stream(seed, "options of idle feeds");
+        Options {
+            think: millis(rng, 500, 2_000),
+            hibernate_after: Duration::from_millis(200),
+            partitions: Some(recurring(rng, (8_000, 15_000), (1_000, 5_000))),
+            // A crash ends the streams, which must outlast an election.
+            crashes: maybe(rng, 0.5, (10_000, 20_000), (50, 3_000)),
+            crash_at_vote: 0.0,
+            failing_calls: 0.0,
+            chaos: usual.chaos.max(Duration::from_secs(20)),
+            ..usual
         }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A consumer subscribes on any store that believes that it leads a region. It reads its streams at random times, drops them,
 //! and resumes from its resolved timestamps. Streams are ordered and reliable, so they bypass the simulated network. [`check`]
-//! compares what it has received with the stores' data.
+//! compares what it has received with the stores' data. A leader that was replaced must also resolve no timestamp that it gets
+//! afterwards, whether or not its successor happens to write.
 
 mod check;
 
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use base::{RegionId, Ts};
+use base::{MonoTime, RegionId, Ts};
 use engine::kv::{self, Range, region_range};
 use proto::cdcpb::change_data_request::{KvApi, Request, Resolve};
 use proto::cdcpb::event::{Event as Payload, LogType};
@@ -19,7 +20,9 @@ use proto::kvrpcpb::ExtraOp;
 use proto::metapb::Region;
 
 use self::check::Replay;
+use super::faults::Fault;
 use super::{Event, Failure, Input, World};
+use crate::network::Node;
 use crate::rng::Rng;
 use crate::store::{FeedStream, Timer};
 
@@ -28,10 +31,15 @@ const POLL_INTERVAL_MEAN: Duration = Duration::from_millis(60);
 const PAUSE_SHARE: f64 = 0.02;
 const PAUSE_MEAN: Duration = Duration::from_secs(1);
 const DISCONNECT_SHARE: f64 = 0.02;
+/// The same for a stream with an idle set, which must often last until a hibernated leader has been replaced.
+const IDLE_DISCONNECT_SHARE: f64 = 0.004;
 /// The share of polls after which a consumer asks for the timestamp of its newest change.
 const AWAIT_SHARE: f64 = 0.3;
 /// The share of those requests that accept the idle set. Until then, a stream gets lists of regions.
 const ACCEPT_SHARE: f64 = 0.3;
+/// In runs with partitions, the share of an idle set's messages after which its store is cut off from the others, and for how long.
+const ISOLATE_SHARE: f64 = 0.1;
+const ISOLATION: Duration = Duration::from_secs(4);
 
 pub(super) struct Consumer {
     is_raw: bool,
@@ -42,6 +50,9 @@ pub(super) struct Consumer {
     streams: BTreeMap<u64, (u64, FeedStream)>,
     next_request_id: u64,
     replay: Replay,
+    /// The highest timestamp that any store has received from PD.
+    issued: Ts,
+    next_isolation: MonoTime,
 }
 
 /// Keys that share a subscription.
@@ -64,6 +75,8 @@ struct Subscription {
     is_initialized: bool,
     /// Whether it is in its stream's idle set.
     is_idle: bool,
+    /// The limit on its resolved timestamps, once a later leader has committed an entry.
+    replaced_at: Option<Ts>,
 }
 
 impl Subscription {
@@ -118,6 +131,8 @@ impl World {
                 streams: BTreeMap::new(),
                 next_request_id: 0,
                 replay: Replay::new(is_raw, self.options.api),
+                issued: Ts(0),
+                next_isolation: MonoTime(0),
             });
         }
     }
@@ -125,6 +140,27 @@ impl World {
     /// Returns the timestamp up to which all consumers have received and checked every change.
     pub fn feeds_resolved(&self) -> Ts {
         self.consumers.iter().map(Consumer::resolved).fold(Ts::MAX, Ts::min)
+    }
+
+    /// Notes the subscriptions for which `store` receives `ts` too late to resolve it.
+    pub(super) fn before_store_timestamp(&mut self, store: u64, ts: Ts) {
+        let mut consumers = std::mem::take(&mut self.consumers);
+        for consumer in &mut consumers {
+            let subscriptions = consumer.spans.iter_mut().filter_map(|span| span.subscription.as_mut());
+            for own in subscriptions.filter(|own| own.store == store && own.is_initialized && own.replaced_at.is_none()) {
+                let region = RegionId(own.region.id);
+                let peers = self
+                    .running(store)
+                    .and_then(|running| running.peer(region))
+                    .zip(self.leader(region));
+                if peers.is_some_and(|(old, (_, new))| new.applied().term > old.term()) {
+                    own.replaced_at = Some(consumer.issued);
+                    self.counts.add("feed_leader_replaced_unnoticed");
+                }
+            }
+            consumer.issued = consumer.issued.max(ts);
+        }
+        self.consumers = consumers;
     }
 
     pub(super) fn poll_feed(&mut self, index: usize) -> Result<(), Failure> {
@@ -156,7 +192,14 @@ impl World {
             let (incarnation, stream) = &consumer.streams[&store];
             let outbox = stream.outbox.clone();
             let is_broken = self.running(store).is_none() || self.stores[&store].incarnation != *incarnation;
-            if is_broken || (self.chaos && consumer.rng.chance(DISCONNECT_SHARE)) {
+            let mut subscriptions = consumer.spans.iter().filter_map(|span| span.subscription.as_ref());
+            let has_idle_set = subscriptions.any(|own| own.store == store && own.is_idle);
+            let share = if has_idle_set {
+                IDLE_DISCONNECT_SHARE
+            } else {
+                DISCONNECT_SHARE
+            };
+            if is_broken || (self.chaos && consumer.rng.chance(share)) {
                 consumer.disconnect(store);
                 continue;
             }
@@ -169,6 +212,9 @@ impl World {
 
     fn on_feed_message(&mut self, consumer: &mut Consumer, store: u64, message: ChangeDataEvent) -> Result<(), String> {
         if let Some(resolved) = message.resolved_ts {
+            if resolved.idle_set.is_some() {
+                self.maybe_isolate(consumer, store);
+            }
             return self.on_resolved(consumer, store, &resolved);
         }
         for event in message.events {
@@ -198,6 +244,20 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Lets the other stores replace the hibernated leaders of a store that still reaches PD and its consumers. Random partitions
+    /// rarely do that.
+    fn maybe_isolate(&mut self, consumer: &mut Consumer, store: u64) {
+        let (now, has_partitions) = (self.queue.now(), self.chaos && self.options.partitions.is_some());
+        if has_partitions && now >= consumer.next_isolation && consumer.rng.chance(ISOLATE_SHARE) {
+            let others = Vec::from_iter(self.stores.keys().filter(|id| **id != store).map(|id| Node::Store(*id)));
+            self.network.cut_both_ways(&[Node::Store(store)], &others);
+            self.trace
+                .note(now, format_args!("partition of store{store}, which has an idle set"));
+            self.queue.push(now + ISOLATION, Event::Fault(Fault::Reconnect { all: true }));
+            consumer.next_isolation = now + 2 * ISOLATION;
+        }
     }
 
     fn on_feed_error(&mut self, span: &mut Span, is_raw: bool, error: &cdcpb::Error) -> Result<(), String> {
@@ -242,6 +302,12 @@ impl World {
             }
             if !applies || ts <= span.resolved {
                 continue;
+            }
+            if let Some(limit) = subscription.replaced_at.filter(|limit| ts > *limit) {
+                let region = subscription.region.id;
+                return Err(format!(
+                    "store {store} resolved region {region} up to {ts}, but was replaced at {limit}"
+                ));
             }
             span.resolved = ts;
             if let Some(snapshot) = self.leader_snapshot(store, &subscription.region) {
@@ -303,6 +369,7 @@ impl World {
                 request_id: consumer.next_request_id,
                 is_initialized: false,
                 is_idle: false,
+                replaced_at: None,
             });
             consumer.spans[at] = Span {
                 range,

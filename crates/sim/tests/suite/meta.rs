@@ -410,6 +410,11 @@ fn feed_resolves_past_locks_is_caught() {
 }
 
 #[test]
+fn feed_ignores_wakes_is_caught() {
+    must_catch("feed-ignores-wakes");
+}
+
+#[test]
 fn unknown_commit_retried_is_caught() {
     must_catch("unknown-commit-retried");
 }
