@@ -185,7 +185,7 @@ const FAULTS: [&str; 58] = [
 ];
 
 /// Sites of PD in a full cluster: its leader fails while work is in flight, and stores execute its operators.
-const PLACEMENT: [&str; 21] = [
+const PLACEMENT: [&str; 22] = [
     "pd_crash",
     "pd_restart",
     "pd_pause",
