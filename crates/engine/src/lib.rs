@@ -19,6 +19,7 @@
 mod batch;
 pub mod bulk;
 mod cf;
+mod change_watch;
 mod config;
 pub mod dead_ranges;
 pub mod disk;
@@ -52,6 +53,7 @@ pub use self::rocksdb::RocksEngine;
 use batch::{Ascending, check_key, check_keys};
 pub use batch::{Batch, KEY_BYTES_MAX, Op};
 pub use cf::Cf;
+pub use change_watch::ChangeWatch;
 pub use config::{BottomCompression, Compression, EngineConfig, Kind};
 pub use error::{Error, Result};
 pub use filter::{Filter, Pass};

@@ -150,6 +150,7 @@ struct Core {
     piece_ended: Condvar,
     shrinkage: Shrinkage,
     boundaries: Boundaries,
+    change_watch: crate::ChangeWatch,
     gauges: Gauges,
     readers: Readers,
     reads: Arc<Shared>,
@@ -265,6 +266,7 @@ impl Core {
             piece_ended: Condvar::new(),
             shrinkage: Shrinkage::default(),
             boundaries: Boundaries::default(),
+            change_watch: Default::default(),
             gauges: Gauges::default(),
             readers: Readers::new(next_seqno, current, stripes),
             reads,
@@ -429,6 +431,10 @@ impl Engine for LsmEngine {
 
     fn pressure(&self) -> Pressure {
         self.core.pressure()
+    }
+
+    fn change_watch(&self) -> Option<&crate::ChangeWatch> {
+        Some(&self.core.change_watch)
     }
 
     fn set_boundaries(&self, keys: Vec<Bytes>) {

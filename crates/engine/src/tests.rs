@@ -15,7 +15,7 @@ const LAYERS: [&[&str]; 10] = [
     &["config", "error", "limiter", "metrics"],
     &["batch", "bulk", "filter", "nowait"],
     &["span"],
-    &["prefix"],
+    &["change_watch", "prefix"],
     &["dead_ranges", "summary"],
     &["traits"],
     &["lsm", "memory"],

@@ -167,6 +167,11 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// that has used a format keeps using it without that call.
     fn set_cluster_level(&self, _level: ClusterLevel) {}
 
+    /// Reports the ranges whose size may have changed. An engine without it must be polled.
+    fn change_watch(&self) -> Option<&crate::ChangeWatch> {
+        None
+    }
+
     /// Returns the name in status reports: `memory`, `rocksdb`, or `fjall` for the `lsm` engine, whose released name that is.
     fn name(&self) -> &'static str;
 }

@@ -37,6 +37,10 @@ impl Core {
         front.memory = Arc::new(front.memory.without_sealed());
         self.readers.publish_memory(front.memory.clone());
         drop(front);
+        // Until now, the pairs counted twice.
+        for (cf, ssts) in &ssts {
+            self.change_watch.on_resized(ssts.iter().map(|sst| (*cf, &sst.span)));
+        }
         self.log.sync_marks(&self.front)?;
         log::remove_until(&self.dir.join("log"), sealed.segment)?;
         self.front.lock().log.on_removed(sealed.segment);

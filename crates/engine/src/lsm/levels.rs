@@ -180,6 +180,7 @@ impl Core {
         family.generation += u64::from(filtered);
         self.commit(levels, version, ssts, &[], "compaction")?;
         self.gauges.on_compacted(read_bytes);
+        self.change_watch.on_resized([(job.cf, done)]);
         Ok(())
     }
 
@@ -221,6 +222,7 @@ impl Core {
             self.reads.dead_ranges.on_replaced(cf, span, version[cf].generation);
         }
         self.readers.publish_version(version);
+        self.change_watch.on_resized(replaced.iter().copied());
         self.request_compaction(levels);
         for sst in new {
             metrics::SST_WRITTEN_BYTES

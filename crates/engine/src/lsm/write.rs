@@ -34,6 +34,7 @@ impl Core {
         // to the flush thread to free them.
         drop(memory);
         self.readers.visible.publish(seqno);
+        self.change_watch.on_written(batch);
         appended.and(sealed)?;
 
         if let Some((file, range)) = unwritten {
