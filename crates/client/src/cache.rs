@@ -123,6 +123,14 @@ impl RegionCache {
         region.reaches(end).then(|| region.clone())
     }
 
+    /// Returns where the uncached keys just before the boundary `end` start, if there are any.
+    pub(crate) fn gap_before(&self, end: &Bytes) -> Option<Bytes> {
+        match self.by_start.range::<Bytes, _>(..end).next_back() {
+            Some((_, below)) => (!below.reaches(end)).then(|| below.end().clone()),
+            None => (!end.is_empty()).then(Bytes::new),
+        }
+    }
+
     /// Inserts a region and removes those that it overlaps, unless one of them is newer.
     pub fn insert(&mut self, region: impl Into<Arc<Region>>) {
         let region = region.into();

@@ -59,6 +59,8 @@ pub use keys::{KeyRange, Pair};
 pub use metrics::{CommandMetrics, Metrics, RequestOutcome};
 pub use options::{Api, ClientOptions, Keyspace, ReadFrom};
 pub use pd::Pd;
+#[doc(hidden)]
+pub use pd::ReadAhead;
 pub use profile::{Profile, ProfileError};
 pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::ScanOptions;

@@ -3,6 +3,7 @@
 mod clock;
 mod connection;
 mod gc;
+mod read_ahead;
 mod response;
 mod tso;
 
@@ -10,13 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use base::{ClusterLevel, RegionId, StoreId, Ts, runtime};
+use base::{ClusterLevel, KeyRange, RegionId, StoreId, Ts, runtime};
 use bytes::Bytes;
 use proto::{keyspacepb, metapb, pdpb};
 use tls::{ClientOptions as TlsOptions, Dialer};
 use tonic::transport::Endpoint;
 
 use self::connection::Shared;
+pub use self::read_ahead::ReadAhead;
 use self::tso::Tso;
 use crate::Error;
 use crate::call::Call;
@@ -282,6 +284,42 @@ impl Pd {
         Ok(response.await?.regions)
     }
 
+    /// Returns up to `limit` regions that overlap ascending, disjoint ranges of boundaries. Returns none if PD lacks or denies the
+    /// call, so the caller must be able to look them up one by one.
+    pub(crate) async fn batch_scan_regions(
+        &self,
+        call: &mut Call,
+        ranges: &[KeyRange],
+        limit: usize,
+    ) -> Result<Vec<pdpb::Region>, Error> {
+        if simulator::current().is_some() || self.shared.link().lacks_batch_scan.load(Ordering::Relaxed) {
+            return Ok(Vec::new());
+        }
+        let response = self.shared.ask(call, |link, header| {
+            let mut client = link.client.clone();
+            let to_wire = |range: &KeyRange| pdpb::KeyRange {
+                start_key: range.start.clone(),
+                end_key: range.end.clone(),
+            };
+            let request = pdpb::BatchScanRegionsRequest {
+                header: Some(header),
+                ranges: ranges.iter().map(to_wire).collect(),
+                limit: i32::try_from(limit).unwrap_or(i32::MAX),
+                ..Default::default()
+            };
+            async move { client.batch_scan_regions(request).await }
+        });
+        match response.await {
+            Ok(response) => Ok(response.regions),
+            Err(error) if error.is_rejection() => {
+                self.shared.link().lacks_batch_scan.store(true, Ordering::Relaxed);
+                Ok(Vec::new())
+            }
+            Err(Error::Pd { .. }) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Splits regions at `boundaries` and waits a few seconds. Returns the percentage completed and the regions that start at
     /// those keys.
     pub async fn split_regions(&self, boundaries: Vec<Bytes>) -> Result<(u64, Vec<RegionId>), Error> {
@@ -375,7 +413,11 @@ fn any_region(response: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
 }
 
 fn led_region(response: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
-    any_region(response).filter(|region| region.region.is_some() && region.leader.as_ref().is_some_and(|leader| leader.id != 0))
+    any_region(response).filter(is_led)
+}
+
+pub(crate) fn is_led(found: &pdpb::Region) -> bool {
+    found.region.is_some() && found.leader.is_some_and(|leader| leader.id != 0)
 }
 
 /// Removes the address that PD reports for a store that has not started since the cluster moved.

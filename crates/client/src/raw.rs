@@ -425,7 +425,10 @@ impl RawClient {
         let mut call = self.begin();
         let mut rest = range.clone();
         while !is_empty(&rest) {
-            let region = self.router.region(&mut call, &self.router.form.boundary(&rest.start)).await?;
+            let region = self
+                .router
+                .first_region(&mut call, &self.router.form.boundaries(&rest))
+                .await?;
             let part = KeyRange {
                 start: rest.start.clone(),
                 end: min_end(&rest.end, &self.router.wire_of_boundary(region.end())?),

@@ -2,13 +2,14 @@
 
 mod attempt;
 mod feed;
+mod lookup;
 mod restore;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use base::runtime;
+use base::{RegionId, runtime};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use proto::{kvrpcpb, pdpb};
 use tls::Dialer;
 
+use self::lookup::REGIONS_AHEAD;
 use crate::cache::{Region, RegionCache};
 use crate::call::{Call, Seeds};
 use crate::keys::{KeyForm, KeyRange, Mode, Pair};
@@ -25,7 +27,7 @@ use crate::retry::Cause;
 use crate::store::{PD_REFRESH_TIMEOUT, Stores};
 use crate::{Api, ClientOptions, Error, Keyspace};
 
-/// The number of regions in one request when the cache is warmed up.
+/// The number of regions in one response from PD.
 const REGIONS_AT_ONCE: usize = 1024;
 
 /// The routing state shared by all clones of a client.
@@ -40,6 +42,8 @@ pub(crate) struct Router {
     cache: Mutex<RegionCache>,
     /// Held while asking PD for a region's new leader, so that waiting requests share the result.
     looking: tokio::sync::Mutex<()>,
+    /// The regions whose requests wait for `looking`. Its next holder asks for all of them.
+    overdue: Mutex<BTreeMap<RegionId, Arc<Region>>>,
 }
 
 impl Router {
@@ -71,6 +75,7 @@ impl Router {
             stores,
             cache: Mutex::default(),
             looking: Default::default(),
+            overdue: Mutex::default(),
         })
     }
 
@@ -268,23 +273,30 @@ impl Router {
         let mut unsent: VecDeque<(Part<I>, Option<Call>)> = parts.into_iter().map(|part| (part, None)).collect();
         let mut responses = Vec::new();
         let mut tries = FuturesUnordered::new();
+        let mut in_flight: Vec<Arc<Region>> = Vec::new();
         let mut is_write = false;
         loop {
             while tries.len() < PARTS_AT_ONCE
                 && let Some(((region, items), tried)) = unsent.pop_front()
             {
+                // The route may have been reloaded while the part waited.
+                let covers = |new: &Arc<Region>| new.reaches(region.end());
+                let region = self.usable(region.start()).filter(covers).unwrap_or(region);
+                in_flight.push(region.clone());
                 let mut part = tried.unwrap_or_else(|| call.part(&self.jitter));
                 part.inherit(call);
                 let request = make(&items);
                 is_write = request.effect() == Effect::Write;
                 tries.push(Box::pin(async move {
                     let response = self.one_try(&mut part, &region, request).await;
-                    (response, part, items)
+                    (response, part, region, items)
                 }));
             }
-            let Some((response, mut part, items)) = tries.next().await else {
+            let Some((response, mut part, region, items)) = tries.next().await else {
                 return Ok(responses);
             };
+            let at = in_flight.iter().position(|other| Arc::ptr_eq(other, &region));
+            in_flight.swap_remove(at.expect("each attempt has an entry"));
             let parts = match response {
                 Ok(Some(response)) => {
                     responses.push((items, response));
@@ -293,6 +305,14 @@ impl Router {
                 // The region has changed, so its items may now span several regions.
                 Ok(None) => {
                     call.inherit(&part);
+                    if items
+                        .iter()
+                        .any(|item| self.usable(&self.form.boundary(key(item).0)).is_none())
+                    {
+                        let mut unfinished = [&in_flight[..], &[region]].concat();
+                        unfinished.extend(unsent.iter().take(REGIONS_AHEAD).map(|((region, _), _)| region.clone()));
+                        self.refresh(&part, unfinished).await;
+                    }
                     self.parts(&mut part, items, &key).await
                 }
                 Err(error) => Err(error),
@@ -323,12 +343,19 @@ impl Router {
         items.sort_by(|a, b| a.0.cmp(&b.0));
         let mut parts: VecDeque<Part<I>> = VecDeque::new();
         let mut bytes = 0;
-        for (boundary, item) in items {
+        let (mut items, mut is_loaded) = (items.into_iter(), false);
+        while let Some((boundary, item)) = items.next() {
             let size = key(&item).1;
             let fits = parts.back().is_some_and(|(region, part)| {
                 region.contains(&boundary) && part.len() < PART_ITEMS_MAX && bytes + size <= PART_BYTES_MAX
             });
             if !fits {
+                if !is_loaded && items.len() > 0 && self.usable(&boundary).is_none() {
+                    let mut rest = vec![boundary.clone()];
+                    rest.extend(items.as_slice().iter().map(|(boundary, _)| boundary.clone()));
+                    self.load(call, rest).await?;
+                    is_loaded = true;
+                }
                 parts.push_back((self.region(call, &boundary).await?, Vec::new()));
                 bytes = 0;
             }

@@ -109,6 +109,8 @@ pub(crate) struct Cursor {
     page: usize,
     options: ScanOptions,
     done: bool,
+    /// The scan has left its first region, so it loads routes ahead. Most scans never do.
+    is_long: bool,
 }
 
 /// The parameters of one scan request. In a reverse scan, `start_key` is the upper bound.
@@ -128,6 +130,7 @@ impl Cursor {
             page: PAGE_FIRST,
             options,
             done: false,
+            is_long: false,
         }
     }
 
@@ -166,7 +169,12 @@ impl Cursor {
     /// Returns the next region and the part of the range that it contains.
     async fn next_part(&self, router: &Router, call: &mut Call) -> Result<(Arc<Region>, KeyRange), Error> {
         let form = &router.form;
-        let mut region = if !self.options.reverse {
+        if self.is_long && self.options.reverse {
+            router.load_towards_end(call, &form.boundaries(&self.range)).await?;
+        }
+        let mut region = if self.is_long && !self.options.reverse {
+            router.first_region(call, &form.boundaries(&self.range)).await?
+        } else if !self.options.reverse {
             router.region(call, &form.boundary(&self.range.start)).await?
         } else if self.range.end.is_empty() {
             router.region_before(call, &Bytes::new()).await?
@@ -201,6 +209,7 @@ impl Cursor {
     /// Advances past the last pair. Advances past all of `part` if the response is `complete` and shorter than the limit.
     pub fn advance(&mut self, part: KeyRange, pairs: &[kvrpcpb::KvPair], complete: bool) {
         let whole = complete && pairs.len() < self.limit();
+        self.is_long |= whole;
         match (self.options.reverse, pairs.last().map(|pair| pair.key.clone())) {
             (_, None) if !whole => {}
             (false, Some(last)) if !whole => self.range.start = after(&last),

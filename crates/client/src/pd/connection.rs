@@ -57,6 +57,9 @@ pub(crate) struct Shared {
     pub(super) jitter: Seeds,
 }
 
+/// Fits a page of 1,024 regions with the longest keys, which `ScanRegions` lists twice.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
 /// A connection to the member that was the leader when it was opened, or to a member that relays to it.
 pub(crate) struct Link {
     /// The first hop of `path`.
@@ -65,6 +68,8 @@ pub(crate) struct Link {
     pub client: PdClient<Channel>,
     /// True if the member serves timestamps over plain frames in addition to gRPC.
     pub has_tso_frames: bool,
+    /// True once the member has rejected `BatchScanRegions`.
+    pub(super) lacks_batch_scan: AtomicBool,
     /// True if `url` is an entry port, which stands for the leader and relays the requests to stores.
     is_entry: bool,
     pub(super) clock: ClockClient<Channel>,
@@ -81,7 +86,8 @@ impl Link {
             url,
             path,
             is_entry,
-            client: PdClient::new(channel.clone()),
+            client: PdClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX),
+            lacks_batch_scan: AtomicBool::new(false),
             has_tso_frames: reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
             clock: ClockClient::new(channel.clone()),
             keyspaces: KeyspaceClient::new(channel),

@@ -62,6 +62,7 @@ responses!(
     pdpb::GetStoreResponse,
     pdpb::GetRegionResponse,
     pdpb::ScanRegionsResponse,
+    pdpb::BatchScanRegionsResponse,
     pdpb::SplitRegionsResponse,
     pdpb::GetGcSafePointResponse,
     pdpb::GetGcSafePointV2Response,

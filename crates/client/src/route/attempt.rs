@@ -254,20 +254,25 @@ impl Router {
 
     /// Reloads a region from PD, unless another caller has updated it since `seen`.
     async fn reload_region(&self, seen: &Arc<Region>) -> Arc<Region> {
+        self.overdue.lock().insert(seen.id(), seen.clone());
         let _looking = self.looking.lock().await;
+        self.overdue.lock().remove(&seen.id());
         let known = self.cache.lock().find(seen.start());
         if let Some(known) = known.filter(|known| !Arc::ptr_eq(known, seen)) {
             return known;
         }
-        let mut call = Call::begin(LEADER_CHECK_TIMEOUT, &self.jitter);
-        let reply = self.pd.region_within(&mut call, seen.start().clone(), false).await;
-        let reply = reply.and_then(|reply| self.learn(reply));
+        let mut overdue = Vec::from_iter(std::mem::take(&mut *self.overdue.lock()).into_values());
+        let reply = if overdue.is_empty() {
+            let mut call = Call::begin(LEADER_CHECK_TIMEOUT, &self.jitter);
+            let reply = self.pd.region_within(&mut call, seen.start().clone(), false).await;
+            reply.and_then(|reply| self.learn(reply)).ok()
+        } else {
+            overdue.push(seen.clone());
+            self.reload(LEADER_CHECK_TIMEOUT, &overdue).await;
+            None
+        };
         // Without newer information, the caller keeps waiting.
-        self.cache
-            .lock()
-            .find(seen.start())
-            .or(reply.ok())
-            .unwrap_or_else(|| seen.clone())
+        self.cache.lock().find(seen.start()).or(reply).unwrap_or_else(|| seen.clone())
     }
 
     /// Handles a follower read or stale read that got no response. The cached leader stays unchanged.

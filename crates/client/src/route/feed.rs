@@ -13,23 +13,12 @@ use crate::call::Call;
 use crate::keys::KeyRange;
 use crate::store::{Store, is_removed};
 
-/// The number of regions that a cache miss loads.
-const REGIONS_AHEAD: usize = 256;
-
 impl Router {
     /// Returns the first region of a wire range and its leader's store. Returns `None` if that store cannot be contacted.
     pub async fn locate(&self, call: &mut Call, range: &KeyRange) -> Result<Option<(Arc<Region>, Arc<Store>)>, Error> {
-        let boundaries = self.form.boundaries(range);
-        let is_cached = self.cache.lock().find(&boundaries.start).is_some();
-        if !is_cached {
-            let regions = self
-                .pd
-                .scan_regions_within(call, &boundaries.start, &boundaries.end, REGIONS_AHEAD);
-            for region in regions.await?.into_iter().filter(|region| region.leader.is_some()) {
-                self.learn(region)?;
-            }
-        }
-        let region = self.region(call, &boundaries.start).await?;
+        // A watch locates each of its regions again when their routes go stale, so the lookup continues beyond `range`.
+        let boundaries = KeyRange::from(self.form.boundary(&range.start)..);
+        let region = self.first_region(call, &boundaries).await?;
         match self.stores.get(call, region.store()).await {
             Ok(Some(store)) => return Ok(Some((region, store))),
             Ok(None) => self.cache.lock().try_next_peer(&region),

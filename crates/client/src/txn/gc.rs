@@ -137,7 +137,7 @@ impl TxnClient {
     /// Returns the part of a range of boundaries that is in its first region, and the rest.
     async fn split_off_region(&self, range: Option<KeyRange>) -> Result<Option<(KeyRange, Option<KeyRange>)>, Error> {
         let Some(range) = range else { return Ok(None) };
-        let region = self.core.router.region(&mut self.call(), &range.start).await?;
+        let region = self.core.router.first_region(&mut self.call(), &range).await?;
         let end = min_end(&range.end, region.end());
         let rest = (end != range.end).then(|| KeyRange {
             start: end.clone(),
@@ -232,7 +232,7 @@ impl Core {
         up_to: Ts,
     ) -> Result<(Vec<kvrpcpb::LockInfo>, Option<Bytes>), Error> {
         loop {
-            let region = self.router.region(call, &self.router.form.boundary(&range.start)).await?;
+            let region = self.router.first_region(call, &self.router.form.boundaries(range)).await?;
             let end = min_end(&range.end, &self.router.wire_of_boundary(region.end())?);
             let request = kvrpcpb::ScanLockRequest {
                 max_version: up_to.0,

@@ -98,6 +98,13 @@ impl Core {
             txns.entry(txn_id(&lock)).or_default().push(lock);
         }
         let call = &*call;
+        if txns.len() > 1 {
+            let firsts = Vec::from_iter(txns.values().map(|locks| &locks[0]));
+            let unknown = firsts.iter().filter(|lock| self.statuses.get(lock).is_none());
+            let primaries = unknown.map(|lock| &lock.primary_lock).collect();
+            let loaded = self.router.load_keys(call, primaries).await;
+            loaded.map_err(|error| error.with_last(|| locked(firsts[0], &self.router.form)))?;
+        }
         let settled = stream::iter(txns.into_values()).map(|locks| async move {
             let mut part = call.part(&self.router.jitter);
             let settled = self.resolve_txn(&mut part, &locks, purpose).await;

@@ -67,6 +67,8 @@ impl Core {
             start_ts,
             snapshot: Snapshot::new(self.clone(), commit_ts, call.left()).validating(start_ts),
         };
+        let starts = validation.ranges.iter().map(|(range, _)| &range.start).collect();
+        self.router.load_keys(call, starts).await?;
         let part = || call.part(&self.router.jitter);
         let ranges = stream::iter(validation.ranges.clone()).map(|(range, pairs)| validator.check_range(part(), range, pairs));
         let ranges = ranges.buffer_unordered(AT_ONCE).try_collect::<()>();

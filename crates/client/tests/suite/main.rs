@@ -1,6 +1,7 @@
 //! Tests the client through its public interface, against a fake cluster in the same process.
 
 mod fake;
+mod lookups;
 mod raw;
 mod txn;
 mod txn_faults;

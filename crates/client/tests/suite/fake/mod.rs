@@ -59,6 +59,11 @@ pub struct Fake {
     pub is_tikv: AtomicBool,
     /// The cluster level that PD reports. TiKV's PD reports none, which is zero. The stores stay at level 3.
     pub pd_level: AtomicU32,
+    /// The error with which PD rejects `BatchScanRegions`.
+    pub batch_scan_error: Mutex<Option<tonic::Code>>,
+    /// The calls of `BatchScanRegions`, and those of all region lookups.
+    pub batch_scans: AtomicU64,
+    pub lookups: AtomicU64,
     pub requests: AtomicU64,
     /// Puts and swaps that were carried out.
     pub writes: AtomicU64,
@@ -132,6 +137,9 @@ impl Fake {
             cluster: AtomicU64::new(CLUSTER),
             is_tikv: AtomicBool::new(false),
             pd_level: AtomicU32::new(0),
+            batch_scan_error: Mutex::new(None),
+            batch_scans: AtomicU64::new(0),
+            lookups: AtomicU64::new(0),
             requests: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             batches: AtomicU64::new(0),
@@ -233,6 +241,16 @@ impl Fake {
             .expect("regions cover all keys")
             .id;
         state.leaders.insert(id, store);
+    }
+
+    /// Gives every region new replicas and a leader on `store`, so that no hint can repair a cached route.
+    pub fn replace_replicas(&self, store: u64) {
+        let mut state = self.state.lock();
+        state.leaders.values_mut().for_each(|leader| *leader = store);
+        for region in &mut state.regions {
+            region.region_epoch.as_mut().expect("set").conf_ver += 1;
+            region.peers.iter_mut().for_each(|peer| peer.id += 10);
+        }
     }
 
     /// Returns the stored pairs by wire key.

@@ -26,6 +26,7 @@ impl FakePd {
     }
 
     fn answer(&self, region: Option<metapb::Region>) -> Result<Response<pdpb::GetRegionResponse>, Status> {
+        self.fake.lookups.fetch_add(1, Ordering::SeqCst);
         let Some(region) = region else {
             return Ok(Response::new(pdpb::GetRegionResponse {
                 header: self.fake.header(),
@@ -39,6 +40,29 @@ impl FakePd {
             leader,
             ..Default::default()
         }))
+    }
+
+    fn scan(&self, ranges: &[pdpb::KeyRange], limit: i32) -> Vec<pdpb::Region> {
+        self.fake.lookups.fetch_add(1, Ordering::SeqCst);
+        let state = self.fake.state.lock();
+        let within = |region: &&metapb::Region| {
+            let next = ranges.partition_point(|range| !range.end_key.is_empty() && range.end_key <= region.start_key);
+            ranges
+                .get(next)
+                .is_some_and(|range| region.end_key.is_empty() || region.end_key > range.start_key)
+        };
+        let with_leader = |region: &metapb::Region| pdpb::Region {
+            region: Some(region.clone()),
+            leader: state.leader_of(region),
+            ..Default::default()
+        };
+        state
+            .regions
+            .iter()
+            .filter(within)
+            .take(limit as usize)
+            .map(with_leader)
+            .collect()
     }
 
     fn check<T>(&self, request: &Request<T>, header: impl Fn(&T) -> Option<&pdpb::RequestHeader>) -> Result<(), Status> {
@@ -118,21 +142,36 @@ impl Pd for FakePd {
     ) -> Result<Response<pdpb::ScanRegionsResponse>, Status> {
         self.check(&request, |request| request.header.as_ref())?;
         let query = request.into_inner();
-        let state = self.fake.state.lock();
-        let within = |region: &&metapb::Region| {
-            (region.end_key.is_empty() || region.end_key > query.start_key)
-                && (query.end_key.is_empty() || region.start_key < query.end_key)
+        let range = pdpb::KeyRange {
+            start_key: query.start_key,
+            end_key: query.end_key,
         };
-        let with_leader = |region: &metapb::Region| pdpb::Region {
-            region: Some(region.clone()),
-            leader: state.leader_of(region),
-            ..Default::default()
-        };
-        let regions = state.regions.iter().filter(within).take(query.limit as usize);
         Ok(Response::new(pdpb::ScanRegionsResponse {
             header: self.fake.header(),
-            regions: regions.map(with_leader).collect(),
+            regions: self.scan(&[range], query.limit),
             ..Default::default()
+        }))
+    }
+
+    async fn batch_scan_regions(
+        &self,
+        request: Request<pdpb::BatchScanRegionsRequest>,
+    ) -> Result<Response<pdpb::BatchScanRegionsResponse>, Status> {
+        self.maybe_hang().await;
+        self.check(&request, |request| request.header.as_ref())?;
+        self.fake.batch_scans.fetch_add(1, Ordering::SeqCst);
+        if let Some(code) = *self.fake.batch_scan_error.lock() {
+            return Err(Status::new(code, "rejected"));
+        }
+        let query = request.into_inner();
+        assert!(
+            query
+                .ranges
+                .is_sorted_by(|a, b| !a.end_key.is_empty() && a.end_key <= b.start_key)
+        );
+        Ok(Response::new(pdpb::BatchScanRegionsResponse {
+            header: self.fake.header(),
+            regions: self.scan(&query.ranges, query.limit),
         }))
     }
 
