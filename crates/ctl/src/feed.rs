@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use base::{MonoTime, StoreId, Ts, codec};
 use bytes::Bytes;
-use client::{KeyRange, RawClient};
+use client::{KeyRange, RawClient, ReadAhead};
 use engine::kv::{Range, region_range};
 use proto::ferrite_feed::feeds_client::FeedsClient;
 use proto::ferrite_feed::{GetRawFeedRequest, ListRequest, RawFeedResponse, SetRawFeedRequest};
@@ -160,8 +160,9 @@ async fn walk(
 ) -> anyhow::Result<Vec<JournaledRange>> {
     let (mut stores, mut journaled, mut rest) = (BTreeMap::new(), Vec::new(), Some(range.clone()));
     let mut give_up = MonoTime::now() + RETRY_TIMEOUT;
+    let routes = ReadAhead::new(client.pd());
     while let Some(range) = rest.clone() {
-        let found = client.pd().region(range.start.clone()).await?;
+        let found = routes.region(&range.start).await?;
         let (region, leader) = (found.region.unwrap_or_default(), found.leader.unwrap_or_default());
         let obstacle = if leader.store_id == 0 {
             "it has no leader".to_owned()
@@ -193,6 +194,7 @@ async fn walk(
             bail!("region {} is unavailable: {obstacle}; run the command again", region.id);
         }
         tokio::time::sleep(RETRY_PAUSE).await;
+        routes.forget();
     }
     Ok(journaled)
 }

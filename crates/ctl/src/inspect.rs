@@ -16,6 +16,7 @@ use super::listing::ListAction;
 use super::output::{Field, Output, precise_time, size};
 use super::text::Form;
 
+const LOOKUPS_AT_ONCE: usize = 32;
 /// The number of regions per request to PD.
 pub const PAGE: usize = 1000;
 /// For the health summary, which commands can do without.
@@ -200,8 +201,10 @@ async fn split(
 ) -> anyhow::Result<bool> {
     let (hundredths, ids) = client.pd().split_regions(boundaries).await?;
     let mut regions = Vec::with_capacity(ids.len());
-    for id in ids {
-        regions.extend(found(client.pd().region_by_id(id).await)?);
+    for ids in ids.chunks(LOOKUPS_AT_ONCE) {
+        for outcome in futures::future::join_all(ids.iter().map(|id| client.pd().region_by_id(*id))).await {
+            regions.extend(found(outcome)?);
+        }
     }
     out.table(regions.iter().map(|region| region_fields(region, style)).collect())?;
     if hundredths < 100 {

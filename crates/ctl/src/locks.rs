@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use base::{ClockMap, MonoTime, RegionId, StoreId, Ts, codec};
 use bytes::Bytes;
-use client::TxnClient;
+use client::{ReadAhead, TxnClient};
 use proto::kvrpcpb::{self, LockInfo, MvccInfo, MvccLock, Op};
 use proto::metapb::Region;
 use proto::pdpb;
@@ -51,7 +51,7 @@ pub async fn mvcc(client: &TxnClient, out: &mut Output<impl Write>, key: &str) -
         let mut answer = store.mvcc_get_by_key(request).await?.into_inner();
         Ok::<_, Status>((answer.region_error.take().map(|error| error.message), answer))
     };
-    let (_, answer) = ask_leader(client, &boundary, ask).await?;
+    let (_, answer) = ask_leader(client, &ReadAhead::new(client.pd()), &boundary, ask).await?;
     check(answer.error)?;
     let rows = history_rows(&answer.info.unwrap_or_default(), out.form);
     if rows.is_empty() {
@@ -70,6 +70,7 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
         None => Bytes::new(),
     };
     let max_ts = point_in_time::resolve(args.max_ts, client.pd()).await?;
+    let routes = ReadAhead::new(client.pd());
     let (mut found, mut from, mut start) = (Vec::new(), encode_boundary(&prefix), prefix.clone());
     loop {
         let ask = async |mut store: TikvClient<Channel>, context| {
@@ -83,7 +84,7 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
             let mut answer = store.kv_scan_lock(request).await?.into_inner();
             Ok::<_, Status>((answer.region_error.take().map(|error| error.message), answer))
         };
-        let (region, answer) = ask_leader(client, &from, ask).await?;
+        let (region, answer) = ask_leader(client, &routes, &from, ask).await?;
         check(answer.error.map(|error| format!("{error:?}")).unwrap_or_default())?;
         if args.limit != 0 && answer.locks.len() >= args.limit as usize {
             let id = RegionId(region.id);
@@ -110,18 +111,20 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
 /// learns of that a moment later. `ask` returns the region error, if there is one, and the response.
 async fn ask_leader<A>(
     client: &TxnClient,
+    routes: &ReadAhead,
     boundary: &Bytes,
     ask: impl AsyncFn(TikvClient<Channel>, Box<kvrpcpb::Context>) -> Result<(Option<String>, A), Status>,
 ) -> anyhow::Result<(Region, A)> {
     let deadline = MonoTime::now() + RETRY_TIMEOUT;
     loop {
-        let region = client.pd().region(boundary.clone()).await?;
-        let (refused, answer) = ask(leader(client, &region).await?, context(client, &region).into()).await?;
+        let region = routes.region(boundary).await?;
+        let (refused, answer) = ask(leader(client, routes, &region).await?, context(client, &region).into()).await?;
         match refused {
             None => return Ok((region.region.unwrap_or_default(), answer)),
             Some(reason) if MonoTime::now() >= deadline => bail!("the region is unavailable, try again: {reason}"),
             Some(_) => tokio::time::sleep(PAUSE).await,
         }
+        routes.forget();
     }
 }
 
@@ -183,12 +186,12 @@ fn context(client: &TxnClient, region: &pdpb::Region) -> kvrpcpb::Context {
     }
 }
 
-async fn leader(client: &TxnClient, region: &pdpb::Region) -> anyhow::Result<TikvClient<Channel>> {
+async fn leader(client: &TxnClient, routes: &ReadAhead, region: &pdpb::Region) -> anyhow::Result<TikvClient<Channel>> {
     let id = region.region.as_ref().map_or(0, |region| region.id);
     let store = region.leader.map_or(0, |leader| leader.store_id);
-    let found = client.pd().store(StoreId(store)).await;
-    let (store, _) = found.with_context(|| format!("find the leader of region {id}"))?;
-    dial(&store.address, client.pd().dialer()).await
+    let found = routes.address(StoreId(store)).await;
+    let address = found.with_context(|| format!("find the leader of region {id}"))?;
+    dial(&address, client.pd().dialer()).await
 }
 
 async fn dial(address: &str, dialer: &Dialer) -> anyhow::Result<TikvClient<Channel>> {

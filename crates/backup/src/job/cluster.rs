@@ -225,6 +225,8 @@ impl Connections {
 
     /// Cuts `spans` at the current region boundaries, so that the parts can run in parallel. Returns them in key order.
     pub(super) async fn partition(&self, spans: &[Span]) -> Result<Vec<Span>> {
+        // A new phase of a job must not use the routes from before the previous one.
+        self.routes.forget();
         let mut parts = Vec::new();
         for span in spans {
             let mut rest = span.clone();
@@ -250,7 +252,12 @@ impl Connections {
     pub(super) async fn walk(&self, span: Span, mut step: impl AsyncFnMut(Route) -> Result<Bytes>) -> Result<()> {
         let mut remaining = Some(span);
         while let Some(rest) = remaining {
-            let reached = retry(async || step(self.route(&rest).await?).await).await?;
+            let mut is_retry = false;
+            let reached = retry(async || {
+                let route = self.route(&rest, std::mem::replace(&mut is_retry, true)).await?;
+                step(route).await
+            })
+            .await?;
             remaining = span::after(&rest, &reached);
         }
         Ok(())
@@ -268,8 +275,12 @@ impl Connections {
         walks.buffer_unordered(concurrency).try_collect().await
     }
 
-    async fn route(&self, span: &Span) -> Result<Route> {
-        let found = self.pd().region(span.start.clone()).await?;
+    async fn route(&self, span: &Span, is_retry: bool) -> Result<Route> {
+        let found = if is_retry {
+            self.pd().region(span.start.clone()).await?
+        } else {
+            self.routes.region(&span.start).await?
+        };
         let region = found.region.unwrap_or_default();
         let part = span::clip(span, &region.start_key, &region.end_key).filter(|part| part.start == span.start);
         match part.zip(found.leader) {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use base::{ClockMap, ClusterLevel, MonoTime, StoreId, Timings, Ts};
-use client::Pd;
+use client::{Pd, ReadAhead};
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Limits, LimitsRequest};
@@ -28,6 +28,7 @@ const PD_PINGS: (Duration, Duration) = (Duration::from_secs(6), Duration::from_s
 /// Connects on demand, with the addresses and certificates of a PD client.
 pub struct Connections {
     pd: Pd,
+    pub(super) routes: ReadAhead,
     timings: Timings,
     channels: Mutex<HashMap<String, Channel>>,
 }
@@ -36,6 +37,7 @@ impl Connections {
     pub fn new(pd: &Pd) -> Connections {
         Connections {
             pd: pd.clone(),
+            routes: ReadAhead::new(pd),
             timings: Timings::DEFAULT,
             channels: Mutex::default(),
         }
@@ -94,10 +96,10 @@ impl Connections {
         id: u64,
         call: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T> {
-        let (store, _) = self.pd().store(StoreId(id)).await?;
+        let address = self.routes.address(StoreId(id)).await?;
         unpack(
-            format!("store {id} at {}", store.address),
-            call(self.channel(&store.address, false, STORE_PINGS)?).await,
+            format!("store {id} at {address}"),
+            call(self.channel(&address, false, STORE_PINGS)?).await,
         )
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base::{MonoTime, RegionId};
 use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{GetOperatorRequest, OperatorStatus, ScatterRegionRequest};
 
@@ -16,6 +17,7 @@ use crate::{Progress, Report, Result};
 /// The default of `raft.region-split-size`.
 const REGION_BYTES: u64 = 96 << 20;
 const SPLITS_AT_ONCE: usize = 256;
+const POLLS_AT_ONCE: usize = 32;
 const SCATTER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -34,6 +36,7 @@ pub async fn split_and_scatter(cluster: &Cluster, extents: Vec<Extent>, report: 
         scatter(cluster, regions.iter().map(|region| region.0).collect()).await?;
         progress.advance(keys.len() as u64, 0, report);
     }
+    cluster.routes.forget();
     Ok(())
 }
 
@@ -62,28 +65,31 @@ async fn scatter(cluster: &Cluster, regions_id: Vec<u64>) -> Result<()> {
         .call_pd(async |channel| PdClient::new(channel).scatter_region(request.clone()).await)
         .await?;
     let deadline = MonoTime::now() + SCATTER_TIMEOUT;
-    for region_id in request.regions_id {
-        // With a replica on every store, only the leader moves, which does not disturb an ingestion.
-        let region = cluster
-            .pd()
-            .region_by_id(RegionId(region_id))
+    let waits = stream::iter(request.regions_id).map(|region_id| wait_until_scattered(cluster, region_id, deadline));
+    waits.buffer_unordered(POLLS_AT_ONCE).try_collect().await
+}
+
+async fn wait_until_scattered(cluster: &Cluster, region_id: u64, deadline: MonoTime) -> Result<()> {
+    // With a replica on every store, only the leader moves, which does not disturb an ingestion.
+    let region = cluster
+        .pd()
+        .region_by_id(RegionId(region_id))
+        .await
+        .ok()
+        .and_then(|found| found.region);
+    if region.is_none_or(|region| region.peers.len() >= cluster.stores.len()) {
+        return Ok(());
+    }
+    let get = async |channel| {
+        PdClient::new(channel)
+            .get_operator(GetOperatorRequest {
+                header: cluster.header(),
+                region_id,
+            })
             .await
-            .ok()
-            .and_then(|found| found.region);
-        if region.is_none_or(|region| region.peers.len() >= cluster.stores.len()) {
-            continue;
-        }
-        let get = async |channel| {
-            PdClient::new(channel)
-                .get_operator(GetOperatorRequest {
-                    header: cluster.header(),
-                    region_id,
-                })
-                .await
-        };
-        while MonoTime::now() < deadline && cluster.call_pd(&get).await?.status() == OperatorStatus::Running {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    };
+    while MonoTime::now() < deadline && cluster.call_pd(&get).await?.status() == OperatorStatus::Running {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
