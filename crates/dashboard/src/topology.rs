@@ -379,7 +379,7 @@ mod tests {
         };
         let states = GcStates {
             shared: Gc::new(Ts(5), Ts(5), None, vec![pin]),
-            keyspaces: BTreeMap::new(),
+            keyspaces: Default::default(),
             now_seconds: 100_000,
             tso_bound_ms: 0,
             last_gap: None,

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, StoreId, Ts};
+use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, SharedLevel, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pd::{
@@ -176,6 +176,8 @@ pub struct StorePd {
     cluster: ClusterId,
     stores: Mutex<BTreeMap<StoreId, Store>>,
     ignores_deadlines: AtomicBool,
+    /// The highest cluster level that PD has reported.
+    reported_level: SharedLevel,
 }
 
 enum Link {
@@ -211,6 +213,7 @@ impl StorePd {
             },
             stores: Mutex::default(),
             ignores_deadlines: AtomicBool::new(false),
+            reported_level: SharedLevel::default(),
         }
     }
 
@@ -250,6 +253,7 @@ impl StorePd {
             link: Link::Remote(remote),
             stores: Mutex::default(),
             ignores_deadlines: AtomicBool::new(false),
+            reported_level: SharedLevel::default(),
         }
     }
 
@@ -319,7 +323,10 @@ impl PdLink for StorePd {
 
     async fn cluster_level(&self, deadline: MonoTime) -> Result<ClusterLevel, Error> {
         match self.request_pd(Request::ClusterLevel, deadline).await? {
-            Reply::ClusterLevel(level) => Ok(level),
+            Reply::ClusterLevel(level) => {
+                self.reported_level.raise(level);
+                Ok(level)
+            }
             other => mismatch(other),
         }
     }
@@ -435,7 +442,12 @@ impl PdLink for StorePd {
     }
 
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error> {
-        match self.request_pd(Request::Gc(pd::GcRequest::SafePoints), deadline).await? {
+        let request = if self.reported_level.get() >= ClusterLevel::V0_6 {
+            pd::GcRequest::DistinctSafePoints
+        } else {
+            pd::GcRequest::SafePoints
+        };
+        match self.request_pd(Request::Gc(request), deadline).await? {
             Reply::SafePoints(all) => Ok(all.into()),
             other => mismatch(other),
         }

@@ -1,5 +1,7 @@
 //! Which of PD's requests a tenant may make: those on its own etcd keys and leases, regions and GC state.
 
+use std::sync::Arc;
+
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use base::KeyRange;
@@ -57,10 +59,15 @@ pub(crate) fn visible_keyspaces(caller: &Caller, mut keyspaces: Vec<KeyspaceMeta
 pub(crate) fn visible_gc_states(caller: &Caller, mut states: GcStates) -> GcStates {
     let Some(tenant) = caller.tenant() else { return states };
     if !tenant.rights.has_keyspace(None, Read) {
-        states.keyspaces.retain(|id, _| tenant.rights.has_keyspace(Some(*id), Read));
+        states = states.only(
+            tenant
+                .rights
+                .keyspaces()
+                .filter(|id| tenant.rights.has_keyspace(Some(*id), Read)),
+        );
         states.shared = states.shared.fork();
     }
-    for gc in states.keyspaces.values_mut().chain([&mut states.shared]) {
+    for gc in Arc::make_mut(&mut states.keyspaces).values_mut().chain([&mut states.shared]) {
         let pins = gc.pins().map(|pin| visible_pin(caller, pin)).collect();
         *gc = Gc::new(gc.gc_safe_point, gc.txn_safe_point, gc.client_until_seconds, pins);
     }

@@ -6,12 +6,13 @@
 
 mod ranges;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use base::{MonoTime, Ts};
+use base::{ClusterLevel, MonoTime, Ts};
 use client::{AbortKind, Api, ClientOptions, GcPolicy, KeyRange, Keyspace, TlsOptions, TxnClient};
-use pd::gc::GcStates;
+use pd::gc::{Gc, GcStates, Scope};
 use pd::{ClusterRequest, GcRequest, Handle, Liveness, Reply, Request};
 use proto::ferrite_raft as wire;
 use tls::Dialer;
@@ -28,6 +29,8 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// should not be a noticeable load.
 const AGING_MIN: Duration = Duration::from_secs(1);
 const AGING_MAX: Duration = Duration::from_secs(3600);
+/// The keyspaces that one request ages, which bounds its time on PD's thread.
+const AGED_MAX: usize = 512;
 /// The timeout of each step of a lock scan.
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -103,10 +106,10 @@ impl Collector {
             bail!("unexpected reply type");
         };
         // The shared scope comes first, because the others follow it.
-        for (scope, _) in states.scopes().filter(|(scope, _)| is_aging_due || scope.is_some()) {
-            let life = self.life;
-            ask(&self.handle, Request::Gc(GcRequest::Age { scope, now, life })).await?;
+        if is_aging_due {
+            self.age(None, now).await?;
         }
+        self.age_keyspaces(now).await?;
         if is_aging_due {
             self.aging = MonoTime::now() + (self.life / 10).clamp(AGING_MIN, AGING_MAX);
         }
@@ -120,10 +123,63 @@ impl Collector {
             return Ok(None);
         };
         let locks = self.resolve_locks(up_to, &states).await?;
-        for (scope, target) in due {
-            ask(&self.handle, Request::Gc(GcRequest::AdvanceGcSafePoint { scope, target })).await?;
-        }
+        self.advance_gc_safe_points(due).await?;
         Ok(Some((up_to, locks)))
+    }
+
+    async fn age(&self, scope: Scope, now: Ts) -> Result<(), pd::Error> {
+        let life = self.life;
+        ask(&self.handle, Request::Gc(GcRequest::Age { scope, now, life }))
+            .await
+            .map(drop)
+    }
+
+    async fn age_keyspaces(&self, now: Ts) -> Result<(), pd::Error> {
+        if self.may_batch() {
+            for ids in self.keyspaces_to_age().await?.chunks(AGED_MAX) {
+                ask(&self.handle, Request::Gc(GcRequest::AgeKeyspaces(ids.to_vec()))).await?;
+            }
+        }
+        for id in self.keyspaces_to_age().await? {
+            self.age(Some(id), now).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the keyspaces that are behind the shared scope, or have a takeover or a pin that may have expired.
+    async fn keyspaces_to_age(&self) -> Result<Vec<u32>, pd::Error> {
+        let GcStates { shared, keyspaces, .. } = gc_states(&self.handle).await?;
+        let may_change = |gc: &Gc| {
+            gc.txn_safe_point < shared.txn_safe_point || gc.client_until_seconds.is_some() || gc.pins().next().is_some()
+        };
+        Ok(keyspaces.iter().filter(|(_, gc)| may_change(gc)).map(|(id, _)| *id).collect())
+    }
+
+    /// Scopes with the same target advance in one step, so stores never need the safe points of those that follow the shared one.
+    async fn advance_gc_safe_points(&self, due: Vec<(Scope, Ts)>) -> Result<(), pd::Error> {
+        let mut by_target = BTreeMap::<Ts, Vec<Scope>>::new();
+        due.into_iter()
+            .for_each(|(scope, target)| by_target.entry(target).or_default().push(scope));
+        for (target, scopes) in by_target {
+            if self.may_batch() {
+                // The shared scope is the first, if it is among them.
+                let (scope, more) = (scopes[0], scopes[1..].iter().flatten().copied().collect());
+                ask(
+                    &self.handle,
+                    Request::Gc(GcRequest::AdvanceGcSafePoints { scope, more, target }),
+                )
+                .await?;
+            } else {
+                for scope in scopes {
+                    ask(&self.handle, Request::Gc(GcRequest::AdvanceGcSafePoint { scope, target })).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn may_batch(&self) -> bool {
+        self.handle.status().cluster_level >= ClusterLevel::V0_6
     }
 
     /// Resolves the locks up to `up_to` that are at or below the txn safe point of their scope. Returns their number.

@@ -36,6 +36,7 @@ mod scopes;
 mod tidb;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
@@ -54,6 +55,8 @@ pub type Scope = Option<u32>;
 pub enum GcRequest {
     /// The GC safe point of every scope.
     SafePoints,
+    /// The same without the keyspaces that have the shared one. Stores send it from cluster level 6 on.
+    DistinctSafePoints,
     /// The complete state of every scope.
     States,
     /// For the GC driver: advances the txn safe point automatically, unless a client controls the scope. `now` is a fresh
@@ -62,6 +65,14 @@ pub enum GcRequest {
         scope: Scope,
         now: Ts,
         life: Duration,
+    },
+    /// Ages those of these keyspaces that no client or TiDB holds back, with one command. Requires cluster level 6.
+    AgeKeyspaces(Vec<u32>),
+    /// Advances the GC safe points of `scope` and of `more` keyspaces with one command. Requires cluster level 6.
+    AdvanceGcSafePoints {
+        scope: Scope,
+        more: Vec<u32>,
+        target: Ts,
     },
     /// For the GC driver, after it has resolved the locks up to `target`.
     AdvanceGcSafePoint {
@@ -102,7 +113,7 @@ pub enum GcRequest {
 #[derive(Clone, Debug, PartialEq)]
 pub struct GcStates {
     pub shared: Gc,
-    pub keyspaces: BTreeMap<u32, Gc>,
+    pub keyspaces: Arc<BTreeMap<u32, Gc>>,
     /// The time by which pins expire.
     pub now_seconds: u64,
     /// All issued timestamps are below this millisecond.
@@ -120,6 +131,27 @@ impl GcStates {
     pub fn scopes(&self) -> impl Iterator<Item = (Scope, &Gc)> {
         let keyspaces = self.keyspaces.iter().map(|(id, gc)| (Some(*id), gc));
         [(None, &self.shared)].into_iter().chain(keyspaces)
+    }
+
+    /// Drops the keyspaces that are not in `ids`, without visiting them.
+    #[must_use]
+    pub fn only(self, ids: impl IntoIterator<Item = u32>) -> GcStates {
+        let kept = ids.into_iter().filter_map(|id| Some((id, self.keyspaces.get(&id)?.clone())));
+        GcStates {
+            keyspaces: Arc::new(kept.collect()),
+            ..self
+        }
+    }
+
+    /// Drops the keyspaces that have the shared GC safe point. That changes the GC safe point of no key.
+    #[must_use]
+    pub fn only_distinct(self) -> GcStates {
+        let distinct = self
+            .keyspaces
+            .iter()
+            .filter(|(_, gc)| gc.gc_safe_point != self.shared.gc_safe_point);
+        let ids = Vec::from_iter(distinct.map(|(id, _)| *id));
+        self.only(ids)
     }
 
     /// The GC safe point that holds for every key.

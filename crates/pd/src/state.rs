@@ -401,7 +401,7 @@ impl State {
                     record.client_collects.then_some(record.client_until_seconds),
                     record.pins,
                 ),
-                keyspaces: record.keyspace_gc.into_iter().map(keyspace_gc).collect(),
+                keyspaces: Arc::new(record.keyspace_gc.into_iter().map(keyspace_gc).collect()),
                 gaps,
             },
             scheduling: Scheduling::from_record(record.scheduling.unwrap_or_default()),

@@ -170,10 +170,10 @@ pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> 
             Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Reply::Done),
             Err(status) => Err(status.into()),
         },
-        Request::Gc(pd::GcRequest::SafePoints) => {
+        Request::Gc(kind @ (pd::GcRequest::SafePoints | pd::GcRequest::DistinctSafePoints)) => {
             let request = GetAllKeyspacesGcStatesRequest {
                 header: header.clone(),
-                ferrite_only_distinct: false,
+                ferrite_only_distinct: matches!(kind, pd::GcRequest::DistinctSafePoints),
             };
             let mut all = proto::ferrite_raft::SafePoints::default();
             match client

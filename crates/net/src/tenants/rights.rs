@@ -76,6 +76,11 @@ impl Rights {
         granted.is_some_and(|granted| *granted >= access) || self.keys(access).covers(b"", b"")
     }
 
+    /// The keyspaces that a grant names.
+    pub fn keyspaces(&self) -> impl Iterator<Item = u32> {
+        self.keyspaces.keys().copied()
+    }
+
     /// The keyspace whose rate quota pays for requests that name no key.
     pub fn first_keyspace(&self) -> Option<u32> {
         self.keyspaces.keys().next().copied()

@@ -200,7 +200,8 @@ pub(super) fn state(states: &GcStates, scope: Scope) -> GcState {
     }
 }
 
-pub(super) fn all_states(states: &GcStates) -> GetAllKeyspacesGcStatesResponse {
+pub(super) fn all_states(states: GcStates, only_distinct: bool) -> GetAllKeyspacesGcStatesResponse {
+    let states = &if only_distinct { states.only_distinct() } else { states };
     let global = states.shared.live_pins(states.now_seconds).filter(|pin| is_global(pin));
     GetAllKeyspacesGcStatesResponse {
         gc_states: states.scopes().map(|(scope, _)| state(states, scope)).collect(),

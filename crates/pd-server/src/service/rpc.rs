@@ -490,8 +490,10 @@ impl Pd for PdService {
         call: Call<GetAllKeyspacesGcStatesRequest>,
     ) -> Outcome<GetAllKeyspacesGcStatesResponse> {
         let caller = Caller::of(&call);
-        self.check_cluster(call.into_inner().header)?;
-        self.respond(self.gc_states_for(&caller).await.map(|states| gc::all_states(&states)))
+        let request = call.into_inner();
+        self.check_cluster(request.header)?;
+        let states = self.gc_states_for(&caller).await;
+        self.respond(states.map(|states| gc::all_states(states, request.ferrite_only_distinct)))
     }
 
     async fn get_external_timestamp(&self, call: Call<GetExternalTimestampRequest>) -> Outcome<GetExternalTimestampResponse> {

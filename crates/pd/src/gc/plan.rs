@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use base::{Ts, WallTime};
+use base::{ClusterLevel, Ts, WallTime};
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::{self as record, Pin};
 use proto::ferrite_raft::SafePoints;
@@ -12,7 +12,7 @@ use proto::ferrite_raft::SafePoints;
 use super::clock::{self, GAP_MIN_MS};
 use super::owner::tenant_of;
 use super::tidb::has_running_tidb;
-use super::{GC_WORKER, GcRequest, GcStates, Scope, Scopes, ServiceSafePoint, TTL_FOREVER, is_global, retention_seconds};
+use super::{GC_WORKER, Gc, GcRequest, GcStates, Scope, Scopes, ServiceSafePoint, TTL_FOREVER, is_global, retention_seconds};
 use crate::Error;
 use crate::cluster::keyspaces;
 use crate::etcd::Etcd;
@@ -56,7 +56,25 @@ impl Planner<'_> {
             self.check_pin_limits(*scope, name, now_seconds)?;
         }
         let command = match request {
-            GcRequest::SafePoints => return Ok(Decision::SafePoints(self.gc_safe_points())),
+            GcRequest::SafePoints => return Ok(Decision::SafePoints(gc_safe_points(&self.gc_states(now_seconds)))),
+            GcRequest::DistinctSafePoints => {
+                return Ok(Decision::SafePoints(gc_safe_points(
+                    &self.gc_states(now_seconds).only_distinct(),
+                )));
+            }
+            GcRequest::AgeKeyspaces(_) | GcRequest::AdvanceGcSafePoints { .. }
+                if ClusterLevel::from(self.feature_level) < ClusterLevel::V0_6 =>
+            {
+                return Err(invalid(
+                    "advancing several keyspaces at once requires cluster level 6".to_owned(),
+                ));
+            }
+            GcRequest::AgeKeyspaces(ids) => return Ok(self.plan_joint_aging(ids, now_seconds)),
+            GcRequest::AdvanceGcSafePoints { scope, more, target } => Command::AdvanceGcSafePoint(record::AdvanceGcSafePoint {
+                keyspace: self.check_scope(scope)?,
+                target: target.0,
+                more_keyspaces: more,
+            }),
             GcRequest::States => return Ok(Decision::States(self.gc_states(now_seconds).into())),
             GcRequest::Age { scope, now, life } => return Ok(self.plan_aging(scope, now, life, now_seconds)),
             GcRequest::AdvanceGcSafePoint { scope, target } => Command::AdvanceGcSafePoint(record::AdvanceGcSafePoint {
@@ -223,16 +241,26 @@ impl Planner<'_> {
         }
     }
 
-    fn gc_safe_points(&self) -> SafePoints {
-        SafePoints {
-            shared: self.scopes.shared.gc_safe_point.0,
-            keyspaces: self
-                .scopes
-                .keyspaces
-                .iter()
-                .map(|(id, gc)| (*id, gc.gc_safe_point.0))
-                .collect(),
-        }
+    fn plan_joint_aging(&self, mut ids: Vec<u32>, now_seconds: u64) -> Decision {
+        let command = |id| record::AdvanceTxnSafePoint {
+            keyspace: Some(id),
+            target: self.scopes.shared.txn_safe_point.0,
+            now_seconds,
+            // The command ends no takeover, even if one is applied before it.
+            lease_seconds: u64::MAX,
+            ..Default::default()
+        };
+        ids.retain(|id| {
+            let mut own = command(*id);
+            self.scopes.hold_for_tidb(self.etcd, &mut own);
+            let is_behind = |gc: &Gc| gc.client_until_seconds.is_none() && gc.txn_safe_point.0 < own.target;
+            own.reader.is_none() && self.scopes.keyspaces.get(id).is_some_and(is_behind) && !self.scopes.is_noop(&own)
+        });
+        let Some(last) = ids.pop() else { return Decision::Nothing };
+        Decision::Propose(Box::new(Command::AdvanceTxnSafePoint(record::AdvanceTxnSafePoint {
+            more_keyspaces: ids,
+            ..command(last)
+        })))
     }
 
     fn gc_states(&self, now_seconds: u64) -> GcStates {
@@ -243,6 +271,13 @@ impl Planner<'_> {
             tso_bound_ms: self.tso_bound_ms,
             last_gap: self.scopes.gaps.0.last().copied(),
         }
+    }
+}
+
+fn gc_safe_points(states: &GcStates) -> SafePoints {
+    SafePoints {
+        shared: states.shared.gc_safe_point.0,
+        keyspaces: states.keyspaces.iter().map(|(id, gc)| (*id, gc.gc_safe_point.0)).collect(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The replicated GC state of all scopes, and how commands apply to it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base::Ts;
 use proto::ferrite_pd as record;
@@ -13,8 +14,8 @@ use crate::Error;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scopes {
     pub shared: Gc,
-    /// The keyspaces that have their own state.
-    pub keyspaces: BTreeMap<u32, Gc>,
+    /// The keyspaces that have their own state. Replies share the map, so that polling it copies nothing.
+    pub keyspaces: Arc<BTreeMap<u32, Gc>>,
     pub gaps: Gaps,
 }
 
@@ -39,7 +40,9 @@ impl Scopes {
     /// A keyspace gets its own state with the first change, starting from the shared safe points.
     fn of_mut(&mut self, scope: Scope) -> &mut Gc {
         match scope {
-            Some(id) => self.keyspaces.entry(id).or_insert_with(|| self.shared.fork()),
+            Some(id) => Arc::make_mut(&mut self.keyspaces)
+                .entry(id)
+                .or_insert_with(|| self.shared.fork()),
             None => &mut self.shared,
         }
     }
@@ -50,11 +53,28 @@ impl Scopes {
     }
 
     pub(crate) fn advance_gc_safe_point(&mut self, command: &record::AdvanceGcSafePoint) -> Result<Advanced, Error> {
+        for id in &command.more_keyspaces {
+            if let Some(gc) = Arc::make_mut(&mut self.keyspaces).get_mut(id) {
+                // A keyspace that rejects the target stays as it is.
+                let _advanced = gc.advance_gc(Ts(command.target));
+            }
+        }
         self.of_mut(command.keyspace).advance_gc(Ts(command.target))
     }
 
     pub(crate) fn advance_txn_safe_point(&mut self, command: &record::AdvanceTxnSafePoint) -> Result<Advanced, Error> {
-        let command = self.held_by_unscoped_pins(command);
+        let mut command = command.clone();
+        for id in std::mem::take(&mut command.more_keyspaces) {
+            if self.keyspaces.contains_key(&id) {
+                let keyspace = Some(id);
+                // A keyspace that has passed the target stays as it is.
+                let _advanced = self.advance_txn_safe_point(&record::AdvanceTxnSafePoint {
+                    keyspace,
+                    ..command.clone()
+                });
+            }
+        }
+        let command = self.held_by_unscoped_pins(&command);
         self.of_mut(command.keyspace).advance_txn(&command)
     }
 
@@ -131,7 +151,7 @@ impl Scopes {
 
     /// Records a gap of the TSO. No TTL runs during a gap.
     pub(crate) fn skip_time(&mut self, gap: record::TsoGap) {
-        for gc in self.keyspaces.values_mut().chain([&mut self.shared]) {
+        for gc in Arc::make_mut(&mut self.keyspaces).values_mut().chain([&mut self.shared]) {
             gc.postpone(gap.from_ms / 1000, (gap.to_ms - gap.from_ms) / 1000);
         }
         self.gaps.push(gap);

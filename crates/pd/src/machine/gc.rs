@@ -1,5 +1,6 @@
 //! Serves GC requests, and publishes txn safe points in etcd. The policy is in [`crate::gc`].
 
+use proto::etcdserverpb::{RequestOp, TxnRequest, request_op};
 use proto::ferrite_pd::EtcdCommand;
 use proto::ferrite_pd::etcd_command::Kind;
 
@@ -26,9 +27,16 @@ impl<T> Machine<T> {
         })
     }
 
-    /// Notes the scope whose txn safe point `command` may have advanced.
+    /// Notes the scopes whose txn safe point `command` may have advanced.
     pub(super) fn after_gc(&mut self, command: &Command) {
         self.unpublished.extend(advanced_scope(command));
+        if let Command::AdvanceTxnSafePoint(advance) = command {
+            let existing = advance
+                .more_keyspaces
+                .iter()
+                .filter(|id| self.state.gc.keyspaces.contains_key(id));
+            self.unpublished.extend(existing.copied().map(Some));
+        }
     }
 
     /// Sends the reply to `command`, but only after etcd holds the txn safe point that the command may have advanced. The caller
@@ -52,11 +60,22 @@ impl<T> Machine<T> {
     /// Publishes txn safe points in etcd, where Go clients read them. This takes a separate command, so that members of every
     /// version apply the command that advanced the safe point alike.
     pub(super) fn maybe_publish_safe_points(&mut self, effects: &mut Effects<T>) {
-        while self.is_ready()
-            && let Some(scope) = self.unpublished.pop_first()
-        {
-            if let Some(put) = self.state.safe_point_to_publish(scope) {
-                let kind = Some(Kind::Put(put));
+        while !self.unpublished.is_empty() && self.is_ready() {
+            let scopes = std::iter::from_fn(|| self.unpublished.pop_first());
+            let puts = scopes.filter_map(|scope| self.state.safe_point_to_publish(scope));
+            let mut puts = Vec::from_iter(puts.take(crate::etcd::OPS_MAX));
+            let kind = if puts.len() > 1 {
+                let op = |put| RequestOp {
+                    request: Some(request_op::Request::RequestPut(put)),
+                };
+                Some(Kind::Txn(TxnRequest {
+                    success: puts.into_iter().map(op).collect(),
+                    ..TxnRequest::default()
+                }))
+            } else {
+                puts.pop().map(Kind::Put)
+            };
+            if kind.is_some() {
                 self.propose(Command::Etcd(EtcdCommand { kind }), None, effects);
             }
         }

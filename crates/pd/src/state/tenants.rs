@@ -186,7 +186,7 @@ impl State {
         update_keyspace(policy, &keyspace, |quota| if is_deleted { Quota::default() } else { quota });
         if is_deleted {
             policy.grants.retain(|grant| grant.scope != Some(Scope::Keyspace(id)));
-            self.gc.keyspaces.remove(&id);
+            Arc::make_mut(&mut self.gc.keyspaces).remove(&id);
             self.delete_etcd_prefix(&crate::gc::tidb_key(Some(id), "/"));
         }
         Ok(keyspace)

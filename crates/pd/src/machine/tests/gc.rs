@@ -327,3 +327,43 @@ fn an_operator_advances_up_to_the_barriers_and_does_not_take_over() {
         }
     }
 }
+
+#[test]
+fn idle_keyspaces_advance_together_and_are_not_sent_to_stores() {
+    let (mut bench, ids) = (Bench::bootstrapped(), Vec::from_iter(1..=200));
+    assert!(bench.ask(Request::Gc(GcRequest::AgeKeyspaces(ids.clone()))).is_err());
+    bench.machine.state.feature_level = ClusterLevel::V0_6.into();
+    // Keyspace 1 was deleted, a barrier holds 2, a client controls 3, and a TiDB reads 4.
+    ids[1..].iter().for_each(|id| bench.machine.state.gc.separate(*id));
+    bench.must_ask(barrier(Some(2), "backup", Ts(20), 9999));
+    bench.must_advance(Some(3), Ts(30));
+    let reader = PutRequest {
+        key: "/keyspaces/tidb/4/tidb/server/minstartts/a".into(),
+        value: "40".into(),
+        ..Default::default()
+    };
+    bench.replay(Command::Etcd(record::EtcdCommand {
+        kind: Some(EtcdWrite::Put(reader)),
+    }));
+    bench.run_for(200);
+    let (target, applied) = (bench.age(None), bench.machine.applied());
+
+    bench.must_ask(Request::Gc(GcRequest::AgeKeyspaces(ids.clone())));
+    bench.must_ask(Request::Gc(GcRequest::AdvanceGcSafePoints {
+        scope: None,
+        more: ids.clone(),
+        target,
+    }));
+    assert_eq!(bench.machine.applied() - applied, 5, "two advances, and three writes to etcd");
+    let state = bench.machine.state();
+    assert_eq!(
+        [2, 3, 4, 5, 200].map(|id| state.gc.of(Some(id)).txn_safe_point),
+        [Ts(20), Ts(30), Ts(0), target, target]
+    );
+    assert!(!state.gc.keyspaces.contains_key(&1));
+    assert!(ids[1..].iter().all(|id| state.safe_point_to_publish(Some(*id)).is_none()));
+    let Reply::SafePoints(sent) = bench.must_ask(Request::Gc(GcRequest::DistinctSafePoints)) else {
+        panic!("another reply")
+    };
+    assert_eq!((sent.shared, sent.keyspaces), (target.0, [(2, 0), (3, 0), (4, 0)].into()));
+}
