@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, DescribeResponse, Enforcement, KeyspacePolicy, Usage};
+use proto::ferrite_tenant::{Access, DescribeResponse, Enforcement, Usage};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use serde::Serialize;
 use serde_json::Value;
@@ -82,23 +82,8 @@ pub async fn names_on_leader(State(collector): State<Arc<Collector>>) -> Result<
 
 /// Returns the names of the enabled keyspaces that reject writes because of their space quota. Fails on a follower.
 pub async fn full(pd: &pd::Handle) -> Result<Vec<String>, pd::Error> {
-    // Describing all keyspaces holds up the PD leader, so only a cluster with a space quota pays for it.
-    let has_space_quota = |keyspace: &KeyspacePolicy| keyspace.quota.is_some_and(|quota| quota.space_bytes > 0);
-    if !pd.status().tenants.keyspaces.iter().any(has_space_quota) {
-        return Ok(Vec::new());
-    }
-    Ok(full_names(&pd_server::tenants::describe(pd).await?))
-}
-
-fn full_names(described: &DescribeResponse) -> Vec<String> {
-    let listed = described.keyspaces.iter().zip(&described.usage);
-    let used: BTreeMap<u32, u64> = listed.map(|(keyspace, usage)| (keyspace.id, usage.space_bytes)).collect();
-    let limited = described.policy.iter().flat_map(|policy| &policy.keyspaces);
-    let full = limited.filter(|keyspace| {
-        let quota = keyspace.quota.map_or(0, |quota| quota.space_bytes);
-        keyspace.state() == KeyspaceState::Enabled && quota > 0 && used.get(&keyspace.id).is_some_and(|used| *used >= quota)
-    });
-    full.take(ROWS_MAX).map(|keyspace| keyspace.name.clone()).collect()
+    let full = pd_server::tenants::full(pd, ROWS_MAX).await?;
+    Ok(full.into_iter().map(|keyspace| keyspace.name).collect())
 }
 
 fn summarize(described: DescribeResponse) -> Keyspaces {
@@ -154,39 +139,5 @@ fn summarize(described: DescribeResponse) -> Keyspaces {
         count,
         keyspaces,
         prefix_grants,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proto::ferrite_tenant::{Policy, Quota};
-
-    use super::*;
-
-    #[test]
-    fn a_keyspace_is_full_from_its_space_quota_on() {
-        let is_full = |quota, space_bytes| {
-            let limited = KeyspacePolicy {
-                quota: Some(Quota {
-                    space_bytes: quota,
-                    requests_per_second: 1,
-                }),
-                ..KeyspacePolicy::default()
-            };
-            let described = DescribeResponse {
-                obstacle: String::new(),
-                policy: Some(Policy {
-                    keyspaces: vec![limited],
-                    ..Policy::default()
-                }),
-                keyspaces: vec![KeyspaceMeta::default()],
-                usage: vec![Usage {
-                    space_bytes,
-                    ..Usage::default()
-                }],
-            };
-            !full_names(&described).is_empty()
-        };
-        assert_eq!([is_full(0, 9), is_full(10, 9), is_full(10, 10)], [false, false, true]);
     }
 }

@@ -64,6 +64,13 @@ pub async fn describe(handle: &Handle) -> Result<DescribeResponse, pd::Error> {
     }
 }
 
+/// Returns up to `limit` enabled keyspaces that have reached their space quota.
+pub async fn full(handle: &Handle, limit: usize) -> Result<Vec<KeyspaceMeta>, pd::Error> {
+    ask(handle, Request::Tenants(TenantRequest::Full { limit }))
+        .await
+        .map(keyspaces)
+}
+
 /// Applies a change. Returns the keyspace whose state or configuration it has changed.
 pub(crate) async fn change(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
     Ok(keyspaces(ask(handle, Request::Tenants(TenantRequest::Change(kind))).await?).pop())

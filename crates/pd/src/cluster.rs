@@ -9,4 +9,4 @@ pub mod regions;
 pub mod rules;
 mod space;
 pub mod stores;
-pub(crate) mod usage;
+pub mod usage;

@@ -100,6 +100,10 @@ pub enum TenantRequest {
     /// The reply lists the keyspace whose state or configuration has changed, if any.
     Change(change::Kind),
     Describe,
+    /// Lists the enabled keyspaces that have reached their space quota.
+    Full {
+        limit: usize,
+    },
     /// A store's periodic report.
     Sync(SyncRequest),
 }

@@ -48,7 +48,7 @@ mod write_limit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, SharedLevel, StoreId};
@@ -169,6 +169,7 @@ pub(crate) struct Shared {
     delegates: RegionMap<Delegate>,
     /// The terms of the delegates whose regions start at the empty key. There can be two during a split.
     first_regions: RwLock<BTreeMap<RegionId, u64>>,
+    led_version: AtomicU64,
     transitions: transitions::TransitionLog,
     /// Applied index of each region, for compaction and reports.
     applied: RegionMap<u64>,
@@ -265,6 +266,7 @@ impl RaftStore {
             stall: stall::Stall::default(),
             delegates: RegionMap::default(),
             first_regions: RwLock::default(),
+            led_version: AtomicU64::new(0),
             transitions: transitions::TransitionLog::default(),
             applied: RegionMap::default(),
             unsynced: RegionMap::default(),
@@ -341,6 +343,11 @@ impl RaftStore {
     /// Returns the regions that this store leads.
     pub fn led_regions(&self) -> Vec<Arc<metapb::Region>> {
         self.shared.led_regions()
+    }
+
+    /// Increases after [`RaftStore::led_regions`] may have changed.
+    pub fn led_version(&self) -> u64 {
+        self.shared.led_version.load(Ordering::Acquire)
     }
 
     /// Returns a recent applied index of the region, without waking it.
@@ -520,6 +527,7 @@ impl Shared {
             Some(delegate) => self.delegates.insert(region, delegate),
             None => self.delegates.remove(region),
         }
+        self.led_version.fetch_add(1, Ordering::Release);
     }
 
     fn led(&self, region: RegionId) -> Option<Arc<metapb::Region>> {

@@ -180,7 +180,7 @@ impl Base<'_> {
     async fn load_grants(&self) -> anyhow::Result<Enforcer> {
         let (link, tenants) = (self.pd.link.clone(), self.security.tenants.clone());
         let data = (self.disk.engine.clone(), self.config.server.api_version);
-        Enforcer::start(self.registration.id, link, tenants, data, &self.disk.dir).await
+        Enforcer::start(self.registration.id, link, tenants, data, self.level.shared(), &self.disk.dir).await
     }
 
     /// Adds the store to the dashboard and to `/status`, and marks it as ready.

@@ -2,12 +2,16 @@
 //!
 //! A store loads the policy before it serves, and keeps the last one while PD is unreachable. `service::guard` enforces it.
 
+mod exchange;
 mod logs;
 mod meter;
-mod regions;
+mod parts;
 mod space;
+mod survey;
+#[cfg(test)]
+mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,25 +19,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use base::{MonoTime, StoreId};
+use base::{ClusterLevel, KeyRange, MonoTime, SharedLevel, StoreId};
 use engine::Engine;
 use net::tenants::Registry;
-use proto::ferrite_tenant::{Enforcement, RegionSpace, SyncRequest, Usage};
+use proto::ferrite_tenant::{Enforcement, Policy, SyncRequest, Usage};
 use raftstore::shell::RaftStore;
 use storage::ApiVersion;
 use storage::txn::Txn;
 use tracing::{debug, warn};
 
+use self::exchange::Exchange;
 use self::logs::LogEraser;
 pub use self::meter::Quotas;
 pub(crate) use self::meter::{Lane, Meter, Meters};
-use self::regions::RegionQueue;
+use self::survey::Survey;
 use crate::pd_client::{self, PdLink, deadline};
 
 /// The interval between reports to PD, which is also how long a change takes to arrive.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The number of keyspaces with a quota that are measured per interval, in turn.
-const MEASURED_MAX: usize = 16;
 /// An empty file that exists while the store enforces grants.
 const MARKER: &str = "grants-enforced";
 
@@ -42,18 +45,15 @@ pub struct Enforcer {
     store: StoreId,
     link: Arc<dyn PdLink>,
     registry: Registry,
-    quotas: Arc<Quotas>,
+    level: SharedLevel,
+    exchange: Exchange,
     /// Absent unless the store has keyspaces. On API V1, their keys are ordinary keys.
     engine: Option<Arc<dyn Engine>>,
+    survey: Option<Survey>,
     dir: PathBuf,
     has_marker: bool,
-    /// The latest measurement of each keyspace.
-    space: BTreeMap<u32, u64>,
-    regions: RegionQueue,
-    /// The keyspaces that PD has asked to measure.
-    requested: Vec<u32>,
-    /// The first id of the next turn of keyspaces with a quota.
-    next_measured: u32,
+    /// The [`RaftStore::led_version`] of the regions in `exchange`.
+    led_version: Option<u64>,
     reported_at: MonoTime,
 }
 
@@ -81,21 +81,22 @@ impl Enforcer {
         link: Arc<dyn PdLink>,
         registry: Registry,
         (engine, api): (Arc<dyn Engine>, ApiVersion),
+        level: SharedLevel,
         dir: &Path,
     ) -> anyhow::Result<Enforcer> {
         recall(dir, &registry);
+        let engine = (api == ApiVersion::V2).then_some(engine);
         let mut enforcer = Enforcer {
             store,
             link,
             registry,
-            quotas: Arc::default(),
-            engine: (api == ApiVersion::V2).then_some(engine),
+            level,
+            exchange: Exchange::new(net::random_id()),
+            survey: engine.clone().map(Survey::new),
+            engine,
             dir: dir.to_owned(),
             has_marker: dir.join(MARKER).exists(),
-            space: BTreeMap::new(),
-            regions: RegionQueue::default(),
-            requested: Vec::new(),
-            next_measured: 0,
+            led_version: None,
             reported_at: MonoTime::now(),
         };
         enforcer.sync(None).await.context("get the grants from PD")?;
@@ -104,7 +105,7 @@ impl Enforcer {
     }
 
     pub fn quotas(&self) -> Arc<Quotas> {
-        self.quotas.clone()
+        self.exchange.quotas.clone()
     }
 
     /// Runs until aborted.
@@ -128,87 +129,57 @@ impl Enforcer {
     /// `raft` is absent while the store starts.
     async fn sync(&mut self, raft: Option<&RaftStore>) -> Result<(), pd_client::Error> {
         let known = self.registry.rules();
+        let is_numbered = self.level.get() >= ClusterLevel::V0_6;
+        let usage = self.measure(raft, known.policy(), is_numbered).await;
         let request = SyncRequest {
             cluster_id: self.link.cluster().0,
             store_id: self.store.0,
-            version: known.policy().version,
             was_enforced: known.is_enforced(),
-            usage: self.usage().await,
-            regions: self.measure_regions(raft).await,
-            ..SyncRequest::default()
+            usage,
+            ..self.exchange.report(known.policy(), is_numbered)
         };
         let response = self.link.sync_tenants(request, deadline()).await?;
-        let policy = response.policy.as_ref().unwrap_or(known.policy());
+        let new = self.exchange.on_response(known.policy(), response);
+        let policy = new.as_ref().unwrap_or(known.policy());
         // The marker and the quotas come first, because installing a policy confirms it.
         let is_enforced = match policy.enforcement() {
             Enforcement::Unset => known.is_enforced(),
             set => set == Enforcement::On,
         };
         self.update_marker(is_enforced).await;
-        self.quotas.update(policy, &response.allowances);
         self.registry.install(policy);
-        self.requested = response.measure;
         Ok(())
     }
 
-    async fn usage(&mut self) -> Vec<Usage> {
-        let Some(engine) = self.engine.clone() else {
+    /// Measures what has changed, and returns the rates since the last call.
+    async fn measure(&mut self, raft: Option<&RaftStore>, policy: &Policy, is_numbered: bool) -> Vec<Usage> {
+        let (Some(survey), Some(raft), exchange) = (&mut self.survey, raft, &mut self.exchange) else {
             return Vec::new();
         };
-        let mut due: BTreeSet<u32> = std::mem::take(&mut self.requested).into_iter().collect();
-        due.extend(self.take_turn());
-        due.iter().for_each(|keyspace| self.regions.push(*keyspace));
-        if !due.is_empty() {
-            let keyspaces = due.clone();
-            let measure = move || {
-                keyspaces
-                    .into_iter()
-                    .filter_map(|id| Some((id, space::measure(&*engine, id).ok()?)))
-                    .collect()
-            };
-            let measured: Vec<(u32, u64)> = tokio::task::spawn_blocking(measure).await.unwrap_or_default();
-            self.space.extend(measured);
-        }
         let now = MonoTime::now();
-        let seconds = now
-            .since(std::mem::replace(&mut self.reported_at, now))
-            .max(INTERVAL)
-            .as_secs_f64();
-        let counts = self.quotas.take_counts();
-        due.extend(counts.keys());
-        let usage = |keyspace| {
-            let (requests, throttled) = counts.get(&keyspace).copied().unwrap_or_default();
-            // A report replaces the previous one, so it must not guess the space.
-            Some(Usage {
-                keyspace,
-                space_bytes: *self.space.get(&keyspace)?,
-                requests_per_second: requests as f64 / seconds,
-                throttled_per_second: throttled as f64 / seconds,
-            })
-        };
-        let usage = due.iter().copied().filter_map(usage).collect();
-        self.requested
-            .extend(due.into_iter().filter(|id| !self.space.contains_key(id)));
-        usage
-    }
-
-    async fn measure_regions(&mut self, raft: Option<&RaftStore>) -> Vec<RegionSpace> {
-        let (Some(engine), Some(raft), false) = (self.engine.clone(), raft, self.regions.is_empty()) else {
-            return Vec::new();
-        };
-        let parts = self.regions.take(raft.led_regions()).into_iter();
-        let measure = move || Vec::from_iter(parts.filter_map(|part| space::measure_part(&*engine, part).ok()));
-        tokio::task::spawn_blocking(measure).await.unwrap_or_default()
-    }
-
-    /// Returns the next keyspaces that have a quota.
-    fn take_turn(&mut self) -> Vec<u32> {
-        let rules = self.registry.rules();
-        let limited = rules.policy().keyspaces.iter().filter(|keyspace| keyspace.quota.is_some());
-        let mut rest = limited.map(|keyspace| keyspace.id).filter(|id| *id >= self.next_measured);
-        let turn = rest.by_ref().take(MEASURED_MAX).collect();
-        self.next_measured = rest.next().unwrap_or(0);
-        turn
+        let elapsed = now.since(std::mem::replace(&mut self.reported_at, now)).max(INTERVAL);
+        let mut usage = BTreeMap::from_iter(
+            exchange
+                .quotas
+                .take_rates(elapsed)
+                .into_iter()
+                .map(|each| (each.keyspace, each)),
+        );
+        let version = raft.led_version();
+        if self.led_version.replace(version) != Some(version) {
+            let led = raft.led_regions().into_iter();
+            exchange
+                .parts
+                .set_led(led.map(|region| KeyRange::new(&region.start_key, &region.end_key)).collect());
+        }
+        survey.find_changes(exchange);
+        if is_numbered {
+            survey.maybe_poll(&mut exchange.parts, policy);
+        } else {
+            survey.add_totals(exchange, policy, &mut usage).await;
+        }
+        survey.measure(&mut exchange.parts).await;
+        usage.into_values().collect()
     }
 
     /// After a failure, the next call tries again.

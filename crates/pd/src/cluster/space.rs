@@ -5,22 +5,22 @@
 
 use std::collections::BTreeMap;
 
+use base::StoreId;
 use bytes::Bytes;
 use proto::ferrite_tenant::RegionSpace;
 
 #[derive(Debug, Default)]
 pub struct Spaces {
-    /// By start key. They never overlap.
-    parts: BTreeMap<Bytes, RegionSpace>,
+    /// By start key, with the stores that reported them. They never overlap.
+    parts: BTreeMap<Bytes, (StoreId, RegionSpace)>,
     totals: BTreeMap<u32, u64>,
 }
 
 impl Spaces {
-    pub fn record(&mut self, mut part: RegionSpace) {
-        if part.start >= part.end {
-            return;
-        }
-        while let Some(old) = self.remove_overlapping(&part) {
+    /// Returns the parts that `part` replaces. It must not be empty.
+    pub fn record(&mut self, store: StoreId, mut part: RegionSpace) -> Vec<(StoreId, RegionSpace)> {
+        let replaced = Vec::from_iter(std::iter::from_fn(|| self.remove_overlapping(&part)));
+        for (_, old) in &replaced {
             let total = self.totals.entry(old.keyspace).or_default();
             *total = total.saturating_sub(old.space_bytes);
         }
@@ -28,7 +28,8 @@ impl Spaces {
         *total = total.saturating_add(part.space_bytes);
         // A slice would keep the whole message alive.
         (part.start, part.end) = (Bytes::copy_from_slice(&part.start), Bytes::copy_from_slice(&part.end));
-        self.parts.insert(part.start.clone(), part);
+        self.parts.insert(part.start.clone(), (store, part));
+        replaced
     }
 
     /// Returns the bytes of one replica of the keyspace.
@@ -36,8 +37,8 @@ impl Spaces {
         self.totals.get(&keyspace).copied().unwrap_or_default()
     }
 
-    fn remove_overlapping(&mut self, part: &RegionSpace) -> Option<RegionSpace> {
-        let (_, last) = self.parts.range(..part.end.clone()).next_back()?;
+    fn remove_overlapping(&mut self, part: &RegionSpace) -> Option<(StoreId, RegionSpace)> {
+        let (_, (_, last)) = self.parts.range(..part.end.clone()).next_back()?;
         let start = (last.end > part.start).then(|| last.start.clone())?;
         self.parts.remove(&start)
     }
@@ -59,12 +60,15 @@ mod tests {
             (1, "a", "m", 40, 100),
             (1, "a", "z", 90, 90),
         ] {
-            spaces.record(RegionSpace {
-                keyspace,
-                start: start.into(),
-                end: end.into(),
-                space_bytes,
-            });
+            spaces.record(
+                StoreId(1),
+                RegionSpace {
+                    keyspace,
+                    start: start.into(),
+                    end: end.into(),
+                    space_bytes,
+                },
+            );
             assert_eq!(spaces.total(1), expected, "{start}..{end}");
         }
         assert_eq!(spaces.total(2), 7);

@@ -1,200 +1,241 @@
-//! The leader's view of what each keyspace uses, and how it divides rate quotas among the stores.
+//! The leader's view of what each keyspace uses, and the allowances that it gives the stores.
 //!
-//! Each store reports about once a second, and gets its allowances in response. A new leader starts without reports.
+//! # Problem
+//!
+//! A quota covers the whole cluster, but each store enforces it alone, and reports once a second. With 100 stores and 10,000
+//! quotas, complete responses would carry a million allowances a second, although most tenants are idle.
+//!
+//! # Rule
+//!
+//! The leader keeps running totals, and a report touches only the keyspaces that it or its predecessor names. The response has the
+//! allowances of those keyspaces, and of the ones that have changed for all stores since the previous response.
+//!
+//! That is correct only if the store has applied the previous response, which it shows with consecutive sequence numbers. After any
+//! other number, both sides start over: the response has all allowances, and the store reports all its regions again. This one rule
+//! covers lost, late and repeated messages, a restarted store and a new leader. Below cluster level 6, stores send no number.
+//!
+//! # Example
+//!
+//! 1. Store 1 reports a region that brings `shop` to its space quota. The next response to each store says that `shop` is full.
+//! 2. The response to report 7 of store 2 is lost, so store 2 numbers its next report 9.
+//! 3. The leader expects 8, and therefore responds with all allowances. The response to report 10 is empty again.
 
-use std::collections::BTreeMap;
+mod accounts;
+pub mod policy;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, StoreId};
-use proto::ferrite_tenant::{Allowance, Quota, RegionSpace, Usage};
+use bytes::Bytes;
+use proto::ferrite_tenant::{Policy, RegionSpace, SyncRequest, SyncResponse, Usage};
+use proto::keyspacepb::KeyspaceMeta;
 
-use super::keyspaces::{COUNT_MAX, Keyspaces};
+pub use self::accounts::Layout;
+use self::accounts::{Accounts, Rates};
+use self::policy::History;
 use super::space::Spaces;
 
 /// An older report says nothing about a store's requests.
 const RATES_EXPIRE: Duration = Duration::from_secs(5);
 /// How long a new leader waits for all stores before it declares that a keyspace is below its space quota.
 const WARM_UP: Duration = Duration::from_secs(10);
-/// Each store measures this many keyspaces per interval, in turn. Those that have a quota are measured more often.
+/// How long it waits for a store that is still reporting its regions.
+const WARM_UP_MAX: Duration = Duration::from_secs(60);
+/// A store without sequence numbers is asked to measure this many keyspaces per interval, in turn.
 const MEASURED_MAX: usize = 32;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
-/// The part of a rate quota that is divided equally, so that an idle store can admit the requests that show its demand.
-const EQUAL_PART: f64 = 0.05;
+/// A store starts over if more of its parts are replaced between two reports.
+const REPLACED_MAX: usize = 256;
 
-/// The latest reports of all stores.
+/// The latest reports of all stores, and their totals.
 #[derive(Debug, Default)]
 pub struct UsageReports {
     first_report: Option<MonoTime>,
     stores: BTreeMap<StoreId, StoreUsage>,
     spaces: Spaces,
+    accounts: Accounts,
+    history: History,
 }
 
 #[derive(Debug, Default)]
 struct StoreUsage {
-    keyspaces: BTreeMap<u32, (MonoTime, Usage)>,
-    /// When the store is next asked to measure keyspaces, and the first of them.
+    reported_at: MonoTime,
+    /// The number of the last report, or zero if the store must start over.
+    sequence: u64,
+    /// The store has reported all its regions to this leader.
+    is_complete: bool,
+    /// The revision and the number of the accounts at the last response.
+    revision: u64,
+    keyspaces: usize,
+    rates: BTreeMap<u32, Rates>,
+    /// The start keys of the store's parts that others have replaced since the last response.
+    replaced: Vec<Bytes>,
+    /// Without sequence numbers: the space of all the store's replicas, when it next measures keyspaces, and the first of them.
+    space: BTreeMap<u32, u64>,
     measure_at: MonoTime,
-    measure_from: u32,
-}
-
-/// The number of stores that have not been removed, and of replicas per region.
-#[derive(Clone, Copy, Debug)]
-pub struct Layout {
-    pub stores: usize,
-    pub replicas: usize,
-    /// All stores report the space of their regions. Those of release 0.3.0 report only their totals.
-    pub has_region_reports: bool,
+    measure_from: usize,
 }
 
 impl UsageReports {
-    pub fn record(&mut self, now: MonoTime, store: StoreId, report: Vec<Usage>) {
-        self.first_report.get_or_insert(now);
-        let keyspaces = &mut self.stores.entry(store).or_default().keyspaces;
-        for usage in report {
-            if keyspaces.len() < COUNT_MAX || keyspaces.contains_key(&usage.keyspace) {
-                keyspaces.insert(usage.keyspace, (now, usage));
+    /// Catches up with the replicated state. Call it before the other methods. Without a change, it takes constant time.
+    pub fn follow(&mut self, policy: &Arc<Policy>, keyspaces: &[KeyspaceMeta], layout: Layout) {
+        // Even a deleted keyspace stays in the list.
+        if keyspaces.len() != self.accounts.ids().len() {
+            keyspaces.iter().for_each(|keyspace| self.accounts.open(keyspace.id));
+        }
+        self.accounts.set_layout(layout);
+        for (keyspace, quota) in self.history.advance(policy) {
+            self.accounts.set_quota(keyspace, quota);
+        }
+    }
+
+    /// Forgets the stores that were removed, and the rates of those that have stopped reporting.
+    pub fn retain_stores(&mut self, now: MonoTime, mut is_kept: impl FnMut(StoreId) -> bool) {
+        self.stores.retain(|id, store| {
+            let is_kept = is_kept(*id);
+            if !store.rates.is_empty() && (!is_kept || now.since(store.reported_at) >= RATES_EXPIRE) {
+                store.set_rates(BTreeMap::new(), &mut self.accounts);
+                // The store still holds the shares that it got for those rates.
+                store.sequence = 0;
+            }
+            if !is_kept {
+                for (keyspace, bytes) in &store.space {
+                    self.accounts.replace_replicas(*keyspace, Some(*bytes), None);
+                }
+            }
+            is_kept
+        });
+    }
+
+    /// Records a store's report, and returns the response.
+    pub fn sync(&mut self, now: MonoTime, report: SyncRequest) -> SyncResponse {
+        let (id, is_numbered) = (StoreId(report.store_id), report.sequence != 0);
+        report.regions.into_iter().for_each(|part| self.record_part(id, part));
+        let store = self.stores.entry(id).or_default();
+        let is_incremental = store.sequence != 0 && store.sequence.checked_add(1) == Some(report.sequence);
+        (store.reported_at, store.sequence) = (now, report.sequence);
+        store.is_complete |= is_incremental && report.is_complete;
+        let mut due = store.record(&report.usage, &mut self.accounts);
+        self.maybe_end_warm_up(now);
+
+        let (store, accounts) = (self.stores.entry(id).or_default(), &self.accounts);
+        let own = |keyspace| store.rates.get(&keyspace).copied().unwrap_or_default();
+        let allowance = |keyspace: &u32| accounts.allowance(*keyspace, own(*keyspace));
+        let allowances = if is_incremental {
+            due.extend(accounts.changed_since(store.revision));
+            due.iter().filter_map(allowance).collect()
+        } else {
+            accounts.ids().iter().filter_map(allowance).collect()
+        };
+        let measure = match (is_numbered, is_incremental) {
+            (true, true) => &accounts.ids()[store.keyspaces..],
+            (true, false) => accounts.ids(),
+            (false, _) => store.take_turn(now, accounts.ids()),
+        };
+        (store.revision, store.keyspaces) = (accounts.revision(), accounts.ids().len());
+        let (replaced, policy) = (take(&mut store.replaced), self.history.current());
+        let edits = if is_numbered {
+            self.history.since(report.version)
+        } else {
+            Vec::new()
+        };
+        SyncResponse {
+            policy: (report.version != policy.version && edits.is_empty()).then(|| policy.clone()),
+            edits,
+            allowances,
+            measure: measure.to_vec(),
+            is_incremental,
+            replaced: if is_incremental { replaced } else { Vec::new() },
+        }
+    }
+
+    /// Returns the sum of the reports for a keyspace. Its space is that of one replica.
+    pub fn total(&self, keyspace: u32) -> Usage {
+        self.accounts.total(keyspace)
+    }
+
+    /// Returns the keyspaces that have reached their space quota, in ascending order.
+    pub fn full(&self) -> impl Iterator<Item = u32> {
+        self.accounts.full()
+    }
+
+    /// A late report of a region's former leader can replace that of the current one, which is therefore asked to repeat its own.
+    fn record_part(&mut self, store: StoreId, part: RegionSpace) {
+        if part.start >= part.end || !self.accounts.has(part.keyspace) {
+            return;
+        }
+        let mut touched = vec![part.keyspace];
+        for (reporter, old) in self.spaces.record(store, part) {
+            touched.push(old.keyspace);
+            match self.stores.get_mut(&reporter).filter(|_| reporter != store) {
+                Some(other) if other.replaced.len() < REPLACED_MAX => other.replaced.push(old.start),
+                Some(other) => other.sequence = 0,
+                None => {}
             }
         }
-    }
-
-    pub fn record_regions(&mut self, report: Vec<RegionSpace>) {
-        report.into_iter().for_each(|part| self.spaces.record(part));
-    }
-
-    pub fn retain_stores(&mut self, mut is_kept: impl FnMut(StoreId) -> bool) {
-        self.stores.retain(|store, _| is_kept(*store));
-    }
-
-    /// Returns the keyspaces that `store` should measure now.
-    pub fn take_measured(&mut self, now: MonoTime, store: StoreId, keyspaces: &Keyspaces) -> Vec<u32> {
-        let Some(usage) = self.stores.get_mut(&store).filter(|usage| now >= usage.measure_at) else {
-            return Vec::new();
-        };
-        let rest = keyspaces.tail(usage.measure_from);
-        usage.measure_from = rest.get(MEASURED_MAX).map_or(0, |next| next.id);
-        usage.measure_at = now + MEASURE_INTERVAL;
-        rest.iter().take(MEASURED_MAX).map(|keyspace| keyspace.id).collect()
-    }
-
-    /// Sums the reports for a keyspace. Its space is that of one replica.
-    pub fn total(&self, now: MonoTime, keyspace: u32, layout: Layout) -> Usage {
-        let mut total = Usage {
-            keyspace,
-            ..Usage::default()
-        };
-        for usage in self.stores.values().filter_map(|store| store.current(now, keyspace)) {
-            total.space_bytes = total.space_bytes.saturating_add(usage.space_bytes);
-            total.requests_per_second += usage.requests_per_second;
-            total.throttled_per_second += usage.throttled_per_second;
+        touched.dedup();
+        for keyspace in touched {
+            self.accounts.set_region_bytes(keyspace, self.spaces.total(keyspace));
         }
-        total.space_bytes = if layout.has_region_reports {
-            self.spaces.total(keyspace)
-        } else {
-            total.space_bytes / layout.replicas.min(layout.stores).max(1) as u64
-        };
-        total
     }
 
-    pub fn allowance(&self, now: MonoTime, store: StoreId, keyspace: u32, quota: Quota, layout: Layout) -> Allowance {
-        let total = self.total(now, keyspace, layout);
-        let own = self.stores.get(&store).and_then(|store| store.current(now, keyspace));
-        let is_full = quota.space_bytes > 0 && total.space_bytes >= quota.space_bytes;
-        let reporting = self.stores.values().filter(|store| store.keyspaces.contains_key(&keyspace));
-        let is_complete = reporting.count() >= layout.stores || self.first_report.is_some_and(|at| now.since(at) >= WARM_UP);
-        Allowance {
-            keyspace,
-            requests_per_second: share(
-                quota.requests_per_second as f64,
-                demand(&own.unwrap_or_default()),
-                demand(&total),
-                layout.stores.max(1) as f64,
-            ),
-            is_full: (is_full || is_complete || quota.space_bytes == 0).then_some(is_full),
+    fn maybe_end_warm_up(&mut self, now: MonoTime) {
+        if self.accounts.is_warm() {
+            return;
+        }
+        let is_reporting =
+            |store: &StoreUsage| store.sequence != 0 && !store.is_complete && now.since(store.reported_at) < RATES_EXPIRE;
+        let wait = if self.stores.values().any(is_reporting) {
+            WARM_UP_MAX
+        } else {
+            WARM_UP
+        };
+        let complete = self.stores.values().filter(|store| store.is_complete).count();
+        if now.since(*self.first_report.get_or_insert(now)) >= wait || complete >= self.accounts.layout().stores {
+            self.accounts.end_warm_up();
         }
     }
 }
 
 impl StoreUsage {
-    fn current(&self, now: MonoTime, keyspace: u32) -> Option<Usage> {
-        let &(reported, mut usage) = self.keyspaces.get(&keyspace)?;
-        if now.since(reported) >= RATES_EXPIRE {
-            (usage.requests_per_second, usage.throttled_per_second) = (0.0, 0.0);
-        }
-        Some(usage)
-    }
-}
-
-/// A client that waits for each response sends no more than it is allowed. Throttled requests therefore count twice, so that the
-/// share of a store that throttles can double with each report.
-fn demand(usage: &Usage) -> f64 {
-    usage.requests_per_second + usage.throttled_per_second
-}
-
-/// Returns the part of `quota` for a store with the demand `own`. The parts of all stores add up to the quota.
-fn share(quota: f64, own: f64, total: f64, stores: f64) -> f64 {
-    let by_demand = total.min(quota * (1.0 - EQUAL_PART));
-    let proportional = if total > 0.0 { by_demand * own / total } else { 0.0 };
-    proportional + (quota - by_demand) / stores
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LAYOUT: Layout = Layout {
-        stores: 3,
-        replicas: 3,
-        has_region_reports: false,
-    };
-    const START: MonoTime = MonoTime(1_000_000_000);
-    const QUOTA: Quota = Quota {
-        space_bytes: 100,
-        requests_per_second: 900,
-    };
-
-    /// Each store's client sends as much of `offered` as it is allowed.
-    fn run(reports: &mut UsageReports, shares: &mut [f64; 3], offered: [f64; 3], rounds: usize) {
-        for _ in 0..rounds {
-            for (at, share) in shares.iter_mut().enumerate() {
-                let (store, sent) = (StoreId(at as u64), offered[at].min(*share));
-                let usage = Usage {
-                    requests_per_second: sent,
-                    throttled_per_second: if sent < offered[at] { sent } else { 0.0 },
-                    ..Usage::default()
-                };
-                reports.record(START, store, vec![usage]);
-                *share = reports.allowance(START, store, 0, QUOTA, LAYOUT).requests_per_second;
+    /// Returns the keyspaces that have requests in this report or in the previous one.
+    fn record(&mut self, report: &[Usage], accounts: &mut Accounts) -> BTreeSet<u32> {
+        let mut rates = BTreeMap::new();
+        for usage in report {
+            if !accounts.has(usage.keyspace) {
+                continue;
+            }
+            rates.insert(usage.keyspace, Rates::of(usage));
+            if self.sequence == 0 {
+                let old = self.space.insert(usage.keyspace, usage.space_bytes);
+                accounts.replace_replicas(usage.keyspace, old, Some(usage.space_bytes));
             }
         }
+        self.set_rates(rates, accounts)
     }
 
-    #[test]
-    fn a_rate_quota_follows_the_demand() {
-        let (mut reports, mut shares) = (UsageReports::default(), [0.0; 3]);
-        run(&mut reports, &mut shares, [0.0; 3], 1);
-        assert_eq!(shares, [300.0; 3]);
-        run(&mut reports, &mut shares, [9000.0, 0.0, 0.0], 3);
-        assert_eq!(shares.map(f64::round), [870.0, 15.0, 15.0]);
-        run(&mut reports, &mut shares, [0.0, 0.0, 600.0], 3);
-        assert!(shares[2] > 600.0, "{shares:?}");
-        run(&mut reports, &mut shares, [9000.0; 3], 30);
-        assert!(shares.iter().all(|share| *share > 100.0), "{shares:?}");
-        assert!((shares.iter().sum::<f64>() - 900.0).abs() < 20.0, "{shares:?}");
+    fn set_rates(&mut self, rates: BTreeMap<u32, Rates>, accounts: &mut Accounts) -> BTreeSet<u32> {
+        let touched = BTreeSet::from_iter(self.rates.keys().chain(rates.keys()).copied());
+        for keyspace in &touched {
+            let [old, new] = [&self.rates, &rates].map(|all| all.get(keyspace).copied().unwrap_or_default());
+            accounts.replace_rates(*keyspace, old, new);
+        }
+        self.rates = rates;
+        touched
     }
 
-    #[test]
-    fn a_new_leader_does_not_lift_a_space_quota_before_the_stores_report() {
-        let mut reports = UsageReports::default();
-        let mut is_full = |now, store, space_bytes| {
-            let usage = Usage {
-                space_bytes,
-                ..Usage::default()
-            };
-            reports.record(now, StoreId(store), vec![usage]);
-            reports.allowance(now, StoreId(store), 0, QUOTA, LAYOUT).is_full
-        };
-        assert_eq!([1, 2, 3].map(|store| is_full(START, store, 100)), [None, None, Some(true)]);
-        assert_eq!(is_full(START + WARM_UP, 1, 100), Some(true), "the others' space still counts");
-        assert_eq!(is_full(START + WARM_UP, 1, 99), Some(false));
+    fn take_turn<'a>(&mut self, now: MonoTime, keyspaces: &'a [u32]) -> &'a [u32] {
+        if now < self.measure_at {
+            return &[];
+        }
+        let (start, end) = (self.measure_from, keyspaces.len().min(self.measure_from + MEASURED_MAX));
+        self.measure_from = if end == keyspaces.len() { 0 } else { end };
+        self.measure_at = now + MEASURE_INTERVAL;
+        &keyspaces[start..end]
     }
 }

@@ -1,7 +1,8 @@
 //! Serves the requests about grants and quotas. [`crate::state`] applies their changes.
 
 use proto::ferrite_tenant::change::Kind;
-use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, KeyspacePolicy, Policy, SyncRequest, SyncResponse};
+use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy};
+use proto::keyspacepb::KeyspaceState;
 
 use super::*;
 use crate::cluster::usage::Layout;
@@ -13,51 +14,45 @@ impl<T> Machine<T> {
             let (now_ms, kind) = (wall.0, Some(kind));
             Command::Tenants(Change { now_ms, kind })
         };
+        self.update_usage(now);
         match request {
             TenantRequest::Change(kind) => Step::Propose(command(kind)),
-            TenantRequest::Describe => Step::Reply(Reply::Tenants(Box::new(self.describe_tenants(now)))),
+            TenantRequest::Describe => Step::Reply(Reply::Tenants(Box::new(self.describe_tenants()))),
+            TenantRequest::Full { limit } => {
+                let full = self.usage.full().filter_map(|id| self.state.keyspaces.get(id).ok());
+                let enabled = full.filter(|keyspace| keyspace.state() == KeyspaceState::Enabled);
+                Step::Reply(Reply::Keyspaces(enabled.take(limit).cloned().collect()))
+            }
             TenantRequest::Sync(report) => {
                 if report.was_enforced && self.state.tenants.enforcement() == Enforcement::Unset {
                     // PD has lost its data. The cluster stays closed until an admin grants access again.
                     self.propose(command(Kind::Enforce(Enforcement::On.into())), None, effects);
                 }
-                Step::Reply(Reply::TenantSync(Box::new(self.sync_tenants(now, report))))
+                Step::Reply(Reply::TenantSync(Box::new(self.usage.sync(now, report))))
             }
         }
     }
 
-    fn describe_tenants(&self, now: MonoTime) -> DescribeResponse {
+    fn describe_tenants(&self) -> DescribeResponse {
         let keyspaces = if self.state.has_keyspaces() {
             self.state.keyspaces.tail(0)
         } else {
             &[]
         };
-        let layout = self.layout();
         DescribeResponse {
             policy: Some(Policy::clone(&self.state.tenants)),
-            usage: keyspaces
-                .iter()
-                .map(|keyspace| self.usage.total(now, keyspace.id, layout))
-                .collect(),
+            usage: keyspaces.iter().map(|keyspace| self.usage.total(keyspace.id)).collect(),
             keyspaces: keyspaces.to_vec(),
             // The server knows its configuration.
             obstacle: String::new(),
         }
     }
 
-    fn sync_tenants(&mut self, now: MonoTime, report: SyncRequest) -> SyncResponse {
-        let (store, layout, state) = (StoreId(report.store_id), self.layout(), &self.state);
-        self.usage.record(now, store, report.usage);
-        self.usage.record_regions(report.regions);
-        self.usage
-            .retain_stores(|store| state.stores.get(&store).is_some_and(|store| !is_tombstone(store)));
-        let allowance = |keyspace: &KeyspacePolicy| Some(self.usage.allowance(now, store, keyspace.id, keyspace.quota?, layout));
-        SyncResponse {
-            policy: (report.version != state.tenants.version).then(|| Policy::clone(&state.tenants)),
-            allowances: state.tenants.keyspaces.iter().filter_map(allowance).collect(),
-            measure: self.usage.take_measured(now, store, &state.keyspaces),
-            ..SyncResponse::default()
-        }
+    fn update_usage(&mut self, now: MonoTime) {
+        let (layout, state) = (self.layout(), &self.state);
+        self.usage.follow(&state.tenants, state.keyspaces.tail(0), layout);
+        let is_serving = |store| state.stores.get(&store).is_some_and(|store| !is_tombstone(store));
+        self.usage.retain_stores(now, is_serving);
     }
 
     fn layout(&self) -> Layout {

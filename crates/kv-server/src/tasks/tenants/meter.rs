@@ -1,6 +1,6 @@
 //! Counts the requests of each keyspace, and paces them to this store's share of its rate quota.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -10,7 +10,9 @@ use base::MonoTime;
 use base::token_bucket::{Limit, TokenBucket, nanos};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Allowance, Policy};
+use proto::ferrite_tenant::{Allowance, Policy, Usage};
+
+use super::parts::Standing;
 
 /// An idle keyspace may send this much of its rate at once.
 const LIMIT: Limit = Limit::of_time(Duration::from_millis(250));
@@ -22,7 +24,11 @@ pub(crate) type Meters = BTreeMap<u32, Arc<Meter>>;
 /// The meters of the keyspaces that have a quota or a grant.
 #[derive(Default)]
 pub struct Quotas {
+    /// Its lock is taken before the others.
     meters: RwLock<Meters>,
+    /// The keyspaces whose meters have counted something since the last report.
+    active: Arc<Mutex<BTreeSet<u32>>>,
+    full: Mutex<BTreeSet<u32>>,
 }
 
 /// Each lane has a rate of its own.
@@ -36,6 +42,9 @@ pub(crate) enum Lane {
 /// The counts and the rate limit of one keyspace. Each request takes the next free time slot of its lane.
 #[derive(Default)]
 pub(crate) struct Meter {
+    keyspace: u32,
+    active: Arc<Mutex<BTreeSet<u32>>>,
+    has_quota: AtomicBool,
     /// The length of a slot. Zero is unlimited.
     interval_ns: AtomicU64,
     lanes: [Mutex<TokenBucket>; 2],
@@ -49,25 +58,33 @@ impl Quotas {
         self.meters.read()
     }
 
-    /// Applies PD's response. A keyspace without an allowance has no quota.
-    pub(crate) fn update(&self, policy: &Policy, allowances: &[Allowance]) {
+    /// Creates and removes meters, and lifts the limits of keyspaces without a quota.
+    pub(super) fn set_policy(&self, policy: &Policy) {
         let granted = policy.grants.iter().filter_map(|grant| match grant.scope {
             Some(Scope::Keyspace(keyspace)) => Some(keyspace),
             _ => None,
         });
-        let unlimited = granted.map(|keyspace| Allowance {
-            keyspace,
-            requests_per_second: 0.0,
-            is_full: Some(false),
-        });
-        let all: BTreeMap<u32, Allowance> = unlimited
-            .chain(allowances.iter().copied())
-            .map(|each| (each.keyspace, each))
-            .collect();
+        let mut all = BTreeMap::from_iter(granted.map(|keyspace| (keyspace, false)));
+        all.extend(policy.keyspaces.iter().filter_map(|each| each.quota.map(|_| (each.id, true))));
+        self.full.lock().retain(|keyspace| all.get(keyspace) == Some(&true));
         let old = self.meters();
-        let meter = |(keyspace, allowance): (u32, Allowance)| {
-            let meter = old.get(&keyspace).cloned().unwrap_or_default();
-            meter.allow(&allowance, MonoTime::now());
+        let meter = |(keyspace, has_quota): (u32, bool)| {
+            let create = || {
+                Arc::new(Meter {
+                    keyspace,
+                    active: self.active.clone(),
+                    ..Meter::default()
+                })
+            };
+            let meter = old.get(&keyspace).cloned().unwrap_or_else(create);
+            if meter.has_quota.swap(has_quota, Relaxed) && !has_quota {
+                let unlimited = Allowance {
+                    keyspace,
+                    requests_per_second: 0.0,
+                    is_full: Some(false),
+                };
+                meter.allow(&unlimited, MonoTime::now());
+            }
             (keyspace, meter)
         };
         let new = all.into_iter().map(meter).collect();
@@ -76,22 +93,46 @@ impl Quotas {
         let _old = std::mem::replace(&mut *self.meters.write(), new);
     }
 
-    /// Returns the requests, and the throttled ones among them, of the keyspaces that had any since the last call.
-    pub(super) fn take_counts(&self) -> BTreeMap<u32, (u64, u64)> {
-        let take = |(id, meter): (&u32, &Arc<Meter>)| (*id, (meter.requests.swap(0, Relaxed), meter.throttled.swap(0, Relaxed)));
-        self.meters()
-            .iter()
-            .map(take)
-            .filter(|(_, counts)| *counts != (0, 0))
-            .collect()
+    /// Applies PD's allowances. Other keyspaces keep theirs.
+    pub(super) fn allow(&self, allowances: &[Allowance]) {
+        let (meters, mut full, now) = (self.meters(), self.full.lock(), MonoTime::now());
+        for allowance in allowances {
+            let Some(meter) = meters.get(&allowance.keyspace) else {
+                continue;
+            };
+            meter.allow(allowance, now);
+            if meter.is_full() {
+                full.insert(allowance.keyspace);
+            } else {
+                full.remove(&allowance.keyspace);
+            }
+        }
     }
 
-    pub(super) fn full_keyspaces(&self) -> Vec<u32> {
-        self.meters()
-            .iter()
-            .filter(|(_, meter)| meter.is_full())
-            .map(|(id, _)| *id)
-            .collect()
+    /// Returns the rates of the keyspaces that had requests since the last call, which was `elapsed` ago.
+    pub(super) fn take_rates(&self, elapsed: Duration) -> Vec<Usage> {
+        let active = std::mem::take(&mut *self.active.lock());
+        let rate = |count: &AtomicU64| count.swap(0, Relaxed) as f64 / elapsed.as_secs_f64();
+        let usage = |meter: &Arc<Meter>| Usage {
+            keyspace: meter.keyspace,
+            space_bytes: 0,
+            requests_per_second: rate(&meter.requests),
+            throttled_per_second: rate(&meter.throttled),
+        };
+        let meters = self.meters();
+        active.iter().filter_map(|keyspace| meters.get(keyspace)).map(usage).collect()
+    }
+
+    pub(super) fn full_keyspaces(&self) -> BTreeSet<u32> {
+        self.full.lock().clone()
+    }
+
+    pub(super) fn standing(&self, keyspace: u32) -> Standing {
+        match self.meters().get(&keyspace) {
+            Some(meter) if meter.is_full() => Standing::Full,
+            Some(meter) if meter.has_quota.load(Relaxed) => Standing::Limited,
+            Some(_) | None => Standing::Unlimited,
+        }
     }
 }
 
@@ -109,13 +150,28 @@ impl Meter {
         };
         if delay.is_some() || delay_max.is_some() {
             if lane == Lane::Requests {
-                self.requests.fetch_add(1, Relaxed);
+                self.count(&self.requests);
             }
             if delay != Some(Duration::ZERO) {
-                self.throttled.fetch_add(1, Relaxed);
+                self.count(&self.throttled);
             }
         }
         delay
+    }
+
+    /// Returns the allowed requests per second. Zero is unlimited.
+    #[cfg(test)]
+    pub fn rate(&self) -> f64 {
+        match self.interval_ns.load(Relaxed) {
+            0 => 0.0,
+            interval_ns => 1e9 / interval_ns as f64,
+        }
+    }
+
+    fn count(&self, counter: &AtomicU64) {
+        if counter.fetch_add(1, Relaxed) == 0 {
+            self.active.lock().insert(self.keyspace);
+        }
     }
 
     fn take_slot(&self, lane: Lane, now: MonoTime, interval_ns: u64, delay_max: Duration) -> Option<Duration> {
@@ -168,6 +224,7 @@ mod tests {
             (Some(Duration::from_millis(10)), SECOND, None)
         );
         assert_eq!(meter.admit(Lane::Requests, START, None), None);
+        assert_eq!(meter.active.lock().len(), 1);
         assert_eq!((meter.requests.load(Relaxed), meter.throttled.load(Relaxed)), (200, 174));
         assert_eq!(meter.admit(Lane::Completions, START, None), Some(Duration::ZERO));
     }

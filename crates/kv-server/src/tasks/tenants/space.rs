@@ -1,6 +1,6 @@
 //! Measures the space of keyspaces, destroys the data of deleted ones, and compacts full ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ use super::{INTERVAL, Quotas};
 
 /// How often deleted keyspaces are checked again. A Raft snapshot or a replayed log can bring some of their data back.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The number that are checked each time, in turn.
+const RECHECKED_MAX: usize = 256;
 /// The pause after a failure, which a full disk or an unreachable PD causes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after compacting full keyspaces is this multiple of its duration, and at least [`PAUSE_MIN`].
@@ -42,13 +44,11 @@ pub fn measure(engine: &dyn Engine, keyspace: u32) -> engine::Result<u64> {
         .sum()
 }
 
-/// Fills in the size of a keyspace's part of a region.
-pub fn measure_part(engine: &dyn Engine, mut part: RegionSpace) -> engine::Result<RegionSpace> {
+/// Estimates the bytes of a keyspace's part of a region.
+pub fn measure_part(engine: &dyn Engine, part: &RegionSpace) -> engine::Result<u64> {
     let (start, end) = (data_key(&part.start), data_key(&part.end));
-    for cf in if part.start.starts_with(b"r") { Cf::RAW } else { Cf::TXN } {
-        part.space_bytes += engine.approximate_size(cf, &start, &end)?;
-    }
-    Ok(part)
+    let families = if part.start.starts_with(b"r") { Cf::RAW } else { Cf::TXN };
+    families.into_iter().map(|cf| engine.approximate_size(cf, &start, &end)).sum()
 }
 
 /// Runs until aborted.
@@ -61,6 +61,7 @@ pub async fn reclaim(engine: Arc<dyn Engine>, txn: Arc<Txn>, eraser: LogEraser, 
 
 async fn destroy_deleted(engine: &Arc<dyn Engine>, txn: &Txn, mut eraser: LogEraser, registry: &Registry) {
     let (mut checked_version, mut recheck_at) = (0, MonoTime::default());
+    let (mut known, mut turns) = (BTreeSet::new(), VecDeque::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         if eraser.is_due(MonoTime::now()) {
@@ -72,24 +73,34 @@ async fn destroy_deleted(engine: &Arc<dyn Engine>, txn: &Txn, mut eraser: LogEra
         }
         let (rules, now) = (registry.rules(), MonoTime::now());
         let policy = rules.policy();
-        if policy.version == checked_version && now < recheck_at {
-            continue;
+        let mut due = Vec::new();
+        if std::mem::replace(&mut checked_version, policy.version) != policy.version {
+            let deleted = policy
+                .keyspaces
+                .iter()
+                .filter(|each| each.state() == KeyspaceState::Tombstone);
+            let deleted = BTreeSet::from_iter(deleted.map(|each| each.id));
+            due.extend(deleted.difference(&known).copied());
+            // A PD that was rebuilt may use an ID again.
+            turns.retain(|keyspace| deleted.contains(keyspace));
+            known = deleted;
         }
-        (checked_version, recheck_at) = (policy.version, now + RECHECK_INTERVAL);
-        let deleted = policy
-            .keyspaces
-            .iter()
-            .filter(|each| each.state() == KeyspaceState::Tombstone);
-        for keyspace in Vec::from_iter(deleted.map(|each| each.id)) {
+        if now >= recheck_at {
+            recheck_at = now + RECHECK_INTERVAL;
+            due.extend(turns.drain(..turns.len().min(RECHECKED_MAX)));
+        }
+        for keyspace in due {
             match destroy(engine, txn, keyspace).await {
                 Ok(had_data) => {
                     if had_data {
                         info!(keyspace, "destroyed the data of a deleted keyspace");
                     }
                     eraser.on_destroyed(keyspace, had_data);
+                    turns.push_back(keyspace);
                 }
                 Err(error) => {
                     recheck_at = now + RETRY_INTERVAL;
+                    turns.push_front(keyspace);
                     let error = format!("{error:#}");
                     warn!(keyspace, error, "failed to destroy a deleted keyspace; will retry");
                 }
@@ -120,7 +131,7 @@ async fn compact_full(engine: &Arc<dyn Engine>, quotas: &Quotas) {
 }
 
 impl Compactor {
-    fn compact(mut self, full: &[u32]) -> Compactor {
+    fn compact(mut self, full: &BTreeSet<u32>) -> Compactor {
         for &keyspace in full {
             if let Err(error) = self.compact_if_changed(keyspace) {
                 warn!(keyspace, error = %base::log::chain(&error), "failed to compact a full keyspace");

@@ -267,3 +267,28 @@ fn a_dead_store_and_its_replacement_do_not_change_the_space_of_a_keyspace() {
         assert_eq!(of_shop.unwrap().space_bytes, 90, "after the report of store {store_id}");
     }
 }
+
+#[test]
+fn a_keyspace_is_full_from_its_space_quota_on() {
+    let mut bench = cluster(current_store(1, "v2"));
+    for (quota, space_bytes, expected) in [(0, 9, 0), (10, 9, 0), (10, 10, 1), (11, 10, 0)] {
+        let quota = SetQuota {
+            keyspace: SHOP,
+            space_bytes: Some(quota),
+            requests_per_second: Some(1),
+        };
+        change(&mut bench, Kind::SetQuota(quota)).unwrap();
+        let usage = vec![Usage {
+            keyspace: SHOP,
+            space_bytes,
+            ..Usage::default()
+        }];
+        bench.must_ask(Request::Tenants(TenantRequest::Sync(SyncRequest {
+            store_id: 1,
+            usage,
+            ..SyncRequest::default()
+        })));
+        let full = bench.must_ask(Request::Tenants(TenantRequest::Full { limit: 9 }));
+        assert!(matches!(&full, Reply::Keyspaces(full) if full.len() == expected), "{full:?}");
+    }
+}

@@ -1,0 +1,75 @@
+//! [`Exchange`]: a store's side of the reports to PD, which [`pd::cluster::usage`] explains. It performs no I/O.
+
+use std::sync::Arc;
+
+use base::KeyRange;
+use proto::ferrite_tenant::{Policy, SyncRequest, SyncResponse};
+
+use super::Quotas;
+use super::parts::Parts;
+
+#[derive(Default)]
+pub struct Exchange {
+    pub parts: Parts,
+    pub quotas: Arc<Quotas>,
+    /// The keyspaces that PD has asked for in response to a report without a number.
+    pub requested: Vec<u32>,
+    sequence: u64,
+    is_numbered: bool,
+    /// The response to the last report was applied.
+    is_answered: bool,
+    /// The version of the policy that `quotas` has meters for.
+    metered: Option<u64>,
+}
+
+impl Exchange {
+    /// `seed` must differ between the runs of a store, so that PD cannot take one for the continuation of another.
+    pub fn new(seed: u64) -> Exchange {
+        Exchange {
+            sequence: seed >> 1,
+            ..Exchange::default()
+        }
+    }
+
+    /// Starts the next report of a store that has the policy `known`. Numbers require cluster level 6.
+    pub fn report(&mut self, known: &Policy, is_numbered: bool) -> SyncRequest {
+        self.sequence += if self.is_answered { 1 } else { 2 };
+        (self.is_numbered, self.is_answered) = (is_numbered, false);
+        SyncRequest {
+            version: known.version,
+            sequence: if is_numbered { self.sequence } else { 0 },
+            regions: self.parts.take_report(),
+            is_complete: is_numbered && self.parts.is_reported(),
+            ..SyncRequest::default()
+        }
+    }
+
+    /// Applies the response to the last report. Returns PD's policy if it differs from `known`.
+    pub fn on_response(&mut self, known: &Policy, response: SyncResponse) -> Option<Policy> {
+        let new = if response.edits.is_empty() {
+            response.policy
+        } else {
+            Some(pd::cluster::usage::policy::apply(known.clone(), response.edits)?)
+        };
+        let policy = new.as_ref().unwrap_or(known);
+        // `known` also changes when a PD member in this process applies a change.
+        if self.metered.replace(policy.version) != Some(policy.version) {
+            self.quotas.set_policy(policy);
+            if !self.is_numbered {
+                policy.keyspaces.iter().for_each(|each| self.parts.add_keyspace(each.id));
+            }
+        }
+        self.quotas.allow(&response.allowances);
+        response.measure.iter().for_each(|id| self.parts.add_keyspace(*id));
+        if !self.is_numbered {
+            self.requested = response.measure;
+        } else if !response.is_incremental {
+            self.parts.resend(&KeyRange::default());
+        }
+        for start in response.replaced {
+            self.parts.resend(&KeyRange::key(start));
+        }
+        self.is_answered = true;
+        new
+    }
+}

@@ -1,0 +1,162 @@
+//! Shares, the warm-up and the sizes of responses. `kv_server::tasks::tenants` has the model of both sides.
+
+use prost::Message;
+use proto::ferrite_tenant::{KeyspacePolicy, Quota};
+
+use super::*;
+
+const QUOTA: Quota = Quota {
+    space_bytes: 100,
+    requests_per_second: 900,
+};
+
+struct Rig {
+    reports: UsageReports,
+    now: MonoTime,
+    sequences: Vec<u64>,
+}
+
+impl Rig {
+    fn new(stores: usize, keyspaces: u32, has_region_reports: bool) -> Rig {
+        let limited = |id| KeyspacePolicy {
+            id,
+            quota: Some(QUOTA),
+            ..Default::default()
+        };
+        let policy = Policy {
+            version: 1,
+            keyspaces: (0..keyspaces).map(limited).collect(),
+            ..Default::default()
+        };
+        let all = Vec::from_iter((0..keyspaces).map(|id| KeyspaceMeta {
+            id,
+            ..Default::default()
+        }));
+        let mut reports = UsageReports::default();
+        reports.follow(
+            &Arc::new(policy),
+            &all,
+            Layout {
+                stores,
+                replicas: 3,
+                has_region_reports,
+            },
+        );
+        Rig {
+            reports,
+            now: MonoTime(1_000_000_000),
+            sequences: vec![0; stores],
+        }
+    }
+
+    /// Reports the usage of keyspace 0. Stores that report regions also number their reports.
+    fn sync(&mut self, store: usize, usage: Option<Usage>, is_complete: bool) -> SyncResponse {
+        self.sequences[store] += u64::from(self.reports.accounts.layout().has_region_reports);
+        let report = SyncRequest {
+            store_id: store as u64,
+            version: 1,
+            sequence: self.sequences[store],
+            usage: Vec::from_iter(usage),
+            is_complete,
+            ..Default::default()
+        };
+        self.reports.retain_stores(self.now, |_| true);
+        self.reports.sync(self.now, report)
+    }
+
+    /// Each store's client sends as much of `offered` as it is allowed.
+    fn run(&mut self, shares: &mut [f64; 3], offered: [f64; 3], rounds: usize) {
+        for _ in 0..rounds {
+            for (at, share) in shares.iter_mut().enumerate() {
+                let sent = offered[at].min(*share);
+                let usage = rates(sent, if sent < offered[at] { sent } else { 0.0 });
+                *share = self.sync(at, Some(usage), true).allowances[0].requests_per_second;
+            }
+        }
+    }
+}
+
+fn rates(requests_per_second: f64, throttled_per_second: f64) -> Usage {
+    Usage {
+        requests_per_second,
+        throttled_per_second,
+        ..Usage::default()
+    }
+}
+
+#[test]
+fn a_rate_quota_follows_the_demand() {
+    for is_numbered in [false, true] {
+        let (mut rig, mut shares) = (Rig::new(3, 1, is_numbered), [0.0; 3]);
+        rig.run(&mut shares, [0.0; 3], 1);
+        assert_eq!(shares, [300.0; 3]);
+        rig.run(&mut shares, [9000.0, 0.0, 0.0], 3);
+        assert_eq!(shares.map(f64::round), [870.0, 15.0, 15.0]);
+        rig.run(&mut shares, [0.0, 0.0, 600.0], 3);
+        assert!(shares[2] > 600.0, "{shares:?}");
+        rig.run(&mut shares, [9000.0; 3], 30);
+        assert!(shares.iter().all(|share| *share > 100.0), "{shares:?}");
+        assert!((shares.iter().sum::<f64>() - 900.0).abs() < 20.0, "{shares:?}");
+    }
+}
+
+#[test]
+fn a_new_leader_does_not_lift_a_space_quota_before_the_stores_report() {
+    let mut rig = Rig::new(3, 1, false);
+    let is_full = |rig: &mut Rig, store, space_bytes| {
+        let usage = Usage {
+            space_bytes,
+            ..Usage::default()
+        };
+        rig.sync(store, Some(usage), false).allowances[0].is_full
+    };
+    assert_eq!([0, 1, 2].map(|store| is_full(&mut rig, store, 100)), [None, None, Some(true)]);
+    assert_eq!(Vec::from_iter(rig.reports.full()), [0]);
+    rig.now = rig.now + WARM_UP;
+    assert_eq!(is_full(&mut rig, 0, 100), Some(true), "the others' space still counts");
+    assert_eq!(is_full(&mut rig, 0, 99), Some(false));
+    assert_eq!(rig.reports.full().count(), 0);
+}
+
+#[test]
+fn a_new_leader_waits_longer_for_a_store_that_is_still_reporting() {
+    let mut rig = Rig::new(2, 1, true);
+    assert_eq!(
+        rig.sync(0, None, true).allowances[0].is_full,
+        None,
+        "it was complete for another leader"
+    );
+    rig.now = rig.now + WARM_UP;
+    assert_eq!(rig.sync(0, None, false).allowances, []);
+    assert_eq!(rig.sync(0, None, true).allowances[0].is_full, Some(false));
+}
+
+#[test]
+fn responses_do_not_grow_with_idle_tenants_or_stores() {
+    for (stores, keyspaces) in [(3, 100), (30, 1000)] {
+        let mut rig = Rig::new(stores, keyspaces, true);
+        let mut round = |rate: Option<f64>| {
+            let usage = |store| rate.filter(|_| store == 0).map(|rate| rates(rate, 0.0));
+            (0..stores)
+                .map(|store| rig.sync(store, usage(store), true).allowances.len())
+                .sum::<usize>()
+        };
+        (0..3).for_each(|_| _ = round(None));
+        let offered = [None, Some(5.0), Some(400.0), Some(420.0), Some(380.0), None, None];
+        assert_eq!(offered.map(round), [0, 1, stores, 1, 1, stores, 0]);
+        assert_eq!(rig.sync(0, None, true).encoded_len(), 2);
+
+        let old = rig.reports.history.current().clone();
+        let mut new = Policy {
+            version: 2,
+            ..old.clone()
+        };
+        new.keyspaces.remove(50);
+        let layout = rig.reports.accounts.layout();
+        rig.reports.follow(&Arc::new(new.clone()), &[], layout);
+        let response = rig.sync(0, None, true);
+        assert!(response.encoded_len() < 32, "{response:?}");
+        assert_eq!(policy::apply(new.clone(), response.edits.clone()), None);
+        assert_eq!(policy::apply(old, response.edits), Some(new));
+    }
+}
