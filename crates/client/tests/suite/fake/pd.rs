@@ -140,6 +140,7 @@ impl Pd for FakePd {
         &self,
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> Result<Response<pdpb::ScanRegionsResponse>, Status> {
+        self.maybe_hang().await;
         self.check(&request, |request| request.header.as_ref())?;
         let query = request.into_inner();
         let range = pdpb::KeyRange {
