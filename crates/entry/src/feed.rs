@@ -29,6 +29,8 @@ use crate::wire::{self, Fields, PREFIX, Value};
 
 /// The size of a request that a store accepts.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The waiting requests whose regions are looked up at the same time.
+const LOOKUPS_MAX: usize = 64;
 /// The regions and subscriptions of one stream.
 const PINS_MAX: usize = 400_000;
 
@@ -62,6 +64,8 @@ struct Dispatcher {
     state: Arc<Mutex<State>>,
     /// By store ID.
     senders: BTreeMap<u64, BodySender>,
+    /// The stores of the regions that the next requests register.
+    replicas: BTreeMap<u64, Vec<u64>>,
 }
 
 /// Merges the events of the stores.
@@ -85,6 +89,7 @@ pub fn by_region(mut call: Call, body: Body) -> Result<Response<Body>, Status> {
         call: call.clone(),
         state: state.clone(),
         senders: BTreeMap::new(),
+        replicas: BTreeMap::new(),
     };
     let mut merger = Merger {
         dispatcher: dispatcher.run(requests).boxed(),
@@ -104,10 +109,42 @@ fn until_stop(call: &Call, events: Events) -> Response<Body> {
 }
 
 impl Dispatcher {
-    async fn run(mut self, mut requests: BoxStream<'static, Result<Metered, Status>>) -> Result<(), Status> {
+    /// Looks up the regions of new subscriptions at the same time. A consumer of a large range sends thousands at once.
+    async fn look_ahead(&mut self, messages: &[Bytes]) -> Result<(), Status> {
+        let mut regions = BTreeSet::new();
+        for message in messages {
+            if let Ok(request) = ChangeDataRequest::decode(message.clone())
+                && matches!(request.request, None | Some(Kind::Register(_)))
+                && !self.state.lock().pins.stores.contains_key(&request.region_id)
+            {
+                regions.insert(request.region_id);
+            }
+        }
+        let directory = &self.call.shared.directory;
+        let lookups = Vec::from_iter(regions.iter().map(|region| directory.replicas(*region)));
+        let found = future::try_join_all(lookups).await?;
+        self.replicas = regions.into_iter().zip(found).collect();
+        Ok(())
+    }
+
+    async fn run(mut self, requests: BoxStream<'static, Result<Metered, Status>>) -> Result<(), Status> {
+        let mut requests = requests.fuse();
         while let Some(Metered { message, memory }) = requests.try_next().await? {
             drop(memory);
-            self.on_request(message).await?;
+            let (mut bytes, mut messages) = (message.len(), vec![message]);
+            while messages.len() < LOOKUPS_MAX
+                && bytes < REQUEST_BYTES_MAX
+                && let Some(Some(next)) = future::poll_immediate(requests.next()).await
+            {
+                let Metered { message, memory } = next?;
+                drop(memory);
+                bytes += message.len();
+                messages.push(message);
+            }
+            self.look_ahead(&messages).await?;
+            for message in messages {
+                self.on_request(message).await?;
+            }
         }
         // A consumer that has sent its last request still receives events.
         future::pending().await
@@ -142,7 +179,10 @@ impl Dispatcher {
             Some(store) => store,
             None => {
                 // Any store but the leader responds with the error that makes the client look the region up again.
-                let replicas = directory.replicas(region).await?;
+                let replicas = match self.replicas.remove(&region) {
+                    Some(replicas) => replicas,
+                    None => directory.replicas(region).await?,
+                };
                 let is_up = |store: &u64| {
                     directory
                         .store(*store)
