@@ -161,7 +161,9 @@ pub trait PdLink: Send + Sync + 'static {
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error>;
 
     /// Reports the usage of keyspaces, and returns the grants and quotas. A PD that has none returns an empty response.
-    async fn sync_tenants(&self, report: SyncRequest, deadline: MonoTime) -> Result<SyncResponse, Error>;
+    ///
+    /// PD must not get a sequence number twice, so each retry skips one. The number of the last attempt is left in `report`.
+    async fn sync_tenants(&self, report: &mut SyncRequest, deadline: MonoTime) -> Result<SyncResponse, Error>;
 
     /// Removes a store from the cache, so that the next lookup queries PD.
     fn forget_store(&self, id: StoreId);
@@ -270,10 +272,15 @@ impl StorePd {
         self.ignores_deadlines.store(ignores, Ordering::Relaxed);
     }
 
-    async fn request_pd(&self, request: impl Into<Request>, mut until: MonoTime) -> Result<Reply, Error> {
+    async fn request_pd(&self, request: impl Into<Request>, until: MonoTime) -> Result<Reply, Error> {
         let request: Request = request.into();
+        self.request_with(move || request.clone(), until).await
+    }
+
+    /// Calls `request` for each attempt.
+    async fn request_with(&self, mut request: impl FnMut() -> Request + Send, mut until: MonoTime) -> Result<Reply, Error> {
         loop {
-            match self.request_until(&request, until).await {
+            match self.request_until(&mut request, until).await {
                 Err(error @ Error::Unreachable { .. }) if self.ignores_deadlines.load(Ordering::Relaxed) => {
                     tracing::warn!(%error, "wait for the placement driver");
                     until = deadline();
@@ -283,15 +290,15 @@ impl StorePd {
         }
     }
 
-    async fn request_until(&self, request: &Request, deadline: MonoTime) -> Result<Reply, Error> {
+    async fn request_until(&self, request: &mut (dyn FnMut() -> Request + Send), deadline: MonoTime) -> Result<Reply, Error> {
         match &self.link {
-            Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || request_local(pd, request.clone())).await,
+            Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || request_local(pd, request())).await,
             Link::Remote(remote) => {
                 let started = MonoTime::now();
                 retry(
                     deadline,
                     || remote.endpoints().join(", "),
-                    || remote.request_pd(request.clone(), started),
+                    || remote.request_pd(request(), started),
                 )
                 .await
             }
@@ -453,11 +460,15 @@ impl PdLink for StorePd {
         }
     }
 
-    async fn sync_tenants(&self, report: SyncRequest, deadline: MonoTime) -> Result<SyncResponse, Error> {
-        match self
-            .request_pd(Request::Tenants(TenantRequest::Sync(report)), deadline)
-            .await?
-        {
+    async fn sync_tenants(&self, report: &mut SyncRequest, deadline: MonoTime) -> Result<SyncResponse, Error> {
+        let mut is_retry = false;
+        let attempt = move || {
+            if std::mem::replace(&mut is_retry, true) && report.sequence != 0 {
+                report.sequence += 2;
+            }
+            Request::Tenants(TenantRequest::Sync(report.clone()))
+        };
+        match self.request_with(attempt, deadline).await? {
             Reply::TenantSync(response) => Ok(*response),
             other => mismatch(other),
         }

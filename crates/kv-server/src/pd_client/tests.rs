@@ -214,3 +214,21 @@ async fn a_silent_member_is_a_delay_even_if_another_is_down() {
     let error = outcome.map(drop).unwrap_err();
     assert!(error.is_delay(), "{error}");
 }
+
+#[tokio::test]
+async fn a_retried_usage_report_skips_a_sequence_number() {
+    let pd = TestPd::start().await;
+    let (link, _news) = links(&pd).await.swap_remove(1);
+    let mut report = SyncRequest {
+        cluster_id: link.cluster().0,
+        sequence: 7,
+        ..SyncRequest::default()
+    };
+    let _stopped = pd.stop().await;
+    assert!(
+        link.sync_tenants(&mut report, MonoTime::now() + Duration::from_secs(1))
+            .await
+            .is_err()
+    );
+    assert!(report.sequence > 7 && report.sequence % 2 == 1, "{}", report.sequence);
+}

@@ -131,15 +131,16 @@ impl Enforcer {
         let known = self.registry.rules();
         let is_numbered = self.level.get() >= ClusterLevel::V0_6;
         let usage = self.measure(raft, known.policy(), is_numbered).await;
-        let request = SyncRequest {
+        let mut request = SyncRequest {
             cluster_id: self.link.cluster().0,
             store_id: self.store.0,
             was_enforced: known.is_enforced(),
             usage,
             ..self.exchange.report(known.policy(), is_numbered)
         };
-        let response = self.link.sync_tenants(request, deadline()).await?;
-        let new = self.exchange.on_response(known.policy(), response);
+        let response = self.link.sync_tenants(&mut request, deadline()).await;
+        self.exchange.on_sent(&request);
+        let new = self.exchange.on_response(known.policy(), response?);
         let policy = new.as_ref().unwrap_or(known.policy());
         // The marker and the quotas come first, because installing a policy confirms it.
         let is_enforced = match policy.enforcement() {

@@ -12,7 +12,8 @@
 //!
 //! That is correct only if the store has applied the previous response, which it shows with consecutive sequence numbers. After any
 //! other number, both sides start over: the response has all allowances, and the store reports all its regions again. This one rule
-//! covers lost, late and repeated messages, a restarted store and a new leader. Below cluster level 6, stores send no number.
+//! covers lost and late messages, a restarted store and a new leader. A retry gets a new number, or the leader could not tell which
+//! of two responses the store has applied. Below cluster level 6, stores send no number.
 //!
 //! # Example
 //!

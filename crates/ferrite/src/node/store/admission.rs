@@ -48,12 +48,12 @@ impl ClusterView {
         if !is_bootstrapped.context("check whether the cluster is bootstrapped")? {
             return Ok(view);
         }
-        let request = SyncRequest {
+        let mut request = SyncRequest {
             cluster_id: view.cluster.0,
             store_id: id.map_or(0, |id| id.0),
             ..SyncRequest::default()
         };
-        let grants = link.sync_tenants(request, deadline()).await;
+        let grants = link.sync_tenants(&mut request, deadline()).await;
         view.enforcement = grants
             .context("get the grants from PD")?
             .policy

@@ -44,6 +44,11 @@ impl Exchange {
         }
     }
 
+    /// Continues from the last attempt of a report, whose retries have skipped numbers.
+    pub fn on_sent(&mut self, report: &SyncRequest) {
+        self.sequence = self.sequence.max(report.sequence);
+    }
+
     /// Applies the response to the last report. Returns PD's policy if it differs from `known`.
     pub fn on_response(&mut self, known: &Policy, response: SyncResponse) -> Option<Policy> {
         let new = if response.edits.is_empty() {

@@ -1,4 +1,4 @@
-//! Runs the stores' and PD's sides of the exchange under lost, late and repeated messages, restarts, splits, merges and an upgrade.
+//! Runs the stores' and PD's sides of the exchange under lost, late and retried messages, restarts, splits, merges and an upgrade.
 //! After each burst of faults, the totals and allowances must equal those computed from the data, and the exchange must fall quiet.
 
 use pd::cluster::usage::{Layout, UsageReports};
@@ -131,10 +131,15 @@ impl World {
             // A PD member in the same process installs the policy.
             22 => self.stores[at].policy = Policy::clone(&self.policy),
             _ => {
-                let report = self.report(at, random.random_bool(0.9));
-                self.late.extend(random.random_bool(0.3).then(|| report.clone()));
+                let mut report = self.report(at, random.random_bool(0.9));
+                // As in `PdLink::sync_tenants`.
+                while random.random_bool(0.25) {
+                    self.late.push(report.clone());
+                    report.sequence += if self.is_numbered { 2 } else { 0 };
+                }
+                self.stores[at].exchange.on_sent(&report);
                 match random.random_range(0..6) {
-                    0 => {}
+                    0 => self.late.push(report),
                     1 => _ = self.deliver(report),
                     _ => _ = self.complete(at, report),
                 }
