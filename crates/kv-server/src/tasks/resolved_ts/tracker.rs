@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base::{StoreId, Ts};
+use engine::kv::{Range, region_range};
 use proto::ferrite_read::{ProgressResponse, RegionKeyRange, ReplicaProgress, WakeCursor};
 use proto::metapb::{PeerRole, Region};
 use txn::resolved_ts::ResolvedTs;
@@ -39,12 +40,15 @@ pub struct Tracker {
     /// The resolved timestamp of all regions that are asleep.
     asleep_resolved: Ts,
     stores: BTreeMap<u64, Witness>,
-    /// This store may have a region that is not tracked.
+    /// The regions in this store's wake log that are not tracked.
+    arrived: BTreeSet<u64>,
+    /// This store may also have other regions that are not tracked.
     is_incomplete: bool,
 }
 
 struct Awake {
     version: u64,
+    range: Range,
     /// A region that fails in one pass keeps its previous result.
     resolved: Ts,
 }
@@ -68,6 +72,16 @@ enum Activity {
     NoLeader,
 }
 
+impl Awake {
+    fn new(region: &Region, resolved: Ts) -> Awake {
+        Awake {
+            version: version(region),
+            range: region_range(region),
+            resolved,
+        }
+    }
+}
+
 impl Tracker {
     /// Returns how far a store's wake log has been read.
     pub fn cursor(&self, store: u64) -> Option<WakeCursor> {
@@ -76,31 +90,36 @@ impl Tracker {
 
     /// Records the news from this store's own wake log. Call it before the snapshot of a pass.
     pub fn on_local_wakes(&mut self, own: u64, cursor: WakeCursor, woken: Option<&[u64]>) {
-        let is_tracked = |id| self.awake.contains_key(id) || self.asleep.contains_key(id);
-        self.is_incomplete |= woken.is_none_or(|woken| !woken.iter().all(is_tracked));
+        let is_new = |id: &&u64| !self.awake.contains_key(*id) && !self.asleep.contains_key(*id);
+        self.arrived.extend(woken.unwrap_or_default().iter().filter(is_new));
+        self.is_incomplete |= woken.is_none();
         self.on_wakes(own, Some(cursor), woken);
     }
 
     /// Returns the regions that this pass must check. `get` and `list` read one region and all regions from its snapshot.
     ///
-    /// A change of any range causes a listing, so that no part of a split is missed.
+    /// It lists them only if a tracked key is in none of the regions that have woken. That key's replica was removed, or the
+    /// snapshot shows a split or a merge that is not in the wake log yet.
     pub fn regions_to_check<E>(
         &mut self,
         get: impl Fn(u64) -> Result<Option<Region>, E>,
         list: impl FnOnce() -> Result<Vec<Region>, E>,
     ) -> Result<Vec<Region>, E> {
-        let mut regions = Vec::new();
-        for (id, awake) in &self.awake {
-            if self.is_incomplete {
-                break;
+        let (mut regions, arrived) = (Vec::new(), std::mem::take(&mut self.arrived));
+        if !self.is_incomplete {
+            for id in self.awake.keys().chain(&arrived) {
+                regions.extend(get(*id)?);
             }
-            match get(*id)?.filter(|region| version(region) == awake.version) {
-                Some(region) => regions.push(region),
-                None => self.is_incomplete = true,
-            }
+            regions.sort_unstable_by(|a, b| a.start_key.cmp(&b.start_key));
+            self.is_incomplete = !self.awake.values().all(|awake| covers(&regions, &awake.range));
         }
         if self.is_incomplete {
             regions = self.on_listed(list()?);
+        }
+        let before = std::mem::take(&mut self.awake);
+        for region in &regions {
+            let same = before.get(&region.id).filter(|awake| awake.version == version(region));
+            (self.awake).insert(region.id, Awake::new(region, same.map_or(Ts(0), |awake| awake.resolved)));
         }
         Ok(regions)
     }
@@ -197,20 +216,13 @@ impl Tracker {
         }
     }
 
-    /// Makes the tracked regions equal to `regions`, and returns those that are not asleep.
+    /// Wakes the regions that are not among `regions`, and returns those of `regions` that are not asleep.
     fn on_listed(&mut self, mut regions: Vec<Region>) -> Vec<Region> {
         let listed: BTreeSet<(u64, u64)> = regions.iter().map(|region| (region.id, version(region))).collect();
         let is_gone = |(id, asleep): &(&u64, &Asleep)| !listed.contains(&(**id, version(&asleep.region)));
         let gone: Vec<u64> = self.asleep.iter().filter(is_gone).map(|(id, _)| *id).collect();
         gone.into_iter().for_each(|id| self.wake(id));
-        self.awake.retain(|id, awake| listed.contains(&(*id, awake.version)));
         regions.retain(|region| !self.asleep.contains_key(&region.id));
-        for region in &regions {
-            self.awake.entry(region.id).or_insert(Awake {
-                version: version(region),
-                resolved: Ts(0),
-            });
-        }
         self.is_incomplete = false;
         regions
     }
@@ -243,9 +255,27 @@ impl Tracker {
         for store in asleep.witnesses {
             self.stores.entry(store).or_default().regions -= 1;
         }
-        let (version, resolved) = (version(&asleep.region), self.asleep_resolved);
-        self.awake.insert(id, Awake { version, resolved });
+        self.awake.insert(id, Awake::new(&asleep.region, self.asleep_resolved));
     }
+}
+
+/// Returns true if `regions`, which are in key order, have every key of `range`.
+fn covers(regions: &[Region], range: &Range) -> bool {
+    let first = regions
+        .partition_point(|region| region.start_key <= range.start)
+        .saturating_sub(1);
+    let mut next = &range.start;
+    for region in &regions[first..] {
+        let own = region_range(region);
+        if !own.contains(next) {
+            return false;
+        }
+        if !range.outlasts(&own) {
+            return true;
+        }
+        next = &region.end_key;
+    }
+    false
 }
 
 fn version(region: &Region) -> u64 {

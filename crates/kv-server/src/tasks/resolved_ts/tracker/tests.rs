@@ -21,6 +21,8 @@ struct Cluster {
     down: Option<u64>,
     /// A store of release 0.2.0.
     old: Option<u64>,
+    /// The number of regions that listings have read.
+    listed: usize,
 }
 
 fn key(number: u64) -> Bytes {
@@ -86,9 +88,11 @@ impl Cluster {
         let woken = own.woken.as_ref().map(|woken| &woken.regions[..]);
         self.tracker.on_local_wakes(1, own.cursor.expect("it is new"), woken);
         let get = |id| Ok::<_, Infallible>(self.regions.get(&id).cloned());
-        let Ok(regions) = self
-            .tracker
-            .regions_to_check(get, || Ok(self.regions.values().cloned().collect()));
+        let list = || {
+            self.listed += self.regions.len();
+            Ok(self.regions.values().cloned().collect())
+        };
+        let Ok(regions) = self.tracker.regions_to_check(get, list);
         let local = |region: Region| Local {
             resolved: ResolvedTs {
                 version: version(&region),
@@ -173,6 +177,25 @@ fn splits_new_replicas_and_removals_are_noticed() {
         cluster.asleep_ranges(),
         [(key(0), key(10)), (key(15), key(30)), (key(50), key(60))]
     );
+}
+
+#[test]
+fn splits_merges_and_new_replicas_read_no_idle_region() {
+    for regions in [100, 1000] {
+        let mut cluster = Cluster::new(regions);
+        cluster.listed = 0;
+        cluster.put(1, 2, 15..20);
+        cluster.put(5000, 2, 10..15);
+        cluster.locks.insert(5000, Ts(2));
+        cluster.wakes[1].extend([1, 5000]);
+        assert_eq!(cluster.pass(5), (2, 2));
+        cluster.regions.remove(&5000);
+        cluster.put(0, 4, 0..15);
+        cluster.put(6000, 1, 60_000..60_010);
+        cluster.wakes[1].extend([0, 5000, 6000]);
+        assert_eq!([cluster.pass(6), cluster.pass(7)], [(2, 6), (0, 7)]);
+        assert_eq!(cluster.listed, 0);
+    }
 }
 
 #[test]
