@@ -29,7 +29,7 @@ use crate::transport::TransportConfig;
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The snapshots of each priority that may wait for a slot, in addition to the store limit. Each holds an HTTP/2 window of data.
 /// The spare places are for lagging followers, and for a limit that this store learns only with its next heartbeat.
-const WAITING_SPARE: usize = 32;
+const WAITING_SPARE: usize = 64;
 const WAITING_MAX: usize = 256;
 /// A snapshot waits this long for a slot. It holds one of its sender's meanwhile, which a hung disk here must not keep.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ pub struct Receiver {
     pub store: StoreId,
     /// For the messages in frames. It must not block, and drops messages if a queue is full.
     pub deliver: Deliver,
-    /// For the message of a received Raft snapshot, which it must not drop.
+    /// For the message of a received Raft snapshot, which it must not drop. It may block.
     pub deliver_snapshot: Deliver,
     pub begin: BeginSnapshot,
     safe_point: SafePoint,
@@ -221,8 +221,12 @@ impl Receiver {
         blocking(move || Receiving::finish(receiving)).await?;
         let index = message.snapshot.as_ref().map_or(0, |meta| meta.index);
         info!(region_id = message.region_id, index, "raft snapshot received");
-        (self.deliver_snapshot)(vec![message]);
-        Ok(())
+        let deliver = self.deliver_snapshot.clone();
+        blocking(move || {
+            deliver(vec![message]);
+            Ok(())
+        })
+        .await
     }
 
     /// Passes the parts on until the last one, or until the writer has failed. If this is cancelled, the writer has a prefix.
