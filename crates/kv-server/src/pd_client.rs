@@ -372,7 +372,7 @@ impl PdLink for StorePd {
     async fn store_heartbeat(&self, stats: StoreStats, deadline: MonoTime) -> Result<StoreLimits, Error> {
         match self.request_pd(ClusterRequest::StoreHeartbeat(stats), deadline).await? {
             Reply::StoreLimits(limits) => Ok(limits),
-            other => unreachable!("unexpected reply type: {other:?}"),
+            other => mismatch(other),
         }
     }
 

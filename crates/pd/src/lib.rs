@@ -17,7 +17,8 @@
 //! Region heartbeats drive scheduling. For each one, the leader matches the region's peers to the placement rules
 //! ([`fit`](schedule::fit)) and picks at most one step: a repair ([`checker`](schedule::checker)), a split, a requested move, a
 //! balancing move ([`hot`](schedule::hot), [`balance`](schedule::balance)) or a merge ([`merges`]), in that order. The reply
-//! carries that [`Operator`]. The leader repeats it until a heartbeat shows that it is done.
+//! carries that [`Operator`]. The leader repeats it until a heartbeat shows that it is done. Regions that lack a replica also
+//! wait in a [queue](schedule::repair), from which the leader pushes their first step as soon as a store can take it.
 //!
 //! # Example: timestamps across a leader change
 //!

@@ -48,7 +48,7 @@ impl<T> Machine<T> {
     }
 
     /// Handles the repairs that have not begun: repeats those that `store` leads, and ends those that have timed out. The region
-    /// of such a repair returns to its lines with its next heartbeat.
+    /// of such a repair returns to its lines with its next heartbeat, which an idle region might otherwise skip.
     pub(super) fn review_repairs(&mut self, now: MonoTime, store: StoreId, effects: &mut Effects<T>) {
         let mut expired = Vec::new();
         for (id, issued) in self.operators.all().filter(|(_, issued)| issued.kind == OperatorKind::Repair) {
@@ -64,6 +64,7 @@ impl<T> Machine<T> {
         }
         for id in expired {
             self.operators.settle(id, Progress::TimedOut);
+            effects.heartbeat_requests.push(HeartbeatRequest::Region(id));
         }
     }
 
@@ -97,7 +98,10 @@ impl<T> Machine<T> {
             if !fit.has_quorum() {
                 self.operators.free_slot(id);
             }
-            self.repairs.update(now, &fit);
+            // An entry from an earlier term of this member may be hours old.
+            if self.regions.reported(&Lookup::Id(id)).is_some() {
+                self.repairs.update(now, &fit);
+            }
             if self.operators.is_running(id) {
                 self.repairs.set_running(id);
             }

@@ -157,7 +157,7 @@ fn a_store_that_fills_up_pauses_nothing() {
     }
 }
 
-fn become_leader_again(bench: &mut Bench) {
+pub(super) fn become_leader_again(bench: &mut Bench) {
     let until = MonoTime(u64::MAX);
     bench.step(vec![Event::Log(LogEvent::Leads), Event::Log(LogEvent::Lease { until })]);
 }

@@ -4,7 +4,7 @@ use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{LocationLabels, Scheduler, SchedulerSwitch, StoreLimit};
 use proto::metapb::StoreLabel;
 
-use super::placement::{beat_of_store, execute, schedule};
+use super::placement::{beat_of_store, become_leader_again, execute, schedule};
 use super::*;
 use crate::StoreLimits;
 use crate::machine::repair::{PATROL_PAGE, STARTS_MAX};
@@ -260,6 +260,18 @@ fn a_lost_push_is_repeated_and_a_silent_region_loses_its_slot() {
     assert_eq!(cluster.bench.pushed, lost);
     cluster.pass(20);
     assert_eq!(cluster.pushed(), [0, 0, 1]);
+    let request = HeartbeatRequest::Region(RegionId(FIRST_ID));
+    assert!(cluster.bench.heartbeat_requests.contains(&request));
+}
+
+#[test]
+fn a_reelected_leader_repairs_only_regions_that_have_reported_again() {
+    let mut cluster = Cluster::new(4, 1, &[[1, 2, 3]; 2]);
+    become_leader_again(&mut cluster.bench);
+    cluster.pass(0);
+    cluster.report(1);
+    cluster.change(Kind::DrainStore(3));
+    assert_eq!(cluster.pushed(), [1]);
 }
 
 #[test]
