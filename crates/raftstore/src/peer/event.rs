@@ -262,6 +262,8 @@ pub struct Effects {
     pub activity: Option<Activity>,
     /// If the peer is queued, it gets its turn before the ordinary ones.
     pub goes_first: bool,
+    /// The peer has begun to serve as the leader, or has had a tick, since it got its turn.
+    pub ends_campaign: bool,
     /// The peer's turn is over.
     pub ends_turn: bool,
     /// No known peer has answered whether this one is still a member; they may all have moved. The shell asks PD for the

@@ -244,6 +244,7 @@ impl Peer {
     pub(super) fn publish(&mut self, fx: &mut Effects) {
         if self.is_leader() && self.applied_in_term() && self.merge.prepared.is_none() {
             self.is_published = true;
+            self.end_campaign(fx);
             fx.publish = Some(Some(crate::peer::delegate::Delegate {
                 region: self.region.clone(),
                 siblings: self.siblings.clone(),

@@ -22,6 +22,8 @@ pub(super) struct Turn {
     ticks: u32,
     /// These ticks count against the pacer's limit.
     is_granted: bool,
+    /// [`Effects::ends_campaign`] is still to come.
+    is_new: bool,
 }
 
 impl Turn {
@@ -48,7 +50,7 @@ impl Peer {
             self.maybe_campaign_as_successor(now);
         }
         self.stay_awake();
-        self.turn.is_granted = true;
+        (self.turn.is_granted, self.turn.is_new) = (true, true);
         // A learner or a quarantined peer cannot campaign, so it wakes a hibernated leader with a query.
         if !self.is_leader() && (!self.node.raft.promotable() || self.is_quarantined()) {
             fx.send.extend(self.other_peers().map(|peer| self.membership_query_to(*peer)));
@@ -72,12 +74,17 @@ impl Peer {
         }
     }
 
+    pub(super) fn end_campaign(&mut self, fx: &mut Effects) {
+        fx.ends_campaign |= std::mem::take(&mut self.turn.is_new);
+    }
+
     pub(super) fn end_turn(&mut self, fx: &mut Effects) {
         fx.ends_turn |= std::mem::take(&mut self.turn).is_granted;
     }
 
     /// Advances the turn by one tick. Returns true if the peer must queue instead of processing the tick.
     pub(super) fn tick_turn(&mut self, is_busy: bool, fx: &mut Effects) -> bool {
+        self.end_campaign(fx);
         if self.turn.ticks > 0 {
             self.turn.ticks -= 1;
             return false;

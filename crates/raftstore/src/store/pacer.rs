@@ -18,7 +18,7 @@
 //! # Example
 //!
 //! A store that leads 10,000 hibernated regions crashes. Their followers queue on the other two stores. Each store lets 1,024
-//! campaign. A region that has elected a leader hibernates again a few ticks later, and the next one takes its turn.
+//! wake, 64 at a time. A region that has elected a leader hibernates again a few ticks later, and the next one takes its turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +29,8 @@ use crate::peer::{Activity, Effects, Event};
 
 /// The concurrent turns of a server's store. This many awake regions take about a tenth of a core.
 pub const TURNS_MAX: usize = 1024;
+/// The successors that campaign at once, each until it leads or has had a tick. Every message of a wanted region waits behind theirs.
+const CAMPAIGNS_MAX: usize = 64;
 /// Quiet peers cost next to nothing, but they all need ticks when a session ends, so their number is limited too.
 const AWAKE_PER_TURN: usize = 4;
 /// The tickets below this one are for the peers that go first. Each does so once per lost leader, so the others cannot starve.
@@ -43,6 +45,8 @@ pub struct Pacer {
     next_ticket: u64,
     /// The regions that have a turn.
     turns: BTreeSet<RegionId>,
+    /// Those of them that count against [`CAMPAIGNS_MAX`].
+    campaigns: BTreeSet<RegionId>,
 }
 
 impl Pacer {
@@ -54,18 +58,22 @@ impl Pacer {
             tickets: BTreeMap::new(),
             next_ticket: 0,
             turns: BTreeSet::new(),
+            campaigns: BTreeSet::new(),
         }
     }
 
     /// Returns true if [`Pacer::on_step`] has something to do for these effects.
     pub fn is_affected_by(fx: &Effects) -> bool {
-        fx.activity.is_some() || fx.ends_turn
+        fx.activity.is_some() || fx.ends_turn || fx.ends_campaign
     }
 
     /// Records the effects of a peer's step. Call [`Pacer::next_turn`] afterwards.
     pub fn on_step(&mut self, region: RegionId, fx: &Effects) {
         if fx.ends_turn {
             self.turns.remove(&region);
+        }
+        if fx.ends_turn || fx.ends_campaign {
+            self.campaigns.remove(&region);
         }
         match fx.activity {
             None => {}
@@ -84,16 +92,18 @@ impl Pacer {
     /// Ends a region's turn or its wait, for example because its peer was destroyed. Call [`Pacer::next_turn`] afterwards.
     pub fn forget(&mut self, region: RegionId) {
         self.turns.remove(&region);
+        self.campaigns.remove(&region);
         self.dequeue(region);
     }
 
     /// Returns a region whose peer must be sent [`Event::Turn`]. Call it until it returns `None`.
     pub fn next_turn(&mut self) -> Option<RegionId> {
-        if self.turns.len() >= self.turns_max {
+        let (&ticket, &region) = self.queue.first_key_value()?;
+        if self.turns.len() >= self.turns_max || self.campaigns.len() >= CAMPAIGNS_MAX {
             return None;
         }
-        let (_, region) = self.queue.pop_first()?;
-        self.tickets.remove(&region);
+        self.dequeue(region);
+        self.campaigns.extend((ticket < ORDINARY_TICKETS).then_some(region));
         self.turns.insert(region);
         Some(region)
     }
@@ -152,6 +162,18 @@ mod tests {
             pacer.on_step(RegionId(region), &fx);
         }
         assert_eq!(step(&mut pacer, 9, None), [3, 4, 1, 2]);
+    }
+
+    #[test]
+    fn few_successors_campaign_at_once() {
+        let mut pacer = Pacer::new(TURNS_MAX);
+        let (mut queued, mut elected) = (Effects::default(), Effects::default());
+        (queued.activity, queued.goes_first, elected.ends_campaign) = (Some(Activity::Queued), true, true);
+        (0..1000).for_each(|region| pacer.on_step(RegionId(region), &queued));
+        assert_eq!(step(&mut pacer, 1000, Some(Activity::Queued)).len(), 64);
+        pacer.on_step(RegionId(0), &elected);
+        pacer.forget(RegionId(1));
+        assert_eq!(step(&mut pacer, 2, None), [64, 65, 66]);
     }
 
     #[test]

@@ -30,6 +30,10 @@ fn only_the_successor_goes_first_and_campaigns_without_a_tick() {
         let fx = peer.step(at(61_000), [UNREACHABLE]);
         assert_eq!((fx.activity, fx.goes_first), (Some(Activity::Queued), is_successor));
         assert_eq!(campaigns(&run(&mut peer, at(61_000), Event::Turn)), is_successor);
+        assert_eq!(
+            [0, 1].map(|_| peer.step(at(61_100), [Event::Tick]).ends_campaign),
+            [true, false]
+        );
     }
 }
 
