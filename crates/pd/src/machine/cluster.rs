@@ -43,7 +43,16 @@ impl<T> Machine<T> {
                 Reply::Regions(found)
             }
             ClusterRequest::WantedRegions { store, leaders } => Reply::WantedRegions(self.lookups.wanted(now, store, &leaders)),
-            ClusterRequest::Scan { ranges, limit, no_gaps } => self.scan(&ranges, limit.unwrap_or(usize::MAX), no_gaps)?,
+            ClusterRequest::Scan { ranges, limit, no_gaps } => {
+                let reply = self.scan(&ranges, limit.unwrap_or(usize::MAX), no_gaps)?;
+                // A batch of lookups finds at most one region per range. Nobody waits for the regions of a longer listing.
+                if let Reply::Scanned(found) = &reply
+                    && found.len() <= ranges.len()
+                {
+                    found.iter().for_each(|info| self.lookups.record(now, info));
+                }
+                reply
+            }
             ClusterRequest::SplitAt(keys) => self.on_split_at(now, keys, effects)?,
             ClusterRequest::Scatter { regions, group } => {
                 effects
