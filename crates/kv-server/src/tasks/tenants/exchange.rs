@@ -69,7 +69,7 @@ impl Exchange {
         if !self.is_numbered {
             self.requested = response.measure;
         } else if !response.is_incremental {
-            self.parts.resend(&KeyRange::default());
+            self.parts.start_over();
         }
         for start in response.replaced {
             self.parts.resend(&KeyRange::key(start));

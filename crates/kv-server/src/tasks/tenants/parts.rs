@@ -17,6 +17,9 @@ use proto::ferrite_tenant::RegionSpace;
 
 /// Limits a report. Further parts wait for the next one.
 const REPORT_BYTES_MAX: usize = 256 << 10;
+/// After starting over, the limit is halved this many times, and doubles with each report. All stores start over at a new PD
+/// leader, which must first learn the routes.
+const SLOW_START: u32 = 4;
 /// What a part counts besides its keys.
 const PART_BYTES: usize = 32;
 /// The parts that a round measures from each queue.
@@ -48,6 +51,8 @@ pub struct Parts {
     /// The number of parts without a size.
     unmeasured: usize,
     rounds: u64,
+    /// What remains of [`SLOW_START`].
+    halvings: u32,
     new: Queue,
     written: Queue,
     unlimited: Queue,
@@ -143,6 +148,12 @@ impl Parts {
         }
     }
 
+    /// Reports all parts again.
+    pub fn start_over(&mut self) {
+        self.halvings = SLOW_START;
+        self.resend(&KeyRange::default());
+    }
+
     /// Reports the parts that start in `range` again.
     pub fn resend(&mut self, range: &KeyRange) {
         let starts = near(&self.by_start, range).map(|(start, _)| start);
@@ -187,7 +198,9 @@ impl Parts {
 
     pub fn take_report(&mut self) -> Vec<RegionSpace> {
         let (mut report, mut bytes) = (Vec::new(), 0);
-        while bytes < REPORT_BYTES_MAX
+        let bytes_max = REPORT_BYTES_MAX >> self.halvings;
+        self.halvings = self.halvings.saturating_sub(1);
+        while bytes < bytes_max
             && let Some(start) = self.unsent.pop()
         {
             let part = &self.by_start[&start];

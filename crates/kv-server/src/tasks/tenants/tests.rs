@@ -111,4 +111,8 @@ fn a_keyspace_with_many_regions_takes_several_reports() {
     assert!(parts.is_reported() && all.windows(2).all(|pair| pair[0].end == pair[1].start));
     assert_eq!((all.len(), &all[0].start, &all[151].end), (152, &at(0), &boundary(3, b"")));
     assert_eq!((all[150].keyspace, all[151].keyspace), (1, 2));
+
+    parts.start_over();
+    let sizes = [(); 5].map(|()| parts.take_report().len());
+    assert!(sizes[0] < 10 && sizes.iter().sum::<usize>() == 152, "{sizes:?}");
 }
