@@ -137,7 +137,7 @@ impl<T> Machine<T> {
         if self.regions.reported_len() > reported {
             routes.last_learned = now;
         }
-        let is_quiet = now.since(routes.last_active) >= QUIET_AFTER;
+        let is_quiet = now.since(routes.last_active) >= QUIET_AFTER && !self.manual.has_requests();
         let receipt = Receipt {
             wanted: routes.wanted.clone(),
             idle_skips: if is_quiet {

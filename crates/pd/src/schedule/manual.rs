@@ -86,6 +86,10 @@ pub struct ManualOperators {
 }
 
 impl ManualOperators {
+    pub fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
     /// Returns the origin of the region's pending request.
     pub fn kind(&self, region: RegionId) -> Option<OperatorKind> {
         self.requests.get(&region).map(|request| request.kind)
