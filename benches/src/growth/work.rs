@@ -19,6 +19,7 @@ const REQUESTS: u64 = 40;
 const ROWS: u64 = 20;
 /// The 100 rows on which jobs work.
 const JOB_PREFIX: &str = "busy/1/row/000000";
+const SAFE_POINT_METRIC: &str = "ferrite_txn_gc_safe_point_timestamp_seconds";
 /// The time in which stores start the background work that follows a restart or a new safe point.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
@@ -416,7 +417,7 @@ async fn gc(subject: &Subject) -> Result<Counts> {
         subject
             .database
             .running_stores()
-            .map(|store| store.metric("ferrite_txn_gc_safe_point_timestamp_seconds"))
+            .map(|store| store.metric(&format!("{SAFE_POINT_METRIC}{{store=\"{}\"}}", store.store_id())))
     };
     let round = async || {
         let seconds = (subject.database.txn.timestamp().await?.physical_ms() / 1000) as f64;
