@@ -31,7 +31,7 @@ async fn a_repair_overtakes_the_queued_balancing_moves() {
     let (mut message, generated) = make_snapshot(&network, 1);
     for learner in 1..=4 {
         let to = message.to.as_mut().expect("a receiver");
-        (message.index, to.id, to.role) = (learner, learner, proto::metapb::PeerRole::Learner as i64);
+        (message.index, to.id, to.role) = (learner, learner, proto::metapb::PeerRole::Learner as i32);
         network.send_snapshot(message.clone(), generated.key, Box::new(drop));
     }
     must("all snapshots arrive", || sink.indexes().len() == 4).await;
