@@ -99,7 +99,6 @@ const APPS: &[&str] = &[
     "app_check_failed",
     "app_value_with_ttl",
     "expired_key_swept",
-    "expiry_search_postponed",
     "run_retried",
     "run_locked_in_advance",
     "settled_as_committed",
