@@ -210,11 +210,21 @@ fn change_leader(fit: &Fit<'_>) -> Option<(Plan, OperatorKind)> {
     let (peer, to) = next_leader(fit)?;
     let kind = match leads_on {
         _ if fit.rule_at(at).is_some() && !fit.may_lead(at) => OperatorKind::LeaderRule,
+        store if finishes_snapshot_first(fit, store) => return None,
         store if store.sheds_leaders() => OperatorKind::EvictLeader,
         store if to.grants && !store.grants && fit.keeps_followers(to.store) => OperatorKind::GrantLeader,
         _ => return None,
     };
     Some((Plan::TransferLeader(*peer), kind))
+}
+
+/// Returns true if a leader on a draining store is sending a learner its data, which another leader would have to send again.
+fn finishes_snapshot_first(fit: &Fit<'_>, store: &Candidate) -> bool {
+    let is_down = |peer: &Peer| fit.info.down_peers.iter().any(|down| down.peer.id == peer.id);
+    let is_receiving =
+        |peer: &Peer| peer.role() == PeerRole::Learner && !fit.has_caught_up(peer) && !is_down(peer) && !fit.is_cut_off(peer);
+    let can_wait = store.is_draining && !store.evicts && store.disk == DiskCondition::Healthy;
+    can_wait && fit.peers().iter().any(is_receiving)
 }
 
 /// Moves a peer away from an almost full store, if the peer lags or the store needs the space. Balancing cannot do this, because
