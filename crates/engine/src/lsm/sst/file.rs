@@ -31,7 +31,7 @@ use crate::nowait::{self, Miss};
 pub const HEADER_BYTES: usize = 33;
 /// The memory that a cached block takes in addition to its contents.
 const CACHE_ENTRY_BYTES: u64 = 128;
-/// The cache yields its memory to pinned blocks in this many steps, because each change locks all its shards.
+/// The cache yields its memory to pinned blocks in this many steps, because each change takes all its locks.
 const CAPACITY_STEPS: u64 = 64;
 
 /// What the SSTs of an engine share.
