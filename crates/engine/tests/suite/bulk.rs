@@ -66,6 +66,10 @@ fn file_count(dir: &Path) -> usize {
 fn a_load_passes_the_ssts_that_only_span_it_and_nothing_is_flushed_or_rewritten() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
+    // The first SST goes to the bottom level, where the load would have to split it if it had both keys.
+    while engine.sst_paths(CF).is_empty() {
+        put(&engine, &pairs([0], 1));
+    }
     while engine.level_bytes(CF)[0] == 0 {
         put(&engine, &pairs([0, 9000], 1));
     }
