@@ -4,7 +4,7 @@
 //! of that scope, as a client would. It then advances the GC safe point, below which stores remove versions. It does not rely on
 //! clients for this: an unresolved lock would be rolled back once the commit record of its primary key is gone.
 
-mod ranges;
+pub mod ranges;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -11,8 +11,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use backup::job::Connections;
 use base::{MonoTime, Span, Ts, WallTime};
-use client::{Api, ClientOptions, GcPolicy, Keyspace, RawClient, TxnClient};
+use client::{Api, ClientOptions, GcPolicy, KeyRange, Keyspace, RawClient, TxnClient};
 use pd::gc::Scope;
+use pd_server::gc_driver::ranges;
 use proto::ferrite_feed::ListRequest;
 use proto::kvrpcpb::LockInfo;
 use proto::pdpb::pd_client::PdClient;
@@ -61,6 +62,7 @@ struct Step {
 struct RunningTransactions {
     now: Ts,
     has_keyspaces: bool,
+    ranges: Vec<KeyRange>,
     oldest: Mutex<BTreeMap<Scope, Ts>>,
 }
 
@@ -183,16 +185,19 @@ async fn transactions(global: &Args, api_version: &str, now: Ts, target: Ts) -> 
         "v2" => Api::V2(Keyspace::Id(0)),
         _ => return Ok(Vec::new()),
     };
-    let running = RunningTransactions {
-        now,
-        has_keyspaces: matches!(api, Api::V2(_)),
-        oldest: Mutex::default(),
-    };
+    let has_keyspaces = matches!(api, Api::V2(_));
     let options = ClientOptions {
         api,
         ..crate::options(global)
     };
     let client = TxnClient::connect(&crate::endpoints(global), options).await?;
+    let (pd, stores) = (client.pd(), client.pd().stores(true).await?);
+    let running = RunningTransactions {
+        now,
+        has_keyspaces,
+        ranges: ranges::to_scan(pd.dialer(), pd.cluster_id(), &stores, target).await,
+        oldest: Mutex::default(),
+    };
     client.resolve_locks_for_gc(target, &running).await?;
     let hold = |(scope, start_ts): (Scope, Ts)| Hold {
         // GC rolls back the transactions up to and including the safe point.
@@ -254,6 +259,10 @@ impl GcPolicy for RunningTransactions {
 
     fn may_skip(&self, _start_ts: Ts, _error: &client::Error) -> bool {
         true
+    }
+
+    fn ranges(&self) -> Vec<KeyRange> {
+        self.ranges.clone()
     }
 
     /// Heartbeats extend the TTL of a transaction's primary lock.

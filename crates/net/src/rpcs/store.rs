@@ -36,7 +36,7 @@ pub(super) const SERVICES: &[Service] = &[
     ("ferrite_read.ReplicaReads", &[
         rpc("SafeTs",         Peer,   Denied,   Unlogged),
         rpc("Progress",       Peer,   Denied,   Unlogged),
-        rpc("LockFreeRanges", Peer,   Denied,   Unlogged),
+        rpc("LockFreeRanges", Admin,  Denied,   Unlogged),
     ]),
     ("ferrite_rescue.Rescue", &[
         rpc("Report", Admin,  Denied,   Unlogged),
