@@ -92,12 +92,18 @@ async fn measure_grown(args: &Args, size: Size, dimension: Dimension, base: &[(W
     let mut outcomes: Vec<Outcome> = Vec::new();
     for &(work, base) in base {
         let idle = outcomes.first().map(|idle| idle.grown);
-        let scale = if work.grows_with(dimension) { FACTOR as f64 } else { 1.0 };
+        let scale = |count| {
+            if work.grows_with(dimension, count) {
+                FACTOR as f64
+            } else {
+                1.0
+            }
+        };
         let mut excessive = Vec::from_iter(Count::ALL.into_iter().filter(|count| !args.small || *count != Count::Cpu));
         let mut grown = Counts::UNKNOWN;
         for _ in 0..RUNS_MAX {
             let counts = work.measure(&mut subject).await.with_context(|| name(&work))?;
-            excessive.retain(|count| counts.exceeds(*count, scale * base[*count], idle.as_ref()));
+            excessive.retain(|count| counts.exceeds(*count, scale(*count) * base[*count], idle.as_ref()));
             grown = grown.min(&counts);
             if excessive.is_empty() {
                 break;
@@ -119,15 +125,14 @@ fn report(dimension: Dimension, outcomes: &[Outcome]) -> Goal {
     let mut table = Table::new(&[&[title.as_str()][..], &Count::ALL.map(Count::title)].concat());
     for outcome in outcomes {
         let cell = |count| {
-            let mark = if outcome.excessive.contains(&count) { " TOO HIGH" } else { "" };
+            let mark = match (outcome.excessive.contains(&count), outcome.work.grows_with(dimension, count)) {
+                (true, _) => " TOO HIGH",
+                (false, true) => " (more work)",
+                (false, false) => "",
+            };
             format!("{} → {}{mark}", number(outcome.base[count]), number(outcome.grown[count]))
         };
-        let remark = if outcome.work.grows_with(dimension) {
-            " (more work)"
-        } else {
-            ""
-        };
-        table.row([vec![name(&outcome.work) + remark], Count::ALL.map(cell).into()].concat());
+        table.row([vec![name(&outcome.work)], Count::ALL.map(cell).into()].concat());
     }
     println!("{}", table.markdown());
     let excessive: usize = outcomes.iter().map(|outcome| outcome.excessive.len()).sum();

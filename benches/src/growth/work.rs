@@ -9,7 +9,7 @@ use client::{Isolation, KeyRange, Mutation, Pair, ScanOptions, TxnClient, TxnOpt
 use futures::TryStreamExt;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::counts::{Counts, Meter};
+use super::counts::{Count, Counts, Meter};
 use super::setup::{BUSY_REGIONS, Dimension, HOT_KEY, Subject, idle_key, raw_key, row_key};
 use crate::database::{KEYSPACE, TIMEOUT, options, poll};
 
@@ -52,9 +52,11 @@ pub enum Work {
 }
 
 impl Work {
-    /// Returns true if the larger cluster has ten times as much of this work to do.
-    pub fn grows_with(self, dimension: Dimension) -> bool {
+    /// Returns true if the larger cluster has ten times as much of this work to do, as far as `count` is concerned.
+    pub fn grows_with(self, dimension: Dimension, count: Count) -> bool {
         match dimension {
+            // Up to 20,000 idle regions report to PD in each interval. Their heartbeats travel in batches, but count singly.
+            Dimension::Regions if self == Work::Idle => matches!(count, Count::Messages | Count::Written),
             // Each region elects a leader, or reports to PD.
             Dimension::Regions => matches!(self, Work::Failover | Work::Restart | Work::PdRestart),
             // Each store sends heartbeats, starts, or reconnects.
