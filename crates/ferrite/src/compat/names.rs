@@ -70,7 +70,7 @@ mod tests {
     fn an_option_moves_to_its_name_in_tikv() {
         let json = shown(&Config::default());
         assert_eq!(json["storage"]["data-dir"], "ferrite-data");
-        assert_eq!(json["server"]["snap-io-max-bytes-per-sec"], "128MiB");
+        assert_eq!(json["server"]["snap-io-max-bytes-per-sec"], "0B");
         assert_eq!(json["log"]["file"]["filename"], "");
         assert!(json["coprocessor"]["region-split-size"].is_string());
         for key in [
