@@ -10,6 +10,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use backup::Coverage;
 use backup::job::{Connections, Selection, breaks};
 use base::{ByteSize, KeyRange, MonoTime, codec};
+use bytes::Bytes;
 use futures::future::join_all;
 use storage::ApiVersion;
 use tokio::sync::mpsc;
@@ -83,11 +84,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
             (!input.checks.has_expiry).then_some(error)
         };
         if input.extent.is_some() {
-            input.checks.fenced = fenced_ranges(&cluster).await;
-            input
-                .read(None, &mut Totals::default())
-                .await
-                .context("nothing was imported")?;
+            input.validate(&cluster).await.context("nothing was imported")?;
         }
         let outcome = input.read(Some(&cluster), &mut totals).await;
         outcome.with_context(|| format!("the import stopped after {} pairs, and is safe to repeat", totals.pairs))?;
@@ -103,16 +100,17 @@ async fn entry_max(cluster: &Cluster) -> anyhow::Result<Option<ByteSize>> {
     Ok(limits.iter().flatten().map(|limits| ByteSize(limits.entry_bytes_max)).min())
 }
 
-/// Returns none if the caller may not list them, or a region is unavailable. The stores reject fenced writes in any case.
-async fn fenced_ranges(cluster: &Cluster) -> KeySet {
-    let span = Selection::client_span(cluster.keyspace_id, &KeyRange::default(), cluster.is_txn());
+/// Returns `None` if there are none, the caller may not list them, or a region is unavailable. The stores reject fenced writes in
+/// any case.
+async fn fenced_ranges(cluster: &Cluster, range: &KeyRange) -> Option<KeySet> {
+    let span = Selection::client_span(cluster.keyspace_id, range, cluster.is_txn());
     let (connections, spans) = (Connections::new(cluster.pd()), [span]);
     let listed = tokio::time::timeout(LIMIT_TIMEOUT, Box::pin(breaks::list(&connections, &spans))).await;
     let fences = listed.ok().and_then(Result::ok).unwrap_or_default().fences;
     let api = cluster.keyspace_id.map_or(ApiVersion::V1, |_| ApiVersion::V2);
-    let mut fenced = KeySet::default();
+    let mut fenced: Option<KeySet> = None;
     for fence in fences {
-        fenced.insert(&Coverage::of(api, &[fence.span]).range);
+        fenced.get_or_insert_default().insert(&Coverage::of(api, &[fence.span]).range);
     }
     fenced
 }
@@ -169,6 +167,8 @@ struct Input {
     options: ReadOptions,
     checks: Checks,
     has_warned: bool,
+    /// The lowest and the highest key that were validated.
+    bounds: Option<(Bytes, Bytes)>,
 }
 
 /// A chunk, and the number of input bytes read so far.
@@ -191,7 +191,22 @@ impl Input {
             options,
             checks: Checks::default(),
             has_warned: false,
+            bounds: None,
         })
+    }
+
+    /// Checks all records. Listing fences takes a request per region, so it is limited to the range of the file's keys.
+    async fn validate(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
+        self.read(None, &mut Totals::default()).await?;
+        let Some((start, last)) = self.bounds.take() else {
+            return Ok(());
+        };
+        let end = KeyRange::key(last).end;
+        if let Some(fenced) = fenced_ranges(cluster, &KeyRange { start, end }).await {
+            self.checks.fenced = fenced;
+            self.read(None, &mut Totals::default()).await?;
+        }
+        Ok(())
     }
 
     /// Reads all records, and writes them if there is a `cluster`. `totals` is updated even after a failure.
@@ -206,6 +221,10 @@ impl Input {
         while let Some((chunk, position)) = chunks.recv().await {
             if let Some(cluster) = cluster {
                 target::write(cluster, &chunk.records).await?;
+            } else {
+                let known = self.bounds.iter().flat_map(|(first, last)| [first, last]);
+                let keys = chunk.records.iter().map(|record| &record.key).chain(known);
+                self.bounds = keys.clone().min().cloned().zip(keys.max().cloned());
             }
             totals.add(&chunk);
             progress.add_bytes(chunk.bytes as u64);
