@@ -23,7 +23,8 @@ const SAFE_POINT_METRIC: &str = "ferrite_txn_gc_safe_point_timestamp_seconds";
 /// The time in which stores start the background work that follows a restart or a new safe point.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
-/// In the order of a run. The idle rate comes first, because the others need it, and GC last, because it removes the versions.
+/// In the order of a run. The idle rate comes first, because the others need it. GC follows the work that uses the hot
+/// key's versions. Restarts come last, because followers check their membership more often for a while after one.
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
 pub enum Work {
     Idle,
@@ -40,6 +41,7 @@ pub enum Work {
     Expiry,
     Backup,
     IncrementalBackup,
+    Gc,
     LogBackup,
     Restore,
     ExportImport,
@@ -48,15 +50,14 @@ pub enum Work {
     Failover,
     Restart,
     PdRestart,
-    Gc,
 }
 
 impl Work {
     /// Returns true if the larger cluster has ten times as much of this work to do, as far as `count` is concerned.
     pub fn grows_with(self, dimension: Dimension, count: Count) -> bool {
         match dimension {
-            // Up to 20,000 idle regions report to PD in each interval. Their heartbeats travel in batches, but count singly.
-            Dimension::Regions if self == Work::Idle => matches!(count, Count::Messages | Count::Written),
+            // A hibernated follower checks its membership now and then, and its leader reports to PD.
+            Dimension::Regions if self == Work::Idle => matches!(count, Count::Messages | Count::Cpu),
             // Each region elects a leader, or reports to PD.
             Dimension::Regions => matches!(self, Work::Failover | Work::Restart | Work::PdRestart),
             // Each store sends heartbeats, starts, or reconnects.
