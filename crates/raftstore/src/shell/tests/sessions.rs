@@ -12,8 +12,10 @@ fn leader_with_session_lease(cluster: &Cluster) -> RaftStore {
         let leader = threads::small_leader(cluster);
         leader.snapshot(&ctx, MonoTime::now(), Box::new(drop));
         must("hibernation", || (leader.hibernating() == 2).then_some(()));
-        // By this time, the lease that the read has earned is over.
-        std::thread::sleep(leader.shared.config.lease.0);
+        let end = MonoTime::now() + leader.shared.config.lease.0;
+        must("the end of the lease that the read has earned", || {
+            (MonoTime::now() >= end).then_some(())
+        });
         leader.local_snapshot(&ctx, MonoTime::now()).map(|_| leader)
     })
 }

@@ -17,6 +17,9 @@ use super::*;
 use crate::Key;
 use crate::mvcc::{self, ChangeSink, ExpiredSlice, ExpirySearch, Version};
 
+/// Expired keys, each with its commit timestamp.
+type Expired = BTreeSet<(Key, Ts)>;
+
 type Moved = engine::Result<Option<(Bytes, Bytes)>>;
 
 /// A snapshot or a cursor that counts its moves.
@@ -235,7 +238,7 @@ impl Replica {
     }
 
     /// Returns the expired keys, the listed ones and the new horizon.
-    fn search_expiries(&self, horizon: Expiry, now: WallTime) -> (BTreeSet<(Key, Ts)>, Vec<(Key, Expiry)>, Expiry) {
+    fn search_expiries(&self, horizon: Expiry, now: WallTime) -> (Expired, Vec<(Key, Expiry)>, Expiry) {
         let search = ExpirySearch::plan(&self.view(), horizon, now).unwrap();
         let (mut expired, mut later, mut next) = (BTreeSet::new(), Vec::new(), Some(Bytes::new()));
         while let Some(from) = next {
