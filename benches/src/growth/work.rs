@@ -60,8 +60,8 @@ impl Work {
             Dimension::Regions if self == Work::Idle => matches!(count, Count::Messages | Count::Cpu),
             // Each region elects a leader, or reports to PD.
             Dimension::Regions => matches!(self, Work::Failover | Work::Restart | Work::PdRestart),
-            // Each store sends heartbeats, starts, or reconnects.
-            Dimension::Stores => matches!(self, Work::Idle | Work::Restart | Work::PdRestart),
+            // Each store sends heartbeats, records the safe point, starts, or reconnects.
+            Dimension::Stores => matches!(self, Work::Idle | Work::Gc | Work::Restart | Work::PdRestart),
             // A process loads each tenant's quota when it starts.
             Dimension::Tenants => matches!(self, Work::Restart | Work::PdRestart),
             Dimension::Data | Dimension::Versions => false,
