@@ -390,6 +390,6 @@ fn a_region_in_a_joint_state_is_left_to_raft() {
 #[test]
 fn a_draining_leader_stays_until_the_learner_has_its_snapshot() {
     let plans = |on| ["1 2 3 +?4", "1 2 3 +!4", "1 2 3 +4"].map(|peers| next_plan("", peers, on));
-    assert_eq!(plans("1l 2 3 4"), ["-", "lead 2", "lead 2"]);
-    assert_eq!(plans("1w 2 3 4")[0], "lead 2", "a slow disk cannot wait");
+    assert_eq!(plans("1:5/2l 2:5/1 3:5/2 4:0/0"), ["-", "lead 2", "lead 2"]);
+    assert_eq!(plans("1:5/2w 2:5/1 3:5/2 4:0/0")[0], "lead 2", "a slow disk cannot wait");
 }
