@@ -13,7 +13,7 @@ const HEADLINES = {
   critical: 'The cluster needs attention now',
 };
 
-/** @type {(repair: Repair) => HTMLElement} */
+/** @type {(repair: Repair) => HTMLParagraphElement} */
 const repairLine = ({ regions, bytes, regions_blocked, seconds_left }) => {
   const count = `${format.integer(regions)} ${regions === 1 ? 'region' : 'regions'}`;
   const time = seconds_left === null ? '' : `, about ${format.age(seconds_left)}`;
