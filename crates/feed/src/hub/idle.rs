@@ -125,6 +125,10 @@ impl Hub {
     pub(super) fn on_passed(&mut self, now: MonoTime, passed: Option<Passed>, fx: &mut Effects) {
         let candidates = self.idle.running.take().expect("the shell reports each pass once");
         let Some(passed) = passed else {
+            // A store that cannot reach the TSO loses its leaderships. Without passes, only the regions' own checks notice that.
+            for region in Vec::from_iter(self.regions.keys().copied()) {
+                self.make_active(now, region);
+            }
             let checks = candidates.into_iter().map(|target| (target, Check::Inconclusive));
             return self.on_checked(checks.collect(), fx);
         };
