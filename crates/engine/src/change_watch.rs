@@ -1,4 +1,4 @@
-//! [`ChangeWatch`]: tells one consumer where sizes may have changed, so that it need not measure the other key ranges.
+//! [`ChangeWatch`]: reports to one consumer where sizes may have changed, so that it need not measure the other key ranges.
 //!
 //! A write is reported as those of the consumer's ranges that it touches. A flush, a compaction, an ingestion or a range deletion
 //! is reported with its own range, which may be much wider than what has changed.

@@ -1,4 +1,4 @@
-//! `ferrite_pd.Failover`: tells a store for which of a failed store's regions clients wait.
+//! `ferrite_pd.Failover`: lists the regions of a failed store that clients are waiting for.
 
 use base::StoreId;
 use pd::{ClusterRequest, Reply};

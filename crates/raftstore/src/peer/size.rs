@@ -75,7 +75,7 @@ impl Size {
             && (bytes > limits.bytes / NEGLIGIBLE_FRACTION || keys > limits.keys / NEGLIGIBLE_FRACTION)
     }
 
-    /// Starts counting anew, because the measurement may miss any later change.
+    /// Resets the counts, because the measurement may miss any later change.
     fn on_requested(&mut self) {
         self.bytes += std::mem::take(&mut self.put_bytes);
         self.keys += std::mem::take(&mut self.put_keys);

@@ -1,4 +1,4 @@
-//! Tells peers that the engine has dropped pairs of their regions.
+//! Notifies peers that the engine has dropped pairs of their regions.
 //!
 //! Compactions, their filters and destroyed ranges make a region smaller without a log entry. The engine reports where that has
 //! happened, so a region whose data has not changed is never measured again.
@@ -66,7 +66,7 @@ mod tests {
         }
         engine.delete_range(Cf::Write, b"zb", b"zd").unwrap();
         let mut shrinkage = Shrinkage::default();
-        let mut told = || Vec::from_iter(shrinkage.check(&engine, &registry).into_iter().map(|(region, _)| region.0));
-        assert_eq!((told(), told()), (vec![2, 3], vec![]));
+        let mut notified = || Vec::from_iter(shrinkage.check(&engine, &registry).into_iter().map(|(region, _)| region.0));
+        assert_eq!((notified(), notified()), (vec![2, 3], vec![]));
     }
 }

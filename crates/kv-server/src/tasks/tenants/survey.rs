@@ -1,6 +1,6 @@
-//! [`Survey`]: tells [`Parts`] what has changed in the engine, and measures the parts that are due.
+//! [`Survey`]: passes the engine's changes to [`Parts`], and measures the parts that are due.
 //!
-//! The engine reports writes, whoever has applied them, and the ranges of flushes, compactions, ingestions and range deletions.
+//! The engine reports the writes of all replicas, and the ranges of flushes, compactions, ingestions and range deletions.
 //! Keyspaces are measured in turn only for an engine that reports nothing, and below cluster level 6, where a store cannot tell
 //! when PD has lost its reports.
 
