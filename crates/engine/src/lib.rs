@@ -25,6 +25,7 @@ pub mod dead_ranges;
 pub mod disk;
 mod error;
 mod filter;
+pub mod frame;
 pub mod injected_bugs;
 pub mod keys;
 pub mod kv;

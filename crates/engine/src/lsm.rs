@@ -79,8 +79,8 @@ mod write;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use base::ClusterLevel;
@@ -94,7 +94,7 @@ use crate::disk::Disk;
 use crate::filter::Filters;
 use crate::span::Span;
 use crate::{
-    Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Pressure, Resources, Result, Scrubbed, Snapshot, metrics,
+    Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Pressure, Resources, Result, Scrubbed, Snapshot, frame, metrics,
 };
 use background::{Background, Ticks};
 use boundaries::Boundaries;
@@ -144,6 +144,8 @@ struct Core {
     /// The writer lock. Taken before the locks of `log` and `background`.
     front: Mutex<Front>,
     log: Log,
+    /// Set once the directory has format 6, which permits compressed batches.
+    wal_compressor: OnceLock<frame::Compressor>,
     /// Taken before the locks of `readers`, `reads` and `background`, and never together with `front`.
     levels: Mutex<Levels>,
     /// Wakes manual compactions that wait under `levels`.
@@ -259,6 +261,7 @@ impl Core {
             files,
             front: Mutex::new(front),
             log: Log::new(found.last),
+            wal_compressor: OnceLock::new(),
             levels: Mutex::new(Levels {
                 schedule: Schedule::new(picker, config.compaction_threads),
                 manifest: ManifestWriter::new(disk, dir, format, base, manifest_usage, config.memtable_size.0),
@@ -280,6 +283,7 @@ impl Core {
             poisoned: AtomicBool::new(false),
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
+        core.maybe_compress_wal(format);
         core.gauges.on_write(bytes);
         core.request_compaction(&mut core.levels.lock());
         core.remove_replayed_segments(&found)?;
@@ -340,11 +344,15 @@ fn ignore_transient(outcome: Result<()>) -> Result<()> {
 
 impl Engine for LsmEngine {
     fn write(&self, batch: Batch) -> Result<()> {
-        crate::check_keys(&batch)?;
+        self.write_borrowed(&batch)
+    }
+
+    fn write_borrowed(&self, batch: &Batch) -> Result<()> {
+        crate::check_keys(batch)?;
         if batch.is_empty() {
             self.core.alive()
         } else {
-            self.core.write(&batch)
+            self.core.write(batch)
         }
     }
 

@@ -21,6 +21,13 @@ pub static WRITE_BYTES: LazyLock<IntCounter> = LazyLock::new(|| {
     )
 });
 
+pub static WAL_WRITTEN_BYTES: LazyLock<IntCounter> = LazyLock::new(|| {
+    counter(
+        "ferrite_engine_wal_written_bytes_total",
+        "Bytes of batches appended to the WAL, after compression",
+    )
+});
+
 pub static WRITE_BATCHES: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_engine_write_batches_total", "Batches written to the engine"));
 

@@ -5,6 +5,7 @@ const LAYERS: [&[&str]; 10] = [
     &[
         "cf",
         "disk",
+        "frame",
         "injected_bugs",
         "keys",
         "pressure",

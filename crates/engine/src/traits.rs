@@ -60,6 +60,11 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// are full.
     fn write(&self, batch: Batch) -> Result<()>;
 
+    /// As [`write`](Engine::write), for a caller that keeps its batch.
+    fn write_borrowed(&self, batch: &Batch) -> Result<()> {
+        self.write(batch.clone())
+    }
+
     /// Waits as [`write`](Engine::write) would, and returns the error that it would return. This lets a caller keep its batch
     /// while the disk is full. A concurrent writer can still use up the remaining memory.
     fn check_writable(&self) -> Result<()> {

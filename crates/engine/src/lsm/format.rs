@@ -28,7 +28,7 @@ pub(super) const FORMAT_4: &str = "ferrite engine 4 (encrypted)";
 /// permanent.
 pub(super) const FORMAT_5: &str = "ferrite engine 5";
 pub(super) const FORMAT_5_ENCRYPTED: &str = "ferrite engine 5 (encrypted)";
-/// Adds the summaries of SSTs to format 5. It requires cluster level 6, and is permanent.
+/// Adds the summaries of SSTs and compressed WAL records to format 5. It requires cluster level 6, and is permanent.
 pub(super) const FORMAT_6: &str = "ferrite engine 6";
 pub(super) const FORMAT_6_ENCRYPTED: &str = "ferrite engine 6 (encrypted)";
 

@@ -214,6 +214,7 @@ impl Core {
             }
             return Err(self.fail(error));
         }
+        self.maybe_compress_wal(levels.manifest.format());
         let lowered = levels.manifest.lower_format(&version);
         if injected_bugs::on(Bug::BlobFreedUnderSnapshot) {
             blobs::delete_dropped_early(&self.readers.version(), &version);

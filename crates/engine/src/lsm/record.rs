@@ -4,15 +4,15 @@
 //! which `prev` names the previous batch. Only an unbroken chain is applied. Header checksums are seeded with the directory's
 //! random key, so a user's value cannot be mistaken for a header.
 //!
-//! In an encrypted record, the body is the byte [`SEALED`], and then the sealed batch. The checksums
-//! cover the stored bytes, so recovery finds the end of the chain without a key.
+//! From format 6 on, a large batch may be compressed into a [frame]. In an encrypted record, the body is the byte [`SEALED`], and
+//! then the sealed batch or frame. The checksums cover the stored bytes, so recovery finds the end of the chain without a key.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use crypto::{Key, KeyId, Keyring, Purpose};
 
-use crate::{Cf, Op};
+use crate::{Cf, Op, frame};
 
 const MAGIC: [u8; 4] = *b"FLR1";
 pub const RECORD_HEADER_BYTES: usize = 48;
@@ -61,8 +61,8 @@ fn header_crc(key: u32, header: &[u8]) -> u32 {
 #[derive(Default)]
 pub struct Body {
     pub bytes: Bytes,
-    /// What the WAL stores instead of `bytes`, if it is encrypted.
-    sealed: Option<Vec<u8>>,
+    /// What the WAL stores instead of `bytes`, if it is compressed or encrypted.
+    stored: Option<Vec<u8>>,
     /// Of the stored bytes.
     crc: u32,
     pub key: Key,
@@ -70,24 +70,26 @@ pub struct Body {
 
 impl Body {
     pub fn encode(ops: &[Op]) -> Body {
-        Body::seal(ops, Key::default())
+        Body::seal(ops, None, Key::default())
     }
 
-    pub fn seal(ops: &[Op], key: Key) -> Body {
+    pub fn seal(ops: &[Op], compressor: Option<&frame::Compressor>, key: Key) -> Body {
         let mut bytes = Vec::with_capacity(ops.iter().map(encoded_len).sum());
         ops.iter().for_each(|op| encode_op(op, &mut bytes));
-        let sealed = key.seal_after(&[SEALED], Purpose::Wal, &[], &[&bytes]);
+        let compressed = compressor.and_then(|compressor| compressor.compress(&bytes));
+        let sealed = key.seal_after(&[SEALED], Purpose::Wal, &[], &[compressed.as_ref().unwrap_or(&bytes)]);
+        let stored = sealed.or(compressed);
         Body {
-            crc: crc32fast::hash(sealed.as_ref().unwrap_or(&bytes)),
+            crc: crc32fast::hash(stored.as_ref().unwrap_or(&bytes)),
             bytes: bytes.into(),
-            sealed,
+            stored,
             key,
         }
     }
 
     /// The bytes that follow the record's header.
     pub fn stored(&self) -> &[u8] {
-        self.sealed.as_deref().unwrap_or(&self.bytes)
+        self.stored.as_deref().unwrap_or(&self.bytes)
     }
 
     /// Returns where the key and the value of each of the encoded `ops` are. The memtables keep the body instead of copies. They
@@ -199,9 +201,17 @@ impl Record<'_> {
     /// Decodes the batch. The checksum was valid, so `None` indicates a bug rather than corruption.
     pub fn ops(&self, keyring: &Keyring) -> crypto::Result<Option<Vec<Op>>> {
         match self.body.strip_prefix(&[SEALED]) {
-            Some(record) => Ok(decode_ops(&keyring.open_record(Purpose::Wal, &[], record)?)),
-            None => keyring.get(KeyId::PLAIN).map(|_| decode_ops(self.body)),
+            Some(record) => Ok(decode_batch(&keyring.open_record(Purpose::Wal, &[], record)?)),
+            None => keyring.get(KeyId::PLAIN).map(|_| decode_batch(self.body)),
         }
+    }
+}
+
+fn decode_batch(batch: &[u8]) -> Option<Vec<Op>> {
+    if frame::is_frame(batch) {
+        decode_ops(&frame::decompress(batch)?)
+    } else {
+        decode_ops(batch)
     }
 }
 

@@ -2,14 +2,15 @@
 
 use base::metrics::SerialTimer;
 
-use super::record::Body;
+use super::format::Format;
+use super::record::{Body, RECORD_HEADER_BYTES};
 use super::{Core, memtable};
 use crate::{Batch, Result, metrics, writeback};
 
 impl Core {
     pub(super) fn write(&self, batch: &Batch) -> Result<()> {
         self.background.wait_while_stalled(self)?;
-        let body = Body::seal(batch.ops(), self.files.disk.keyring().current());
+        let body = Body::seal(batch.ops(), self.wal_compressor.get(), self.files.disk.keyring().current());
         let bytes = memtable::accounted_bytes(batch.ops());
 
         let mut front = self.front.lock();
@@ -42,10 +43,18 @@ impl Core {
         }
         metrics::WRITE_BATCHES.inc();
         metrics::WRITE_BYTES.inc_by(batch.bytes() as u64);
+        metrics::WAL_WRITTEN_BYTES.inc_by((RECORD_HEADER_BYTES + body.stored().len()) as u64);
         if self.is_inline {
             self.catch_up()?;
         }
         Ok(())
+    }
+
+    /// Compresses later batches if the directory's durable `format` keeps out the releases that cannot read them.
+    pub(super) fn maybe_compress_wal(&self, format: Format) {
+        if format.has_summaries() {
+            self.wal_compressor.get_or_init(Default::default);
+        }
     }
 
     pub(super) fn sync(&self) -> Result<()> {

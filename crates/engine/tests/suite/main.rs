@@ -16,4 +16,5 @@ mod parallel_writer;
 mod power;
 mod prefixes;
 mod shortage;
+mod wal;
 mod writer;

@@ -98,6 +98,11 @@ impl ManifestWriter {
         Ok(())
     }
 
+    /// The directory's durable format.
+    pub fn format(&self) -> Format {
+        self.format
+    }
+
     /// Does not include the size of a base that this process has written.
     pub fn key_usage(&self) -> Usage {
         self.usage.clone()
