@@ -378,10 +378,7 @@ impl Applier {
         if entry.changes_conf {
             admin_result = self.apply_conf_change(&entry, applied)?;
         } else if !entry.data.is_empty() {
-            let mut command = Command::decode(entry.data.clone()).map_err(|source| Error::Decode {
-                what: "raft entry",
-                source,
-            })?;
+            let mut command = command::decode(&entry.data)?;
             let epoch = command.epoch.unwrap_or_default();
             if let Some(split) = command.split.take() {
                 let parts = self
@@ -551,10 +548,7 @@ impl Applier {
             // The crate proposes this entry itself, to leave a joint configuration.
             (command::leave_joint(&self.region), ConfChangeV2::default())
         } else {
-            let command = Command::decode(entry.context.clone()).map_err(|source| Error::Decode {
-                what: "raft entry",
-                source,
-            })?;
+            let command = command::decode(&entry.context)?;
             let changes = command.conf_change.unwrap_or_default().changes;
             if let Err(error) = self.check_not_merging() {
                 return Ok(Err(error));
@@ -642,7 +636,7 @@ impl Applier {
     fn write_batch(&mut self) -> Result<()> {
         self.put_apply_state(self.apply_state_key.clone(), self.applied, self.synced);
         let batch = std::mem::take(&mut self.batch);
-        let written = self.space.retry(Need::Bulk, || self.engine.write(batch.clone()));
+        let written = self.space.retry(Need::Bulk, || self.engine.write_borrowed(&batch));
         written.map_err(|source| Error::Engine { act: "write", source })?;
         self.notify_sweep();
         self.notify_observer(batch);

@@ -2,19 +2,24 @@
 //!
 //! A membership change is stored in the entry's context, in our own encoding. The `raft` crate writes its own form to the entry's
 //! data, which we never parse.
+//!
+//! From cluster level 6 on, the leader compresses a large batch of puts and deletes into a [frame], which is then sent, stored and
+//! cached as it is. No other command is compressed. A frame can expand 250 times, so a limit on entries that wait to be applied or
+//! replayed counts their [plain length](frame::plain_len). Only the queues of the disk and the network count the stored length.
 
 pub(crate) mod membership;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use engine::Cf;
 use engine::kv::{Context, Modify, feed_state};
+use engine::{Cf, frame};
 use prost::Message;
 use proto::ferrite_raft::{Change, Command, ConfChange, Ingest, Stamp, change, conf_change};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
+use crate::Error;
 use crate::data::{digest, legacy};
 use crate::region::AdminError;
 
@@ -71,6 +76,16 @@ fn change_from_wire(change: Change) -> Option<Modify> {
             start: change.key,
             end: change.value,
         },
+    })
+}
+
+/// Decodes the data of an entry, which may be compressed.
+pub fn decode(data: &Bytes) -> Result<Command, Error> {
+    // A corrupt frame is not valid protobuf either.
+    let plain = frame::decompress(data).map_or_else(|| data.clone(), Bytes::from);
+    Command::decode(plain).map_err(|source| Error::Decode {
+        what: "raft entry",
+        source,
     })
 }
 

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use base::MonoTime;
+use engine::frame;
 use raft::StateRole;
 
 use super::{Effects, Peer};
@@ -32,7 +33,7 @@ fn bytes_of(task: &ApplyTask, announced_index: u64) -> Option<usize> {
     let ApplyTask::Entries(entries) = task else { return None };
     let bytes = entries.iter().map(|entry| {
         let is_awaited = !entry.replies.is_empty() || entry.admin.is_some() || entry.changes_conf;
-        (!is_awaited && entry.index > announced_index).then_some(entry.data.len())
+        (!is_awaited && entry.index > announced_index).then_some(frame::plain_len(&entry.data))
     });
     bytes.sum()
 }

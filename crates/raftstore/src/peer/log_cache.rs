@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 
+use engine::frame;
 use proto::ferrite_raft::RaftState;
 use proto::metapb::Region;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
@@ -88,8 +89,16 @@ pub struct LogCache {
     wanted: RefCell<Wanted>,
 }
 
-fn entry_bytes(entry: &Entry) -> u64 {
-    (entry.data.len() + entry.context.len() + 32) as u64
+/// The size of an entry apart from its data and context.
+const ENTRY_OVERHEAD_BYTES: usize = 32;
+
+/// Returns the size before compression, which bounds both the entry's memory and the work of applying it.
+pub(super) fn entry_bytes(entry: &Entry) -> u64 {
+    (frame::plain_len(&entry.data) + entry.context.len() + ENTRY_OVERHEAD_BYTES) as u64
+}
+
+fn stored_bytes(entry: &Entry) -> u64 {
+    (entry.data.len() + entry.context.len() + ENTRY_OVERHEAD_BYTES) as u64
 }
 
 impl LogCache {
@@ -129,7 +138,7 @@ impl LogCache {
         }
     }
 
-    /// Returns the size of the cached entries, which include all unapplied ones.
+    /// Returns the uncompressed size of the cached entries, which include all unapplied ones.
     pub fn cached_bytes(&self) -> u64 {
         self.entries_bytes
     }
@@ -257,7 +266,7 @@ impl LogCache {
     /// Stores the result of a [`Fetch`] that started at `low`. The crate then repeats its request immediately.
     pub(crate) fn put_fetched(&mut self, low: u64, entries: Vec<Entry>) {
         self.fetching.remove(&low);
-        self.fetched_bytes = entries.iter().map(entry_bytes).sum();
+        self.fetched_bytes = entries.iter().map(stored_bytes).sum();
         self.fetched = entries;
     }
 

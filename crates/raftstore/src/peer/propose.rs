@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{ClusterLevel, MonoTime};
+use engine::frame;
 use engine::kv::{Context, Error, Modify, Reply, feed_state};
 use proto::ferrite_raft::{Ingest, Stamp};
 use proto::metapb::RegionEpoch;
@@ -23,6 +24,7 @@ pub(super) struct Proposals {
     pub commit_time: Duration,
     /// The last proposed entry that is not [ordinary](Proposal::is_ordinary).
     last_admin_index: u64,
+    compressor: frame::Compressor,
 }
 
 impl Proposals {
@@ -234,10 +236,11 @@ impl Peer {
             return;
         }
         let is_ordinary = !deletes_range(&changes);
-        let (context, data) = (
-            command::context_of(&changes),
-            command::encode_stamped_changes(epoch, changes, stamps, checked_fences),
-        );
+        let context = command::context_of(&changes);
+        let mut data = command::encode_stamped_changes(epoch, changes, stamps, checked_fences);
+        if is_ordinary && self.cluster_level >= ClusterLevel::V0_6 {
+            data = self.proposals.compressor.compress(&data).unwrap_or(data);
+        }
         match self.node.propose(context, data) {
             Ok(()) => self.track(now, is_ordinary, replies, None),
             Err(_) => {

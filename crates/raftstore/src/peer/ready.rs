@@ -13,7 +13,7 @@ use super::{Effects, Lifecycle, Peer, Transition};
 use crate::apply::{Applied, ApplyTask, Change, Committed};
 use crate::injected_bugs::{self, Bug};
 use crate::log::{LogPosition, RaftWrite};
-use crate::peer::log_cache::Fetch;
+use crate::peer::log_cache::{Fetch, entry_bytes};
 use crate::sync_times::{self, SILENT_ELECTIONS};
 use crate::{RaftMessage, region};
 
@@ -113,10 +113,7 @@ impl Peer {
         }
         let entries = ready.take_entries();
         if !entries.is_empty() {
-            self.compaction.log_bytes += entries
-                .iter()
-                .map(|e| (e.data.len() + e.context.len() + 32) as u64)
-                .sum::<u64>();
+            self.compaction.log_bytes += entries.iter().map(entry_bytes).sum::<u64>();
             self.node.mut_store().append(&entries);
             write.entries = entries;
             write.sync = true;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use base::{MonoTime, RegionId};
-use engine::Resources;
+use engine::{Resources, frame};
 use tracing::warn;
 
 use super::mailbox::{Claim, Polled, Ready};
@@ -128,18 +128,21 @@ impl Done {
     }
 }
 
-/// Returns the size of a task, or `None` unless it has only ordinary entries.
+/// Returns the uncompressed size of a task, or `None` unless it has only ordinary entries.
 fn ordinary_bytes(task: &ApplyTask) -> Option<usize> {
     let ApplyTask::Entries(entries) = task else { return None };
-    let sizes = entries.iter().map(|entry| is_ordinary(entry).then_some(entry.data.len()));
+    let sizes = entries
+        .iter()
+        .map(|entry| is_ordinary(entry).then_some(frame::plain_len(&entry.data)));
     sizes.sum()
 }
 
-/// Whether an entry puts and deletes keys, or is empty. Fields are encoded in order, and no admin command has changes.
+/// Whether an entry puts and deletes keys, or is empty. Fields are encoded in order, and no admin command has changes or
+/// is compressed.
 fn is_ordinary(entry: &Committed) -> bool {
     let has_changes = match &entry.data[..] {
         [EPOCH_KEY, length, rest @ ..] => rest.get(usize::from(*length)) == Some(&CHANGES_KEY),
-        _ => false,
+        data => frame::is_frame(data),
     };
     !entry.changes_conf && entry.context.is_empty() && (has_changes || entry.data.is_empty())
 }
@@ -266,6 +269,14 @@ mod tests {
             context: context.into(),
             ..Committed::default()
         }
+    }
+
+    #[test]
+    fn a_compressed_entry_counts_with_its_plain_size() {
+        let data = frame::Compressor::default().compress(&[0; 5000]).expect("zeros compress");
+        let task = ApplyTask::Entries(vec![entry(data, Vec::new())]);
+        assert_eq!(ordinary_bytes(&task), Some(5000));
+        assert_eq!(crate::shell::memory::task_bytes(&task), 5000);
     }
 
     #[test]

@@ -9,7 +9,8 @@
 //! | Entries in the peers' caches | 1/8, and 1/4 | Peers cache less, and then accept less ([`MemoryPressure`]) |
 //!
 //! The last write or append that is admitted may exceed its limit, so any size makes progress. Small ones are neither counted nor
-//! held back, so elections, membership changes and commits continue, and pay nothing for this.
+//! held back, so elections, membership changes and commits continue, and pay nothing for this. Appends, apply tasks and caches count
+//! with their size before [compression](crate::command), so that the budget also limits how far an applier falls behind.
 //!
 //! # Why this cannot deadlock
 //!
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::ByteSize;
+use engine::frame;
 
 use super::Shared;
 use crate::apply::ApplyTask;
@@ -130,7 +132,7 @@ pub(super) fn event_bytes(event: &Event) -> u64 {
 /// Weighs a task in an applier's mailbox.
 pub(super) fn task_bytes(task: &ApplyTask) -> u64 {
     match task {
-        ApplyTask::Entries(entries) => counted(entries.iter().map(|entry| entry.data.len()).sum()),
+        ApplyTask::Entries(entries) => counted(entries.iter().map(|entry| frame::plain_len(&entry.data)).sum()),
         _ => 0,
     }
 }
@@ -139,7 +141,7 @@ fn append_bytes(append: &RaftMessage) -> u64 {
     if !message::is_append(append.kind) {
         return 0;
     }
-    counted(append.entries.iter().map(|entry| entry.data.len()).sum())
+    counted(append.entries.iter().map(|entry| frame::plain_len(&entry.data)).sum())
 }
 
 /// Returns zero for a size that is too small to count.

@@ -30,7 +30,6 @@ use std::collections::BTreeSet;
 use base::{PeerId, RegionId, StoreId};
 use engine::Cf;
 use engine::kv::{Context, Error, Modify};
-use prost::Message;
 use proto::ferrite_raft::{Command, Entry};
 use proto::metapb::{Peer, PeerRole, Region};
 use raft::eraftpb::EntryType;
@@ -232,7 +231,7 @@ fn entry_adds_data(entry: &Entry) -> bool {
         command.ingest.is_none() && crate::command::changes_of(command).is_some_and(|changes| !adds_data(&changes))
     };
     // The data of a membership change is not a command.
-    entry.kind == EntryType::EntryNormal as u32 && !Command::decode(entry.data.clone()).is_ok_and(is_harmless)
+    entry.kind == EntryType::EntryNormal as u32 && !crate::command::decode(&entry.data).is_ok_and(is_harmless)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! /tikvpb.Tikv/KvGet        an RPC
 //! .kvrpcpb.GetRequest:2     a protobuf field or enum value, by number
 //! lock-tag:e                an optional field of a lock
+//! entry:frame               a compressed Raft entry
 //! file:store/engine/FORMAT  a file, with N for each number
 //! pd-snapshot:5             the version of a file
 //! ```
@@ -171,7 +172,11 @@ impl Forms {
     fn add_contents(&mut self, name: &str, encoded: &[u8], is_pd: bool) {
         match name {
             ".ferrite_raft.Entry" => {
-                let entry = ferrite_raft::Entry::decode(encoded).unwrap();
+                let mut entry = ferrite_raft::Entry::decode(encoded).unwrap();
+                if let Some(plain) = engine::frame::decompress(&entry.data) {
+                    self.add("entry:frame".to_owned());
+                    entry.data = plain.into();
+                }
                 // The command of a membership change is in the context. PD puts a proposal ID before it.
                 let command = match (entry.kind, is_pd) {
                     (0, _) => &entry.data[..],

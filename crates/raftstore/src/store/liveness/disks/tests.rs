@@ -64,6 +64,25 @@ fn put() -> RaftMessage {
 }
 
 #[test]
+fn a_compressed_entry_is_judged_by_its_changes() {
+    let (cf, key, value) = (Cf::Default, || "k".repeat(2000).into(), "v".into());
+    for (change, adds) in [
+        (Modify::Delete { cf, key: key() }, false),
+        (Modify::Put { cf, key: key(), value }, true),
+    ] {
+        let plain = command::encode_changes(RegionEpoch::default(), vec![change]);
+        let data = engine::frame::Compressor::default().compress(&plain).unwrap().into();
+        assert_eq!(
+            entry_adds_data(&Entry {
+                data,
+                ..Entry::default()
+            }),
+            adds
+        );
+    }
+}
+
+#[test]
 fn leaderships_move_only_to_the_best_reachable_voter_that_is_better() {
     for (disks, expected) in [
         ("hhh", [None, None]),
