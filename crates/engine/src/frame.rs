@@ -71,6 +71,13 @@ pub fn decompress(frame: &[u8]) -> Option<Vec<u8>> {
     lz4_flex::decompress(block, len).ok().filter(|plain| plain.len() == len)
 }
 
+/// The entry point of the fuzz target `log_frame`. Reads `data` as a frame, and as a record to compress.
+pub fn fuzz(data: &[u8]) {
+    assert!(plain_len(data) <= EXPANSION_MAX * data.len());
+    assert!(decompress(data).is_none_or(|plain| plain.len() == plain_len(data)));
+    assert!(encode(data).is_none_or(|frame| decompress(&frame).as_deref() == Some(data)));
+}
+
 /// Returns `None` unless the frame saves a third. A log is deleted soon, so less is not worth the CPU time.
 fn encode(plain: &[u8]) -> Option<Vec<u8>> {
     let block = lz4_flex::compress(plain);
@@ -122,7 +129,7 @@ mod tests {
         for bit in 0..frame.len() * 8 {
             let mut flipped = frame.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(plain_len(&flipped) <= EXPANSION_MAX * frame.len());
+            fuzz(&flipped);
             assert!(decompress(&flipped).is_none_or(|plain| bit / 8 >= HEADER_BYTES && plain.len() == 2000));
         }
     }

@@ -193,11 +193,12 @@ fn corrupt_raft_log_tail_is_detected() {
 fn corrupt_last_write_is_detected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut server = Server::start(dir.path(), &[]);
-    block_on(async { connect(&mut server).await.put(key(0), value(0)).await.expect("put") });
+    let value = "too short to be compressed";
+    block_on(async { connect(&mut server).await.put(key(0), value).await.expect("put") });
     drop(server);
     let (_, file) = files(dir.path(), ".raftlog").pop().expect("a raft log");
     let bytes = std::fs::read(&file).expect("read the log");
-    let at = bytes.windows(VALUE_BYTES).rposition(|part| part == value(0).as_bytes());
+    let at = bytes.windows(value.len()).rposition(|part| part == value.as_bytes());
     flip(&file, at.expect("the value is in the log"));
     let reported = read_error(dir.path(), SHORT_DEADLINE).unwrap_or_default();
     assert!(reported.contains("was synced up to byte"), "{reported}");

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use client::{ClientOptions, RawClient, TxnClient, TxnOptions};
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
 use test_cluster::{self, Cluster, Host, Part, SmallDisk};
 
 use crate::process::must;
@@ -41,7 +43,8 @@ async fn a_full_disk_stops_only_writes() {
 
     disk.fill(0);
     // The store may accept this before it notices. It needs more space than the Raft log has allocated.
-    let large = vec![7; 3 << 20];
+    let mut large = vec![0; 3 << 20];
+    StdRng::seed_from_u64(7).fill_bytes(&mut large);
     let impatient = RawClient::connect(&endpoints, options(Duration::from_secs(2)))
         .await
         .expect("connect");
