@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+use engine::disk::PacedFile;
 use tempfile::NamedTempFile;
 
 /// Part of the name of a file that is being written.
@@ -21,13 +22,14 @@ pub fn write(path: &Path, content: &[u8], replace: bool) -> io::Result<()> {
     // The name starts with the backup's id, so that a file left by a crash is deleted with the backup's other unused files.
     let mut prefix = name.to_owned();
     prefix.push(PARTIAL);
-    let mut file = NamedTempFile::with_prefix_in(prefix, directory)?;
+    let (file, partial) = NamedTempFile::with_prefix_in(prefix, directory)?.into_parts();
+    let mut file = PacedFile::new(file);
     file.write_all(content)?;
-    file.as_file().sync_all()?;
+    file.sync_all()?;
     if replace {
-        file.persist(path)
+        partial.persist(path)
     } else {
-        file.persist_noclobber(path)
+        partial.persist_noclobber(path)
     }?;
     let mut changed = directory.ancestors().take(missing + 1);
     changed.try_for_each(|directory| File::open(directory)?.sync_all())

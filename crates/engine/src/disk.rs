@@ -7,11 +7,15 @@
 //! It also carries the store's [`Keyring`], with which every user of the disk seals what it writes.
 
 mod ballast;
+mod depth;
+mod paced_file;
 pub mod page_cache;
+mod queue;
 mod renew;
 mod sealed;
 pub mod seccomp;
 mod space;
+pub(crate) mod writeback;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -27,6 +31,8 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 pub use self::ballast::Ballast;
+pub use self::paced_file::{PacedFile, write_back};
+pub use self::queue::urgently;
 pub use self::renew::{NEW, renew};
 pub use self::sealed::stream_usage;
 pub use self::space::{BallastedFile, FreeSpace};

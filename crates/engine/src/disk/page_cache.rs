@@ -7,6 +7,7 @@ use std::io::IoSliceMut;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock, Weak};
@@ -14,6 +15,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 
+use super::queue::{self, Queue, Transfer};
 use super::seccomp;
 
 /// The most reads that skip the probe after one miss.
@@ -22,6 +24,8 @@ const SKIPS_MAX: u8 = 7;
 const STEP_BYTES: u64 = 2 << 20;
 /// How far the kernel may have read ahead.
 const KERNEL_READ_AHEAD_BYTES_MAX: u64 = 8 << 20;
+/// A [`Trail`] reads as far ahead as it has come, up to this.
+const READ_AHEAD_BYTES_MAX: u64 = 1 << 20;
 /// A [`Trail`] covers at most this much of a file, which limits its memory.
 const TRAIL_BYTES_MAX: u64 = 512 << 20;
 
@@ -44,8 +48,13 @@ pub(crate) struct Trail {
     file: Weak<File>,
     /// The ranges that were not cached at the start, and were not evicted yet. Sorted.
     holes: VecDeque<Range<u64>>,
+    start: u64,
     position: u64,
+    /// The steps that were read ahead and not passed yet, each with its end.
+    ahead: VecDeque<(u64, Arc<ReadAhead>)>,
 }
+
+struct ReadAhead(Weak<File>);
 
 /// Checks the seccomp filter. That may fork, which is cheap only while the process is small.
 pub(super) fn init() {
@@ -97,7 +106,9 @@ impl Trail {
         Trail {
             file: Arc::downgrade(file),
             holes: holes(file, start..rest.end.clamp(start, start + TRAIL_BYTES_MAX)),
+            start: rest.start,
             position: rest.start,
+            ahead: VecDeque::new(),
         }
     }
 
@@ -111,6 +122,28 @@ impl Trail {
         COLD_BYTES.set(COLD_BYTES.get() + cold);
         self.position = range.end;
         self.evict_before(range.start - range.start % STEP_BYTES);
+    }
+
+    /// Fetches the holes in and after `range` through the [`Queue`], which can block. The pass then never misses the cache, so the
+    /// kernel does not start its own read-ahead, which can fill the device's queue with megabytes for each file.
+    pub fn read_ahead(&mut self, file: &Arc<File>, range: &Range<u64>) {
+        self.ahead.retain(|(end, _)| *end > range.start);
+        let end = range.end + range.start.saturating_sub(self.start).min(READ_AHEAD_BYTES_MAX);
+        while let Some(step) = self.next_step(range.start).filter(|step| step.start < end) {
+            let transfer = Arc::new(ReadAhead(Arc::downgrade(file)));
+            Queue::of(file).submit(&transfer, step.clone());
+            self.ahead.push_back((step.end, transfer));
+        }
+    }
+
+    /// Returns the next range to fetch for a pass at `position`. It starts and ends in a hole.
+    fn next_step(&self, position: u64) -> Option<Range<u64>> {
+        let from = self.ahead.back().map_or(position, |(end, _)| *end);
+        let first = self.holes.partition_point(|hole| hole.end <= from);
+        let start = self.holes.get(first)?.start.max(from);
+        let limit = (start + 1).next_multiple_of(queue::STEP_BYTES);
+        let last = self.holes.range(first..).take_while(|hole| hole.start < limit).last()?;
+        Some(start..last.end.min(limit))
     }
 
     fn evict_before(&mut self, end: u64) {
@@ -130,6 +163,23 @@ impl Trail {
 impl Drop for Trail {
     fn drop(&mut self) {
         self.evict_before((self.position + KERNEL_READ_AHEAD_BYTES_MAX).next_multiple_of(STEP_BYTES));
+    }
+}
+
+impl Transfer for ReadAhead {
+    fn start(&self, range: &Range<u64>) {
+        if let Some(file) = self.0.upgrade() {
+            prefetch(&file, range);
+            // The kernel cuts the advice to the device's largest request, which can be half a step.
+            prefetch(&file, &(range.start + queue::STEP_BYTES / 2..range.end));
+        }
+    }
+
+    fn wait(&self, range: &Range<u64>) {
+        self.start(range);
+        if let Some(file) = self.0.upgrade() {
+            let _reported_by_the_pass = file.read_at(&mut [0], range.end - 1);
+        }
     }
 }
 

@@ -12,8 +12,7 @@ use crypto::{Key, Purpose, Usage, stream};
 use parking_lot::Mutex;
 
 use super::{Pin, Source, Staged, Staging};
-use crate::disk::{self, Disk, Reservation};
-use crate::writeback;
+use crate::disk::{self, Disk, PacedFile, Reservation};
 
 const STAGED: &str = "tmp";
 const PINNED: &str = ".ingest";
@@ -46,8 +45,7 @@ struct DirFile {
 /// Receives the bytes that are stored.
 struct RawFile {
     disk: Disk,
-    file: File,
-    bytes: u64,
+    file: PacedFile,
 }
 
 impl DirStaging {
@@ -93,8 +91,8 @@ impl Staging for DirStaging {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.dir.join(format!("{number}.{STAGED}"));
         let (disk, key) = (self.shared.disk.clone(), self.shared.disk.keyring().current());
-        let file = disk.retry_open(|| File::create_new(&path))?;
-        let file = stream::Writer::new(RawFile { disk, file, bytes: 0 }, &key, Purpose::Staged);
+        let file = PacedFile::on(&disk, disk.retry_open(|| File::create_new(&path))?);
+        let file = stream::Writer::new(RawFile { disk, file }, &key, Purpose::Staged);
         Ok(Box::new(DirFile {
             file: Some(file.inspect_err(|_| remove(&path))?),
             shared: self.shared.clone(),
@@ -159,11 +157,8 @@ impl Write for DirFile {
 
 impl Write for RawFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let end = self.bytes + bytes.len() as u64;
-        self.disk.write_all(&self.file, bytes)?;
-        writeback::after_append(&self.file, self.bytes..end);
-        self.bytes = end;
-        Ok(bytes.len())
+        self.disk.charge(bytes.len() as u64)?;
+        self.file.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -173,7 +168,7 @@ impl Write for RawFile {
 
 impl Staged for DirFile {
     fn finish(&mut self) -> io::Result<()> {
-        self.file.take().map_or(Ok(()), |file| file.finish()?.file.sync_data())
+        self.file.take().map_or(Ok(()), |file| file.finish()?.file.sync_all())
     }
 
     fn pin(mut self: Box<Self>, pin: Pin) -> io::Result<()> {

@@ -4,14 +4,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, BufReader, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use base::{ByteSize, RegionId};
 use crypto::{Keyring, Purpose, Usage, stream};
 use engine::bulk::LoadId;
-use engine::disk::{self, BallastedFile, Disk, Reservation};
+use engine::disk::{self, Disk, PacedFile, Reservation};
 use engine::{Engine, Snapshot};
 use parking_lot::Mutex;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
@@ -73,7 +73,7 @@ fn parse(name: &str) -> Option<Key> {
     })
 }
 
-type FileWriter = stream::Writer<BufWriter<SyncingWriter>>;
+type FileWriter = stream::Writer<BufWriter<PacedFile>>;
 type FileReader = BufReader<stream::Reader<File>>;
 
 /// An outgoing Raft snapshot, backed by an engine snapshot.
@@ -302,40 +302,9 @@ impl FileSnapshots {
     }
 }
 
-/// The maximum amount of unsynced data in a snapshot file.
-const UNSYNCED_MAX: usize = 1 << 20;
-
-/// A file that syncs as it is written. One large sync at the end would delay all other syncs on the disk, including the Raft
-/// log's.
-#[derive(Debug)]
-struct SyncingWriter {
-    out: BallastedFile,
-    unsynced: usize,
-}
-
-impl Write for SyncingWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.out.write(bytes)?;
-        self.unsynced += written;
-        if self.unsynced >= UNSYNCED_MAX {
-            self.out.file.sync_data()?;
-            self.unsynced = 0;
-        }
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
-}
-
 fn create(disk: &Disk, path: &Path, head: &Head, key: &crypto::Key) -> io::Result<FileWriter> {
     let file = disk.retry_open(|| File::create(path))?;
-    let out = BallastedFile {
-        disk: disk.clone(),
-        file,
-    };
-    let out = BufWriter::with_capacity(256 << 10, SyncingWriter { out, unsynced: 0 });
+    let out = BufWriter::with_capacity(256 << 10, PacedFile::on(disk, file));
     let mut out = stream::Writer::new(out, key, Purpose::Snapshot)?;
     head.write(&mut out)?;
     Ok(out)
@@ -403,7 +372,7 @@ impl Receiving {
                 out
             }
         };
-        out.finish()?.into_inner().map_err(|e| e.into_error())?.out.file.sync_all()?;
+        out.finish()?.into_inner().map_err(|e| e.into_error())?.sync_all()?;
         let (name, mut all) = (name(self.key), self.dir.held.lock());
         fs::rename(&self.temporary, self.dir.path.join(&name))?;
         self.dir.discarded.lock().remove(&name);
