@@ -271,14 +271,19 @@ impl Merge {
     /// Moves the source at `rank` towards the front of the order, until it is in place.
     #[inline]
     fn reorder(&mut self, rank: usize) {
-        for rank in (0..rank).rev() {
-            let (other, moved) = (self.order[rank], self.order[rank + 1]);
-            let by_key = self.source(moved).key().cmp(self.source(other).key());
+        let Some(next) = rank.checked_sub(1) else { return };
+        let moved = self.order[rank];
+        let key = self.source(moved).key();
+        let is_later = |other: &usize| {
+            let by_key = key.cmp(self.source(*other).key());
             let by_key = if self.is_forward() { by_key } else { by_key.reverse() };
-            if by_key.then(moved.cmp(&other)).is_lt() {
-                break;
-            }
-            self.order.swap(rank, rank + 1);
+            by_key.then(moved.cmp(other)).is_lt()
+        };
+        // It mostly stays, unless the runs have similar sizes. Then any place is as likely as another.
+        if !is_later(&self.order[next]) {
+            let place = self.order[..next].partition_point(is_later);
+            self.order.copy_within(place..rank, place + 1);
+            self.order[place] = moved;
         }
     }
 }
