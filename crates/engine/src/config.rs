@@ -25,9 +25,10 @@ section! { "engine",
         pub compaction_threads: usize = 0,
         /// Compression of new SSTs: `lz4`, or `none` for data that is already compressed.
         pub compression: Compression = Compression::Lz4,
-        /// Compression of the SSTs that compactions write to the bottom level, which holds most of the data. `inherit` follows
-        /// `compression`. `zstd` takes less space and more CPU, and release 0.2.0 cannot open its files. RocksDB ignores this.
-        pub bottom_compression: BottomCompression = BottomCompression::Inherit,
+        /// Compression of the bottom level, which holds most of the data. `inherit` follows `compression`. `auto` takes about half
+        /// of LZ4's space, with zstd and a dictionary in each SST. It acts as `inherit` below cluster level 6, or if `compression` is
+        /// `none`. `zstd` uses larger blocks instead of dictionaries, and release 0.2.0 cannot open its files. RocksDB ignores this.
+        pub bottom_compression: BottomCompression = BottomCompression::Auto,
         /// Values of at least this size are stored in blob files, so that compactions move only their keys. Requires cluster
         /// level 4. A lower threshold saves writes and slows down reads. `0` keeps all values in the SSTs. RocksDB ignores this.
         pub blob_threshold: ByteSize = ByteSize::kib(8),
@@ -71,6 +72,7 @@ pub enum Compression {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BottomCompression {
+    Auto,
     Inherit,
     Zstd,
 }

@@ -44,6 +44,7 @@ mod format;
 mod gauges;
 mod inline;
 mod job;
+mod layout;
 mod levels;
 mod live_filter;
 mod loads;
@@ -224,7 +225,7 @@ impl Core {
         if format.has_summaries() {
             files.summarize();
         }
-        let (version, base, manifest_usage) = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
+        let (version, base, manifest_usage) = manifest::load(dir, &files, layout::PINNED_CACHES * config.cache_size.0)?;
         let memory = Arc::new(Memory::new(stripes));
         let mut bytes = 0;
         let found = log::replay(&dir.join("log"), format.key, disk.keyring(), |seqno, mut ops| {

@@ -116,6 +116,9 @@ pub static BLOB_GARBAGE_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
 pub static FILTERED: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_engine_filtered_pairs_total", "Old versions dropped by compactions"));
 
+pub static DICTIONARIES: LazyLock<IntCounter> =
+    LazyLock::new(|| counter("ferrite_engine_dictionaries_total", "SSTs written with a zstd dictionary"));
+
 pub static CORRUPT_BLOCKS: LazyLock<IntCounter> = LazyLock::new(|| {
     counter(
         "ferrite_engine_corrupt_blocks_total",

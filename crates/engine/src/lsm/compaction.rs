@@ -32,6 +32,7 @@ use bytes::Bytes;
 use super::Core;
 use super::blobs::Carry;
 use super::job::{Job, Kind};
+use super::layout::Destination;
 use super::levels::{Start, Task};
 use super::live_filter::LiveFilter;
 use super::merge::Merge;
@@ -72,7 +73,7 @@ impl Core {
             entries.add_input(family.run(*position).expect("the job was picked from this version"), span)?;
         }
         let mut filter = filter.map(|pass| LiveFilter::new(pass, job, &memory, &family)).transpose()?;
-        let mut output = self.output(job.cf, Some(job.target));
+        let mut output = self.output(job.cf, Destination::of(job.target));
         output.layout.table_bytes = table_bytes;
         let carry = Carry::new(self, &family, &output)?;
         // Only the sources may keep the inputs from being deleted.

@@ -5,9 +5,11 @@
 use std::sync::Arc;
 
 use super::background::Sealed;
+use super::layout::Destination;
 use super::memtable::{Memtable, Newest};
 use super::sst::Sst;
 use super::{Core, log, parallel};
+use crate::span::Span;
 use crate::{Cf, Result, metrics};
 
 const THREAD_NAME: &str = "engine-flush";
@@ -65,12 +67,25 @@ impl Core {
                 .sum();
             let threads = self.flush_threads().min(bytes.div_ceil(table_bytes as usize));
             let parts: Vec<_> = entries.chunks(entries.len().div_ceil(threads)).collect();
-            Ok(parallel::map(THREAD_NAME, threads, &parts, |part| self.write_ssts(cf, part))?.concat())
+            Ok(parallel::map(THREAD_NAME, threads, &parts, |part| self.write_ssts(cf, part, bytes as u64))?.concat())
         })
     }
 
-    fn write_ssts(&self, cf: Cf, entries: &[Newest<'_>]) -> Result<Vec<Arc<Sst>>> {
-        let (version, mut output) = (self.readers.version(), self.output(cf, None));
+    /// `entries` are a part of a memtable with `pair_bytes`, and not empty.
+    fn write_ssts(&self, cf: Cf, entries: &[Newest<'_>], pair_bytes: u64) -> Result<Vec<Arc<Sst>>> {
+        let (version, span) = (
+            self.readers.version(),
+            Span::inclusive(entries[0].key, entries[entries.len() - 1].key),
+        );
+        let is_direct = self.picker.may_reach_bottom(&version[cf], &span, pair_bytes);
+        let mut output = self.output(
+            cf,
+            if is_direct {
+                Destination::LikelyBottom
+            } else {
+                Destination::Upper
+            },
+        );
         for entry in entries {
             // A key that was put and deleted again, as locks are, needs a tombstone only if an SST has an older value.
             if entry.value.is_some() || !entry.began_by_put || !matches!(version[cf].has_value(entry.key), Ok(false)) {

@@ -10,16 +10,12 @@ use super::manifest::ManifestWriter;
 use super::memtable::Memory;
 use super::run::Extent;
 use super::schedule::{Piece, Schedule};
-use super::sst::{Codec, Layout, Output, Sst};
-use super::version::{BOTTOM, Family, Position, Version};
+use super::sst::Sst;
+use super::version::{Family, Version};
 use super::{Core, blobs, ignore_transient};
 use crate::injected_bugs::{self, Bug};
 use crate::span::Span;
-use crate::{BottomCompression, Cf, Compression, Pass, Result, metrics};
-
-/// Indexes and Bloom filters stay in memory for a column family of up to this many times the cache size. They take 1 to
-/// 3 % of the data. In larger families they are partitioned, and compete for the block cache.
-pub const PINNED_CACHES: u64 = 4;
+use crate::{Cf, Pass, Result, metrics};
 
 /// The state under the lock for changes.
 pub struct Levels {
@@ -55,31 +51,15 @@ pub struct Start {
 }
 
 impl Core {
-    /// Starts new SSTs. A compaction passes its target.
-    pub(super) fn output(&self, cf: Cf, target: Option<Position>) -> Output<'_> {
-        let version = self.readers.version();
-        // A manual compaction, which removes zstd again, does not include the small local family.
-        let is_bottom = cf != Cf::Local && target.is_some_and(|target| target.level == BOTTOM);
-        let has_blobs = cf.has_blobs() && self.files.binds_blocks() && self.config.blob_threshold.0 > 0;
-        let layout = Layout {
-            table_bytes: self.picker.table_bytes(&version[cf]),
-            partitioned: version[cf].bytes() > PINNED_CACHES * self.config.cache_size.0,
-            codec: match (self.config.bottom_compression, self.config.compression) {
-                (BottomCompression::Zstd, _) if is_bottom => Codec::Zstd,
-                (_, Compression::Lz4) => Codec::Lz4,
-                (_, Compression::None) => Codec::None,
-            },
-            blob_threshold: has_blobs.then_some(self.config.blob_threshold.0),
-        };
-        Output::new(&self.files, cf, layout)
-    }
-
     /// Adds SSTs that are newer than all existing ones. A flush passes the last batch that they contain.
     pub(super) fn add_ssts(&self, new: &[(Cf, Vec<Arc<Sst>>)], flushed: Option<u64>) -> Result<()> {
         let levels = &mut *self.levels.lock();
         let mut version = Version::clone(&self.readers.version());
         for (cf, ssts) in new {
             (self.picker).place(&mut version[*cf], ssts, |span| levels.schedule.is_reserved(*cf, span));
+            for sst in ssts {
+                self.maybe_mark_for_zstd(&version, *cf, sst);
+            }
         }
         for cf in Cf::ALL {
             version[cf].flushed = version[cf].flushed.max(flushed.unwrap_or(0));
@@ -189,6 +169,9 @@ impl Core {
         let (levels, job) = (&mut *self.levels.lock(), &task.piece.job);
         let mut version = Version::clone(&self.readers.version());
         job.apply_move(&mut version[job.cf]);
+        for extent in version[job.cf].overlapping(&job.span()) {
+            self.maybe_mark_for_zstd(&version, job.cf, &extent.sst);
+        }
         self.commit(levels, version, &[], &[], "")
     }
 

@@ -20,6 +20,7 @@
 
 use std::sync::Arc;
 
+use super::layout::Destination;
 use super::merge::Merge;
 use super::run::{Extent, Run};
 use super::schedule::Schedule;
@@ -81,7 +82,7 @@ impl BulkWriter for LoadWriter {
     fn start_run(&mut self, cf: Cf) -> Result<()> {
         self.core.alive()?;
         self.end_run()?;
-        self.open = Some((cf, self.core.output(cf, Some(Position::of_level(BOTTOM))).suspend()));
+        self.open = Some((cf, self.core.output(cf, Destination::Bottom).suspend()));
         self.last_key.clear();
         Ok(())
     }

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use super::job::{Job, Kind};
 use super::run::{Extent, Run};
-use super::sst::Sst;
+use super::sst::{Codec, Sst};
 use super::version::{BOTTOM, Family, Position, Version};
 use crate::span::Span;
 use crate::{Backlog, Cf};
@@ -41,6 +41,8 @@ const CANDIDATES: usize = 64;
 const LEVEL_RATIO: u64 = 10;
 /// A range is compacted to the bottom when one in this many of its entries is a tombstone, or of its bytes is deleted.
 const TOMBSTONE_RATIO: u64 = 10;
+/// Data that compresses takes about this many times as much space with LZ4 as with zstd.
+const ZSTD_GAIN: u64 = 2;
 /// The largest SST for small column families, and for any.
 const TABLE_BYTES_SMALL: u64 = 32 << 20;
 const TABLE_BYTES_MAX: u64 = 64 << 20;
@@ -75,7 +77,9 @@ impl Picker {
     /// Adds SSTs that are newer than all existing ones. `is_reserved` reports where a compaction's output could overlap them.
     pub fn place(self, family: &mut Family, ssts: &[Arc<Sst>], is_reserved: impl Fn(&Span) -> bool) {
         let level0 = family.new_level0_position();
-        let run_bytes = ssts.iter().map(|sst| sst.bytes).sum();
+        // A run must not miss the bottom level because it was compressed for it.
+        let weight = |sst: &Sst| if sst.is_shrunk_by(Codec::Adaptive) { ZSTD_GAIN } else { 1 };
+        let run_bytes = ssts.iter().map(|sst| weight(sst) * sst.bytes).sum();
         for sst in ssts {
             let extent = Extent::whole(sst.clone());
             let level = self
@@ -84,6 +88,11 @@ impl Picker {
             family.insert(level.map_or(level0, Position::of_level), [extent]);
             family.generation += 1;
         }
+    }
+
+    /// Predicts whether [`Picker::place`] will choose the bottom level for `span` of a run with uncompressed `pair_bytes`.
+    pub fn may_reach_bottom(self, family: &Family, span: &Span, pair_bytes: u64) -> bool {
+        !self.is_small(family, pair_bytes) && family.overlapping(span).next().is_none()
     }
 
     /// Returns the deepest level below level 0 that can take a new SST without a merge. Sequential loads and Raft

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::Core;
+use super::layout::Destination;
 use super::snapshot::View;
 use crate::span::Span;
 use crate::{Ascending, Batch, Cf, Error, Op, Result, Snapshot};
@@ -80,7 +81,10 @@ pub fn ingest(core: &Core, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes
         Op::Put { key, value, .. } => Some((key, value)),
         Op::Delete { .. } => None,
     });
-    let (mut output, table_bytes) = (core.output(cf, None), core.picker.table_bytes(&core.readers.version()[cf]));
+    let (mut output, table_bytes) = (
+        core.output(cf, Destination::LikelyBottom),
+        core.picker.table_bytes(&core.readers.version()[cf]),
+    );
     for (key, value) in first.chain(pairs) {
         crate::check_key(&key)?;
         if output.is_between_files() {

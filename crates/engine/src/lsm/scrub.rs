@@ -9,7 +9,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -24,8 +23,6 @@ use crate::{Cf, Corruption, Result, Scrubbed, metrics};
 const STEP_PAUSE: Duration = Duration::from_secs(1);
 /// The shortest time between the starts of two passes. It keeps a small store from reading its files continuously.
 const PASS_INTERVAL_MIN: Duration = Duration::from_secs(30);
-/// The free space that the conversion of a file leaves. Its rewrite may use the space that writes need, but frees none.
-const CONVERSION_FREE_BYTES_MIN: u64 = 256 << 20;
 /// Has the ID of the last finished file. It is written whenever a pass has verified this many times the memtable size.
 const POSITION_FILE: &str = "SCRUB";
 const POSITION_MEMTABLES: u64 = 16;
@@ -101,14 +98,12 @@ impl Core {
         }
     }
 
-    /// Without free space, the file waits for a later pass. A snapshot can keep the original on disk after its rewrite.
     fn maybe_convert(&self, sst: &Sst) {
-        let free_min = CONVERSION_FREE_BYTES_MIN + sst.bytes;
-        let has_space = || self.unreserved_bytes().is_ok_and(|free| free >= free_min);
         let is_sst = sst.is_readable && sst.blob_pair_bytes == 0;
         let lacks_summary = self.files.summarizes() && is_sst && !sst.has_summary();
-        let is_due = (lacks_summary || (self.files.binds_blocks() && !sst.identity().binds_blocks)) && has_space();
-        if is_due && !sst.is_outdated.swap(true, Ordering::Relaxed) {
+        let is_old = lacks_summary || (self.files.binds_blocks() && !sst.identity().binds_blocks);
+        let mark_for_zstd = |cf| self.maybe_mark_for_zstd(&self.readers.version(), cf, sst);
+        if (is_old && self.mark_outdated(sst)) || Cf::ALL.into_iter().any(mark_for_zstd) {
             self.request_compaction(&mut self.levels.lock());
         }
     }

@@ -7,9 +7,11 @@
 
 mod blob;
 mod block;
+mod bloom;
 mod codec;
 mod corruption;
 mod cursor;
+mod dictionary;
 mod file;
 mod footer;
 mod identity;
@@ -65,6 +67,8 @@ const UNIQUE_ID_PROPERTY: &str = "unique_id";
 const BLOB_FILES_PROPERTY: &str = "blob#files";
 /// The uncompressed size of a blob file's keys and values.
 const BLOB_BYTES_PROPERTY: &str = "blob#bytes";
+/// The uncompressed size of the data blocks, in an SST of engine format 6.
+const DATA_BYTES_PROPERTY: &str = "data#bytes";
 /// The values of the property `table_version`: that of `lsm-tree`, ours for checksums that are [bound](identity), and ours for
 /// such an SST that also refers to blob files.
 const PLAIN_VERSION: u8 = 3;
@@ -91,7 +95,7 @@ pub struct Files {
     next_id: AtomicU64,
     /// True if new files get checksums that require engine format 5.
     binds_blocks: AtomicBool,
-    /// True if new SSTs get a summary, which requires engine format 6.
+    /// True if new SSTs get a summary and may get a dictionary, which require engine format 6.
     summarizes: AtomicBool,
     /// The files that a manifest has listed, and that were not deleted yet.
     listed: Mutex<Usage>,
@@ -292,6 +296,7 @@ impl Files {
         }
         let mut file = self.block_file(path, self.disk.cache(file), bytes, seal);
         file.identity = footer.identity;
+        file.dictionary = footer.sections.dictionary.map(|handle| (handle, footer.span.clone()));
         Ok(Sst::new(footer, file))
     }
 }

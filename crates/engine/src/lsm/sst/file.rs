@@ -15,17 +15,18 @@ use quick_cache::{OptionsBuilder, Weighter};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::block::{Handle, u32_at};
-use super::codec::Codec;
+use super::codec::{Codec, Dictionary};
 use super::corruption::{CorruptionCounts, FileCorruption};
 use super::identity::Identity;
 use super::seal::{self, Seal};
 pub use super::window::Window;
 use super::{corrupt, read_error};
-use crate::Result;
 use crate::disk::CachedFile;
 use crate::disk::page_cache::{self, Probe};
 use crate::metrics::Lookup;
 use crate::nowait::{self, Miss};
+use crate::span::Span;
+use crate::{Error, Result};
 
 /// Magic (4), block type (1), checksum of the body (16), stored size (4), uncompressed size (4), checksum of the header (4).
 pub const HEADER_BYTES: usize = 33;
@@ -37,7 +38,7 @@ const CAPACITY_STEPS: u64 = 64;
 /// What the SSTs of an engine share.
 pub struct Shared {
     /// By file number and offset.
-    blocks: Cache<(u64, u64), Bytes, ByBytes, foldhash::fast::RandomState>,
+    blocks: Cache<(u64, u64), Cached, ByBytes, foldhash::fast::RandomState>,
     /// The limit for `blocks` and the pinned blocks together.
     budget_bytes: u64,
     pinned_bytes: AtomicU64,
@@ -48,11 +49,21 @@ pub struct Shared {
 }
 
 #[derive(Clone)]
+enum Cached {
+    Block(Bytes),
+    Dictionary(Arc<Dictionary>),
+}
+
+#[derive(Clone)]
 struct ByBytes;
 
-impl Weighter<(u64, u64), Bytes> for ByBytes {
-    fn weight(&self, _: &(u64, u64), block: &Bytes) -> u64 {
-        block.len() as u64 + CACHE_ENTRY_BYTES
+impl Weighter<(u64, u64), Cached> for ByBytes {
+    fn weight(&self, _: &(u64, u64), cached: &Cached) -> u64 {
+        let bytes = match cached {
+            Cached::Block(block) => block.len(),
+            Cached::Dictionary(dictionary) => dictionary.sizeof(),
+        };
+        bytes as u64 + CACHE_ENTRY_BYTES
     }
 }
 
@@ -77,6 +88,11 @@ impl Shared {
         self.blocks.clear();
     }
 
+    #[cfg(test)]
+    pub fn cached_bytes(&self) -> u64 {
+        self.blocks.weight()
+    }
+
     /// Returns the files to delete, with their keys and sizes.
     ///
     /// The current version holds all files of the durable manifest, so the dropped ones are obsolete. That no longer holds once
@@ -92,6 +108,8 @@ pub struct BlockFile {
     pub corruption: FileCorruption,
     pub seal: Seal,
     pub identity: Identity,
+    /// The section with the dictionary, and the keys that are lost if it is corrupt.
+    pub dictionary: Option<(Handle, Span)>,
     /// Its number identifies the file in the block cache. The IDs of format 1 are unique only within a column family.
     descriptor: CachedFile,
     probe: Probe,
@@ -122,6 +140,7 @@ impl BlockFile {
             corruption: FileCorruption::new(corruption),
             seal,
             identity: Identity::default(),
+            dictionary: None,
             descriptor,
             probe: Probe::default(),
             has_failed_fetch: Arc::default(),
@@ -176,18 +195,21 @@ impl BlockFile {
     /// Returns a block from the cache, or reads and caches it.
     pub fn load(&self, handle: Handle, codec: Codec, window: &mut Window) -> Result<Bytes> {
         let key = (self.descriptor.number, handle.offset);
-        if let Some(block) = self.shared.blocks.get(&key) {
+        if let Some(Cached::Block(block)) = self.shared.blocks.get(&key) {
             Lookup::BlockHit.count();
             return Ok(block);
         }
         let block = self.read(handle, codec, window)?;
         Lookup::BlockMiss.count();
-        self.shared.blocks.insert(key, block.clone());
+        self.shared.blocks.insert(key, Cached::Block(block.clone()));
         Ok(block)
     }
 
     /// Reads a block and bypasses the cache.
     pub fn read(&self, handle: Handle, codec: Codec, window: &mut Window) -> Result<Bytes> {
+        if codec == Codec::Adaptive {
+            self.load_dictionary(window)?;
+        }
         let range = handle.offset..handle.offset + handle.bytes as u64;
         let mut fetched = None;
         if window.get(&range).is_none() {
@@ -197,8 +219,39 @@ impl BlockFile {
             }
         }
         let stored = fetched.as_deref().or(window.get(&range)).unwrap_or_default();
-        let block = unpack(stored, handle.offset, codec, &self.seal, self.identity);
+        let block = unpack(
+            stored,
+            handle.offset,
+            codec,
+            window.dictionary.as_deref(),
+            &self.seal,
+            self.identity,
+        );
         block.map_err(|defect| corrupt(&self.path, &format!("{defect} in the block at byte {}", handle.offset)))
+    }
+
+    /// Gives `window` the file's dictionary, if there is one. A single pass does not add it to the cache.
+    pub fn load_dictionary(&self, window: &mut Window) -> Result<()> {
+        let Some((handle, span)) = self.dictionary.as_ref().filter(|_| window.dictionary.is_none()) else {
+            return Ok(());
+        };
+        let key = (self.descriptor.number, handle.offset);
+        if let Some(Cached::Dictionary(dictionary)) = self.shared.blocks.get(&key) {
+            window.dictionary = Some(dictionary);
+            return Ok(());
+        }
+        let digest =
+            |block: Bytes| Dictionary::try_create(&block).ok_or_else(|| corrupt(&self.path, "has an invalid dictionary"));
+        let outcome = self.read(*handle, Codec::None, &mut Window::default()).and_then(digest);
+        if let Err(error @ Error::Corrupt { .. }) = &outcome {
+            self.corruption.record_lost(span.clone(), error);
+        }
+        let dictionary = window.dictionary.insert(Arc::new(outcome?));
+        if !window.is_single_pass {
+            Lookup::BlockMiss.count();
+            self.shared.blocks.insert(key, Cached::Dictionary(dictionary.clone()));
+        }
+        Ok(())
     }
 
     /// Returns the open file. Opens it again if the cache has closed it.
@@ -238,6 +291,9 @@ impl BlockFile {
 impl Drop for BlockFile {
     fn drop(&mut self) {
         self.close();
+        if let Some((handle, _)) = self.dictionary {
+            self.shared.blocks.remove(&(self.descriptor.number, handle.offset));
+        }
         self.shared
             .pinned_bytes
             .fetch_sub(*self.pinned_bytes.get_mut(), Ordering::Relaxed);
@@ -261,6 +317,7 @@ pub fn unpack(
     stored: &[u8],
     offset: u64,
     codec: Codec,
+    dictionary: Option<&Dictionary>,
     seal: &Seal,
     identity: Identity,
 ) -> std::result::Result<Bytes, &'static str> {
@@ -271,11 +328,11 @@ pub fn unpack(
     }
     let (is_intact, bytes) = (|| xxh3_128(body).to_le_bytes() == header[5..21], u32_at(header, 25));
     let block = match &seal.cipher {
-        None if is_intact() => codec.decompress(body, bytes),
+        None if is_intact() => codec.decompress(body, bytes, dictionary),
         None => None,
         // The tag detects all that the checksum does, so the checksum is computed only to name the cause of a failure.
         Some(cipher) => match cipher.open(offset, &seal::context(header[4], bytes as u32), body) {
-            Ok(body) => codec.decompress_owned(body, bytes),
+            Ok(body) => codec.decompress_owned(body, bytes, dictionary),
             Err(_) if is_intact() => return Err("authentication failed"),
             Err(_) => None,
         },
@@ -299,6 +356,7 @@ mod tests {
             table_bytes: 1,
             partitioned: true,
             codec: Codec::None,
+            is_auto: false,
             blob_threshold: None,
         };
         let mut output = Output::new(&files, Cf::Default, layout);

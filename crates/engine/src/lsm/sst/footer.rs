@@ -17,8 +17,8 @@ use super::file::unpack;
 use super::identity::Identity;
 use super::seal::Seal;
 use super::{
-    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY,
-    UNIQUE_ID_PROPERTY, corrupt, read_error,
+    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION, PREFIX_PROPERTY,
+    REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, corrupt, read_error,
 };
 use crate::span::Span;
 use crate::{Error, Result};
@@ -41,6 +41,8 @@ pub struct Footer {
     pub suffix_min: Option<u64>,
     pub blobs: Vec<Listed>,
     pub blob_pair_bytes: u64,
+    /// The uncompressed size of the data blocks, or 0 if it is unknown.
+    pub unpacked_bytes: u64,
     pub data_codec: Codec,
     pub index_codec: Codec,
     pub sections: Sections,
@@ -55,6 +57,7 @@ pub struct Sections {
     /// The top-level index of a partitioned Bloom filter.
     pub filter_index: Option<Handle>,
     pub summary: Option<Handle>,
+    pub dictionary: Option<Handle>,
     /// The stored size of the data blocks.
     pub data_bytes: u64,
     metadata: Handle,
@@ -93,7 +96,7 @@ impl Footer {
         let sections = Sections::parse(&directory).ok_or_else(|| corrupt(path, "lacks a section"))?;
         let block = |handle: Handle, seal: &Seal| {
             let stored = part(handle.offset, handle.bytes)?;
-            let unpacked = unpack(&stored, handle.offset, Codec::None, seal, Identity::default());
+            let unpacked = unpack(&stored, handle.offset, Codec::None, None, seal, Identity::default());
             unpacked.map_err(|defect| corrupt(path, &format!("metadata {defect}")))
         };
         let header = sections.seal.map(|handle| block(handle, &Seal::default())).transpose()?;
@@ -116,6 +119,7 @@ impl Footer {
             ["table_id", "item_count", "tombstone_count", "seqno#max"].map(&mut number);
         let suffix_min = number(SUFFIX_PROPERTY);
         let blob_pair_bytes = number(BLOB_BYTES_PROPERTY).unwrap_or(0);
+        let unpacked_bytes = number(DATA_BYTES_PROPERTY).unwrap_or(0);
         let unique_id = number(UNIQUE_ID_PROPERTY).unwrap_or_else(|| Identity::derive_id(metadata));
         let binds_blocks = match get("table_version")?[..] {
             [PLAIN_VERSION] => false,
@@ -133,6 +137,7 @@ impl Footer {
             suffix_min,
             blobs: Listed::decode_all(&get(BLOB_FILES_PROPERTY).unwrap_or_default())?,
             blob_pair_bytes,
+            unpacked_bytes,
             data_codec: Codec::of_tag(&get("compression#data")?)?,
             index_codec: Codec::of_tag(&get("compression#index")?)?,
             sections,
@@ -153,6 +158,7 @@ impl Sections {
             match rest.split_off(..name_bytes)? {
                 b"data" => sections.data_bytes = handle.bytes as u64,
                 b"summary" => sections.summary = Some(handle),
+                b"dictionary" => sections.dictionary = Some(handle),
                 b"tli" => sections.index = handle,
                 b"index" => sections.is_index_partitioned = true,
                 b"filter" => sections.filter = Some(handle),

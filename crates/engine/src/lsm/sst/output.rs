@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use super::blob::{Blob, Listed, Reference};
 use super::block::Separated;
+use super::codec::Compressor;
 use super::identity::Identity;
 use super::writer::{Role, Writer};
 use super::{Codec, Expected, Files, Sst, tables_dir};
@@ -16,7 +17,7 @@ use crate::disk::page_cache;
 use crate::injected_bugs::{self, Bug};
 use crate::lsm::dir::Dir;
 use crate::prefix;
-use crate::{Cf, Error, Result, VALUE_TAIL_BYTES};
+use crate::{Cf, Error, Result, VALUE_TAIL_BYTES, metrics};
 
 /// An SST holds at most this many times its target size of uncompressed data, which limits the size of its Bloom filter.
 const COMPRESSION_RATIO_MAX: u64 = 8;
@@ -33,6 +34,8 @@ pub struct Layout {
     /// Split the index and the Bloom filter into blocks that the cache loads on demand.
     pub partitioned: bool,
     pub codec: Codec,
+    /// True if [`Codec::Adaptive`] is for all files that stay. Blob files then get it, and an SST with LZ4 is temporary.
+    pub is_auto: bool,
     /// Values of at least this size go to blob files.
     pub blob_threshold: Option<u64>,
 }
@@ -88,6 +91,15 @@ impl Drop for DeleteOnDrop {
 impl Layout {
     pub fn separates(self, value_bytes: usize) -> bool {
         self.blob_threshold.is_some_and(|threshold| value_bytes as u64 >= threshold)
+    }
+
+    /// Blob files get no dictionary, because their blocks are large, and a scan reads from many files.
+    fn compressor(self, role: Role) -> io::Result<Compressor> {
+        match role {
+            Role::Blob => Compressor::new(if self.is_auto { Codec::Adaptive } else { self.codec }, None),
+            _ if self.is_auto && self.codec == Codec::Lz4 => Ok(Compressor::temporary_lz4()),
+            _ => Compressor::new(self.codec, Some(self.table_bytes)),
+        }
     }
 }
 
@@ -257,6 +269,7 @@ impl OpenSst {
         });
         let listed: Vec<_> = listed.collect();
         let mut sst = self.keys.finish(files, &listed, is_cold)?;
+        metrics::DICTIONARIES.inc_by(sst.has_dictionary().into());
         sst.hold_blobs(blobs.into_values().map(|(blob, _)| blob).collect());
         Ok(sst)
     }
@@ -274,7 +287,9 @@ impl OpenFile {
             .create_new(&path)
             .map_err(|e| Error::from_io("create SST", &path, e))?;
         let (path, identity) = (DeleteOnDrop(path), Identity::for_new_file(files.binds_blocks()));
-        let mut writer = Writer::new(&files.disk, file, id, identity, layout.codec, layout.partitioned, role)
+        let mut writer = layout
+            .compressor(role)
+            .and_then(|compressor| Writer::new(&files.disk, file, id, identity, compressor, layout.partitioned, role))
             .map_err(|e| Error::from_io("create SST", &path.0, e))?;
         if role != Role::Blob && files.summarizes() {
             writer.summarize(cf, layout.table_bytes);

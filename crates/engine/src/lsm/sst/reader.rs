@@ -41,7 +41,7 @@ pub struct Sst {
     pub deleted_bytes: AtomicU64,
     /// This file's tombstones were added to the `deleted_bytes` of older files.
     pub has_counted_deletes: AtomicBool,
-    /// The file waits for a rewrite: the scrub has found an old format, or a blob file has values of a deleted range.
+    /// The file waits for a rewrite: it has an old format or compression, or a blob file has values of a deleted range.
     pub is_outdated: AtomicBool,
     pub blobs: Blobs,
     /// The uncompressed size of the keys and values, if this is a readable blob file. Otherwise 0.
@@ -56,6 +56,8 @@ pub struct Sst {
     pub(super) data_bytes: u64,
     /// An estimate of their uncompressed size, which is needed only without a summary.
     pub(super) sampled_bytes: OnceLock<u64>,
+    /// True if compression is known to have saved a quarter of them.
+    is_shrunk: bool,
     has_prefixes: bool,
     pub(super) data_codec: Codec,
     pub(super) index_codec: Codec,
@@ -123,6 +125,7 @@ impl Sst {
             summary: sections.summary,
             data_bytes: sections.data_bytes,
             sampled_bytes: OnceLock::new(),
+            is_shrunk: sections.data_bytes < footer.unpacked_bytes / 4 * 3,
             has_prefixes: footer.has_prefixes,
             data_codec: footer.data_codec,
             index_codec,
@@ -156,6 +159,7 @@ impl Sst {
                 pinned: None,
             },
             filter: None,
+            is_shrunk: false,
             has_prefixes: false,
             data_codec: Codec::None,
             index_codec: Codec::None,
@@ -209,6 +213,15 @@ impl Sst {
 
     pub fn is_zstd(&self) -> bool {
         self.data_codec == Codec::Zstd
+    }
+
+    /// Returns true if the SST has `codec`, and its data compresses well. That is unknown before engine format 6.
+    pub fn is_shrunk_by(&self, codec: Codec) -> bool {
+        self.is_shrunk && self.data_codec == codec
+    }
+
+    pub fn has_dictionary(&self) -> bool {
+        self.file.dictionary.is_some()
     }
 
     pub fn path(&self) -> &Path {

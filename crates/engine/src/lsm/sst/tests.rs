@@ -96,7 +96,12 @@ fn both_readers_accept_written_files() {
         let value: Vec<u8> = (0..number % 300).map(|_| rng.random()).collect();
         model.insert(format!("later-{number}").into(), Some(value.into()));
     }
-    for (codec, partitioned) in [(Codec::Lz4, true), (Codec::None, false), (Codec::Zstd, true)] {
+    for (codec, partitioned) in [
+        (Codec::Lz4, true),
+        (Codec::None, false),
+        (Codec::Zstd, true),
+        (Codec::Adaptive, true),
+    ] {
         let dir = tempfile::tempdir().unwrap();
         let files = files(dir.path());
         let mut output = Output::new(
@@ -106,6 +111,7 @@ fn both_readers_accept_written_files() {
                 table_bytes: 1 << 30,
                 partitioned,
                 codec,
+                is_auto: false,
                 blob_threshold: None,
             },
         );
@@ -117,7 +123,7 @@ fn both_readers_accept_written_files() {
         let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
         let table = Table::recover(sst.file.path.clone(), Checksum::from_raw(0), 0, 0, cache, None, true, true);
         // A reader without zstd must reject the file, and not misread it.
-        assert_eq!(table.is_err(), codec == Codec::Zstd);
+        assert_eq!(table.is_err(), matches!(codec, Codec::Zstd | Codec::Adaptive));
         let Ok(table) = table else { continue };
         assert_eq!(table.iter().flatten().count(), model.len());
         for (key, value) in &model {

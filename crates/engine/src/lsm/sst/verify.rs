@@ -24,7 +24,11 @@ impl Sst {
         let (mut bytes, first, mut window) = (0, (from.partition, from.block), Window::continuing(from.trail));
         if first == (0, 0) && self.is_readable {
             match self.verify_metadata(&mut bytes) {
-                Err(error @ Error::Corrupt { .. }) => self.file.corruption.record_recoverable(&error),
+                Err(error @ Error::Corrupt { .. }) => {
+                    // A rewrite can use a dictionary that is still cached. Otherwise a corrupt one loses the file.
+                    unless_corrupt(self.file.load_dictionary(&mut window))?;
+                    self.file.corruption.record_recoverable(&error);
+                }
                 outcome => outcome?,
             }
         }
@@ -81,6 +85,9 @@ impl Sst {
         read(self.index.handle, self.index.codec)?;
         if let Some(summary) = self.summary {
             read(summary, Codec::None)?;
+        }
+        if let Some((dictionary, _)) = self.file.dictionary {
+            read(dictionary, Codec::None)?;
         }
         let Some(filter) = &self.filter else { return Ok(()) };
         let root = read(filter.handle, filter.codec)?;

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use super::Access;
+use super::codec::Dictionary;
 use crate::disk::page_cache::{Probe, Trail};
 
 /// A forward reader that has passed this many blocks reads ahead even in the page cache, to save system calls.
@@ -21,11 +22,13 @@ const TRAIL_BLOCKS: usize = 8;
 #[derive(Default)]
 pub struct Window {
     is_reverse: bool,
-    is_single_pass: bool,
+    pub(super) is_single_pass: bool,
     blocks_passed: usize,
     /// A read ahead has failed, perhaps at a bad sector of another block.
     is_exact: bool,
     pub(super) trail: Option<Box<Trail>>,
+    /// That of the file, once the reader has needed it.
+    pub(super) dictionary: Option<Arc<Dictionary>>,
     offset: u64,
     bytes: Vec<u8>,
 }

@@ -1,12 +1,11 @@
-//! Encodes one SST or blob file: its data blocks, and then the sections for the index, the Bloom filter, the summary and the
-//! metadata.
+//! Encodes one SST or blob file: its data blocks, and then the sections for the index, the Bloom filter, the summary, the
+//! dictionary and the metadata.
 
 use std::fs::File;
 use std::io::{self, Write};
 
 use lsm_tree::file::MAGIC_BYTES;
 use lsm_tree::table::block::BlockType;
-use lsm_tree::table::filter::standard_bloom;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::blob::Listed;
@@ -17,8 +16,8 @@ use super::identity::Identity;
 use super::seal::{self, Seal};
 use super::summary::SummaryWriter;
 use super::{
-    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, PLAIN_VERSION, PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY,
-    UNIQUE_ID_PROPERTY, key_hash,
+    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION, PREFIX_PROPERTY,
+    REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, bloom, key_hash,
 };
 use crate::disk::{BallastedFile, Disk};
 use crate::{Cf, prefix, writeback};
@@ -27,12 +26,11 @@ use crate::{Cf, prefix, writeback};
 const RESTART_INTERVAL: u8 = 8;
 /// A block ends at this size, so that it usually fits an allocation of 4 KiB.
 const BLOCK_BYTES: usize = 3840;
-/// A block with few entries continues to this size, because scans pay for each block.
+/// A block with few entries continues to this size, because scans pay for each block. With zstd, lookups would pay more.
 const LARGE_BLOCK_BYTES: usize = 7 << 10;
 const BLOCK_ENTRIES_MIN: usize = 8;
-/// zstd finds too few repetitions in smaller blocks.
+/// Without a dictionary, zstd finds too few repetitions in smaller blocks.
 const ZSTD_BLOCK_BYTES: usize = 15 << 10;
-const FILTER_BITS_PER_KEY: f32 = 10.0;
 /// The keys in one partition of a Bloom filter.
 const FILTER_KEYS: usize = 3000;
 const BUFFER_BYTES: usize = 256 << 10;
@@ -53,7 +51,6 @@ pub struct Writer {
     written: u64,
     id: u64,
     identity: Identity,
-    codec: Codec,
     compressor: Compressor,
     seal: Seal,
     is_partitioned: bool,
@@ -66,6 +63,7 @@ pub struct Writer {
     first_key: Vec<u8>,
     last_key: Vec<u8>,
     blocks: u64,
+    unpacked_bytes: u64,
     entries: u64,
     tombstones: u64,
     pair_bytes: u64,
@@ -85,7 +83,7 @@ impl Writer {
         file: File,
         id: u64,
         identity: Identity,
-        codec: Codec,
+        compressor: Compressor,
         is_partitioned: bool,
         role: Role,
     ) -> io::Result<Writer> {
@@ -100,8 +98,7 @@ impl Writer {
             written: 0,
             id,
             identity,
-            codec,
-            compressor: Compressor::new(codec)?,
+            compressor,
             seal: Seal::for_new_file(disk.keyring()),
             is_partitioned,
             role,
@@ -113,6 +110,7 @@ impl Writer {
             first_key: Vec::new(),
             last_key: Vec::new(),
             blocks: 0,
+            unpacked_bytes: 0,
             entries: 0,
             tombstones: 0,
             pair_bytes: 0,
@@ -154,9 +152,9 @@ impl Writer {
     }
 
     fn start_entry(&mut self, key: &[u8]) -> io::Result<()> {
-        let block_bytes = match self.codec {
+        let block_bytes = match self.compressor.codec() {
             Codec::Zstd => ZSTD_BLOCK_BYTES,
-            _ if self.data.entries() < BLOCK_ENTRIES_MIN => LARGE_BLOCK_BYTES,
+            _ if self.data.entries() < BLOCK_ENTRIES_MIN && self.compressor.is_fast() => LARGE_BLOCK_BYTES,
             _ => BLOCK_BYTES,
         };
         if self.data.bytes() >= block_bytes {
@@ -197,6 +195,9 @@ impl Writer {
         if let Some(summary) = summary {
             self.section("summary", BlockType::Meta, &summary)?;
         }
+        if let Some(dictionary) = self.compressor.take_dictionary() {
+            self.section("dictionary", BlockType::Meta, &dictionary)?;
+        }
         // A reader needs the last two blocks to learn the identity.
         self.identity = Identity::default();
         self.section("meta", BlockType::Meta, &metadata)?;
@@ -217,6 +218,7 @@ impl Writer {
         let handle = self.append(BlockType::Data, &block)?;
         self.index.add_handle(&self.last_key, handle);
         self.blocks += 1;
+        self.unpacked_bytes += block.len() as u64;
         if let Some(summary) = &mut self.summary {
             summary.on_block(handle, block.len());
         }
@@ -228,9 +230,8 @@ impl Writer {
             self.indexes.push(partition(self.index.finish()));
         }
         if self.role != Role::Blob && (is_last || (self.is_partitioned && self.hashes.len() >= FILTER_KEYS)) {
-            let mut filter = standard_bloom::Builder::with_bpk(self.hashes.len(), FILTER_BITS_PER_KEY);
-            self.hashes.drain(..).for_each(|hash| filter.set_with_hash(hash));
-            self.filters.push(partition(filter.build()));
+            self.filters.push(partition(bloom::build(&self.hashes)));
+            self.hashes.clear();
         }
         // Aligned writes let the page cache use large folios.
         self.write_out(if is_last { 1 } else { BUFFER_BYTES })
@@ -265,6 +266,9 @@ impl Writer {
     /// Writes the largest part of the buffer that is a multiple of `unit`.
     fn write_out(&mut self, unit: usize) -> io::Result<()> {
         let bytes = self.buffer.len() / unit * unit;
+        if bytes == 0 {
+            return Ok(());
+        }
         self.file.get_mut().disk.charge(bytes as u64)?;
         self.file.write_all(&self.buffer[..bytes])?;
         self.buffer.drain(..bytes);
@@ -308,9 +312,10 @@ impl Writer {
             ("block_count#filter", &(self.filters.len() as u64).to_le_bytes()),
             ("block_count#index", &(self.indexes.len() as u64).to_le_bytes()),
             ("checksum_type", &[0]),
-            ("compression#data", &[self.codec as u8]),
+            ("compression#data", &[self.compressor.codec() as u8]),
             ("compression#index", &[Codec::None as u8]),
             ("created_at", &[0; 16]),
+            (DATA_BYTES_PROPERTY, &self.unpacked_bytes.to_le_bytes()),
             ("file_size", &self.bytes().to_le_bytes()),
             ("filter_hash_type", &[0]),
             (PREFIX_PROPERTY, &[u8::from(self.role == Role::SstWithPrefixes)]),
@@ -335,7 +340,9 @@ impl Writer {
             block.add(BLOB_FILES_PROPERTY.as_bytes(), Some(&Listed::encode_all(blobs)[..]));
         }
         for (name, value) in properties {
-            block.add(name.as_bytes(), Some(value));
+            if name != DATA_BYTES_PROPERTY || self.summary.is_some() {
+                block.add(name.as_bytes(), Some(value));
+            }
         }
         block.finish()
     }

@@ -7,9 +7,10 @@ use super::{Blob, Listed};
 use crate::Cf;
 use crate::disk::Disk;
 use crate::lsm::sst::block::Separated;
+use crate::lsm::sst::codec::Compressor;
 use crate::lsm::sst::identity::Identity;
 use crate::lsm::sst::writer::{Role, Writer};
-use crate::lsm::sst::{Codec, Expected, Files, key_hash, tables_dir};
+use crate::lsm::sst::{Expected, Files, key_hash, tables_dir};
 
 const CF: Cf = Cf::Default;
 const VALUE: &[u8] = b"a large value";
@@ -60,7 +61,7 @@ fn writer(files: &Files, path: &Path, id: u64, unique_id: u64, role: Role) -> Wr
         File::create(path).unwrap(),
         id,
         identity,
-        Codec::None,
+        Compressor::None,
         false,
         role,
     )
