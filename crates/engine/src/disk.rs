@@ -35,7 +35,7 @@ pub use self::paced_file::{PacedFile, write_back};
 pub use self::queue::urgently;
 pub use self::renew::{NEW, renew};
 pub use self::sealed::stream_usage;
-pub use self::space::{BallastedFile, FreeSpace};
+pub use self::space::FreeSpace;
 
 /// An engine takes a quarter of the process's descriptors, within these limits. A store of 4 TB has 60,000 SSTs, and can have as
 /// many blob files.

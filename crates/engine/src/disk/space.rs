@@ -10,13 +10,12 @@
 //! **Example.** A disk has no free space and 128 MiB of ballast. A compaction writes 8 MiB, which the ballast releases, and then
 //! deletes 20 MiB of input. The ballast takes 8 MiB back, and 12 MiB are usable.
 
-use std::fs::File;
-use std::io::{self, Seek, SeekFrom, Write};
+use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::MutexGuard;
 
-use super::{Ballast, Disk, is_full, write_fully};
+use super::{Ballast, Disk, is_full};
 
 /// Writes through a [`Disk`] leave this part of the ballast to the Raft log.
 const KEPT_BALLAST_PART: u64 = 16;
@@ -32,13 +31,6 @@ pub struct FreeSpace {
     pub usable: u64,
     /// The part of `usable` that no [`Reservation`](super::Reservation) holds.
     pub unreserved: u64,
-}
-
-/// A file whose writes use the ballast of a full disk. After an error, a part of a write may be in the file.
-#[derive(Debug)]
-pub struct BallastedFile {
-    pub disk: Disk,
-    pub file: File,
 }
 
 impl Disk {
@@ -87,41 +79,9 @@ impl Disk {
     }
 }
 
-impl Write for BallastedFile {
-    /// Never returns a short count, as a disk does that fills up. `sfa` would add the remaining bytes to its checksum twice.
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (written, outcome) = write_fully(bytes, |rest| self.disk.with_ballast(|| self.file.write(rest)));
-        outcome.map(|()| written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
-}
-
-impl Seek for BallastedFile {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.file.seek(to)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::fd::OwnedFd;
-    use std::os::unix::net::UnixStream;
-
     use super::*;
-
-    #[test]
-    fn a_write_of_which_only_a_part_fits_fails() {
-        let dir = tempfile::tempdir().unwrap();
-        // Like a disk that fills up, a socket takes a part of one write, and rejects the next.
-        let (socket, _unread) = UnixStream::pair().unwrap();
-        socket.set_nonblocking(true).unwrap();
-        let (disk, file) = (Disk::new(dir.path()), File::from(OwnedFd::from(socket)));
-        let written = BallastedFile { disk, file }.write(&vec![0; 64 << 20]);
-        assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::WouldBlock));
-    }
 
     #[test]
     fn only_the_room_includes_the_ballast_and_exceeds_the_capacity() {

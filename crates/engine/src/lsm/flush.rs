@@ -10,7 +10,7 @@ use super::memtable::{Memtable, Newest};
 use super::sst::Sst;
 use super::{Core, log, parallel};
 use crate::span::Span;
-use crate::{Cf, Result, metrics};
+use crate::{Cf, Result, disk, metrics};
 
 const THREAD_NAME: &str = "engine-flush";
 
@@ -67,7 +67,8 @@ impl Core {
                 .sum();
             let threads = self.flush_threads().min(bytes.div_ceil(table_bytes as usize));
             let parts: Vec<_> = entries.chunks(entries.len().div_ceil(threads)).collect();
-            Ok(parallel::map(THREAD_NAME, threads, &parts, |part| self.write_ssts(cf, part, bytes as u64))?.concat())
+            let write = |part: &&[Newest<'_>]| disk::urgently(|| self.write_ssts(cf, part, bytes as u64));
+            Ok(parallel::map(THREAD_NAME, threads, &parts, write)?.concat())
         })
     }
 

@@ -21,8 +21,8 @@ use super::identity::Identity;
 use super::seal::{self, Seal};
 pub use super::window::Window;
 use super::{corrupt, read_error};
-use crate::disk::CachedFile;
 use crate::disk::page_cache::{self, Probe};
+use crate::disk::{CachedFile, PacedFile};
 use crate::metrics::Lookup;
 use crate::nowait::{self, Miss};
 use crate::span::Span;
@@ -162,7 +162,7 @@ impl BlockFile {
     }
 
     /// `written` is the descriptor through which the file was written.
-    pub fn sync(&mut self, written: &File) -> io::Result<()> {
+    pub fn sync(&mut self, written: &PacedFile) -> io::Result<()> {
         written.sync_all()?;
         self.is_synced = true;
         Ok(())

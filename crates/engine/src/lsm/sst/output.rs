@@ -317,7 +317,7 @@ impl OpenFile {
             sst.file.sync(&written).map_err(failed)?;
         }
         if is_cold {
-            page_cache::evict(&written, &(0..sst.file.bytes));
+            written.evict();
         }
         sst.pin();
         sst.file.is_new = true;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use super::Access;
 use super::codec::Dictionary;
-use crate::disk::page_cache::{Probe, Trail};
+use crate::disk::page_cache::{self, Probe, Trail};
+use crate::nowait;
 
 /// A forward reader that has passed this many blocks reads ahead even in the page cache, to save system calls.
 const SEQUENTIAL_BLOCKS: usize = 32;
@@ -76,9 +77,18 @@ impl Window {
 
     /// Call this before `range` is read in any way.
     pub fn on_read(&mut self, file: &Arc<File>, range: &Range<u64>, file_bytes: u64) {
-        if self.is_single_pass && self.blocks_passed >= TRAIL_BLOCKS {
-            let start = || Box::new(Trail::start(file, range.start..file_bytes));
-            self.trail.get_or_insert_with(start).on_read(range);
+        if !self.is_single_pass {
+            return;
+        }
+        if self.blocks_passed < TRAIL_BLOCKS {
+            // A miss would start the kernel's read-ahead, which continues for the whole pass.
+            return page_cache::prefetch(file, range);
+        }
+        let start = || Box::new(Trail::start(file, range.start..file_bytes));
+        let trail = self.trail.get_or_insert_with(start);
+        trail.on_read(range);
+        if nowait::may_block() {
+            trail.read_ahead(file, range);
         }
     }
 

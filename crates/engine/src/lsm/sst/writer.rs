@@ -19,8 +19,8 @@ use super::{
     BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION, PREFIX_PROPERTY,
     REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, bloom, key_hash,
 };
-use crate::disk::{BallastedFile, Disk};
-use crate::{Cf, prefix, writeback};
+use crate::disk::{Disk, PacedFile};
+use crate::{Cf, prefix};
 
 /// The keys of a block between two that are stored without prefix compression. A lookup decodes half of them on average.
 const RESTART_INTERVAL: u8 = 8;
@@ -45,7 +45,8 @@ pub enum Role {
 }
 
 pub struct Writer {
-    file: sfa::Writer<BallastedFile>,
+    disk: Disk,
+    file: sfa::Writer<PacedFile>,
     /// What follows the `written` bytes of the file.
     buffer: Vec<u8>,
     written: u64,
@@ -87,12 +88,10 @@ impl Writer {
         is_partitioned: bool,
         role: Role,
     ) -> io::Result<Writer> {
-        let mut file = sfa::Writer::from_writer(BallastedFile {
-            disk: disk.clone(),
-            file,
-        });
+        let mut file = sfa::Writer::from_writer(PacedFile::on(disk, file));
         file.start("data")?;
         Ok(Writer {
+            disk: disk.clone(),
             file,
             buffer: Vec::new(),
             written: 0,
@@ -182,7 +181,7 @@ impl Writer {
 
     /// Completes the file, which must have an entry and must refer to exactly `blobs`. The caller syncs it, and keeps the seal
     /// until it has opened the file.
-    pub fn finish(mut self, blobs: &[Listed]) -> io::Result<(File, Seal)> {
+    pub fn finish(mut self, blobs: &[Listed]) -> io::Result<(PacedFile, Seal)> {
         self.finish_block(true)?;
         let metadata = self.metadata(blobs);
         let summary = self.summary.take().map(|summary| summary.finish(self.bytes()));
@@ -207,7 +206,7 @@ impl Writer {
             self.section("seal", BlockType::Meta, &cipher.header().to_bytes())?;
         }
         match self.file.into_inner() {
-            Ok(written) => Ok((written.file, seal)),
+            Ok(written) => Ok((written, seal)),
             Err(sfa::Error::Io(error)) => Err(error),
             Err(other) => Err(io::Error::other(other)),
         }
@@ -269,10 +268,9 @@ impl Writer {
         if bytes == 0 {
             return Ok(());
         }
-        self.file.get_mut().disk.charge(bytes as u64)?;
+        self.disk.charge(bytes as u64)?;
         self.file.write_all(&self.buffer[..bytes])?;
         self.buffer.drain(..bytes);
-        writeback::after_append(&self.file.get_mut().file, self.written..self.written + bytes as u64);
         self.written += bytes as u64;
         Ok(())
     }
