@@ -1,7 +1,8 @@
 //! A store's Raft log: the entries and Raft states of all its regions, with one sync for many of them.
 //!
 //! [`EngineLog`] implements [`RaftLog`] on files, and [`MemLog`] in memory for the simulator. Writes become visible in order.
-//! After a crash the log holds a prefix of the writes, which includes everything before the last completed sync.
+//! After a crash the log holds a prefix of the writes, which includes everything that was written before the last completed
+//! sync began.
 
 mod engine;
 mod files;
@@ -77,6 +78,27 @@ pub struct RaftWrite {
     pub send_after: Vec<RaftMessage>,
 }
 
+/// The writes that one thread submits together. They cannot change, because the batch may also hold them in encoded form.
+#[derive(Debug)]
+pub struct WriteBatch {
+    writes: Vec<RaftWrite>,
+    encoded: Option<engine::Encoded>,
+}
+
+impl WriteBatch {
+    pub fn new(writes: Vec<RaftWrite>) -> WriteBatch {
+        WriteBatch { writes, encoded: None }
+    }
+
+    pub fn writes(&self) -> &[RaftWrite] {
+        &self.writes
+    }
+
+    pub fn into_writes(self) -> Vec<RaftWrite> {
+        self.writes
+    }
+}
+
 /// The state of a region's log at startup.
 #[derive(Debug, Default)]
 pub struct Found {
@@ -105,7 +127,16 @@ pub trait RaftLog: Send + Sync {
     /// After a failure, the log accepts no more writes.
     fn write(&self, writes: &[RaftWrite], sync: bool) -> Result<()>;
 
-    /// Makes all completed writes durable.
+    /// Does the part of [`append`](RaftLog::append) that many threads can do at once. It is optional, never blocks, and keeps a
+    /// copy of the entries in `batch`.
+    fn prepare(&self, _batch: &mut WriteBatch) {}
+
+    /// As [`write`](RaftLog::write), for the writes of all `batches`.
+    fn append(&self, batches: &mut [WriteBatch], sync: bool) -> Result<()> {
+        batches.iter().try_for_each(|batch| self.write(batch.writes(), sync))
+    }
+
+    /// Makes the writes durable that were complete before this call. Other threads can write meanwhile.
     fn sync(&self) -> Result<()>;
 
     /// Returns the regions that have a log.

@@ -61,6 +61,16 @@ pub(crate) static LOG_GROUP: LazyLock<Histogram> = LazyLock::new(|| {
         "Region writes batched into one raft log write",
     )
 });
+pub(crate) static LOG_ENTRIES: LazyLock<IntCounter> =
+    LazyLock::new(|| base::metrics::counter("ferrite_raftstore_log_entries_total", "Entries appended to the raft log"));
+pub(crate) static LOG_WRITTEN: LazyLock<IntCounter> = LazyLock::new(|| {
+    base::metrics::counter(
+        "ferrite_raftstore_log_written_bytes_total",
+        "Bytes written to the raft log's files, including the copies that purges make and the zeros that prepare new files",
+    )
+});
+pub(crate) static LOG_SYNC: LazyLock<Histogram> =
+    LazyLock::new(|| base::metrics::latency("ferrite_raftstore_log_sync_seconds", "Duration of a sync of the raft log"));
 pub(crate) static LOG_WRITE: LazyLock<Histogram> = LazyLock::new(|| {
     base::metrics::latency(
         "ferrite_raftstore_log_write_seconds",

@@ -1,5 +1,6 @@
 //! The Raft log on disk, built on the `raft-engine` crate. All regions append to one sequence of recycled files.
 
+mod append;
 mod batches;
 mod recovery;
 mod seal;
@@ -19,10 +20,11 @@ use raft_engine::env::Handle;
 use raft_engine::internals::{FileId, FileNameExt, LogQueue};
 use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
+pub(super) use self::append::Encoded;
 use super::files::{Fd, Files, OnFailedSync};
 use super::ledger::Ledger;
 use super::synced_marker::SyncedMarker;
-use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result, Usage};
+use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result, Usage, WriteBatch};
 use crate::space::Space;
 
 section! { "raft-log",
@@ -77,7 +79,6 @@ const STATE: &[u8] = b"state";
 const LINEAGE: &[u8] = b"lineage";
 /// The group for the store's own records. Region IDs start at 1.
 const STORE_GROUP: u64 = 0;
-const SYNC_MARK: &[u8] = b"sync";
 const LEDGER: &[u8] = b"ledger";
 /// The crate allocates up to this much ahead in each of its two open files.
 const ALLOCATION_BYTES: u64 = 2 << 20;
@@ -85,8 +86,6 @@ const ALLOCATION_BYTES: u64 = 2 << 20;
 const RECORD_BYTES: u64 = 128;
 /// Shrinking the log must free at least this much.
 const SHRINK_BYTES_MIN: u64 = 1 << 20;
-/// The buffer of a larger write is freed instead of reused.
-const SPARE_BYTES_MAX: usize = 512 << 10;
 
 pub struct EngineLog {
     engine: Engine<Files>,
@@ -98,8 +97,8 @@ pub struct EngineLog {
     purging: Mutex<()>,
     /// Shared by all writes, so that [`EngineLog::reseal`] can exclude them. Taken after `purging`.
     writing: RwLock<()>,
-    /// The empty batch of the last write. A new one would copy its contents each time that its buffer grows.
-    spare: Mutex<Option<LogBatch>>,
+    /// The empty batches of recent writes. A new one would copy its contents each time that its buffer grows.
+    spares: Mutex<Vec<LogBatch>>,
     keyring: Keyring,
     files: Arc<Files>,
     /// The size on disk without any entries.
@@ -142,7 +141,7 @@ impl EngineLog {
             dir: dir.display().to_string(),
             recovery_mode: RecoveryMode::TolerateTailCorruption,
             recovery_threads: 2,
-            // Compression would cost CPU on every write, and entries are deleted soon.
+            // The crate would compress on the one thread that appends, and after the encryption.
             batch_compression_threshold: ReadableSize(0),
             target_file_size: ReadableSize(config.file_size.0),
             purge_threshold: ReadableSize(config.purge_threshold.0),
@@ -182,7 +181,7 @@ impl EngineLog {
             appended: AtomicU64::new(0),
             purging: Mutex::default(),
             writing: RwLock::default(),
-            spare: Mutex::default(),
+            spares: Mutex::default(),
             keyring: Keyring::default(),
             files,
             empty_bytes: 2 * ALLOCATION_BYTES.min(config.file_size.0),
@@ -228,10 +227,16 @@ impl EngineLog {
         }
     }
 
-    fn write_batch(&self, batch: &mut LogBatch, sync: bool) -> Result<()> {
+    fn check_not_poisoned(&self) -> Result<()> {
         if self.poisoned.load(Ordering::Acquire) {
             return Err(Error::Poisoned);
         }
+        Ok(())
+    }
+
+    /// With `sync`, the batch becomes visible only when it is durable, and other writes wait until then.
+    fn write_batch(&self, batch: &mut LogBatch, sync: bool) -> Result<()> {
+        self.check_not_poisoned()?;
         self.engine.write(batch, sync).map(drop).map_err(self.failed("write"))
     }
 
@@ -354,47 +359,24 @@ fn describe(error: raft_engine::Error, act: &'static str, dir: &Path) -> Error {
 
 impl RaftLog for EngineLog {
     fn write(&self, writes: &[RaftWrite], sync: bool) -> Result<()> {
-        let _writing = self.writing.read();
-        let (mut batch, key) = (self.spare.lock().take().unwrap_or_default(), self.keyring.current());
-        for write in writes {
-            let region = write.region.0;
-            if write.reset {
-                batch.add_command(region, Command::Clean);
-            }
-            batch
-                .add_entries::<Entries>(region, &seal::seal(&key, write.region, &write.entries))
-                .map_err(self.failed("write"))?;
-            if let Some(state) = &write.state {
-                batch
-                    .put(region, STATE.to_vec(), state.encode_to_vec())
-                    .map_err(self.failed("write"))?;
-            }
-            if let Some(lineage) = &write.lineage {
-                batch
-                    .put(region, LINEAGE.to_vec(), lineage.encode_to_vec())
-                    .map_err(self.failed("write"))?;
-            }
-            if let Some(to) = write.compact_to {
-                batch.add_command(region, Command::Compact { index: to + 1 });
-            }
-        }
-        let is_small = batch.approximate_size() <= SPARE_BYTES_MAX;
-        self.write_batch(&mut batch, sync)?;
-        let entries = writes.iter().map(|write| write.entries.len() as u64);
-        self.appended.fetch_add(entries.sum(), Ordering::Relaxed);
-        assert!(batch.is_empty(), "the crate drains a batch that it has written");
-        *self.spare.lock() = is_small.then_some(batch);
-        Ok(())
+        self.append_parts(std::iter::once((writes, None)), sync)
+    }
+
+    fn prepare(&self, batch: &mut WriteBatch) {
+        batch.encoded = self.encode(&batch.writes);
+    }
+
+    fn append(&self, batches: &mut [WriteBatch], sync: bool) -> Result<()> {
+        self.append_parts(
+            batches.iter_mut().map(|batch| (&batch.writes[..], batch.encoded.take())),
+            sync,
+        )
     }
 
     fn sync(&self) -> Result<()> {
-        let _writing = self.writing.read();
-        // The crate's `sync` does nothing unless there is something to write.
-        let mut batch = LogBatch::default();
-        batch
-            .put(STORE_GROUP, SYNC_MARK.to_vec(), Vec::new())
-            .map_err(self.failed("write"))?;
-        self.write_batch(&mut batch, true)
+        self.check_not_poisoned()?;
+        // The crate's own sync would exclude all writes.
+        (self.files.appends.sync().map_err(raft_engine::Error::Io)).map_err(self.failed("sync"))
     }
 
     fn regions(&self) -> Vec<RegionId> {

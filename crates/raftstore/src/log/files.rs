@@ -1,8 +1,9 @@
-//! The file system layer under the Raft log. It adds four things to the `raft-engine` crate:
+//! The file system layer under the Raft log. It adds five things to the `raft-engine` crate:
 //!
 //! - A failed sync produces one clear error instead of a panic, and the next start rewrites the file that it affected.
 //! - Recovery never truncates data that is known to be synced ([`SyncedMarker`]).
 //! - A purge never acts on writes that a power cut could still undo ([`Appends`]).
+//! - A sync can overlap the next write ([`Appends::sync`]).
 //! - Syncing a new file is as cheap as syncing a recycled one ([`ZerosAhead`]).
 
 use std::io::{self, Seek, SeekFrom, Write};
@@ -15,6 +16,7 @@ use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
 use super::synced_marker::{HEAD_BYTES_MAX, Name, Queue, SyncedMarker};
+use crate::metrics;
 use crate::space::{Need, Space};
 
 /// The crate's file handle.
@@ -41,10 +43,12 @@ pub(super) struct Files {
 pub(super) struct Watched {
     fd: Arc<Fd>,
     name: Option<Name>,
-    /// The end of the data that this process has written. It starts at zero, because recovery does not verify all existing data.
+    /// The end of the last batch that this process has written. It starts at zero, because recovery does not verify all existing
+    /// data.
     end: Arc<AtomicU64>,
-    /// The durable part of `end`. It is locked during a sync, because of two concurrent syncs only one would see a failure.
-    synced: Mutex<u64>,
+    /// The durable part of `end`, or `None` after a failed sync. It is locked during a sync, because the kernel reports a failure
+    /// only once.
+    synced: Mutex<Option<u64>>,
     sync: fn(&Fd) -> io::Result<()>,
     failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
     synced_marker: Arc<SyncedMarker>,
@@ -60,11 +64,13 @@ pub(super) struct Watched {
 pub(super) struct Appends(Mutex<Weak<Watched>>);
 
 impl Appends {
-    /// Does not update the marker, because a write may be in progress, and the marker must not point into a batch.
-    fn sync(&self) -> io::Result<()> {
+    /// Makes the completed writes durable, without any lock that a write needs. Those in earlier files already are, because the
+    /// crate syncs a file before it starts the next.
+    pub fn sync(&self) -> io::Result<()> {
         let Some(file) = self.0.lock().upgrade() else { return Ok(()) };
-        let (end, mut synced) = (file.end.load(Ordering::Relaxed), file.synced.lock());
-        if *synced < end {
+        let (end, mut synced) = (file.end.load(Ordering::Acquire), file.synced.lock());
+        // A file that was closed meanwhile is skipped here, so the marker never returns to it.
+        if synced.is_none_or(|synced| synced < end) {
             file.sync_locked(&mut synced)?;
         }
         Ok(())
@@ -72,10 +78,22 @@ impl Appends {
 }
 
 impl Watched {
-    fn sync_locked(&self, synced: &mut u64) -> io::Result<()> {
-        let end = self.end.load(Ordering::Relaxed);
+    fn sync_locked(&self, synced: &mut Option<u64>) -> io::Result<()> {
+        synced.take().ok_or_else(|| io::Error::other("an earlier sync has failed"))?;
+        // A write that ends during the sync may not be covered.
+        let end = self.end.load(Ordering::Acquire);
+        let is_append = self.name.is_some_and(|name| name.queue == Queue::Append);
+        let timer = is_append.then(|| metrics::LOG_SYNC.start_timer());
         (self.sync)(&self.fd).map_err(|error| (self.failed)(error))?;
-        *synced = end;
+        drop(timer);
+        *synced = Some(end);
+        if let Some(name) = self.name {
+            self.synced_marker.note(name, end);
+            // This queue is rarely written, so a record that a power cut has lost would stay out of date for long.
+            if name.queue == Queue::Rewrite && end > HEAD_BYTES_MAX {
+                self.synced_marker.sync();
+            }
+        }
         Ok(())
     }
 }
@@ -86,7 +104,7 @@ impl Files {
             fd: Arc::new(fd),
             name: Name::of(path),
             end: Arc::default(),
-            synced: Mutex::default(),
+            synced: Mutex::new(Some(0)),
             sync: self.sync,
             failed: self.failed.clone(),
             synced_marker: self.synced_marker.clone(),
@@ -114,17 +132,7 @@ impl Handle for Watched {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // The crate holds one lock across writes and syncs.
-        let mut synced = self.synced.lock();
-        self.sync_locked(&mut synced)?;
-        if let Some(name) = self.name {
-            self.synced_marker.note(name, *synced);
-            // This queue is rarely written, so a record that a power cut has lost would stay out of date for long.
-            if name.queue == Queue::Rewrite && *synced > HEAD_BYTES_MAX {
-                self.synced_marker.sync();
-            }
-        }
-        Ok(())
+        self.sync_locked(&mut self.synced.lock())
     }
 }
 
@@ -210,7 +218,9 @@ impl<W: Write> Write for Retrying<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.follows.as_deref().map_or(Ok(()), Appends::sync)?;
         // A write that fails does not move the position.
-        self.space.retry_io(Need::Urgent, || self.file.write(bytes))
+        let written = self.space.retry_io(Need::Urgent, || self.file.write(bytes))?;
+        metrics::LOG_WRITTEN.inc_by(written as u64);
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -236,6 +246,8 @@ impl<W: WriteExt> WriteExt for Retrying<W> {
 
 /// The zeros that are written at once. Dozens of later syncs benefit from the one that writes them.
 static ZEROS: [u8; 128 << 10] = [0; 128 << 10];
+/// The mean size of a write follows about this many writes.
+const MEAN_WRITES: usize = 8;
 
 /// Writes zeros into preallocated space ahead of small writes.
 ///
@@ -247,11 +259,18 @@ pub(super) struct ZerosAhead<W> {
     fresh: Range<u64>,
     /// The end of the written data. Seeking backwards lowers it.
     end: Arc<AtomicU64>,
+    /// A moving average of the size of a write.
+    mean_bytes: usize,
 }
 
 impl<W: Write + Seek> ZerosAhead<W> {
     fn new(file: W, end: Arc<AtomicU64>) -> ZerosAhead<W> {
-        ZerosAhead { file, fresh: 0..0, end }
+        ZerosAhead {
+            file,
+            fresh: 0..0,
+            end,
+            mean_bytes: 0,
+        }
     }
 }
 
@@ -259,8 +278,10 @@ impl<W: Write + Seek> Write for ZerosAhead<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let start = self.file.stream_position()?;
         let end = start + bytes.len() as u64;
-        // A large write amortizes the cost over many entries, and zeroing would double its I/O.
-        if self.fresh.contains(&end) && bytes.len() < ZEROS.len() / 4 {
+        self.mean_bytes = (self.mean_bytes * (MEAN_WRITES - 1) + bytes.len()) / MEAN_WRITES;
+        // Large writes amortize the cost over many entries, and zeroing would double their I/O. So would the zeros of a few
+        // small writes between them.
+        if self.fresh.contains(&end) && bytes.len().max(self.mean_bytes) < ZEROS.len() / 4 {
             let count = ZEROS.len().min((self.fresh.end - end) as usize);
             self.file.seek(SeekFrom::Start(end))?;
             let written = self.file.write_all(&ZEROS[..count]);
@@ -268,9 +289,10 @@ impl<W: Write + Seek> Write for ZerosAhead<W> {
             written?;
             self.fresh.start = end + count as u64;
         }
-        let written = self.file.write(bytes)?;
-        self.end.store(start + written as u64, Ordering::Relaxed);
-        Ok(written)
+        // The crate passes a whole batch, and a concurrent sync must not record an end within it.
+        self.file.write_all(bytes)?;
+        self.end.store(end, Ordering::Release);
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -302,6 +324,16 @@ impl<W: WriteExt> WriteExt for ZerosAhead<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_writes_between_large_ones_get_no_zeros() {
+        let mut file = ZerosAhead::new(io::Cursor::new(Vec::new()), Arc::default());
+        file.fresh = 0..u64::MAX;
+        for bytes in [400_000, 100, 20_000, 200_000, 20_000] {
+            file.write_all(&vec![7; bytes]).expect("memory takes it");
+            assert_eq!(file.file.get_ref().last(), Some(&7));
+        }
+    }
 
     /// The buffer starts as ones, which mark the bytes that were never written.
     #[test]

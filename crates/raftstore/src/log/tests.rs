@@ -35,6 +35,12 @@ fn append(region: u64, entries: &[Entry]) -> RaftWrite {
     }
 }
 
+fn prepared(log: &dyn RaftLog, write: RaftWrite) -> WriteBatch {
+    let mut batch = WriteBatch::new(vec![write]);
+    log.prepare(&mut batch);
+    batch
+}
+
 fn indexes(log: &dyn RaftLog, region: u64, low: u64, high: u64) -> Vec<(u64, u64)> {
     let entries = log.entries(RegionId(region), low, high, u64::MAX).expect("entries");
     entries.iter().map(|e| (e.index, e.term)).collect()
@@ -308,7 +314,6 @@ fn failed_sync_is_reported_once_before_write_returns() {
     let (sender, errors) = std::sync::mpsc::channel();
     let on_failed_sync: OnFailedSync = Box::new(move |error| {
         sender.send(error.to_string()).expect("the test listens");
-        // In production the process exits here, so destructors never sync.
         DISK_FAILS.set(false);
         std::panic::resume_unwind(Box::new("the process ends here"));
     });
@@ -320,6 +325,8 @@ fn failed_sync_is_reported_once_before_write_returns() {
         }
     };
     let log = EngineLog::open_with(dir.path(), &LogConfig::default(), on_failed_sync, Default::default(), sync).expect("open");
+    // In production the process exits in the handler, so destructors never sync.
+    let log = std::mem::ManuallyDrop::new(log);
     log.write(&[append(1, &[entry(6, 5)])], true).expect("the disk works");
     assert!(errors.try_recv().is_err(), "nothing failed yet");
     DISK_FAILS.set(true);
@@ -328,6 +335,50 @@ fn failed_sync_is_reported_once_before_write_returns() {
     assert!(ended.is_err(), "a write whose sync failed must not return");
     let expected = format!("sync in {} failed: the disk is gone", dir.path().display());
     assert_eq!(errors.try_iter().collect::<Vec<_>>(), [expected]);
+}
+
+/// The kernel reports a failure only once, so a second sync would succeed without the lost data.
+#[test]
+fn no_sync_succeeds_after_a_failed_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let sync = |_: &files::Fd| {
+        if DISK_FAILS.take() {
+            Err(std::io::Error::other("lost"))
+        } else {
+            Ok(())
+        }
+    };
+    // The handler ends its thread before the log is poisoned.
+    let on_failed_sync: OnFailedSync = Box::new(|_| std::panic::resume_unwind(Box::new(())));
+    let log = EngineLog::open_with(dir.path(), &LogConfig::default(), on_failed_sync, Default::default(), sync).unwrap();
+    // The crate would panic when it closes the file.
+    let log = std::mem::ManuallyDrop::new(log);
+    log.write(&[append(1, &[entry(6, 5)])], false).unwrap();
+    DISK_FAILS.set(true);
+    assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| log.sync())).is_err());
+    assert!(log.sync().is_err());
+    assert!(matches!(log.write(&[append(1, &[entry(7, 5)])], false), Err(Error::Poisoned)));
+}
+
+/// Each batch replaces the last entry of the previous one.
+#[test]
+fn prepared_and_unprepared_batches_keep_their_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let on_disk = EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).unwrap();
+    for log in [&on_disk as &dyn RaftLog, &MemLog::new()] {
+        for region in 1..=8_u64 {
+            let mut batches = [0, 1, 2].map(|n| {
+                let write = append(region, &[entry(6 + n, 5 + n), entry(7 + n, 5 + n)]);
+                if region & (1 << n) == 0 {
+                    prepared(log, write)
+                } else {
+                    WriteBatch::new(vec![write])
+                }
+            });
+            log.append(&mut batches, false).unwrap();
+            assert_eq!(indexes(log, region, 6, 10), [(6, 5), (7, 6), (8, 7), (9, 7)]);
+        }
+    }
 }
 
 thread_local!(static PURGE_DURING_READ: std::cell::RefCell<Option<std::rc::Rc<EngineLog>>> = const { std::cell::RefCell::new(None) });

@@ -57,10 +57,10 @@ impl Crew {
         }
     }
 
-    /// Returns the number of threads: one for each token, and one for the log. However many of them block on the engine and on
-    /// the log, the others can use all tokens for steps.
+    /// Returns the number of threads: one for each token, and one for each of the log's two stages. However many of them block on
+    /// the engine and on the log, the others can use all tokens for steps.
     pub fn threads(&self) -> usize {
-        self.steps.total + self.applies.total + 1
+        self.steps.total + self.applies.total + 2
     }
 
     /// Counts the calling thread as running. Each thread calls it once, when it starts.

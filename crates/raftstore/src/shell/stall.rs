@@ -20,18 +20,27 @@ use crate::space::DiskSpace;
 
 #[derive(Default)]
 pub(super) struct Stall {
-    /// The number of disk operations that have started. `ended` counts the finished ones.
-    begun: AtomicU64,
-    ended: AtomicU64,
-    /// The ticks with an operation in progress since the last one finished.
-    ticks: AtomicU64,
+    /// The log's two stages are watched separately, because appends can succeed while a sync hangs.
+    pub appends: Operations,
+    /// Includes the reads.
+    pub syncs: Operations,
     is_stalled: AtomicBool,
     log: Probe,
     engine: Probe,
 }
 
-impl Stall {
-    /// Runs the log operation `work` under the watchdog.
+/// Operations of the log that run one after another.
+#[derive(Default)]
+pub(super) struct Operations {
+    /// The number of operations that have started. `ended` counts the finished ones.
+    begun: AtomicU64,
+    ended: AtomicU64,
+    /// The ticks with an operation in progress since the last one finished.
+    ticks: AtomicU64,
+}
+
+impl Operations {
+    /// Runs the operation `work` under the watchdog.
     pub fn watch<T>(&self, work: impl FnOnce() -> T) -> T {
         self.begun.fetch_add(1, Ordering::Relaxed);
         let done = work();
@@ -40,10 +49,21 @@ impl Stall {
         done
     }
 
+    /// Counts a tick, and returns how many the current operation has spanned.
+    fn on_tick(&self) -> u64 {
+        let is_busy = self.ended.load(Ordering::Relaxed) < self.begun.load(Ordering::Relaxed);
+        if is_busy {
+            self.ticks.fetch_add(1, Ordering::Relaxed) + 1
+        } else {
+            0
+        }
+    }
+}
+
+impl Stall {
     /// Counts a tick. The disk is stalled if an operation spans more than `ticks_max` ticks.
     pub fn on_tick(&self, ticks_max: u32) {
-        let is_busy = self.ended.load(Ordering::Relaxed) < self.begun.load(Ordering::Relaxed);
-        let is_stalled = is_busy && self.ticks.fetch_add(1, Ordering::Relaxed) >= u64::from(ticks_max);
+        let is_stalled = self.appends.on_tick().max(self.syncs.on_tick()) > u64::from(ticks_max);
         match (self.is_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
             (false, true) => warn!("the raft log disk is stalled; other stores take over leadership until it recovers"),
             (true, false) => info!("the raft log disk has recovered"),
@@ -105,8 +125,10 @@ mod tests {
             stall.is_stalled()
         };
         assert!(!is_stalled_after(10), "idle");
-        assert!((0..5).all(|_| !stall.watch(|| is_stalled_after(3))), "slow");
-        assert!(stall.watch(|| is_stalled_after(4)));
+        assert!((0..5).all(|_| !stall.appends.watch(|| is_stalled_after(3))), "slow");
+        assert!(stall.appends.watch(|| is_stalled_after(4)));
         assert!(!is_stalled_after(1));
+        let appends = || (0..4).any(|_| stall.appends.watch(|| is_stalled_after(1)));
+        assert!(stall.syncs.watch(appends), "appends do not hide a hung sync");
     }
 }

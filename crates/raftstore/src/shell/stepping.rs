@@ -6,9 +6,10 @@ use base::{MonoTime, RegionId};
 use engine::kv::RegionView;
 
 use super::applying::ApplierClaim;
-use super::log_queue::Io;
 use super::mailbox::Ready;
-use super::{Shared, background, complete_requests, control};
+use super::{Shared, background, complete_requests, control, io};
+use crate::log::RaftWrite;
+use crate::peer::log_cache::Fetch;
 use crate::peer::{Effects, Event, Peer};
 use crate::snapshot::Key;
 use crate::{RaftMessage, message, metrics};
@@ -17,7 +18,8 @@ use crate::{RaftMessage, message, metrics};
 #[derive(Default)]
 struct Batch {
     messages: Vec<RaftMessage>,
-    io: Io,
+    writes: Vec<RaftWrite>,
+    fetches: Vec<(RegionId, Fetch)>,
     appliers: Vec<ApplierClaim>,
 }
 
@@ -43,20 +45,11 @@ pub(super) fn step_batch(shared: &Shared, ready: &Ready<Peer, Event>, messages: 
     if let Some(started) = started {
         shared.crew.on_steps(MonoTime::now().since(started) / steps);
     }
-    let Batch {
-        messages,
-        mut io,
-        appliers,
-    } = batch;
-    shared.send(messages);
-    if io.operations() > 0 {
-        let share = shared.memory.count_unwritten(io.entry_bytes());
-        io.memory.extend(share);
-        shared.log_queue.push(io);
-    }
+    shared.send(batch.messages);
+    io::submit(shared, batch.writes, batch.fetches);
     // Release the peers last, so that the log gets each peer's writes in the order of its steps.
     drop(polled);
-    appliers
+    batch.appliers
 }
 
 fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch) {
@@ -81,8 +74,8 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
             batch.messages.push(message)
         }
     }
-    batch.io.writes.append(&mut fx.writes);
-    batch.io.fetches.extend(fx.fetch.drain(..).map(|fetch| (region, fetch)));
+    batch.writes.append(&mut fx.writes);
+    batch.fetches.extend(fx.fetch.drain(..).map(|fetch| (region, fetch)));
     for task in fx.apply.drain(..) {
         // An applier is removed only after its peer.
         batch

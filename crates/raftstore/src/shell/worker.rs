@@ -1,9 +1,9 @@
 //! The loop of the Raft threads. They are identical, and the one that wakes takes its work as far as it can.
 //!
 //! 1. It reads the connections from other stores into the mailboxes.
-//! 2. It steps a batch of peers, sends their messages with one write per store, and queues their log writes.
+//! 2. It steps a batch of peers, sends their messages with one write per store, and encodes and queues their log writes.
 //! 3. It applies the small entries that those peers have committed, and steps the peers again to report that.
-//! 4. It writes and syncs the log, unless another thread does. The next pass reports that to the peers.
+//! 4. It appends to the log and syncs it, each unless another thread does. The next pass reports that to the peers.
 //!
 //! Steps 3 and 4 can block. The thread holds no peer and no connection meanwhile, and only a limited number of threads can be in
 //! each (see [`Crew`](super::crew::Crew)). The others still wait for events, so a hung disk or a stalled engine blocks only the
@@ -22,6 +22,7 @@ use base::metrics::SerialTimer;
 use base::{MonoTime, RegionId};
 
 use super::applying::{self, ApplierClaim};
+use super::log_queue::{Io, Turn};
 use super::mailbox::Ready;
 use super::poller::Events;
 use super::{Shared, io, stepping};
@@ -51,7 +52,7 @@ pub(super) fn start(number: usize, shared: Arc<Shared>, ready: Ready<Peer, Event
 
 impl Worker {
     fn run(&self) -> Result<()> {
-        let mut events = Events::default();
+        let (mut events, mut numbers) = (Events::default(), Vec::new());
         // The messages that waited for this thread's last log write. They share a frame with those of the next steps.
         let mut unsent = Vec::new();
         self.shared.crew.join();
@@ -63,7 +64,9 @@ impl Worker {
                     break;
                 }
             }
-            unsent = self.write_log()?;
+            if let Some(group) = self.append_to_log()? {
+                unsent = self.sync_log(group, &mut numbers)?;
+            }
         }
         Ok(())
     }
@@ -71,7 +74,7 @@ impl Worker {
     /// Takes the poller's events. It sleeps until there is one, unless there is work.
     fn receive(&self, events: &mut Events, has_unsent: bool) {
         let Shared { crew, log_queue, .. } = &*self.shared;
-        let has_work = || self.peers_to_step() > 0 || log_queue.needs_writer();
+        let has_work = || self.peers_to_step() > 0 || log_queue.needs_thread();
         self.shared.watchdog.pulse(self.number).waiting(|| {
             if has_unsent || has_work() {
                 crew.poller.wait(events, false);
@@ -89,7 +92,7 @@ impl Worker {
     }
 
     /// Returns the number of peers that a thread could step now. The holder of a token looks for peers again after it returns the
-    /// token, and so does the writer after it has taken from a full queue.
+    /// token, and so does a thread that has taken a group to sync from a full queue.
     fn peers_to_step(&self) -> usize {
         let waiting = self.ready.waiting();
         let may_step = waiting > 0 && self.shared.crew.steps.has_free() && !self.shared.log_queue.is_full();
@@ -122,28 +125,40 @@ impl Worker {
         Ok(true)
     }
 
-    /// Executes a group of log I/O, unless another thread does. Returns the messages that can now be sent.
-    fn write_log(&self) -> Result<Vec<RaftMessage>> {
+    /// Appends the queued writes if this thread may. Returns the group that it must then sync, if any.
+    fn append_to_log(&self) -> Result<Option<Io>> {
         let shared = &*self.shared;
-        let Some(group) = shared.log_queue.begin(MonoTime::now()) else {
-            return Ok(Vec::new());
+        let mut group = match shared.log_queue.begin(MonoTime::now()) {
+            Some(Turn::Append(group)) => group,
+            Some(Turn::Sync(group)) => return Ok(Some(group)),
+            None => return Ok(None),
         };
-        let serial = SerialTimer::start("raft_log");
-        if !group.writes.is_empty() {
-            self.may_block(|| io::write(shared, &group))?;
+        let _serial = SerialTimer::start("raft_log");
+        if group.writes > 0 {
+            self.may_block(|| io::append(shared, &mut group))?;
         }
-        let mut messages = io::on_written(shared, group.writes);
+        Ok(shared.log_queue.end_append(group, MonoTime::now()))
+    }
+
+    /// Completes an appended group. Returns the messages that can now be sent.
+    fn sync_log(&self, mut group: Io, numbers: &mut Vec<(RegionId, u64)>) -> Result<Vec<RaftMessage>> {
+        let shared = &*self.shared;
+        let serial = SerialTimer::start("raft_log_sync");
+        if group.needs_sync {
+            self.may_block(|| io::sync(shared, &mut group))?;
+        }
+        io::on_durable(shared, &group, numbers);
         if !group.fetches.is_empty() {
-            shared.send(std::mem::take(&mut messages));
-            self.may_block(|| io::fetch(shared, group.fetches))?;
+            shared.send(io::take_messages(&mut group));
+            self.may_block(|| io::fetch(shared, std::mem::take(&mut group.fetches)))?;
         }
-        for waiter in group.waiters {
+        for waiter in &group.waiters {
             // The waiter may have exited.
             let _gone = waiter.send(());
         }
         drop(serial);
-        self.release(shared.log_queue.end());
-        Ok(messages)
+        self.release(shared.log_queue.end_sync());
+        Ok(io::take_messages(&mut group))
     }
 
     /// Runs `work`, after making sure that nothing else depends on this thread's return.

@@ -56,6 +56,22 @@ fn keeps_the_contract() {
 }
 
 #[test]
+fn a_prepared_batch_survives_the_retirement_of_its_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let keyring = keyring(dir.path());
+    let log = open(dir.path(), &keyring);
+    let old = prepared(&log, append(1, &[marked(6, 100)]));
+    keyring.rotate(WallTime(0)).unwrap();
+    log.reseal().unwrap();
+    retire(&log, &keyring);
+    assert_eq!(keyring.ids().len(), 1);
+    log.append(&mut [old, prepared(&log, append(1, &[marked(7, 100)]))], true)
+        .unwrap();
+    assert_entries(&log, 1, 7, 100);
+    assert!(!has_marker(dir.path()));
+}
+
+#[test]
 fn entries_need_their_key() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path(), &keyring(dir.path()));

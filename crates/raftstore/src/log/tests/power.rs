@@ -1,9 +1,11 @@
-//! Power cuts at every sync of the log: its creation, rotations, purges, resealing, closing and recovery.
+//! Power cuts at every sync of the log: its creation, overlapping writes, rotations, purges, resealing, closing and recovery.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::{Arc, Barrier};
 
 use base::WallTime;
 use crypto::Keyring;
@@ -21,9 +23,11 @@ const TINY_FILES: LogConfig = LogConfig {
 
 type Contents = BTreeMap<RegionId, (RaftState, Vec<Entry>)>;
 
+thread_local!(static PAUSE: Cell<Option<Arc<Barrier>>> = const { Cell::new(None) });
+
 /// Writes to a log, and keeps its expected contents after each write. Progress is a position in that history.
 struct Writer<'a> {
-    log: EngineLog,
+    log: Arc<EngineLog>,
     keyring: Keyring,
     model: MemLog,
     history: &'a mut Vec<Contents>,
@@ -38,10 +42,10 @@ impl Writer<'_> {
         let mut write = append(region, &[]);
         fill(&mut write, &mut state, last);
         write.state = Some(state);
-        let writes = [write];
-        self.model.write(&writes, true).unwrap();
+        let batch = prepared(&*self.log, write);
+        self.model.write(batch.writes(), true).unwrap();
         self.history.push(contents(&self.model));
-        self.log.write(&writes, sync).unwrap();
+        self.log.append(&mut [batch], sync).unwrap();
         if sync {
             self.progress.raise(state.term);
         }
@@ -65,11 +69,36 @@ impl Writer<'_> {
         });
     }
 
+    /// Runs `writes` during a sync, too late for the disk to include them. They must not start a new file, which waits for the
+    /// sync.
+    fn overlap_sync(&mut self, writes: impl FnOnce(&mut Self)) {
+        let (log, pause, covered) = (self.log.clone(), Arc::new(Barrier::new(2)), self.history.len() - 1);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                PAUSE.set(Some(pause.clone()));
+                log.sync().unwrap();
+            });
+            pause.wait();
+            writes(self);
+            pause.wait();
+        });
+        self.progress.raise(covered as u64);
+    }
+
     /// Fills `count` files with entries, and compacts them.
     fn fill_files(&mut self, count: usize) {
         (0..3 * count).for_each(|_| self.append(9, 11_000, false));
         self.compact(9, true);
     }
+}
+
+fn pausing_sync(fd: &files::Fd) -> std::io::Result<()> {
+    let synced = raft_engine::env::Handle::sync(fd);
+    if let Some(pause) = PAUSE.take() {
+        pause.wait();
+        pause.wait();
+    }
+    synced
 }
 
 fn sized(index: u64, term: u64, bytes: usize) -> Entry {
@@ -93,14 +122,14 @@ fn contents(log: &dyn RaftLog) -> Contents {
 fn check_cuts(keys: fn(&Path) -> Keyring, operation: impl FnOnce(&mut Writer<'_>) + Send) {
     let open = |dir: &Path| {
         let keyring = keys(dir);
-        let log = EngineLog::open(&dir.join("log"), &TINY_FILES, unexpected()).unwrap();
+        let log = EngineLog::open_with(&dir.join("log"), &TINY_FILES, unexpected(), Default::default(), pausing_sync).unwrap();
         (log.with_keyring(keyring.clone()), keyring)
     };
     let (dir, mut history) = (tempfile::tempdir().unwrap(), vec![Contents::new()]);
     let recording = power::record(dir.path(), |progress| {
         let ((log, keyring), model, history) = (open(dir.path()), MemLog::new(), &mut history);
         operation(&mut Writer {
-            log,
+            log: Arc::new(log),
             keyring,
             model,
             history,
@@ -147,6 +176,31 @@ fn purges_and_recycled_files_survive_cuts() {
             writer.log.purge().unwrap();
         }
     });
+}
+
+/// Each round starts a file, and its last write fills it. The purge makes the later rounds use recycled files.
+#[test]
+fn writes_that_overlap_a_sync_survive_cuts() {
+    for keys in [plain, keyring] {
+        check_cuts(keys, |writer| {
+            for round in 0..3 {
+                writer.append(1, 2000, false);
+                writer.overlap_sync(|writer| (1..4).for_each(|region| writer.append(region, 2000, false)));
+                writer.log.sync().unwrap();
+                writer.progress.raise(writer.history.len() as u64 - 1);
+                writer.compact(2, false);
+                writer.overlap_sync(|writer| {
+                    writer.append(2, 2000, false);
+                    writer.append(9, 33_000, false);
+                });
+                if round == 0 {
+                    writer.fill_files(4);
+                    writer.append(9, 33_000, false);
+                    writer.log.purge().unwrap();
+                }
+            }
+        });
+    }
 }
 
 /// The crate copies a region of over 128 KiB in several batches, which must take effect together.

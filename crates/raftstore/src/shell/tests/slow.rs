@@ -9,7 +9,7 @@ use base::RegionId;
 use parking_lot::Mutex;
 use raft::eraftpb::Entry;
 
-use crate::log::{EngineLog, Found, RaftLog, RaftWrite, Result};
+use crate::log::{EngineLog, Found, RaftLog, RaftWrite, Result, WriteBatch};
 
 /// The duration of a write on a slow disk.
 pub const DELAY: Duration = Duration::from_millis(8);
@@ -23,6 +23,8 @@ pub const BLOCK_ENGINE: u64 = 300;
 pub const BLOCK_ALL: u64 = 400;
 /// This plus a store's ID makes its engine report a corrupt range in the first region.
 pub const CORRUPT: u64 = 500;
+/// Add this to the store ID in `slow` to block the syncs that are separate from their writes.
+pub const BLOCK_SYNCS: u64 = 600;
 /// Limits a hang, so that a failed test still ends.
 const DELAYS_MAX: u32 = 4000;
 
@@ -30,7 +32,7 @@ pub struct Log {
     log: EngineLog,
     store: u64,
     slow: Arc<AtomicU64>,
-    /// The number of regions in each slow sync.
+    /// The number of regions in each slow write that needs a sync.
     groups: Groups,
 }
 
@@ -61,16 +63,27 @@ pub fn hang_while(slow: &AtomicU64, fault: u64, store: u64) {
 
 impl RaftLog for Log {
     fn write(&self, writes: &[RaftWrite], sync: bool) -> Result<()> {
-        if self.slow.load(Ordering::Relaxed) == self.store {
-            crossbeam_channel::after(DELAY).recv().expect("the timer fires");
-            let regions: BTreeSet<_> = writes.iter().filter(|write| write.sync).map(|write| write.region).collect();
-            self.groups.lock().extend(sync.then_some(regions.len()));
-        }
         hang_while(&self.slow, BLOCK_WRITES, self.store);
         self.log.write(writes, sync)
     }
 
+    fn prepare(&self, batch: &mut WriteBatch) {
+        self.log.prepare(batch);
+    }
+
+    fn append(&self, batches: &mut [WriteBatch], sync: bool) -> Result<()> {
+        if self.slow.load(Ordering::Relaxed) == self.store {
+            crossbeam_channel::after(DELAY).recv().expect("the timer fires");
+            let writes = batches.iter().flat_map(WriteBatch::writes);
+            let regions: BTreeSet<_> = writes.filter(|write| write.sync).map(|write| write.region).collect();
+            self.groups.lock().extend((!regions.is_empty()).then_some(regions.len()));
+        }
+        hang_while(&self.slow, BLOCK_WRITES, self.store);
+        self.log.append(batches, sync)
+    }
+
     fn sync(&self) -> Result<()> {
+        hang_while(&self.slow, BLOCK_SYNCS, self.store);
         self.log.sync()
     }
 

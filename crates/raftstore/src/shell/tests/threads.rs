@@ -1,6 +1,7 @@
 //! Which thread does what, and what continues while one of them blocks.
 
 use std::fmt;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
 use engine::{Batch, Corruption, Filter, Snapshot};
@@ -80,7 +81,9 @@ impl Engine for BlockingEngine {
 /// Starts a put on the leader of the key's region.
 fn put(cluster: &Cluster, key: &str, bytes: usize, reply: Reply<()>) {
     let (store, region) = must("a leader", || cluster.leader_of(region_of(key)));
-    let (cf, key, value) = (Cf::Default, key.to_owned().into(), vec![0_u8; bytes].into());
+    // The value must not compress.
+    let noise = (0..bytes).map(|at| BuildHasherDefault::<DefaultHasher>::default().hash_one(at) as u8);
+    let (cf, key, value) = (Cf::Default, key.to_owned().into(), noise.collect());
     let deadline = MonoTime::now() + Duration::from_secs(60);
     store.write(&cluster.ctx(&region), vec![Modify::Put { cf, key, value }], deadline, reply);
 }
@@ -144,7 +147,7 @@ fn a_leader_replicates_while_its_log_write_blocks() {
     must_replicate_despite(&[slow::BLOCK_WRITES]);
 }
 
-/// The first put blocks one of the three Raft threads in the engine, and the second another in the log.
+/// The first put blocks one of the four Raft threads in the engine, and the second another in the log.
 #[test]
 fn a_leader_replicates_while_its_engine_and_its_log_block() {
     must_replicate_despite(&[slow::BLOCK_ENGINE, slow::BLOCK_ALL]);
@@ -167,6 +170,28 @@ fn a_leader_syncs_and_replicates_while_its_engine_write_blocks() {
     cluster.net.slow.store(0, Ordering::Relaxed);
     assert!(!is_applied);
     must("the leader to catch up", || cluster.holds(1, "e").then_some(()));
+}
+
+/// Below level 6, each append includes its sync.
+#[test]
+fn from_level_6_large_writes_are_appended_during_a_sync_and_acknowledged_after_the_next() {
+    let cluster = Cluster::new(1, 1);
+    let store = small_leader(&cluster);
+    cluster.net.slow.store(slow::BLOCK_SYNCS + 1, Ordering::Relaxed);
+    cluster.must_put("x", "1");
+    store.shared.level.raise(base::ClusterLevel::V0_6);
+    let (sender, results) = crossbeam_channel::bounded(2);
+    for key in ["b", "y"] {
+        let last_index = || store.raft_log().peek(region_of(key)).map(|(_, last)| last);
+        let (before, sender) = (last_index(), sender.clone());
+        put(&cluster, key, 200 << 10, Box::new(move |done| drop(sender.send(done))));
+        must("the append", || (last_index() > before).then_some(()));
+    }
+    must("the watchdog", || store.shared.stall.is_stalled().then_some(()));
+    let early = results.len();
+    cluster.net.slow.store(0, Ordering::Relaxed);
+    assert_eq!(early, 0);
+    assert!(results.iter().take(2).all(|result| result.is_ok()));
 }
 
 #[test]
