@@ -164,6 +164,11 @@ pub trait RaftLog: Send + Sync {
     /// the files are being replaced anyway.
     fn purge(&self) -> Result<Option<Usage>>;
 
+    /// As [`RaftLog::purge`], but it copies no entries, and need not free anything or name the oldest regions.
+    fn usage(&self) -> Result<Option<Usage>> {
+        self.purge()
+    }
+
     /// Returns the size of the files below which a purge frees nothing.
     fn purge_threshold(&self) -> u64;
 

@@ -315,6 +315,24 @@ impl EngineLog {
         Ok(true)
     }
 
+    fn measure(&self, oldest: Vec<u64>) -> Usage {
+        // The crate's own figure assumes that each file has the configured size, which one large write exceeds.
+        let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let (first, _) = self.engine.file_span(LogQueue::Append);
+        let is_used = |id: FileId| id.queue == LogQueue::Rewrite || id.seq >= first;
+        let used = files.filter(|file| {
+            file.file_name()
+                .to_str()
+                .and_then(FileId::parse_file_name)
+                .is_some_and(is_used)
+        });
+        Usage {
+            bytes: used.filter_map(|file| file.metadata().ok()).map(|meta| meta.len()).sum(),
+            appended: self.appended.load(Ordering::Relaxed),
+            oldest: oldest.into_iter().map(RegionId).collect(),
+        }
+    }
+
     /// Finds the first entry of each term in `(low, high]`. Terms never decrease, so bisection avoids reading the whole log.
     fn term_runs(&self, region: RegionId, low: LogPosition, high: LogPosition, runs: &mut Vec<LogPosition>) -> Result<()> {
         if low.term == high.term {
@@ -470,21 +488,11 @@ impl RaftLog for EngineLog {
             return Ok(None);
         };
         let oldest = self.engine.purge_expired_files().map_err(self.failed("purge"))?;
-        // The crate's own figure assumes that each file has the configured size, which one large write exceeds.
-        let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let (first, _) = self.engine.file_span(LogQueue::Append);
-        let is_used = |id: FileId| id.queue == LogQueue::Rewrite || id.seq >= first;
-        let used = files.filter(|file| {
-            file.file_name()
-                .to_str()
-                .and_then(FileId::parse_file_name)
-                .is_some_and(is_used)
-        });
-        Ok(Some(Usage {
-            bytes: used.filter_map(|file| file.metadata().ok()).map(|meta| meta.len()).sum(),
-            appended: self.appended.load(Ordering::Relaxed),
-            oldest: oldest.into_iter().map(RegionId).collect(),
-        }))
+        Ok(Some(self.measure(oldest)))
+    }
+
+    fn usage(&self) -> Result<Option<Usage>> {
+        Ok(self.purging.try_lock().map(|_purging| self.measure(Vec::new())))
     }
 
     fn purge_threshold(&self) -> u64 {

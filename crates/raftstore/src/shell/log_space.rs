@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{ByteSize, RegionId};
+use base::{ByteSize, MonoTime, RegionId};
 
 use super::background::Job;
 use super::{RaftStore, Shared};
@@ -114,7 +114,9 @@ impl Shared {
 
     /// Frees the files of compacted entries, and asks the peers for as much compaction as the budget requires.
     pub(super) fn purge_log(&self, budget: &mut LogBudget) -> log::Result<()> {
-        let Some(usage) = self.log.purge()? else { return Ok(()) };
+        let Some(usage) = budget.purge(&*self.log, MonoTime::now())? else {
+            return Ok(());
+        };
         let allowance = self.log_space.allowance();
         self.log_space.used_bytes.store(usage.bytes, Ordering::Relaxed);
         metrics::LOG_USED.set(usage.bytes as i64);

@@ -24,9 +24,11 @@
 //! The budget is 4 GiB, and a store is down. At 3 GiB, 1,000 regions have entries. Those with more than 1 MiB give up their absent
 //! follower, which leaves at most 1 GiB. When the store returns, only they send it snapshots.
 
-use base::RegionId;
+use std::time::Duration;
 
-use crate::log::{RaftLog, Usage};
+use base::{MonoTime, RegionId};
+
+use crate::log::{self, RaftLog, Usage};
 use crate::peer::{Event, LogSize};
 
 /// The bounds of the budget, in purge thresholds. Up to one threshold and a few files hold only garbage.
@@ -40,6 +42,9 @@ const INDEX_BYTES: u64 = 64;
 const OVERRUNS_MAX: u32 = 3;
 /// The entries of all logs are counted this often while as many are written as the budget allows.
 const CENSUSES_PER_BUDGET: u64 = 8;
+/// `raft-engine` copies the entries that have held the oldest files at ten purges in a row. Nine such pauses outlast the minute
+/// for which a follower keeps its entries. Without them, a busy follower would write most entries twice.
+const PURGE_PAUSE: Duration = Duration::from_secs(8);
 
 /// What the log of a store may use.
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +61,7 @@ pub struct LogBudget {
     /// The consecutive checks at which the log has exceeded its budget.
     overruns: u32,
     census: Option<Census>,
+    purges_paused_until: MonoTime,
 }
 
 /// The result of the last visit of all logs.
@@ -78,6 +84,18 @@ impl Allowance {
 }
 
 impl LogBudget {
+    /// Purges the log. While entries hold its oldest files and the budget has room for them, most calls only measure it.
+    pub fn purge(&mut self, log: &dyn RaftLog, now: MonoTime) -> log::Result<Option<Usage>> {
+        if now < self.purges_paused_until {
+            return log.usage();
+        }
+        let usage = log.purge()?;
+        if usage.as_ref().is_some_and(|usage| !usage.oldest.is_empty()) {
+            self.purges_paused_until = now + PURGE_PAUSE;
+        }
+        Ok(usage)
+    }
+
     /// Returns the events that bring the log within its budget. `usage` is the result of a purge.
     pub fn check(&mut self, log: &dyn RaftLog, usage: &Usage, allowance: Allowance) -> Vec<(RegionId, Event)> {
         let budget = allowance.budget(usage.bytes);
@@ -98,9 +116,12 @@ impl LogBudget {
             }
         };
         self.overruns = if quarters >= 4 { self.overruns.saturating_add(1) } else { 0 };
+        if quarters < 2 && !is_cramped {
+            return Vec::new();
+        }
+        self.purges_paused_until = MonoTime::default();
         let share = |total: u64| total / 4 / logs.len().max(1) as u64;
         let share = match quarters {
-            0 | 1 if !is_cramped => return Vec::new(),
             2 if !is_cramped => return usage.oldest.iter().map(|region| (*region, Event::TrimLog)).collect(),
             0..=3 => LogSize {
                 bytes: share(budget.bytes),
@@ -126,8 +147,10 @@ impl LogBudget {
 
 #[cfg(test)]
 mod tests {
+    use base::ByteSize;
+
     use super::*;
-    use crate::log::{Entry, MemLog, RaftWrite};
+    use crate::log::{EngineLog, Entry, LogConfig, MemLog, RaftWrite};
 
     const ROOMY: Allowance = Allowance {
         threshold_bytes: 100,
@@ -175,6 +198,47 @@ mod tests {
         ] {
             assert_eq!(check(&mut budget, bytes, ROOMY), expected);
         }
+    }
+
+    /// A follower fills a file every two seconds, and every 30 s compacts what it had 30 s before. Returns whether a purge has
+    /// copied entries.
+    fn copies_entries(allowance: Allowance) -> bool {
+        let (dir, mut budget) = (tempfile::tempdir().unwrap(), LogBudget::default());
+        let config = LogConfig {
+            file_size: ByteSize::kib(4),
+            purge_threshold: ByteSize::kib(32),
+        };
+        let log = EngineLog::open(dir.path(), &config, Box::new(|error| panic!("{error}"))).unwrap();
+        let entry = |index| Entry {
+            index,
+            data: vec![1; 100].into(),
+            ..Entry::default()
+        };
+        let copies = || std::fs::read(dir.path().join("0000000000000001.rewrite")).ok();
+        let before = copies().unwrap();
+        for file in 0..45_u64 {
+            let write = RaftWrite {
+                region: RegionId(1),
+                entries: (1..=40).map(|n| entry(40 * file + n)).collect(),
+                compact_to: file.is_multiple_of(15).then(|| 40 * file.saturating_sub(15)),
+                ..RaftWrite::default()
+            };
+            log.write(&[write], false).unwrap();
+            let usage = budget.purge(&log, MonoTime::default() + Duration::from_secs(2 * file));
+            budget.check(&log, &usage.unwrap().unwrap(), allowance);
+        }
+        copies() != Some(before)
+    }
+
+    #[test]
+    fn a_busy_follower_writes_its_entries_once_unless_space_is_short() {
+        let allowance = |spare_bytes| Allowance {
+            threshold_bytes: 32 << 10,
+            spare_bytes,
+            ..ROOMY
+        };
+        assert!(!copies_entries(allowance(u64::MAX)));
+        assert!(copies_entries(allowance(0)));
     }
 
     #[test]

@@ -116,6 +116,10 @@ impl RaftLog for Log {
         self.log.purge()
     }
 
+    fn usage(&self) -> Result<Option<crate::log::Usage>> {
+        self.log.usage()
+    }
+
     fn disk_bytes(&self) -> u64 {
         self.log.disk_bytes()
     }
