@@ -61,13 +61,17 @@ pub(super) struct Watched {
 /// the region would have no state at all. So this file is synced before each deletion, and before each write to the rewrite
 /// queue.
 #[derive(Default)]
-pub(super) struct Appends(Mutex<Weak<Watched>>);
+pub(super) struct Appends(Mutex<Option<Weak<Watched>>>);
 
 impl Appends {
     /// Makes the completed writes durable, without any lock that a write needs. Those in earlier files already are, because the
     /// crate syncs a file before it starts the next.
     pub fn sync(&self) -> io::Result<()> {
-        let Some(file) = self.0.lock().upgrade() else { return Ok(()) };
+        // There is no file during recovery.
+        let Some(file) = self.0.lock().as_ref().map(Weak::upgrade) else {
+            return Ok(());
+        };
+        let file = file.ok_or_else(|| io::Error::other("the log has failed to start a new file"))?;
         let (end, mut synced) = (file.end.load(Ordering::Acquire), file.synced.lock());
         // A file that was closed meanwhile is skipped here, so the marker never returns to it.
         if synced.is_none_or(|synced| synced < end) {
@@ -196,7 +200,7 @@ impl FileSystem for Files {
         let queue = handle.name.map(|name| name.queue);
         if queue == Some(Queue::Append) {
             // The crate has synced the previous file.
-            *self.appends.0.lock() = Arc::downgrade(&handle);
+            *self.appends.0.lock() = Some(Arc::downgrade(&handle));
         }
         let follows = (queue == Some(Queue::Rewrite)).then(|| self.appends.clone());
         Ok(ZerosAhead::new(Retrying { file, space, follows }, handle.end.clone()))
