@@ -36,7 +36,7 @@ pub struct Args {
     /// Measure this `ferrite` binary under this name. Repeatable.
     #[arg(long = "build", value_name = "NAME=PATH", value_parser = parse_build)]
     builds: Vec<(String, PathBuf)>,
-    /// Also measure this older `ferrite` binary. The goals assume release 0.4.0.
+    /// Also measure this older `ferrite` binary. The goals assume release 0.4.0, and those of `disk` 0.5.0.
     #[arg(long)]
     baseline: Option<PathBuf>,
     /// Also measure the RocksDB engine, with this `ferrite` binary built with `--features rocksdb`.

@@ -12,6 +12,7 @@ mod copr;
 mod cost;
 mod database;
 mod demo;
+mod disk;
 mod engine;
 mod entry;
 mod feed;
@@ -30,6 +31,7 @@ mod tenants;
 mod train;
 mod tso;
 mod values;
+mod volume;
 mod ycsb;
 
 use std::process::ExitCode;
@@ -51,6 +53,10 @@ enum Bench {
     Large(large::Args),
     /// Measure each second of minutes of writes, with the causes of slow seconds, compared with an older build and RocksDB.
     Sustained(sustained::Args),
+    /// Measure the bytes that bulk loads write to a device, their space, and the CPU time of loads and reads. Requires root.
+    Disk(disk::Args),
+    /// Measure the latency of steady writes on a cloud volume, during backups and Raft snapshots. Requires root.
+    DiskLatency(disk::latency::Args),
     /// Measure the latency of one tenant while another sends ten times its rate quota.
     Tenants(tenants::Args),
     /// Write one build's results of earlier runs into the benchmark page.
@@ -93,6 +99,8 @@ fn main() -> ExitCode {
         Bench::Growth(args) => compare::run(growth::run(&args)),
         Bench::Large(args) => compare::run(large::run(&args)).map(|()| true),
         Bench::Sustained(args) => compare::run(sustained::run(&args)).map(|()| true),
+        Bench::Disk(args) => compare::run(disk::run(&args)),
+        Bench::DiskLatency(args) => compare::run(disk::latency::run(&args)).map(|()| true),
         Bench::Tenants(args) => compare::run(tenants::run(&args)),
         Bench::Record(args) => record::run(&args).map(|()| true),
         Bench::Engine(args) => engine::run(&args),

@@ -120,13 +120,7 @@ fn start(binary: &Path, dir: &Path, certificates: Option<&Certificates>) -> Resu
         settings += &certificates.settings();
         settings += &format!("[security.encryption]\nmaster-key = {{ type = 'command', command = ['echo', '{key}'] }}\n");
         // The launcher uses the certificate in these flags for `ctl` and the status port.
-        args.extend(
-            certificates
-                .flags(NODE)
-                .iter()
-                .flat_map(|flag| flag.splitn(2, '='))
-                .map(String::from),
-        );
+        args.extend(certificates.flags(NODE));
         args.push("--api-version=v2".to_owned());
     }
     fs::write(config, settings)?;

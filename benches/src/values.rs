@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-/// Large enough that the values of a block, or of a compressor's window, rarely overlap.
+/// Large enough that the values of a block or of a batch rarely overlap, and that a dictionary holds only a thousandth of it.
 const POOL_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, clap::ValueEnum)]

@@ -20,6 +20,8 @@ use crate::{dpdk, needs, system, tools};
 ///   growth       fails if the same work costs more with ten times the data, regions, versions, stores or tenants
 ///   large        an hour of verified load on 20 GiB, with the times of a repair, a backup and a restore
 ///   sustained    each second of ten minutes of writes; --db-bench includes RocksDB
+///   disk         bytes written to a device, space and CPU of bulk loads of JSON and of incompressible values; requires root
+///   disk-latency 20 minutes of writes on a cloud volume's limits, during backups and Raft snapshots; requires root
 ///   tenants      one tenant's p99 while another sends ten times its rate quota
 ///   engine       the storage engines; --rocksdb includes RocksDB
 ///   copr         pushed-down queries, compared with DuckDB, and with unistore if TIDB_SERVER is set

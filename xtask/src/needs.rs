@@ -133,6 +133,7 @@ pub fn of_bench(name: &str) -> Vec<Need> {
         "sql" => vec![("sysbench", "sysbench"), ("mariadb", "mariadb-client-core"), FINCORE],
         "cost" => vec![("valgrind", "valgrind"), STRACE],
         "sustained" => vec![("db_bench", "rocksdb-tools"), FINCORE],
+        "disk" | "disk-latency" => [DISKS, &[FINCORE]].concat(),
         "backup" => vec![("zstd", "zstd")],
         "cache-proxy" => CACHE_SERVERS.to_vec(),
         "cache-proxy-dpdk" => [CACHE_SERVERS, &[("perf", "linux-perf")]].concat(),

@@ -41,6 +41,10 @@ pub const FIXED_REGIONS: &str = "[server]\nsplit-qps = 0\nsplit-cpu = 0\nsplit-b
 #[derive(Clone)]
 pub struct Setup {
     pub stores: u64,
+    /// Whether each store has a replica of every region. Otherwise a region has only one.
+    pub is_replicated: bool,
+    /// The data directory of the first server, if it is on another disk.
+    pub first_data_dir: Option<PathBuf>,
     pub access: Access,
     /// Whether the servers have a master key.
     pub is_encrypted: bool,
@@ -78,6 +82,8 @@ impl Setup {
     pub fn stores(stores: u64) -> Setup {
         Setup {
             stores,
+            is_replicated: true,
+            first_data_dir: None,
             access: Access::Plaintext,
             is_encrypted: false,
             has_keyspaces: false,
@@ -104,7 +110,7 @@ impl Cluster {
         })
     }
 
-    /// Starts servers with default settings except for the cache and `setup`, and waits until each has a replica.
+    /// Starts servers with default settings except for the cache and `setup`, and waits until the first region has its replicas.
     pub async fn start(binary: &Path, engine: &str, setup: &Setup, parent: &Path) -> Result<Cluster> {
         let stores = setup.stores;
         let mut cluster = Cluster {
@@ -125,9 +131,14 @@ impl Cluster {
         let config = dir.path().join("config.toml");
         let cache = ByteSize(if setup.memory_limit.is_some() { 0 } else { CACHE_BYTES });
         let regions = if setup.has_fixed_regions { FIXED_REGIONS } else { "" };
+        let (replicas, placement) = if setup.is_replicated {
+            (stores, "")
+        } else {
+            (1, "[pd]\nreplicas = 1\n")
+        };
         fs::write(
             &config,
-            format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n{regions}{security}"),
+            format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n{regions}{placement}{security}"),
         )?;
         let mut args = vec![format!("--config={}", config.display())];
         args.extend(setup.has_keyspaces.then(|| "--api-version=v2".to_owned()));
@@ -139,16 +150,19 @@ impl Cluster {
         };
         let mut parts = vec![Part::Store; stores as usize];
         parts[0] = Part::Both;
-        let servers = launch.stopped(&parts)?;
+        let mut servers = launch.stopped(&parts)?;
+        if let Some(dir) = &setup.first_data_dir {
+            servers.nodes[0].set_data_dir(dir);
+        }
         cluster.pd = servers.endpoints().remove(0);
         cluster.status = setup.has_status_port.then_some(servers.nodes[0].status);
         cluster.local = Some((servers, dir));
         cluster.spawn().await?;
         let pd = cluster.connect_to_pd().await?;
-        wait_for("a replica on every store", TIMEOUT, async || {
+        wait_for("all replicas", TIMEOUT, async || {
             let region = pd.region(Bytes::new()).await?.region.context("no region")?;
             let voters = region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter).count();
-            ensure!(voters as u64 == stores, "{voters} voters");
+            ensure!(voters as u64 == replicas, "{voters} voters");
             Ok(())
         })
         .await?;

@@ -25,8 +25,11 @@ pub type Sample = BTreeMap<Figure, f64>;
 #[serde(rename_all = "kebab-case")]
 pub enum Figure {
     Throughput,
+    /// The operations of the second that had the fewest.
+    SlowestSecond,
     P50,
     P99,
+    LatencyMax,
     Cpu,
     Retries,
     Memory,
@@ -34,6 +37,14 @@ pub enum Figure {
     EnginePerLiveByte,
     WriteAmplification,
     WrittenPerLoadedByte,
+    /// This and the next three figures are parts of the bytes written per byte loaded.
+    RaftLogWritten,
+    WalWritten,
+    FlushWritten,
+    CompactionWritten,
+    SstPerLiveByte,
+    Backups,
+    Snapshots,
     Resident,
     Start,
     Instructions,
@@ -46,11 +57,16 @@ pub enum Figure {
     /// This and the following figures describe the serial parts, and have a table of their own.
     RaftThreadShare,
     RaftLogShare,
+    RaftLogSyncShare,
     EngineWriteShare,
     MemtableSortShare,
     RaftSendShare,
     RaftReceiveShare,
     ClientStreamShare,
+    /// The region writes that share a sync of the Raft log.
+    LogGroup,
+    /// The region writes that a large machine would collect during one sync.
+    LargeLogGroup,
     CoreCeiling,
 }
 
@@ -88,12 +104,18 @@ pub struct Row {
     samples: Vec<Vec<Sample>>,
 }
 
+impl Method {
+    pub const ONCE: Method = Method { rounds: 1, busy: false };
+}
+
 impl Figure {
     pub fn name(self) -> &'static str {
         match self {
             Figure::Throughput => "per second",
+            Figure::SlowestSecond => "slowest second",
             Figure::P50 => "p50 µs",
             Figure::P99 => "p99 µs",
+            Figure::LatencyMax => "longest µs",
             Figure::Cpu => "CPU µs",
             Figure::Retries => "retries",
             Figure::Memory => "memory MiB",
@@ -101,6 +123,13 @@ impl Figure {
             Figure::EnginePerLiveByte => "engine only",
             Figure::WriteAmplification => "write amplification",
             Figure::WrittenPerLoadedByte => "written per byte loaded",
+            Figure::RaftLogWritten => "Raft log",
+            Figure::WalWritten => "WAL",
+            Figure::FlushWritten => "flushes",
+            Figure::CompactionWritten => "compactions",
+            Figure::SstPerLiveByte => "SSTs per live byte",
+            Figure::Backups => "backups",
+            Figure::Snapshots => "snapshots",
             Figure::Resident => "resident %",
             Figure::Start => "start ms",
             Figure::Instructions => "instructions",
@@ -112,11 +141,14 @@ impl Figure {
             Figure::BytesWritten => "bytes written",
             Figure::RaftThreadShare => "Raft threads %",
             Figure::RaftLogShare => "Raft log %",
+            Figure::RaftLogSyncShare => "Raft log sync %",
             Figure::EngineWriteShare => "engine write %",
             Figure::MemtableSortShare => "memtable sort %",
             Figure::RaftSendShare => "Raft send %",
             Figure::RaftReceiveShare => "Raft receive %",
             Figure::ClientStreamShare => "client streams %",
+            Figure::LogGroup => "writes per sync",
+            Figure::LargeLogGroup => "same on 16 cores",
             Figure::CoreCeiling => "estimated cores",
         }
     }

@@ -51,7 +51,7 @@ impl Certificates {
     pub fn flags(&self, name: &str) -> Vec<String> {
         let flags = ["ca", "cert", "key"].into_iter().zip(self.files(name));
         flags
-            .map(|(flag, path)| format!("--{flag}-path={}", path.display()))
+            .flat_map(|(flag, path)| [format!("--{flag}-path"), path.display().to_string()])
             .collect()
     }
 

@@ -7,6 +7,7 @@ use crate::compare::results::Figure::{
 use crate::compare::results::{Figure, Row};
 
 const YCSB: &str = "ycsb.json";
+const DISK: &str = "disk.json";
 /// Its sections show ratios instead of medians.
 pub const ENCRYPTION: &str = "ycsb-encryption.json";
 
@@ -19,7 +20,7 @@ pub struct Section {
     pub figures: &'static [Figure],
 }
 
-pub static SECTIONS: [Section; 11] = [
+pub static SECTIONS: [Section; 14] = [
     Section {
         name: "key-value",
         file: YCSB,
@@ -46,11 +47,14 @@ pub static SECTIONS: [Section; 11] = [
         figures: &[
             Figure::RaftThreadShare,
             Figure::RaftLogShare,
+            Figure::RaftLogSyncShare,
             Figure::EngineWriteShare,
             Figure::MemtableSortShare,
             Figure::RaftSendShare,
             Figure::RaftReceiveShare,
             Figure::ClientStreamShare,
+            Figure::LogGroup,
+            Figure::LargeLogGroup,
             Figure::CoreCeiling,
         ],
     },
@@ -71,6 +75,40 @@ pub static SECTIONS: [Section; 11] = [
         file: YCSB,
         selects: |row| is_footprint(row) && !is_almost_empty(row),
         figures: &[DiskPerLiveByte, EnginePerLiveByte, WriteAmplification, Memory, Start],
+    },
+    Section {
+        name: "disk-loads",
+        file: DISK,
+        selects: |row| row.name == "Load",
+        figures: &[
+            Throughput,
+            Cpu,
+            WrittenPerLoadedByte,
+            Figure::RaftLogWritten,
+            Figure::WalWritten,
+            Figure::FlushWritten,
+            Figure::CompactionWritten,
+            Figure::SstPerLiveByte,
+        ],
+    },
+    Section {
+        name: "disk-reads",
+        file: DISK,
+        selects: |row| row.name != "Load",
+        figures: &[Cpu, Resident],
+    },
+    Section {
+        name: "disk-latency",
+        file: "disk-latency.json",
+        selects: |_| true,
+        figures: &[
+            Figure::SlowestSecond,
+            Figure::P50,
+            P99,
+            Figure::LatencyMax,
+            Figure::Backups,
+            Figure::Snapshots,
+        ],
     },
     Section {
         name: "start",

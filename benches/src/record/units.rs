@@ -11,7 +11,7 @@ pub fn header(figure: Figure) -> &'static str {
 /// Formats a value in the unit of [`Figure::name`], as in `824 µs`, `7.03 ms` or `32,237`.
 pub fn cell(figure: Figure, value: f64) -> String {
     match figure {
-        Figure::P50 | Figure::P99 | Figure::Cpu => time(value),
+        Figure::P50 | Figure::P99 | Figure::LatencyMax | Figure::Cpu => time(value),
         Figure::Start => time(value * 1e3),
         _ => with_commas(&spread::number(value)),
     }

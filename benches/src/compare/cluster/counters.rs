@@ -1,18 +1,34 @@
-//! Reads the counters of a cluster's processes: CPU time, thread sleeps, memory, bytes written and Raft messages.
+//! Reads the counters of a cluster's processes: CPU time, thread sleeps, memory, bytes written and metrics.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use testkit::Process;
 
 use super::Cluster;
+use crate::compare::security::ADMIN;
 use crate::process::io_counter;
 
 /// How often each thread has gone to sleep, by its ID.
 #[derive(Default)]
 pub struct Sleeps(BTreeMap<u32, u64>);
+
+/// The pages `/metrics` of all servers.
+#[derive(Default)]
+pub struct Metrics(pub(super) String);
+
+impl Metrics {
+    /// Adds up a series on all servers, or all series of a name without labels. Returns `None` if no server has one.
+    pub fn sum(&self, series: &str) -> Option<f64> {
+        let value = |line: &str| {
+            let rest = line.strip_prefix(series).filter(|rest| rest.starts_with([' ', '{']))?;
+            rest.rsplit(' ').next()?.parse::<f64>().ok()
+        };
+        self.0.lines().filter_map(value).reduce(|sum, value| sum + value)
+    }
+}
 
 impl Sleeps {
     /// Misses the threads that have exited in between.
@@ -61,17 +77,19 @@ impl Cluster {
 
     /// The Raft messages that all stores have sent. It requires their status ports.
     pub fn raft_messages(&self) -> Result<f64> {
-        let mut sent = 0.0;
+        Ok(self.metrics()?.sum("ferrite_server_raft_messages_sent_total").unwrap_or(0.0))
+    }
+
+    /// Reads the metrics from the status ports, which use TLS if the cluster does.
+    pub fn metrics(&self) -> Result<Metrics> {
+        let (mut pages, tls) = (String::new(), self.tls_flags(ADMIN));
         for node in self.nodes() {
-            let page = node.page("/metrics")?;
-            let series = page
-                .lines()
-                .filter(|line| line.starts_with("ferrite_server_raft_messages_sent_total"));
-            sent += series
-                .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
-                .sum::<f64>();
+            let response = test_cluster::get(node.status, "/metrics", &tls);
+            let (code, page) = response.with_context(|| format!("the status port {} does not respond", node.status))?;
+            ensure!(code == "200", "GET /metrics: {} returned {code}: {page}", node.status);
+            pages += &page;
         }
-        Ok(sent)
+        Ok(Metrics(pages))
     }
 
     fn io_counter(&self, name: &str) -> Result<u64> {

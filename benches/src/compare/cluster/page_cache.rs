@@ -17,17 +17,17 @@ impl Cluster {
         let (sender, stop) = mpsc::sync_channel(0);
         let dirs = self.dirs(ENGINE_DIR);
         self.eviction = Some(sender);
-        let evict = move || {
-            for file in data_files(&dirs).iter().filter_map(|path| File::open(path).ok()) {
-                fadvise(file, 0, None, Advice::DontNeed).expect("regular files take advice");
-            }
-        };
-        evict();
+        evict(&dirs);
         base::thread::spawn("evict", move || {
             while stop.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
-                evict();
+                evict(&dirs);
             }
         });
+    }
+
+    pub async fn evict_from_page_cache_once(&self) -> Result<()> {
+        let dirs = self.dirs(ENGINE_DIR);
+        Ok(tokio::task::spawn_blocking(move || evict(&dirs)).await?)
     }
 
     /// Reads the data into the page cache, unless it is meant to be on the disk.
@@ -53,6 +53,12 @@ impl Cluster {
         let output = command.args(paths).stdin(Stdio::null()).output().await;
         let output = output.context("run fincore, which is part of util-linux")?;
         Ok(parse_fincore(&String::from_utf8_lossy(&output.stdout)))
+    }
+}
+
+fn evict(dirs: &[PathBuf]) {
+    for file in data_files(dirs).iter().filter_map(|path| File::open(path).ok()) {
+        fadvise(file, 0, None, Advice::DontNeed).expect("regular files take advice");
     }
 }
 

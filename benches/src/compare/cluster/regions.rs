@@ -1,34 +1,65 @@
-//! Prepares the regions of a cluster: splits them, and slows down the disk of their leader.
+//! Prepares the regions of a cluster: splits and moves them, and slows down the disk of their leader.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base::StoreId;
 use bytes::Bytes;
 use testkit::Process;
 
 use super::counters::{field, thread_statuses};
 use super::{Cluster, POLL, TIMEOUT};
+use crate::database::poll;
 use crate::process::wait_for;
 
 /// How many more leaders than its share PD may leave on a store, in addition to a tenth of that share.
 const LEADERS_TOLERANCE: usize = 2;
+/// A snapshot can be slow on a busy volume.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 impl Cluster {
-    /// Splits the regions at `boundaries`, and waits until PD has spread their leaders over the stores.
-    pub async fn split_and_balance(&self, boundaries: Vec<Bytes>) -> Result<()> {
-        if boundaries.is_empty() {
-            return Ok(());
-        }
+    pub async fn split(&self, boundaries: Vec<Bytes>) -> Result<()> {
         let pd = self.connect_to_pd().await?;
         wait_for("the splits", TIMEOUT, async || {
             let (percent, _) = pd.split_regions(boundaries.clone()).await?;
             ensure!(percent == 100, "{percent}% are done");
             Ok(())
         })
-        .await?;
+        .await
+    }
+
+    /// Moves the only replica of the region with `key` to the server with this index, unless it is there already.
+    pub async fn move_region(&self, key: Bytes, node: usize) -> Result<()> {
+        let pd = self.connect_to_pd().await?;
+        let address = self.nodes().nth(node).context("no such server")?.addr.to_string();
+        poll("the move of a region", MOVE_TIMEOUT, async || {
+            let stores = pd.stores(true).await?;
+            let target = stores
+                .iter()
+                .find(|store| store.address == address)
+                .context("PD lacks the store")?;
+            let region = pd.region(key.clone()).await?.region.context("no region")?;
+            if let [peer] = &region.peers[..] {
+                if peer.store_id == target.id {
+                    return Ok(());
+                }
+                let [region, from, to] = [region.id, peer.store_id, target.id].map(|id| id.to_string());
+                self.ctl(&["operator", "add", "transfer-peer", &region, &from, &to]).await?;
+            }
+            bail!("its replicas are {:?}", region.peers)
+        })
+        .await
+    }
+
+    /// Splits the regions at `boundaries`, and waits until PD has spread their leaders over the stores.
+    pub async fn split_and_balance(&self, boundaries: Vec<Bytes>) -> Result<()> {
+        if boundaries.is_empty() {
+            return Ok(());
+        }
+        self.split(boundaries).await?;
+        let pd = self.connect_to_pd().await?;
         let stores = pd.stores(true).await?.len();
         wait_for("balanced leaders", TIMEOUT, async || {
             // Listing many regions without a pause would slow PD down.

@@ -1,4 +1,7 @@
 //! The share of a cluster's CPU time in each part that cannot use all cores, and the cores per store that follow from it.
+//!
+//! The result is an estimate. It depends on the size of the Raft log's groups, because all writes of a group share the cost of its
+//! system calls. So that size is reported too, next to the size that a large machine would have.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,14 +9,20 @@ use std::fs;
 use anyhow::Result;
 
 use super::Cluster;
+use super::counters::Metrics;
 use crate::compare::results::{Figure, Sample};
 
 const METRIC: &str = "ferrite_server_serial_cpu_seconds_total";
 /// A higher estimate only shows that the workload avoids the serial parts, or that the run was too short for a sample of them.
 const CEILING_MAX: f64 = 256.0;
+/// The CPU time of a large machine during one sync of its Raft log: 16 cores for 1 ms.
+const LARGE_CPU_SECONDS_PER_SYNC: f64 = 16.0 * 0.001;
+const LOG_WRITES: &str = "ferrite_raftstore_log_group_writes_sum";
+const LOG_SYNCS: &str = "ferrite_raftstore_log_write_seconds_count";
 /// The metric's labels.
-const PARTS: [(&str, Figure); 6] = [
+const PARTS: [(&str, Figure); 7] = [
     ("raft_log", Figure::RaftLogShare),
+    ("raft_log_sync", Figure::RaftLogSyncShare),
     ("engine_write", Figure::EngineWriteShare),
     ("memtable_sort", Figure::MemtableSortShare),
     ("raft_send", Figure::RaftSendShare),
@@ -21,23 +30,23 @@ const PARTS: [(&str, Figure); 6] = [
     ("client_stream", Figure::ClientStreamShare),
 ];
 
-/// Seconds of CPU time since the servers started.
+/// Seconds of CPU time, and the work of the Raft logs, since the servers started.
 #[derive(Default)]
 pub struct SerialTimes {
     total: f64,
     parts: BTreeMap<Figure, f64>,
+    log_groups: f64,
+    log_writes: f64,
 }
 
 impl Cluster {
-    /// Only the time of the Raft threads is known with TLS, which also protects the metrics, or with a build that lacks the metric.
+    /// Only the time of the Raft threads is known with a build that lacks the metric.
     pub fn serial_times(&self) -> Result<SerialTimes> {
         let mut times = SerialTimes::default();
         for node in self.nodes() {
             *times.parts.entry(Figure::RaftThreadShare).or_default() += raft_thread_seconds(node.process()?.id());
-            if self.certificates.is_none() {
-                times.add_metrics(&node.page("/metrics")?);
-            }
         }
+        times.add_metrics(&self.metrics()?);
         times.total = self.cpu().as_secs_f64();
         Ok(times)
     }
@@ -61,14 +70,25 @@ impl SerialTimes {
             Some(100.0 * threads as f64 / percent)
         });
         let lowest = ceilings.reduce(f64::min).filter(|cores| *cores <= CEILING_MAX);
-        sample.extend(lowest.map(|cores| (Figure::CoreCeiling, cores)));
+        if let Some(cores) = lowest {
+            let writes = self.log_writes - earlier.log_writes;
+            sample.extend([
+                (Figure::CoreCeiling, cores),
+                (Figure::LogGroup, writes / (self.log_groups - earlier.log_groups)),
+                (
+                    Figure::LargeLogGroup,
+                    writes / (self.total - earlier.total) * LARGE_CPU_SECONDS_PER_SYNC,
+                ),
+            ]);
+        }
         sample
     }
 
-    fn add_metrics(&mut self, page: &str) {
+    fn add_metrics(&mut self, metrics: &Metrics) {
+        self.log_groups += metrics.sum(LOG_SYNCS).unwrap_or(0.0);
+        self.log_writes += metrics.sum(LOG_WRITES).unwrap_or(0.0);
         for (label, part) in PARTS {
-            let series = format!("{METRIC}{{part=\"{label}\"}} ");
-            if let Some(seconds) = page.lines().find_map(|line| line.strip_prefix(&series)?.parse::<f64>().ok()) {
+            if let Some(seconds) = metrics.sum(&format!("{METRIC}{{part=\"{label}\"}}")) {
                 *self.parts.entry(part).or_default() += seconds;
             }
         }
@@ -91,6 +111,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn log_groups_are_compared_with_those_of_a_large_machine() {
+        let mut times = SerialTimes {
+            total: 8.0,
+            ..SerialTimes::default()
+        };
+        let store = format!("{METRIC}{{part=\"raft_log\"}} 1\n{LOG_WRITES} 100000\n{LOG_SYNCS} 2000\n");
+        times.add_metrics(&Metrics(store.repeat(2)));
+        let sample = times.shares_since(&SerialTimes::default(), 2);
+        assert_eq!((sample[&Figure::LogGroup], sample[&Figure::LargeLogGroup]), (50.0, 400.0));
+    }
+
+    #[test]
     fn the_largest_share_per_thread_sets_the_ceiling() {
         let times = |total, parts: &[(&str, u32)]| {
             let mut times = SerialTimes {
@@ -98,7 +130,7 @@ mod tests {
                 ..SerialTimes::default()
             };
             for (label, seconds) in parts {
-                times.add_metrics(&format!("other 1\n{METRIC}{{part=\"{label}\"}} {seconds}\n"));
+                times.add_metrics(&Metrics(format!("other 1\n{METRIC}{{part=\"{label}\"}} {seconds}\n")));
             }
             times
         };
