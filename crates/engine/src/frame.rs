@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 const TAG: u8 = 0x7e;
 const HEADER_BYTES: usize = 5;
 
-/// Smaller records have too few repetitions.
-const PLAIN_BYTES_MIN: usize = 1 << 10;
+/// A smaller record compresses worse, and its sync writes a whole page in any case.
+const PLAIN_BYTES_MIN: usize = 2 << 10;
 /// Twice the highest `raft.entry-max`.
 const PLAIN_BYTES_MAX: usize = 128 << 20;
 /// No LZ4 block expands more.
@@ -106,7 +106,7 @@ mod tests {
             (vec![0; PLAIN_BYTES_MIN - 1], false),
             (vec![0; PLAIN_BYTES_MIN], true),
             (vec![0; 8 << 20], true),
-            (noise(1000).repeat(2), true),
+            (noise(2000).repeat(2), true),
             ([noise(3000), vec![0; 1000]].concat(), false),
         ] {
             let frame = Compressor::default().compress(&plain);
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn attempts_follow_the_share_of_bytes_that_compress() {
-        let (compressor, random) = (Compressor::default(), noise(16 << 10));
+        let (compressor, random) = (Compressor::default(), noise(32 << 10));
         let attempts_beside = |compressible_bytes| {
             let is_tried = |_: &u32| {
                 compressor.compress(&vec![0; compressible_bytes]);
@@ -147,7 +147,7 @@ mod tests {
             (0..330).filter(is_tried).count()
         };
         assert_eq!(attempts_beside(0), 10);
-        assert!(attempts_beside(1 << 10) < 20);
-        assert!(attempts_beside(8 << 10) > 290);
+        assert!(attempts_beside(2 << 10) < 20);
+        assert!(attempts_beside(16 << 10) > 290);
     }
 }

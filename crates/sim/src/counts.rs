@@ -311,7 +311,7 @@ const MEMBERS: [&str; 14] = [
 ];
 
 /// Additional sites of single-key workloads. Transactional runs end before a merge source times out on an unreachable peer.
-const OPERATIONS: [&str; 2] = ["rejected_stale_command", "merge_aborted"];
+const OPERATIONS: [&str; 3] = ["rejected_stale_command", "merge_aborted", "compressed_entry_written"];
 
 /// Additional sites of the `txn` workload.
 const TRANSACTIONS: [&str; 29] = [

@@ -299,7 +299,7 @@ impl Options {
             reads: *rng.pick(&[0.3, 0.5, 0.5, 0.7]),
             replica_reads: *rng.pick(&[0.0, 0.0, 0.2, 0.5]),
             key_operations: rng.between(40, 400),
-            value_bytes: *rng.pick(&[0, 0, 16, 1024]),
+            value_bytes: *rng.pick(&[0, 0, 16, 2048]),
             chaos: Duration::from_secs(20),
             heal: Duration::from_secs(40),
             network: swarm_network(rng),

@@ -82,6 +82,10 @@ impl Store {
             cell.peer.set_cluster_level(self.options.raft_level);
             let fx = cell.peer.step(now, events);
             work += fx.send.len();
+            let mut entries = fx.writes.iter().flat_map(|write| &write.entries);
+            if entries.any(|entry| engine::frame::is_frame(&entry.data)) {
+                self.counts.add("compressed_entry_written");
+            }
             if let Some(is_forked) = fx.is_forked {
                 self.control.registry().set_forked(region, is_forked);
                 self.counts.add_many("replica_forked", u64::from(is_forked));

@@ -65,7 +65,7 @@ fn put() -> RaftMessage {
 
 #[test]
 fn a_compressed_entry_is_judged_by_its_changes() {
-    let (cf, key, value) = (Cf::Default, || "k".repeat(2000).into(), "v".into());
+    let (cf, key, value) = (Cf::Default, || "k".repeat(3000).into(), "v".into());
     for (change, adds) in [
         (Modify::Delete { cf, key: key() }, false),
         (Modify::Put { cf, key: key(), value }, true),
