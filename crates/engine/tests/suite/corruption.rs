@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 use tempfile::TempDir;
 
-use crate::common::keys;
+use crate::common::{has_dictionary, keys, text};
 
 const CF: Cf = Cf::RawDefault;
 const KEYS: u32 = 3_000;
@@ -301,7 +301,7 @@ fn a_truncated_file_is_reported_at_startup() {
     }
 }
 
-/// The second half of each run has blob files. `FERRITE_FLIP_SEEDS` sets the number of seeds.
+/// The second half of each run has blob files and dictionaries. `FERRITE_FLIP_SEEDS` sets the number of seeds.
 #[test]
 fn random_bit_flips_never_cause_a_wrong_read_or_stop_the_engine() {
     let seeds = std::env::var("FERRITE_FLIP_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
@@ -309,6 +309,10 @@ fn random_bit_flips_never_cause_a_wrong_read_or_stop_the_engine() {
         for step in 0..80 {
             if step == 40 {
                 fixture.engine.set_cluster_level(base::ClusterLevel::NEWEST);
+                let pairs = (KEYS / 2..KEYS).map(|number| (key(number), text(number)));
+                fixture.engine.ingest(CF, &mut pairs.clone()).unwrap();
+                fixture.model.extend(pairs);
+                assert!(has_dictionary(&fixture.engine, CF));
             }
             let first = fixture.rng.random_range(0..KEYS);
             match fixture.rng.random_range(0..20) {

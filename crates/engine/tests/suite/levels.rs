@@ -423,7 +423,7 @@ fn random_operations(seed: u64, threads: bool) {
         }
     };
     let (mut engine, mut model, rng) = (open(), Model::new(), &mut SmallRng::seed_from_u64(seed));
-    let mut earlier = None;
+    let (mut earlier, mut had_dictionary) = (None, false);
     for step in 0..1_200 {
         if step >= 600 {
             engine.set_cluster_level(base::ClusterLevel::NEWEST);
@@ -437,8 +437,16 @@ fn random_operations(seed: u64, threads: bool) {
                 model.retain(|key, _| !(&start..&end).contains(&key));
             }
             5..13 => {
-                let pairs: Vec<_> = numbers.map(|number| (key(number), value(rng, 200))).collect();
+                let mut next = || {
+                    if step % 3 == 0 {
+                        common::text(rng.random())
+                    } else {
+                        value(rng, 200)
+                    }
+                };
+                let pairs: Vec<_> = numbers.map(|number| (key(number), next())).collect();
                 engine.ingest(CF, &mut pairs.iter().cloned()).unwrap();
+                had_dictionary = had_dictionary || (step >= 600 && common::has_dictionary(&engine, CF));
                 model.extend(pairs);
             }
             13..15 => engine.compact_range(CF, &start, &end).unwrap(),
@@ -471,6 +479,7 @@ fn random_operations(seed: u64, threads: bool) {
             }
         }
     }
+    assert!(had_dictionary);
     assert!(model.len() > 4_000, "{} keys are too few for three levels", model.len());
 }
 

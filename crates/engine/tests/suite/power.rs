@@ -11,7 +11,7 @@ use engine::staging::{DirStaging, Pin, Staging};
 use engine::{Batch, Cf, Engine, LsmEngine};
 use testkit::power::{self, Effort, Progress};
 
-use crate::common::{contents, keys, small, with_zstd};
+use crate::common::{contents, has_dictionary, keys, small, text, with_zstd};
 use crate::writer;
 
 const EFFORT: Effort = Effort::EverySync { recoveries: 2 };
@@ -71,6 +71,28 @@ fn flushes_compactions_and_format_changes_survive_cuts() {
         drop(engine);
     });
     recording.check(EFFORT, must_have_a_prefix);
+}
+
+#[test]
+fn the_conversion_to_dictionaries_survives_cuts() {
+    let (dir, mut pairs) = (
+        tempfile::tempdir().unwrap(),
+        (0..600).map(|number| (text(number), Bytes::new())),
+    );
+    let open = |dir: &Path| LsmEngine::open_inline(dir, &small()).unwrap();
+    let engine = open(dir.path());
+    engine.ingest(Cf::Default, &mut pairs).unwrap();
+    engine.compact_range(Cf::Default, b"", b"").unwrap();
+    let expected = contents(&*engine.snapshot(), Cf::Default);
+    let recording = power::record(dir.path(), |_| {
+        engine.set_cluster_level(ClusterLevel::NEWEST);
+        engine.scrub(u64::MAX).and_then(|_| engine.tick()).unwrap();
+        assert!(has_dictionary(&engine, Cf::Default));
+        drop(engine);
+    });
+    recording.check(EFFORT, |dir, _| {
+        assert_eq!(contents(&*open(dir).snapshot(), Cf::Default), expected)
+    });
 }
 
 #[test]

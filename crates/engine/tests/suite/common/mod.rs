@@ -46,6 +46,18 @@ pub fn with_zstd(config: EngineConfig) -> EngineConfig {
     }
 }
 
+/// A value of 90 bytes that compresses well.
+pub fn text(number: u32) -> Bytes {
+    format!("{number:010} is the number of an order that was paid in euros, and shipped in a green parcel").into()
+}
+
+/// Looks for the section's name, which is not encrypted.
+pub fn has_dictionary(engine: &LsmEngine, cf: Cf) -> bool {
+    // A compaction may delete a file meanwhile.
+    let mut files = engine.sst_paths(cf).into_iter().flat_map(std::fs::read);
+    files.any(|bytes| bytes.windows(10).rev().take(200).any(|name| name == b"dictionary"))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
     Memory,
