@@ -37,6 +37,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Feeds => FEEDS.to_vec(),
         Workload::Apps => APPS.to_vec(),
         Workload::Flashback => FLASHBACK.to_vec(),
+        Workload::Register | Workload::All => all.chain(&OPERATIONS).chain(&["compressed_entry_written"]).copied().collect(),
         _ if workload.is_transactional() => all.copied().collect(),
         _ => all.chain(&OPERATIONS).copied().collect(),
     }
@@ -311,7 +312,7 @@ const MEMBERS: [&str; 14] = [
 ];
 
 /// Additional sites of single-key workloads. Transactional runs end before a merge source times out on an unreachable peer.
-const OPERATIONS: [&str; 3] = ["rejected_stale_command", "merge_aborted", "compressed_entry_written"];
+const OPERATIONS: [&str; 2] = ["rejected_stale_command", "merge_aborted"];
 
 /// Additional sites of the `txn` workload.
 const TRANSACTIONS: [&str; 29] = [
