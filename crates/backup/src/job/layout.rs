@@ -7,6 +7,7 @@ use std::time::Duration;
 use base::{MonoTime, RegionId};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::Span;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{GetOperatorRequest, OperatorStatus, ScatterRegionRequest};
 
@@ -16,6 +17,8 @@ use crate::{Progress, Report, Result};
 
 /// The default of `raft.region-split-size`.
 const REGION_BYTES: u64 = 96 << 20;
+/// Less data is ingested too quickly to be worth regions of its own.
+const ISOLATED_BYTES_MIN: u64 = 8 << 20;
 const SPLITS_AT_ONCE: usize = 256;
 const POLLS_AT_ONCE: usize = 32;
 const SCATTER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,6 +29,16 @@ pub struct Extent {
     pub start: Bytes,
     pub bytes: u64,
     pub starts_region: bool,
+}
+
+/// Splits at the bounds of a `span` that will receive `bytes`. A region applies nothing else during an ingestion, so writes to
+/// the neighboring keys would otherwise wait for the restore.
+pub async fn maybe_isolate(cluster: &Cluster, span: &Span, bytes: u64) -> Result<()> {
+    let keys = Vec::from_iter([&span.start, &span.end].into_iter().filter(|key| !key.is_empty()).cloned());
+    if bytes >= ISOLATED_BYTES_MIN && !keys.is_empty() {
+        retry(async || Ok(cluster.pd().split_regions(keys.clone()).await?)).await?;
+    }
+    Ok(())
 }
 
 pub async fn split_and_scatter(cluster: &Cluster, extents: Vec<Extent>, report: Report<'_>) -> Result<()> {

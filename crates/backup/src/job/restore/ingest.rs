@@ -16,7 +16,7 @@ use proto::metapb::{Peer, PeerRole};
 use super::Run;
 use super::source::Part;
 use crate::job::cluster::Route;
-use crate::job::layout::{Extent, split_and_scatter};
+use crate::job::layout::{Extent, maybe_isolate, split_and_scatter};
 use crate::{Error, Progress, Result, random_id};
 
 /// A region usually has at least this many files, and ingests them one at a time.
@@ -33,6 +33,10 @@ impl Run<'_> {
             cluster.call_store(route.leader.store_id, clear).await.map(drop)
         });
         cleared.await?;
+        for span in &self.work.spans {
+            let parts = self.work.parts.iter().filter(|part| part.span.family == span.family);
+            maybe_isolate(cluster, span, parts.map(|part| part.file.bytes).sum()).await?;
+        }
         let extent = |part: &Part| Extent {
             start: part.span.start.clone(),
             bytes: part.file.bytes,
