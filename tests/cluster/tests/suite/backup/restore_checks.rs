@@ -113,3 +113,22 @@ async fn jobs_respect_the_restores_and_fences_that_have_lost_their_records() {
     assert!(!has_open_restore(&clients).await);
     must_succeed(&cluster, &create);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_large_restore_shares_no_region_with_its_neighbors() {
+    let (cluster, backups) = (Cluster::one(&[]), Backups::new());
+    let (clients, url, value) = (Clients::of(&cluster).await, backups.at("full"), "v".repeat(1 << 20));
+    for number in 0..9 {
+        clients.commit(&[(format!("a{number}").as_str(), Some(value.as_str()))]).await;
+    }
+    must_succeed(&cluster, &["backup", "create", "--to", &url]);
+    must_succeed(&cluster, &["restore", "--from", &url, "--prefix", "a", "--into-prefix", "m"]);
+    let [target, _] = spans("m");
+    for bound in [target.start, target.end] {
+        let starts_region = async || {
+            let found = clients.txn.pd().region(bound.clone()).await;
+            found.is_ok_and(|found| found.region.is_some_and(|region| region.start_key == bound))
+        };
+        wait_until("a split at the target's bound", starts_region).await;
+    }
+}
