@@ -126,7 +126,9 @@ impl Sst {
         }
         let (mut bytes, mut stored) = (0, 0);
         for sample in 0..SAMPLED_BLOCKS {
-            let (handle, mut entry) = self.block_for(&self.start_of(root, sample * root.last() / SAMPLED_BLOCKS))?;
+            // The first blocks are not typical, because they were compressed without the dictionary.
+            let number = (2 * sample + 1) * (root.last() + 1) / (2 * SAMPLED_BLOCKS);
+            let (handle, mut entry) = self.block_for(&self.start_of(root, number))?;
             stored += handle.bytes as u64;
             while entry.next() {
                 if entry.value().is_some() && entry.separated().is_none() {
