@@ -84,7 +84,7 @@ pub fn serve(mut kernel: &File, image: &File, limits: Limits) -> io::Result<()> 
         let (header, body) = match kernel.read(&mut request) {
             Ok(length) => request[..length].split_at(REQUEST_HEADER_BYTES),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => return Ok(()),
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ECONNABORTED)) => return Ok(()),
             Err(error) => return Err(error),
         };
         let now = MonoTime::now();
