@@ -16,7 +16,7 @@ use crate::volume::{Limits, Volume};
 pub const QUIET: Span = Span::secs(6);
 const QUIET_TIMEOUT: Duration = Duration::from_secs(3600);
 const POLL: Duration = Duration::from_millis(500);
-/// An idle store uses less between two polls, for its timers and disk probes.
+/// An idle store uses less between two polls, for its timers and disk probes. Reads do not count, because the scrub never ends.
 const IDLE_CPU: Duration = Duration::from_millis(75);
 const IDLE_BYTES: u64 = 512 << 10;
 
@@ -58,7 +58,7 @@ impl Store {
             let (cpu, counts) = (self.cluster.cpu(), self.volume.counts()?);
             tokio::time::sleep(POLL).await;
             let moved = self.volume.counts()?.since(counts);
-            let is_idle = self.cluster.cpu() <= cpu + IDLE_CPU && moved.read_bytes + moved.written_bytes <= IDLE_BYTES;
+            let is_idle = self.cluster.cpu() <= cpu + IDLE_CPU && moved.written_bytes <= IDLE_BYTES;
             idled = if is_idle { idled + POLL } else { Duration::ZERO };
         }
         Ok(())
