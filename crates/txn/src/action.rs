@@ -107,7 +107,7 @@ struct Action<'a> {
     reader: Reader<'a>,
     changes: Vec<Modify>,
     memory: Vec<(Key, Option<Lock>)>,
-    /// The timestamp of the newest record, or zero, for each key whose records this action has read.
+    /// An upper bound for the timestamp of the newest record, for each key whose records this action has read.
     newest_record_ts: BTreeMap<Key, Ts>,
     /// For a prewrite: see [`Prewritten::commit_ts_limit`](crate::command::Prewritten::commit_ts_limit).
     commit_ts_limit: Option<(Ts, Key)>,

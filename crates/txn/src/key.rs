@@ -1,6 +1,7 @@
 //! [`Key`]: a user key in the encoding that regions and column families use.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use base::{Ts, codec};
 use bytes::Bytes;
@@ -57,10 +58,10 @@ impl Key {
         end.into()
     }
 
-    /// Calls `read` with [`Key::at`] and [`Key::versions_end`], in one allocation.
-    pub(crate) fn with_versions_from<T>(&self, ts: Ts, read: impl FnOnce(&[u8], &[u8]) -> T) -> T {
+    /// Calls `read` with the start and the end of the versions within `times`, in one allocation.
+    pub(crate) fn with_versions<T>(&self, times: RangeInclusive<Ts>, read: impl FnOnce(&[u8], &[u8]) -> T) -> T {
         let mut bounds = Vec::with_capacity(2 * self.0.len() + 17);
-        for ts in [ts, Ts(0)] {
+        for ts in [*times.end(), *times.start()] {
             bounds.extend_from_slice(&self.0);
             codec::encode_ts_desc(ts, &mut bounds);
         }
@@ -112,7 +113,7 @@ mod tests {
         assert_eq!(Key::split(&new).expect("own encoding"), (key.clone(), Ts(9)));
         assert_eq!(key.user().expect("own encoding"), "account");
         assert!(key.at(Ts(0)) < key.versions_end() && key.versions_end() < *Key::from_user(b"account\0").encoded());
-        assert!(key.with_versions_from(Ts(9), |start, end| *start == *new && *end == *key.versions_end()));
+        assert!(key.with_versions(Ts(0)..=Ts(9), |start, end| *start == *new && *end == *key.versions_end()));
         assert!(key.is_of(b"account") && !key.is_of(b"accounT") && !key.is_of(b"account\0"));
     }
 

@@ -74,6 +74,9 @@ impl Merge {
     }
 
     pub fn add_run(&mut self, run: &Run) -> Result<()> {
+        if self.is_before_suffix(&self.span.end, run.suffix_min) {
+            return Ok(());
+        }
         let indexes = run.locate(&self.span);
         let extent = match (self.prefix, indexes.len()) {
             (_, 0) => return Ok(()),

@@ -67,6 +67,8 @@ impl Extent {
 pub struct Run {
     chunks: Arc<[Chunk]>,
     pub bytes: u64,
+    /// The lowest [`Sst::suffix_min`].
+    pub suffix_min: u64,
 }
 
 #[derive(Clone)]
@@ -75,6 +77,7 @@ struct Chunk {
     first: usize,
     extents: Arc<[Extent]>,
     bytes: u64,
+    suffix_min: u64,
 }
 
 impl Run {
@@ -178,6 +181,7 @@ impl Run {
             chunks.push(Chunk {
                 first: 0,
                 bytes: extents.iter().map(|extent| extent.bytes).sum(),
+                suffix_min: extents.iter().map(|extent| extent.sst.suffix_min).fold(u64::MAX, u64::min),
                 extents,
             });
         }
@@ -189,6 +193,7 @@ impl Run {
             bytes += chunk.bytes;
         }
         (count > 0).then(|| Run {
+            suffix_min: chunks.iter().map(|chunk| chunk.suffix_min).fold(u64::MAX, u64::min),
             chunks: chunks.into(),
             bytes,
         })

@@ -118,6 +118,12 @@ impl Prewrite {
         self.is_pessimistic() && mutation.check == PessimisticCheck::Skip && !self.is_retry && !mutation.op.must_not_exist()
     }
 
+    /// Returns true if the mutation depends on the key's current value: as an insert, by an assertion, or by the value's expiry.
+    fn needs_current_version(&self, mutation: &Mutation) -> bool {
+        let has_assertion = self.assertion_level != AssertionLevel::Off && mutation.assertion != Assertion::None;
+        mutation.op.must_not_exist() || has_assertion || mutation.read_ts.is_some()
+    }
+
     /// Returns the reason why the record `write` at `ts` conflicts, if it does.
     fn conflict_reason(&self, mutation: &Mutation, ts: Ts, write: &Write) -> Option<ConflictReason> {
         let newer = ts > self.start_ts;
@@ -375,10 +381,15 @@ impl Action<'_> {
     }
 
     /// Checks a key that the transaction never locked for newer records and, for an insert, for existence. Returns the newest
-    /// record that does not conflict.
+    /// record that does not conflict. Records before `start_ts` are read only if [`Prewrite::needs_current_version`].
     fn check_conflict(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Option<(Ts, Write)>> {
         let (key, start_ts) = (&mutation.key, prewrite.start_ts);
-        let mut versions = self.reader.versions(key, Ts::MAX)?;
+        let since = if prewrite.needs_current_version(mutation) {
+            Ts(0)
+        } else {
+            start_ts
+        };
+        let mut versions = self.reader.versions_since(key, since)?;
         let conflict = |ts: Ts, write: &Write, reason| Err(prewrite.write_conflict(key, ts, write, reason));
         let (mut newest, mut newest_record_ts) = (None, None);
         while let Some((ts, write)) = versions.next()? {
@@ -402,7 +413,7 @@ impl Action<'_> {
             }
         }
         self.newest_record_ts
-            .insert(key.clone(), newest_record_ts.unwrap_or_default());
+            .insert(key.clone(), newest_record_ts.unwrap_or(Ts(since.0.saturating_sub(1))));
         if mutation.op.must_not_exist() && !prewrite.skips_constraints() {
             let version = self.newest_version(key, newest.as_ref())?;
             if self.exists(version.as_ref(), prewrite.read_ts()) {

@@ -155,6 +155,7 @@ struct Store {
     released: Vec<Released>,
     /// The number of steps that commands have taken. Most commands take one.
     steps: usize,
+    stats: std::cell::Cell<mvcc::ReadStats>,
 }
 
 impl Store {
@@ -166,6 +167,7 @@ impl Store {
             in_memory_pessimistic: false,
             released: Vec::new(),
             steps: 0,
+            stats: Default::default(),
         }
     }
 
@@ -199,7 +201,7 @@ impl Store {
                     memory: &self.memory,
                     in_memory_pessimistic: self.in_memory_pessimistic,
                     is_known_optimistic: false,
-                    stats: &Default::default(),
+                    stats: &self.stats,
                 },
             )?;
             self.kv.write(

@@ -130,7 +130,7 @@ impl Step<'_> {
 
     /// A cursor over one key uses the Bloom filters, so a key that was only inserted costs no read of older data.
     fn look_up(&mut self, key: &Key, safe_point: Ts) -> Result<()> {
-        let mut cursor = key.with_versions_from(safe_point, |start, end| self.snapshot.cursor(Cf::Write, start, end))?;
+        let mut cursor = key.with_versions(Ts(0)..=safe_point, |start, end| self.snapshot.cursor(Cf::Write, start, end))?;
         let mut next = cursor.next()?;
         if self.classify(key, safe_point, &mut *cursor, &mut next)? == Garbage::Urgent {
             self.found.push((key.clone(), Garbage::Urgent));

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use base::Ts;
 use bytes::Bytes;
@@ -25,7 +26,11 @@ pub struct Versions<'a> {
 impl<'a> Versions<'a> {
     /// Starts at the newest record at or before `ts`.
     pub fn open(snapshot: &dyn RegionSnapshot, key: &Key, ts: Ts) -> Result<Versions<'a>> {
-        let cursor = key.with_versions_from(ts, |start, end| snapshot.cursor(Cf::Write, start, end))?;
+        Versions::within(snapshot, key, Ts(0)..=ts)
+    }
+
+    fn within(snapshot: &dyn RegionSnapshot, key: &Key, times: RangeInclusive<Ts>) -> Result<Versions<'a>> {
+        let cursor = key.with_versions(times, |start, end| snapshot.cursor(Cf::Write, start, end))?;
         Ok(Versions { cursor, stats: None })
     }
 
@@ -151,6 +156,11 @@ impl<'a> Reader<'a> {
     /// Returns the records of `key` at or before `ts`.
     pub fn versions(&self, key: &Key, ts: Ts) -> Result<Versions<'a>> {
         Ok(Versions::open(self.snapshot, key, ts)?.counted(self.stats))
+    }
+
+    /// Returns the records of `key` at or after `ts`. For a recent `ts`, the engine skips almost all SSTs without reading them.
+    pub fn versions_since(&self, key: &Key, ts: Ts) -> Result<Versions<'a>> {
+        Ok(Versions::within(self.snapshot, key, ts..=Ts::MAX)?.counted(self.stats))
     }
 
     /// Returns the lock on `key`. A lock is either in memory or in the lock column family, never in both.

@@ -37,6 +37,22 @@ fn a_prewrite_writes_locks_and_values() {
 }
 
 #[test]
+fn a_prewrite_reads_the_current_version_only_if_it_depends_on_it() {
+    let was_read = Mutation {
+        read_ts: Ts(7),
+        ..put("k", "2")
+    };
+    for (mutation, records) in [(put("k", "2"), 0), (mutation("k", Op::Delete), 0), (was_read, 1)] {
+        let mut store = Store::new();
+        store.must_prewrite(5, vec![put("k", "1")]);
+        store.run(commit(&["k"], 5, 6)).unwrap();
+        store.stats.take();
+        store.must_prewrite(7, vec![mutation]);
+        assert_eq!(store.stats.get().records, records);
+    }
+}
+
+#[test]
 fn a_blocked_prewrite_reports_all_locks_and_writes_nothing() {
     let mut store = Store::new();
     store.must_prewrite(5, vec![put("b", "1"), put("d", "1")]);
