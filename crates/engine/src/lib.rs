@@ -47,7 +47,6 @@ pub mod summary;
 #[cfg(test)]
 mod tests;
 mod traits;
-mod writeback;
 
 #[cfg(feature = "rocksdb")]
 pub use self::rocksdb::RocksEngine;

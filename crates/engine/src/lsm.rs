@@ -14,14 +14,15 @@
 //!
 //! # Why a crash leaves a prefix of the batches
 //!
-//! Each WAL record names the previous one, so recovery reads exactly the batches up to some last record `L`.
+//! Each WAL record names the previous one, and the manifest names the last flushed batch. Recovery follows the chain from there
+//! up to some last batch `L`.
 //!
-//! 1. *The SSTs contain nothing after `L`.* A flush first syncs the WAL up to its last batch. Ingestions and range
-//!    deletions sync it before they change the manifest.
-//! 2. *Nothing up to `L` is missing.* A segment is deleted only after the SSTs, the manifest and a flush mark in the WAL
-//!    have been synced, in this order.
+//! 1. *The SSTs contain nothing after `L`.* A flush commits a prefix of the batches, for all column families in one manifest.
+//!    Ingestions and range deletions sync the WAL before they change the manifest.
+//! 2. *Nothing up to `L` is missing.* A segment is deleted only after the SSTs and then the manifest have been synced.
 //! 3. *No batch is applied twice.* The manifest records the last flushed batch, and recovery replays only later ones.
-//! 4. *A sync covers everything before it*: all segments with unsynced records, and their directory entries.
+//! 4. *A sync covers everything before it*: all segments with unsynced records, and their directory entries. It skips a
+//!    flushed segment only once the segment's deletion is durable.
 //!
 //! Each record also states how far the WAL was synced when it was written. If that is beyond `L`, durable data is missing,
 //! and the start fails with [`Error::Corrupt`].
@@ -228,7 +229,8 @@ impl Core {
         let (version, base, manifest_usage) = manifest::load(dir, &files, layout::PINNED_CACHES * config.cache_size.0)?;
         let memory = Arc::new(Memory::new(stripes));
         let mut bytes = 0;
-        let found = log::replay(&dir.join("log"), format.key, disk.keyring(), |seqno, mut ops| {
+        let flushed = version.flushed();
+        let found = log::replay(&dir.join("log"), format.key, disk.keyring(), flushed, |seqno, mut ops| {
             ops.retain(|op| seqno > version[op.cf()].flushed);
             bytes += memtable::accounted_bytes(&ops);
             memory.insert(seqno, &ops, &Body::encode(&ops));

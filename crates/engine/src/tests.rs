@@ -11,7 +11,6 @@ const LAYERS: [&[&str]; 10] = [
         "pressure",
         "resources",
         "stripe",
-        "writeback",
     ],
     &["config", "error", "limiter", "metrics"],
     &["batch", "bulk", "filter", "nowait"],

@@ -256,7 +256,7 @@ impl Core {
         front.log.set_flushed(found.last);
         // On a full disk the segments stay until the next flush.
         let removed = (front.log.sync_locked()).and_then(|()| log::remove_until(&self.dir.join("log"), found.segment));
-        ignore_transient(removed.map(|()| front.log.on_removed(found.segment)))
+        ignore_transient(removed.map(|()| drop(front.log.on_removed(found.segment))))
     }
 
     /// Seals the memtables, unless an earlier set still waits. After a transient error the flush thread tries again.

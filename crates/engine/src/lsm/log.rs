@@ -1,7 +1,8 @@
 //! The write-ahead log (WAL), which makes batches durable until they are flushed. Its segments are the files `log/<number>.log`.
 //!
 //! [`Writer`] runs under the engine's writer lock. It only appends to a buffer and writes full buffers to the file. [`Log::sync`]
-//! is a group commit: one caller syncs for all concurrent callers, without holding the writer lock.
+//! is a group commit: one caller syncs for all concurrent callers, without holding the writer lock. Until a sync, records stay in the
+//! page cache, so a segment that is flushed and deleted first never reaches the disk.
 //!
 //! On a full disk, appended records stay in the buffer and syncs fail with a transient error. The limit on the memtables also
 //! limits the buffer.
@@ -18,7 +19,7 @@ use super::dir::{Dir, fatal};
 use super::ignore_transient;
 use super::record::{self, Body, Header};
 use crate::disk::{self, Disk};
-use crate::{Error, Op, Result, metrics, writeback};
+use crate::{Error, Op, Result, metrics};
 
 /// The buffer is written to the file at this size. Nothing is durable before a sync in any case.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -32,7 +33,7 @@ pub struct Writer {
     segment: Segment,
     buffer: Vec<u8>,
     /// Sealed segments with unsynced records, oldest first.
-    unsynced: Vec<Arc<File>>,
+    unsynced: Vec<Dirty>,
     /// The directory has a new file whose name may not be durable.
     dir_unsynced: bool,
     /// Number of the last record.
@@ -53,7 +54,14 @@ struct Segment {
     len: u64,
     /// The durable part of `len`.
     synced_len: u64,
-    written_back_len: u64,
+}
+
+/// The part of a segment that may not be durable.
+#[derive(Clone)]
+pub struct Dirty {
+    segment: u64,
+    file: Arc<File>,
+    range: Range<u64>,
 }
 
 impl Segment {
@@ -63,7 +71,6 @@ impl Segment {
             file: None,
             len: 0,
             synced_len: 0,
-            written_back_len: 0,
         }
     }
 
@@ -117,9 +124,11 @@ impl Writer {
         total
     }
 
-    /// Call this after [`remove_until`].
-    pub fn on_removed(&mut self, number: u64) {
+    /// Call this after [`remove_until`] or [`discard_until`]. Drop the result outside the writer lock, because closing a deleted
+    /// file frees all its pages.
+    pub fn on_removed(&mut self, number: u64) -> Vec<Dirty> {
         self.older_usage.retain(|(segment, _)| *segment > number);
+        self.unsynced.extract_if(.., |dirty| dirty.segment <= number).collect()
     }
 
     /// Appends a batch. An error is never transient.
@@ -146,16 +155,6 @@ impl Writer {
         ignore_transient(outcome)
     }
 
-    /// Returns a part of the current segment that the caller should [write back](crate::writeback) after releasing the writer lock.
-    /// Otherwise the sync before a flush would write the whole segment at once, and delay the syncs of the Raft log.
-    pub fn take_writeback(&mut self) -> Option<(Arc<File>, Range<u64>)> {
-        let segment = &mut self.segment;
-        let range = segment.written_back_len.max(segment.synced_len)..segment.len;
-        let file = segment.file.as_ref().filter(|_| writeback::completes_step(&range))?.clone();
-        segment.written_back_len = segment.len;
-        Some((file, range))
-    }
-
     /// Appends a mark, which is a record with the current `synced` and `flushed` and no batch.
     fn mark(&mut self) {
         let header = Header::new(self.last, self.last, self.synced, self.flushed);
@@ -173,21 +172,30 @@ impl Writer {
         Ok(file)
     }
 
+    /// Writes the buffer, and returns the part of the current segment that is not durable.
+    fn dirty(&mut self) -> Result<Dirty> {
+        let file = self.write_out()?;
+        Ok(Dirty {
+            segment: self.segment.number,
+            file,
+            range: self.segment.synced_len..self.segment.len,
+        })
+    }
+
     /// Seals the current segment, starts the next one, and returns the number of the sealed one.
     pub fn seal(&mut self) -> Result<u64> {
-        let file = self.write_out()?;
+        let dirty = self.dirty()?;
         let mut next = Segment::new(self.segment.number + 1);
         next.file(&self.disk, &self.dir.path)?;
         self.buffer.shrink_to(BUFFER_BYTES * 2);
-        self.unsynced.push(file);
+        self.unsynced.push(dirty);
         self.dir_unsynced = true;
         self.older_usage.push((self.segment.number, std::mem::take(&mut self.usage)));
         Ok(std::mem::replace(&mut self.segment, next).number)
     }
 
-    /// Records that all batches up to `flushed` are in SSTs. Their segments may be deleted once this mark is synced. Those
-    /// segments are still synced, because a power cut can undo their deletion, and a torn mark at the end of one would hide all
-    /// later records.
+    /// Records that all batches up to `flushed` are in SSTs. Syncs still cover their segments until those are removed, because
+    /// a torn record in one would hide all later records.
     pub fn set_flushed(&mut self, flushed: u64) {
         self.flushed = flushed;
         self.mark();
@@ -209,7 +217,7 @@ impl Writer {
     /// Writes the buffer, and returns the files that a sync must cover.
     fn unsynced(&mut self) -> Result<Unsynced> {
         let mut files = self.unsynced.clone();
-        files.push(self.write_out()?);
+        files.push(self.dirty()?);
         let new_name = self.dir_unsynced.then_some(self.segment.number);
         Ok(Unsynced {
             last: self.last,
@@ -224,7 +232,7 @@ impl Writer {
         // The last file may have grown and been sealed during the sync, so it must be synced again.
         let whole = done.files.split_last().map_or(&[][..], |(_, whole)| whole);
         self.unsynced
-            .retain(|file| !whole.iter().any(|synced| Arc::ptr_eq(synced, file)));
+            .retain(|dirty| whole.iter().all(|synced| synced.segment != dirty.segment));
         if done.end.0 == self.segment.number {
             self.segment.synced_len = self.segment.synced_len.max(done.end.1);
         }
@@ -239,7 +247,7 @@ impl Writer {
         self.synced = self.synced.max(done.last);
     }
 
-    /// Syncs while holding the writer lock, for the rare caller that must exclude writers.
+    /// Syncs while holding the writer lock, during the start. No other sync may run meanwhile.
     pub fn sync_locked(&mut self) -> Result<()> {
         let unsynced = self.unsynced()?;
         unsynced.sync()?;
@@ -253,7 +261,7 @@ struct Unsynced {
     last: u64,
     /// The newest segment and its length.
     end: (u64, u64),
-    files: Vec<Arc<File>>,
+    files: Vec<Dirty>,
     /// Segment whose name is not durable yet.
     new_name: Option<u64>,
     dir: Arc<Dir>,
@@ -262,8 +270,11 @@ struct Unsynced {
 impl Unsynced {
     fn sync(&self) -> Result<()> {
         let timer = metrics::SYNC_SECONDS.start_timer();
-        for file in &self.files {
-            file.sync_data().map_err(|e| fatal("sync WAL", &self.dir.path, e))?;
+        for Dirty { file, range, .. } in &self.files {
+            // A whole segment at once would delay the syncs of the Raft log.
+            disk::urgently(|| disk::write_back(file, range.clone()))
+                .and_then(|()| file.sync_data())
+                .map_err(|e| fatal("sync WAL", &self.dir.path, e))?;
         }
         if self.new_name.is_some() {
             self.dir.sync()?;
@@ -345,7 +356,17 @@ fn lead<W: AsMut<Writer>>(writer: &Mutex<W>) -> Result<u64> {
     Ok(unsynced.last)
 }
 
-/// Removes the segments up to `number`.
+/// Removes the segments up to `number`, which need not be synced. The durable manifest must cover their batches.
+pub fn discard_until(disk: &Disk, dir: &Path, number: u64) -> Result<()> {
+    let opened = Dir::open(disk, dir)?;
+    // A directory without any segment would count as corrupt.
+    opened.sync()?;
+    remove_until(dir, number)?;
+    // A segment that a power cut brought back could be torn, and would hide the later ones.
+    opened.sync()
+}
+
+/// Removes the segments up to `number`. They and a later flush mark must be synced.
 pub fn remove_until(dir: &Path, number: u64) -> Result<()> {
     for (segment, path) in segments(dir)? {
         if segment <= number {
@@ -393,13 +414,13 @@ pub struct Found {
     pub usage: Usage,
 }
 
-/// Reads the WAL, and passes every unflushed batch to `apply` in order.
+/// Reads the WAL, and passes every unflushed batch to `apply` in order. `flushed` is the last batch that the manifest covers.
 ///
 /// The chain of records ends at the first one that is missing or corrupt. A crash can do that to unsynced records. If any valid
 /// header shows that later records were synced, acknowledged data is lost, and the result is [`Error::Corrupt`]. Otherwise the
 /// unreachable tail is truncated, so that it is never read again.
-pub fn replay(dir: &Path, key: u32, keyring: &Keyring, apply: impl FnMut(u64, Vec<Op>)) -> Result<Found> {
-    let (found, tails) = read_chain(dir, key, keyring, apply)?;
+pub fn replay(dir: &Path, key: u32, keyring: &Keyring, flushed: u64, apply: impl FnMut(u64, Vec<Op>)) -> Result<Found> {
+    let (found, tails) = read_chain(dir, key, keyring, flushed, apply)?;
     for (path, at) in tails {
         cut(dir, &path, at)?;
     }
@@ -415,6 +436,7 @@ pub fn read_chain(
     dir: &Path,
     key: u32,
     keyring: &Keyring,
+    flushed: u64,
     mut apply: impl FnMut(u64, Vec<Op>),
 ) -> Result<(Found, Vec<(PathBuf, u64)>)> {
     let paths = segments(dir)?;
@@ -424,7 +446,8 @@ pub fn read_chain(
             what: format!("{} contains no WAL", dir.display()),
         })?
         .0;
-    let (flushed, synced) = scan_watermarks(dir, key, &paths)?;
+    let (marked, synced) = scan_watermarks(dir, key, &paths)?;
+    let flushed = flushed.max(marked);
     let mut last = flushed;
     let (mut tails, mut usage) = (Vec::new(), Usage::default());
     for (_, path) in &paths {
@@ -517,7 +540,7 @@ mod tests {
         first.sync().expect("syncs");
         writer.set_synced(&first);
         let next = writer.unsynced().expect("writes");
-        assert!(next.files.iter().any(|file| Arc::ptr_eq(file, &first.files[0])));
+        assert!(next.files.iter().any(|dirty| dirty.segment == first.files[0].segment));
         next.sync().expect("syncs");
         writer.set_synced(&next);
         assert_eq!(
@@ -536,6 +559,8 @@ mod tests {
         writer.seal().expect("seals");
         writer.set_flushed(1);
         assert_eq!(writer.unsynced().expect("writes").files.len(), 2);
+        writer.on_removed(1);
+        assert_eq!(writer.unsynced().expect("writes").files.len(), 1);
     }
 
     /// Data that a failed sync left in the page cache must not count as durable.
@@ -552,7 +577,10 @@ mod tests {
         writer.close().expect("writes");
         let inode = || fs::metadata(&segments(dir.path()).expect("lists")[0].1).expect("there").ino();
         let before = inode();
-        assert_eq!(replay(dir.path(), 7, &Keyring::default(), |_, _| {}).expect("reads").last, 1);
+        assert_eq!(
+            replay(dir.path(), 7, &Keyring::default(), 0, |_, _| {}).expect("reads").last,
+            1
+        );
         assert_ne!(inode(), before);
     }
 }

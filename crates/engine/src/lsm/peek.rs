@@ -29,10 +29,11 @@ pub fn peek(disk: &Disk, dir: &Path, cf: Cf) -> Result<Option<Arc<dyn Snapshot>>
         FORMAT_1 => upgrade::convert(disk, dir)?,
         _ => Manifest::read(dir, disk.keyring())?.0,
     };
+    let flushed = manifest.families.iter().map(|family| family.flushed).min().unwrap_or(0);
     let (files, mut version) = (Files::new(disk, dir, CACHE_BYTES), Version::default());
     manifest::open_family(&mut version, dir, &files, cf, manifest.families.swap_remove(cf as usize), 0)?;
     let memory = Arc::new(Memory::new(1));
-    let (found, _tails) = log::read_chain(&dir.join("log"), key, disk.keyring(), |seqno, mut ops| {
+    let (found, _tails) = log::read_chain(&dir.join("log"), key, disk.keyring(), flushed, |seqno, mut ops| {
         ops.retain(|op| op.cf() == cf && seqno > version[cf].flushed);
         if !ops.is_empty() {
             memory.insert(seqno, &ops, &Body::encode(&ops));

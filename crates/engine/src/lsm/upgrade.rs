@@ -173,7 +173,7 @@ mod tests {
 
         let disk = Disk::new(dir);
         let wal_key = format::create_wal(&disk, dir).unwrap();
-        let found = log::replay(&dir.join("log"), wal_key, disk.keyring(), |_, _| {}).unwrap();
+        let found = log::replay(&dir.join("log"), wal_key, disk.keyring(), 0, |_, _| {}).unwrap();
         let mut wal = log::Writer::create(&disk, &dir.join("log"), wal_key, &found).unwrap();
         let mut append = |number: u32, value: &'static str| {
             let mut batch = Batch::new();

@@ -43,6 +43,11 @@ impl Version {
         self.0.iter().map(|family| family.level0().count()).max().unwrap_or(0)
     }
 
+    /// The last batch that is flushed in every column family.
+    pub fn flushed(&self) -> u64 {
+        self.0.iter().map(|family| family.flushed).min().unwrap_or(0)
+    }
+
     pub fn extent_count(&self) -> usize {
         self.0.iter().flat_map(Family::runs).map(|(_, run)| run.count()).sum()
     }

@@ -5,7 +5,7 @@ use base::metrics::SerialTimer;
 use super::format::Format;
 use super::record::{Body, RECORD_HEADER_BYTES};
 use super::{Core, memtable};
-use crate::{Batch, Result, metrics, writeback};
+use crate::{Batch, Result, metrics};
 
 impl Core {
     pub(super) fn write(&self, batch: &Batch) -> Result<()> {
@@ -22,7 +22,6 @@ impl Core {
         front.bytes += bytes;
         self.gauges.on_write(bytes);
         let appended = front.log.append(seqno, &body).map_err(|e| self.fail(e));
-        let unwritten = front.log.take_writeback();
         let is_full = appended.is_ok() && front.bytes >= self.config.memtable_size.0;
         let sealed = if is_full { self.maybe_seal(&mut front) } else { Ok(()) };
         drop((front, serial, timer));
@@ -38,9 +37,6 @@ impl Core {
         self.change_watch.on_written(batch);
         appended.and(sealed)?;
 
-        if let Some((file, range)) = unwritten {
-            writeback::after_append(&file, range);
-        }
         metrics::WRITE_BATCHES.inc();
         metrics::WRITE_BYTES.inc_by(batch.bytes() as u64);
         metrics::WAL_WRITTEN_BYTES.inc_by((RECORD_HEADER_BYTES + body.stored().len()) as u64);
