@@ -102,6 +102,17 @@ fn the_newest_version_needs_no_older_sst() {
     assert_eq!(recent.next().unwrap(), None);
 }
 
+/// A late prewrite must find its own rollback record, whose timestamp is the oldest that it asks for.
+#[test]
+fn an_sst_is_skipped_only_from_the_timestamp_after_its_newest() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
+    let mut pairs = [version(7, 5), version(8, 4)].into_iter().map(|key| (key, "value".into()));
+    engine.ingest(Cf::Write, &mut pairs).unwrap();
+    let since = |ts| scan(&engine, &version(7, u64::MAX), &[&version(7, ts)[..], &[0]].concat(), true);
+    assert_eq!([4, 5, 6].map(|ts| since(ts).unwrap().len()), [1, 1, 0]);
+}
+
 /// Restores, rollbacks and GC write old timestamps to new SSTs.
 #[test]
 fn versions_that_arrive_out_of_order_are_merged() {
