@@ -1,6 +1,6 @@
 //! The SSTs and blob files of an engine: opening and deleting them.
 //!
-//! The file format and the Bloom filters are those of the `lsm-tree` crate. Its `table` module is hidden from its
+//! The file format is an extension of that of the `lsm-tree` crate. Its `table` module is hidden from its
 //! documentation and not covered by semantic versioning, so the workspace pins its exact version, and only this module and
 //! its children call it. The reader and the writer are our own, because the crate's allocate for each entry, cannot tell
 //! whether a read would wait for the disk, and lack zstd.
@@ -69,6 +69,8 @@ const BLOB_FILES_PROPERTY: &str = "blob#files";
 const BLOB_BYTES_PROPERTY: &str = "blob#bytes";
 /// The uncompressed size of the data blocks, in an SST of engine format 6.
 const DATA_BYTES_PROPERTY: &str = "data#bytes";
+/// This property is 1 if the Bloom filter is [blocked](bloom), in an SST of engine format 6.
+const BLOCKED_FILTER_PROPERTY: &str = "filter_blocked";
 /// The values of the property `table_version`: that of `lsm-tree`, ours for checksums that are [bound](identity), and ours for
 /// such an SST that also refers to blob files.
 const PLAIN_VERSION: u8 = 3;

@@ -17,8 +17,8 @@ use super::file::unpack;
 use super::identity::Identity;
 use super::seal::Seal;
 use super::{
-    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION, PREFIX_PROPERTY,
-    REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, corrupt, read_error,
+    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BLOCKED_FILTER_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION,
+    PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, corrupt, read_error,
 };
 use crate::span::Span;
 use crate::{Error, Result};
@@ -38,6 +38,7 @@ pub struct Footer {
     pub tombstones: u64,
     pub highest_seqno: u64,
     pub has_prefixes: bool,
+    pub is_filter_blocked: bool,
     pub suffix_min: Option<u64>,
     pub blobs: Vec<Listed>,
     pub blob_pair_bytes: u64,
@@ -134,6 +135,7 @@ impl Footer {
             tombstones: tombstones?,
             highest_seqno: highest_seqno?,
             has_prefixes: get(PREFIX_PROPERTY).is_some_and(|value| *value == [1]),
+            is_filter_blocked: get(BLOCKED_FILTER_PROPERTY).is_some_and(|value| *value == [1]),
             suffix_min,
             blobs: Listed::decode_all(&get(BLOB_FILES_PROPERTY).unwrap_or_default())?,
             blob_pair_bytes,

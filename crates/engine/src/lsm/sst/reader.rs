@@ -20,7 +20,7 @@ use super::codec::Codec;
 use super::file::{BlockFile, Window};
 use super::footer::Footer;
 use super::identity::Identity;
-use super::{corrupt, key_hash};
+use super::{bloom, corrupt, key_hash};
 use crate::span::Span;
 use crate::{Error, Result};
 
@@ -59,6 +59,7 @@ pub struct Sst {
     /// True if compression is known to have saved a quarter of them.
     is_shrunk: bool,
     has_prefixes: bool,
+    is_filter_blocked: bool,
     pub(super) data_codec: Codec,
     pub(super) index_codec: Codec,
 }
@@ -127,6 +128,7 @@ impl Sst {
             sampled_bytes: OnceLock::new(),
             is_shrunk: sections.data_bytes < footer.unpacked_bytes / 4 * 3,
             has_prefixes: footer.has_prefixes,
+            is_filter_blocked: footer.is_filter_blocked,
             data_codec: footer.data_codec,
             index_codec,
         }
@@ -161,6 +163,7 @@ impl Sst {
             filter: None,
             is_shrunk: false,
             has_prefixes: false,
+            is_filter_blocked: false,
             data_codec: Codec::None,
             index_codec: Codec::None,
         }
@@ -318,6 +321,9 @@ impl Sst {
                 self.file
                     .load(top.handle(top.find(key)), Codec::None, &mut Window::default())?,
             );
+        }
+        if self.is_filter_blocked {
+            return Ok(bloom::probe_blocked(&block, hash));
         }
         let filter =
             StandardBloomFilterReader::new(&block).map_err(|_| corrupt(&self.file.path, "has an invalid Bloom filter"))?;

@@ -16,8 +16,8 @@ use super::identity::Identity;
 use super::seal::{self, Seal};
 use super::summary::SummaryWriter;
 use super::{
-    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION, PREFIX_PROPERTY,
-    REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, bloom, key_hash,
+    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BLOCKED_FILTER_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION,
+    PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, bloom, key_hash,
 };
 use crate::disk::{Disk, PacedFile};
 use crate::{Cf, prefix};
@@ -118,7 +118,7 @@ impl Writer {
         })
     }
 
-    /// Gives an SST with the target size `table_bytes` a summary. Call it before the first entry.
+    /// Gives an SST with the target size `table_bytes` a summary, and the rest of format 6. Call it before the first entry.
     pub fn summarize(&mut self, cf: Cf, table_bytes: u64) {
         self.summary = Some(SummaryWriter::new(cf, table_bytes));
     }
@@ -148,6 +148,10 @@ impl Writer {
         }
         self.data.add_reference(key, separated, tail);
         Ok(())
+    }
+
+    fn has_format_6(&self) -> bool {
+        self.summary.is_some()
     }
 
     fn start_entry(&mut self, key: &[u8]) -> io::Result<()> {
@@ -229,7 +233,12 @@ impl Writer {
             self.indexes.push(partition(self.index.finish()));
         }
         if self.role != Role::Blob && (is_last || (self.is_partitioned && self.hashes.len() >= FILTER_KEYS)) {
-            self.filters.push(partition(bloom::build(&self.hashes)));
+            let build = if self.has_format_6() {
+                bloom::build_blocked
+            } else {
+                bloom::build_standard
+            };
+            self.filters.push(partition(build(&self.hashes)));
             self.hashes.clear();
         }
         // Aligned writes let the page cache use large folios.
@@ -315,6 +324,7 @@ impl Writer {
             ("created_at", &[0; 16]),
             (DATA_BYTES_PROPERTY, &self.unpacked_bytes.to_le_bytes()),
             ("file_size", &self.bytes().to_le_bytes()),
+            (BLOCKED_FILTER_PROPERTY, &[1]),
             ("filter_hash_type", &[0]),
             (PREFIX_PROPERTY, &[u8::from(self.role == Role::SstWithPrefixes)]),
             ("item_count", &self.entries.to_le_bytes()),
@@ -338,7 +348,7 @@ impl Writer {
             block.add(BLOB_FILES_PROPERTY.as_bytes(), Some(&Listed::encode_all(blobs)[..]));
         }
         for (name, value) in properties {
-            if name != DATA_BYTES_PROPERTY || self.summary.is_some() {
+            if self.has_format_6() || !matches!(name, DATA_BYTES_PROPERTY | BLOCKED_FILTER_PROPERTY) {
                 block.add(name.as_bytes(), Some(value));
             }
         }
