@@ -360,15 +360,18 @@ fn no_sync_succeeds_after_a_failed_one() {
     assert!(matches!(log.write(&[append(1, &[entry(7, 5)])], false), Err(Error::Poisoned)));
 }
 
-/// Each batch replaces the last entry of the previous one.
+/// Each batch replaces the last entry of the previous one. The bits of a region's ID select which are prepared, and which large.
 #[test]
 fn prepared_and_unprepared_batches_keep_their_order() {
     let dir = tempfile::tempdir().unwrap();
     let on_disk = EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).unwrap();
     for log in [&on_disk as &dyn RaftLog, &MemLog::new()] {
-        for region in 1..=8_u64 {
+        for region in 1..=64_u64 {
             let mut batches = [0, 1, 2].map(|n| {
-                let write = append(region, &[entry(6 + n, 5 + n), entry(7 + n, 5 + n)]);
+                let mut write = append(region, &[entry(6 + n, 5 + n), entry(7 + n, 5 + n)]);
+                if region & (8 << n) == 0 {
+                    write.entries[0].data = vec![1; 70_000].into();
+                }
                 if region & (1 << n) == 0 {
                     prepared(log, write)
                 } else {

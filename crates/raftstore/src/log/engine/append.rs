@@ -1,7 +1,7 @@
 //! Turns writes into the batches of `raft-engine`.
 //!
-//! Any thread can seal and encode its own writes. The thread that appends joins the results into one batch of the crate, which
-//! then computes the checksum, writes the batch and indexes its entries. The crate offers those three only as one call.
+//! Any thread can seal and encode its own writes. The thread that appends joins the small results. The crate then
+//! computes each batch's checksum, writes it and indexes its entries. It offers those three only as one call.
 
 use std::sync::atomic::Ordering;
 
@@ -16,6 +16,8 @@ use crate::metrics;
 /// The buffer of a larger batch is freed instead of reused.
 const SPARE_BYTES_MAX: usize = 512 << 10;
 const SPARES_MAX: usize = 8;
+/// Copying a larger batch costs more than a system call of its own.
+const JOINED_BYTES_MAX: usize = 64 << 10;
 
 /// Writes in the form in which they are stored.
 #[derive(Debug)]
@@ -33,7 +35,7 @@ impl EngineLog {
         Some(Encoded { batch, epoch })
     }
 
-    /// Appends all parts as one atomic batch.
+    /// Appends the parts in order, each atomically. With `sync` they form one batch, as release 0.5.0 requires.
     pub(super) fn append_parts<'a>(
         &self,
         parts: impl Iterator<Item = (&'a [RaftWrite], Option<Encoded>)>,
@@ -46,6 +48,9 @@ impl EngineLog {
             // The key of an earlier epoch may have been retired, after a reseal that did not see these entries.
             match (encoded.filter(|encoded| encoded.epoch == self.keyring.epoch()), &mut joined) {
                 (Some(Encoded { batch, .. }), None) => joined = Some(batch),
+                (Some(Encoded { batch, .. }), Some(joined)) if !sync && batch.approximate_size() > JOINED_BYTES_MAX => {
+                    self.write_joined(std::mem::replace(joined, batch), false)?;
+                }
                 (Some(Encoded { mut batch, .. }), Some(joined)) => {
                     let bytes = batch.approximate_size();
                     joined.merge(&mut batch).map_err(self.failed("write"))?;
@@ -57,11 +62,15 @@ impl EngineLog {
                 }
             }
         }
-        let Some(mut joined) = joined else { return Ok(()) };
-        let bytes = joined.approximate_size();
-        self.write_batch(&mut joined, sync)?;
+        joined.map_or(Ok(()), |joined| self.write_joined(joined, sync))?;
         self.appended.fetch_add(entries, Ordering::Relaxed);
         metrics::LOG_ENTRIES.inc_by(entries);
+        Ok(())
+    }
+
+    fn write_joined(&self, mut joined: LogBatch, sync: bool) -> Result<()> {
+        let bytes = joined.approximate_size();
+        self.write_batch(&mut joined, sync)?;
         self.maybe_keep_spare(joined, bytes);
         Ok(())
     }
