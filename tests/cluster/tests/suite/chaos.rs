@@ -20,7 +20,7 @@ mod network;
 mod process;
 mod recovery;
 mod relays;
-mod value;
+pub mod value;
 mod watch;
 
 use std::fs::File;

@@ -2,6 +2,7 @@
 
 mod backup;
 mod chaos;
+mod compression;
 mod etcd;
 mod pd_members;
 mod process;

@@ -1,7 +1,8 @@
 //! All features at once, on real processes, checked against a model.
 //!
 //! [`workloads`] run transactions, raw writes, imports, backups and restores, while GC, compactions, splits, merges and moves
-//! rearrange the data. [`counters`] and [`leases`] use `run`, `apply` and TTLs. A campaign adds [`entry_clients`].
+//! rearrange the data. [`counters`] and [`leases`] use `run`, `apply` and TTLs, and [`documents`] covers compression.
+//! A campaign adds [`entry_clients`].
 //!
 //! [`faults`] injects the overlapping faults of a seeded [`plan`]. Each read must match the model, no process may exit, and
 //! [`probes`] must find the [`availability`] that Ferrite promises. In the end the cluster must be healthy, with equal replicas
@@ -14,6 +15,7 @@ mod balancer;
 mod continuous_backup;
 mod counters;
 mod damage;
+mod documents;
 mod entry_clients;
 mod faults;
 mod flood;
@@ -45,6 +47,7 @@ use base::MonoTime;
 use client::{Api, ClientOptions, Keyspace, RawClient, TxnClient};
 use continuous_backup::ContinuousBackup;
 use counters::Counters;
+use documents::Documents;
 use entry_clients::EntryClients;
 use faults::Faults;
 use go_client::GoClient;
@@ -96,7 +99,7 @@ expired-sweep = "3s"
 [engine]
 memtable-size = "1MiB"
 cache-size = "1MiB"
-blob-threshold = "64B"
+blob-threshold = "512B"
 [raft]
 log-entries-max = 200
 log-bytes-max = "1GiB"
@@ -117,7 +120,7 @@ data-key-rotation-period = "5s"
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// A run continues until each of these events has happened, so that even a short one covers them.
-const REQUIRED_EVENTS: [&str; 14] = [
+const REQUIRED_EVENTS: [&str; 15] = [
     "raw write",
     "transaction",
     "run",
@@ -132,6 +135,7 @@ const REQUIRED_EVENTS: [&str; 14] = [
     "split",
     "move",
     "GC",
+    "dictionary",
 ];
 
 /// The reasons of the status that outlast the kills of nodes and commands. They describe neither the stores nor the requests.
@@ -375,6 +379,7 @@ async fn run(faults: &mut Faults, api: Api, dir: &Path, campaign: Option<Duratio
         is_over: AtomicBool::new(false),
     });
     run.ctl_until_success(&["rule", "check", "--strict"]).await?;
+    let documents = Documents::create("json-", &faults.testbed.cluster, &run, seed).await?;
     let many_regions = ManyRegions::create(&faults.testbed.cluster, &run).await?;
     let mut clients = Clients {
         bank: Bank::open(&endpoints, &options, seed, 2).await?,
@@ -387,6 +392,7 @@ async fn run(faults: &mut Faults, api: Api, dir: &Path, campaign: Option<Duratio
             entries => Some(EntryClients::start(&run, entries, &options, seed).await?),
         },
     };
+    start(&mut clients.workloads, &run, seed, documents);
     if let Some(workload) = many_regions {
         start(&mut clients.workloads, &run, seed, workload);
     }
@@ -416,7 +422,9 @@ fn start_workloads(run: &Arc<Run>, seed: u64) -> JoinSet<Result<()>> {
         &mut tasks,
         run,
         seed,
-        Maintenance(["account-", "count-", "follow-", "import-", "lease-", "restore-", "write-"]),
+        Maintenance([
+            "account-", "count-", "follow-", "import-", "json-", "lease-", "restore-", "write-",
+        ]),
     );
     if run.api != Api::V1 {
         start(&mut tasks, run, seed, Expiry::new("ttl-"));

@@ -59,8 +59,9 @@ fn keys(round: usize) -> [Bytes; 2] {
     ["a", "z"].map(|prefix| format!("{prefix}{round}").into())
 }
 
+/// The largest values are compressed in the logs as soon as the cluster level allows that.
 fn value(kind: &str, round: usize) -> Bytes {
-    format!("{kind}{round}").repeat([1, 100][round % 2]).into()
+    format!("{kind}{round}").repeat([1, 100, 1, 600][round % 4]).into()
 }
 
 pub async fn write(raw: &RawClient, txn: &TxnClient, round: usize) {

@@ -2,6 +2,8 @@
 
 use super::load::{self, Load, ROUNDS_FOR_SNAPSHOT};
 use super::*;
+use crate::chaos::value;
+use crate::compression::Compression;
 
 /// Each kind of node. The PD members come first, so node `n` is the member `pd-{n + 1}`.
 const PARTS: [Part; 5] = [Part::Both, Part::Pd, Part::Pd, Part::Store, Part::Store];
@@ -72,6 +74,19 @@ fn must_be_rejected(node: &mut Node, reason: &str) {
     assert!(log.lines().rev().take(5).any(|line| line.contains(reason)), "{log}");
 }
 
+fn compact_and_count_dictionaries(cluster: &Cluster) -> f64 {
+    ctl(ferrite(), cluster, &["compact"], "");
+    let count = |node: usize| Compression::of(cluster.nodes[node].status).unwrap().dictionaries;
+    cluster.stores().into_iter().map(count).sum()
+}
+
+/// Returns 200 KB of JSON in key order.
+fn documents(batch: usize) -> Vec<client::Pair> {
+    let keys = (0..200).map(|number| format!("{number:03}-{batch}"));
+    keys.map(|key| (key.clone().into(), value::json(&key, 1, 1000).into()))
+        .collect()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_goes_there_and_back_until_the_upgrade_is_finished() {
     let (mut cluster, old) = (old_cluster(&PARTS, "small.toml"), old_binary());
@@ -82,6 +97,7 @@ async fn every_node_goes_there_and_back_until_the_upgrade_is_finished() {
     // The old release must also read the directory and the region that this version has created.
     cluster.add_store().must_be_ready();
     ctl(ferrite(), &cluster, &["region", "--txn", "--split-at", "a5"], "");
+    assert_eq!(compact_and_count_dictionaries(&cluster), 0.0);
     for node in (0..cluster.nodes.len()).rev() {
         replace(&mut cluster, &mut load, node, &old).await;
         must_wait_for_release(&cluster);
@@ -94,6 +110,7 @@ async fn every_node_goes_there_and_back_until_the_upgrade_is_finished() {
     }
     assert_eq!(level(&cluster), old_level());
     must_finish_upgrade(&cluster);
+    assert!(compact_and_count_dictionaries(&cluster) > 0.0);
     for (node, reason) in [(0, LOG_REJECTED), (1, LOG_REJECTED), (3, STORE_REJECTED)] {
         stop_safely(&mut cluster, node);
         must_have_no_way_back(&mut cluster.nodes[node], reason);
@@ -141,6 +158,46 @@ async fn the_release_opens_the_directory_of_a_killed_node_until_the_upgrade_is_f
         let (raw, txn) = connect(&cluster).await;
         for round in 0..3 * ROUNDS {
             load::verify(&raw, &txn, round).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn json_is_compressed_only_after_the_upgrade_is_finished() {
+    let (mut cluster, old) = (old_cluster(&[Part::Both], "small.toml"), old_binary());
+    // Each turn leaves one batch in the bottom level and one in the logs, for the next binary to read.
+    for (turn, next) in [ferrite(), &old, ferrite(), ferrite()].into_iter().enumerate() {
+        let is_finished = turn == 3;
+        if is_finished {
+            must_finish_upgrade(&cluster);
+            // The metrics must not include entries that were applied again after the last kill.
+            cluster.nodes[0].stop();
+            start(&mut cluster, 0, ferrite());
+        }
+        let (raw, txn) = connect(&cluster).await;
+        for batch in [2 * turn, 2 * turn + 1] {
+            ctl(ferrite(), &cluster, &["compact"], "");
+            raw.batch_put(documents(batch)).await.unwrap();
+            let changes = documents(batch).into_iter().map(|(key, value)| (key, Some(value)));
+            txn.write(changes.collect(), Default::default()).await.unwrap();
+        }
+        let seen = Compression::of(cluster.nodes[0].status).unwrap();
+        cluster.nodes[0].kill();
+        if is_finished {
+            assert!(seen.is_everywhere(), "{seen:?}");
+        } else {
+            // The Raft log's figure says nothing here, because a start applies entries again without writing them.
+            assert!(!seen.is_in_wal && seen.dictionaries == 0.0, "{seen:?}");
+            must_have_old_formats(&cluster.nodes[0]);
+        }
+
+        start(&mut cluster, 0, next);
+        let (raw, txn) = connect(&cluster).await;
+        let snapshot = txn.snapshot(txn.timestamp().await.unwrap());
+        for expected in (0..2 * turn + 2).map(documents) {
+            let keys: Vec<_> = expected.iter().map(|(key, _)| key.clone()).collect();
+            assert!(raw.batch_get(keys.clone()).await.unwrap() == expected, "turn {turn}");
+            assert!(snapshot.batch_get(keys).await.unwrap() == expected, "turn {turn}");
         }
     }
 }

@@ -27,6 +27,7 @@ pub struct Table {
     pub model: Model,
     prefix: &'static str,
     values_written: u64,
+    has_documents: bool,
 }
 
 /// Returns the key with this number. Keys sort by number.
@@ -50,21 +51,33 @@ impl Table {
             model: Model::default(),
             prefix,
             values_written: 0,
+            has_documents: false,
         }
     }
 
-    /// Returns puts of new values for up to `keys_max` keys. A few values are large.
+    /// Returns a table with large batches of JSON values, which are too small for blob files and so fill SSTs.
+    pub fn of_documents(kind: Kind, prefix: &'static str) -> Table {
+        Table {
+            has_documents: true,
+            ..Table::new(kind, prefix)
+        }
+    }
+
+    /// Returns puts of new values for up to `keys_max` keys. A few values are large, and most compress.
     pub fn random_puts(&mut self, random: &mut StdRng, keys_max: u32) -> Changes {
         let mut puts = Changes::new();
         for _ in 0..random.random_range(1..=keys_max) {
             let key = key(self.prefix, random.random_range(0..KEYS));
             let size = match random.random_range(0..100) {
+                _ if self.has_documents => random.random_range(200..480),
                 0 => random.random_range(50_000..600_000),
                 1..30 => random.random_range(200..4000),
                 _ => random.random_range(30..200),
             };
             self.values_written += 1;
-            puts.insert(key.clone(), Some(value::of(&key, self.values_written, size).into()));
+            let is_json = self.has_documents || random.random_ratio(3, 4);
+            let build = if is_json { value::json } else { value::of };
+            puts.insert(key.clone(), Some(build(&key, self.values_written, size).into()));
         }
         puts
     }
@@ -89,7 +102,7 @@ impl Table {
     }
 
     async fn write_raw(&mut self, run: &Run, random: &mut StdRng) -> Result<()> {
-        let mut changes = self.random_puts(random, 8);
+        let mut changes = self.random_puts(random, self.batch_keys_max());
         let result = match random.random_range(0..20) {
             0 => {
                 let numbers = random_range(random, 40);
@@ -115,7 +128,7 @@ impl Table {
     }
 
     async fn write_txn(&mut self, run: &Run, random: &mut StdRng) -> Result<()> {
-        let mut changes = self.random_puts(random, 8);
+        let mut changes = self.random_puts(random, self.batch_keys_max());
         for value in changes.values_mut() {
             value.take_if(|_| random.random_ratio(1, 5));
         }
@@ -208,6 +221,10 @@ impl Table {
         let extra = pairs.next().map(|(key, _)| key);
         ensure!(extra.is_none(), "{extra:?} is out of order or outside the range");
         Ok(())
+    }
+
+    fn batch_keys_max(&self) -> u32 {
+        if self.has_documents { KEYS / 2 } else { 8 }
     }
 
     fn key_range(&self, numbers: &Range<u32>) -> Range<String> {

@@ -224,7 +224,7 @@ impl Workload for Expiry {
 }
 
 /// Splits regions within these key prefixes, moves replicas and leaders, and compacts stores. PD merges the regions again.
-pub struct Maintenance(pub [&'static str; 7]);
+pub struct Maintenance(pub [&'static str; 8]);
 
 impl Workload for Maintenance {
     const PAUSE: Duration = Duration::from_secs(2);
@@ -289,7 +289,7 @@ async fn run_or_kill(run: &Run, random: &mut StdRng, args: &[&str]) -> Result<bo
     Ok(output?.status.success())
 }
 
-async fn verify_all(tables: &mut [Table], run: &Run) -> Result<()> {
+pub async fn verify_all(tables: &mut [Table], run: &Run) -> Result<()> {
     for table in tables {
         table.verify(run).await?;
     }
