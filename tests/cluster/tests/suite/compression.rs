@@ -4,9 +4,11 @@ use std::net::SocketAddr;
 
 #[derive(Debug)]
 pub struct Compression {
-    /// A log counts as compressed if it has received fewer bytes than the keys and values in it have.
-    pub is_in_raft_log: bool,
-    pub is_in_wal: bool,
+    /// The keys and values that the engine has received.
+    plain_bytes: f64,
+    /// Includes the zeros that prepare a new file, and the entries that a key rotation copies.
+    raft_log_bytes: f64,
+    wal_bytes: f64,
     /// The SSTs that were written with a dictionary.
     pub dictionaries: f64,
 }
@@ -19,15 +21,33 @@ impl Compression {
             let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             value.map_or(0.0, |value| value.parse::<f64>().expect("a number"))
         };
-        let compressed = 1.0..0.9 * metric("ferrite_engine_write_bytes_total");
         Some(Compression {
-            is_in_raft_log: compressed.contains(&metric("ferrite_raftstore_log_written_bytes_total")),
-            is_in_wal: compressed.contains(&metric("ferrite_engine_wal_written_bytes_total")),
+            plain_bytes: metric("ferrite_engine_write_bytes_total"),
+            raft_log_bytes: metric("ferrite_raftstore_log_written_bytes_total"),
+            wal_bytes: metric("ferrite_engine_wal_written_bytes_total"),
             dictionaries: metric("ferrite_engine_dictionaries_total"),
         })
     }
 
+    /// Counts the bytes only from `earlier` on.
+    pub fn with_bytes_since(self, earlier: &Compression) -> Compression {
+        Compression {
+            plain_bytes: self.plain_bytes - earlier.plain_bytes,
+            raft_log_bytes: self.raft_log_bytes - earlier.raft_log_bytes,
+            wal_bytes: self.wal_bytes - earlier.wal_bytes,
+            ..self
+        }
+    }
+
+    pub fn is_in_wal(&self) -> bool {
+        self.is_compressed(self.wal_bytes)
+    }
+
     pub fn is_everywhere(&self) -> bool {
-        self.is_in_raft_log && self.is_in_wal && self.dictionaries > 0.0
+        self.is_compressed(self.raft_log_bytes) && self.is_in_wal() && self.dictionaries > 0.0
+    }
+
+    fn is_compressed(&self, log_bytes: f64) -> bool {
+        (1.0..0.9 * self.plain_bytes).contains(&log_bytes)
     }
 }

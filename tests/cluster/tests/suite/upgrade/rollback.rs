@@ -187,7 +187,7 @@ async fn json_is_compressed_only_after_the_upgrade_is_finished() {
             assert!(seen.is_everywhere(), "{seen:?}");
         } else {
             // The Raft log's figure says nothing here, because a start applies entries again without writing them.
-            assert!(!seen.is_in_wal && seen.dictionaries == 0.0, "{seen:?}");
+            assert!(!seen.is_in_wal() && seen.dictionaries == 0.0, "{seen:?}");
             must_have_old_formats(&cluster.nodes[0]);
         }
 

@@ -9,9 +9,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use test_cluster::Cluster;
 
-use super::table::Table;
+use super::table::{Table, if_available};
 use super::{RECOVERY_TIMEOUT, Run, Workload};
 use crate::chaos::model::Kind;
+use crate::chaos::value;
 use crate::compression::Compression;
 
 const WRITES_PER_COMPACTION: usize = 8;
@@ -35,7 +36,7 @@ impl Documents {
                 }
             }
             run.ctl_until_success(&["compact"]).await?;
-            let seen = Vec::from_iter(statuses.iter().filter_map(|status| Compression::of(*status)));
+            let seen = observe_large_write(run, &format!("{prefix}large"), &statuses).await?;
             if seen.iter().any(Compression::is_everywhere) {
                 let stores = statuses.into_iter().map(|status| (status, 0.0)).collect();
                 return Ok(Documents { tables, stores });
@@ -70,4 +71,16 @@ impl Workload for Documents {
     async fn verify(&mut self, run: &Run) -> Result<()> {
         super::workloads::verify_all(&mut self.tables, run).await
     }
+}
+
+/// Measures the logs during one write. Over a longer time, key rotations would write more than compression saves.
+async fn observe_large_write(run: &Run, key: &str, statuses: &[SocketAddr]) -> Result<Vec<Compression>> {
+    let observe = || statuses.iter().map(|status| Compression::of(*status));
+    let (value, before) = (value::json(key, 1, 2 << 20), Vec::from_iter(observe()));
+    if_available(run.raw.put(key.to_owned(), value).await)?;
+    if_available(run.raw.delete(key.to_owned()).await)?;
+    Ok(observe()
+        .zip(before)
+        .filter_map(|(after, before)| Some(after?.with_bytes_since(&before?)))
+        .collect())
 }
