@@ -6,6 +6,8 @@ use std::process::Output;
 use std::time::Duration;
 
 use client::{ClientOptions, RawClient};
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 
 use crate::process::{Server, TIMEOUT, assert_rejected, must, run_in};
 
@@ -19,8 +21,11 @@ fn key(number: u32) -> String {
     format!("key-{number:05}")
 }
 
-fn value(number: u32) -> String {
-    format!("{number:05}-").repeat(VALUE_BYTES / 6)
+/// The values do not compress, so that each batch takes its full size in the Raft log.
+fn value(number: u32) -> Vec<u8> {
+    let mut value = vec![0; VALUE_BYTES];
+    SmallRng::seed_from_u64(number.into()).fill_bytes(&mut value);
+    value
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
@@ -92,7 +97,7 @@ async fn check(server: &mut Server, deadline: Duration) -> Result<(), String> {
     for number in 0..KEYS {
         // Stop at the first failure, because later reads would fail too.
         let found = client.get(key(number)).await.map_err(|error| format!("{error:?}"))?;
-        assert_eq!(found.as_deref(), Some(value(number).as_bytes()), "key {number}");
+        assert_eq!(found.as_deref(), Some(value(number).as_slice()), "key {number}");
     }
     Ok(())
 }
