@@ -27,7 +27,6 @@ mod new_tenant;
 mod offline;
 mod output;
 mod point_in_time;
-pub mod private_file;
 mod profile;
 mod progress;
 mod range;
@@ -64,10 +63,8 @@ use text::Form;
 
 pub use agent::{AgentArgs, check_agent_config, run_agent};
 pub use backup::redact_urls;
-pub use certificates::{Issuer, Subject};
 pub use help::with_grouped_help;
 pub use offline::{LoadSettings, Settings};
-pub use profile::write_profile;
 pub use unsafe_recovery::remove_failed_stores;
 
 const EXAMPLES: &str = r#"Examples:

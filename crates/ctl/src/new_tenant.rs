@@ -12,6 +12,7 @@ use bytes::Bytes;
 use client::{Api, ClientOptions, Profile, RawClient};
 use futures::FutureExt as _;
 use futures::future::{join_all, select_ok};
+use issuer::{Issuer, Subject, write_profile};
 use net::security::SecurityConfig;
 use proto::ferrite_pd::MakeKeyspaceRequest;
 use proto::ferrite_tenant::Access;
@@ -19,9 +20,7 @@ use proto::ferrite_tenant::grant::Scope;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use serde_json::{Value, json};
 
-use crate::certificates::{Issuer, Subject};
 use crate::output::Output;
-use crate::profile::write_profile;
 use crate::schedule::asked;
 use crate::tenants::Link;
 use crate::{Args, endpoints};

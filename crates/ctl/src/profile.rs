@@ -1,13 +1,10 @@
-//! Applies `--profile`, and writes the files that [`Profile`] reads.
-
-use std::path::Path;
+//! Applies `--profile`.
 
 use clap::ArgMatches;
 use clap::error::ErrorKind;
 use client::Profile;
-use tls::authority::Files;
 
-use crate::{Args, Command, private_file};
+use crate::{Args, Command};
 
 impl Args {
     /// Takes the connection's options from the profile. Flags override `--profile`, which overrides the variables. Those
@@ -35,22 +32,4 @@ impl Args {
         }
         Ok(())
     }
-}
-
-/// Writes a profile with the certificates in `files`, and the `settings` that have a value. An existing profile keeps its own
-/// settings, which someone may have edited.
-pub fn write_profile(path: &Path, settings: &[(&str, String)], files: &Files) -> anyhow::Result<()> {
-    let existing = private_file::read_optional(path)?.unwrap_or_default();
-    let mut text = match existing.split_once("-----BEGIN") {
-        Some((head, _)) => head.to_owned(),
-        None => {
-            let settings = settings.iter().filter(|(_, value)| !value.is_empty());
-            let lines = String::from_iter(settings.map(|(name, value)| format!("{name} = {value}\n")));
-            format!("# A Ferrite profile. Keep it secret, because it contains a private key.\n{lines}")
-        }
-    };
-    for file in [&files.cert, &files.key, &files.ca] {
-        text += &private_file::read(file)?;
-    }
-    private_file::write(path, &text)
 }

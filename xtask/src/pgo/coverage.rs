@@ -83,7 +83,7 @@ mod tests {
 
     /// Test support, and crates that do no work of their own for a client's request.
     const EXCEPTIONS: &str =
-        "config-file ctl dashboard ferrite history http-guard rocksdb-table sim sync test-cluster test-pd testkit";
+        "config-file ctl dashboard ferrite history http-guard issuer rocksdb-table sim sync test-cluster test-pd testkit";
 
     #[test]
     fn a_path_needs_a_frequent_function_of_its_own() {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base::WallTime;
 use crypto::{KeySource, MasterKey};
-use ctl::{Issuer, Subject, private_file};
+use issuer::{Issuer, Subject, private_file};
 
 use super::plan::{ADMIN, ENTRY_PORT, MONITOR, PD_PORT, Plan};
 use super::zones::{PD_MEMBERS, ZoneArg, Zones};
@@ -95,7 +95,7 @@ pub fn run(args: &CreateArgs) -> Result<()> {
     let (admin, _) = issuer.issue(&Subject::named(ADMIN), args.days)?;
     let settings = [("endpoints", PD_PORT), ("entry-endpoints", ENTRY_PORT)];
     let settings = settings.map(|(name, port)| (name, plan.members(port).join(",")));
-    ctl::write_profile(&dir.join(ADMIN_PROFILE), &settings, &admin)?;
+    issuer::write_profile(&dir.join(ADMIN_PROFILE), &settings, &admin)?;
 
     eprintln!(
         "Wrote the bundles and {ADMIN_PROFILE}, with certificates for {} days.",

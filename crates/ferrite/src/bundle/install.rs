@@ -8,7 +8,7 @@ use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use ctl::private_file;
+use issuer::private_file;
 use tls::{NodeCertificate, Pem};
 
 use super::{AGENT_CONFIG, Bundle, CA, CONFIG_DIR, DATA_DIR, KEYS, SERVER_CONFIG, identity_files, lock, merge, systemd};
