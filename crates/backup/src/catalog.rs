@@ -29,14 +29,14 @@ pub async fn list(location: &Location, options: &ReadOptions) -> Result<Vec<Entr
 }
 
 /// The directories directly below `parent` that may have a backup.
-pub(crate) async fn children(parent: &Directory) -> Result<Vec<Directory>> {
+pub async fn children(parent: &Directory) -> Result<Vec<Directory>> {
     let names = parent.list().await?.directories;
     let names = names.iter().filter(|name| *name != LOST_AND_FOUND);
     names.map(|name| parent.join(name)).collect()
 }
 
 /// Describes the backups in `directories`, oldest first.
-pub(crate) async fn describe(directories: Vec<Directory>, options: &ReadOptions) -> Vec<Entry> {
+pub async fn describe(directories: Vec<Directory>, options: &ReadOptions) -> Vec<Entry> {
     let read = stream::iter(directories)
         .map(|directory| Entry::read(directory, options))
         .buffered(FILES_AT_ONCE);
@@ -117,6 +117,6 @@ async fn run_checks(
 }
 
 /// The name of the file with which a prune announces that it deletes the backup with this ID.
-pub(crate) fn pruning_marker(id: &str) -> String {
+pub fn pruning_marker(id: &str) -> String {
     format!("PRUNING_{id}")
 }

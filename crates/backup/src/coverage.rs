@@ -44,7 +44,7 @@ impl Coverage {
     }
 
     /// Describes a span that no user has selected. Unless it is within one keyspace, its keys keep their prefix.
-    pub(crate) fn of_any(api: ApiVersion, span: &Span) -> Coverage {
+    pub fn of_any(api: ApiVersion, span: &Span) -> Coverage {
         let coverage = Coverage::of(api, std::slice::from_ref(span));
         let whole = span::of_client(coverage.keyspace_id, &KeyRange::default(), span.family() == Family::Txn);
         if span::select(span, &[whole]).as_ref() == Some(span) {
@@ -78,7 +78,7 @@ mod tests {
     use client::Keyspace;
 
     use super::*;
-    use crate::job::Selection;
+    use crate::Selection;
 
     #[test]
     fn only_a_span_within_a_keyspace_is_attributed_to_it() {

@@ -1,6 +1,6 @@
 //! Online backup and restore, to a shared directory or an object store.
 //!
-//! A [`job`] runs in `ferrite ctl` and only coordinates. The data moves directly between each [`store`] and the [`Location`].
+//! A job of the `recovery` crate only coordinates. The data moves directly between each [`store`] and the [`Location`].
 //!
 //! - **Backup.** The job takes a timestamp, protects it from GC, and asks each region's leader to export its range. One call
 //!   writes one file of bounded size and returns a *piece*: the range that it covered. Pieces do not depend on region boundaries,
@@ -16,37 +16,38 @@
 //!
 //! The modules form layers, which `tests.rs` lists and enforces.
 
-mod blocking;
+pub mod blocking;
 pub mod catalog;
-mod checksum;
+pub mod checksum;
 mod config;
 mod coverage;
-mod data_file;
-mod directory;
-mod envelope;
-mod error;
-mod hold;
-mod invariants;
-pub mod job;
+pub mod data_file;
+pub mod directory;
+pub mod envelope;
+pub mod error;
+pub mod hold;
+pub mod invariants;
 mod local;
 mod location;
 pub mod log;
 pub mod policy;
 pub mod prune;
-mod rewrite;
-pub mod scheduled;
-mod span;
+pub mod remote;
+pub mod rewrite;
+pub mod selection;
+pub mod span;
 pub mod store;
-mod stored;
-mod summary;
+pub mod stored;
+pub mod summary;
 #[cfg(test)]
 mod tests;
-mod tikv;
+pub mod tikv;
 
 pub use config::BackupConfig;
 pub use coverage::Coverage;
 pub use error::{Error, Result};
 pub use location::{Location, redact_urls};
+pub use selection::Selection;
 pub use tikv::{EncryptionKey, ReadOptions};
 
 use rand::rngs::StdRng;
@@ -76,7 +77,7 @@ impl Progress {
         }
     }
 
-    fn start(phase: &'static str, total: u64, report: Report) -> Progress {
+    pub fn start(phase: &'static str, total: u64, report: Report) -> Progress {
         let progress = Progress {
             total,
             ..Progress::phase(phase)
@@ -85,7 +86,7 @@ impl Progress {
         progress
     }
 
-    fn advance(&mut self, done: u64, bytes: u64, report: Report) {
+    pub fn advance(&mut self, done: u64, bytes: u64, report: Report) {
         self.done += done;
         self.bytes += bytes;
         report(*self);
@@ -93,6 +94,6 @@ impl Progress {
 }
 
 /// Returns 16 random hexadecimal digits.
-fn random_id() -> String {
+pub fn random_id() -> String {
     format!("{:016x}", StdRng::from_os_rng().random::<u64>())
 }

@@ -39,7 +39,7 @@ impl Location {
         self.1.as_ref()
     }
 
-    pub(crate) fn from_wire(storage: Option<StorageBackend>) -> Result<Location> {
+    pub fn from_wire(storage: Option<StorageBackend>) -> Result<Location> {
         let StorageBackend { backend, encrypted } = storage.unwrap_or_default();
         let (backend, key) = match encrypted {
             Some(encrypted) => {
@@ -54,7 +54,7 @@ impl Location {
     }
 
     /// Makes explicit what BR means where `ferrite ctl` means something else.
-    pub(crate) fn adapt_from_br(storage: &mut Option<StorageBackend>) {
+    pub fn adapt_from_br(storage: &mut Option<StorageBackend>) {
         match storage.as_mut().and_then(|storage| storage.backend.as_mut()) {
             Some(Backend::S3(s3)) => _ = s3.force_path_style.get_or_insert(false),
             // BR prefers the SAS token to the key.
@@ -63,7 +63,7 @@ impl Location {
         }
     }
 
-    pub(crate) fn to_wire(&self) -> Option<StorageBackend> {
+    pub fn to_wire(&self) -> Option<StorageBackend> {
         let storage = StorageBackend {
             backend: Some(self.0.clone()),
             encrypted: None,
@@ -76,12 +76,12 @@ impl Location {
         })
     }
 
-    pub(crate) fn local_path(&self) -> Option<&Path> {
+    pub fn local_path(&self) -> Option<&Path> {
         matches!(self.0, Backend::Local(_)).then(|| Path::new(self.path()))
     }
 
     /// The storage class of new data files, or an empty string for the bucket's default.
-    pub(crate) fn storage_class(&self) -> &str {
+    pub fn storage_class(&self) -> &str {
         match &self.0 {
             Backend::Local(_) => "",
             Backend::S3(s3) => &s3.storage_class,
@@ -91,7 +91,7 @@ impl Location {
     }
 
     /// The address of the storage service, or an empty string for the provider's default.
-    pub(crate) fn endpoint(&self) -> &str {
+    pub fn endpoint(&self) -> &str {
         match &self.0 {
             Backend::Local(_) => "",
             Backend::S3(s3) => &s3.endpoint,
@@ -101,7 +101,7 @@ impl Location {
     }
 
     /// Follows a relative path within the same bucket or file system.
-    pub(crate) fn join(&self, relative: &str) -> Location {
+    pub fn join(&self, relative: &str) -> Location {
         self.with_path(segments(&format!("{}/{relative}", self.path())).join("/"))
     }
 
@@ -117,14 +117,14 @@ impl Location {
     }
 
     /// The relative path to `other`, unless that is in another bucket.
-    pub(crate) fn path_to(&self, other: &Location) -> Option<String> {
+    pub fn path_to(&self, other: &Location) -> Option<String> {
         let (from, to) = (segments(self.path()), segments(other.path()));
         let shared = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
         (self.root() == other.root()).then(|| "../".repeat(from.len() - shared) + &to[shared..].join("/"))
     }
 
     /// Removes credentials from a message of the storage service or its client, which may quote a request.
-    pub(crate) fn redact(&self, mut message: String) -> String {
+    pub fn redact(&self, mut message: String) -> String {
         let secrets: &[&String] = match &self.0 {
             Backend::Local(_) => &[],
             Backend::S3(s3) => &[&s3.session_token, &s3.secret_access_key, &s3.access_key, &s3.external_id],

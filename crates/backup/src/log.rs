@@ -15,15 +15,15 @@
 //!
 //! `window` computes what can be restored from the names of the files alone. `docs/reference/formats.md` describes them.
 
-pub(crate) mod changes;
-pub(crate) mod clock;
-pub(crate) mod gaps;
+pub mod changes;
+pub mod clock;
+pub mod gaps;
 mod holes;
 mod listing;
-pub(crate) mod name;
-pub(crate) mod newest;
+pub mod name;
+pub mod newest;
 mod verify;
-pub(crate) mod window;
+pub mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,14 +44,14 @@ use crate::stored::{Entry, is_removed};
 use crate::{Coverage, Error, Location, Result, policy, span};
 
 /// The name of the log's directory.
-pub(crate) const DIRECTORY: &str = "log";
+pub const DIRECTORY: &str = "log";
 /// The file with the [`LogHeader`].
-pub(crate) const HEADER: &str = "LOG";
+pub const HEADER: &str = "LOG";
 /// The file with the [`LogIdentity`].
-pub(crate) const IDENTITY: &str = "ID";
+pub const IDENTITY: &str = "ID";
 /// The prefix of the file with the [`LogTenants`].
-pub(crate) const TENANTS: &str = "TENANTS_";
-pub(crate) const REQUESTS_AT_ONCE: usize = 16;
+pub const TENANTS: &str = "TENANTS_";
+pub const REQUESTS_AT_ONCE: usize = 16;
 
 /// The moment that a restore returns to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ pub struct Gap {
 }
 
 /// A log as it was when its files were listed.
-pub(crate) struct Log {
+pub struct Log {
     pub directory: Directory,
     pub header: LogHeader,
     pub tracks: Vec<Track>,
@@ -112,7 +112,7 @@ pub(crate) struct Log {
 }
 
 /// The part of a log that follows one family.
-pub(crate) struct Track {
+pub struct Track {
     pub span: Span,
     pub directory: Directory,
     /// The segments whose change files all exist, in ascending order of their start.
@@ -157,7 +157,7 @@ pub async fn windows(location: &Location, backups: &[Entry]) -> Result<Option<Wi
 }
 
 /// Returns the ID of the log in `directory`, or an empty string if it has none that can be read.
-pub(crate) async fn read_id(directory: &Directory) -> Result<String> {
+pub async fn read_id(directory: &Directory) -> Result<String> {
     match directory.read_message::<LogIdentity>(IDENTITY).await {
         Err(error) if error.is_bad_backup() => Ok(String::new()),
         read => Ok(read?.0.id),
@@ -193,7 +193,7 @@ impl Windows {
 }
 
 impl Interval {
-    pub(crate) fn of_gap(gap: &ferrite_backup::Gap) -> Interval {
+    pub fn of_gap(gap: &ferrite_backup::Gap) -> Interval {
         Interval {
             from: Ts(gap.after_ts.saturating_add(1)),
             to: Ts(gap.before_ts.saturating_sub(1)),
@@ -201,7 +201,7 @@ impl Interval {
     }
 
     /// The times that are in one of the gaps, as the result of [`window::union`].
-    pub(crate) fn of_gaps(gaps: &[ferrite_backup::Gap]) -> Vec<Interval> {
+    pub fn of_gaps(gaps: &[ferrite_backup::Gap]) -> Vec<Interval> {
         let times = gaps.iter().map(Interval::of_gap);
         window::union(times.filter(|times| times.from <= times.to).collect())
     }
@@ -421,6 +421,6 @@ impl Track {
 }
 
 /// The name of a track's directory.
-pub(crate) fn track_name(span: &Span) -> &'static str {
+pub fn track_name(span: &Span) -> &'static str {
     if span.family() == Family::Txn { "txn" } else { "raw" }
 }

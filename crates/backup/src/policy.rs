@@ -16,7 +16,7 @@ use proto::ferrite_tenant::{Enforcement, Grant, Policy};
 use crate::span;
 
 /// The policy that a backup or a log has recorded for its keys.
-pub(crate) struct Record {
+pub struct Record {
     pub policy: Policy,
     pub spans: Vec<Span>,
     /// The record says nothing about other keyspaces. `None` for a log, which [inherits](inherit) those.
@@ -45,7 +45,7 @@ pub fn take_other_keyspaces(policy: &mut Policy, ids: &BTreeSet<u32>) -> Policy 
 }
 
 /// Updates `policy` from other records of the same cluster. Older ones do not count.
-pub(crate) fn update(policy: &mut Policy, mut records: Vec<Record>) {
+pub fn update(policy: &mut Policy, mut records: Vec<Record>) {
     records.retain(|record| record.policy.version >= policy.version);
     records.sort_by_key(|record| record.policy.version);
     for record in records {
@@ -62,7 +62,7 @@ pub(crate) fn update(policy: &mut Policy, mut records: Vec<Record>) {
 }
 
 /// Returns the next record of a log: what PD knows now, and what it has lost since the `previous` record.
-pub(crate) fn inherit(mut current: LogTenants, mut previous: LogTenants) -> LogTenants {
+pub fn inherit(mut current: LogTenants, mut previous: LogTenants) -> LogTenants {
     let (ids, names): (BTreeSet<_>, BTreeSet<_>) = current.keyspaces.iter().map(|known| (known.id, &known.name)).unzip();
     previous
         .keyspaces
@@ -78,7 +78,7 @@ pub(crate) fn inherit(mut current: LogTenants, mut previous: LogTenants) -> LogT
     current
 }
 
-pub(crate) fn has_keyspace(spans: &[Span], id: u32) -> bool {
+pub fn has_keyspace(spans: &[Span], id: u32) -> bool {
     span::overlap(&span::of_keyspace(id), spans)
 }
 

@@ -19,31 +19,31 @@ pub struct Entry {
     pub summary: Result<Summary>,
     /// Why the backup cannot be restored, although its manifest is valid: it or one of its bases lacks a file.
     pub broken: Option<Error>,
-    pub(crate) directory: Directory,
+    pub directory: Directory,
     /// The manifest without its pieces. An incomplete backup has one too, and a finished one in TiKV's format has none.
-    pub(crate) header: Option<Manifest>,
+    pub header: Option<Manifest>,
 }
 
-pub(crate) struct Backup {
+pub struct Backup {
     pub directory: Directory,
     pub manifest: Manifest,
     pub manifest_file: DataFile,
 }
 
 /// Releases before 0.4.0 record only the timestamp.
-pub(crate) fn snapshot_time(manifest: &Manifest) -> WallTime {
+pub fn snapshot_time(manifest: &Manifest) -> WallTime {
     match manifest.snapshot_time_ms {
         0 => WallTime(Ts(manifest.snapshot_ts).physical_ms()),
         time_ms => WallTime(time_ms),
     }
 }
 
-pub(crate) fn is_removed(keyspace: &KeyspaceMeta) -> bool {
+pub fn is_removed(keyspace: &KeyspaceMeta) -> bool {
     keyspace.state() == KeyspaceState::Tombstone
 }
 
 /// Returns the name of a keyspace, or its id if it has none.
-pub(crate) fn keyspace_name(known: &[KeyspaceMeta], id: u32) -> String {
+pub fn keyspace_name(known: &[KeyspaceMeta], id: u32) -> String {
     let found = known.iter().find(|keyspace| keyspace.id == id);
     found.map_or_else(|| id.to_string(), |keyspace| keyspace.name.clone())
 }
@@ -66,12 +66,12 @@ impl Entry {
     }
 
     /// The manifest without its pieces, if the backup is in Ferrite's format and can be restored.
-    pub(crate) fn restorable_header(&self) -> Option<&Manifest> {
+    pub fn restorable_header(&self) -> Option<&Manifest> {
         self.header.as_ref().filter(|_| self.summary.is_ok() && self.broken.is_none())
     }
 
     /// Returns `None` if the directory has no backup.
-    pub(crate) async fn read(directory: Directory, options: &ReadOptions) -> Option<Entry> {
+    pub async fn read(directory: Directory, options: &ReadOptions) -> Option<Entry> {
         let (mut read, mut started) = (Backup::read(directory.clone()).await, None);
         if matches!(read, Err(Error::Incomplete { .. })) {
             match directory.read_message::<Manifest>(STARTED).await {
@@ -224,7 +224,7 @@ impl Backup {
 }
 
 /// Reads every pair of a data file.
-pub(crate) async fn verify_file(directory: &Directory, span: Span, file: &DataFile, snapshot_ts: Ts) -> Result<()> {
+pub async fn verify_file(directory: &Directory, span: Span, file: &DataFile, snapshot_ts: Ts) -> Result<()> {
     let (body, expected_pairs) = (directory.read_expected(file).await?, file.pairs);
     let checked = unblock(move || {
         let (mut decoder, mut pairs) = (Decoder::new(&body, span.family())?, 0);

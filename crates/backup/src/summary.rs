@@ -6,11 +6,11 @@ use proto::ferrite_backup::DataFile;
 use crate::Coverage;
 
 /// Written last. A backup without it is incomplete.
-pub(crate) const MANIFEST: &str = "MANIFEST";
+pub const MANIFEST: &str = "MANIFEST";
 /// Written first: the manifest without its pieces.
-pub(crate) const STARTED: &str = "STARTED";
+pub const STARTED: &str = "STARTED";
 /// Replaces the manifest in TiKV's format.
-pub(crate) const BR_INDEX: &str = "backupmeta";
+pub const BR_INDEX: &str = "backupmeta";
 
 /// A description of one backup.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +47,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    pub(crate) fn of<'a>(files: impl Iterator<Item = &'a DataFile>) -> Totals {
+    pub fn of<'a>(files: impl Iterator<Item = &'a DataFile>) -> Totals {
         files.fold(Totals::default(), |sum, file| Totals {
             files: sum.files + 1,
             pairs: sum.pairs + file.pairs,

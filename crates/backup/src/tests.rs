@@ -1,7 +1,7 @@
 //! Enforces the order of the modules.
 
 /// A top-level module may use itself and the layers before its own.
-const LAYERS: [&[&str]; 12] = [
+const LAYERS: [&[&str]; 11] = [
     &[
         "blocking",
         "checksum",
@@ -14,15 +14,14 @@ const LAYERS: [&[&str]; 12] = [
     ],
     &["coverage", "policy", "rewrite"],
     &["error", "summary"],
-    &["envelope", "location"],
+    &["envelope", "location", "selection"],
     &["data_file", "directory"],
     &["tikv"],
     &["stored"],
     &["log"],
     &["catalog", "invariants"],
     &["hold"],
-    &["job", "prune", "store"],
-    &["scheduled"],
+    &["prune", "remote", "store"],
 ];
 
 #[test]

@@ -10,12 +10,12 @@ use std::io::Write;
 
 use anyhow::{Result, ensure};
 use backup::catalog::{self, Summary};
-use backup::job::{self, Cluster, CreateOptions, Destination, Kind, Outcome, Plan, RestoreOptions, Selection};
 use backup::log::Target;
 use backup::{BackupConfig, Error, Location, ReadOptions, Report};
 use base::{ByteSize, MonoTime, Span, Ts};
 use client::{Api, Keyspace};
 use proto::ferrite_backup::Format;
+use recovery::{Cluster, CreateOptions, Destination, Kind, Outcome, Plan, RestoreOptions, Selection};
 use serde_json::Value;
 use storage::ApiVersion;
 
@@ -244,7 +244,7 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
     };
     if args.dry_run {
         let cluster = crate::connect_for_job(global).await?;
-        let (plan, selected_pairs) = job::plan_restore(&cluster, &options, &progress_bars()).await?;
+        let (plan, selected_pairs) = recovery::plan_restore(&cluster, &options, &progress_bars()).await?;
         let mut fields = fields(out, &plan.summary);
         fields.extend([
             ("target", plan.target.to_string().into()),
@@ -265,7 +265,7 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
         return Ok(true);
     }
     run_job(global, out, async |cluster, report| {
-        job::restore(cluster, &options, report, &print_plan, &warn).await
+        recovery::restore(cluster, &options, report, &print_plan, &warn).await
     })
     .await?;
     Ok(true)
@@ -295,7 +295,7 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
         records_failure: true,
     };
     run_job(global, out, async |cluster, report| {
-        job::create(cluster, &options, report).await
+        recovery::create(cluster, &options, report).await
     })
     .await
 }

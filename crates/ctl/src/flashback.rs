@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use anyhow::{Result, ensure};
-use backup::job::{self, Cluster, Selection};
 use base::{MonoTime, Ts, WallTime};
+use recovery::{Cluster, Selection};
 
 use super::backups::{SelectionArgs, progress_bars};
 use super::output::{Output, clock_time};
@@ -49,7 +49,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &FlashbackAr
             args.yes,
             "cancelling a flashback that TiDB still runs would leave its tables half reverted: pass --yes to confirm"
         );
-        let regions = job::cancel_flashback(&cluster, &selection, &progress_bars()).await?;
+        let regions = recovery::cancel_flashback(&cluster, &selection, &progress_bars()).await?;
         out.card(vec![("reopened_regions", regions.into())])?;
         return Ok(true);
     };
@@ -74,7 +74,7 @@ async fn print_plan(
     to_time: WallTime,
     to_ts: Ts,
 ) -> Result<()> {
-    let plan = job::plan_flashback(cluster, selection, to_ts, &progress_bars()).await?;
+    let plan = recovery::plan_flashback(cluster, selection, to_ts, &progress_bars()).await?;
     out.card(vec![
         ("keys", plan.target.to_string().into()),
         ("to_time", clock_time(to_time).into()),
@@ -97,7 +97,7 @@ async fn execute(
 ) -> Result<()> {
     let started = MonoTime::now();
     let warn = |error: &backup::Error| eprintln!("warning: the keys stay closed while the flashback retries: {error}");
-    let outcome = job::flashback(cluster, selection, to_ts, &progress_bars(), &warn).await?;
+    let outcome = recovery::flashback(cluster, selection, to_ts, &progress_bars(), &warn).await?;
     out.card(vec![
         ("keys", outcome.target.to_string().into()),
         ("to_time", clock_time(to_time).into()),

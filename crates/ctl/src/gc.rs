@@ -5,7 +5,6 @@ mod advance;
 use std::io::Write;
 
 use anyhow::{Result, bail, ensure};
-use backup::job::Connections;
 use base::{ClockMap, Ts};
 use client::RawClient;
 use pd::gc::TTL_FOREVER;
@@ -16,6 +15,7 @@ use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{
     DeleteGcBarrierRequest, DeleteGlobalGcBarrierRequest, GetAllKeyspacesGcStatesRequest, KeyspaceScope, ResponseHeader,
 };
+use recovery::Connections;
 
 use super::Args;
 use super::output::{Field, Output, clock_time};

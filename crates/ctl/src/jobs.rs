@@ -4,12 +4,12 @@ use std::io::Write;
 
 use anyhow::{Result, bail, ensure};
 use backup::Coverage;
-use backup::job::{Cluster, LostJobs, Selection, failures, forget, lease};
 use base::{ClockMap, WallTime};
 use pd::backups::{Problem, problems};
 use proto::ferrite_agent::{Backups, Schedule};
 use proto::ferrite_backup::{Family, Job};
 use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY};
+use recovery::{Cluster, LostJobs, Selection, failures, forget, lease};
 
 use super::backups::SelectionArgs;
 use super::backups::schedule::Link;

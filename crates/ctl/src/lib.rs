@@ -421,7 +421,7 @@ fn api(keyspace: Option<&str>) -> Api {
 }
 
 /// Resolves `--keyspace`, for a command whose connection covers all keyspaces.
-async fn keyspace_id(args: &Args, cluster: &backup::job::Cluster) -> anyhow::Result<Option<u32>> {
+async fn keyspace_id(args: &Args, cluster: &recovery::Cluster) -> anyhow::Result<Option<u32>> {
     let Api::V2(keyspace) = api(args.keyspace.as_deref()) else {
         return Ok(None);
     };
@@ -458,8 +458,8 @@ async fn connect(args: &Args) -> anyhow::Result<RawClient> {
     Ok(RawClient::connect(&endpoints(args), options(args)).await?)
 }
 
-async fn connect_for_job(args: &Args) -> backup::Result<backup::job::Cluster> {
-    let cluster = backup::job::Cluster::connect(&endpoints(args), options(args)).await?;
+async fn connect_for_job(args: &Args) -> backup::Result<recovery::Cluster> {
+    let cluster = recovery::Cluster::connect(&endpoints(args), options(args)).await?;
     Ok(cluster.with_timings(args.timings))
 }
 

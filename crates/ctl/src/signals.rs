@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use backup::job::follower::{DRAIN_TIMEOUT, Stop};
+use recovery::follower::{DRAIN_TIMEOUT, Stop};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The time for recording the result in PD, which may be unreachable.

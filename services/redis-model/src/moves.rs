@@ -4,7 +4,7 @@
 //! its raw record, is in neither part of the backup. A flashback to a time before the move deletes the key's only copy.
 //!
 //! **Rule.** Every transaction that moves a key also writes its start timestamp to one of the pool's *move records*. A job that
-//! finds a later timestamp in one than its snapshot has fails (`backup::job::pools`). There are many records, so that
+//! finds a later timestamp in one than its snapshot has fails (`recovery::pools`). There are many records, so that
 //! moves seldom conflict. A job on more keys than one pool's finds the prefixes in the cluster's *directory* of pools.
 
 use std::sync::atomic::Ordering;

@@ -18,26 +18,26 @@ pub fn time(clock: &ClockMap, ts: Ts) -> String {
 }
 
 /// Like [`time`], but the result selects `ts` or a later one.
-pub(crate) fn time_from(clock: &ClockMap, ts: Ts) -> String {
+pub fn time_from(clock: &ClockMap, ts: Ts) -> String {
     format(first_time(clock, ts))
 }
 
-pub(crate) fn first_time(clock: &ClockMap, ts: Ts) -> WallTime {
+pub fn first_time(clock: &ClockMap, ts: Ts) -> WallTime {
     clock.time_of(Ts(ts.0.saturating_add(Ts::compose(1, 0).0 - 1)))
 }
 
 /// Converts a time of a keyspace's record.
-pub(crate) fn of_seconds(seconds: i64) -> WallTime {
+pub fn of_seconds(seconds: i64) -> WallTime {
     WallTime(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }
 
-pub(crate) fn format(time: WallTime) -> String {
+pub fn format(time: WallTime) -> String {
     let time = jiff::Timestamp::from_millisecond(i64::try_from(time.0).unwrap_or(i64::MAX));
     format!("{:.3}", time.unwrap_or(jiff::Timestamp::MAX))
 }
 
 /// Returns the map of the log in `directory`. A log that only release 0.3.0 has written has no jumps.
-pub(crate) async fn read(directory: &Directory) -> Result<ClockMap> {
+pub async fn read(directory: &Directory) -> Result<ClockMap> {
     // The identity is written after the first map.
     let is_required = directory.exists(IDENTITY).await?;
     match newest::read::<LogClock>(directory, PREFIX).await? {
@@ -50,20 +50,20 @@ pub(crate) async fn read(directory: &Directory) -> Result<ClockMap> {
 }
 
 /// Replaces the map of the log in `directory`. `now` is a new timestamp.
-pub(crate) async fn write(directory: &Directory, clock: &ClockMap, now: Ts) -> Result<()> {
+pub async fn write(directory: &Directory, clock: &ClockMap, now: Ts) -> Result<()> {
     let jumps = pd::tso::encode_jumps(clock.jumps());
     newest::write(directory, PREFIX, &LogClock { jumps }, now).await
 }
 
 /// Returns PD's jumps, and those of the log that PD has forgotten or lost.
-pub(crate) fn merge(logged: &ClockMap, of_pd: &ClockMap) -> ClockMap {
+pub fn merge(logged: &ClockMap, of_pd: &ClockMap) -> ClockMap {
     let overlaps = |old: &Jump, new: &Jump| old.from_ms < new.to_ms && new.from_ms < old.to_ms;
     let is_kept = |old: &Jump| !of_pd.jumps().iter().any(|new| overlaps(old, new));
     of_pd.with(logged.jumps().iter().copied().filter(is_kept), Ts(0))
 }
 
 /// All timestamps that a jump has skipped share one time, which selects the last of them.
-pub(crate) fn last_time(clock: &ClockMap, ts: Ts) -> WallTime {
+pub fn last_time(clock: &ClockMap, ts: Ts) -> WallTime {
     let time = clock.time_of(ts);
     if clock.ts_at(time) <= ts {
         time

@@ -12,7 +12,7 @@ pub struct SegmentName {
     /// The segment has the changes after `from`, up to and including `to`.
     pub from: Ts,
     pub to: Ts,
-    /// The latest time that can be restored with this segment and the earlier ones, or zero. See [`crate::job::follower::Pending`].
+    /// The latest time that can be restored with this segment and the earlier ones, or zero. See `recovery::follower::Pending`.
     pub confirmed: Ts,
     /// Random, so that two followers never write the same file.
     pub id: String,

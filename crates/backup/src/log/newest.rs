@@ -11,7 +11,7 @@ use crate::{Error, Result};
 const READS_MAX: usize = 3;
 
 /// Returns `None` if there is no such file.
-pub(crate) async fn read<M: Message + Default>(directory: &Directory, prefix: &str) -> Result<Option<M>> {
+pub async fn read<M: Message + Default>(directory: &Directory, prefix: &str) -> Result<Option<M>> {
     let mut outcome = Ok(None);
     for _ in 0..READS_MAX {
         if let Some(file) = directory.names().await?.files.iter().rfind(|file| matches(file, prefix)) {
@@ -25,7 +25,7 @@ pub(crate) async fn read<M: Message + Default>(directory: &Directory, prefix: &s
 }
 
 /// `now` is a new timestamp.
-pub(crate) async fn write(directory: &Directory, prefix: &str, message: &impl Message, now: Ts) -> Result<()> {
+pub async fn write(directory: &Directory, prefix: &str, message: &impl Message, now: Ts) -> Result<()> {
     let newest = format!("{prefix}{}", name::prefix(now));
     directory.create_message(&newest, message).await?;
     let files = directory.names().await?.files;

@@ -40,7 +40,7 @@ impl EncryptionKey {
     }
 
     /// Returns `None` for a request without encryption.
-    pub(crate) fn from_wire(cipher: Option<&CipherInfo>) -> Result<Option<EncryptionKey>> {
+    pub fn from_wire(cipher: Option<&CipherInfo>) -> Result<Option<EncryptionKey>> {
         let Some(cipher) = cipher.filter(|cipher| cipher.cipher_type > PLAINTEXT) else {
             return Ok(None);
         };

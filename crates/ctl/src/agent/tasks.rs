@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use backup::Location;
 use backup::catalog::Summary;
-use backup::job::{Cluster, Selection};
-use backup::scheduled::Archive;
 use base::{MonoTime, WallTime};
 use client::Keyspace;
 use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKind};
+use recovery::scheduled::Archive;
+use recovery::{Cluster, Selection};
 
 use super::config::{Config, Destination};
 use crate::backups::failures::{INCOMPLETE, describe};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use backup::Location;
-use backup::job::{Selection, failures};
+use recovery::{Selection, failures};
 
 use crate::Args;
 

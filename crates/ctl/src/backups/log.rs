@@ -4,11 +4,11 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use backup::job::follower::Stop;
-use backup::job::{Feeds, FollowOptions, Follower, Kind, Notice};
 use backup::log::{Interval, LogSummary, Target, Windows};
 use backup::{Coverage, Location};
 use base::{Span, Ts};
+use recovery::follower::Stop;
+use recovery::{Feeds, FollowOptions, Follower, Kind, Notice};
 
 use super::{SelectionArgs, bytes, parse_rate, progress_bars};
 use crate::backup_key::KeyArgs;

@@ -7,13 +7,13 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use backup::job::{forget, lease};
 use base::{MonoTime, Span};
 use pd::backups::{ProblemKind, check_name, problems};
 use pd_server::backups::Summary;
 use proto::ferrite_agent::edit::Kind;
 use proto::ferrite_agent::{Backups, Done, Outcome, Schedule, Spec, TaskKind};
 use proto::jobs::{CONTINUOUS_BACKUP, Jobs};
+use recovery::{forget, lease};
 
 pub(crate) use self::link::Link;
 use super::parse_rate;

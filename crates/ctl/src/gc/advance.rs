@@ -9,7 +9,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use backup::job::Connections;
 use base::{MonoTime, Span, Ts, WallTime};
 use client::{Api, ClientOptions, GcPolicy, KeyRange, Keyspace, RawClient, TxnClient};
 use pd::gc::Scope;
@@ -18,6 +17,7 @@ use proto::ferrite_feed::ListRequest;
 use proto::kvrpcpb::LockInfo;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{AdvanceTxnSafePointRequest, KeyspaceScope};
+use recovery::Connections;
 
 use super::{Kind, Point, check, safe_points, tidb_transactions};
 use crate::Args;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use backup::Coverage;
-use backup::job::{Connections, Selection, breaks};
 use base::{ByteSize, KeyRange, MonoTime, codec};
 use bytes::Bytes;
 use futures::future::join_all;
+use recovery::{Connections, Selection, breaks};
 use storage::ApiVersion;
 use tokio::sync::mpsc;
 

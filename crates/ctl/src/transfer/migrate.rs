@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use backup::Progress;
-use backup::job::Connections;
-use backup::job::lease::{Describe, Lease};
 use base::{MonoTime, Ts};
 use bytes::Bytes;
 use client::{ClientOptions, KeyRange};
 use futures::TryStreamExt;
+use recovery::Connections;
+use recovery::lease::{Describe, Lease};
 
 use super::checkpoint::{Checkpoint, Job};
 use super::origin::Origin;
@@ -149,8 +149,8 @@ impl SourceArgs {
     }
 
     /// Connects to a source that must run Ferrite.
-    pub async fn connect_for_job(&self, global: &crate::Args) -> anyhow::Result<backup::job::Cluster> {
-        let connected = backup::job::Cluster::connect(&self.endpoints(), self.options(global)).await;
+    pub async fn connect_for_job(&self, global: &crate::Args) -> anyhow::Result<recovery::Cluster> {
+        let connected = recovery::Cluster::connect(&self.endpoints(), self.options(global)).await;
         Ok(connected
             .map_err(|error| source_error(&error, "--from and --from-ca-path"))?
             .with_timings(global.timings))
@@ -204,7 +204,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
     let to = Cluster::from_args(global, args.selection.txn).await?;
     let from = connect_source(global, args).await?;
     check_source_keyspace(&from, &to, &range).await?;
-    let span = backup::job::Selection::client_span(to.keyspace_id, &range, args.selection.txn);
+    let span = recovery::Selection::client_span(to.keyspace_id, &range, args.selection.txn);
     ensure!(
         (from.pd().cluster_id(), from.keyspace_id) != (to.pd().cluster_id(), to.keyspace_id),
         "the source and the target are the same: --from names the source, and --pd-addr the target"

@@ -10,14 +10,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use anyhow::{Result, ensure};
-use backup::job::breaks::{self, Break, Cause, History};
-use backup::job::{Connections, Selection};
 use base::Ts;
 use client::KeyRange;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
 use proto::jobs::{Jobs, PROMOTE, RESTORE, RUNNING};
 use proto::mvccpb::KeyValue;
+use recovery::breaks::{self, Break, Cause, History};
+use recovery::{Connections, Selection};
 use tonic::Code;
 
 use super::Cluster;

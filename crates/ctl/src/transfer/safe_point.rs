@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use backup::job::{Connections, barrier};
 use base::Ts;
+use recovery::{Connections, barrier};
 
 use super::source::Source;
 use super::{Client, Cluster};

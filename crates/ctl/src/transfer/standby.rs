@@ -37,12 +37,12 @@ mod writes;
 use std::time::Duration;
 
 use backup::Coverage;
-use backup::job::lease::Lease;
 use base::{Ts, WallTime};
 use client::{Api, ClientOptions, KeyRange, Keyspace, Watch, WatchError, WatchOptions};
 use prost::Message;
 use proto::cdcpb::Follower;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
+use recovery::lease::Lease;
 use storage::ApiVersion;
 
 use super::{Client, Cluster};
@@ -59,7 +59,7 @@ pub(super) struct Route<'a> {
 
 impl<'a> Route<'a> {
     pub fn new(from: &'a Cluster, to: &'a Cluster, range: &'a KeyRange) -> Route<'a> {
-        let span = backup::job::Selection::client_span(to.keyspace_id, range, to.is_txn());
+        let span = recovery::Selection::client_span(to.keyspace_id, range, to.is_txn());
         Route { from, to, range, span }
     }
 
@@ -105,8 +105,8 @@ async fn connect(
 }
 
 /// Lists the jobs, without the commands that have only just started. The records of their predecessors still have the state.
-async fn begun_jobs(cluster: &backup::job::Connections) -> backup::Result<proto::jobs::Jobs> {
-    let mut jobs = backup::job::lease::list(cluster).await?;
+async fn begun_jobs(cluster: &recovery::Connections) -> backup::Result<proto::jobs::Jobs> {
+    let mut jobs = recovery::lease::list(cluster).await?;
     jobs.running.retain(|job| !job.checkpoint.is_empty());
     Ok(jobs)
 }
@@ -131,7 +131,7 @@ fn invalidate(state: &mut StandbyCheckpoint, range: &KeyRange) {
     state.uncopied = Some(range.start.clone());
 }
 
-fn span_fields(cluster: &backup::job::Cluster, span: &Span) -> Vec<Field> {
+fn span_fields(cluster: &recovery::Cluster, span: &Span) -> Vec<Field> {
     let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
     vec![("keys", keys.to_string().into()), data_field(span)]
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use backup::job::lease::Lease;
 use base::Ts;
 use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
 use bytes::Bytes;
 use client::{Hint, RawClient, Transaction, TxnClient, TxnOptions};
 use futures::{StreamExt, TryStreamExt, stream};
+use recovery::lease::Lease;
 use tokio::time::timeout;
 
 use super::{Client, Cluster, Record};

@@ -12,7 +12,9 @@
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use backup::job::{Connections, Selection, breaks, flashback_obstacle};
+use backup::Selection;
+use backup::remote::history::flashback_obstacle;
+use backup::remote::{Connections, breaks};
 use base::{KeyRange, Ts};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Keyspace, ScanOptions, TlsOptions, TxnClient};

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use backup::job::Connections;
 use base::ClusterLevel;
 use client::{Pd, TlsOptions};
 use proto::ferrite_agent::backup_schedules_client::BackupSchedulesClient;
 use proto::ferrite_agent::{
     Agent, Assignment, Backups, ClaimRequest, Edit, EditRequest, ListRequest, Report, ReportRequest, edit,
 };
+use recovery::Connections;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 

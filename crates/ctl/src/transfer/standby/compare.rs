@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use backup::job::Connections;
-use backup::job::lease::Lease;
 use base::Ts;
 use client::KeyRange;
 use proto::ferrite_backup::StandbyCheckpoint;
 use proto::jobs::STANDBY;
+use recovery::Connections;
+use recovery::lease::Lease;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Route, begun_jobs, invalidate, point_fields, safe_point_name, set_state};

@@ -4,9 +4,9 @@
 //! the target's breaks from time to time, and stores how far it has checked. Its GC barrier keeps all later breaks, and whatever
 //! uses a recovery point looks for them first.
 
-use backup::job::breaks::{Break, Cause, History};
 use base::Ts;
 use proto::ferrite_backup::StandbyCheckpoint;
+use recovery::breaks::{Break, Cause, History};
 
 /// Returns the target's timestamp up to which no break has left the standby wrong.
 pub(in crate::transfer) fn checked_ts(state: &StandbyCheckpoint) -> Ts {

@@ -1,11 +1,11 @@
 //! Sets the write fence of a standby. A job does that only after it has begun, so that its record explains the fence.
 
 use anyhow::{Result, ensure};
-use backup::job::lease::Lease;
-use backup::job::{Connections, breaks};
 use base::Ts;
 use client::KeyRange;
 use proto::ferrite_backup::Span;
+use recovery::lease::Lease;
+use recovery::{Connections, breaks};
 use tonic::Code;
 
 use super::key_set::KeySet;

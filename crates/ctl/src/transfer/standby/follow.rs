@@ -15,15 +15,15 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use backup::job::Connections;
-use backup::job::follower::{RESTART_PAUSE, Stop};
-use backup::job::lease::Lease;
 use base::{Timings, Ts};
 use bytes::Bytes;
 use client::{KeyRange, WatchError};
 use futures::future::{OptionFuture, join_all};
 use futures::{StreamExt, TryFutureExt};
 use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
+use recovery::Connections;
+use recovery::follower::{RESTART_PAUSE, Stop};
+use recovery::lease::Lease;
 
 use self::lineage::Cycle;
 use super::fence::Fence;

@@ -9,10 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use backup::Coverage;
-use backup::job::breaks::{self, Break, Cause, History};
-use backup::job::lease::Lease;
-use backup::job::tenants::{self, Tenants};
-use backup::job::{barrier, raise_tso};
 use base::Ts;
 use client::KeyRange;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -22,6 +18,10 @@ use proto::ferrite_tenant::SetState;
 use proto::ferrite_tenant::change::Kind;
 use proto::jobs::{PROMOTE, STANDBY};
 use proto::keyspacepb::KeyspaceState;
+use recovery::breaks::{self, Break, Cause, History};
+use recovery::lease::Lease;
+use recovery::tenants::{self, Tenants};
+use recovery::{barrier, raise_tso};
 
 use super::damage::{checked_ts, find_damage};
 use super::{begun_jobs, fence, is_standby, latest_checkpoint, point_fields, safe_point_name, span_fields, undo, unlisted};
@@ -110,7 +110,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
 
 /// Returns the standbys of the jobs with these IDs, or all of them if there is no ID. A `keyspace` limits both.
 pub(super) async fn select(
-    cluster: &backup::job::Cluster,
+    cluster: &recovery::Cluster,
     ids: &[String],
     keyspace: Option<u32>,
 ) -> Result<Vec<(Span, StandbyCheckpoint)>> {
@@ -150,7 +150,7 @@ pub(super) async fn select(
 /// Removes the schedules that would start the followers again.
 pub(super) async fn end_schedules(
     global: &Args,
-    cluster: &backup::job::Cluster,
+    cluster: &recovery::Cluster,
     standbys: &[(Span, StandbyCheckpoint)],
 ) -> Result<()> {
     let keyspaces = standbys
@@ -167,7 +167,7 @@ pub(super) fn is_still_following(error: &anyhow::Error) -> bool {
 }
 
 /// The preview's times need only PD, so an unavailable region must not hold it up for long.
-async fn count_undo(global: &Args, cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<u64> {
+async fn count_undo(global: &Args, cluster: &recovery::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<u64> {
     let count = async {
         if promoted_at(&check_point(cluster, span, state).await?, state).is_some() {
             return Ok(0);
@@ -180,7 +180,7 @@ async fn count_undo(global: &Args, cluster: &backup::job::Cluster, span: &Span, 
 }
 
 /// Returns the standby's last state, and the number of keys that were returned to it.
-pub(super) async fn promote(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> Result<(StandbyCheckpoint, u64)> {
+pub(super) async fn promote(global: &Args, cluster: &recovery::Cluster, span: &Span) -> Result<(StandbyCheckpoint, u64)> {
     let (target, range) = connect(global, cluster, span).await?;
     let job = Lease::hold(cluster, PROMOTE, String::new(), vec![span.clone()], async |lease| {
         Ok::<_, JobError>(promote_with_lease(cluster, &target, span, &range, lease).await?)
@@ -191,7 +191,7 @@ pub(super) async fn promote(global: &Args, cluster: &backup::job::Cluster, span:
 }
 
 async fn promote_with_lease(
-    cluster: &backup::job::Cluster,
+    cluster: &recovery::Cluster,
     target: &Cluster,
     span: &Span,
     range: &KeyRange,
@@ -233,7 +233,7 @@ async fn promote_with_lease(
 }
 
 /// Removes those of the source's removed keyspaces that the follower has archived. `ids` ascend.
-async fn remove_keyspaces(cluster: &backup::job::Cluster, ids: &[u32]) -> backup::Result<()> {
+async fn remove_keyspaces(cluster: &recovery::Cluster, ids: &[u32]) -> backup::Result<()> {
     let mut keyspaces = Tenants::read(cluster).await?.unwrap_or_default().keyspaces;
     keyspaces.retain(|keyspace| keyspace.state() == KeyspaceState::Archived && ids.binary_search(&keyspace.id).is_ok());
     let removals = stream::iter(keyspaces).map(async |archived| {
@@ -246,7 +246,7 @@ async fn remove_keyspaces(cluster: &backup::job::Cluster, ids: &[u32]) -> backup
 }
 
 /// Fails unless the standby can be promoted. Returns the history of its keys.
-pub(super) async fn check_point(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<History> {
+pub(super) async fn check_point(cluster: &recovery::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<History> {
     const ADVICE: &str = "let `migrate --follow` catch up, or use the keys as they are with `ferrite ctl job remove`";
     let spans = std::slice::from_ref(span);
     let keys = Coverage::of(cluster.api(), spans);
@@ -273,7 +273,7 @@ fn promoted_at(history: &History, state: &StandbyCheckpoint) -> Option<Ts> {
 }
 
 /// Returns a client for the span, and its user keys.
-async fn connect(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> Result<(Cluster, KeyRange)> {
+async fn connect(global: &Args, cluster: &recovery::Cluster, span: &Span) -> Result<(Cluster, KeyRange)> {
     let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
     let target = super::connect(
         &endpoints(global),
@@ -286,7 +286,7 @@ async fn connect(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> 
     Ok((target, keys.range))
 }
 
-pub(super) fn fields(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Vec<Field> {
+pub(super) fn fields(cluster: &recovery::Cluster, span: &Span, state: &StandbyCheckpoint) -> Vec<Field> {
     let is_compared = state.compared_ts > 0 && state.compared_ts == state.source_ts;
     let compared: Vec<Field> = vec![("compared", is_compared.into())];
     [span_fields(cluster, span), point_fields(state), compared].concat()

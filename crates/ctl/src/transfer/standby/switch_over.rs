@@ -14,9 +14,6 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use backup::job::lease::{self, Lease};
-use backup::job::tenants::Tenants;
-use backup::job::{Selection, breaks};
 use backup::{Coverage, Progress};
 use base::{ClusterLevel, MonoTime, Ts};
 use client::KeyRange;
@@ -24,6 +21,9 @@ use futures::future::join_all;
 use prost::Message;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
 use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, STANDBY, SWITCHED_OVER};
+use recovery::lease::{self, Lease};
+use recovery::tenants::Tenants;
+use recovery::{Selection, breaks};
 
 use super::{begun_jobs, checkpoint_of, fence, latest_checkpoint, promote, safe_point_name, whole};
 use crate::output::Output;
@@ -58,8 +58,8 @@ pub struct SwitchOverArgs {
 struct Switchover<'a> {
     global: &'a Args,
     args: &'a SwitchOverArgs,
-    source: backup::job::Cluster,
-    target: backup::job::Cluster,
+    source: recovery::Cluster,
+    target: recovery::Cluster,
 }
 
 /// One standby, and its keys in the source.

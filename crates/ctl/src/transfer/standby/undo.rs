@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use backup::job::lease::Lease;
 use base::Ts;
 use bytes::Bytes;
 use client::{Change, ChangeKind, KeyRange, TxnClient, Watch, WatchOptions};
 use futures::StreamExt;
+use recovery::lease::Lease;
 
 use super::damage::changes_data;
 use super::writes::Writes;

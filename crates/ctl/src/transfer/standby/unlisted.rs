@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use anyhow::{Result, anyhow, bail};
-use backup::job::breaks::{self, Cause};
-use backup::job::lease::{self, Lease};
-use backup::job::{Cluster, Connections, Selection};
 use base::Ts;
 use client::KeyRange;
 use proto::ferrite_backup::{Family, Span};
 use proto::jobs::PROMOTE;
+use recovery::breaks::{self, Cause};
+use recovery::lease::{self, Lease};
+use recovery::{Cluster, Connections, Selection};
 
 use super::key_set::KeySet;
 use super::{fence, is_standby, span_fields};

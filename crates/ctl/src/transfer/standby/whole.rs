@@ -5,9 +5,9 @@
 
 use anyhow::{Result, ensure};
 use backup::Coverage;
-use backup::job::{Selection, tenants};
 use base::ClusterLevel;
 use client::KeyRange;
+use recovery::{Selection, tenants};
 use storage::ApiVersion;
 
 use crate::transfer::Cluster;
@@ -50,7 +50,7 @@ pub(in crate::transfer) async fn connect(global: &Args, args: &SourceArgs) -> Re
 }
 
 /// Fails if a source with API V2 has keys outside of keyspaces, which only TiDB writes.
-pub(super) async fn check_no_other_keys(source: &backup::job::Cluster) -> Result<()> {
+pub(super) async fn check_no_other_keys(source: &recovery::Cluster) -> Result<()> {
     let keys = [
         (KeyRange::prefix("x"), true),
         (KeyRange::prefix("r"), true),

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use backup::job::lease::Lease;
 use bytes::Bytes;
 use client::KeyRange;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
+use recovery::lease::Lease;
 
 use crate::transfer::source::Source;
 use crate::transfer::{CHUNK_BYTES_MAX, CHUNK_RECORDS_MAX, Client, Cluster, Record, target};

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use backup::job::breaks::{self, Cause};
-use backup::job::{Connections, Selection};
 use base::{StoreId, Ts};
 use client::{
     AbortKind, ClientOptions, Error, Hint, KeyRange, RawClient, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
@@ -13,6 +11,8 @@ use proto::cdcpb::Follower;
 use proto::ferrite_backup::Span;
 use proto::kvrpcpb::{Context, DeleteRangeRequest};
 use proto::tikvpb::tikv_client::TikvClient;
+use recovery::breaks::{self, Cause};
+use recovery::{Connections, Selection};
 use test_cluster::{Cluster, TIMEOUT};
 
 struct Clients {

@@ -3,9 +3,9 @@
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
-use backup::job::breaks::{self, Cause};
-use backup::job::{Connections, Selection};
 use base::Ts;
+use recovery::breaks::{self, Cause};
+use recovery::{Connections, Selection};
 use serde_json::Value;
 use tempfile::TempDir;
 use test_cluster::{Cluster, TIMEOUT, rows};

@@ -1,6 +1,5 @@
 //! Times, lags and old snapshots while timestamps are ahead of the clock.
 
-use backup::job;
 use base::WallTime;
 use client::{AbortKind, WatchError, WatchOptions};
 
@@ -73,10 +72,10 @@ async fn jumps_are_breaks_and_survive_the_loss_of_pd_with_the_safe_point() {
 
     // The store learns of this jump while it runs.
     let address = cluster.nodes[0].pd_addr.to_string();
-    let jobs = job::Cluster::connect(&[address.as_str()], ClientOptions::default())
+    let jobs = recovery::Cluster::connect(&[address.as_str()], ClientOptions::default())
         .await
         .unwrap();
-    job::raise_tso(&jobs, minutes_after(kept, 600).0).await.unwrap();
+    recovery::raise_tso(&jobs, minutes_after(kept, 600).0).await.unwrap();
     let skipped = minutes_after(kept, 300);
     assert_eq!(rejection(&clients, skipped).await, Some(AbortKind::BrokenHistory));
     let error = end_of_watch(&clients, kept).await;

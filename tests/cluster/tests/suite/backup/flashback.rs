@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use backup::job::Selection;
 use prost::Message;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
@@ -13,6 +12,7 @@ use proto::kvrpcpb::{
 };
 use proto::metapb::Region;
 use proto::tikvpb::tikv_client::TikvClient;
+use recovery::Selection;
 use test_cluster::Part;
 use tonic::transport::Channel;
 

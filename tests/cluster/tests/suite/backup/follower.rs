@@ -1,6 +1,6 @@
 //! Runs the commands that follow a feed: `backup follow` and `migrate --follow`.
 
-use backup::job::{Connections, lease};
+use recovery::{Connections, lease};
 use rustix::process::{Pid, Signal};
 
 use super::*;

@@ -1,7 +1,7 @@
 //! The keyspace as the unit of recovery. `cargo xtask cluster recovery` combines these cases with grants and kills.
 
-use backup::job::{Connections, Selection, breaks};
 use client::{KeyRange, Mutation};
+use recovery::{Connections, Selection, breaks};
 
 use super::follower::*;
 use super::*;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use backup::job::lease::{self, Lease};
-use backup::job::{Connections, Selection};
 use client::KeyRange;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::{DeleteRangeRequest, LeaseLeasesRequest, LeaseRevokeRequest};
 use proto::jobs::{BACKUP, RESTORE, RUNNING};
+use recovery::lease::{self, Lease};
+use recovery::{Connections, Selection};
 
 use super::restore_checks::has_open_restore;
 use super::s3::{Fault, REGIONS, S3, SECRET, loaded_cluster, must_be_equal};

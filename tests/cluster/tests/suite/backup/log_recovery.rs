@@ -1,8 +1,8 @@
 //! The change log across breaks in history, lost files, remounts, disabled raw feeds and standbys.
 
-use backup::job::{Connections, Selection, breaks, lease};
 use base::WallTime;
 use proto::ferrite_backup::Job;
+use recovery::{Connections, Selection, breaks, lease};
 
 use super::follower::*;
 use super::point_in_time::restore;

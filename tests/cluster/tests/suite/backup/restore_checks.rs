@@ -1,8 +1,8 @@
 //! What a restore proves before it deletes, and the open restores and fences that have lost their job.
 
-use backup::job::{Connections, Selection, breaks};
 use client::KeyRange;
 use proto::ferrite_backup::Span;
+use recovery::{Connections, Selection, breaks};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! The snapshot of a backup: after a break in history, and on a standby.
 
-use backup::job::{Connections, breaks};
+use recovery::{Connections, breaks};
 
 use super::follower::{STANDBY, follow_source, forget, must_catch_up, must_stop};
 use super::restore_checks::spans;

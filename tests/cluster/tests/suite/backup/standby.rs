@@ -4,10 +4,10 @@ mod chains;
 mod fences;
 mod history;
 
-use backup::job::lease::{self, Lease};
-use backup::job::{Connections, Selection, breaks};
 use client::KeyRange;
 use proto::ferrite_backup::{Family, Span};
+use recovery::lease::{self, Lease};
+use recovery::{Connections, Selection, breaks};
 
 use super::follower::*;
 use super::*;

@@ -5,10 +5,10 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Output;
 
-use backup::job::{Connections, Selection, breaks};
 use base::MonoTime;
 use client::{KeyRange, RawClient};
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, keys};
+use recovery::{Connections, Selection, breaks};
 use serde_json::{Value, json};
 use test_cluster::{Cluster, Part, TIMEOUT, rows};
 

@@ -10,12 +10,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use backup::job::breaks::Cause;
-use backup::job::follower::{PROGRESS_INTERVAL, Pending};
 use base::expiry::Expiry;
 use base::{MonoTime, Ts, WallTime};
 use client::{Break, Change, ChangeDetails, ChangeKind, KeyRange, Watch};
 use futures::{FutureExt, StreamExt};
+use recovery::breaks::Cause;
+use recovery::follower::{PROGRESS_INTERVAL, Pending};
 
 use super::backlog::{Backlog, Event};
 use super::{Follower, Recopy};

@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, bail};
 use backup::Coverage;
-use backup::job::lease;
 use base::Ts;
 use proto::ferrite_backup::{Job, StandbyCheckpoint};
+use recovery::lease;
 use storage::ApiVersion;
 
 use super::{Follower, Group, tenants};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use backup::job::barrier;
-use backup::job::breaks::{self, Break};
 use base::{MonoTime, Ts};
+use recovery::barrier;
+use recovery::breaks::{self, Break};
 
 use super::Follower;
 use crate::transfer::origin::Unready;

@@ -11,8 +11,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use backup::job::tenants::{self, Tenants};
-use backup::job::{Connections, Selection};
 use backup::policy;
 use base::{MonoTime, Ts};
 use client::KeyRange;
@@ -22,6 +20,8 @@ use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Enforcement, Policy, SetState};
 use proto::keyspacepb::KeyspaceState;
+use recovery::tenants::{self, Tenants};
+use recovery::{Connections, Selection};
 use tonic::Code;
 
 use super::{Follower, Group};

@@ -1,10 +1,10 @@
 //! Breaks in the history of the source and of the standby, and changes that the source's feed omits.
 
-use backup::job::breaks::Cause;
 use prost::Message;
 use proto::ferrite_backup::{Job, StandbyCheckpoint};
 use proto::pdpb::PutStoreRequest;
 use proto::pdpb::pd_client::PdClient;
+use recovery::breaks::Cause;
 use rustix::process::{Pid, Signal};
 
 use super::*;

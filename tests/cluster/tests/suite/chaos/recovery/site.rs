@@ -6,7 +6,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use backup::job::{Connections, lease};
 use base::apply::decode_counter;
 use base::{Ts, codec};
 use bytes::Bytes;
@@ -15,6 +14,7 @@ use futures::TryStreamExt;
 use proto::jobs::Jobs;
 use proto::kvrpcpb::{self, DeleteRangeRequest, UnsafeDestroyRangeRequest};
 use proto::tikvpb::tikv_client::TikvClient;
+use recovery::{Connections, lease};
 use serde_json::Value;
 use test_cluster::{Cluster, Launch, Node, Part};
 use tls::authority::Files;

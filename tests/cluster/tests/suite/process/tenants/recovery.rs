@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use ::backup::job::{Connections, lease};
+use ::recovery::{Connections, lease};
 use testkit::Process;
 
 use super::*;

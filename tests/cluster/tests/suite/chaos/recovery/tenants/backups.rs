@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use backup::job::{Connections, Selection, breaks};
 use backup::log::{self, Windows};
 use backup::{Location, ReadOptions, catalog};
 use base::Ts;
 use client::KeyRange;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use recovery::{Connections, Selection, breaks};
 
 use super::tenant::{Tenant, describe, keyspace_id, may_read};
 use super::{On, TRIAL, World};

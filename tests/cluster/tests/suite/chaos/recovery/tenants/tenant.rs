@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use backup::job::Connections;
-use backup::job::tenants::Tenants;
 use base::Ts;
 use client::KeyRange;
 use rand::rngs::StdRng;
+use recovery::Connections;
+use recovery::tenants::Tenants;
 
 use super::sessions::Sessions;
 use crate::chaos::model::Kind;

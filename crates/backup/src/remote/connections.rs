@@ -1,0 +1,155 @@
+//! [`Connections`]: a job's channels to PD and to the stores, and its retries.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use base::{ClockMap, ClusterLevel, MonoTime, StoreId, Timings, Ts};
+use client::{Pd, ReadAhead};
+use parking_lot::Mutex;
+use proto::ferrite_backup::backup_store_client::BackupStoreClient;
+use proto::ferrite_backup::{Limits, LimitsRequest};
+use proto::pdpb;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use crate::{Error, Result};
+
+/// A step is retried for this long after its first failure, which outlasts an election or a restart.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A call may wait for a thread and for slow storage. Pings detect a dead peer much sooner.
+const CALL_TIMEOUT: Duration = Duration::from_secs(900);
+/// The interval and the timeout of pings. A call to PD must leave a broken link before a job's lease expires.
+const STORE_PINGS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(20));
+const PD_PINGS: (Duration, Duration) = (Duration::from_secs(6), Duration::from_secs(3));
+
+/// Connects on demand, with the addresses and certificates of a PD client.
+pub struct Connections {
+    pd: Pd,
+    pub routes: ReadAhead,
+    timings: Timings,
+    channels: Mutex<HashMap<String, Channel>>,
+}
+
+impl Connections {
+    pub fn new(pd: &Pd) -> Connections {
+        Connections {
+            pd: pd.clone(),
+            routes: ReadAhead::new(pd),
+            timings: Timings::DEFAULT,
+            channels: Mutex::default(),
+        }
+    }
+
+    /// Sets the timers of the jobs that use these connections.
+    #[must_use]
+    pub fn with_timings(self, timings: Timings) -> Connections {
+        Connections { timings, ..self }
+    }
+
+    pub fn timings(&self) -> Timings {
+        self.timings
+    }
+
+    pub fn pd(&self) -> &Pd {
+        &self.pd
+    }
+
+    pub fn header(&self) -> Option<pdpb::RequestHeader> {
+        Some(pdpb::RequestHeader {
+            cluster_id: self.pd.cluster_id(),
+            ..Default::default()
+        })
+    }
+
+    /// Takes a timestamp, with retries.
+    pub async fn timestamp(&self) -> Result<Ts> {
+        retry(async || Ok(self.pd().timestamp().await?)).await
+    }
+
+    /// Fetches the times of all timestamps that were issued before the call, with retries.
+    pub async fn clock_map(&self) -> Result<ClockMap> {
+        retry(async || Ok(self.pd().clock_map().await?)).await
+    }
+
+    /// Fetches the cluster level, with retries.
+    pub async fn level(&self) -> Result<ClusterLevel> {
+        retry(async || Ok(self.pd().cluster_level().await?)).await
+    }
+
+    /// Calls PD's leader, with retries.
+    pub async fn call_pd<T>(&self, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Result<T> {
+        retry(async || {
+            // Only the leader issues timestamps, so this makes the client find it.
+            self.pd().timestamp().await?;
+            let (url, is_relayed) = (self.pd().leader_url(), self.pd().is_relayed());
+            unpack("PD".to_owned(), call(self.channel(&url, is_relayed, PD_PINGS)?).await)
+        })
+        .await
+    }
+
+    /// Calls a store once.
+    pub async fn call_store<T>(&self, id: u64, call: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>) -> Result<T> {
+        let address = self.routes.address(StoreId(id)).await?;
+        unpack(
+            format!("store {id} at {address}"),
+            call(self.channel(&address, false, STORE_PINGS)?).await,
+        )
+    }
+
+    /// Asks a store for its limits, once. This also tests whether the store is reachable.
+    pub async fn limits(&self, store: u64, timeout: Duration) -> Result<Limits> {
+        let call = async |channel| {
+            let response = tokio::time::timeout(timeout, BackupStoreClient::new(channel).get_limits(LimitsRequest {})).await;
+            response.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {timeout:?}"))))
+        };
+        self.call_store(store, call).await
+    }
+
+    fn channel(&self, address: &str, is_pd_relay: bool, (interval, timeout): (Duration, Duration)) -> Result<Channel> {
+        let dialer = self.pd().dialer();
+        let endpoint = dialer
+            .pd_endpoint(address, is_pd_relay)
+            .map_err(|_| client::Error::BadAddress {
+                address: address.to_owned(),
+            })?;
+        // The client may have moved to another entry port, which the endpoint then names.
+        let key = format!("{address} {is_pd_relay} {}", endpoint.uri());
+        let endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(CALL_TIMEOUT)
+            .http2_keep_alive_interval(interval)
+            .keep_alive_timeout(timeout);
+        let mut channels = self.channels.lock();
+        Ok(channels.entry(key).or_insert_with(|| dialer.connect_lazy(endpoint)).clone())
+    }
+}
+
+/// Repeats `attempt` while it fails with a transient error.
+pub async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let (mut first_failure, mut backoff) = (None, BACKOFF_MIN);
+    loop {
+        let outcome = Box::pin(attempt()).await;
+        let now = MonoTime::now();
+        if !outcome.as_ref().is_err_and(Error::is_transient) || now.since(*first_failure.get_or_insert(now)) > RETRY_TIMEOUT {
+            return outcome;
+        }
+        tokio::time::sleep(backoff).await;
+        backoff = BACKOFF_MAX.min(2 * backoff);
+    }
+}
+
+fn unpack<T>(peer: String, response: Result<Response<T>, Status>) -> Result<T> {
+    response.map(Response::into_inner).map_err(|status| Error::Rpc {
+        peer,
+        code: status.code(),
+        message: match status.code() {
+            Code::Unimplemented => {
+                "its version is too old for this command; finish the upgrade, or use the `ferrite ctl` of its version".to_owned()
+            }
+            _ => status.message().to_owned(),
+        },
+    })
+}

@@ -1,0 +1,551 @@
+//! Takes a backup. If a break in history makes its snapshot unreadable, it starts over at a new one.
+
+mod digests;
+mod snapshot;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use backup::catalog::pruning_marker;
+use backup::data_file::stored_files;
+use backup::directory::Directory;
+use backup::remote::Route;
+use backup::stored::{Backup, is_removed};
+use backup::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
+use backup::tikv::{self, TikvBackup};
+use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, invariants, random_id, span};
+use base::{ClusterLevel, Ts};
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Format, Manifest, Piece, Span};
+use storage::ApiVersion;
+use tokio::sync::Notify;
+
+use self::snapshot::Survey;
+use crate::barrier::{self, Barrier};
+use crate::kind::{self, Kind};
+use crate::lease::Lease;
+use crate::metadata::Metadata;
+use crate::tenants::{self, Tenants};
+use crate::{Cluster, Outcome, Selection, export, history, pools};
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+const CHECKPOINT_SUFFIX: &str = ".checkpoint";
+const REQUESTS_AT_ONCE: usize = 16;
+/// One command gives up after this many broken snapshots.
+const SNAPSHOTS_MAX: usize = 4;
+
+pub struct CreateOptions {
+    pub to: Location,
+    pub format: Format,
+    /// The data to write in TiKV's format. The default is the only kind that the selected keys have.
+    pub kind: Option<Kind>,
+    /// Makes the backup incremental.
+    pub base: Option<Location>,
+    /// An incremental backup inherits its base's selection.
+    pub selection: Selection,
+    /// Bytes per second and store; 0 is unlimited. The default is each store's setting.
+    pub rate_limit: Option<u64>,
+    /// Protects the snapshot from GC for this long afterwards, so that it can be the base of an incremental backup.
+    pub keep_history: Option<Duration>,
+    /// Succeeds even if the selected keys have no data.
+    pub allow_empty: bool,
+    /// The backup starts a change log, so it reads the present even where a standby has an earlier recovery point.
+    pub is_log_base: bool,
+    /// Records a failure in PD. A follower and a schedule report their failures themselves.
+    pub records_failure: bool,
+}
+
+struct Job<'a> {
+    cluster: &'a Cluster,
+    options: &'a CreateOptions,
+    directory: Directory,
+    base: Option<Backup>,
+    /// Without pieces.
+    header: Manifest,
+    pieces: Mutex<Vec<Piece>>,
+    /// The IDs of the snapshots that were given up. A store may still write a file for one.
+    abandoned: Vec<String>,
+    /// The manifest can mark a keyspace as incomplete, so that a job on one keyspace does not fail the backup of all others.
+    isolates_keyspaces: bool,
+    /// The stores read only the keys that have changed since the base. See [`digests`].
+    skips_unchanged: bool,
+}
+
+/// Takes a backup, or finishes the one that was interrupted at the same location.
+pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'_>) -> Result<Outcome> {
+    let directory = Directory::open(options.to.clone())?;
+    let files = directory.list().await?.files;
+    if is_finished(&files) {
+        return Err(Error::Exists {
+            location: options.to.to_string(),
+        });
+    }
+    let mut job = Job::plan(cluster, options, directory).await?;
+    let resumed_files = if files.contains_key(STARTED) {
+        Some(job.resume(&files).await?)
+    } else {
+        None
+    };
+    let (subject, spans) = (options.to.to_string(), job.header.spans.clone());
+    Lease::hold(cluster, proto::jobs::BACKUP, subject, spans, async |lease| {
+        let report = |progress: Progress| {
+            lease.set_progress(progress);
+            report(progress);
+        };
+        if options.records_failure {
+            lease.expect_success().await?;
+        }
+        run_until_readable(&mut job, lease, resumed_files, &report).await
+    })
+    .await
+}
+
+async fn run_until_readable(
+    job: &mut Job<'_>,
+    lease: &Lease<'_>,
+    mut resumed_files: Option<u64>,
+    report: Report<'_>,
+) -> Result<Outcome> {
+    let mut warnings = Vec::new();
+    loop {
+        let mut survey = Survey::take(job.cluster, &job.header.spans).await?;
+        if job.isolates_keyspaces {
+            survey.isolate_keyspaces(&mut job.header.incomplete_keyspaces, !job.options.is_log_base);
+        }
+        survey.check_restores()?;
+        if resumed_files.is_none() {
+            survey.choose(&mut job.header, !job.options.is_log_base).await?;
+            if let Some(base) = &job.base {
+                survey.check_increment(&job.header, base)?;
+            }
+        }
+        if let Some(base) = &job.base {
+            let is_in_doubt = survey.may_have_changed(snapshot::oldest_ts(&base.manifest));
+            job.skips_unchanged = !is_in_doubt && job.cluster.level().await? >= ClusterLevel::V0_6;
+        }
+        lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
+        let reason = if resumed_files.is_some() && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
+            "a restore has changed its keys since it started".to_owned()
+        } else {
+            match run(job, resumed_files.is_some(), report).await {
+                Ok(summary) => {
+                    warnings.extend(survey.warnings(&job.header));
+                    warnings.extend(job.removal_warnings(&summary));
+                    return Ok(Outcome {
+                        summary,
+                        resumed_files,
+                        selected_pairs: None,
+                        verified_pairs: None,
+                        warnings,
+                    });
+                }
+                Err(error) if history::is_broken_read(&error) => error.to_string(),
+                Err(error) => return Err(error),
+            }
+        };
+        job.start_over(&reason).await?;
+        if job.abandoned.len() == SNAPSHOTS_MAX {
+            return Err(Error::Unfinished(format!(
+                "the backup has lost {SNAPSHOTS_MAX} snapshots in a row ({reason}); repeat the command when no range deletion or \
+                 ingestion is running"
+            )));
+        }
+        warnings.push(format!("the backup started over at a new snapshot ({reason})"));
+        resumed_files = None;
+    }
+}
+
+async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summary> {
+    let (cluster, options, oldest_ts) = (job.cluster, job.options, snapshot::oldest_ts(&job.header));
+    let base_ts = job.base.as_ref().map(|base| snapshot::oldest_ts(&base.manifest));
+    let barrier = Barrier::set(cluster, &job.header.id, base_ts.unwrap_or(oldest_ts)).await;
+    let barrier = barrier.map_err(|error| match (&error, &job.base) {
+        (Error::Collected(_), _) if is_resumed => job.cannot_resume(error.to_string()),
+        (Error::Collected(_), Some(base)) => bad_base(base, format!("{error}; take a full backup with --keep-history")),
+        _ => error,
+    })?;
+    let written = tokio::select! {
+        written = job.write(!is_resumed, report) => written,
+        error = barrier.keep_alive() => Err(error),
+    };
+    if let Err(error) = written {
+        // There is nothing to resume in these cases.
+        let is_final = matches!(
+            error,
+            Error::Base { .. } | Error::NoData(_) | Error::PoolMoved(_) | Error::Removed { .. }
+        );
+        if is_final || (!is_resumed && job.files_written() == 0) {
+            job.abandon().await;
+            barrier.release().await;
+        }
+        return Err(error);
+    }
+    match options.keep_history {
+        Some(time) => barrier.hold(oldest_ts, time).await?,
+        None => barrier.release().await,
+    }
+    Ok(match options.format {
+        Format::Ferrite => Backup::read(job.directory.clone()).await?.summary(),
+        Format::Tikv => TikvBackup::read(job.directory.clone(), &ReadOptions::default())
+            .await?
+            .summary(),
+    })
+}
+
+impl<'a> Job<'a> {
+    /// The header gets its snapshot later, because the wait for the lease may outlast a restore.
+    async fn plan(cluster: &'a Cluster, options: &'a CreateOptions, directory: Directory) -> Result<Job<'a>> {
+        let now = cluster.timestamp().await?;
+        let mut metadata = Metadata::of_cluster(cluster).await?;
+        let mut spans = options.selection.spans(cluster.api, &metadata.keyspaces)?;
+        if options.format == Format::Tikv {
+            if options.to.key().is_some() {
+                return Err(Error::Unsupported("encrypting a backup in TiKV's format"));
+            }
+            if options.base.is_some() {
+                return Err(Error::Unsupported("an incremental backup in TiKV's format"));
+            }
+            spans = kind::narrow(cluster, spans, options.kind).await?;
+            kind::check_no_expiries(cluster, &spans, now).await?;
+        }
+        let (mut base, mut link) = (None, None);
+        if let Some(location) = &options.base {
+            let base = base.insert(Backup::open(location).await?);
+            if base.manifest.cluster_id != cluster.id() || base.manifest.snapshot_ts >= now.0 {
+                return Err(bad_base(base, "it is a backup of another cluster"));
+            }
+            if !options.selection.is_everything() && spans != base.manifest.spans {
+                return Err(bad_base(base, "it covers other keys"));
+            }
+            let path = options
+                .to
+                .path_to(location)
+                .ok_or_else(|| bad_base(base, "it must be in the same bucket as the new backup"))?;
+            check_base(base, directory.join(&path)?).await?;
+            link = Some(Base {
+                id: base.manifest.id.clone(),
+                path,
+            });
+            spans = base.manifest.spans.clone();
+        }
+        metadata.narrow(cluster.api, &spans);
+        let has_all_keyspaces = cluster.api == ApiVersion::V2 && spans.iter().all(span::is_unbounded);
+        let isolates_keyspaces =
+            has_all_keyspaces && options.format == Format::Ferrite && cluster.level().await? >= ClusterLevel::V0_5;
+        let header = Manifest {
+            id: random_id(),
+            cluster_id: cluster.id(),
+            api_version: cluster.api.name().to_owned(),
+            base: link,
+            spans,
+            keyspaces: metadata.keyspaces,
+            rules: metadata.rules,
+            rule_groups: metadata.rule_groups,
+            format: options.format.into(),
+            ..Manifest::default()
+        };
+        Ok(Job {
+            cluster,
+            options,
+            directory,
+            base,
+            header,
+            pieces: Mutex::default(),
+            abandoned: Vec::new(),
+            isolates_keyspaces,
+            skips_unchanged: false,
+        })
+    }
+
+    /// Adopts the snapshot and the pieces of an interrupted run. Returns the number of files that it had finished.
+    async fn resume(&mut self, files: &BTreeMap<String, u64>) -> Result<u64> {
+        let (started, _) = self.directory.read_message::<Manifest>(STARTED).await?;
+        if started.format != self.header.format {
+            return Err(self.cannot_resume("it has another format".to_owned()));
+        }
+        if started.cluster_id != self.header.cluster_id || started.spans != self.header.spans || started.base != self.header.base
+        {
+            return Err(self.cannot_resume("it has another cluster, key range or base".to_owned()));
+        }
+        self.header = started;
+        let names = files
+            .keys()
+            .filter(|name| self.owns(name) && name.ends_with(CHECKPOINT_SUFFIX));
+        let reads = stream::iter(names).map(|name| self.directory.read_message::<BackupCheckpoint>(name));
+        let mut reads = reads.buffer_unordered(REQUESTS_AT_ONCE);
+        while let Some(read) = reads.next().await {
+            let pieces = match read {
+                // Its ranges are exported again.
+                Err(error) if error.is_bad_backup() => continue,
+                read => read?.0.pieces,
+            };
+            self.pieces
+                .lock()
+                .extend(pieces.into_iter().filter(|piece| missing_file(piece, files).is_none()));
+        }
+        Ok(self.files_written())
+    }
+
+    /// Deletes what was written, and takes a new ID, so that no checkpoint of the old snapshot can be adopted.
+    async fn start_over(&mut self, reason: &str) -> Result<()> {
+        self.abandon().await;
+        barrier::release(self.cluster, &barrier::name_of_backup(&self.header.id)).await;
+        if self.directory.exists(STARTED).await? {
+            return Err(self.cannot_resume(reason.to_owned()));
+        }
+        self.abandoned.push(std::mem::replace(&mut self.header.id, random_id()));
+        self.pieces.get_mut().clear();
+        self.header.incomplete_keyspaces.clear();
+        Ok(())
+    }
+
+    async fn write(&self, is_new: bool, report: Report<'_>) -> Result<()> {
+        if is_new {
+            self.directory.create_message(STARTED, &self.header).await?;
+        }
+        let (_, marker) = self.directory.read(STARTED).await?;
+        self.cluster.check_access(&self.options.to, &marker).await?;
+        let gaps = span::arrange(&self.header.spans, &mut self.pieces.lock());
+        let saved = self.pieces.lock().len();
+        let finished = Notify::new();
+        let (spans, snapshot_ts) = (&self.header.spans, Ts(self.header.snapshot_ts));
+        let export = async {
+            tokio::select! {
+                exported = self.export_all(gaps, report) => exported.map(|()| finished.notify_one()),
+                error = Box::pin(pools::watch_backup(self.cluster, spans, snapshot_ts)) => Err(error),
+            }
+        };
+        tokio::try_join!(export, self.save_checkpoints(saved, &finished))?;
+        Box::pin(pools::check_backup(self.cluster, spans, snapshot_ts)).await?;
+        self.commit().await
+    }
+
+    async fn export_all(&self, gaps: Vec<Span>, report: Report<'_>) -> Result<()> {
+        let base = self.base.as_ref().map(|base| &base.manifest);
+        let backups = Vec::from_iter(base.into_iter().chain([&self.header]));
+        let parts = self.cluster.partition(&snapshot::cut(gaps, &backups)).await?;
+        let progress = Mutex::new(Progress::start("backup", parts.len() as u64, report));
+        // The families of a region count as done together, since most of them are empty.
+        let exports = stream::iter(parts.chunk_by(|a, b| a.start == b.start)).map(async |families| {
+            for part in families {
+                let mut request = ExportRequest {
+                    storage: self.options.to.to_wire(),
+                    backup_id: self.header.id.clone(),
+                    snapshot_ts: snapshot::ts_of(&self.header, part).0,
+                    base_ts: base.map_or(0, |base| snapshot::ts_of(base, part).0),
+                    rate_limit: self.options.rate_limit,
+                    format: self.header.format,
+                    skips_unchanged: self.skips_unchanged,
+                    ..ExportRequest::default()
+                };
+                let step = async |route: Route| {
+                    let piece = self.export(&route, &mut request).await?;
+                    progress
+                        .lock()
+                        .advance(0, piece.file.as_ref().map_or(0, |file| file.bytes), report);
+                    let end = span::of(&piece).end;
+                    self.pieces.lock().push(piece);
+                    Ok(end)
+                };
+                self.cluster.walk(part.clone(), step).await?;
+            }
+            progress.lock().advance(families.len() as u64, 0, report);
+            Ok(())
+        });
+        exports.buffer_unordered(self.cluster.concurrency()).try_collect().await
+    }
+
+    async fn export(&self, route: &Route, request: &mut ExportRequest) -> Result<Piece> {
+        let piece = export::piece(self.cluster, route, request).await?;
+        if self.options.format == Format::Tikv && piece.file.as_ref().is_some_and(|file| file.tikv.is_none()) {
+            return Err(Error::OldStore(route.leader.store_id));
+        }
+        Ok(piece)
+    }
+
+    /// Periodically records the pieces after the first `saved`.
+    async fn save_checkpoints(&self, mut saved: usize, finished: &Notify) -> Result<()> {
+        while tokio::time::timeout(CHECKPOINT_INTERVAL, finished.notified()).await.is_err() {
+            let pieces = self.pieces.lock()[saved..].to_vec();
+            if pieces.iter().all(|piece| piece.file.is_none()) {
+                continue;
+            }
+            saved += pieces.len();
+            let name = format!("{}_{}{CHECKPOINT_SUFFIX}", self.header.id, random_id());
+            self.directory.create_message(&name, &BackupCheckpoint { pieces }).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the manifest if the backup is whole.
+    async fn commit(&self) -> Result<()> {
+        let mut pieces = self.pieces.lock().clone();
+        span::arrange(&self.header.spans, &mut pieces);
+        invariants::check_manifest(&self.header.spans, &pieces);
+        let header = self.final_header().await?;
+        let matches_base = self
+            .base
+            .as_ref()
+            .is_none_or(|base| digests::complete(&mut pieces, &base.manifest.pieces));
+        // An increment without changes has no files either, but its snapshot has a digest.
+        if !self.options.allow_empty && pieces.iter().all(|piece| piece.file.is_none() && piece.digest == 0) {
+            return Err(Error::NoData(Coverage::of(self.cluster.api, &self.header.spans)));
+        }
+        if let Some(base) = self.base.as_ref().filter(|_| !matches_base) {
+            return Err(bad_base(
+                base,
+                "a range deletion, restore or bulk import has changed its snapshot, or a keyspace was removed; take a full \
+                 backup",
+            ));
+        }
+        // A prune that had not seen this backup yet may delete its base.
+        if let (Some(base), Some(link)) = (&self.base, &self.header.base) {
+            check_base(base, self.directory.join(&link.path)?).await?;
+        }
+        let files = self.directory.list().await?.files;
+        if let Some(name) = pieces.iter().find_map(|piece| missing_file(piece, &files)) {
+            return Err(Error::Missing {
+                path: self.directory.show(name),
+            });
+        }
+        if is_finished(&files) {
+            return Err(Error::Exists {
+                location: self.options.to.to_string(),
+            });
+        }
+        // A log is replayed from `snapshot_ts`, so it cannot continue keys that were read earlier. It requires a `finished_ts`.
+        let is_one_snapshot = snapshot::oldest_ts(&self.header).0 == self.header.snapshot_ts;
+        let manifest = Manifest {
+            pieces,
+            finished_ts: if is_one_snapshot {
+                self.cluster.timestamp().await?.0
+            } else {
+                0
+            },
+            ..header
+        };
+        match self.options.format {
+            Format::Ferrite => self.directory.create_message(MANIFEST, &manifest).await?,
+            Format::Tikv => {
+                let index = tikv::encode_index(self.cluster.api, &manifest);
+                self.directory.create(BR_INDEX, index).await?;
+            }
+        }
+        let used: BTreeSet<_> = manifest
+            .pieces
+            .iter()
+            .filter_map(|piece| piece.file.as_ref())
+            .flat_map(stored_files)
+            .map(|(name, _)| name)
+            .collect();
+        self.clean_up(files.keys().filter(|name| !used.contains(name.as_str()))).await;
+        Ok(())
+    }
+
+    /// Returns the header with the present keyspaces and grants. Call it after the last export.
+    ///
+    /// The stores destroy a removed keyspace without failing a read, but only after PD has recorded the removal. So the backup
+    /// has all keys of a keyspace that still exists now.
+    async fn final_header(&self) -> Result<Manifest> {
+        let Some(current) = Tenants::read(self.cluster).await? else {
+            return Ok(self.header.clone());
+        };
+        let (record, only) = (current.into_record(&self.header.spans), span::keyspace_of(&self.header.spans));
+        for keyspace in record.keyspaces.iter().filter(|keyspace| is_removed(keyspace)) {
+            let cannot_be_marked = self.options.format == Format::Tikv && !self.header.keyspaces.contains(keyspace);
+            if cannot_be_marked || (only == Some(keyspace.id) && !self.options.is_log_base) {
+                return Err(tenants::removed(keyspace));
+            }
+        }
+        Ok(Manifest {
+            keyspaces: record.keyspaces,
+            policy: record.policy,
+            ..self.header.clone()
+        })
+    }
+
+    fn removal_warnings(&self, summary: &Summary) -> Vec<String> {
+        let kept = BTreeSet::from_iter(summary.keyspaces.iter().chain(&summary.incomplete_keyspaces));
+        let existed = self.header.keyspaces.iter().filter(|keyspace| !is_removed(keyspace));
+        let lost = existed.filter(|keyspace| self.options.format == Format::Ferrite && !kept.contains(&keyspace.name));
+        lost.map(|keyspace| {
+            format!(
+                "keyspace `{}` was removed during the backup, which therefore lacks it",
+                keyspace.name
+            )
+        })
+        .collect()
+    }
+
+    /// Deletes this backup's files, unless another run has finished it or owns the location.
+    async fn abandon(&self) {
+        if let Ok((started, _)) = self.directory.read_message::<Manifest>(STARTED).await
+            && started.id == self.header.id
+            && let Ok(listing) = self.directory.list().await
+            && !is_finished(&listing.files)
+        {
+            self.clean_up(listing.files.keys()).await;
+        }
+    }
+
+    /// Deletes the marker last, so that an interrupted call leaves a backup that can be listed and pruned.
+    async fn clean_up(&self, unused: impl Iterator<Item = &String>) {
+        let is_abandoned = |name: &str| self.abandoned.iter().any(|id| name.starts_with(id.as_str()));
+        let own = unused.filter(|name| self.owns(name) || is_abandoned(name));
+        stream::iter(own)
+            .for_each_concurrent(REQUESTS_AT_ONCE, |name| self.directory.discard(name))
+            .await;
+        self.directory.discard(STARTED).await;
+    }
+
+    fn owns(&self, name: &str) -> bool {
+        name.split_once('_').is_some_and(|(id, _)| id == self.header.id)
+    }
+
+    fn files_written(&self) -> u64 {
+        self.pieces.lock().iter().filter(|piece| piece.file.is_some()).count() as u64
+    }
+
+    fn cannot_resume(&self, reason: String) -> Error {
+        Error::CannotResume {
+            location: self.options.to.to_string(),
+            reason,
+        }
+    }
+}
+
+/// Opens `base` as a restore of the new backup would: through `linked`, which has that backup's service and credentials.
+async fn check_base(base: &Backup, linked: Directory) -> Result<()> {
+    const ADVICE: &str = "it must be complete, and in the same bucket of the same service as the new backup";
+    // This comes first, because a prune removes its marker after the backup's files.
+    let marker = pruning_marker(&base.manifest.id);
+    if linked.exists(&marker).await? {
+        let path = linked.show(&marker);
+        let reason = format!("`backup prune` is deleting it; take a full backup, or delete {path} if no prune is running");
+        return Err(bad_base(base, reason));
+    }
+    match Backup::open_whole_chain(linked).await {
+        Ok(chain) if chain[0].manifest.id == base.manifest.id => Ok(()),
+        Ok(_) => Err(bad_base(base, ADVICE)),
+        Err(error) if error.is_bad_backup() => Err(bad_base(base, format!("{error}; {ADVICE}"))),
+        Err(error) => Err(error),
+    }
+}
+
+fn is_finished(files: &BTreeMap<String, u64>) -> bool {
+    files.contains_key(MANIFEST) || files.contains_key(BR_INDEX)
+}
+
+/// The name of a file of the piece that `files` does not list with its full size.
+fn missing_file<'a>(piece: &'a Piece, files: &BTreeMap<String, u64>) -> Option<&'a str> {
+    let mut stored = stored_files(piece.file.as_ref()?).into_iter();
+    stored.find_map(|(name, size)| (files.get(name) != Some(&size)).then_some(name))
+}
+
+fn bad_base(base: &Backup, reason: impl Into<String>) -> Error {
+    Error::Base {
+        location: base.directory.location.to_string(),
+        reason: reason.into(),
+    }
+}

@@ -1,0 +1,403 @@
+//! Coordinates a flashback of a transactional range. `txn::flashback` describes the protocol.
+//!
+//! 1. **Plan** checks the stores, their disks, the time, GC, other jobs, Redis pools and the breaks in history. It changes
+//!    nothing.
+//! 2. **Act** closes all regions, and checks the breaks again, because a closed region accepts no range deletion or ingestion. It
+//!    then reverts and reopens each region, or only reopens them if it has found a break.
+//! 3. **Verify** compares the snapshots at the target time and at the flashback's commit, by checksums that the stores compute.
+//!
+//! The job stores each timestamp in its record in PD before a store sees it. A repeated command therefore continues the same
+//! flashback: from the first phase if there is no `commit_ts` yet, and from the second otherwise. A GC barrier protects the
+//! target time meanwhile. It does not expire, because a half reverted range can be completed only while the old versions exist.
+
+mod barrier;
+mod regions;
+mod stall;
+
+use std::cell::Cell;
+
+use backup::remote::retry;
+use backup::{Coverage, Error, Progress, Report, Result, span};
+use base::Ts;
+use bytes::Bytes;
+use prost::Message;
+use proto::ferrite_backup::{Family, FlashbackCheckpoint, Job, Span};
+use proto::jobs::{FLASHBACK, RESTORE};
+use storage::ApiVersion;
+use txn::flashback::Flashback;
+
+use self::barrier::Barrier;
+use self::regions::Regions;
+use crate::lease::{self, Lease};
+use crate::metadata::Metadata;
+use crate::{Cluster, Selection, breaks, history, pools};
+
+/// What a flashback would do.
+#[derive(Clone, Debug)]
+pub struct FlashbackPlan {
+    pub target: Coverage,
+    pub regions: u64,
+    /// The numbers of pairs at the target time and now, without those of unresolved transactions.
+    pub pairs_then: u64,
+    pub pairs_now: u64,
+    /// Whether the range differs from its state at the target time.
+    pub has_changed: bool,
+    /// Whether it would continue an interrupted run.
+    pub resumes: bool,
+}
+
+/// The result of a flashback.
+#[derive(Clone, Debug)]
+pub struct FlashbackOutcome {
+    pub target: Coverage,
+    /// The last snapshot before the flashback's writes. A flashback to it undoes this one.
+    pub undo_ts: Ts,
+    pub commit_ts: Ts,
+    pub verified_pairs: u64,
+    pub resumed: bool,
+}
+
+/// The range of a flashback.
+struct Target<'a> {
+    cluster: &'a Cluster,
+    span: Span,
+    coverage: Coverage,
+}
+
+/// How a run has left all regions open, with the flashback's `start_ts`. Its barrier expires by itself from then on.
+#[derive(Clone, Copy)]
+enum Ended {
+    Verified(Ts),
+    /// It has found a break, and changed no key.
+    Reopened(Ts),
+}
+
+/// Runs the checks of [`flashback`], and compares the range with its state at `to_ts`.
+pub async fn plan_flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts, report: Report<'_>) -> Result<FlashbackPlan> {
+    let target = Target::select(cluster, selection).await?;
+    let interrupted = target.check(to_ts).await?;
+    // A closed region serves no later read.
+    let now = match interrupted {
+        Some(saved) => Ts(saved.start_ts),
+        None => cluster.timestamp().await?,
+    };
+    let [then, now] = target.regions(report).checksums("compare", [to_ts, now]).await?;
+    Ok(FlashbackPlan {
+        regions: cluster.partition(target.spans()).await?.len() as u64,
+        target: target.coverage,
+        pairs_then: then.pairs,
+        pairs_now: now.pairs,
+        has_changed: then != now,
+        resumes: interrupted.is_some(),
+    })
+}
+
+/// Returns the selected transactional keys to their state at `to_ts`, or continues an interrupted run with the same arguments.
+///
+/// Passes an error to `warn` if it has been retried for some seconds.
+pub async fn flashback(
+    cluster: &Cluster,
+    selection: &Selection,
+    to_ts: Ts,
+    report: Report<'_>,
+    warn: &dyn Fn(&Error),
+) -> Result<FlashbackOutcome> {
+    let target = Target::select(cluster, selection).await?;
+    let (subject, ended) = (format!("--to-time {to_ts}"), Cell::new(None));
+    let run = async |lease: &Lease<'_>| target.run(lease, to_ts, &ended, report, warn).await;
+    let outcome = Lease::hold(cluster, FLASHBACK, subject, target.spans().to_vec(), run).await;
+    match ended.get() {
+        Some(Ended::Verified(start_ts)) if outcome.is_ok() => _ = target.barrier(start_ts).release().await,
+        Some(Ended::Reopened(start_ts)) => target.forget(start_ts).await?,
+        _ => {}
+    }
+    outcome
+}
+
+/// Reopens the closed regions of the selected range without changing a key, and returns their number.
+///
+/// Fails if an unfinished job may have reverted keys already. Without such a job, it reopens the regions of any flashback.
+pub async fn cancel_flashback(cluster: &Cluster, selection: &Selection, report: Report<'_>) -> Result<u64> {
+    let target = Target::select(cluster, selection).await?;
+    let cancel = async |lease: &Lease<'_>| target.cancel(lease, report).await;
+    Lease::hold(cluster, FLASHBACK, "--cancel".to_owned(), target.spans().to_vec(), cancel).await
+}
+
+impl<'a> Target<'a> {
+    async fn select(cluster: &'a Cluster, selection: &Selection) -> Result<Target<'a>> {
+        if cluster.api == ApiVersion::V2 && selection.keyspace.is_none() {
+            return Err(Error::Selection("a flashback requires --keyspace in API v2".into()));
+        }
+        let spans = selection.spans(cluster.api, &Metadata::of_cluster(cluster).await?.keyspaces)?;
+        let Some(span) = spans.into_iter().find(|span| span.family() == Family::Txn) else {
+            return Err(Error::Selection(format!("API {} has no transactions", cluster.api.name())));
+        };
+        Ok(Target {
+            cluster,
+            coverage: Coverage::of(cluster.api, std::slice::from_ref(&span)),
+            span,
+        })
+    }
+
+    /// Checks that the flashback can finish. Returns the checkpoint of the interrupted run that it continues, if there is one.
+    async fn check(&self, to_ts: Ts) -> Result<Option<FlashbackCheckpoint>> {
+        let cluster = self.cluster;
+        let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
+        pd::upgrade::check_flashback(&stores).map_err(Error::Flashback)?;
+        let earlier = lease::unfinished(cluster, self.spans()).await?;
+        let is_in_the_way = |job: &&Job| match job.kind.as_str() {
+            FLASHBACK => checkpoint(job).is_some() && (job.spans != self.spans() || job.snapshot_ts != to_ts.0),
+            _ => true,
+        };
+        if let Some(job) = earlier.iter().find(is_in_the_way) {
+            return Err(self.unfinished(job));
+        }
+        // A crash while one run takes over from another leaves both records.
+        if let Some(saved) = earlier.iter().filter_map(checkpoint).max_by_key(|saved| saved.commit_ts) {
+            return Ok(Some(saved));
+        }
+        self.check_time(to_ts).await?;
+        let regions = self.regions(&|_| {});
+        regions.check_open().await?;
+        regions.check_role().await?;
+        regions.check_space(&stores).await?;
+        if let Some(reason) = self.find_obstacle(to_ts).await? {
+            return Err(Error::Flashback(reason));
+        }
+        match self.find_lost_keys(to_ts, cluster.timestamp().await?).await? {
+            Some(keys) => Err(Error::Flashback(format!(
+                "it would delete {keys}; choose a later time, or restore a backup. Any time after `ferrite-cache-proxy migrate` \
+                 has finished is safe"
+            ))),
+            None => Ok(None),
+        }
+    }
+
+    /// Describes the keys that existed at `to_ts` as raw records, which a pool has removed by `until`.
+    async fn find_lost_keys(&self, to_ts: Ts, until: Ts) -> Result<Option<String>> {
+        let prefix = Box::pin(pools::find_move(self.cluster, &self.span, to_ts, until)).await?;
+        Ok(prefix.map(|prefix| {
+            let prefix = prefix.escape_ascii();
+            format!("the keys that the Redis pool with the prefix \"{prefix}\" has converted from raw records since that time")
+        }))
+    }
+
+    async fn check_time(&self, to_ts: Ts) -> Result<()> {
+        let now = self.cluster.timestamp().await?;
+        let safe_point = barrier::safe_point(self.cluster, self.coverage.keyspace_id).await?;
+        let clock = self.cluster.clock_map().await?;
+        let seconds = |from: Ts, to: Ts| clock.time_of(to).0.saturating_sub(clock.time_of(from).0).div_ceil(1000);
+        Err(Error::Flashback(if to_ts > now {
+            format!("the time is {} s in the future; check its zone", seconds(now, to_ts))
+        } else if to_ts < safe_point {
+            let seconds = seconds(to_ts, safe_point);
+            format!("the time is {seconds} s before the GC safe point (see `ferrite ctl gc`); restore a backup instead")
+        } else {
+            return Ok(());
+        }))
+    }
+
+    /// Returns the break or the fence that prevents the flashback.
+    async fn find_obstacle(&self, to_ts: Ts) -> Result<Option<String>> {
+        let found = breaks::list(self.cluster, self.spans()).await?;
+        let obstacle = history::flashback_obstacle(self.cluster.api, &found, to_ts);
+        if obstacle.is_some() || !found.is_partial {
+            return Ok(obstacle);
+        }
+        // Stores of release 0.3.0 list no breaks, and PD knows only the latest restore.
+        let is_later_restore =
+            |job: &Job| job.kind == RESTORE && job.ended_ms > to_ts.physical_ms() && span::overlap(&job.spans, self.spans());
+        let restore = lease::list(self.cluster).await?.succeeded.into_iter().find(is_later_restore);
+        Ok(restore.map(|Job { id, .. }| format!("restore job {id} has replaced the history of these keys since that time")))
+    }
+
+    async fn run(
+        &self,
+        lease: &Lease<'_>,
+        to_ts: Ts,
+        ended: &Cell<Option<Ended>>,
+        report: Report<'_>,
+        warn: &dyn Fn(&Error),
+    ) -> Result<FlashbackOutcome> {
+        let interrupted = self.check(to_ts).await?;
+        let mut saved = match interrupted {
+            Some(saved) => saved,
+            None => {
+                let start_ts = self.cluster.timestamp().await?;
+                self.barrier(start_ts).hold_briefly(to_ts).await?;
+                FlashbackCheckpoint {
+                    start_ts: start_ts.0,
+                    commit_ts: 0,
+                }
+            }
+        };
+        begin(lease, to_ts, saved).await?;
+        let report = |progress: Progress| {
+            lease.set_progress(progress);
+            report(progress);
+        };
+        let start_ts = Ts(saved.start_ts);
+        if let Some(reason) = self.close(lease, to_ts, &mut saved, &report).await.map_err(partial)? {
+            ended.set(Some(Ended::Reopened(start_ts)));
+            return Err(Error::Flashback(reason));
+        }
+        let flashback = Flashback {
+            to_ts,
+            start_ts,
+            commit_ts: Ts(saved.commit_ts),
+        };
+        self.regions(&report).revert(lease, flashback, warn).await.map_err(partial)?;
+        let verified_pairs = self.verify(lease, flashback, &report).await?;
+        ended.set(Some(Ended::Verified(start_ts)));
+        Ok(FlashbackOutcome {
+            target: self.coverage.clone(),
+            undo_ts: Ts(saved.commit_ts - 1),
+            commit_ts: flashback.commit_ts,
+            verified_pairs,
+            resumed: interrupted.is_some(),
+        })
+    }
+
+    /// Closes all regions and stores a `commit_ts`, unless `saved` has one. If an obstacle has appeared since the first check,
+    /// reopens them and returns it.
+    async fn close(
+        &self,
+        lease: &Lease<'_>,
+        to_ts: Ts,
+        saved: &mut FlashbackCheckpoint,
+        report: Report<'_>,
+    ) -> Result<Option<String>> {
+        let start_ts = Ts(saved.start_ts);
+        let (regions, barrier) = (self.regions(report), self.barrier(start_ts));
+        barrier.hold_until_released(to_ts).await?;
+        if saved.commit_ts != 0 {
+            return Ok(None);
+        }
+        regions.prepare(lease, to_ts, start_ts).await?;
+        if let Some(reason) = self.find_obstacle(to_ts).await? {
+            regions.reopen(lease, Some(start_ts)).await?;
+            barrier.hold_briefly(to_ts).await?;
+            return Ok(Some(reason));
+        }
+        saved.commit_ts = self.cluster.timestamp().await?.0;
+        lease.set_checkpoint(saved.encode_to_vec().into());
+        lease.save().await.map(|()| None)
+    }
+
+    /// Returns the number of verified pairs.
+    async fn verify(&self, lease: &Lease<'_>, flashback: Flashback, report: Report<'_>) -> Result<u64> {
+        // Clients may write again, but they commit later.
+        let timestamps = [flashback.to_ts, flashback.commit_ts];
+        let undo_ts = Ts(flashback.commit_ts.0 - 1);
+        let compare = async {
+            let sums = self.regions(report).checksums("verify", timestamps).await?;
+            // A pool may have made its first move between the check and the closing. Closed regions could not show that.
+            Ok::<_, Error>((sums, self.find_lost_keys(flashback.to_ts, undo_ts).await?))
+        };
+        let verdict = match compare.await {
+            Ok((_, Some(keys))) => Err(Error::Flashback(format!(
+                "the keys were reverted, but that has deleted {keys}; undo it with --to-time {undo_ts}"
+            ))),
+            Ok(([expected, found], None)) if found == expected => Ok(found.pairs),
+            Ok(([expected, found], None)) => Err(Error::FlashbackMismatch {
+                found: found.pairs,
+                expected: expected.pairs,
+            }),
+            Err(error) if history::is_broken_read(&error) => Err(Error::Flashback(format!(
+                "the keys were reverted, but their history broke meanwhile, so they may be wrong ({error}); check them or \
+                 restore a backup, and run `ferrite ctl job remove`"
+            ))),
+            Err(error) => return Err(partial(error)),
+        };
+        let barrier = self.barrier(flashback.start_ts);
+        barrier.hold_briefly(flashback.to_ts).await.map_err(partial)?;
+        if verdict.is_err() {
+            // All regions are open, so there is nothing to resume.
+            lease.set_checkpoint(Bytes::new());
+        }
+        verdict
+    }
+
+    /// Deletes the record and the barrier of a flashback that has changed nothing.
+    async fn forget(&self, start_ts: Ts) -> Result<()> {
+        let is_own = |job: &Job| checkpoint(job).is_some_and(|saved| saved.start_ts == start_ts.0 && saved.commit_ts == 0);
+        if let Some(job) = lease::unfinished(self.cluster, self.spans()).await?.into_iter().find(is_own)
+            // A repeated command may have taken the record over, and been killed with closed regions.
+            && job.ended_ms != 0
+            && lease::forget(self.cluster, &job).await?
+        {
+            self.barrier(start_ts).release().await?;
+        }
+        Ok(())
+    }
+
+    async fn cancel(&self, lease: &Lease<'_>, report: Report<'_>) -> Result<u64> {
+        let mut recorded = None;
+        for job in lease.predecessors().await? {
+            match checkpoint(&job) {
+                None => {}
+                Some(saved) if saved.commit_ts == 0 && job.spans == self.spans() => recorded = Some((Ts(job.snapshot_ts), saved)),
+                Some(_) => return Err(self.unfinished(&job)),
+            }
+        }
+        // Taking the record over stops the earlier command, in case it is only paused.
+        if let Some((to_ts, saved)) = recorded {
+            begin(lease, to_ts, saved).await?;
+        }
+        let own = recorded.map(|(_, saved)| Ts(saved.start_ts));
+        let reopened = self.regions(report).reopen(lease, own).await?;
+        for start_ts in reopened.keys().copied().chain(own) {
+            self.barrier(start_ts).release().await?;
+        }
+        Ok(reopened.values().sum())
+    }
+
+    /// Describes an unfinished job that is in the way, and how to end it.
+    fn unfinished(&self, job: &Job) -> Error {
+        let repeat = format!("repeat it on those keys with --to-time {}", job.snapshot_ts);
+        let advice = match checkpoint(job) {
+            Some(FlashbackCheckpoint { commit_ts: 0, .. }) => format!("{repeat}, or with --cancel"),
+            Some(_) => format!("it has begun to change keys, so {repeat}"),
+            None => "repeat its command, or see `ferrite ctl job remove`".to_owned(),
+        };
+        let keys = Coverage::of(self.cluster.api, &job.spans);
+        Error::Unfinished(format!("{} job {} on {keys} is unfinished; {advice}", job.kind, job.id))
+    }
+
+    fn spans(&self) -> &[Span] {
+        std::slice::from_ref(&self.span)
+    }
+
+    fn regions<'b>(&'b self, report: Report<'b>) -> Regions<'b> {
+        let (cluster, span) = (self.cluster, &self.span);
+        Regions { cluster, span, report }
+    }
+
+    fn barrier(&self, start_ts: Ts) -> Barrier<'a> {
+        Barrier {
+            cluster: self.cluster,
+            keyspace_id: self.coverage.keyspace_id,
+            start_ts,
+        }
+    }
+}
+
+async fn begin(lease: &Lease<'_>, to_ts: Ts, checkpoint: FlashbackCheckpoint) -> Result<()> {
+    lease.set_snapshot_ts(to_ts);
+    lease.set_checkpoint(checkpoint.encode_to_vec().into());
+    lease.begin().await
+}
+
+/// Returns the checkpoint of a flashback job that may have left regions closed.
+fn checkpoint(job: &Job) -> Option<FlashbackCheckpoint> {
+    let saved = FlashbackCheckpoint::decode(job.checkpoint.clone()).ok()?;
+    (job.kind == FLASHBACK && saved.start_ts != 0).then_some(saved)
+}
+
+/// Wraps an error after which regions may be closed.
+fn partial(error: Error) -> Error {
+    match error {
+        Error::LeaseLost => error,
+        _ => Error::PartialFlashback(Box::new(error)),
+    }
+}

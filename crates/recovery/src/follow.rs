@@ -1,0 +1,158 @@
+//! The continuous backup: writes a cluster's change feed to a [`log`](backup::log), and makes sure that the log has a base.
+//!
+//! All progress is in the log itself, so any machine can resume it. PD holds only the lease, the GC barrier and the lag.
+
+mod bases;
+mod destination;
+mod feeds;
+mod recorder;
+mod session;
+mod spans;
+mod standby;
+
+use std::time::Duration;
+
+use backup::{Coverage, Error, Location, Report, Result};
+use base::Ts;
+use proto::ferrite_backup::{Family, Job, LogHeader};
+use xxhash_rust::xxh3::xxh3_64;
+
+use self::destination::Destination;
+pub use self::feeds::Feeds;
+use self::session::{Outcome, Session};
+use crate::follower::{RESTART_PAUSE, Stop};
+use crate::lease::Lease;
+use crate::metadata::Metadata;
+use crate::{Cluster, Kind, Selection};
+
+pub struct FollowOptions {
+    /// The directory of the backups.
+    pub to: Location,
+    pub selection: Selection,
+    /// The default is both raw and transactional data.
+    pub kind: Option<Kind>,
+    /// The time between two segments.
+    pub interval: Duration,
+    /// How long GC waits for a follower that has stopped.
+    pub keep_history: Duration,
+    /// For full backups and ranges that are copied again, as in [`CreateOptions`](super::CreateOptions).
+    pub rate_limit: Option<u64>,
+}
+
+/// What the operator of a continuous backup should know. Times are on the source's clock.
+pub enum Notice {
+    /// The log starts at this time, or resumes there.
+    Following {
+        after: String,
+        is_resumed: bool,
+    },
+    /// The cluster no longer has the changes after this time, so the log starts again with a new base.
+    Interrupted(String),
+    /// A restore of some followed keys is unfinished.
+    Restoring,
+    /// These keys are a standby, so the log has a gap for them.
+    Standby(Coverage),
+    /// Some keys are copied again, because of this cause.
+    Copying(String),
+    TakingBase(String),
+    /// Times from this one on can be restored.
+    Restorable(String),
+    Retrying(Error),
+    /// PD no longer has the job, so the follower starts another one.
+    JobLost,
+}
+
+/// How a continuous backup has stopped.
+pub struct Stopped {
+    /// The latest time that can be restored, or zero.
+    pub recoverable_ts: Ts,
+    pub recoverable_time: Option<String>,
+    /// Everything that was committed before the request to stop can be restored.
+    pub is_caught_up: bool,
+}
+
+/// Runs a continuous backup.
+pub struct Follower<'a> {
+    pub cluster: &'a Cluster,
+    pub feeds: &'a Feeds,
+    pub options: &'a FollowOptions,
+    pub stop: &'a Stop,
+    pub notify: &'a dyn Fn(Notice),
+    /// The progress of full backups.
+    pub report: Report<'a>,
+}
+
+impl Follower<'_> {
+    /// Runs until it is stopped. Once it has started, it fails only if another follower has taken over its log, if credentials
+    /// expire, or if all its transactional keys become a standby.
+    pub async fn run(&self) -> Result<Stopped> {
+        let destination = Destination::new(self.cluster, &self.options.to, self.header().await?)?;
+        let log_id = destination.inspect().await?;
+        if log_id.is_none() {
+            for span in &destination.header.spans {
+                standby::check(self.cluster, span).await?;
+            }
+        }
+        let job = Job {
+            kind: proto::jobs::CONTINUOUS_BACKUP.to_owned(),
+            subject: self.options.to.to_string(),
+            spans: destination.header.spans.clone(),
+            log_id: log_id.unwrap_or_default(),
+            log_place: self.place(),
+            ..Job::default()
+        };
+        let outcome = Outcome::default();
+        let is_drained = loop {
+            let attempt = Lease::hold_job(self.cluster, job.clone(), async |lease| {
+                let session = Session::new(self, &destination, lease, &outcome);
+                self.stop.drain(self.cluster.pd(), session.run()).await
+            });
+            match attempt.await {
+                Ok(is_drained) => break is_drained,
+                Err(error) if !outcome.has_started.get() || is_final(&error) => return Err(error),
+                // PD was unreachable, or has lost the job. If another follower has taken over, the next attempt fails.
+                Err(Error::LeaseLost) => (self.notify)(Notice::JobLost),
+                Err(error) => (self.notify)(Notice::Retrying(error)),
+            }
+            if tokio::time::timeout(RESTART_PAUSE, self.stop.requested()).await.is_ok() {
+                break false;
+            }
+        };
+        let recoverable_ts = outcome.recoverable_ts.get();
+        Ok(Stopped {
+            recoverable_ts,
+            recoverable_time: (recoverable_ts > Ts(0)).then(|| destination.time(recoverable_ts)),
+            is_caught_up: is_drained && self.stop.is_reached(recoverable_ts),
+        })
+    }
+
+    async fn header(&self) -> Result<LogHeader> {
+        let (cluster, options) = (self.cluster, self.options);
+        let keyspaces = Metadata::of_cluster(cluster).await?.keyspaces;
+        let mut spans = options.selection.spans(cluster.api, &keyspaces)?;
+        spans.retain(|span| match span.family() {
+            Family::Txn => options.kind != Some(Kind::Raw),
+            Family::RawDefault => options.kind != Some(Kind::Txn),
+            Family::RawLock | Family::RawWrite => false,
+        });
+        if spans.is_empty() {
+            return Err(Error::Selection(format!("API {} has no transactions", cluster.api.name())));
+        }
+        Ok(LogHeader {
+            cluster_id: cluster.id(),
+            api_version: cluster.api.name().to_owned(),
+            spans,
+        })
+    }
+
+    /// Identifies the location. Two services can have buckets of the same name.
+    fn place(&self) -> u64 {
+        let to = &self.options.to;
+        xxh3_64(format!("{}{to}", to.endpoint()).as_bytes())
+    }
+}
+
+/// Returns true if no retry can succeed.
+fn is_final(error: &Error) -> bool {
+    matches!(error, Error::Busy { .. } | Error::Standby) || error.has_expired_credentials()
+}

@@ -1,0 +1,205 @@
+//! [`Destination`]: creates the log that a follower writes, checks that it still exists, and keeps its clock and its
+//! grants current.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use backup::directory::Directory;
+use backup::log::{self, Log, Track, clock, newest};
+use backup::summary::{BR_INDEX, MANIFEST, STARTED};
+use backup::{Coverage, Error, Location, Result, policy, random_id};
+use base::{ClockMap, Ts};
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::{LogHeader, LogIdentity, LogTenants};
+use proto::keyspacepb::KeyspaceMeta;
+use tokio::sync::Semaphore;
+
+use crate::Cluster;
+use crate::tenants::Tenants;
+
+/// What has been received must reach the log even if the cluster is lost, so PD is not awaited for long.
+pub const PD_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct Destination<'a> {
+    cluster: &'a Cluster,
+    /// The directory of the backups.
+    pub parent: Directory,
+    /// The directory of the log.
+    directory: Directory,
+    pub header: LogHeader,
+    clock: RefCell<ClockMap>,
+    is_clock_stored: Cell<bool>,
+    /// One permit, so that the newest file has the newest jumps.
+    clock_writer: Semaphore,
+    /// What PD knew when this follower last wrote it to the log.
+    tenants: RefCell<Option<LogTenants>>,
+    tenants_writer: Semaphore,
+}
+
+impl<'a> Destination<'a> {
+    pub fn new(cluster: &'a Cluster, location: &Location, header: LogHeader) -> Result<Destination<'a>> {
+        let parent = Directory::open(location.clone())?;
+        Ok(Destination {
+            cluster,
+            directory: parent.join(log::DIRECTORY)?,
+            parent,
+            header,
+            clock: RefCell::default(),
+            is_clock_stored: Cell::new(false),
+            clock_writer: Semaphore::new(1),
+            tenants: RefCell::default(),
+            tenants_writer: Semaphore::new(1),
+        })
+    }
+
+    /// Fails if the location is unusable, and changes nothing. Returns the ID of its log, if it has one. The ID may be empty.
+    pub async fn inspect(&self) -> Result<Option<String>> {
+        let files = self.parent.list().await?.files;
+        if [MANIFEST, STARTED, BR_INDEX, log::HEADER]
+            .iter()
+            .any(|name| files.contains_key(*name))
+        {
+            return Err(self.unusable("it is a backup or a log; pass the directory that contains it".into()));
+        }
+        match self.check_header().await {
+            Ok(()) => log::read_id(&self.directory).await.map(Some),
+            Err(Error::Missing { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates what the log lacks of its header, its clock and its identity, in that order. Returns its ID.
+    pub async fn prepare(&self) -> Result<String> {
+        let directory = &self.directory;
+        if !directory.exists(log::HEADER).await? {
+            directory.create_message(log::HEADER, &self.header).await?;
+        }
+        self.check_header().await?;
+        let (_, marker) = directory.read(log::HEADER).await?;
+        self.cluster.check_access(&directory.location, &marker).await?;
+
+        self.tenants.take();
+        let has_identity = directory.exists(log::IDENTITY).await?;
+        match clock::read(directory).await {
+            Ok(stored) => {
+                self.clock.replace(stored);
+                self.is_clock_stored.set(has_identity);
+            }
+            Err(error) if error.is_bad_backup() => self.is_clock_stored.set(false),
+            Err(error) => return Err(error),
+        }
+        self.store_clock(&self.cluster.pd().clock_map().await?).await?;
+        if !has_identity {
+            match directory
+                .create_message(log::IDENTITY, &LogIdentity { id: random_id() })
+                .await
+            {
+                // Another follower was faster. The leases decide which one continues.
+                Err(Error::Exists { .. }) => {}
+                created => created?,
+            }
+        }
+        log::read_id(directory).await
+    }
+
+    pub async fn open(&self) -> Result<Log> {
+        let log = Log::open(&self.parent)
+            .await?
+            .ok_or_else(|| self.lost("it has disappeared"))?;
+        if log.clock_error.is_some() {
+            self.is_clock_stored.set(false);
+        }
+        Ok(log)
+    }
+
+    /// Fails unless the location has a log with this header. Another follower may have created its own there.
+    pub async fn confirm_header(&self) -> Result<()> {
+        match self.check_header().await {
+            Err(Error::Missing { .. }) => Err(self.lost("it has disappeared")),
+            checked => checked,
+        }
+    }
+
+    /// Fails unless the track has these files. After a remount or a rollback, writes would still succeed and look healthy.
+    pub async fn confirm_files(&self, track: &Track, files: &[String]) -> Result<()> {
+        let checks = stream::iter(files).map(async |file| {
+            let exists = track.directory.exists(file).await?;
+            exists.then_some(()).ok_or_else(|| self.lost("its latest files are missing"))
+        });
+        checks.buffer_unordered(log::REQUESTS_AT_ONCE).try_collect().await
+    }
+
+    /// Stores the jumps up to now. If PD does not respond, a later call does.
+    pub async fn update_clock(&self) -> Result<()> {
+        let _turn = self.clock_writer.acquire().await;
+        match tokio::time::timeout(PD_TIMEOUT, self.cluster.pd().clock_map()).await {
+            Ok(Ok(of_pd)) => self.store_clock(&of_pd).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Stores the keyspaces, grants and quotas if they have changed, and returns the keyspaces. If PD does not respond, a later
+    /// call does.
+    pub async fn update_tenants(&self) -> Result<Option<Vec<KeyspaceMeta>>> {
+        let _turn = self.tenants_writer.acquire().await;
+        // The timestamp comes first, so that a follower which was paused cannot replace newer grants.
+        let read = async { Ok::<_, Error>((self.cluster.timestamp().await?, Tenants::read(self.cluster).await?)) };
+        let Ok(Ok((now, Some(tenants)))) = tokio::time::timeout(PD_TIMEOUT, read).await else {
+            return Ok(None);
+        };
+        let record = tenants.into_record(&self.header.spans);
+        let is_current = self.tenants.borrow().as_ref() == Some(&record);
+        if !is_current {
+            let previous = match newest::read(&self.directory, log::TENANTS).await {
+                Err(error) if error.is_bad_backup() => None,
+                read => read?,
+            };
+            let merged = policy::inherit(record.clone(), previous.unwrap_or_default());
+            newest::write(&self.directory, log::TENANTS, &merged, now).await?;
+            self.tenants.replace(Some(record.clone()));
+        }
+        Ok(Some(record.keyspaces))
+    }
+
+    /// Formats a timestamp as a time on the source's clock.
+    pub fn time(&self, ts: Ts) -> String {
+        log::time(&self.clock.borrow(), ts)
+    }
+
+    pub fn lost(&self, reason: &'static str) -> Error {
+        let location = self.directory.location.to_string();
+        Error::LogLost { location, reason }
+    }
+
+    async fn store_clock(&self, of_pd: &ClockMap) -> Result<()> {
+        let merged = clock::merge(&self.clock.borrow(), of_pd);
+        let is_current = self.is_clock_stored.get() && merged == *self.clock.borrow();
+        if !is_current {
+            clock::write(&self.directory, &merged, self.cluster.pd().timestamp().await?).await?;
+            self.clock.replace(merged);
+            self.is_clock_stored.set(true);
+        }
+        Ok(())
+    }
+
+    async fn check_header(&self) -> Result<()> {
+        let (existing, _) = self.directory.read_message::<LogHeader>(log::HEADER).await?;
+        if existing.cluster_id != self.header.cluster_id {
+            let id = existing.cluster_id;
+            return Err(self.unusable(format!("its log follows cluster {id}; choose a new location")));
+        }
+        if existing != self.header {
+            let data = Vec::from_iter(existing.spans.iter().map(log::track_name)).join(" and ");
+            let keys = Coverage::of(self.cluster.api, &existing.spans);
+            return Err(self.unusable(format!(
+                "its log follows the {data} data of {keys}; select the same, or choose a new location"
+            )));
+        }
+        Ok(())
+    }
+
+    fn unusable(&self, reason: String) -> Error {
+        let location = self.parent.location.to_string();
+        Error::CannotFollow { location, reason }
+    }
+}

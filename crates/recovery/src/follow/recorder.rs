@@ -1,0 +1,430 @@
+//! [`Recorder`]: writes one feed to one track of the log.
+
+mod ranges;
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use backup::blocking::unblock;
+use backup::log::Track;
+use backup::log::changes::{self, Change};
+use backup::log::name::{self, SegmentKind, SegmentName};
+use backup::{Coverage, Error, Result, invariants, random_id};
+use base::{MonoTime, Ts};
+use client::{ChangeBatch, ChangeDetails, ChangeKind, Watch, WatchError};
+use futures::StreamExt;
+use proto::ferrite_backup::{Family, LogSegment, Span};
+use proto::keyspacepb::KeyspaceMeta;
+
+use self::ranges::{Bridge, Recopy};
+use super::destination::PD_TIMEOUT;
+use super::session::Session;
+use super::spans::SpanSet;
+use super::{Notice, feeds, standby};
+use crate::breaks::Cause;
+use crate::follower::Pending;
+
+/// Buffered changes are written to a file at this size.
+const FILE_BYTES: usize = 32 << 20;
+/// Ranges are copied once this many are owed, and before a segment ends.
+const OWED_MAX: usize = 256;
+/// If the cluster is lost, the changes since the last check for a standby cannot be confirmed.
+const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The end of the track is confirmed with each segment, and at least this often.
+const END_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
+/// How far a track is written.
+#[derive(Clone, Copy, Default)]
+pub struct Position {
+    /// The end of the last segment.
+    pub written: Ts,
+    pub confirmed: Ts,
+    /// A backup that starts now can be continued by this track. See [`backup::log::window::reach`].
+    pub can_have_base: bool,
+    /// The recorder has extended the track since it started.
+    pub has_advanced: bool,
+    /// The last segment ends inside a restore.
+    pub is_in_restore: bool,
+    /// The cluster cannot continue a segment that ends by this time.
+    pub too_old: Ts,
+}
+
+pub(super) struct Recorder<'a> {
+    session: &'a Session<'a>,
+    track: &'a Track,
+    position: &'a Cell<Position>,
+    watch: Watch,
+    bridge: Option<Bridge>,
+    /// The first checkpoint.
+    started: Ts,
+    checkpoint: Ts,
+    /// The latest change or copy. It is above the checkpoint while a large transaction arrives.
+    latest_ts: Ts,
+    confirmed: Ts,
+    pending: Pending<Ts>,
+    /// The end of the segments behind the hole that the recorder fills, or zero. Closing the hole makes their times restorable,
+    /// so the next segment must have all gaps up to there.
+    refill_to: Ts,
+    /// No standby has written to the keys up to this time, except those in `standbys` and `former_standbys`.
+    checked: Ts,
+    /// Each with the time after which its gap starts.
+    standbys: Vec<(Span, Ts)>,
+    /// Each with the time by which it had ended, and the cause of its gap.
+    former_standbys: Vec<(Span, Ts, String)>,
+    /// The keys of unfinished restores, and since when.
+    restores: SpanSet,
+    owed: Vec<Recopy>,
+    /// The cause of the copies that the operator was last notified of.
+    announced: Option<String>,
+    /// The next segment, its id, and its changes that are not in a file yet.
+    segment: LogSegment,
+    id: String,
+    buffer: Vec<Change>,
+    buffer_bytes: usize,
+    /// The last segment and its change files.
+    end_files: Vec<String>,
+    /// The last segment, if it is idle.
+    idle: Option<SegmentName>,
+    keyspaces: Vec<KeyspaceMeta>,
+}
+
+impl<'a> Recorder<'a> {
+    /// Continues after `last`, or else starts at the current time.
+    pub async fn start(
+        session: &'a Session<'a>,
+        track: &'a Track,
+        last: Option<&SegmentName>,
+        position: &'a Cell<Position>,
+    ) -> Result<Recorder<'a>> {
+        let (cluster, after) = (session.follower.cluster, last.map(|last| last.to));
+        let confirmed = last.map_or(Ts(0), |last| last.confirmed);
+        let found = mark_standby(track, confirmed, standby::check(cluster, &track.span).await).await?;
+        let mut lost = SpanSet::default();
+        if track.span.family() != Family::Txn {
+            feeds::enable_raw(cluster, &track.span).await?;
+            if let Some(after) = after {
+                lost = feeds::unjournaled(cluster, &track.span, after).await?;
+            }
+        }
+        let now = cluster.pd().timestamp().await?;
+        let bridge = (!lost.is_empty()).then_some(Bridge { lost, until: now });
+        let watched_after = bridge.as_ref().map(|bridge| bridge.until).or(after);
+        let watch = session.follower.feeds.watch(&track.span, watched_after).await?;
+        let checkpoint = after.unwrap_or(watch.checkpoint());
+        position.set(Position {
+            written: checkpoint,
+            confirmed,
+            too_old: position.get().too_old,
+            ..Position::default()
+        });
+        let was_standby = track.files.contains(&name::standby_marker(confirmed));
+        let end = track.last().map(|last| last.to);
+        let mut recorder = Recorder {
+            session,
+            track,
+            position,
+            watch,
+            bridge,
+            started: checkpoint,
+            checkpoint,
+            latest_ts: checkpoint,
+            confirmed,
+            pending: Pending::default(),
+            refill_to: end.filter(|end| *end > checkpoint).unwrap_or_default(),
+            checked: checkpoint,
+            standbys: standbys_at_end(track, last).await?,
+            former_standbys: Vec::from_iter(was_standby.then(|| (track.span.clone(), now, standby::CAUSE.to_owned()))),
+            restores: SpanSet::default(),
+            owed: Vec::new(),
+            announced: None,
+            segment: LogSegment::default(),
+            id: random_id(),
+            buffer: Vec::new(),
+            buffer_bytes: 0,
+            end_files: last.map(SegmentName::all_files).unwrap_or_default(),
+            idle: None,
+            keyspaces: Vec::new(),
+        };
+        recorder.add_standbys(found.active);
+        if last.is_none() {
+            recorder.write_segment().await?;
+        }
+        Ok(recorder)
+    }
+
+    /// Returns once a request to stop is fulfilled.
+    pub async fn run(mut self) -> Result<()> {
+        let outcome = self.record().await;
+        if matches!(outcome, Err(Error::Feed(WatchError::CheckpointTooOld { .. }))) {
+            let position = self.position.get();
+            self.position.set(Position {
+                too_old: position.written,
+                ..position
+            });
+        }
+        outcome
+    }
+
+    async fn record(&mut self) -> Result<()> {
+        if let Some(bridge) = self.bridge.take() {
+            self.cross(bridge).await?;
+        }
+        let (session, now) = (self.session, MonoTime::now());
+        let interval = session.follower.options.interval;
+        let (mut due, mut standby_due, mut end_due) = (now + interval, now, now + END_CHECK_INTERVAL);
+        while !session.is_done() {
+            let wait = due.since(MonoTime::now()).max(interval / 10).min(END_CHECK_INTERVAL);
+            if let Ok(batch) = tokio::time::timeout(wait, self.watch.next()).await {
+                self.on_batch(batch.expect("a feed ends only after an error")?).await?;
+            }
+            if (self.is_urgent() || MonoTime::now() >= due) && self.try_end_segment().await? {
+                (due, end_due) = (MonoTime::now() + interval, MonoTime::now() + END_CHECK_INTERVAL);
+            }
+            if MonoTime::now() >= standby_due && self.checked < self.checkpoint {
+                self.check_standby().await?;
+                standby_due = MonoTime::now() + STANDBY_CHECK_INTERVAL;
+            }
+            if MonoTime::now() >= end_due {
+                session.destination.confirm_files(self.track, &self.end_files).await?;
+                end_due = MonoTime::now() + END_CHECK_INTERVAL;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if a request to stop or a base waits for the next segment.
+    fn is_urgent(&self) -> bool {
+        let position = self.position.get();
+        self.session.follower.stop.is_reached(self.confirmed) || (!position.can_have_base && self.confirmed > position.confirmed)
+    }
+
+    async fn on_batch(&mut self, batch: ChangeBatch) -> Result<()> {
+        self.on_changes(batch.changes, self.watch.details().to_vec()).await?;
+        let breaks = self.watch.breaks().to_vec();
+        breaks.iter().for_each(|found| self.on_break(found));
+        self.checkpoint = batch.checkpoint;
+        self.confirmed = self.pending.confirm(self.checkpoint).unwrap_or(self.confirmed);
+        let pd = self.session.follower.cluster.pd();
+        if let Ok(Ok(now)) = tokio::time::timeout(PD_TIMEOUT, pd.timestamp()).await {
+            self.pending.push(self.checkpoint, now);
+        }
+        if self.owed.len() >= OWED_MAX {
+            self.copy_owed().await?;
+        }
+        Ok(())
+    }
+
+    async fn on_changes(&mut self, changes: Vec<client::Change>, details: Vec<ChangeDetails>) -> Result<()> {
+        let (api, track) = (self.session.follower.cluster.api, self.track);
+        let changed = |change: &client::Change| feeds::changed_span(api, &track.span, [&change.key, &change.end_key]);
+        let mut ingested = Vec::new();
+        for (change, details) in changes.into_iter().zip(details) {
+            let ts = change.commit_ts;
+            self.latest_ts = self.latest_ts.max(ts);
+            match change.kind {
+                ChangeKind::Put | ChangeKind::Delete => {
+                    let change = feeds::stored_change(api, track.span.family(), change, details);
+                    self.buffer_bytes += change.memory_bytes();
+                    self.buffer.push(change);
+                }
+                ChangeKind::DeleteRange => {
+                    if let Some(span) = changed(&change) {
+                        self.on_deletion(span, ts);
+                    }
+                }
+                ChangeKind::Ingest => ingested.extend(changed(&change).map(|span| (span, ts))),
+            }
+        }
+        self.on_ingestions(ingested).await?;
+        if self.buffer_bytes >= FILE_BYTES {
+            self.write_changes().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the time after which a gap starts. A track that has confirmed nothing must not cover the times before its start.
+    fn trusted(&self, confirmed: Ts) -> Ts {
+        if confirmed > Ts(0) { confirmed } else { self.started }
+    }
+
+    /// Notes the standbys that have begun or ended. If PD does not respond, no later time is confirmed.
+    async fn check_standby(&mut self) -> Result<()> {
+        let (cluster, track, confirmed) = (self.session.follower.cluster, self.track, self.position.get().confirmed);
+        let Ok(found) = tokio::time::timeout(PD_TIMEOUT, standby::check_jobs(cluster, &track.span)).await else {
+            return Ok(());
+        };
+        let found = mark_standby(track, confirmed, found).await?;
+        for (span, since) in std::mem::take(&mut self.standbys) {
+            if !found.active.contains(&span)
+                && let Ok(Ok(Some(until))) = tokio::time::timeout(PD_TIMEOUT, standby::ended_by(cluster, &span)).await
+            {
+                self.former_standbys.push((span, until, standby::CAUSE.to_owned()));
+            } else {
+                self.standbys.push((span, since));
+            }
+        }
+        self.add_standbys(found.active);
+        for (span, until) in found.promoted {
+            let former = (span, until, Cause::Promotion.to_string());
+            if until > self.trusted(confirmed) && !self.former_standbys.contains(&former) {
+                self.former_standbys.push(former);
+            }
+        }
+        self.checked = self.checkpoint;
+        Ok(())
+    }
+
+    fn add_standbys(&mut self, active: Vec<Span>) {
+        let (follower, since) = (self.session.follower, self.trusted(self.position.get().confirmed));
+        for span in active {
+            if self.standbys.iter().all(|(known, _)| *known != span) {
+                (follower.notify)(Notice::Standby(Coverage::of_any(follower.cluster.api, &span)));
+                self.standbys.push((span, since));
+            }
+        }
+    }
+
+    /// Repeats the gap of a standby in each segment, until the track has confirmed its end.
+    fn note_standbys(&mut self) {
+        for (span, since) in self.standbys.clone() {
+            self.add_gap(span, since, Ts(self.checkpoint.0 + 1), standby::CAUSE.to_owned());
+        }
+        let after = self.trusted(self.position.get().confirmed);
+        self.former_standbys.retain(|(_, until, _)| *until > after);
+        for (span, until, cause) in self.former_standbys.clone() {
+            self.add_gap(span, after, until, cause);
+        }
+    }
+
+    fn can_end_segment(&self) -> bool {
+        self.latest_ts <= self.checkpoint && self.checkpoint > self.position.get().written && self.confirmed >= self.refill_to
+    }
+
+    /// Returns false if the segment has to wait for the feed.
+    async fn try_end_segment(&mut self) -> Result<bool> {
+        if self.can_end_segment() {
+            self.copy_owed().await?;
+        }
+        if !self.can_end_segment() {
+            return Ok(false);
+        }
+        if self.checked < self.confirmed {
+            self.check_standby().await?;
+        }
+        self.note_standbys();
+        self.note_restores();
+        self.write_segment().await?;
+        Ok(true)
+    }
+
+    async fn write_changes(&mut self) -> Result<()> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        let name = name::change_file(self.position.get().written, &self.id, self.segment.changes.len() as u32);
+        let buffer = std::mem::take(&mut self.buffer);
+        self.buffer_bytes = 0;
+        let (file, content) = unblock(move || changes::encode(buffer, name))
+            .await
+            .expect("there are changes");
+        self.track.directory.write(&file.name, content).await?;
+        self.segment.changes.push(file);
+        Ok(())
+    }
+
+    /// Ends the segment at the checkpoint. Its own file is written last, so a crash leaves only unused data.
+    async fn write_segment(&mut self) -> Result<()> {
+        let (destination, track) = (self.session.destination, self.track);
+        destination.confirm_header().await?;
+        destination.confirm_files(track, &self.end_files).await?;
+        self.write_changes().await?;
+        let (clock, keyspaces) = tokio::join!(destination.update_clock(), destination.update_tenants());
+        clock?;
+        if let Some(keyspaces) = keyspaces?.filter(|keyspaces| *keyspaces != self.keyspaces) {
+            self.segment.keyspaces.clone_from(&keyspaces);
+            self.keyspaces = keyspaces;
+        }
+        let segment = std::mem::take(&mut self.segment);
+        let (name, replaced) = self.name_segment(&segment);
+        destination.confirm_files(track, &data_files(&segment)).await?;
+        track.directory.create_message(&name.to_string(), &segment).await?;
+        // The directory may have been replaced since the first check.
+        destination.confirm_files(track, &self.end_files).await?;
+
+        let position = self.position.get();
+        self.position.set(Position {
+            written: name.to,
+            confirmed: name.confirmed,
+            can_have_base: position.can_have_base || (name.kind != SegmentKind::Idle && name.confirmed > position.confirmed),
+            has_advanced: name.to > self.started,
+            is_in_restore: !self.restores.is_empty(),
+            too_old: position.too_old,
+        });
+        self.session.add_gaps(&segment.gaps);
+        self.session.publish();
+        if segment.gaps.is_empty() {
+            self.announced = None;
+        }
+        self.end_files = name.all_files();
+        if let Some(replaced) = replaced {
+            track.directory.discard(&replaced.to_string()).await;
+        }
+        self.idle = (name.kind == SegmentKind::Idle).then_some(name);
+        Ok(())
+    }
+
+    /// Returns the name of the next segment, and the idle segment that it replaces.
+    fn name_segment(&mut self, segment: &LogSegment) -> (SegmentName, Option<SegmentName>) {
+        let position = self.position.get();
+        let kind = if !segment.gaps.is_empty() {
+            SegmentKind::Gaps
+        } else if *segment == LogSegment::default() && position.can_have_base {
+            SegmentKind::Idle
+        } else {
+            SegmentKind::Plain
+        };
+        let replaced = self.idle.take().filter(|_| kind == SegmentKind::Idle);
+        let name = SegmentName {
+            from: replaced.as_ref().map_or(position.written, |idle| idle.from),
+            to: self.checkpoint,
+            confirmed: self.confirmed.min(self.checked),
+            id: std::mem::replace(&mut self.id, random_id()),
+            files: segment.changes.len() as u32,
+            kind,
+        };
+        invariants::check_segment(&name, segment, [position.written, position.confirmed], replaced.as_ref());
+        (name, replaced)
+    }
+}
+
+/// Returns the standbys that outlast the `last` segment. Their jobs may have been forgotten since.
+async fn standbys_at_end(track: &Track, last: Option<&SegmentName>) -> Result<Vec<(Span, Ts)>> {
+    let Some(last) = last.filter(|last| last.kind == SegmentKind::Gaps) else {
+        return Ok(Vec::new());
+    };
+    let mut gaps = match track.read(last).await {
+        // A corrupt segment must not stop the log.
+        Err(error) if error.is_bad_backup() => Vec::new(),
+        read => read?.gaps,
+    };
+    gaps.retain(|gap| gap.cause == standby::CAUSE && gap.before_ts > last.to.0);
+    Ok(gaps
+        .into_iter()
+        .filter_map(|gap| Some((gap.span?, Ts(gap.after_ts))))
+        .collect())
+}
+
+/// Passes on the result of a check for a standby. If there is one, the track remembers it, because its job may be forgotten.
+async fn mark_standby<T>(track: &Track, confirmed: Ts, checked: Result<T>) -> Result<T> {
+    if matches!(checked, Err(Error::Standby)) && confirmed > Ts(0) {
+        let marker = name::standby_marker(confirmed);
+        track.directory.create_message(&marker, &LogSegment::default()).await?;
+    }
+    checked
+}
+
+fn data_files(segment: &LogSegment) -> Vec<String> {
+    let pieces = segment.replacements.iter().flat_map(|replacement| &replacement.pieces);
+    let files = segment.changes.iter().chain(pieces.filter_map(|piece| piece.file.as_ref()));
+    files.map(|file| file.name.clone()).collect()
+}

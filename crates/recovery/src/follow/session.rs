@@ -1,0 +1,292 @@
+//! [`Session`]: a follower while it holds its lease. It restarts the recorders after failures, and reports to PD.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use backup::log::name::SegmentName;
+use backup::log::{Interval, Log, window};
+use backup::{Error, Progress, ReadOptions, Result, catalog};
+use base::{MonoTime, Ts};
+use futures::future::select_all;
+
+use super::destination::Destination;
+use super::recorder::{Position, Recorder};
+use super::{Follower, Notice, is_final, standby};
+use crate::barrier;
+use crate::follower::RESTART_PAUSE;
+use crate::lease::{Describe, Lease};
+
+const BARRIER_INTERVAL: Duration = Duration::from_secs(10);
+/// How long GC waits for a log that has disappeared, in case its file system is mounted again.
+const LOST_LOG_HISTORY: Duration = Duration::from_secs(3600);
+/// How long a follower that stops spends on listing the log. It has confirmed the end of the log in any case.
+const FINAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct Session<'a> {
+    pub follower: &'a Follower<'a>,
+    pub destination: &'a Destination<'a>,
+    lease: &'a Lease<'a>,
+    outcome: &'a Outcome,
+    barrier: String,
+    has_begun: Cell<bool>,
+    log_id: RefCell<String>,
+    /// The ID of the log that this one has replaced, and when GC stops waiting for it.
+    lost_log: RefCell<Option<(String, MonoTime)>>,
+    /// One for each track.
+    pub positions: Vec<Cell<Position>>,
+    /// When the first base that leads to the end of the log had finished.
+    pub base_ts: Cell<Option<Ts>>,
+    /// The gaps of all tracks that may contain the end of the log, merged and in ascending order.
+    gaps: RefCell<Vec<Interval>>,
+    /// Why the recorders were restarted, until each has written a segment.
+    log_error: RefCell<Option<String>>,
+    /// Why the log has no base, until it has one.
+    base_error: RefCell<Option<String>>,
+}
+
+/// What outlasts a session.
+#[derive(Default)]
+pub(super) struct Outcome {
+    pub has_started: Cell<bool>,
+    pub recoverable_ts: Cell<Ts>,
+}
+
+impl<'a> Session<'a> {
+    pub fn new(
+        follower: &'a Follower<'a>,
+        destination: &'a Destination<'a>,
+        lease: &'a Lease<'a>,
+        outcome: &'a Outcome,
+    ) -> Session<'a> {
+        Session {
+            follower,
+            destination,
+            lease,
+            outcome,
+            barrier: format!("backup-log-{:016x}", follower.place()),
+            has_begun: Cell::new(false),
+            log_id: RefCell::default(),
+            lost_log: RefCell::default(),
+            positions: vec![Cell::default(); destination.header.spans.len()],
+            base_ts: Cell::new(None),
+            gaps: RefCell::default(),
+            log_error: RefCell::default(),
+            base_error: RefCell::default(),
+        }
+    }
+
+    /// Returns once a request to stop is fulfilled.
+    pub async fn run(&self) -> Result<()> {
+        loop {
+            let Err(error) = Box::pin(self.attempt()).await else {
+                return Ok(());
+            };
+            if !self.outcome.has_started.get() || is_final(&error) || matches!(error, Error::LeaseLost) {
+                return Err(error);
+            }
+            self.log_error.replace(Some(error.describe()));
+            if matches!(error, Error::LogLost { .. } | Error::CannotFollow { .. }) {
+                self.set_recoverable(Ts(0));
+                self.base_error.replace(Some(error.describe()));
+            }
+            self.publish_errors();
+            (self.follower.notify)(Notice::Retrying(error));
+            tokio::time::sleep(RESTART_PAUSE).await;
+        }
+    }
+
+    async fn attempt(&self) -> Result<()> {
+        self.switch_to(self.destination.prepare().await?).await?;
+        self.positions.iter().for_each(|position| position.set(Position::default()));
+        loop {
+            let log = self.destination.open().await?;
+            let started = self.start(&log).await;
+            if started.is_err() && !self.has_begun.get() && log.tracks.iter().all(|track| track.segments.is_empty()) {
+                // There is nothing to resume, and no job record would point to the barrier.
+                barrier::release(self.follower.cluster, &self.barrier).await;
+            }
+            let recorders = started?;
+            self.begin().await?;
+            let runs = select_all(recorders.into_iter().map(|recorder| Box::pin(recorder.run())));
+            let outcome = tokio::select! {
+                (recorded, ..) = runs => recorded,
+                error = self.keep_barrier() => Err(error),
+                error = self.keep_base() => Err(error),
+            };
+            match outcome {
+                // The recorder has noted that in its position.
+                Err(Error::Feed(client::WatchError::CheckpointTooOld { .. })) => {}
+                Err(error) => return Err(error),
+                Ok(()) => break,
+            }
+        }
+        let checked = tokio::time::timeout(FINAL_CHECK_TIMEOUT, self.find_base()).await;
+        checked.map_or(Ok(()), |found| found.map(drop))
+    }
+
+    /// Claims the log that is in the location now. If it replaces another one, that one can be resumed for a while.
+    async fn switch_to(&self, id: String) -> Result<()> {
+        let (previous, now) = (self.log_id.borrow().clone(), MonoTime::now());
+        if previous == id {
+            return Ok(());
+        }
+        let written = self.oldest(|position| position.written);
+        let is_awaiting = self.lost_log.borrow().as_ref().is_some_and(|(_, until)| now < *until);
+        if written > Ts(0) && !is_awaiting {
+            let time = LOST_LOG_HISTORY.min(self.follower.options.keep_history);
+            self.hold(&self.lost_barrier(), written, time).await?;
+            self.lost_log.replace(Some((previous, now + time)));
+        }
+        self.lease.claim_log(&id).await?;
+        self.log_id.replace(id);
+        Ok(())
+    }
+
+    async fn start<'s>(&'s self, log: &'s Log) -> Result<Vec<Recorder<'s>>> {
+        let (Follower { cluster, notify, .. }, destination) = (self.follower, self.destination);
+        let (now, ends) = (cluster.pd().timestamp().await?, self.resume_points(log).await?);
+        let oldest = ends.iter().flatten().map(|last| last.to).min();
+        self.hold_gc(oldest.unwrap_or(now)).await?;
+        let returned = self.lost_log.borrow_mut().take_if(|(id, _)| *id == *self.log_id.borrow());
+        if returned.is_some() {
+            barrier::release(cluster, &self.lost_barrier()).await;
+        }
+        self.base_ts.set(None);
+        self.load_gaps(log, ends.iter().flatten().map(|last| last.confirmed).min())
+            .await?;
+        let mut recorders = Vec::new();
+        for ((track, last), position) in log.tracks.iter().zip(ends).zip(&self.positions) {
+            recorders.push(Recorder::start(self, track, last, position).await?);
+            if let (None, Some(abandoned)) = (last, track.last()) {
+                notify(Notice::Interrupted(destination.time(abandoned.to)));
+            }
+        }
+        notify(Notice::Following {
+            after: destination.time(self.oldest(|position| position.written)),
+            is_resumed: oldest.is_some(),
+        });
+        Ok(recorders)
+    }
+
+    /// Returns the segment after which each track continues: the one before a hole that cuts off all bases, or else the last
+    /// one, or else none. A segment is passed over once the cluster has rejected its end as too old.
+    async fn resume_points<'l>(&self, log: &'l Log) -> Result<Vec<Option<&'l SegmentName>>> {
+        let mut reaches = Vec::new();
+        if !log.holes().is_empty() {
+            let backups = catalog::list(&self.follower.options.to, &ReadOptions::default()).await?;
+            reaches.extend(backups.iter().filter_map(|base| log.reaches(base.restorable_header()?)));
+        }
+        let mut ends = Vec::new();
+        for (index, (track, position)) in log.tracks.iter().zip(&self.positions).enumerate() {
+            let reached = reaches.iter().map(|reaches| reaches[index].end).max();
+            let before_hole = reached.and_then(|ts| track.last_before_hole(ts));
+            let mut candidates = before_hole.into_iter().chain(track.last());
+            ends.push(candidates.find(|name| name.to > position.get().too_old));
+        }
+        Ok(ends)
+    }
+
+    /// Reads the gaps around the time up to which the tracks are `confirmed`. A corrupt segment must not stop the log.
+    async fn load_gaps(&self, log: &Log, confirmed: Option<Ts>) -> Result<()> {
+        self.gaps.take();
+        let Some(confirmed) = confirmed else { return Ok(()) };
+        let read = async { log.gaps(log.last_outside_gaps(confirmed, &log.header.spans).await?).await };
+        match read.await {
+            Err(error) if error.is_bad_backup() => {}
+            gaps => self.add_gaps(&gaps?),
+        }
+        Ok(())
+    }
+
+    /// Takes the place of the stopped followers of this log.
+    async fn begin(&self) -> Result<()> {
+        if !self.has_begun.get() {
+            let earlier = self.lease.predecessors().await?;
+            // It holds until the log has been listed, which corrects it.
+            let inherited = earlier.iter().map(|job| Ts(job.recoverable_ts)).max();
+            self.set_recoverable(inherited.unwrap_or_default());
+            self.lease.set_gc_barrier(self.barrier.clone());
+            self.lease.begin().await?;
+            self.has_begun.set(true);
+        }
+        self.outcome.has_started.set(true);
+        Ok(())
+    }
+
+    pub fn oldest(&self, field: fn(Position) -> Ts) -> Ts {
+        let values = self.positions.iter().map(|position| field(position.get()));
+        values.min().unwrap_or_default()
+    }
+
+    /// Returns true if the log has reached a request to stop, and either restores that time or will not do so soon.
+    pub fn is_done(&self) -> bool {
+        let stop = self.follower.stop;
+        let is_stuck = self.base_ts.get().is_none() || self.positions.iter().any(|position| position.get().is_in_restore);
+        stop.is_reached(self.oldest(|position| position.confirmed))
+            && (is_stuck || stop.is_reached(self.outcome.recoverable_ts.get()))
+    }
+
+    pub fn add_gaps(&self, gaps: &[proto::ferrite_backup::Gap]) {
+        let (mut all, mut gaps) = (self.gaps.take(), gaps.to_vec());
+        gaps.retain(|gap| !standby::is_partial_gap(gap, &self.destination.header.spans));
+        all.extend(Interval::of_gaps(&gaps));
+        self.gaps.replace(window::union(all));
+    }
+
+    /// Reports the latest time at which all keys but those of standbys can be restored, which PD turns into the lag.
+    pub fn publish(&self) {
+        let (confirmed, base_ts) = (self.oldest(|position| position.confirmed), self.base_ts.get());
+        let point = window::last_outside(confirmed, &self.gaps.borrow());
+        self.gaps.borrow_mut().retain(|gap| gap.to >= point);
+        if base_ts.is_some_and(|finished| finished <= point) {
+            self.set_recoverable(point);
+        }
+        let has_base = base_ts.is_some_and(|finished| finished <= confirmed);
+        self.lease
+            .set_progress(Progress::phase(if has_base { "follow" } else { "full backup" }));
+        if self.positions.iter().all(|position| position.get().has_advanced) {
+            self.log_error.take();
+        }
+        self.publish_errors();
+    }
+
+    pub fn set_recoverable(&self, ts: Ts) {
+        self.outcome.recoverable_ts.set(ts);
+        self.lease.set_recoverable_ts(ts);
+    }
+
+    pub fn set_base_error(&self, error: Option<&Error>) {
+        self.base_error.replace(error.map(Error::describe));
+        self.publish_errors();
+    }
+
+    fn publish_errors(&self) {
+        let error = self.log_error.borrow().clone();
+        self.lease.set_retrying(error.or_else(|| self.base_error.borrow().clone()));
+    }
+
+    async fn keep_barrier(&self) -> Error {
+        loop {
+            tokio::time::sleep(BARRIER_INTERVAL).await;
+            if let Err(error) = self.hold_gc(self.oldest(|position| position.written)).await {
+                return error;
+            }
+        }
+    }
+
+    async fn hold_gc(&self, ts: Ts) -> Result<()> {
+        self.hold(&self.barrier, ts, self.follower.options.keep_history).await
+    }
+
+    async fn hold(&self, name: &str, ts: Ts, time: Duration) -> Result<()> {
+        match barrier::hold(self.follower.cluster, name, ts, time).await {
+            // The stores may not have collected anything yet. If they have, the feed fails.
+            Err(Error::Collected(_)) => Ok(()),
+            held => held,
+        }
+    }
+
+    fn lost_barrier(&self) -> String {
+        format!("{}-lost", self.barrier)
+    }
+}

@@ -1,0 +1,248 @@
+//! Restores a backup in three steps.
+//!
+//! 1. **Plan** (`plan`) checks the stores, the disk space, the keyspaces, the placement rules and the fences. It reads every
+//!    file, and counts the pairs that the restore will leave. It changes nothing, and gives all warnings.
+//! 2. **Act** installs the keyspaces and their grants (`access`), clears the target range, and ingests the files (`ingest`).
+//! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
+//!
+//! A [break in history](super::breaks) is open from before the second step until the third has succeeded. The job is recorded as
+//! unfinished for longer than that, so `job remove` finds every open break. Each attempt takes the break over.
+//!
+//! The job holds a [`Lease`] on the range throughout, and a `Hold` on the backup. No step depends on the backup's
+//! format: they all work on a `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.
+
+mod access;
+mod ingest;
+mod plan;
+mod replay;
+mod sorter;
+mod source;
+mod verify;
+mod work;
+
+use backup::log::Target;
+use backup::{Error, Location, ReadOptions, Report, Result};
+use base::WallTime;
+use bytes::Bytes;
+use client::Keyspace;
+use prost::Message;
+use proto::ferrite_backup::{Job, RestoreCheckpoint};
+
+use self::access::Access;
+pub use self::plan::Plan;
+use self::verify::Expected;
+use self::work::Work;
+use crate::lease::{self, Lease};
+use crate::metadata::{Metadata, raise_tso};
+use crate::{Cluster, Outcome, Selection, breaks};
+
+pub struct RestoreOptions {
+    pub from: Location,
+    /// Restores this time from the log of a continuous backup.
+    pub to_time: Option<Target>,
+    /// Proceeds even if the log does not determine all keys at `to_time`, or if the backup has an incomplete keyspace.
+    pub allow_gaps: bool,
+    pub read: ReadOptions,
+    pub selection: Selection,
+    /// Restores the keys under other names.
+    pub destination: Option<Destination>,
+    /// Deletes existing data in the target range.
+    pub replace: bool,
+    /// Ignores the checkpoint of an interrupted restore.
+    pub restart: bool,
+    pub skip_rules: bool,
+    /// Installs placement rules even if they lower the replica count or cannot be met.
+    pub force_rules: bool,
+    pub skip_space_check: bool,
+    /// Proceeds even if the backup has no live pairs in the selected range.
+    pub allow_empty: bool,
+    /// Removes the expiry of the pairs that have expired since the backup.
+    pub revive_expired: bool,
+    /// Installs no grants and no quotas.
+    pub skip_grants: bool,
+    /// Installs grants even if a record that may have revoked them is unreadable.
+    pub allow_stale_grants: bool,
+}
+
+/// Where a restore puts the selected keys instead of their original place.
+pub struct Destination {
+    /// A keyspace of the target cluster. The default is the original one.
+    pub keyspace: Option<Keyspace>,
+    /// All selected keys must start with this. It is replaced by `new_prefix`.
+    pub old_prefix: Bytes,
+    pub new_prefix: Bytes,
+}
+
+/// Runs all checks of [`restore`]. Returns what it would do, and the number of pairs that it would leave in the target range.
+pub async fn plan_restore(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<(Plan, u64)> {
+    let work = Box::pin(Work::select(cluster, options, report)).await?;
+    let resumed_files = check_earlier(options, &work, &lease::unfinished(cluster, &work.spans).await?)?;
+    let (mut plan, ..) = plan::make(cluster, options, &work, resumed_files).await?;
+    let expected = plan::check_files(cluster, options, &work, report).await?;
+    plan.warnings.extend(expected.warning(&work));
+    Ok((plan, expected.pairs()))
+}
+
+/// Makes the selected keys equal to the backup. Before anything is changed, passes the plan to `announce`, and each
+/// warning that the plan lacks to `warn`.
+pub async fn restore(
+    cluster: &Cluster,
+    options: &RestoreOptions,
+    report: Report<'_>,
+    announce: &dyn Fn(&Plan),
+    warn: &dyn Fn(&str),
+) -> Result<Outcome> {
+    let work = Box::pin(Work::select(cluster, options, report)).await?;
+    let (subject, spans) = (options.from.to_string(), work.spans.clone());
+    Lease::hold(cluster, proto::jobs::RESTORE, subject, spans, async |lease| {
+        lease.set_snapshot_ts(work.summary.snapshot_ts);
+        let run = Run {
+            cluster,
+            options,
+            work: &work,
+            lease,
+            report: &|progress| {
+                lease.set_progress(progress);
+                report(progress);
+            },
+        };
+        let earlier = lease.predecessors().await?;
+        let resumed_files = check_earlier(options, &work, &earlier)?;
+        if let Err(error) = work.hold.take(WallTime::now()).await {
+            warn(&format!(
+                "make sure that nothing prunes the backup, which cannot be marked as in use: {error}"
+            ));
+        }
+        let outcome = tokio::select! {
+            outcome = Box::pin(run.perform(resumed_files, announce, warn)) => outcome,
+            never = Box::pin(work.hold.keep_renewing()) => match never {},
+        };
+        // An unfinished restore still needs its backup, and so may the command that has taken the lease over.
+        let is_needed = outcome.is_err() && (lease.has_begun() || !earlier.is_empty() || lease.check().await.is_err());
+        if !is_needed {
+            Box::pin(work.hold.release()).await;
+        }
+        outcome
+    })
+    .await
+}
+
+/// A restore that holds its lease.
+struct Run<'a> {
+    cluster: &'a Cluster,
+    options: &'a RestoreOptions,
+    work: &'a Work,
+    lease: &'a Lease<'a>,
+    report: Report<'a>,
+}
+
+impl Run<'_> {
+    async fn perform(&self, resumed_files: Option<usize>, announce: &dyn Fn(&Plan), warn: &dyn Fn(&str)) -> Result<Outcome> {
+        let (cluster, options, work) = (self.cluster, self.options, self.work);
+        let (plan, ..) = self.plan(resumed_files).await?;
+        announce(&plan);
+        let expected = plan::check_files(cluster, options, work, self.report).await?;
+        // Reading the files can take hours, in which stores fail and clients write.
+        let (current, metadata, access) = self.plan(resumed_files).await?;
+        let warnings = current.warnings.into_iter().chain(expected.warning(work));
+        warnings
+            .filter(|text| !plan.warnings.contains(text))
+            .for_each(|text| warn(&text));
+        self.lease.check().await?;
+        access.install(cluster, &metadata.keyspaces).await?;
+        metadata.apply_rules(cluster).await?;
+        match self.attempt(resumed_files, &expected).await {
+            // The range has changed since the interruption.
+            Err(Error::Mismatch { .. }) if resumed_files.is_some() && options.replace => {
+                announce(&self.plan(None).await?.0);
+                self.attempt(None, &expected).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Also fails if the restore would delete data without permission.
+    async fn plan(&self, resumed_files: Option<usize>) -> Result<(Plan, Metadata, Access)> {
+        let (plan, metadata, access) = plan::make(self.cluster, self.options, self.work, resumed_files).await?;
+        if plan.regions_with_data > 0 && !self.options.replace {
+            return Err(Error::NotEmpty(plan.target));
+        }
+        Ok((plan, metadata, access))
+    }
+
+    async fn attempt(&self, resumed_files: Option<usize>, expected: &Expected) -> Result<Outcome> {
+        let (cluster, work) = (self.cluster, self.work);
+        self.lease.check().await?;
+        raise_tso(cluster, work.summary.snapshot_ts.0).await?;
+        self.set_checkpoint(resumed_files);
+        self.lease.begin().await?;
+        let verified = self.act_and_verify(resumed_files, expected).await;
+        let verified_pairs = verified.map_err(|error| match error {
+            Error::Mismatch { .. } => {
+                self.set_checkpoint(None);
+                error
+            }
+            Error::LeaseLost => error,
+            _ => Error::PartialRestore(Box::new(error)),
+        })?;
+        Ok(Outcome {
+            summary: work.summary.clone(),
+            resumed_files: resumed_files.map(|files| files as u64),
+            selected_pairs: Some(expected.pairs()),
+            verified_pairs: Some(verified_pairs),
+            warnings: Vec::new(),
+        })
+    }
+
+    /// Returns the number of compared pairs. After a failure, the break stays open.
+    async fn act_and_verify(&self, resumed_files: Option<usize>, expected: &Expected) -> Result<u64> {
+        let (cluster, work) = (self.cluster, self.work);
+        let owner = cluster.timestamp().await?;
+        self.lease.check().await?;
+        breaks::open(cluster, &work.spans, owner).await?;
+        if resumed_files.is_none() {
+            self.prepare().await?;
+        }
+        self.ingest_all(resumed_files.unwrap_or(0)).await?;
+        let pairs = expected.compare(cluster, work, self.report).await?;
+        self.lease.check().await?;
+        breaks::end(cluster, &work.spans, owner).await?;
+        Ok(pairs)
+    }
+
+    /// `None` means that the range has to be cleared again.
+    fn set_checkpoint(&self, files_done: Option<usize>) {
+        let encoded = files_done.map(|done| self.work.checkpoint(done as u64).encode_to_vec());
+        self.lease.set_checkpoint(encoded.unwrap_or_default().into());
+    }
+}
+
+/// Checks that the restore may replace the unfinished jobs on its keys. Returns the number of files to skip if it resumes one.
+fn check_earlier(options: &RestoreOptions, work: &Work, earlier: &[Job]) -> Result<Option<usize>> {
+    lease::check_no_recovery_point(earlier)?;
+    if options.restart {
+        return Ok(None);
+    }
+    // If the log follows this cluster, its latest time now shows the half restored keys.
+    let (subject, ts) = (options.from.to_string(), work.summary.snapshot_ts.0);
+    let has_moved = |job: &&Job| job.kind == proto::jobs::RESTORE && job.subject == subject && job.snapshot_ts != ts;
+    if matches!(options.to_time, Some(Target::Latest))
+        && let Some(Job { id, snapshot_ts, .. }) = earlier.iter().find(has_moved)
+    {
+        return Err(Error::Unfinished(format!(
+            "restore job {id} of an earlier time is unfinished; resume it with --to-time {snapshot_ts}, or pass --restart to \
+             restore the latest time"
+        )));
+    }
+    Ok(files_done(work, earlier))
+}
+
+/// The number of files that an interrupted run of the same restore has ingested.
+fn files_done(work: &Work, earlier: &[Job]) -> Option<usize> {
+    let restores = earlier.iter().filter(|job| job.kind == proto::jobs::RESTORE);
+    let mut checkpoints = restores.filter_map(|job| RestoreCheckpoint::decode(job.checkpoint.clone()).ok());
+    let saved = checkpoints.find(|saved| *saved == work.checkpoint(saved.files_done))?;
+    usize::try_from(saved.files_done)
+        .ok()
+        .filter(|done| *done <= work.parts.len())
+}

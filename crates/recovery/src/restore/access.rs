@@ -1,0 +1,361 @@
+//! [`Access`]: the grants and quotas that a restore installs before any data.
+//!
+//! A restore must neither leave tenants' keys open to each other, nor bring back a revoked grant:
+//!
+//! - It takes the newest grants in the backup's directory, whichever time it restores. It fails if some may be unreadable.
+//! - A keyspace that it creates gets its grants, its quota and its state in the same step. An existing one keeps its own.
+//! - A cluster that has never had a grant gets all of them, and enforces them, unless that would lock other clients out.
+
+use std::collections::{BTreeSet, HashSet};
+
+use backup::directory::Directory;
+use backup::log::{self, newest};
+use backup::policy::Record;
+use backup::stored::is_removed;
+use backup::{Error, ReadOptions, Result, catalog, policy};
+use base::ClusterLevel;
+use proto::ferrite_backup::{LogHeader, LogTenants, Span};
+use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::grant::Scope;
+use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy, SetState};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+
+use super::RestoreOptions;
+use super::source::Source;
+use super::work::Work;
+use crate::Cluster;
+use crate::tenants::{self, Tenants};
+
+/// Keeps a change well below the size limit of a request.
+const KEYSPACES_PER_CHANGE: usize = 256;
+const UNKNOWN: &str =
+    "the backup records no grants or quotas; if its cluster had any, set them up here, see docs/operate/tenants.md";
+
+#[derive(Default)]
+pub struct Access {
+    /// What to add to the cluster's policy.
+    pub policy: Policy,
+    pub warnings: Vec<String>,
+}
+
+/// The newest grants and quotas that a backup, its neighbors and their log have recorded for their cluster.
+#[derive(Default)]
+pub struct SavedPolicy {
+    policy: Policy,
+    /// Why a record that may be newer cannot be read.
+    unreadable: Option<Error>,
+}
+
+/// What decides how much of a backup's policy a cluster takes.
+#[derive(Default)]
+struct Target {
+    policy: Policy,
+    /// The keyspaces that the restore creates.
+    created: BTreeSet<u32>,
+    /// Why the cluster must not start to enforce grants.
+    reason_to_stay_open: Option<String>,
+    /// The backup is of this cluster.
+    is_origin: bool,
+    /// The keys get other names, to which the grants do not apply.
+    is_elsewhere: bool,
+}
+
+impl SavedPolicy {
+    /// Returns `None` if nothing records the grants of the `selected` keys.
+    pub async fn read(options: &RestoreOptions, source: &Source, selected: &[Span]) -> Result<Option<SavedPolicy>> {
+        if options.skip_grants {
+            return Ok(Some(SavedPolicy::default()));
+        }
+        if source.summary.format != "ferrite" {
+            return Ok(None);
+        }
+        // For a restore to a time, `from` may be the directory itself.
+        let is_parent = source.replay.is_some() && source.summary.location == options.from.to_string();
+        let parent = if is_parent {
+            options.from.clone()
+        } else {
+            options.from.join("..")
+        };
+        let (parent, cluster_id) = (Directory::open(parent)?, source.summary.cluster_id);
+        let (mut records, mut errors) = records_of_backups(&parent, cluster_id).await;
+        let directory = parent.join(log::DIRECTORY)?;
+        match directory.read_message::<LogHeader>(log::HEADER).await {
+            Ok((header, _)) if header.cluster_id == cluster_id => {
+                match newest::read::<LogTenants>(&directory, log::TENANTS).await {
+                    Ok(logged) => records.extend(logged.and_then(|logged| logged.policy).map(|policy| Record {
+                        policy,
+                        spans: header.spans,
+                        keyspaces: None,
+                    })),
+                    Err(error) if options.allow_stale_grants => errors.push(error),
+                    // It may be the only record that the cluster enforces grants.
+                    Err(error) => return Err(Error::StaleGrants(error.to_string())),
+                }
+            }
+            Ok(_) | Err(Error::Missing { .. }) => {}
+            Err(error) => errors.push(error),
+        }
+        let Some(mut saved) = source.policy.clone().or(records.first().map(|_| Policy::default())) else {
+            return Ok(None);
+        };
+        policy::update(&mut saved, records);
+        // A newer policy also has the keyspaces that were created later.
+        let live = source.metadata.keyspaces.iter().filter(|keyspace| !is_removed(keyspace));
+        policy::take_other_keyspaces(&mut saved, &live.map(|keyspace| keyspace.id).collect());
+        Ok(Some(SavedPolicy {
+            policy: policy::narrow(&saved, selected),
+            unreadable: errors.pop(),
+        }))
+    }
+}
+
+impl Access {
+    /// `created` are the keyspaces that the cluster lacks.
+    pub async fn plan(cluster: &Cluster, options: &RestoreOptions, work: &Work, created: &[KeyspaceMeta]) -> Result<Access> {
+        let is_origin = work.summary.cluster_id == cluster.id();
+        let closed = created.iter().filter(|keyspace| is_closed(keyspace));
+        let mut warnings = Vec::from_iter(closed.map(|KeyspaceMeta { name, .. }| {
+            format!("keyspace `{name}` was disabled, and stays so until you run `ferrite ctl keyspace enable {name}`")
+        }));
+        let Some(SavedPolicy {
+            policy: saved,
+            unreadable,
+        }) = &work.policy
+        else {
+            warnings.extend((!is_origin).then(|| UNKNOWN.to_owned()));
+            return Ok(Access {
+                warnings,
+                ..Access::default()
+            });
+        };
+        let current = Tenants::read(cluster).await?.unwrap_or_default();
+        let mut target = Target {
+            created: created.iter().map(|keyspace| keyspace.id).collect(),
+            is_origin,
+            is_elsewhere: work.rewrite.is_some(),
+            ..Target::default()
+        };
+        if current.policy.enforcement() == Enforcement::Unset && saved.enforcement() != Enforcement::Unset {
+            target.reason_to_stay_open = current.reason_to_stay_open(cluster, &work.spans).await?;
+        }
+        target.policy = current.policy;
+        let mut access = Access::decide(saved, &target);
+        if access.has_entries()
+            && let Err(error) = cluster
+                .level()
+                .await?
+                .require(ClusterLevel::V0_5, "restoring grants and quotas")
+        {
+            access
+                .warnings
+                .push(format!("set up the grants and quotas yourself, because {error}"));
+            (access.policy.grants, access.policy.keyspaces) = Default::default();
+        }
+        if let Some(error) = unreadable.as_ref().filter(|_| !access.policy.grants.is_empty()) {
+            if !options.allow_stale_grants {
+                return Err(Error::StaleGrants(error.to_string()));
+            }
+            warnings.push(format!(
+                "a revoked grant may return, so check `ferrite ctl grants` afterwards; cannot look for newer grants: {error}"
+            ));
+        }
+        access.warnings.extend(warnings);
+        Ok(access)
+    }
+
+    pub fn enforces(&self) -> bool {
+        self.policy.enforcement() == Enforcement::On
+    }
+
+    /// Also creates the keyspaces. It can be repeated after an interruption.
+    pub async fn install(&self, cluster: &Cluster, created: &[KeyspaceMeta]) -> Result<()> {
+        let failed = |error: Error| Error::Grants(error.to_string());
+        let adopts = self.has_entries() || (created.iter().any(is_closed) && cluster.level().await? >= ClusterLevel::V0_5);
+        if !adopts {
+            if self.enforces() {
+                tenants::enforce(cluster, Kind::Enforce(self.policy.enforcement))
+                    .await
+                    .map_err(failed)?;
+            }
+            for keyspace in created {
+                tenants::create_keyspace(cluster, keyspace).await?;
+                if is_closed(keyspace) {
+                    let (keyspace, state) = (keyspace.id, KeyspaceState::Disabled.into());
+                    tenants::change(cluster, Kind::SetState(SetState { keyspace, state })).await?;
+                }
+            }
+            return Ok(());
+        }
+        for (index, adoption) in self.adoptions(created).into_iter().enumerate() {
+            if index == 0 && self.enforces() {
+                tenants::enforce(cluster, Kind::Adopt(adoption)).await.map_err(failed)?;
+            } else {
+                tenants::change(cluster, Kind::Adopt(adoption)).await.map_err(failed)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_entries(&self) -> bool {
+        !self.policy.grants.is_empty() || !self.policy.keyspaces.is_empty()
+    }
+
+    fn decide(saved: &Policy, target: &Target) -> Access {
+        let (mut access, current) = (Access::default(), target.policy.enforcement());
+        let starts = current == Enforcement::Unset && !target.is_origin && target.reason_to_stay_open.is_none();
+        if starts {
+            access.policy.enforcement = saved.enforcement;
+        } else if saved.enforcement() == Enforcement::On && current != Enforcement::On {
+            let reason = target.reason_to_stay_open.as_deref().unwrap_or("its grants were turned off");
+            access.warnings.push(tenants::open_warning(reason));
+        }
+        // A policy that has never changed has lost no quota.
+        let takes_all_quotas = target.policy.version == 0 && !target.is_origin && !target.is_elsewhere;
+        access.policy.keyspaces.clone_from(&saved.keyspaces);
+        access
+            .policy
+            .keyspaces
+            .retain(|limited| limited.quota.is_some() && (takes_all_quotas || target.created.contains(&limited.id)));
+        if starts || current != Enforcement::Unset {
+            let is_taken = |grant: &Grant| (starts && !target.is_elsewhere) || is_of(grant, &target.created);
+            let (taken, left): (Vec<_>, Vec<_>) = saved.grants.iter().cloned().partition(is_taken);
+            let existing: HashSet<&Grant> = target.policy.grants.iter().collect();
+            let missing = left.iter().filter(|grant| !existing.contains(grant)).count();
+            if missing > 0 && !target.is_elsewhere {
+                access.warnings.push(format!(
+                    "the cluster keeps its current grants for these keys, without {missing} of the backup's; see `ferrite ctl grants`"
+                ));
+            }
+            access.policy.grants = taken;
+        }
+        access
+    }
+
+    /// The first one has all that belongs to no new keyspace, because PD accepts that only together with the first grant.
+    fn adoptions(&self, created: &[KeyspaceMeta]) -> Vec<Adoption> {
+        let (mut rest, mut chunks) = (self.policy.clone(), created.chunks(KEYSPACES_PER_CHANGE));
+        let keyspaces = chunks.next().unwrap_or_default().to_vec();
+        let mut adoptions = Vec::from_iter(chunks.map(|chunk| {
+            let ids = BTreeSet::from_iter(chunk.iter().map(|keyspace| keyspace.id));
+            let policy = Some(Policy {
+                grants: rest.grants.extract_if(.., |grant| is_of(grant, &ids)).collect(),
+                keyspaces: rest.keyspaces.extract_if(.., |limited| ids.contains(&limited.id)).collect(),
+                ..Policy::default()
+            });
+            Adoption {
+                keyspaces: chunk.to_vec(),
+                policy,
+            }
+        }));
+        adoptions.insert(
+            0,
+            Adoption {
+                keyspaces,
+                policy: Some(rest),
+            },
+        );
+        adoptions
+    }
+}
+
+/// Returns the policies of the cluster's backups in `parent`, and the errors that may hide others.
+async fn records_of_backups(parent: &Directory, cluster_id: u64) -> (Vec<Record>, Vec<Error>) {
+    let children = match catalog::children(parent).await {
+        Ok(children) => children,
+        Err(error) => return (Vec::new(), vec![error]),
+    };
+    let (mut records, mut errors) = (Vec::new(), Vec::new());
+    for entry in catalog::describe(children, &ReadOptions::default()).await {
+        match (entry.summary, entry.header) {
+            // A backup that has lost a data file still proves a revocation.
+            (Ok(_), Some(header)) if header.cluster_id == cluster_id => records.extend(header.policy.map(|policy| Record {
+                policy,
+                spans: header.spans,
+                keyspaces: Some(header.keyspaces.iter().map(|keyspace| keyspace.id).collect()),
+            })),
+            (Ok(_) | Err(Error::Missing { .. } | Error::Incomplete { .. }), _) => {}
+            // TiKV's format has no grants.
+            (Err(Error::WrittenByTidb { .. } | Error::Undecodable { .. }), _) => {}
+            (Err(error), _) => errors.push(error),
+        }
+    }
+    (records, errors)
+}
+
+fn is_closed(keyspace: &KeyspaceMeta) -> bool {
+    keyspace.state() != KeyspaceState::Enabled
+}
+
+fn is_of(grant: &Grant, keyspaces: &BTreeSet<u32>) -> bool {
+    matches!(grant.scope, Some(Scope::Keyspace(id)) if keyspaces.contains(&id))
+}
+
+#[cfg(test)]
+mod tests {
+    use Enforcement::{Off, On, Unset};
+
+    use super::*;
+
+    fn policy(enforcement: Enforcement, ids: impl IntoIterator<Item = u32>) -> Policy {
+        let grant = |id| Grant {
+            scope: Some(Scope::Keyspace(id)),
+            ..Grant::default()
+        };
+        Policy {
+            enforcement: enforcement.into(),
+            grants: ids.into_iter().map(grant).collect(),
+            ..Policy::default()
+        }
+    }
+
+    #[test]
+    fn only_a_new_cluster_or_keyspace_takes_grants() {
+        for (current, obstacle, is_elsewhere, expected, warning) in [
+            (Unset, None, false, policy(On, [0, 7]), None),
+            (Unset, None, true, policy(On, [7]), None),
+            (
+                Unset,
+                Some("TLS is off"),
+                false,
+                policy(Unset, []),
+                Some("because TLS is off"),
+            ),
+            (On, None, false, policy(Unset, [7]), Some("without 1 of")),
+            (Off, None, false, policy(Unset, [7]), Some("turned off")),
+        ] {
+            let target = Target {
+                policy: policy(current, []),
+                created: [7].into(),
+                reason_to_stay_open: obstacle.map(str::to_owned),
+                is_elsewhere,
+                is_origin: false,
+            };
+            let Access { policy: taken, warnings } = Access::decide(&policy(On, [0, 7]), &target);
+            assert_eq!(taken, expected);
+            assert!(
+                warning.map_or(warnings.is_empty(), |text| warnings[0].contains(text)),
+                "{warnings:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_keyspace_is_created_together_with_its_grants() {
+        let access = Access {
+            policy: policy(On, 0..300),
+            ..Access::default()
+        };
+        let created = Vec::from_iter((1..300).map(|id| KeyspaceMeta {
+            id,
+            ..KeyspaceMeta::default()
+        }));
+        let parts = access
+            .adoptions(&created)
+            .into_iter()
+            .map(|part| (part.keyspaces.len(), part.policy.unwrap()));
+        assert_eq!(
+            Vec::from_iter(parts),
+            [(256, policy(On, 0..257)), (43, policy(Unset, 257..300))]
+        );
+    }
+}

@@ -1,0 +1,138 @@
+//! Clears the target range and ingests the files.
+//!
+//! Files are ingested in a fixed order, and the job's record keeps the number of finished ones, so the backup may be read-only.
+//! Ingesting a file twice is harmless within one layer. It is not once the next layer has started, because GC may have removed a
+//! delete that hid the older version. The checkpoint is therefore saved at the end of each layer.
+
+use backup::remote::Route;
+use backup::{Error, Progress, Result, random_id};
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::backup_store_client::BackupStoreClient;
+use proto::ferrite_backup::{StageRequest, StageResponse};
+use proto::import_sstpb::MultiIngestRequest;
+use proto::import_sstpb::import_sst_client::ImportSstClient;
+use proto::metapb::{Peer, PeerRole};
+
+use super::Run;
+use super::source::Part;
+use crate::layout::{Extent, maybe_isolate, split_and_scatter};
+
+/// A region usually has at least this many files, and ingests them one at a time.
+const FILES_PER_REGION: usize = 2;
+
+impl Run<'_> {
+    /// Clears, splits and scatters the target range.
+    pub(super) async fn prepare(&self) -> Result<()> {
+        let cluster = self.cluster;
+        // Even a range without live keys is cleared, because its deletes would hide the older versions in the backup.
+        let cleared = cluster.for_each_region(&self.work.spans, async |route| {
+            self.lease.check().await?;
+            let clear = async |channel| BackupStoreClient::new(channel).clear(cluster.region_span(route)).await;
+            cluster.call_store(route.leader.store_id, clear).await.map(drop)
+        });
+        cleared.await?;
+        for span in &self.work.spans {
+            let parts = self.work.parts.iter().filter(|part| part.span.family == span.family);
+            maybe_isolate(cluster, span, parts.map(|part| part.file.bytes).sum()).await?;
+        }
+        let extent = |part: &Part| Extent {
+            start: part.span.start.clone(),
+            bytes: part.file.bytes,
+            starts_region: part.starts_region,
+        };
+        split_and_scatter(cluster, self.work.parts.iter().map(extent).collect(), self.report).await?;
+        self.set_checkpoint(Some(0));
+        self.lease.save().await
+    }
+
+    /// Ingests the parts after the first `done`.
+    pub(super) async fn ingest_all(&self, mut done: usize) -> Result<()> {
+        let parts = &self.work.parts[done..];
+        let mut progress = Progress::start("restore", parts.iter().map(|part| part.file.bytes).sum(), self.report);
+        for layer in parts.chunk_by(|a, b| a.layer == b.layer) {
+            let ingests = stream::iter(layer).map(async |part| self.ingest_part(part).await.map(|()| part.file.bytes));
+            let mut ingests = ingests.buffered(FILES_PER_REGION * self.cluster.concurrency());
+            while let Some(bytes) = ingests.try_next().await? {
+                done += 1;
+                self.set_checkpoint(Some(done));
+                progress.advance(bytes, bytes, self.report);
+            }
+            self.lease.save().await?;
+        }
+        Ok(())
+    }
+
+    async fn ingest_part(&self, part: &Part) -> Result<()> {
+        let step = async |route: Route| self.ingest(part, &route).await.map(|()| route.span.end);
+        self.cluster.walk(part.span.clone(), step).await
+    }
+
+    async fn ingest(&self, part: &Part, route: &Route) -> Result<()> {
+        let (cluster, response) = (self.cluster, self.stage(part, route).await?);
+        let Some(staged) = response.staged else { return Ok(()) };
+        let request = MultiIngestRequest {
+            context: Some(Box::new(cluster.context(route))),
+            ssts: vec![staged],
+        };
+        self.lease.check().await?;
+        let call = async |channel| ImportSstClient::new(channel).multi_ingest(request).await;
+        match cluster.call_store(route.leader.store_id, call).await?.error {
+            Some(error) => Err(Error::Region {
+                region: route.region.id,
+                reason: error.message,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Stages a part on the leader and on at least a majority of the voters. The other replicas catch up by snapshot.
+    async fn stage(&self, part: &Part, route: &Route) -> Result<StageResponse> {
+        let (cluster, peers) = (self.cluster, &route.region.peers);
+        let has_quorum = |staged: &[&Peer]| {
+            let is_voter = |peer: &&Peer| peer.role() != PeerRole::Learner;
+            2 * staged.iter().copied().filter(is_voter).count() > peers.iter().filter(is_voter).count()
+        };
+        let mut targets = Vec::new();
+        for peer in peers {
+            if peer.store_id == route.leader.store_id || !cluster.is_suspect(peer.store_id).await {
+                targets.push(peer);
+            }
+        }
+        if !has_quorum(&targets) {
+            targets = peers.iter().collect();
+        }
+        let request = StageRequest {
+            target: Some(cluster.region_span(route)),
+            storage: part.location.to_wire(),
+            file: Some(part.load()?),
+            uuid: Bytes::from(random_id()),
+            rewrite: self.work.rewrite.clone(),
+            revival: self.work.revival,
+            keep_file: route.span.end != part.span.end,
+        };
+        let stage = async |channel| BackupStoreClient::new(channel).stage(request.clone()).await;
+        let responses = join_all(targets.iter().map(|peer| cluster.call_store(peer.store_id, &stage))).await;
+        let (mut staged, mut of_leader, mut failure) = (Vec::new(), None, None);
+        for (peer, response) in targets.into_iter().zip(responses) {
+            match response {
+                Ok(response) => {
+                    staged.push(peer);
+                    of_leader = of_leader.or((peer.store_id == route.leader.store_id).then_some(response));
+                }
+                Err(error) if error.is_transient() => {
+                    cluster.suspect(peer.store_id);
+                    failure = Some(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        of_leader.filter(|_| has_quorum(&staged)).ok_or_else(|| {
+            failure.unwrap_or(Error::Region {
+                region: route.region.id,
+                reason: "its leader is not among its replicas".into(),
+            })
+        })
+    }
+}

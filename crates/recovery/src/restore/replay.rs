@@ -1,0 +1,461 @@
+//! [`Replay`]: turns a log into two more layers on top of its base, so that a restore to a time works like any other.
+//!
+//! 1. A replacement cuts its range out of the base and out of earlier replacements. Its own files form the first layer.
+//! 2. The latest change of each key forms the second. The command sorts these, and sends them to the stores within its requests,
+//!    so the backup's location may be read-only.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use backup::blocking::unblock;
+use backup::catalog;
+use backup::directory::Directory;
+use backup::log::{self, Interval, Log, Target, Track, changes, clock, gaps, window};
+use backup::stored::{Backup, Entry, is_removed};
+use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, policy, span};
+use base::{Ts, WallTime};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::{LogSegment, Replacement, Span};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+
+use super::sorter::{MEMORY_BYTES, Sorter};
+use super::source::{Part, Source};
+use crate::Selection;
+
+const FILES_AT_ONCE: usize = 4;
+
+pub struct Replay {
+    log: Log,
+    ts: Ts,
+    windows: Vec<Interval>,
+    /// For each track, the timestamp after which its changes apply, and the segments that have them.
+    segments: Vec<(Ts, Vec<LogSegment>)>,
+}
+
+/// The time to restore.
+#[derive(Default)]
+struct Choice {
+    ts: Ts,
+    warning: Option<String>,
+    /// See [`Source::outdated`].
+    outdated: Option<String>,
+}
+
+/// The latest replacement of each key, as disjoint ranges by their start.
+#[derive(Default)]
+struct Replaced(BTreeMap<Bytes, (Span, Ts)>);
+
+/// Describes the state at `target`. `location` is a directory with a log and its bases, or one of those bases.
+pub async fn open(location: &Location, target: Target, selection: &Selection) -> Result<Source> {
+    let (directory, backups) = (
+        Directory::open(location.clone())?,
+        catalog::list(location, &ReadOptions::default()).await?,
+    );
+    let is_base = backups.iter().any(|entry| entry.location == *location);
+    let parent = if is_base { directory.join("..")? } else { directory };
+    let mut log = Log::open(&parent).await?.ok_or_else(|| Error::NoLog {
+        location: parent.location.to_string(),
+    })?;
+    let windows = log.windows(&backups);
+    let Some(end) = windows.last().map(|window| window.to) else {
+        let location = log.directory.location.to_string();
+        return Err(Error::NoWindow { location });
+    };
+    let (known, exactly) = (log.keyspaces(&backups).await?, |ts| Choice { ts, ..Choice::default() });
+    let Choice { ts, warning, outdated } = match target {
+        Target::Latest => latest(&log, &windows, end, &select(&log, selection, &known).await?).await?,
+        Target::Ts(ts) => exactly(ts),
+        Target::Time(time) => exactly(log.clock_error.take().map_or(Ok(log.clock.ts_at(time)), Err)?),
+    };
+    let base = choose_base(&log, &backups, &windows, ts)?;
+    let chain = Backup::open_chain(&base.location).await?;
+    let (mut source, manifest) = (Source::of_chain(&chain), &chain[0].manifest);
+    let reaches = log.reaches(manifest).ok_or_else(|| Error::Base {
+        location: base.location.to_string(),
+        reason: "it was replaced while it was read".to_owned(),
+    })?;
+
+    let mut segments = Vec::new();
+    for (track, reach) in log.tracks.iter().zip(reaches) {
+        let names = track.segments.iter().filter(|name| name.to > reach.start && name.from < ts);
+        segments.push((reach.start, track.read_all(names).await?));
+    }
+    let read = Vec::from_iter(segments.iter().flat_map(|(_, read)| read));
+    source.metadata.keyspaces = restored_keyspaces(&log, ts, &manifest.keyspaces, &read, &known);
+    // The log has a gap for as long as they are incomplete.
+    source.incomplete.clear();
+    source.outdated = outdated;
+    source.warnings.extend(warning);
+    let is_followed = |part: &Part| log.header.spans.iter().any(|span| span.family == part.span.family);
+    if !source.parts.iter().all(is_followed) {
+        let base = &base.location;
+        let warning = format!("{base} also has a kind of data that the log does not follow, which was not restored");
+        source.warnings.push(warning);
+    }
+    let (_, marker) = log.directory.read(log::HEADER).await?;
+    source.probes.push((log.directory.location.clone(), marker));
+    source.id = format!("{}@{}", source.id, ts.0);
+    source.spans.clone_from(&log.header.spans);
+    source.summary.base = Some(std::mem::replace(&mut source.summary.location, parent.location.to_string()));
+    (source.summary.snapshot_ts, source.summary.snapshot_time) = (ts, log.clock.time_of(ts));
+    source.replay = Some(Replay {
+        log,
+        ts,
+        windows,
+        segments,
+    });
+    Ok(source)
+}
+
+/// Returns the selected part of the followed keys.
+async fn select(log: &Log, selection: &Selection, known: &[KeyspaceMeta]) -> Result<Vec<Span>> {
+    let (api, spans, track) = (log.api(), &log.header.spans, &log.tracks[0]);
+    if let Ok(selected) = selection.within(api, spans, known) {
+        return Ok(selected);
+    }
+    // Release 0.4.0 records a new keyspace only in a segment.
+    let segments = track.read_all(track.segments.iter()).await?;
+    selection.within(
+        api,
+        spans,
+        &Vec::from_iter(segments.into_iter().flat_map(|segment| segment.keyspaces)),
+    )
+}
+
+/// Returns the latest time at which the `selected` keys have a valid state. `end` is the end of the last window.
+async fn latest(log: &Log, windows: &[Interval], end: Ts, selected: &[Span]) -> Result<Choice> {
+    let mut found = log.gaps(end).await?;
+    found.retain(|gap| gap.is_unfinished && Interval::of_gap(gap).contains(end));
+    let restoring = Vec::from_iter(found.iter().filter_map(|gap| span::select(gap.span.as_ref()?, selected)));
+    let outside = log.last_outside_gaps(end, selected).await?;
+    let outside = Some(outside).filter(|ts| windows.iter().any(|window| window.contains(*ts)));
+    if let Some(hole) = log.holes().into_iter().find(|hole| hole.times.from > end) {
+        let ts = outside.unwrap_or(end);
+        return Err(Error::Hole {
+            times: hole.times.display(&log.clock),
+            cause: hole.cause(),
+            time: log::time(&log.clock, ts),
+            ts,
+        });
+    }
+    let (Some(ts), Some(first)) = (outside, restoring.first()) else {
+        return Ok(Choice {
+            ts: end,
+            ..Choice::default()
+        });
+    };
+    let (keys, time) = (Coverage::of_any(log.api(), first), log::time(&log.clock, ts));
+    let cause = format!("the log ends inside an unfinished restore of {keys}, so the latest time is {time}");
+    // The raw feed of API V2 covers less than an unbounded span, so the first track decides.
+    let has_other_keys = !span::outside(&selected[0], &restoring).is_empty();
+    let outdated = has_other_keys.then(|| {
+        format!(
+            "{cause}, which would leave out the later changes of the other keys; select those, or restore everything with \
+             --to-time {end} --allow-gaps, or go back with --to-time {ts}"
+        )
+    });
+    Ok(Choice {
+        ts,
+        warning: Some(outdated.clone().unwrap_or(cause)),
+        outdated,
+    })
+}
+
+/// Returns the keyspaces at `ts`, from those of the base, of the replayed `segments`, and the latest `known` ones.
+fn restored_keyspaces(
+    log: &Log,
+    ts: Ts,
+    of_base: &[KeyspaceMeta],
+    segments: &[&LogSegment],
+    known: &[KeyspaceMeta],
+) -> Vec<KeyspaceMeta> {
+    let (time, logged) = (log.clock.time_of(ts), segments.iter().flat_map(|segment| &segment.keyspaces));
+    let existing = known.iter().filter(|keyspace| clock::of_seconds(keyspace.created_at) <= time);
+    let versions = of_base.iter().chain(logged).chain(existing);
+    let mut keyspaces = keyspaces_at(time, versions.clone());
+    // Like its grants, whether a keyspace is disabled comes from the newest record, unless it was removed since.
+    for newest in known.iter().filter(|keyspace| keyspace.state() <= KeyspaceState::Disabled) {
+        if let Ok(at) = keyspaces.binary_search_by_key(&newest.id, |keyspace| keyspace.id)
+            && !is_removed(&keyspaces[at])
+            && keyspaces[at].state_changed_at <= newest.state_changed_at
+        {
+            keyspaces[at].state = newest.state;
+        }
+    }
+    // PD records whole seconds. Within the second of a removal, the data shows whether it has happened.
+    for removed in versions.filter(|version| is_removed(version)) {
+        let Ok(at) = keyspaces.binary_search_by_key(&removed.id, |keyspace| keyspace.id) else {
+            continue;
+        };
+        let since = log.clock.ts_at(clock::of_seconds(removed.state_changed_at));
+        let destroys =
+            |found: &Replacement| (since..=ts).contains(&Ts(found.ts)) && policy::has_keyspace(found.span.as_slice(), removed.id);
+        let mut replacements = segments.iter().flat_map(|segment| &segment.replacements);
+        if !is_removed(&keyspaces[at]) && (of_base.contains(removed) || replacements.any(destroys)) {
+            keyspaces[at].clone_from(removed);
+        }
+    }
+    keyspaces
+}
+
+/// Returns the newest base that leads to `ts`, which leaves the least to replay.
+fn choose_base<'a>(log: &Log, backups: &'a [Entry], windows: &[Interval], ts: Ts) -> Result<&'a Entry> {
+    let leads_there = |base: &&Entry| log.window(base).is_some_and(|window| window.contains(ts));
+    backups.iter().rfind(leads_there).ok_or_else(|| Error::OutsideWindow {
+        time: clock::format(log.clock.time_of(ts)),
+        windows: Vec::from_iter(windows.iter().map(|window| window.display(&log.clock))).join(", and "),
+    })
+}
+
+/// Returns the keyspaces as they were at `time`, from their recorded `versions`, oldest first.
+///
+/// A segment has the keyspaces of the moment when it was written. That is later than its changes, by hours if the follower was
+/// catching up, so a version may show a deletion that had not happened yet.
+fn keyspaces_at<'a>(time: WallTime, versions: impl Iterator<Item = &'a KeyspaceMeta>) -> Vec<KeyspaceMeta> {
+    let (seconds, mut keyspaces) = (time.seconds() as i64, BTreeMap::<u32, KeyspaceMeta>::new());
+    for version in versions {
+        let known = keyspaces.entry(version.id).or_insert_with(|| KeyspaceMeta {
+            state: KeyspaceState::Enabled.into(),
+            state_changed_at: version.created_at,
+            ..version.clone()
+        });
+        if (known.state_changed_at..seconds).contains(&version.state_changed_at) {
+            known.clone_from(version);
+        }
+    }
+    keyspaces.into_values().collect()
+}
+
+impl Replay {
+    /// Returns an error if the log does not determine all of the `selected` keys.
+    pub async fn find_gap(&self, selected: &[Span]) -> Result<Option<Error>> {
+        let (log, mut found) = (&self.log, self.log.gaps(self.ts).await?);
+        found.retain(|gap| span::overlap(gap.span.as_slice(), selected));
+        let Some(gap) = found.iter().rfind(|gap| Interval::of_gap(gap).contains(self.ts)) else {
+            return Ok(None);
+        };
+        let is_in_window = |ts: &Ts| self.windows.iter().any(|window| window.contains(*ts));
+        let before = Some(log.last_outside_gaps(self.ts, selected).await?).filter(is_in_window);
+        let after = Some(window::first_outside(self.ts, &Interval::of_gaps(&found))).filter(is_in_window);
+        let mut nearest = Vec::from_iter(before.map(|ts| log::time(&log.clock, ts)));
+        nearest.extend(after.map(|ts| clock::time_from(&log.clock, ts)));
+        let advice = (!nearest.is_empty()).then(|| format!("restore {}, ", nearest.join(" or ")));
+        Ok(Some(Error::Gap {
+            keys: Coverage::of_any(log.api(), &gap.span.clone().unwrap_or_default()),
+            cause: gaps::cause(gap),
+            advice: advice.unwrap_or_default(),
+        }))
+    }
+
+    /// Adds the log to the parts of the base. Changes outside `selected` are left out.
+    pub async fn apply(&self, base: Vec<Part>, selected: &[Span], report: Report<'_>) -> Result<Vec<Part>> {
+        let layer = base.last().map_or(0, |part| part.layer + 1);
+        let mut parts = Vec::<Part>::new();
+        for (track, (start, segments)) in self.log.tracks.iter().zip(&self.segments) {
+            let Some(selected) = span::select(&track.span, selected) else {
+                continue;
+            };
+            let mut replacements = Vec::from_iter(segments.iter().flat_map(|segment| &segment.replacements));
+            replacements.retain(|replacement| start.0 < replacement.ts && replacement.ts <= self.ts.0);
+            replacements.sort_by_key(|replacement| replacement.ts);
+            let (mut replaced, first) = (Replaced::default(), parts.len());
+            for replacement in replacements.into_iter().rev() {
+                parts.extend(replaced.add_earlier(replacement, layer, &track.directory.location));
+            }
+            for part in base.iter().filter(|part| part.span.family == selected.family) {
+                parts.extend(replaced.subtract(&part.span).into_iter().map(|span| Part {
+                    starts_region: part.starts_region && span.start == part.span.start,
+                    span,
+                    ..part.clone()
+                }));
+            }
+            // The target's regions will start at these keys, and a file is sent to every region that it overlaps.
+            let mut boundaries = Vec::from_iter(parts[first..].iter().map(|part| part.span.start.clone()));
+            boundaries.sort();
+            let sorter = self.sort(track, *start, segments, selected, replaced, report).await?;
+            let chunks = unblock(move || sorter.finish(&boundaries))
+                .await
+                .map_err(Error::TemporaryFile)?;
+            parts.extend(chunks.into_iter().map(|(span, chunk)| Part {
+                layer: layer + 1,
+                location: track.directory.location.clone(),
+                file: chunk.file.clone(),
+                span,
+                starts_region: false,
+                chunk: Some(chunk),
+            }));
+        }
+        parts.sort_by_key(|part| part.layer);
+        Ok(parts)
+    }
+
+    async fn sort(
+        &self,
+        track: &Track,
+        start: Ts,
+        segments: &[LogSegment],
+        selected: Span,
+        replaced: Replaced,
+        report: Report<'_>,
+    ) -> Result<Sorter> {
+        let key = track.directory.location.key().cloned();
+        let mut sorter = Sorter::new(selected.family(), MEMORY_BYTES, key).map_err(Error::TemporaryFile)?;
+        let (files, end) = (segments.iter().flat_map(|segment| &segment.changes), self.ts);
+        let phase = if log::track_name(&selected) == "txn" {
+            "sort"
+        } else {
+            "sort raw"
+        };
+        let mut progress = Progress::start(phase, files.clone().map(|file| file.bytes).sum(), report);
+        let filter = Arc::new((selected, replaced));
+        let reads = stream::iter(files).map(async |file| {
+            let (body, filter) = (track.directory.read_expected(file).await?, filter.clone());
+            let decoded = unblock(move || {
+                let (selected, replaced) = &*filter;
+                changes::decode(&body, |version| {
+                    let (key, ts) = (version.key, version.commit_ts);
+                    start < ts && ts <= end && span::contains(selected, key) && ts > replaced.ts_of(key)
+                })
+            });
+            let changes = decoded
+                .await
+                .map_err(|defect| track.directory.defective(&file.name, defect))?;
+            Ok::<_, Error>((changes, file.bytes))
+        });
+        let mut reads = reads.buffered(FILES_AT_ONCE);
+        while let Some((changes, bytes)) = reads.try_next().await? {
+            let added = unblock(move || sorter.extend(changes).map(|()| sorter));
+            sorter = added.await.map_err(Error::TemporaryFile)?;
+            progress.advance(bytes, bytes, report);
+        }
+        Ok(sorter)
+    }
+}
+
+impl Replaced {
+    /// Adds a replacement that precedes all others. Returns the parts of its files that those leave.
+    fn add_earlier(&mut self, replacement: &Replacement, layer: usize, location: &Location) -> Vec<Part> {
+        let mut parts = Vec::new();
+        for rest in replacement
+            .span
+            .iter()
+            .flat_map(|span| self.subtract(span))
+            .collect::<Vec<_>>()
+        {
+            parts.extend(replacement.pieces.iter().filter_map(|piece| {
+                Some(Part {
+                    layer,
+                    location: location.clone(),
+                    span: span::clip(piece.span.as_ref()?, &rest.start, &rest.end)?,
+                    file: piece.file.clone()?,
+                    starts_region: piece.starts_region,
+                    chunk: None,
+                })
+            }));
+            self.0.insert(rest.start.clone(), (rest, Ts(replacement.ts)));
+        }
+        parts
+    }
+
+    /// Returns the parts of `span` that are not replaced.
+    fn subtract(&self, span: &Span) -> Vec<Span> {
+        let first = self.preceding(&span.start).map_or(&span.start, |(range, _)| &range.start);
+        let ranges = self.0.range::<Bytes, _>(first..).map(|(_, (range, _))| range);
+        let (mut parts, mut rest) = (Vec::new(), Some(span.clone()));
+        for range in ranges.take_while(|range| span::is_before(&range.start, &span.end)) {
+            let Some(current) = rest else { break };
+            if current.start < range.start {
+                parts.push(Span {
+                    end: range.start.clone(),
+                    ..current.clone()
+                });
+            }
+            rest = span::after(&current, &range.end);
+        }
+        parts.extend(rest);
+        parts
+    }
+
+    /// When `key` was last replaced, or zero.
+    fn ts_of(&self, key: &[u8]) -> Ts {
+        let containing = self.preceding(key).filter(|(range, _)| span::contains(range, key));
+        containing.map_or(Ts(0), |(_, ts)| *ts)
+    }
+
+    /// The last range that starts at or before `key`.
+    fn preceding(&self, key: &[u8]) -> Option<&(Span, Ts)> {
+        use std::ops::Bound::{Included, Unbounded};
+        let mut ranges = self.0.range::<[u8], _>((Unbounded, Included(key)));
+        ranges.next_back().map(|(_, range)| range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::ferrite_backup::{DataFile, Piece};
+
+    use super::*;
+
+    fn span(text: &'static str) -> Span {
+        let (start, end) = text.split_once('-').unwrap();
+        Span {
+            family: 0,
+            start: start.into(),
+            end: end.into(),
+        }
+    }
+
+    #[test]
+    fn a_keyspace_has_its_state_of_the_restored_time() {
+        use KeyspaceState::{Disabled, Enabled, Tombstone};
+        let versions = [(1, Enabled, 0), (1, Disabled, 10), (1, Tombstone, 20), (2, Tombstone, 20)];
+        let versions = versions.map(|(id, state, state_changed_at)| KeyspaceMeta {
+            id,
+            state: state.into(),
+            state_changed_at,
+            ..KeyspaceMeta::default()
+        });
+        for (seconds, expected) in [(10, [Enabled; 2]), (11, [Disabled, Enabled]), (21, [Tombstone; 2])] {
+            let keyspaces = keyspaces_at(WallTime(seconds * 1000), versions.iter());
+            assert_eq!(
+                Vec::from_iter(keyspaces.iter().map(KeyspaceMeta::state)),
+                expected,
+                "{seconds}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_later_replacement_hides_earlier_ones_and_the_base() {
+        let (mut replaced, location) = (Replaced::default(), Location::parse("/log").unwrap());
+        let mut add = |text, ts| {
+            let piece = Piece {
+                span: Some(span(text)),
+                file: Some(DataFile::default()),
+                ..Piece::default()
+            };
+            let replacement = Replacement {
+                span: Some(span(text)),
+                ts,
+                pieces: vec![piece],
+            };
+            Vec::from_iter(
+                replaced
+                    .add_earlier(&replacement, 1, &location)
+                    .into_iter()
+                    .map(|part| part.span),
+            )
+        };
+        assert_eq!(add("d-f", 9), [span("d-f")]);
+        assert_eq!(add("x-", 8), [span("x-")]);
+        assert_eq!(add("c-h", 7), ["c-d", "f-h"].map(span));
+        assert_eq!(add("d-e", 6), []);
+        assert_eq!(replaced.subtract(&span("-")), ["-c", "h-x"].map(span));
+        assert_eq!(replaced.subtract(&span("e-j")), [span("h-j")]);
+        assert_eq!(replaced.subtract(&span("j-k")), [span("j-k")]);
+        assert_eq!(replaced.subtract(&span("y-z")), []);
+        let times = ["b", "c", "d", "f", "h", "z"].map(|key| replaced.ts_of(key.as_bytes()).0);
+        assert_eq!(times, [0, 7, 9, 7, 0, 8]);
+    }
+}

@@ -1,0 +1,149 @@
+//! [`Source`]: what a restore needs to know about a backup, in terms that do not depend on its format.
+
+use backup::directory::Directory;
+use backup::log::Log;
+use backup::stored::Backup;
+use backup::summary::Summary;
+use backup::tikv::TikvBackup;
+use backup::{Error, Location, ReadOptions, Result};
+use proto::ferrite_backup::{DataFile, Family, Span, StoredFile};
+use proto::ferrite_tenant::Policy;
+
+use super::replay::Replay;
+use super::sorter::Chunk;
+use crate::metadata::Metadata;
+
+pub struct Source {
+    /// Identifies the backup in a checkpoint.
+    pub id: String,
+    pub summary: Summary,
+    /// What was backed up, at most one span per family.
+    pub spans: Vec<Span>,
+    pub metadata: Metadata,
+    /// `None` if the backup does not record grants.
+    pub policy: Option<Policy>,
+    /// The keyspaces that another job had written only in part.
+    pub incomplete: Vec<u32>,
+    /// Why `latest` leaves out later changes of some selected keys.
+    pub outdated: Option<String>,
+    /// A small file of each location, with which the stores prove that they can read it.
+    pub probes: Vec<(Location, DataFile)>,
+    /// The directory and the ID of each backup that a prune could delete, increments first.
+    pub prunable: Vec<(Directory, String)>,
+    /// In ascending order of layer.
+    pub parts: Vec<Part>,
+    /// The log that is yet to be added to `parts`, for a restore to a time.
+    pub replay: Option<Replay>,
+    pub warnings: Vec<String>,
+}
+
+/// A data file. Only the stores look into it.
+#[derive(Clone)]
+pub struct Part {
+    /// The position of its backup in the chain. A higher layer overrides a lower one. The parts of one layer must not overlap.
+    pub layer: usize,
+    pub location: Location,
+    pub file: DataFile,
+    pub span: Span,
+    /// A region of the source cluster started here.
+    pub starts_region: bool,
+    /// Set if the command has made the file, which is then not in the location.
+    pub chunk: Option<Chunk>,
+}
+
+impl Source {
+    pub async fn open(location: &Location, options: &ReadOptions) -> Result<Source> {
+        match Backup::open_chain(location).await {
+            Err(Error::WrittenByBr { .. }) => {
+                Source::of_tikv(&TikvBackup::read(Directory::open(location.clone())?, options).await?)
+            }
+            Err(Error::Missing { .. }) if Log::open(&Directory::open(location.clone())?).await?.is_some() => Err(Error::NoTime {
+                location: location.to_string(),
+            }),
+            chain => Ok(Source::of_chain(&chain?)),
+        }
+    }
+
+    fn of_tikv(backup: &TikvBackup) -> Result<Source> {
+        backup.check_self_contained()?;
+        let location = &backup.directory.location;
+        let parts = backup.files().map(|(span, file)| Part {
+            layer: 0,
+            location: location.clone(),
+            file: file.clone(),
+            span,
+            starts_region: false,
+            chunk: None,
+        });
+        Ok(Source {
+            id: backup.id.clone(),
+            summary: backup.summary(),
+            spans: backup.spans.clone(),
+            metadata: Metadata::default(),
+            policy: None,
+            incomplete: Vec::new(),
+            outdated: None,
+            probes: vec![(location.clone(), backup.index_file.clone())],
+            prunable: Vec::new(),
+            parts: parts.collect(),
+            replay: None,
+            warnings: Vec::new(),
+        })
+    }
+
+    /// `chain` starts with the newest backup. Every backup has all raw data, so only that one's is used.
+    pub fn of_chain(chain: &[Backup]) -> Source {
+        let mut parts = Vec::new();
+        for (layer, backup) in chain.iter().rev().enumerate() {
+            let is_newest = layer + 1 == chain.len();
+            parts.extend(backup.manifest.pieces.iter().filter_map(|piece| {
+                Some(Part {
+                    layer,
+                    file: piece.file.clone()?,
+                    span: piece.span.clone().filter(|span| is_newest || span.family() == Family::Txn)?,
+                    location: backup.directory.location.clone(),
+                    starts_region: piece.starts_region,
+                    chunk: None,
+                })
+            }));
+        }
+        let probe = |backup: &Backup| (backup.directory.location.clone(), backup.manifest_file.clone());
+        let manifest = &chain[0].manifest;
+        Source {
+            id: manifest.id.clone(),
+            summary: chain[0].summary(),
+            spans: manifest.spans.clone(),
+            metadata: Metadata::of_backup(manifest),
+            policy: manifest.policy.clone(),
+            incomplete: manifest.incomplete_keyspaces.clone(),
+            outdated: None,
+            probes: chain.iter().map(probe).collect(),
+            prunable: chain
+                .iter()
+                .map(|backup| (backup.directory.clone(), backup.manifest.id.clone()))
+                .collect(),
+            parts,
+            replay: None,
+            warnings: Vec::new(),
+        }
+    }
+}
+
+impl Part {
+    /// Describes the file for a request to a store. Includes its content if the store cannot download it.
+    pub fn load(&self) -> Result<DataFile> {
+        let content = self.chunk.as_ref().map(Chunk::read).transpose();
+        Ok(DataFile {
+            content: content.map_err(Error::TemporaryFile)?.unwrap_or_default(),
+            ..self.file.clone()
+        })
+    }
+
+    pub fn stored_file(&self) -> Result<StoredFile> {
+        Ok(StoredFile {
+            storage: self.location.to_wire(),
+            file: Some(self.load()?),
+            span: Some(self.span.clone()),
+        })
+    }
+}

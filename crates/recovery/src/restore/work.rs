@@ -1,0 +1,252 @@
+//! [`Work`]: the selected part of a backup, translated to the keys of the target.
+
+use backup::hold::Hold;
+use backup::rewrite::Prefixes;
+use backup::selection::find_keyspace;
+use backup::stored::{is_removed, keyspace_name};
+use backup::summary::{Summary, Totals};
+use backup::{Coverage, Error, Location, Report, Result, invariants, policy, span};
+use base::ClusterLevel;
+use base::expiry::ExpiryClock;
+use client::Keyspace;
+use prost::Message;
+use proto::ferrite_backup::{DataFile, RestoreCheckpoint, Revival, Rewrite, Span};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use storage::ApiVersion;
+
+use super::access::SavedPolicy;
+use super::source::{Part, Source};
+use super::{Destination, RestoreOptions, replay};
+use crate::metadata::Metadata;
+use crate::{Cluster, lease, tenants};
+
+/// A backup has nothing of a keyspace that was removed this long before it. Cutting all of those out would read files repeatedly.
+const DESTRUCTION_SECONDS_MAX: i64 = 24 * 3600;
+
+pub struct Work {
+    api: ApiVersion,
+    backup_id: String,
+    /// Describes the selected keys.
+    pub summary: Summary,
+    /// The target range.
+    pub spans: Vec<Span>,
+    pub rewrite: Option<Rewrite>,
+    pub revival: Option<Revival>,
+    /// The grants and quotas of the selected keys. `None` if they are unknown.
+    pub policy: Option<SavedPolicy>,
+    /// See [`Source::outdated`].
+    pub outdated: Option<String>,
+    /// The keyspaces and rules that belong to the target range.
+    pub metadata: Metadata,
+    pub probes: Vec<(Location, DataFile)>,
+    pub hold: Hold,
+    /// In the order of ingestion. Their spans are within the target range.
+    pub parts: Vec<Part>,
+    pub warnings: Vec<String>,
+}
+
+impl Work {
+    pub async fn select(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Work> {
+        let mut source = match options.to_time {
+            Some(target) => replay::open(&options.from, target, &options.selection).await?,
+            None => Source::open(&options.from, &options.read).await?,
+        };
+        let api = cluster.api;
+        if source.summary.api_version != api.name() {
+            let (required, actual) = (&source.summary.api_version, api.name());
+            return Err(Error::Incompatible(format!(
+                "it requires --api-version {required}, but the cluster uses {actual}"
+            )));
+        }
+        let selected = options.selection.within(api, &source.spans, &source.metadata.keyspaces)?;
+        let removed = select_keyspaces(&mut source, &selected, options)?;
+        let policy = SavedPolicy::read(options, &source, &selected).await?;
+        let coverage = Coverage::of(api, &selected);
+        let rewrite = match &options.destination {
+            Some(destination) => Some(rewrite(cluster, destination, coverage.keyspace_id).await?),
+            None => None,
+        };
+        if let Some(replay) = &source.replay {
+            match replay.find_gap(&selected).await? {
+                Some(Error::Gap { keys, .. }) if options.allow_gaps => source.warnings.push(format!(
+                    "the log has a gap at this time, so the restore of {keys} may be incomplete, and so may that of other deleted \
+                     or ingested ranges; see `ferrite ctl backup list`"
+                )),
+                Some(gap) => return Err(gap),
+                None => {}
+            }
+            source.parts = replay.apply(source.parts, &selected, report).await?;
+        }
+        let translate = |span: &Span| {
+            let span = span::select(span, &selected)?;
+            match &rewrite {
+                Some(rewrite) => Prefixes::new(rewrite, api, span.family()).rewrite_span(&span),
+                None => Some(span),
+            }
+        };
+        let spans = Vec::from_iter(selected.iter().filter_map(translate));
+        let (mut parts, mut files) = (Vec::new(), Vec::new());
+        for part in &source.parts {
+            let kept = translate(&part.span)
+                .map(|span| span::outside(&span, &removed))
+                .unwrap_or_default();
+            files.extend(kept.first().map(|_| &part.file));
+            parts.extend(kept.into_iter().map(|span| Part { span, ..part.clone() }));
+        }
+        invariants::check_layers(parts.iter().map(|part| part.layer));
+        if parts.is_empty() && !options.allow_empty {
+            return Err(Error::NoData(coverage));
+        }
+        let mut metadata = source.metadata;
+        // Rules and keyspaces describe the original place.
+        if options.skip_rules || rewrite.is_some() {
+            metadata.rules.clear();
+        }
+        if options.destination.as_ref().is_some_and(|to| to.keyspace.is_some()) {
+            metadata.keyspaces.clear();
+        }
+        metadata.narrow(api, &spans);
+        let mut work = Work {
+            api,
+            backup_id: source.id,
+            summary: Summary {
+                totals: Totals::of(files.into_iter()),
+                coverage,
+                ..source.summary
+            },
+            revival: None,
+            policy,
+            outdated: source.outdated,
+            hold: Hold::new(
+                source.prunable,
+                (cluster.id(), Vec::from_iter(spans.iter().map(Span::encode_to_vec))),
+            ),
+            spans,
+            rewrite,
+            metadata,
+            probes: source.probes,
+            parts,
+            warnings: source.warnings,
+        };
+        if options.revive_expired {
+            work.revival = Some(work.choose_revival(cluster, options.restart).await?);
+        }
+        Ok(work)
+    }
+
+    pub fn has_all_keyspaces(&self) -> bool {
+        self.api == ApiVersion::V2 && self.spans.iter().all(span::is_unbounded)
+    }
+
+    pub fn coverage(&self) -> Coverage {
+        Coverage::of(self.api, &self.spans)
+    }
+
+    pub fn checkpoint(&self, files_done: u64) -> RestoreCheckpoint {
+        RestoreCheckpoint {
+            backup_id: self.backup_id.clone(),
+            spans: self.spans.clone(),
+            files_done,
+            rewrite: self.rewrite.clone(),
+            revival: self.revival,
+        }
+    }
+
+    /// A resumed restore keeps the times of its first run, because its ingested files must match the final checksums.
+    async fn choose_revival(&self, cluster: &Cluster, restarts: bool) -> Result<Revival> {
+        let supported = cluster.level().await?.require(ClusterLevel::V0_5, "--revive-expired");
+        supported.map_err(|error| Error::Incompatible(error.to_string()))?;
+        // A killed restore counts as running until its lease expires.
+        let mut earlier = lease::recorded(cluster).await?.unfinished;
+        earlier.retain(|job| job.kind == proto::jobs::RESTORE && job.spans == self.spans && !restarts);
+        let mut saved = earlier
+            .into_iter()
+            .filter_map(|job| RestoreCheckpoint::decode(job.checkpoint).ok());
+        let resumed = saved
+            .find(|saved| saved.backup_id == self.backup_id)
+            .and_then(|saved| saved.revival);
+        let (now, map) = (cluster.timestamp().await?, cluster.clock_map().await?);
+        Ok(resumed.unwrap_or(Revival {
+            after_ms: self.summary.snapshot_time.0,
+            until_ms: ExpiryClock::new(&map).time_of(now).max(map.time_of(now)).0,
+        }))
+    }
+}
+
+/// Checks that the backup has the selected keyspaces, and names them in its summary. Returns the keys of those that were being
+/// removed, of which it may hold a part.
+fn select_keyspaces(source: &mut Source, selected: &[Span], options: &RestoreOptions) -> Result<Vec<Span>> {
+    let all = &source.metadata.keyspaces;
+    let own = all.iter().filter(|keyspace| policy::has_keyspace(selected, keyspace.id));
+    let (mut removed, live): (Vec<_>, Vec<_>) = own.partition(|keyspace| is_removed(keyspace));
+    if let Some(only) = removed.first().filter(|_| span::keyspace_of(selected).is_some()) {
+        return Err(tenants::removed(only));
+    }
+    let incomplete = source.incomplete.iter().filter(|id| policy::has_keyspace(selected, **id));
+    source.summary.incomplete_keyspaces = incomplete.map(|id| keyspace_name(all, *id)).collect();
+    source.summary.keyspaces = live.iter().map(|keyspace| keyspace.name.clone()).collect();
+    for name in &source.summary.incomplete_keyspaces {
+        let reason = format!("keyspace `{name}` is incomplete in the backup, because a restore or a standby was writing it");
+        if !options.allow_gaps {
+            return Err(Error::Unfinished(format!(
+                "{reason}; select another keyspace or backup, or pass --allow-gaps"
+            )));
+        }
+        source.warnings.push(reason);
+    }
+    let taken = source.summary.snapshot_time.seconds() as i64;
+    removed.retain(|keyspace| keyspace.state_changed_at > taken - DESTRUCTION_SECONDS_MAX);
+    let during = removed.iter().filter(|keyspace| keyspace.state_changed_at >= taken);
+    source
+        .warnings
+        .extend(during.map(|keyspace| tenants::removed(keyspace).to_string()));
+    Ok(removed.iter().flat_map(|keyspace| span::of_keyspace(keyspace.id)).collect())
+}
+
+async fn rewrite(cluster: &Cluster, destination: &Destination, old_keyspace: Option<u32>) -> Result<Rewrite> {
+    let new_keyspace = match (&destination.keyspace, old_keyspace) {
+        (_, None) if cluster.api == ApiVersion::V2 => {
+            return Err(Error::Selection(
+                "pass --keyspace to choose one keyspace of the backup".into(),
+            ));
+        }
+        (Some(_), None) => return Err(Error::Selection(format!("API {} has no keyspaces", cluster.api.name()))),
+        (Some(keyspace), Some(_)) => {
+            let known = Metadata::of_cluster(cluster).await?.keyspaces;
+            let found = find_keyspace(keyspace, &known);
+            let is_target = |known: &&KeyspaceMeta| found.as_ref().is_ok_and(|id| *id == known.id);
+            // The stores would destroy the restored data.
+            if let Some(target) = known
+                .iter()
+                .find(is_target)
+                .filter(|target| target.state() == KeyspaceState::Tombstone)
+            {
+                return Err(Error::Selection(format!(
+                    "keyspace {:?} was deleted; create another one with `ferrite ctl keyspace create`",
+                    target.name
+                )));
+            }
+            Some(found.map_err(|error| match (error, keyspace) {
+                (_, Keyspace::Name(name)) => Error::Selection(format!(
+                    "the cluster has no keyspace {name:?}; create it with `ferrite ctl keyspace create`"
+                )),
+                (error, Keyspace::Id(_)) => error,
+            })?)
+        }
+        (None, _) => old_keyspace,
+    };
+    let join = |keyspace: Option<u32>, prefix: &[u8]| match keyspace {
+        Some(id) => [&id.to_be_bytes()[1..], prefix].concat().into(),
+        None => prefix.to_vec().into(),
+    };
+    let rewrite = Rewrite {
+        old_prefix: join(old_keyspace, &destination.old_prefix),
+        new_prefix: join(new_keyspace, &destination.new_prefix),
+    };
+    if rewrite.old_prefix == rewrite.new_prefix {
+        return Err(Error::Selection(
+            "--into-keyspace and --into-prefix name the original place; omit them to restore there".into(),
+        ));
+    }
+    Ok(rewrite)
+}
