@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use base::{Ts, WallTime};
+use base::{Ts, WallTime, runtime};
 
 use crate::Result;
 use crate::catalog::pruning_marker;
@@ -44,8 +44,8 @@ impl Hold {
 
     pub async fn keep_renewing(&self) -> Infallible {
         loop {
-            tokio::time::sleep(RENEWAL_INTERVAL).await;
-            let _repeated_later = self.take(WallTime::now()).await;
+            runtime::sleep(RENEWAL_INTERVAL).await;
+            let _repeated_later = self.take(runtime::wall()).await;
         }
     }
 

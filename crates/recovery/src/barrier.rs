@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use backup::{Error, Result};
-use base::Ts;
+use base::{Ts, runtime};
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{DeleteGlobalGcBarrierRequest, SetGlobalGcBarrierRequest};
 
@@ -33,7 +33,7 @@ impl<'a> Barrier<'a> {
     /// Renews the barrier until that fails.
     pub async fn keep_alive(&self) -> Error {
         loop {
-            tokio::time::sleep(RENEW_INTERVAL).await;
+            runtime::sleep(RENEW_INTERVAL).await;
             if let Err(error) = self.hold(self.ts, TTL).await {
                 return error;
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use backup::remote::{Connections, Route, retry};
 use backup::{Error, Location, Result};
-use base::{MonoTime, Timings, Ts};
+use base::{MonoTime, Timings, Ts, runtime};
 use client::{Api, ClientOptions, Keyspace, TxnClient};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -81,7 +81,7 @@ impl Cluster {
 
     /// Records that a store is down or overloaded, so that calls which do not need it stop waiting for it.
     pub(crate) fn suspect(&self, store: u64) {
-        self.suspects.lock().insert(store, MonoTime::now());
+        self.suspects.lock().insert(store, runtime::now());
     }
 
     /// Returns true for a store that has failed a call, until it responds again.
@@ -89,7 +89,7 @@ impl Cluster {
         let Some(since) = self.suspects.lock().get(&store).copied() else {
             return false;
         };
-        if MonoTime::now().since(since) < RECHECK_INTERVAL {
+        if runtime::now().since(since) < RECHECK_INTERVAL {
             return true;
         }
         self.suspect(store);

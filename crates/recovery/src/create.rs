@@ -14,7 +14,7 @@ use backup::stored::{Backup, is_removed};
 use backup::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
 use backup::tikv::{self, TikvBackup};
 use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, invariants, random_id, span};
-use base::{ClusterLevel, Ts};
+use base::{ClusterLevel, Ts, runtime};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Format, Manifest, Piece, Span};
@@ -366,7 +366,7 @@ impl<'a> Job<'a> {
 
     /// Periodically records the pieces after the first `saved`.
     async fn save_checkpoints(&self, mut saved: usize, finished: &Notify) -> Result<()> {
-        while tokio::time::timeout(CHECKPOINT_INTERVAL, finished.notified()).await.is_err() {
+        while runtime::timeout(CHECKPOINT_INTERVAL, finished.notified()).await.is_err() {
             let pieces = self.pieces.lock()[saved..].to_vec();
             if pieces.iter().all(|piece| piece.file.is_none()) {
                 continue;

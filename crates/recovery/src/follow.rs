@@ -13,7 +13,7 @@ mod standby;
 use std::time::Duration;
 
 use backup::{Coverage, Error, Location, Report, Result};
-use base::Ts;
+use base::{Ts, runtime};
 use proto::ferrite_backup::{Family, Job, LogHeader};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -114,7 +114,7 @@ impl Follower<'_> {
                 Err(Error::LeaseLost) => (self.notify)(Notice::JobLost),
                 Err(error) => (self.notify)(Notice::Retrying(error)),
             }
-            if tokio::time::timeout(RESTART_PAUSE, self.stop.requested()).await.is_ok() {
+            if runtime::timeout(RESTART_PAUSE, self.stop.requested()).await.is_ok() {
                 break false;
             }
         };

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base::Ts;
+use base::{Ts, runtime};
 use client::Pd;
 use tokio::sync::watch;
 
@@ -93,7 +93,7 @@ impl Stop {
         };
         let give_up = async {
             self.requested().await;
-            let _either_way = tokio::time::timeout(DRAIN_TIMEOUT, set_goal).await;
+            let _either_way = runtime::timeout(DRAIN_TIMEOUT, set_goal).await;
         };
         tokio::select! {
             outcome = work => outcome.map(|()| true),

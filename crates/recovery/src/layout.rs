@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use backup::remote::retry;
 use backup::{Progress, Report, Result};
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, runtime};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::Span;
@@ -77,7 +77,7 @@ async fn scatter(cluster: &Cluster, regions_id: Vec<u64>) -> Result<()> {
     cluster
         .call_pd(async |channel| PdClient::new(channel).scatter_region(request.clone()).await)
         .await?;
-    let deadline = MonoTime::now() + SCATTER_TIMEOUT;
+    let deadline = runtime::now() + SCATTER_TIMEOUT;
     let waits = stream::iter(request.regions_id).map(|region_id| wait_until_scattered(cluster, region_id, deadline));
     waits.buffer_unordered(POLLS_AT_ONCE).try_collect().await
 }
@@ -101,8 +101,8 @@ async fn wait_until_scattered(cluster: &Cluster, region_id: u64, deadline: MonoT
             })
             .await
     };
-    while MonoTime::now() < deadline && cluster.call_pd(&get).await?.status() == OperatorStatus::Running {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    while runtime::now() < deadline && cluster.call_pd(&get).await?.status() == OperatorStatus::Running {
+        runtime::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@
 use std::time::Duration;
 
 use backup::{Error, Progress, Result, random_id, redact_urls, span};
-use base::{MonoTime, Timings, Ts};
+use base::{MonoTime, Timings, Ts, runtime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -201,14 +201,14 @@ impl<'a> Lease<'a> {
 
     /// Fails if another job may have taken the keys over. Sends no request while the lease is renewed on time.
     pub async fn check(&self) -> Result<()> {
-        let is_valid = MonoTime::now() + Timings::JOB_LEASE_MARGIN < self.state.lock().valid_until;
+        let is_valid = runtime::now() + Timings::JOB_LEASE_MARGIN < self.state.lock().valid_until;
         if is_valid { Ok(()) } else { self.renew().await }
     }
 
     /// Like [`Lease::check`], and returns for how long no other job can take the keys over.
     pub async fn time_left(&self) -> Result<Duration> {
         self.check().await?;
-        Ok(self.state.lock().valid_until.since(MonoTime::now()))
+        Ok(self.state.lock().valid_until.since(runtime::now()))
     }
 
     /// Like the other setters, this takes effect in PD within seconds, or at [`Lease::save`].
@@ -265,7 +265,7 @@ impl<'a> Lease<'a> {
 
     /// Also takes an expired lease again, unless another job has taken the keys over.
     async fn acquire(&self, timeout: Duration) -> Result<()> {
-        let (deadline, mut awaited) = (MonoTime::now() + timeout, None::<Job>);
+        let (deadline, mut awaited) = (runtime::now() + timeout, None::<Job>);
         loop {
             let (job, has_begun, first_revision) = {
                 let state = self.state.lock();
@@ -287,18 +287,18 @@ impl<'a> Lease<'a> {
             awaited = jobs.running.into_iter().find(|other| conflict(&job, other));
             match awaited.clone() {
                 Some(_) if has_begun => return Err(Error::LeaseLost),
-                Some(Job { kind, subject, .. }) if MonoTime::now() >= deadline => return Err(Error::Busy { kind, subject }),
+                Some(Job { kind, subject, .. }) if runtime::now() >= deadline => return Err(Error::Busy { kind, subject }),
                 Some(_) => {}
                 None if self.try_register(&job, revision).await? => return Ok(()),
                 None => {}
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            runtime::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Adds the job to the running ones, unless a record was created after `revision`, or changed if the lease has expired.
     async fn try_register(&self, job: &Job, revision: i64) -> Result<bool> {
-        let (sent, ttl) = (MonoTime::now(), self.connections.timings().job_lease.as_secs() as i64);
+        let (sent, ttl) = (runtime::now(), self.connections.timings().job_lease.as_secs() as i64);
         let grant = async |channel| LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl, id: 0 }).await;
         let etcd_lease = self.connections.call_pd(grant).await?.id;
         let all = Jobs::request();
@@ -332,7 +332,7 @@ impl<'a> Lease<'a> {
 
     async fn keep_alive(&self) -> Error {
         loop {
-            tokio::time::sleep(self.connections.timings().job_renewal).await;
+            runtime::sleep(self.connections.timings().job_renewal).await;
             let is_dirty = self.state.lock().is_dirty;
             let kept = match self.renew().await {
                 Ok(()) if is_dirty => self.save().await,
@@ -346,7 +346,7 @@ impl<'a> Lease<'a> {
 
     async fn renew(&self) -> Result<()> {
         let _turn = self.writer.acquire().await;
-        let (sent, id) = (MonoTime::now(), self.state.lock().etcd_lease);
+        let (sent, id) = (runtime::now(), self.state.lock().etcd_lease);
         let keep_alive = async |channel| {
             let requests = futures::stream::iter([LeaseKeepAliveRequest { id }]);
             let mut responses = LeaseClient::new(channel).lease_keep_alive(requests).await?.into_inner();

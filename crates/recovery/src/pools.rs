@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use backup::remote::retry;
 use backup::{Coverage, Error, Result};
-use base::Ts;
+use base::{Ts, runtime};
 use bytes::Bytes;
 use client::{KeyRange, ScanOptions};
 use futures::TryStreamExt;
@@ -68,7 +68,7 @@ pub async fn check_backup(cluster: &Cluster, spans: &[Span], snapshot_ts: Ts) ->
 /// Returns once [`check_backup`] finds a move, so that a long backup does not run in vain.
 pub async fn watch_backup(cluster: &Cluster, spans: &[Span], snapshot_ts: Ts) -> Error {
     loop {
-        tokio::time::sleep(WATCH_INTERVAL).await;
+        runtime::sleep(WATCH_INTERVAL).await;
         if let Err(error @ Error::PoolMoved(_)) = check_backup(cluster, spans, snapshot_ts).await {
             return error;
         }

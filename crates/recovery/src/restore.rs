@@ -22,7 +22,7 @@ mod work;
 
 use backup::log::Target;
 use backup::{Error, Location, ReadOptions, Report, Result};
-use base::WallTime;
+use base::runtime;
 use bytes::Bytes;
 use client::Keyspace;
 use prost::Message;
@@ -108,7 +108,7 @@ pub async fn restore(
         };
         let earlier = lease.predecessors().await?;
         let resumed_files = check_earlier(options, &work, &earlier)?;
-        if let Err(error) = work.hold.take(WallTime::now()).await {
+        if let Err(error) = work.hold.take(runtime::wall()).await {
             warn(&format!(
                 "make sure that nothing prunes the backup, which cannot be marked as in use: {error}"
             ));

@@ -13,7 +13,7 @@ use backup::prune::{self, Verdict};
 use backup::stored::{Backup, Entry};
 use backup::summary::{MANIFEST, STARTED};
 use backup::{Error, Location, ReadOptions, Report, Result, catalog};
-use base::WallTime;
+use base::{WallTime, runtime};
 use proto::ferrite_backup::Format;
 
 use crate::{Cluster, CreateOptions, Outcome, Selection};
@@ -92,7 +92,7 @@ impl<'a> Archive<'a> {
             Err(error) => error.into(),
         };
         let is_damaged = matches!(error, ArchiveError::NewBackupDamaged(_));
-        let _best_effort = tokio::time::timeout(DISCARD_TIMEOUT, discard(&directory, is_damaged)).await;
+        let _best_effort = runtime::timeout(DISCARD_TIMEOUT, discard(&directory, is_damaged)).await;
         Err(error)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use base::{ClockMap, ClusterLevel, MonoTime, StoreId, Timings, Ts};
+use base::{ClockMap, ClusterLevel, StoreId, Timings, Ts, runtime};
 use client::{Pd, ReadAhead};
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -102,7 +102,7 @@ impl Connections {
     /// Asks a store for its limits, once. This also tests whether the store is reachable.
     pub async fn limits(&self, store: u64, timeout: Duration) -> Result<Limits> {
         let call = async |channel| {
-            let response = tokio::time::timeout(timeout, BackupStoreClient::new(channel).get_limits(LimitsRequest {})).await;
+            let response = runtime::timeout(timeout, BackupStoreClient::new(channel).get_limits(LimitsRequest {})).await;
             response.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {timeout:?}"))))
         };
         self.call_store(store, call).await
@@ -132,11 +132,11 @@ pub async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> 
     let (mut first_failure, mut backoff) = (None, BACKOFF_MIN);
     loop {
         let outcome = Box::pin(attempt()).await;
-        let now = MonoTime::now();
+        let now = runtime::now();
         if !outcome.as_ref().is_err_and(Error::is_transient) || now.since(*first_failure.get_or_insert(now)) > RETRY_TIMEOUT {
             return outcome;
         }
-        tokio::time::sleep(backoff).await;
+        runtime::sleep(backoff).await;
         backoff = BACKOFF_MAX.min(2 * backoff);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use backup::remote::Route;
 use backup::{Error, Progress, Report, Result, checksum, span};
-use base::{MonoTime, Ts};
+use base::{Ts, runtime};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -98,7 +98,7 @@ impl Regions<'_> {
             let outcome = self.finish(route, lease, flashback).await.map(drop);
             let mut stall = stall.lock();
             match &outcome {
-                Err(error) if error.is_transient() && stall.fail(&route.span.start, MonoTime::now()) => {
+                Err(error) if error.is_transient() && stall.fail(&route.span.start, runtime::now()) => {
                     lease.set_retrying(Some(error.describe()));
                     warn(error);
                 }

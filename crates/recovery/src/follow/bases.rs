@@ -7,7 +7,7 @@ use backup::log::window::Reach;
 use backup::log::{self, Log};
 use backup::stored::Entry;
 use backup::{Error, Location, ReadOptions, Result};
-use base::{MonoTime, Ts};
+use base::{Ts, runtime};
 use proto::ferrite_backup::Format;
 
 use super::recorder::Position;
@@ -37,15 +37,15 @@ impl Session<'_> {
                     RETRY_PAUSE
                 }
             };
-            tokio::time::sleep(pause).await;
+            runtime::sleep(pause).await;
         }
     }
 
     /// Returns how long it took to look for a base.
     async fn ensure_base(&self) -> Result<Duration> {
-        let started = MonoTime::now();
+        let started = runtime::now();
         let interrupted = self.find_base().await?;
-        let check_time = MonoTime::now().since(started);
+        let check_time = runtime::now().since(started);
         if self.base_ts.get().is_some() {
             return Ok(check_time);
         }
@@ -57,7 +57,7 @@ impl Session<'_> {
             });
         }
         while self.positions.iter().any(|position| !position.get().can_have_base) {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            runtime::sleep(POLL_INTERVAL).await;
         }
         match interrupted {
             Some(location) => match self.take_base(location).await {

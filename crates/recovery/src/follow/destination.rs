@@ -8,7 +8,7 @@ use backup::directory::Directory;
 use backup::log::{self, Log, Track, clock, newest};
 use backup::summary::{BR_INDEX, MANIFEST, STARTED};
 use backup::{Coverage, Error, Location, Result, policy, random_id};
-use base::{ClockMap, Ts};
+use base::{ClockMap, Ts, runtime};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::{LogHeader, LogIdentity, LogTenants};
 use proto::keyspacepb::KeyspaceMeta;
@@ -132,7 +132,7 @@ impl<'a> Destination<'a> {
     /// Stores the jumps up to now. If PD does not respond, a later call does.
     pub async fn update_clock(&self) -> Result<()> {
         let _turn = self.clock_writer.acquire().await;
-        match tokio::time::timeout(PD_TIMEOUT, self.cluster.pd().clock_map()).await {
+        match runtime::timeout(PD_TIMEOUT, self.cluster.pd().clock_map()).await {
             Ok(Ok(of_pd)) => self.store_clock(&of_pd).await,
             _ => Ok(()),
         }
@@ -144,7 +144,7 @@ impl<'a> Destination<'a> {
         let _turn = self.tenants_writer.acquire().await;
         // The timestamp comes first, so that a follower which was paused cannot replace newer grants.
         let read = async { Ok::<_, Error>((self.cluster.timestamp().await?, Tenants::read(self.cluster).await?)) };
-        let Ok(Ok((now, Some(tenants)))) = tokio::time::timeout(PD_TIMEOUT, read).await else {
+        let Ok(Ok((now, Some(tenants)))) = runtime::timeout(PD_TIMEOUT, read).await else {
             return Ok(None);
         };
         let record = tenants.into_record(&self.header.spans);

@@ -10,7 +10,7 @@ use backup::log::Track;
 use backup::log::changes::{self, Change};
 use backup::log::name::{self, SegmentKind, SegmentName};
 use backup::{Coverage, Error, Result, invariants, random_id};
-use base::{MonoTime, Ts};
+use base::{Ts, runtime};
 use client::{ChangeBatch, ChangeDetails, ChangeKind, Watch, WatchError};
 use futures::StreamExt;
 use proto::ferrite_backup::{Family, LogSegment, Span};
@@ -169,24 +169,24 @@ impl<'a> Recorder<'a> {
         if let Some(bridge) = self.bridge.take() {
             self.cross(bridge).await?;
         }
-        let (session, now) = (self.session, MonoTime::now());
+        let (session, now) = (self.session, runtime::now());
         let interval = session.follower.options.interval;
         let (mut due, mut standby_due, mut end_due) = (now + interval, now, now + END_CHECK_INTERVAL);
         while !session.is_done() {
-            let wait = due.since(MonoTime::now()).max(interval / 10).min(END_CHECK_INTERVAL);
-            if let Ok(batch) = tokio::time::timeout(wait, self.watch.next()).await {
+            let wait = due.since(runtime::now()).max(interval / 10).min(END_CHECK_INTERVAL);
+            if let Ok(batch) = runtime::timeout(wait, self.watch.next()).await {
                 self.on_batch(batch.expect("a feed ends only after an error")?).await?;
             }
-            if (self.is_urgent() || MonoTime::now() >= due) && self.try_end_segment().await? {
-                (due, end_due) = (MonoTime::now() + interval, MonoTime::now() + END_CHECK_INTERVAL);
+            if (self.is_urgent() || runtime::now() >= due) && self.try_end_segment().await? {
+                (due, end_due) = (runtime::now() + interval, runtime::now() + END_CHECK_INTERVAL);
             }
-            if MonoTime::now() >= standby_due && self.checked < self.checkpoint {
+            if runtime::now() >= standby_due && self.checked < self.checkpoint {
                 self.check_standby().await?;
-                standby_due = MonoTime::now() + STANDBY_CHECK_INTERVAL;
+                standby_due = runtime::now() + STANDBY_CHECK_INTERVAL;
             }
-            if MonoTime::now() >= end_due {
+            if runtime::now() >= end_due {
                 session.destination.confirm_files(self.track, &self.end_files).await?;
-                end_due = MonoTime::now() + END_CHECK_INTERVAL;
+                end_due = runtime::now() + END_CHECK_INTERVAL;
             }
         }
         Ok(())
@@ -205,7 +205,7 @@ impl<'a> Recorder<'a> {
         self.checkpoint = batch.checkpoint;
         self.confirmed = self.pending.confirm(self.checkpoint).unwrap_or(self.confirmed);
         let pd = self.session.follower.cluster.pd();
-        if let Ok(Ok(now)) = tokio::time::timeout(PD_TIMEOUT, pd.timestamp()).await {
+        if let Ok(Ok(now)) = runtime::timeout(PD_TIMEOUT, pd.timestamp()).await {
             self.pending.push(self.checkpoint, now);
         }
         if self.owed.len() >= OWED_MAX {
@@ -250,13 +250,13 @@ impl<'a> Recorder<'a> {
     /// Notes the standbys that have begun or ended. If PD does not respond, no later time is confirmed.
     async fn check_standby(&mut self) -> Result<()> {
         let (cluster, track, confirmed) = (self.session.follower.cluster, self.track, self.position.get().confirmed);
-        let Ok(found) = tokio::time::timeout(PD_TIMEOUT, standby::check_jobs(cluster, &track.span)).await else {
+        let Ok(found) = runtime::timeout(PD_TIMEOUT, standby::check_jobs(cluster, &track.span)).await else {
             return Ok(());
         };
         let found = mark_standby(track, confirmed, found).await?;
         for (span, since) in std::mem::take(&mut self.standbys) {
             if !found.active.contains(&span)
-                && let Ok(Ok(Some(until))) = tokio::time::timeout(PD_TIMEOUT, standby::ended_by(cluster, &span)).await
+                && let Ok(Ok(Some(until))) = runtime::timeout(PD_TIMEOUT, standby::ended_by(cluster, &span)).await
             {
                 self.former_standbys.push((span, until, standby::CAUSE.to_owned()));
             } else {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use backup::log::name::SegmentName;
 use backup::log::{Interval, Log, window};
 use backup::{Error, Progress, ReadOptions, Result, catalog};
-use base::{MonoTime, Ts};
+use base::{MonoTime, Ts, runtime};
 use futures::future::select_all;
 
 use super::destination::Destination;
@@ -91,7 +91,7 @@ impl<'a> Session<'a> {
             }
             self.publish_errors();
             (self.follower.notify)(Notice::Retrying(error));
-            tokio::time::sleep(RESTART_PAUSE).await;
+            runtime::sleep(RESTART_PAUSE).await;
         }
     }
 
@@ -120,13 +120,13 @@ impl<'a> Session<'a> {
                 Ok(()) => break,
             }
         }
-        let checked = tokio::time::timeout(FINAL_CHECK_TIMEOUT, self.find_base()).await;
+        let checked = runtime::timeout(FINAL_CHECK_TIMEOUT, self.find_base()).await;
         checked.map_or(Ok(()), |found| found.map(drop))
     }
 
     /// Claims the log that is in the location now. If it replaces another one, that one can be resumed for a while.
     async fn switch_to(&self, id: String) -> Result<()> {
-        let (previous, now) = (self.log_id.borrow().clone(), MonoTime::now());
+        let (previous, now) = (self.log_id.borrow().clone(), runtime::now());
         if previous == id {
             return Ok(());
         }
@@ -267,7 +267,7 @@ impl<'a> Session<'a> {
 
     async fn keep_barrier(&self) -> Error {
         loop {
-            tokio::time::sleep(BARRIER_INTERVAL).await;
+            runtime::sleep(BARRIER_INTERVAL).await;
             if let Err(error) = self.hold_gc(self.oldest(|position| position.written)).await {
                 return error;
             }

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use backup::{Error, Result, span};
-use base::Ts;
+use base::{Ts, runtime};
 use proto::ferrite_backup::{Family, Gap, Span};
 use proto::jobs::PROMOTE;
 
@@ -37,7 +37,7 @@ pub async fn check_jobs(cluster: &Cluster, span: &Span) -> Result<Standbys> {
 pub async fn check(cluster: &Cluster, span: &Span) -> Result<Standbys> {
     let mut fenced = Vec::new();
     if span.family() == Family::Txn
-        && let Ok(Ok(history)) = tokio::time::timeout(FENCES_TIMEOUT, breaks::list(cluster, std::slice::from_ref(span))).await
+        && let Ok(Ok(history)) = runtime::timeout(FENCES_TIMEOUT, breaks::list(cluster, std::slice::from_ref(span))).await
     {
         fenced = Claim::Fence.spans(&history);
     }
