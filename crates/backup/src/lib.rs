@@ -50,9 +50,6 @@ pub use location::{Location, redact_urls};
 pub use selection::Selection;
 pub use tikv::{EncryptionKey, ReadOptions};
 
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-
 /// How far a phase of a long operation has come. `done` and `total` share a unit, which depends on the phase.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
@@ -95,5 +92,5 @@ impl Progress {
 
 /// Returns 16 random hexadecimal digits.
 pub fn random_id() -> String {
-    format!("{:016x}", StdRng::from_os_rng().random::<u64>())
+    format!("{:016x}", base::runtime::random())
 }

@@ -5,6 +5,7 @@
 //! is a constant, so an optimized build pays nothing for it.
 //!
 //! Code that the simulator runs must not read clocks, sleep or spawn in any other way, and `tokio::select!` must be `biased`.
+//! List its timers and renewals first, so that busy work cannot starve them.
 //! tokio's channels and locks need no runtime and may be used freely.
 
 use std::cell::RefCell;
@@ -13,6 +14,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
+use rand::rngs::OsRng;
+use rand::{RngCore, TryRngCore};
 use tokio::runtime::Handle;
 
 use crate::{MonoTime, WallTime};
@@ -27,6 +30,10 @@ pub trait Simulator: Send + Sync {
     fn spawn(&self, task: BoxFuture<'static, ()>);
     /// Counts that a coverage site was reached.
     fn reach(&self, site: &'static str);
+    /// Draws from the seed. A simulator whose code never calls [`random`] need not implement this.
+    fn random(&self) -> u64 {
+        unimplemented!("this simulator has no random numbers")
+    }
 }
 
 thread_local!(static SIMULATOR: RefCell<Option<Arc<dyn Simulator>>> = const { RefCell::new(None) });
@@ -100,6 +107,11 @@ pub fn now() -> MonoTime {
 
 pub fn wall() -> WallTime {
     simulator().map_or_else(WallTime::now, |simulator| simulator.wall())
+}
+
+/// Returns a number for IDs and tokens, but not for keys. It comes from the kernel, so two clones of a process get different ones.
+pub fn random() -> u64 {
+    simulator().map_or_else(|| OsRng.unwrap_err().next_u64(), |simulator| simulator.random())
 }
 
 pub fn sleep(span: Duration) -> impl Future<Output = ()> {

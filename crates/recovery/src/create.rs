@@ -166,8 +166,9 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
         _ => error,
     })?;
     let written = tokio::select! {
-        written = job.write(!is_resumed, report) => written,
+        biased;
         error = barrier.keep_alive() => Err(error),
+        written = job.write(!is_resumed, report) => written,
     };
     if let Err(error) = written {
         // There is nothing to resume in these cases.
@@ -312,8 +313,9 @@ impl<'a> Job<'a> {
         let (spans, snapshot_ts) = (&self.header.spans, Ts(self.header.snapshot_ts));
         let export = async {
             tokio::select! {
-                exported = self.export_all(gaps, report) => exported.map(|()| finished.notify_one()),
+                biased;
                 error = Box::pin(pools::watch_backup(self.cluster, spans, snapshot_ts)) => Err(error),
+                exported = self.export_all(gaps, report) => exported.map(|()| finished.notify_one()),
             }
         };
         tokio::try_join!(export, self.save_checkpoints(saved, &finished))?;

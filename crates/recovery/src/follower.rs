@@ -96,8 +96,9 @@ impl Stop {
             let _either_way = runtime::timeout(DRAIN_TIMEOUT, set_goal).await;
         };
         tokio::select! {
-            outcome = work => outcome.map(|()| true),
+            biased;
             () = give_up => Ok(false),
+            outcome = work => outcome.map(|()| true),
         }
     }
 }

@@ -110,8 +110,9 @@ impl<'a> Lease<'a> {
         };
         lease.acquire(connections.timings().job_wait).await?;
         let outcome = tokio::select! {
-            outcome = Box::pin(work(&lease)) => outcome,
+            biased;
             error = Box::pin(lease.keep_alive()) => Err(error.into()),
+            outcome = Box::pin(work(&lease)) => outcome,
         };
         let recorded = lease.end(outcome.as_ref().err().map(E::describe)).await;
         outcome.and_then(|value| Ok(recorded.map(|()| value)?))

@@ -114,8 +114,9 @@ pub async fn restore(
             ));
         }
         let outcome = tokio::select! {
-            outcome = Box::pin(run.perform(resumed_files, announce, warn)) => outcome,
+            biased;
             never = Box::pin(work.hold.keep_renewing()) => match never {},
+            outcome = Box::pin(run.perform(resumed_files, announce, warn)) => outcome,
         };
         // An unfinished restore still needs its backup, and so may the command that has taken the lease over.
         let is_needed = outcome.is_err() && (lease.has_begun() || !earlier.is_empty() || lease.check().await.is_err());

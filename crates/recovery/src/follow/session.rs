@@ -109,9 +109,10 @@ impl<'a> Session<'a> {
             self.begin().await?;
             let runs = select_all(recorders.into_iter().map(|recorder| Box::pin(recorder.run())));
             let outcome = tokio::select! {
-                (recorded, ..) = runs => recorded,
+                biased;
                 error = self.keep_barrier() => Err(error),
                 error = self.keep_base() => Err(error),
+                (recorded, ..) = runs => recorded,
             };
             match outcome {
                 // The recorder has noted that in its position.
