@@ -135,7 +135,10 @@ pub enum Error {
     #[error("region {region} is not prepared for the flashback")]
     FlashbackNotPrepared { region: RegionId },
     /// The keys are fenced, and the write has no token. Clients match the command's name in this text and the next.
-    #[error("the keys belong to a standby, which only its follower may write: run `ferrite ctl promote` first")]
+    #[error(
+        "the keys belong to a standby or to a fenced cluster: write to the primary, which `ferrite ctl status` names (`ferrite ctl \
+         promote` is only for a standby whose primary is lost)"
+    )]
     Fenced,
     /// The write has a token, but no fence with that owner covers its keys.
     #[error("this job may no longer write the keys: `ferrite ctl promote` or another job has taken them over")]

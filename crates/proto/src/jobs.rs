@@ -25,6 +25,8 @@ pub const CONTINUOUS_BACKUP: &str = "continuous-backup";
 /// `migrate --follow`.
 pub const STANDBY: &str = "standby";
 pub const PROMOTE: &str = "promote";
+/// In the target, from before a switchover fences the source until both clusters have recorded its end.
+pub const SWITCHOVER: &str = "switchover";
 
 /// The kinds of job that follow a change feed until they are stopped. They report [`Job::recoverable_ts`].
 pub const FOLLOWERS: [&str; 2] = [CONTINUOUS_BACKUP, STANDBY];
@@ -41,6 +43,8 @@ pub struct Jobs {
     pub succeeded: Vec<Job>,
     /// The backups that have failed or were interrupted since the last successful one of their keys, oldest first.
     pub failed: Vec<Job>,
+    /// The ids of the running jobs that have changed nothing yet.
+    pub starting: Vec<String>,
 }
 
 impl Job {
@@ -66,6 +70,8 @@ impl Jobs {
             pairs.filter_map(|pair| Job::decode(pair.value.clone()).ok()).collect()
         };
         let (running, mut unfinished) = (below(RUNNING), below(UNFINISHED));
+        let mut starting = Vec::from_iter(running.iter().map(|job| job.id.clone()));
+        starting.retain(|id| unfinished.iter().all(|job| job.id != *id));
         unfinished.retain(|job| running.iter().all(|other| other.id != job.id));
         let mut failed = below(FAILED);
         failed.retain(|job| {
@@ -79,6 +85,7 @@ impl Jobs {
         }
         Jobs {
             failed,
+            starting,
             running,
             unfinished,
             succeeded: below(SUCCEEDED),

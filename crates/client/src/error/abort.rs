@@ -24,7 +24,7 @@ pub enum AbortKind {
     NoTransactions,
     /// A range deletion, a restore or another break in history has made the timestamp unreadable. A new transaction may succeed.
     BrokenHistory,
-    /// The keys belong to a standby that has not been promoted, or the writer is a follower that has been replaced.
+    /// The keys belong to a standby, or a switchover has fenced them, or the writer is a follower that has been replaced.
     Fenced,
     /// A batch's add, min or max met a value that is not a counter.
     NotNumeric,
