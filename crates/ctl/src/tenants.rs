@@ -203,6 +203,7 @@ impl Link {
     /// Applies a change. Returns false, after a warning, if a node has not confirmed it.
     pub async fn change(&mut self, kind: Kind) -> anyhow::Result<bool> {
         let request = ChangeRequest {
+            ignores_role: Some(false),
             cluster_id: self.cluster_id,
             change: Some(Change {
                 now_ms: 0,

@@ -91,6 +91,8 @@ pub fn open_warning(reason: &str) -> String {
 /// Applies a change, and returns the running nodes that have not confirmed it.
 pub async fn change(cluster: &Connections, kind: Kind) -> Result<Vec<String>> {
     let request = ChangeRequest {
+        // A job holds the lease of its keys, and has checked their role.
+        ignores_role: Some(true),
         cluster_id: cluster.id(),
         change: Some(Change {
             now_ms: 0,
