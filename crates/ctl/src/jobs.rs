@@ -9,10 +9,10 @@ use pd::backups::{Problem, problems};
 use proto::ferrite_agent::{Backups, Schedule};
 use proto::ferrite_backup::{Family, Job};
 use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY};
+use recovery::schedules::Link;
 use recovery::{Cluster, LostJobs, Selection, failures, forget, lease};
 
 use super::backups::SelectionArgs;
-use super::backups::schedule::Link;
 use super::output::{Field, Output, clock_time};
 use super::{Args, keyspace_id};
 
@@ -48,7 +48,7 @@ enum Action {
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) -> Result<bool> {
     let cluster = crate::connect_for_job(global).await?;
-    let (backups, now_ms) = match Link::connect_if_supported(global).await? {
+    let (backups, now_ms) = match Link::connect_if_supported(&crate::site(global)).await? {
         Some(link) => link.list().await?,
         None => Default::default(),
     };

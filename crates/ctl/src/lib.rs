@@ -454,13 +454,20 @@ fn options(args: &Args) -> ClientOptions {
     }
 }
 
+fn site(args: &Args) -> recovery::Site {
+    recovery::Site {
+        endpoints: endpoints(args).into_iter().map(str::to_owned).collect(),
+        options: options(args),
+        timings: args.timings,
+    }
+}
+
 async fn connect(args: &Args) -> anyhow::Result<RawClient> {
     Ok(RawClient::connect(&endpoints(args), options(args)).await?)
 }
 
 async fn connect_for_job(args: &Args) -> backup::Result<recovery::Cluster> {
-    let cluster = recovery::Cluster::connect(&endpoints(args), options(args)).await?;
-    Ok(cluster.with_timings(args.timings))
+    site(args).connect().await
 }
 
 async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {
@@ -470,7 +477,7 @@ async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {
 /// Adds advice to an error that does not include any.
 fn advise(error: anyhow::Error) -> anyhow::Error {
     use client::AbortKind::{ApiVersionMismatch, MissingKeyspace, NoGrant};
-    let Some(failed) = error.downcast_ref::<client::Error>() else {
+    let Some(failed) = client_error(&error) else {
         return error;
     };
     if let Some(token) = failed.token() {
@@ -494,6 +501,13 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
         (_, Hint::RetryTransaction) => error.context("nothing was committed; retry the transaction"),
         (_, Hint::Undetermined | Hint::Refused) => error,
     }
+}
+
+fn client_error(error: &anyhow::Error) -> Option<&client::Error> {
+    if let Some(recovery::schedules::Error::Client(error)) = error.downcast_ref() {
+        return Some(error);
+    }
+    error.downcast_ref()
 }
 
 /// Returns true if a plaintext connection failed for a reason other than a timeout, a closed port or an unknown host.

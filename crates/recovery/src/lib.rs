@@ -17,6 +17,8 @@ mod pools;
 mod restore;
 mod rules;
 pub mod scheduled;
+pub mod schedules;
+mod site;
 pub mod tenants;
 
 pub use backup::Selection;
@@ -30,6 +32,7 @@ pub use forget::{LostJobs, forget};
 pub use kind::Kind;
 pub use metadata::raise_tso;
 pub use restore::{Destination, Plan, RestoreOptions, plan_restore, restore};
+pub use site::Site;
 
 use backup::summary::Summary;
 

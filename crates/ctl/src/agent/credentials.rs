@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use client::TlsOptions;
 use proto::ferrite_agent::{Outcome, Report};
+use recovery::schedules::Link;
 use serde::{Deserialize, Serialize};
 use tls::{Identity, Pem, Pinned};
 use tokio::io::AsyncWriteExt as _;
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::config::Config;
-use crate::backups::schedule::Link;
 
 /// The CA, the certificate and the key. An unset path is empty. It has no `Debug`, because of the key.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +98,9 @@ impl Credentials {
         if next == *self.working.borrow() {
             return Ok(());
         }
-        let (link, _) = Link::open(&config.connection()?, next.contents()).await?;
+        let mut site = crate::site(&config.connection()?);
+        site.options.tls = next.contents();
+        let (link, _) = Link::open(&site).await?;
         // This requires the admin role, and changes nothing, because no run has this ID.
         link.report(&Report::new(0, Outcome::Running)).await?;
         self.replace(next)?;

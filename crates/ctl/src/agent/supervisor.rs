@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use base::MonoTime;
 use proto::ferrite_agent::{Agent, Assignment, Outcome, Report};
+use recovery::schedules::Link;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
@@ -17,7 +18,6 @@ use super::config::Config;
 use super::credentials::Credentials;
 use super::{AgentArgs, stop_signal, worker};
 use crate::backups::failures::describe;
-use crate::backups::schedule::Link;
 
 /// A worker that was told to stop is killed after this long.
 const KILL_TIMEOUT: Duration = worker::STOP_TIMEOUT.saturating_add(Duration::from_secs(5));
@@ -84,7 +84,7 @@ impl Supervisor<'_> {
     async fn heartbeat(&mut self) -> Result<()> {
         let link = match self.link.take() {
             Some(link) => link,
-            None => Link::connect(&self.config.connection()?).await?,
+            None => Link::connect(&crate::site(&self.config.connection()?)).await?,
         };
         if self.agent.id == 0 {
             self.agent.id = link.pd().timestamp().await?.0;
@@ -149,7 +149,7 @@ impl Supervisor<'_> {
         let _killed_when_dropped = tokio::time::timeout(KILL_TIMEOUT, exits).await;
         self.agent.places.clear();
         let leave = async {
-            let link = Link::connect(&self.config.connection()?).await?;
+            let link = Link::connect(&crate::site(&self.config.connection()?)).await?;
             // Such as a worker that the signal has ended before it could handle it.
             for run in link
                 .claim(&self.agent)

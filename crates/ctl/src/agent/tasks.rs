@@ -11,11 +11,11 @@ use base::{MonoTime, WallTime};
 use client::Keyspace;
 use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKind};
 use recovery::scheduled::Archive;
+use recovery::schedules::Link;
 use recovery::{Cluster, Selection};
 
 use super::config::{Config, Destination};
 use crate::backups::failures::{INCOMPLETE, describe};
-use crate::backups::schedule::Link;
 use crate::output::{Output, clock_time};
 use crate::text::Form;
 use crate::{Args, Command};

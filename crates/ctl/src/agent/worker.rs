@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use base::{MonoTime, Timings};
 use proto::ferrite_agent::{Outcome, Report};
+use recovery::schedules::Link;
 use rustix::process::{Signal, getpid, kill_process};
 
 use super::config::Config;
@@ -15,14 +16,13 @@ use super::credentials::Credentials;
 use super::stop_signal;
 use super::tasks::Task;
 use crate::backups::failures::describe;
-use crate::backups::schedule::Link;
 
 /// How long a follower may take to catch up and to release its lease. Its successor resumes it in any case.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn run(config: &Config, run_id: u64, timings: Timings) -> Result<()> {
     let (mut signal, mut orphaned) = (pin!(stop_signal()?), pin!(agent_exit(Credentials::receive()?)));
-    let link = Link::connect(&config.connection()?).await?;
+    let link = Link::connect(&crate::site(&config.connection()?)).await?;
     let assignment = link.report(&Report::new(run_id, Outcome::Running)).await?;
     let assignment = assignment.context("PD no longer has this run")?;
     let task = Task::new(config, &link, assignment);

@@ -1,6 +1,5 @@
 //! `backup schedule`: the backups and the standby that `ferrite agent` runs.
 
-mod link;
 mod show;
 
 use std::io::Write;
@@ -12,17 +11,14 @@ use pd::backups::{ProblemKind, check_name, problems};
 use pd_server::backups::Summary;
 use proto::ferrite_agent::edit::Kind;
 use proto::ferrite_agent::{Backups, Done, Outcome, Schedule, Spec, TaskKind};
-use proto::jobs::{CONTINUOUS_BACKUP, Jobs};
-use recovery::{forget, lease};
+use recovery::lease;
+use recovery::schedules::Link;
 
-pub(crate) use self::link::Link;
 use super::parse_rate;
 use crate::Args;
 use crate::output::Output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the jobs of a paused schedule may take to stop, or to lose their leases.
-const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -123,7 +119,7 @@ struct Options {
 }
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArgs) -> Result<bool> {
-    let link = Link::connect(global).await?;
+    let link = Link::connect(&crate::site(global)).await?;
     let keyspace = match &global.keyspace {
         Some(_) => crate::keyspace_id(global, &crate::connect_for_job(global).await?).await?,
         None => None,
@@ -144,7 +140,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
             link.edit(name, Kind::RunNow(Done {})).await?;
             return Ok(!wait || wait_for_backup(&link, out, name, backups.last_run_id).await?);
         }
-        Action::Pause { name } => _ = pause(&link, find(name)?).await?,
+        Action::Pause { name } => _ = link.pause(find(name)?).await?,
         Action::Resume { name } => link.edit(&find(name)?.name, Kind::SetPaused(false)).await?,
         Action::Remove { name, .. } if backups.schedules.iter().all(|schedule| schedule.name != *name) => {
             eprintln!("there is no such schedule; see `ferrite ctl backup schedule`");
@@ -156,7 +152,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
                 "later writes will not be protected: pass --yes to remove schedule {name}"
             );
             let schedule = find(name)?;
-            remove(&link, schedule).await?;
+            link.remove(schedule).await?;
             if schedule.spec().is_standby {
                 eprintln!("the cluster stays a standby until `ferrite ctl promote`; see `ferrite ctl job`");
             } else if schedule.spec().is_continuous {
@@ -172,7 +168,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
 
 /// Removes the schedule that keeps this cluster a standby, if there is one. Its followers have stopped when this returns.
 pub async fn end_standbys(global: &Args, keyspace_id: Option<u32>) -> Result<()> {
-    let Some(link) = Link::connect_if_supported(global).await? else {
+    let Some(link) = Link::connect_if_supported(&crate::site(global)).await? else {
         return Ok(());
     };
     for schedule in link
@@ -189,7 +185,7 @@ pub async fn end_standbys(global: &Args, keyspace_id: Option<u32>) -> Result<()>
             "schedule {name} keeps the whole cluster a standby; promote all of it, or first run `ferrite ctl backup schedule \
              remove {name} --yes`"
         );
-        remove(&link, schedule).await?;
+        link.remove(schedule).await?;
         eprintln!("removed schedule {name}");
     }
     Ok(())
@@ -236,7 +232,7 @@ async fn set(link: &Link, schedule: &Schedule, options: &Options, yes: bool) -> 
         yes || !keeps_less,
         "nothing was changed: pass --yes to delete the backups that are older than the new --keep"
     );
-    link.edit(&schedule.name, Kind::Replace(new)).await
+    Ok(link.edit(&schedule.name, Kind::Replace(new)).await?)
 }
 
 /// Waits for a backup whose run is newer than `last_run_id`. Returns true if it has succeeded.
@@ -266,43 +262,6 @@ async fn wait_for_backup(link: &Link, out: &mut Output<impl Write>, name: &str, 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns the jobs once none of the schedule's is running.
-async fn pause(link: &Link, schedule: &Schedule) -> Result<Jobs> {
-    link.edit(&schedule.name, Kind::SetPaused(true)).await?;
-    let (started, timings) = (MonoTime::now(), link.connections.timings());
-    if schedule.runs().next().is_some() {
-        // A worker may start a job until its next heartbeat.
-        tokio::time::sleep(timings.job_renewal + POLL_INTERVAL).await;
-    }
-    loop {
-        let jobs = lease::list(&link.connections).await?;
-        let Some(job) = jobs.running.iter().find(|job| schedule.owns(job)) else {
-            return Ok(jobs);
-        };
-        ensure!(
-            MonoTime::now().since(started) < STOP_TIMEOUT,
-            "schedule {} is paused, but {} job {} still runs; stop its command, and repeat this one",
-            schedule.name,
-            job.kind,
-            job.id
-        );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// The schedule goes last, so that a repetition still finds its jobs. Those of a standby stay, with their recovery points.
-async fn remove(link: &Link, schedule: &Schedule) -> Result<()> {
-    let jobs = pause(link, schedule).await?;
-    for job in jobs
-        .unfinished
-        .iter()
-        .filter(|job| job.kind == CONTINUOUS_BACKUP && schedule.owns(job))
-    {
-        forget(&link.connections, job).await?;
-    }
-    link.edit(&schedule.name, Kind::Remove(Done {})).await
 }
 
 impl Options {
