@@ -7,6 +7,7 @@
 
 pub mod batch;
 mod cause;
+pub mod identity;
 pub mod jobs;
 mod rpc;
 mod schedules;
