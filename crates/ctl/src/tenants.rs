@@ -138,7 +138,7 @@ pub async fn grants(args: &Args, out: &mut Output<impl Write>, grants: &GrantsAr
     }
     let described = link.describe().await?;
     let policy = described.policy.unwrap_or_default();
-    let is_enforced = policy.enforcement() == Enforcement::On;
+    let is_enforced = described.requires_grants || policy.enforcement() == Enforcement::On;
     let row = |grant: &Grant| {
         let (kind, scope) = match grant.scope.as_ref()? {
             Scope::Keyspace(id) => {
@@ -223,15 +223,15 @@ impl Link {
 
     /// Adds grants, and says whether they are enforced.
     pub async fn grant(&mut self, name: &str, scopes: Vec<Scope>, access: Access) -> anyhow::Result<()> {
-        let before = self.describe().await?.policy.unwrap_or_default().enforcement();
+        let before = self.describe().await?;
         self.change(Kind::Grant(list(name, scopes.into_iter().map(Some), access)))
             .await?;
-        match before {
-            Enforcement::Unset => {
+        match before.policy.unwrap_or_default().enforcement() {
+            Enforcement::Unset if !before.requires_grants => {
                 eprintln!("grants are now enforced: other certificates need one too, except for admins and peers")
             }
             Enforcement::Off => eprintln!("grants are not enforced: run `ferrite ctl grants on` when all are in place"),
-            Enforcement::On => {}
+            Enforcement::Unset | Enforcement::On => {}
         }
         Ok(())
     }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::Extensions;
+use net::tenants::Caller;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Access, DescribeResponse, Enforcement, Usage};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
@@ -61,11 +63,12 @@ pub async fn list(State(collector): State<Arc<Collector>>) -> Result<Json<Value>
     Ok(Json(client::parse(&collector.ask_leader(LEADER_PATH).await?)?))
 }
 
-pub async fn list_on_leader(State(collector): State<Arc<Collector>>) -> Result<Json<Keyspaces>, Error> {
+pub async fn list_on_leader(State(collector): State<Arc<Collector>>, extensions: Extensions) -> Result<Json<Keyspaces>, Error> {
     let described = pd_server::tenants::describe(&collector.pd).await;
-    Ok(Json(summarize(
-        described.map_err(|error| Error::unavailable(error.to_string()))?,
-    )))
+    Ok(Json(summarize(DescribeResponse {
+        requires_grants: Caller::from_extensions(&extensions).are_grants_enforced(),
+        ..described.map_err(|error| Error::unavailable(error.to_string()))?
+    })))
 }
 
 pub async fn names(State(collector): State<Arc<Collector>>) -> Result<Json<Value>, Error> {
@@ -135,7 +138,7 @@ fn summarize(described: DescribeResponse) -> Keyspaces {
     keyspaces.truncate(ROWS_MAX);
     prefix_grants.truncate(ROWS_MAX);
     Keyspaces {
-        are_grants_enforced: policy.enforcement() == Enforcement::On,
+        are_grants_enforced: described.requires_grants || policy.enforcement() == Enforcement::On,
         count,
         keyspaces,
         prefix_grants,

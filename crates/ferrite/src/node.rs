@@ -98,6 +98,9 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let store_dir = config.server.data_dir.join("store");
     security.tenants.set_data_dir(&config.server.data_dir);
     kv_server::tasks::tenants::recall(&store_dir, &security.tenants);
+    if config.server.require_grants {
+        security.tenants.assume_enforced();
+    }
     // A PD member must read its log first.
     if !config.server.role.has_pd() && store_dir.exists() {
         security.tenants.assume_unchanged();

@@ -106,7 +106,11 @@ impl Tenants for TenantService {
         self.check_cluster(call.get_ref().cluster_id)?;
         let obstacle = Caller::of(&call).grant_obstacle().unwrap_or_default().to_owned();
         let described = describe(&self.handle).await.map_err(to_status)?;
-        Ok(Response::new(DescribeResponse { obstacle, ..described }))
+        Ok(Response::new(DescribeResponse {
+            obstacle,
+            requires_grants: Caller::of(&call).are_grants_enforced(),
+            ..described
+        }))
     }
 
     async fn sync(&self, call: Call<SyncRequest>) -> Result<Response<SyncResponse>, Status> {

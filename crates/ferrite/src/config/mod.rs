@@ -111,6 +111,8 @@ section! { "server",
         pub tikv_version: String = pd_server::tikv_version::DEFAULT.into(),
         /// Allow listening on non-loopback addresses without TLS.
         pub allow_insecure: bool = false,
+        /// Deny data to certificates without a role, even before the cluster's first grant. Set it on all nodes.
+        pub require_grants: bool = false,
         /// Network threads, up to 256. 0 means one per core from 2 to 8, and three per 4 cores on larger machines.
         pub grpc_threads: usize = 0,
         /// Run threads under Linux's `SCHED_BATCH` policy. This raises throughput on a dedicated machine, and latency when other
@@ -570,6 +572,11 @@ impl Config {
         let security = &self.security;
         if security.encryption.is_on() && self.engine.kind == engine::Kind::RocksDb {
             errors.add("engine.kind", "\"rocksdb\"", "\"lsm\", because RocksDB cannot be encrypted");
+        }
+        if self.server.require_grants
+            && let Some(obstacle) = security.grant_obstacle()
+        {
+            errors.add("server.require-grants", "true", &format!("false, because {obstacle}"));
         }
         let paths = [
             ("security.ca-path", &security.ca_path),

@@ -131,10 +131,12 @@ impl Enforcer {
         let known = self.registry.rules();
         let is_numbered = self.level.get() >= ClusterLevel::V0_6;
         let usage = self.measure(raft, known.policy(), is_numbered).await;
+        // `server.require-grants` does not count. PD would turn grants on, and a restore would then keep the empty list.
+        let was_enforced = is_on(known.policy(), self.has_marker);
         let mut request = SyncRequest {
             cluster_id: self.link.cluster().0,
             store_id: self.store.0,
-            was_enforced: known.is_enforced(),
+            was_enforced,
             usage,
             ..self.exchange.report(known.policy(), is_numbered)
         };
@@ -143,11 +145,7 @@ impl Enforcer {
         let new = self.exchange.on_response(known.policy(), response?);
         let policy = new.as_ref().unwrap_or(known.policy());
         // The marker and the quotas come first, because installing a policy confirms it.
-        let is_enforced = match policy.enforcement() {
-            Enforcement::Unset => known.is_enforced(),
-            set => set == Enforcement::On,
-        };
-        self.update_marker(is_enforced).await;
+        self.update_marker(is_on(policy, was_enforced)).await;
         self.registry.install(policy);
         Ok(())
     }
@@ -195,6 +193,13 @@ impl Enforcer {
             // The runtime is shutting down.
             Err(_) => {}
         }
+    }
+}
+
+fn is_on(policy: &Policy, if_unset: bool) -> bool {
+    match policy.enforcement() {
+        Enforcement::Unset => if_unset,
+        set => set == Enforcement::On,
     }
 }
 

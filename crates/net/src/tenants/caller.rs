@@ -77,6 +77,11 @@ impl Caller {
         self.0.as_ref()?.registry.obstacle()
     }
 
+    /// Returns true if the listener that has accepted this caller enforces grants, whether or not they confine this caller.
+    pub fn are_grants_enforced(&self) -> bool {
+        self.0.as_ref().is_some_and(|identity| identity.registry.is_enforced())
+    }
+
     /// Returns true if no grant confines the caller's `access` to a part of the keys.
     pub fn has_all_keys(&self, access: Access) -> bool {
         self.tenant().is_none_or(|tenant| tenant.rights.has_keyspace(None, access))

@@ -45,6 +45,7 @@ impl<T> Machine<T> {
             keyspaces: keyspaces.to_vec(),
             // The server knows its configuration.
             obstacle: String::new(),
+            requires_grants: false,
         }
     }
 
