@@ -1,14 +1,15 @@
 //! Counts the requests of each keyspace, and paces them to this store's share of its rate quota.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::MonoTime;
 use base::token_bucket::{Limit, TokenBucket, nanos};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use prometheus::IntCounter;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Allowance, Policy, Usage};
 
@@ -18,6 +19,20 @@ use super::parts::Standing;
 const LIMIT: Limit = Limit::of_time(Duration::from_millis(250));
 /// A transaction can take several requests to commit or to resolve, and must not hold its locks for lack of quota.
 const COMPLETIONS_PER_REQUEST: u64 = 4;
+
+static REQUESTS: LazyLock<IntCounter> = LazyLock::new(|| {
+    base::metrics::counter(
+        "ferrite_server_tenant_requests_total",
+        "Requests to the keyspaces that have a quota or a grant.",
+    )
+});
+
+static THROTTLED: LazyLock<IntCounter> = LazyLock::new(|| {
+    base::metrics::counter(
+        "ferrite_server_tenant_throttled_total",
+        "Requests that a keyspace's rate quota has delayed or rejected.",
+    )
+});
 
 pub(crate) type Meters = BTreeMap<u32, Arc<Meter>>;
 
@@ -112,12 +127,16 @@ impl Quotas {
     /// Returns the rates of the keyspaces that had requests since the last call, which was `elapsed` ago.
     pub(super) fn take_rates(&self, elapsed: Duration) -> Vec<Usage> {
         let active = std::mem::take(&mut *self.active.lock());
-        let rate = |count: &AtomicU64| count.swap(0, Relaxed) as f64 / elapsed.as_secs_f64();
+        let rate = |count: &AtomicU64, total: &IntCounter| {
+            let count = count.swap(0, Relaxed);
+            total.inc_by(count);
+            count as f64 / elapsed.as_secs_f64()
+        };
         let usage = |meter: &Arc<Meter>| Usage {
             keyspace: meter.keyspace,
             space_bytes: 0,
-            requests_per_second: rate(&meter.requests),
-            throttled_per_second: rate(&meter.throttled),
+            requests_per_second: rate(&meter.requests, &REQUESTS),
+            throttled_per_second: rate(&meter.throttled, &THROTTLED),
         };
         let meters = self.meters();
         active.iter().filter_map(|keyspace| meters.get(keyspace)).map(usage).collect()
