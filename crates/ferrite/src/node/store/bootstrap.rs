@@ -10,6 +10,7 @@ use base::{MonoTime, RegionId, StoreId, codec};
 use bytes::Bytes;
 use engine::{Batch, Cf, Engine, keys};
 use kv_server::pd_client::{self, PdLink, deadline};
+use kv_server::tasks::breaks;
 use prost::Message;
 use proto::ferrite_raft::RegionState;
 use proto::metapb::{Peer, Region, RegionEpoch, Store};
@@ -17,7 +18,6 @@ use raftstore::log::RaftLog;
 use raftstore::store;
 use tracing::info;
 
-use super::breaks;
 use super::disk::{Disk, sync_dir};
 use crate::config::{ApiVersion, Config};
 use crate::node::blocking;

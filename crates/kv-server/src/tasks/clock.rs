@@ -25,8 +25,6 @@ use base::expiry::SharedExpiryClock;
 use base::{ClockMap, MonoTime, Ts};
 use engine::{Batch, Engine, kv};
 use futures::FutureExt;
-use kv_server::disk::pd_copy;
-use kv_server::pd_client::{PdLink, deadline};
 use parking_lot::Mutex;
 use proto::ferrite_raft::Cause;
 use storage::feed::Feeds;
@@ -34,7 +32,9 @@ use storage::txn::{TimestampRanges, Timestamps};
 use tracing::{debug, info, warn};
 use txn::gc::SafePoint;
 
-use crate::node::blocking;
+use super::blocking;
+use crate::disk::pd_copy;
+use crate::pd_client::{PdLink, deadline};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 

@@ -8,11 +8,11 @@ use anyhow::Context;
 use base::{ClusterLevel, Ts};
 use engine::kv::{FeedState, Range, Tap, breaks, feed_state};
 use engine::{Batch, Engine};
-use kv_server::pd_client::{PdLink, deadline};
 use proto::ferrite_raft::{Cause, RangeEvent};
 use tracing::info;
 
-use crate::node::blocking;
+use super::blocking;
+use crate::pd_client::{PdLink, deadline};
 
 /// Makes watches reject the checkpoints of earlier clusters. Call it before writing the first regions.
 pub async fn record_creation(link: &dyn PdLink, engine: Arc<dyn Engine>) -> anyhow::Result<()> {
