@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{ByteSize, ClusterId, MonoTime, RegionId, WallTime};
+use base::{ByteSize, ClusterId, RegionId, runtime};
 use engine::Cf;
 use engine::kv::{self, Kv, RegionSnapshot, view};
 use proto::backup::StorageBackend;
@@ -134,7 +134,7 @@ impl BackupService {
             return Err(WireError::Text(format!("this store is not in cluster {}", target.cluster_id)));
         }
         let span = valid_span(target.span)?;
-        let now = MonoTime::now();
+        let now = runtime::now();
         let call = Call {
             ctx: kv::Context {
                 region: RegionId(target.region_id),
@@ -144,7 +144,7 @@ impl BackupService {
             version: storage::raw::api::wire_version(self.parts.api).into(),
             stale: false,
             now,
-            wall: WallTime::now(),
+            wall: runtime::wall(),
             deadline: now + REGION_TIMEOUT,
         };
         Ok((call, span))

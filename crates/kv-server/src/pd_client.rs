@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, SharedLevel, StoreId, Ts};
+use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, SharedLevel, StoreId, Ts, runtime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pd::{
@@ -30,7 +30,7 @@ const NO_LEADER: &str = "PD has no leader";
 
 /// The deadline of a PD request that starts now.
 pub fn deadline() -> MonoTime {
-    MonoTime::now() + PD_TIMEOUT
+    runtime::now() + PD_TIMEOUT
 }
 
 use remote::Remote;
@@ -294,7 +294,7 @@ impl StorePd {
         match &self.link {
             Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || request_local(pd, request())).await,
             Link::Remote(remote) => {
-                let started = MonoTime::now();
+                let started = runtime::now();
                 retry(
                     deadline,
                     || remote.endpoints().join(", "),
@@ -509,20 +509,20 @@ async fn retry<T, F: Future<Output = Result<T, Failure>>>(
     let mut backoff = BACKOFF_MIN;
     let mut reason = TIMED_OUT.to_owned();
     loop {
-        match tokio::time::timeout(deadline.since(MonoTime::now()), attempt()).await {
+        match runtime::timeout(deadline.since(runtime::now()), attempt()).await {
             Ok(Ok(done)) => return Ok(done),
             Ok(Err(Failure::Permanent(error))) => return Err(error),
             Ok(Err(Failure::Transient(transient))) => reason = transient,
             Err(_) => {}
         }
-        if MonoTime::now() + backoff >= deadline {
+        if runtime::now() + backoff >= deadline {
             return Err(Error::Unreachable {
                 endpoints: endpoints(),
                 reason,
             });
         }
         tracing::debug!(reason, "retrying a PD request");
-        tokio::time::sleep(backoff).await;
+        runtime::sleep(backoff).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use base::expiry::Expiry;
-use base::{MonoTime, Ts, WallTime};
+use base::{Ts, WallTime, runtime};
 use bytes::Bytes;
 use engine::Cf;
 use engine::kv::RegionSnapshot;
@@ -86,7 +86,7 @@ impl BackupService {
     fn new_sum(&self, span: &Span, cutoff_seconds: u64) -> Sum {
         let mut sum = Sum::new(self.parts.api, span, cutoff_seconds);
         if cutoff_seconds > 0 {
-            sum.now = sum.now.max(self.parts.txn.expiry_time(MonoTime::now()));
+            sum.now = sum.now.max(self.parts.txn.expiry_time(runtime::now()));
         }
         sum
     }

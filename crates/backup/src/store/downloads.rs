@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::ByteSize;
+use base::{ByteSize, runtime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -69,8 +69,8 @@ impl Downloads {
         });
         files.push_back(download.clone());
         let (downloads, expiring) = (self.clone(), Arc::downgrade(&download));
-        tokio::spawn(async move {
-            tokio::time::sleep(LIFETIME).await;
+        runtime::spawn(async move {
+            runtime::sleep(LIFETIME).await;
             downloads.files.lock().retain(|file| Arc::as_ptr(file) != expiring.as_ptr());
         });
         Some(download)

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::expiry::Expiry;
-use base::{MonoTime, Ts};
+use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
 use engine::Cf;
 use engine::kv::{RegionSnapshot, SnapshotRef};
@@ -91,7 +91,7 @@ impl BackupService {
             rate: request.rate_limit.unwrap_or(self.rate_limit()),
             scanned_bytes: 0,
             paid_bytes: 0,
-            deadline: MonoTime::now() + FILE_TIME,
+            deadline: runtime::now() + FILE_TIME,
             has_expiries: false,
         };
         let scan = slot.run(move || {
@@ -233,7 +233,7 @@ impl ChangeSink for FileSink {
             return true;
         }
         self.pay();
-        self.encoder.bytes() < FILE_BYTES && MonoTime::now() < self.deadline
+        self.encoder.bytes() < FILE_BYTES && runtime::now() < self.deadline
     }
 
     #[inline]

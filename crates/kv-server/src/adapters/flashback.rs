@@ -5,12 +5,12 @@ use std::sync::Arc;
 use base::{MonoTime, Ts};
 use bytes::Bytes;
 use client::{Api, ClientOptions, GcPolicy, KeyRange, Keyspace, TlsOptions, TxnClient};
+use engine::Engine;
 use engine::kv::{self, Reply};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto::kvrpcpb::ApiVersion as WireVersion;
 use proto::metapb::Region;
-use raftstore::shell::RaftStore;
 use storage::call::{Call, with_deadline};
 use storage::txn::flashback::FlashbackHost;
 use storage::txn::{Error, Result};
@@ -20,7 +20,9 @@ use crate::pd_client::{PdLink, StorePd};
 use crate::tasks::split::Splits;
 
 pub struct StoreFlashbackHost {
-    pub raft: RaftStore,
+    pub engine: Arc<dyn Engine>,
+    /// Proposes [`FlashbackHost::set_state`] to Raft.
+    pub set_state: Box<dyn Fn(kv::Context, Ts, Reply<()>) + Send + Sync>,
     pub pd: Arc<StorePd>,
     pub splits: Arc<dyn Splits>,
     /// For the client that resolves locks.
@@ -80,7 +82,7 @@ impl FlashbackHost for StoreFlashbackHost {
     }
 
     fn set_state(&self, ctx: kv::Context, start_ts: Ts, reply: Reply<()>) {
-        self.raft.set_flashback(ctx, start_ts, reply);
+        (self.set_state)(ctx, start_ts, reply);
     }
 
     fn resolve_locks<'a>(&'a self, call: &'a Call, region: &'a Region) -> BoxFuture<'a, Result<()>> {

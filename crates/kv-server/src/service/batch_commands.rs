@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use base::metrics::SerialTimer;
+use base::runtime;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use net::inline_wake;
 use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
@@ -245,7 +246,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
             let _sent = self.writes().send((id, work, memory));
         } else {
             let sender = self.sender.clone();
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 send(&sender, (id, work.await), is_lock);
                 drop(memory);
             });
@@ -257,7 +258,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
         self.writes.get_or_insert_with(|| {
             // Bounded by the stream's limit on waiting commands.
             let (writes, started) = mpsc::unbounded_channel();
-            tokio::spawn(inline_wake::at_once(await_writes(started, self.sender.clone())));
+            runtime::spawn(inline_wake::at_once(await_writes(started, self.sender.clone())));
             writes
         })
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, runtime};
 use proto::kvrpcpb::*;
 use storage::trace::{Stage, Trace};
 
@@ -29,7 +29,7 @@ pub struct Timeline {
 
 impl Timeline {
     pub fn ending_now(arrived: MonoTime, started: MonoTime) -> Timeline {
-        let ended = MonoTime::now();
+        let ended = runtime::now();
         Timeline { arrived, started, ended }
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use base::{StoreId, Ts};
+use base::{StoreId, Ts, runtime};
 use engine::kv::{self, Range};
 use feed::Registration;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use net::tenants::Caller;
 use net::{limits, listen};
 use proto::cdcpb::change_data_server::{ChangeData, ChangeDataServer};
@@ -84,7 +84,7 @@ impl FeedService {
             caller.check_feed(start, end, !registration.is_raw || api == ApiVersion::V2)
         });
         let reader = read_requests(session, requests.into_inner());
-        tokio::spawn(ended.clone().run_until_cancelled_owned(reader));
+        runtime::spawn(ended.clone().run_until_cancelled_owned(reader).map(drop));
         // The response owns the guard, so the session ends when the consumer goes away.
         let mut guard = Some(ended.drop_guard());
         Ok(Response::new(Box::pin(stream::poll_fn(move |cx| {
@@ -165,8 +165,8 @@ impl ChangeData for FeedService {
 impl feeds_server::Feeds for FeedService {
     async fn list(&self, _request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let feeds = self.feeds.clone();
-        let listed = tokio::task::spawn_blocking(move || feeds.list()).await;
-        let feeds = listed.map_err(|_| Status::unavailable("the store is shutting down"))?;
+        let listed = runtime::unblock(move || feeds.list()).await;
+        let feeds = listed.ok_or_else(|| Status::unavailable("the store is shutting down"))?;
         Ok(Response::new(ListResponse { feeds }))
     }
 

@@ -11,7 +11,7 @@ mod resolve;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, runtime};
 use bytes::Bytes;
 use engine::kv;
 use net::access::TenantRule;
@@ -109,7 +109,7 @@ impl Handlers {
             match self.check(tenant.as_ref(), &request, arrival.now, Some(DELAY_MAX.min(time_allowed / 2))) {
                 Ok(Duration::ZERO) => {}
                 Ok(delay) => {
-                    Box::pin(tokio::time::sleep(delay)).await;
+                    Box::pin(runtime::sleep(delay)).await;
                     arrival = arrival.after_delay(time_allowed);
                 }
                 Err(rejection) => {

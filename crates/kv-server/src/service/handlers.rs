@@ -12,7 +12,7 @@ mod store;
 use std::pin::pin;
 use std::sync::Arc;
 
-use base::MonoTime;
+use base::runtime;
 use engine::kv::{self, Kv};
 use futures::future::BoxFuture;
 use net::limits::Admission;
@@ -113,7 +113,7 @@ impl Handlers {
                 resolver: Some(parts.resolver),
             },
             splits: Some(parts.splits),
-            resolved_ts: Some(parts.resolved_ts),
+            resolved_ts: parts.resolved_ts,
             flashbacks: Some(flashback::Flashbacks::new(parts.flashback, parts.api)),
         }
     }
@@ -136,7 +136,7 @@ impl Handlers {
         arrival: Arrival,
         work: impl AsyncFnOnce(Call) -> Result<A, E>,
     ) -> impl Future<Output = Result<A, Status>> {
-        let (arrived, started) = (arrival.now, MonoTime::now());
+        let (arrived, started) = (arrival.now, runtime::now());
         let add_details =
             move |response: &mut A, trace: &Trace| response.set_details(Timeline::ending_now(arrived, started), trace);
         self.run_traced(context, arrival, work, |response, built| *response = built, add_details)

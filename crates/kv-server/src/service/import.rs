@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backup::store::BackupService;
-use base::Ts;
+use base::{Ts, runtime};
 use engine::kv;
 use futures::{Stream, StreamExt, TryStreamExt};
 use net::{limits, listen};
@@ -16,6 +16,7 @@ use proto::{errorpb, kvrpcpb};
 use storage::call::{Call, OpKind};
 use storage::error::{UNDETERMINED, WireError, of_import, of_region};
 use storage::import::{self, Duplicates, Importer, Writer, unblock};
+use tokio::sync::oneshot;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 use tracing::warn;
@@ -63,7 +64,7 @@ impl ImportService {
             if let Err(error) = self.importer.sweep().await {
                 warn!(error = %base::log::chain(&error), "failed to delete abandoned ingestion files");
             }
-            tokio::time::sleep(SWEEP_INTERVAL).await;
+            runtime::sleep(SWEEP_INTERVAL).await;
         }
     }
 
@@ -155,8 +156,11 @@ impl ImportSst for ImportService {
         }
         let (importer, call) = (self.importer.clone(), self.call(context.as_deref(), timeout));
         // Spawned, so that a client that disconnects does not leave pinned files behind.
-        let result = tokio::spawn(async move { importer.ingest(&call?, &ssts).await }).await;
-        let result = result.map_err(|_| Status::unavailable("the store is shutting down"))?;
+        let (ingest, (sender, receiver)) = (async move { importer.ingest(&call?, &ssts).await }, oneshot::channel());
+        runtime::spawn(async move { drop(sender.send(ingest.await)) });
+        let result = receiver
+            .await
+            .map_err(|_| Status::unavailable("the store is shutting down"))?;
         if let Some(status) = result.as_ref().err().and_then(status_of) {
             return Err(status);
         }

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use base::metrics::{counter, counters, gauge, latencies};
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, runtime};
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use storage::error::{UNDETERMINED, WireError};
 use storage::trace::Trace;
@@ -139,7 +139,7 @@ impl Timed {
 impl Drop for Timed {
     fn drop(&mut self) {
         IN_FLIGHT.dec();
-        record(self.method, self.region, 1, MonoTime::now().since(self.began), &self.trace);
+        record(self.method, self.region, 1, runtime::now().since(self.began), &self.trace);
     }
 }
 

@@ -31,7 +31,7 @@ pub mod unsafe_recovery;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, StoreId, WallTime};
+use base::{ClusterId, MonoTime, StoreId, WallTime, runtime};
 use engine::kv::Kv;
 use net::limits::{self, Admission};
 use net::listen;
@@ -72,7 +72,8 @@ pub struct StoreParts {
     /// Runs coprocessor requests.
     pub read_pool: Arc<ReadPool>,
     pub splits: Arc<dyn Splits>,
-    pub resolved_ts: Arc<StoreResolvedTs>,
+    /// Absent without Raft.
+    pub resolved_ts: Option<Arc<StoreResolvedTs>>,
     pub flashback: Box<StoreFlashbackHost>,
     /// The grants and the states of keyspaces.
     pub tenants: Registry,
@@ -103,8 +104,8 @@ impl Arrival {
     /// Reads both clocks. Requests that arrive together share one reading.
     fn read(timeout: Option<Duration>) -> Arrival {
         Arrival {
-            now: MonoTime::now(),
-            wall: WallTime::now(),
+            now: runtime::now(),
+            wall: runtime::wall(),
             timeout,
             batched: false,
             is_admitted: false,

@@ -30,7 +30,7 @@ impl LockResolver {
     }
 
     /// Handles `lock` as a read at `ts` would. Returns true if its transaction can now commit only above `ts`.
-    pub(crate) async fn push(&self, lock: LockInfo, ts: Ts) -> Result<bool, Error> {
+    pub async fn push(&self, lock: LockInfo, ts: Ts) -> Result<bool, Error> {
         let client = self.client_for(&lock.key).await?;
         Ok(!client.resolve_locks_for_read(vec![lock], ts).await?.is_empty())
     }

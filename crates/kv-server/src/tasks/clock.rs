@@ -22,7 +22,7 @@ use std::time::Duration;
 use anyhow::Context;
 use base::clock_map::{Jump, JumpCause, LARGE_JUMP_MS};
 use base::expiry::SharedExpiryClock;
-use base::{ClockMap, MonoTime, Ts};
+use base::{ClockMap, MonoTime, Ts, runtime};
 use engine::{Batch, Engine, kv};
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -133,7 +133,7 @@ impl ClockFollower {
     /// Runs until aborted.
     pub async fn run(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(REFRESH_INTERVAL).await;
+            runtime::sleep(REFRESH_INTERVAL).await;
             let refresh = async { self.refresh(self.link.timestamp(deadline()).await?, deadline()).await };
             if let Err(error) = refresh.await {
                 // The store's heartbeats already warn about an unreachable PD.
@@ -147,7 +147,7 @@ impl ClockFollower {
         if ts.physical_ms() < self.covered_ms.load(SeqCst) + LARGE_JUMP_MS {
             self.covered_ms.fetch_max(ts.physical_ms(), SeqCst);
         } else {
-            let refreshed = tokio::time::timeout(deadline.since(MonoTime::now()), self.refresh(ts, deadline)).await;
+            let refreshed = runtime::timeout_at(deadline, self.refresh(ts, deadline)).await;
             refreshed.context("follow a jump of the TSO")??;
         }
         Ok(ts)

@@ -32,6 +32,7 @@ use self::exchange::Exchange;
 use self::logs::LogEraser;
 pub use self::meter::Quotas;
 pub(crate) use self::meter::{Lane, Meter, Meters};
+pub use self::space::destroy_keyspace;
 use self::survey::Survey;
 use crate::pd_client::{self, PdLink, deadline};
 

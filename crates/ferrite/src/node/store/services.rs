@@ -76,7 +76,7 @@ pub(super) fn serve(
 }
 
 fn tikv_service(base: &Base<'_>, replication: &Replication, requests: &Requests, enforcer: &Enforcer) -> TikvService {
-    let splits = Arc::new(base.pd.splits.clone());
+    let (splits, raft) = (Arc::new(base.pd.splits.clone()), replication.raft.clone());
     TikvService::for_store(StoreParts {
         identity: base.identity(),
         api: base.config.server.api_version,
@@ -84,9 +84,10 @@ fn tikv_service(base: &Base<'_>, replication: &Replication, requests: &Requests,
         txn: requests.txn.clone(),
         read_pool: requests.read_pool.clone(),
         splits: splits.clone(),
-        resolved_ts: requests.resolved_ts.clone(),
+        resolved_ts: Some(requests.resolved_ts.clone()),
         flashback: Box::new(StoreFlashbackHost {
-            raft: replication.raft.clone(),
+            engine: raft.engine().clone(),
+            set_state: Box::new(move |ctx, start_ts, reply| raft.set_flashback(ctx, start_ts, reply)),
             pd: base.pd.client.clone(),
             splits,
             tls: base.security.client.clone(),

@@ -44,7 +44,7 @@ impl Flashbacks {
 
     /// Fails if a replica on this store is closed, and overlaps the encoded `range`.
     async fn check_open(&self, range: &Range) -> TxnResult<()> {
-        let engine = self.host.raft.engine().clone();
+        let engine = self.host.engine.clone();
         let read = storage::import::unblock(move || raftstore::data::read_region_states(&*engine)).await;
         let Ok(Ok(states)) = read else {
             let reason = "failed to read the states of the regions";

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use base::{MonoTime, RegionId, Ts};
+use base::{MonoTime, RegionId, Ts, runtime};
 use proto::batch::Command;
 use proto::kvrpcpb::RawGetResponse;
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
@@ -94,7 +94,7 @@ impl GetGroup<'_> {
                 if SchemaRead::of(self.api, &get.key, Ts(get.version)).is_some() {
                     return None;
                 }
-                let started = previous_end.unwrap_or_else(MonoTime::now);
+                let started = previous_end.unwrap_or_else(runtime::now);
                 let (found, read) = gets.get(index)?;
                 let timeline = Timeline::ending_now(self.arrived, started);
                 let mut response = reads::get_response(found, get.need_commit_ts);
@@ -117,7 +117,7 @@ impl Drop for GetGroup<'_> {
             SharedGets::Txn(_) => Method::kv_get,
         };
         if self.answered > 0 {
-            let took = self.clock.unwrap_or_else(MonoTime::now).since(self.arrived);
+            let took = self.clock.unwrap_or_else(runtime::now).since(self.arrived);
             metrics::record(method, self.region, self.answered, took, &self.trace);
         }
     }

@@ -18,6 +18,7 @@ use tracing::{info, warn};
 
 use super::logs::LogEraser;
 use super::{INTERVAL, Quotas};
+use crate::tasks::blocking;
 
 /// How often deleted keyspaces are checked again. A Raft snapshot or a replayed log can bring some of their data back.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -90,7 +91,7 @@ async fn destroy_deleted(engine: &Arc<dyn Engine>, txn: &Txn, mut eraser: LogEra
             due.extend(turns.drain(..turns.len().min(RECHECKED_MAX)));
         }
         for keyspace in due {
-            match destroy(engine, txn, keyspace).await {
+            match destroy_keyspace(engine, txn, keyspace).await {
                 Ok(had_data) => {
                     if had_data {
                         info!(keyspace, "destroyed the data of a deleted keyspace");
@@ -152,7 +153,7 @@ impl Compactor {
 
 /// Deletes the data of a keyspace from this store, without Raft. Returns true if there was any. The raw journal is left
 /// to GC, because a continuous backup may not have read it yet.
-async fn destroy(engine: &Arc<dyn Engine>, txn: &Txn, keyspace: u32) -> anyhow::Result<bool> {
+pub async fn destroy_keyspace(engine: &Arc<dyn Engine>, txn: &Txn, keyspace: u32) -> anyhow::Result<bool> {
     let (searched, compacted) = (engine.clone(), engine.clone());
     let find = move || {
         // A corrupt range is deleted too.
@@ -160,9 +161,9 @@ async fn destroy(engine: &Arc<dyn Engine>, txn: &Txn, keyspace: u32) -> anyhow::
             let cursor = searched.snapshot().cursor(*cf, start, end);
             !matches!(cursor.and_then(|mut cursor| cursor.next()), Ok(None))
         };
-        Vec::from_iter(spans(keyspace).filter(has_data))
+        Ok(Vec::from_iter(spans(keyspace).filter(has_data)))
     };
-    let occupied = spawn_blocking(find).await?;
+    let occupied = blocking(find).await?;
     if occupied.is_empty() {
         return Ok(false);
     }
@@ -173,9 +174,9 @@ async fn destroy(engine: &Arc<dyn Engine>, txn: &Txn, keyspace: u32) -> anyhow::
     let compact = move || {
         occupied
             .iter()
-            .try_for_each(|(cf, start, end)| compacted.compact_range(*cf, start, end))
+            .try_for_each(|(cf, start, end)| Ok(compacted.compact_range(*cf, start, end)?))
     };
-    spawn_blocking(compact).await??;
+    blocking(compact).await?;
     Ok(true)
 }
 
