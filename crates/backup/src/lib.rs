@@ -33,6 +33,7 @@ pub mod log;
 pub mod policy;
 pub mod prune;
 pub mod remote;
+pub mod retry;
 pub mod rewrite;
 pub mod selection;
 pub mod span;

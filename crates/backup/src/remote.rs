@@ -5,5 +5,7 @@ mod connections;
 pub mod history;
 mod routing;
 
-pub use connections::{Connections, retry};
+pub use connections::Connections;
 pub use routing::Route;
+
+pub use crate::retry::retry;

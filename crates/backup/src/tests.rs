@@ -14,7 +14,7 @@ const LAYERS: [&[&str]; 11] = [
     ],
     &["coverage", "policy", "rewrite"],
     &["error", "summary"],
-    &["envelope", "location", "selection"],
+    &["envelope", "location", "retry", "selection"],
     &["data_file", "directory"],
     &["tikv"],
     &["stored"],

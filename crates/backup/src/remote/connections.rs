@@ -1,4 +1,4 @@
-//! [`Connections`]: a job's channels to PD and to the stores, and its retries.
+//! [`Connections`]: a job's channels to PD and to the stores.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,12 +12,9 @@ use proto::pdpb;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+use crate::retry::retry;
 use crate::{Error, Result};
 
-/// A step is retried for this long after its first failure, which outlasts an election or a restart.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A call may wait for a thread and for slow storage. Pings detect a dead peer much sooner.
 const CALL_TIMEOUT: Duration = Duration::from_secs(900);
@@ -124,20 +121,6 @@ impl Connections {
             .keep_alive_timeout(timeout);
         let mut channels = self.channels.lock();
         Ok(channels.entry(key).or_insert_with(|| dialer.connect_lazy(endpoint)).clone())
-    }
-}
-
-/// Repeats `attempt` while it fails with a transient error.
-pub async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let (mut first_failure, mut backoff) = (None, BACKOFF_MIN);
-    loop {
-        let outcome = Box::pin(attempt()).await;
-        let now = runtime::now();
-        if !outcome.as_ref().is_err_and(Error::is_transient) || now.since(*first_failure.get_or_insert(now)) > RETRY_TIMEOUT {
-            return outcome;
-        }
-        runtime::sleep(backoff).await;
-        backoff = BACKOFF_MAX.min(2 * backoff);
     }
 }
 

@@ -6,7 +6,7 @@ use proto::ferrite_backup::{RegionSpan, Span};
 use proto::kvrpcpb::Context;
 use proto::{metapb, pdpb};
 
-use super::connections::{Connections, retry};
+use super::{Connections, retry};
 use crate::{Error, Result, span};
 
 const REGIONS_PER_PAGE: usize = 1024;
