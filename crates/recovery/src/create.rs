@@ -22,7 +22,7 @@ use storage::ApiVersion;
 use tokio::sync::Notify;
 
 use self::snapshot::Survey;
-use crate::barrier::{self, Barrier};
+use crate::gc_hold::{GcHold, Scope};
 use crate::kind::{self, Kind};
 use crate::lease::Lease;
 use crate::metadata::Metadata;
@@ -30,6 +30,8 @@ use crate::tenants::{self, Tenants};
 use crate::{Cluster, Outcome, Selection, export, history, pools};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+/// How long GC waits for the repetition of an interrupted backup.
+const GC_HOLD_TTL: Duration = Duration::from_secs(3600);
 const CHECKPOINT_SUFFIX: &str = ".checkpoint";
 const REQUESTS_AT_ONCE: usize = 16;
 /// One command gives up after this many broken snapshots.
@@ -157,17 +159,19 @@ async fn run_until_readable(
 }
 
 async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summary> {
-    let (cluster, options, oldest_ts) = (job.cluster, job.options, snapshot::oldest_ts(&job.header));
+    let (options, oldest_ts) = (job.options, snapshot::oldest_ts(&job.header));
     let base_ts = job.base.as_ref().map(|base| snapshot::oldest_ts(&base.manifest));
-    let barrier = Barrier::set(cluster, &job.header.id, base_ts.unwrap_or(oldest_ts)).await;
-    let barrier = barrier.map_err(|error| match (&error, &job.base) {
-        (Error::Collected(_), _) if is_resumed => job.cannot_resume(error.to_string()),
-        (Error::Collected(_), Some(base)) => bad_base(base, format!("{error}; take a full backup with --keep-history")),
-        _ => error,
-    })?;
+    let (hold, held_ts) = (job.gc_hold(), base_ts.unwrap_or(oldest_ts));
+    hold.set(held_ts, GC_HOLD_TTL)
+        .await
+        .map_err(|error| match (&error, &job.base) {
+            (Error::Collected(_), _) if is_resumed => job.cannot_resume(error.to_string()),
+            (Error::Collected(_), Some(base)) => bad_base(base, format!("{error}; take a full backup with --keep-history")),
+            _ => error,
+        })?;
     let written = tokio::select! {
         biased;
-        error = barrier.keep_alive() => Err(error),
+        error = hold.keep_renewing(held_ts, GC_HOLD_TTL) => Err(error),
         written = job.write(!is_resumed, report) => written,
     };
     if let Err(error) = written {
@@ -178,13 +182,13 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
         );
         if is_final || (!is_resumed && job.files_written() == 0) {
             job.abandon().await;
-            barrier.release().await;
+            hold.release_or_expire().await;
         }
         return Err(error);
     }
     match options.keep_history {
-        Some(time) => barrier.hold(oldest_ts, time).await?,
-        None => barrier.release().await,
+        Some(time) => hold.set(oldest_ts, time).await?,
+        None => hold.release_or_expire().await,
     }
     Ok(match options.format {
         Format::Ferrite => Backup::read(job.directory.clone()).await?.summary(),
@@ -195,6 +199,10 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
 }
 
 impl<'a> Job<'a> {
+    fn gc_hold(&self) -> GcHold<'a> {
+        GcHold::new(self.cluster, Scope::Cluster, format!("backup-{}", self.header.id))
+    }
+
     /// The header gets its snapshot later, because the wait for the lease may outlast a restore.
     async fn plan(cluster: &'a Cluster, options: &'a CreateOptions, directory: Directory) -> Result<Job<'a>> {
         let now = cluster.timestamp().await?;
@@ -291,7 +299,7 @@ impl<'a> Job<'a> {
     /// Deletes what was written, and takes a new ID, so that no checkpoint of the old snapshot can be adopted.
     async fn start_over(&mut self, reason: &str) -> Result<()> {
         self.abandon().await;
-        barrier::release(self.cluster, &barrier::name_of_backup(&self.header.id)).await;
+        self.gc_hold().release_or_expire().await;
         if self.directory.exists(STARTED).await? {
             return Err(self.cannot_resume(reason.to_owned()));
         }

@@ -10,11 +10,11 @@
 //! flashback: from the first phase if there is no `commit_ts` yet, and from the second otherwise. A GC barrier protects the
 //! target time meanwhile. It does not expire, because a half reverted range can be completed only while the old versions exist.
 
-mod barrier;
 mod regions;
 mod stall;
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use backup::remote::retry;
 use backup::{Coverage, Error, Progress, Report, Result, span};
@@ -26,11 +26,14 @@ use proto::jobs::{FLASHBACK, RESTORE};
 use storage::ApiVersion;
 use txn::flashback::Flashback;
 
-use self::barrier::Barrier;
 use self::regions::Regions;
+use crate::gc_hold::{self, GcHold, Scope};
 use crate::lease::{self, Lease};
 use crate::metadata::Metadata;
 use crate::{Cluster, Selection, breaks, history, pools};
+
+/// How long the barrier stays if the command is killed while no job record refers to it.
+const BARRIER_TTL: Duration = Duration::from_secs(3600);
 
 /// What a flashback would do.
 #[derive(Clone, Debug)]
@@ -184,7 +187,7 @@ impl<'a> Target<'a> {
 
     async fn check_time(&self, to_ts: Ts) -> Result<()> {
         let now = self.cluster.timestamp().await?;
-        let safe_point = barrier::safe_point(self.cluster, self.coverage.keyspace_id).await?;
+        let safe_point = gc_hold::safe_point(self.cluster, self.coverage.keyspace_id).await?;
         let clock = self.cluster.clock_map().await?;
         let seconds = |from: Ts, to: Ts| clock.time_of(to).0.saturating_sub(clock.time_of(from).0).div_ceil(1000);
         Err(Error::Flashback(if to_ts > now {
@@ -224,7 +227,7 @@ impl<'a> Target<'a> {
             Some(saved) => saved,
             None => {
                 let start_ts = self.cluster.timestamp().await?;
-                self.barrier(start_ts).hold_briefly(to_ts).await?;
+                self.barrier(start_ts).set(to_ts, BARRIER_TTL).await?;
                 FlashbackCheckpoint {
                     start_ts: start_ts.0,
                     commit_ts: 0,
@@ -269,14 +272,14 @@ impl<'a> Target<'a> {
     ) -> Result<Option<String>> {
         let start_ts = Ts(saved.start_ts);
         let (regions, barrier) = (self.regions(report), self.barrier(start_ts));
-        barrier.hold_until_released(to_ts).await?;
+        barrier.set(to_ts, GcHold::FOREVER).await?;
         if saved.commit_ts != 0 {
             return Ok(None);
         }
         regions.prepare(lease, to_ts, start_ts).await?;
         if let Some(reason) = self.find_obstacle(to_ts).await? {
             regions.reopen(lease, Some(start_ts)).await?;
-            barrier.hold_briefly(to_ts).await?;
+            barrier.set(to_ts, BARRIER_TTL).await?;
             return Ok(Some(reason));
         }
         saved.commit_ts = self.cluster.timestamp().await?.0;
@@ -310,7 +313,7 @@ impl<'a> Target<'a> {
             Err(error) => return Err(partial(error)),
         };
         let barrier = self.barrier(flashback.start_ts);
-        barrier.hold_briefly(flashback.to_ts).await.map_err(partial)?;
+        barrier.set(flashback.to_ts, BARRIER_TTL).await.map_err(partial)?;
         if verdict.is_err() {
             // All regions are open, so there is nothing to resume.
             lease.set_checkpoint(Bytes::new());
@@ -373,12 +376,12 @@ impl<'a> Target<'a> {
         Regions { cluster, span, report }
     }
 
-    fn barrier(&self, start_ts: Ts) -> Barrier<'a> {
-        Barrier {
-            cluster: self.cluster,
-            keyspace_id: self.coverage.keyspace_id,
-            start_ts,
-        }
+    fn barrier(&self, start_ts: Ts) -> GcHold<'a> {
+        GcHold::new(
+            self.cluster,
+            Scope::Keyspace(self.coverage.keyspace_id),
+            format!("flashback-{start_ts}"),
+        )
     }
 }
 

@@ -34,7 +34,8 @@ use proto::mvccpb::KeyValue;
 use tokio::sync::Semaphore;
 use tonic::{Code, Response};
 
-use crate::{Connections, barrier, failures};
+use crate::gc_hold::{GcHold, Scope};
+use crate::{Connections, failures};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ERROR_CHARS_MAX: usize = 500;
@@ -190,7 +191,9 @@ impl<'a> Lease<'a> {
             }
             self.write(|_| ops.clone()).await?;
             if !gc_barrier.is_empty() && gc_barrier != job.gc_barrier {
-                barrier::release(self.connections, &gc_barrier).await;
+                GcHold::new(self.connections, Scope::Cluster, &gc_barrier)
+                    .release_or_expire()
+                    .await;
             }
         }
         Ok(())
@@ -486,7 +489,9 @@ pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
     ops.extend(changes_data(job).then(|| put(FORGOTTEN, "", job, 0)));
     let is_forgotten = transact(connections, is_stopped, ops).await?;
     if is_forgotten && !job.gc_barrier.is_empty() {
-        barrier::release(connections, &job.gc_barrier).await;
+        GcHold::new(connections, Scope::Cluster, &job.gc_barrier)
+            .release_or_expire()
+            .await;
     }
     Ok(is_forgotten)
 }

@@ -1,6 +1,5 @@
 //! The coordinators of a backup and of a restore. Both can be interrupted at any point, and resume when they are run again.
 
-pub mod barrier;
 mod cluster;
 mod create;
 mod export;
@@ -9,6 +8,7 @@ mod flashback;
 mod follow;
 pub mod follower;
 mod forget;
+pub mod gc_hold;
 mod kind;
 mod layout;
 pub mod lease;

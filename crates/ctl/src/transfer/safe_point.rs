@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use base::Ts;
-use recovery::{Connections, barrier};
+use recovery::Connections;
+use recovery::gc_hold::{GcHold, Scope};
 
 use super::source::Source;
 use super::{Client, Cluster};
@@ -87,10 +88,10 @@ pub(super) async fn update(cluster: &Cluster, service: &str, ts: Ts, ttl: Durati
     // Only a global barrier covers the keyspaces that have their own GC.
     let connections = Connections::new(cluster.pd());
     if ttl.is_zero() {
-        barrier::release(&connections, service).await;
+        GcHold::new(&connections, Scope::Cluster, service).release_or_expire().await;
         return Ok(ts);
     }
-    match barrier::hold(&connections, service, ts, ttl).await {
+    match GcHold::new(&connections, Scope::Cluster, service).set(ts, ttl).await {
         Err(backup::Error::Collected(_)) => Ok(connections.timestamp().await?),
         held => Ok(held.map(|()| ts)?),
     }

@@ -12,8 +12,8 @@ use futures::future::select_all;
 use super::destination::Destination;
 use super::recorder::{Position, Recorder};
 use super::{Follower, Notice, is_final, standby};
-use crate::barrier;
 use crate::follower::RESTART_PAUSE;
+use crate::gc_hold::{GcHold, Scope};
 use crate::lease::{Describe, Lease};
 
 const BARRIER_INTERVAL: Duration = Duration::from_secs(10);
@@ -103,7 +103,9 @@ impl<'a> Session<'a> {
             let started = self.start(&log).await;
             if started.is_err() && !self.has_begun.get() && log.tracks.iter().all(|track| track.segments.is_empty()) {
                 // There is nothing to resume, and no job record would point to the barrier.
-                barrier::release(self.follower.cluster, &self.barrier).await;
+                GcHold::new(self.follower.cluster, Scope::Cluster, &self.barrier)
+                    .release_or_expire()
+                    .await;
             }
             let recorders = started?;
             self.begin().await?;
@@ -150,7 +152,9 @@ impl<'a> Session<'a> {
         self.hold_gc(oldest.unwrap_or(now)).await?;
         let returned = self.lost_log.borrow_mut().take_if(|(id, _)| *id == *self.log_id.borrow());
         if returned.is_some() {
-            barrier::release(cluster, &self.lost_barrier()).await;
+            GcHold::new(cluster, Scope::Cluster, self.lost_barrier())
+                .release_or_expire()
+                .await;
         }
         self.base_ts.set(None);
         self.load_gaps(log, ends.iter().flatten().map(|last| last.confirmed).min())
@@ -280,7 +284,7 @@ impl<'a> Session<'a> {
     }
 
     async fn hold(&self, name: &str, ts: Ts, time: Duration) -> Result<()> {
-        match barrier::hold(self.follower.cluster, name, ts, time).await {
+        match GcHold::new(self.follower.cluster, Scope::Cluster, name).set(ts, time).await {
             // The stores may not have collected anything yet. If they have, the feed fails.
             Err(Error::Collected(_)) => Ok(()),
             held => held,

@@ -19,9 +19,10 @@ use proto::ferrite_tenant::change::Kind;
 use proto::jobs::{PROMOTE, STANDBY};
 use proto::keyspacepb::KeyspaceState;
 use recovery::breaks::{self, Break, Cause, History};
+use recovery::gc_hold::{GcHold, Scope};
 use recovery::lease::Lease;
+use recovery::raise_tso;
 use recovery::tenants::{self, Tenants};
-use recovery::{barrier, raise_tso};
 
 use super::damage::{checked_ts, find_damage};
 use super::{begun_jobs, fence, is_standby, latest_checkpoint, point_fields, safe_point_name, span_fields, undo, unlisted};
@@ -186,7 +187,9 @@ pub(super) async fn promote(global: &Args, cluster: &recovery::Cluster, span: &S
         Ok::<_, JobError>(promote_with_lease(cluster, &target, span, &range, lease).await?)
     });
     let (state, undone) = job.await.map_err(|JobError(error)| error)?;
-    barrier::release(cluster, &safe_point_name(&state)).await;
+    GcHold::new(cluster, Scope::Cluster, safe_point_name(&state))
+        .release_or_expire()
+        .await;
     Ok((state, undone))
 }
 

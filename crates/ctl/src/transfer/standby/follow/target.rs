@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use base::{MonoTime, Ts};
-use recovery::barrier;
 use recovery::breaks::{self, Break};
+use recovery::gc_hold::{GcHold, Scope};
 
 use super::Follower;
 use crate::transfer::origin::Unready;
@@ -81,7 +81,9 @@ impl Follower<'_> {
             0 => checked_ts(&state),
             point => checked_ts(&state).min(Ts(point)),
         };
-        barrier::hold(self.connections, &safe_point_name(&state), ts, TARGET_HISTORY).await
+        GcHold::new(self.connections, Scope::Cluster, safe_point_name(&state))
+            .set(ts, TARGET_HISTORY)
+            .await
     }
 
     /// Returns the damage, or records that there is none.
