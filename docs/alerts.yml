@@ -58,6 +58,13 @@ groups:
           severity: critical
         annotations:
           summary: "A flashback has closed regions, and makes no progress: see `ferrite ctl status`"
+      - alert: FerriteSwitchoverUnfinished
+        expr: avg by (job) (ferrite_health_condition{code="switchover_unfinished", severity="critical"}) >= 0.5
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A switchover is unfinished, so both clusters may reject writes: see `ferrite ctl status`"
       - alert: FerriteDiskFull
         expr: ferrite_health_condition{code="disk_full", severity="critical"} == 1
         labels:
@@ -336,6 +343,13 @@ groups:
           severity: warning
         annotations:
           summary: "Agents are running, but there is no backup schedule: see `ferrite ctl backup schedule --help`"
+      - alert: FerriteClusterFenced
+        expr: avg by (job) (ferrite_health_condition{code="cluster_fenced", severity="warning"}) >= 0.5
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster rejects writes after a switchover, and does not follow the new primary: see `ferrite ctl status`"
       - alert: FerriteJobUnfinished
         expr: avg by (job) (ferrite_health_condition{code="job_unfinished", severity="warning"}) >= 0.5
         for: 5m

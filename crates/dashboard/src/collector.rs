@@ -68,6 +68,9 @@ pub struct Summary {
     pub zones: Vec<Zone>,
     #[serde(default)]
     pub repair: Repair,
+    /// `primary`, `standby` or `fenced`. Unknown up to release 0.5.0.
+    #[serde(default)]
+    pub role: Option<String>,
 }
 
 impl Summary {
@@ -241,6 +244,7 @@ impl Cluster {
         let version = |address: &String| Some((address.clone(), self.journal.version(address)?.to_owned()));
         let stores = &self.topology.stores;
         Summary {
+            role: self.topology.jobs.role.clone(),
             health: self.health(),
             members: self.members.iter().map(|member| member.address.clone()).collect(),
             members_up: self.members.iter().filter(|member| self.runs(&member.address)).count(),

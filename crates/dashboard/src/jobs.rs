@@ -3,11 +3,12 @@
 use base::{ClockMap, WallTime};
 use pd::Handle;
 use pd::backups::{ProblemKind, problems};
+use pd::role::{Reason, ReasonKind, Role, Roles};
 use pd_server::jobs::LAG_MAX;
 use pd_server::service::clock_map;
 use proto::ferrite_agent::Backups;
 use proto::ferrite_backup as record;
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FLASHBACK, Jobs, PROMOTE, STANDBY};
+use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FLASHBACK, Jobs, PROMOTE, STANDBY, SWITCHOVER};
 use serde::{Deserialize, Serialize};
 
 use crate::health::{Condition, Finding};
@@ -22,13 +23,16 @@ pub struct JobsView {
     pub last_backup_ms: Option<u64>,
     running: Vec<Job>,
     unfinished: Vec<Job>,
-    backups: Vec<BackupProblem>,
+    backups: Vec<Problem>,
+    /// The role of the cluster. A leader of a release before 0.6.0 reports none.
+    pub role: Option<String>,
+    roles: Vec<Problem>,
 }
 
-/// A failed backup command, or a problem of the schedules.
+/// A failed backup command, a problem of the schedules, or keys that are not a primary.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct BackupProblem {
+struct Problem {
     /// The code of its condition.
     code: String,
     message: String,
@@ -47,6 +51,9 @@ struct Job {
     /// The schedule that runs it.
     #[serde(default)]
     schedule: Option<String>,
+    /// It is a log backup that cannot run, because the cluster is a standby.
+    #[serde(default)]
+    is_suspended: bool,
 }
 
 impl JobsView {
@@ -58,25 +65,29 @@ impl JobsView {
     }
 
     fn of(jobs: &Jobs, backups: &Backups, clock: &ClockMap, now: WallTime) -> JobsView {
+        let roles = Roles::of(jobs);
         let view = |job: &record::Job| Job {
             id: job.id.clone(),
             kind: job.kind.clone(),
             is_lagging: pd_server::jobs::lag(job, clock, now).is_some_and(|lag| lag > LAG_MAX),
             retrying: pd_server::jobs::without_keys(&job.retrying),
             schedule: backups.owner(job).map(|schedule| schedule.name.clone()),
+            is_suspended: job.kind == CONTINUOUS_BACKUP && roles.suspends_log(None),
         };
         let mut running: Vec<Job> = jobs.running.iter().map(view).collect();
         // The limit must not hide the jobs that affect the verdict.
         running.sort_by_key(|job| (job.kind != FLASHBACK, job.retrying.is_empty(), !job.is_lagging));
         running.truncate(JOBS_MAX);
-        let is_abandoned =
-            |job: &&record::Job| !job.is_switched_over() && !jobs.running.iter().any(|other| continues(other, job));
+        let has_own_reason = |job: &record::Job| job.kind == SWITCHOVER || Role::of(job) == Role::Fenced;
+        let is_abandoned = |job: &&record::Job| !has_own_reason(job) && !jobs.running.iter().any(|other| continues(other, job));
         JobsView {
             last_backup_ms: pd_server::jobs::last_backup_time(jobs, clock).map(|time| time.0),
             backups: failed_commands(&jobs.failed)
                 .into_iter()
                 .chain(schedule_problems(backups, now))
                 .collect(),
+            role: Some(roles.of_cluster().name().to_owned()),
+            roles: roles.reasons().into_iter().map(Problem::of_role).collect(),
             running,
             unfinished: jobs.unfinished.iter().filter(is_abandoned).take(JOBS_MAX).map(view).collect(),
         }
@@ -99,14 +110,24 @@ impl JobsView {
             .map(Job::while_unfinished)
             .chain(self.running.iter().filter_map(Job::while_retrying))
             .chain(running.map(Job::while_running))
-            .chain(self.backups.iter().filter_map(BackupProblem::finding))
+            .chain(self.backups.iter().chain(&self.roles).filter_map(Problem::finding))
     }
 }
 
-impl BackupProblem {
-    fn new(condition: Condition, message: String, action: Option<String>) -> BackupProblem {
+impl Problem {
+    fn new(condition: Condition, message: String, action: Option<String>) -> Problem {
         let code = condition.code().to_owned();
-        BackupProblem { code, message, action }
+        Problem { code, message, action }
+    }
+
+    fn of_role(reason: Reason) -> Problem {
+        let condition = match reason.kind {
+            ReasonKind::SwitchoverUnfinished => Condition::SwitchoverUnfinished,
+            ReasonKind::ClusterFenced => Condition::ClusterFenced,
+            ReasonKind::KeysFenced => Condition::KeysFenced,
+            ReasonKind::Standby => Condition::Standby,
+        };
+        Problem::new(condition, reason.message, Some(reason.action))
     }
 
     fn finding(&self) -> Option<Finding> {
@@ -121,17 +142,12 @@ impl BackupProblem {
 impl Job {
     fn while_unfinished(&self) -> Finding {
         let Job { id, kind, .. } = self;
-        let (condition, message, remedy) = match kind.as_str() {
-            CONTINUOUS_BACKUP => (Condition::JobLagging, "A continuous backup has stopped".to_owned(), ""),
-            STANDBY => (
-                Condition::JobLagging,
-                "A standby has stopped following its source".to_owned(),
-                " run `ferrite ctl promote`,",
-            ),
+        let (condition, message) = match kind.as_str() {
+            CONTINUOUS_BACKUP => (Condition::JobLagging, "A continuous backup has stopped".to_owned()),
+            STANDBY => (Condition::JobLagging, "A standby has stopped following its source".to_owned()),
             _ => (
                 Condition::JobUnfinished,
                 format!("A {kind} job is unfinished, so its keys are only partly written"),
-                "",
             ),
         };
         let action = match &self.schedule {
@@ -139,7 +155,12 @@ impl Job {
                 "An agent restarts it. If its schedule is paused, run `ferrite ctl backup schedule resume {name}`. \
                  See `ferrite ctl backup schedule`."
             ),
-            None => format!("Repeat its command,{remedy} or run `ferrite ctl job remove {id}`. See `ferrite ctl job`."),
+            None if self.is_suspended => {
+                format!("A standby has no log backup. Start one in the primary, and run `ferrite ctl job remove {id}` here.")
+            }
+            // Removing its job would open the keys beside their primary.
+            None if kind == STANDBY => "Repeat its command. See `ferrite ctl job`.".to_owned(),
+            None => format!("Repeat its command, or run `ferrite ctl job remove {id}`. See `ferrite ctl job`."),
         };
         Finding {
             action: Some(action),
@@ -168,7 +189,7 @@ impl Job {
 }
 
 /// Reports the latest failure of the commands that no schedule runs.
-fn failed_commands(failed: &[record::Job]) -> Option<BackupProblem> {
+fn failed_commands(failed: &[record::Job]) -> Option<Problem> {
     failed.last().map(|record::Job { id, kind, error, .. }| {
         let error = pd_server::jobs::without_keys(error);
         let message = match failed.len() {
@@ -177,19 +198,19 @@ fn failed_commands(failed: &[record::Job]) -> Option<BackupProblem> {
         };
         let action =
             format!("Fix the cause and repeat its command, or run `ferrite ctl job remove {id}`. See `ferrite ctl job`.");
-        BackupProblem::new(Condition::BackupFailed, message, Some(action))
+        Problem::new(Condition::BackupFailed, message, Some(action))
     })
 }
 
-fn schedule_problems(backups: &Backups, now: WallTime) -> Vec<BackupProblem> {
+fn schedule_problems(backups: &Backups, now: WallTime) -> Vec<Problem> {
     if backups.schedules.is_empty() && !backups.agents.is_empty() {
-        return vec![BackupProblem::new(
+        return vec![Problem::new(
             Condition::AgentsIdle,
             Condition::AgentsIdle.title().to_owned(),
             None,
         )];
     }
-    let mut found = Vec::<BackupProblem>::new();
+    let mut found = Vec::<Problem>::new();
     for schedule in &backups.schedules {
         let name = &schedule.name;
         let resume = format!("Run `ferrite ctl backup schedule resume {name}`, or remove the schedule.");
@@ -207,7 +228,7 @@ fn schedule_problems(backups: &Backups, now: WallTime) -> Vec<BackupProblem> {
                 ProblemKind::AgentDiffers => (Condition::AgentsDisagree, None),
             };
             if found.iter().filter(|known| known.code == condition.code()).count() < JOBS_MAX {
-                found.push(BackupProblem::new(
+                found.push(Problem::new(
                     condition,
                     format!("Schedule {name}: {}", problem.text),
                     action.cloned(),
@@ -223,6 +244,7 @@ fn continues(running: &record::Job, unfinished: &record::Job) -> bool {
     let is_successor = match (running.kind.as_str(), unfinished.kind.as_str()) {
         (CONTINUOUS_BACKUP, CONTINUOUS_BACKUP) => running.subject == unfinished.subject,
         (PROMOTE, STANDBY) => true,
+        (SWITCHOVER, STANDBY) => return running.subject == unfinished.subject,
         (new, old) => new == old,
     };
     is_successor && running.spans == unfinished.spans

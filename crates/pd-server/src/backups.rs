@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use base::{ClockMap, WallTime};
 use pd::backups::{assignments, problems};
+use pd::role::Roles;
 use pd::{Handle, Reply, Request};
 use proto::ferrite_agent::backup_schedules_server::{BackupSchedules, BackupSchedulesServer};
 use proto::ferrite_agent::change::Kind;
@@ -57,6 +58,7 @@ impl Summary {
         let state = match found.first() {
             _ if schedule.is_paused => "paused",
             Some((state, _)) => state,
+            None if spec.is_continuous && Roles::of(jobs).suspends_log(spec.keyspace_id) => "log-suspended",
             None if is_starting => "starting",
             None => "ok",
         };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::{ClockMap, Ts, WallTime};
 use futures::StreamExt;
 use pd::Handle;
+use pd::role::{Role, Roles};
 use prometheus::{IntGauge, IntGaugeVec};
 use prost::Message;
 use proto::etcdserverpb::RangeRequest;
@@ -46,6 +47,14 @@ static LAG: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     )
 });
 
+static ROLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_pd_cluster_role",
+        "1 for the role of the cluster, which is `primary`, `standby` or `fenced`, and 0 for the others.",
+        &["role"],
+    )
+});
+
 /// Returns the lag of a continuous backup or a standby: the age of the latest time that it can recover, or else its own age.
 /// `clock` is that of the cluster that stores the job.
 pub fn lag(job: &Job, clock: &ClockMap, now: WallTime) -> Option<Duration> {
@@ -54,7 +63,7 @@ pub fn lag(job: &Job, clock: &ClockMap, now: WallTime) -> Option<Duration> {
         _ if job.kind == STANDBY => standby_time(job, clock),
         ts => clock.time_of(Ts(ts)),
     };
-    (is_follower(job) && !job.is_switched_over()).then(|| Duration::from_millis(now.0.saturating_sub(since.0)))
+    (is_follower(job) && Role::of(job) != Role::Fenced).then(|| Duration::from_millis(now.0.saturating_sub(since.0)))
 }
 
 /// Returns the time of the snapshot of the latest successful backup.
@@ -81,6 +90,11 @@ fn is_follower(job: &Job) -> bool {
 /// Returns the jobs as this member knows them.
 pub async fn read(handle: &Handle) -> Result<Jobs, pd::Error> {
     Ok(read_with_revision(handle).await?.0)
+}
+
+/// Returns the roles as this member knows them.
+pub async fn roles(handle: &Handle) -> Result<Roles, pd::Error> {
+    Ok(Roles::of(&read(handle).await?))
 }
 
 /// Runs on every member until aborted.
@@ -125,6 +139,10 @@ async fn update_metrics(handle: &Handle) -> Result<i64, pd::Error> {
     let clock = clock_map(handle).await?;
     LAST_BACKUP.set(last_backup_time(&jobs, &clock).map_or(0, WallTime::seconds) as i64);
     UNFINISHED.set(jobs.unfinished.iter().filter(|job| !is_follower(job)).count() as i64);
+    let current = Roles::of(&jobs).of_cluster();
+    for role in Role::ALL {
+        ROLE.with_label_values(&[role.name()]).set((role == current).into());
+    }
     for kind in FOLLOWERS {
         let of_kind = jobs.running.iter().chain(&jobs.unfinished).filter(|job| job.kind == kind);
         let highest = of_kind.filter_map(|job| lag(job, &clock, WallTime::now())).max();

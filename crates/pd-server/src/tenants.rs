@@ -9,7 +9,9 @@ use base::ClusterLevel;
 use futures::future::{join_all, select_ok};
 use net::addr::strip_scheme;
 use net::tenants::{Caller, Registry};
+use pd::role::Sender;
 use pd::{ClusterRequest, Handle, Liveness, Reply, Request, TenantRequest};
+use proto::ferrite_pd::CreateKeyspace;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::tenant_node_client::TenantNodeClient;
 use proto::ferrite_tenant::tenants_server::{Tenants, TenantsServer};
@@ -18,6 +20,7 @@ use proto::keyspacepb::KeyspaceMeta;
 use tls::Dialer;
 use tonic::{Request as Call, Response, Status};
 
+use crate::jobs::roles;
 use crate::service::error::to_status;
 use crate::service::keyspace::keyspaces;
 use crate::service::{ask, check_cluster_id, check_is_leader};
@@ -71,8 +74,23 @@ pub async fn full(handle: &Handle, limit: usize) -> Result<Vec<KeyspaceMeta>, pd
         .map(keyspaces)
 }
 
-/// Applies a change. Returns the keyspace whose state or configuration it has changed.
+/// Creates a keyspace for an admin, if the cluster's role allows it.
+pub(crate) async fn create_keyspace(handle: &Handle, command: CreateKeyspace) -> Result<Reply, pd::Error> {
+    roles(handle).await?.check_new_keyspace()?;
+    ask(handle, Request::CreateKeyspace(command)).await
+}
+
+/// Applies an admin's change, if the role allows it. Returns the keyspace whose state or configuration it has changed.
 pub(crate) async fn change(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
+    check_role(handle, &kind, Sender::Admin).await?;
+    apply(handle, kind).await
+}
+
+async fn check_role(handle: &Handle, kind: &Kind, sender: Sender) -> Result<(), pd::Error> {
+    roles(handle).await?.check_change(kind, sender, &handle.status().tenants)
+}
+
+async fn apply(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
     Ok(keyspaces(ask(handle, Request::Tenants(TenantRequest::Change(kind))).await?).pop())
 }
 
@@ -83,11 +101,15 @@ impl Tenants for TenantService {
         self.check_cluster(request.cluster_id)?;
         let kind = request.change.and_then(|change| change.kind);
         let kind = kind.ok_or_else(|| Status::invalid_argument("this version does not support that change"))?;
+        if !request.ignores_role.unwrap_or(false) {
+            let sender = request.ignores_role.map_or(Sender::OlderRelease, |_| Sender::Admin);
+            check_role(&self.handle, &kind, sender).await.map_err(to_status)?;
+        }
         let nodes = self.nodes().await?;
         if starts_enforcement(&kind, self.handle.status().tenants.enforcement()) {
             self.check_can_enforce(&nodes).await?;
         }
-        change(&self.handle, kind).await.map_err(to_status)?;
+        apply(&self.handle, kind).await.map_err(to_status)?;
         let policy = self.handle.status().tenants.clone();
         let confirmed = join_all(nodes.iter().map(|node| self.confirm(node, policy.version))).await;
         let mut response = ChangeResponse {

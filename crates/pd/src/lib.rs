@@ -39,7 +39,7 @@
 //! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`injected_bugs`] | Self-contained parts, including the etcd store |
 //! | `error` | [`Error`] |
 //! | [`cluster`], [`tso`] | Regions, stores, links, labels, placement rules and keyspaces; timestamps |
-//! | [`gc`], [`schedule`], [`backups`] | All GC policy; operators, store scores and the schedulers; backup schedules |
+//! | [`gc`], [`schedule`], [`backups`], [`role`] | GC policy; operators and schedulers; backup schedules; primary or standby |
 //! | [`request`], [`wire`] | Requests and replies; the wire form of heartbeats and operators |
 //! | [`state`] | The replicated state |
 //! | [`machine`] | The pure state machine |
@@ -66,6 +66,7 @@ pub mod metrics;
 pub mod oracle;
 pub mod raft;
 pub mod request;
+pub mod role;
 pub mod schedule;
 pub mod shell;
 pub mod state;

@@ -5,7 +5,7 @@ const LAYERS: [&[&str]; 9] = [
     &["etcd", "tokens", "upgrade", "metrics", "injected_bugs", "MemberId"],
     &["error"],
     &["cluster", "tso"],
-    &["gc", "schedule", "backups"],
+    &["gc", "schedule", "backups", "role"],
     &["request", "wire"],
     &["state"],
     &["machine"],

@@ -66,6 +66,8 @@ conditions! {
     RegionsClosed: "regions_closed", Critical, Cluster, "Regions are closed by a flashback that makes no progress",
         "If TiDB's FLASHBACK CLUSTER closed them, start a TiDB server, which finishes it. \
          Only if none ever will, reopen them with `ferrite ctl flashback --cancel --yes`.";
+    SwitchoverUnfinished: "switchover_unfinished", Critical, Cluster, "A switchover is unfinished",
+        "Repeat `ferrite ctl standby switch-over` in its target.";
     DiskFull: "disk_full", Critical, Node, "Disk full",
         "Enlarge the disk, add a store, or delete data. `ferrite ctl gc advance` frees old and deleted versions.";
     WritesBlocked: "disk_hung", Critical, Cluster, "Disk does not complete writes",
@@ -151,6 +153,8 @@ conditions! {
         "Correct that agent's configuration, and restart it. To change the location or the key, replace the schedule.";
     AgentsIdle: "agents_idle", Warning, Cluster, "Agents are running, but there is no backup schedule",
         "Run `ferrite ctl backup schedule create`, or stop the agents. A restored cluster and a rebuilt PD have no schedules.";
+    ClusterFenced: "cluster_fenced", Warning, Cluster, "The cluster is fenced after a switchover",
+        "Make it a standby of the new primary, or shut it down.";
     JobUnfinished: "job_unfinished", Warning, Cluster, "A job is unfinished",
         "Repeat its command, or run `ferrite ctl job remove`. See `ferrite ctl job`.";
     JobRetrying: "job_retrying", Warning, Cluster, "A continuous backup or a standby is retrying",
@@ -171,6 +175,10 @@ conditions! {
         "Add two more to tolerate a failure.";
     ZonesNotSpread: "zone_dependency", Notice, Cluster, "The cluster would not survive the loss of a zone",
         "Put stores and PD members in three zones, and run `ferrite ctl scheduler location-labels zone,host`.";
+    KeysFenced: "keys_fenced", Notice, Cluster, "Some keys are fenced after a switchover",
+        "Point their applications at the new primary.";
+    Standby: "standby", Notice, Cluster, "The cluster or some of its keys are a standby",
+        "Send writes and admin commands to the primary.";
     JobRunning: "job_running", Notice, Cluster, "A job is running",
         "Keep clients away from its keys. See `ferrite ctl job`.";
 }

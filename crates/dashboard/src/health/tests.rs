@@ -162,6 +162,9 @@ fn health_with(condition: Condition) -> Health {
         BackupFailed | BackupOverdue | AgentMissing | AgentsDisagree | AgentsIdle => {
             c.topology.jobs = serde_json::from_value(serde_json::json!({ "backups": [{ "code": condition.code() }] })).unwrap();
         }
+        SwitchoverUnfinished | ClusterFenced | KeysFenced | Standby => {
+            c.topology.jobs = serde_json::from_value(serde_json::json!({ "roles": [{ "code": condition.code() }] })).unwrap();
+        }
         JobUnfinished => add_job(c, "unfinished", "restore"),
         JobRetrying => {
             let jobs = serde_json::json!({ "running": [{ "id": "1", "kind": "standby", "retrying": "no route" }] });

@@ -91,7 +91,8 @@ async fn create(State(handle): State<Handle>, body: Bytes) -> Page {
         config: request.config.unwrap_or_default(),
         ..CreateKeyspace::default()
     };
-    one(keyspaces(ask(&handle, Request::CreateKeyspace(command)).await?).first())
+    let created = crate::tenants::create_keyspace(&handle, command).await;
+    one(keyspaces(created.map_err(super::error_response)?).first())
 }
 
 #[derive(serde::Deserialize)]

@@ -228,7 +228,8 @@ impl PdPeers for Peers {
             id,
             ..CreateKeyspace::default()
         };
-        self.respond(Request::CreateKeyspace(command), convert::keyspaces).await
+        let created = crate::tenants::create_keyspace(&self.handle, command).await;
+        Ok(Response::new(convert::keyspaces(created.map_err(error::to_status)?)))
     }
 
     async fn list_keyspaces(&self, call: Call<KeyspacesRequest>) -> Result<Response<KeyspacesAnswer>, Status> {

@@ -1,0 +1,85 @@
+//! Rejects the changes to keyspaces, grants and quotas that belong in the primary.
+//!
+//! A follower would undo them in a standby. In fenced keys they would miss the cluster that the applications use.
+
+use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::grant::Scope;
+use proto::ferrite_tenant::{Grant, Policy};
+
+use super::injected_bugs::{self, Bug};
+use super::{Entry, Extent, Role, Roles};
+use crate::Error;
+
+/// Who asks for a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    Admin,
+    /// An admin or a follower of a release before 0.6.0, which send the same requests.
+    OlderRelease,
+}
+
+impl Roles {
+    /// Fails if `change` belongs in another cluster. `policy` is this cluster's.
+    pub fn check_change(&self, change: &Kind, sender: Sender, policy: &Policy) -> Result<(), Error> {
+        // An older follower stores a record without a link before its first change.
+        let is_older_standby = |entry: &Entry| entry.role == Role::Standby && entry.state.link.is_none();
+        if sender == Sender::OlderRelease && self.entries.iter().any(is_older_standby) {
+            return Ok(());
+        }
+        reject(
+            self.entries.iter().find(|entry| self.governs(entry, change, policy)),
+            "; if that cluster is lost, or the change is only for this one, pass --ignore-role to `ferrite ctl`",
+        )
+    }
+
+    /// A new keyspace would take an id that the primary may give to another one, which stops the standby for good.
+    pub fn check_new_keyspace(&self) -> Result<(), Error> {
+        reject(
+            self.entries.iter().find(|entry| self.has_all_tenants(entry)),
+            "; if that cluster is lost, see docs/operate/fail-over.md",
+        )
+    }
+
+    /// Returns true if the primary of `entry` decides what `change` would set.
+    fn governs(&self, entry: &Entry, change: &Kind, policy: &Policy) -> bool {
+        let (is_whole, carried) = (self.has_all_tenants(entry), entry.state.carried.as_ref());
+        let has_moved = |id| entry.role == Role::Fenced && entry.extent == Extent::Keyspace(id);
+        let is_moved = |grant: &Grant| matches!(grant.scope, Some(Scope::Keyspace(id)) if has_moved(id));
+        let is_governed = |changed: &Grant| {
+            let is_selected =
+                |grant: &Grant| grant.name == changed.name && (changed.scope.is_none() || grant.scope == changed.scope);
+            is_moved(changed)
+                || policy.grants.iter().any(|grant| is_moved(grant) && is_selected(grant))
+                || carried.is_some_and(|carried| carried.grants.iter().any(is_selected))
+        };
+        match change {
+            Kind::SetState(_) | Kind::PatchConfig(_) | Kind::Adopt(_) => is_whole,
+            _ if entry.state.link.as_ref().is_some_and(|link| link.skips_grants) => false,
+            Kind::Enforce(_) => is_whole,
+            Kind::Grant(list) | Kind::Revoke(list) => is_whole || list.grants.iter().any(is_governed),
+            Kind::SetQuota(quota) => {
+                let is_carried = |carried: &Policy| carried.keyspaces.iter().any(|keyspace| keyspace.id == quota.keyspace);
+                is_whole || has_moved(quota.keyspace) || carried.is_some_and(is_carried)
+            }
+        }
+    }
+
+    /// Returns true if `entry` belongs to a standby of a whole cluster, or to its switchover.
+    fn has_all_tenants(&self, entry: &Entry) -> bool {
+        // For that, release 0.5.0 stores a record for each kind of data, without a list of carried grants.
+        let is_unlimited = |entry: &&Entry| entry.extent == Extent::Cluster && entry.state.carried.is_none();
+        match &entry.state.link {
+            Some(link) => link.is_whole_cluster,
+            None => is_unlimited(&entry) && self.entries.iter().filter(is_unlimited).count() > 1,
+        }
+    }
+}
+
+fn reject(obstacle: Option<&Entry>, alternative: &str) -> Result<(), Error> {
+    match obstacle {
+        Some(entry) if !injected_bugs::on(Bug::AdminChangesAllowed) => Err(Error::Invalid {
+            reason: format!("{entry}: make this change there{alternative}"),
+        }),
+        _ => Ok(()),
+    }
+}
