@@ -119,8 +119,8 @@ pub enum Error {
     #[error("the log in {location} is incomplete: {reason}; check that its storage is mounted, and was not rolled back")]
     LogLost { location: String, reason: &'static str },
     #[error(
-        "cannot back up a standby continuously, because its keys may hold parts of transactions; follow its source, select \
-         other keys, or run `ferrite ctl promote` first"
+        "cannot back up a standby continuously, because its keys may hold parts of transactions; back up its primary, or \
+         select other keys"
     )]
     Standby,
     #[error("cannot enable the feed of the raw data: {0}; pass --txn to follow only the transactional data")]

@@ -30,6 +30,7 @@ mod point_in_time;
 mod profile;
 mod progress;
 mod range;
+mod role;
 mod rule;
 mod safe_to_stop;
 mod schedule;
@@ -149,6 +150,9 @@ pub struct Args {
     /// Private key of the client certificate (PEM).
     #[arg(long, value_name = "FILE", env = "FERRITE_KEY_PATH", global = true, requires_all = ["ca_path", "cert_path"], help_heading = "Connection")]
     pub key_path: Option<PathBuf>,
+    /// Change grants, quotas and keyspace states even in a standby or a fenced cluster. A standby's follower undoes that.
+    #[arg(long, global = true, hide_short_help = true, help_heading = "Connection")]
+    pub ignore_role: bool,
     /// The defaults, except in tests.
     #[arg(skip = Timings::from_env())]
     pub timings: Timings,
@@ -251,9 +255,10 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         args.keyspace.is_none() || !args.command.destroys_across_keyspaces(),
         "nothing was changed: this command affects all keyspaces, and cannot be limited to one; omit --keyspace"
     );
-    let requirement = tikv::FerriteRequirement::of(&args);
+    let (requirement, site) = (tikv::FerriteRequirement::of(&args), site(&args));
     match (execute(args, load).await, requirement) {
         (Err(error), Some(requirement)) => Err(requirement.explain(error).await),
+        (Err(error), None) => Err(role::explain(&site, error).await),
         (outcome, _) => outcome,
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use base::MonoTime;
 use dashboard::{Client, Repair, Severity, Summary, Verdict};
+use pd::role::Role;
 use serde_json::json;
 
 use super::Args;
@@ -29,8 +30,12 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
             ("broken_links", json!(summary.broken_links)),
             ("zones", json!(summary.zones)),
             ("repair", json!(summary.repair)),
+            ("role", json!(summary.role)),
         ]);
     } else {
+        if let Some(role) = summary.role.as_deref().filter(|role| *role != Role::Primary.name()) {
+            fields.push(("role", json!(role)));
+        }
         fields.extend([
             (
                 "stores",

@@ -97,6 +97,7 @@ pub(crate) struct Link {
     client: TenantsClient<Channel>,
     cluster_id: u64,
     timeout: Duration,
+    ignores_role: bool,
     /// The nodes that a warning has named. A command may make several changes.
     warned: BTreeSet<String>,
     /// A node that may be running has not confirmed a change.
@@ -190,6 +191,7 @@ impl Link {
             client: TenantsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX),
             cluster_id: pd.cluster_id(),
             timeout: args.timeout.0,
+            ignores_role: args.ignore_role,
             warned: BTreeSet::new(),
             is_node_cut_off: false,
         })
@@ -203,7 +205,7 @@ impl Link {
     /// Applies a change. Returns false, after a warning, if a node has not confirmed it.
     pub async fn change(&mut self, kind: Kind) -> anyhow::Result<bool> {
         let request = ChangeRequest {
-            ignores_role: Some(false),
+            ignores_role: Some(self.ignores_role),
             cluster_id: self.cluster_id,
             change: Some(Change {
                 now_ms: 0,

@@ -5,8 +5,9 @@
 
 use backup::{Coverage, Error, Result, span};
 use base::Ts;
+use pd::role::Role;
 use proto::ferrite_backup::{Family, Job, Span};
-use proto::jobs::{PROMOTE, RESTORE, STANDBY};
+use proto::jobs::{RESTORE, STANDBY};
 
 use crate::breaks::{self, Break, History};
 use crate::metadata::Metadata;
@@ -90,8 +91,7 @@ impl Claim {
     pub fn of(job: &Job) -> Option<Claim> {
         match job.kind.as_str() {
             RESTORE => Some(Claim::OpenRestore),
-            STANDBY | PROMOTE => Some(Claim::Fence),
-            _ => None,
+            _ => (Role::of(job) != Role::Primary).then_some(Claim::Fence),
         }
     }
 
@@ -142,6 +142,8 @@ fn is_txn(span: &Span) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proto::jobs::PROMOTE;
+
     use super::*;
 
     fn span(family: Family, text: &'static str) -> Span {

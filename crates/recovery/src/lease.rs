@@ -20,6 +20,7 @@ use backup::{Error, Progress, Result, random_id, redact_urls, span};
 use base::{MonoTime, Timings, Ts, runtime};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pd::role::{Entry, Role, Roles};
 use prost::Message;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::kv_client::KvClient;
@@ -29,7 +30,9 @@ use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use proto::ferrite_backup::{Job, Span};
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FOLLOWERS, Jobs, MIGRATE, PROMOTE, RUNNING, STANDBY, SUCCEEDED, UNFINISHED};
+use proto::jobs::{
+    BACKUP, CONTINUOUS_BACKUP, FOLLOWERS, Jobs, MIGRATE, PROMOTE, RUNNING, STANDBY, SUCCEEDED, SWITCHOVER, UNFINISHED,
+};
 use proto::mvccpb::KeyValue;
 use tokio::sync::Semaphore;
 use tonic::{Code, Response};
@@ -169,7 +172,7 @@ impl<'a> Lease<'a> {
             );
             return Err(Error::Unfinished(reason));
         }
-        if job.kind != STANDBY && job.kind != PROMOTE {
+        if Role::of(&job) == Role::Primary {
             check_no_recovery_point(&predecessors)?;
         }
         let resolved = self.resolved_failures(job.kind == CONTINUOUS_BACKUP).await?;
@@ -438,6 +441,10 @@ pub async fn list(connections: &Connections) -> Result<Jobs> {
     Ok(Jobs::decode(&read(connections).await?.0))
 }
 
+pub async fn roles(connections: &Connections) -> Result<Roles> {
+    Ok(Roles::of(&list(connections).await?))
+}
+
 /// Like [`list`], but a running job that has begun counts as unfinished, and the other running ones are left out.
 pub(crate) async fn recorded(connections: &Connections) -> Result<Jobs> {
     let range = async |channel| KvClient::new(channel).range(Jobs::request()).await;
@@ -456,21 +463,17 @@ pub async fn unfinished(connections: &Connections, spans: &[Span]) -> Result<Vec
 /// Fails if replacing one of the unfinished `jobs` would drop the recovery point of a standby, which may be the only consistent
 /// copy of its source, or the record that explains its fence.
 pub fn check_no_recovery_point(jobs: &[Job]) -> Result<()> {
-    match jobs.iter().find(|job| job.kind == PROMOTE || job.kind == STANDBY) {
-        None => Ok(()),
-        Some(Job {
-            kind,
-            id,
-            recoverable_ts: 0,
-            ..
-        }) if kind == STANDBY => Err(Error::Unfinished(format!(
-            "these keys belong to standby job {id}; give it up with `ferrite ctl job remove {id} --yes`"
-        ))),
-        Some(Job { kind, id, .. }) => Err(Error::Unfinished(format!(
-            "{kind} job {id} has a recovery point for these keys; run `ferrite ctl promote`, or give it up with \
-             `ferrite ctl job remove {id} --yes`"
-        ))),
-    }
+    let Some((Job { kind, id, .. }, entry)) = jobs.iter().find_map(|job| Some((job, Entry::of(job)?))) else {
+        return Ok(());
+    };
+    let claim = if entry.state.source_ts > 0 {
+        "has a recovery point for"
+    } else {
+        "holds"
+    };
+    Err(Error::Unfinished(format!(
+        "{entry}, and {kind} job {id} {claim} these keys; change them in the primary, or see `ferrite ctl status`"
+    )))
 }
 
 /// Returns the promotions of some keys of `spans`, finished or not.
@@ -497,7 +500,7 @@ pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
 }
 
 fn changes_data(job: &Job) -> bool {
-    job.kind != BACKUP && job.kind != CONTINUOUS_BACKUP
+    ![BACKUP, CONTINUOUS_BACKUP, SWITCHOVER].contains(&job.kind.as_str())
 }
 
 /// Returns true if `job` is going to change keys that another job may have changed after `revision`.

@@ -7,8 +7,8 @@ use super::breaks::{Break, History};
 use crate::Error;
 
 /// Rejects a job on fenced keys.
-pub const FENCED: &str = "some of the keys belong to a standby; run `ferrite ctl promote`, or give the standby up with \
-                                 `ferrite ctl job remove`";
+pub const FENCED: &str = "some of the keys belong to a standby or are fenced; change them in the primary, which \
+                          `ferrite ctl status` names";
 
 /// Returns why the transactional keys of `history` cannot be flashed back to `to_ts`.
 pub fn flashback_obstacle(api: ApiVersion, history: &History, to_ts: Ts) -> Option<String> {

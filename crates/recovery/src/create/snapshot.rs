@@ -10,6 +10,7 @@ use backup::stored::{Backup, keyspace_name};
 use backup::{Coverage, Error, Result, span};
 use base::Ts;
 use engine::kv::{self, Range};
+use pd::role::Role;
 use prost::Message;
 use proto::ferrite_backup::{Family, Job, Manifest, Span, StandbyCheckpoint, StandbyPoint};
 use proto::ferrite_raft::RangeEvent;
@@ -42,9 +43,9 @@ impl<'a> Survey<'a> {
         let now = cluster.timestamp().await?;
         let (mut history, mut jobs) = (breaks::list(cluster, spans).await?, lease::list(cluster).await?);
         let mut standbys = lease::recorded(cluster).await?.unfinished;
-        standbys.retain(|job| Claim::of(job) == Some(Claim::Fence));
+        standbys.retain(|job| Role::of(job) != Role::Primary);
         // The keys that a switchover has left behind are in a valid state.
-        for job in standbys.extract_if(.., |job| job.is_switched_over()) {
+        for job in standbys.extract_if(.., |job| Role::of(job) == Role::Fenced) {
             history.ignore_claims(&job.spans);
         }
         for list in [&mut standbys, &mut jobs.unfinished, &mut jobs.succeeded] {
@@ -194,8 +195,8 @@ impl<'a> Survey<'a> {
         let (api, jobs) = (self.cluster.api, self.standbys.as_slice());
         if !Claim::Fence.unrecorded(Claim::Fence.spans(&self.history), jobs).is_empty() {
             return Err(Error::Unfinished(
-                "some of the keys belong to a standby whose recovery point PD has lost; run `migrate --follow` again, or use the \
-                 keys as they are with `ferrite ctl promote --as-is`"
+                "some of the keys belong to a standby whose recovery point PD has lost; run `ferrite ctl standby follow` again \
+                 or, if its source is lost, `ferrite ctl standby promote --as-is`"
                     .to_owned(),
             ));
         }
@@ -221,8 +222,8 @@ impl<'a> Survey<'a> {
         if let Some(found) = self.history.breaks.iter().find(is_damage) {
             let found = found.display(api);
             return Err(Error::Unfinished(format!(
-                "a standby has lost its recovery point because of {found}; let `migrate --follow` catch up, or finish \
-                 `ferrite ctl promote`"
+                "a standby has lost its recovery point because of {found}; let its follower catch up, or repeat an \
+                 interrupted promotion"
             )));
         }
         Ok(points)

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use backup::{Error, Result, span};
 use base::{Ts, runtime};
+use pd::role::Role;
 use proto::ferrite_backup::{Family, Gap, Span};
 use proto::jobs::PROMOTE;
 
@@ -60,10 +61,7 @@ async fn find(cluster: &Cluster, span: &Span, fenced: Vec<Span>) -> Result<Stand
         return Ok(Standbys::default());
     }
     let jobs = lease::recorded(cluster).await?;
-    let standbys = jobs
-        .unfinished
-        .iter()
-        .filter(|job| Claim::of(job) == Some(Claim::Fence) && !job.is_switched_over());
+    let standbys = jobs.unfinished.iter().filter(|job| Role::of(job) == Role::Standby);
     let mut active = Claim::Fence.unrecorded(fenced, &jobs.unfinished);
     active.extend(standbys.filter_map(|job| span::select(span, &job.spans)));
     if span::outside(span, &active).is_empty() {
