@@ -1,6 +1,8 @@
 //! Reads the state of a store's regions from its disk, and checks that the records are consistent. It changes no data. A running
 //! store uses it only for unsafe recovery.
 
+pub mod wire;
+
 use std::collections::BTreeSet;
 
 use base::{PeerId, RegionId, StoreId};
