@@ -22,6 +22,7 @@ pub mod metrics;
 pub mod options;
 pub mod priority;
 pub mod runtime;
+pub mod secret;
 pub mod shutdown;
 pub mod size;
 pub mod stage;

@@ -64,7 +64,7 @@ pub fn flush() -> bool {
 /// Prints the last words of a process to standard error, after its log. Unlike `eprintln!` it does not panic on a full disk, and
 /// it waits no longer than [`flush`] if the log is queued.
 pub fn print_last(text: &str) {
-    let line = format!("{text}\n").into_bytes();
+    let line = format!("{}\n", crate::secret::redact(text)).into_bytes();
     match QUEUE.get() {
         Some(queue) => queue.push(Kind::Ordinary, line),
         None => drop(std::io::stderr().write_all(&line)),

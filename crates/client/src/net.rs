@@ -42,7 +42,7 @@ pub(crate) fn url(dialer: &Dialer, address: &str) -> String {
 /// Builds an endpoint. `address` may use either scheme, but `https` requires TLS to be configured.
 fn endpoint(dialer: &Dialer, address: &str, is_pd_relay: bool) -> Result<Endpoint, Error> {
     let bad = || Error::BadAddress {
-        address: address.to_owned(),
+        address: base::secret::hide(address).to_owned(),
     };
     if address.starts_with("https://") && !dialer.is_secure() {
         return Err(Error::Tls {

@@ -50,7 +50,10 @@ impl Profile {
         match read.and_then(|_| std::path::absolute(&path)) {
             Ok(absolute) => Profile::parse(absolute, &String::from_utf8_lossy(&bytes))
                 .map_err(|reason| ProfileError::Invalid { path, reason }),
-            Err(source) => Err(ProfileError::Read { path, source }),
+            Err(source) => Err(ProfileError::Read {
+                path: base::secret::hide_path(&path).to_owned(),
+                source,
+            }),
         }
     }
 
@@ -124,6 +127,12 @@ mod tests {
         assert_eq!(profile.endpoints, ["a:1", "[::1]:2"]);
         assert_eq!(profile.options().api, Api::V2(Keyspace::Name("shop".into())));
         assert_eq!(parse("endpoints = a:1\n").unwrap().options().api, Api::V1);
+    }
+
+    #[test]
+    fn a_profile_in_place_of_its_path_is_not_quoted() {
+        let error = Profile::load("endpoints = a:1\n-----BEGIN PRIVATE KEY-----\nsecret").unwrap_err();
+        assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
     }
 
     #[test]

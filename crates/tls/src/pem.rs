@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base::WallTime;
+use base::secret::hide_path;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -17,7 +18,7 @@ use crate::certificate::{CertificateInfo, utc};
 /// The size limit of a file. A bundle of all public CAs is about a quarter of this.
 const FILE_MAX: u64 = 1 << 20;
 
-/// A PEM file or PEM text. `Debug` and `Display` never print the text.
+/// A PEM file or PEM text. `Debug` and `Display` never print the text, even if it was given as a path.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Pem {
     /// Reloaded when it changes.
@@ -27,9 +28,9 @@ pub enum Pem {
 }
 
 impl Pem {
-    /// Interprets an option as PEM text if it starts with `-----BEGIN`, and as a path otherwise.
+    /// Interprets an option as PEM text if it contains `-----BEGIN`, and as a path otherwise.
     pub fn from_option(value: &str) -> Pem {
-        if value.trim_start().starts_with("-----BEGIN") {
+        if value.contains("-----BEGIN") {
             Pem::Text(value.as_bytes().into())
         } else {
             Pem::File(value.into())
@@ -49,7 +50,7 @@ impl Pem {
             Pem::Text(text) => return Ok(text.clone()),
             Pem::File(path) => path,
         };
-        let file = path.display().to_string();
+        let file = self.to_string();
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|open| open.take(FILE_MAX + 1).read_to_end(&mut bytes));
         match read {
@@ -171,7 +172,7 @@ impl From<&Path> for Pem {
 impl fmt::Display for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Pem::File(path) => write!(f, "{}", path.display()),
+            Pem::File(path) => write!(f, "{}", hide_path(path).display()),
             Pem::Text(_) => f.write_str("the given text"),
         }
     }
@@ -180,7 +181,7 @@ impl fmt::Display for Pem {
 impl fmt::Debug for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Pem::File(path) => write!(f, "{path:?}"),
+            Pem::File(path) => write!(f, "{:?}", hide_path(path)),
             Pem::Text(text) => write!(f, "text({} bytes)", text.len()),
         }
     }
