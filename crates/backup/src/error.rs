@@ -83,6 +83,10 @@ pub enum Error {
          that, or pass --allow-stale-grants and check `ferrite ctl grants` afterwards"
     )]
     StaleGrants(String),
+    #[error("cannot revoke the certificates that the source has revoked: {0}")]
+    Revocations(String),
+    #[error(transparent)]
+    Level(#[from] base::level::LevelError),
     #[error(
         "the Redis pool with the prefix \"{0}\" has converted raw records during the backup, which could therefore lack their \
          keys; convert the rest with `ferrite-cache-proxy migrate`, or stop the pool's writers, and repeat the command"

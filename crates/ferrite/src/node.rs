@@ -97,6 +97,8 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let security = Security::open(&config.security)?;
     let store_dir = config.server.data_dir.join("store");
     security.tenants.set_data_dir(&config.server.data_dir);
+    security.tenants.revoked().load(&config.server.data_dir)?;
+    tokio::spawn(security.tenants.revoked().clone().keep_saved());
     kv_server::tasks::tenants::recall(&store_dir, &security.tenants);
     if config.server.require_grants {
         security.tenants.assume_enforced();

@@ -153,5 +153,5 @@ impl Session {
 }
 
 fn is_same_caller(a: &Source, b: &Source) -> bool {
-    a.names == b.names && (a.names.is_some() || a.ip == b.ip)
+    a.names() == b.names() && (a.names().is_some() || a.ip == b.ip)
 }

@@ -7,8 +7,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::Context;
+use base::WallTime;
 use tls::authority::{self, Authority, Files};
-use tls::{NodeCertificate, Pem};
+use tls::{Credential, NodeCertificate, Pem};
 
 /// The CA's name. Certificates identify their issuer by this name and its key, so it must not change.
 const AUTHORITY: &str = "ferrite authority";
@@ -81,7 +82,20 @@ impl Issuer {
     }
 
     /// Issues or renews a certificate. Returns its files and its hosts.
-    pub fn issue(&self, Subject { name, hosts }: &Subject, days: u32) -> anyhow::Result<(Files, Vec<String>)> {
+    pub fn issue(&self, subject: &Subject, days: u32) -> anyhow::Result<(Files, Vec<String>)> {
+        self.issue_after(subject, days, WallTime(0))
+    }
+
+    /// Returns the certificate that this directory has issued last for a name, if its file is still there.
+    pub fn latest(&self, name: &str) -> Option<Credential> {
+        Credential::load(&self.dir.join(format!("{name}.pem")).into()).ok()
+    }
+
+    /// Like [`Issuer::issue`]. The certificate counts as later than `after` and than its predecessor, even if the clock is behind.
+    pub fn issue_after(&self, subject: &Subject, days: u32, after: WallTime) -> anyhow::Result<(Files, Vec<String>)> {
+        let Subject { name, hosts } = subject;
+        let after = self.latest(name).map_or(after, |previous| previous.issued_at.max(after));
+        let at = WallTime::now().max(WallTime(after.0.saturating_add(1)));
         let dir = &self.dir;
         let files = Files {
             ca: dir.join("ca.pem"),
@@ -96,7 +110,7 @@ impl Issuer {
         let mut seen = BTreeSet::new();
         hosts.retain(|host| seen.insert(host.clone()));
         let valid = Duration::from_secs(u64::from(days) * 24 * 60 * 60);
-        let issued = self.authority.issue_for(name, &hosts, valid)?;
+        let issued = self.authority.issue_at(name, &hosts, valid, at)?;
         files
             .write_identity(&issued)
             .with_context(|| format!("write to {}", dir.display()))?;

@@ -18,6 +18,7 @@ use std::net::IpAddr;
 use axum::http::{HeaderValue, Method, Request, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use http_guard::AllowedHosts;
+use proto::ferrite_tenant::Certificate;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -264,6 +265,18 @@ impl Permissions {
             _ if caller.is_tenant() && !matches!(rule(), Some(TenantRule::Allowed | TenantRule::Keys)) => deny(Role::Admin),
             _ => Ok(()),
         }
+    }
+}
+
+/// Records the denial of a request with a revoked certificate, and returns the response in the form that its client expects.
+pub(crate) fn deny_revoked(path: &str, caller: &Caller, certificate: &Certificate) -> Response {
+    let reason = caller.deny("connect", crate::revoked::denial(certificate));
+    if is_rpc_path(path) {
+        Status::permission_denied(reason).into_http()
+    } else if path.starts_with(DATA_PREFIX) {
+        data_error(StatusCode::FORBIDDEN, "denied", &reason)
+    } else {
+        forbidden(reason)
     }
 }
 

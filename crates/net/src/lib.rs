@@ -11,6 +11,7 @@ pub mod inline_wake;
 pub mod limits;
 pub mod listen;
 pub mod request_memory;
+pub mod revoked;
 pub mod rpcs;
 pub mod security;
 pub mod tenants;

@@ -64,7 +64,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_GRACE: Duration = Duration::from_secs(5);
 /// A younger connection is not dismissed, so that its client learns the reason and does not reconnect in a tight loop.
 const DISMISS_AFTER: Duration = Duration::from_secs(1);
-/// How long a probe without a certificate may keep its connection.
+/// How long a client without a valid certificate may keep its connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopped listener keeps its second protocol open for running requests. A store that clients cannot reach must not
 /// take part in Raft for long.
@@ -237,42 +237,66 @@ impl Port {
     async fn serve(self: Arc<Self>, io: TcpStream, pending: Slot) {
         // Use a child token, because all waiters on one token share a mutex.
         let (stop, abort) = (self.stop.child_token(), self.abort.child_token());
+        let (port, stopped) = (self.clone(), stop.clone());
         // Boxed, so that it can be dropped once the connection has its slot. It would otherwise absorb an eviction.
-        let mut closed = Box::pin(stop.run_until_cancelled(self.slots.evicted()));
+        let mut closed: BoxFuture<'static, ()> =
+            Box::pin(async move { _ = stopped.run_until_cancelled(port.slots.evicted()).await });
         let connection = tokio::select! {
             begun = Connection::begin(io, self.tls.as_ref(), &abort) => begun,
-            _ = &mut closed => return,
+            () = &mut closed => return,
         };
         // `begin` has logged the reason.
         let Ok(connection) = connection else { return };
-        if self.asks_for_certificates && connection.names.is_none() {
-            // It stays pending, so strangers take no slot from the clients that have a certificate.
-            let probe = http::serve_once(self.served.probes.clone(), connection);
-            tokio::select! {
-                _ = tokio::time::timeout(PROBE_TIMEOUT, probe) => return,
-                _ = closed => return,
+        let permissions = self.served.policy.permissions(self.address.ip(), connection.names());
+        let revoked = self.served.policy.tenants.revoked();
+        let restricted = match connection.certificate.clone() {
+            None if self.asks_for_certificates => http::serve_once(self.served.probes.clone(), connection),
+            Some(certificate) if revoked.contains(&certificate) => {
+                let caller = self.http(&connection, permissions, None).caller;
+                http::serve_denials(connection, caller, certificate)
             }
+            certificate => {
+                let admitted = self
+                    .clone()
+                    .serve_admitted(connection, permissions, (pending, closed), stop, abort);
+                return revoked.guard(certificate, Box::pin(admitted)).await;
+            }
+        };
+        // It stays pending, so strangers take no slot from the clients that have a valid certificate.
+        tokio::select! {
+            _ = tokio::time::timeout(PROBE_TIMEOUT, restricted) => {}
+            () = closed => {}
         }
-        let permissions = self.served.policy.permissions(self.address.ip(), connection.names.as_deref());
+    }
+
+    /// `closed` completes if the connection must give up its `pending` slot.
+    async fn serve_admitted(
+        self: Arc<Self>,
+        connection: Connection,
+        permissions: Permissions,
+        (pending, closed): (Slot, BoxFuture<'static, ()>),
+        stop: CancellationToken,
+        abort: CancellationToken,
+    ) {
         // Tasks of their own, so that the connection's task has nothing more to poll. Dropping the set aborts them.
         let mut closers = JoinSet::new();
         if let Some(dismisses) = self.served.dismisses.clone() {
             closers.spawn(close_after(dismissed(dismisses), stop.clone(), abort.clone()));
         }
-        if let Some(names) = connection.names.clone() {
-            let changed = self.served.policy.roles_changed(names, &permissions);
+        if let Some(names) = connection.names() {
+            let changed = self.served.policy.roles_changed(names.to_vec(), &permissions);
             // The client gets its new roles when it reconnects.
             closers.spawn(close_after(changed, stop.clone(), abort));
         }
         match self.served.extra_protocol.as_ref() {
             Some(extra_protocol) if connection.first_byte() == Some(extra_protocol.first_byte) => {
                 if !permissions.has(extra_protocol.role) {
-                    return warn!(names = ?connection.names, "connection rejected: {}", extra_protocol.role.denial("this protocol"));
+                    return warn!(names = ?connection.names(), "connection rejected: {}", extra_protocol.role.denial("this protocol"));
                 }
                 let _slot = tokio::select! {
                     slot = self.slots.peer(), if extra_protocol.role == Role::Peer => slot,
                     slot = self.slots.other_client(), if extra_protocol.role != Role::Peer => slot,
-                    _ = closed => return,
+                    () = closed => return,
                 };
                 drop(pending);
                 tokio::select! {
@@ -293,7 +317,7 @@ impl Port {
                     Some(gate) => tokio::select! {
                         slot = self.wait_at(&gate) => Some(slot),
                         () = &mut served => return,
-                        _ = closed => return,
+                        () = closed => return,
                     },
                     None => {
                         drop(closed);
@@ -307,14 +331,15 @@ impl Port {
     }
 
     fn http(&self, connection: &Connection, permissions: Permissions, gate: Option<Gate>) -> Http {
-        let auditor = Auditor::new(connection.names.as_deref(), connection.peer, permissions.has(Role::Peer));
+        let auditor = Auditor::new(connection.names(), connection.peer, permissions.has(Role::Peer));
         let identity = Identity::new(
-            connection.names.clone().unwrap_or_default(),
+            connection.names().unwrap_or_default().to_vec(),
             connection.peer.map(|address| address.to_string()).unwrap_or_default(),
             permissions.is_privileged(),
             self.served.policy.tenants.clone(),
             auditor.clone(),
-        );
+        )
+        .with_certificate(connection.certificate.as_deref());
         Http {
             routes: self.served.routes.clone(),
             tikv: self.served.tikv.clone(),

@@ -158,8 +158,10 @@ impl Security {
             authority: authority.clone(),
             identity: Some(identity.clone()),
         };
+        let acceptor = Acceptor::new(&server(required, config.cert_allowed_cn.clone()))?;
+        tenants.set_acceptor(&acceptor);
         Ok(Security {
-            acceptor: Some(Acceptor::new(&server(required, config.cert_allowed_cn.clone()))?),
+            acceptor: Some(acceptor),
             status_acceptor: Some(Acceptor::new(&server(of_status, config.status_allowed_cn()))?),
             dialer: Dialer::new(Some(&client))?.for_peer(),
             client: Some(client),

@@ -25,7 +25,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, Enforcement, Grant, KeyspacePolicy, Policy};
+use proto::ferrite_tenant::{Access, Certificate, Enforcement, Grant, KeyspacePolicy, Policy};
 use proto::keyspacepb::KeyspaceState;
 use tokio::sync::watch;
 
@@ -35,6 +35,7 @@ pub use self::confirm::confirm_server;
 pub use self::key_set::{KeySet, keyspace_of, keyspace_ranges};
 pub use self::regions::{Owner, RegionMask};
 pub use self::rights::{Rights, tidb_etcd_prefix};
+use crate::revoked::Revoked;
 
 /// An empty file in the data directory, which a node creates before the first grant.
 const ANNOUNCED_FILE: &str = "grants-announced";
@@ -53,6 +54,9 @@ struct Shared {
     limits_keyspaces: AtomicBool,
     obstacle: Mutex<Option<&'static str>>,
     data_dir: OnceLock<PathBuf>,
+    revoked: Revoked,
+    /// Has the node's own certificate.
+    acceptor: OnceLock<tls::Acceptor>,
 }
 
 /// One version of the policy, prepared for lookups.
@@ -88,7 +92,26 @@ impl Registry {
 
     /// Applies `policy`, unless a later version is in effect.
     pub fn install(&self, policy: &Policy) {
-        self.replace(|old| (old.is_pending || policy.version > old.policy.version).then(|| old.followed_by(policy)));
+        self.replace(|old| {
+            (old.is_pending || policy.version > old.policy.version).then(|| {
+                self.0.revoked.extend(&policy.revocations);
+                old.followed_by(policy)
+            })
+        });
+    }
+
+    /// The revocations of all policies so far.
+    pub fn revoked(&self) -> &Revoked {
+        &self.0.revoked
+    }
+
+    pub(crate) fn set_acceptor(&self, acceptor: &tls::Acceptor) {
+        self.0.acceptor.get_or_init(|| acceptor.clone());
+    }
+
+    /// Returns the certificate of this node, or `None` without TLS. It looks for changed files.
+    pub fn own_certificate(&self) -> Option<Certificate> {
+        self.0.acceptor.get()?.credential().map(crate::revoked::certificate_of)
     }
 
     /// Enforces grants until a policy turns them off. A node calls this if its disk shows that it has enforced them before, so

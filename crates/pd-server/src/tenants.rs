@@ -1,5 +1,7 @@
 //! `ferrite_tenant.Tenants`: changes grants and quotas, and distributes them to the stores (RFC 18).
 
+mod lockout;
+
 use std::error::Error;
 use std::io;
 use std::pin::pin;
@@ -97,10 +99,10 @@ async fn apply(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::
 #[tonic::async_trait]
 impl Tenants for TenantService {
     async fn change(&self, call: Call<ChangeRequest>) -> Result<Response<ChangeResponse>, Status> {
-        let request = call.into_inner();
+        let (caller, request) = (Caller::of(&call), call.into_inner());
         self.check_cluster(request.cluster_id)?;
         let kind = request.change.and_then(|change| change.kind);
-        let kind = kind.ok_or_else(|| Status::invalid_argument("this version does not support that change"))?;
+        let mut kind = kind.ok_or_else(|| Status::invalid_argument("this version does not support that change"))?;
         if !request.ignores_role.unwrap_or(false) {
             let sender = request.ignores_role.map_or(Sender::OlderRelease, |_| Sender::Admin);
             check_role(&self.handle, &kind, sender).await.map_err(to_status)?;
@@ -109,9 +111,16 @@ impl Tenants for TenantService {
         if starts_enforcement(&kind, self.handle.status().tenants.enforcement()) {
             self.check_can_enforce(&nodes).await?;
         }
+        if let Kind::RevokeCertificates(request) = &mut kind {
+            self.prepare_revocation(request, &caller, &nodes).await?;
+        }
         apply(&self.handle, kind).await.map_err(to_status)?;
         let policy = self.handle.status().tenants.clone();
-        let confirmed = join_all(nodes.iter().map(|node| self.confirm(node, policy.version))).await;
+        let request = ConfirmRequest {
+            version: policy.version,
+            is_query: false,
+        };
+        let confirmed = join_all(nodes.iter().map(|node| self.confirm(node, request))).await;
         let mut response = ChangeResponse {
             enforcement: policy.enforcement,
             ..ChangeResponse::default()
@@ -168,9 +177,28 @@ impl TenantService {
         Ok(stores.chain(members).collect())
     }
 
+    async fn prepare_revocation(&self, request: &mut RevokeCertificates, caller: &Caller, nodes: &[Node]) -> Result<(), Status> {
+        let supported = self
+            .handle
+            .status()
+            .cluster_level
+            .require(ClusterLevel::V0_6, "revoking certificates");
+        supported.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let query = ConfirmRequest {
+            version: 0,
+            is_query: true,
+        };
+        let outcomes = nodes
+            .iter()
+            .zip(join_all(nodes.iter().map(|node| self.confirm(node, query))).await);
+        let running = Vec::from_iter(outcomes.filter_map(|(node, outcome)| Some((node.label.as_str(), outcome.ok()?))));
+        lockout::prepare(request, caller.certificate().as_ref(), &running, base::runtime::wall())
+            .map_err(Status::failed_precondition)
+    }
+
     /// A node that cannot tell tenants from admins would lock both out, and one that is cut off would go on serving everybody.
     async fn check_can_enforce(&self, nodes: &[Node]) -> Result<(), Status> {
-        let outcomes = join_all(nodes.iter().map(|node| self.confirm(node, 0))).await;
+        let outcomes = join_all(nodes.iter().map(|node| self.confirm(node, ConfirmRequest::default()))).await;
         for (node, outcome) in nodes.iter().zip(outcomes) {
             let obstacle = match outcome {
                 Ok(response) if response.obstacle.is_empty() => continue,
@@ -186,15 +214,15 @@ impl TenantService {
         Ok(())
     }
 
-    async fn confirm(&self, node: &Node, version: u64) -> Result<ConfirmResponse, Status> {
-        let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, self.confirm_by_any_path(&node.address, version)).await;
+    async fn confirm(&self, node: &Node, request: ConfirmRequest) -> Result<ConfirmResponse, Status> {
+        let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, self.confirm_by_any_path(&node.address, request)).await;
         confirmed.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")))
     }
 
     /// An error is that of the direct path.
-    async fn confirm_by_any_path(&self, address: &str, version: u64) -> Result<ConfirmResponse, Status> {
-        let mut direct = pin!(self.send_confirm(address, None, version));
-        let relayed = self.confirm_through_stores(strip_scheme(address), version);
+    async fn confirm_by_any_path(&self, address: &str, request: ConfirmRequest) -> Result<ConfirmResponse, Status> {
+        let mut direct = pin!(self.send_confirm(address, None, request));
+        let relayed = self.confirm_through_stores(strip_scheme(address), request);
         match tokio::time::timeout(RELAY_AFTER, &mut direct).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(status)) => tokio::time::timeout(RELAY_AFTER, relayed).await.ok().flatten().ok_or(status),
@@ -205,7 +233,7 @@ impl TenantService {
         }
     }
 
-    async fn confirm_through_stores(&self, target: &str, version: u64) -> Option<ConfirmResponse> {
+    async fn confirm_through_stores(&self, target: &str, request: ConfirmRequest) -> Option<ConfirmResponse> {
         // A store of an older release would confirm in the target's place.
         if self.handle.status().cluster_level < ClusterLevel::V0_6 {
             return None;
@@ -219,7 +247,7 @@ impl TenantService {
         let relays = client::relay::probe::relays_among(views.into_iter().map(|view| view.store).collect());
         let mut attempts = Vec::new();
         for relay in relays.iter().take(RELAYS_MAX) {
-            attempts.push(Box::pin(self.send_confirm(relay, Some(target), version)));
+            attempts.push(Box::pin(self.send_confirm(relay, Some(target), request)));
         }
         if attempts.is_empty() {
             return None;
@@ -227,11 +255,16 @@ impl TenantService {
         Some(select_ok(attempts).await.ok()?.0)
     }
 
-    async fn send_confirm(&self, address: &str, target: Option<&str>, version: u64) -> Result<ConfirmResponse, Status> {
+    async fn send_confirm(
+        &self,
+        address: &str,
+        target: Option<&str>,
+        request: ConfirmRequest,
+    ) -> Result<ConfirmResponse, Status> {
         let endpoint = self.dialer.endpoint(address);
         let endpoint = endpoint.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = TenantNodeClient::new(self.dialer.connect_lazy(endpoint));
-        let request = tls::forwarded_to(target, ConfirmRequest { version });
+        let request = tls::forwarded_to(target, request);
         client.confirm(request).await.map(Response::into_inner)
     }
 }
@@ -249,6 +282,6 @@ fn starts_enforcement(change: &Kind, current: Enforcement) -> bool {
         Kind::Adopt(Adoption { policy, .. }) => {
             current == Enforcement::Unset && policy.as_ref().is_some_and(|saved| saved.enforcement() == Enforcement::On)
         }
-        Kind::Revoke(_) | Kind::SetQuota(_) | Kind::SetState(_) | Kind::PatchConfig(_) => false,
+        Kind::Revoke(_) | Kind::RevokeCertificates(_) | Kind::SetQuota(_) | Kind::SetState(_) | Kind::PatchConfig(_) => false,
     }
 }

@@ -92,8 +92,15 @@ pub fn check_flashback<'a>(stores: impl IntoIterator<Item = &'a Store>) -> Resul
 
 /// Returns `command` in a form that all members at `level` apply identically, or `None` if there is no such form.
 pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
-    let adopts = matches!(&command, Command::Tenants(change) if matches!(change.kind, Some(TenantChange::Adopt(_))));
-    if adopts && ClusterLevel::from(level) < ClusterLevel::V0_5 {
+    let required = match &command {
+        Command::Tenants(change) => match change.kind {
+            Some(TenantChange::Adopt(_)) => Some(ClusterLevel::V0_5),
+            Some(TenantChange::RevokeCertificates(_)) => Some(ClusterLevel::V0_6),
+            _ => None,
+        },
+        _ => None,
+    };
+    if required.is_some_and(|required| ClusterLevel::from(level) < required) {
         return None;
     }
     if level < 2 && requires_level_2(&command) {

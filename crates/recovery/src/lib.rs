@@ -1,5 +1,6 @@
 //! The coordinators of a backup and of a restore. Both can be interrupted at any point, and resume when they are run again.
 
+pub mod access;
 mod cluster;
 mod create;
 mod export;

@@ -11,7 +11,7 @@ use proto::ferrite_backup::restore_pd_client::RestorePdClient;
 use proto::ferrite_backup::{Family, LogTenants, RestoreKeyspaceRequest, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
-use proto::ferrite_tenant::{Change, ChangeRequest, DescribeRequest, Policy};
+use proto::ferrite_tenant::{Change, ChangeRequest, ChangeResponse, DescribeRequest, Policy};
 use proto::keyspacepb::KeyspaceMeta;
 use tonic::Code;
 
@@ -90,6 +90,12 @@ pub fn open_warning(reason: &str) -> String {
 
 /// Applies a change, and returns the running nodes that have not confirmed it.
 pub async fn change(cluster: &Connections, kind: Kind) -> Result<Vec<String>> {
+    let mut changed = send(cluster, kind).await?;
+    changed.unconfirmed.retain(|node| !changed.stopped.contains(node));
+    Ok(changed.unconfirmed)
+}
+
+pub(crate) async fn send(cluster: &Connections, kind: Kind) -> Result<ChangeResponse> {
     let request = ChangeRequest {
         // A job holds the lease of its keys, and has checked their role.
         ignores_role: Some(true),
@@ -99,11 +105,9 @@ pub async fn change(cluster: &Connections, kind: Kind) -> Result<Vec<String>> {
             kind: Some(kind),
         }),
     };
-    let mut changed = cluster
+    cluster
         .call_pd(async |channel| TenantsClient::new(channel).change(request.clone()).await)
-        .await?;
-    changed.unconfirmed.retain(|node| !changed.stopped.contains(node));
-    Ok(changed.unconfirmed)
+        .await
 }
 
 /// Like [`change`], for one that may start enforcement. Fails if a node may still serve every client.

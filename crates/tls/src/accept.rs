@@ -4,15 +4,17 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustls::ServerConfig;
+use rustls::pki_types::{CertificateDer, TrustAnchor};
 use rustls::server::WebPkiClientVerifier;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::certificate::CertificateInfo;
+use crate::credential::authority_id;
 use crate::inspect::same_authority;
 use crate::names::AllowedNames;
 use crate::reload::Reloading;
-use crate::{Check, Error, Pem, provider};
+use crate::{Check, Credential, Error, Pem, provider};
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,10 +44,12 @@ pub struct ServerOptions {
 impl ServerOptions {
     fn load(&self) -> Result<Loaded, Error> {
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+        let mut anchors = Vec::new();
         let builder = match &self.clients {
             ClientAuth::Anonymous => builder.with_no_client_auth(),
             ClientAuth::Optional(authority) | ClientAuth::Required(authority) => {
                 let roots = Arc::new(authority.authorities()?);
+                anchors.clone_from(&roots.roots);
                 let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
                 if matches!(self.clients, ClientAuth::Optional(_)) {
                     verifier = verifier.allow_unauthenticated();
@@ -73,6 +77,7 @@ impl ServerOptions {
                 crate::expiry::of_authority(&chain, &roots.certificates()?)
             }
         };
+        let own = Credential::of_chain(&chain, &anchors);
         let config = builder.with_single_cert(chain, self.key.key()?);
         let mut config = config.map_err(|error| mismatch(&self.certificate, &self.key, &error))?;
         config.alpn_protocols = protocols(&self.protocols);
@@ -80,6 +85,8 @@ impl ServerOptions {
             config: Arc::new(config),
             not_after,
             authority_not_after,
+            own,
+            anchors,
         })
     }
 
@@ -98,6 +105,9 @@ struct Loaded {
     /// The expiry time of the certificate, if it can be parsed.
     not_after: Option<i64>,
     authority_not_after: Option<i64>,
+    own: Option<Credential>,
+    /// The CAs of clients.
+    anchors: Vec<TrustAnchor<'static>>,
 }
 
 /// Accepts TLS connections. Clones share their state.
@@ -156,6 +166,21 @@ impl Acceptor {
         TlsAcceptor::from(self.loaded.current().config.clone()).accept(io)
     }
 
+    /// Identifies a client by the chain of a finished handshake.
+    pub fn identify(&self, chain: &[CertificateDer<'_>]) -> Credential {
+        Credential::of_chain(chain, &self.loaded.current().anchors).unwrap_or_default()
+    }
+
+    /// Identifies the current certificate, if it can be parsed.
+    pub fn credential(&self) -> Option<Credential> {
+        self.loaded.latest().own.clone()
+    }
+
+    /// Returns the CAs of clients, in the form of [`Credential::authority`].
+    pub fn authorities(&self) -> Vec<String> {
+        self.loaded.latest().anchors.iter().map(authority_id).collect()
+    }
+
     /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
     pub fn certificate_expiry(&self) -> Option<i64> {
         self.loaded.latest().not_after
@@ -164,6 +189,12 @@ impl Acceptor {
     /// Like [`Acceptor::certificate_expiry`], for the CA that signed the certificate. `None` if clients are anonymous.
     pub fn authority_expiry(&self) -> Option<i64> {
         self.loaded.latest().authority_not_after
+    }
+}
+
+impl std::fmt::Debug for Acceptor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Acceptor").finish_non_exhaustive()
     }
 }
 

@@ -16,6 +16,7 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 
 use crate::certificate::CertificateInfo;
+use crate::credential::DATED_SERIAL;
 use crate::{ClientOptions, Error, Identity, Pem};
 
 /// The default year of expiry, which no test reaches.
@@ -119,7 +120,18 @@ impl Authority {
     /// # Errors
     /// Fails if a host name is not ASCII.
     pub fn issue_for(&self, name: &str, hosts: &[String], valid: Duration) -> Result<Issued, rcgen::Error> {
+        self.issue_at(name, hosts, valid, WallTime::now())
+    }
+
+    /// Like [`Authority::issue_for`], with this [time of issue](crate::Credential::issued_at).
+    pub fn issue_at(&self, name: &str, hosts: &[String], valid: Duration, at: WallTime) -> Result<Issued, rcgen::Error> {
         let mut params = CertificateParams::new(hosts)?;
+        let mut random = [0; 8];
+        crate::provider()
+            .secure_random
+            .fill(&mut random)
+            .expect("the system has random bytes");
+        params.serial_number = Some([DATED_SERIAL, &at.0.to_be_bytes(), &random].concat().into());
         params.distinguished_name.push(DnType::CommonName, name);
         let now = Duration::from_secs(WallTime::now().seconds());
         params.not_after = date_time_ymd(1970, 1, 1) + now + valid;

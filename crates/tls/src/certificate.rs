@@ -1,4 +1,4 @@
-//! Reads the fields of an X.509 certificate that rustls does not expose: its validity period, common names and hosts.
+//! Reads the fields of an X.509 certificate that rustls does not expose: its serial number, validity period, common names and hosts.
 //!
 //! The DER reader borrows from its input and checks every length against it.
 
@@ -27,6 +27,8 @@ const IP_ADDRESS: u8 = 0x87;
 /// The parsed fields of a certificate. Times are in seconds since the Unix epoch.
 #[derive(Debug, PartialEq, Eq)]
 pub struct CertificateInfo {
+    /// Without the zero byte that DER puts before a set high bit.
+    pub serial: Vec<u8>,
     pub not_before: i64,
     pub not_after: i64,
     /// The common names of the subject. In practice there is one.
@@ -40,16 +42,21 @@ impl CertificateInfo {
     pub fn read(certificate: &[u8]) -> Option<CertificateInfo> {
         let mut body = Der(Der(certificate).take(SEQUENCE)?);
         let mut fields = Der(body.take(SEQUENCE)?);
-        let (first, _) = fields.next()?;
-        if first == VERSION {
-            fields.next()?; // serial number
-        }
+        let serial = match fields.next()? {
+            (VERSION, _) => fields.next()?.1,
+            (_, serial) => serial,
+        };
         fields.take(SEQUENCE)?; // signature algorithm
         fields.take(SEQUENCE)?; // issuer
         let mut validity = Der(fields.take(SEQUENCE)?);
         let (not_before, not_after) = (time(validity.next()?)?, time(validity.next()?)?);
         let common_names = common_names(fields.take(SEQUENCE)?);
         Some(CertificateInfo {
+            serial: serial
+                .strip_prefix(&[0])
+                .filter(|rest| !rest.is_empty())
+                .unwrap_or(serial)
+                .to_vec(),
             not_before,
             not_after,
             common_names,

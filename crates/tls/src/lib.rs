@@ -16,6 +16,7 @@ mod accept;
 pub mod authority;
 mod certificate;
 mod connect;
+mod credential;
 mod dial;
 mod error;
 mod expiry;
@@ -31,6 +32,7 @@ mod watchdog;
 
 pub use accept::{Acceptor, ClientAuth, ServerOptions};
 pub use connect::{ClientOptions, Connector, GRPC_PROTOCOLS, Identity, Pinned};
+pub use credential::Credential;
 pub use dial::{
     Dialer, ENTRY_USER_AGENT, PEER_USER_AGENT, RELAY_USER_AGENT, RELAYED_HEADER, Stream, forwarded_to, register_own_listener,
 };

@@ -13,7 +13,7 @@ const EDGES: &[(&str, &str)] = &[
     ("test-cluster", "testkit"),
     ("config-file", "base"),
     ("tls", "base"),
-    ("issuer", "tls"),
+    ("issuer", "base tls"),
     ("crypto", "base"),
     ("engine", "base crypto proto sync"),
     ("raftstore", "base crypto proto sync engine"),

@@ -22,7 +22,8 @@ use anyhow::{Context, bail};
 use base::{ClusterLevel, KeyRange, MonoTime, SharedLevel, StoreId};
 use engine::Engine;
 use net::tenants::Registry;
-use proto::ferrite_tenant::{Enforcement, Policy, SyncRequest, Usage};
+use proto::ferrite_tenant::{Enforcement, Policy, Revocation, SyncRequest, Usage};
+use proto::revocation;
 use raftstore::shell::RaftStore;
 use storage::ApiVersion;
 use storage::txn::Txn;
@@ -53,6 +54,8 @@ pub struct Enforcer {
     survey: Option<Survey>,
     dir: PathBuf,
     has_marker: bool,
+    /// The version of the policy that PD had last, and revocations of this node that it lacks.
+    lost: Option<(u64, Vec<Revocation>)>,
     /// The [`RaftStore::led_version`] of the regions in `exchange`.
     led_version: Option<u64>,
     reported_at: MonoTime,
@@ -97,6 +100,7 @@ impl Enforcer {
             engine,
             dir: dir.to_owned(),
             has_marker: dir.join(MARKER).exists(),
+            lost: None,
             led_version: None,
             reported_at: MonoTime::now(),
         };
@@ -139,6 +143,7 @@ impl Enforcer {
             store_id: self.store.0,
             was_enforced,
             usage,
+            lost_revocations: self.lost.as_ref().map(|(_, lost)| lost.clone()).unwrap_or_default(),
             ..self.exchange.report(known.policy(), is_numbered)
         };
         let response = self.link.sync_tenants(&mut request, deadline()).await;
@@ -148,6 +153,11 @@ impl Enforcer {
         // The marker and the quotas come first, because installing a policy confirms it.
         self.update_marker(is_on(policy, was_enforced)).await;
         self.registry.install(policy);
+        if self.lost.as_ref().is_none_or(|(version, _)| *version != policy.version) {
+            let mut lost = revocation::missing(&policy.revocations, &self.registry.revoked().list());
+            lost.truncate(revocation::PER_REQUEST_MAX);
+            self.lost = Some((policy.version, lost));
+        }
         Ok(())
     }
 

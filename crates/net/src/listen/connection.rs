@@ -3,12 +3,14 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use base::MonoTime;
 use bytes::{Bytes, BytesMut};
+use proto::ferrite_tenant::Certificate;
 use tls::Acceptor;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
@@ -19,6 +21,7 @@ use tracing::{debug, warn};
 use super::cancelled::Cancelled;
 use super::detached::{Detached, Stream};
 use super::metrics::HANDSHAKES;
+use crate::revoked::certificate_of;
 
 /// The timeout of a TLS handshake, which normally takes two round trips.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
@@ -35,8 +38,8 @@ pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// A connection that is ready to be served.
 pub struct Connection {
     io: Box<dyn Stream>,
-    /// The common names of the client certificate, if there is one.
-    pub(super) names: Option<Vec<String>>,
+    /// The client certificate, if there is one.
+    pub(super) certificate: Option<Arc<Certificate>>,
     pub(super) peer: Option<SocketAddr>,
     /// The bytes that protocol detection has read. The next reads return them first.
     seen: Bytes,
@@ -49,26 +52,22 @@ impl Connection {
     /// connection, which ends all work for it.
     pub async fn begin(io: TcpStream, tls: Option<&Acceptor>, abort: &CancellationToken) -> io::Result<Connection> {
         let peer = io.peer_addr().ok();
-        let (io, names): (Box<dyn Stream>, _) = match tls {
+        let (io, certificate): (Box<dyn Stream>, _) = match tls {
             None => (Box::new(io), None),
             Some(tls) => {
                 let secure = handshake(io, tls, peer).await?;
-                let names = secure
-                    .get_ref()
-                    .1
-                    .peer_certificates()
-                    .and_then(<[_]>::first)
-                    .map(tls::common_names);
-                (Box::new(secure), names)
+                let chain = secure.get_ref().1.peer_certificates().filter(|chain| !chain.is_empty());
+                let certificate = chain.map(|chain| Arc::new(certificate_of(tls.identify(chain))));
+                (Box::new(secure), certificate)
             }
         };
-        Connection::detect(io, names, peer, abort).await
+        Connection::detect(io, certificate, peer, abort).await
     }
 
     /// Like [`Connection::begin`], for a peer that is already authenticated.
     pub(super) async fn detect(
         mut io: Box<dyn Stream>,
-        names: Option<Vec<String>>,
+        certificate: Option<Arc<Certificate>>,
         peer: Option<SocketAddr>,
         abort: &CancellationToken,
     ) -> io::Result<Connection> {
@@ -77,12 +76,17 @@ impl Connection {
         })?;
         Ok(Connection {
             io,
-            names,
+            certificate,
             peer,
             seen,
             // Use a child token, because all waiters on one token share a mutex.
             abort: Cancelled::new(abort.child_token()),
         })
+    }
+
+    /// The common names of the client certificate, if there is one.
+    pub(super) fn names(&self) -> Option<&[String]> {
+        self.certificate.as_ref().map(|certificate| &certificate.names[..])
     }
 
     /// The first byte that the peer sent, until it is read.

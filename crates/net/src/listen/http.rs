@@ -20,6 +20,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
+use proto::ferrite_tenant::Certificate;
 use proto::tikvpb::tikv_server::TikvServer;
 use tls::{Liveness, Watchdog};
 use tokio_util::sync::CancellationToken;
@@ -32,7 +33,7 @@ use super::cancelled::Cancelled;
 use super::coalesce::Coalesced;
 use super::receipts::Receipts;
 use super::{Connection, FORWARDED_HOST, NOT_ADMIN};
-use crate::access::{Permissions, Role, TenantRule};
+use crate::access::{Permissions, Role, TenantRule, deny_revoked};
 use crate::audit::Auditor;
 use crate::rpcs::{self, Rpc};
 use crate::tenants::revocation::Revocation;
@@ -117,6 +118,19 @@ pub(super) fn serve_once(routes: Router, connection: Connection) -> BoxFuture<'s
     serve(handler, connection, stop)
 }
 
+/// Denies every request of a connection with a revoked certificate. Unlike a failed handshake, that gives clients a reason.
+pub(super) fn serve_denials(connection: Connection, caller: Caller, certificate: Arc<Certificate>) -> BoxFuture<'static, ()> {
+    let stop = CancellationToken::new();
+    let answered = stop.clone();
+    let handler: Handler = Box::new(move |request, _| {
+        // The client may have a new certificate for its next connection.
+        answered.cancel();
+        let denial = deny_revoked(request.uri().path(), &caller, &certificate);
+        Box::pin(std::future::ready(Ok(denial.map(Body::new))))
+    });
+    serve(handler, connection, stop)
+}
+
 fn serve(handler: Handler, connection: Connection, stop: CancellationToken) -> BoxFuture<'static, ()> {
     let mut builder = Builder::new(inline_wake::Spawn);
     // The timer enables hyper's 30 s timeout for incomplete request headers.
@@ -187,7 +201,12 @@ impl Http {
     fn admit(&self, request: Request<Body>, rpc: Option<&Rpc>) -> Answer {
         let forwarded = self.forwarded_caller(&request);
         let caller = forwarded.as_ref().unwrap_or(&self.caller);
-        if let Err(rejection) = self.permissions.check(&request, rpc, caller) {
+        // The forwarding node may not know of the revocation yet.
+        let checked = match forwarded.as_ref().and_then(Caller::revoked_certificate) {
+            Some(certificate) => Err(deny_revoked(request.uri().path(), caller, &certificate)),
+            None => self.permissions.check(&request, rpc, caller),
+        };
+        if let Err(rejection) = checked {
             return Box::pin(std::future::ready(Ok(rejection.map(Body::new))));
         }
         let Some(gate) = self.gate.as_ref().filter(|gate| !gate.open.is_cancelled()) else {
@@ -213,7 +232,7 @@ impl Http {
         let identity = peer.on_behalf_of(request.headers().get(FORWARDED)?, |names| {
             self.permissions.are_privileged(names)
         });
-        Some(Caller(Some(Arc::new(identity))))
+        Some(Caller(Some(Arc::new(identity.with_forwarded_certificate(request.headers())))))
     }
 
     /// Stores and PD members also make calls that any client may make. Their user agent identifies them then.

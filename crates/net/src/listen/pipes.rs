@@ -1,6 +1,6 @@
 //! [`Pipes`]: connections within the process, through which a handler calls its own listener on behalf of its caller.
 //!
-//! A pipe has the certificate names and the IP address of the caller's connection, and is checked and audited like that one. It
+//! A pipe has the certificate and the IP address of the caller's connection, and is checked and audited like that one. It
 //! takes no slot, because it has no descriptor. It outlives that connection. At a shutdown it closes last, because running
 //! requests need it.
 
@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock, Weak};
 
 use axum::http::Extensions;
+use proto::ferrite_tenant::Certificate;
 use tokio::io::DuplexStream;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -29,9 +30,15 @@ pub struct Pipes {
 /// What a pipe inherits from a connection. Connections with the same source can share their pipes.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Source {
-    /// The common names of the certificate, if there is one.
-    pub names: Option<Vec<String>>,
+    certificate: Option<Arc<Certificate>>,
     pub ip: Option<IpAddr>,
+}
+
+impl Source {
+    /// The common names of the certificate, if there is one.
+    pub fn names(&self) -> Option<&[String]> {
+        self.certificate.as_ref().map(|certificate| &certificate.names[..])
+    }
 }
 
 impl Pipes {
@@ -42,9 +49,9 @@ impl Pipes {
 
     /// Makes [`Pipes::of`] work for the requests of a connection.
     pub(super) fn offer(port: &Arc<Port>, connection: &Connection, state: &ConnectionState) {
-        let (names, ip) = (connection.names.clone(), connection.peer.map(|peer| peer.ip()));
+        let (certificate, ip) = (connection.certificate.clone(), connection.peer.map(|peer| peer.ip()));
         state.get::<OnceLock<Pipes>>().get_or_init(|| Pipes {
-            source: Arc::new(Source { names, ip }),
+            source: Arc::new(Source { certificate, ip }),
             port: Arc::downgrade(port),
         });
     }
@@ -54,7 +61,12 @@ impl Pipes {
         let port = self.port.upgrade().filter(|port| !port.abort.is_cancelled());
         let port = port.ok_or_else(|| io::Error::new(io::ErrorKind::ConnectionRefused, "the port has stopped"))?;
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-        tokio::spawn(serve(port, self.source.clone(), far));
+        let (revoked, source) = (port.served.policy.tenants.revoked().clone(), self.source.clone());
+        tokio::spawn(async move {
+            revoked
+                .guard(source.certificate.clone(), Box::pin(serve(port, source, far)))
+                .await
+        });
         Ok(Box::new(near))
     }
 }
@@ -62,14 +74,18 @@ impl Pipes {
 async fn serve(port: Arc<Port>, source: Arc<Source>, io: DuplexStream) {
     let (stop, abort) = (CancellationToken::new(), port.abort.child_token());
     let peer = source.ip.map(|ip| SocketAddr::new(ip, 0));
-    let Ok(connection) = Connection::detect(Box::new(io), source.names.clone(), peer, &abort).await else {
+    let Ok(connection) = Connection::detect(Box::new(io), source.certificate.clone(), peer, &abort).await else {
         return;
     };
     let policy = &port.served.policy;
-    let permissions = policy.permissions(port.address.ip(), source.names.as_deref());
+    let permissions = policy.permissions(port.address.ip(), source.names());
     let mut closer = JoinSet::new();
-    if let Some(names) = source.names.clone() {
-        closer.spawn(close_after(policy.roles_changed(names, &permissions), stop.clone(), abort));
+    if let Some(names) = source.names() {
+        closer.spawn(close_after(
+            policy.roles_changed(names.to_vec(), &permissions),
+            stop.clone(),
+            abort,
+        ));
     }
     let extra_protocol = port.served.extra_protocol.as_ref();
     match extra_protocol.filter(|protocol| connection.first_byte() == Some(protocol.first_byte)) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue};
 use base::codec::first_key_from;
 use parking_lot::RwLock;
-use proto::ferrite_tenant::Access;
+use proto::ferrite_tenant::{Access, Certificate};
 use tonic::Status;
 
 use super::{Registry, Rights, Rules};
@@ -16,6 +16,9 @@ use crate::audit::Auditor;
 /// a peer. A PD member of release 0.2.0 overwrites the value with `1`, so what it forwards has no name and therefore no rights.
 pub const FORWARDED: HeaderName = HeaderName::from_static("ferrite-forwarded");
 
+/// Accompanies [`FORWARDED`] with the rest of the caller's certificate, as `AUTHORITY,SERIAL,ISSUED_MS`.
+const CERTIFICATE: HeaderName = HeaderName::from_static("ferrite-certificate");
+
 /// The origin of a request. The default is unrestricted, and stands for a call within the process.
 #[derive(Clone, Default)]
 pub struct Caller(pub(crate) Option<Arc<Identity>>);
@@ -24,6 +27,8 @@ pub struct Caller(pub(crate) Option<Arc<Identity>>);
 pub(crate) struct Identity {
     /// The common names of its certificate.
     names: Vec<String>,
+    /// In the form of the header [`CERTIFICATE`].
+    certificate: Option<HeaderValue>,
     address: String,
     /// Whether it is listed as an admin or a peer.
     is_privileged: bool,
@@ -70,6 +75,23 @@ impl Caller {
         self.0
             .as_ref()
             .is_none_or(|identity| identity.is_admin && !identity.is_tenant())
+    }
+
+    pub fn certificate(&self) -> Option<Certificate> {
+        let identity = self.0.as_ref()?;
+        let mut fields = identity.certificate.as_ref()?.to_str().ok()?.split(',');
+        Some(Certificate {
+            names: identity.names.clone(),
+            authority: fields.next()?.to_owned(),
+            serial: fields.next()?.to_owned(),
+            issued_ms: fields.next()?.parse().ok()?,
+        })
+    }
+
+    /// Returns the caller's certificate if it is revoked.
+    pub(crate) fn revoked_certificate(&self) -> Option<Certificate> {
+        let revoked = Some(self.0.as_ref()?.registry.revoked()).filter(|revoked| !revoked.is_empty())?;
+        self.certificate().filter(|certificate| revoked.contains(certificate))
     }
 
     /// Why the listener that has accepted this caller cannot tell tenants from admins, if it cannot.
@@ -129,6 +151,10 @@ impl Caller {
 
     /// Marks a request as forwarded on behalf of this caller.
     pub fn forward(&self, headers: &mut HeaderMap) {
+        match self.0.as_ref().and_then(|identity| identity.certificate.clone()) {
+            Some(certificate) => headers.insert(CERTIFICATE, certificate),
+            None => headers.remove(CERTIFICATE),
+        };
         let mut value = String::new();
         if let Some(identity) = &self.0 {
             for (at, name) in identity.names.iter().enumerate() {
@@ -163,6 +189,7 @@ impl Identity {
     pub fn new(names: Vec<String>, address: String, is_privileged: bool, registry: Registry, auditor: Arc<Auditor>) -> Identity {
         Identity {
             names,
+            certificate: None,
             address,
             is_privileged,
             is_admin: is_privileged,
@@ -175,6 +202,22 @@ impl Identity {
 
     pub fn with_admin_role(self, is_admin: bool) -> Identity {
         Identity { is_admin, ..self }
+    }
+
+    pub fn with_certificate(self, certificate: Option<&Certificate>) -> Identity {
+        let header = |of: &Certificate| format!("{},{},{}", of.authority, of.serial, of.issued_ms).try_into().ok();
+        Identity {
+            certificate: certificate.and_then(header),
+            ..self
+        }
+    }
+
+    /// Takes the certificate from the headers of a request that a peer has forwarded.
+    pub fn with_forwarded_certificate(self, headers: &HeaderMap) -> Identity {
+        Identity {
+            certificate: headers.get(CERTIFICATE).cloned(),
+            ..self
+        }
     }
 
     /// Returns the caller that this peer names in the header [`FORWARDED`]. A malformed value names none.

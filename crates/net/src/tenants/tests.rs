@@ -25,7 +25,7 @@ fn policy(version: u64, enforcement: Enforcement, grants: Vec<Grant>) -> Policy 
         version,
         enforcement: enforcement.into(),
         grants,
-        keyspaces: Vec::new(),
+        ..Policy::default()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Serves the requests about grants and quotas. [`crate::state`] applies their changes.
 
 use proto::ferrite_tenant::change::Kind;
-use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy};
+use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy, RevokeCertificates};
 use proto::keyspacepb::KeyspaceState;
 
 use super::*;
@@ -27,6 +27,15 @@ impl<T> Machine<T> {
                 if report.was_enforced && self.state.tenants.enforcement() == Enforcement::Unset {
                     // PD has lost its data. The cluster stays closed until an admin grants access again.
                     self.propose(command(Kind::Enforce(Enforcement::On.into())), None, effects);
+                }
+                let mut revocations = proto::revocation::missing(&self.state.tenants.revocations, &report.lost_revocations);
+                revocations.truncate(proto::revocation::PER_REQUEST_MAX);
+                if !revocations.is_empty() {
+                    let lost = RevokeCertificates {
+                        revocations,
+                        ..RevokeCertificates::default()
+                    };
+                    self.propose(command(Kind::RevokeCertificates(lost)), None, effects);
                 }
                 Step::Reply(Reply::TenantSync(Box::new(self.usage.sync(now, report))))
             }

@@ -53,6 +53,8 @@ impl Roles {
                 || carried.is_some_and(|carried| carried.grants.iter().any(is_selected))
         };
         match change {
+            // A standby only adds revocations, so it undoes none.
+            Kind::RevokeCertificates(_) => false,
             Kind::SetState(_) | Kind::PatchConfig(_) | Kind::Adopt(_) => is_whole,
             _ if entry.state.link.as_ref().is_some_and(|link| link.skips_grants) => false,
             Kind::Enforce(_) => is_whole,

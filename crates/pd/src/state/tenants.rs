@@ -7,11 +7,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message;
 use proto::etcdserverpb::DeleteRangeRequest;
 use proto::ferrite_pd::{CreateKeyspace, EtcdCommand, etcd_command};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, Adoption, Change, Enforcement, Grant, KeyspacePolicy, Policy, Quota, SetQuota};
+use proto::ferrite_tenant::{Access, Adoption, Change, Enforcement, Grant, KeyspacePolicy, Policy, Quota, Revocation, SetQuota};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use proto::metapb::Store;
 
@@ -25,6 +26,10 @@ const GRANTS_MAX: usize = 16_384;
 const GRANTS_PER_NAME_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 128;
 const PREFIX_BYTES_MAX: usize = 256;
+/// About 45,000 names, or 23,000 single certificates.
+const REVOCATIONS_BYTES_MAX: usize = 2 << 20;
+/// X.509 allows a common name of 64 characters, of up to four bytes each.
+const REVOCATION_BYTES_MAX: usize = 384;
 
 impl State {
     pub(super) fn change_tenants(&mut self, change: &Change) -> Result<Reply, Error> {
@@ -54,8 +59,10 @@ impl State {
                 let adopted = self.adopt(&mut policy, adoption, change.now_ms / 1000);
                 adopted.inspect_err(|_| self.keyspaces = before)?;
             }
+            Kind::RevokeCertificates(request) => revoke_certificates(&mut policy, &request.revocations)?,
             Kind::PatchConfig(patch) => return Ok(Reply::Keyspaces(vec![self.keyspaces.patch_config(patch)?])),
         }
+        policy.has_only_revocations = policy.is_untouched() && matches!(kind, Kind::RevokeCertificates(_));
         // A PD that is rebuilt without its data must still continue above the version that the stores hold.
         policy.version = change.now_ms.max(policy.version + 1);
         self.tenants = Arc::new(policy);
@@ -236,6 +243,26 @@ fn revoke(policy: &mut Policy, revoked: &Grant) -> Result<(), Error> {
         return Err(invalid(format!(
             "{:?} has no such grant: `ferrite ctl grants` lists them",
             revoked.name
+        )));
+    }
+    Ok(())
+}
+
+fn revoke_certificates(policy: &mut Policy, revocations: &[Revocation]) -> Result<(), Error> {
+    if let Some(bytes) = revocations
+        .iter()
+        .map(Message::encoded_len)
+        .find(|bytes| *bytes > REVOCATION_BYTES_MAX)
+    {
+        return Err(invalid(format!(
+            "a revocation of {bytes} bytes exceeds the limit of {REVOCATION_BYTES_MAX}: check its name"
+        )));
+    }
+    proto::revocation::merge(&mut policy.revocations, revocations);
+    if policy.revocations.iter().map(Message::encoded_len).sum::<usize>() > REVOCATIONS_BYTES_MAX {
+        return Err(invalid(format!(
+            "the list of revoked certificates would exceed {REVOCATIONS_BYTES_MAX} bytes: revoke by name, which replaces the \
+             entries of that name, or change the CA"
         )));
     }
     Ok(())

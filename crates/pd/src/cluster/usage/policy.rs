@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use proto::ferrite_tenant::{Policy, PolicyEdit, Quota};
+use proto::revocation;
 
 /// The limit on the kept edits. A store that is further behind gets the whole policy.
 const EDITS_BYTES_MAX: usize = 64 << 10;
@@ -40,6 +41,8 @@ impl History {
                 enforcement: new.enforcement,
                 grants,
                 keyspaces,
+                revocations: revocation::missing(&old.revocations, &new.revocations),
+                has_only_revocations: new.has_only_revocations,
             }),
             grants_start: of_grants.start as u32,
             grants_end: of_grants.end as u32,
@@ -74,6 +77,8 @@ pub fn apply(mut policy: Policy, edits: Vec<PolicyEdit>) -> Option<Policy> {
     for edit in edits {
         let inserted = edit.inserted.filter(|_| edit.from_version == policy.version)?;
         (policy.version, policy.enforcement) = (inserted.version, inserted.enforcement);
+        policy.has_only_revocations = inserted.has_only_revocations;
+        revocation::merge(&mut policy.revocations, &inserted.revocations);
         splice(&mut policy.grants, edit.grants_start..edit.grants_end, inserted.grants)?;
         splice(
             &mut policy.keyspaces,

@@ -4,8 +4,8 @@ use proto::etcdserverpb::PutRequest;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{
-    Access, Adoption, Change, Enforcement, Grant, GrantList, PatchConfig, Policy, RegionSpace, SetQuota, SetState, SyncRequest,
-    Usage,
+    Access, Adoption, Change, Enforcement, Grant, GrantList, PatchConfig, Policy, RegionSpace, Revocation, RevokeCertificates,
+    SetQuota, SetState, SyncRequest, Usage,
 };
 use proto::keyspacepb::KeyspaceMeta;
 use proto::keyspacepb::KeyspaceState::{self, Archived, Disabled, Enabled, Tombstone};
@@ -234,6 +234,47 @@ fn a_store_that_has_enforced_grants_closes_a_pd_that_has_lost_them() {
         })));
         assert_eq!(bench.machine.status().tenants.enforcement(), expected);
     }
+}
+
+fn revoke_certificates(revocations: Vec<Revocation>) -> Kind {
+    Kind::RevokeCertificates(RevokeCertificates {
+        revocations,
+        ..RevokeCertificates::default()
+    })
+}
+
+#[test]
+fn a_store_returns_revocations_to_a_pd_that_has_lost_them() {
+    let mut bench = cluster(current_store(1, "v2"));
+    let lost = vec![Revocation::of_name("app", 5)];
+    for (level, expected) in [(ClusterLevel::V0_5, Vec::new()), (ClusterLevel::V0_6, lost.clone())] {
+        bench.machine.state.feature_level = level.into();
+        bench.must_ask(Request::Tenants(TenantRequest::Sync(SyncRequest {
+            store_id: 1,
+            lost_revocations: lost.clone(),
+            ..SyncRequest::default()
+        })));
+        assert_eq!(bench.machine.state().tenants.revocations, expected);
+    }
+    assert!(bench.machine.state().tenants.is_untouched());
+    change(&mut bench, grant_shop()).unwrap();
+    change(&mut bench, revoke_certificates(lost)).unwrap();
+    assert!(!bench.machine.state().tenants.is_untouched());
+}
+
+#[test]
+fn a_revocation_by_name_makes_room_in_a_full_list() {
+    let mut bench = cluster(current_store(1, "v2"));
+    bench.machine.state.feature_level = ClusterLevel::V0_6.into();
+    let single = |serial| Revocation {
+        serial: format!("{serial:0300}"),
+        ..Revocation::of_name("app", 5)
+    };
+    change(&mut bench, revoke_certificates((0..6500).map(single).collect())).unwrap();
+    let error = change(&mut bench, revoke_certificates((6500..7000).map(single).collect())).unwrap_err();
+    assert!(error.contains("revoke by name"), "{error}");
+    change(&mut bench, revoke_certificates(vec![Revocation::of_name("app", 5)])).unwrap();
+    assert_eq!(bench.machine.state().tenants.revocations.len(), 1);
 }
 
 #[test]
