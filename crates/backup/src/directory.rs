@@ -3,6 +3,7 @@
 //! If the location has a key, this is where files are encrypted and decrypted. Callers see only plain contents and their sizes.
 
 mod listing;
+mod offset;
 
 use std::sync::Arc;
 

@@ -25,6 +25,17 @@ pub enum Error {
     NotDeleted { location: String, reason: String },
     #[error("{location} changed while it was pruned: {reason}; repeat the command")]
     Changed { location: String, reason: String },
+    #[error("{}", describe_rival(.location, *.rival))]
+    NotOwner { location: String, rival: Rival },
+    #[error(
+        "nothing was pruned, because two copies of the cluster have tried to write to {location}; stop the copy's backups, and \
+         run `ferrite ctl backup claim {location}` in the original"
+    )]
+    Disputed { location: String },
+    #[error("{location} was claimed or replaced while this job wrote to it, so the job must start again")]
+    Reclaimed { location: String },
+    #[error("{location} is the directory of a schedule, a log or other backups; choose a new location, such as one below it")]
+    NotForOneBackup { location: String },
     #[error("permission denied for {path}: {reason}")]
     Confined { path: String, reason: &'static str },
     #[error(
@@ -186,6 +197,33 @@ fn describe_busy(kind: &str, subject: &str) -> String {
     format!("a {kind} job{subject} is running on the same keys; {advice}, and see `ferrite ctl job`")
 }
 
+fn describe_rival(location: &str, rival: Rival) -> String {
+    match rival {
+        Rival::Cluster(id) => {
+            format!("{location} belongs to cluster {id}; choose a new location, or another name for a schedule")
+        }
+        Rival::Copy => format!(
+            "another copy of this cluster has written to {location}, or this cluster's disks were rolled back; in a copy, choose a \
+             new location; in the original, run `ferrite ctl backup claim {location}`"
+        ),
+        Rival::Original => format!(
+            "this cluster has started at new addresses since it last wrote to {location}; in a copy, choose a new location; after \
+             a move, run `ferrite ctl backup schedule resume --moved`"
+        ),
+    }
+}
+
+/// Who owns a directory instead of this cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rival {
+    /// The cluster with this ID.
+    Cluster(u64),
+    /// A cluster with the same ID and another history.
+    Copy,
+    /// The cluster at this one's former addresses, if it still exists.
+    Original,
+}
+
 /// Why a file cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Defect {
@@ -235,6 +273,11 @@ impl Error {
             Error::Rpc { message, .. } => message.contains(CREDENTIALS_EXPIRED),
             _ => false,
         }
+    }
+
+    /// Returns true if the storage has rejected a request for lack of a permission.
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Error::Storage { reason, .. } if reason.contains("403 Forbidden") || reason.contains("Permission denied"))
     }
 
     /// Returns true if repeating the step may succeed.
