@@ -14,12 +14,12 @@ use net::random_id;
 use proto::ferrite_rescue::rescue_client::RescueClient;
 use proto::ferrite_rescue::{DigestAnswer, DigestRequest};
 use proto::{metapb, pdpb};
+use recovery::unsafe_recovery::dial;
 use serde_json::json;
-use tonic::transport::Channel;
+use tls::Channel;
 
 use super::inspect::found;
 use super::output::Output;
-use super::unsafe_recovery::dial;
 
 /// The timeout for one region, which may have to elect a leader and then read all its data.
 const REGION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -241,7 +241,7 @@ impl Work<'_> {
             Some(link) => link,
             None => {
                 let known = self.stores.get(&store).context("PD does not know this store")?;
-                let link = dial(self.client.pd(), known).await?;
+                let link = dial(self.client.pd(), known)?;
                 self.links.entry(store).or_insert(link)
             }
         };

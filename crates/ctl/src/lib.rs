@@ -66,7 +66,6 @@ pub use agent::{AgentArgs, check_agent_config, run_agent};
 pub use backup::redact_urls;
 pub use help::with_grouped_help;
 pub use offline::{LoadSettings, Settings};
-pub use unsafe_recovery::remove_failed_stores;
 
 const EXAMPLES: &str = r#"Examples:
   ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN work in input and output

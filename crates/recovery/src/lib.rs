@@ -21,6 +21,7 @@ pub mod scheduled;
 pub mod schedules;
 mod site;
 pub mod tenants;
+pub mod unsafe_recovery;
 
 pub use backup::Selection;
 use backup::remote::history;

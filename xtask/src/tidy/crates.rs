@@ -30,7 +30,7 @@ const EDGES: &[(&str, &str)] = &[
     ("copr", "base copr-expr"),
     ("rocksdb-table", ""),
     ("backup", "base crypto proto engine txn pd client storage rocksdb-table"),
-    ("recovery", "base crypto config-file proto tls engine txn pd client storage backup"),
+    ("recovery", "base crypto config-file proto tls engine raftstore txn pd client storage backup"),
     ("kv-server", "base proto tls http-guard engine raftstore txn feed pd client net storage copr backup"),
     ("pd-server", "base proto tls http-guard engine raftstore txn pd client net storage"),
     ("dashboard", "base crypto proto tls raftstore pd net storage kv-server pd-server"),

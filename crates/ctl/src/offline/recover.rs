@@ -11,7 +11,8 @@ use net::random_id;
 use proto::metapb::{Peer, Region};
 use raftstore::offline::Facts;
 use raftstore::region;
-use raftstore::unsafe_recovery::{Choice, Fork, Plan, Quarantines, Side, Step, UnsafeRecovery, UnsafeRecoveryError, plan};
+use raftstore::unsafe_recovery::{Choice, Fork, Plan, Side, Step, UnsafeRecovery, UnsafeRecoveryError};
+use recovery::unsafe_recovery::Loss;
 use serde_json::json;
 
 use super::report::{Report, reported};
@@ -31,7 +32,7 @@ const ROUNDS_MAX: usize = 16;
 #[derive(Debug, clap::Args)]
 pub struct RecoverArgs {
     #[command(flatten)]
-    loss: Loss,
+    flags: LossArgs,
     /// Output of `ferrite ctl offline report` for the surviving stores on other machines.
     #[arg(long, value_name = "FILE", value_delimiter = ',')]
     reports: Vec<PathBuf>,
@@ -41,8 +42,8 @@ pub struct RecoverArgs {
 }
 
 /// The lost stores and the recovery options, for both offline and online recovery.
-#[derive(Debug, clap::Args)]
-pub struct Loss {
+#[derive(Debug, Default, clap::Args)]
+pub struct LossArgs {
     /// Ids of the permanently lost stores. In a running cluster they must have been unreachable for 20 s, and the list
     /// can be omitted if a store's disk was rolled back.
     #[arg(long, value_name = "ID", value_delimiter = ',')]
@@ -61,40 +62,19 @@ pub struct Loss {
     pub yes: bool,
 }
 
-impl Loss {
-    /// The confirmed loss of these stores, with the default options.
-    pub fn confirmed(lost_stores: Vec<u64>) -> Loss {
+impl LossArgs {
+    pub fn loss(&self) -> Loss {
         Loss {
-            lost_stores,
-            keep_stores: Vec::new(),
-            give_up_merges: false,
-            leave_out: Vec::new(),
-            yes: true,
+            lost: self.lost_stores.iter().copied().map(StoreId).collect(),
+            keep: self.keep_stores.iter().copied().map(StoreId).collect(),
+            gives_up_merges: self.give_up_merges,
+            leave_out: self.leave_out.iter().copied().collect(),
         }
-    }
-
-    /// The stores that are lost.
-    pub fn stores(&self) -> BTreeSet<StoreId> {
-        self.lost_stores.iter().copied().map(StoreId).collect()
-    }
-
-    /// Makes a plan from the reports of the surviving stores.
-    pub fn plan(&self, left: &[(StoreId, Vec<Facts>)], quarantines: &Quarantines) -> anyhow::Result<Plan> {
-        let mut plan = plan(left, &self.stores(), quarantines, self.give_up_merges)?;
-        plan.steps.retain(|step| !self.leave_out.contains(&step.best.region.id));
-        plan.forks
-            .retain(|fork| !fork.replicas.iter().any(|facts| self.leave_out.contains(&facts.region.id)));
-        plan.recovered.retain(|region| !self.leave_out.contains(&region.id));
-        Ok(plan)
-    }
-
-    pub fn keep(&self) -> Vec<StoreId> {
-        self.keep_stores.iter().copied().map(StoreId).collect()
     }
 
     /// Prints the plan. Returns false if a fork has no side to keep, in which case nothing must be changed.
     pub fn show(&self, plan: &Plan, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
-        let (form, keep) = (out.form, &self.keep());
+        let (form, keep) = (out.form, &self.loss().keep);
         out.table(plan.steps.iter().map(|step| row(step, form)).collect())?;
         out.table(plan.forks.iter().flat_map(|fork| fork_rows(fork, keep, form)).collect())?;
         print_notes(plan, form);
@@ -198,8 +178,8 @@ impl Survivors {
             stores.push((disk.id, disk.facts()?));
         }
         let quarantines = self.rollbacks.iter().map(|(store, rollback)| (*store, rollback.quarantine()));
-        let mut plan = args.loss.plan(&stores, &quarantines.collect())?;
-        let listed: BTreeSet<StoreId> = stores.iter().map(|(store, _)| *store).chain(args.loss.stores()).collect();
+        let mut plan = args.flags.loss().plan(&stores, &quarantines.collect())?;
+        let listed: BTreeSet<StoreId> = stores.iter().map(|(store, _)| *store).chain(args.flags.loss().lost).collect();
         for step in &mut plan.steps {
             let rollback = self.rollbacks.get(&step.best.store);
             if let Some(reason) = rollback.and_then(|rollback| rollback.rejection(&step.best, &listed)) {
@@ -218,13 +198,13 @@ pub fn recover(
 ) -> anyhow::Result<bool> {
     let survivors = Survivors::open(args, open)?;
     let first = survivors.plan(args)?;
-    if !args.loss.show(&first, out)? {
-        return Ok(!args.loss.yes);
+    if !args.flags.show(&first, out)? {
+        return Ok(!args.flags.yes);
     }
     if first.is_finished() {
-        return Ok(!args.loss.yes || first.holes.is_empty());
+        return Ok(!args.flags.yes || first.holes.is_empty());
     }
-    if !args.loss.yes {
+    if !args.flags.yes {
         eprintln!("nothing was changed: pass --yes to confirm");
         return Ok(true);
     }
@@ -235,8 +215,8 @@ pub fn recover(
         plan.steps.retain(|step| !failed.contains(&step.best.id()));
         plan.forks
             .retain(|fork| !fork.replicas.iter().any(|facts| failed.contains(&facts.id())));
-        if !execute(&survivors, &plan.next_round(&args.loss.keep()), &mut failed)? {
-            return Ok(report_remaining(&survivors.plan(args)?, &args.loss, out.form));
+        if !execute(&survivors, &plan.next_round(&args.flags.loss().keep), &mut failed)? {
+            return Ok(report_remaining(&survivors.plan(args)?, &args.flags.loss(), out.form));
         }
     }
     bail!("not finished after {rounds} rounds; run `ferrite ctl offline check`")
@@ -371,7 +351,7 @@ pub(crate) fn print_notes(plan: &Plan, form: Form) {
 
 /// Reports the steps that cannot be done on this machine. Returns true if there are none.
 fn report_remaining(left: &Plan, loss: &Loss, form: Form) -> bool {
-    for step in &left.next_round(&loss.keep()) {
+    for step in &left.next_round(&loss.keep) {
         let what = match &step.choice {
             Choice::Rejected(reason) => reason.clone(),
             Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } | Choice::Stop { store } | Choice::Discard { store } => {

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use client::KeyRange;
 use proto::ferrite_rescue::ScanReplicaRequest;
 use raftstore::region;
+use recovery::unsafe_recovery::{dial, report};
 
 use super::{Chunk, Cluster, Record, Totals};
-use crate::unsafe_recovery::{dial, report};
 
 /// The mode and the keyspace that precede a key on API V2.
 const PREFIX_BYTES: usize = 4;
@@ -41,10 +41,7 @@ pub(super) async fn copy(
     replicas.retain(|facts| region::overlap(&facts.region, &wanted));
     replicas.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
     let now = cluster.expiry_clock().await?.time_of(pd.timestamp().await?).seconds();
-    let (mut link, mut totals) = (
-        dial(pd, &store).await?.max_decoding_message_size(usize::MAX),
-        Totals::default(),
-    );
+    let (mut link, mut totals) = (dial(pd, &store)?.max_decoding_message_size(usize::MAX), Totals::default());
     for facts in replicas {
         let (id, mut locks, mut next) = (facts.id(), 0, Some(start.clone()));
         while let Some(start) = next {

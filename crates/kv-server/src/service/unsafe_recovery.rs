@@ -27,7 +27,7 @@ use proto::ferrite_rescue::{
 use proto::metapb::StoreState;
 use raftstore::data::digest;
 use raftstore::offline::wire::to_wire;
-use raftstore::offline::{self, Facts, State};
+use raftstore::offline::{self, Facts};
 use raftstore::region::quarantine::Quarantine;
 use raftstore::shell::RaftStore;
 use raftstore::unsafe_recovery::{RecoveryStep, lost_voters};

@@ -100,7 +100,11 @@ fn write_report(dir: &TempDir) -> PathBuf {
 /// Runs `unsafe-recover --yes`.
 fn run(lost: &[u64], dirs: &[&TempDir], reports: Vec<PathBuf>) -> anyhow::Result<bool> {
     let args = RecoverArgs {
-        loss: Loss::confirmed(lost.to_vec()),
+        flags: LossArgs {
+            lost_stores: lost.to_vec(),
+            yes: true,
+            ..LossArgs::default()
+        },
         reports,
         data_dirs: dirs.iter().map(|dir| dir.path().to_owned()).collect(),
     };

@@ -14,6 +14,7 @@ use client::{ClientOptions, RawClient};
 use parking_lot::Mutex;
 use pd_server::gc_driver::LocalPdEndpoint;
 use pd_server::http_api::Json;
+use recovery::unsafe_recovery::{Notice, remove_failed_stores};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -131,7 +132,8 @@ impl Recovery {
             ..ClientOptions::default()
         };
         let client = RawClient::connect(std::slice::from_ref(&self.endpoint.address), options).await?;
-        let progress = |step: String| {
+        let progress = |notice: Notice| {
+            let step = notice.to_string();
             warn!(step, "unsafe recovery");
             if let Some(stage) = self
                 .stages
@@ -142,7 +144,7 @@ impl Recovery {
                 stage.details.push(step);
             }
         };
-        ctl::remove_failed_stores(&client, lost, &progress).await
+        Ok(remove_failed_stores(client.pd(), lost, &progress).await?)
     }
 
     fn end(&self, result: &str) {

@@ -1,0 +1,370 @@
+//! [`Recovery`]: recovers regions that have lost a majority of their voters or have forked, in a running cluster.
+//!
+//! It queries every surviving store, makes a plan, and sends it to the stores. It keeps no state, so it can be interrupted and
+//! repeated.
+
+mod calls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use base::{RegionId, StoreId, runtime};
+use client::Pd;
+use futures::StreamExt;
+use proto::ferrite_pd::schedule::Kind;
+use proto::ferrite_rescue::{DigestRequest, GoOnRequest, ResolveForkRequest};
+use proto::metapb::{Region, Store, StoreState};
+use raftstore::offline::Facts;
+use raftstore::region;
+use raftstore::region::quarantine::Quarantine;
+use raftstore::unsafe_recovery::{Plan, PlanError, Quarantines, RecoveryStep, Step, plan};
+
+use self::calls::{change_store, within};
+pub use self::calls::{dial, report};
+
+/// The interval between queries of the stores.
+const PAUSE: Duration = Duration::from_millis(500);
+/// How long the command retries without progress. A region may first have to notice that its leader is gone.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of one request when the recovery runs inside PD.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const PROBES_IN_FLIGHT: usize = 16;
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("store {0} does not exist")]
+    UnknownStore(u64),
+    #[error("store {0} was removed")]
+    RemovedStore(u64),
+    #[error("store {0} responded at its address")]
+    OtherStore(u64),
+    #[error("store {store} does not respond: start it, or {advice}")]
+    Silent {
+        store: u64,
+        advice: &'static str,
+        source: Box<Error>,
+    },
+    #[error("remove store {0}")]
+    NotRemoved(StoreId, #[source] Box<Error>),
+    #[error("store {0} has failed a step; start or upgrade it, and repeat the command")]
+    Step(u64, #[source] tonic::Status),
+    #[error("PD has no leader; see `ferrite ctl member`")]
+    NoPdLeader,
+    #[error("PD does not know its leader")]
+    NoRegionLeader,
+    #[error("{0}")]
+    Rejected(String),
+    #[error("{0}")]
+    Unfinished(String),
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+    #[error(transparent)]
+    Plan(#[from] PlanError),
+    #[error(transparent)]
+    Rpc(#[from] tonic::Status),
+    #[error(transparent)]
+    Client(#[from] client::Error),
+}
+
+/// The lost stores and the operator's choices, for both offline and online recovery.
+#[derive(Clone, Debug, Default)]
+pub struct Loss {
+    pub lost: BTreeSet<StoreId>,
+    /// Where several sides of a fork have writes of their own, the side of the first of these stores is kept.
+    pub keep: Vec<StoreId>,
+    /// Pending merges are aborted even if the state of their target is unknown.
+    pub gives_up_merges: bool,
+    /// The regions to skip.
+    pub leave_out: BTreeSet<u64>,
+}
+
+impl Loss {
+    /// Makes a plan from the reports of the surviving stores.
+    pub fn plan(&self, left: &[(StoreId, Vec<Facts>)], quarantines: &Quarantines) -> Result<Plan> {
+        let mut plan = plan(left, &self.lost, quarantines, self.gives_up_merges)?;
+        plan.steps.retain(|step| !self.leave_out.contains(&step.best.region.id));
+        plan.forks
+            .retain(|fork| !fork.replicas.iter().any(|facts| self.leave_out.contains(&facts.region.id)));
+        plan.recovered.retain(|region| !self.leave_out.contains(&region.id));
+        Ok(plan)
+    }
+}
+
+pub enum Notice {
+    FailedStores(Vec<u64>),
+    /// This many regions have lost their majority.
+    Planned(usize),
+    Removed(StoreId),
+    Stepped {
+        region: RegionId,
+        store: StoreId,
+        done: &'static str,
+    },
+    GivenUp {
+        region: RegionId,
+        reason: String,
+    },
+}
+
+impl fmt::Display for Notice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Notice::FailedStores(stores) => write!(f, "the failed stores are {stores:?}"),
+            Notice::Planned(count) => write!(f, "{count} regions have lost their majority"),
+            Notice::Removed(store) => write!(f, "store {store} is removed"),
+            Notice::Stepped { region, store, done } => write!(f, "region {region} on store {store}: {done}"),
+            Notice::GivenUp { region, reason } => write!(f, "region {region}: {reason}"),
+        }
+    }
+}
+
+pub struct Recovery<'a> {
+    pub pd: &'a Pd,
+    pub loss: &'a Loss,
+    /// For each request.
+    pub timeout: Duration,
+    pub notify: &'a (dyn Fn(Notice) + Sync),
+}
+
+impl Recovery<'_> {
+    /// Returns the plan, and changes nothing.
+    pub async fn preview(&self) -> Result<Plan> {
+        Ok(self.plan().await?.0)
+    }
+
+    /// Removes the lost stores and recovers the regions. Returns what is left to do; see [`remainder`].
+    pub async fn run(&self) -> Result<Plan> {
+        self.remove_lost().await?;
+        self.recover().await
+    }
+
+    /// Removes the lost stores permanently. A store that is already removed is not an error.
+    async fn remove_lost(&self) -> Result<()> {
+        let known = self.pd.stores(false).await?;
+        for &store in &self.loss.lost {
+            let known = known.iter().find(|one| one.id == store.0);
+            let known = known.ok_or(Error::UnknownStore(store.0))?;
+            if known.state() != StoreState::Tombstone {
+                let removed = change_store(self.pd, Kind::LoseStore(store.0), self.timeout).await;
+                removed.map_err(|error| Error::NotRemoved(store, error.into()))?;
+                (self.notify)(Notice::Removed(store));
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a plan from the reports of all surviving stores.
+    async fn plan(&self) -> Result<(Plan, Quarantines)> {
+        let lost = &self.loss.lost;
+        let all = self.pd.stores(true).await?;
+        let (mut stores, mut quarantines) = (Vec::new(), Quarantines::new());
+        for store in all.iter().filter(|store| !lost.contains(&StoreId(store.id))) {
+            let id = store.id;
+            let facts = report(self.pd, store, self.timeout).await;
+            let (facts, quarantine) = facts.map_err(silent(id, "add it to --lost-stores"))?;
+            stores.push((StoreId(id), facts));
+            if quarantine != Quarantine::default() {
+                quarantines.insert(StoreId(id), quarantine);
+            }
+        }
+        Ok((self.loss.plan(&stores, &quarantines)?, quarantines))
+    }
+
+    /// Plans and executes steps until none is left or none makes progress. Returns the last plan, whose `recovered` has only
+    /// the regions that have not committed an entry since.
+    async fn recover(&self) -> Result<Plan> {
+        let (mut last_progress, mut seen, mut committed) = (runtime::now(), BTreeSet::new(), BTreeSet::new());
+        loop {
+            let (mut plan, quarantines) = self.plan().await?;
+            let (round, stores) = (plan.next_round(&self.loss.keep), self.pd.stores(true).await?);
+            let (mut rejections, before) = (BTreeMap::new(), seen.len() + committed.len());
+            for step in &round {
+                let (id, store) = (step.best.id(), step.best.store);
+                let outcome = self.order(find(&stores, store.0)?, step, &quarantines).await?;
+                let is_new = seen.insert((id, store, outcome.clone()));
+                match outcome {
+                    Ok(done) if is_new => (self.notify)(Notice::Stepped { region: id, store, done }),
+                    Ok(_) => {}
+                    Err(reason) => drop(rejections.insert(id, reason)),
+                }
+            }
+            if plan.is_finished() {
+                plan.recovered.retain(|region| !committed.contains(&region.id));
+                let probes = Vec::from_iter(plan.recovered.iter().map(|region| self.probe(region, &stores)));
+                let outcomes: Vec<_> = futures::stream::iter(probes).buffered(PROBES_IN_FLIGHT).collect().await;
+                for (region, outcome) in plan.recovered.iter().zip(outcomes) {
+                    match outcome {
+                        Ok(()) => committed.extend([region.id]),
+                        Err(error) => drop(rejections.insert(RegionId(region.id), base::log::chain(&error).to_string())),
+                    }
+                }
+                plan.recovered.retain(|region| !committed.contains(&region.id));
+                if plan.recovered.is_empty() {
+                    return Ok(plan);
+                }
+            }
+            if seen.len() + committed.len() > before {
+                last_progress = runtime::now();
+            }
+            let is_hopeless = !round.is_empty() && round.iter().all(|step| step.order().is_err());
+            let timeout = if is_hopeless { RETRY_TIMEOUT / 12 } else { RETRY_TIMEOUT };
+            if runtime::now().since(last_progress) >= timeout {
+                for (region, reason) in rejections {
+                    (self.notify)(Notice::GivenUp { region, reason });
+                }
+                return Ok(plan);
+            }
+            runtime::sleep(PAUSE).await;
+        }
+    }
+
+    /// Commits an entry that changes no data, through the leader to which PD sends clients.
+    async fn probe(&self, recovered: &Region, stores: &[Store]) -> Result<()> {
+        let pd = self.pd;
+        let routed = pd.region_by_id(RegionId(recovered.id)).await?;
+        let is_current = |known: &Region| region::epoch(known).version >= region::epoch(recovered).version;
+        let leader = routed.leader.filter(|_| routed.region.as_ref().is_some_and(is_current));
+        let mut link = dial(pd, find(stores, leader.ok_or(Error::NoRegionLeader)?.store_id)?)?;
+        let request = DigestRequest {
+            cluster_id: pd.cluster_id(),
+            region_id: recovered.id,
+            number: runtime::random().max(1),
+            begins: true,
+            safe_point: 0,
+            is_probe: true,
+        };
+        let refused = within(REQUEST_TIMEOUT, link.digest(request)).await?.refused;
+        if refused.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::Rejected(refused))
+        }
+    }
+
+    /// Sends a step to its store. Returns what the replica has done, or the reason for a rejection.
+    async fn order(&self, store: &Store, step: &Step, quarantines: &Quarantines) -> Result<Result<&'static str, String>> {
+        let (cluster_id, region_id) = (self.pd.cluster_id(), step.best.region.id);
+        let resolve = |discards| ResolveForkRequest {
+            cluster_id,
+            region_id,
+            discards,
+        };
+        let go_on = |above, rolls_back| GoOnRequest {
+            cluster_id,
+            region_id,
+            lost_stores: self.loss.lost.iter().map(|store| store.0).collect(),
+            above,
+            rolls_back,
+            quarantines: quarantines
+                .iter()
+                .map(|(store, quarantine)| (store.0, quarantine.0))
+                .collect(),
+        };
+        let mut link = dial(self.pd, store)?;
+        let (answer, done) = match step.order() {
+            Err(reason) => return Ok(Err(reason.to_owned())),
+            Ok(RecoveryStep::ApplyLog) => (link.go_on(go_on(None, false)).await, "applies its log"),
+            Ok(RecoveryStep::OnlyVoter { above, rolls_back }) => {
+                (link.go_on(go_on(Some(above), rolls_back)).await, "is the only voter")
+            }
+            Ok(RecoveryStep::Stop) => (link.resolve_fork(resolve(false)).await, "has stopped"),
+            Ok(RecoveryStep::Discard) => (link.resolve_fork(resolve(true)).await, "is discarded"),
+        };
+        let refused = answer.map_err(|status| Error::Step(store.id, status))?.into_inner().refused;
+        Ok(if refused.is_empty() { Ok(done) } else { Err(refused) })
+    }
+}
+
+fn find(stores: &[Store], id: u64) -> Result<&Store> {
+    stores.iter().find(|store| store.id == id).ok_or(Error::RemovedStore(id))
+}
+
+/// Describes what [`Recovery::run`] has left to do.
+pub fn remainder(left: &Plan) -> Option<String> {
+    let parts = [
+        (left.steps.len(), "regions were not recovered"),
+        (left.forks.len(), "key ranges have forked; see `ferrite ctl unsafe-recover`"),
+        (
+            left.recovered.len(),
+            "regions have not committed a write; see `ferrite ctl status`, and repeat the command",
+        ),
+        (
+            left.holes.len(),
+            "key ranges have no replica left; `ferrite ctl offline create-region` replaces them with empty regions",
+        ),
+    ];
+    parts
+        .iter()
+        .find(|(count, _)| *count > 0)
+        .map(|(count, what)| format!("{count} {what}"))
+}
+
+/// Runs a whole recovery for `pd-ctl unsafe remove-failed-stores`. If `lost` is empty, the lost stores are those that have
+/// replicas, but that PD does not know or has removed.
+pub async fn remove_failed_stores(pd: &Pd, mut lost: Vec<u64>, notify: &(dyn Fn(Notice) + Sync)) -> Result<()> {
+    let (timeout, are_detected) = (REQUEST_TIMEOUT, lost.is_empty());
+    if are_detected {
+        lost = unlisted_stores(pd).await?;
+    }
+    notify(Notice::FailedStores(lost.clone()));
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let loss = &Loss {
+        lost: lost.into_iter().map(StoreId).collect(),
+        ..Loss::default()
+    };
+    let recovery = Recovery {
+        pd,
+        loss,
+        timeout,
+        notify,
+    };
+    notify(Notice::Planned(recovery.preview().await?.steps.len()));
+    if are_detected {
+        for store in &loss.lost {
+            change_store(pd, Kind::LoseUnknownStore(store.0), timeout).await?;
+        }
+    } else {
+        recovery.remove_lost().await?;
+    }
+    remainder(&recovery.recover().await?).map_or(Ok(()), |remainder| Err(Error::Unfinished(remainder)))
+}
+
+async fn unlisted_stores(pd: &Pd) -> Result<Vec<u64>> {
+    let (listed, mut named) = (pd.stores(true).await?, BTreeSet::new());
+    for store in &listed {
+        let (facts, _) = report(pd, store, REQUEST_TIMEOUT)
+            .await
+            .map_err(silent(store.id, "name it as failed"))?;
+        named.extend(facts.iter().flat_map(|facts| &facts.known.peers).map(|peer| peer.store_id));
+    }
+    named.retain(|id| listed.iter().all(|store| store.id != *id));
+    Ok(named.into_iter().collect())
+}
+
+fn silent(store: u64, advice: &'static str) -> impl Fn(Error) -> Error {
+    move |error| Error::Silent {
+        store,
+        advice,
+        source: error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_without_a_replica_or_a_commit_is_not_done() {
+        let mut left = Plan::default();
+        assert_eq!(remainder(&left), None);
+        left.holes.push(Default::default());
+        assert!(remainder(&left).unwrap().contains("no replica left"));
+        left.recovered.push(Region::default());
+        assert!(remainder(&left).unwrap().contains("not committed"));
+    }
+}
