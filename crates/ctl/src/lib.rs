@@ -2,6 +2,9 @@
 //!
 //! Results go to standard output, as text or (`--json`) as one object per line. Diagnostics go to standard error.
 
+#[macro_use]
+mod pipe;
+
 mod agent;
 mod apply;
 mod backup_key;
@@ -60,6 +63,7 @@ use client::{Api, ClientOptions, Hint, Identity, Keyspace, RawClient, TlsOptions
 use futures::FutureExt;
 
 use output::Output;
+use pipe::{IfClosed, Pipe};
 use text::Form;
 
 pub use agent::{AgentArgs, check_agent_config, run_agent};
@@ -87,7 +91,8 @@ Conventions:
   Spans     300ms, 90s, 10m, 26h, 14d
 
 Each command has its own --help. For troubleshooting, see docs/operate/monitor.md.
-Exit codes: 0 done, 1 no (not found), 2 error."#;
+Exit codes: 0 done, 1 no (not found), 2 error. If the output is a pipe that closes, scan, watch and export stop with 0;
+all other commands run to their end."#;
 
 /// For direct connections to stores, which bypass the client.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -225,6 +230,13 @@ impl Command {
         }
     }
 
+    fn if_output_closes(&self) -> IfClosed {
+        match self {
+            Command::Scan(_) | Command::Watch(_) => IfClosed::Stop,
+            _ => IfClosed::Continue,
+        }
+    }
+
     /// Returns true if [`execute_on_txn_keys`] runs the command.
     fn is_on_txn_keys(&self) -> bool {
         match self {
@@ -263,7 +275,8 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
 }
 
 async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
-    let mut out = Output::new(io::BufWriter::new(io::stdout()), args.json, Form::new(args.hex));
+    let stdout = Pipe(io::stdout(), args.command.if_output_closes());
+    let mut out = Output::new(io::BufWriter::new(stdout), args.json, Form::new(args.hex));
     if args.tuple {
         ensure!(!args.hex, "--tuple and --hex cannot be combined: omit one of them");
         out.form = Form::Tuple { is_utf8: false };
@@ -397,18 +410,17 @@ async fn execute_on_txn_keys(args: &Args, out: &mut Output<impl Write>) -> anyho
     done
 }
 
-/// Flushes the output and returns the exit code. A closed pipe (`| head`) is not an error.
+/// Flushes the output and returns the exit code.
 fn finish(done: anyhow::Result<bool>, mut out: Output<impl Write>) -> anyhow::Result<ExitCode> {
-    // A negative result stays one. Otherwise a rolled-back transaction would look committed.
     let done = done.and_then(|yes| match out.flush() {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+        Err(error) if !pipe::has_reader_left(&error) => Err(error.into()),
         _ => Ok(yes),
     });
     match done {
         Ok(true) => Ok(ExitCode::SUCCESS),
         Ok(false) => Ok(ExitCode::from(1)),
         Err(error) => match error.downcast_ref::<io::Error>() {
-            Some(broken) if broken.kind() == io::ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
+            Some(closed) if pipe::has_reader_left(closed) => Ok(ExitCode::SUCCESS),
             Some(_) => Err(error).context("write to standard output"),
             None => Err(advise(error)),
         },

@@ -163,22 +163,36 @@ fn command_lines() {
     }
 }
 
+/// Ends a command whose reader has left, and which prints `rows` before it finds its negative result.
+fn exit_code_without_reader(command: &str, rows: usize) -> ExitCode {
+    let (_, writer) = io::pipe().expect("a pipe");
+    let pipe = Pipe(writer, parse(command).expect(command).command.if_output_closes());
+    let mut out = Output::new(io::BufWriter::new(pipe), false, Form::Plain);
+    let printed = (0..rows).try_for_each(|row| out.row(vec![("row", row.into())]));
+    finish(printed.map(|()| false).map_err(Into::into), out).expect("no error")
+}
+
 #[test]
-fn a_closed_pipe_is_not_an_error() {
-    let out = || Output::new(Vec::new(), false, Form::Plain);
-    let broken = io::Error::from(io::ErrorKind::BrokenPipe);
-    assert_eq!(finish(Err(broken.into()), out()).expect("no error"), ExitCode::SUCCESS);
-    assert_eq!(finish(Ok(false), out()).expect("no error"), ExitCode::from(1));
-    assert!(finish(Err(io::Error::from(io::ErrorKind::StorageFull).into()), out()).is_err());
+fn only_a_stream_of_data_stops_at_a_closed_pipe() {
+    for command in ["scan", "watch --prefix p"] {
+        assert_eq!(exit_code_without_reader(command, 100_000), ExitCode::SUCCESS, "{command}");
+    }
+    for command in ["txn", "status", "unsafe-recover --yes", "backup verify /backups"] {
+        assert_eq!(exit_code_without_reader(command, 100_000), ExitCode::from(1), "{command}");
+    }
 }
 
 #[test]
 fn a_closed_pipe_does_not_hide_a_negative_result() {
-    let (reader, writer) = io::pipe().expect("a pipe");
-    drop(reader);
-    let mut out = Output::new(io::BufWriter::new(writer), false, Form::Plain);
-    out.row(vec![("outcome", "rolled_back".into())]).expect("it is buffered");
-    assert_eq!(finish(Ok(false), out).expect("no error"), ExitCode::from(1));
+    assert_eq!(exit_code_without_reader("scan", 1), ExitCode::from(1));
+}
+
+#[test]
+fn a_full_disk_and_a_broken_connection_are_errors() {
+    for kind in [io::ErrorKind::StorageFull, io::ErrorKind::BrokenPipe] {
+        let out = Output::new(Vec::new(), false, Form::Plain);
+        assert!(finish(Err(io::Error::from(kind).into()), out).is_err(), "{kind}");
+    }
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Disk;
 use super::rollback::Rollback;
+use crate::pipe::{IfClosed, Pipe};
 use crate::text::Form;
 
 /// The version of the file format. Other versions are rejected.
@@ -243,7 +244,7 @@ impl Report {
 /// Prints the report. It is read by programs, so the output flags do not apply.
 pub fn print(disk: &Disk) -> anyhow::Result<bool> {
     let report = Report::of(disk)?;
-    let mut out = std::io::stdout().lock();
+    let mut out = Pipe(std::io::stdout(), IfClosed::Continue);
     writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?;
     eprintln!("store {}: {} regions", report.store, report.regions.len());
     Ok(true)

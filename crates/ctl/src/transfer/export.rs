@@ -61,7 +61,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     let is_stdout = args.file == Path::new("-") || args.file == Path::new("/dev/stdout");
     let failed = |error: io::Error| {
         if is_stdout {
-            error.into()
+            crate::pipe::of_output(error).into()
         } else {
             anyhow!("cannot write {}: {error}", args.file.display())
         }
