@@ -11,6 +11,7 @@
 //! bounded too. A request whose caller has stopped waiting is skipped, so retries do not queue behind their own predecessors.
 
 pub mod events;
+mod inline;
 mod timestamps;
 mod writer;
 
@@ -25,6 +26,7 @@ use base::{ClusterId, MonoTime, WallTime};
 use parking_lot::{Condvar, Mutex};
 use proto::ferrite_pd::{self as record, GroupBatch, GroupMessage};
 
+pub use self::inline::InlinePd;
 use crate::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};
 use crate::raft::group::{self, Group, NumberedWrite, TICK};
 use crate::raft::log::file::FileLog;
@@ -230,15 +232,12 @@ impl Pd {
         // Bounded by `IN_FLIGHT_MAX` and `MESSAGES_MAX`, as the module documentation explains.
         let (tasks, queue) = mpsc::channel();
         let inbox = handle.inbox.clone();
-        inbox.timestamps.start(machine.state(), tasks.clone());
-        inbox.publish(&machine);
+        inbox.start(machine, tasks.clone());
         *inbox.running.lock() = Some(Running {
             group: identity.group,
             tasks: tasks.clone(),
         });
-        let (writes, log_thread) = writer::start(log, inbox.clone(), tasks.clone());
-        *inbox.driver.lock() = Some(Driver { machine, tasks });
-        inbox.queue.lock().started = true;
+        let (writes, log_thread) = writer::start(log, inbox.clone(), tasks);
         let raft = RaftThread {
             group,
             writes,
@@ -317,6 +316,13 @@ impl Queue {
 }
 
 impl Inbox {
+    fn start(&self, machine: Machine<Callback>, tasks: mpsc::Sender<Task>) {
+        self.timestamps.start(machine.state(), tasks.clone());
+        self.publish(&machine);
+        *self.driver.lock() = Some(Driver { machine, tasks });
+        self.queue.lock().started = true;
+    }
+
     fn push(&self, caller: Option<Weak<()>>, request: Request, callback: Callback) -> Result<(), (Callback, Error)> {
         if self.in_flight.fetch_add(1, Ordering::Relaxed) >= IN_FLIGHT_MAX {
             self.in_flight.fetch_sub(1, Ordering::Relaxed);
