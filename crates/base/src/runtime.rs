@@ -4,20 +4,24 @@
 //! [`enter`], and the same code then runs under virtual time. Without debug assertions the check for a simulator
 //! is a constant, so an optimized build pays nothing for it.
 //!
-//! Code that the simulator runs must not read clocks, sleep or spawn in any other way, and `tokio::select!` must be `biased`.
+//! Code that the simulator runs must not sleep or spawn in any other way, and `tokio::select!` must be `biased`.
 //! List its timers and renewals first, so that busy work cannot starve them.
-//! tokio's channels and locks need no runtime and may be used freely.
+//! tokio's channels and locks need no runtime and may be used freely, and so may [`MonoTime::now`] and [`WallTime::now`].
 
+mod virtual_clock;
+
+use std::any::Any;
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Either, select};
+use futures::future::{BoxFuture, Either, RemoteHandle, select};
 use rand::rngs::OsRng;
 use rand::{RngCore, TryRngCore};
 use tokio::runtime::Handle;
 
+pub use self::virtual_clock::VirtualClock;
 use crate::{MonoTime, WallTime};
 
 /// A single-threaded executor with virtual time.
@@ -30,10 +34,12 @@ pub trait Simulator: Send + Sync {
     fn spawn(&self, task: BoxFuture<'static, ()>);
     /// Counts that a coverage site was reached.
     fn reach(&self, site: &'static str);
-    /// Draws from the seed. A simulator whose code never calls [`random`] need not implement this.
-    fn random(&self) -> u64 {
-        unimplemented!("this simulator has no random numbers")
+    /// What else the simulator replaces, such as the network. [`simulated`] finds each part by its type.
+    fn parts(&self) -> &[Box<dyn Any + Send + Sync>] {
+        &[]
     }
+    /// Draws from the seed.
+    fn random(&self) -> u64;
 }
 
 thread_local!(static SIMULATOR: RefCell<Option<Arc<dyn Simulator>>> = const { RefCell::new(None) });
@@ -97,16 +103,20 @@ impl Spawner {
 }
 
 /// The error of [`timeout`].
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("deadline has elapsed")]
 pub struct Elapsed;
+
+/// The output of a [`task`]. Dropping it cancels the task, and awaiting it passes on the task's panic.
+pub type Task<T> = RemoteHandle<T>;
 
 #[inline]
 pub fn now() -> MonoTime {
-    simulator().map_or_else(MonoTime::now, |simulator| simulator.now())
+    MonoTime::now()
 }
 
 pub fn wall() -> WallTime {
-    simulator().map_or_else(WallTime::now, |simulator| simulator.wall())
+    WallTime::now()
 }
 
 /// Returns a number for IDs and tokens, but not for keys. It comes from the kernel, so two clones of a process get different ones.
@@ -148,6 +158,13 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     Spawner::current().spawn(task);
 }
 
+/// Starts `work`, which runs until it ends or the result is dropped.
+pub fn task<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Task<T> {
+    let (work, output) = work.remote_handle();
+    spawn(work);
+    output
+}
+
 /// Runs `job` on a thread that may block. Returns `None` if it panicked or the runtime is shutting down.
 pub async fn unblock<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -160,6 +177,11 @@ pub fn is_simulated() -> bool {
     simulator().is_some()
 }
 
+/// Returns the simulator's part of type `T`, or `None` in production.
+pub fn simulated<T: Any + Clone>() -> Option<T> {
+    simulator()?.parts().iter().find_map(|part| part.downcast_ref()).cloned()
+}
+
 /// Marks a coverage site: a dangerous moment that a simulator campaign must reach.
 #[inline]
 pub fn reach(site: &'static str) {
@@ -169,9 +191,10 @@ pub fn reach(site: &'static str) {
 }
 
 #[inline(always)]
-fn simulator() -> Option<Arc<dyn Simulator>> {
+pub(crate) fn simulator() -> Option<Arc<dyn Simulator>> {
     if cfg!(debug_assertions) {
-        SIMULATOR.with_borrow(Clone::clone)
+        // The destructor of another thread-local value may read a clock.
+        SIMULATOR.try_with(|current| current.borrow().clone()).ok().flatten()
     } else {
         None
     }

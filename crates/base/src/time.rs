@@ -4,6 +4,8 @@ use std::ops::{Add, Sub};
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::runtime::simulator;
+
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Nanoseconds on a monotonic clock, for leases, deadlines and ticks. Its origin is the start of the process or simulation.
@@ -11,9 +13,12 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 pub struct MonoTime(pub u64);
 
 impl MonoTime {
-    /// Reads the machine's monotonic clock. Only for shells; state machines take time as an argument.
+    /// Reads the machine's monotonic clock, or the simulator's. Only for shells; state machines take time as an argument.
     pub fn now() -> MonoTime {
         static START: OnceLock<u64> = OnceLock::new();
+        if let Some(simulator) = simulator() {
+            return simulator.now();
+        }
         let start = *START.get_or_init(|| read_nanos(STEADY));
         // Start at one second, so that subtracting a short duration does not saturate.
         MonoTime(read_nanos(STEADY).saturating_sub(start) + NANOS_PER_SECOND)
@@ -69,9 +74,12 @@ fn read_nanos(clock: libc::clockid_t) -> u64 {
 pub struct WallTime(pub u64);
 
 impl WallTime {
-    /// Reads the machine's wall clock. Only for shells.
+    /// Reads the machine's wall clock, or the simulator's. Only for shells.
     #[allow(clippy::disallowed_methods)] // the one place where the wall clock is read
     pub fn now() -> WallTime {
+        if let Some(simulator) = simulator() {
+            return simulator.wall();
+        }
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         WallTime(since.as_millis() as u64)
     }

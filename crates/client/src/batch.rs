@@ -1,17 +1,18 @@
 //! Multiplexes requests over one `BatchCommands` stream to a store, and matches responses by request ID.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::Future;
 use std::sync::Arc;
 use std::task::Poll;
 
+use base::runtime;
 use futures::stream;
 use parking_lot::Mutex;
 use proto::tikvpb::tikv_client::TikvClient;
 use proto::tikvpb::{self, batch_commands_request as batch_request, batch_commands_response as batch_response};
+use tls::Channel;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use crate::error::{NeverSent, is_rejection};
@@ -69,7 +70,8 @@ impl InFlight {
         let waiters = std::mem::replace(&mut *self.0.lock(), Err(ended.clone())).unwrap_or_default();
         // A single waiter must be the cause.
         let reported = if waiters.len() == 1 { status } else { ended };
-        for waiter in waiters.into_values() {
+        // In the order of the requests, so that a simulation can be replayed.
+        for waiter in BTreeMap::from_iter(waiters).into_values() {
             drop(waiter.send(Err(reported.clone())));
         }
     }
@@ -95,7 +97,7 @@ impl BatchStream {
     pub fn open(client: TikvClient<Channel>, target: Option<Arc<str>>) -> BatchStream {
         let (waiting, requests) = mpsc::channel(WAITING_MAX);
         let in_flight = InFlight::new();
-        tokio::spawn(run(client, target, requests, in_flight.clone()));
+        runtime::spawn(run(client, target, requests, in_flight.clone()));
         BatchStream { waiting, in_flight }
     }
 

@@ -4,9 +4,9 @@ use std::io;
 use std::time::Duration;
 
 use rustix::net::sockopt;
-use tls::{Dialer, Liveness, Stream};
+use tls::{Channel, Dialer, Liveness, Stream};
 use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::Error;
 
@@ -64,7 +64,7 @@ fn endpoint(dialer: &Dialer, address: &str, is_pd_relay: bool) -> Result<Endpoin
 
 /// Returns a channel to a store that connects on first use and reconnects after failures. Fails only for an invalid address.
 pub(crate) fn to_store(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
-    Ok(dialer.connect_watched(endpoint(dialer, address, false)?, LIVENESS))
+    Ok(dialer.watched_channel(endpoint(dialer, address, false)?, LIVENESS))
 }
 
 /// Like [`to_store`], for a PD member. A relay passes the requests on to its leader.
@@ -75,7 +75,7 @@ pub(crate) fn to_pd(dialer: &Dialer, address: &str, is_relay: bool) -> Result<Ch
         .tcp_keepalive(Some(PD_PROBE_EVERY))
         .tcp_keepalive_interval(Some(PD_PROBE_EVERY))
         .tcp_keepalive_retries(Some(PD_PROBES));
-    Ok(dialer.connect_lazy(endpoint))
+    Ok(dialer.channel(endpoint))
 }
 
 /// Connects to a PD member immediately, for a protocol other than gRPC.
@@ -92,6 +92,8 @@ pub(crate) async fn stream_to_pd(dialer: &Dialer, address: &str) -> io::Result<B
 /// Returns true if a connection can be established.
 pub(crate) async fn reachable(dialer: &Dialer, address: &str) -> bool {
     match endpoint(dialer, address, false) {
+        // A simulated network has no connections, so the next request finds out.
+        Ok(_) if base::runtime::is_simulated() => true,
         Ok(endpoint) => dialer.connect(endpoint).await.is_ok(),
         Err(_) => false,
     }

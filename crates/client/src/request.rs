@@ -7,8 +7,8 @@ use prost::Message;
 use proto::tikvpb::tikv_client::TikvClient;
 use proto::tikvpb::{batch_commands_request as batch_request, batch_commands_response as batch_response};
 use proto::{errorpb, kvrpcpb};
+use tls::Channel;
 use tonic::Status;
-use tonic::transport::Channel;
 
 /// An entry of [`COMMANDS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use crate::call::Call;
 use crate::keys::{KeyRange, Pair, min_end};
 use crate::request::Request;
 use crate::route::Router;
-use crate::{Error, Hint, simulator};
+use crate::{Error, Hint};
 
 /// Scan settings. The default returns all pairs in ascending order.
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +71,7 @@ pub(crate) fn pairs<T: Send + 'static>(pages: impl Pages<T>, cursor: Cursor) -> 
 
 /// Runs `work` in a task that ends when the future is dropped. The simulator has no such tasks, and always keeps polling.
 async fn run_as_task<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Result<T, JoinError> {
-    if simulator::current().is_some() {
+    if base::runtime::is_simulated() {
         return Ok(Box::pin(work).await);
     }
     let mut tasks = JoinSet::new();

@@ -4,8 +4,8 @@
 //! [`TxnClient`](crate::TxnClient) then sends each request to the simulator instead of a connection. Without debug assertions
 //! the check for a simulator is a constant, so applications pay nothing for it.
 //!
-//! Routing, retries and transactions must follow the rules of [`base::runtime`]. Connections, `batch`, the discovery of PD's
-//! leader and watches are not simulated.
+//! This bypasses connections, `batch`, the discovery of PD's leader and watches. The recovery model runs those too, through
+//! [`tls::Network`], so the whole client must follow the rules of [`base::runtime`].
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -11,9 +11,8 @@ use futures::future::{BoxFuture, Either};
 use parking_lot::Mutex;
 use proto::metapb;
 use proto::tikvpb::tikv_client::TikvClient;
-use tls::Dialer;
+use tls::{Channel, Dialer};
 use tonic::Status;
-use tonic::transport::Channel;
 
 use crate::batch::{BATCH_BYTES_MAX, BatchStream};
 use crate::call::Call;
@@ -317,7 +316,7 @@ impl Stores {
         }
         checked.insert(id, now);
         let (pd, options, known, relay) = (self.pd.clone(), self.options.clone(), self.known.clone(), store.relay.clone());
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let stores = pd.stores(true).await.ok()?;
             let meta = stores.iter().find(|store| store.id == id.0)?.clone();
             let target = meta.address.clone();

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use base::{ClusterLevel, MonoTime, Ts};
+use base::{ClusterLevel, MonoTime, Ts, runtime};
 use client::{AbortKind, Api, ClientOptions, GcPolicy, KeyRange, Keyspace, TlsOptions, TxnClient};
 use pd::gc::{Gc, GcStates, Scope};
 use pd::{ClusterRequest, GcRequest, Handle, Liveness, Reply, Request};
@@ -58,7 +58,7 @@ pub async fn run(handle: Handle, reach: LocalPdEndpoint, life: Duration) {
                     info!(safe_point = safe_point.0, locks, "advanced the GC safe point");
                 }
                 pause = PAUSE;
-                tokio::time::sleep(POLL_EVERY).await;
+                runtime::sleep(POLL_EVERY).await;
             }
             Err(error) => {
                 warn!(error = format!("{error:#}"), "failed to advance the GC safe point");
@@ -83,7 +83,7 @@ impl Collector {
     async fn back_off(&self, pause: Duration) {
         let (until, before) = (MonoTime::now() + pause, self.txn_safe_points().await);
         while MonoTime::now() < until && self.txn_safe_points().await == before {
-            tokio::time::sleep(POLL_EVERY).await;
+            runtime::sleep(POLL_EVERY).await;
         }
     }
 

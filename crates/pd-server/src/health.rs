@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, runtime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pd::links::{BrokenLinks, LinkReport};
@@ -107,7 +107,7 @@ pub async fn watch(handle: Handle, latest: LatestSurvey) {
             found.lacking.is_lasting = latest.lacking.count > 0;
             *latest = found;
         }
-        tokio::time::sleep(pause).await;
+        runtime::sleep(pause).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use base::{ClockMap, Ts, WallTime};
+use base::{ClockMap, Ts, WallTime, runtime};
 use futures::StreamExt;
 use pd::Handle;
 use pd::role::{Role, Roles};
@@ -102,7 +102,7 @@ pub async fn watch(handle: Handle) {
     loop {
         // A watch ends when its history is compacted or the member installs a snapshot. The next one reads the current state.
         let _ended = follow(&handle).await;
-        tokio::time::sleep(RETRY_PAUSE).await;
+        runtime::sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -110,7 +110,7 @@ async fn follow(handle: &Handle) -> Result<(), pd::Error> {
     let (revision, all) = (update_metrics(handle).await?, Jobs::request());
     let mut batches = std::pin::pin!(local::watch(handle, (&all.key, &all.range_end), revision + 1, true).await?);
     loop {
-        let events = match tokio::time::timeout(REFRESH_INTERVAL, batches.next()).await {
+        let events = match runtime::timeout(REFRESH_INTERVAL, batches.next()).await {
             Ok(Some(changes)) => changes?.events,
             Ok(None) => return Ok(()),
             Err(_) => Vec::new(),

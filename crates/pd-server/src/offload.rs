@@ -71,7 +71,11 @@ pub(crate) fn stream<T: Send + 'static>(items: impl Stream<Item = T> + Send + 's
 /// Starts `work` on `pd-api`. Dropping the result cancels it.
 fn run<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> impl Future<Output = T> {
     let (task, result) = work.remote_handle();
-    RUNTIME.spawn(task);
+    if base::runtime::is_simulated() {
+        base::runtime::spawn(task);
+    } else {
+        RUNTIME.spawn(task);
+    }
     result
 }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use base::ClusterLevel;
+use base::{ClusterLevel, runtime};
 use futures::future::{join_all, select_ok};
 use net::addr::strip_scheme;
 use net::tenants::{Caller, Registry};
@@ -192,8 +192,7 @@ impl TenantService {
             .iter()
             .zip(join_all(nodes.iter().map(|node| self.confirm(node, query))).await);
         let running = Vec::from_iter(outcomes.filter_map(|(node, outcome)| Some((node.label.as_str(), outcome.ok()?))));
-        lockout::prepare(request, caller.certificate().as_ref(), &running, base::runtime::wall())
-            .map_err(Status::failed_precondition)
+        lockout::prepare(request, caller.certificate().as_ref(), &running, runtime::wall()).map_err(Status::failed_precondition)
     }
 
     /// A node that cannot tell tenants from admins would lock both out, and one that is cut off would go on serving everybody.
@@ -215,7 +214,7 @@ impl TenantService {
     }
 
     async fn confirm(&self, node: &Node, request: ConfirmRequest) -> Result<ConfirmResponse, Status> {
-        let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, self.confirm_by_any_path(&node.address, request)).await;
+        let confirmed = runtime::timeout(CONFIRM_TIMEOUT, self.confirm_by_any_path(&node.address, request)).await;
         confirmed.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")))
     }
 
@@ -223,10 +222,11 @@ impl TenantService {
     async fn confirm_by_any_path(&self, address: &str, request: ConfirmRequest) -> Result<ConfirmResponse, Status> {
         let mut direct = pin!(self.send_confirm(address, None, request));
         let relayed = self.confirm_through_stores(strip_scheme(address), request);
-        match tokio::time::timeout(RELAY_AFTER, &mut direct).await {
+        match runtime::timeout(RELAY_AFTER, &mut direct).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(status)) => tokio::time::timeout(RELAY_AFTER, relayed).await.ok().flatten().ok_or(status),
+            Ok(Err(status)) => runtime::timeout(RELAY_AFTER, relayed).await.ok().flatten().ok_or(status),
             Err(_) => tokio::select! {
+                biased;
                 outcome = direct => outcome,
                 Some(response) = relayed => Ok(response),
             },
@@ -263,7 +263,7 @@ impl TenantService {
     ) -> Result<ConfirmResponse, Status> {
         let endpoint = self.dialer.endpoint(address);
         let endpoint = endpoint.map_err(|error| Status::unavailable(error.to_string()))?;
-        let mut client = TenantNodeClient::new(self.dialer.connect_lazy(endpoint));
+        let mut client = TenantNodeClient::new(self.dialer.channel(endpoint));
         let request = tls::forwarded_to(target, request);
         client.confirm(request).await.map(Response::into_inner)
     }

@@ -10,7 +10,7 @@ use proto::ferrite_agent::{
     Agent, Assignment, Backups, ClaimRequest, Done, Edit, EditRequest, ListRequest, Report, ReportRequest, Schedule, edit,
 };
 use proto::jobs::{CONTINUOUS_BACKUP, Jobs};
-use tonic::transport::Channel;
+use tls::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::{Connections, Site, forget, lease};

@@ -231,12 +231,25 @@ impl Dialer {
         if let Some(open) = &self.open_pipe {
             return open();
         }
+        if base::runtime::is_simulated() {
+            return Err(io::Error::other("a simulated network carries only gRPC"));
+        }
         let tcp = dial(uri).await?;
         prepare(&tcp)?;
         Ok(match &self.connector {
             None => Box::new(Socket(tcp)),
             Some(connector) => Box::new(handshake(connector, uri, tcp, self.liveness).await?),
         })
+    }
+
+    /// Like [`Dialer::connect_lazy`], for code that also runs under a simulator.
+    pub fn channel(&self, endpoint: Endpoint) -> crate::Channel {
+        crate::Channel::new(endpoint, |endpoint| self.connect_lazy(endpoint))
+    }
+
+    /// Like [`Dialer::connect_watched`], for code that also runs under a simulator.
+    pub fn watched_channel(&self, endpoint: Endpoint, liveness: Liveness) -> crate::Channel {
+        crate::Channel::new(endpoint, |endpoint| self.connect_watched(endpoint, liveness))
     }
 
     /// Like [`Dialer::connect_lazy`], and a [`Watchdog`] breaks a connection that is dead. The server must allow pings while idle.

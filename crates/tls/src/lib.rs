@@ -15,6 +15,7 @@ mod accept;
 #[cfg(any(test, feature = "authority"))]
 pub mod authority;
 mod certificate;
+mod channel;
 mod connect;
 mod credential;
 mod dial;
@@ -31,6 +32,7 @@ mod socket;
 mod watchdog;
 
 pub use accept::{Acceptor, ClientAuth, ServerOptions};
+pub use channel::{Channel, Network};
 pub use connect::{ClientOptions, Connector, GRPC_PROTOCOLS, Identity, Pinned};
 pub use credential::Credential;
 pub use dial::{

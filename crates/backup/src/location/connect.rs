@@ -66,8 +66,11 @@ macro_rules! builder {
 }
 
 impl Location {
-    /// Returns a client for the whole bucket or file system.
+    /// Returns a client for the whole bucket or file system. A simulator provides one for all locations.
     pub(super) fn connect(&self) -> Result<Arc<dyn ObjectStore>> {
+        if let Some(bucket) = base::runtime::simulated() {
+            return Ok(bucket);
+        }
         // The HTTP client uses the process's default TLS provider.
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let store = match &self.0 {

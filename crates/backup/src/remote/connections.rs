@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Limits, LimitsRequest};
 use proto::pdpb;
-use tonic::transport::Channel;
+use tls::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::retry::retry;
@@ -120,7 +120,7 @@ impl Connections {
             .http2_keep_alive_interval(interval)
             .keep_alive_timeout(timeout);
         let mut channels = self.channels.lock();
-        Ok(channels.entry(key).or_insert_with(|| dialer.connect_lazy(endpoint)).clone())
+        Ok(channels.entry(key).or_insert_with(|| dialer.channel(endpoint)).clone())
     }
 }
 

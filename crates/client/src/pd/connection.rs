@@ -16,8 +16,7 @@ use proto::ferrite_clock::clock_client::ClockClient;
 use proto::keyspacepb::keyspace_client::KeyspaceClient;
 use proto::pdpb;
 use proto::pdpb::pd_client::PdClient;
-use tls::Dialer;
-use tonic::transport::Channel;
+use tls::{Channel, Dialer};
 use tonic::{Code, Response, Status};
 
 use super::response::{PdResponse, check_header};
@@ -109,7 +108,7 @@ impl Shared {
             .iter()
             .map(|endpoint| net::url(&dialer, endpoint.as_ref()))
             .collect();
-        let jitter = Seeds::new(MonoTime::now().0 ^ (std::process::id() as u64) << 32, Arc::default());
+        let jitter = Seeds::new(runtime::random(), Arc::default());
         let mut call = Call::begin(deadline, &jitter);
         let mut broken = None;
         let (link, cluster_id) = loop {
@@ -218,7 +217,7 @@ impl Shared {
             let link = self.link();
             call.on_try();
             let counted = self.jitter.counters.begin(Command::PD);
-            let response = tokio::time::timeout(call.left(), self.wait_while_leading(&link, request(&link, self.header()))).await;
+            let response = runtime::timeout(call.left(), self.wait_while_leading(&link, request(&link, self.header()))).await;
             counted.end(match &response {
                 Ok(Ok(_)) => RequestOutcome::Ok,
                 Ok(Err(status)) if is_rejection(status) => RequestOutcome::Refused,
@@ -257,7 +256,7 @@ impl Shared {
             self.maybe_check_path(asked);
         }
         let mut response = pin!(response);
-        if let Ok(response) = tokio::time::timeout(CHECK_AFTER, &mut response).await {
+        if let Ok(response) = runtime::timeout(CHECK_AFTER, &mut response).await {
             return response;
         }
         let replaced = async {
@@ -266,10 +265,11 @@ impl Shared {
                 if self.is_replaced(asked).await {
                     break;
                 }
-                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+                runtime::sleep(LEADER_CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
+            biased;
             response = response => response,
             () = replaced => Err(Status::unavailable("the PD leader changed")),
         }
@@ -284,8 +284,8 @@ impl Shared {
             return;
         }
         let (shared, link) = (self.clone(), link.clone());
-        tokio::spawn(async move {
-            let pause = tokio::time::sleep(CHECK_INTERVAL);
+        runtime::spawn(async move {
+            let pause = runtime::sleep(CHECK_INTERVAL);
             if let Some((path, reply)) = probe::check_pd(&shared.direct, shared.cluster_id, &link.path, &link.members).await
                 && path != link.path
                 && Arc::ptr_eq(&link, &shared.link())
@@ -351,7 +351,7 @@ impl Shared {
             }
         };
         // The timeout includes the wait for the lock. The caller reports an expired deadline.
-        let _in_time = tokio::time::timeout(left, looked).await;
+        let _in_time = runtime::timeout(left, looked).await;
     }
 
     /// Returns the addresses of known members and the configured endpoints.
@@ -426,7 +426,7 @@ async fn fetch_members(dialer: &Dialer, address: &str, expected: u64, time: Dura
     let asked = client.get_members(pdpb::GetMembersRequest {
         header: Some(Default::default()),
     });
-    let response = tokio::time::timeout(time, asked).await;
+    let response = runtime::timeout(time, asked).await;
     let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out while asking for the PD leader")));
     let explain = |status: Status| match status.code() {
         Code::Unimplemented => Error::not_pd(address),

@@ -5,8 +5,8 @@ mod line;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Ts;
 use base::runtime::Spawner;
+use base::{Ts, runtime};
 use proto::pdpb;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
@@ -81,7 +81,7 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
         }
         let link = pd.link();
         let response = pd.wait_while_leading(&link, ask(&pd, &link, &mut stream, batch.len() as u32));
-        let outcome = tokio::time::timeout(timeout, response).await;
+        let outcome = runtime::timeout(timeout, response).await;
         timeout = match outcome {
             Ok(_) => RESPONSE_TIME_MAX,
             Err(_) => SLOW_RESPONSE_TIME_MAX.min(2 * timeout),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base::runtime;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -28,7 +29,7 @@ pub async fn race<'a, T>(path: &Path, nodes: &[String], probe: impl Fn(Path) -> 
             }
         };
         let time = if rounds.len() > 0 { HEAD_START } else { Duration::MAX };
-        if let Ok(Some(found)) = tokio::time::timeout(time, success).await {
+        if let Ok(Some(found)) = runtime::timeout(time, success).await {
             return Some(found);
         }
     }
@@ -47,7 +48,7 @@ pub async fn check_pd(dialer: &Dialer, cluster: u64, path: &Path, members: &[Str
 /// Sends one probe along `path`. If a leader responds, returns the path to it and its member list.
 pub async fn pd(dialer: &Dialer, cluster: u64, path: Path) -> Option<(Path, GetMembersResponse)> {
     let mut client = PdClient::new(net::to_pd(dialer, path.first_hop(), path.is_relayed()).ok()?);
-    let asked = tokio::time::timeout(PROBE_TIMEOUT, client.get_members(GetMembersRequest::default()));
+    let asked = runtime::timeout(PROBE_TIMEOUT, client.get_members(GetMembersRequest::default()));
     let (metadata, response, _) = asked.await.ok()?.ok()?.into_parts();
     let leader = response.leader.as_ref()?.client_urls.first()?;
     let found = Path::through(path.first_hop().clone(), leader.clone());
@@ -70,6 +71,6 @@ pub fn relays_among(mut stores: Vec<Store>) -> Vec<String> {
 async fn store(dialer: &Dialer, path: Path) -> Option<Path> {
     let mut client = TikvClient::new(net::to_store(dialer, path.first_hop()).ok()?);
     let request = tls::forwarded_to(path.is_relayed().then_some(&path.target), GetHealthFeedbackRequest::default());
-    let response = tokio::time::timeout(PROBE_TIMEOUT, client.get_health_feedback(request)).await;
+    let response = runtime::timeout(PROBE_TIMEOUT, client.get_health_feedback(request)).await;
     matches!(response, Ok(Ok(_))).then_some(path)
 }

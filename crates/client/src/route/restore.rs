@@ -1,5 +1,6 @@
 //! Asks a region's leader whether a restore is replacing its keys.
 
+use base::runtime;
 use bytes::Bytes;
 use proto::ferrite_feed::ListBreaksRequest;
 use proto::ferrite_feed::feeds_client::FeedsClient;
@@ -28,7 +29,7 @@ impl Router {
                 context: Some(Box::new(context)),
             };
             let mut client = FeedsClient::new(net::to_store(self.pd.dialer(), &store.address)?);
-            let response = tokio::time::timeout(call.left(), client.list_breaks(request)).await;
+            let response = runtime::timeout(call.left(), client.list_breaks(request)).await;
             let listed = match response.map_err(|_| call.deadline_error(None))? {
                 Ok(response) => response.into_inner(),
                 Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => return Ok(false),

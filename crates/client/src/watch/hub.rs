@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
+use base::runtime::{self, Spawner};
 use base::{MonoTime, StoreId, Ts};
 use parking_lot::Mutex;
 use proto::cdcpb::Follower;
 use proto::cdcpb::change_data_client::ChangeDataClient;
 use proto::cdcpb::event::{Event, LogType};
 use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest, ResolvedTs};
-use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -61,7 +61,7 @@ struct Hub {
     /// Notified after each job on a temporary file.
     spilled: Notify,
     /// A watch may be dropped outside the runtime.
-    runtime: Handle,
+    runtime: Spawner,
     stop: CancellationToken,
 }
 
@@ -128,7 +128,7 @@ impl Subscription {
                 .into());
             }
             most = most.max(initialized);
-            has_timed_out = tokio::time::timeout(deadline, self.waker.notified()).await.is_err();
+            has_timed_out = runtime::timeout(deadline, self.waker.notified()).await.is_err();
         }
     }
 
@@ -177,7 +177,7 @@ impl HubSlot {
             state: Mutex::default(),
             lookups: Semaphore::new(LOOKUPS_MAX),
             spilled: Notify::new(),
-            runtime: Handle::current(),
+            runtime: Spawner::current(),
             stop: CancellationToken::new(),
         });
         hub.spawn(hub.clone().run_timer());
@@ -246,14 +246,14 @@ impl Hub {
 
     async fn run_timer(self: Arc<Hub>) {
         loop {
-            tokio::time::sleep(TICK).await;
+            runtime::sleep(TICK).await;
             self.step(|state| state.machine.on_tick(MonoTime::now()));
         }
     }
 
     async fn locate(self: Arc<Hub>, span: SpanId, range: KeyRange, delay: Duration) {
         if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
+            runtime::sleep(delay).await;
         }
         let _permit = self.lookups.acquire().await;
         if !self.state.lock().machine.has_span(span) {

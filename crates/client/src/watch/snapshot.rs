@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Ts;
+use base::{Ts, runtime};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 
@@ -45,7 +45,7 @@ async fn read_batch(pairs: &mut Puts) -> Result<(Vec<Record>, bool), Error> {
             }
             Some(Err(error)) if error.hint() == Hint::Retry => {
                 tracing::warn!(error = %base::log::chain(&error), "retry the snapshot of a watch");
-                tokio::time::sleep(BACKOFF).await;
+                runtime::sleep(BACKOFF).await;
             }
             Some(Err(error)) => return Err(error),
         }

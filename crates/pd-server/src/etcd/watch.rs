@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, runtime};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -56,7 +56,7 @@ impl Watch for Etcd {
             progress: None,
             leader_seen: needs_leader.then(MonoTime::now),
         };
-        tokio::spawn(session.run(call.into_inner()));
+        runtime::spawn(session.run(call.into_inner()));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
 }
@@ -111,10 +111,16 @@ struct Progress {
 
 impl Session {
     async fn run(mut self, mut requests: Streaming<WatchRequest>) {
-        let mut ticker = tokio::time::interval(CHECK_EVERY);
+        let mut ticker = Box::pin(runtime::sleep(Duration::ZERO));
         let mut is_half_closed = false;
         loop {
             let done = tokio::select! {
+                biased;
+                () = self.sender.closed() => Err(StreamClosed),
+                () = &mut ticker => {
+                    ticker.set(runtime::sleep(CHECK_EVERY));
+                    self.on_tick().await
+                }
                 request = requests.next(), if !is_half_closed => match request {
                     Some(Ok(WatchRequest { request_union: Some(request) })) => self.on_request(request).await,
                     Some(Ok(_)) => Ok(()),
@@ -125,9 +131,7 @@ impl Session {
                         Ok(())
                     }
                 },
-                () = self.sender.closed() => Err(StreamClosed),
                 Some(completed) = self.asked.next() => self.on_reply(completed).await,
-                _ = ticker.tick() => self.on_tick().await,
             };
             if done.is_err() {
                 return;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use base::Ts;
+use base::{Ts, runtime};
 use bytes::Bytes;
 use client::KeyRange;
 use futures::future::join_all;
@@ -33,19 +33,19 @@ pub async fn to_scan(dialer: &Dialer, cluster_id: u64, stores: &[Store], max_ts:
         }
     }
     // There can be a range per replica. Sorting millions of them must not hold up a thread that serves timestamps.
-    let gaps = tokio::task::spawn_blocking(move || complement(lock_free)).await;
-    gaps.unwrap_or_else(|_| vec![KeyRange::default()])
+    let gaps = runtime::unblock(move || complement(lock_free)).await;
+    gaps.unwrap_or_else(|| vec![KeyRange::default()])
 }
 
 async fn ask(dialer: &Dialer, cluster_id: u64, store: &Store, max_ts: Ts) -> anyhow::Result<Vec<RegionKeyRange>> {
-    let channel = dialer.connect_lazy(dialer.endpoint(&store.address)?.connect_timeout(CONNECT_TIMEOUT));
+    let channel = dialer.channel(dialer.endpoint(&store.address)?.connect_timeout(CONNECT_TIMEOUT));
     let mut client = ReplicaReadsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let request = LockFreeRangesRequest {
         cluster_id,
         store_id: store.id,
         max_ts: max_ts.0,
     };
-    let response = tokio::time::timeout(TIMEOUT, client.lock_free_ranges(request)).await??;
+    let response = runtime::timeout(TIMEOUT, client.lock_free_ranges(request)).await??;
     Ok(response.into_inner().ranges)
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base::runtime;
 use futures::stream;
 use net::tenants::Caller;
 use pd::{Reply, Request};
@@ -118,7 +119,7 @@ impl PdService {
                 let header = Some(self.header(None));
                 return Ok((WatchKeyspacesResponse { header, keyspaces }, Some(all)));
             }
-            tokio::time::sleep(WATCH_INTERVAL).await;
+            runtime::sleep(WATCH_INTERVAL).await;
         }
     }
 }

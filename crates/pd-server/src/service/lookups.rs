@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, runtime};
 use net::tenants::Caller;
 use pd::{Lookup, RegionInfo};
 use proto::ferrite_tenant::Access;
@@ -57,7 +57,7 @@ impl PdService {
             if !is_gap || MonoTime::now() >= deadline {
                 return Ok(answer);
             }
-            tokio::time::sleep(GAP_PAUSE).await;
+            runtime::sleep(GAP_PAUSE).await;
         }
     }
 

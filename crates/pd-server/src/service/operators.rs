@@ -1,6 +1,6 @@
 //! Split and scatter requests, and the wire form of operator kinds and statuses.
 
-use base::RegionId;
+use base::{RegionId, runtime};
 use pd::{ClusterRequest, Lookup, OperatorKind, Progress, Reply};
 use proto::pdpb::OperatorStatus;
 
@@ -36,7 +36,7 @@ impl PdService {
             if (poll + 1).is_power_of_two() {
                 ask(&self.handle, ClusterRequest::SplitAt(missing)).await?;
             }
-            tokio::time::sleep(SPLIT_PAUSE).await;
+            runtime::sleep(SPLIT_PAUSE).await;
         }
         Ok(begins)
     }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use base::{MonoTime, StoreId};
+use base::{MonoTime, StoreId, runtime};
 use pd::stores::UNKNOWN_ADDRESS;
 use pd::{ClusterRequest, Handle, Liveness, Reply, StoreView};
 use proto::metapb::{Store, StoreState};
@@ -38,7 +38,7 @@ pub(super) async fn wait_for_addresses(handle: &Handle, header: Option<&RequestH
             let reason = format!("store {store} has not started since the cluster moved to new addresses");
             return Err(Status::unavailable(reason));
         }
-        tokio::time::sleep(PAUSE).await;
+        runtime::sleep(PAUSE).await;
     }
     Ok(())
 }

@@ -10,13 +10,26 @@ use http::{Method, Uri, Version};
 use prost::Message;
 use tonic::body::Body;
 use tonic::client::Grpc;
-use tonic::codegen::Service;
+use tonic::codegen::{Service, StdError};
 use tonic::metadata::MetadataMap;
-use tonic::transport::{Channel, Error};
 use tonic::{Code, IntoRequest, IntoStreamingRequest, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::{Limits, Undecoded, Whole, decode, encode, encoding, headers};
+
+/// Carries calls to a server, as tonic's channel does.
+pub trait Transport:
+    Service<http::Request<Body>, Response = http::Response<Body>, Error: Into<StdError> + Send, Future: Send> + Clone + Send + 'static
+{
+}
+
+impl<T> Transport for T where
+    T: Service<http::Request<Body>, Response = http::Response<Body>, Error: Into<StdError> + Send, Future: Send>
+        + Clone
+        + Send
+        + 'static
+{
+}
 
 /// Generates a service's client. Invoke it in a separate module.
 macro_rules! client {
@@ -36,14 +49,16 @@ macro_rules! client {
         }
 
         impl $client<Channel> {
-            pub fn new(channel: Channel) -> Self {
-                let limits = Limits::default();
-                Self { channel, limits }
-            }
-
             /// Connects to a URL without TLS.
             pub async fn connect(url: String) -> Result<Self, Error> {
                 Ok(Self::new(Endpoint::from_shared(url)?.connect().await?))
+            }
+        }
+
+        impl<T: client::Transport> $client<T> {
+            pub fn new(channel: T) -> Self {
+                let limits = Limits::default();
+                Self { channel, limits }
             }
 
             /// Sets the maximum response size. The default is 4 MiB.
@@ -70,7 +85,7 @@ macro_rules! client {
 pub(crate) use client;
 
 pub async fn unary<Q: Message, A: Message + Default>(
-    channel: &mut Channel,
+    channel: &mut impl Transport,
     limits: Limits,
     path: &'static str,
     request: impl IntoRequest<Q>,
@@ -85,7 +100,7 @@ pub async fn unary<Q: Message, A: Message + Default>(
 }
 
 pub async fn client_streaming<Q: Message + 'static, A: Message + Default + 'static>(
-    channel: &mut Channel,
+    channel: &mut impl Transport,
     limits: Limits,
     path: &'static str,
     request: impl IntoStreamingRequest<Message = Q>,
@@ -96,7 +111,7 @@ pub async fn client_streaming<Q: Message + 'static, A: Message + Default + 'stat
 }
 
 pub async fn server_streaming<Q: Message + 'static, A: Message + Default + 'static>(
-    channel: &mut Channel,
+    channel: &mut impl Transport,
     limits: Limits,
     path: &'static str,
     request: impl IntoRequest<Q>,
@@ -107,7 +122,7 @@ pub async fn server_streaming<Q: Message + 'static, A: Message + Default + 'stat
 }
 
 pub async fn streaming<Q: Message + 'static, A: Message + Default + 'static>(
-    channel: &mut Channel,
+    channel: &mut impl Transport,
     limits: Limits,
     path: &'static str,
     request: impl IntoStreamingRequest<Message = Q>,
@@ -117,7 +132,7 @@ pub async fn streaming<Q: Message + 'static, A: Message + Default + 'static>(
         .await
 }
 
-async fn ready(channel: &mut Channel, limits: Limits) -> Result<Grpc<Channel>, Status> {
+async fn ready<T: Transport>(channel: &mut T, limits: Limits) -> Result<Grpc<T>, Status> {
     let mut grpc = Grpc::new(channel.clone())
         .max_decoding_message_size(limits.received_bytes)
         .max_encoding_message_size(limits.sent_bytes);
@@ -125,13 +140,14 @@ async fn ready(channel: &mut Channel, limits: Limits) -> Result<Grpc<Channel>, S
     Ok(grpc)
 }
 
-fn not_ready(error: Error) -> Status {
+fn not_ready(error: impl Into<StdError>) -> Status {
+    let error: StdError = error.into();
     Status::unknown(format!("the connection is not ready for requests: {error}"))
 }
 
 /// Sends a framed message and waits for the response. The future is boxed, so that it is not compiled into every caller.
 fn exchange<'a>(
-    channel: &'a mut Channel,
+    channel: &'a mut impl Transport,
     path: &'static str,
     request: Request<Bytes>,
     bytes_max: usize,
@@ -139,7 +155,7 @@ fn exchange<'a>(
     Box::pin(async move {
         poll_fn(|context| channel.poll_ready(context)).await.map_err(not_ready)?;
         let response = channel.call(to_http(request, path)).await;
-        let response = response.map_err(|error| Status::from_error(Box::new(error)))?;
+        let response = response.map_err(|error| Status::from_error(error.into()))?;
         let encoding = encoding(response.headers())?;
         let (mut head, body) = response.into_parts();
         // A response without a message has its status in the headers.

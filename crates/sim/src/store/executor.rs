@@ -3,12 +3,11 @@
 //! It takes the place of tokio for `storage` and `client` ([`base::runtime`]). Time does not advance while it runs.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use base::runtime::{self, Entered, Simulator};
+use base::runtime::{self, Entered, Simulator, VirtualClock};
 use base::{MonoTime, WallTime};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -35,23 +34,23 @@ pub struct Executor {
 }
 
 /// The part of the executor that tasks can reach.
-struct Handle(Arc<Mutex<State>>);
+struct Handle {
+    clock: VirtualClock,
+    state: Mutex<State>,
+}
 
 #[derive(Default)]
 struct State {
-    now: MonoTime,
-    /// By due time and a unique number.
-    timers: BTreeMap<(MonoTime, u64), Waker>,
-    next_timer: u64,
+    draws: u64,
     spawned: Vec<Task>,
     sites: Vec<&'static str>,
 }
 
 impl Executor {
     pub fn new(now: MonoTime, rng: Rng) -> Executor {
-        let state = State { now, ..State::default() };
+        let (clock, state) = (VirtualClock::new(now), Mutex::default());
         Executor {
-            handle: Arc::new(Handle(Arc::new(Mutex::new(state)))),
+            handle: Arc::new(Handle { clock, state }),
             tasks: BTreeMap::new(),
             ready: Ready::default(),
             next_task: 0,
@@ -62,11 +61,7 @@ impl Executor {
     /// Advances the clock to `now` and makes this executor the thread's runtime. Hold the result while calling `storage` or
     /// [`Executor::run`].
     pub fn enter(&self, now: MonoTime) -> Entered {
-        let mut state = self.handle.0.lock();
-        state.now = now;
-        while let Some(due) = state.timers.first_entry().filter(|timer| timer.key().0 <= now) {
-            due.remove().wake();
-        }
+        self.handle.clock.set(now);
         runtime::enter(self.handle.clone())
     }
 
@@ -87,7 +82,7 @@ impl Executor {
     /// Polls tasks in random order until all of them wait. Adds the coverage sites that they reached to `counts`.
     pub fn run(&mut self, counts: &mut Counts) {
         loop {
-            let spawned = std::mem::take(&mut self.handle.0.lock().spawned);
+            let spawned = std::mem::take(&mut self.handle.state.lock().spawned);
             for task in spawned {
                 let delay = self.handle.sleep(self.rng.exponential(SPAWN_DELAY_MEAN));
                 self.spawn(async move {
@@ -102,12 +97,12 @@ impl Executor {
                 self.tasks.remove(&id);
             }
         }
-        self.handle.0.lock().sites.drain(..).for_each(|site| counts.add(site));
+        self.handle.state.lock().sites.drain(..).for_each(|site| counts.add(site));
     }
 
     /// When the earliest timer is due.
     pub fn next_timer(&self) -> Option<MonoTime> {
-        self.handle.0.lock().timers.first_key_value().map(|(&(at, _), _)| at)
+        self.handle.clock.next_timer()
     }
 
     fn take_ready(&mut self) -> Option<u64> {
@@ -119,11 +114,11 @@ impl Executor {
 
 impl Drop for Executor {
     fn drop(&mut self) {
-        // These tasks may hold the handle that holds them. Their timers lock the state when dropped.
+        // These tasks may hold the handle that holds them.
         // A dropped task can spawn another one, such as the rest of a client's commit.
         self.tasks.clear();
         loop {
-            let spawned = std::mem::take(&mut self.handle.0.lock().spawned);
+            let spawned = std::mem::take(&mut self.handle.state.lock().spawned);
             if spawned.is_empty() {
                 return;
             }
@@ -133,7 +128,7 @@ impl Drop for Executor {
 
 impl Simulator for Handle {
     fn now(&self) -> MonoTime {
-        self.0.lock().now
+        self.clock.now()
     }
 
     fn wall(&self) -> WallTime {
@@ -141,20 +136,21 @@ impl Simulator for Handle {
     }
 
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
-        let mut state = self.0.lock();
-        state.next_timer += 1;
-        Box::pin(Sleep {
-            state: self.0.clone(),
-            key: (state.now + span, state.next_timer),
-        })
+        self.clock.sleep(span)
     }
 
     fn spawn(&self, task: Task) {
-        self.0.lock().spawned.push(task);
+        self.state.lock().spawned.push(task);
+    }
+
+    fn random(&self) -> u64 {
+        let mut state = self.state.lock();
+        state.draws += 1;
+        Rng::stream(self.now().0 ^ state.draws, "runtime").seed()
     }
 
     fn reach(&self, site: &'static str) {
-        self.0.lock().sites.push(site);
+        self.state.lock().sites.push(site);
     }
 }
 
@@ -169,31 +165,6 @@ impl Wake for TaskWaker {
         if !ready.contains(&self.id) {
             ready.push(self.id);
         }
-    }
-}
-
-/// Dropping it cancels its timer, so the timeouts of finished requests cost no events.
-struct Sleep {
-    state: Arc<Mutex<State>>,
-    key: (MonoTime, u64),
-}
-
-impl Future for Sleep {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let mut state = self.state.lock();
-        if state.now >= self.key.0 {
-            return Poll::Ready(());
-        }
-        state.timers.insert(self.key, context.waker().clone());
-        Poll::Pending
-    }
-}
-
-impl Drop for Sleep {
-    fn drop(&mut self) {
-        self.state.lock().timers.remove(&self.key);
     }
 }
 

@@ -4,6 +4,7 @@
 use std::io;
 use std::time::Duration;
 
+use base::runtime;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{SinkExt as _, StreamExt as _, TryFutureExt as _};
@@ -37,8 +38,8 @@ impl TsoTransport {
     /// Opens a framed connection if the member offers one and it works, and a gRPC stream otherwise. Members relay only gRPC.
     pub async fn open(dialer: &Dialer, link: &Link) -> TsoTransport {
         if link.has_tso_frames && !link.path.is_relayed() {
-            let greeted = tokio::time::timeout(GREETING_MAX, greet(dialer, &link.url)).await;
-            match greeted.unwrap_or_else(|late| Err(late.into())) {
+            let greeted = runtime::timeout(GREETING_MAX, greet(dialer, &link.url)).await;
+            match greeted.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(frames) => return TsoTransport::Frames(frames),
                 Err(error) => tracing::debug!(address = link.url, %error, "falling back to gRPC for timestamps"),
             }
