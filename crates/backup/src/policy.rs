@@ -1,7 +1,8 @@
 //! Selects the grants and quotas that belong to some keys. It is pure.
 //!
 //! A keyspace's grants and quota belong to each of its keys. A grant of a prefix belongs only to a range that has the whole
-//! prefix, so that a copy of a few keys opens no others. Grants of etcd keys belong to the whole cluster.
+//! prefix, so that a copy of a few keys opens no others. Grants of etcd keys belong to the whole cluster. Revoked
+//! certificates belong to every key, and those of all records count, whatever their age.
 //!
 //! A PD that was rebuilt from the stores has lost the policy, which must not count as a revocation. Two facts reveal the loss:
 //! enforcement never returns to `Unset`, and PD never forgets a keyspace, not even a removed one.
@@ -12,6 +13,7 @@ use base::KeyRange;
 use proto::ferrite_backup::{LogTenants, Span};
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Enforcement, Grant, Policy};
+use proto::revocation;
 
 use crate::span;
 
@@ -44,8 +46,11 @@ pub fn take_other_keyspaces(policy: &mut Policy, ids: &BTreeSet<u32>) -> Policy 
     }
 }
 
-/// Updates `policy` from other records of the same cluster. Older ones do not count.
+/// Updates `policy` from other records of the same cluster. The grants and quotas of older ones do not count.
 pub fn update(policy: &mut Policy, mut records: Vec<Record>) {
+    for record in &records {
+        revocation::merge(&mut policy.revocations, &record.policy.revocations);
+    }
     records.retain(|record| record.policy.version >= policy.version);
     records.sort_by_key(|record| record.policy.version);
     for record in records {
@@ -70,6 +75,8 @@ pub fn inherit(mut current: LogTenants, mut previous: LogTenants) -> LogTenants 
     current.keyspaces.extend(previous.keyspaces);
     current.keyspaces.sort_by_key(|keyspace| keyspace.id);
     let (policy, mut old) = (current.policy.get_or_insert_default(), previous.policy.unwrap_or_default());
+    revocation::merge(&mut old.revocations, &policy.revocations);
+    policy.revocations.clone_from(&old.revocations);
     if is_lost(&old, policy) {
         *policy = old;
     } else {
@@ -84,7 +91,7 @@ pub fn has_keyspace(spans: &[Span], id: u32) -> bool {
 
 /// Returns true if `newer` is not a change of `older`, but all that a rebuilt PD has so far.
 fn is_lost(older: &Policy, newer: &Policy) -> bool {
-    newer.version == 0 || (older.enforcement(), newer.enforcement()) == (Enforcement::On, Enforcement::Unset)
+    newer.is_untouched() || (older.enforcement(), newer.enforcement()) == (Enforcement::On, Enforcement::Unset)
 }
 
 fn extend(policy: &mut Policy, more: Policy) {
@@ -105,6 +112,7 @@ fn has_grant(spans: &[Span], grant: &Grant) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proto::ferrite_tenant::Revocation;
     use proto::keyspacepb::KeyspaceMeta;
 
     use super::*;
@@ -146,6 +154,32 @@ mod tests {
         });
         update(&mut saved, records.into());
         assert_eq!(saved, policy(6, &[Scope::Keyspace(2)]));
+    }
+
+    #[test]
+    fn no_record_revives_a_certificate() {
+        let revoking = |version, name| Policy {
+            revocations: vec![Revocation::of_name(name, 9)],
+            ..policy(version, &[])
+        };
+        let both = ["a", "b"].map(|name| Revocation::of_name(name, 9));
+        for version in [0, 4, 6] {
+            let (mut saved, other) = (revoking(5, "a"), narrow(&revoking(version, "b"), &[]));
+            let logged = |policy: &Policy| LogTenants {
+                policy: Some(policy.clone()),
+                ..LogTenants::default()
+            };
+            assert_eq!(inherit(logged(&other), logged(&saved)).policy.unwrap().revocations, both);
+            update(
+                &mut saved,
+                vec![Record {
+                    policy: other,
+                    spans: Vec::new(),
+                    keyspaces: None,
+                }],
+            );
+            assert_eq!(saved.revocations, both);
+        }
     }
 
     #[test]

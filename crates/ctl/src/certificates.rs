@@ -1,4 +1,6 @@
-//! `certificates`: issues the certificates that `[security]` requires, from the cluster's own CA.
+//! `certificates`: issues the certificates that `[security]` requires, from the cluster's own CA, and revokes them.
+
+pub(crate) mod revoke;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -13,14 +15,16 @@ Examples:
   ferrite ctl certificates db-1 db-2 db-3 admin       three servers and a client
   ferrite ctl certificates db-4=db-4.example.com,10.0.0.4
   ferrite ctl certificates --days 90 db-1             renew db-1, which reloads it without a restart
+  ferrite ctl certificates revoke leaked.pem          lock out one certificate
 
 docs/operate/secure.md explains how to install the files.";
 
-/// Create server and client certificates, without connecting to a cluster.
+/// Create server and client certificates, or revoke them.
 ///
-/// The first call also creates a CA. Its key, `ca.key`, can grant anyone access: do not copy it to the servers.
+/// Creating them needs no cluster. The first call also creates a CA. Its key, `ca.key`, can grant anyone access: do
+/// not copy it to the servers.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, subcommand_negates_reqs = true, disable_help_subcommand = true)]
 pub struct CertificatesArgs {
     /// Directory for the certificates and the CA.
     #[arg(long, value_name = "DIR", default_value = "certificates")]
@@ -31,10 +35,27 @@ pub struct CertificatesArgs {
     /// Common names. For a server, use its host name, and add other names and IP addresses after `=`.
     #[arg(required = true, value_name = "NAME[=HOST,...]")]
     names: Vec<Subject>,
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    Revoke(revoke::RevokeArgs),
+    /// List the revoked certificates.
+    Revoked,
 }
 
 /// Runs `certificates`.
-pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Result<bool> {
+pub async fn run(args: &crate::Args, out: &mut Output<impl Write>, certificates: &CertificatesArgs) -> anyhow::Result<bool> {
+    match &certificates.action {
+        None => issue(out, certificates),
+        Some(Action::Revoke(revocation)) => revoke::run(args, out, revocation).await,
+        Some(Action::Revoked) => revoke::list(args, out).await,
+    }
+}
+
+fn issue(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Result<bool> {
     let issuer = open_or_create(&args.dir)?;
     let mut rows = Vec::new();
     for subject in &args.names {

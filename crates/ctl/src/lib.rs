@@ -304,7 +304,9 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Job(job) => return finish(jobs::run(&args, &mut out, job).boxed_local().await, out),
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::SupportBundle(bundle) => return finish(support::run(&args, &mut out, bundle).boxed_local().await, out),
-        Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
+        Command::Certificates(certificates) => {
+            return finish(certificates::run(&args, &mut out, certificates).boxed_local().await, out);
+        }
         Command::Keyspace(keyspace) => return finish(keyspace::run(&args, &mut out, keyspace).boxed_local().await, out),
         Command::Tenant(tenant) => return finish(new_tenant::run(&args, &mut out, tenant).boxed_local().await, out),
         Command::Grant(grant) => return finish(tenants::grant(&args, out.form, grant).boxed_local().await, out),

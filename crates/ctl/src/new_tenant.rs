@@ -1,6 +1,7 @@
-//! `tenant create`: gives an application a keyspace, a grant, a certificate and a profile.
+//! `tenant create` and `tenant replace`: give an application a keyspace, a grant, a certificate and a profile.
 //!
 //! Each step keeps what already exists, so a repetition finishes an interrupted command, and renews the certificate.
+//! `replace` revokes the earlier certificates before it grants anything, so no interruption gives them access.
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -8,18 +9,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base::WallTime;
 use bytes::Bytes;
 use client::{Api, ClientOptions, Profile, RawClient};
 use futures::FutureExt as _;
 use futures::future::{join_all, select_ok};
 use issuer::{Issuer, Subject, write_profile};
+use net::revoked::certificate_of;
 use net::security::SecurityConfig;
 use proto::ferrite_pd::MakeKeyspaceRequest;
-use proto::ferrite_tenant::Access;
 use proto::ferrite_tenant::grant::Scope;
+use proto::ferrite_tenant::{Access, Certificate, Enforcement, Policy, Revocation};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use serde_json::{Value, json};
 
+use crate::certificates::revoke;
 use crate::output::Output;
 use crate::schedule::asked;
 use crate::tenants::Link;
@@ -32,6 +36,7 @@ const EXAMPLES: &str = "\
 Examples:
   ferrite ctl tenant create shop                      the keyspace shop, and shop.profile
   ferrite ctl tenant create worker --keyspace shop    a second application in that keyspace
+  ferrite ctl tenant replace shop                     a new shop.profile, after a leak
   ferrite ctl --profile shop.profile put --txn greeting hello
 
 The first grant of a cluster locks out the applications that have none. See docs/operate/tenants.md.";
@@ -49,21 +54,48 @@ enum Action {
     /// Create a tenant, and write NAME.profile. Repeat it to renew the certificate.
     ///
     /// The tenant can write to the keyspace NAME, or to that of --keyspace. On API V1, it gets the keys that start with NAME/.
-    Create {
-        /// Up to 64 letters, digits, `-` and `_`, starting with a letter.
-        #[arg(value_parser = parse_name)]
-        name: String,
-        /// The directory that contains `certificates`, and that gets the profile [default: that of --profile, or the current one].
-        #[arg(long, value_name = "DIR")]
-        dir: Option<PathBuf>,
-        /// Validity of the certificate in days.
-        #[arg(long, value_name = "NUMBER", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
-        days: u32,
-    },
+    Create(ProfileArgs),
+    /// Write a new NAME.profile, and lock out all earlier ones. Exit code 1 if a node has not confirmed it.
+    ///
+    /// The application fails until it has the new profile. The tenant keeps its grants. If it has none left, it can write to its
+    /// keyspace or prefix again.
+    Replace(ProfileArgs),
 }
 
-pub async fn run(args: &Args, out: &mut Output<impl Write>, tenant: &TenantArgs) -> Result<bool> {
-    let Action::Create { name, dir, days } = &tenant.action;
+#[derive(Debug, clap::Args)]
+struct ProfileArgs {
+    /// Up to 64 letters, digits, `-` and `_`, starting with a letter.
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// The directory that contains `certificates`, and that gets the profile [default: that of --profile, or the current one].
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Validity of the certificate in days.
+    #[arg(long, value_name = "NUMBER", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    days: u32,
+}
+
+/// What the cluster and the operator's directory know about a name before the command.
+struct Tenant<'a> {
+    name: &'a str,
+    profile: Option<Profile>,
+    /// The last one that the directory has issued.
+    certificate: Option<Certificate>,
+    policy: Policy,
+    keyspaces: Vec<KeyspaceMeta>,
+}
+
+/// The keys that a profile opens.
+struct Home {
+    /// `None` on API V1.
+    keyspace: Option<String>,
+    prefix: Bytes,
+    scope: Scope,
+}
+
+pub async fn run(args: &Args, out: &mut Output<impl Write>, command: &TenantArgs) -> Result<bool> {
+    let (Action::Create(profile) | Action::Replace(profile)) = &command.action;
+    let (ProfileArgs { name, dir, days }, replaces) = (profile, matches!(command.action, Action::Replace(_)));
     let admin = args.profile.as_ref().map(Profile::load).transpose()?;
     let dir = dir.clone().or_else(|| Some(admin.as_ref()?.path.parent()?.to_owned()));
     let dir = dir.unwrap_or_else(|| ".".into());
@@ -74,10 +106,31 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, tenant: &TenantArgs)
         "{name} is the name of a node; choose another name"
     );
     let path = dir.join(format!("{name}.profile"));
-    let previous = path.exists().then(|| Profile::load(&path)).transpose()?;
     let configs = member_configs(args).await?;
     configs.iter().try_for_each(|(_, config)| check_roles(config, name))?;
-    let (keyspace, prefix) = provide_access(args, name, previous.as_ref()).await?;
+    let mut link = Link::connect(args).await?;
+    let described = link.describe().await?;
+    let tenant = Tenant {
+        name,
+        profile: path.exists().then(|| Profile::load(&path)).transpose()?,
+        certificate: issuer.latest(name).map(certificate_of),
+        policy: described.policy.unwrap_or_default(),
+        keyspaces: described.keyspaces,
+    };
+    let Home { keyspace, prefix, scope } = tenant.find_home(args, &mut link, replaces).await?;
+    let (scopes, cutoff) = (tenant.scopes(), tenant.cutoff());
+    let mut is_confirmed = true;
+    if replaces {
+        let cluster = crate::connect_for_job(args).await?;
+        is_confirmed = revoke::apply(args, &cluster, Revocation::of_name(name, cutoff.0), false).await?;
+    } else if !scopes.contains(&scope) {
+        tenant.check_may_grant()?;
+    }
+    // An admin may have reduced the grants of a tenant that still has some.
+    let is_reduced = replaces && !scopes.is_empty() && !scopes.contains(&scope);
+    if !is_reduced && !scopes.contains(&scope) {
+        link.grant(name, vec![scope], Access::Write).await?;
+    }
 
     // The admin's profile may name a load balancer.
     let entries = admin.map(|admin| admin.entry_endpoints).filter(|entries| !entries.is_empty());
@@ -92,21 +145,25 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, tenant: &TenantArgs)
         ("entry-endpoints", entries.join(",")),
         ("keyspace", keyspace.clone().unwrap_or_default()),
     ];
-    write_profile(&path, &settings, &issuer.issue(&Subject::named(name), *days)?.0)?;
-    let read = read_with(args, &Profile::load(&path)?, prefix.clone()).await;
-    read.with_context(|| {
-        format!(
-            "the tenant exists, but a read with {} failed; repeat the command",
-            path.display()
-        )
-    })?;
+    write_profile(&path, &settings, &issuer.issue_after(&Subject::named(name), *days, cutoff)?.0)?;
+    if is_reduced {
+        eprintln!("warning: {name} has other grants, but none for the keys of its profile; add it with `ferrite ctl grant`");
+    } else {
+        let read = read_with(args, &Profile::load(&path)?, prefix.clone()).await;
+        read.with_context(|| {
+            format!(
+                "the tenant exists, but a read with {} failed; repeat the command",
+                path.display()
+            )
+        })?;
+    }
     let scope = keyspace.map_or(("prefix", out.form.key(&prefix)), |keyspace| ("keyspace", json!(keyspace)));
     out.card(vec![
         ("name", json!(name)),
         scope,
         ("profile", json!(path.display().to_string())),
     ])?;
-    Ok(true)
+    Ok(is_confirmed)
 }
 
 fn open_issuer(args: &Args, dir: &Path) -> Result<Issuer> {
@@ -174,7 +231,8 @@ fn check_roles(config: &Value, name: &str) -> Result<()> {
             ]
             .concat()
         ),
-        "{name} is the name of a node, an admin or a reader of metrics; choose another name"
+        "{name} is the name of a node, an admin or a reader of metrics; choose another name, or after a leak see \
+         docs/operate/leaked-certificate.md"
     );
     ensure!(
         security.cert_allowed_cn.is_empty() || is_in(&security.cert_allowed_cn),
@@ -183,62 +241,94 @@ fn check_roles(config: &Value, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Gives a new tenant its keyspace and its grant. A renewal changes no grant, because an admin may have reduced or revoked it.
-///
-/// Returns the name of the keyspace, and a prefix that the tenant can read.
-async fn provide_access(args: &Args, name: &str, previous: Option<&Profile>) -> Result<(Option<String>, Bytes)> {
-    let mut link = Link::connect(args).await?;
-    let described = link.describe().await?;
-    let grants = described.policy.unwrap_or_default().grants.into_iter();
-    let scopes = Vec::from_iter(grants.filter(|grant| grant.name == name).filter_map(|grant| grant.scope));
-    let is_granted = |keyspace: &&KeyspaceMeta| scopes.contains(&Scope::Keyspace(keyspace.id));
-    let granted = Vec::from_iter(
-        described
-            .keyspaces
-            .iter()
-            .filter(is_granted)
-            .map(|keyspace| keyspace.name.as_str()),
-    );
-    let wanted = match (
-        args.keyspace.as_deref(),
-        previous.and_then(|profile| profile.keyspace.as_deref()),
-    ) {
-        (Some(given), Some(kept)) => {
-            ensure!(
-                given == kept || link.keyspace(given).await?.name == kept,
-                "{name}.profile has another keyspace; omit --keyspace, or use `ferrite ctl grant` to add one"
-            );
-            kept
-        }
-        (Some(only), None) | (None, Some(only)) => only,
-        (None, None) => {
-            // The profile may have moved to the application, which would find a new keyspace empty.
-            ensure!(
-                granted.is_empty() || granted.contains(&name),
-                "{name} already has a grant for {}; pass the keyspace of its profile as --keyspace",
-                granted.join(" and ")
-            );
-            name
-        }
-    };
-    let keyspace = find_or_create_keyspace(args, &mut link, wanted).await?;
-    let prefixes = scopes.iter().filter_map(|scope| match scope {
-        Scope::Prefix(prefix) => Some(prefix.clone()),
-        _ => None,
-    });
-    let own = Bytes::from(format!("{name}/"));
-    let prefix = prefixes.min_by_key(|prefix| *prefix != own).unwrap_or(own);
-    let scope = keyspace
-        .as_ref()
-        .map_or(Scope::Prefix(prefix.clone()), |found| Scope::Keyspace(found.id));
-    if !scopes.contains(&scope) {
-        ensure!(
-            previous.is_none(),
-            "the grant of {name} was revoked; to give it access again, use `ferrite ctl grant`, or delete {name}.profile"
-        );
-        link.grant(name, vec![scope], Access::Write).await?;
+impl Tenant<'_> {
+    fn scopes(&self) -> Vec<Scope> {
+        let own = self.policy.grants.iter().filter(|grant| grant.name == self.name);
+        own.filter_map(|grant| grant.scope.clone()).collect()
     }
-    Ok((keyspace.map(|found| found.name), prefix))
+
+    /// Returns a time after all known certificates and revocations of the name, even if this machine's clock is behind.
+    fn cutoff(&self) -> WallTime {
+        let revoked = self.policy.revocations.iter().filter(|entry| entry.name == self.name);
+        let issued = self.certificate.as_ref().map(|certificate| certificate.issued_ms + 1);
+        let known = revoked.map(|entry| entry.issued_before_ms).chain(issued);
+        WallTime(known.fold(WallTime::now().0, u64::max))
+    }
+
+    /// Fails if a grant might undo a revocation, after which a leaked profile would work again.
+    fn check_may_grant(&self) -> Result<()> {
+        let name = self.name;
+        let may_be_revoked = self.certificate.is_some() && self.policy.enforcement() != Enforcement::Unset;
+        ensure!(
+            self.profile.is_none() && !may_be_revoked,
+            "{name} already has a certificate, whose grant was revoked or never given. Run `ferrite ctl tenant replace {name}` \
+             to lock out all earlier profiles and write a new one. If none has leaked, `ferrite ctl grant` gives them all access"
+        );
+        Ok(())
+    }
+
+    /// Creates the keyspace of a new tenant.
+    async fn find_home(&self, args: &Args, link: &mut Link, must_exist: bool) -> Result<Home> {
+        let (name, scopes, previous) = (self.name, self.scopes(), self.profile.as_ref());
+        let has_files = previous.is_some() || self.certificate.is_some();
+        ensure!(
+            !must_exist || has_files || !scopes.is_empty() || self.keyspaces.iter().any(|keyspace| keyspace.name == name),
+            "{name} has no grant, keyspace, profile or certificate; check the name with `ferrite ctl grants`, or run \
+             `ferrite ctl certificates revoke --name {name}` and then `ferrite ctl tenant create {name}`"
+        );
+        let is_granted = |keyspace: &&KeyspaceMeta| scopes.contains(&Scope::Keyspace(keyspace.id));
+        let granted = Vec::from_iter(
+            self.keyspaces
+                .iter()
+                .filter(is_granted)
+                .map(|keyspace| keyspace.name.as_str()),
+        );
+        let wanted = match (
+            args.keyspace.as_deref(),
+            previous.and_then(|profile| profile.keyspace.as_deref()),
+        ) {
+            (Some(given), Some(kept)) => {
+                ensure!(
+                    given == kept || link.keyspace(given).await?.name == kept,
+                    "{name}.profile has another keyspace; omit --keyspace, or use `ferrite ctl grant` to add one"
+                );
+                kept
+            }
+            (Some(only), None) | (None, Some(only)) => only,
+            (None, None) => {
+                // The profile may have moved to the application, which would find a new keyspace empty.
+                ensure!(
+                    granted.is_empty() || granted.contains(&name),
+                    "{name} already has a grant for {}; pass the keyspace of its profile as --keyspace",
+                    granted.join(" and ")
+                );
+                name
+            }
+        };
+        let is_wanted = |keyspace: &KeyspaceMeta| keyspace.name == wanted || wanted.parse() == Ok(keyspace.id);
+        if !self.keyspaces.is_empty() && !self.keyspaces.iter().any(is_wanted) {
+            ensure!(
+                !must_exist,
+                "keyspace `{wanted}` does not exist; pass the keyspace of {name} as --keyspace, or create it first"
+            );
+            self.check_may_grant()?;
+        }
+        let keyspace = find_or_create_keyspace(args, link, wanted).await?;
+        let prefixes = scopes.iter().filter_map(|scope| match scope {
+            Scope::Prefix(prefix) => Some(prefix.clone()),
+            _ => None,
+        });
+        let own = Bytes::from(format!("{name}/"));
+        let prefix = prefixes.min_by_key(|prefix| *prefix != own).unwrap_or(own);
+        let scope = keyspace
+            .as_ref()
+            .map_or(Scope::Prefix(prefix.clone()), |found| Scope::Keyspace(found.id));
+        Ok(Home {
+            keyspace: keyspace.map(|found| found.name),
+            prefix,
+            scope,
+        })
+    }
 }
 
 /// Returns `None` on API V1.

@@ -22,6 +22,8 @@ use crate::{Args, advise};
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
+const IF_LEAKED: &str = "if one has leaked, see docs/operate/leaked-certificate.md";
+
 const GRANT_EXAMPLES: &str = "\
 Examples:
   ferrite ctl grant shop-app write --keyspace shop     API V2
@@ -124,7 +126,12 @@ pub async fn revoke(args: &Args, form: Form, revoke: &RevokeArgs) -> anyhow::Res
     let scopes = link.scopes(args, form, &revoke.prefixes).await?;
     let all = scopes.is_empty().then_some(None);
     let scopes = scopes.into_iter().map(Some).chain(all);
-    link.change(Kind::Revoke(list(&revoke.name, scopes, Access::None))).await
+    let is_confirmed = link.change(Kind::Revoke(list(&revoke.name, scopes, Access::None))).await?;
+    eprintln!(
+        "the certificates of {:?} remain valid, and a new grant gives them access again; {IF_LEAKED}",
+        revoke.name
+    );
+    Ok(is_confirmed)
 }
 
 pub async fn grants(args: &Args, out: &mut Output<impl Write>, grants: &GrantsArgs) -> anyhow::Result<bool> {
@@ -228,7 +235,12 @@ impl Link {
         let before = self.describe().await?;
         self.change(Kind::Grant(list(name, scopes.into_iter().map(Some), access)))
             .await?;
-        match before.policy.unwrap_or_default().enforcement() {
+        let policy = before.policy.unwrap_or_default();
+        // PD does not know whether the name had a grant before, or why it lost it.
+        if policy.enforcement() != Enforcement::Unset {
+            eprintln!("the grant also applies to earlier certificates of {name:?} that are not revoked; {IF_LEAKED}");
+        }
+        match policy.enforcement() {
             Enforcement::Unset if !before.requires_grants => {
                 eprintln!("grants are now enforced: other certificates need one too, except for admins and peers")
             }

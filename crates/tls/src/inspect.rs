@@ -30,7 +30,7 @@ impl NodeCertificate {
     }
 
     /// Returns true if one of the CAs vouches for the certificate, as a server or as a client.
-    fn is_trusted(&self) -> bool {
+    pub fn is_trusted(&self) -> bool {
         self.verify_as_client().is_ok() || self.verify_as_server().is_ok()
     }
 

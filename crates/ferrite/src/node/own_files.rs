@@ -129,6 +129,7 @@ impl OwnFiles {
             Ok(config) => {
                 let mut errors = errors_with(&config, key_error);
                 errors.extend(grant_error(&config, &self.security));
+                errors.extend(revocation_error(&self.security));
                 if errors.is_empty() {
                     errors.extend(self.mismatch.lock().clone());
                 }
@@ -168,6 +169,11 @@ impl OwnFiles {
 pub(super) fn grant_error(config: &Config, security: &Security) -> Option<String> {
     let obstacle = config.security.grant_obstacle().filter(|_| security.tenants.is_enforced())?;
     Some(format!("the cluster enforces grants, but {obstacle}"))
+}
+
+fn revocation_error(security: &Security) -> Option<String> {
+    let own = security.tenants.own_certificate()?;
+    security.tenants.revoked().contains(&own).then(|| net::revoked::denial(&own))
 }
 
 fn errors_with(config: &Config, key_error: &dyn Fn(&Config) -> Option<String>) -> Vec<String> {

@@ -1,0 +1,118 @@
+//! `certificates revoke` and `certificates revoked`.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use base::WallTime;
+use net::revoked::certificate_of;
+use proto::ferrite_tenant::{Certificate, Revocation};
+use recovery::Connections;
+use serde_json::{Value, json};
+use tls::{Credential, NodeCertificate, Pem};
+
+use crate::Args;
+use crate::output::{Output, precise_time};
+use crate::tenants::Link;
+
+/// The start of the year 2000. Releases before 0.6.0 give all certificates the same, earlier time of issue.
+const DATED_FROM_MS: u64 = 946_684_800_000;
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl certificates revoke leaked.profile                       one certificate
+  ferrite ctl certificates revoke --name ada                           all that ada has so far
+  ferrite ctl certificates revoke --name admin --keep admin.profile    those before a renewal
+
+For a tenant, use `ferrite ctl tenant replace`. See docs/operate/leaked-certificate.md.";
+
+/// Lock out certificates permanently, and close their connections. Exit code 1 if a node has not confirmed it.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct RevokeArgs {
+    /// The certificate, or a profile that contains it.
+    #[arg(required_unless_present = "name", conflicts_with_all = ["name", "keep"])]
+    file: Option<PathBuf>,
+    /// Revoke all certificates that were issued so far for this common name. Later ones work.
+    #[arg(long)]
+    name: Option<String>,
+    /// With --name, revoke only those that were issued before this certificate or profile.
+    #[arg(long, value_name = "FILE")]
+    keep: Option<PathBuf>,
+    /// Also lock out a running node. The cluster loses that node, as if it had failed.
+    #[arg(long)]
+    force: bool,
+}
+
+pub async fn run(args: &Args, out: &mut Output<impl Write>, revoke: &RevokeArgs) -> Result<bool> {
+    let tls = crate::options(args)
+        .tls
+        .context("certificates require TLS; pass --profile admin.profile")?;
+    let name = revoke.name.as_deref().unwrap_or_default();
+    let revocation = match (&revoke.file, &revoke.keep) {
+        (Some(file), _) => Revocation::of_certificate(&read(file, &tls.authority)?),
+        (None, Some(file)) => {
+            let (kept, file) = (read(file, &tls.authority)?, file.display());
+            ensure!(
+                kept.names.iter().any(|own| own == name),
+                "{file} is not a certificate of {name:?}; check --name and --keep"
+            );
+            ensure!(
+                kept.issued_ms >= DATED_FROM_MS,
+                "{file} does not record when it was issued; renew it with this release first"
+            );
+            Revocation::of_name(name, kept.issued_ms)
+        }
+        (None, None) => {
+            ensure!(!name.is_empty(), "--name is empty; pass the common name of the certificates");
+            Revocation::of_name(name, WallTime::now().0 + 1)
+        }
+    };
+    let cluster = crate::connect_for_job(args).await?;
+    let is_confirmed = apply(args, &cluster, revocation.clone(), revoke.force).await?;
+    out.card(fields(&revocation))?;
+    Ok(is_confirmed)
+}
+
+/// Returns false, after a warning, if a node has not confirmed the revocation.
+pub async fn apply(args: &Args, cluster: &Connections, revocation: Revocation, force: bool) -> Result<bool> {
+    let unconfirmed = recovery::access::revoke(cluster, vec![revocation], force).await?;
+    if !unconfirmed.is_empty() {
+        eprintln!(
+            "warning: the revocation is recorded, but not confirmed by {}. A node accepts the certificate until it reaches PD. \
+             Start, reconnect or remove each one, and repeat the command.",
+            unconfirmed.join(", ")
+        );
+    }
+    crate::role::warn_unless_primary(args).await;
+    Ok(unconfirmed.is_empty())
+}
+
+pub async fn list(args: &Args, out: &mut Output<impl Write>) -> Result<bool> {
+    let policy = Link::connect(args).await?.describe().await?.policy.unwrap_or_default();
+    let row = |entry: &Revocation| [fields(entry), vec![("ca", json!(entry.authority))]].concat();
+    out.table(policy.revocations.iter().map(row).collect())?;
+    Ok(true)
+}
+
+fn fields(entry: &Revocation) -> Vec<(&'static str, Value)> {
+    let (serial, time) = match entry.serial.as_str() {
+        "" => ("all", Some(precise_time(WallTime(entry.issued_before_ms)))),
+        serial => (serial, None),
+    };
+    vec![
+        ("name", json!(entry.name)),
+        ("serial", json!(serial)),
+        ("issued_before", json!(time)),
+    ]
+}
+
+/// Rejects a CA's certificate and that of another cluster, whose revocation would succeed without any effect.
+fn read(path: &Path, trusted: &Pem) -> Result<Certificate> {
+    let file = Pem::from(path);
+    ensure!(
+        NodeCertificate::load(&file, trusted)?.is_trusted(),
+        "{file} is not the certificate of a client or a node of this cluster, or lacks its intermediate CA; check the file"
+    );
+    Ok(certificate_of(Credential::load(&file)?))
+}
