@@ -12,6 +12,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,6 +20,9 @@ import (
 )
 
 const fileBytesMax = 1 << 20
+
+// keyText matches PEM, and a long text in base64.
+var keyText = regexp.MustCompile(`-----BEGIN|PRIVATE KEY-----|^[[:alnum:]][[:alnum:]+/=\r\n]{63,}$`)
 
 // A profile is a text file with lines of "name = value", and then in PEM the client's certificate, its key and the trusted CAs.
 type profile struct {
@@ -31,6 +35,9 @@ type profile struct {
 func LoadTLS(caPath, certPath, keyPath string) (*tls.Config, error) {
 	if caPath == "" && certPath == "" && keyPath == "" {
 		return nil, nil
+	}
+	if slices.ContainsFunc([]string{caPath, certPath, keyPath}, isKeyText) {
+		return nil, newError(ErrConfiguration, "LoadTLS expected the path of a file, not its PEM text")
 	}
 	authorities, err := readText(caPath)
 	if err != nil {
@@ -60,6 +67,9 @@ func LoadTLS(caPath, certPath, keyPath string) (*tls.Config, error) {
 // resolve fills in the settings of a profile, and checks the result. It returns the source of TLS settings, or nil without TLS.
 func (c *Config) resolve() (tlsSource func() *tls.Config, err error) {
 	endpoints := strings.Join(c.Endpoints, ",")
+	if slices.ContainsFunc(c.Endpoints, isKeyText) {
+		return nil, newError(ErrConfiguration, "an endpoint is the text of a profile or a key: pass the path of NAME.profile")
+	}
 	if len(c.Endpoints) == 1 && strings.HasSuffix(endpoints, ".profile") {
 		current, err := reloading(func(texts []string) (*profile, error) { return parseProfile(texts[0]) }, endpoints)
 		if err != nil {
@@ -158,11 +168,16 @@ func reloading[T any](parse func(texts []string) (*T, error), paths ...string) (
 	}, load()
 }
 
-func readText(path string) (string, error) {
-	if strings.Contains(path, "-----BEGIN") {
-		// The error of os.Open would quote the key.
-		return "", errors.New("expected the path of a file, not its PEM text")
+// isKeyText reports whether a path or an address is the content of a key file instead, which no error may quote.
+func isKeyText(value string) bool {
+	if !keyText.MatchString(value) {
+		return false
 	}
+	_, err := os.Stat(value)
+	return err != nil
+}
+
+func readText(path string) (string, error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return "", err

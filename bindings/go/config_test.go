@@ -49,6 +49,16 @@ func TestTLSAndProfiles(t *testing.T) {
 	equal(t, string(must(unconnected.Get(ctx, []byte("a")))), "1")
 }
 
+func TestErrorsDoNotQuoteAKey(t *testing.T) {
+	for _, text := range []string{"endpoints = a:1\n-----BEGIN PRIVATE KEY-----\nsecret", strings.Repeat("secret", 20)} {
+		config := ferrite.Config{Endpoints: []string{text}}
+		for _, err := range []error{errorOf(ferrite.Open(config)), errorOf(ferrite.LoadTLS(text, text, text))} {
+			is(t, err, ferrite.ErrConfiguration)
+			equal(t, strings.Contains(err.Error(), "secret"), false)
+		}
+	}
+}
+
 func TestInvalidEndpointsAreRejected(t *testing.T) {
 	for _, endpoints := range [][]string{nil, {"db"}, {":1"}, {"http://db:1"}, {"db:1/kv"}, {"db:1", "a.profile"}} {
 		is(t, errorOf(ferrite.Open(ferrite.Config{Endpoints: endpoints})), ferrite.ErrConfiguration)

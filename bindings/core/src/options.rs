@@ -3,6 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use base::secret::{hide, is_key_text};
 use base::{Span, Ts};
 use client::{
     Api, ClientOptions, Isolation, KeyRange, Keyspace, LeaseOptions, LockWait, Profile, ReadFrom, RunOptions, ScanOptions,
@@ -14,6 +15,10 @@ use crate::Failure;
 /// Parses the arguments of a connection: [`endpoints`] and the options of [`client()`]. The path of a [`Profile`], which ends in
 /// `.profile`, can take the place of the endpoints. The options override its keyspace and certificates.
 pub fn connection(address: &str, options: &str) -> Result<(Vec<String>, ClientOptions), Failure> {
+    if is_key_text(address) {
+        let message = "the address is the text of a profile or a key: write it to NAME.profile, and pass that path";
+        return Err(Failure::configuration(message.to_owned()));
+    }
     let mut options = client(options)?;
     if !address.ends_with(".profile") {
         return Ok((endpoints(address)?, options));
@@ -211,7 +216,7 @@ fn pairs(text: &str) -> Result<Vec<(&str, &str)>, Failure> {
     let mut names: Vec<_> = pairs.iter().map(|(name, _)| name).collect();
     names.sort();
     match names.windows(2).find(|two| two[0] == two[1]) {
-        Some(twice) => Err(Failure::configuration(format!("option `{}` is given twice", twice[0]))),
+        Some(twice) => Err(Failure::configuration(format!("option `{}` is given twice", hide(twice[0])))),
         None => Ok(pairs),
     }
 }
@@ -219,7 +224,7 @@ fn pairs(text: &str) -> Result<Vec<(&str, &str)>, Failure> {
 fn parse<T: FromStr>(name: &str, value: &str, expected: &str) -> Result<T, Failure> {
     value
         .parse()
-        .map_err(|_| Failure::configuration(format!("{name}={value}: expected {expected}")))
+        .map_err(|_| Failure::configuration(format!("{name}={}: expected {expected}", hide(value))))
 }
 
 fn flag(name: &str, value: &str) -> Result<bool, Failure> {
@@ -240,7 +245,7 @@ fn connections(name: &str, value: &str) -> Result<usize, Failure> {
 }
 
 fn unknown(name: &str, known: &str) -> Failure {
-    Failure::configuration(format!("unknown option `{name}`: expected one of {known}"))
+    Failure::configuration(format!("unknown option `{}`: expected one of {known}", hide(name)))
 }
 
 #[cfg(test)]
@@ -258,6 +263,19 @@ mod tests {
         assert!(options.pessimistic && !options.one_phase && options.async_commit);
         assert_eq!(options.lock_wait, LockWait::For(Duration::from_millis(50)));
         assert_eq!(txn("lock-wait=no").expect("good").0.lock_wait, LockWait::No);
+    }
+
+    #[test]
+    fn no_error_quotes_a_profile() {
+        let text = "endpoints = a:1,b:1\n-----BEGIN PRIVATE KEY-----\nsecret\n-----END PRIVATE KEY-----";
+        for (address, options) in [
+            (text, String::new()),
+            ("a:1", format!("key={text}")),
+            ("a:1", format!("ca={text},key={text}")),
+        ] {
+            let message = connection(address, &options).expect_err("is invalid").message;
+            assert!(!message.contains("secret"), "{message}");
+        }
     }
 
     #[test]

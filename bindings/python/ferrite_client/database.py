@@ -176,7 +176,8 @@ def open(endpoints: Endpoints = "127.0.0.1:2379", *, text: bool = False, **optio
     if addresses.endswith(".profile"):
         addresses = os.path.abspath(addresses)
     for name in "ca", "cert", "key":
-        if (source := options.get(name)) and "-----BEGIN" not in str(source):
+        # Anything but an existing file may be the text of a key, which the library must recognize to keep it out of errors.
+        if (source := options.get(name)) and os.path.exists(source):
             options[name] = os.path.abspath(source)
     clients = PerProcess(lambda: TxnClient.connect(addresses, **options).wait())
     return Database(clients, codec.decode_text if text else bytes)

@@ -8,8 +8,12 @@ pub mod docs;
 use std::path::Path;
 
 use base::options::SectionDoc;
+use base::secret;
 use serde::de::DeserializeOwned;
 use toml::de::{DeTable, DeValue};
+
+/// Follows the name of an option that holds a key.
+pub const KEY_AS_PATH: &str = "looks like the key itself, or the text of a certificate or a profile; pass the path of its file";
 
 /// Why a configuration file could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +38,7 @@ pub struct Source {
 impl Source {
     /// Reads the file at `path`.
     pub fn read(path: &Path) -> Result<Source, LoadError> {
-        let name = path.display().to_string();
+        let name = secret::hide_path(path).display().to_string();
         match std::fs::read_to_string(path) {
             Ok(text) => Ok(Source { name, text }),
             Err(source) => Err(LoadError::Read { path: name, source }),
@@ -43,6 +47,9 @@ impl Source {
 
     /// Deserializes the file. If that fails, the error lists all keys that are not in `sections`, with suggestions.
     pub fn parse<T: DeserializeOwned>(&self, sections: &[SectionDoc]) -> Result<T, LoadError> {
+        if let Some((offset, message)) = find_key_as_path(&self.text) {
+            return Err(self.error(self.line_at(offset), &message));
+        }
         toml::from_str(&self.text).map_err(|error| {
             let faults = self.unknown_keys(sections);
             if !faults.is_empty() {
@@ -65,7 +72,7 @@ impl Source {
         LoadError::Form {
             path: self.name.clone(),
             line,
-            message: message.to_owned(),
+            message: secret::redact(message).into_owned(),
         }
     }
 
@@ -98,6 +105,24 @@ impl Source {
         let locate = |(offset, message): (usize, String)| self.error(self.line_at(offset), &message).to_string();
         found.into_iter().map(locate).collect()
     }
+}
+
+/// Returns the offset and the error of an option that should name a file, but holds a key. Errors, logs and support bundles show
+/// paths, so such a file must not load.
+pub fn find_key_as_path(text: &str) -> Option<(usize, String)> {
+    key_as_path(DeTable::parse(text).ok()?.get_ref())
+}
+
+fn key_as_path(table: &DeTable<'_>) -> Option<(usize, String)> {
+    table.iter().find_map(|(name, value)| {
+        let Some(text) = value.get_ref().as_str() else {
+            return tables(value.get_ref()).into_iter().find_map(key_as_path);
+        };
+        let name = name.get_ref();
+        let is_path = name.ends_with("path") || name.ends_with("file");
+        let is_key = is_path && secret::is_key_text(text) && !Path::new(text).exists();
+        is_key.then(|| (value.span().start, format!("{name} {KEY_AS_PATH}")))
+    })
 }
 
 /// The table of a `[section]`, or the tables of a `[[section]]`.
@@ -170,6 +195,7 @@ mod tests {
         for text in [
             "[log]\nlevel = \"secret",
             "[log]\nlevel = [\"secret\"]",
+            "[[pools]]\nsize-max = '-----BEGIN PRIVATE KEY----- secret'",
             "\nlog = 3",
             "\n[log",
         ] {

@@ -99,7 +99,7 @@ impl fmt::Display for KeySource {
             KeySource::File { path } if parse(path.as_os_str().as_encoded_bytes(), &[16, 24, 32]).is_ok() => {
                 f.write_str("a file whose path looks like the key itself")
             }
-            KeySource::File { path } => write!(f, "file {}", path.display()),
+            KeySource::File { path } => write!(f, "file {}", base::secret::hide_path(path).display()),
             KeySource::Command { command } => write!(f, "command {:?}", first_word(command.first().map_or("", String::as_str))),
         }
     }

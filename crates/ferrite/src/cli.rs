@@ -1,5 +1,7 @@
 //! Parses the command line, merges it with the configuration file, and runs the command.
 
+mod key_text;
+
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -240,7 +242,7 @@ pub fn main() -> ExitCode {
         Err(error) => {
             // Help and version go to standard output and are not errors. A failure to print them is ignored.
             let text = error.to_string();
-            match ctl::redact_urls(&text) {
+            match ctl::redact_urls(&base::secret::redact(&text)) {
                 redacted if redacted != text && error.use_stderr() => eprint!("{redacted}"),
                 _ => drop(error.print()),
             }
@@ -264,7 +266,7 @@ fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
         args.splice(..1, ["ferrite".into(), command.into()]);
     }
     let is_server = args.get(1).is_some_and(|command| command == "server");
-    let command = Cli::command().mut_subcommand("ctl", ctl::with_grouped_help);
+    let command = key_text::hide_variables(Cli::command()).mut_subcommand("ctl", ctl::with_grouped_help);
     let matches = command.try_get_matches_from(args).map_err(|mut error| {
         // The most similar flag is --pd-addr, which would create a new cluster instead of joining one.
         let flag = error.get(ContextKind::InvalidArg).map(ContextValue::to_string);
@@ -274,6 +276,7 @@ fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
         }
         error
     })?;
+    key_text::check(&matches)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     if let (Command::Ctl(args), Some((_, matches))) = (&mut cli.command, matches.subcommand()) {
         args.apply_profile(matches)?;
@@ -357,7 +360,7 @@ fn check_config(config: Result<Config, Failure>) -> ExitCode {
         Err(error) => (vec![base::log::chain(&error).to_string()], Vec::new()),
     };
     for line in errors.iter().chain(&warnings) {
-        eprintln!("{line}");
+        eprintln!("{}", base::secret::redact(line));
     }
     if errors.is_empty() {
         eprintln!("configuration is valid");

@@ -1,11 +1,13 @@
 //! The command line: loading the configuration from a file and flags, validating it at startup, and waiting for a shutdown
 //! signal.
 
+use std::borrow::Cow;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use base::secret::redact;
 use clap::{Args, Parser};
 
 use crate::Configuration;
@@ -78,7 +80,7 @@ fn check<C: Configuration>(config: &Result<C, String>) -> ExitCode {
         Ok(config) => start_errors(config),
         Err(error) => vec![error.clone()],
     };
-    errors.iter().for_each(|error| eprintln!("{error}"));
+    errors.iter().for_each(|error| eprintln!("{}", redact(error)));
     if errors.is_empty() {
         eprintln!("configuration is valid");
         return ExitCode::SUCCESS;
@@ -102,12 +104,15 @@ pub fn main<C: Parser>(run: impl FnOnce(C) -> anyhow::Result<ExitCode>) -> ExitC
     let cli = match C::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            let _printed = error.print();
+            match redact(&error.to_string()) {
+                Cow::Owned(redacted) => eprintln!("{redacted}"),
+                Cow::Borrowed(_) => drop(error.print()),
+            }
             return ExitCode::from(error.exit_code() as u8);
         }
     };
     run(cli).unwrap_or_else(|error| {
-        eprintln!("{}: {error:#}", C::command().get_name());
+        eprintln!("{}: {}", C::command().get_name(), redact(&format!("{error:#}")));
         ExitCode::from(2)
     })
 }

@@ -66,7 +66,10 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
                 path.strip_prefix(*secret)
                     .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
             };
-            if !text.is_empty() && Self::SECRETS.iter().any(is_at) {
+            let is_key = text.contains("PRIVATE KEY-----") || (path.ends_with("key") && base::secret::is_key_text(text));
+            if is_key {
+                *text = HIDDEN.into();
+            } else if !text.is_empty() && Self::SECRETS.iter().any(is_at) {
                 *text = if path.ends_with(".url") {
                     hide_credentials(text)
                 } else {

@@ -30,6 +30,7 @@ impl Config {
     pub fn parse(name: &str, text: &str, role: Option<Role>) -> Result<Config, LoadError> {
         let parse_error = |error| parse_error(name, text, &error);
         let table = DeTable::parse(text).map_err(parse_error)?;
+        check_paths(name, text)?;
         let errors = unknown_keys(name, text, table.get_ref());
         if !errors.is_empty() {
             return Err(LoadError::UnknownKeys { errors });
@@ -56,11 +57,12 @@ impl Config {
 /// Reads a TOML file with any keys.
 pub(crate) fn load_table(path: &Path) -> Result<toml::Table, LoadError> {
     let text = read(path)?;
+    check_paths(&path.display().to_string(), &text)?;
     toml::from_str(&text).map_err(|error| parse_error(&path.display().to_string(), &text, &error))
 }
 
 fn read(path: &Path) -> Result<String, LoadError> {
-    let name = || path.display().to_string();
+    let name = || base::secret::hide_path(path).display().to_string();
     let bytes = std::fs::read(path).map_err(|source| LoadError::Read { path: name(), source })?;
     String::from_utf8(bytes).map_err(|error| LoadError::Invalid {
         path: name(),
@@ -69,11 +71,22 @@ fn read(path: &Path) -> Result<String, LoadError> {
     })
 }
 
+fn check_paths(name: &str, text: &str) -> Result<(), LoadError> {
+    let Some((at, message)) = config_file::find_key_as_path(text) else {
+        return Ok(());
+    };
+    Err(LoadError::Invalid {
+        path: name.to_owned(),
+        line: line_of(text, at),
+        message,
+    })
+}
+
 fn parse_error(name: &str, text: &str, error: &toml::de::Error) -> LoadError {
     LoadError::Invalid {
         path: name.to_owned(),
         line: line_of(text, error.span().map_or(0, |span| span.start)),
-        message: error.message().replace('\n', "; "),
+        message: base::secret::redact(error.message()).replace('\n', "; "),
     }
 }
 
