@@ -10,6 +10,7 @@ mod follow;
 pub mod follower;
 mod forget;
 pub mod gc_hold;
+pub mod injected_bugs;
 mod kind;
 mod layout;
 pub mod lease;

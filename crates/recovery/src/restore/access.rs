@@ -5,6 +5,7 @@
 //! - It takes the newest grants in the backup's directory, whichever time it restores. It fails if some may be unreadable.
 //! - A keyspace that it creates gets its grants, its quota and its state in the same step. An existing one keeps its own.
 //! - A cluster that has never had a grant gets all of them, and enforces them, unless that would lock other clients out.
+//! - Every cluster gets the revoked certificates, even if the restore skips the grants.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -17,13 +18,15 @@ use base::ClusterLevel;
 use proto::ferrite_backup::{LogHeader, LogTenants, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy, SetState};
+use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy, Revocation, SetState};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use proto::revocation;
 
 use super::RestoreOptions;
 use super::source::Source;
 use super::work::Work;
 use crate::Cluster;
+use crate::injected_bugs::{self, Bug};
 use crate::tenants::{self, Tenants};
 
 /// Keeps a change well below the size limit of a request.
@@ -35,6 +38,7 @@ const UNKNOWN: &str =
 pub struct Access {
     /// What to add to the cluster's policy.
     pub policy: Policy,
+    revocations: Vec<Revocation>,
     pub warnings: Vec<String>,
 }
 
@@ -63,9 +67,19 @@ struct Target {
 impl SavedPolicy {
     /// Returns `None` if nothing records the grants of the `selected` keys.
     pub async fn read(options: &RestoreOptions, source: &Source, selected: &[Span]) -> Result<Option<SavedPolicy>> {
-        if options.skip_grants {
-            return Ok(Some(SavedPolicy::default()));
+        let saved = SavedPolicy::read_records(options, source, selected).await?;
+        if !options.skip_grants {
+            return Ok(saved);
         }
+        let mut saved = saved.unwrap_or_default();
+        saved.policy = Policy {
+            revocations: saved.policy.revocations,
+            ..Policy::default()
+        };
+        Ok(Some(saved))
+    }
+
+    async fn read_records(options: &RestoreOptions, source: &Source, selected: &[Span]) -> Result<Option<SavedPolicy>> {
         if source.summary.format != "ferrite" {
             return Ok(None);
         }
@@ -87,7 +101,7 @@ impl SavedPolicy {
                         spans: header.spans,
                         keyspaces: None,
                     })),
-                    Err(error) if options.allow_stale_grants => errors.push(error),
+                    Err(error) if options.allow_stale_grants || options.skip_grants => errors.push(error),
                     // It may be the only record that the cluster enforces grants.
                     Err(error) => return Err(Error::StaleGrants(error.to_string())),
                 }
@@ -151,7 +165,27 @@ impl Access {
                 .push(format!("set up the grants and quotas yourself, because {error}"));
             (access.policy.grants, access.policy.keyspaces) = Default::default();
         }
-        if let Some(error) = unreadable.as_ref().filter(|_| !access.policy.grants.is_empty()) {
+        let has_new_revocations = !revocation::missing(&target.policy.revocations, &saved.revocations).is_empty();
+        // A repetition sends them again, because a node may not have confirmed them.
+        if (has_new_revocations || !is_origin) && !injected_bugs::on(Bug::RestoreForgetsRevocations) {
+            access.revocations.clone_from(&saved.revocations);
+        }
+        if has_new_revocations {
+            crate::access::check_level(cluster).await?;
+        }
+        if let Some(error) = unreadable
+            .as_ref()
+            .filter(|_| !is_origin && cluster.pd().dialer().is_secure())
+        {
+            warnings.push(format!(
+                "a revoked certificate may work here, so check `ferrite ctl certificates revoked` afterwards; cannot look for \
+                 newer revocations: {error}"
+            ));
+        }
+        if let Some(error) = unreadable
+            .as_ref()
+            .filter(|_| has_new_revocations || !access.policy.grants.is_empty())
+        {
             if !options.allow_stale_grants {
                 return Err(Error::StaleGrants(error.to_string()));
             }
@@ -169,6 +203,11 @@ impl Access {
 
     /// Also creates the keyspaces. It can be repeated after an interruption.
     pub async fn install(&self, cluster: &Cluster, created: &[KeyspaceMeta]) -> Result<()> {
+        if let Some(node) = crate::access::copy(cluster, &self.revocations).await?.first() {
+            return Err(Error::Revocations(format!(
+                "{node} has not confirmed it; reconnect or stop it, and repeat the command"
+            )));
+        }
         let failed = |error: Error| Error::Grants(error.to_string());
         let adopts = self.has_entries() || (created.iter().any(is_closed) && cluster.level().await? >= ClusterLevel::V0_5);
         if !adopts {
@@ -210,7 +249,7 @@ impl Access {
             access.warnings.push(tenants::open_warning(reason));
         }
         // A policy that has never changed has lost no quota.
-        let takes_all_quotas = target.policy.version == 0 && !target.is_origin && !target.is_elsewhere;
+        let takes_all_quotas = target.policy.is_untouched() && !target.is_origin && !target.is_elsewhere;
         access.policy.keyspaces.clone_from(&saved.keyspaces);
         access
             .policy
@@ -330,7 +369,9 @@ mod tests {
                 is_elsewhere,
                 is_origin: false,
             };
-            let Access { policy: taken, warnings } = Access::decide(&policy(On, [0, 7]), &target);
+            let Access {
+                policy: taken, warnings, ..
+            } = Access::decide(&policy(On, [0, 7]), &target);
             assert_eq!(taken, expected);
             assert!(
                 warning.map_or(warnings.is_empty(), |text| warnings[0].contains(text)),

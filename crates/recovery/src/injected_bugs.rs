@@ -1,0 +1,11 @@
+//! The bugs that the recovery model must find. See [`base::injected_bugs`](mod@base::injected_bugs).
+
+base::injected_bugs! {
+    /// A bug in a job.
+    pub enum Bug {
+        /// A restored cluster accepts the certificates that the source had revoked.
+        RestoreForgetsRevocations = "restore-forgets-revocations",
+        /// A standby accepts the certificates that its primary has revoked.
+        StandbyForgetsRevocations = "standby-forgets-revocations",
+    }
+}
