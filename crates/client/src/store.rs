@@ -316,7 +316,7 @@ impl Stores {
         }
         checked.insert(id, now);
         let (pd, options, known, relay) = (self.pd.clone(), self.options.clone(), self.known.clone(), store.relay.clone());
-        runtime::spawn(async move {
+        runtime::Spawner::current().spawn(async move {
             let stores = pd.stores(true).await.ok()?;
             let meta = stores.iter().find(|store| store.id == id.0)?.clone();
             let target = meta.address.clone();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::MonoTime;
 use proto::ferrite_pd as record;
 
-use super::{Driver, Handle, Task};
+use super::{Handle, Task};
 use crate::machine::{LogEvent, Machine, Options};
 use crate::raft::log::FOUNDING;
 use crate::state::State;
