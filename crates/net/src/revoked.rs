@@ -194,3 +194,6 @@ fn write(dir: &Path, revocations: Vec<Revocation>) -> io::Result<()> {
     fs::rename(staged, dir.join(FILE))?;
     File::open(dir)?.sync_all()
 }
+
+#[cfg(test)]
+mod tests;

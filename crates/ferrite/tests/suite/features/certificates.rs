@@ -82,6 +82,17 @@ async fn a_new_tenant_connects_with_its_profile() {
         assert!(ctl_as("admin", &dir, &format!("tenant create {line}"), 2).contains(reason));
     }
     assert_eq!(ctl(&cluster, "keyspace --json").lines().count(), 2);
+
+    // A replacement locks out an open connection, keeps the grant, and reaches a running client through its file.
+    fs::write(dir.path().join("leaked.profile"), before).unwrap();
+    let leaked = Profile::load(dir.path().join("leaked.profile")).unwrap();
+    let leaked = RawClient::connect(&leaked.endpoints, leaked.options()).await.unwrap();
+    leaked.get("raw").await.unwrap();
+    ctl_as("admin", &dir, "tenant replace shop", 0);
+    let error = leaked.get("raw").await.unwrap_err();
+    assert!(format!("{error:?}").contains("was revoked"), "{error:?}");
+    assert!(ctl_as("shop", &dir, "put greeting bye", 2).contains("permission denied"));
+    assert_eq!(client.get("raw").await.unwrap().unwrap(), "value");
 }
 
 #[test]
@@ -165,7 +176,61 @@ fn a_tenant_gets_no_access_by_accident() {
     ] {
         assert!(ctl_as("admin", &dir, &format!("tenant create {name}"), 2).contains(reason));
     }
+    fs::rename(path("bank"), path("leaked")).unwrap();
+    for (line, reason) in [
+        ("tenant create bank", "tenant replace bank"),
+        ("tenant replace bnak", "check the name"),
+        ("certificates revoke admin.profile", "own certificate"),
+        ("certificates revoke --name node --force", "would lock out"),
+        ("certificates revoke certificates/ca.pem", "not the certificate of a client"),
+        ("certificates revoke --name bank --keep admin.profile", "not a certificate of"),
+    ] {
+        let error = ctl_as("admin", &dir, line, 2);
+        assert!(error.contains(reason), "{line}: {error}");
+    }
     assert_eq!(ctl(&cluster, "grants"), grants);
+    assert_eq!(ctl(&cluster, "certificates revoked --json"), "");
+
+    ctl_as("admin", &dir, "tenant replace bank", 0);
+    ctl_as("bank", &dir, "put a 1", 0);
+    assert!(ctl_as("leaked", &dir, "get a", 2).contains("was revoked"));
+}
+
+#[test]
+fn no_output_has_a_key_that_was_given_in_place_of_a_path() {
+    let dir = TempDir::new().unwrap();
+    ferrite(&dir, "ctl certificates a", 0);
+    let key = fs::read_to_string(dir.path().join("certificates/a.key")).unwrap();
+    for (file, option) in [
+        ("path", "security.key-path"),
+        ("type", "security.cert-allowed-cn"),
+        ("agent", "agent.key-path"),
+    ] {
+        fs::write(dir.path().join(file), format!("{option} = {key:?}")).unwrap();
+    }
+    for (variable, line, code) in [
+        ("FERRITE_PROFILE", "ctl get a", 2),
+        ("FERRITE_KEY_PATH", "ctl get --help", 0),
+        ("FERRITE_PD_ADDR", "ctl status", 2),
+        ("FERRITE_CONFIG", "server --check-config", 2),
+        ("UNUSED", "ctl --key-path KEY tso", 2),
+        ("UNUSED", "server --print-config --key-path=KEY", 2),
+        ("UNUSED", "server --print-config --config path", 2),
+        ("UNUSED", "server --check-config --config type", 1),
+        ("UNUSED", "agent --config agent", 2),
+    ] {
+        let (mut command, args) = (Command::new(test_cluster::ferrite()), line.split(' '));
+        command
+            .current_dir(&dir)
+            .env(variable, &key)
+            .args(args.map(|arg| arg.replace("KEY", &key)));
+        let output = command.output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+        assert!(
+            !format!("{output:?}").contains(key.lines().nth(2).unwrap()),
+            "{line}: {output:?}"
+        );
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Restores and standbys carry grants and quotas.
+//! Restores and standbys carry grants, quotas and revoked certificates.
 
 use std::process::Command;
 
@@ -19,6 +19,10 @@ fn readers(secure: &Secure, keyspace: &str) -> [bool; 3] {
             .status
             .success()
     })
+}
+
+fn revoked(secure: &Secure) -> String {
+    String::from_utf8(secure.ctl("ops", "certificates revoked").stdout).unwrap()
 }
 
 fn background(secure: &Secure, line: &str) -> Process {
@@ -59,6 +63,8 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
     old.admin("keyspace quota shop --rate 4321");
     old.admin(&format!("backup create --to {url}/mon"));
     old.admin("revoke reader");
+    // The other cluster has its own CA, so its `b` keeps working.
+    old.admin("certificates revoke --name b");
     old.admin(&format!("backup create --to {url}/tue"));
 
     let restore = format!("restore --from {url}/mon --yes");
@@ -77,6 +83,7 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
     new.admin(&restore);
     assert_eq!(readers(&new, "shop"), [true, false, false]);
     assert!(String::from_utf8_lossy(&new.ctl("ops", "keyspace usage").stdout).contains("4321"));
+    assert!(revoked(&new).contains("\nb "));
     new.admin("revoke a");
     // A restore that installs no grant needs no newer record.
     std::fs::write(&manifest, "damaged").unwrap();
@@ -93,6 +100,8 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
     new.admin("grant b read --keyspace DEFAULT");
     let _follower = standby(&new, &old, "--txn --from-keyspace shop --keyspace DEFAULT");
     wait_until("the grant arrives", async || readers(&new, "DEFAULT") == [true, true, false]).await;
+    old.admin("certificates revoke --name reader");
+    wait_until("the revocation arrives", async || revoked(&new).contains("\nreader ")).await;
     old.admin("revoke a");
     wait_until("the grant is revoked", async || {
         readers(&new, "DEFAULT") == [false, true, false]
@@ -118,6 +127,7 @@ async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
     must_catch_up(&old, &old).await;
     old.admin("grant a write --keyspace shop");
     old.admin("revoke reader");
+    old.admin("certificates revoke --name reader");
     must_catch_up(&old, &old).await;
     must_catch_up(&mirror, &old).await;
     drop(followers);
@@ -139,6 +149,11 @@ async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
         [&mirror, &restored].map(|copy| readers(copy, "shop")),
         [[true, false, false]; 2]
     );
+    wait_until("the store returns the revocation", async || {
+        revoked(&old).contains("\nreader ")
+    })
+    .await;
+    assert_eq!([&mirror, &restored].map(revoked), [&old; 2].map(revoked));
 
     old.admin("keyspace create shop --id 7");
     old.admin("grant b read --keyspace shop");
