@@ -1,42 +1,163 @@
-//! Reads finished backups without a cluster: [`list`], [`verify`], and the chain of an incremental backup.
+//! [`Catalog`]: the backups and the log in a directory, and the points that they restore. It needs no cluster.
+//!
+//! ```text
+//! s3://bucket/ferrite          a destination: `Catalog::discover` returns a catalog for it, and one for each schedule
+//!   before-upgrade/MANIFEST      a backup that was taken by hand
+//!   nightly/                     a schedule: `Catalog::read`
+//!     20261228T020000Z-7/          a backup
+//!     log/                         the log that continues the backups next to it
+//! ```
+//!
+//! Restores, listings, verifications, prunes and the schedules' reports to PD all start from a catalog. It holds only the header
+//! of each backup. `reach` and `points` decide what can be restored, and read nothing. See RFC 36.
+
+mod find;
+#[cfg(test)]
+pub(crate) mod fixture;
+mod points;
+mod reach;
+mod report;
+#[cfg(test)]
+mod tests;
+mod verify;
+mod windows;
 
 use std::collections::BTreeMap;
 
 use base::Ts;
 use futures::{StreamExt, stream};
 
+pub use self::find::{Continuation, Point, find};
+pub use self::reach::Reach;
+pub use self::verify::{Verified, verify, verify_all};
+pub use self::windows::{Gap, Windows};
 use crate::directory::Directory;
+use crate::injected_bugs::{self, Bug};
 use crate::log::Log;
+use crate::stored::Backup;
 pub use crate::stored::Entry;
-use crate::stored::{Backup, verify_file};
 pub use crate::summary::{Summary, Totals};
-use crate::tikv::TikvBackup;
-use crate::{Error, Location, Progress, ReadOptions, Report, Result};
+use crate::{Error, Location, ReadOptions, Result};
 
 /// The top directory of an ext4 volume has this one, which only root can read.
 const LOST_AND_FOUND: &str = "lost+found";
 const FILES_AT_ONCE: usize = 4;
 
-/// Describes the backup at `location`, or else those directly below it, oldest first. Reads no data file.
-pub async fn list(location: &Location, options: &ReadOptions) -> Result<Vec<Entry>> {
-    let parent = Directory::open(location.clone())?;
-    let below = children(&parent).await?;
-    let entries = describe(vec![parent], options).await;
-    if !entries.is_empty() {
-        return Ok(entries);
-    }
-    Ok(describe(below, options).await)
+/// One directory, as it was when its files were listed.
+pub struct Catalog {
+    pub(crate) directory: Directory,
+    /// The backups directly below the directory, and the one in the directory itself. Oldest first.
+    pub backups: Vec<Entry>,
+    pub log: Option<Log>,
 }
 
-/// The directories directly below `parent` that may have a backup.
-pub async fn children(parent: &Directory) -> Result<Vec<Directory>> {
+impl Catalog {
+    /// Reads one directory. It opens no data file.
+    pub async fn read(location: &Location, options: &ReadOptions) -> Result<Catalog> {
+        Catalog::of(Directory::open(location.clone())?, options).await
+    }
+
+    /// Returns the catalog of `location`, followed by those of the schedules and other directories of backups directly below it.
+    pub async fn discover(location: &Location, options: &ReadOptions) -> Result<Vec<Catalog>> {
+        let mut top = Catalog::read(location, options).await?;
+        if injected_bugs::on(Bug::CatalogSkipsSchedules) {
+            return Ok(vec![top]);
+        }
+        let mut below = Vec::new();
+        for directory in children(&top.directory).await? {
+            let location = directory.location.clone();
+            let backup = top.backups.iter().find(|entry| entry.location == location);
+            let is_log = top.log.as_ref().is_some_and(|log| log.directory.location == location);
+            if is_log || backup.is_some_and(|entry| !entry.may_have_directories) {
+                continue;
+            }
+            let mut catalog = match Catalog::of(directory.clone(), options).await {
+                Ok(catalog) if catalog.has_more_than_itself() => catalog,
+                Ok(_) => continue,
+                Err(error) => Catalog {
+                    backups: vec![Entry::unreadable(directory.clone(), error)],
+                    directory,
+                    log: None,
+                },
+            };
+            // Both catalogs have found a backup in the directory itself. It stays with the log that continues it.
+            let is_base = top
+                .log
+                .as_ref()
+                .zip(backup)
+                .is_some_and(|(log, entry)| log.window(entry).is_some());
+            let other = if is_base { &mut catalog } else { &mut top };
+            other.backups.retain(|entry| entry.location != location);
+            below.push(catalog);
+        }
+        below.insert(0, top);
+        Ok(below)
+    }
+
+    pub(crate) async fn of(directory: Directory, options: &ReadOptions) -> Result<Catalog> {
+        // The log comes first. Whatever is written to it later only extends the windows.
+        let mut log = Log::open(&directory).await?;
+        let mut backups = describe(candidates(&directory).await?, options).await;
+        if injected_bugs::on(Bug::StrayBackupHidesDirectory)
+            && let Some(at) = backups.iter().position(|entry| entry.location == directory.location)
+        {
+            (backups, log) = (vec![backups.swap_remove(at)], None);
+        }
+        Ok(Catalog { directory, backups, log })
+    }
+
+    pub fn location(&self) -> &Location {
+        &self.directory.location
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.backups.is_empty() && self.log.is_none()
+    }
+
+    fn has_more_than_itself(&self) -> bool {
+        self.log.is_some() || self.backups.iter().any(|entry| entry.location != *self.location())
+    }
+
+    fn first_unreadable(&self) -> Option<&Error> {
+        let mut unknown = self.backups.iter().filter(|entry| entry.header.is_none());
+        unknown.find_map(|entry| entry.summary.as_ref().err())
+    }
+}
+
+/// Returns [`Catalog::backups`], for a caller that has the log already or does not need it.
+pub async fn list(location: &Location, options: &ReadOptions) -> Result<Vec<Entry>> {
+    Ok(describe(candidates(&Directory::open(location.clone())?).await?, options).await)
+}
+
+/// Returns true if there is a backup or a log below `location`, which may be a backup itself.
+pub async fn has_backups_below(location: &Location) -> Result<bool> {
+    if children(&Directory::open(location.clone())?).await?.is_empty() {
+        return Ok(false);
+    }
+    let catalogs = Catalog::discover(location, &ReadOptions::default()).await?;
+    Ok(catalogs.len() > 1 || catalogs[0].has_more_than_itself())
+}
+
+/// Returns true if [`Catalog::discover`] has found only the backup at its location.
+fn is_one_backup(catalogs: &[Catalog]) -> bool {
+    matches!(catalogs, [only] if !only.is_empty() && !only.has_more_than_itself())
+}
+
+/// The directories that may have a backup of the catalog of `parent`.
+pub(crate) async fn candidates(parent: &Directory) -> Result<Vec<Directory>> {
+    let mut directories = children(parent).await?;
+    directories.push(parent.clone());
+    Ok(directories)
+}
+
+async fn children(parent: &Directory) -> Result<Vec<Directory>> {
     let names = parent.list().await?.directories;
     let names = names.iter().filter(|name| *name != LOST_AND_FOUND);
     names.map(|name| parent.join(name)).collect()
 }
 
 /// Describes the backups in `directories`, oldest first.
-pub async fn describe(directories: Vec<Directory>, options: &ReadOptions) -> Vec<Entry> {
+pub(crate) async fn describe(directories: Vec<Directory>, options: &ReadOptions) -> Vec<Entry> {
     let read = stream::iter(directories)
         .map(|directory| Entry::read(directory, options))
         .buffered(FILES_AT_ONCE);
@@ -59,61 +180,6 @@ pub async fn describe(directories: Vec<Directory>, options: &ReadOptions) -> Vec
         }
     }
     entries
-}
-
-/// Reads every pair of a backup and of its bases. Returns a summary with the totals of all of them, and the bad files.
-pub async fn verify(location: &Location, options: &ReadOptions, report: Report<'_>) -> Result<(Summary, Vec<Error>)> {
-    let chain = match Backup::open_chain(location).await {
-        Err(Error::WrittenByBr { .. }) => {
-            let backup = TikvBackup::read(Directory::open(location.clone())?, options).await?;
-            let checks = backup.files().map(|(_, file)| (file.bytes, backup.verify_file(file)));
-            return run_checks(backup.summary(), checks, report).await;
-        }
-        Err(Error::Missing { .. }) if Log::open(&Directory::open(location.clone())?).await?.is_some() => {
-            let location = location.to_string();
-            return Err(Error::NotOneBackup { location });
-        }
-        chain => chain?,
-    };
-    let checks = chain.iter().flat_map(|backup| {
-        backup.files().map(move |(span, file)| {
-            (
-                file.bytes,
-                verify_file(&backup.directory, span, file, Ts(backup.manifest.snapshot_ts)),
-            )
-        })
-    });
-    let totals = Totals::of(chain.iter().flat_map(Backup::files).map(|(_, file)| file));
-    run_checks(
-        Summary {
-            totals,
-            ..chain[0].summary()
-        },
-        checks,
-        report,
-    )
-    .await
-}
-
-/// Each check comes with the size of its keys and values.
-async fn run_checks(
-    summary: Summary,
-    checks: impl Iterator<Item = (u64, impl Future<Output = Result<()>>)>,
-    report: Report<'_>,
-) -> Result<(Summary, Vec<Error>)> {
-    let mut progress = Progress::start("verify", summary.totals.bytes, report);
-    let mut checks = stream::iter(checks)
-        .map(|(bytes, check)| async move { (bytes, check.await) })
-        .buffered(FILES_AT_ONCE);
-    let mut bad_files = Vec::new();
-    while let Some((bytes, outcome)) = checks.next().await {
-        match outcome {
-            Err(error) if error.is_bad_backup() => bad_files.push(error),
-            outcome => outcome?,
-        }
-        progress.advance(bytes, bytes, report);
-    }
-    Ok((summary, bad_files))
 }
 
 /// The name of the file with which a prune announces that it deletes the backup with this ID.

@@ -140,12 +140,17 @@ pub enum Error {
     Standby,
     #[error("cannot enable the feed of the raw data: {0}; pass --txn to follow only the transactional data")]
     RawFeed(String),
-    #[error("{location} has no log; --to-time requires the directory that `ferrite ctl backup follow` writes to")]
-    NoLog { location: String },
-    #[error("{location} holds a continuous backup; pass --to-time with a time or `latest`, or name one of its backups")]
+    #[error("{location} restores no time: {reason}; see `ferrite ctl backup list`")]
+    NoPoint { location: String, reason: String },
+    #[error("{location} is a directory of backups; pass --to-time with a time or `latest`, or name one of its backups")]
     NoTime { location: String },
-    #[error("{location} holds a continuous backup; verify {location}/log and each of its backups separately")]
-    NotOneBackup { location: String },
+    #[error(
+        "{location} has backups of several schedules, clusters or key ranges; pass one of these to --from: {}",
+        .choices.join("; ")
+    )]
+    Ambiguous { location: String, choices: Vec<String> },
+    #[error("`latest` could leave out later changes, because {reason}; to restore without them, pass --to-time {ts}")]
+    NotLatest { reason: String, ts: Ts },
     #[error("{location} restores no time, because it continues no complete backup; see `ferrite ctl backup list`")]
     NoWindow { location: String },
     #[error("{time} is outside the window that can be restored: {windows}")]
@@ -264,6 +269,15 @@ impl Error {
                 | Error::WrittenByBr { .. }
                 | Error::Undecodable { .. }
         )
+    }
+
+    /// Returns true if the backup may be valid, although this process cannot read it now.
+    pub fn is_inconclusive(&self) -> bool {
+        match self {
+            Error::Storage { .. } | Error::CredentialsExpired { .. } => true,
+            Error::File { defect, .. } => matches!(defect, Defect::Version(_)),
+            _ => false,
+        }
     }
 
     /// Returns true if this process or a store has credentials that have expired. No retry can succeed then.

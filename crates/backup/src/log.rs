@@ -13,35 +13,32 @@
 //!
 //! A *hole* is an interval that a whole track lacks. It ends the window, and the next one needs another base.
 //!
-//! `window` computes what can be restored from the names of the files alone. `docs/reference/formats.md` describes them.
+//! The catalog computes the windows from the names of the files alone. `docs/reference/formats.md` describes them.
 
 pub mod changes;
 pub mod clock;
 pub mod gaps;
 mod holes;
+pub mod intervals;
 mod listing;
 pub mod name;
 pub mod newest;
 mod verify;
-pub mod window;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use base::{ClockMap, Ts, WallTime};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::ferrite_backup::{self, Family, LogHeader, LogIdentity, LogSegment, LogTenants, Manifest, Span};
-use proto::keyspacepb::KeyspaceMeta;
+use proto::ferrite_backup::{self, Family, LogHeader, LogIdentity, LogSegment, LogTenants, Span};
 use storage::ApiVersion;
 
 pub use self::clock::time;
 pub use self::holes::Hole;
 use self::name::{SegmentKind, SegmentName};
 pub use self::verify::{LogSummary, verify};
-use self::window::Reach;
 use crate::directory::Directory;
 use crate::error::Defect;
-use crate::stored::{Entry, is_removed};
-use crate::{Coverage, Error, Location, Result, policy, span};
+use crate::{Error, Result, span};
 
 /// The name of the log's directory.
 pub const DIRECTORY: &str = "log";
@@ -56,7 +53,7 @@ pub const REQUESTS_AT_ONCE: usize = 16;
 /// The moment that a restore returns to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The end of the log, or the last moment before a restore of the selected keys that is unfinished there.
+    /// The newest point at which the selected keys can be restored, from a log or from a backup.
     Latest,
     Ts(Ts),
     /// A time on the clock of the followed cluster.
@@ -68,37 +65,6 @@ pub enum Target {
 pub struct Interval {
     pub from: Ts,
     pub to: Ts,
-}
-
-/// What a log and its bases can restore.
-pub struct Windows {
-    pub location: String,
-    pub keys: Coverage,
-    /// `txn`, `raw`, or both.
-    pub data: Vec<&'static str>,
-    /// In ascending order. There are several if the log was interrupted.
-    pub windows: Vec<Interval>,
-    /// The exceptions within the windows.
-    pub gaps: Vec<Gap>,
-    /// Those after the start of the first window.
-    pub holes: Vec<Hole>,
-    pub clock: ClockMap,
-    /// Why `clock` lacks the jumps.
-    pub clock_error: Option<Error>,
-    /// All that the log knows, including the removed ones.
-    pub keyspaces: Vec<KeyspaceMeta>,
-    /// The gaps before they were merged, which may widen them.
-    recorded: Vec<ferrite_backup::Gap>,
-}
-
-/// Times at which the log does not determine some keys.
-pub struct Gap {
-    pub times: Interval,
-    pub keys: Coverage,
-    /// `txn` or `raw`.
-    pub data: &'static str,
-    /// Such as `a restore`.
-    pub cause: String,
 }
 
 /// A log as it was when its files were listed.
@@ -122,73 +88,11 @@ pub struct Track {
     pub is_end_known: bool,
 }
 
-/// Describes the log below `location`, if there is one. `backups` is the result of [`crate::catalog::list`].
-pub async fn windows(location: &Location, backups: &[Entry]) -> Result<Option<Windows>> {
-    let Some(log) = Log::open(&Directory::open(location.clone())?).await? else {
-        return Ok(None);
-    };
-    let windows = log.windows(backups);
-    let mut gaps = Vec::<Gap>::new();
-    let recorded = log.gaps(windows.first().map_or(Ts::MAX, |window| window.from)).await?;
-    for (times, cause, span) in gaps::merge(recorded.clone()) {
-        gaps.extend(windows.iter().filter_map(|window| window.intersect(times)).map(|times| Gap {
-            times,
-            keys: Coverage::of_any(log.api(), &span),
-            data: track_name(&span),
-            cause: cause.clone(),
-        }));
-    }
-    gaps.sort_by_key(|gap| gap.times.from);
-    // An interrupted prune can leave holes before every base.
-    let mut holes = log.holes();
-    holes.retain(|hole| windows.first().is_none_or(|first| hole.times.from > first.from));
-    Ok(Some(Windows {
-        location: log.directory.location.to_string(),
-        keys: Coverage::of(log.api(), &log.header.spans),
-        data: log.header.spans.iter().map(track_name).collect(),
-        windows,
-        gaps,
-        holes,
-        keyspaces: log.keyspaces(backups).await?,
-        recorded,
-        clock: log.clock,
-        clock_error: log.clock_error,
-    }))
-}
-
 /// Returns the ID of the log in `directory`, or an empty string if it has none that can be read.
 pub async fn read_id(directory: &Directory) -> Result<String> {
     match directory.read_message::<LogIdentity>(IDENTITY).await {
         Err(error) if error.is_bad_backup() => Ok(String::new()),
         read => Ok(read?.0.id),
-    }
-}
-
-impl Windows {
-    /// Returns the times at which one keyspace, or else all keys, can be restored, in ascending order.
-    pub fn restorable(&self, keyspace: Option<u32>) -> Vec<Interval> {
-        let mut gaps = self.recorded.clone();
-        gaps.retain(|gap| keyspace.is_none_or(|id| policy::has_keyspace(gap.span.as_slice(), id)));
-        let mut life = Interval {
-            from: Ts(0),
-            to: Ts::MAX,
-        };
-        if let Some(known) = self.keyspaces.iter().find(|known| Some(known.id) == keyspace) {
-            // PD records whole seconds.
-            life.from = self.clock.ts_at(clock::of_seconds(known.created_at.saturating_add(1)));
-            if is_removed(known) {
-                life.to = Ts(self
-                    .clock
-                    .ts_at(clock::of_seconds(known.state_changed_at))
-                    .0
-                    .saturating_sub(1));
-            }
-        }
-        let (windows, gaps) = (
-            self.windows.iter().filter_map(|window| window.intersect(life)),
-            Interval::of_gaps(&gaps),
-        );
-        windows.flat_map(|times| window::without(times, &gaps)).collect()
     }
 }
 
@@ -200,10 +104,10 @@ impl Interval {
         }
     }
 
-    /// The times that are in one of the gaps, as the result of [`window::union`].
+    /// The times that are in one of the gaps, as the result of [`intervals::union`].
     pub fn of_gaps(gaps: &[ferrite_backup::Gap]) -> Vec<Interval> {
         let times = gaps.iter().map(Interval::of_gap);
-        window::union(times.filter(|times| times.from <= times.to).collect())
+        intervals::union(times.filter(|times| times.from <= times.to).collect())
     }
 
     pub fn contains(self, ts: Ts) -> bool {
@@ -221,7 +125,7 @@ impl Interval {
         self.times(map).join(" to ")
     }
 
-    fn intersect(self, other: Interval) -> Option<Interval> {
+    pub(crate) fn intersect(self, other: Interval) -> Option<Interval> {
         let (from, to) = (self.from.max(other.from), self.to.min(other.to));
         (from <= to).then_some(Interval { from, to })
     }
@@ -267,51 +171,18 @@ impl Log {
         if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }
     }
 
-    /// Returns the latest known version of each keyspace. A log of release 0.4.0 may have more in its segments.
-    pub async fn keyspaces(&self, backups: &[Entry]) -> Result<Vec<KeyspaceMeta>> {
-        let latest = match newest::read::<LogTenants>(&self.directory, TENANTS).await {
-            Err(error) if error.is_bad_backup() => None,
-            read => read?,
-        };
-        let bases = backups
-            .iter()
-            .filter(|base| self.window(base).is_some())
-            .filter_map(Entry::restorable_header);
-        let versions = bases
-            .flat_map(|base| base.keyspaces.clone())
-            .chain(latest.unwrap_or_default().keyspaces);
-        let mut known = BTreeMap::new();
-        known.extend(versions.map(|keyspace| (keyspace.id, keyspace)));
-        known.retain(|id, _| policy::has_keyspace(&self.header.spans, *id));
-        Ok(known.into_values().collect())
+    /// The latest time that all tracks have confirmed, whether or not a backup leads to it.
+    pub fn confirmed(&self) -> Ts {
+        let of_track = |track: &Track| track.segments.iter().map(|name| name.confirmed).max();
+        self.tracks.iter().map(of_track).min().flatten().unwrap_or_default()
     }
 
-    /// How far each track continues a backup. Returns `None` unless the backup has all of the log's keys.
-    pub fn reaches(&self, backup: &Manifest) -> Option<Vec<Reach>> {
-        let reach = |track: &Track| {
-            let is_covered = span::select(&track.span, &backup.spans).as_ref() == Some(&track.span);
-            window::reach(&track.segments, Ts(backup.snapshot_ts)).filter(|_| is_covered)
-        };
-        let is_same_cluster = backup.cluster_id == self.header.cluster_id;
-        self.tracks
-            .iter()
-            .map(reach)
-            .collect::<Option<_>>()
-            .filter(|_| is_same_cluster)
-    }
-
-    /// The times that can be restored from `base`. They start when it had finished, because it read raw data until then.
-    pub fn window(&self, base: &Entry) -> Option<Interval> {
-        let header = base.restorable_header().filter(|header| header.finished_ts > 0)?;
-        let (from, to) = (
-            Ts(header.finished_ts),
-            self.reaches(header)?.iter().map(|reach| reach.end).min()?,
-        );
-        (from <= to).then_some(Interval { from, to })
-    }
-
-    pub fn windows(&self, backups: &[Entry]) -> Vec<Interval> {
-        window::union(backups.iter().filter_map(|base| self.window(base)).collect())
+    /// Returns `None` if their file is damaged, or if only releases before 0.5.0 have written the log.
+    pub(crate) async fn tenants(&self) -> Result<Option<LogTenants>> {
+        match newest::read(&self.directory, TENANTS).await {
+            Err(error) if error.is_bad_backup() => Ok(None),
+            read => read,
+        }
     }
 
     /// Returns at least the gaps that end after `ts`.
@@ -332,7 +203,7 @@ impl Log {
         loop {
             let mut gaps = self.gaps(ts).await?;
             gaps.retain(|gap| span::overlap(gap.span.as_slice(), selected));
-            let outside = window::last_outside(ts, &Interval::of_gaps(&gaps));
+            let outside = intervals::last_outside(ts, &Interval::of_gaps(&gaps));
             if outside == ts {
                 return Ok(ts);
             }

@@ -8,8 +8,8 @@
 
 mod decide;
 mod delete;
+mod judge;
 mod links;
-mod survey;
 #[cfg(test)]
 mod tests;
 
@@ -19,13 +19,17 @@ use std::time::Duration;
 use base::{ClockMap, Ts, WallTime};
 
 pub use self::delete::apply;
+use crate::catalog::Catalog;
 use crate::directory::Directory;
 use crate::log::Log;
+use crate::retry::{Limit, Retry};
 use crate::stored::Entry;
-use crate::{Location, Result};
+use crate::{Error, Location, ReadOptions, Result};
 
 /// An incomplete backup may still be running, so it is kept for at least this long after its last write.
 const INCOMPLETE_AGE_MIN: Duration = Duration::from_secs(24 * 3600);
+/// A backup or a follower that runs at the same time can outdate a plan.
+const REPLAN: Retry = Retry::every(Duration::ZERO, Limit::Attempts(3));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -95,17 +99,41 @@ pub async fn plan(location: &Location, keep: Duration, now: WallTime) -> Result<
     Plan::new(Directory::open(location.clone())?, keep, now).await
 }
 
+/// Plans and deletes, and starts again if the directory changes meanwhile. `check` can reject each plan before it is applied.
+pub async fn run<E: From<Error>>(
+    location: &Location,
+    keep: Duration,
+    now: WallTime,
+    check: impl AsyncFn(&Plan) -> Result<(), E>,
+) -> Result<Plan, E> {
+    let attempt = async || {
+        let plan = plan(location, keep, now).await?;
+        match check(&plan).await {
+            Ok(()) => apply(&plan).await.map(|()| Ok(plan)),
+            Err(rejection) => Ok(Err(rejection)),
+        }
+    };
+    REPLAN.run(attempt, |error| matches!(error, Error::Changed { .. })).await?
+}
+
 impl Plan {
+    /// The backups that the plan does not keep.
+    pub fn deleted(&self) -> impl Iterator<Item = &Location> {
+        self.decisions
+            .iter()
+            .filter(|decision| !decision.is_kept())
+            .map(|decision| &decision.entry.location)
+    }
+
     async fn new(directory: Directory, keep: Duration, now: WallTime) -> Result<Plan> {
-        // The log comes first. Whatever is written to it later only extends the windows.
-        let log = Log::open(&directory).await?;
+        let Catalog { directory, backups, log } = Catalog::of(directory, &ReadOptions::default()).await?;
         // Without its jumps, a timestamp seems younger than it is, which only keeps more.
         let clock = log.as_ref().map(|log| log.clock.clone()).unwrap_or_default();
-        let mut decisions = survey::backups(&directory, keep, now).await?;
+        let mut decisions = judge::backups(&directory, backups, keep, now).await?;
         decide::backups(&mut decisions, log.as_ref(), before(&clock, now, keep));
         let log = match log {
             Some(log) => {
-                let is_link = survey::is_behind_link(&log).await?;
+                let is_link = judge::is_behind_link(&log).await?;
                 Some(decide::trim(
                     log,
                     is_link,

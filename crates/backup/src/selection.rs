@@ -34,6 +34,16 @@ impl Selection {
 
     /// The selected part of the keys of a backup. A backup of one keyspace needs no `keyspace`.
     pub fn within(&self, api: ApiVersion, saved: &[Span], keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {
+        let selected = self.overlap(api, saved, keyspaces)?;
+        if selected.is_empty() {
+            Err(Selection::uncovered())
+        } else {
+            Ok(selected)
+        }
+    }
+
+    /// Like [`Selection::within`], but the result may be empty.
+    pub(crate) fn overlap(&self, api: ApiVersion, saved: &[Span], keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {
         let keyspace = self
             .keyspace
             .clone()
@@ -43,11 +53,11 @@ impl Selection {
             ..self.clone()
         }
         .spans(api, keyspaces)?;
-        let selected = Vec::from_iter(saved.iter().filter_map(|span| span::select(span, &selected)));
-        if selected.is_empty() {
-            return Err(Error::Selection("the backup covers none of these keys".into()));
-        }
-        Ok(selected)
+        Ok(saved.iter().filter_map(|span| span::select(span, &selected)).collect())
+    }
+
+    pub(crate) fn uncovered() -> Error {
+        Error::Selection("the backup covers none of these keys".into())
     }
 
     pub fn spans(&self, api: ApiVersion, keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {

@@ -7,13 +7,13 @@ use storage::ApiVersion;
 
 use crate::blocking::unblock;
 use crate::data_file::Decoder;
-use crate::directory::Directory;
+use crate::directory::{Directory, Listing};
 use crate::error::Defect;
 use crate::summary::{BR_INDEX, MANIFEST, STARTED, Summary, Totals};
 use crate::tikv::TikvBackup;
 use crate::{Coverage, Error, Location, ReadOptions, Result, span};
 
-/// A backup that [`list`](crate::catalog::list) has found.
+/// A backup that a [`Catalog`](crate::catalog::Catalog) has found.
 pub struct Entry {
     pub location: Location,
     pub summary: Result<Summary>,
@@ -22,6 +22,8 @@ pub struct Entry {
     pub directory: Directory,
     /// The manifest without its pieces. An incomplete backup has one too, and a finished one in TiKV's format has none.
     pub header: Option<Manifest>,
+    /// Other backups may be below this one. Release 0.5.0 could write a backup into the directory of a schedule.
+    pub(crate) may_have_directories: bool,
 }
 
 pub struct Backup {
@@ -36,6 +38,18 @@ pub fn snapshot_time(manifest: &Manifest) -> WallTime {
         0 => WallTime(Ts(manifest.snapshot_ts).physical_ms()),
         time_ms => WallTime(time_ms),
     }
+}
+
+/// The encoding of the backup's keys, which is the same in API V1 with and without TTL.
+pub(crate) fn api(manifest: &Manifest) -> ApiVersion {
+    let is_v2 = manifest.api_version == ApiVersion::V2.name();
+    if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }
+}
+
+/// The file with which a schedule marks a backup that it has verified. It starts with the backup's ID, so every release prunes it
+/// with the backup.
+pub fn verified_marker(id: &str) -> String {
+    format!("{id}_VERIFIED")
 }
 
 pub fn is_removed(keyspace: &KeyspaceMeta) -> bool {
@@ -67,7 +81,31 @@ impl Entry {
 
     /// The manifest without its pieces, if the backup is in Ferrite's format and can be restored.
     pub fn restorable_header(&self) -> Option<&Manifest> {
-        self.header.as_ref().filter(|_| self.summary.is_ok() && self.broken.is_none())
+        self.finished_header().filter(|_| self.broken.is_none())
+    }
+
+    /// Like [`Entry::restorable_header`], also for a backup that has lost a file.
+    pub fn finished_header(&self) -> Option<&Manifest> {
+        self.header.as_ref().filter(|_| self.summary.is_ok())
+    }
+
+    /// Returns true if the backup can be restored, and a schedule has read all its pairs.
+    pub async fn is_verified(&self) -> Result<bool> {
+        match self.restorable_header() {
+            Some(header) => self.directory.exists(&verified_marker(&header.id)).await,
+            None => Ok(false),
+        }
+    }
+
+    pub(crate) fn unreadable(directory: Directory, error: Error) -> Entry {
+        Entry {
+            location: directory.location.clone(),
+            summary: Err(error),
+            broken: None,
+            directory,
+            header: None,
+            may_have_directories: true,
+        }
     }
 
     /// Returns `None` if the directory has no backup.
@@ -81,6 +119,7 @@ impl Entry {
                 Err(error) => read = Err(error),
             }
         }
+        let mut may_have_directories = true;
         let (summary, broken, header) = match read {
             Err(Error::Missing { .. }) => return None,
             Err(Error::WrittenByBr { .. }) => match TikvBackup::read(directory.clone(), options).await {
@@ -89,7 +128,9 @@ impl Entry {
             },
             Err(error) => (Err(error), None, started),
             Ok(backup) => {
-                let (summary, broken, pieces) = (backup.summary(), backup.check_files_exist().await.err(), Vec::new());
+                let checked = backup.check_files_exist().await;
+                may_have_directories = !checked.as_ref().is_ok_and(Vec::is_empty);
+                let (summary, broken, pieces) = (backup.summary(), checked.err(), Vec::new());
                 (
                     Ok(summary),
                     broken,
@@ -106,6 +147,7 @@ impl Entry {
             broken,
             directory,
             header,
+            may_have_directories,
         })
     }
 }
@@ -186,7 +228,6 @@ impl Backup {
 
     pub fn summary(&self) -> Summary {
         let location = &self.directory.location;
-        let is_v2 = self.manifest.api_version == ApiVersion::V2.name();
         let incomplete = self.manifest.incomplete_keyspaces.iter();
         Summary {
             location: location.to_string(),
@@ -197,7 +238,7 @@ impl Backup {
             base: self.manifest.base.as_ref().map(|base| location.join(&base.path).to_string()),
             totals: Totals::of(self.files().map(|(_, file)| file)),
             cluster_id: self.manifest.cluster_id,
-            coverage: Coverage::of(if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }, &self.manifest.spans),
+            coverage: Coverage::of(api(&self.manifest), &self.manifest.spans),
             keyspaces: whole_keyspaces(&self.manifest)
                 .map(|keyspace| keyspace.name.clone())
                 .collect(),
@@ -205,11 +246,16 @@ impl Backup {
         }
     }
 
-    async fn check_files_exist(&self) -> Result<()> {
-        let sizes = self.directory.list().await?.files;
+    /// Returns the names of the subdirectories, which the same listing shows.
+    async fn check_files_exist(&self) -> Result<Vec<String>> {
+        let Listing {
+            files: sizes,
+            directories,
+            ..
+        } = self.directory.list().await?;
         let is_bad = |file: &&DataFile| sizes.get(&file.name) != Some(&file.size);
         let Some(name) = self.files().map(|(_, file)| file).find(is_bad).map(|file| &file.name) else {
-            return Ok(());
+            return Ok(directories);
         };
         if sizes.contains_key(name) {
             return Err(self.directory.defective(name, Defect::Corrupt("it has the wrong size")));

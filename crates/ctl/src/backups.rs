@@ -1,5 +1,6 @@
 //! `backup` and `restore`.
 
+mod catalog;
 pub mod failures;
 mod log;
 mod prune;
@@ -9,9 +10,9 @@ use std::cell::RefCell;
 use std::io::Write;
 
 use anyhow::{Result, ensure};
-use backup::catalog::{self, Summary};
+use backup::catalog::Summary;
 use backup::log::Target;
-use backup::{BackupConfig, Error, Location, ReadOptions, Report};
+use backup::{BackupConfig, Location, ReadOptions, Report};
 use base::{ByteSize, MonoTime, Span, Ts};
 use client::{Api, Keyspace};
 use proto::ferrite_backup::Format;
@@ -67,13 +68,13 @@ enum Action {
     Create(CreateArgs),
     Follow(log::FollowArgs),
     Schedule(schedule::ScheduleArgs),
-    /// Describe a backup, or the backups in a directory and the times that their log restores; exit code 1 if there are none. Needs no cluster.
+    /// Describe a backup, or the backups and restorable times of a directory and its schedules; exit code 1 if there are none. Needs no cluster.
     List {
         url: String,
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Check every file of a backup and of its bases, or of a log; exit code 1 if one is bad. Needs no cluster.
+    /// Check every file of a backup and its bases, of a log, or of a directory of them; exit code 1 if one is bad. Needs no cluster.
     Verify {
         url: String,
         #[command(flatten)]
@@ -134,8 +135,8 @@ pub struct RestoreArgs {
     /// The backup, which may be a raw or transactional one of BR. An incremental one is restored together with its bases.
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Restore the state at this time, such as '2026-12-28 14:03:07Z', a TSO timestamp or `latest`. --from is then the directory
-    /// of `backup follow`.
+    /// Restore the state at this time, such as '2026-12-28 14:03:07Z', a TSO timestamp or `latest`. --from is then a directory of
+    /// backups, or the destination of a schedule. `latest` is the newest state of the selected keys, from a log or a backup.
     #[arg(long, value_name = "TIME", value_parser = log::parse_time)]
     to_time: Option<Target>,
     /// Proceed even if `backup list` shows a gap at that time, or an incomplete keyspace. Those keys may then be incomplete.
@@ -209,8 +210,8 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
             failures::record(global, proto::jobs::CONTINUOUS_BACKUP, &args.to, keys, outcome).await
         }
         Action::Schedule(args) => Box::pin(schedule::run(global, out, args)).await,
-        Action::List { url, read } => list(out, &read.load(url)?).await,
-        Action::Verify { url, read } => verify(out, &read.load(url)?).await,
+        Action::List { url, read } => catalog::list(out, &read.load(url)?).await,
+        Action::Verify { url, read } => catalog::verify(out, &read.load(url)?).await,
         Action::Prune(args) => prune::run(out, args).await,
     }
 }
@@ -317,58 +318,6 @@ async fn run_job(
     fields.push(("seconds", (MonoTime::now().since(started).as_millis() as f64 / 1000.0).into()));
     out.card(fields)?;
     Ok(outcome.summary.incomplete_keyspaces.is_empty())
-}
-
-async fn list(out: &mut Output<impl Write>, (location, options): &(Location, ReadOptions)) -> Result<bool> {
-    let found = catalog::list(location, options).await?;
-    let windows = backup::log::windows(location, &found).await?;
-    if found.is_empty() && windows.is_none() {
-        eprintln!("no backups in {location}");
-        return Ok(false);
-    }
-    let mut rows = Vec::new();
-    for entry in found {
-        let (location, summary) = (entry.location, entry.summary);
-        let state = match (&summary, entry.broken) {
-            (Ok(_), None) => "complete",
-            (Ok(_), Some(error)) => {
-                eprintln!("{location} cannot be restored: {error}");
-                "broken"
-            }
-            (Err(Error::Incomplete { .. }), _) => "incomplete",
-            (Err(error), _) => {
-                eprintln!("{error}");
-                "unreadable"
-            }
-        };
-        let mut row = fields(out, summary.as_ref().unwrap_or(&Summary::default()));
-        if summary.is_err() {
-            row.iter_mut().for_each(|(_, value)| *value = Value::Null);
-        }
-        row.splice(..1, [("location", location.to_string().into()), ("state", state.into())]);
-        rows.push(row);
-    }
-    let has_backups = !rows.is_empty();
-    out.table(rows)?;
-    windows.iter().try_for_each(|windows| log::print_windows(out, windows))?;
-    Ok(has_backups)
-}
-
-async fn verify(out: &mut Output<impl Write>, (location, options): &(Location, ReadOptions)) -> Result<bool> {
-    let verified = match backup::log::verify(location, &progress_bars()).await {
-        Ok(Some(summary)) => return log::print_verified(out, location, &summary),
-        Ok(None) => catalog::verify(location, options, &progress_bars()).await,
-        Err(error) => Err(error),
-    };
-    let (mut fields, errors) = match verified {
-        Ok((summary, errors)) => (fields(out, &summary), errors),
-        Err(error) if error.is_bad_backup() => (vec![("location", location.to_string().into())], vec![error]),
-        Err(error) => return Err(error.into()),
-    };
-    errors.iter().for_each(|error| eprintln!("{error}"));
-    fields.push(("valid", errors.is_empty().into()));
-    out.card(fields)?;
-    Ok(errors.is_empty())
 }
 
 fn print_plan(plan: &Plan) {

@@ -38,7 +38,7 @@ use crate::{Cluster, Outcome, Selection, breaks};
 
 pub struct RestoreOptions {
     pub from: Location,
-    /// Restores this time from the log of a continuous backup.
+    /// Restores this point of the [catalog](backup::catalog) at `from`. Without it, `from` is one backup.
     pub to_time: Option<Target>,
     /// Proceeds even if the log does not determine all keys at `to_time`, or if the backup has an incomplete keyspace.
     pub allow_gaps: bool,

@@ -3,14 +3,12 @@
 //! A verified backup has a marker file. The full backups of a log's follower have none at first, and neither has a backup whose
 //! process was killed before it could verify it. A prune verifies those before it relies on them.
 
-mod survey;
-
 use std::time::Duration;
 
 use backup::directory::Directory;
 use backup::error::Defect;
 use backup::prune::{self, Verdict};
-use backup::stored::{Backup, Entry};
+use backup::stored::{Backup, Entry, verified_marker};
 use backup::summary::{MANIFEST, STARTED};
 use backup::{Error, Location, ReadOptions, Report, Result, catalog};
 use base::{WallTime, runtime};
@@ -20,8 +18,6 @@ use crate::{Cluster, CreateOptions, Outcome, Selection};
 
 /// The storage may be why an attempt has failed. A prune deletes what is left of it.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
-/// A follower that runs at the same time can outdate a plan.
-const PLANS_MAX: usize = 3;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
@@ -98,27 +94,29 @@ impl<'a> Archive<'a> {
 
     /// Deletes what only the times up to `horizon` need, which is at least `keep` ago. Returns the deleted backups.
     pub async fn prune(&self, horizon: WallTime, keep: Duration, report: Report<'_>) -> Result<Vec<Location>, ArchiveError> {
-        let (now, mut plans) = (WallTime(horizon.0 + keep.as_millis() as u64), 0);
-        loop {
-            let plan = prune::plan(&self.directory.location, keep, now).await?;
-            plans += 1;
-            let mut deleted = Vec::new();
+        let verify_kept = async |plan: &prune::Plan| {
             for prune::Decision { entry, verdict, .. } in &plan.decisions {
-                if *verdict == Verdict::Delete {
-                    deleted.push(entry.location.clone());
-                } else if entry.restorable_header().is_some()
-                    && !is_verified(entry).await?
+                if *verdict != Verdict::Delete
+                    && entry.restorable_header().is_some()
+                    && !entry.is_verified().await?
                     && let Some(defect) = verify(&entry.directory, report).await?
                 {
                     let (location, source) = (entry.location.to_string(), defect.into());
                     return Err(ArchiveError::KeptBackupDamaged { location, source });
                 }
             }
-            match prune::apply(&plan).await {
-                Err(Error::Changed { .. }) if plans < PLANS_MAX => {}
-                applied => return Ok(applied.map(|()| deleted)?),
-            }
-        }
+            Ok(())
+        };
+        let now = WallTime(horizon.0 + keep.as_millis() as u64);
+        let plan = prune::run(&self.directory.location, keep, now, verify_kept).await?;
+        Ok(plan.deleted().cloned().collect())
+    }
+
+    /// Returns what the archive can restore, in the form that PD stores.
+    pub async fn survey(&self) -> Result<proto::ferrite_agent::Catalog> {
+        let listed = self.cluster.timestamp().await?;
+        let catalog = catalog::Catalog::read(&self.directory.location, &ReadOptions::default()).await?;
+        catalog.report(listed, self.cluster.clock_map().await?.time_of(listed)).await
     }
 }
 
@@ -129,7 +127,7 @@ async fn verify(directory: &Directory, report: Report<'_>) -> Result<Option<Erro
         verified => verified?.1.into_iter().next(),
     };
     if defect.is_none() {
-        let name = marker(&Backup::read(directory.clone()).await?.manifest.id);
+        let name = verified_marker(&Backup::read(directory.clone()).await?.manifest.id);
         match directory.create_message(&name, &()).await {
             // A run that PD has given up may verify the same backup.
             Err(Error::Exists { .. }) => {}
@@ -137,18 +135,6 @@ async fn verify(directory: &Directory, report: Report<'_>) -> Result<Option<Erro
         }
     }
     Ok(defect)
-}
-
-async fn is_verified(entry: &Entry) -> Result<bool> {
-    match entry.restorable_header() {
-        Some(header) => entry.directory.exists(&marker(&header.id)).await,
-        None => Ok(false),
-    }
-}
-
-/// It starts with the backup's ID, so every release prunes it with the backup.
-fn marker(id: &str) -> String {
-    format!("{id}_VERIFIED")
 }
 
 /// Deletes a backup that is damaged or incomplete. Its markers go last, so that a prune finds it after an interruption.

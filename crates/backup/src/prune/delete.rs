@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 use base::WallTime;
 use proto::ferrite_backup::Manifest;
 
-use super::{Decision, LogDecision, Place, Plan, survey};
+use super::{Decision, LogDecision, Place, Plan, judge};
 use crate::blocking::unblock;
-use crate::catalog::pruning_marker;
+use crate::catalog::{self, pruning_marker};
 use crate::directory::Directory;
 use crate::stored::Entry;
 use crate::summary::{MANIFEST, STARTED};
-use crate::{Error, Result, hold};
+use crate::{Error, ReadOptions, Result, hold};
 
 /// Deletes the backups that `plan` does not keep, and then the log's old files. It is safe to interrupt and to repeat.
 ///
@@ -109,7 +109,7 @@ async fn mark_and_delete(plan: &Plan, known: &BTreeSet<String>, entry: &Entry, i
 
 /// Deleting can take hours. Fails if a latest backup has gone since the plan, or a backup that is not `known` is based on `id`.
 async fn check_directory(plan: &Plan, known: &BTreeSet<String>, id: &str) -> Result<()> {
-    let mut directories = survey::candidates(&plan.directory).await?;
+    let mut directories = catalog::candidates(&plan.directory).await?;
     for latest in plan.decisions.iter().filter(|decision| decision.is_latest) {
         let location = &latest.entry.location;
         if !directories.iter().any(|directory| directory.location == *location) {
@@ -117,7 +117,7 @@ async fn check_directory(plan: &Plan, known: &BTreeSet<String>, id: &str) -> Res
         }
     }
     directories.retain(|directory| !known.contains(&directory.location.to_string()));
-    for entry in survey::read(directories).await? {
+    for entry in judge::conclusive(catalog::describe(directories, &ReadOptions::default()).await)? {
         let base = entry.header.as_ref().and_then(|header| header.base.as_ref());
         if base.is_some_and(|base| base.id == id) {
             return Err(changed(&plan.directory, format!("{} needs an old backup", entry.location)));

@@ -2,108 +2,25 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
-use proto::ferrite_backup::{Base, DataFile, LogHeader, Manifest, Piece, Span};
+use proto::ferrite_backup::Manifest;
 
 use super::Verdict::{Delete, KeepBase, KeepBroken, KeepLatest, KeepLink, KeepRecent, KeepRestore, KeepWindow};
 use super::*;
+use crate::catalog::fixture::{Backups, DAY_MS, ts};
 use crate::hold::Hold;
-use crate::log::name::{SegmentKind, SegmentName};
 use crate::summary::{MANIFEST, STARTED};
-use crate::{Error, envelope};
 
-const DAY_MS: u64 = 24 * 3600 * 1000;
 /// Everything before day 90 is old.
 const NOW: WallTime = WallTime(100 * DAY_MS);
 const KEEP: Duration = Duration::from_millis(10 * DAY_MS);
-
-/// Names are relative to the pruned directory, which is one level below the temporary one.
-struct Backups(tempfile::TempDir);
-
-fn ts(day: u64) -> Ts {
-    Ts::compose(day * DAY_MS, 0)
-}
 
 fn verdicts(plan: &Plan) -> Vec<Verdict> {
     plan.decisions.iter().map(|decision| decision.verdict).collect()
 }
 
 impl Backups {
-    fn new() -> Backups {
-        let backups = Backups(tempfile::tempdir().unwrap());
-        fs::create_dir(backups.path("")).unwrap();
-        backups
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join("backups").join(name)
-    }
-
-    fn write(&self, name: &str, content: &[u8]) {
-        let path = self.path(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, content).unwrap();
-    }
-
-    fn write_message(&self, name: &str, message: &impl prost::Message) {
-        let mut content = [envelope::begin(), message.encode_to_vec()].concat();
-        envelope::seal(&mut content);
-        self.write(name, &content);
-    }
-
-    /// Writes a backup whose ID is its day, with the file `DAY_0.data`. `base` is a day and a relative path.
-    fn add_as(&self, marker: &str, name: &str, day: u64, base: Option<(u64, &str)>) {
-        let file = DataFile {
-            name: format!("{day}_0.data"),
-            size: 4,
-            ..DataFile::default()
-        };
-        self.write(&format!("{name}/{}", file.name), b"data");
-        let manifest = Manifest {
-            id: day.to_string(),
-            snapshot_ts: ts(day).0,
-            finished_ts: ts(day).0 + 1,
-            base: base.map(|(day, path)| Base {
-                id: day.to_string(),
-                path: path.to_owned(),
-            }),
-            spans: vec![Span::default()],
-            pieces: vec![Piece {
-                span: Some(Span::default()),
-                file: Some(file),
-                ..Piece::default()
-            }],
-            ..Manifest::default()
-        };
-        self.write_message(&format!("{name}/{marker}"), &manifest);
-    }
-
-    fn add(&self, name: &str, day: u64) {
-        self.add_as(MANIFEST, name, day, None);
-    }
-
-    /// Writes one segment for each day up to `end`.
-    fn add_log(&self, name: &str, end: u64) {
-        let header = LogHeader {
-            spans: vec![Span::default()],
-            ..LogHeader::default()
-        };
-        self.write_message(&format!("{name}/LOG"), &header);
-        for day in 1..=end {
-            let segment = SegmentName {
-                from: ts(day - 1),
-                to: ts(day),
-                confirmed: Ts(ts(day).0 - 1),
-                id: "a".to_owned(),
-                files: 0,
-                kind: SegmentKind::Plain,
-            };
-            self.write(&format!("{name}/txn/{segment}"), b"");
-        }
-    }
-
     fn link(&self, name: &str, target: &str) {
         let _may_be_absent = fs::remove_file(self.path(name));
         symlink(target, self.path(name)).unwrap();
@@ -117,8 +34,7 @@ impl Backups {
     }
 
     async fn plan(&self) -> Plan {
-        let location = Location::parse(self.path("").to_str().unwrap()).unwrap();
-        plan(&location, KEEP, NOW).await.unwrap()
+        plan(&self.location(""), KEEP, NOW).await.unwrap()
     }
 
     async fn prune(&self) -> Vec<Verdict> {
@@ -346,4 +262,13 @@ async fn a_restore_keeps_its_backup_and_log_until_its_hold_is_released_or_expire
     }
     assert_eq!(backups.prune().await, [Delete, KeepLatest]);
     assert_eq!(backups.names(""), ["log", "new"]);
+}
+
+#[tokio::test]
+async fn a_prune_of_a_destination_keeps_the_base_of_a_schedules_log() {
+    let backups = Backups::new();
+    backups.add("nightly", 1);
+    backups.add_log("nightly/log", 99);
+    backups.add("manual", 2);
+    assert_eq!(backups.prune().await, [KeepWindow, KeepLatest]);
 }

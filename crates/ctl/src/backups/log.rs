@@ -4,7 +4,8 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use backup::log::{Interval, LogSummary, Target, Windows};
+use backup::catalog::Windows;
+use backup::log::{Interval, LogSummary, Target};
 use backup::{Coverage, Location};
 use base::{Span, Ts};
 use recovery::follower::Stop;
@@ -12,7 +13,7 @@ use recovery::{Feeds, FollowOptions, Follower, Kind, Notice};
 
 use super::{SelectionArgs, bytes, parse_rate, progress_bars};
 use crate::backup_key::KeyArgs;
-use crate::output::Output;
+use crate::output::{Field, Output};
 use crate::point_in_time::{self, PointInTime};
 use crate::signals::stop_at_signal;
 use crate::{Args, endpoints, options};
@@ -140,13 +141,13 @@ pub fn print_windows(out: &mut Output<impl Write>, log: &Windows) -> Result<()> 
     Ok(out.table(windows.chain(gaps).chain(holes).collect())?)
 }
 
-pub fn print_verified(out: &mut Output<impl Write>, location: &Location, summary: &LogSummary) -> Result<bool> {
-    summary.errors.iter().for_each(|error| eprintln!("{error}"));
+/// Also prints the holes.
+pub fn describe_verified(out: &Output<impl Write>, location: &Location, summary: &LogSummary) -> Vec<Field> {
     for hole in &summary.holes {
         let (data, times, cause) = (hole.data, hole.times.display(&summary.clock), hole.cause());
         eprintln!("the log has a hole in its {data} data from {times}, because of {cause}");
     }
-    out.card(vec![
+    vec![
         ("location", location.to_string().into()),
         ("id", Some(summary.id.as_str()).filter(|id| !id.is_empty()).into()),
         ("segments", summary.segments.into()),
@@ -155,9 +156,7 @@ pub fn print_verified(out: &mut Output<impl Write>, location: &Location, summary
         ("bytes", bytes(out, summary.totals.bytes)),
         ("stored_bytes", bytes(out, summary.totals.stored_bytes)),
         ("holes", summary.holes.len().into()),
-        ("valid", summary.errors.is_empty().into()),
-    ])?;
-    Ok(summary.errors.is_empty())
+    ]
 }
 
 fn print_notice(notice: Notice) {

@@ -3,16 +3,14 @@
 use std::io::Write;
 
 use anyhow::{Result, ensure};
-use backup::prune::{self, Decision, LogDecision, Plan, Verdict};
-use backup::{Error, Location};
+use backup::ReadOptions;
+use backup::catalog::Catalog;
+use backup::prune::{self, Decision, LogDecision, Verdict};
 use base::{Span, WallTime};
 use serde_json::Value;
 
 use crate::backup_key::KeyArgs;
 use crate::output::{Field, Output, clock_time};
-
-/// A backup or a follower that runs at the same time can outdate a plan.
-const PLANS_MAX: usize = 3;
 
 /// Delete the old backups in a directory; exit code 1 if it has no backups. Needs no cluster.
 ///
@@ -38,10 +36,17 @@ pub struct PruneArgs {
 pub async fn run(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
     let (location, _) = args.key.location_to_read(&args.url)?;
     // Deleting comes first, because a closed pipe ends the command without an error.
-    let plan = plan_and_apply(&location, args).await?;
+    let plan = if args.yes && !args.dry_run {
+        prune::run(&location, args.keep.0, WallTime::now(), async |_| anyhow::Ok(())).await?
+    } else {
+        prune::plan(&location, args.keep.0, WallTime::now()).await?
+    };
     let decisions = &plan.decisions;
     if decisions.is_empty() && plan.log.is_none() {
         eprintln!("no backups in {location}");
+        for below in &Catalog::discover(&location, &ReadOptions::default()).await?[1..] {
+            eprintln!("{} has backups; name that directory to prune them", below.location());
+        }
         return Ok(false);
     }
     for Decision { entry, verdict, .. } in decisions {
@@ -51,10 +56,7 @@ pub async fn run(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool>
     }
     let old_log = plan.log.as_ref().filter(|log| log.files() > 0);
     let rows = decisions.iter().map(backup_row).chain(plan.log.as_ref().and_then(log_row));
-    let count = decisions
-        .iter()
-        .filter(|decision| decision.verdict == Verdict::Delete)
-        .count();
+    let count = plan.deleted().count();
     out.table(rows.collect())?;
     out.flush()?;
     let of_log = old_log.map_or(String::new(), |log| format!(" and {} files of their log", log.files()));
@@ -63,23 +65,6 @@ pub async fn run(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool>
         "nothing was deleted: pass --yes to delete {count} of these backups{of_log}"
     );
     Ok(true)
-}
-
-/// Applies the plan only if the deletion is confirmed.
-async fn plan_and_apply(location: &Location, args: &PruneArgs) -> Result<Plan> {
-    let mut plans = 0;
-    loop {
-        let plan = prune::plan(location, args.keep.0, WallTime::now()).await?;
-        plans += 1;
-        if !args.yes || args.dry_run {
-            return Ok(plan);
-        }
-        match prune::apply(&plan).await {
-            Ok(()) => return Ok(plan),
-            Err(Error::Changed { reason, .. }) if plans < PLANS_MAX => eprintln!("warning: starting again, because {reason}"),
-            Err(error) => return Err(error.into()),
-        }
-    }
 }
 
 fn backup_row(decision: &Decision) -> Vec<Field> {

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use backup::catalog;
-use backup::log::window::Reach;
+use backup::catalog::{self, Reach};
 use backup::log::{self, Log};
 use backup::stored::Entry;
 use backup::{Error, Location, ReadOptions, Result};

@@ -39,7 +39,7 @@ pub struct Position {
     /// The end of the last segment.
     pub written: Ts,
     pub confirmed: Ts,
-    /// A backup that starts now can be continued by this track. See [`backup::log::window::reach`].
+    /// A backup that starts now can be continued by this track. See [`backup::catalog::Reach`].
     pub can_have_base: bool,
     /// The recorder has extended the track since it started.
     pub has_advanced: bool,

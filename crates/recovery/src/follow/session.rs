@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use backup::log::name::SegmentName;
-use backup::log::{Interval, Log, window};
+use backup::log::{Interval, Log, intervals};
 use backup::{Error, Progress, ReadOptions, Result, catalog};
 use base::{MonoTime, Ts, runtime};
 use futures::future::select_all;
@@ -235,13 +235,13 @@ impl<'a> Session<'a> {
         let (mut all, mut gaps) = (self.gaps.take(), gaps.to_vec());
         gaps.retain(|gap| !standby::is_partial_gap(gap, &self.destination.header.spans));
         all.extend(Interval::of_gaps(&gaps));
-        self.gaps.replace(window::union(all));
+        self.gaps.replace(intervals::union(all));
     }
 
     /// Reports the latest time at which all keys but those of standbys can be restored, which PD turns into the lag.
     pub fn publish(&self) {
         let (confirmed, base_ts) = (self.oldest(|position| position.confirmed), self.base_ts.get());
-        let point = window::last_outside(confirmed, &self.gaps.borrow());
+        let point = intervals::last_outside(confirmed, &self.gaps.borrow());
         self.gaps.borrow_mut().retain(|gap| gap.to >= point);
         if base_ts.is_some_and(|finished| finished <= point) {
             self.set_recoverable(point);

@@ -83,31 +83,29 @@ impl SavedPolicy {
         if source.summary.format != "ferrite" {
             return Ok(None);
         }
-        // For a restore to a time, `from` may be the directory itself.
-        let is_parent = source.replay.is_some() && source.summary.location == options.from.to_string();
-        let parent = if is_parent {
-            options.from.clone()
-        } else {
-            options.from.join("..")
-        };
-        let (parent, cluster_id) = (Directory::open(parent)?, source.summary.cluster_id);
-        let (mut records, mut errors) = records_of_backups(&parent, cluster_id).await;
-        let directory = parent.join(log::DIRECTORY)?;
-        match directory.read_message::<LogHeader>(log::HEADER).await {
-            Ok((header, _)) if header.cluster_id == cluster_id => {
-                match newest::read::<LogTenants>(&directory, log::TENANTS).await {
-                    Ok(logged) => records.extend(logged.and_then(|logged| logged.policy).map(|policy| Record {
-                        policy,
-                        spans: header.spans,
-                        keyspaces: None,
-                    })),
-                    Err(error) if options.allow_stale_grants || options.skip_grants => errors.push(error),
-                    // It may be the only record that the cluster enforces grants.
-                    Err(error) => return Err(Error::StaleGrants(error.to_string())),
+        let (mut records, mut errors, cluster_id) = (Vec::new(), Vec::new(), source.summary.cluster_id);
+        for location in &source.neighbors {
+            let parent = Directory::open(location.clone())?;
+            let (found, failures) = records_of_backups(&parent, cluster_id).await;
+            records.extend(found);
+            errors.extend(failures);
+            let directory = parent.join(log::DIRECTORY)?;
+            match directory.read_message::<LogHeader>(log::HEADER).await {
+                Ok((header, _)) if header.cluster_id == cluster_id => {
+                    match newest::read::<LogTenants>(&directory, log::TENANTS).await {
+                        Ok(logged) => records.extend(logged.and_then(|logged| logged.policy).map(|policy| Record {
+                            policy,
+                            spans: header.spans,
+                            keyspaces: None,
+                        })),
+                        Err(error) if options.allow_stale_grants || options.skip_grants => errors.push(error),
+                        // It may be the only record that the cluster enforces grants.
+                        Err(error) => return Err(Error::StaleGrants(error.to_string())),
+                    }
                 }
+                Ok(_) | Err(Error::Missing { .. }) => {}
+                Err(error) => errors.push(error),
             }
-            Ok(_) | Err(Error::Missing { .. }) => {}
-            Err(error) => errors.push(error),
         }
         let Some(mut saved) = source.policy.clone().or(records.first().map(|_| Policy::default())) else {
             return Ok(None);
@@ -299,12 +297,12 @@ impl Access {
 
 /// Returns the policies of the cluster's backups in `parent`, and the errors that may hide others.
 async fn records_of_backups(parent: &Directory, cluster_id: u64) -> (Vec<Record>, Vec<Error>) {
-    let children = match catalog::children(parent).await {
-        Ok(children) => children,
+    let backups = match catalog::list(&parent.location, &ReadOptions::default()).await {
+        Ok(backups) => backups,
         Err(error) => return (Vec::new(), vec![error]),
     };
     let (mut records, mut errors) = (Vec::new(), Vec::new());
-    for entry in catalog::describe(children, &ReadOptions::default()).await {
+    for entry in backups {
         match (entry.summary, entry.header) {
             // A backup that has lost a data file still proves a revocation.
             (Ok(_), Some(header)) if header.cluster_id == cluster_id => records.extend(header.policy.map(|policy| Record {

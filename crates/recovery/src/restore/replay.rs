@@ -8,20 +8,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use backup::blocking::unblock;
-use backup::catalog;
-use backup::directory::Directory;
-use backup::log::{self, Interval, Log, Target, Track, changes, clock, gaps, window};
-use backup::stored::{Backup, Entry, is_removed};
-use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, policy, span};
+use backup::catalog::Continuation;
+use backup::log::{self, Interval, Log, Track, changes, clock, gaps, intervals};
+use backup::stored::is_removed;
+use backup::{Coverage, Error, Location, Progress, Report, Result, policy, span};
 use base::{Ts, WallTime};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::ferrite_backup::{LogSegment, Replacement, Span};
+use proto::ferrite_backup::{LogSegment, Manifest, Replacement, Span};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use super::sorter::{MEMORY_BYTES, Sorter};
 use super::source::{Part, Source};
-use crate::Selection;
 
 const FILES_AT_ONCE: usize = 4;
 
@@ -33,46 +31,21 @@ pub struct Replay {
     segments: Vec<(Ts, Vec<LogSegment>)>,
 }
 
-/// The time to restore.
-#[derive(Default)]
-struct Choice {
-    ts: Ts,
-    warning: Option<String>,
-    /// See [`Source::outdated`].
-    outdated: Option<String>,
-}
-
 /// The latest replacement of each key, as disjoint ranges by their start.
 #[derive(Default)]
 struct Replaced(BTreeMap<Bytes, (Span, Ts)>);
 
-/// Describes the state at `target`. `location` is a directory with a log and its bases, or one of those bases.
-pub async fn open(location: &Location, target: Target, selection: &Selection) -> Result<Source> {
-    let (directory, backups) = (
-        Directory::open(location.clone())?,
-        catalog::list(location, &ReadOptions::default()).await?,
-    );
-    let is_base = backups.iter().any(|entry| entry.location == *location);
-    let parent = if is_base { directory.join("..")? } else { directory };
-    let mut log = Log::open(&parent).await?.ok_or_else(|| Error::NoLog {
-        location: parent.location.to_string(),
-    })?;
-    let windows = log.windows(&backups);
-    let Some(end) = windows.last().map(|window| window.to) else {
-        let location = log.directory.location.to_string();
-        return Err(Error::NoWindow { location });
-    };
-    let (known, exactly) = (log.keyspaces(&backups).await?, |ts| Choice { ts, ..Choice::default() });
-    let Choice { ts, warning, outdated } = match target {
-        Target::Latest => latest(&log, &windows, end, &select(&log, selection, &known).await?).await?,
-        Target::Ts(ts) => exactly(ts),
-        Target::Time(time) => exactly(log.clock_error.take().map_or(Ok(log.clock.ts_at(time)), Err)?),
-    };
-    let base = choose_base(&log, &backups, &windows, ts)?;
-    let chain = Backup::open_chain(&base.location).await?;
-    let (mut source, manifest) = (Source::of_chain(&chain), &chain[0].manifest);
+/// Moves `source`, which describes the backup with this `manifest`, along the log in `directory` to `ts`.
+pub async fn extend(
+    source: &mut Source,
+    manifest: &Manifest,
+    continuation: Continuation,
+    directory: &Location,
+    ts: Ts,
+) -> Result<()> {
+    let Continuation { log, windows, keyspaces } = continuation;
     let reaches = log.reaches(manifest).ok_or_else(|| Error::Base {
-        location: base.location.to_string(),
+        location: source.summary.location.clone(),
         reason: "it was replaced while it was read".to_owned(),
     })?;
 
@@ -82,22 +55,14 @@ pub async fn open(location: &Location, target: Target, selection: &Selection) ->
         segments.push((reach.start, track.read_all(names).await?));
     }
     let read = Vec::from_iter(segments.iter().flat_map(|(_, read)| read));
-    source.metadata.keyspaces = restored_keyspaces(&log, ts, &manifest.keyspaces, &read, &known);
+    source.metadata.keyspaces = restored_keyspaces(&log, ts, &manifest.keyspaces, &read, &keyspaces);
     // The log has a gap for as long as they are incomplete.
     source.incomplete.clear();
-    source.outdated = outdated;
-    source.warnings.extend(warning);
-    let is_followed = |part: &Part| log.header.spans.iter().any(|span| span.family == part.span.family);
-    if !source.parts.iter().all(is_followed) {
-        let base = &base.location;
-        let warning = format!("{base} also has a kind of data that the log does not follow, which was not restored");
-        source.warnings.push(warning);
-    }
     let (_, marker) = log.directory.read(log::HEADER).await?;
     source.probes.push((log.directory.location.clone(), marker));
     source.id = format!("{}@{}", source.id, ts.0);
     source.spans.clone_from(&log.header.spans);
-    source.summary.base = Some(std::mem::replace(&mut source.summary.location, parent.location.to_string()));
+    source.summary.base = Some(std::mem::replace(&mut source.summary.location, directory.to_string()));
     (source.summary.snapshot_ts, source.summary.snapshot_time) = (ts, log.clock.time_of(ts));
     source.replay = Some(Replay {
         log,
@@ -105,61 +70,7 @@ pub async fn open(location: &Location, target: Target, selection: &Selection) ->
         windows,
         segments,
     });
-    Ok(source)
-}
-
-/// Returns the selected part of the followed keys.
-async fn select(log: &Log, selection: &Selection, known: &[KeyspaceMeta]) -> Result<Vec<Span>> {
-    let (api, spans, track) = (log.api(), &log.header.spans, &log.tracks[0]);
-    if let Ok(selected) = selection.within(api, spans, known) {
-        return Ok(selected);
-    }
-    // Release 0.4.0 records a new keyspace only in a segment.
-    let segments = track.read_all(track.segments.iter()).await?;
-    selection.within(
-        api,
-        spans,
-        &Vec::from_iter(segments.into_iter().flat_map(|segment| segment.keyspaces)),
-    )
-}
-
-/// Returns the latest time at which the `selected` keys have a valid state. `end` is the end of the last window.
-async fn latest(log: &Log, windows: &[Interval], end: Ts, selected: &[Span]) -> Result<Choice> {
-    let mut found = log.gaps(end).await?;
-    found.retain(|gap| gap.is_unfinished && Interval::of_gap(gap).contains(end));
-    let restoring = Vec::from_iter(found.iter().filter_map(|gap| span::select(gap.span.as_ref()?, selected)));
-    let outside = log.last_outside_gaps(end, selected).await?;
-    let outside = Some(outside).filter(|ts| windows.iter().any(|window| window.contains(*ts)));
-    if let Some(hole) = log.holes().into_iter().find(|hole| hole.times.from > end) {
-        let ts = outside.unwrap_or(end);
-        return Err(Error::Hole {
-            times: hole.times.display(&log.clock),
-            cause: hole.cause(),
-            time: log::time(&log.clock, ts),
-            ts,
-        });
-    }
-    let (Some(ts), Some(first)) = (outside, restoring.first()) else {
-        return Ok(Choice {
-            ts: end,
-            ..Choice::default()
-        });
-    };
-    let (keys, time) = (Coverage::of_any(log.api(), first), log::time(&log.clock, ts));
-    let cause = format!("the log ends inside an unfinished restore of {keys}, so the latest time is {time}");
-    // The raw feed of API V2 covers less than an unbounded span, so the first track decides.
-    let has_other_keys = !span::outside(&selected[0], &restoring).is_empty();
-    let outdated = has_other_keys.then(|| {
-        format!(
-            "{cause}, which would leave out the later changes of the other keys; select those, or restore everything with \
-             --to-time {end} --allow-gaps, or go back with --to-time {ts}"
-        )
-    });
-    Ok(Choice {
-        ts,
-        warning: Some(outdated.clone().unwrap_or(cause)),
-        outdated,
-    })
+    Ok(())
 }
 
 /// Returns the keyspaces at `ts`, from those of the base, of the replayed `segments`, and the latest `known` ones.
@@ -199,15 +110,6 @@ fn restored_keyspaces(
     keyspaces
 }
 
-/// Returns the newest base that leads to `ts`, which leaves the least to replay.
-fn choose_base<'a>(log: &Log, backups: &'a [Entry], windows: &[Interval], ts: Ts) -> Result<&'a Entry> {
-    let leads_there = |base: &&Entry| log.window(base).is_some_and(|window| window.contains(ts));
-    backups.iter().rfind(leads_there).ok_or_else(|| Error::OutsideWindow {
-        time: clock::format(log.clock.time_of(ts)),
-        windows: Vec::from_iter(windows.iter().map(|window| window.display(&log.clock))).join(", and "),
-    })
-}
-
 /// Returns the keyspaces as they were at `time`, from their recorded `versions`, oldest first.
 ///
 /// A segment has the keyspaces of the moment when it was written. That is later than its changes, by hours if the follower was
@@ -237,7 +139,7 @@ impl Replay {
         };
         let is_in_window = |ts: &Ts| self.windows.iter().any(|window| window.contains(*ts));
         let before = Some(log.last_outside_gaps(self.ts, selected).await?).filter(is_in_window);
-        let after = Some(window::first_outside(self.ts, &Interval::of_gaps(&found))).filter(is_in_window);
+        let after = Some(intervals::first_outside(self.ts, &Interval::of_gaps(&found))).filter(is_in_window);
         let mut nearest = Vec::from_iter(before.map(|ts| log::time(&log.clock, ts)));
         nearest.extend(after.map(|ts| clock::time_from(&log.clock, ts)));
         let advice = (!nearest.is_empty()).then(|| format!("restore {}, ", nearest.join(" or ")));

@@ -1,15 +1,15 @@
 //! [`Source`]: what a restore needs to know about a backup, in terms that do not depend on its format.
 
 use backup::directory::Directory;
-use backup::log::Log;
+use backup::log::Target;
 use backup::stored::Backup;
 use backup::summary::Summary;
 use backup::tikv::TikvBackup;
-use backup::{Error, Location, ReadOptions, Result};
+use backup::{Error, Location, ReadOptions, Result, Selection, catalog};
 use proto::ferrite_backup::{DataFile, Family, Span, StoredFile};
 use proto::ferrite_tenant::Policy;
 
-use super::replay::Replay;
+use super::replay::{self, Replay};
 use super::sorter::Chunk;
 use crate::metadata::Metadata;
 
@@ -22,6 +22,8 @@ pub struct Source {
     pub metadata: Metadata,
     /// `None` if the backup does not record grants.
     pub policy: Option<Policy>,
+    /// The directories whose backups and logs may have newer grants.
+    pub neighbors: Vec<Location>,
     /// The keyspaces that another job had written only in part.
     pub incomplete: Vec<u32>,
     /// Why `latest` leaves out later changes of some selected keys.
@@ -52,16 +54,52 @@ pub struct Part {
 }
 
 impl Source {
+    /// Opens the backup at `location`.
     pub async fn open(location: &Location, options: &ReadOptions) -> Result<Source> {
-        match Backup::open_chain(location).await {
+        // Restoring one backup needs no permission to list.
+        let is_directory = catalog::has_backups_below(location).await.unwrap_or(false);
+        let mut source = match Backup::open_chain(location).await {
             Err(Error::WrittenByBr { .. }) => {
-                Source::of_tikv(&TikvBackup::read(Directory::open(location.clone())?, options).await?)
+                Source::of_tikv(&TikvBackup::read(Directory::open(location.clone())?, options).await?)?
             }
-            Err(Error::Missing { .. }) if Log::open(&Directory::open(location.clone())?).await?.is_some() => Err(Error::NoTime {
-                location: location.to_string(),
-            }),
-            chain => Ok(Source::of_chain(&chain?)),
+            Err(Error::Missing { .. } | Error::Incomplete { .. }) if is_directory => {
+                return Err(Error::NoTime {
+                    location: location.to_string(),
+                });
+            }
+            chain => Source::of_chain(&chain?),
+        };
+        if is_directory {
+            source.neighbors.push(location.clone());
+            source.warnings.push(format!(
+                "this restores only the backup in {location} itself; pass --to-time to consider the backups and the log below it"
+            ));
         }
+        Ok(source)
+    }
+
+    /// Opens the point that the catalog of `location` has for `target`.
+    pub async fn at(location: &Location, target: Target, selection: &Selection) -> Result<Source> {
+        let point = catalog::find(location, target, selection).await?;
+        let chain = Backup::open_chain(&point.backup).await?;
+        let mut source = Source {
+            spans: point.keys,
+            outdated: point.outdated,
+            warnings: point.warnings,
+            ..Source::of_chain(&chain)
+        };
+        if let Some(continuation) = point.replay {
+            replay::extend(&mut source, &chain[0].manifest, continuation, &point.directory, point.ts).await?;
+        }
+        let is_followed = |part: &Part| source.spans.iter().any(|span| span.family == part.span.family);
+        if !source.parts.iter().all(is_followed) {
+            let base = &point.backup;
+            source.warnings.push(format!(
+                "{base} also has a kind of data that the log does not follow, which was not restored"
+            ));
+        }
+        source.neighbors = vec![point.directory];
+        Ok(source)
     }
 
     fn of_tikv(backup: &TikvBackup) -> Result<Source> {
@@ -81,6 +119,7 @@ impl Source {
             spans: backup.spans.clone(),
             metadata: Metadata::default(),
             policy: None,
+            neighbors: Vec::new(),
             incomplete: Vec::new(),
             outdated: None,
             probes: vec![(location.clone(), backup.index_file.clone())],
@@ -92,7 +131,7 @@ impl Source {
     }
 
     /// `chain` starts with the newest backup. Every backup has all raw data, so only that one's is used.
-    pub fn of_chain(chain: &[Backup]) -> Source {
+    fn of_chain(chain: &[Backup]) -> Source {
         let mut parts = Vec::new();
         for (layer, backup) in chain.iter().rev().enumerate() {
             let is_newest = layer + 1 == chain.len();
@@ -115,6 +154,7 @@ impl Source {
             spans: manifest.spans.clone(),
             metadata: Metadata::of_backup(manifest),
             policy: manifest.policy.clone(),
+            neighbors: vec![chain[0].directory.location.join("..")],
             incomplete: manifest.incomplete_keyspaces.clone(),
             outdated: None,
             probes: chain.iter().map(probe).collect(),

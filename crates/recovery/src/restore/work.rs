@@ -16,7 +16,7 @@ use storage::ApiVersion;
 
 use super::access::SavedPolicy;
 use super::source::{Part, Source};
-use super::{Destination, RestoreOptions, replay};
+use super::{Destination, RestoreOptions};
 use crate::metadata::Metadata;
 use crate::{Cluster, lease, tenants};
 
@@ -48,7 +48,7 @@ pub struct Work {
 impl Work {
     pub async fn select(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Work> {
         let mut source = match options.to_time {
-            Some(target) => replay::open(&options.from, target, &options.selection).await?,
+            Some(target) => Source::at(&options.from, target, &options.selection).await?,
             None => Source::open(&options.from, &options.read).await?,
         };
         let api = cluster.api;

@@ -177,7 +177,8 @@ async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
     must_stop(follower);
 
     must_fail(&cluster, &["restore", "--from", &url, "--yes"], 2, "pass --to-time");
-    must_fail(&cluster, &["backup", "verify", &url], 2, &log);
+    let verified = column(&cluster, &["backup", "verify", &url], "location");
+    assert_eq!(verified[1..], [format!("{url}/later"), log.clone()]);
     let [(from, to)] = intervals(&cluster, &[&url], "window")[..] else {
         panic!("expected one window")
     };
@@ -221,6 +222,7 @@ async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
     let newest = changes().into_iter().max().unwrap();
     std::fs::write(&newest, "corrupt").unwrap();
     must_fail(&cluster, &["backup", "verify", &log], 1, "corrupt");
+    must_fail(&cluster, &["backup", "verify", &backups.at("")], 1, "corrupt");
     must_fail(&cluster, &restore(&url, &last, &["--yes"]), 2, "corrupt");
     std::fs::remove_file(&newest).unwrap();
     must_fail(&cluster, &["backup", "verify", &log], 1, "is missing");

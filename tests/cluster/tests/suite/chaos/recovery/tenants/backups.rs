@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use backup::log::{self, Windows};
-use backup::{Location, ReadOptions, catalog};
+use backup::catalog::{Catalog, Windows};
+use backup::{Location, ReadOptions};
 use base::Ts;
 use client::KeyRange;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
@@ -65,8 +65,8 @@ impl Archive {
 
     fn windows(&self) -> Result<Windows> {
         let location = Location::parse(&self.dir)?;
-        let backups = wait(catalog::list(&location, &ReadOptions::default()))?;
-        wait(log::windows(&location, &backups))?.context("there is no log")
+        let catalog = wait(Catalog::read(&location, &ReadOptions::default()))?;
+        wait(catalog.windows())?.context("there is no log")
     }
 }
 

@@ -83,7 +83,12 @@ impl World {
             ts >= floor,
             "`--to-time latest` has restored {ts}, but the log has changes up to {floor}"
         );
-        self.on_restored(step.prefix, window, &Origin::new(&source, Window::at(ts)), false)
+        let mut origin = Origin::new(&source, Window::at(ts));
+        // A backup that is newer than the log has read its raw keys after its snapshot.
+        if row["location"] != self.archives[index].dir {
+            origin.raw = Window::new(ts, Ts::MAX);
+        }
+        self.on_restored(step.prefix, window, &origin, false)
     }
 
     fn restore_line(&self, step: Step, index: usize, time: &str) -> String {

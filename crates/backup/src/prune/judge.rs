@@ -1,4 +1,4 @@
-//! Reads what the decisions depend on: the backups, their age, and what each one needs.
+//! Judges each backup of a catalog on its own: by its age, its holds, and the bases and links that it needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,12 +8,10 @@ use base::{Ts, WallTime};
 use super::links::{self, Identity, Links};
 use super::{Decision, INCOMPLETE_AGE_MIN, Place, Verdict};
 use crate::blocking::unblock;
-use crate::catalog;
 use crate::directory::Directory;
-use crate::error::Defect;
-use crate::log::Log;
+use crate::log::{self, Log};
 use crate::stored::{self, Backup, Entry};
-use crate::{Error, ReadOptions, Result, hold};
+use crate::{Result, hold};
 
 /// The backups that are stored in the directory itself.
 #[derive(Default)]
@@ -24,9 +22,9 @@ struct Stored {
 }
 
 /// Returns the backups, oldest first. Each verdict considers only the backup itself.
-pub async fn backups(parent: &Directory, keep: Duration, now: WallTime) -> Result<Vec<Decision>> {
+pub async fn backups(parent: &Directory, entries: Vec<Entry>, keep: Duration, now: WallTime) -> Result<Vec<Decision>> {
     let (mut found, mut stored) = (Vec::new(), Stored::default());
-    for entry in read(candidates(parent).await?).await? {
+    for entry in conclusive(entries)? {
         let links = inspect(&entry.directory).await?;
         if let Some(header) = entry.header.as_ref().filter(|_| !links.is_link) {
             stored.ids.insert(header.id.clone());
@@ -41,7 +39,7 @@ pub async fn backups(parent: &Directory, keep: Duration, now: WallTime) -> Resul
         let place = stored.place(&links);
         decisions.push(Decision {
             snapshot_ts: entry.header.as_ref().map(|header| Ts(header.snapshot_ts)),
-            verdict: judge(&entry, place, keep, now).await?,
+            verdict: judge(parent, &entry, place, keep, now).await?,
             place,
             is_latest: false,
             needs: stored.needs(&entry, &links).await?,
@@ -52,24 +50,16 @@ pub async fn backups(parent: &Directory, keep: Duration, now: WallTime) -> Resul
     Ok(decisions)
 }
 
-/// The directories that may have a backup. One in `parent` itself does not hide those below it, which may need the log.
-pub async fn candidates(parent: &Directory) -> Result<Vec<Directory>> {
-    let mut directories = catalog::children(parent).await?;
-    directories.push(parent.clone());
-    Ok(directories)
-}
-
 /// Fails if a directory cannot be judged, because its backup may be valid, and may depend on any other one.
-pub async fn read(directories: Vec<Directory>) -> Result<Vec<Entry>> {
+pub fn conclusive(entries: Vec<Entry>) -> Result<Vec<Entry>> {
     let check = |entry: Entry| match (entry.summary, entry.broken) {
-        (Err(error), _) | (_, Some(error)) if is_inconclusive(&error) => Err(error),
+        (Err(error), _) | (_, Some(error)) if error.is_inconclusive() => Err(error),
         (summary, broken) => Ok(Entry {
             summary,
             broken,
             ..entry
         }),
     };
-    let entries = catalog::describe(directories, &ReadOptions::default()).await;
     entries.into_iter().map(check).collect()
 }
 
@@ -109,7 +99,7 @@ impl Stored {
                     next = backup.manifest.base;
                     targets.extend(inspect(&directory).await?.targets);
                 }
-                Err(error) if is_inconclusive(&error) => return Err(error),
+                Err(error) if error.is_inconclusive() => return Err(error),
                 Err(_) => {}
             }
         }
@@ -120,7 +110,7 @@ impl Stored {
     }
 }
 
-async fn judge(entry: &Entry, place: Place, keep: Duration, now: WallTime) -> Result<Verdict> {
+async fn judge(parent: &Directory, entry: &Entry, place: Place, keep: Duration, now: WallTime) -> Result<Verdict> {
     let age = |millis: u64| Duration::from_millis(now.0.saturating_sub(millis));
     let (id, snapshot_age) = match &entry.header {
         Some(header) => (&header.id, age(stored::snapshot_time(header).0)),
@@ -139,6 +129,11 @@ async fn judge(entry: &Entry, place: Place, keep: Duration, now: WallTime) -> Re
     if hold::is_held(&entry.directory.names().await?.files, id, now) {
         return Ok(Verdict::KeepRestore);
     }
+    // It lies in the directory of a schedule, whose log may continue it. A prune of that directory decides.
+    let may_be_schedule = entry.may_have_directories && entry.location != parent.location;
+    if may_be_schedule && entry.directory.join(log::DIRECTORY)?.exists(log::HEADER).await? {
+        return Ok(Verdict::KeepWindow);
+    }
     Ok(Verdict::Delete)
 }
 
@@ -148,12 +143,4 @@ async fn inspect(directory: &Directory) -> Result<Links> {
     };
     let inspected = unblock(move || links::inspect(&path)).await;
     inspected.map_err(|error| directory.failed("", &error))
-}
-
-fn is_inconclusive(error: &Error) -> bool {
-    match error {
-        Error::Storage { .. } | Error::CredentialsExpired { .. } => true,
-        Error::File { defect, .. } => matches!(defect, Defect::Version(_)),
-        _ => false,
-    }
 }

@@ -1,33 +1,28 @@
-//! Lists what an archive can restore, in the form that PD stores.
+//! A [`Catalog`] in the form that PD stores for a schedule. `backup schedule windows` and the dashboard show it.
 
 use std::collections::BTreeMap;
 
-use backup::log::{self, Windows, clock};
-use backup::stored::Entry;
-use backup::{Coverage, ReadOptions, Result, catalog};
+use base::{Ts, WallTime};
 use pd::backups::CATALOG_BYTES_MAX;
 use prost::Message;
-use proto::ferrite_agent::{Catalog, Window};
+use proto::ferrite_agent::{self, Window};
 
-use super::{Archive, is_verified};
+use super::{Catalog, Windows};
+use crate::log::clock;
+use crate::stored::Entry;
+use crate::{Coverage, Result};
 
-impl Archive<'_> {
-    /// Returns the verified backups and the windows of the log. It reads no data file.
-    pub async fn survey(&self) -> Result<Catalog> {
-        let (location, listed) = (&self.directory.location, self.cluster.timestamp().await?);
-        let backups = catalog::list(location, &ReadOptions::default()).await?;
-        let mut windows = log::windows(location, &backups)
-            .await?
-            .as_ref()
-            .map(of_log)
-            .unwrap_or_default();
-        for entry in &backups {
-            if is_verified(entry).await? {
+impl Catalog {
+    /// Returns the verified backups and the windows of the log. `listed_ts` is from before the catalog was read.
+    pub async fn report(&self, listed_ts: Ts, listed_time: WallTime) -> Result<ferrite_agent::Catalog> {
+        let mut windows = self.windows().await?.as_ref().map(of_log).unwrap_or_default();
+        // A backup in the directory itself is not the schedule's, and has no name below it.
+        for entry in self.backups.iter().filter(|entry| entry.location != *self.location()) {
+            if entry.is_verified().await? {
                 windows.extend(of_backup(entry));
             }
         }
-        let listed_ms = self.cluster.clock_map().await?.time_of(listed).0;
-        Ok(newest(windows, listed.0, listed_ms))
+        Ok(newest(windows, listed_ts.0, listed_time.0))
     }
 }
 
@@ -73,8 +68,8 @@ fn of_log(log: &Windows) -> Vec<Window> {
 }
 
 /// Keeps as many of the newest windows as PD accepts.
-fn newest(mut windows: Vec<Window>, listed_ts: u64, listed_ms: u64) -> Catalog {
-    let mut catalog = Catalog {
+fn newest(mut windows: Vec<Window>, listed_ts: u64, listed_ms: u64) -> ferrite_agent::Catalog {
+    let mut catalog = ferrite_agent::Catalog {
         listed_ts,
         listed_ms,
         windows: Vec::new(),

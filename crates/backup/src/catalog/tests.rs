@@ -1,0 +1,221 @@
+//! Finds the points of made-up backups. All times are in days, and a log of N days ends just before day N.
+
+use std::fs;
+
+use client::{KeyRange, Keyspace};
+use proto::ferrite_backup::Manifest;
+use proto::keyspacepb::KeyspaceMeta;
+
+use super::fixture::{Backups, ts};
+use super::*;
+use crate::log::Target;
+use crate::summary::{MANIFEST, STARTED};
+use crate::{Selection, span};
+
+impl Backups {
+    async fn add_with(&self, name: &str, day: u64, edit: impl FnOnce(&mut Manifest)) {
+        self.add(name, day);
+        let mut manifest = Backup::open(&self.location(name)).await.unwrap().manifest;
+        edit(&mut manifest);
+        manifest.pieces[0].span = Some(manifest.spans[0].clone());
+        self.write_message(&format!("{name}/{MANIFEST}"), &manifest);
+    }
+
+    /// Describes the point and its warnings, or the error, with relative paths.
+    async fn find(&self, from: &str, target: Target, selection: &Selection) -> String {
+        let text = match find(&self.location(from), target, selection).await {
+            Ok(point) => {
+                let source = format!("{}{}", point.backup, point.replay.map_or("", |_| " + log"));
+                [vec![source], point.warnings].concat().join("; ")
+            }
+            Err(error) => format!("error: {error}"),
+        };
+        text.replace(&format!("{}/", self.location("")), "")
+    }
+
+    async fn latest(&self, from: &str) -> String {
+        self.find(from, Target::Latest, &Selection::default()).await
+    }
+
+    async fn at(&self, from: &str, day: u64) -> String {
+        self.find(from, Target::Ts(ts(day)), &Selection::default()).await
+    }
+
+    /// Deletes the segments that end on these days.
+    fn lose_segments(&self, days: std::ops::RangeInclusive<u64>) {
+        for file in fs::read_dir(self.path("log/txn")).unwrap().map(Result::unwrap) {
+            let end = crate::log::name::timestamp(file.file_name().to_str().unwrap());
+            if days.clone().any(|day| end == Some(ts(day))) {
+                fs::remove_file(file.path()).unwrap();
+            }
+        }
+    }
+}
+
+#[track_caller]
+fn must_fail(outcome: &str, parts: &[&str]) {
+    assert!(
+        outcome.starts_with("error: ") && parts.iter().all(|part| outcome.contains(part)),
+        "{outcome}"
+    );
+}
+
+fn only_prefix(prefix: &'static str) -> impl FnOnce(&mut Manifest) {
+    move |manifest| manifest.spans = vec![span::of_client(None, &KeyRange::prefix(prefix), true)]
+}
+
+#[tokio::test]
+async fn latest_is_the_newer_of_the_log_and_the_backups() {
+    let backups = Backups::new();
+    must_fail(&backups.latest("").await, &["has no log"]);
+    backups.add("mon", 1);
+    backups.add("tue", 2);
+    assert_eq!(backups.latest("").await, "tue");
+    must_fail(&backups.at("", 3).await, &["has no log", "the last backup before it, tue"]);
+    backups.add_log("log", 4);
+    assert_eq!(backups.latest("").await, "tue + log");
+    assert_eq!(backups.latest("mon").await, "mon + log");
+    backups.add("fri", 5);
+    assert_eq!(backups.latest("").await, "fri");
+    assert_eq!(backups.at("", 3).await, "tue + log");
+    assert!(backups.latest("mon").await.starts_with("mon + log; fri is newer"));
+}
+
+#[tokio::test]
+async fn a_damaged_newer_backup_fails_latest_with_a_timestamp_that_works() {
+    for (file, reason) in [("tue/2_0.data", "tue is newer"), ("tue/MANIFEST", "tue may be newer")] {
+        let backups = Backups::new();
+        backups.add("mon", 1);
+        backups.add("tue", 2);
+        backups.write(file, b"cut");
+        must_fail(&backups.latest("").await, &[reason, &format!("--to-time {}", ts(1))]);
+        assert_eq!(backups.at("", 1).await, "mon");
+        backups.add_log("log", 4);
+        assert!(backups.latest("").await.starts_with("mon + log"));
+    }
+}
+
+#[tokio::test]
+async fn changes_that_no_backup_leads_to_fail_latest() {
+    for (lost, reason) in [(4..=4, "has a hole"), (1..=4, "no backup leads to them")] {
+        let backups = Backups::new();
+        backups.add("old", 1);
+        backups.add_log("log", 6);
+        backups.lose_segments(lost);
+        must_fail(&backups.latest("").await, &[reason]);
+        backups.add("new", 7);
+        assert_eq!(backups.latest("").await, "new");
+    }
+}
+
+#[tokio::test]
+async fn latest_names_each_newer_backup_that_is_no_point_of_its_keys() {
+    let backups = Backups::new();
+    backups.add("base", 1);
+    backups.add_log("log", 3);
+    backups.add_with("part", 4, only_prefix("a")).await;
+    backups.add_with("foreign", 5, |manifest| manifest.cluster_id = 7).await;
+    backups.add_as(STARTED, "running", 6, None);
+    let others = "running is newer, but has not finished; foreign is newer, but is a backup of another cluster, 7";
+    let part = "part is newer, but covers only keys with prefix \"a\"";
+    assert_eq!(backups.latest("").await, format!("base + log; {others}; {part}"));
+    for (prefix, source) in [("ab", "part"), ("b", "base + log")] {
+        let selection = Selection {
+            keyspace: None,
+            range: KeyRange::prefix(prefix),
+        };
+        assert_eq!(
+            backups.find("", Target::Latest, &selection).await,
+            format!("{source}; {others}")
+        );
+    }
+}
+
+#[tokio::test]
+async fn each_keyspace_has_its_own_latest_point() {
+    let backups = Backups::new();
+    let keyspaces = [(1, "shop"), (2, "billing")].map(|(id, name)| KeyspaceMeta {
+        id,
+        name: name.into(),
+        ..KeyspaceMeta::default()
+    });
+    for (name, day, incomplete) in [("mon", 1, vec![]), ("tue", 2, vec![1])] {
+        let edit = |manifest: &mut Manifest| {
+            manifest.api_version = storage::ApiVersion::V2.name().to_owned();
+            (manifest.keyspaces, manifest.incomplete_keyspaces) = (keyspaces.to_vec(), incomplete);
+        };
+        backups.add_with(name, day, edit).await;
+    }
+    let latest = async |name: &str| {
+        let selection = Selection {
+            keyspace: Some(Keyspace::Name(name.into())),
+            ..Selection::default()
+        };
+        backups.find("", Target::Latest, &selection).await
+    };
+    assert_eq!(latest("shop").await, "mon; tue is newer, but has an incomplete keyspace");
+    assert_eq!(latest("billing").await, "tue");
+    must_fail(&latest("typo").await, &["there is no keyspace"]);
+}
+
+#[tokio::test]
+async fn a_destination_restores_its_only_schedule_and_names_several() {
+    let backups = Backups::new();
+    backups.add("nightly/mon", 1);
+    backups.add_log("nightly/log", 4);
+    backups.add("manual", 2);
+    assert_eq!(backups.latest("").await, "nightly/mon + log");
+    backups.add("later", 5);
+    must_fail(&backups.latest("").await, &["later is a newer backup"]);
+    assert_eq!(backups.at("", 3).await, "nightly/mon + log");
+
+    // A copy of the cluster has the same ID, and the time must not decide between the two.
+    backups.add("copy/sat", 6);
+    for outcome in [backups.latest("").await, backups.at("", 3).await] {
+        must_fail(&outcome, &["copy (cluster 0, all keys", "nightly (cluster 0, all keys"]);
+    }
+    backups.write("copy/log/LOG", b"cut");
+    must_fail(&backups.latest("").await, &["copy (unreadable", "nightly (cluster"]);
+    assert_eq!(backups.latest("nightly").await, "nightly/mon + log");
+}
+
+#[tokio::test]
+async fn an_abandoned_log_does_not_hide_the_schedule_below_it() {
+    let backups = Backups::new();
+    backups.add("mon", 1);
+    backups.add_log("log", 3);
+    backups.add("nightly/tue", 2);
+    backups.add_log("nightly/log", 9);
+    must_fail(&backups.latest("").await, &["nightly has a newer log"]);
+    must_fail(&backups.at("", 5).await, &["nightly has another log"]);
+    assert_eq!(backups.at("", 2).await, "mon + log");
+}
+
+#[tokio::test]
+async fn backups_of_different_clusters_or_keys_are_never_ranked_by_time() {
+    let backups = Backups::new();
+    backups.add_with("a", 2, only_prefix("a")).await;
+    backups.add_with("b", 3, only_prefix("b")).await;
+    must_fail(&backups.latest("").await, &["a (cluster 0", "b (cluster 0"]);
+    backups.add("whole", 4);
+    assert_eq!(backups.latest("").await, "whole");
+    backups.add_with("foreign", 5, |manifest| manifest.cluster_id = 7).await;
+    must_fail(&backups.latest("").await, &["whole (cluster 0", "foreign (cluster 7"]);
+}
+
+#[tokio::test]
+async fn a_backup_in_the_directory_of_a_schedule_hides_nothing() {
+    for marker in [MANIFEST, STARTED] {
+        let backups = Backups::new();
+        backups.add_as(marker, "nightly", 1, None);
+        backups.add("nightly/tue", 2);
+        backups.add_log("nightly/log", 4);
+        for from in ["", "nightly"] {
+            assert_eq!(backups.latest(from).await, "nightly/tue + log");
+            let catalogs = Catalog::discover(&backups.location(from), &ReadOptions::default())
+                .await
+                .unwrap();
+            assert_eq!(catalogs.iter().flat_map(|catalog| &catalog.backups).count(), 2);
+        }
+    }
+}
