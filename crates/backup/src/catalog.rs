@@ -34,6 +34,7 @@ pub use self::windows::{Gap, Windows};
 use crate::directory::Directory;
 use crate::injected_bugs::{self, Bug};
 use crate::log::Log;
+use crate::ownership::{self, Ownership};
 use crate::stored::Backup;
 pub use crate::stored::Entry;
 pub use crate::summary::{Summary, Totals};
@@ -49,6 +50,7 @@ pub struct Catalog {
     /// The backups directly below the directory, and the one in the directory itself. Oldest first.
     pub backups: Vec<Entry>,
     pub log: Option<Log>,
+    pub ownership: Ownership,
 }
 
 impl Catalog {
@@ -78,6 +80,7 @@ impl Catalog {
                     backups: vec![Entry::unreadable(directory.clone(), error)],
                     directory,
                     log: None,
+                    ownership: Ownership::default(),
                 },
             };
             // Both catalogs have found a backup in the directory itself. It stays with the log that continues it.
@@ -97,13 +100,18 @@ impl Catalog {
     pub(crate) async fn of(directory: Directory, options: &ReadOptions) -> Result<Catalog> {
         // The log comes first. Whatever is written to it later only extends the windows.
         let mut log = Log::open(&directory).await?;
-        let mut backups = describe(candidates(&directory).await?, options).await;
+        let (mut backups, ownership) = read_backups(&directory, options).await?;
         if injected_bugs::on(Bug::StrayBackupHidesDirectory)
             && let Some(at) = backups.iter().position(|entry| entry.location == directory.location)
         {
             (backups, log) = (vec![backups.swap_remove(at)], None);
         }
-        Ok(Catalog { directory, backups, log })
+        Ok(Catalog {
+            directory,
+            backups,
+            log,
+            ownership,
+        })
     }
 
     pub fn location(&self) -> &Location {
@@ -126,7 +134,7 @@ impl Catalog {
 
 /// Returns [`Catalog::backups`], for a caller that has the log already or does not need it.
 pub async fn list(location: &Location, options: &ReadOptions) -> Result<Vec<Entry>> {
-    Ok(describe(candidates(&Directory::open(location.clone())?).await?, options).await)
+    Ok(read_backups(&Directory::open(location.clone())?, options).await?.0)
 }
 
 /// Returns true if there is a backup or a log below `location`, which may be a backup itself.
@@ -150,9 +158,21 @@ pub(crate) async fn candidates(parent: &Directory) -> Result<Vec<Directory>> {
     Ok(directories)
 }
 
+async fn read_backups(parent: &Directory, options: &ReadOptions) -> Result<(Vec<Entry>, Ownership)> {
+    let mut backups = describe(candidates(parent).await?, options).await;
+    // A claim precedes its backups, so it is read after them.
+    let ownership = Ownership::read(parent).await?;
+    for entry in &mut backups {
+        entry.is_foreign = entry.header.as_ref().is_some_and(|header| !ownership.has_backup(header));
+    }
+    Ok((backups, ownership))
+}
+
 async fn children(parent: &Directory) -> Result<Vec<Directory>> {
     let names = parent.list().await?.directories;
-    let names = names.iter().filter(|name| *name != LOST_AND_FOUND);
+    let names = names
+        .iter()
+        .filter(|name| ![LOST_AND_FOUND, ownership::DIRECTORY].contains(&name.as_str()));
     names.map(|name| parent.join(name)).collect()
 }
 

@@ -47,6 +47,8 @@ pub enum Verdict {
     KeepBroken,
     /// It is reached through a symbolic link that leaves the directory, or a kept backup has links to its files.
     KeepLink,
+    /// A copy of the directory's owner has taken it.
+    KeepForeign,
     KeepUnreadable,
     /// BR does not record which backup an increment is based on, so backups in TiKV's format are never deleted.
     KeepTikv,
@@ -126,7 +128,9 @@ impl Plan {
     }
 
     async fn new(directory: Directory, keep: Duration, now: WallTime) -> Result<Plan> {
-        let Catalog { directory, backups, log } = Catalog::of(directory, &ReadOptions::default()).await?;
+        let Catalog {
+            directory, backups, log, ..
+        } = Catalog::of(directory, &ReadOptions::default()).await?;
         // Without its jumps, a timestamp seems younger than it is, which only keeps more.
         let clock = log.as_ref().map(|log| log.clock.clone()).unwrap_or_default();
         let mut decisions = judge::backups(&directory, backups, keep, now).await?;

@@ -19,6 +19,8 @@ pub struct Entry {
     pub summary: Result<Summary>,
     /// Why the backup cannot be restored, although its manifest is valid: it or one of its bases lacks a file.
     pub broken: Option<Error>,
+    /// A copy of the directory's owner has taken it. Only a restore that names the backup uses it.
+    pub is_foreign: bool,
     pub directory: Directory,
     /// The manifest without its pieces. An incomplete backup has one too, and a finished one in TiKV's format has none.
     pub header: Option<Manifest>,
@@ -79,14 +81,14 @@ impl Entry {
         self.header.as_ref().map(snapshot_time)
     }
 
-    /// The manifest without its pieces, if the backup is in Ferrite's format and can be restored.
+    /// The manifest without its pieces, if the backup is in Ferrite's format, can be restored, and is not foreign.
     pub fn restorable_header(&self) -> Option<&Manifest> {
         self.finished_header().filter(|_| self.broken.is_none())
     }
 
     /// Like [`Entry::restorable_header`], also for a backup that has lost a file.
     pub fn finished_header(&self) -> Option<&Manifest> {
-        self.header.as_ref().filter(|_| self.summary.is_ok())
+        self.header.as_ref().filter(|_| self.summary.is_ok() && !self.is_foreign)
     }
 
     /// Returns true if the backup can be restored, and a schedule has read all its pairs.
@@ -104,6 +106,7 @@ impl Entry {
             broken: None,
             directory,
             header: None,
+            is_foreign: false,
             may_have_directories: true,
         }
     }
@@ -147,6 +150,7 @@ impl Entry {
             broken,
             directory,
             header,
+            is_foreign: false,
             may_have_directories,
         })
     }

@@ -8,6 +8,7 @@ use proto::keyspacepb::KeyspaceMeta;
 use super::Catalog;
 use super::points::{self, LogEnd, Series};
 use crate::log::{Interval, Log, Target};
+use crate::ownership::Ownership;
 use crate::{Location, ReadOptions, Result, Selection, span};
 
 /// A state that can be restored.
@@ -44,6 +45,7 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
     if is_one_backup {
         let catalog = &mut catalogs[0];
         catalog.directory = catalog.directory.join("..")?;
+        catalog.ownership = Ownership::read(&catalog.directory).await?;
         catalog.log = Log::open(&catalog.directory).await?;
     }
     let mut keyspaces = Vec::new();
@@ -63,6 +65,7 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
             return Err(error.expect("the log lacks its clock"));
         }
     };
+    choice.warnings.extend(series.dispute(&choice));
     if is_one_backup && target == Target::Latest {
         choice.warnings.extend(newer_neighbor(&series, choice.ts).await);
     }

@@ -16,7 +16,7 @@ use super::Catalog;
 use crate::injected_bugs::{self, Bug};
 use crate::log::{self, Log, clock};
 use crate::stored::{self, Entry};
-use crate::{Coverage, Error, Result, Selection, policy, span};
+use crate::{Coverage, Error, Result, Selection, ownership, policy, span};
 
 /// A restore names at most this many of the backups that it passes over.
 const WARNINGS_MAX: usize = 8;
@@ -140,6 +140,17 @@ impl<'a> Series<'a> {
             (Some(of_log), Some(backup)) if backup.ts > of_log.ts => backup,
             (of_log, backup) => of_log.or(backup).ok_or_else(|| self.nothing_restorable())?,
         };
+        // Timestamps do not show which of two copies is the original.
+        if let Some(rival) = self.rival(&choice).filter(|_| !choice.replays_log) {
+            let choices = vec![
+                choice.backup.location.to_string(),
+                format!("{} (of another copy of the cluster)", rival.location),
+            ];
+            return Err(Error::Ambiguous {
+                location: self.catalog.location().to_string(),
+                choices,
+            });
+        }
         let mut newer = Vec::new();
         if let Some(log) = self.log {
             newer.extend(rest_of_log(log, end, &choice)?);
@@ -172,6 +183,14 @@ impl<'a> Series<'a> {
             .warnings
             .extend((more > 0).then(|| format!("{more} more backups may be newer; see `ferrite ctl backup list`")));
         Ok(choice)
+    }
+
+    /// Returns a warning if `choice` may be the state of a copy of the cluster.
+    pub fn dispute(&self, choice: &Choice) -> Option<String> {
+        (self.catalog.ownership.is_disputed() || self.rival(choice).is_some()).then(|| {
+            let location = self.catalog.location();
+            format!("two copies of the cluster have used {location}, so check the data; see `ferrite ctl backup claim --help`")
+        })
     }
 
     /// Explains what can be restored instead of `ts`.
@@ -239,7 +258,7 @@ impl<'a> Series<'a> {
         let is_addition = if self.index == other.index {
             self.keys != other.keys
         } else {
-            other.index == 0
+            other.index == 0 && other.catalog.ownership.term().is_none()
         };
         // A log may follow only one kind of data, so one family decides.
         let range = other.keys.iter().find(|span| span.family == self.keys[0].family);
@@ -281,6 +300,13 @@ impl<'a> Series<'a> {
 
     fn restorable(&self) -> impl DoubleEndedIterator<Item = (&'a Entry, &'a Manifest)> {
         self.finished().filter(|(entry, _)| entry.broken.is_none())
+    }
+
+    /// The newest backup whose history has diverged from that of `choice`.
+    fn rival(&self, choice: &Choice) -> Option<&'a Entry> {
+        let chosen = choice.backup.header.as_ref()?;
+        let (entry, _) = self.finished().rfind(|(_, header)| ownership::are_diverged(chosen, header))?;
+        Some(entry)
     }
 
     /// The newest base that leads to `ts`, which leaves the least to replay.
@@ -364,6 +390,7 @@ impl<'a> Series<'a> {
                 format!("is newer, but is a backup of another cluster, {}", header.cluster_id),
                 false,
             ),
+            (Some(_), _) if entry.is_foreign => ("is newer, but is a backup of a copy of the cluster".to_owned(), false),
             (Some(_), Err(_)) => ("is newer, but has not finished".to_owned(), false),
             (Some(header), Ok(summary)) if !self.is_covered_by(&header.spans) => {
                 (format!("is newer, but covers only {}", summary.coverage), false)

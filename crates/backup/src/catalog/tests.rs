@@ -1,14 +1,17 @@
 //! Finds the points of made-up backups. All times are in days, and a log of N days ends just before day N.
 
 use std::fs;
+use std::time::Duration;
 
+use base::WallTime;
 use client::{KeyRange, Keyspace};
-use proto::ferrite_backup::Manifest;
+use proto::ferrite_backup::{Manifest, Mark, Marks};
 use proto::keyspacepb::KeyspaceMeta;
 
-use super::fixture::{Backups, ts};
+use super::fixture::{Backups, DAY_MS, ts};
 use super::*;
 use crate::log::Target;
+use crate::prune::{self, Verdict};
 use crate::summary::{MANIFEST, STARTED};
 use crate::{Selection, span};
 
@@ -218,4 +221,37 @@ async fn a_backup_in_the_directory_of_a_schedule_hides_nothing() {
             assert_eq!(catalogs.iter().flat_map(|catalog| &catalog.backups).count(), 2);
         }
     }
+}
+
+#[tokio::test]
+async fn the_backup_of_a_copy_never_replaces_that_of_its_original() {
+    let backups = Backups::new();
+    for (name, day) in [("original", 1), ("copy", 3)] {
+        let marks = vec![Mark { ts: day, token: day }];
+        backups
+            .add_with(name, day, |manifest| manifest.lineage = Some(Marks { floor_ts: 0, marks }))
+            .await;
+    }
+    let verdicts = async || {
+        let plan = prune::plan(&backups.location(""), Duration::ZERO, WallTime(9 * DAY_MS))
+            .await
+            .unwrap();
+        Vec::from_iter(plan.decisions.iter().map(|decision| decision.verdict))
+    };
+    must_fail(&backups.latest("").await, &["copy; original (of another copy"]);
+    assert_eq!(verdicts().await, [Verdict::KeepLatest; 2]);
+
+    let term = ownership::Term {
+        number: 1,
+        claim: 1,
+        fork_ts: ts(2),
+        ..Default::default()
+    };
+    let claim = ownership::Record {
+        term,
+        mark: Mark::default(),
+    };
+    backups.write(&format!("{}/{claim}", ownership::DIRECTORY), b"");
+    assert!(backups.latest("").await.starts_with("original; copy is newer"));
+    assert_eq!(verdicts().await, [Verdict::KeepLatest, Verdict::KeepForeign]);
 }

@@ -5,6 +5,7 @@ use proto::ferrite_backup::Manifest;
 
 use super::{Decision, LogDecision, Place, Verdict};
 use crate::log::Log;
+use crate::ownership;
 
 /// Keeps those of the old backups that are needed. `decisions` ascend by time, and times from `oldest` on are recent.
 pub fn backups(decisions: &mut [Decision], log: Option<&Log>, oldest: Ts) {
@@ -67,19 +68,24 @@ fn time_after_last_backup(log: &Log, decisions: &[Decision]) -> Option<Ts> {
 
 /// Keeps each finished backup that has keys which no newer restorable one of the same cluster and range has.
 fn keep_latest(decisions: &mut [Decision]) {
-    // Each with its incomplete keyspaces.
-    let mut proven: Vec<(_, Vec<u32>)> = Vec::new();
-    for decision in decisions.iter_mut().rev().filter(|decision| decision.entry.summary.is_ok()) {
-        let Some(header) = &decision.entry.header else { continue };
-        let (series, incomplete) = ((header.cluster_id, header.spans.clone()), header.incomplete_keyspaces.clone());
-        if proven
-            .iter()
-            .any(|(newer, lacks)| *newer == series && lacks.iter().all(|id| incomplete.contains(id)))
-        {
+    let replaces = |newer: &Manifest, older: &Manifest| {
+        (newer.cluster_id, &newer.spans) == (older.cluster_id, &older.spans)
+            && newer
+                .incomplete_keyspaces
+                .iter()
+                .all(|id| older.incomplete_keyspaces.contains(id))
+            && !ownership::are_diverged(newer, older)
+    };
+    let mut proven = Vec::new();
+    for decision in decisions.iter_mut().rev() {
+        let Some(header) = decision.entry.finished_header() else {
+            continue;
+        };
+        if proven.iter().any(|newer| replaces(newer, header)) {
             continue;
         }
         decision.is_latest = restorable_here(decision).is_some();
-        proven.extend(decision.is_latest.then_some((series, incomplete)));
+        proven.extend(decision.is_latest.then(|| header.clone()));
         let reason = match decision.entry.broken {
             None => Verdict::KeepLatest,
             Some(_) => Verdict::KeepBroken,

@@ -113,6 +113,7 @@ impl Stored {
 async fn judge(parent: &Directory, entry: &Entry, place: Place, keep: Duration, now: WallTime) -> Result<Verdict> {
     let age = |millis: u64| Duration::from_millis(now.0.saturating_sub(millis));
     let (id, snapshot_age) = match &entry.header {
+        _ if entry.is_foreign => return Ok(Verdict::KeepForeign),
         Some(header) => (&header.id, age(stored::snapshot_time(header).0)),
         None if entry.summary.is_ok() => return Ok(Verdict::KeepTikv),
         None => return Ok(Verdict::KeepUnreadable),

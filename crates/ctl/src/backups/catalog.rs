@@ -58,6 +58,7 @@ pub async fn verify(out: &mut Output<impl Write>, (location, options): &(Locatio
 fn row(out: &Output<impl Write>, entry: &Entry) -> Vec<Field> {
     let Entry { location, summary, .. } = entry;
     let state = match (summary, &entry.broken) {
+        (Ok(_), None) if entry.is_foreign => "foreign",
         (Ok(_), None) => "complete",
         (Ok(_), Some(error)) => {
             eprintln!("{location} cannot be restored: {error}");

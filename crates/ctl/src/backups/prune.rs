@@ -77,6 +77,7 @@ fn backup_row(decision: &Decision) -> Vec<Field> {
         Verdict::KeepRestore => ("keep", "restore"),
         Verdict::KeepBroken => ("keep", "broken"),
         Verdict::KeepLink => ("keep", "link"),
+        Verdict::KeepForeign => ("keep", "foreign"),
         Verdict::KeepUnreadable => ("keep", "unreadable"),
         Verdict::KeepTikv => ("keep", "tikv-format"),
     };

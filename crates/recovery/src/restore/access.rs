@@ -302,7 +302,7 @@ async fn records_of_backups(parent: &Directory, cluster_id: u64) -> (Vec<Record>
         Err(error) => return (Vec::new(), vec![error]),
     };
     let (mut records, mut errors) = (Vec::new(), Vec::new());
-    for entry in backups {
+    for entry in backups.into_iter().filter(|entry| !entry.is_foreign) {
         match (entry.summary, entry.header) {
             // A backup that has lost a data file still proves a revocation.
             (Ok(_), Some(header)) if header.cluster_id == cluster_id => records.extend(header.policy.map(|policy| Record {
