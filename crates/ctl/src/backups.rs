@@ -170,7 +170,7 @@ pub struct RestoreArgs {
     /// Restore the grants even if another backup in the directory, which may have revoked some, is unreadable.
     #[arg(long, conflicts_with = "skip_grants")]
     allow_stale_grants: bool,
-    /// Do not restore placement rules.
+    /// Do not restore placement rules, location labels and the number of replicas.
     #[arg(long)]
     skip_rules: bool,
     /// Restore placement rules even if they lower the number of replicas or cannot be met.
@@ -258,6 +258,7 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
             ("new_grants", plan.new_grants.into()),
             ("new_quotas", plan.new_quotas.into()),
             ("changed_rules", plan.changed_rules.clone().into()),
+            ("changed_settings", plan.changed_settings.clone().into()),
             ("down_stores", plan.down_stores.clone().into()),
             ("bytes_per_store", bytes(out, plan.bytes_per_store)),
         ]);
@@ -343,6 +344,9 @@ fn print_plan(plan: &Plan) {
     }
     if plan.new_grants + plan.new_quotas > 0 {
         eprintln!("  add grants: {}, and quotas: {}", plan.new_grants, plan.new_quotas);
+    }
+    for setting in &plan.changed_settings {
+        eprintln!("  set {setting}");
     }
     for rule in &plan.changed_rules {
         eprintln!("  set placement rule {rule}");

@@ -251,6 +251,7 @@ impl<'a> Job<'a> {
             keyspaces: metadata.keyspaces,
             rules: metadata.rules,
             rule_groups: metadata.rule_groups,
+            placement: Some(metadata.placement).filter(|placement| placement.replicas > 0),
             format: options.format.into(),
             ..Manifest::default()
         };

@@ -1,13 +1,14 @@
-//! PD's part of a backup: keyspaces, placement rules and the TSO.
+//! PD's part of a backup: keyspaces, placement rules and settings, and the TSO.
 
 use backup::stored::is_removed;
 use backup::{Error, Result, policy, span};
 use proto::ferrite_backup::restore_pd_client::RestorePdClient;
-use proto::ferrite_backup::{Manifest, RaiseTsoRequest, Span};
+use proto::ferrite_backup::{Manifest, Placement, RaiseTsoRequest, Span};
 use proto::ferrite_pd::pd_peers_client::PdPeersClient;
 use proto::ferrite_pd::rule_change::Kind;
 use proto::ferrite_pd::{
-    KeyspacesRequest, PlacementRule, RuleBatch, RuleChange, RuleGroup, Schedule, ScheduleRequest, SchedulingRequest, schedule,
+    KeyspacesRequest, LocationLabels, PlacementRule, RuleBatch, RuleChange, RuleGroup, Schedule, ScheduleRequest,
+    SchedulingRequest, SettingsPatch, schedule,
 };
 use proto::keyspacepb::KeyspaceMeta;
 use storage::ApiVersion;
@@ -19,8 +20,8 @@ pub struct Metadata {
     pub keyspaces: Vec<KeyspaceMeta>,
     pub rules: Vec<PlacementRule>,
     pub rule_groups: Vec<RuleGroup>,
-    /// The number of replicas where no rule applies. Zero in a backup, which does not restore it.
-    pub default_replicas: u32,
+    /// Empty unless the metadata describes a whole cluster.
+    pub placement: Placement,
 }
 
 impl Metadata {
@@ -38,7 +39,10 @@ impl Metadata {
             keyspaces: cluster.call_pd(keyspaces).await?.keyspaces,
             rules: scheduling.rules,
             rule_groups: scheduling.rule_groups,
-            default_replicas: default.map_or(1, |rule| rule.count),
+            placement: Placement {
+                replicas: default.map_or(1, |rule| rule.count),
+                location_labels: scheduling.location_labels,
+            },
         })
     }
 
@@ -47,12 +51,15 @@ impl Metadata {
             keyspaces: manifest.keyspaces.clone(),
             rules: manifest.rules.clone(),
             rule_groups: manifest.rule_groups.clone(),
-            default_replicas: 0,
+            placement: manifest.placement.clone().unwrap_or_default(),
         }
     }
 
-    /// Keeps the keyspaces that overlap `spans`, and the rules that affect no other keys.
+    /// Keeps the keyspaces that overlap `spans`, and the rules and settings that affect no other keys.
     pub fn narrow(&mut self, api: ApiVersion, spans: &[Span]) {
+        if !spans.iter().any(span::is_unbounded) {
+            self.placement = Placement::default();
+        }
         self.keyspaces
             .retain(|keyspace| api == ApiVersion::V2 && policy::has_keyspace(spans, keyspace.id));
         self.rules.retain(|rule| {
@@ -102,14 +109,23 @@ impl Metadata {
         }
     }
 
-    /// Adds the rules to the cluster. A rule replaces one of the same name.
-    pub async fn apply_rules(&self, cluster: &Cluster) -> Result<()> {
-        let cluster_id = cluster.id();
-        if !self.rules.is_empty() {
-            let kind = Some(schedule::Kind::RuleBatch(self.rule_batch()));
+    /// Adds the placement settings and rules to the cluster. A rule replaces one of the same name.
+    pub async fn apply_placement(&self, cluster: &Cluster) -> Result<()> {
+        let Placement {
+            replicas,
+            location_labels: keys,
+        } = self.placement.clone();
+        let patch = SettingsPatch {
+            max_peer_count: (replicas > 0).then_some(replicas),
+            location_labels: (!keys.is_empty()).then_some(LocationLabels { keys }),
+            ..SettingsPatch::default()
+        };
+        let settings = (patch != SettingsPatch::default()).then_some(schedule::Kind::Settings(patch));
+        let rules = (!self.rules.is_empty()).then(|| schedule::Kind::RuleBatch(self.rule_batch()));
+        for kind in settings.into_iter().chain(rules) {
             let request = ScheduleRequest {
-                cluster_id,
-                change: Some(Schedule { kind }),
+                cluster_id: cluster.id(),
+                change: Some(Schedule { kind: Some(kind) }),
             };
             let changed = cluster
                 .call_pd(async |channel| PdPeersClient::new(channel).change_schedule(request.clone()).await)

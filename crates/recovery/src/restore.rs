@@ -13,6 +13,7 @@
 
 mod access;
 mod ingest;
+mod placement;
 mod plan;
 mod replay;
 mod sorter;
@@ -151,7 +152,7 @@ impl Run<'_> {
             .for_each(|text| warn(&text));
         self.lease.check().await?;
         access.install(cluster, &metadata.keyspaces).await?;
-        metadata.apply_rules(cluster).await?;
+        metadata.apply_placement(cluster).await?;
         match self.attempt(resumed_files, &expected).await {
             // The range has changed since the interruption.
             Err(Error::Mismatch { .. }) if resumed_files.is_some() && options.replace => {

@@ -25,7 +25,7 @@ impl RuleChanges {
         let mut combined = current.clone();
         let applied = combined.apply(&backup.rule_batch());
         applied.map_err(|error| Error::Incompatible(format!("{error}; pass --skip-rules to omit its placement rules")))?;
-        let [before, after] = [&current, &combined].map(|rules| rules.compile(cluster.default_replicas));
+        let [before, after] = [&current, &combined].map(|rules| rules.compile(cluster.placement.replicas));
 
         let changed = backup.rules.iter().filter(|rule| !cluster.rules.contains(rule));
         let mut changes = RuleChanges {
@@ -95,10 +95,8 @@ mod tests {
             }],
             ..Store::default()
         };
-        let cluster = Metadata {
-            default_replicas: 3,
-            ..Metadata::default()
-        };
+        let mut cluster = Metadata::default();
+        cluster.placement.replicas = 3;
         for (stores, count, zone, expected) in [
             (3, 3, "z1", None),
             (1, 3, "z1", None),

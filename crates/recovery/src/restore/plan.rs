@@ -16,6 +16,7 @@ use proto::pdpb;
 
 use super::RestoreOptions;
 use super::access::Access;
+use super::placement::PlacementChanges;
 use super::verify::Expected;
 use super::work::Work;
 use crate::metadata::Metadata;
@@ -44,6 +45,8 @@ pub struct Plan {
     pub new_keyspaces: Vec<String>,
     /// The placement rules that will be added or replaced.
     pub changed_rules: Vec<String>,
+    /// The placement settings that will be installed, as `NAME=VALUE`.
+    pub changed_settings: Vec<String>,
     /// Their replicas catch up when they return.
     pub down_stores: Vec<u64>,
     /// An estimate of the disk space that the data takes on each store.
@@ -84,13 +87,16 @@ pub async fn make(
         )));
     }
 
+    // The probes also wait for each region to have a leader.
+    let regions_with_data = count_regions_with_data(cluster, &work.spans).await?;
+    let placement = PlacementChanges::new(&metadata.placement, &existing.placement, &stores, regions_with_data == 0);
+    metadata.placement = placement.install;
+    let replicas = replicas.max(rules.replicas_max).max(metadata.placement.replicas as usize);
     let remaining = Totals::of(work.parts[resumed_files.unwrap_or(0)..].iter().map(|part| &part.file));
-    let bytes_per_store = estimate_bytes_per_store(remaining, replicas.max(rules.replicas_max), stores.len());
+    let bytes_per_store = estimate_bytes_per_store(remaining, replicas, stores.len());
     if !options.skip_space_check {
         check_space(&limits, bytes_per_store)?;
     }
-    // The probes also wait for each region to have a leader.
-    let regions_with_data = count_regions_with_data(cluster, &work.spans).await?;
     check_writable(cluster, &work.spans).await?;
     if let Some(reason) = work
         .outdated
@@ -125,13 +131,14 @@ pub async fn make(
         enforces_grants: access.enforces(),
         new_grants: access.policy.grants.len(),
         new_quotas: access.policy.keyspaces.len(),
-        warnings: [&work.warnings[..], &access.warnings].concat(),
+        warnings: [&work.warnings[..], &access.warnings, &placement.warnings].concat(),
         summary: work.summary.clone(),
         target: work.coverage(),
         regions_with_data: if resumed_files.is_some() { 0 } else { regions_with_data },
         resumed_files: resumed_files.map(|files| files as u64),
         new_keyspaces: metadata.keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect(),
         changed_rules: rules.names,
+        changed_settings: placement.names,
         down_stores,
         bytes_per_store,
     };

@@ -102,6 +102,10 @@ impl Work {
         if options.skip_rules || rewrite.is_some() {
             metadata.rules.clear();
         }
+        // The backup's own cluster has newer settings.
+        if options.skip_rules || rewrite.is_some() || source.summary.cluster_id == cluster.id() {
+            metadata.placement.clear();
+        }
         if options.destination.as_ref().is_some_and(|to| to.keyspace.is_some()) {
             metadata.keyspaces.clear();
         }
