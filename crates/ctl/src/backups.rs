@@ -246,7 +246,7 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
     if args.dry_run {
         let cluster = crate::connect_for_job(global).await?;
         let (plan, selected_pairs) = recovery::plan_restore(&cluster, &options, &progress_bars()).await?;
-        let mut fields = fields(out, &plan.summary);
+        let mut fields = restore_fields(out, &plan.summary);
         fields.extend([
             ("target", plan.target.to_string().into()),
             ("target_keyspace", plan.target_keyspace.clone().into()),
@@ -255,6 +255,7 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
             ("resumed_files", plan.resumed_files.into()),
             ("new_keyspaces", plan.new_keyspaces.clone().into()),
             ("enforces_grants", plan.enforces_grants.into()),
+            ("starts_enforcing_grants", plan.starts_enforcing_grants.into()),
             ("new_grants", plan.new_grants.into()),
             ("new_quotas", plan.new_quotas.into()),
             ("changed_rules", plan.changed_rules.clone().into()),
@@ -311,7 +312,10 @@ async fn run_job(
     let started = MonoTime::now();
     let cluster = crate::connect_for_job(global).await?;
     let outcome = job(&cluster, &progress_bars()).await?;
-    let mut fields = fields(out, &outcome.summary);
+    let mut fields = match outcome.selected_pairs {
+        Some(_) => restore_fields(out, &outcome.summary),
+        None => fields(out, &outcome.summary),
+    };
     fields.push(("resumed_files", outcome.resumed_files.into()));
     fields.extend(outcome.selected_pairs.map(|pairs| ("selected_pairs", pairs.into())));
     fields.extend(outcome.verified_pairs.map(|pairs| ("verified_pairs", pairs.into())));
@@ -339,7 +343,7 @@ fn print_plan(plan: &Plan) {
     for keyspace in &plan.new_keyspaces {
         eprintln!("  create keyspace {keyspace}");
     }
-    if plan.enforces_grants {
+    if plan.starts_enforcing_grants {
         eprintln!("  enforce grants, so that other certificates need one too, except for admins and peers");
     }
     if plan.new_grants + plan.new_quotas > 0 {
@@ -438,6 +442,13 @@ fn fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
         ("format", summary.format.into()),
         ("incomplete_keyspaces", summary.incomplete_keyspaces.clone().into()),
     ]
+}
+
+/// The files of a restore also hold other keys and overwritten values, so their `pairs` would only confuse a reader.
+fn restore_fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
+    let mut fields = fields(out, summary);
+    fields.retain(|(name, _)| out.is_json() || *name != "pairs");
+    fields
 }
 
 /// BR's raw backups have no timestamp.

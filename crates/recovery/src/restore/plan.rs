@@ -11,6 +11,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Limits, Span};
+use proto::ferrite_tenant::Enforcement;
 use proto::metapb::{PeerRole, Store, StoreState};
 use proto::pdpb;
 
@@ -21,6 +22,7 @@ use super::verify::Expected;
 use super::work::Work;
 use crate::metadata::Metadata;
 use crate::rules::RuleChanges;
+use crate::tenants::Tenants;
 use crate::{Cluster, breaks, history};
 
 /// A store that takes longer to respond counts as down.
@@ -51,8 +53,10 @@ pub struct Plan {
     pub down_stores: Vec<u64>,
     /// An estimate of the disk space that the data takes on each store.
     pub bytes_per_store: u64,
-    /// The cluster will start to enforce grants.
+    /// The cluster enforces grants after the restore.
     pub enforces_grants: bool,
+    /// It does not enforce them yet.
+    pub starts_enforcing_grants: bool,
     pub new_grants: usize,
     pub new_quotas: usize,
     pub warnings: Vec<String>,
@@ -120,6 +124,9 @@ pub async fn make(
             "enforcement starts only while all stores are up, and store {store} is down"
         )));
     }
+    let is_enforced = Tenants::read(cluster)
+        .await?
+        .is_some_and(|tenants| tenants.policy.enforcement() == Enforcement::On);
     let (id, mut known) = (
         work.coverage().keyspace_id,
         existing.keyspaces.iter().chain(&metadata.keyspaces),
@@ -128,7 +135,8 @@ pub async fn make(
         target_keyspace: known
             .find(|keyspace| Some(keyspace.id) == id)
             .map(|keyspace| keyspace.name.clone()),
-        enforces_grants: access.enforces(),
+        enforces_grants: is_enforced || access.enforces(),
+        starts_enforcing_grants: access.enforces(),
         new_grants: access.policy.grants.len(),
         new_quotas: access.policy.keyspaces.len(),
         warnings: [&work.warnings[..], &access.warnings, &placement.warnings].concat(),
