@@ -39,10 +39,16 @@ async fn space_and_rules_are_checked_before_anything_is_deleted() {
         original.raw.put(key, noise).await.unwrap();
     }
     must_succeed(&source, &["rule", "set", "app/one", "--count", "1", "--start", "b", "--yes"]);
+    must_succeed(&source, &["scheduler", "location-labels", "zone"]);
     must_succeed(&source, &["backup", "create", "--to", &url]);
 
-    let mut target = Cluster::one(&[]);
-    let clients = Clients::of(&target).await;
+    let mut target = Cluster::one(&["--labels", "zone=a"]);
+    let (clients, all) = (Clients::of(&target).await, backups.at(""));
+    let plan = must_succeed(
+        &target,
+        &["restore", "--from", &all, "--to-time", "latest", "--force-rules", "--dry-run"],
+    );
+    assert_eq!(plan["changed_settings"][0], "location-labels=zone");
     clients.put_both("live", "1").await;
     must_fail(&target, &["restore", "--from", &url, "--yes"], 2, "from 3 to 1");
     let plan = must_succeed(&target, &["restore", "--from", &url, "--yes", "--force-rules", "--dry-run"]);
