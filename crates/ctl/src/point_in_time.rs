@@ -1,7 +1,7 @@
 //! Parses every time on the command line.
 
-use base::{ClockMap, Ts, WallTime};
-use client::Pd;
+use base::{Ts, WallTime};
+pub use recovery::point_in_time::{PointInTime, resolve};
 
 /// The first millisecond of the year 2000. An earlier timestamp is most likely a Unix time or a typing error.
 const MS_MIN: u64 = 946_684_800_000;
@@ -9,39 +9,6 @@ const MS_MIN: u64 = 946_684_800_000;
 const MS_MAX: u64 = 64_060_588_800_000;
 const EXPECTED: &str = "expected a time with a zone, such as '2026-12-28 14:03:07 UTC' or 2026-12-28T15:03:07.250+01:00, \
                         or a timestamp from `ferrite ctl tso`";
-
-/// A moment in a cluster's history, as the operator has named it. Only that cluster's [`ClockMap`] relates the two forms.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PointInTime {
-    Time(WallTime),
-    Ts(Ts),
-}
-
-impl PointInTime {
-    /// A time selects the first timestamp of its millisecond, as in TiDB.
-    pub fn ts(self, clock: &ClockMap) -> Ts {
-        match self {
-            PointInTime::Time(time) => clock.ts_at(time),
-            PointInTime::Ts(ts) => ts,
-        }
-    }
-
-    pub fn time(self, clock: &ClockMap) -> WallTime {
-        match self {
-            PointInTime::Time(time) => time,
-            PointInTime::Ts(ts) => clock.time_of(ts),
-        }
-    }
-}
-
-/// Returns the timestamp of `point`, if there is one. Only a time needs a request to PD.
-pub async fn resolve(point: Option<PointInTime>, pd: &Pd) -> Result<Option<Ts>, client::Error> {
-    Ok(match point {
-        None => None,
-        Some(PointInTime::Ts(ts)) => Some(ts),
-        Some(PointInTime::Time(time)) => Some(pd.clock_map().await?.ts_at(time)),
-    })
-}
 
 /// Like [`parse`], but every number is a timestamp. This is for a checkpoint or a limit, which can be 0 or the maximum.
 pub fn parse_with_any_ts(text: &str) -> Result<PointInTime, String> {

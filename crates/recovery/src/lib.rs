@@ -15,6 +15,7 @@ mod kind;
 mod layout;
 pub mod lease;
 mod metadata;
+pub mod point_in_time;
 mod pools;
 mod restore;
 mod rules;
