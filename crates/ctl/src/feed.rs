@@ -71,7 +71,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &FeedAr
 }
 
 /// Opts a range of the client's raw keys in to feeds, or out. It can be repeated after a failure.
-pub async fn set_raw_feed(client: &RawClient, range: KeyRange, enable: bool) -> anyhow::Result<()> {
+async fn set_raw_feed(client: &RawClient, range: KeyRange, enable: bool) -> anyhow::Result<()> {
     let range = region_keys(client, range);
     ensure!(!range.is_empty(), "the end key must be greater than the start key");
     let call = async |mut store: Store, context| {

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use base::{RegionId, StoreId, Timings, WallTime, codec};
 use bytes::Bytes;
-use client::{Error, Pd, PdError, RawClient};
+use client::{Error, PdError, RawClient};
 use dashboard::Summary;
 use pd::upgrade::VERSION_LABEL;
 use proto::{metapb, pdpb};
+pub use recovery::transfer::api_version;
 use serde_json::{Value, json};
 
 use super::compare;
@@ -112,12 +113,6 @@ pub async fn stores(client: &RawClient, out: &mut Output<impl Write>) -> anyhow:
     }
     out.table(rows)?;
     Ok(true)
-}
-
-/// Returns `v1`, `v1ttl` or `v2`, or `None` if the cluster has no Ferrite store.
-pub async fn api_version(pd: &Pd) -> anyhow::Result<Option<String>> {
-    let mut labels = pd.stores(true).await?.into_iter().flat_map(|store| store.labels);
-    Ok(labels.find(|label| label.key == proto::API_LABEL).map(|label| label.value))
 }
 
 pub async fn store(client: &RawClient, out: &mut Output<impl Write>, id: u64) -> anyhow::Result<bool> {

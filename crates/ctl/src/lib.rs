@@ -38,6 +38,7 @@ mod rule;
 mod safe_to_stop;
 mod schedule;
 mod signals;
+mod standby;
 mod status;
 mod store_removal;
 mod support;
@@ -179,8 +180,8 @@ pub enum Command {
     Import(transfer::import::ImportArgs),
     Export(transfer::export::ExportArgs),
     Migrate(transfer::migrate::MigrateArgs),
-    Promote(transfer::standby::promote::PromoteArgs),
-    SwitchOver(transfer::standby::switch_over::SwitchOverArgs),
+    Promote(standby::promote::PromoteArgs),
+    SwitchOver(standby::switch_over::SwitchOverArgs),
     /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
     Status,
     SafeToStop(safe_to_stop::SafeToStopArgs),
@@ -289,13 +290,10 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Export(export) => return finish(transfer::export::run(&args, &mut out, export).boxed_local().await, out),
         Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
         Command::Promote(promote) => {
-            return finish(
-                transfer::standby::promote::run(&args, &mut out, promote).boxed_local().await,
-                out,
-            );
+            return finish(standby::promote::run(&args, &mut out, promote).boxed_local().await, out);
         }
         Command::SwitchOver(switch) => {
-            let done = transfer::standby::switch_over::run(&args, &mut out, switch);
+            let done = standby::switch_over::run(&args, &mut out, switch);
             return finish(done.boxed_local().await, out);
         }
         Command::Backup(backup) => return finish(backups::backup(&args, &mut out, backup).boxed_local().await, out),
@@ -440,14 +438,7 @@ fn api(keyspace: Option<&str>) -> Api {
 
 /// Resolves `--keyspace`, for a command whose connection covers all keyspaces.
 async fn keyspace_id(args: &Args, cluster: &recovery::Cluster) -> anyhow::Result<Option<u32>> {
-    let Api::V2(keyspace) = api(args.keyspace.as_deref()) else {
-        return Ok(None);
-    };
-    ensure!(cluster.api().name() == "v2", "only API V2 has keyspaces; omit --keyspace");
-    Ok(Some(match keyspace {
-        Keyspace::Id(id) => id,
-        Keyspace::Name(name) => cluster.pd().keyspace_id(&name).await?,
-    }))
+    Ok(recovery::transfer::keyspace_id(&site(args), cluster).await?)
 }
 
 fn tls_options(ca: &Option<PathBuf>, certificate: &Option<PathBuf>, key: &Option<PathBuf>) -> Option<TlsOptions> {
@@ -522,6 +513,9 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
 }
 
 fn client_error(error: &anyhow::Error) -> Option<&client::Error> {
+    if let Some(recovery::transfer::Error::Client(error)) = error.downcast_ref().map(recovery::transfer::Error::root) {
+        return Some(error);
+    }
     if let Some(recovery::schedules::Error::Client(error)) = error.downcast_ref() {
         return Some(error);
     }

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use base::WallTime;
+pub use recovery::text::size;
 use serde_json::{Map, Value};
 
 use super::text::Form;
@@ -123,17 +124,6 @@ impl<W: Write> Output<W> {
     /// Writes all buffered output.
     pub fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
-    }
-}
-
-/// Formats a size, such as `1.5GiB`.
-pub fn size(bytes: u64) -> String {
-    match bytes.max(1).ilog(1024) {
-        0 => format!("{bytes}B"),
-        power => {
-            let unit = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power as usize - 1];
-            format!("{:.1}{unit}", bytes as f64 / 1024u64.pow(power) as f64)
-        }
     }
 }
 

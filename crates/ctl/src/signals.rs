@@ -11,14 +11,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs `work`. The first signal requests `stop`, and the second one cancels the work.
 pub async fn stop_at_signal<T>(stop: &Stop, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let handle = |kind| signal(kind).context("cannot handle signals");
-    let (mut interrupts, mut terminations) = (handle(SignalKind::interrupt())?, handle(SignalKind::terminate())?);
-    let mut next_signal = async || {
-        tokio::select! {
-            _ = interrupts.recv() => {}
-            _ = terminations.recv() => {}
-        }
-    };
+    let mut next_signal = signals()?;
     let give_up = async {
         next_signal().await;
         eprintln!("stopping after the changes up to now; repeat the signal to stop at once");
@@ -29,4 +22,16 @@ pub async fn stop_at_signal<T>(stop: &Stop, work: impl Future<Output = Result<T>
         outcome = work => outcome,
         () = give_up => bail!("stopped before the latest changes were copied; repeat the command to resume"),
     }
+}
+
+/// Handles SIGINT and SIGTERM from now on. Each call of the result waits for one of them.
+pub fn signals() -> Result<impl AsyncFnMut()> {
+    let handle = |kind| signal(kind).context("cannot handle signals");
+    let (mut interrupts, mut terminations) = (handle(SignalKind::interrupt())?, handle(SignalKind::terminate())?);
+    Ok(async move || {
+        tokio::select! {
+            _ = interrupts.recv() => {}
+            _ = terminations.recv() => {}
+        }
+    })
 }

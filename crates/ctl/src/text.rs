@@ -7,9 +7,8 @@ use std::fmt::Write;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use client::KeyRange;
+pub use recovery::text::excerpt;
 use serde_json::{Value, json};
-
-const EXCERPT_BYTES_MAX: usize = 60;
 
 /// How keys and values are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,17 +96,6 @@ impl Form {
         bytes
             .map(Bytes::from)
             .with_context(|| format!("`{text}` cannot be read: {wanted}"))
-    }
-}
-
-/// Quotes the start of a key or a line for a message.
-pub fn excerpt(bytes: impl AsRef<[u8]>) -> String {
-    let bytes = bytes.as_ref();
-    let (start, rest) = bytes.split_at(bytes.len().min(EXCERPT_BYTES_MAX));
-    let ellipsis = if rest.is_empty() { "" } else { "..." };
-    match str::from_utf8(start) {
-        Ok(text) if !text.contains(char::is_control) => format!("{text:?}{ellipsis}"),
-        _ => format!("\"{}\"{ellipsis}", Form::Plain.print(start)),
     }
 }
 

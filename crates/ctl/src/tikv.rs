@@ -83,7 +83,7 @@ async fn is_tikv(endpoint: &str, dialer: &Dialer) -> bool {
 
 /// Returns TiKV's `storage.enable-ttl`, or `None` unless all stores report the same value. A TTL request crashes a store that has
 /// it off.
-pub async fn has_ttl(pd: &Pd) -> anyhow::Result<Option<bool>> {
+pub async fn has_ttl(pd: &Pd) -> Result<Option<bool>, client::Error> {
     let client = dashboard::Client::new(pd.dialer().clone());
     let mut stores = pd.stores(true).await?;
     stores.retain(|store| {

@@ -4,7 +4,7 @@
 
 mod bases;
 mod destination;
-mod feeds;
+pub(crate) mod feeds;
 mod recorder;
 mod session;
 mod spans;

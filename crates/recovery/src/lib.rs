@@ -22,7 +22,10 @@ mod rules;
 pub mod scheduled;
 pub mod schedules;
 mod site;
+pub mod standby;
 pub mod tenants;
+pub mod text;
+pub mod transfer;
 pub mod unsafe_recovery;
 
 pub use backup::Selection;

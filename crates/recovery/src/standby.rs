@@ -1,4 +1,4 @@
-//! A standby: a range of this cluster that follows another cluster's change feed (`migrate --follow`), until `promote`.
+//! A standby: a range of this cluster that follows another cluster's change feed, until it is promoted.
 //!
 //! The follower copies a snapshot, and then writes the source's changes as an ordinary client, in parallel and without regard to
 //! the source's transactions. Whenever all changes up to a timestamp of the source are written, it takes a timestamp of the
@@ -20,47 +20,112 @@
 //! at all. The promotion starts after the lease, and its feed raises `max_ts` and resolves the locks in the range. So each such
 //! transaction is either undone or can no longer commit.
 
-pub mod compare;
-pub(super) mod damage;
+mod compare;
 mod fence;
-pub mod follow;
-pub(super) mod key_set;
+mod follow;
 mod losses;
-pub mod promote;
+mod promote;
 mod source_clock;
-pub mod switch_over;
+mod switch_over;
 mod undo;
-mod unlisted;
-pub(super) mod whole;
+pub mod unlisted;
+mod whole;
 mod writes;
 
 use std::time::Duration;
 
 use backup::Coverage;
-use base::{Ts, WallTime};
-use client::{Api, ClientOptions, KeyRange, Keyspace, Watch, WatchError, WatchOptions};
+use base::Ts;
+use client::{Api, KeyRange, Keyspace, Watch, WatchError, WatchOptions};
 use prost::Message;
-use proto::cdcpb::Follower;
+use proto::cdcpb;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
-use recovery::lease::Lease;
 use storage::ApiVersion;
 
-use super::{Client, Cluster};
-use crate::output::{Field, precise_time};
+use crate::gc_hold::{self, GcHold};
+use crate::lease::{self, Lease};
+use crate::transfer::checks::check_pair;
+use crate::transfer::standby_job::latest_checkpoint;
+use crate::transfer::{Client, Dataset, Error, Keys, Result};
+use crate::{Cluster, Connections, Selection, Site};
 
-/// The two clusters of a migration, and its keys.
-pub(super) struct Route<'a> {
-    pub from: &'a Cluster,
-    pub to: &'a Cluster,
-    pub range: &'a KeyRange,
-    /// The same keys in the target.
-    pub span: Span,
+pub use self::compare::compare;
+pub use self::follow::{FollowOptions, Follower, Stopped};
+pub use self::promote::Promotion;
+pub use self::switch_over::{Switched, Switchover};
+
+/// What a standby follows.
+#[derive(Clone, Debug, Default)]
+pub enum Scope {
+    /// The raw and transactional keys of all present and future keyspaces.
+    #[default]
+    All,
+    /// These keys, in the keyspace that each [`Site`] selects.
+    Keys(Keys),
 }
 
-impl<'a> Route<'a> {
-    pub fn new(from: &'a Cluster, to: &'a Cluster, range: &'a KeyRange) -> Route<'a> {
-        let span = recovery::Selection::client_span(to.keyspace_id, range, to.is_txn());
+/// One kind of data that follows a source, or did until its promotion.
+#[derive(Clone, Debug)]
+pub struct Standby {
+    /// The keys in the target.
+    pub span: Span,
+    /// The same keys, as clients name them.
+    pub keys: Coverage,
+    pub state: StandbyCheckpoint,
+}
+
+/// The two clusters of a standby, and its keys.
+struct Route {
+    from: Dataset,
+    to: Dataset,
+    range: KeyRange,
+    /// The same keys in the target.
+    span: Span,
+}
+
+impl Standby {
+    fn new(target: &Cluster, span: &Span, state: StandbyCheckpoint) -> Standby {
+        Standby {
+            span: span.clone(),
+            keys: Coverage::of(target.api(), std::slice::from_ref(span)),
+            state,
+        }
+    }
+
+    pub fn is_txn(&self) -> bool {
+        self.span.family() == Family::Txn
+    }
+}
+
+impl Scope {
+    /// Returns one route for each kind of data.
+    async fn connect(&self, source: &Site, target: &Site) -> Result<Vec<Route>> {
+        let Scope::Keys(Keys { is_txn, range }) = self else {
+            return whole::connect(source, target).await;
+        };
+        let to = Dataset::connect(target, *is_txn).await?;
+        let from = Dataset::connect(source, *is_txn).await.map_err(Error::unreachable_source)?;
+        check_pair(&from, &to, range).await?;
+        Ok(vec![Route::new(from, to, range.clone())])
+    }
+}
+
+impl Route {
+    fn new(from: Dataset, to: Dataset, range: KeyRange) -> Route {
+        let span = Selection::client_span(to.keyspace_id, &range, to.is_txn());
         Route { from, to, range, span }
+    }
+
+    fn standby(&self, state: StandbyCheckpoint) -> Standby {
+        let keys = Coverage {
+            keyspace_id: self.to.keyspace_id,
+            range: self.range.clone(),
+        };
+        Standby {
+            span: self.span.clone(),
+            keys,
+            state,
+        }
     }
 
     /// The subject of the standby's job.
@@ -75,49 +140,30 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Returns the checkpoint of the latest standby or promotion on exactly these keys.
-pub(super) fn latest_checkpoint<'j>(jobs: impl IntoIterator<Item = &'j Job>, span: &Span) -> Option<StandbyCheckpoint> {
-    let on_span = jobs
-        .into_iter()
-        .filter(|job| is_standby(job) && job.spans == std::slice::from_ref(span));
-    let latest = on_span.max_by_key(|job| job.started_ms)?;
-    Some(checkpoint_of(latest)).filter(|checkpoint| !checkpoint.id.is_empty())
-}
-
-/// The result has no id if the job has no checkpoint.
-pub(super) fn checkpoint_of(job: &Job) -> StandbyCheckpoint {
-    StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default()
-}
-
 /// Connects to the keys of a standby, or to those of its source, in a cluster with this API version.
-async fn connect(
-    endpoints: &[&str],
-    options: ClientOptions,
-    api: ApiVersion,
-    keys: &Coverage,
-    is_txn: bool,
-) -> Result<Cluster, client::Error> {
+async fn connect(site: &Site, api: ApiVersion, keys: &Coverage, is_txn: bool) -> Result<Dataset, client::Error> {
     if api == ApiVersion::V2 && *keys == Coverage::default() {
-        return Cluster::connect_to_all(endpoints, options, is_txn).await;
+        return Dataset::open(site, None, is_txn).await;
     }
     let api = keys.keyspace_id.map(Keyspace::Id).map_or(Api::V1, Api::V2);
-    Cluster::connect(endpoints, ClientOptions { api, ..options }, is_txn).await
+    Dataset::open(site, Some(api), is_txn).await
 }
 
 /// Lists the jobs, without the commands that have only just started. The records of their predecessors still have the state.
-async fn begun_jobs(cluster: &recovery::Connections) -> backup::Result<proto::jobs::Jobs> {
-    let mut jobs = recovery::lease::list(cluster).await?;
+async fn begun_jobs(cluster: &Connections) -> backup::Result<proto::jobs::Jobs> {
+    let mut jobs = lease::list(cluster).await?;
     jobs.running.retain(|job| !job.checkpoint.is_empty());
     Ok(jobs)
-}
-
-pub(super) fn is_standby(job: &Job) -> bool {
-    [proto::jobs::STANDBY, proto::jobs::PROMOTE].contains(&job.kind.as_str())
 }
 
 /// The name of the standby's GC barrier in the target, and of its service safe point in the source.
 fn safe_point_name(checkpoint: &StandbyCheckpoint) -> String {
     format!("ferrite-standby-{}", checkpoint.id)
+}
+
+/// Keeps the snapshot of the recovery point.
+fn target_hold<'a>(target: &'a Connections, checkpoint: &StandbyCheckpoint) -> GcHold<'a> {
+    GcHold::new(target, gc_hold::Scope::Cluster, safe_point_name(checkpoint))
 }
 
 fn set_state(lease: &Lease<'_>, state: &StandbyCheckpoint) {
@@ -129,29 +175,6 @@ fn set_state(lease: &Lease<'_>, state: &StandbyCheckpoint) {
 fn invalidate(state: &mut StandbyCheckpoint, range: &KeyRange) {
     (state.source_ts, state.source_time_ms, state.target_ts) = (0, 0, 0);
     state.uncopied = Some(range.start.clone());
-}
-
-fn span_fields(cluster: &recovery::Cluster, span: &Span) -> Vec<Field> {
-    let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
-    vec![("keys", keys.to_string().into()), data_field(span)]
-}
-
-pub(super) fn data_field(span: &Span) -> Field {
-    ("data", if span.family() == Family::Txn { "txn" } else { "raw" }.into())
-}
-
-fn point_fields(checkpoint: &StandbyCheckpoint) -> Vec<Field> {
-    let ts = Some(Ts(checkpoint.source_ts)).filter(|ts| *ts > Ts(0));
-    let time = match checkpoint.source_time_ms {
-        // Release 0.3.0 records no time.
-        0 => ts.map(Ts::physical_ms),
-        time_ms => Some(time_ms),
-    };
-    vec![
-        ("source_cluster_id", checkpoint.source_cluster_id.into()),
-        ("source_time", time.map(WallTime).map(precise_time).into()),
-        ("source_ts", ts.map(|ts| ts.0).into()),
-    ]
 }
 
 fn watch_options(after: Option<Ts>, progress_interval: Duration) -> WatchOptions {
@@ -166,15 +189,15 @@ fn watch_options(after: Option<Ts>, progress_interval: Duration) -> WatchOptions
     }
 }
 
-async fn watch(cluster: &Cluster, range: &KeyRange, mut options: WatchOptions) -> Result<Watch, WatchError> {
+async fn watch(cluster: &Dataset, range: &KeyRange, mut options: WatchOptions) -> Result<Watch, WatchError> {
     options.all_keyspaces = cluster.has_all_keyspaces;
     match &cluster.client {
         Client::Raw(client) => {
-            client.watch_as(Follower::Standby);
+            client.watch_as(cdcpb::Follower::Standby);
             client.watch(range.clone(), options).await
         }
         Client::Txn(client) => {
-            client.watch_as(Follower::Standby);
+            client.watch_as(cdcpb::Follower::Standby);
             client.watch(range.clone(), options).await
         }
     }

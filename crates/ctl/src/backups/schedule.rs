@@ -166,31 +166,6 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
     Ok(true)
 }
 
-/// Removes the schedule that keeps this cluster a standby, if there is one. Its followers have stopped when this returns.
-pub async fn end_standbys(global: &Args, keyspace_id: Option<u32>) -> Result<()> {
-    let Some(link) = Link::connect_if_supported(&crate::site(global)).await? else {
-        return Ok(());
-    };
-    for schedule in link
-        .list()
-        .await?
-        .0
-        .schedules
-        .iter()
-        .filter(|schedule| schedule.spec().is_standby)
-    {
-        let name = &schedule.name;
-        ensure!(
-            keyspace_id.is_none(),
-            "schedule {name} keeps the whole cluster a standby; promote all of it, or first run `ferrite ctl backup schedule \
-             remove {name} --yes`"
-        );
-        link.remove(schedule).await?;
-        eprintln!("removed schedule {name}");
-    }
-    Ok(())
-}
-
 fn find<'a>(backups: &'a Backups, name: &str, keyspace: Option<u32>) -> Result<&'a Schedule> {
     let found = backups.schedules.iter().find(|schedule| schedule.name == name);
     let schedule = found.with_context(|| format!("there is no schedule {name}; see `ferrite ctl backup schedule`"))?;

@@ -4,25 +4,16 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context, anyhow};
-use base::{MonoTime, Ts};
-use client::KeyRange;
+use anyhow::anyhow;
+use base::MonoTime;
+use recovery::transfer::{Error, Notice, Record, TtlPolicy, create_partial, export};
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 
 use super::file::{self, Format};
-use super::origin::{Origin, Unready};
-use super::safe_point::SafePoint;
-use super::source::{Source, is_snapshot_broken};
-use super::{Cluster, Record, Selection, Totals, TtlPolicy, replica};
+use super::{Selection, connect, print_notices, replica, totals_fields};
 use crate::output::Output;
-
-/// How long a killed export delays GC.
-const SAFE_POINT_TTL: Duration = Duration::from_secs(600);
-/// An export takes a new snapshot if a break in history makes its snapshot unreadable before it has written a record.
-const SNAPSHOTS_MAX: usize = 4;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -66,7 +57,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
             anyhow!("cannot write {}: {error}", args.file.display())
         }
     };
-    let cluster = Cluster::from_args(global, args.selection.txn).await?;
+    let cluster = connect(&crate::site(global), args.selection.txn).await?;
     let mut destination = if is_stdout {
         Destination::stdout()?
     } else {
@@ -74,22 +65,31 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     };
     // A command that fails before its first record prints nothing.
     let mut header = file::header(format);
-    let write = async |records: &[Record]| {
-        destination.write(std::mem::take(&mut header)).await.map_err(failed)?;
-        destination
-            .write(&file::print(records, format, global.hex))
-            .await
-            .map_err(failed)
+    let mut write = async |records: &[Record]| {
+        destination.write(std::mem::take(&mut header)).await?;
+        destination.write(&file::print(records, format, global.hex)).await
     };
 
     // A progress bar would mix with data that goes to the terminal.
-    let label = (!is_stdout || !io::stdout().is_terminal()).then_some("export");
+    let (shows_progress, print) = (!is_stdout || !io::stdout().is_terminal(), print_notices());
+    let notify = |mut notice: Notice| {
+        if let Notice::Scanning { progress, .. } = &mut notice {
+            progress.phase = "export";
+        }
+        if shows_progress || !notice.is_progress() {
+            print(notice);
+        }
+    };
     let (totals, ts) = match args.from_store {
         Some(store) => {
-            let keeps_ttl = args.selection.ttl != Some(TtlPolicy::Drop);
+            let keeps_ttl = args.selection.ttl() != Some(TtlPolicy::Drop);
+            let write = async |records: &[Record]| write(records).await.map_err(failed);
             (replica::copy(&cluster, store, range, keeps_ttl, write).await?, None)
         }
-        None => copy_snapshot(&cluster, &args.selection, range, label, write).await?,
+        None => match export(&cluster, &range, args.selection.ttl(), &notify, write).await {
+            Err(Error::Output(error)) => return Err(failed(error)),
+            exported => exported?,
+        },
     };
     destination.write(header).await.map_err(failed)?;
     destination.finish(args.yes).await.map_err(failed)?;
@@ -97,7 +97,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     if totals.pairs == 0 && !out.is_json() {
         args.selection.report_empty();
     }
-    let mut summary = totals.summary(started);
+    let mut summary = totals_fields(totals, started);
     summary.extend(ts.map(|ts| ("snapshot_ts", ts.0.into())));
     if is_stdout {
         out.redirect(io::stderr()).card(summary)?
@@ -105,55 +105,6 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
         out.card(summary)?
     }
     Ok(true)
-}
-
-/// Reads through the regions' leaders. Also returns the snapshot of transactional data.
-async fn copy_snapshot(
-    cluster: &Cluster,
-    selection: &Selection,
-    range: KeyRange,
-    label: Option<&str>,
-    mut write: impl AsyncFnMut(&[Record]) -> anyhow::Result<()>,
-) -> anyhow::Result<(Totals, Option<Ts>)> {
-    let origin = Origin::new(cluster, &range).await?;
-    let mut source = Source::new(cluster, selection.ttl).await?;
-    let was_complete = warn_if_incomplete(&origin).await?;
-    let (mut snapshots, mut has_written) = (1, false);
-    let totals = loop {
-        let write = async |records: &[Record]| {
-            has_written = true;
-            write(records).await
-        };
-        let safe_point = SafePoint::new(&source, "export", SAFE_POINT_TTL);
-        let outcome = safe_point.hold(source.copy(label, range.clone(), write)).await;
-        safe_point.release().await;
-        match outcome {
-            Err(error) if is_snapshot_broken(&error) && !has_written && snapshots < SNAPSHOTS_MAX => snapshots += 1,
-            outcome => break outcome?,
-        }
-        source.ts = cluster.pd().timestamp().await?;
-    };
-    if was_complete {
-        match origin.check_since(source.ts).await {
-            // The stores reject the reads of a snapshot that has changed, unless they are of release 0.3.0.
-            Err(error) if selection.txn => eprintln!("warning: the export may be incomplete: {error:#}"),
-            checked => checked.context("the exported data may be wrong; repeat the command")?,
-        }
-    }
-    Ok((totals, selection.txn.then_some(source.ts)))
-}
-
-/// Returns true if there was nothing to warn about. An export is also how an operator saves what is left, so it does not fail.
-async fn warn_if_incomplete(origin: &Origin) -> anyhow::Result<bool> {
-    match origin.snapshot().await {
-        Ok(snapshot) if !snapshot.is_recovery_point => return Ok(true),
-        Ok(_) => eprintln!(
-            "warning: the keys are a standby, so the export may hold part of a transaction; use `ferrite ctl backup create`"
-        ),
-        Err(error) if error.is::<Unready>() => eprintln!("warning: the export may be incomplete: {error}"),
-        Err(error) => return Err(error),
-    }
-    Ok(false)
 }
 
 /// Writes on another thread, so that a slow pipe does not block the renewal of the safe point.
@@ -181,7 +132,7 @@ impl Destination {
             Ok(_) => path.canonicalize()?,
             Err(_) => path.to_owned(),
         };
-        let (file, partial) = file::create_partial(&path)?.into_parts();
+        let (file, partial) = create_partial(&path)?.into_parts();
         Ok(Destination {
             file: file.into(),
             rename: Some((partial, path)),

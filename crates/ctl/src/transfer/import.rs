@@ -11,13 +11,13 @@ use backup::Coverage;
 use base::{ByteSize, KeyRange, MonoTime, codec};
 use bytes::Bytes;
 use futures::future::join_all;
-use recovery::{Connections, Selection, breaks};
+use recovery::transfer::{Chunk, Dataset, KeySet, Record, Totals, target};
+use recovery::{Selection, breaks};
 use storage::ApiVersion;
 use tokio::sync::mpsc;
 
 use super::file::{Encoding, Format, ReadOptions, Reader};
-use super::standby::key_set::KeySet;
-use super::{Chunk, Cluster, Record, Totals, target};
+use super::{connect, totals_fields};
 use crate::output::Output;
 use crate::progress::Progress;
 
@@ -68,7 +68,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
         input.checks.entry_max = args.entry_max.or(Some(raftstore::Config::default().entry_max));
         input.read(None, &mut totals).await?;
     } else {
-        let cluster = Cluster::from_args(global, args.txn).await?;
+        let cluster = connect(&crate::site(global), args.txn).await?;
         input.checks.entry_max = match args.entry_max {
             None => entry_max(&cluster).await?,
             given => given,
@@ -89,23 +89,23 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
         let outcome = input.read(Some(&cluster), &mut totals).await;
         outcome.with_context(|| format!("the import stopped after {} pairs, and is safe to repeat", totals.pairs))?;
     }
-    out.card(totals.summary(started))?;
+    out.card(totals_fields(totals, started))?;
     Ok(true)
 }
 
 /// The lowest limit of the stores that report one. TiKV and release 0.2.0 do not.
-async fn entry_max(cluster: &Cluster) -> anyhow::Result<Option<ByteSize>> {
-    let (connections, stores) = (Connections::new(cluster.pd()), cluster.pd().stores(true).await?);
+async fn entry_max(cluster: &Dataset) -> anyhow::Result<Option<ByteSize>> {
+    let (connections, stores) = (&cluster.connections, cluster.pd().stores(true).await?);
     let limits = join_all(stores.iter().map(|store| connections.limits(store.id, LIMIT_TIMEOUT))).await;
     Ok(limits.iter().flatten().map(|limits| ByteSize(limits.entry_bytes_max)).min())
 }
 
 /// Returns `None` if there are none, the caller may not list them, or a region is unavailable. The stores reject fenced writes in
 /// any case.
-async fn fenced_ranges(cluster: &Cluster, range: &KeyRange) -> Option<KeySet> {
+async fn fenced_ranges(cluster: &Dataset, range: &KeyRange) -> Option<KeySet> {
     let span = Selection::client_span(cluster.keyspace_id, range, cluster.is_txn());
-    let (connections, spans) = (Connections::new(cluster.pd()), [span]);
-    let listed = tokio::time::timeout(LIMIT_TIMEOUT, Box::pin(breaks::list(&connections, &spans))).await;
+    let (connections, spans) = (&cluster.connections, [span]);
+    let listed = tokio::time::timeout(LIMIT_TIMEOUT, Box::pin(breaks::list(connections, &spans))).await;
     let fences = listed.ok().and_then(Result::ok).unwrap_or_default().fences;
     let api = cluster.keyspace_id.map_or(ApiVersion::V1, |_| ApiVersion::V2);
     let mut fenced: Option<KeySet> = None;
@@ -196,7 +196,7 @@ impl Input {
     }
 
     /// Checks all records. Listing fences takes a request per region, so it is limited to the range of the file's keys.
-    async fn validate(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
+    async fn validate(&mut self, cluster: &Dataset) -> anyhow::Result<()> {
         self.read(None, &mut Totals::default()).await?;
         let Some((start, last)) = self.bounds.take() else {
             return Ok(());
@@ -210,7 +210,7 @@ impl Input {
     }
 
     /// Reads all records, and writes them if there is a `cluster`. `totals` is updated even after a failure.
-    async fn read(&mut self, cluster: Option<&Cluster>, totals: &mut Totals) -> anyhow::Result<()> {
+    async fn read(&mut self, cluster: Option<&Dataset>, totals: &mut Totals) -> anyhow::Result<()> {
         let file = self.rewind().map_err(|error| anyhow!("cannot read {}: {error}", self.name))?;
         let (options, checks) = (self.options.clone(), self.checks.clone());
         let (sender, mut chunks) = mpsc::channel(1);

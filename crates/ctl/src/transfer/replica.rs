@@ -8,16 +8,15 @@ use bytes::Bytes;
 use client::KeyRange;
 use proto::ferrite_rescue::ScanReplicaRequest;
 use raftstore::region;
+use recovery::transfer::{Chunk, Dataset, Record, Totals};
 use recovery::unsafe_recovery::{dial, report};
-
-use super::{Chunk, Cluster, Record, Totals};
 
 /// The mode and the keyspace that precede a key on API V2.
 const PREFIX_BYTES: usize = 4;
 
 /// Passes what `store` has applied in `range` to `write`, in key order. Warns of the writes that may be missing.
 pub(super) async fn copy(
-    cluster: &Cluster,
+    cluster: &Dataset,
     store: u64,
     range: KeyRange,
     keeps_ttl: bool,
@@ -83,7 +82,7 @@ pub(super) async fn copy(
 }
 
 /// Converts a range to region keys. An unbounded one ends with its keyspace.
-fn boundaries(cluster: &Cluster, range: KeyRange) -> anyhow::Result<(Bytes, Bytes)> {
+fn boundaries(cluster: &Dataset, range: KeyRange) -> anyhow::Result<(Bytes, Bytes)> {
     let end = match cluster.keyspace_id {
         _ if !range.end.is_empty() => cluster.boundary(range.end),
         None => Bytes::new(),

@@ -78,8 +78,13 @@ fn watch_options(after: Option<Ts>, all_keyspaces: bool) -> WatchOptions {
 
 /// Makes the stores record the changes of a raw span.
 pub(super) async fn enable_raw(cluster: &Cluster, span: &Span) -> Result<()> {
-    let spans = [raw_keys(cluster.api, span)];
-    let enabled = cluster.for_each_region(&spans, async |route| {
+    enable_raw_keys(cluster, raw_keys(cluster.api, span), cluster.concurrency()).await
+}
+
+/// Like [`enable_raw`], for a span that is within [`raw_keys`].
+pub(crate) async fn enable_raw_keys(cluster: &crate::Connections, span: Span, concurrency: usize) -> Result<()> {
+    let spans = [span];
+    let enabled = cluster.visit_regions(&spans, concurrency, async |route| {
         let request = SetRawFeedRequest {
             context: Some(Box::new(cluster.context(route))),
             start: route.span.start.clone(),
@@ -111,7 +116,7 @@ pub(super) async fn unjournaled(cluster: &Cluster, span: &Span, after: Ts) -> Re
 }
 
 /// The part of a followed raw span that can hold raw keys.
-pub(super) fn raw_keys(api: ApiVersion, span: &Span) -> Span {
+pub(crate) fn raw_keys(api: ApiVersion, span: &Span) -> Span {
     // In API v2, the raw keys end where the keyspace after the last one would start.
     let bounds: [&[u8]; 2] = if api == ApiVersion::V2 {
         [b"r", b"s\0\0\0"]

@@ -1,15 +1,13 @@
 //! Sets the write fence of a standby. A job does that only after it has begun, so that its record explains the fence.
 
-use anyhow::{Result, ensure};
 use base::Ts;
 use client::KeyRange;
 use proto::ferrite_backup::Span;
-use recovery::lease::Lease;
-use recovery::{Connections, breaks};
 use tonic::Code;
 
-use super::key_set::KeySet;
-use crate::transfer::Cluster;
+use crate::lease::Lease;
+use crate::transfer::{Dataset, Error, KeySet, Result};
+use crate::{Connections, breaks};
 
 /// The result of a follower's attempt to fence its keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,7 +27,7 @@ pub(super) async fn new_owner(connections: &Connections, lease: &Lease<'_>) -> b
 }
 
 /// Makes `to` the only client that can write the keys. Returns false, and leaves no fence, if the cluster does not support that.
-pub(super) async fn take(connections: &Connections, to: &Cluster, span: &Span, lease: &Lease<'_>) -> backup::Result<bool> {
+pub(super) async fn take(connections: &Connections, to: &Dataset, span: &Span, lease: &Lease<'_>) -> backup::Result<bool> {
     let (owner, spans) = (new_owner(connections, lease).await?, std::slice::from_ref(span));
     let is_fenced = breaks::fence(connections, spans, owner).await?;
     to.set_fence_token(if is_fenced { owner } else { Ts(0) });
@@ -40,7 +38,7 @@ pub(super) async fn take(connections: &Connections, to: &Cluster, span: &Span, l
 }
 
 /// Like [`take`]. Without the admin role, uses the fence that an earlier follower has left.
-pub(super) async fn take_or_share(connections: &Connections, to: &Cluster, span: &Span, lease: &Lease<'_>) -> Result<Fence> {
+pub(super) async fn take_or_share(connections: &Connections, to: &Dataset, span: &Span, lease: &Lease<'_>) -> Result<Fence> {
     match take(connections, to, span, lease).await {
         Ok(true) => return Ok(Fence::Held),
         Ok(false) => return Ok(Fence::Unsupported),
@@ -61,10 +59,9 @@ pub(super) async fn take_or_share(connections: &Connections, to: &Cluster, span:
     for fence in fences.iter().filter(|fence| fence.owner == owner) {
         owned.insert(&KeyRange::new(&fence.span.start, &fence.span.end));
     }
-    ensure!(
-        owned.outside(KeyRange::new(&span.start, &span.end)).is_empty(),
-        "the standby's write fence is incomplete; run this command once with the admin role in the target"
-    );
+    if !owned.outside(KeyRange::new(&span.start, &span.end)).is_empty() {
+        return Err(Error::IncompleteFence);
+    }
     to.set_fence_token(owner);
     Ok(Fence::Held)
 }

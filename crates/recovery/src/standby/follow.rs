@@ -1,4 +1,4 @@
-//! `migrate --follow`: keeps the standby up to date.
+//! [`Follower`]: keeps the standby up to date.
 //!
 //! After `start`, the follower makes attempts until it is stopped. Each one prepares the `target` and its `tenants`, copies what
 //! remains to be copied, and then runs the `replay` of the feed.
@@ -11,79 +11,93 @@ mod target;
 mod tenants;
 
 use std::cell::{Cell, RefCell};
-use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use base::{Timings, Ts};
+use backup::retry::{Limit, Retry};
+use base::log::chain;
+use base::{Ts, runtime};
 use bytes::Bytes;
 use client::{KeyRange, WatchError};
+use futures::StreamExt;
 use futures::future::{OptionFuture, join_all};
-use futures::{StreamExt, TryFutureExt};
 use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
-use recovery::Connections;
-use recovery::follower::{RESTART_PAUSE, Stop};
-use recovery::lease::Lease;
+use storage::ApiVersion;
 
-use self::lineage::Cycle;
 use super::fence::Fence;
 use super::writes::Writes;
-use super::{Route, compare, point_fields, safe_point_name, set_state, source_clock, watch, watch_options};
-use crate::output::Field;
-use crate::signals::stop_at_signal;
-use crate::transfer::migrate::{JobError, MigrateArgs, SEE_OUTPUT};
-use crate::transfer::origin::{Origin, Snapshot, Survey, Unready};
+use super::{Route, Scope, Standby, compare, safe_point_name, set_state, source_clock, watch, watch_options};
+use crate::follow::feeds;
+use crate::follower::{RESTART_PAUSE, Stop};
+use crate::lease::Lease;
+use crate::transfer::origin::{Origin, Snapshot, Survey};
 use crate::transfer::source::Source;
-use crate::transfer::{Client, safe_point};
+use crate::transfer::{Comparison, Context, Dataset, Error, Notice, Notify, Result, TtlPolicy, Unready, api_version};
+use crate::{Connections, Selection, Site};
 
 /// How long the source keeps the changes for a follower that has stopped.
 const SOURCE_HISTORY: Duration = Duration::from_secs(24 * 3600);
 const SAFE_POINT_INTERVAL: Duration = Duration::from_secs(15);
-/// The pauses while the source has no valid state.
-const WAIT_MIN: Duration = Duration::from_millis(100);
-const WAIT_MAX: Duration = Duration::from_secs(3);
+const REGIONS_AT_ONCE: usize = 8;
+/// Waits for a valid state of the source.
+const WAIT: Retry = Retry {
+    limit: Limit::None,
+    pause_min: Duration::from_millis(100),
+    pause_max: Duration::from_secs(3),
+};
+const RESTART: Retry = Retry::every(RESTART_PAUSE, Limit::None);
 
-/// The source's GC has passed the follower.
-#[derive(Debug)]
-struct Collected;
-
-/// The follower must copy all differences, for this reason.
-#[derive(Debug)]
-struct Recopy(&'static str);
-
-impl fmt::Display for Collected {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the source no longer has the changes")
-    }
+/// The default follows a whole cluster, and destroys nothing in the target.
+#[derive(Clone, Debug, Default)]
+pub struct FollowOptions {
+    pub scope: Scope,
+    /// The default keeps the TTLs of raw keys.
+    pub ttl: Option<TtlPolicy>,
+    /// Do not copy the source's grants and quotas.
+    pub skip_grants: bool,
+    /// A new standby may overwrite and delete the keys that the target has.
+    pub overwrite: bool,
+    /// Start even if the source has none of the selected keys.
+    pub allow_empty: bool,
 }
 
-impl fmt::Display for Recopy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0)
-    }
+/// Creates or resumes a standby, and applies the source's changes to it.
+pub struct Follower<'a> {
+    pub source: &'a Site,
+    pub target: &'a Site,
+    pub options: &'a FollowOptions,
+    pub stop: &'a Stop,
+    pub notify: Notify<'a>,
 }
 
-impl std::error::Error for Collected {}
+/// How the follower of one kind of data has stopped.
+#[derive(Debug)]
+pub struct Stopped {
+    pub standby: Standby,
+    /// The recovery point is later than the request to stop, or than the last write before a switchover.
+    pub is_caught_up: bool,
+    /// The source is TiKV, whose feed omits some changes. Call [`Follower::verify`] next.
+    pub needs_verification: bool,
+}
 
-impl std::error::Error for Recopy {}
-
-/// What the followers of one command share. There are two for a whole cluster.
+/// What the sessions of a follower share. There are two for a whole cluster.
 struct Group<'a> {
-    args: &'a MigrateArgs,
-    /// The follower of the first one also copies the keyspaces, grants and quotas.
-    routes: &'a [Route<'a>],
+    options: &'a FollowOptions,
+    /// The session of the first one also copies the keyspaces, grants and quotas.
+    routes: &'a [Route],
     /// To the target.
-    connections: Connections,
-    stop: Stop,
+    connections: &'a Connections,
+    stop: &'a Stop,
+    notify: Notify<'a>,
     /// The target has the source's tenants as they were at this timestamp, or later. Zero before their first copy.
     tenants_ts: Cell<Ts>,
     /// The job of the last route is stored. A promotion before that would miss its keys.
     have_all_begun: Cell<bool>,
 }
 
-struct Follower<'a> {
+/// Follows one route while it holds the lease.
+struct Session<'a> {
     group: &'a Group<'a>,
-    route: &'a Route<'a>,
+    route: &'a Route,
     origin: &'a Origin,
     /// To the target.
     connections: &'a Connections,
@@ -97,66 +111,85 @@ struct Follower<'a> {
     was_unsettled: Cell<bool>,
 }
 
-/// Describes each standby, and returns whether it had caught up when it was stopped.
-pub(in crate::transfer) async fn run(
-    args: &MigrateArgs,
-    routes: &[Route<'_>],
-    timings: Timings,
-) -> Result<Vec<(Vec<Field>, bool)>> {
-    let route = &routes[0];
-    let is_ferrite = Origin::new(route.from, route.range).await?.is_ferrite();
-    if !is_ferrite {
-        ensure!(
-            route.from.is_txn(),
-            "TiKV's raw data cannot be followed; stop its writers, and migrate without --follow"
-        );
-        eprintln!(
-            "warning: TiKV's feed omits range deletions, ingestions, rows that TiDB rewrites for DDL, and some changes of keys \
-             that start with `r`, so this command compares all data when it stops"
-        );
+impl FollowOptions {
+    fn is_all(&self) -> bool {
+        matches!(self.scope, Scope::All)
     }
-    let group = Group {
-        args,
-        routes,
-        connections: Connections::new(route.to.pd()).with_timings(timings),
-        stop: Stop::default(),
-        tenants_ts: Cell::default(),
-        have_all_begun: Cell::new(false),
-    };
-    if args.all {
-        Box::pin(group.check_all()).await?;
-    }
-    let followers = routes
-        .iter()
-        .map(|route| Box::pin(hold_lease(&group, route)).inspect_err(|_| group.stop.request()));
-    let followed = async { Result::<Vec<_>>::from_iter(join_all(followers).await) };
-    let mut results = Vec::new();
-    for (state, mut is_caught_up) in stop_at_signal(&group.stop, followed).await? {
-        let (mut fields, mut compared) = (point_fields(&state), Vec::new());
-        if is_caught_up && !is_ferrite {
-            let comparison = Box::pin(compare::record(route, &group.connections, state)).await?;
-            (is_caught_up, compared) = (comparison.differences == 0, comparison.summary());
+}
+
+impl Follower<'_> {
+    /// Runs until it is stopped, or until a switchover. A failure of one kind of data requests the stop, which ends the other.
+    pub async fn run(&self) -> Result<Vec<Stopped>> {
+        let Follower {
+            options, stop, notify, ..
+        } = *self;
+        let routes = &Box::pin(options.scope.connect(self.source, self.target)).await?;
+        let route = &routes[0];
+        let is_ferrite = api_version(route.from.pd()).await?.is_some();
+        if !is_ferrite {
+            if !route.from.is_txn() {
+                return Err(Error::RawTikvSource);
+            }
+            notify(Notice::TikvSource);
         }
-        fields.push(("caught_up", is_caught_up.into()));
-        results.push(([fields, compared].concat(), is_caught_up));
+        let group = Group {
+            options,
+            routes,
+            connections: &route.to.connections,
+            stop,
+            notify,
+            tenants_ts: Cell::default(),
+            have_all_begun: Cell::new(false),
+        };
+        if options.is_all() {
+            Box::pin(group.check_all()).await?;
+        }
+        let sessions = routes.iter().map(async |route| {
+            let (state, is_caught_up) = Box::pin(hold_lease(&group, route)).await.inspect_err(|_| stop.request())?;
+            Ok(Stopped {
+                standby: route.standby(state),
+                is_caught_up,
+                needs_verification: is_caught_up && !is_ferrite,
+            })
+        });
+        join_all(sessions).await.into_iter().collect()
     }
-    Ok(results)
+
+    /// Compares the point at which the follower has stopped, unless `cancel` completes first. A difference drops the point.
+    ///
+    /// This takes the lease again, because it may last much longer than a follower may take to stop.
+    pub async fn verify(&self, stopped: &Stopped, cancel: impl Future<Output = ()>) -> Result<Comparison> {
+        let Standby { span, state, .. } = stopped.standby.clone();
+        let routes = Box::pin(self.options.scope.connect(self.source, self.target)).await?;
+        let route = routes
+            .iter()
+            .find(|route| route.span == span)
+            .ok_or(Error::NothingToCompare)?;
+        let record = async |lease: &Lease<'_>| compare::record(route, lease, state, cancel, self.notify).await;
+        Lease::hold(
+            &route.to.connections,
+            proto::jobs::STANDBY,
+            route.subject(),
+            vec![span],
+            record,
+        )
+        .await
+    }
 }
 
 /// Takes the lease again whenever the target's PD was unreachable for long.
-async fn hold_lease(group: &Group<'_>, route: &Route<'_>) -> Result<(StandbyCheckpoint, bool)> {
-    let (Group { connections, stop, .. }, origin) = (group, &Origin::new(route.from, route.range).await?);
+async fn hold_lease(group: &Group<'_>, route: &Route) -> Result<(StandbyCheckpoint, bool)> {
+    let (Group { connections, stop, .. }, origin) = (group, &Origin::new(&route.from, &route.range).await?);
     while !group.is_first(route) && group.tenants_ts.get() == Ts(0) {
-        ensure!(
-            !stop.is_requested(),
-            "stopped before the grants were copied; repeat the command to resume"
-        );
-        tokio::time::sleep(WAIT_MIN).await;
+        if stop.is_requested() {
+            return Err(Error::StoppedBeforeGrants);
+        }
+        runtime::sleep(WAIT.pause_min).await;
     }
-    loop {
+    let attempt = async || {
         let (subject, spans) = (route.subject(), vec![route.span.clone()]);
         let job = Lease::hold(connections, proto::jobs::STANDBY, subject, spans, async |lease| {
-            let follower = Follower {
+            let session = Session {
                 group,
                 route,
                 origin,
@@ -168,52 +201,65 @@ async fn hold_lease(group: &Group<'_>, route: &Route<'_>) -> Result<(StandbyChec
                 fence: Cell::new(None),
                 was_unsettled: Cell::new(false),
             };
-            Box::pin(follower.begin()).await?;
+            Box::pin(session.begin()).await?;
             if group.routes.last().is_some_and(|last| last.span == route.span) {
                 group.have_all_begun.set(true);
             }
-            let is_caught_up = stop.drain(route.from.pd(), Box::pin(follower.run())).await?;
-            Ok::<_, JobError>((follower.state.take(), is_caught_up))
+            let is_caught_up = stop.drain(route.from.pd(), Box::pin(session.run())).await?;
+            Ok::<_, Error>((session.state.take(), is_caught_up))
         });
-        match job.await {
-            Err(JobError(error)) if error.downcast_ref().is_some_and(backup::Error::is_transient) && !stop.is_requested() => {
-                pause_after(&error).await;
-            }
-            outcome => return outcome.map_err(|JobError(error)| error),
+        job.await
+    };
+    let is_transient = |error: &Error| {
+        let is_transient = matches!(error.root(), Error::Job(error) if error.is_transient()) && !stop.is_requested();
+        if is_transient {
+            group.report_retry(error);
         }
-    }
+        is_transient
+    };
+    RESTART.run(attempt, is_transient).await
 }
 
 impl Group<'_> {
-    fn is_first(&self, route: &Route<'_>) -> bool {
+    fn report_retry(&self, error: &Error) {
+        let error = chain(error).to_string();
+        (self.notify)(Notice::Retrying { error });
+    }
+
+    fn is_first(&self, route: &Route) -> bool {
         self.routes[0].span == route.span
     }
 }
 
-impl Follower<'_> {
-    /// Returns once a request to stop is fulfilled. Every failure but a [`Cycle`] is retried.
+impl Session<'_> {
+    /// Returns once a request to stop is fulfilled. Every failure but [`Error::Cycle`] is retried.
     async fn run(&self) -> Result<()> {
-        loop {
-            let Err(mut error) = self.attempt().await else { return Ok(()) };
-            if error.is::<Cycle>() {
-                return Err(error);
+        let is_transient = |error: &Error| {
+            if matches!(error, Error::Cycle) {
+                return false;
             }
-            if let Some(reason) = self.reason_to_copy(&error).await {
-                eprintln!("warning: {reason}; copying the differences");
-                match self.restart_copy().await {
-                    Ok(()) => continue,
-                    Err(failure) => error = failure,
-                }
-            }
-            self.lease.set_retrying(Some(without_keys(&error)));
-            pause_after(&error).await;
-        }
+            self.lease.set_retrying(Some(error.without_keys()));
+            self.group.report_retry(error);
+            true
+        };
+        RESTART.run(async || self.follow().await, is_transient).await
     }
 
-    async fn reason_to_copy(&self, error: &anyhow::Error) -> Option<String> {
-        let is_too_old = |error: &WatchError| matches!(error, WatchError::CheckpointTooOld { .. } | WatchError::FeedDisabled);
-        if !error.is::<Collected>() && !error.downcast_ref().is_some_and(is_too_old) {
-            return error.downcast_ref::<Recopy>().map(Recopy::to_string);
+    /// Copies the differences whenever the feed cannot continue.
+    async fn follow(&self) -> Result<()> {
+        while let Err(error) = self.attempt().await {
+            let reason = self.reason_to_copy(&error).await.ok_or(error)?;
+            self.notify(Notice::Recopying { reason });
+            self.restart_copy().await?;
+        }
+        Ok(())
+    }
+
+    async fn reason_to_copy(&self, error: &Error) -> Option<String> {
+        match error.root() {
+            Error::ChangesCollected | Error::Feed(WatchError::CheckpointTooOld { .. } | WatchError::FeedDisabled) => {}
+            Error::Recopy(reason) => return Some((*reason).to_owned()),
+            _ => return None,
         }
         let applied = Ts(self.state.borrow().applied_ts);
         let since = source_clock::describe(self.route.from.pd(), applied).await;
@@ -229,25 +275,22 @@ impl Follower<'_> {
             replay::run(self, copied).await
         };
         tokio::select! {
-            outcome = Box::pin(work) => outcome?,
+            biased;
             Some(error) = OptionFuture::from(tenants.map(|tenants| Box::pin(tenants.keep_copying()))) => return Err(error),
             error = Box::pin(self.keep_safe_points()) => return Err(error),
             error = Box::pin(self.keep_checking_target()) => return Err(error),
+            outcome = Box::pin(work) => outcome?,
         }
         self.check_target().await
     }
 
     /// Chooses a new start for the feed, and schedules a copy. The recovery point stays valid.
     async fn restart_copy(&self) -> Result<()> {
-        let Route { from, range, .. } = *self.route;
-        if let Client::Raw(client) = &from.client {
-            let keys = if from.has_all_keyspaces {
-                KeyRange::prefix("r")
-            } else {
-                range.clone()
-            };
-            let enabled = crate::feed::set_raw_feed(client, keys, true).await;
-            enabled.context("enable the raw feed of the source")?;
+        let Route { from, range, .. } = self.route;
+        if !from.is_txn() {
+            enable_raw_feed(from, range)
+                .await
+                .context("enable the raw feed of the source")?;
         }
         // This proves that the source has a feed. Its first batch also proves that no earlier raw write is still in flight.
         let options = watch_options(None, Duration::ZERO);
@@ -263,7 +306,7 @@ impl Follower<'_> {
         let uncopied = self.state.borrow().uncopied.clone();
         let Some(mut start) = uncopied else { return Ok(None) };
         // A break makes earlier snapshots unreadable. A later one is as good, because the feed follows.
-        let (snapshot, range) = (self.wait_for_snapshot().await?, self.route.range);
+        let (snapshot, range) = (self.wait_for_snapshot().await?, &self.route.range);
         let applied = Ts(self.state.borrow().applied_ts);
         if snapshot.ts < applied {
             // The source is a standby. The feed must start at its recovery point.
@@ -276,8 +319,8 @@ impl Follower<'_> {
             self.update(|state| state.uncopied = Some(key.clone()));
             self.lease.set_retrying(None);
         };
-        let (mut writes, rest) = (Writes::new(self.route.to, self.lease), KeyRange::new(&start, &range.end));
-        self.copy_range(&mut writes, snapshot.ts, rest, Some("copy"), on_progress)
+        let (mut writes, rest) = (Writes::new(&self.route.to, self.lease), KeyRange::new(&start, &range.end));
+        self.copy_range(&mut writes, snapshot.ts, rest, Some(self.group.notify), on_progress)
             .await?;
         self.update(|state| state.uncopied = None);
         Ok((start == range.start).then_some(snapshot))
@@ -289,11 +332,11 @@ impl Follower<'_> {
         writes: &mut Writes<'_>,
         ts: Ts,
         range: KeyRange,
-        label: Option<&str>,
+        notify: Option<Notify<'_>>,
         on_progress: impl Fn(&Bytes),
     ) -> Result<()> {
         let source = Source {
-            cluster: self.route.from,
+            cluster: &self.route.from,
             ts,
             reads_ttl: self.state.borrow().keeps_ttl,
         };
@@ -302,12 +345,12 @@ impl Follower<'_> {
             if !self.route.from.is_txn() {
                 self.survey().await?.check_since(started)?;
             }
-            anyhow::Ok(())
+            Ok::<_, Error>(())
         };
-        Box::pin(writes.copy(&source, range, label, check, on_progress)).await
+        Box::pin(writes.copy(&source, range, notify, check, on_progress)).await
     }
 
-    /// Reads the source's jobs. Fails with [`Cycle`] if they follow the target.
+    /// Reads the source's jobs. Fails with [`Error::Cycle`] if they follow the target.
     async fn survey(&self) -> Result<Survey> {
         let survey = self.origin.survey().await?;
         self.store_upstream(survey.begun.iter().chain(&survey.confined)).await?;
@@ -328,7 +371,7 @@ impl Follower<'_> {
         let is_between_keyspaces = from.keyspace_id.is_some() && to.keyspace_id.is_some();
         let mut of_target = upstream.iter().filter(|source| source.cluster_id == target.cluster_id);
         if of_target.any(|source| to.has_all_keyspaces || (is_between_keyspaces && source.keyspace_id.is_none())) {
-            return Err(Cycle.into());
+            return Err(Error::Cycle);
         }
         let has_changed = self.state.borrow().upstream != upstream;
         if has_changed {
@@ -351,47 +394,48 @@ impl Follower<'_> {
     async fn wait_for_jobs(&self) -> Result<Snapshot> {
         let snapshot = async || {
             let now = self.route.from.pd().timestamp().await?;
-            anyhow::Ok(self.survey().await?.snapshot(now)?)
+            Ok::<_, Error>(self.survey().await?.snapshot(now)?)
         };
         Box::pin(self.wait_for(snapshot)).await
     }
 
     /// Repeats `check` while it fails with [`Unready`]. A short wait is not reported.
     async fn wait_for<T>(&self, check: impl AsyncFn() -> Result<T>) -> Result<T> {
-        let (mut pause, mut is_reported) = (WAIT_MIN, false);
-        loop {
-            let error = match check().await {
-                Err(error) if error.is::<Unready>() => error,
-                outcome => {
-                    if is_reported {
-                        self.set_phase(self.phase.get());
-                        self.lease.set_retrying(None);
-                    }
-                    return outcome;
-                }
+        let (started, is_reported) = (runtime::now(), Cell::new(false));
+        let is_unready = |error: &Error| {
+            let Error::Unready(Unready(reason)) = error else {
+                return false;
             };
-            if pause == WAIT_MAX && !std::mem::replace(&mut is_reported, true) {
-                eprintln!("waiting for the source: {error}");
+            if runtime::now().since(started) >= WAIT.pause_max && !is_reported.replace(true) {
+                self.notify(Notice::Waiting { reason: reason.clone() });
                 self.lease.set_progress(backup::Progress::phase("wait"));
-                self.lease.set_retrying(Some(error.to_string()));
+                self.lease.set_retrying(Some(reason.clone()));
             }
-            tokio::time::sleep(pause).await;
-            pause = WAIT_MAX.min(2 * pause);
+            true
+        };
+        let outcome = WAIT.run(check, is_unready).await;
+        if is_reported.get() {
+            self.set_phase(self.phase.get());
+            self.lease.set_retrying(None);
         }
+        outcome
     }
 
     /// Returns only if the source has collected changes that are still needed.
-    async fn keep_safe_points(&self) -> anyhow::Error {
+    async fn keep_safe_points(&self) -> Error {
         loop {
-            tokio::time::sleep(SAFE_POINT_INTERVAL).await;
-            let of_target = self.hold_target(false).await.map_err(anyhow::Error::new);
+            runtime::sleep(SAFE_POINT_INTERVAL).await;
+            let of_target = self.hold_target(false).await.map_err(Error::from);
             for (cluster, held) in [("target", of_target), ("source", self.hold_source().await)] {
                 match held {
-                    Err(error) if error.is::<Collected>() => return error,
+                    Err(error @ Error::ChangesCollected) => return error,
                     Err(error) => {
-                        eprintln!("warning: cannot hold back GC in the {cluster}: {error:#}");
+                        self.notify(Notice::GcNotHeld {
+                            cluster,
+                            error: chain(&error).to_string(),
+                        });
                         // The feed waits for a lost source without an error.
-                        self.lease.set_retrying(Some(without_keys(&error)));
+                        self.lease.set_retrying(Some(error.without_keys()));
                     }
                     Ok(()) => {}
                 }
@@ -399,16 +443,21 @@ impl Follower<'_> {
         }
     }
 
-    /// Also keeps the recovery point's snapshot if the source still has it, so that `--compare` can read it.
+    /// Also keeps the recovery point's snapshot if the source still has it, so that a comparison can read it.
     async fn hold_source(&self) -> Result<()> {
         let state = self.state.borrow().clone();
         for ts in [state.source_ts, state.applied_ts].into_iter().filter(|ts| *ts > 0).map(Ts) {
             let ts = ts.min(Ts(state.applied_ts));
-            if safe_point::update(self.route.from, &safe_point_name(&state), ts, SOURCE_HISTORY).await? <= ts {
-                return Ok(());
+            match self.route.from.gc_hold(safe_point_name(&state)).set(ts, SOURCE_HISTORY).await {
+                Err(backup::Error::Collected(_)) => {}
+                held => return Ok(held?),
             }
         }
-        Err(Collected.into())
+        Err(Error::ChangesCollected)
+    }
+
+    fn notify(&self, notice: Notice) {
+        (self.group.notify)(notice);
     }
 
     fn source_ts(&self) -> Ts {
@@ -428,29 +477,10 @@ impl Follower<'_> {
     }
 }
 
-async fn pause_after(error: &anyhow::Error) {
-    eprintln!("warning: will retry: {error:#}");
-    tokio::time::sleep(RESTART_PAUSE).await;
-}
-
-/// Describes an error for the job's record. The outer layers are left out, because they may quote keys.
-fn without_keys(error: &anyhow::Error) -> String {
-    let causes = error.chain().skip_while(|cause| {
-        !(cause.is::<client::Error>() || cause.is::<WatchError>() || cause.is::<backup::Error>() || cause.is::<Unready>())
-    });
-    let text = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
-    if text.is_empty() { SEE_OUTPUT.to_owned() } else { text }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_record_of_a_retrying_follower_has_the_cause_but_no_key() {
-        let message = "disk is full".to_owned();
-        let error = anyhow::Error::new(client::Error::Refused { message }).context("write a batch that starts at key secret");
-        assert_eq!(without_keys(&error), "store rejected the request: disk is full");
-        assert_eq!(without_keys(&anyhow::anyhow!("key secret")), SEE_OUTPUT);
+async fn enable_raw_feed(source: &Dataset, range: &KeyRange) -> backup::Result<()> {
+    let mut span = Selection::client_span(source.keyspace_id, range, false);
+    if source.has_all_keyspaces {
+        span = feeds::raw_keys(ApiVersion::V2, &span);
     }
+    feeds::enable_raw_keys(&source.connections, span, REGIONS_AT_ONCE).await
 }

@@ -1,12 +1,12 @@
 //! [`Losses`]: what a new standby would destroy in its target. In a failback, those are the writes that the failover has lost.
 
-use anyhow::{Result, ensure};
 use bytes::Bytes;
 
 use super::{Route, compare};
 use crate::text::excerpt;
-use crate::transfer::migrate::first_key;
+use crate::transfer::checks::first_key;
 use crate::transfer::source::Source;
+use crate::transfer::{Error, Notice, Notify, Result};
 
 #[derive(Default)]
 pub(super) struct Losses {
@@ -18,13 +18,13 @@ pub(super) struct Losses {
 
 impl Losses {
     /// Reads all keys of the route in both clusters, unless the target is empty.
-    pub async fn count(&mut self, route: &Route<'_>, source: &Source<'_>) -> Result<()> {
-        let Some(key) = first_key(route.to, route.range).await? else {
+    pub async fn count(&mut self, route: &Route, source: &Source<'_>, notify: Notify<'_>) -> Result<()> {
+        let Some(key) = first_key(&route.to, &route.range).await? else {
             return Ok(());
         };
         let ts = route.to.pd().timestamp().await?;
         let target = Source {
-            cluster: route.to,
+            cluster: &route.to,
             ts,
             reads_ttl: false,
         };
@@ -32,7 +32,7 @@ impl Losses {
             reads_ttl: false,
             ..*source
         };
-        let comparison = Box::pin(compare::snapshots(&source, &target, route.range)).await?;
+        let comparison = Box::pin(compare::snapshots(&source, &target, &route.range, notify)).await?;
         self.first_key.get_or_insert(key);
         self.deleted += comparison.extra;
         self.overwritten += comparison.changed;
@@ -40,23 +40,24 @@ impl Losses {
     }
 
     /// Reports the counts. Without `is_confirmed`, fails unless the target is empty.
-    pub fn confirm(&self, is_confirmed: bool) -> Result<()> {
+    pub fn confirm(&self, is_confirmed: bool, notify: Notify<'_>) -> Result<()> {
         let Losses {
-            first_key: Some(key),
+            first_key: Some(ref key),
             deleted,
             overwritten,
-        } = self
+        } = *self
         else {
             return Ok(());
         };
-        let effect = format!("deletes {deleted} keys that only the target has, and overwrites {overwritten} that differ");
-        ensure!(
-            is_confirmed,
-            "the target range already contains key {}, and following the source {effect}: export what you need, and pass --yes \
-             to overwrite or delete existing keys",
-            excerpt(key)
-        );
-        eprintln!("warning: following the source {effect}");
+
+        if !is_confirmed {
+            return Err(Error::WouldOverwrite {
+                key: excerpt(key),
+                deleted,
+                overwritten,
+            });
+        }
+        notify(Notice::Overwriting { deleted, overwritten });
         Ok(())
     }
 }

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use base::{ClockMap, Ts, WallTime};
+use base::{ClockMap, Ts, WallTime, runtime};
 use client::Pd;
-
-use crate::output::precise_time;
 
 /// A map is reused for this span of timestamps, which bounds the error right after a jump.
 const REUSE_MS: u64 = 500;
@@ -43,11 +41,11 @@ impl<'a> SourceClock<'a> {
 /// Formats a timestamp of the source for a message: as a time if the source responds.
 pub(super) async fn describe(pd: &Pd, ts: Ts) -> String {
     match fetch(pd).await {
-        Some(map) => precise_time(map.time_of(ts)),
+        Some(map) => backup::log::clock::format(map.time_of(ts)),
         None => format!("timestamp {ts}"),
     }
 }
 
 async fn fetch(pd: &Pd) -> Option<ClockMap> {
-    tokio::time::timeout(FETCH_TIMEOUT, pd.clock_map()).await.ok()?.ok()
+    runtime::timeout(FETCH_TIMEOUT, pd.clock_map()).await.ok()?.ok()
 }

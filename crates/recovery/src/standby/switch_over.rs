@@ -1,4 +1,4 @@
-//! `switch-over`: promotes standbys without losing a write, while their source and their followers run.
+//! [`Switchover`]: promotes standbys without losing a write, while their source and their followers run.
 //!
 //! 1. It waits until the followers have caught up. Nothing has changed so far.
 //! 2. It stores a job in the source that names the standby, and fences the keys there.
@@ -10,104 +10,100 @@
 //! A repetition continues after the recorded steps. The source's job has the kind of a standby, which explains the fence to all
 //! other commands. Removing the job opens the keys, and a follower in the other direction takes it over.
 
-use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use backup::retry::{Limit, Retry};
 use backup::{Coverage, Progress};
-use base::{ClusterLevel, MonoTime, Ts};
+use base::log::chain;
+use base::{ClusterLevel, Ts, runtime};
 use client::KeyRange;
 use futures::future::join_all;
 use prost::Message;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
 use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, STANDBY, SWITCHED_OVER};
-use recovery::lease::{self, Lease};
-use recovery::tenants::Tenants;
-use recovery::{Selection, breaks};
 
-use super::{begun_jobs, checkpoint_of, fence, latest_checkpoint, promote, safe_point_name, whole};
-use crate::output::Output;
-use crate::transfer::migrate::{JobError, SourceArgs};
+use super::{Standby, begun_jobs, fence, promote, safe_point_name, whole};
+use crate::lease::{self, Lease};
+use crate::tenants::Tenants;
 use crate::transfer::origin::Origin;
-use crate::transfer::{Client, Cluster, safe_point};
-use crate::{Args, keyspace_id};
+use crate::transfer::standby_job::{checkpoint_of, latest_checkpoint};
+use crate::transfer::{Client, Context, Dataset, Error, Notice, Notify, Result, keyspace_id};
+use crate::{Cluster, Selection, Site, breaks};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const UNFINISHED: &str = "the switchover is unfinished, and the source may reject writes; repeat the command to finish it, or, if \
-                          `ferrite ctl job` shows no promotion here, open the source again with `ferrite ctl job remove` there";
 
-/// Fence the source, wait for its last write, and promote its standby; exit code 1 if there is no standby.
-///
-/// Leave `migrate --follow` running: it exits by itself. The source must be a Ferrite cluster. Without --yes, the command only
-/// checks that it can finish. See docs/operate/switch-over.md.
-#[derive(Debug, clap::Args)]
-pub struct SwitchOverArgs {
-    /// Switch over only these jobs of `ferrite ctl job` [default: every standby of the source].
-    #[arg(value_name = "JOB")]
-    ids: Vec<String>,
-    /// How long to wait for the standby to catch up, before and after the source is fenced.
-    #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = str::parse::<base::Span>)]
-    wait: base::Span,
-    /// Confirm that the source rejects all writes to these keys from now on.
-    #[arg(long)]
-    yes: bool,
-    #[command(flatten)]
-    source: SourceArgs,
+/// Fences the source, waits for its last write, and promotes its standbys.
+pub struct Switchover<'a> {
+    pub source: &'a Site,
+    /// Its keyspace, if it selects one, limits the standbys.
+    pub target: &'a Site,
+    /// The jobs of the standbys. Empty selects every standby of the source.
+    pub ids: &'a [String],
+    /// How long a standby may take to catch up, before and after the source is fenced.
+    pub wait: Duration,
+    pub notify: Notify<'a>,
 }
 
-struct Switchover<'a> {
-    global: &'a Args,
-    args: &'a SwitchOverArgs,
-    source: recovery::Cluster,
-    target: recovery::Cluster,
+#[derive(Debug)]
+pub enum Switched {
+    /// The target has no standby of this source.
+    NoStandby,
+    /// [`Switchover::check`] has found that these standbys can be switched over.
+    Ready(Vec<Standby>),
+    Done(Vec<Standby>),
+}
+
+/// A switchover with its connections.
+struct Session<'a> {
+    job: &'a Switchover<'a>,
+    source: Cluster,
+    target: Cluster,
 }
 
 /// One standby, and its keys in the source.
 struct Part {
     id: String,
     span: Span,
-    from: Cluster,
+    from: Dataset,
     range: KeyRange,
     origin: Origin,
 }
 
-pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &SwitchOverArgs) -> Result<bool> {
-    let (target, source) = (
-        crate::connect_for_job(global).await?,
-        args.source.connect_for_job(global).await?,
-    );
-    let mut standbys = promote::select(&target, &args.ids, keyspace_id(global, &target).await?).await?;
-    standbys.retain(|(_, state)| state.source_cluster_id == source.pd().cluster_id());
-    if standbys.is_empty() {
-        eprintln!("this cluster has no standby of that source; see `ferrite ctl job`");
-        return Ok(false);
+impl Switchover<'_> {
+    /// Waits until the standbys have caught up, and changes nothing.
+    pub async fn check(&self) -> Result<Switched> {
+        self.perform(false).await
     }
-    let switchover = Switchover {
-        global,
-        args,
-        source,
-        target,
-    };
-    let parts = Box::pin(switchover.prepare(&standbys)).await.context("nothing was changed")?;
-    if args.yes {
-        Box::pin(switchover.finish(&parts, &mut standbys)).await.context(UNFINISHED)?;
+
+    /// Only [`Error::SwitchoverUnfinished`] means that something has changed. A repetition then completes the switchover.
+    pub async fn run(&self) -> Result<Switched> {
+        self.perform(true).await
     }
-    out.table(
-        standbys
-            .iter()
-            .map(|(span, state)| promote::fields(&switchover.target, span, state))
-            .collect(),
-    )?;
-    out.flush()?;
-    ensure!(
-        args.yes,
-        "nothing was changed: pass --yes to fence these keys in the source, and to promote them here"
-    );
-    Ok(true)
+
+    async fn perform(&self, is_confirmed: bool) -> Result<Switched> {
+        let session = Session {
+            job: self,
+            target: self.target.connect().await?,
+            source: self.source.connect().await.map_err(Error::unreachable_source)?,
+        };
+        let keyspace = keyspace_id(self.target, &session.target).await?;
+        let mut standbys = promote::select(&session.target, self.ids, keyspace, self.notify).await?;
+        standbys.retain(|standby| standby.state.source_cluster_id == session.source.id());
+        if standbys.is_empty() {
+            return Ok(Switched::NoStandby);
+        }
+        let parts = Box::pin(session.prepare(&standbys)).await.context("nothing was changed")?;
+        if !is_confirmed {
+            return Ok(Switched::Ready(standbys));
+        }
+        let finished = Box::pin(session.finish(&parts, &mut standbys)).await;
+        finished.map_err(|error| Error::SwitchoverUnfinished { source: Box::new(error) })?;
+        Ok(Switched::Done(standbys))
+    }
 }
 
-impl Switchover<'_> {
-    async fn prepare(&self, standbys: &[(Span, StandbyCheckpoint)]) -> Result<Vec<Part>> {
+impl Session<'_> {
+    async fn prepare(&self, standbys: &[Standby]) -> Result<Vec<Part>> {
         self.source
             .level()
             .await?
@@ -115,7 +111,7 @@ impl Switchover<'_> {
         // Only an admin may read these. A missing role must show before the source is fenced.
         futures::try_join!(Tenants::read(&self.source), Tenants::read(&self.target))?;
         let (now, mut parts) = (self.source.timestamp().await?, Vec::new());
-        for (span, state) in standbys {
+        for Standby { span, state, .. } in standbys {
             let part = self.connect(span, state).await?;
             let survey = part.origin.survey().await?;
             part.check_alone(survey.begun.iter().chain(&survey.confined).chain(&survey.starting))?;
@@ -136,15 +132,7 @@ impl Switchover<'_> {
             keyspace_id: state.source_keyspace_id,
             ..Coverage::of(self.target.api(), std::slice::from_ref(span))
         };
-        let (flags, is_txn) = (&self.args.source, span.family() == Family::Txn);
-        let from = super::connect(
-            &flags.endpoints(),
-            flags.options(self.global),
-            self.source.api(),
-            &keys,
-            is_txn,
-        )
-        .await?;
+        let from = super::connect(self.job.source, self.source.api(), &keys, span.family() == Family::Txn).await?;
         Ok(Part {
             id: state.id.clone(),
             span: span.clone(),
@@ -155,19 +143,20 @@ impl Switchover<'_> {
     }
 
     /// Updates `standbys` to their promoted states.
-    async fn finish(&self, parts: &[Part], standbys: &mut [(Span, StandbyCheckpoint)]) -> Result<()> {
+    async fn finish(&self, parts: &[Part], standbys: &mut [Standby]) -> Result<()> {
         for (part, closed) in parts
             .iter()
             .zip(join_all(parts.iter().map(|part| Box::pin(self.close(part)))).await)
         {
             self.wait_until(part, closed?).await?;
         }
-        promote::end_schedules(self.global, &self.target, standbys).await?;
-        for (part, (_, state)) in parts.iter().zip(standbys) {
+        promote::end_schedules(self.job.target, standbys, self.job.notify).await?;
+        for (part, Standby { state, .. }) in parts.iter().zip(standbys) {
             *state = self.promote(part).await?;
-            if let Err(error) = safe_point::update(&part.from, &safe_point_name(state), Ts(state.source_ts), Duration::ZERO).await
-            {
-                eprintln!("warning: the source's GC may wait for the standby for another day: {error:#}");
+            if let Err(error) = part.from.gc_hold(safe_point_name(state)).release().await {
+                (self.job.notify)(Notice::SourceGcNotReleased {
+                    error: chain(&error).to_string(),
+                });
             }
         }
         Ok(())
@@ -180,9 +169,9 @@ impl Switchover<'_> {
         }
         let subject = format!("cluster {}", self.target.pd().cluster_id());
         let job = Lease::hold(&self.source, STANDBY, subject, vec![part.source_span()], async |lease| {
-            Ok::<_, JobError>(self.close_with_lease(part, lease).await?)
+            self.close_with_lease(part, lease).await
         });
-        job.await.map_err(|JobError(error)| error)
+        job.await
     }
 
     async fn close_with_lease(&self, part: &Part, lease: &Lease<'_>) -> Result<Ts> {
@@ -200,10 +189,9 @@ impl Switchover<'_> {
         lease.set_progress(Progress::phase(SWITCHED_OVER));
         lease.begin().await?;
         let owner = fence::new_owner(&self.source, lease).await?;
-        ensure!(
-            breaks::fence(&self.source, &[part.source_span()], owner).await?,
-            "a store of the source cannot fence keys"
-        );
+        if !breaks::fence(&self.source, &[part.source_span()], owner).await? {
+            return Err(Error::CannotFence);
+        }
         if let Client::Txn(client) = &part.from.client {
             client
                 .resolve_locks(part.range.clone(), self.source.timestamp().await?)
@@ -216,39 +204,34 @@ impl Switchover<'_> {
 
     /// Returns the standby's state once its recovery point has reached the source's timestamp `goal`.
     async fn wait_until(&self, part: &Part, goal: Ts) -> Result<StandbyCheckpoint> {
-        let (wait, started) = (self.args.wait.0, MonoTime::now());
+        let (wait, started) = (self.job.wait, runtime::now());
         loop {
             let jobs = begun_jobs(&self.target).await?;
             let state =
                 latest_checkpoint(jobs.running.iter().chain(&jobs.unfinished), &part.span).filter(|state| state.id == part.id);
-            let state = state.context("another command has ended the standby; see `ferrite ctl job`")?;
+            let state = state.ok_or(Error::StandbyEnded)?;
             if Ts(state.source_ts) >= goal {
                 return Ok(state);
             }
-            ensure!(
-                MonoTime::now().since(started) < wait,
-                "the standby of {} has not caught up within {wait:?}; check with `ferrite ctl job` that `migrate --follow` is running",
-                Coverage::of(self.target.api(), std::slice::from_ref(&part.span))
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
+            if runtime::now().since(started) >= wait {
+                return Err(Error::NotCaughtUp {
+                    keys: Coverage::of(self.target.api(), std::slice::from_ref(&part.span)),
+                    wait,
+                });
+            }
+            runtime::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// The follower may still be exiting, or its supervisor may have started it once more.
     async fn promote(&self, part: &Part) -> Result<StandbyCheckpoint> {
-        let deadline = MonoTime::now() + self.args.wait.0;
-        loop {
+        let retry = Retry::every(POLL_INTERVAL, Limit::Time(self.job.wait));
+        let attempt = async || {
             let closed = part.origin.survey().await?.final_ts(&part.id);
-            self.wait_until(
-                part,
-                closed.context("the source's job was removed, so it accepts writes again")?,
-            )
-            .await?;
-            match Box::pin(promote::promote(self.global, &self.target, &part.span)).await {
-                Err(error) if promote::is_still_following(&error) && MonoTime::now() < deadline => {}
-                promoted => return Ok(promoted?.0),
-            }
-        }
+            self.wait_until(part, closed.ok_or(Error::SourceReopened)?).await?;
+            Ok(promote::promote(self.job.target, &self.target, &part.span).await?.0)
+        };
+        retry.run(attempt, promote::is_still_following).await
     }
 }
 
@@ -265,9 +248,10 @@ impl Part {
             .into_iter()
             .find(|job| ![BACKUP, CONTINUOUS_BACKUP].contains(&job.kind.as_str()) && !is_own(job))
         {
-            Some(Job { kind, id, .. }) => {
-                bail!("{kind} job {id} holds some of the keys in the source; finish or remove it there")
-            }
+            Some(Job { kind, id, .. }) => Err(Error::SourceBusy {
+                kind: kind.clone(),
+                id: id.clone(),
+            }),
             None => Ok(()),
         }
     }

@@ -3,24 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
 use base::Ts;
 use bytes::Bytes;
 use client::{Change, ChangeKind, KeyRange, TxnClient, Watch, WatchOptions};
 use futures::StreamExt;
-use recovery::lease::Lease;
 
-use super::damage::changes_data;
 use super::writes::Writes;
 use super::{watch, watch_options};
-use crate::transfer::{Client, Cluster, Record};
+use crate::lease::Lease;
+use crate::transfer::damage::changes_data;
+use crate::transfer::{Client, Dataset, Error, Record, Result};
 
 /// One pass undoes the changes, and the next one finds nothing. More are needed only if something still writes.
 const PASSES_MAX: usize = 4;
 const KEYS_PER_READ: usize = 256;
 
 /// Makes the range equal to its snapshot at `ts`, and returns the number of keys that differed. Leaves raw data as it is.
-pub(super) async fn run(target: &Cluster, range: &KeyRange, ts: Ts, lease: &Lease<'_>) -> Result<u64> {
+pub(super) async fn run(target: &Dataset, range: &KeyRange, ts: Ts, lease: &Lease<'_>) -> Result<u64> {
     let Client::Txn(client) = &target.client else { return Ok(0) };
     let (mut writes, mut undone) = (Writes::new(target, lease), 0);
     let clock = target.expiry_clock().await?;
@@ -52,13 +51,13 @@ pub(super) async fn run(target: &Cluster, range: &KeyRange, ts: Ts, lease: &Leas
             return Ok(undone);
         }
     }
-    bail!("clients keep writing to the standby; stop them, and repeat the command")
+    Err(Error::StillWritten)
 }
 
 /// Returns the number of keys that [`run`] would change now. It does not consider expiries, which old values lack.
 ///
 /// Each change makes its key differ from the snapshot, makes it equal again, or does neither. So the sum needs no set of keys.
-pub(super) async fn count(target: &Cluster, range: &KeyRange, ts: Ts) -> Result<u64> {
+pub(super) async fn count(target: &Dataset, range: &KeyRange, ts: Ts) -> Result<u64> {
     let Client::Txn(client) = &target.client else { return Ok(0) };
     let options = WatchOptions {
         old_values: true,
@@ -80,13 +79,11 @@ pub(super) async fn count(target: &Cluster, range: &KeyRange, ts: Ts) -> Result<
 
 /// Returns only puts and deletes.
 async fn next_changes(feed: &mut Watch) -> Result<Vec<Change>> {
-    let changes = feed.next().await.context("the feed has ended")??.changes;
+    let changes = feed.next().await.ok_or(Error::FeedEnded)??.changes;
     let is_broken = feed.breaks().iter().any(|found| changes_data(found.cause, true));
-    ensure!(
-        !is_broken && !changes.iter().any(|change| change.kind.is_range()),
-        "a range deletion, an ingestion or a recovery in this cluster has destroyed the standby's recovery point; to use the \
-         keys as they are, run `ferrite ctl job remove`"
-    );
+    if is_broken || changes.iter().any(|change| change.kind.is_range()) {
+        return Err(Error::CannotUndo);
+    }
     Ok(changes)
 }
 

@@ -1,50 +1,21 @@
-//! `promote --as-is`: opens the fenced keys that belong to no job, because PD was lost with the standby's record.
+//! Opens the fenced keys that belong to no job, because PD was lost with the standby's record.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 
-use anyhow::{Result, anyhow, bail};
 use base::Ts;
 use client::KeyRange;
 use proto::ferrite_backup::{Family, Span};
 use proto::jobs::PROMOTE;
-use recovery::breaks::{self, Cause};
-use recovery::lease::{self, Lease};
-use recovery::{Cluster, Connections, Selection};
 
-use super::key_set::KeySet;
-use super::{fence, is_standby, span_fields};
-use crate::output::Output;
-use crate::transfer::migrate::JobError;
-
-/// Returns false if there are no such keys.
-pub(super) async fn run(
-    cluster: &Cluster,
-    out: &mut Output<impl Write>,
-    keyspace: Option<u32>,
-    is_confirmed: bool,
-) -> Result<bool> {
-    let spans = find(cluster, keyspace).await?;
-    if spans.is_empty() {
-        let scope = if keyspace.is_some() { "keyspace" } else { "cluster" };
-        eprintln!("this {scope} has no standby whose job was lost; see `ferrite ctl job`");
-        return Ok(false);
-    }
-    if is_confirmed {
-        for span in &spans {
-            open(cluster, span).await?;
-        }
-    }
-    out.table(Vec::from_iter(spans.iter().map(|span| span_fields(cluster, span))))?;
-    if !is_confirmed {
-        out.flush()?;
-        bail!("nothing was promoted: pass --yes to accept that these keys may be incomplete, or hold part of a transaction");
-    }
-    Ok(true)
-}
+use super::fence;
+use crate::breaks::{self, Cause};
+use crate::lease::{self, Lease};
+use crate::transfer::standby_job::is_standby;
+use crate::transfer::{Error, KeySet, Result};
+use crate::{Connections, Selection};
 
 /// Asks every region of the keyspace, or of the cluster.
-pub(super) async fn find(connections: &Connections, keyspace: Option<u32>) -> Result<Vec<Span>> {
+pub async fn find(connections: &Connections, keyspace: Option<u32>) -> Result<Vec<Span>> {
     let everything = [Family::Txn, Family::RawDefault].map(|family| Span {
         family: family.into(),
         ..Selection::client_span(keyspace, &KeyRange::default(), family == Family::Txn)
@@ -71,16 +42,16 @@ pub(super) async fn find(connections: &Connections, keyspace: Option<u32>) -> Re
 }
 
 /// The job needs no unfinished record, because a repetition finds the fences that are left.
-async fn open(connections: &Connections, span: &Span) -> Result<()> {
+pub async fn open(connections: &Connections, span: &Span) -> Result<()> {
     let job = Lease::hold(connections, PROMOTE, String::new(), vec![span.clone()], async |lease| {
         let predecessors = lease.predecessors().await?;
         if predecessors.iter().any(|job| is_standby(job) && !job.checkpoint.is_empty()) {
-            return Err(JobError(anyhow!("a follower has taken the keys over; see `ferrite ctl job`")));
+            return Err(Error::TakenOver);
         }
         let (owner, spans) = (fence::new_owner(connections, lease).await?, std::slice::from_ref(span));
         breaks::record(connections, spans, Cause::Promotion, owner).await?;
         breaks::unfence(connections, spans, owner).await?;
         Ok(())
     });
-    job.await.map_err(|JobError(error)| error)
+    job.await
 }

@@ -2,19 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
 use bytes::Bytes;
 use client::KeyRange;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use recovery::lease::Lease;
 
+use crate::lease::Lease;
 use crate::transfer::source::Source;
-use crate::transfer::{CHUNK_BYTES_MAX, CHUNK_RECORDS_MAX, Client, Cluster, Record, target};
+use crate::transfer::{CHUNK_BYTES_MAX, CHUNK_RECORDS_MAX, Client, Dataset, Notify, Record, Result, target};
 
 /// A buffer in which the last write of a key wins. It is written whenever it is full.
 pub struct Writes<'a> {
-    to: &'a Cluster,
+    to: &'a Dataset,
     lease: &'a Lease<'a>,
     /// `None` is a delete.
     pending: BTreeMap<Bytes, Option<Record>>,
@@ -28,7 +27,7 @@ struct Existing {
 }
 
 impl<'a> Writes<'a> {
-    pub fn new(to: &'a Cluster, lease: &'a Lease<'a>) -> Writes<'a> {
+    pub fn new(to: &'a Dataset, lease: &'a Lease<'a>) -> Writes<'a> {
         Writes {
             to,
             lease,
@@ -64,7 +63,7 @@ impl<'a> Writes<'a> {
     pub async fn clear(&mut self, range: KeyRange) -> Result<()> {
         self.flush().await?;
         if let Client::Raw(client) = &self.to.client {
-            return Ok(tokio::time::timeout(self.lease.time_left().await?, client.delete_range(range)).await??);
+            return target::within_lease(self.lease, client.delete_range(range)).await;
         }
         let mut existing = Existing::scan(self.to, range).await?;
         self.delete_before(&mut existing, None).await?;
@@ -77,7 +76,7 @@ impl<'a> Writes<'a> {
         &mut self,
         source: &Source<'_>,
         range: KeyRange,
-        label: Option<&str>,
+        notify: Option<Notify<'_>>,
         check: impl AsyncFn() -> Result<()>,
         on_progress: impl Fn(&Bytes),
     ) -> Result<()> {
@@ -101,7 +100,7 @@ impl<'a> Writes<'a> {
             }
             Ok(())
         };
-        source.copy(label, range, write).await?;
+        source.copy(notify, range, write).await?;
         check().await?;
         self.delete_before(&mut existing, None).await?;
         self.flush().await
@@ -125,7 +124,7 @@ impl<'a> Writes<'a> {
 }
 
 impl Existing {
-    async fn scan(cluster: &Cluster, range: KeyRange) -> Result<Existing> {
+    async fn scan(cluster: &Dataset, range: KeyRange) -> Result<Existing> {
         let now = Source {
             cluster,
             ts: cluster.pd().timestamp().await?,

@@ -6,10 +6,11 @@
 
 use base::Ts;
 use proto::ferrite_backup::StandbyCheckpoint;
-use recovery::breaks::{Break, Cause, History};
+
+use crate::breaks::{Break, Cause, History};
 
 /// Returns the target's timestamp up to which no break has left the standby wrong.
-pub(in crate::transfer) fn checked_ts(state: &StandbyCheckpoint) -> Ts {
+pub(crate) fn checked_ts(state: &StandbyCheckpoint) -> Ts {
     match state.checked_ts {
         // Release 0.3.0 checks nothing. The ID is the timestamp at which the standby was created.
         0 => Ts(state.id.parse().unwrap_or(0)),
@@ -18,7 +19,7 @@ pub(in crate::transfer) fn checked_ts(state: &StandbyCheckpoint) -> Ts {
 }
 
 /// Returns the latest break that invalidates the standby's data or its recovery point.
-pub(in crate::transfer) fn find_damage<'h>(history: &'h History, state: &StandbyCheckpoint, is_txn: bool) -> Option<&'h Break> {
+pub(crate) fn find_damage<'h>(history: &'h History, state: &StandbyCheckpoint, is_txn: bool) -> Option<&'h Break> {
     let checked = checked_ts(state);
     let is_unrepaired = |found: &&Break| changes_data(found.cause(), is_txn) && found.times().end > checked;
     let point = Some(Ts(state.target_ts)).filter(|ts| is_txn && *ts > Ts(0));
@@ -26,7 +27,7 @@ pub(in crate::transfer) fn find_damage<'h>(history: &'h History, state: &Standby
     unrepaired.or_else(|| history.unreadable_at(point?))
 }
 
-pub(super) fn changes_data(cause: Cause, is_txn: bool) -> bool {
+pub(crate) fn changes_data(cause: Cause, is_txn: bool) -> bool {
     match cause {
         Cause::UnsafeRecovery | Cause::Restore | Cause::Unknown => true,
         // A follower of raw data deletes ranges itself.

@@ -4,7 +4,7 @@ use client::KeyRange;
 
 /// The ranges ascend, and neither overlap nor touch.
 #[derive(Clone, Debug, Default)]
-pub(in crate::transfer) struct KeySet(Vec<KeyRange>);
+pub struct KeySet(Vec<KeyRange>);
 
 impl KeySet {
     pub fn is_empty(&self) -> bool {

@@ -7,25 +7,23 @@
 //! A copy of all keyspaces does not wait for a job on one of them. It takes that keyspace as it is, and knows it to be incomplete.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
-use anyhow::{Result, ensure};
 use base::Ts;
 use client::KeyRange;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
 use proto::jobs::{Jobs, PROMOTE, RESTORE, RUNNING};
 use proto::mvccpb::KeyValue;
-use recovery::breaks::{self, Break, Cause, History};
-use recovery::{Connections, Selection};
 use tonic::Code;
 
-use super::Cluster;
-use super::standby::damage::{checked_ts, find_damage};
-use super::standby::{checkpoint_of, is_standby, latest_checkpoint};
+use super::damage::{checked_ts, find_damage};
+use super::standby_job::{checkpoint_of, is_standby, latest_checkpoint};
+use super::{Dataset, Error, Result, Unready, api_version};
+use crate::breaks::{self, Break, Cause, History};
+use crate::{Connections, Selection};
 
 /// A range of a cluster. TiKV has no jobs and breaks, and a tenant may not list them, so all of their states count as valid.
-pub(super) struct Origin {
+pub(crate) struct Origin {
     connections: Connections,
     span: Span,
     is_ferrite: bool,
@@ -33,7 +31,7 @@ pub(super) struct Origin {
 }
 
 /// The jobs on a range at one moment.
-pub(super) struct Survey {
+pub(crate) struct Survey {
     is_txn: bool,
     /// Running or not, these may have changed the keys.
     pub begun: Vec<Job>,
@@ -48,31 +46,19 @@ pub(super) struct Survey {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Snapshot {
+pub(crate) struct Snapshot {
     /// For raw data, the time at which the keys were found valid.
     pub ts: Ts,
     /// The range has a transactional standby, so `ts` is in the past.
     pub is_recovery_point: bool,
 }
 
-/// The keys have no valid state now. The text names no key.
-#[derive(Debug)]
-pub(super) struct Unready(pub String);
-
-impl fmt::Display for Unready {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Unready {}
-
 impl Origin {
-    pub async fn new(cluster: &Cluster, range: &KeyRange) -> Result<Origin> {
+    pub async fn new(cluster: &Dataset, range: &KeyRange) -> Result<Origin> {
         Ok(Origin {
             connections: Connections::new(cluster.pd()),
             span: Selection::client_span(cluster.keyspace_id, range, cluster.is_txn()),
-            is_ferrite: crate::inspect::api_version(cluster.pd()).await?.is_some(),
+            is_ferrite: api_version(cluster.pd()).await?.is_some(),
             has_all_keyspaces: cluster.has_all_keyspaces,
         })
     }
@@ -124,10 +110,9 @@ impl Origin {
 
     /// Checks a range that a job is about to write. The job would replace the restore's record, but could not end its break.
     pub async fn check_no_open_restore(&self) -> Result<()> {
-        ensure!(
-            self.history().await?.open_restore().is_none(),
-            "a restore of the target range is unfinished; repeat it, or give it up with `ferrite ctl job remove`"
-        );
+        if self.history().await?.open_restore().is_some() {
+            return Err(Error::OpenRestore);
+        }
         Ok(())
     }
 
@@ -277,4 +262,4 @@ fn or_empty<T: Default>(response: backup::Result<T>) -> Result<T> {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;

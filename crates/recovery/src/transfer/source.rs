@@ -2,21 +2,29 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use backup::Progress;
 use base::{Ts, WallTime};
 use bytes::Bytes;
-use client::{AbortKind, KeyRange, ScanOptions, Ttl};
+use client::{KeyRange, ScanOptions, Ttl};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 
-use super::{Chunk, Client, Cluster, Record, Totals, TtlPolicy};
-use crate::progress::Progress;
+use super::{Chunk, Client, Context, Dataset, Error, Notice, Notify, Record, Result, Totals};
+use crate::gc_hold::{GcHold, is_denial};
 
 /// Raw scans do not return TTLs, so each key takes one more request.
 const TTL_REQUESTS_IN_FLIGHT: usize = 256;
+const REGIONS_PER_PAGE: usize = 1000;
 
-pub(super) struct Source<'a> {
-    pub cluster: &'a Cluster,
+/// Whether to read the TTL of each raw key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TtlPolicy {
+    Keep,
+    Drop,
+}
+
+pub(crate) struct Source<'a> {
+    pub cluster: &'a Dataset,
     /// The snapshot of transactional data. Raw reads ignore it.
     pub ts: Ts,
     /// Whether to request the TTLs of raw keys. Transactional keys always come with their expiry.
@@ -25,12 +33,41 @@ pub(super) struct Source<'a> {
 
 impl Source<'_> {
     /// Reads the cluster as of now.
-    pub async fn new(cluster: &Cluster, policy: Option<TtlPolicy>) -> anyhow::Result<Source<'_>> {
+    pub async fn new(cluster: &Dataset, policy: Option<TtlPolicy>) -> Result<Source<'_>> {
         Ok(Source {
             cluster,
             reads_ttl: reads_ttl(cluster.supports_ttl().await?, policy)?,
             ts: cluster.pd().timestamp().await?,
         })
+    }
+
+    /// Runs `work` while GC spares the snapshot, and fails if GC has passed it. The hold lasts until [`Source::release`], or for
+    /// `ttl` after the work.
+    pub async fn protect<T>(&self, job: &str, ttl: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let work = Box::pin(work);
+        let Some(hold) = self.gc_hold(job) else { return work.await };
+        match hold.set(self.ts, ttl).await {
+            // A tenant without a keyspace may not hold GC. The stores reject its reads once GC has passed the snapshot.
+            Err(error) if is_denial(&error) && self.cluster.keyspace_id.is_none() => return work.await,
+            Err(backup::Error::Collected(reason)) => return Err(Error::SnapshotCollected { reason }),
+            held => held.context("set a service safe point")?,
+        }
+        hold.during(self.ts, ttl, work).await.map_err(|error| match error {
+            Error::Job(backup::Error::Collected(reason)) => Error::SnapshotCollected { reason },
+            other => other,
+        })
+    }
+
+    pub async fn release(&self, job: &str) {
+        if let Some(hold) = self.gc_hold(job) {
+            hold.release_or_expire().await;
+        }
+    }
+
+    /// Raw data has no snapshot.
+    fn gc_hold(&self, job: &str) -> Option<GcHold<'_>> {
+        let name = format!("ferrite-{job}-{}", self.ts.0);
+        self.cluster.is_txn().then(|| self.cluster.gc_hold(name))
     }
 
     /// The records have no `ttl`.
@@ -61,16 +98,16 @@ impl Source<'_> {
         }
     }
 
-    /// Passes the records of `range` to `write`, in key order and in chunks that are not empty. Shows progress if
-    /// there is a `label`.
+    /// Passes the records of `range` to `write`, in key order and in chunks that are not empty. Reports its
+    /// progress if there is a `notify`.
     pub async fn copy(
         &self,
-        label: Option<&str>,
+        notify: Option<Notify<'_>>,
         range: KeyRange,
-        mut write: impl AsyncFnMut(&[Record]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<Totals> {
-        let mut progress = match label {
-            Some(label) => Some(RangeProgress::start(label, self.cluster, &range).await?),
+        mut write: impl AsyncFnMut(&[Record]) -> Result<()>,
+    ) -> Result<Totals> {
+        let mut progress = match notify {
+            Some(notify) => Some(RangeProgress::start("copy", self.cluster, &range, notify).await?),
             None => None,
         };
         let (mut pairs, mut totals) = (self.scan(range).fuse(), Totals::default());
@@ -91,7 +128,7 @@ impl Source<'_> {
     }
 
     /// Returns an empty chunk only at the end of the scan.
-    async fn read_chunk(&self, pairs: &mut (impl Stream<Item = Result<Record, client::Error>> + Unpin)) -> anyhow::Result<Chunk> {
+    async fn read_chunk(&self, pairs: &mut (impl Stream<Item = Result<Record, client::Error>> + Unpin)) -> Result<Chunk> {
         loop {
             let mut chunk = Chunk::default();
             while !chunk.is_full()
@@ -117,7 +154,7 @@ impl Source<'_> {
         }
     }
 
-    async fn add_ttls(&self, chunk: Chunk) -> anyhow::Result<Chunk> {
+    async fn add_ttls(&self, chunk: Chunk) -> Result<Chunk> {
         let requests = futures::stream::iter(chunk.records).map(|record| async { (self.ttl(&record.key).await, record) });
         let (mut responses, mut live) = (requests.buffered(TTL_REQUESTS_IN_FLIGHT), Chunk::default());
         while let Some((ttl, mut record)) = responses.next().await {
@@ -132,32 +169,30 @@ impl Source<'_> {
     }
 }
 
-/// Returns true if a read has failed because a break in history has made its snapshot unreadable.
-pub(super) fn is_snapshot_broken(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<client::Error>().and_then(client::Error::abort_kind) == Some(AbortKind::BrokenHistory)
-}
-
 /// Decides whether to request TTLs. Probing is not an option: TiKV panics on a TTL request unless TTLs are enabled.
-fn reads_ttl(is_supported: Option<bool>, policy: Option<TtlPolicy>) -> anyhow::Result<bool> {
+fn reads_ttl(is_supported: Option<bool>, policy: Option<TtlPolicy>) -> Result<bool> {
     match (is_supported, policy) {
         (Some(false), _) | (_, Some(TtlPolicy::Drop)) => Ok(false),
         (Some(true), _) | (_, Some(TtlPolicy::Keep)) => Ok(true),
-        (None, None) => bail!(
-            "not every store reports `storage.enable-ttl` at /config on its status port: pass `--ttl keep` only if it is true, \
-             and `--ttl drop` otherwise"
-        ),
+        (None, None) => Err(Error::UnknownTtlSupport),
     }
 }
 
 /// The progress of a scan, estimated from the number of regions that it has passed.
-pub(super) struct RangeProgress<'a> {
-    cluster: &'a Cluster,
+pub(crate) struct RangeProgress<'a> {
+    cluster: &'a Dataset,
     boundaries: Vec<Bytes>,
-    bar: Progress,
+    progress: Progress,
+    notify: Notify<'a>,
 }
 
 impl<'a> RangeProgress<'a> {
-    pub async fn start(label: &str, cluster: &'a Cluster, range: &KeyRange) -> anyhow::Result<RangeProgress<'a>> {
+    pub async fn start(
+        phase: &'static str,
+        cluster: &'a Dataset,
+        range: &KeyRange,
+        notify: Notify<'a>,
+    ) -> Result<RangeProgress<'a>> {
         // A very high key stands in for an unbounded end, which would include the regions of later keyspaces.
         let end = if range.end.is_empty() {
             Bytes::from_static(&[0xff; 16])
@@ -169,7 +204,7 @@ impl<'a> RangeProgress<'a> {
         while start < end {
             let page = cluster
                 .pd()
-                .scan_regions(start.clone(), end.clone(), crate::inspect::PAGE)
+                .scan_regions(start.clone(), end.clone(), REGIONS_PER_PAGE)
                 .await?;
             let ends = page.into_iter().filter_map(|region| Some(region.region?.end_key));
             boundaries.extend(ends.filter(|key| start < *key && *key < end));
@@ -180,23 +215,42 @@ impl<'a> RangeProgress<'a> {
         }
         // A single region gives no estimate, so only the size and the rate are shown.
         let regions = if boundaries.is_empty() { 0 } else { boundaries.len() + 1 };
-        let bar = Progress::start(label.to_owned(), regions);
-        Ok(RangeProgress {
+        let progress = Progress {
+            total: regions as u64,
+            ..Progress::phase(phase)
+        };
+        let started = RangeProgress {
             cluster,
             boundaries,
-            bar,
-        })
+            progress,
+            notify,
+        };
+        started.report();
+        Ok(started)
     }
 
     pub fn advance(&mut self, key: &Bytes, bytes: usize) {
         let position = self.cluster.boundary(key.clone());
-        self.bar.add_bytes(bytes as u64);
-        self.bar
-            .set(self.boundaries.partition_point(|boundary| *boundary <= position));
+        self.progress.bytes += bytes as u64;
+        self.progress.done = self.boundaries.partition_point(|boundary| *boundary <= position) as u64;
+        self.report();
     }
 
     pub fn finish(mut self) {
-        self.bar.set(self.boundaries.len() + 1);
+        self.progress.done = self.progress.total;
+        self.report();
+    }
+
+    fn report(&self) {
+        let (is_txn, progress) = (self.cluster.is_txn(), self.progress);
+        (self.notify)(Notice::Scanning { is_txn, progress });
+    }
+}
+
+impl Drop for RangeProgress<'_> {
+    fn drop(&mut self) {
+        let is_txn = self.cluster.is_txn();
+        (self.notify)(Notice::ScanEnded { is_txn });
     }
 }
 

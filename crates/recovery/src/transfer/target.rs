@@ -2,27 +2,27 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
-use base::Ts;
+use backup::retry::{Limit, Retry};
 use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
+use base::{Ts, runtime};
 use bytes::Bytes;
-use client::{Hint, RawClient, Transaction, TxnClient, TxnOptions};
+use client::{Hint, RawClient, RunOptions, Transaction, TxnClient, TxnOptions};
 use futures::{StreamExt, TryStreamExt, stream};
-use recovery::lease::Lease;
-use tokio::time::timeout;
 
-use super::{Client, Cluster, Record};
-use crate::output::size;
-use crate::text::excerpt;
-use crate::txn_data::run_options;
+use super::{Client, Dataset, Error, Record, Result};
+use crate::lease::Lease;
 
 const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_RECORDS_MAX: usize = 1024;
 const BATCHES_IN_FLIGHT: usize = 16;
 /// The mode byte and the keyspace id, which start every key in API V2.
 const PREFIX_BYTES: usize = 4;
-/// How often a write with an unknown outcome is repeated. That is safe because it reads nothing.
-const RETRIES_MAX: usize = 3;
+/// Repeats a write with an unknown outcome. That is safe because it reads nothing.
+const RETRY: Retry = Retry {
+    limit: Limit::Attempts(4),
+    pause_min: Duration::from_millis(10),
+    pause_max: Duration::from_millis(100),
+};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
@@ -31,17 +31,12 @@ enum Operation {
 }
 
 /// Writes all records, but not atomically. If a key repeats, its last record wins.
-pub(super) async fn write(cluster: &Cluster, records: &[Record]) -> anyhow::Result<()> {
+pub async fn write(cluster: &Dataset, records: &[Record]) -> Result<()> {
     apply(cluster, records, async |batch| Ok(put_batch(cluster, batch).await?)).await
 }
 
 /// Like [`write()`], and also deletes keys. No write is sent, and no transaction commits, after the lease has expired.
-pub(super) async fn write_fenced(
-    cluster: &Cluster,
-    lease: &Lease<'_>,
-    puts: &[Record],
-    deletes: Vec<Bytes>,
-) -> anyhow::Result<()> {
+pub(crate) async fn write_fenced(cluster: &Dataset, lease: &Lease<'_>, puts: &[Record], deletes: Vec<Bytes>) -> Result<()> {
     let deletes = Vec::from_iter(deletes.into_iter().map(|key| Record::new(key, Bytes::new())));
     let put = apply(cluster, puts, async |batch| {
         write_fenced_batch(&cluster.client, lease, Operation::Put, batch).await
@@ -52,23 +47,16 @@ pub(super) async fn write_fenced(
     futures::try_join!(put, delete).map(drop)
 }
 
-async fn apply(
-    cluster: &Cluster,
-    records: &[Record],
-    write_batch: impl AsyncFn(&[&Record]) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+async fn apply(cluster: &Dataset, records: &[Record], write_batch: impl AsyncFn(&[&Record]) -> Result<()>) -> Result<()> {
     let write_batch = &write_batch;
     // Each keyspace has its own GC and its own tenants, so no lock may have its primary key in another one.
     let is_same_keyspace =
         |a: &Record, b: &Record| !cluster.has_all_keyspaces || a.key.get(..PREFIX_BYTES) == b.key.get(..PREFIX_BYTES);
     let writes = stream::iter(records.chunk_by(is_same_keyspace).flat_map(batches)).map(|batch| async move {
-        write_batch(&batch).await.with_context(|| {
-            let bytes = batch.iter().map(|record| record.size() as u64).sum();
-            format!(
-                "write a batch of {} that starts at key {}",
-                size(bytes),
-                excerpt(&batch[0].key)
-            )
+        write_batch(&batch).await.map_err(|error| Error::Batch {
+            bytes: batch.iter().map(|record| record.size() as u64).sum(),
+            key: batch[0].key.clone(),
+            source: Box::new(error),
         })
     });
     let written = writes.buffer_unordered(BATCHES_IN_FLIGHT).try_collect().await;
@@ -98,7 +86,7 @@ fn batches(records: &[Record]) -> Vec<Vec<&Record>> {
     batches
 }
 
-async fn put_batch(cluster: &Cluster, batch: &[&Record]) -> Result<(), client::Error> {
+async fn put_batch(cluster: &Dataset, batch: &[&Record]) -> Result<(), client::Error> {
     let client = match &cluster.client {
         Client::Raw(client) => return write_raw(client, Operation::Put, batch).await,
         Client::Txn(client) => client,
@@ -106,14 +94,11 @@ async fn put_batch(cluster: &Cluster, batch: &[&Record]) -> Result<(), client::E
     if batch.iter().any(|record| record.ttl.is_some() || record.expires_at.is_some()) {
         return put_expiring_batch(client, batch, cluster.deadline).await;
     }
-    let mut retries = 0;
-    loop {
+    let write = async || {
         let changes = batch.iter().map(|record| (record.key.clone(), Some(record.value.clone())));
-        match client.write(changes.collect(), TxnOptions::default()).await {
-            Err(error) if error.hint() == Hint::Undetermined && retries < RETRIES_MAX => retries += 1,
-            outcome => return outcome.map(drop),
-        }
-    }
+        client.write(changes.collect(), TxnOptions::default()).await.map(drop)
+    };
+    RETRY.run(write, |error| error.hint() == Hint::Undetermined).await
 }
 
 async fn put_expiring_batch(client: &TxnClient, batch: &[&Record], deadline: Duration) -> Result<(), client::Error> {
@@ -123,40 +108,42 @@ async fn put_expiring_batch(client: &TxnClient, batch: &[&Record], deadline: Dur
         }
         Ok::<_, client::Error>(())
     };
-    client.run_with(run_options(deadline), put_all).await.map(drop)
+    let options = RunOptions {
+        deadline,
+        ..RunOptions::default()
+    };
+    client.run_with(options, put_all).await.map(drop)
 }
 
 /// Limits each attempt to the time for which the lease is known to be valid.
-async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Operation, batch: &[&Record]) -> anyhow::Result<()> {
-    let mut retries = 0;
-    loop {
-        let error = match client {
-            Client::Raw(client) => match timeout(lease.time_left().await?, write_raw(client, operation, batch)).await {
-                Ok(outcome) => return Ok(outcome?),
-                Err(elapsed) => anyhow::Error::new(elapsed),
-            },
-            Client::Txn(client) => {
-                let mut txn = client.begin(TxnOptions::default());
-                // In this order, a pause between the two calls only lowers the limit.
-                let (start_ts, left) = (txn.start_ts().await?, lease.time_left().await?);
-                txn.limit_commit_ts(earliest_ts_after(start_ts, left));
-                for record in batch {
-                    match operation {
-                        Operation::Put => put_record(&mut txn, record).await?,
-                        Operation::Delete => txn.delete(record.key.clone()).await?,
-                    }
-                }
-                match txn.commit().await {
-                    Err(error) if matches!(error.hint(), Hint::Undetermined | Hint::RetryTransaction) => error.into(),
-                    outcome => return Ok(outcome.map(drop)?),
+async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Operation, batch: &[&Record]) -> Result<()> {
+    let write = async || match client {
+        Client::Raw(client) => within_lease(lease, write_raw(client, operation, batch)).await,
+        Client::Txn(client) => {
+            let mut txn = client.begin(TxnOptions::default());
+            // In this order, a pause between the two calls only lowers the limit.
+            let (start_ts, left) = (txn.start_ts().await?, lease.time_left().await?);
+            txn.limit_commit_ts(earliest_ts_after(start_ts, left));
+            for record in batch {
+                match operation {
+                    Operation::Put => put_record(&mut txn, record).await?,
+                    Operation::Delete => txn.delete(record.key.clone()).await?,
                 }
             }
-        };
-        if retries == RETRIES_MAX {
-            return Err(error);
+            Ok(txn.commit().await.map(drop)?)
         }
-        retries += 1;
-    }
+    };
+    let is_transient = |error: &Error| match (client, error) {
+        (Client::Txn(_), Error::Client(error)) => matches!(error.hint(), Hint::Undetermined | Hint::RetryTransaction),
+        _ => matches!(error, Error::WriteTimeout),
+    };
+    RETRY.run(write, is_transient).await
+}
+
+/// Cancels a raw write when the lease may have expired.
+pub(crate) async fn within_lease(lease: &Lease<'_>, write: impl Future<Output = Result<(), client::Error>>) -> Result<()> {
+    let written = runtime::timeout(lease.time_left().await?, write).await;
+    Ok(written.map_err(|_| Error::WriteTimeout)??)
 }
 
 async fn put_record(txn: &mut Transaction, record: &Record) -> Result<(), client::Error> {
@@ -202,7 +189,12 @@ mod tests {
             deadline,
             ..Default::default()
         };
-        let mut cluster = Cluster::connect(&[address.as_str()], options, true).await.expect("connect");
+        let site = crate::Site {
+            endpoints: vec![address],
+            options,
+            timings: base::Timings::DEFAULT,
+        };
+        let mut cluster = Dataset::connect(&site, true).await.expect("connect");
         assert_eq!(cluster.deadline, deadline);
 
         let _stopped = pd.stop().await;
@@ -211,7 +203,7 @@ mod tests {
             ttl: Some(deadline),
             ..Record::new("k".into(), "v".into())
         };
-        let written = timeout(Duration::from_secs(30), put_batch(&cluster, &[&record])).await;
+        let written = runtime::timeout(Duration::from_secs(30), put_batch(&cluster, &[&record])).await;
         assert!(written.expect("the batch has the cluster's deadline").is_err());
     }
 

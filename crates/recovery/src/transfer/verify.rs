@@ -12,9 +12,8 @@ use client::{KeyRange, Ttl};
 use crc::{CRC_64_XZ, Crc, Table};
 use futures::TryStreamExt;
 
-use super::Record;
 use super::source::{RangeProgress, Source};
-use crate::output::Field;
+use super::{Notify, Record, Result};
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
 /// How long a raw key may outlive its copy, because TTLs are rounded to seconds.
@@ -23,12 +22,12 @@ const SOURCE_EXPIRY_SLACK: Duration = Duration::from_secs(2);
 const TARGET_EXPIRY_SLACK: Duration = Duration::from_secs(60);
 const PROGRESS_STEP_BYTES: usize = 1 << 20;
 
-#[derive(Default)]
-pub(super) struct Comparison {
+#[derive(Debug, Default)]
+pub struct Comparison {
     pub source: Digest,
-    target: Digest,
+    pub target: Digest,
     /// Keys that have expired on one side and are about to on the other. The digests exclude them.
-    expired: u64,
+    pub expired: u64,
     pub differences: u64,
     /// Of the differences, the keys that only the target has, and those that have another value or expiry there.
     pub extra: u64,
@@ -36,11 +35,11 @@ pub(super) struct Comparison {
     pub first_difference: Option<(Bytes, &'static str)>,
 }
 
-#[derive(Default)]
-pub(super) struct Digest {
+#[derive(Debug, Default)]
+pub struct Digest {
     pub pairs: u64,
     /// The XOR of each pair's CRC-64, as in `RawChecksum`.
-    checksum: u64,
+    pub checksum: u64,
 }
 
 impl Digest {
@@ -54,17 +53,6 @@ impl Digest {
 }
 
 impl Comparison {
-    pub fn summary(&self) -> Vec<Field> {
-        vec![
-            ("source_pairs", self.source.pairs.into()),
-            ("target_pairs", self.target.pairs.into()),
-            ("source_checksum", format!("{:016x}", self.source.checksum).into()),
-            ("target_checksum", format!("{:016x}", self.target.checksum).into()),
-            ("expired", self.expired.into()),
-            ("differences", self.differences.into()),
-        ]
-    }
-
     /// Records the pair of one key on each side.
     fn add(&mut self, source: Option<&Record>, target: Option<&Record>) {
         source.into_iter().for_each(|pair| self.source.add(pair));
@@ -83,8 +71,13 @@ impl Comparison {
     }
 }
 
-pub(super) async fn compare(source: &Source<'_>, target: &Source<'_>, range: &KeyRange) -> anyhow::Result<Comparison> {
-    let mut progress = RangeProgress::start("verify", source.cluster, range).await?;
+pub(crate) async fn compare(
+    source: &Source<'_>,
+    target: &Source<'_>,
+    range: &KeyRange,
+    notify: Notify<'_>,
+) -> Result<Comparison> {
+    let mut progress = RangeProgress::start("verify", source.cluster, range, notify).await?;
     let (mut source_pairs, mut target_pairs) = (source.scan(range.clone()), target.scan(range.clone()));
     let (mut source_head, mut target_head) = futures::try_join!(source_pairs.try_next(), target_pairs.try_next())?;
     let (mut comparison, mut unreported_bytes) = (Comparison::default(), 0);
@@ -122,7 +115,7 @@ pub(super) async fn compare(source: &Source<'_>, target: &Source<'_>, range: &Ke
 }
 
 /// Returns true if a transactional key has expired by the snapshot of `side`, whose time is cached in `time`.
-async fn has_expired_on(side: &Source<'_>, time: &mut Option<WallTime>, record: &Record) -> anyhow::Result<bool> {
+async fn has_expired_on(side: &Source<'_>, time: &mut Option<WallTime>, record: &Record) -> Result<bool> {
     if !record.expires_at.is_some() {
         return Ok(false);
     }
@@ -133,7 +126,7 @@ async fn has_expired_on(side: &Source<'_>, time: &mut Option<WallTime>, record: 
     Ok(record.expires_at.has_passed(now))
 }
 
-async fn expires_within(side: &Source<'_>, key: &Bytes, slack: Duration) -> anyhow::Result<bool> {
+async fn expires_within(side: &Source<'_>, key: &Bytes, slack: Duration) -> Result<bool> {
     Ok(match side.ttl(key).await? {
         None => true,
         Some(Ttl::Left(ttl)) => ttl <= slack,

@@ -7,7 +7,7 @@ mod csv;
 mod jsonl;
 mod lines;
 
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
@@ -17,7 +17,6 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::ValueEnum;
 use net::limits::KEY_BYTES_MAX;
-use tempfile::NamedTempFile;
 
 use super::Record;
 use crate::text::{Form, excerpt};
@@ -224,13 +223,6 @@ pub(super) fn print(records: &[Record], format: Format, hex: bool) -> String {
         }
     }
     text
-}
-
-/// Creates a temporary file that can be renamed to `path`. Only its owner can read it.
-pub(super) fn create_partial(path: &Path) -> io::Result<NamedTempFile> {
-    let mut prefix = path.file_name().unwrap_or_default().to_owned();
-    prefix.push(".partial-");
-    NamedTempFile::with_prefix_in(prefix, path.parent().unwrap_or(Path::new(".")))
 }
 
 #[cfg(test)]

@@ -144,7 +144,7 @@ fn a_cut_export_never_yields_a_wrong_record() {
 
 #[test]
 fn an_endless_line_is_rejected() {
-    let error = Reader::new(io::repeat(b'x'), ReadOptions::default()).err().unwrap();
+    let error = Reader::new(std::io::repeat(b'x'), ReadOptions::default()).err().unwrap();
     assert_eq!(error.to_string(), "line 1: the line exceeds 96MiB");
 }
 

@@ -70,9 +70,9 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
+    use crate::breaks::Cause;
     use bytes::Bytes;
     use client::ChangeKind;
-    use recovery::breaks::Cause;
 
     use super::*;
 

@@ -4,32 +4,16 @@
 //! same from its source's jobs. A new follower stores its record before it reads. So of two that start at once, at least one sees
 //! the other.
 
-use std::fmt;
-
 use prost::Message;
 use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
 
-use crate::transfer::standby::is_standby;
+use crate::transfer::standby_job::is_standby;
+use crate::transfer::{Error, Result};
 
 const UPSTREAM_MAX: usize = 64;
 
-/// The source follows the target.
-#[derive(Debug)]
-pub(super) struct Cycle;
-
-impl fmt::Display for Cycle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(
-            "the source is itself a standby of this cluster, directly or through others; check that --from names the source, or \
-             run `ferrite ctl promote` there first",
-        )
-    }
-}
-
-impl std::error::Error for Cycle {}
-
 /// Returns the clusters that these jobs of the source follow. Fails if `target` is one of them.
-pub(super) fn upstream<'j>(jobs: impl IntoIterator<Item = &'j Job>, target: &StandbySource) -> Result<Vec<StandbySource>, Cycle> {
+pub(super) fn upstream<'j>(jobs: impl IntoIterator<Item = &'j Job>, target: &StandbySource) -> Result<Vec<StandbySource>> {
     let standbys = jobs.into_iter().filter(|job| is_standby(job));
     let states = standbys.filter_map(|job| StandbyCheckpoint::decode(job.checkpoint.clone()).ok());
     let mut found = Vec::new();
@@ -41,7 +25,7 @@ pub(super) fn upstream<'j>(jobs: impl IntoIterator<Item = &'j Job>, target: &Sta
         found.extend(state.upstream);
     }
     if found.contains(target) {
-        return Err(Cycle);
+        return Err(Error::Cycle);
     }
     found.sort_by_key(|source| (source.cluster_id, source.keyspace_id));
     found.dedup();

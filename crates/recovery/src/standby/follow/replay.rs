@@ -9,22 +9,20 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
 use base::expiry::Expiry;
-use base::{MonoTime, Ts, WallTime};
+use base::{MonoTime, Ts, runtime};
 use client::{Break, Change, ChangeDetails, ChangeKind, KeyRange, Watch};
 use futures::{FutureExt, StreamExt};
-use recovery::breaks::Cause;
-use recovery::follower::{PROGRESS_INTERVAL, Pending};
 
+use super::Session;
 use super::backlog::{Backlog, Event};
-use super::{Follower, Recopy};
-use crate::transfer::Record;
+use crate::breaks::Cause;
+use crate::follower::{PROGRESS_INTERVAL, Pending};
+use crate::standby::source_clock::SourceClock;
+use crate::standby::writes::Writes;
+use crate::standby::{watch, watch_options};
 use crate::transfer::origin::{Snapshot, Survey};
-use crate::transfer::standby::key_set::KeySet;
-use crate::transfer::standby::source_clock::SourceClock;
-use crate::transfer::standby::writes::Writes;
-use crate::transfer::standby::{watch, watch_options};
+use crate::transfer::{Error, KeySet, Notice, Record, Result};
 
 /// A backlog is written in large batches, with a recovery point after at most this many of the feed's.
 const BATCHES_PER_ROUND: usize = 16;
@@ -32,7 +30,7 @@ const BATCHES_PER_ROUND: usize = 16;
 const STALLED_AFTER: Duration = Duration::from_secs(6);
 
 struct Replay<'a> {
-    follower: &'a Follower<'a>,
+    session: &'a Session<'a>,
     feed: Watch,
     backlog: Backlog,
     writes: Writes<'a>,
@@ -55,35 +53,35 @@ struct Replay<'a> {
 
 /// Returns once a request to stop or a switchover is fulfilled. `copied` is the snapshot of which the target has just become a
 /// whole copy.
-pub(super) async fn run(follower: &Follower<'_>, copied: Option<Snapshot>) -> Result<()> {
-    let (route, applied) = (follower.route, Ts(follower.state.borrow().applied_ts));
-    follower.set_phase("follow");
+pub(super) async fn run(session: &Session<'_>, copied: Option<Snapshot>) -> Result<()> {
+    let (route, applied) = (session.route, Ts(session.state.borrow().applied_ts));
+    session.set_phase("follow");
     let mut replay = Replay {
-        follower,
+        session,
         // An earlier run may have written any change until now.
-        earliest: earliest_after(follower, copied).await?,
-        feed: watch(route.from, route.range, watch_options(Some(applied), PROGRESS_INTERVAL)).await?,
+        earliest: earliest_after(session, copied).await?,
+        feed: watch(&route.from, &route.range, watch_options(Some(applied), PROGRESS_INTERVAL)).await?,
         backlog: Backlog::new(applied),
-        writes: Writes::new(route.to, follower.lease),
+        writes: Writes::new(&route.to, session.lease),
         clock: SourceClock::new(route.from.pd()).await?,
         pending: Pending::default(),
         final_ts: None,
         restoring: KeySet::default(),
         stale: KeySet::default(),
         is_recovered: false,
-        source_point: (Ts(0), MonoTime::now()),
+        source_point: (Ts(0), runtime::now()),
         is_announced: false,
     };
-    while !follower.stop.is_reached(follower.source_ts()) {
+    while !session.stop.is_reached(session.source_ts()) {
         let source_point = replay.round().await?;
-        follower.lease.set_retrying(None);
-        if replay.final_ts.is_some_and(|ts| ts <= follower.source_ts()) {
-            eprintln!("the source is fenced for a switchover, and the standby has all its writes");
+        session.lease.set_retrying(None);
+        if replay.final_ts.is_some_and(|ts| ts <= session.source_ts()) {
+            session.notify(Notice::SwitchedOver);
             break;
         }
         if let Some(ts) = source_point
             && replay.settle(ts).await?
-            && follower.stop.is_requested()
+            && session.stop.is_requested()
         {
             break;
         }
@@ -92,29 +90,29 @@ pub(super) async fn run(follower: &Follower<'_>, copied: Option<Snapshot>) -> Re
 }
 
 /// Returns the first timestamp that can be a recovery point after a copy.
-async fn earliest_after(follower: &Follower<'_>, copied: Option<Snapshot>) -> Result<Ts> {
+async fn earliest_after(session: &Session<'_>, copied: Option<Snapshot>) -> Result<Ts> {
     match copied.filter(|snapshot| snapshot.is_recovery_point) {
         Some(snapshot) => Ok(snapshot.ts),
         // A raw scan, or a store of release 0.3.0, may have returned later data.
-        None => Ok(follower.route.from.pd().timestamp().await?),
+        None => Ok(session.route.from.pd().timestamp().await?),
     }
 }
 
 impl Replay<'_> {
     /// Returns the source's own recovery point, if it has one.
     async fn round(&mut self) -> Result<Option<Ts>> {
-        let follower = self.follower;
+        let session = self.session;
         self.fill().await?;
         let read_jobs = async || {
-            let survey = follower.survey().await?;
+            let survey = session.survey().await?;
             let source_point = survey.recovery_point()?;
-            anyhow::Ok((survey, source_point))
+            Ok::<_, Error>((survey, source_point))
         };
-        let (survey, source_point) = follower.wait_for(read_jobs).await?;
-        self.final_ts = survey.final_ts(&follower.state.borrow().id);
+        let (survey, source_point) = session.wait_for(read_jobs).await?;
+        self.final_ts = survey.final_ts(&session.state.borrow().id);
         // A job that was forgotten leaves no record of its end.
-        if survey.is_settled() && follower.was_unsettled.take() {
-            self.earliest = self.earliest.max(follower.route.from.pd().timestamp().await?);
+        if survey.is_settled() && session.was_unsettled.take() {
+            self.earliest = self.earliest.max(session.route.from.pd().timestamp().await?);
         }
         while let Some(event) = self.backlog.pop(source_point.unwrap_or(Ts::MAX)) {
             self.earliest = self.earliest.max(event.ts());
@@ -127,13 +125,13 @@ impl Replay<'_> {
         self.writes.flush().await?;
         self.copy_stale().await?;
         let position = self.backlog.position();
-        follower.update(|state| state.applied_ts = position.0);
-        if let Some(point) = self.pending.confirm(position.min(follower.point_limit())) {
+        session.update(|state| state.applied_ts = position.0);
+        if let Some(point) = self.pending.confirm(position.min(session.point_limit())) {
             self.publish(point).await?;
         }
         let ts = source_point.unwrap_or(position);
         let is_exact = (self.earliest..=position).contains(&ts) && self.restoring.is_empty() && survey.check_since(ts).is_ok();
-        let (from, to) = (follower.route.from.pd(), follower.route.to.pd());
+        let (from, to) = (session.route.from.pd(), session.route.to.pd());
         if is_exact && let Ok((read_ts, target_ts)) = futures::try_join!(from.timestamp(), to.timestamp()) {
             self.pending.push((ts, target_ts, survey.incomplete_keyspaces(ts)), read_ts);
         }
@@ -142,12 +140,12 @@ impl Replay<'_> {
 
     async fn fill(&mut self) -> Result<()> {
         if !self.backlog.is_empty() {
-            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            runtime::sleep(PROGRESS_INTERVAL).await;
             return Ok(());
         }
         let (mut next, mut batches) = (Some(self.feed.next().await), 0);
         while let Some(batch) = next {
-            let batch = batch.context("the feed has ended")??;
+            let batch = batch.ok_or(Error::FeedEnded)??;
             self.backlog.push(batch, self.feed.details(), self.feed.breaks());
             batches += 1;
             next = (batches < BATCHES_PER_ROUND)
@@ -162,10 +160,10 @@ impl Replay<'_> {
         if self.restoring.contains(&key) {
             return Ok(());
         }
-        let expiry = change.expires_at.filter(|_| self.follower.state.borrow().keeps_ttl);
-        let ttl = expiry.map(|expiry| Duration::from_secs(expiry.saturating_sub(WallTime::now().seconds())));
+        let expiry = change.expires_at.filter(|_| self.session.state.borrow().keeps_ttl);
+        let ttl = expiry.map(|expiry| Duration::from_secs(expiry.saturating_sub(runtime::wall().seconds())));
         // A transactional key keeps its exact expiry, even one that has passed, and the source's sweep deletes it.
-        let expires_at = Expiry::from_ms(details.expires_at_ms.filter(|_| self.follower.route.to.is_txn()).unwrap_or(0));
+        let expires_at = Expiry::from_ms(details.expires_at_ms.filter(|_| self.session.route.to.is_txn()).unwrap_or(0));
         if change.kind == ChangeKind::Put && ttl != Some(Duration::ZERO) {
             let record = Record {
                 key,
@@ -180,11 +178,11 @@ impl Replay<'_> {
     }
 
     async fn apply_range(&mut self, change: Change, survey: &Survey) -> Result<()> {
-        let follower = self.follower;
+        let session = self.session;
         // This may be a step of a restore that has recorded no break. Raw writes could not be undone if it never ended.
-        if !follower.route.to.is_txn() && self.restoring.is_empty() && survey.check_since(change.commit_ts).is_err() {
-            follower.wait_for_jobs().await?;
-            return Err(Recopy("the source was restored").into());
+        if !session.route.to.is_txn() && self.restoring.is_empty() && survey.check_since(change.commit_ts).is_err() {
+            session.wait_for_jobs().await?;
+            return Err(Error::Recopy("the source was restored"));
         }
         if change.kind == ChangeKind::DeleteRange {
             self.pending = Pending::default();
@@ -192,11 +190,11 @@ impl Replay<'_> {
         for range in self.restoring.outside(KeyRange::new(&change.key, &change.end_key)) {
             if change.kind == ChangeKind::DeleteRange {
                 self.writes.clear(range).await?;
-            } else if follower.route.to.has_all_keyspaces {
+            } else if session.route.to.has_all_keyspaces {
                 // The later steps of a restore make the time of this one unreadable.
                 self.stale.insert(&range);
             } else {
-                follower
+                session
                     .copy_range(&mut self.writes, change.commit_ts, range, None, |_| {})
                     .await?;
             }
@@ -209,7 +207,7 @@ impl Replay<'_> {
         self.pending = Pending::default();
         let range = KeyRange::new(&found.key, &found.end_key);
         if !found.has_ended {
-            if !self.follower.route.to.has_all_keyspaces {
+            if !self.session.route.to.has_all_keyspaces {
                 self.restoring.insert(&range);
             }
             return;
@@ -224,25 +222,25 @@ impl Replay<'_> {
 
     /// The feed's position is not stored before this has finished, so that an interrupted run gets the breaks again.
     async fn copy_stale(&mut self) -> Result<()> {
-        let (follower, stale) = (self.follower, std::mem::take(&mut self.stale));
+        let (session, stale) = (self.session, std::mem::take(&mut self.stale));
         if stale.is_empty() {
             return Ok(());
         }
         // A recovery may have lost the source's jobs or damaged its standby. A restore ends region by region, so it would be too
         // expensive to list the breaks each time.
         let snapshot = if std::mem::take(&mut self.is_recovered) {
-            follower.wait_for_snapshot().await?
+            session.wait_for_snapshot().await?
         } else {
-            follower.wait_for_jobs().await?
+            session.wait_for_jobs().await?
         };
-        follower.set_phase("copy");
+        session.set_phase("copy");
         for range in stale.ranges() {
-            follower
+            session
                 .copy_range(&mut self.writes, snapshot.ts, range.clone(), None, |_| {})
                 .await?;
         }
-        self.earliest = self.earliest.max(earliest_after(follower, Some(snapshot)).await?);
-        follower.set_phase("follow");
+        self.earliest = self.earliest.max(earliest_after(session, Some(snapshot)).await?);
+        session.set_phase("follow");
         Ok(())
     }
 
@@ -250,21 +248,23 @@ impl Replay<'_> {
     ///
     /// The feed cannot confirm such a point while later changes wait in the backlog, so the source's breaks are listed instead.
     async fn settle(&mut self, ts: Ts) -> Result<bool> {
-        let follower = self.follower;
+        let session = self.session;
         if self.source_point.0 != ts {
-            self.source_point = (ts, MonoTime::now());
+            self.source_point = (ts, runtime::now());
         }
-        if MonoTime::now().since(self.source_point.1) < STALLED_AFTER || self.backlog.position() < ts {
+        if runtime::now().since(self.source_point.1) < STALLED_AFTER || self.backlog.position() < ts {
             return Ok(false);
         }
-        if follower.source_ts() < ts {
+        if session.source_ts() < ts {
             if self.earliest > ts {
-                return Err(Recopy("the source is a standby that has stopped, and this one may be ahead of it").into());
+                return Err(Error::Recopy(
+                    "the source is a standby that has stopped, and this one may be ahead of it",
+                ));
             }
-            if follower.wait_for_snapshot().await?.ts != ts {
+            if session.wait_for_snapshot().await?.ts != ts {
                 return Ok(false);
             }
-            let target_ts = follower.route.to.pd().timestamp().await?;
+            let target_ts = session.route.to.pd().timestamp().await?;
             self.publish((ts, target_ts, Vec::new())).await?;
         }
         Ok(true)
@@ -272,17 +272,15 @@ impl Replay<'_> {
 
     async fn publish(&mut self, (source_ts, target_ts, incomplete): (Ts, Ts, Vec<u32>)) -> Result<()> {
         let time = self.clock.time_of(source_ts).await;
-        let target_ts = if self.follower.route.to.is_txn() { target_ts } else { Ts(0) };
-        self.follower.update(|state| {
+        let target_ts = if self.session.route.to.is_txn() { target_ts } else { Ts(0) };
+        self.session.update(|state| {
             (state.source_ts, state.source_time_ms, state.target_ts) = (source_ts.0, time.0, target_ts.0);
             state.incomplete_keyspaces = incomplete;
         });
         if !std::mem::replace(&mut self.is_announced, true) {
-            self.follower.lease.save().await?;
-            if self.follower.group.is_first(self.follower.route) {
-                eprintln!(
-                    "following the source; run `ferrite ctl switch-over`, or stop this command and run `ferrite ctl promote`"
-                );
+            self.session.lease.save().await?;
+            if self.session.group.is_first(self.session.route) {
+                self.session.notify(Notice::Following);
             }
         }
         Ok(())

@@ -1,22 +1,24 @@
 //! Creates a standby, or resumes one. Nothing is written or fenced before the job has begun.
 
-use anyhow::{Context, Result, bail};
 use backup::Coverage;
 use base::Ts;
 use proto::ferrite_backup::{Job, StandbyCheckpoint};
-use recovery::lease;
 use storage::ApiVersion;
 
-use super::{Follower, Group, tenants};
-use crate::transfer::origin::{Origin, Snapshot, Unready};
+use super::{Group, Session, tenants};
+use crate::lease;
+use crate::standby::losses::Losses;
+use crate::standby::{Route, safe_point_name, source_clock};
+use crate::transfer::checks::check_source;
+use crate::transfer::origin::{Origin, Snapshot};
 use crate::transfer::source::Source;
-use crate::transfer::standby::losses::Losses;
-use crate::transfer::standby::{Route, checkpoint_of, is_standby, safe_point_name, source_clock};
+use crate::transfer::standby_job::{checkpoint_of, is_standby};
+use crate::transfer::{Context, Error, Notice, Result, Unready};
 
 impl Group<'_> {
     /// Checks every route of a whole cluster, so that no follower begins if another one would be rejected.
     pub(super) async fn check_all(&self) -> Result<()> {
-        let (jobs, mut losses) = (lease::list(&self.connections).await?, Losses::default());
+        let (jobs, mut losses) = (lease::list(self.connections).await?, Losses::default());
         let (jobs, mut new) = ([jobs.running, jobs.unfinished].concat(), Vec::new());
         for route in self.routes {
             if successor(route, &jobs).await?.is_none() {
@@ -26,29 +28,29 @@ impl Group<'_> {
         }
         tenants::check_keyspaces(self).await?;
         for route in new {
-            check_no_other_standby(lease::unfinished(&self.connections, std::slice::from_ref(&route.span)).await?)?;
-            if !self.args.yes {
-                losses.count(route, &Source::new(route.from, None).await?).await?;
+            check_no_other_standby(lease::unfinished(self.connections, std::slice::from_ref(&route.span)).await?)?;
+            if !self.options.overwrite {
+                losses
+                    .count(route, &Source::new(&route.from, None).await?, self.notify)
+                    .await?;
             }
         }
-        losses.confirm(false)
+        losses.confirm(false, self.notify)
     }
 
     /// A supervisor may restart this command after a failover. Even --yes must not overwrite the new primary.
-    async fn check_not_promoted(&self, route: &Route<'_>) -> Result<()> {
-        let promotions = lease::promotions(&self.connections, std::slice::from_ref(&route.span)).await?;
+    async fn check_not_promoted(&self, route: &Route) -> Result<()> {
+        let promotions = lease::promotions(self.connections, std::slice::from_ref(&route.span)).await?;
         if let Some(promotion) = promotions.iter().find(|promotion| !is_unrelated(route, promotion)) {
-            bail!(
-                "these keys were promoted, and no longer follow a source; to make them a standby again, run \
-                 `ferrite ctl job remove {} --yes` first",
-                promotion.id
-            );
+            return Err(Error::Promoted {
+                id: promotion.id.clone(),
+            });
         }
         Ok(())
     }
 }
 
-impl Follower<'_> {
+impl Session<'_> {
     pub(super) async fn begin(&self) -> Result<()> {
         let predecessors = self.lease.predecessors().await?;
         let successor = successor(self.route, &predecessors).await?;
@@ -57,7 +59,7 @@ impl Follower<'_> {
         }
         if let Some(resumed) = self.route.find_checkpoint(&predecessors) {
             let since = source_clock::describe(self.route.from.pd(), Ts(resumed.applied_ts)).await;
-            eprintln!("resuming at {since}");
+            self.notify(Notice::Resuming { since });
             self.update(|state| *state = resumed);
         } else {
             check_no_other_standby(predecessors)?;
@@ -68,10 +70,10 @@ impl Follower<'_> {
     }
 
     async fn create(&self, successor: Option<StandbyCheckpoint>) -> Result<()> {
-        let args = self.group.args;
-        let (from, to, range) = (self.route.from, self.route.to, self.route.range);
+        let Group { options, notify, .. } = *self.group;
+        let Route { from, to, range, .. } = self.route;
         Origin::new(to, range).await?.check_no_open_restore().await?;
-        let (mut source, now) = (Source::new(from, args.ttl_policy()).await?, to.pd().timestamp().await?);
+        let (mut source, now) = (Source::new(from, options.ttl).await?, to.pd().timestamp().await?);
         self.update(|state| {
             *state = StandbyCheckpoint {
                 id: now.0.to_string(),
@@ -86,16 +88,17 @@ impl Follower<'_> {
         self.lease.save().await?;
         let check = async {
             source.ts = self.wait_for(async || self.first_snapshot().await).await?.ts;
-            args.check_source(&source, to, range).await?;
+            check_source(&source, to, range, options.allow_empty || options.is_all()).await?;
             let mut losses = Losses::default();
             if successor.is_none() {
-                losses.count(self.route, &source).await?;
+                losses.count(self.route, &source, notify).await?;
             }
-            losses.confirm(args.yes)
+            losses.confirm(options.overwrite, notify)
         };
         tokio::select! {
+            biased;
             checked = Box::pin(check) => checked?,
-            () = self.stop.requested() => bail!("stopped before the standby was created; nothing was changed"),
+            () = self.stop.requested() => return Err(Error::StoppedBeforeStart),
         }
         self.restart_copy().await?;
         let Some(promoted) = successor else { return Ok(()) };
@@ -124,7 +127,7 @@ impl Follower<'_> {
 
 /// Returns true if the route brings one keyspace into a cluster that was promoted as a whole, and not from its old primary. That
 /// must not cost the other keyspaces the protection of the promotion's record.
-fn is_unrelated(route: &Route<'_>, promotion: &Job) -> bool {
+fn is_unrelated(route: &Route, promotion: &Job) -> bool {
     let is_finished = promotion.ended_ms > 0 && promotion.error.is_empty();
     is_finished
         && route.to.keyspace_id.is_some()
@@ -134,14 +137,14 @@ fn is_unrelated(route: &Route<'_>, promotion: &Job) -> bool {
 
 /// Returns the source's promotion if the target's `jobs` show that it has switched over to that source. Following loses nothing
 /// then.
-async fn successor(route: &Route<'_>, jobs: &[Job]) -> Result<Option<StandbyCheckpoint>> {
+async fn successor(route: &Route, jobs: &[Job]) -> Result<Option<StandbyCheckpoint>> {
     let is_own = |job: &&Job| job.is_switched_over() && job.snapshot_ts > 0 && job.spans == std::slice::from_ref(&route.span);
     let Some(job) = jobs.iter().find(is_own) else {
         return Ok(None);
     };
     let (id, survey) = (
         checkpoint_of(job).id,
-        Origin::new(route.from, route.range).await?.survey().await?,
+        Origin::new(&route.from, &route.range).await?.survey().await?,
     );
     Ok(survey
         .promotions()

@@ -1,17 +1,15 @@
-//! Protects the standby in the target: its fence, its GC barrier, and the search for [damage](crate::transfer::standby::damage).
+//! Protects the standby in the target: its fence, its GC barrier, and the search for [damage](crate::transfer::damage).
 
 use std::time::Duration;
 
-use anyhow::Result;
-use base::{MonoTime, Ts};
-use recovery::breaks::{self, Break};
-use recovery::gc_hold::{GcHold, Scope};
+use base::{Ts, runtime};
 
-use super::Follower;
-use crate::transfer::origin::Unready;
-use crate::transfer::standby::damage::{checked_ts, find_damage};
-use crate::transfer::standby::fence::{self, Fence};
-use crate::transfer::standby::{invalidate, safe_point_name};
+use super::Session;
+use crate::breaks::{self, Break};
+use crate::standby::fence::{self, Fence};
+use crate::standby::{invalidate, target_hold};
+use crate::transfer::damage::{checked_ts, find_damage};
+use crate::transfer::{Error, Notice, Result, Unready};
 
 /// The recovery point must outlast any outage. Promoting or forgetting the job releases it.
 const TARGET_HISTORY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -20,36 +18,31 @@ const CHECK_PAUSE_FACTOR: u32 = 100;
 const CHECK_PAUSE_MIN: Duration = Duration::from_secs(5);
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-impl Follower<'_> {
+impl Session<'_> {
     /// Runs before each attempt, while nothing else changes the state.
     pub(super) async fn prepare_target(&self) -> Result<()> {
         self.take_fence().await?;
         if let Some(found) = self.inspect_target().await? {
-            eprintln!(
-                "warning: {} in the target has destroyed the recovery point; copying the differences",
-                found.cause()
-            );
+            self.notify(Notice::Damaged { cause: found.cause() });
             self.update(|state| {
                 state.checked_ts = checked_ts(state).max(found.times().end).0;
-                invalidate(state, self.route.range);
+                invalidate(state, &self.route.range);
             });
         }
         match self.hold_target(true).await {
             // The barrier was released by hand. Following leads to a new point.
-            Err(backup::Error::Collected(_)) => eprintln!(
-                "warning: GC in the target has passed the recovery point; do not promote before the follower has caught up"
-            ),
+            Err(backup::Error::Collected(_)) => self.notify(Notice::PointCollected),
             held => held?,
         }
         Ok(())
     }
 
     /// Returns only if a new attempt is needed.
-    pub(super) async fn keep_checking_target(&self) -> anyhow::Error {
+    pub(super) async fn keep_checking_target(&self) -> Error {
         let mut pause = CHECK_PAUSE_MIN;
         loop {
-            tokio::time::sleep(pause).await;
-            let started = MonoTime::now();
+            runtime::sleep(pause).await;
+            let started = runtime::now();
             if let Err(error) = self.check_target().await {
                 return error;
             }
@@ -59,7 +52,7 @@ impl Follower<'_> {
             {
                 return error;
             }
-            pause = (MonoTime::now().since(started) * CHECK_PAUSE_FACTOR).clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX);
+            pause = (runtime::now().since(started) * CHECK_PAUSE_FACTOR).clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX);
         }
     }
 
@@ -81,9 +74,7 @@ impl Follower<'_> {
             0 => checked_ts(&state),
             point => checked_ts(&state).min(Ts(point)),
         };
-        GcHold::new(self.connections, Scope::Cluster, safe_point_name(&state))
-            .set(ts, TARGET_HISTORY)
-            .await
+        target_hold(self.connections, &state).set(ts, TARGET_HISTORY).await
     }
 
     /// Returns the damage, or records that there is none.
@@ -99,18 +90,18 @@ impl Follower<'_> {
 
     /// Each call has a new owner, so the writes of an abandoned attempt are rejected too.
     async fn take_fence(&self) -> Result<()> {
-        let fence = fence::take_or_share(self.connections, self.route.to, &self.route.span, self.lease).await?;
+        let fence = fence::take_or_share(self.connections, &self.route.to, &self.route.span, self.lease).await?;
         let remedy = match (self.fence.replace(Some(fence)), fence) {
             (Some(earlier), _) if earlier == fence => return Ok(()),
             (None, Fence::Held) => return Ok(()),
             (Some(_), Fence::Held) => {
-                eprintln!("the standby now rejects the writes of other clients");
+                self.notify(Notice::Fenced);
                 return Ok(());
             }
             (_, Fence::Unsupported) => "upgrade the target, and run `ferrite ctl upgrade finish` there",
             (_, Fence::Denied) => "run this command once with the admin role in the target",
         };
-        eprintln!("warning: the standby accepts the writes of other clients, and may lose them; to reject them, {remedy}");
+        self.notify(Notice::Unfenced { remedy });
         Ok(())
     }
 }

@@ -10,9 +10,8 @@ mod changes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
 use backup::policy;
-use base::{MonoTime, Ts};
+use base::{Ts, runtime};
 use client::KeyRange;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::Span;
@@ -20,12 +19,11 @@ use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Enforcement, Policy, SetState};
 use proto::keyspacepb::KeyspaceState;
-use recovery::tenants::{self, Tenants};
-use recovery::{Connections, Selection};
-use tonic::Code;
 
-use super::{Follower, Group};
-use crate::transfer::Cluster;
+use super::{Group, Session};
+use crate::tenants::{self, Tenants};
+use crate::transfer::{Context, Dataset, Error, Notice, Result};
+use crate::{Connections, Selection};
 
 /// The pause between two copies is this multiple of the time that it takes to read the tenants, within the following limits.
 const PAUSE_FACTOR: u32 = 10;
@@ -35,7 +33,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const CHANGES_AT_ONCE: usize = 32;
 
 pub(super) struct Copier<'a> {
-    follower: &'a Follower<'a>,
+    session: &'a Session<'a>,
     source: Connections,
     /// The operator has been warned that the target enforces no grants.
     is_open: bool,
@@ -47,21 +45,21 @@ pub(super) async fn check_keyspaces(group: &Group<'_>) -> Result<()> {
     let source = Tenants::read(&Connections::new(group.routes[0].from.pd()))
         .await?
         .unwrap_or_default();
-    let target = Tenants::read(&group.connections).await?.unwrap_or_default();
+    let target = Tenants::read(group.connections).await?.unwrap_or_default();
     changes::missing_keyspaces(&source.keyspaces, &target.keyspaces).map(drop)
 }
 
-impl Follower<'_> {
+impl Session<'_> {
     /// Makes the first copy of an attempt. Returns `None` if this follower copies no tenants.
     pub(super) async fn copy_tenants(&self) -> Result<Option<Copier<'_>>> {
-        let Group { args, tenants_ts, .. } = self.group;
+        let Group { options, tenants_ts, .. } = self.group;
         if !self.group.is_first(self.route) || tenants_ts.get() == Ts::MAX {
             return Ok(None);
         }
-        if self.origin.is_ferrite() && (args.all || !args.skip_grants) {
+        if self.origin.is_ferrite() && (options.is_all() || !options.skip_grants) {
             let source = Connections::new(self.route.from.pd());
             let mut copier = Copier {
-                follower: self,
+                session: self,
                 source,
                 is_open: false,
                 pause: PAUSE_MIN,
@@ -69,18 +67,10 @@ impl Follower<'_> {
             let Err(error) = copier.copy().await else {
                 return Ok(Some(copier));
             };
-            if args.all
-                || !matches!(
-                    error.downcast_ref(),
-                    Some(backup::Error::Rpc {
-                        code: Code::PermissionDenied,
-                        ..
-                    })
-                )
-            {
+            if options.is_all() || !error.is_denied() {
                 return Err(error);
             }
-            eprintln!("warning: the standby gets no grants or quotas, because that requires the admin role in both clusters");
+            self.notify(Notice::GrantsSkipped);
         }
         tenants_ts.set(Ts::MAX);
         Ok(None)
@@ -100,9 +90,9 @@ impl Follower<'_> {
 
 impl Copier<'_> {
     /// Returns only if a new attempt is needed.
-    pub async fn keep_copying(mut self) -> anyhow::Error {
+    pub async fn keep_copying(mut self) -> Error {
         loop {
-            tokio::time::sleep(self.pause).await;
+            runtime::sleep(self.pause).await;
             if let Err(error) = self.copy().await {
                 return error;
             }
@@ -111,18 +101,18 @@ impl Copier<'_> {
 
     async fn copy(&mut self) -> Result<()> {
         let (
-            Follower {
+            Session {
                 group,
                 route,
                 connections,
                 ..
             },
             now,
-        ) = (self.follower, self.source.timestamp().await?);
+        ) = (self.session, self.source.timestamp().await?);
         // In this order, the follower of the other kind of data cannot have made the target newer than what is read of the source.
-        let started = MonoTime::now();
+        let started = runtime::now();
         let both = Tenants::read(connections).await?.zip(Tenants::read(&self.source).await?);
-        self.pause = (MonoTime::now().since(started) * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.pause = (runtime::now().since(started) * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
         if let Some((target, source)) = both {
             if route.to.has_all_keyspaces {
                 Box::pin(self.copy_keyspaces(&source, &target)).await?;
@@ -132,7 +122,7 @@ impl Copier<'_> {
                 .keyspaces
                 .iter()
                 .find(|keyspace| Some(keyspace.id) == route.from.keyspace_id);
-            if !group.args.skip_grants && own.is_none_or(|keyspace| keyspace.state() != KeyspaceState::Tombstone) {
+            if !group.options.skip_grants && own.is_none_or(|keyspace| keyspace.state() != KeyspaceState::Tombstone) {
                 let copied = Box::pin(self.copy_policy(&source, &target)).await;
                 copied.context("cannot copy the grants and quotas, which --skip-grants leaves out")?;
             }
@@ -144,21 +134,21 @@ impl Copier<'_> {
     /// A removal would destroy history that the recovery point needs, so a removed keyspace is only archived. The feed deletes
     /// its keys, and the promotion removes it.
     async fn copy_keyspaces(&self, source: &Tenants, target: &Tenants) -> Result<()> {
-        let follower = self.follower;
+        let session = self.session;
         let missing = changes::missing_keyspaces(&source.keyspaces, &target.keyspaces)?;
         let removed = source
             .keyspaces
             .iter()
             .filter(|keyspace| keyspace.state() == KeyspaceState::Tombstone);
         let removed = Vec::from_iter(removed.map(|keyspace| keyspace.id));
-        let is_recorded = follower.state.borrow().removed_keyspaces == removed;
+        let is_recorded = session.state.borrow().removed_keyspaces == removed;
         if !is_recorded {
-            follower.update(|state| state.removed_keyspaces = removed);
-            follower.lease.save().await?;
+            session.update(|state| state.removed_keyspaces = removed);
+            session.lease.save().await?;
         }
         for keyspace in missing {
-            follower.lease.check().await?;
-            tenants::create_keyspace(follower.connections, keyspace).await?;
+            session.lease.check().await?;
+            tenants::create_keyspace(session.connections, keyspace).await?;
         }
         self.apply(changes::of_configs(&source.keyspaces, &target.keyspaces)).await?;
         for state in [KeyspaceState::Enabled, KeyspaceState::Disabled, KeyspaceState::Archived] {
@@ -176,7 +166,7 @@ impl Copier<'_> {
 
     async fn copy_policy(&mut self, source: &Tenants, target: &Tenants) -> Result<()> {
         let (
-            Follower {
+            Session {
                 route,
                 group,
                 state,
@@ -184,7 +174,7 @@ impl Copier<'_> {
                 ..
             },
             mut wanted,
-        ) = (self.follower, self.translate(&source.policy, target));
+        ) = (self.session, self.translate(&source.policy, target));
         if !self.copy_enforcement(source.policy.enforcement(), target).await? {
             wanted.grants.clear();
         }
@@ -195,7 +185,7 @@ impl Copier<'_> {
             if source.policy.version == 0 || route.from.keyspace_id.is_some_and(|id| !known.contains(&id)) {
                 return Ok(());
             }
-            if group.args.all {
+            if group.options.is_all() {
                 policy::take_other_keyspaces(&mut current, &known);
             }
         }
@@ -203,7 +193,7 @@ impl Copier<'_> {
             // The source has never had a grant, so it has revoked none.
             current.grants.clear();
         }
-        if group.args.all {
+        if group.options.is_all() {
             return self.apply(changes::of_policy(&wanted, &current, &current)).await;
         }
         let (recorded, id) = (state.borrow().carried.clone(), route.to.pd().cluster_id());
@@ -215,25 +205,25 @@ impl Copier<'_> {
                 .promotions()
                 .any(|promoted| promoted.source_cluster_id == id) =>
             {
-                self.select(&current, route.to)
+                self.select(&current, &route.to)
             }
             None => Policy::default(),
         };
         let changes = changes::of_policy(&wanted, &carried, &current);
         if !changes.is_empty() {
             changes::extend(&mut carried, &wanted);
-            self.follower.update(|state| state.carried = Some(carried));
-            self.follower.lease.save().await?;
+            self.session.update(|state| state.carried = Some(carried));
+            self.session.lease.save().await?;
             self.apply(changes).await?;
         }
-        self.follower.update(|state| state.carried = Some(wanted));
+        self.session.update(|state| state.carried = Some(wanted));
         Ok(())
     }
 
     /// Returns false if the target must get no grant, because the first one would start enforcement.
     async fn copy_enforcement(&mut self, wanted: Enforcement, target: &Tenants) -> Result<bool> {
         let (
-            Follower {
+            Session {
                 route,
                 group,
                 connections,
@@ -241,13 +231,15 @@ impl Copier<'_> {
                 ..
             },
             current,
-        ) = (self.follower, target.policy.enforcement());
-        let may_change = current == Enforcement::Unset || group.args.all;
+        ) = (self.session, target.policy.enforcement());
+        let may_change = current == Enforcement::Unset || group.options.is_all();
         if wanted == current || wanted == Enforcement::Unset || self.is_open {
             return Ok(current != Enforcement::Unset);
         }
         let reason = if may_change {
-            target.reason_to_stay_open(connections, &spans(route.to, route.range)).await?
+            target
+                .reason_to_stay_open(connections, &spans(&route.to, &route.range))
+                .await?
         } else {
             Some("its grants were turned off".to_owned())
         };
@@ -257,7 +249,9 @@ impl Copier<'_> {
             return Ok(true);
         };
         if wanted == Enforcement::On {
-            eprintln!("warning: {}", tenants::open_warning(&reason));
+            self.session.notify(Notice::GrantsNotEnforced {
+                warning: tenants::open_warning(&reason),
+            });
             self.is_open = true;
         }
         Ok(current != Enforcement::Unset)
@@ -265,8 +259,8 @@ impl Copier<'_> {
 
     /// Returns the source's grants and quotas for the followed keys, as the target names them.
     fn translate(&self, source: &Policy, target: &Tenants) -> Policy {
-        let route = self.follower.route;
-        let mut own = self.select(source, route.from);
+        let route = self.session.route;
+        let mut own = self.select(source, &route.from);
         match (route.from.keyspace_id, route.to.keyspace_id) {
             (None, None) => {}
             (Some(_), Some(id)) if target.keyspaces.iter().any(|keyspace| keyspace.id == id) => {
@@ -281,8 +275,8 @@ impl Copier<'_> {
     }
 
     /// Returns the entries that concern only followed keys of `cluster`.
-    fn select(&self, all: &Policy, cluster: &Cluster) -> Policy {
-        let (range, is_whole) = (self.follower.route.range, self.follower.group.args.all);
+    fn select(&self, all: &Policy, cluster: &Dataset) -> Policy {
+        let (range, is_whole) = (&self.session.route.range, self.session.group.options.is_all());
         if cluster.keyspace_id.is_some() && *range != KeyRange::default() {
             return Policy::default();
         }
@@ -294,7 +288,7 @@ impl Copier<'_> {
     }
 
     async fn apply(&self, changes: Vec<Kind>) -> Result<()> {
-        let Follower { connections, lease, .. } = self.follower;
+        let Session { connections, lease, .. } = self.session;
         let applied = stream::iter(changes).map(async |change| {
             lease.check().await?;
             tenants::change(connections, change).await.map(drop)
@@ -304,6 +298,6 @@ impl Copier<'_> {
 }
 
 /// A grant covers both kinds of data.
-fn spans(cluster: &Cluster, range: &KeyRange) -> [Span; 2] {
+fn spans(cluster: &Dataset, range: &KeyRange) -> [Span; 2] {
     [true, false].map(|is_txn| Selection::client_span(cluster.keyspace_id, range, is_txn))
 }

@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use anyhow::{Result, bail};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Grant, GrantList, PatchConfig, Policy, Quota, SetQuota};
 use proto::keyspacepb::KeyspaceMeta;
 use proto::keyspacepb::KeyspaceState::{self, Archived, Enabled};
 
-use crate::transfer::origin::Unready;
+use crate::transfer::{Error, Result, Unready};
 
 /// PD accepts this many in one change.
 const GRANTS_PER_CHANGE: usize = 256;
@@ -34,9 +33,9 @@ pub fn missing_keyspaces<'a>(source: &'a [KeyspaceMeta], target: &[KeyspaceMeta]
                     keyspace.state().as_str_name().to_lowercase()
                 )
             });
-            bail!(Unready(format!(
+            return Err(Error::Unready(Unready(format!(
                 "the source's keyspace {own} conflicts with the target's {other}; start the standby in an empty cluster"
-            )));
+            ))));
         }
     }
     Ok(missing)

@@ -1,0 +1,89 @@
+//! `standby promote`.
+
+use std::io::Write;
+
+use anyhow::{Result, ensure};
+use backup::Coverage;
+use recovery::standby::{Promotion, unlisted};
+
+use super::fields::{key_fields, standby_fields};
+use crate::Args;
+use crate::output::Output;
+use crate::transfer::print_notices;
+
+/// Make a standby a consistent snapshot of its source, and end its job; exit code 1 if there is no standby.
+///
+/// Stop `migrate --follow` first. The source may be unreachable. Without --yes, the command only prints the source's time that
+/// each standby has reached, and the number of keys that it would undo. See docs/operate/standby.md.
+#[derive(Debug, clap::Args)]
+pub struct PromoteArgs {
+    /// Promote only these jobs of `ferrite ctl job` [default: every standby].
+    #[arg(value_name = "JOB")]
+    ids: Vec<String>,
+    /// Promote only the standbys whose jobs were lost with PD. Nothing is undone, so they may hold part of a transaction.
+    #[arg(long, conflicts_with = "ids")]
+    as_is: bool,
+    /// Confirm that the source's later changes are given up.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs) -> Result<bool> {
+    if args.as_is {
+        return promote_as_is(global, out, args.yes).await;
+    }
+    let promotion = Promotion {
+        target: &crate::site(global),
+        ids: &args.ids,
+        notify: &print_notices(),
+    };
+    let mut rows = Vec::new();
+    if args.yes {
+        for (standby, count) in promotion.run().await? {
+            rows.push([standby_fields(&standby), vec![("undone_keys", count.into())]].concat());
+        }
+    } else {
+        for (standby, count) in promotion.preview().await? {
+            rows.push([standby_fields(&standby), vec![("keys_to_undo", count.into())]].concat());
+        }
+    }
+    if rows.is_empty() {
+        eprintln!("this {} has no standby; see `ferrite ctl job`", scope(global));
+        return Ok(false);
+    }
+    out.table(rows)?;
+    out.flush()?;
+    ensure!(
+        args.yes,
+        "nothing was promoted: pass --yes to give up the changes that the source has made after these times"
+    );
+    Ok(true)
+}
+
+async fn promote_as_is(global: &Args, out: &mut Output<impl Write>, is_confirmed: bool) -> Result<bool> {
+    let (cluster, mut rows) = (crate::connect_for_job(global).await?, Vec::new());
+    for span in unlisted::find(&cluster, crate::keyspace_id(global, &cluster).await?).await? {
+        if is_confirmed {
+            unlisted::open(&cluster, &span).await?;
+        }
+        rows.push(key_fields(&Coverage::of(cluster.api(), std::slice::from_ref(&span)), &span));
+    }
+    if rows.is_empty() {
+        eprintln!(
+            "this {} has no standby whose job was lost; see `ferrite ctl job`",
+            scope(global)
+        );
+        return Ok(false);
+    }
+    out.table(rows)?;
+    out.flush()?;
+    ensure!(
+        is_confirmed,
+        "nothing was promoted: pass --yes to accept that these keys may be incomplete, or hold part of a transaction"
+    );
+    Ok(true)
+}
+
+fn scope(global: &Args) -> &'static str {
+    if global.keyspace.is_some() { "keyspace" } else { "cluster" }
+}

@@ -1,0 +1,58 @@
+//! What a migration and a standby check before they write.
+
+use bytes::Bytes;
+use client::KeyRange;
+use futures::TryStreamExt;
+
+use super::source::Source;
+use super::{Context, Dataset, Error, Result, TtlPolicy, api_version};
+use crate::text::excerpt;
+
+/// Fails if both sides are the same, or if the source lacks its keyspace.
+pub(crate) async fn check_pair(from: &Dataset, to: &Dataset, range: &KeyRange) -> Result<()> {
+    // In API V2, only TiDB's transactional keys are outside of keyspaces.
+    let may_be_tidb = from.is_txn() && (to.keyspace_id.is_none() || matches!(range.start.first(), Some(b'm' | b't')));
+    if from.keyspace_id.is_none() && !may_be_tidb {
+        let api = api_version(from.pd()).await?;
+        if api.is_some_and(|api| api == "v2") {
+            return Err(Error::NoSourceKeyspace);
+        }
+    }
+    if (from.pd().cluster_id(), from.keyspace_id) == (to.pd().cluster_id(), to.keyspace_id) {
+        return Err(Error::SameCluster);
+    }
+    Ok(())
+}
+
+/// Checks that the source has data, and that the target can store its TTLs.
+pub(crate) async fn check_source(source: &Source<'_>, to: &Dataset, range: &KeyRange, allow_empty: bool) -> Result<()> {
+    if source.reads_ttl && to.supports_ttl().await? == Some(false) {
+        return Err(Error::NoRawTtl);
+    }
+    if to.is_txn() && source.cluster.supports_txn_ttl().await? && !to.supports_txn_ttl().await? {
+        let mut records = source.scan(range.clone());
+        while let Some(record) = records.try_next().await.context("read the source")? {
+            if record.expires_at.is_some() {
+                return Err(Error::NoTxnTtl {
+                    key: excerpt(&record.key),
+                });
+            }
+        }
+    }
+    if source
+        .scan(range.clone())
+        .try_next()
+        .await
+        .context("read the source")?
+        .is_none()
+        && !allow_empty
+    {
+        return Err(Error::EmptySource);
+    }
+    Ok(())
+}
+
+pub(crate) async fn first_key(target: &Dataset, range: &KeyRange) -> Result<Option<Bytes>> {
+    let mut existing = Source::new(target, Some(TtlPolicy::Drop)).await?.scan(range.clone());
+    Ok(existing.try_next().await.context("read the target")?.map(|record| record.key))
+}

@@ -1,0 +1,270 @@
+//! The errors of transfers and standbys. Some quote the start of a key, so they are not stored in PD as they are.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use backup::Coverage;
+use base::level::LevelError;
+use base::log::chain;
+use bytes::Bytes;
+use client::{AbortKind, WatchError};
+use tonic::Code;
+
+use crate::breaks::Cause;
+use crate::lease::Describe;
+use crate::schedules;
+use crate::text::{excerpt, size};
+
+/// Stands in for an error in a job's record.
+const SEE_OUTPUT: &str = "see the command's output";
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The keys have no valid state now. The text names no key.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unready(pub String);
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Client(#[from] client::Error),
+    #[error(transparent)]
+    Feed(#[from] WatchError),
+    #[error(transparent)]
+    Job(#[from] backup::Error),
+    #[error(transparent)]
+    Level(#[from] LevelError),
+    #[error(transparent)]
+    Schedule(#[from] schedules::Error),
+    #[error(transparent)]
+    Unready(#[from] Unready),
+    /// Names the step that has failed, or the consequence. [`Error::root`] skips it.
+    #[error("{context}")]
+    Step { context: &'static str, source: Box<Error> },
+    #[error("write a batch of {} that starts at key {}", size(*.bytes), excerpt(.key))]
+    Batch { bytes: u64, key: Bytes, source: Box<Error> },
+    #[error("cannot connect to the source; check --from, --from-keyspace and --from-ca-path")]
+    UnreachableSource(#[source] backup::Error),
+    #[error("cannot write the export")]
+    Output(#[source] io::Error),
+    /// A follower must copy all differences, for this reason.
+    #[error("{0}")]
+    Recopy(&'static str),
+
+    // Any transfer.
+    #[error(
+        "not every store reports `storage.enable-ttl` at /config on its status port: pass `--ttl keep` only if it is true, \
+         and `--ttl drop` otherwise"
+    )]
+    UnknownTtlSupport,
+    #[error("{reason}: start over with a new snapshot")]
+    SnapshotCollected { reason: String },
+    #[error("a restore of the target range is unfinished; repeat it, or give it up with `ferrite ctl job remove`")]
+    OpenRestore,
+    #[error("the target has not confirmed a write within the job's lease")]
+    WriteTimeout,
+    #[error("cannot {action} {path}")]
+    CheckpointFile {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
+    #[error("{path} is not a valid checkpoint ({error}): pass another --checkpoint, or delete the file to start over")]
+    InvalidCheckpoint { path: PathBuf, error: serde_json::Error },
+    #[error(
+        "{path} belongs to a migration with other clusters or options: pass another --checkpoint, or delete the file to start \
+         over"
+    )]
+    ForeignCheckpoint { path: PathBuf },
+    #[error("the target range already contains key {key}: pass --yes to overwrite existing keys")]
+    NotEmpty { key: String },
+    #[error("the source uses API V2: name its keyspace with --from-keyspace, because --keyspace names only the target's")]
+    NoSourceKeyspace,
+    #[error("the source supports TTLs, but the target does not: create it with --api-version v1ttl or v2, or pass `--ttl drop`")]
+    NoRawTtl,
+    #[error("key {key} has a TTL, which requires cluster level 4 in the target: run `ferrite ctl upgrade finish` there")]
+    NoTxnTtl { key: String },
+    #[error("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty")]
+    EmptySource,
+    #[error("only API V2 has keyspaces; omit --keyspace")]
+    NoKeyspaces,
+    #[error("the source and the target are the same: --from names the source, and --pd-addr the target")]
+    SameCluster,
+
+    // Standbys.
+    #[error("--all covers every keyspace; omit --keyspace")]
+    AllWithKeyspace,
+    #[error("--all requires a target with the source's --api-version {api}")]
+    OtherApi { api: &'static str },
+    #[error(
+        "the source has TiDB's keys outside of any keyspace, which --all does not copy; run a standby for each keyspace \
+         instead"
+    )]
+    KeysOutsideKeyspaces,
+    #[error("the standby's write fence is incomplete; run this command once with the admin role in the target")]
+    IncompleteFence,
+    #[error("the feed has ended")]
+    FeedEnded,
+    #[error(
+        "the target range already contains key {key}, and following the source deletes {deleted} keys that only the target \
+         has, and overwrites {overwritten} that differ: export what you need, and pass --yes to overwrite or delete existing \
+         keys"
+    )]
+    WouldOverwrite { key: String, deleted: u64, overwritten: u64 },
+    #[error("no standby of this source has a complete copy of exactly these keys; see `ferrite ctl job`")]
+    NothingToCompare,
+    #[error("another command has taken the standby over, so it was not compared; see `ferrite ctl job`")]
+    TakenOverBeforeComparison,
+    #[error("stopped before the data was compared; run `migrate --compare` before you promote")]
+    StoppedBeforeComparison,
+    #[error("the source no longer has the changes")]
+    ChangesCollected,
+    #[error("TiKV's raw data cannot be followed; stop its writers, and migrate without --follow")]
+    RawTikvSource,
+    #[error("stopped before the grants were copied; repeat the command to resume")]
+    StoppedBeforeGrants,
+    #[error(
+        "the source is itself a standby of this cluster, directly or through others; check that --from names the source, or \
+         run `ferrite ctl promote` there first"
+    )]
+    Cycle,
+    #[error(
+        "these keys were promoted, and no longer follow a source; to make them a standby again, run `ferrite ctl job remove \
+         {id} --yes` first"
+    )]
+    Promoted { id: String },
+    #[error("stopped before the standby was created; nothing was changed")]
+    StoppedBeforeStart,
+
+    // Promotions.
+    #[error("a follower has taken the keys over; see `ferrite ctl job`")]
+    TakenOver,
+    #[error("cannot count the keys to undo; check `ferrite ctl status`, or raise --timeout")]
+    CountTimeout,
+    #[error(
+        "a range deletion, an ingestion or a recovery in this cluster has destroyed the standby's recovery point; to use the \
+         keys as they are, run `ferrite ctl job remove`"
+    )]
+    CannotUndo,
+    #[error("clients keep writing to the standby; stop them, and repeat the command")]
+    StillWritten,
+    #[error("the standby of {keys} is still following its source: stop `ferrite ctl migrate --follow` first")]
+    StillFollowing { keys: Coverage },
+    #[error(
+        "this cluster has a standby whose job was lost, so its recovery point is unknown; see `ferrite ctl promote --as-is`, \
+         or copy the source again with `ferrite ctl migrate --follow --yes`"
+    )]
+    JobLost,
+    #[error("there is no standby job {id}; each run of its command has a new id, see `ferrite ctl job`")]
+    NoSuchJob { id: String },
+    #[error("nothing was promoted: this cluster is one standby of all keyspaces; omit --keyspace")]
+    PartOfWhole,
+    #[error("nothing was promoted: standby job {id} is in another keyspace than --keyspace")]
+    OtherKeyspace { id: String },
+    #[error(
+        "schedule {name} keeps the whole cluster a standby; promote all of it, or first run `ferrite ctl backup schedule \
+         remove {name} --yes`"
+    )]
+    Scheduled { name: String },
+    #[error(
+        "the standby of {keys} has no complete copy of its source; let `migrate --follow` catch up, or use the keys as they \
+         are with `ferrite ctl job remove`"
+    )]
+    NoPoint { keys: Coverage },
+    #[error(
+        "{cause} in this cluster has destroyed the recovery point of the standby of {keys}; let `migrate --follow` catch up, \
+         or use the keys as they are with `ferrite ctl job remove`"
+    )]
+    PointDestroyed { cause: Cause, keys: Coverage },
+
+    // Switchovers.
+    #[error(
+        "the switchover is unfinished, and the source may reject writes; repeat the command to finish it, or, if `ferrite ctl \
+         job` shows no promotion here, open the source again with `ferrite ctl job remove` there"
+    )]
+    SwitchoverUnfinished { source: Box<Error> },
+    #[error("another command has ended the standby; see `ferrite ctl job`")]
+    StandbyEnded,
+    #[error("the source's job was removed, so it accepts writes again")]
+    SourceReopened,
+    #[error("a store of the source cannot fence keys")]
+    CannotFence,
+    #[error(
+        "the standby of {keys} has not caught up within {wait:?}; check with `ferrite ctl job` that `migrate --follow` is \
+         running"
+    )]
+    NotCaughtUp { keys: Coverage, wait: Duration },
+    #[error("{kind} job {id} holds some of the keys in the source; finish or remove it there")]
+    SourceBusy { kind: String, id: String },
+}
+
+/// Wraps an error in [`Error::Step`].
+pub(crate) trait Context<T> {
+    fn context(self, context: &'static str) -> Result<T>;
+}
+
+impl<T, E: Into<Error>> Context<T> for Result<T, E> {
+    fn context(self, context: &'static str) -> Result<T> {
+        self.map_err(|error| Error::Step {
+            context,
+            source: Box::new(error.into()),
+        })
+    }
+}
+
+impl Error {
+    pub fn unreachable_source(error: impl Into<backup::Error>) -> Error {
+        Error::UnreachableSource(error.into())
+    }
+
+    /// Returns the error without the layers that only say where it occurred.
+    pub fn root(&self) -> &Error {
+        match self {
+            Error::Step { source, .. } | Error::Batch { source, .. } | Error::SwitchoverUnfinished { source } => source.root(),
+            root => root,
+        }
+    }
+
+    /// Returns true if a break in history has made the snapshot of a read unreadable.
+    pub(crate) fn is_snapshot_broken(&self) -> bool {
+        matches!(self.root(), Error::Client(error) if error.abort_kind() == Some(AbortKind::BrokenHistory))
+    }
+
+    /// Returns true if the caller's role does not allow a job's call.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self.root(), Error::Job(backup::Error::Rpc { code, .. }) if *code == Code::PermissionDenied)
+    }
+
+    /// Describes the error for the record of a job that retries.
+    pub(crate) fn without_keys(&self) -> String {
+        match self.root() {
+            root @ (Error::Client(_) | Error::Feed(_) | Error::Job(_) | Error::Unready(_)) => chain(root).to_string(),
+            _ => SEE_OUTPUT.to_owned(),
+        }
+    }
+}
+
+impl Describe for Error {
+    fn describe(&self) -> String {
+        SEE_OUTPUT.to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_of_a_retrying_follower_has_the_cause_but_no_key() {
+        let message = "disk is full".to_owned();
+        let error = Error::Batch {
+            bytes: 1,
+            key: "secret".into(),
+            source: Box::new(client::Error::Refused { message }.into()),
+        };
+        assert_eq!(error.without_keys(), "store rejected the request: disk is full");
+        assert_eq!(Error::NotEmpty { key: "secret".into() }.without_keys(), SEE_OUTPUT);
+    }
+}

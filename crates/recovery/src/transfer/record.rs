@@ -1,0 +1,76 @@
+//! The pairs that a transfer moves, and their chunks.
+
+use std::time::Duration;
+
+use base::expiry::Expiry;
+use bytes::Bytes;
+use client::ExactEntry;
+
+pub(crate) const CHUNK_BYTES_MAX: usize = 4 << 20;
+pub(crate) const CHUNK_RECORDS_MAX: usize = 16 << 10;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub key: Bytes,
+    pub value: Bytes,
+    /// The remaining time to live, which is never zero.
+    pub ttl: Option<Duration>,
+    /// The expiry of a transactional key that comes from a cluster. A copy gets this one instead of `ttl`.
+    pub expires_at: Expiry,
+}
+
+impl From<ExactEntry> for Record {
+    fn from(exact: ExactEntry) -> Record {
+        Record {
+            expires_at: exact.expires_at_ms.map_or(Expiry::NEVER, Expiry::from_ms),
+            ..Record::new(exact.entry.key, exact.entry.value)
+        }
+    }
+}
+
+impl Record {
+    /// Creates a record that never expires.
+    pub fn new(key: Bytes, value: Bytes) -> Record {
+        Record {
+            key,
+            value,
+            ttl: None,
+            expires_at: Expiry::NEVER,
+        }
+    }
+
+    pub fn size(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
+#[derive(Default)]
+pub struct Chunk {
+    pub records: Vec<Record>,
+    pub bytes: usize,
+}
+
+impl Chunk {
+    pub fn push(&mut self, record: Record) {
+        self.bytes += record.size();
+        self.records.push(record);
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.bytes >= CHUNK_BYTES_MAX || self.records.len() >= CHUNK_RECORDS_MAX
+    }
+}
+
+/// The number of pairs, and the size of their keys and values.
+#[derive(Clone, Copy, Default)]
+pub struct Totals {
+    pub pairs: u64,
+    pub bytes: u64,
+}
+
+impl Totals {
+    pub fn add(&mut self, chunk: &Chunk) {
+        self.pairs += chunk.records.len() as u64;
+        self.bytes += chunk.bytes as u64;
+    }
+}
