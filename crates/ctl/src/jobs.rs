@@ -98,7 +98,9 @@ fn problem_fields(cluster: &Cluster, schedule: &Schedule, problem: &Problem) -> 
         id: schedule.name.clone(),
         kind: problem.task?.name().to_owned(),
         subject: schedule.location().unwrap_or_else(|| spec.place.clone()),
-        spans: vec![Selection::client_span(spec.keyspace_id, &Default::default(), true)],
+        spans: [true, false]
+            .map(|is_txn| Selection::client_span(spec.keyspace_id, &Default::default(), is_txn))
+            .into(),
         started_ms: run.started_ms,
         ended_ms: run.ended_ms,
         error: problem.text.clone(),
@@ -166,7 +168,7 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
         }
         STANDBY => format!("the standby of {keys} can then no longer be promoted, and may keep parts of transactions"),
         RESTORE => format!("the restore job may have written {keys} only in part, and backups would then copy that state"),
-        PROMOTE if jobs.succeeded.contains(job) => format!("`migrate --follow --yes` may then overwrite {keys}"),
+        PROMOTE if jobs.succeeded.contains(job) => format!("`standby follow --yes` may then overwrite {keys}"),
         kind => format!("the {kind} job may have written {keys} only in part"),
     };
     ensure!(yes, "{consequence}: pass --yes to remove the job");
@@ -194,8 +196,19 @@ fn fields(cluster: &Cluster, clock: &ClockMap, state: &str, job: &Job) -> Vec<Fi
         ("percent", job.done.saturating_mul(100).checked_div(job.total).into()),
         ("lag_seconds", lag.map(|lag| lag.as_millis() as f64 / 1000.0).into()),
         ("keys", Coverage::of(cluster.api(), &job.spans).to_string().into()),
+        ("data", data_of(job).into()),
         ("subject", text(&job.subject)),
         ("retrying", text(&job.retrying)),
         ("error", text(&job.error)),
     ]
+}
+
+fn data_of(job: &Job) -> Option<&'static str> {
+    let has = |is_txn| job.spans.iter().any(|span| (span.family() == Family::Txn) == is_txn);
+    match (has(true), has(false)) {
+        (true, true) => Some("all"),
+        (true, false) => Some("txn"),
+        (false, true) => Some("raw"),
+        (false, false) => None,
+    }
 }
