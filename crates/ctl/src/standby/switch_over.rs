@@ -12,8 +12,8 @@ use crate::transfer::{SourceArgs, print_notices};
 
 /// Fence the source, wait for its last write, and promote its standby; exit code 1 if there is no standby.
 ///
-/// Leave `migrate --follow` running: it exits by itself. The source must be a Ferrite cluster. Without --yes, the command only
-/// checks that it can finish. See docs/operate/switch-over.md.
+/// Leave the standby running: it stops by itself. The source must be a Ferrite cluster. Without --yes, the command only checks
+/// that it can finish. It is safe to repeat. See docs/operate/switch-over.md.
 #[derive(Debug, clap::Args)]
 pub struct SwitchOverArgs {
     /// Switch over only these jobs of `ferrite ctl job` [default: every standby of the source].
@@ -49,6 +49,10 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &SwitchOverA
         }
         Switched::Ready(standbys) => (standbys, false),
         Switched::Done(standbys) => (standbys, true),
+        Switched::AlreadyDone(standbys) => {
+            eprintln!("these keys are already switched over");
+            (standbys, true)
+        }
     };
     out.table(standbys.iter().map(standby_fields).collect())?;
     out.flush()?;

@@ -18,15 +18,16 @@ use base::log::chain;
 use base::{ClusterLevel, Ts, runtime};
 use client::KeyRange;
 use futures::future::join_all;
+use pd::role::{Role, Roles};
 use prost::Message;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, STANDBY, SWITCHED_OVER};
+use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, PROMOTE, STANDBY, SWITCHED_OVER};
 
-use super::{Standby, begun_jobs, fence, promote, safe_point_name, whole};
+use super::{Standby, begun_jobs, fence, promote, safe_point_name, target_hold, whole};
 use crate::lease::{self, Lease};
 use crate::tenants::Tenants;
 use crate::transfer::origin::Origin;
-use crate::transfer::standby_job::{checkpoint_of, latest_checkpoint};
+use crate::transfer::standby_job::{checkpoint_of, is_standby, latest_checkpoint};
 use crate::transfer::{Client, Context, Dataset, Error, Notice, Notify, Result, keyspace_id};
 use crate::{Cluster, Selection, Site, breaks};
 
@@ -51,6 +52,8 @@ pub enum Switched {
     /// [`Switchover::check`] has found that these standbys can be switched over.
     Ready(Vec<Standby>),
     Done(Vec<Standby>),
+    /// An earlier run has switched these standbys over.
+    AlreadyDone(Vec<Standby>),
 }
 
 /// A switchover with its connections.
@@ -87,6 +90,18 @@ impl Switchover<'_> {
             source: self.source.connect().await.map_err(Error::unreachable_source)?,
         };
         let keyspace = keyspace_id(self.target, &session.target).await?;
+        let finished = Box::pin(session.find_finished(keyspace)).await?;
+        if !finished.is_empty() {
+            if is_confirmed {
+                // The earlier run may have been killed right after its last promotion.
+                for Standby { span, state, .. } in &finished {
+                    target_hold(&session.target, state).release().await?;
+                    let part = session.connect(span, state).await?;
+                    part.from.gc_hold(safe_point_name(state)).release().await?;
+                }
+            }
+            return Ok(Switched::AlreadyDone(finished));
+        }
         let mut standbys = promote::select(&session.target, self.ids, keyspace, self.notify).await?;
         standbys.retain(|standby| standby.state.source_cluster_id == session.source.id());
         if standbys.is_empty() {
@@ -103,6 +118,37 @@ impl Switchover<'_> {
 }
 
 impl Session<'_> {
+    /// Returns the promoted standbys whose keys the source has handed over. The result is empty while a standby is left.
+    async fn find_finished(&self, keyspace: Option<u32>) -> Result<Vec<Standby>> {
+        let (here, there) = futures::try_join!(begun_jobs(&self.target), lease::list(&self.source))?;
+        let select = |job: &Job| {
+            let standby = Standby::new(&self.target, job.spans.first()?, checkpoint_of(job));
+            let is_selected = keyspace.is_none() || standby.keys.keyspace_id == keyspace;
+            (is_standby(job) && is_selected && standby.state.source_cluster_id == self.source.id()).then_some(standby)
+        };
+        if here.running.iter().chain(&here.unfinished).any(|job| select(job).is_some()) {
+            return Ok(Vec::new());
+        }
+        let roles = Roles::of(&there);
+        let is_handed_over = |standby: &Standby| {
+            let span = Selection::client_span(standby.state.source_keyspace_id, &standby.keys.range, standby.is_txn());
+            // A failover during the switchover may have promoted an earlier point.
+            let has_last_write = |job: &Job| {
+                job.is_switched_over()
+                    && checkpoint_of(job).id == standby.state.id
+                    && (1..=standby.state.source_ts).contains(&job.snapshot_ts)
+            };
+            let mut entries = roles.entries().iter();
+            let follows_target = entries
+                .any(|entry| entry.role == Role::Standby && entry.span == span && entry.primary.cluster_id == self.target.id());
+            follows_target || there.running.iter().chain(&there.unfinished).any(has_last_write)
+        };
+        let promoted = here.succeeded.iter().filter(|job| job.kind == PROMOTE).filter_map(select);
+        let mut finished = Vec::from_iter(promoted.filter(is_handed_over));
+        finished.sort_by_key(|standby| (!standby.is_txn(), standby.span.start.clone()));
+        Ok(finished)
+    }
+
     async fn prepare(&self, standbys: &[Standby]) -> Result<Vec<Part>> {
         self.source
             .level()
