@@ -11,7 +11,7 @@ const WIDTH_MAX: usize = 110;
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[&str])] = &[
     ("Key commands", &["get", "put", "del", "scan", "del-range", "cas", "apply", "txn", "outcome", "lock", "watch", "feed"]),
-    ("Import and migration commands", &["import", "export", "migrate", "switch-over", "promote"]),
+    ("Import and migration commands", &["import", "export", "migrate", "standby"]),
     ("Backup commands", &["backup", "restore", "flashback", "job"]),
     ("Cluster commands", &["status", "store", "member", "safe-to-stop", "upgrade", "gc", "compact"]),
     ("Placement commands", &["region", "rule", "scheduler", "operator", "hot"]),
@@ -63,7 +63,8 @@ mod tests {
     #[test]
     fn every_command_is_in_exactly_one_group() {
         let ctl = ctl();
-        let mut commands = Vec::from_iter(ctl.get_subcommands().map(Command::get_name));
+        let visible = ctl.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut commands = Vec::from_iter(visible.map(Command::get_name));
         let mut grouped = Vec::from_iter(GROUPS.iter().flat_map(|(_, names)| names.iter().copied()));
         commands.sort_unstable();
         grouped.sort_unstable();

@@ -180,7 +180,10 @@ pub enum Command {
     Import(transfer::import::ImportArgs),
     Export(transfer::export::ExportArgs),
     Migrate(transfer::migrate::MigrateArgs),
+    Standby(standby::StandbyArgs),
+    #[command(hide = true)]
     Promote(standby::promote::PromoteArgs),
+    #[command(hide = true)]
     SwitchOver(standby::switch_over::SwitchOverArgs),
     /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
     Status,
@@ -289,6 +292,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Import(import) => return finish(transfer::import::run(&args, &mut out, import).boxed_local().await, out),
         Command::Export(export) => return finish(transfer::export::run(&args, &mut out, export).boxed_local().await, out),
         Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
+        Command::Standby(standby) => return finish(standby::run(&args, &mut out, standby).boxed_local().await, out),
         Command::Promote(promote) => {
             return finish(standby::promote::run(&args, &mut out, promote).boxed_local().await, out);
         }
@@ -342,6 +346,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Import(_)
         | Command::Export(_)
         | Command::Migrate(_)
+        | Command::Standby(_)
         | Command::Promote(_)
         | Command::SwitchOver(_)
         | Command::Backup(_)

@@ -24,13 +24,12 @@ const EXAMPLES: &str = "\
 Examples:
   ferrite ctl backup schedule create nightly --to offsite --every 24h --continuous --keep 14d
   ferrite ctl backup schedule create shop --to offsite --every 1h --keep 2d --keyspace shop
-  ferrite ctl backup schedule create mirror --standby-of east
   ferrite ctl backup schedule windows --keyspace shop
 
-The configuration of `ferrite agent` defines names such as `offsite` and `east`.
+The configuration of `ferrite agent` defines names such as `offsite`.
 See docs/operate/schedule-backups.md.";
 
-/// Have `ferrite agent` take, verify and prune backups, or keep this cluster a standby.
+/// Have `ferrite agent` take, verify and prune backups.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ScheduleArgs {
@@ -97,8 +96,8 @@ struct CreateArgs {
     /// Also write every change to a log, so that any time can be restored.
     #[arg(long)]
     continuous: bool,
-    /// Keep this cluster a standby of a source in the agents' configuration, until `promote`.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["to", "every", "at", "keep", "rate_limit", "continuous"])]
+    /// The released spelling of `standby start`.
+    #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["to", "every", "at", "keep", "rate_limit", "continuous"])]
     standby_of: Option<String>,
 }
 
@@ -154,7 +153,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
             let schedule = find(name)?;
             link.remove(schedule).await?;
             if schedule.spec().is_standby {
-                eprintln!("the cluster stays a standby until `ferrite ctl promote`; see `ferrite ctl job`");
+                eprintln!("the cluster stays a standby until `ferrite ctl standby promote`; see `ferrite ctl job`");
             } else if schedule.spec().is_continuous {
                 eprintln!("raw writes are still journaled; unless something else watches them, run `ferrite ctl feed disable`");
             }
@@ -164,6 +163,22 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
         Action::Agents => show::agents(out, &backups)?,
     }
     Ok(true)
+}
+
+/// Creates the schedule that keeps this cluster a standby of `source`.
+pub async fn create_standby(global: &Args, name: &str, source: &str) -> Result<()> {
+    ensure!(
+        global.keyspace.is_none(),
+        "agents keep only a whole cluster a standby; omit --keyspace, or use `ferrite ctl standby follow`"
+    );
+    check_name("the schedule", name)?;
+    check_name("the source", source).context("pass a name from the agents' configuration, not an address or a file")?;
+    let spec = Spec {
+        place: source.to_owned(),
+        is_standby: true,
+        ..Spec::default()
+    };
+    add(&Link::connect(&crate::site(global)).await?, name, spec).await
 }
 
 fn find<'a>(backups: &'a Backups, name: &str, keyspace: Option<u32>) -> Result<&'a Schedule> {
@@ -192,9 +207,14 @@ async fn create(link: &Link, args: &CreateArgs, keyspace_id: Option<u32>) -> Res
         is_continuous: args.continuous,
         ..Spec::default()
     });
-    link.edit(&args.name, Kind::Create(spec)).await?;
+    add(link, &args.name, spec).await
+}
+
+/// Also warns if no agent can run the schedule.
+async fn add(link: &Link, name: &str, spec: Spec) -> Result<()> {
+    link.edit(name, Kind::Create(spec)).await?;
     let (backups, now_ms) = link.list().await?;
-    for problem in problems(find(&backups, &args.name, None)?, &backups.agents, now_ms) {
+    for problem in problems(find(&backups, name, None)?, &backups.agents, now_ms) {
         eprintln!("warning: {}; see `ferrite ctl status`", problem.text);
     }
     Ok(())

@@ -11,10 +11,10 @@ use crate::Args;
 use crate::output::Output;
 use crate::transfer::print_notices;
 
-/// Make a standby a consistent snapshot of its source, and end its job; exit code 1 if there is no standby.
+/// Fail over: return a standby to its last snapshot of a lost source, and open it for writes; exit code 1 if there is no standby.
 ///
-/// Stop `migrate --follow` first. The source may be unreachable. Without --yes, the command only prints the source's time that
-/// each standby has reached, and the number of keys that it would undo. See docs/operate/standby.md.
+/// Stop `standby follow` first. The source may be unreachable. Without --yes, the command only prints the source's time that
+/// each standby has reached, and the number of keys that it would undo. See docs/operate/fail-over.md.
 #[derive(Debug, clap::Args)]
 pub struct PromoteArgs {
     /// Promote only these jobs of `ferrite ctl job` [default: every standby].

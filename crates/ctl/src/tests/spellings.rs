@@ -157,6 +157,27 @@ fn old_verbs_mean_remove() {
 }
 
 #[test]
+fn standby_commands_keep_their_released_spellings() {
+    for old in ["promote 17 --yes", "switch-over 17 --from h:1 --wait 5s --yes"] {
+        let new = format!("{:?}", must_parse(&format!("standby {old}")));
+        assert!(new.contains(&format!("{:?}", must_parse(old))), "{new}");
+    }
+    must_parse("migrate --from h:1 --all --follow --skip-grants");
+    must_parse("migrate --from h:1 --all --compare");
+    must_parse("backup schedule create mirror --standby-of east");
+}
+
+#[test]
+fn a_source_is_a_profile_or_an_address() {
+    for command in ["migrate", "standby follow", "standby compare", "standby switch-over"] {
+        assert!(parse(command).is_err(), "{command}");
+        for source in ["--from-profile f", "--from h:1", "--from-profile f --from h:1"] {
+            must_parse(&format!("{command} {source}"));
+        }
+    }
+}
+
+#[test]
 fn removal_has_one_verb() {
     for (path, command) in all_commands() {
         let verb = command.get_name().split('-').next().expect("a first part");

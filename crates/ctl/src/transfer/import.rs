@@ -134,7 +134,7 @@ impl Checks {
     fn check(&self, record: &Record) -> anyhow::Result<()> {
         ensure!(
             !self.fenced.contains(&record.key),
-            "the key belongs to a standby; run `ferrite ctl promote` first"
+            "the key belongs to a standby; import into its primary, which `ferrite ctl standby status` names"
         );
         if let (Some(_), Some(error)) = (record.ttl, self.ttl_error) {
             bail!("{error}");

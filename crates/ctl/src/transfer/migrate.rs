@@ -17,35 +17,34 @@ Examples:
   ferrite ctl migrate --from old-pd:2379 --txn
   ferrite ctl migrate --from old-pd:2379 --prefix user:
   ferrite ctl migrate --from old-pd:2379 --from-keyspace shop --keyspace shop
-  ferrite ctl migrate --from old-pd:2379 --txn --follow
-  ferrite ctl migrate --from old-pd:2379 --all --follow";
+  ferrite ctl migrate --from-profile old.profile --profile new.profile --txn";
 
 /// Copy data from a TiKV or Ferrite cluster into this one, then compare them; exit code 1 if they differ.
 ///
 /// Stop the source's writers first, because later writes count as differences. Run the same command again to resume.
-/// With --follow, the writers keep running until you switch over; see docs/operate/standby.md.
+/// To keep the writers running until you switch over, use `ferrite ctl standby`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct MigrateArgs {
     #[command(flatten)]
     selection: Selection,
-    /// After the copy, apply the source's changes until SIGINT or SIGTERM. Then run `promote`.
-    #[arg(long, group = "standby", conflicts_with = "checkpoint")]
+    /// The released spelling of `standby follow`.
+    #[arg(long, hide = true, group = "standby", conflicts_with = "checkpoint")]
     follow: bool,
-    /// Only compare the standby of --follow with its source. It may be running, stopped or promoted.
-    #[arg(long, group = "standby", conflicts_with_all = ["follow", "checkpoint", "yes"])]
+    /// The released spelling of `standby compare`.
+    #[arg(long, hide = true, group = "standby", conflicts_with_all = ["follow", "checkpoint", "yes"])]
     compare: bool,
     /// With --follow or --compare, select a whole Ferrite cluster: the raw and transactional keys of all present and future
     /// keyspaces.
-    #[arg(long, requires = "standby", conflicts_with_all = ["txn", "start", "end", "prefix", "ttl", "from_keyspace"])]
+    #[arg(long, hide = true, requires = "standby", conflicts_with_all = ["txn", "start", "end", "prefix", "ttl", "from_keyspace"])]
     all: bool,
     /// With --follow, do not copy the source's grants and quotas.
-    #[arg(long, requires = "follow")]
+    #[arg(long, hide = true, requires = "follow")]
     skip_grants: bool,
     /// The file that records progress. It is deleted at the end.
     #[arg(long, value_name = "FILE", default_value = "ferrite-migrate.json")]
     checkpoint: PathBuf,
-    /// Copy into a range that is not empty, overwriting keys that exist in both clusters. --follow also deletes the others.
+    /// Copy into a range that is not empty, overwriting keys that exist in both clusters.
     #[arg(long)]
     yes: bool,
     /// Succeed even if the source has no data in the range.
@@ -53,7 +52,7 @@ pub struct MigrateArgs {
     allow_empty: bool,
     #[command(flatten)]
     source: SourceArgs,
-    /// Read this keyspace of an API V2 source [default: API V1].
+    /// Read this keyspace of an API V2 source [default: that of --from-profile, or API V1].
     #[arg(long, value_name = "NAME|ID", help_heading = "Source")]
     from_keyspace: Option<String>,
 }
@@ -78,7 +77,8 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
             overwrite,
             allow_empty,
         };
-        return Box::pin(follow::follow(&source, &target, &options, &args.selection, out)).await;
+        let followed = Box::pin(follow::follow(&source, &target, &options, out)).await;
+        return followed.map_err(|error| args.selection.explain(error));
     }
     let migration = Migration {
         to: &connect(&target, is_txn).await?,
@@ -92,7 +92,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
         },
         notify: &print_notices(),
     };
-    let migrated = migration.run().await.map_err(|error| args.selection.explain(error))?;
+    let migrated = migration.run().await.map_err(|error| args.selection.explain(error.into()))?;
     if let Some((key, difference)) = &migrated.comparison.first_difference {
         let cause = if migrated.resumed {
             "one of them may have changed since the interrupted run; "

@@ -9,8 +9,9 @@ mod replica;
 use std::cell::RefCell;
 use std::path::PathBuf;
 
+use anyhow::Context;
 use base::MonoTime;
-use client::{ClientOptions, KeyRange};
+use client::{ClientOptions, KeyRange, Profile};
 use recovery::Site;
 use recovery::transfer::{Comparison, Dataset, Error, Notice, Record, Totals, TtlPolicy};
 
@@ -21,10 +22,10 @@ use crate::text::Form;
 
 // The flags that select what `export` and `migrate` read.
 #[derive(Debug, clap::Args)]
-pub struct Selection {
+struct Selection {
     /// Read transactional data, from one snapshot [default: raw data].
     #[arg(long)]
-    pub txn: bool,
+    txn: bool,
     #[command(flatten)]
     keys: RangeFlags,
     /// Whether to read the TTL of each raw key [default: keep, if the cluster supports TTLs].
@@ -44,9 +45,12 @@ enum TtlFlag {
 // The flags that name another cluster.
 #[derive(Debug, clap::Args)]
 pub struct SourceArgs {
+    /// A profile with the source's addresses, certificates and keyspace. The other flags override it.
+    #[arg(long, value_name = "FILE", required_unless_present = "from", help_heading = "Source")]
+    from_profile: Option<PathBuf>,
     /// PD addresses of the source, as comma-separated `host:port`.
     #[arg(long, value_name = "ADDR", help_heading = "Source")]
-    from: String,
+    from: Option<String>,
     /// CA certificate of the source (PEM). Enables TLS.
     #[arg(long, value_name = "FILE", help_heading = "Source")]
     from_ca_path: Option<PathBuf>,
@@ -59,7 +63,7 @@ pub struct SourceArgs {
 }
 
 impl Selection {
-    pub fn ttl(&self) -> Option<TtlPolicy> {
+    fn ttl(&self) -> Option<TtlPolicy> {
         self.ttl.map(|flag| match flag {
             TtlFlag::Keep => TtlPolicy::Keep,
             TtlFlag::Drop => TtlPolicy::Drop,
@@ -67,14 +71,14 @@ impl Selection {
     }
 
     /// Suggests the other kind of data if the source is empty.
-    pub fn explain(&self, error: Error) -> anyhow::Error {
-        if matches!(error, Error::EmptySource) {
+    fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+        if matches!(error.downcast_ref(), Some(Error::EmptySource)) {
             self.report_empty();
         }
-        error.into()
+        error
     }
 
-    pub fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
+    fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
         let range = self.keys.range(form)?;
         anyhow::ensure!(
             range.end.is_empty() || range.start < range.end,
@@ -94,11 +98,19 @@ impl Selection {
 
 impl SourceArgs {
     pub fn site(&self, global: &crate::Args, keyspace: Option<&str>) -> anyhow::Result<Site> {
+        let profile = self.from_profile.as_ref().map(Profile::load).transpose();
+        let profile = profile.context("check --from-profile")?;
+        let (profile, addresses) = (profile.as_ref(), self.from.as_ref());
+        let endpoints = addresses.map(|all| all.split(',').map(|address| address.trim().to_owned()).collect());
+        let [ca, certificate, key] = [&self.from_ca_path, &self.from_cert_path, &self.from_key_path]
+            .map(|flag| flag.clone().or_else(|| Some(profile?.path.clone())));
         Ok(Site {
-            endpoints: self.from.split(',').map(|address| address.trim().to_owned()).collect(),
+            endpoints: endpoints
+                .or_else(|| Some(profile?.endpoints.clone()))
+                .expect("clap requires one of them"),
             options: ClientOptions {
-                api: crate::api(keyspace),
-                tls: crate::tls_options(&self.from_ca_path, &self.from_cert_path, &self.from_key_path),
+                api: crate::api(keyspace.or_else(|| profile?.keyspace.as_deref())),
+                tls: crate::tls_options(&ca, &certificate, &key),
                 deadline: global.timeout.0,
                 ..ClientOptions::default()
             },

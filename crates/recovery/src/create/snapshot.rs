@@ -132,7 +132,7 @@ impl<'a> Survey<'a> {
         let parts = cut(header.spans.clone(), &[header, &base.manifest]);
         let is_not_newer = |part: &Span| ts_of(header, part) <= ts_of(&base.manifest, part);
         if header.snapshot_ts <= base.manifest.snapshot_ts || parts.iter().any(is_not_newer) {
-            let reason = "a standby has no newer recovery point; let `migrate --follow` catch up, or take a full backup";
+            let reason = "a standby has no newer recovery point; let it catch up, or take a full backup";
             return Err(bad_base(base, reason));
         }
         let prevents = |found: &&Break| {
@@ -202,7 +202,7 @@ impl<'a> Survey<'a> {
         }
         let points = latest_points(jobs, spans).map_err(|job| {
             Error::Unfinished(format!(
-                "standby job {} has no complete copy of its source yet; let `migrate --follow` catch up, or select other keys",
+                "standby job {} has no complete copy of its source yet; let it catch up, or select other keys",
                 job.id
             ))
         })?;

@@ -45,7 +45,7 @@ pub enum Error {
     Step { context: &'static str, source: Box<Error> },
     #[error("write a batch of {} that starts at key {}", size(*.bytes), excerpt(.key))]
     Batch { bytes: u64, key: Bytes, source: Box<Error> },
-    #[error("cannot connect to the source; check --from, --from-keyspace and --from-ca-path")]
+    #[error("cannot connect to the source; check --from-profile, or --from, --from-keyspace and --from-ca-path")]
     UnreachableSource(#[source] backup::Error),
     #[error("cannot write the export")]
     Output(#[source] io::Error),
@@ -90,16 +90,18 @@ pub enum Error {
     EmptySource,
     #[error("only API V2 has keyspaces; omit --keyspace")]
     NoKeyspaces,
-    #[error("the source and the target are the same: --from names the source, and --pd-addr the target")]
+    #[error(
+        "the source and the target are the same: --from-profile or --from names the source, and --profile or --pd-addr the target"
+    )]
     SameCluster,
 
     // Standbys.
     #[error("--all covers every keyspace; omit --keyspace")]
     AllWithKeyspace,
-    #[error("--all requires a target with the source's --api-version {api}")]
+    #[error("a standby of a whole cluster requires a target with the source's --api-version {api}")]
     OtherApi { api: &'static str },
     #[error(
-        "the source has TiDB's keys outside of any keyspace, which --all does not copy; run a standby for each keyspace \
+        "the source has TiDB's keys outside of any keyspace, which a whole standby omits; run a standby for each keyspace \
          instead"
     )]
     KeysOutsideKeyspaces,
@@ -117,17 +119,17 @@ pub enum Error {
     NothingToCompare,
     #[error("another command has taken the standby over, so it was not compared; see `ferrite ctl job`")]
     TakenOverBeforeComparison,
-    #[error("stopped before the data was compared; run `migrate --compare` before you promote")]
+    #[error("stopped before the data was compared; run `standby compare` before you promote")]
     StoppedBeforeComparison,
     #[error("the source no longer has the changes")]
     ChangesCollected,
-    #[error("TiKV's raw data cannot be followed; stop its writers, and migrate without --follow")]
+    #[error("TiKV's raw data cannot be followed; stop its writers, and use `ferrite ctl migrate`")]
     RawTikvSource,
     #[error("stopped before the grants were copied; repeat the command to resume")]
     StoppedBeforeGrants,
     #[error(
-        "the source is itself a standby of this cluster, directly or through others; check that --from names the source, or \
-         run `ferrite ctl promote` there first"
+        "the source is itself a standby of this cluster, directly or through others; check that the source and the \
+         target are not swapped"
     )]
     Cycle,
     #[error(
@@ -150,11 +152,11 @@ pub enum Error {
     CannotUndo,
     #[error("clients keep writing to the standby; stop them, and repeat the command")]
     StillWritten,
-    #[error("the standby of {keys} is still following its source: stop `ferrite ctl migrate --follow` first")]
+    #[error("the standby of {keys} is still following its source: stop `ferrite ctl standby follow` first")]
     StillFollowing { keys: Coverage },
     #[error(
-        "this cluster has a standby whose job was lost, so its recovery point is unknown; see `ferrite ctl promote --as-is`, \
-         or copy the source again with `ferrite ctl migrate --follow --yes`"
+        "this cluster has a standby whose job was lost, so its recovery point is unknown; see `ferrite ctl standby promote --as-is`, \
+         or copy the source again with `ferrite ctl standby follow --yes`"
     )]
     JobLost,
     #[error("there is no standby job {id}; each run of its command has a new id, see `ferrite ctl job`")]
@@ -169,12 +171,12 @@ pub enum Error {
     )]
     Scheduled { name: String },
     #[error(
-        "the standby of {keys} has no complete copy of its source; let `migrate --follow` catch up, or use the keys as they \
+        "the standby of {keys} has no complete copy of its source; let the standby catch up, or use the keys as they \
          are with `ferrite ctl job remove`"
     )]
     NoPoint { keys: Coverage },
     #[error(
-        "{cause} in this cluster has destroyed the recovery point of the standby of {keys}; let `migrate --follow` catch up, \
+        "{cause} in this cluster has destroyed the recovery point of the standby of {keys}; let the standby catch up, \
          or use the keys as they are with `ferrite ctl job remove`"
     )]
     PointDestroyed { cause: Cause, keys: Coverage },
@@ -191,10 +193,7 @@ pub enum Error {
     SourceReopened,
     #[error("a store of the source cannot fence keys")]
     CannotFence,
-    #[error(
-        "the standby of {keys} has not caught up within {wait:?}; check with `ferrite ctl job` that `migrate --follow` is \
-         running"
-    )]
+    #[error("the standby of {keys} has not caught up within {wait:?}; check `ferrite ctl standby status`")]
     NotCaughtUp { keys: Coverage, wait: Duration },
     #[error("{kind} job {id} holds some of the keys in the source; finish or remove it there")]
     SourceBusy { kind: String, id: String },

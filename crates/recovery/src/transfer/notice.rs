@@ -112,10 +112,7 @@ impl fmt::Display for Notice {
                 "warning: the standby accepts the writes of other clients, and may lose them; to reject them, {remedy}"
             ),
             Notice::SwitchedOver => write!(f, "the source is fenced for a switchover, and the standby has all its writes"),
-            Notice::Following => write!(
-                f,
-                "following the source; run `ferrite ctl switch-over`, or stop this command and run `ferrite ctl promote`"
-            ),
+            Notice::Following => write!(f, "following the source; see `ferrite ctl standby status`"),
             Notice::GrantsSkipped => write!(
                 f,
                 "warning: the standby gets no grants or quotas, because that requires the admin role in both clusters"

@@ -95,7 +95,8 @@ impl Origin {
                 format!("the keys to read are a standby, and {cause} has destroyed its recovery point; let its follower catch up")
             }),
             None => history.fences.first().map(|_| {
-                "the keys to read are a standby whose job was lost; run `ferrite ctl promote --as-is` in its cluster".to_owned()
+                "the keys to read are a standby whose job was lost; run `ferrite ctl standby promote --as-is` in its cluster"
+                    .to_owned()
             }),
         };
         reason.map_or(Ok(snapshot), |reason| Err(Unready(reason).into()))
