@@ -225,7 +225,15 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     wait_until("the standby", async || is_following(&west).await).await;
     let late = create(&east, "late").await;
     late.put_both("key", "last").await;
+    let kinds = column(&west, &["job"], "data");
+    assert!(kinds == ["txn", "raw"] || kinds == ["raw", "txn"], "{kinds:?}");
+    assert_eq!(column(&west, &["standby"], "role"), ["standby"; 2]);
+    must_say(&west, &format!("standby follow {from_east} --prefix a"), 2, "--txn or --raw");
     ctl(&west, &format!("switch-over {from_east} --yes"), 0);
+    let repetition = format!("standby switch-over {from_east} --yes");
+    must_say(&west, &repetition, 0, "already switched over");
+    assert_eq!(column(&west, &["standby"], "role"), ["primary"]);
+    assert_eq!(column(&east, &["standby"], "role"), ["fenced"; 2]);
     assert!(follower.0.wait().unwrap().success());
     must_say(&east, "put --keyspace late key stray", 2, "standby");
     let moved = Clients::of_keyspace(&west, "late").await;
@@ -239,6 +247,7 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     // The old primary has nothing to lose, so it follows without --yes.
     let follower = follow_source(&east, &west, &["--all"]);
     wait_until("the reversed standby", async || is_following(&east).await).await;
+    must_say(&west, &repetition, 0, "already switched over");
     assert_eq!(stop(follower), Some(0));
     moved.put_both("lost", "1").await;
     moved.commit(&[("key", Some("lost"))]).await;
@@ -249,6 +258,9 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
         "nothing was changed",
     );
     ctl(&east, "promote --yes", 0);
+    // Both clusters accept writes now, so no switchover is in effect.
+    must_say(&west, &repetition, 1, "no standby");
+    must_say(&east, &format!("standby switch-over {from_west} --yes"), 1, "no standby");
     // The promotion bars only the old primary from a single keyspace. Another source gets the usual question.
     for (source, expected) in [(&from_west, "were promoted"), (&from_east, "deletes 1 ")] {
         let line = format!("migrate {source} --from-keyspace 0 --keyspace late --txn --follow --allow-empty");

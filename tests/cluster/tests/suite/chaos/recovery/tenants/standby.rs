@@ -152,7 +152,7 @@ impl World {
             follower.may_finish = true;
         }
         let line = format!("switch-over {} --yes", self.primary.as_source());
-        self.execute(On::Spare, &line, Expect::Success, Some("no standby"))?;
+        self.execute(On::Spare, &line, Expect::Success, None)?;
         for tenant in &mut self.tenants {
             tenant.writer.stop();
             check_fenced(&tenant.term.clients).context("the old primary")?;
