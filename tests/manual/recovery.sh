@@ -14,7 +14,7 @@ use_default_keyspace() {
   [[ $API == v2 ]] || return 0
   install_command ferrite <<EOF
 case \$2 in
-  migrate) [[ \$* == *--all* ]] || set -- "\$@" --from-keyspace DEFAULT --keyspace DEFAULT ;;
+  migrate) set -- "\$@" --from-keyspace DEFAULT --keyspace DEFAULT ;;
   get | put | del-range | scan | apply | import | export | flashback | restore) set -- "\$@" --keyspace DEFAULT ;;
 esac
 exec '$(command -v ferrite)' "\$@"
@@ -46,6 +46,29 @@ start_source_and_target() {
   start_node 4
   use_default_keyspace
   ferrite ctl apply put orders/1 paid put orders/2 shipped
+}
+
+# Deploys a cluster with two keys on db-1, from the directory `east`, and adds the empty machine db-4.
+deploy_east() {
+  # shellcheck source=/dev/null
+  source tests/manual/machines.sh
+  add_machine 1
+  add_machine 4
+  use_default_keyspace
+  ferrite bundle create db-1 --dir east --api-version "$API"
+  ssh db-1 ferrite bundle install <east/db-1.bundle
+  retry ferrite ctl apply put orders/1 paid put orders/2 shipped --profile east/admin.profile
+}
+
+# Leaves the clusters of standby.md, with a standby that has caught up.
+deploy_east_and_west() {
+  deploy_east
+  ferrite bundle create db-4 --dir west --standby-of east
+  ssh db-4 ferrite bundle install <west/db-4.bundle
+  ssh db-1 ferrite bundle install <east/db-1.bundle
+  export FERRITE_PROFILE=west/admin.profile
+  retry ferrite ctl standby start primary
+  retry ferrite ctl standby compare --from-profile east/admin.profile
 }
 
 # Starts the cluster of deploy.md with a keyspace, a grant and a key, and waits until every store has that key.
