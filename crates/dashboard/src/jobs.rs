@@ -219,6 +219,7 @@ fn schedule_problems(backups: &Backups, now: WallTime) -> Vec<Problem> {
         );
         for problem in problems(schedule, &backups.agents, now.0) {
             let (condition, action) = match problem.kind {
+                ProblemKind::Moved => (Condition::ClusterMoved, None),
                 ProblemKind::Failed => (
                     Condition::BackupFailed,
                     Some(if schedule.is_paused { &resume } else { &retry }),

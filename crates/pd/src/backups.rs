@@ -111,6 +111,15 @@ pub(crate) fn apply(backups: &mut Backups, change: &Change) -> Result<(), Error>
     Ok(())
 }
 
+/// Pauses the schedules of a cluster that has started at new addresses. The agents and their runs may be those of its original.
+pub(crate) fn on_move(backups: &mut Backups, now_ms: u64) {
+    backups.agents.clear();
+    for schedule in backups.schedules.iter_mut().filter(|schedule| !schedule.is_paused) {
+        edit::set_paused(schedule, true, now_ms);
+        schedule.is_moved = true;
+    }
+}
+
 fn register(backups: &mut Backups, agent: &Agent) -> Result<(), Error> {
     match backups.agents.iter().position(|known| known.id == agent.id) {
         _ if agent.places.is_empty() => backups.agents.retain(|known| known.id != agent.id),

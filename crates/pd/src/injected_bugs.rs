@@ -9,6 +9,8 @@ base::injected_bugs! {
         LeaseIgnored = "pd-lease-ignored",
         /// A restarted member votes immediately, although its previous leader may still have a lease.
         VoteAfterRestart = "pd-vote-after-restart",
+        /// A copy of a cluster at new addresses continues the schedules of its original.
+        MovedClusterKeepsSchedules = "moved-cluster-keeps-schedules",
         /// Ids are issued before their reservation is durable.
         IdsNotReserved = "pd-ids-not-reserved",
         /// A member's removal is acknowledged while the remaining members may still need its vote.

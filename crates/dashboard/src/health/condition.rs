@@ -147,6 +147,9 @@ conditions! {
         "Fix the cause. See `ferrite ctl job`.";
     BackupOverdue: "backup_overdue", Warning, Cluster, "A scheduled backup is overdue",
         "Start an agent, or fix its failures. If the agents are busy, add one or raise --every. See `ferrite ctl backup schedule`.";
+    ClusterMoved: "cluster_moved", Warning, Cluster, "Schedules are paused after a start at new addresses",
+        "If this cluster replaces the one at the old addresses, run `ferrite ctl backup schedule resume --moved`. In a copy, \
+         remove the schedules.";
     AgentMissing: "agent_missing", Warning, Cluster, "No agent can run a backup schedule",
         "Start `ferrite agent` with that name in its configuration. See `ferrite ctl backup schedule agents`.";
     AgentsDisagree: "agents_disagree", Warning, Cluster, "An agent has another location or key for a destination",

@@ -159,7 +159,7 @@ fn health_with(condition: Condition) -> Health {
         CertificateExpiring => report(c).gauges.certificate_expiry = Some(2000),
         CaExpiring => report(c).gauges.ca_expiry = Some(2000),
         NodeUnencrypted => (1..=3).for_each(|id| set_data_key(c, id, (id > 1).then_some("key"))),
-        BackupFailed | BackupOverdue | AgentMissing | AgentsDisagree | AgentsIdle => {
+        BackupFailed | BackupOverdue | ClusterMoved | AgentMissing | AgentsDisagree | AgentsIdle => {
             c.topology.jobs = serde_json::from_value(serde_json::json!({ "backups": [{ "code": condition.code() }] })).unwrap();
         }
         SwitchoverUnfinished | ClusterFenced | KeysFenced | Standby => {

@@ -46,11 +46,11 @@ pub fn apply(backups: &mut Backups, edit: &Edit, now_ms: u64) -> Result<(), Erro
         (Kind::Remove(_), _) => backups.schedules.retain(|schedule| schedule.name != *name),
         (_, None) => return Err(invalid(format!("there is no schedule {name}"))),
         (Kind::Replace(spec), Some(schedule)) => replace(schedule, spec)?,
-        (Kind::SetPaused(is_paused), Some(schedule)) => {
-            schedule.is_paused = *is_paused;
-            if *is_paused {
-                (0..schedule.tasks.len()).for_each(|task| runs::end(schedule, task, Outcome::Stopped, "", now_ms));
-            }
+        (Kind::SetPaused(is_paused), Some(schedule)) => set_paused(schedule, *is_paused, now_ms),
+        (Kind::RunNow(_), Some(schedule)) if schedule.is_moved => {
+            return Err(invalid(format!(
+                "schedule {name} is paused, because the cluster has started at new addresses: see `ferrite ctl status`"
+            )));
         }
         (Kind::RunNow(_), Some(schedule)) if schedule.is_paused => {
             return Err(invalid(format!("schedule {name} is paused: resume it first")));
@@ -63,6 +63,13 @@ pub fn apply(backups: &mut Backups, edit: &Edit, now_ms: u64) -> Result<(), Erro
         }
     }
     Ok(())
+}
+
+pub fn set_paused(schedule: &mut Schedule, is_paused: bool, now_ms: u64) {
+    (schedule.is_paused, schedule.is_moved) = (is_paused, false);
+    if is_paused {
+        (0..schedule.tasks.len()).for_each(|task| runs::end(schedule, task, Outcome::Stopped, "", now_ms));
+    }
 }
 
 fn create(backups: &mut Backups, name: &str, spec: &Spec, now_ms: u64) -> Result<(), Error> {

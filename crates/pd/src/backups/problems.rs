@@ -10,6 +10,8 @@ const FOLLOWER_START_MS_MAX: u64 = 5 * 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProblemKind {
+    /// The schedule waits for the operator to say whether the cluster has moved or is a copy.
+    Moved,
     Failed,
     Overdue,
     NoAgent,
@@ -31,6 +33,7 @@ pub struct Problem<'a> {
 impl ProblemKind {
     pub fn name(self) -> &'static str {
         match self {
+            ProblemKind::Moved => "moved",
             ProblemKind::Failed => "failed",
             ProblemKind::Overdue => "overdue",
             ProblemKind::NoAgent => "no-agent",
@@ -43,6 +46,11 @@ impl ProblemKind {
 pub fn problems<'a>(schedule: &'a Schedule, agents: &[Agent], now_ms: u64) -> Vec<Problem<'a>> {
     let mut found = Vec::new();
     let mut add = |kind, task, run, text| found.push(Problem { kind, task, run, text });
+    if schedule.is_moved {
+        let text = "it is paused, because the cluster has started at new addresses".to_owned();
+        add(ProblemKind::Moved, None, None, text);
+        return found;
+    }
     for run in schedule.tasks.iter().rev().filter_map(|task| task.failure.as_ref()) {
         let extent = if run.outcome() == Outcome::Succeeded { " in part" } else { "" };
         let text = format!(

@@ -1,19 +1,23 @@
 //! Restarts PD from one member: after most members are lost, after all are lost, and after the cluster moved to new addresses.
 
+use std::sync::Arc;
+
 use base::clock_map::{Jump, JumpCause};
 use base::{ClockMap, ClusterId, ClusterLevel, Ts, WallTime};
+use proto::etcdserverpb::PutRequest;
 use proto::ferrite_pd as record;
 use proto::metapb::Region;
 use raftstore::log::LogPosition;
 pub use raftstore::unsafe_recovery::OFFLINE_IDS;
 
-use crate::MemberId;
 use crate::cluster::keyspaces::Keyspaces;
 use crate::cluster::regions::{Directory, KeyRange, RegionInfo};
 use crate::gc::clock::{GAP_MIN_MS, Gaps};
+use crate::injected_bugs::{self, Bug};
 use crate::raft::log::{Error, FOUNDING, Stored, command_of};
 use crate::state::State;
 use crate::tso::{RECOVERY_SKIP_MS, encode_jumps};
+use crate::{MemberId, backups};
 
 /// The number of ids to skip, because lost members may have issued them. It is far more than a cluster uses while a member lags.
 const IDS_SKIPPED: u64 = 1 << 30;
@@ -42,15 +46,31 @@ pub fn alone(stored: &Stored, now: WallTime) -> Result<Option<Stored>, Error> {
 /// The log with which `me` continues as the only member after the whole cluster moved to new addresses. `stored` must be the most
 /// recent log of all voters, and none of them may be running, so no committed entry is lost.
 ///
-/// The data may be a copy of a running cluster. The result therefore has the new id `group`, names no other member, and withholds
-/// the addresses of all stores.
+/// The data may be a copy of a running cluster. The result therefore has the new id `group`, names no other member, withholds
+/// the addresses of all stores, and suspends its backups.
 pub fn moved(stored: &Stored, me: record::Member, group: u64) -> Result<Stored, Error> {
     let mut state = state(stored)?;
     state.members = [(stored.identity.member, me.clone())].into();
     state.unconfirmed_stores = state.stores.keys().copied().collect();
+    if !injected_bugs::on(Bug::MovedClusterKeepsSchedules) {
+        suspend_backups(&mut state);
+    }
     let mut moved = restart_alone(stored, me, &state);
     moved.identity.group = group;
     Ok(moved)
+}
+
+/// Pauses the schedules, and suspends the claims on directories, until the operator confirms the move.
+fn suspend_backups(state: &mut State) {
+    let stopped = state.clock_map.time_of_ms(state.tso_bound_ms);
+    backups::on_move(Arc::make_mut(&mut state.backups), stopped.0);
+    let put = PutRequest {
+        key: proto::identity::MOVED.into(),
+        ..PutRequest::default()
+    };
+    let kind = Some(record::etcd_command::Kind::Put(put));
+    // A full store rejects the marks of all claims too.
+    let _is_full = state.etcd.apply(&record::EtcdCommand { kind });
 }
 
 fn restart_alone(stored: &Stored, me: record::Member, state: &State) -> Stored {
