@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use backup::catalog::pruning_marker;
 use backup::data_file::stored_files;
-use backup::directory::Directory;
+use backup::directory::{Directory, Listing};
+use backup::ownership::{self, Ownership, mark_of};
 use backup::remote::Route;
 use backup::stored::{Backup, is_removed};
 use backup::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
@@ -17,7 +18,7 @@ use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, i
 use base::{ClusterLevel, Ts, runtime};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Format, Manifest, Piece, Span};
+use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Family, Format, Manifest, Piece, Span};
 use storage::ApiVersion;
 use tokio::sync::Notify;
 
@@ -26,6 +27,7 @@ use crate::gc_hold::{GcHold, Scope};
 use crate::kind::{self, Kind};
 use crate::lease::Lease;
 use crate::metadata::Metadata;
+use crate::owner::{Owner, marks};
 use crate::tenants::{self, Tenants};
 use crate::{Cluster, Outcome, Selection, export, history, pools};
 
@@ -33,6 +35,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long GC waits for the repetition of an interrupted backup.
 const GC_HOLD_TTL: Duration = Duration::from_secs(3600);
 const CHECKPOINT_SUFFIX: &str = ".checkpoint";
+const OF_COPY: &str = "it was taken by another copy of this cluster, or before a rollback of its disks";
 const REQUESTS_AT_ONCE: usize = 16;
 /// One command gives up after this many broken snapshots.
 const SNAPSHOTS_MAX: usize = 4;
@@ -62,6 +65,8 @@ struct Job<'a> {
     cluster: &'a Cluster,
     options: &'a CreateOptions,
     directory: Directory,
+    /// Of the directory above, if that had an owner when the job started.
+    owner: Option<Owner<'a>>,
     base: Option<Backup>,
     /// Without pieces.
     header: Manifest,
@@ -77,11 +82,15 @@ struct Job<'a> {
 /// Takes a backup, or finishes the one that was interrupted at the same location.
 pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'_>) -> Result<Outcome> {
     let directory = Directory::open(options.to.clone())?;
-    let files = directory.list().await?.files;
+    let Listing { files, directories, .. } = directory.list().await?;
     if is_finished(&files) {
         return Err(Error::Exists {
             location: options.to.to_string(),
         });
+    }
+    if directories.iter().any(|name| name == ownership::DIRECTORY) && Ownership::read(&directory).await?.term().is_some() {
+        let location = options.to.to_string();
+        return Err(Error::NotForOneBackup { location });
     }
     let mut job = Job::plan(cluster, options, directory).await?;
     let resumed_files = if files.contains_key(STARTED) {
@@ -121,10 +130,14 @@ async fn run_until_readable(
             if let Some(base) = &job.base {
                 survey.check_increment(&job.header, base)?;
             }
+            job.header.lineage = Some(marks::extend_lineage(job.cluster).await?);
         }
         if let Some(base) = &job.base {
             let is_in_doubt = survey.may_have_changed(snapshot::oldest_ts(&base.manifest));
-            job.skips_unchanged = !is_in_doubt && job.cluster.level().await? >= ClusterLevel::V0_6;
+            // A base that the cluster does not remember may be that of a copy. The digests of all keys then decide.
+            let lineage = job.header.lineage.as_ref().zip(mark_of(&base.manifest));
+            let is_own = lineage.is_some_and(|(lineage, mark)| lineage.marks.contains(mark));
+            job.skips_unchanged = is_own && !is_in_doubt && job.cluster.level().await? >= ClusterLevel::V0_6;
         }
         lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
         let reason = if resumed_files.is_some() && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
@@ -224,6 +237,9 @@ impl<'a> Job<'a> {
             if base.manifest.cluster_id != cluster.id() || base.manifest.snapshot_ts >= now.0 {
                 return Err(bad_base(base, "it is a backup of another cluster"));
             }
+            if is_of_copy(cluster, &base.manifest).await? {
+                return Err(bad_base(base, format!("{OF_COPY}; take a full backup")));
+            }
             if !options.selection.is_everything() && spans != base.manifest.spans {
                 return Err(bad_base(base, "it covers other keys"));
             }
@@ -242,7 +258,9 @@ impl<'a> Job<'a> {
         let has_all_keyspaces = cluster.api == ApiVersion::V2 && spans.iter().all(span::is_unbounded);
         let isolates_keyspaces =
             has_all_keyspaces && options.format == Format::Ferrite && cluster.level().await? >= ClusterLevel::V0_5;
+        let owner = Owner::of_parent(cluster, &directory).await?;
         let header = Manifest {
+            branch: owner.as_ref().map_or(0, |owner| owner.branch().0),
             id: random_id(),
             cluster_id: cluster.id(),
             api_version: cluster.api.name().to_owned(),
@@ -259,6 +277,7 @@ impl<'a> Job<'a> {
             cluster,
             options,
             directory,
+            owner,
             base,
             header,
             pieces: Mutex::default(),
@@ -277,6 +296,12 @@ impl<'a> Job<'a> {
         if started.cluster_id != self.header.cluster_id || started.spans != self.header.spans || started.base != self.header.base
         {
             return Err(self.cannot_resume("it has another cluster, key range or base".to_owned()));
+        }
+        if is_of_copy(self.cluster, &started).await? {
+            return Err(self.cannot_resume(OF_COPY.to_owned()));
+        }
+        if started.branch != self.header.branch {
+            return Err(self.cannot_resume("its directory was claimed since it started".to_owned()));
         }
         self.header = started;
         let names = files
@@ -383,6 +408,12 @@ impl<'a> Job<'a> {
                 continue;
             }
             saved += pieces.len();
+            // Raw pieces are newer than the snapshot, so a copy that resumes this backup must not adopt them.
+            if let Some(owner) = &self.owner
+                && pieces.iter().any(|piece| span::of(piece).family() != Family::Txn)
+            {
+                owner.confirm().await?;
+            }
             let name = format!("{}_{}{CHECKPOINT_SUFFIX}", self.header.id, random_id());
             self.directory.create_message(&name, &BackupCheckpoint { pieces }).await?;
         }
@@ -427,7 +458,7 @@ impl<'a> Job<'a> {
         }
         // A log is replayed from `snapshot_ts`, so it cannot continue keys that were read earlier. It requires a `finished_ts`.
         let is_one_snapshot = snapshot::oldest_ts(&self.header).0 == self.header.snapshot_ts;
-        let manifest = Manifest {
+        let mut manifest = Manifest {
             pieces,
             finished_ts: if is_one_snapshot {
                 self.cluster.timestamp().await?.0
@@ -436,6 +467,11 @@ impl<'a> Job<'a> {
             },
             ..header
         };
+        // The directory may have got its owner, or another term, since the job started.
+        if let Some(owner) = Owner::of_parent(self.cluster, &self.directory).await? {
+            owner.confirm().await?;
+            manifest.branch = owner.branch().0;
+        }
         match self.options.format {
             Format::Ferrite => self.directory.create_message(MANIFEST, &manifest).await?,
             Format::Tikv => {
@@ -542,6 +578,12 @@ async fn check_base(base: &Backup, linked: Directory) -> Result<()> {
         Err(error) if error.is_bad_backup() => Err(bad_base(base, format!("{error}; {ADVICE}"))),
         Err(error) => Err(error),
     }
+}
+
+/// Returns true if the cluster would remember `backup` if it had started it, and does not.
+async fn is_of_copy(cluster: &Cluster, backup: &Manifest) -> Result<bool> {
+    let lineage = marks::lineage(cluster).await?;
+    Ok(mark_of(backup).is_some_and(|mark| lineage.lacks(mark)))
 }
 
 fn is_finished(files: &BTreeMap<String, u64>) -> bool {

@@ -10,12 +10,12 @@ mod session;
 mod spans;
 mod standby;
 
+use std::fmt;
 use std::time::Duration;
 
 use backup::{Coverage, Error, Location, Report, Result};
 use base::{Ts, runtime};
 use proto::ferrite_backup::{Family, Job, LogHeader};
-use xxhash_rust::xxh3::xxh3_64;
 
 use self::destination::Destination;
 pub use self::feeds::Feeds;
@@ -23,6 +23,7 @@ use self::session::{Outcome, Session};
 use crate::follower::{RESTART_PAUSE, Stop};
 use crate::lease::Lease;
 use crate::metadata::Metadata;
+use crate::owner::place_of;
 use crate::{Cluster, Kind, Selection};
 
 pub struct FollowOptions {
@@ -83,8 +84,8 @@ pub struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    /// Runs until it is stopped. Once it has started, it fails only if another follower has taken over its log, if credentials
-    /// expire, or if all its transactional keys become a standby.
+    /// Runs until it is stopped. Once it has started, it fails only if another follower or cluster has taken over its log, if
+    /// credentials expire, or if all its transactional keys become a standby.
     pub async fn run(&self) -> Result<Stopped> {
         let destination = Destination::new(self.cluster, &self.options.to, self.header().await?)?;
         let log_id = destination.inspect().await?;
@@ -98,7 +99,7 @@ impl Follower<'_> {
             subject: self.options.to.to_string(),
             spans: destination.header.spans.clone(),
             log_id: log_id.unwrap_or_default(),
-            log_place: self.place(),
+            log_place: place_of(&self.options.to),
             ..Job::default()
         };
         let outcome = Outcome::default();
@@ -144,15 +145,36 @@ impl Follower<'_> {
             spans,
         })
     }
+}
 
-    /// Identifies the location. Two services can have buckets of the same name.
-    fn place(&self) -> u64 {
-        let to = &self.options.to;
-        xxh3_64(format!("{}{to}", to.endpoint()).as_bytes())
+impl fmt::Display for Notice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = match self {
+            Notice::Following { after, is_resumed } => {
+                let verb = if *is_resumed { "resuming" } else { "starting" };
+                format!("{verb} the log at {after}")
+            }
+            Notice::Interrupted(time) => format!(
+                "warning: the cluster no longer has the changes after {time}; the times until the next full backup \
+                 cannot be restored"
+            ),
+            Notice::Restoring => "warning: a restore of followed keys is unfinished; the lag grows until it has ended".to_owned(),
+            Notice::Standby(keys) => {
+                format!("warning: {keys} are a standby, so the log has a gap for them until their promotion")
+            }
+            Notice::Copying(cause) => {
+                format!("warning: copying keys again because of {cause}; `ferrite ctl backup list` shows their gap")
+            }
+            Notice::JobLost => "warning: PD no longer has the record of this job; starting a new job for the same log".to_owned(),
+            Notice::TakingBase(location) => format!("taking a full backup in {location}"),
+            Notice::Restorable(time) => format!("the times after {time} can be restored"),
+            Notice::Retrying(error) => format!("warning: will retry: {}", base::log::chain(error)),
+        };
+        f.write_str(&backup::redact_urls(&text))
     }
 }
 
 /// Returns true if no retry can succeed.
 fn is_final(error: &Error) -> bool {
-    matches!(error, Error::Busy { .. } | Error::Standby) || error.has_expired_credentials()
+    matches!(error, Error::Busy { .. } | Error::NotOwner { .. } | Error::Standby) || error.has_expired_credentials()
 }

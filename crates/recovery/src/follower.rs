@@ -14,6 +14,8 @@ pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 pub const RESTART_PAUSE: Duration = Duration::from_secs(2);
 /// How long a follower tries to catch up after a request to stop.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// What has been received must reach the log even if the cluster is lost, so PD is not awaited for long.
+pub(crate) const PD_TIMEOUT: Duration = Duration::from_secs(2);
 const PENDING_MAX: usize = 1024;
 
 /// Recovery points that may still turn out to be incomplete.

@@ -7,5 +7,7 @@ base::injected_bugs! {
         RestoreForgetsRevocations = "restore-forgets-revocations",
         /// A standby accepts the certificates that its primary has revoked.
         StandbyForgetsRevocations = "standby-forgets-revocations",
+        /// A copy of a cluster writes to the directory of its original.
+        OwnerIsNotChecked = "owner-is-not-checked",
     }
 }

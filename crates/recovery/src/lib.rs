@@ -16,6 +16,7 @@ mod layout;
 pub mod lease;
 mod metadata;
 pub mod point_in_time;
+pub mod owner;
 mod pools;
 mod restore;
 mod rules;

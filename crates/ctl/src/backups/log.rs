@@ -9,7 +9,7 @@ use backup::log::{Interval, LogSummary, Target};
 use backup::{Coverage, Location};
 use base::{Span, Ts};
 use recovery::follower::Stop;
-use recovery::{Feeds, FollowOptions, Follower, Kind, Notice};
+use recovery::{Feeds, FollowOptions, Follower, Kind};
 
 use super::{SelectionArgs, bytes, parse_rate, progress_bars};
 use crate::backup_key::KeyArgs;
@@ -73,7 +73,7 @@ pub async fn follow(global: &Args, out: &mut Output<impl Write>, args: &FollowAr
         feeds: &Feeds::connect(&cluster, &endpoints(global), options(global)).await?,
         options: &follow,
         stop: &Stop::default(),
-        notify: &print_notice,
+        notify: &|notice| eprintln!("{notice}"),
         report: &progress_bars(),
     };
     let stopped = stop_at_signal(follower.stop, async { Ok(follower.run().await?) }).await?;
@@ -157,26 +157,4 @@ pub fn describe_verified(out: &Output<impl Write>, location: &Location, summary:
         ("stored_bytes", bytes(out, summary.totals.stored_bytes)),
         ("holes", summary.holes.len().into()),
     ]
-}
-
-fn print_notice(notice: Notice) {
-    let text = match notice {
-        Notice::Following { after, is_resumed } => {
-            let verb = if is_resumed { "resuming" } else { "starting" };
-            format!("{verb} the log at {after}")
-        }
-        Notice::Interrupted(time) => format!(
-            "warning: the cluster no longer has the changes after {time}; the times until the next full backup cannot be restored"
-        ),
-        Notice::Restoring => "warning: a restore of followed keys is unfinished; the lag grows until it has ended".to_owned(),
-        Notice::Standby(keys) => format!("warning: {keys} are a standby, so the log has a gap for them until their promotion"),
-        Notice::Copying(cause) => {
-            format!("warning: copying keys again because of {cause}; `ferrite ctl backup list` shows their gap")
-        }
-        Notice::JobLost => "warning: PD no longer has the record of this job; starting a new job for the same log".to_owned(),
-        Notice::TakingBase(location) => format!("taking a full backup in {location}"),
-        Notice::Restorable(time) => format!("the times after {time} can be restored"),
-        Notice::Retrying(error) => format!("warning: will retry: {}", base::log::chain(&error)),
-    };
-    eprintln!("{}", backup::redact_urls(&text));
 }

@@ -2,10 +2,10 @@
 //! grants current.
 
 use std::cell::{Cell, RefCell};
-use std::time::Duration;
 
 use backup::directory::Directory;
 use backup::log::{self, Log, Track, clock, newest};
+use backup::ownership::Branch;
 use backup::summary::{BR_INDEX, MANIFEST, STARTED};
 use backup::{Coverage, Error, Location, Result, policy, random_id};
 use base::{ClockMap, Ts, runtime};
@@ -15,10 +15,9 @@ use proto::keyspacepb::KeyspaceMeta;
 use tokio::sync::Semaphore;
 
 use crate::Cluster;
+use crate::follower::PD_TIMEOUT;
+use crate::owner::Owner;
 use crate::tenants::Tenants;
-
-/// What has been received must reach the log even if the cluster is lost, so PD is not awaited for long.
-pub const PD_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Destination<'a> {
     cluster: &'a Cluster,
@@ -27,6 +26,7 @@ pub struct Destination<'a> {
     /// The directory of the log.
     directory: Directory,
     pub header: LogHeader,
+    branch: Cell<Branch>,
     clock: RefCell<ClockMap>,
     is_clock_stored: Cell<bool>,
     /// One permit, so that the newest file has the newest jumps.
@@ -44,6 +44,7 @@ impl<'a> Destination<'a> {
             directory: parent.join(log::DIRECTORY)?,
             parent,
             header,
+            branch: Cell::default(),
             clock: RefCell::default(),
             is_clock_stored: Cell::new(false),
             clock_writer: Semaphore::new(1),
@@ -68,19 +69,23 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// Creates what the log lacks of its header, its clock and its identity, in that order. Returns its ID.
-    pub async fn prepare(&self) -> Result<String> {
+    /// Creates what the log lacks of its header, its owner, its clock and its identity, in that order. Returns its ID.
+    pub async fn prepare(&self) -> Result<(String, Owner<'a>)> {
         let directory = &self.directory;
         if !directory.exists(log::HEADER).await? {
+            Owner::open(self.cluster, &self.parent).await?;
             directory.create_message(log::HEADER, &self.header).await?;
         }
         self.check_header().await?;
         let (_, marker) = directory.read(log::HEADER).await?;
         self.cluster.check_access(&directory.location, &marker).await?;
+        let owner = Owner::open(self.cluster, &self.parent).await?;
+        owner.confirm().await?;
+        self.branch.set(owner.branch());
 
         self.tenants.take();
         let has_identity = directory.exists(log::IDENTITY).await?;
-        match clock::read(directory).await {
+        match clock::read(directory, owner.term()).await {
             Ok(stored) => {
                 self.clock.replace(stored);
                 self.is_clock_stored.set(has_identity);
@@ -99,7 +104,7 @@ impl<'a> Destination<'a> {
                 created => created?,
             }
         }
-        log::read_id(directory).await
+        Ok((log::read_id(directory).await?, owner))
     }
 
     pub async fn open(&self) -> Result<Log> {
@@ -150,12 +155,13 @@ impl<'a> Destination<'a> {
         let record = tenants.into_record(&self.header.spans);
         let is_current = self.tenants.borrow().as_ref() == Some(&record);
         if !is_current {
-            let previous = match newest::read(&self.directory, log::TENANTS).await {
+            let prefix = self.branch.get().prefix(log::TENANTS);
+            let previous = match newest::read(&self.directory, &prefix).await {
                 Err(error) if error.is_bad_backup() => None,
                 read => read?,
             };
             let merged = policy::inherit(record.clone(), previous.unwrap_or_default());
-            newest::write(&self.directory, log::TENANTS, &merged, now).await?;
+            newest::write(&self.directory, &prefix, &merged, now).await?;
             self.tenants.replace(Some(record.clone()));
         }
         Ok(Some(record.keyspaces))
@@ -175,7 +181,8 @@ impl<'a> Destination<'a> {
         let merged = clock::merge(&self.clock.borrow(), of_pd);
         let is_current = self.is_clock_stored.get() && merged == *self.clock.borrow();
         if !is_current {
-            clock::write(&self.directory, &merged, self.cluster.pd().timestamp().await?).await?;
+            let now = self.cluster.pd().timestamp().await?;
+            clock::write(&self.directory, self.branch.get(), &merged, now).await?;
             self.clock.replace(merged);
             self.is_clock_stored.set(true);
         }

@@ -1,5 +1,6 @@
 //! [`Recorder`]: writes one feed to one track of the log.
 
+mod fallback;
 mod ranges;
 
 use std::cell::Cell;
@@ -9,20 +10,21 @@ use backup::blocking::unblock;
 use backup::log::Track;
 use backup::log::changes::{self, Change};
 use backup::log::name::{self, SegmentKind, SegmentName};
-use backup::{Coverage, Error, Result, invariants, random_id};
+use backup::{Coverage, Error, Result, invariants};
 use base::{Ts, runtime};
 use client::{ChangeBatch, ChangeDetails, ChangeKind, Watch, WatchError};
 use futures::StreamExt;
 use proto::ferrite_backup::{Family, LogSegment, Span};
 use proto::keyspacepb::KeyspaceMeta;
 
+use self::fallback::Fallback;
 use self::ranges::{Bridge, Recopy};
-use super::destination::PD_TIMEOUT;
 use super::session::Session;
 use super::spans::SpanSet;
 use super::{Notice, feeds, standby};
 use crate::breaks::Cause;
-use crate::follower::Pending;
+use crate::follower::{PD_TIMEOUT, Pending};
+use crate::owner::{Owner, Ticket};
 
 /// Buffered changes are written to a file at this size.
 const FILE_BYTES: usize = 32 << 20;
@@ -51,6 +53,7 @@ pub struct Position {
 
 pub(super) struct Recorder<'a> {
     session: &'a Session<'a>,
+    owner: &'a Owner<'a>,
     track: &'a Track,
     position: &'a Cell<Position>,
     watch: Watch,
@@ -81,6 +84,9 @@ pub(super) struct Recorder<'a> {
     id: String,
     buffer: Vec<Change>,
     buffer_bytes: usize,
+    fallback: Option<Fallback>,
+    /// The ticket of the previous fallback, which PD can forget.
+    spent: Option<Ticket>,
     /// The last segment and its change files.
     end_files: Vec<String>,
     /// The last segment, if it is idle.
@@ -92,6 +98,7 @@ impl<'a> Recorder<'a> {
     /// Continues after `last`, or else starts at the current time.
     pub async fn start(
         session: &'a Session<'a>,
+        owner: &'a Owner<'a>,
         track: &'a Track,
         last: Option<&SegmentName>,
         position: &'a Cell<Position>,
@@ -121,6 +128,7 @@ impl<'a> Recorder<'a> {
         let end = track.last().map(|last| last.to);
         let mut recorder = Recorder {
             session,
+            owner,
             track,
             position,
             watch,
@@ -138,16 +146,18 @@ impl<'a> Recorder<'a> {
             owed: Vec::new(),
             announced: None,
             segment: LogSegment::default(),
-            id: random_id(),
+            id: owner.branch().segment_id(),
             buffer: Vec::new(),
             buffer_bytes: 0,
+            fallback: None,
+            spent: None,
             end_files: last.map(SegmentName::all_files).unwrap_or_default(),
             idle: None,
             keyspaces: Vec::new(),
         };
         recorder.add_standbys(found.active);
         if last.is_none() {
-            recorder.write_segment().await?;
+            recorder.end_segment().await?;
         }
         Ok(recorder)
     }
@@ -172,6 +182,7 @@ impl<'a> Recorder<'a> {
         let (session, now) = (self.session, runtime::now());
         let interval = session.follower.options.interval;
         let (mut due, mut standby_due, mut end_due) = (now + interval, now, now + END_CHECK_INTERVAL);
+        let mut fallback_due = now;
         while !session.is_done() {
             let wait = due.since(runtime::now()).max(interval / 10).min(END_CHECK_INTERVAL);
             if let Ok(batch) = runtime::timeout(wait, self.watch.next()).await {
@@ -183,6 +194,9 @@ impl<'a> Recorder<'a> {
             if runtime::now() >= standby_due && self.checked < self.checkpoint {
                 self.check_standby().await?;
                 standby_due = runtime::now() + STANDBY_CHECK_INTERVAL;
+            }
+            if runtime::now() >= fallback_due && self.try_renew_fallback().await {
+                fallback_due = runtime::now() + fallback::INTERVAL;
             }
             if runtime::now() >= end_due {
                 session.destination.confirm_files(self.track, &self.end_files).await?;
@@ -313,7 +327,7 @@ impl<'a> Recorder<'a> {
         }
         self.note_standbys();
         self.note_restores();
-        self.write_segment().await?;
+        self.end_segment().await?;
         Ok(true)
     }
 
@@ -332,11 +346,12 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    /// Ends the segment at the checkpoint. Its own file is written last, so a crash leaves only unused data.
-    async fn write_segment(&mut self) -> Result<()> {
+    /// The segment's own file is written last, so a crash leaves only unused data.
+    async fn write_segment(&mut self, ticket: Ticket) -> Result<()> {
         let (destination, track) = (self.session.destination, self.track);
         destination.confirm_header().await?;
         destination.confirm_files(track, &self.end_files).await?;
+        self.owner.redeem(ticket).await?;
         self.write_changes().await?;
         let (clock, keyspaces) = tokio::join!(destination.update_clock(), destination.update_tenants());
         clock?;
@@ -388,7 +403,7 @@ impl<'a> Recorder<'a> {
             from: replaced.as_ref().map_or(position.written, |idle| idle.from),
             to: self.checkpoint,
             confirmed: self.confirmed.min(self.checked),
-            id: std::mem::replace(&mut self.id, random_id()),
+            id: std::mem::replace(&mut self.id, self.owner.branch().segment_id()),
             files: segment.changes.len() as u32,
             kind,
         };

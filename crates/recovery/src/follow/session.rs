@@ -15,6 +15,7 @@ use super::{Follower, Notice, is_final, standby};
 use crate::follower::RESTART_PAUSE;
 use crate::gc_hold::{GcHold, Scope};
 use crate::lease::{Describe, Lease};
+use crate::owner::{Owner, place_of};
 
 const BARRIER_INTERVAL: Duration = Duration::from_secs(10);
 /// How long GC waits for a log that has disappeared, in case its file system is mounted again.
@@ -63,7 +64,7 @@ impl<'a> Session<'a> {
             destination,
             lease,
             outcome,
-            barrier: format!("backup-log-{:016x}", follower.place()),
+            barrier: format!("backup-log-{:016x}", place_of(&follower.options.to)),
             has_begun: Cell::new(false),
             log_id: RefCell::default(),
             lost_log: RefCell::default(),
@@ -96,11 +97,12 @@ impl<'a> Session<'a> {
     }
 
     async fn attempt(&self) -> Result<()> {
-        self.switch_to(self.destination.prepare().await?).await?;
+        let (id, owner) = self.destination.prepare().await?;
+        self.switch_to(id).await?;
         self.positions.iter().for_each(|position| position.set(Position::default()));
         loop {
             let log = self.destination.open().await?;
-            let started = self.start(&log).await;
+            let started = self.start(&log, &owner).await;
             if started.is_err() && !self.has_begun.get() && log.tracks.iter().all(|track| track.segments.is_empty()) {
                 // There is nothing to resume, and no job record would point to the barrier.
                 GcHold::new(self.follower.cluster, Scope::Cluster, &self.barrier)
@@ -145,7 +147,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    async fn start<'s>(&'s self, log: &'s Log) -> Result<Vec<Recorder<'s>>> {
+    async fn start<'s>(&'s self, log: &'s Log, owner: &'s Owner<'s>) -> Result<Vec<Recorder<'s>>> {
         let (Follower { cluster, notify, .. }, destination) = (self.follower, self.destination);
         let (now, ends) = (cluster.pd().timestamp().await?, self.resume_points(log).await?);
         let oldest = ends.iter().flatten().map(|last| last.to).min();
@@ -161,7 +163,7 @@ impl<'a> Session<'a> {
             .await?;
         let mut recorders = Vec::new();
         for ((track, last), position) in log.tracks.iter().zip(ends).zip(&self.positions) {
-            recorders.push(Recorder::start(self, track, last, position).await?);
+            recorders.push(Recorder::start(self, owner, track, last, position).await?);
             if let (None, Some(abandoned)) = (last, track.last()) {
                 notify(Notice::Interrupted(destination.time(abandoned.to)));
             }
