@@ -216,14 +216,6 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
     }
 }
 
-/// Runs `backup follow` for a schedule, which records the failures itself.
-pub async fn follow_for_schedule(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
-    let Action::Follow(args) = &args.action else {
-        unreachable!("the command is `backup follow`")
-    };
-    Box::pin(log::follow(global, out, args)).await
-}
-
 pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &RestoreArgs) -> Result<bool> {
     let (from, read) = args.read.load(&args.from)?;
     let options = RestoreOptions {

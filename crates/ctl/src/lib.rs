@@ -5,7 +5,6 @@
 #[macro_use]
 mod pipe;
 
-mod agent;
 mod apply;
 mod backup_key;
 mod backups;
@@ -67,7 +66,6 @@ use output::Output;
 use pipe::{IfClosed, Pipe};
 use text::Form;
 
-pub use agent::{AgentArgs, check_agent_config, run_agent};
 pub use backup::redact_urls;
 pub use help::with_grouped_help;
 pub use offline::{LoadSettings, Settings};

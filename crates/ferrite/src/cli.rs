@@ -72,7 +72,7 @@ enum Command {
     Server(Box<ServerArgs>),
     Playground(PlaygroundArgs),
     Ctl(ctl::Args),
-    Agent(ctl::AgentArgs),
+    Agent(crate::agent::AgentArgs),
     Bundle(BundleArgs),
     #[command(version = VERSION)]
     TikvServer(Box<TikvArgs>),
@@ -307,7 +307,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Playground(args) => playground::run(args).map(|()| ExitCode::SUCCESS),
         // The future is boxed because tokio polls it in several places, and each would get its own compiled copy of `ctl`.
         Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
-        Command::Agent(args) => ctl_runtime()?.block_on(ctl::run_agent(args).boxed_local()),
+        Command::Agent(args) => ctl_runtime()?.block_on(crate::agent::run(args).boxed_local()),
         Command::Bundle(args) => bundle::run(&args).map(|()| ExitCode::SUCCESS),
         Command::Completions { shell } => {
             let mut script = Vec::new();

@@ -2,6 +2,7 @@
 //!
 //! A process serves nothing before it knows which cluster its data belongs to.
 
+mod agent;
 mod bundle;
 pub mod cli;
 mod compat;

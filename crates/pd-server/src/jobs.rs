@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::{ClockMap, Ts, WallTime, runtime};
 use futures::StreamExt;
 use pd::Handle;
+pub use pd::backups::without_keys;
 use pd::role::{Role, Roles};
 use prometheus::{IntGauge, IntGaugeVec};
 use prost::Message;
@@ -171,15 +172,6 @@ fn log(event: &Event, clock: &ClockMap) {
         (true, _, "") => info!(id, kind, subject, seconds, snapshot_ts = job.snapshot_ts, "job succeeded"),
         (true, _, error) => warn!(id, kind, subject, seconds, error = without_keys(error), "job failed"),
     }
-}
-
-/// Hides the keys in a job's error, which are in double quotes. The log and the dashboard's events are not encrypted.
-pub fn without_keys(error: &str) -> String {
-    let Some((before, rest)) = error.split_once('"') else {
-        return error.to_owned();
-    };
-    let after = rest.rsplit_once('"').map_or("", |(_, after)| after);
-    format!("{before}<hidden>{after}")
 }
 
 #[cfg(test)]

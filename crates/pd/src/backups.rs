@@ -52,6 +52,15 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Error> {
     )))
 }
 
+/// Hides the keys in a job's error, which are in double quotes. The log and the dashboard's events are not encrypted.
+pub fn without_keys(error: &str) -> String {
+    let Some((before, rest)) = error.split_once('"') else {
+        return error.to_owned();
+    };
+    let after = rest.rsplit_once('"').map_or("", |(_, after)| after);
+    format!("{before}<hidden>{after}")
+}
+
 /// Returns the current runs that are `selected`.
 pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<Assignment> {
     let mut found = Vec::new();

@@ -14,8 +14,25 @@ use crate::lease::{self, delete, put, shorten, transact};
 use crate::metadata::Metadata;
 use crate::{Cluster, Connections, Selection};
 
+/// Why a backup that has finished counts as failed.
+pub const INCOMPLETE: &str = "it cannot restore the keyspaces that have an unfinished restore or migration";
 /// Only the latest ones are kept.
 const RECORDS_MAX: usize = 16;
+
+/// Describes an error for PD: on one line, and without keys and credentials.
+pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    // It may quote the key's command, and what that has printed.
+    if std::iter::successors(Some(error), |cause| (*cause).source()).any(|cause| cause.is::<crypto::Error>()) {
+        return "cannot load the encryption key; see the output of the command or the agent".to_owned();
+    }
+    sanitize(&base::log::chain(error).to_string())
+}
+
+pub(crate) fn sanitize(text: &str) -> String {
+    let text = pd::backups::without_keys(&backup::redact_urls(text)).replace(char::is_control, " ");
+    let fits = |(at, letter): &(usize, char)| at + letter.len_utf8() <= pd::backups::TEXT_BYTES_MAX;
+    text.char_indices().take_while(fits).map(|(_, letter)| letter).collect()
+}
 
 /// Records why a command has failed, possibly before it became a job. `error` must contain no keys, values or credentials.
 pub async fn record(cluster: &Cluster, kind: &str, subject: String, selection: Option<&Selection>, error: String) -> Result<()> {
@@ -91,4 +108,20 @@ fn destination(job: &Job) -> Vec<&str> {
         parts.retain(|part| !part.bytes().all(|byte| byte.is_ascii_digit() || b"-_.:TZ".contains(&byte)));
     }
     parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_error_is_short_and_has_no_secret() {
+        let text = format!("s3://b/p?secret-access-key=hunter2: key \"hunter2\"\n{}", "é".repeat(2000));
+        let text = describe(&std::io::Error::other(text));
+        assert!(text.starts_with("s3://b/p?[redacted]: key <hidden> é"), "{text}");
+        assert!(text.len() <= pd::backups::TEXT_BYTES_MAX);
+        let path = "/nonexistent/hunter2".into();
+        let error = crypto::MasterKey::load(&crypto::KeySource::File { path }).unwrap_err();
+        assert!(!describe(&error).contains("hunter2"));
+    }
 }

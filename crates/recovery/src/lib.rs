@@ -1,6 +1,7 @@
 //! The coordinators of a backup and of a restore. Both can be interrupted at any point, and resume when they are run again.
 
 pub mod access;
+pub mod agent;
 mod cluster;
 mod create;
 mod export;

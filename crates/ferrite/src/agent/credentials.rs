@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use client::TlsOptions;
 use proto::ferrite_agent::{Outcome, Report};
+use recovery::agent::Config;
 use recovery::schedules::Link;
 use serde::{Deserialize, Serialize};
 use tls::{Identity, Pem, Pinned};
@@ -17,8 +18,6 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::ChildStdin;
 use tokio::sync::watch;
 use tracing::{info, warn};
-
-use super::config::Config;
 
 /// The CA, the certificate and the key. An unset path is empty. It has no `Debug`, because of the key.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +97,7 @@ impl Credentials {
         if next == *self.working.borrow() {
             return Ok(());
         }
-        let mut site = crate::site(&config.connection()?);
+        let mut site = config.site()?;
         site.options.tls = next.contents();
         let (link, _) = Link::open(&site).await?;
         // This requires the admin role, and changes nothing, because no run has this ID.

@@ -1,21 +1,25 @@
 //! The agent's configuration, which maps the names in the schedules to addresses, credentials and keys.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use backup::Location;
-use base::log::LogFormat;
+use base::log::{LogFormat, chain};
 use base::options::SectionDoc;
-use base::section;
-use clap::{Args as _, FromArgMatches};
+use base::{Timings, section};
+use client::{ClientOptions, Profile, TlsOptions};
 use crypto::{KeySource, MasterKey};
 use pd::backups::{NAME_BYTES_MAX, PLACES_MAX, SCHEDULES_MAX, TEXT_BYTES_MAX, check_name};
 use proto::ferrite_agent::{Agent, Place};
 use serde::{Deserialize, Serialize};
+use tls::{Identity, Pem};
 
-use crate::Args;
+use super::{Error, Places, destination_place, source_place};
+use crate::Site;
 
+/// The timeout of one request, including retries.
+const DEADLINE: Duration = Duration::from_secs(5);
 const SECTIONS: [SectionDoc; 3] = [AgentConfig::DOC, Destination::DOC, Source::DOC];
 
 section! { "agent",
@@ -56,8 +60,10 @@ section! { "destinations",
 section! { "sources",
     /// A cluster of which the agent's own cluster can be a standby. Repeat the section for each one.
     pub struct Source {
-        /// The name that a schedule passes to `--standby-of`.
+        /// The name to pass to `ferrite ctl standby start`.
         pub name: String = String::new(),
+        /// A profile with the admin role in the source. It replaces the other four options, and its keyspace is ignored.
+        pub profile: String = String::new(),
         /// The source's PD addresses or an entry port, each as `host:port`.
         pub pd_addr: Vec<String> = Vec::new(),
         /// The CA certificate of the source (PEM). Empty disables TLS.
@@ -78,6 +84,25 @@ pub struct Config {
     pub sources: Vec<Source>,
 }
 
+type Result<T, E = ConfigError> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// One line for each invalid value.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("cannot load the encryption key")]
+    Key(#[from] crypto::Error),
+    #[error(transparent)]
+    File(#[from] config_file::LoadError),
+    #[error(transparent)]
+    Profile(#[from] client::ProfileError),
+    #[error(transparent)]
+    Tls(#[from] tls::Error),
+    #[error(transparent)]
+    Location(#[from] backup::Error),
+}
+
 impl Config {
     pub fn load(path: &Path) -> Result<Config> {
         Ok(config_file::Source::read(path)?.parse(&SECTIONS)?)
@@ -92,8 +117,8 @@ impl Config {
             agent.name.clone()
         };
         errors.extend(check_name("agent.name", &name).err().map(|error| error.to_string()));
-        let connection = check_connection(&agent.pd_addr, [&agent.ca_path, &agent.cert_path, &agent.key_path]);
-        errors.extend(connection.err().map(|error| format!("agent: {error:#}")));
+        let connection = self.site().and_then(|site| check_site(&site));
+        errors.extend(connection.err().map(|error| format!("agent: {}", chain(&error))));
         for (key, count) in [("max-jobs", agent.max_jobs), ("max-followers", agent.max_followers)] {
             if !(1..=SCHEDULES_MAX).contains(&(count as usize)) {
                 errors.push(format!("agent.{key} = {count}: expected 1 to {SCHEDULES_MAX}"));
@@ -109,11 +134,11 @@ impl Config {
             match (check_name(&format!("{noun}s.name"), name), place) {
                 (Err(error), _) => errors.push(error.to_string()),
                 _ if !names.insert((noun, name)) => errors.push(format!("{noun} {name} is defined twice")),
-                (Ok(()), Err(error)) => errors.push(format!("{noun} {name}: {error:#}")),
+                (Ok(()), Err(error)) => errors.push(format!("{noun} {name}: {}", chain(&error))),
                 (Ok(()), Ok(place)) => places.push(place),
             }
         }
-        ensure!(errors.is_empty(), "{}", errors.join("\n"));
+        require(errors.is_empty(), &errors.join("\n"))?;
         Ok(Agent {
             id: 0,
             name,
@@ -123,84 +148,104 @@ impl Config {
         })
     }
 
-    /// Parses a command of `ferrite ctl` on the agent's cluster. `flags` with an empty value are left out.
-    pub fn command(&self, words: &[&str], flags: &[(&str, &String)]) -> Result<Args> {
-        let flags = flags.iter().filter(|(_, value)| !value.is_empty());
-        let words = words.iter().map(|word| (*word).to_owned());
-        let line = words.chain(flags.map(|(flag, value)| format!("--{flag}={value}")));
-        let parser = Args::augment_args(clap::Command::new("ctl").no_binary_name(true));
-        let (agent, path) = (&self.agent, |path: &String| (!path.is_empty()).then(|| path.into()));
-        Ok(Args {
-            pd_addr: agent.pd_addr.join(","),
-            ca_path: path(&agent.ca_path),
-            cert_path: path(&agent.cert_path),
-            key_path: path(&agent.key_path),
-            ..Args::from_arg_matches(&parser.try_get_matches_from(line)?)?
-        })
+    /// The agent's own cluster.
+    pub fn site(&self) -> Result<Site> {
+        let agent = &self.agent;
+        let tls = tls_options([&agent.ca_path, &agent.cert_path, &agent.key_path])?;
+        Ok(site(&agent.pd_addr, tls))
+    }
+}
+
+impl Places for Config {
+    fn destination(&self, name: &str) -> Result<Location, Error> {
+        let found = self.destinations.iter().find(|destination| destination.name == name);
+        Ok(found.ok_or_else(|| unknown("destination", name))?.location()?)
     }
 
-    /// The options of `ferrite ctl` that reach the agent's cluster.
-    pub fn connection(&self) -> Result<Args> {
-        self.command(&["status"], &[])
+    fn source(&self, name: &str) -> Result<Site, Error> {
+        let found = self.sources.iter().find(|source| source.name == name);
+        Ok(found.ok_or_else(|| unknown("source", name))?.site()?)
     }
 }
 
 impl Destination {
-    /// The URL of a schedule's directory, with the credentials.
-    pub fn url_of(&self, schedule: &str) -> String {
-        let (address, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
-        format!("{}/{schedule}{query}", address.trim_end_matches('/'))
-    }
-
-    pub fn key(&self) -> Result<Option<MasterKey>> {
+    fn location(&self) -> Result<Location> {
+        require(
+            self.url.contains("://") || (self.url.starts_with('/') && !self.url.contains('?')),
+            "url must be an absolute path, or start with s3://, gs:// or azure://",
+        )?;
+        let location = Location::parse(&self.url)?;
+        let fits = location.to_string().len() <= TEXT_BYTES_MAX;
+        require(fits, &format!("url has more than {TEXT_BYTES_MAX} bytes"))?;
         let path = Some(&self.encryption_key_file).filter(|path| !path.is_empty());
         let load = |path: &String| MasterKey::load_repeatable(&KeySource::File { path: path.into() });
-        Ok(path.map(load).transpose()?)
+        Ok(location.with_key(path.map(load).transpose()?))
     }
 
-    pub fn place(&self) -> Result<Place> {
-        ensure!(
-            self.url.contains("://") || (self.url.starts_with('/') && !self.url.contains('?')),
-            "url must be an absolute path, or start with s3://, gs:// or azure://"
-        );
-        let location = Location::parse(&self.url)?.to_string();
-        ensure!(location.len() <= TEXT_BYTES_MAX, "url has more than {TEXT_BYTES_MAX} bytes");
-        Ok(Place {
-            name: self.name.clone(),
-            is_source: false,
-            location,
-            key_fingerprint: self.key()?.map(|key| key.id().to_string()).unwrap_or_default(),
-        })
+    fn place(&self) -> Result<Place> {
+        Ok(destination_place(&self.name, &self.location()?))
     }
 }
 
 impl Source {
-    /// It has no location, because the standby itself rejects another cluster, and the addresses may change.
+    fn site(&self) -> Result<Site> {
+        let tls = tls_options([&self.ca_path, &self.cert_path, &self.key_path])?;
+        if self.profile.is_empty() {
+            return Ok(site(&self.pd_addr, tls));
+        }
+        require(
+            self.pd_addr.is_empty() && tls.is_none(),
+            "profile replaces pd-addr, ca-path, cert-path and key-path; remove them",
+        )?;
+        let profile = Profile::load(&self.profile)?;
+        Ok(site(&profile.endpoints, profile.options().tls))
+    }
+
     fn place(&self) -> Result<Place> {
-        check_connection(&self.pd_addr, [&self.ca_path, &self.cert_path, &self.key_path])?;
-        Ok(Place {
-            name: self.name.clone(),
-            is_source: true,
-            ..Place::default()
-        })
+        check_site(&self.site()?)?;
+        Ok(source_place(&self.name))
     }
 }
 
-fn check_connection(addresses: &[String], paths: [&String; 3]) -> Result<()> {
-    ensure!(!addresses.is_empty(), "pd-addr must have an address");
-    let [ca, certificate, key] = paths.map(|path| (!path.is_empty()).then(|| PathBuf::from(path)));
-    ensure!(
-        certificate.is_some() == key.is_some() && (key.is_none() || ca.is_some()),
-        "cert-path and key-path require each other, and ca-path"
-    );
-    let dialer = tls::Dialer::new(crate::tls_options(&ca, &certificate, &key).as_ref())?;
-    for address in addresses {
-        dialer
-            .endpoint(address)
-            .ok()
-            .with_context(|| format!("pd-addr has {address:?}: expected host:port"))?;
+fn site(endpoints: &[String], tls: Option<TlsOptions>) -> Site {
+    Site {
+        endpoints: endpoints.to_vec(),
+        options: ClientOptions {
+            deadline: DEADLINE,
+            tls,
+            batch_commands: false,
+            ..ClientOptions::default()
+        },
+        timings: Timings::from_env(),
     }
-    Ok(())
+}
+
+fn tls_options(paths: [&String; 3]) -> Result<Option<TlsOptions>> {
+    let [authority, certificate, key] = paths.map(|path| (!path.is_empty()).then(|| Pem::File(path.into())));
+    require(
+        certificate.is_some() == key.is_some() && (key.is_none() || authority.is_some()),
+        "cert-path and key-path require each other, and ca-path",
+    )?;
+    let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
+    Ok(authority.map(|authority| TlsOptions { authority, identity }))
+}
+
+fn check_site(site: &Site) -> Result<()> {
+    require(!site.endpoints.is_empty(), "pd-addr must have an address")?;
+    let dialer = tls::Dialer::new(site.options.tls.as_ref())?;
+    match site.endpoints.iter().find(|address| dialer.endpoint(address).is_err()) {
+        Some(address) => Err(ConfigError::Invalid(format!("pd-addr has {address:?}: expected host:port"))),
+        None => Ok(()),
+    }
+}
+
+fn require(is_valid: bool, reason: &str) -> Result<()> {
+    is_valid.then_some(()).ok_or_else(|| ConfigError::Invalid(reason.to_owned()))
+}
+
+fn unknown(noun: &'static str, name: &str) -> Error {
+    let name = name.to_owned();
+    Error::UnknownPlace { noun, name }
 }
 
 fn host_name() -> String {
@@ -226,14 +271,25 @@ mod tests {
         let agent = config.check().unwrap();
         assert_eq!(agent.places[0].location, "s3://bucket/db");
         assert!(!format!("{agent:?}").contains("hunter2"));
-        assert_eq!(config.destinations[0].url_of("daily"), url.replace("/?", "/daily?"));
+        let daily = Location::parse(&url.replace("/?", "/daily?")).unwrap();
+        assert!(config.destination("far").unwrap().join("daily") == daily);
+    }
+
+    #[test]
+    fn a_source_takes_the_addresses_and_certificates_of_its_profile() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "endpoints = east:2379\nkeyspace = shop\n-----BEGIN CERTIFICATE-----\n").unwrap();
+        let config = parse(&format!("[[sources]]\nname = 'east'\nprofile = {:?}", file.path()));
+        let Site { endpoints, options, .. } = config.source("east").unwrap();
+        assert_eq!(endpoints, ["east:2379"]);
+        assert!(matches!(options.api, client::Api::V1) && options.tls.is_some());
     }
 
     #[test]
     fn all_errors_are_reported_at_once() {
         let config = parse(
             "agent = { name = 'a b', max-jobs = 0, key-path = 'k' }
-             sources = [{ name = 'east' }]
+             sources = [{ name = 'east' }, { name = 'west', profile = 'p', pd-addr = ['w:1'] }]
              destinations = [{ name = 'a', url = 'dir' }, { name = 'a', url = '/dir' }, { name = '..', url = '/dir' }]",
         );
         let errors = config.check().unwrap_err().to_string();
@@ -245,6 +301,7 @@ mod tests {
             "destination a is defined twice",
             "destinations.name must",
             "source east: pd-addr",
+            "source west: profile replaces",
         ];
         assert_eq!(errors.lines().count(), expected.len(), "{errors}");
         assert!(
@@ -256,7 +313,7 @@ mod tests {
     #[test]
     fn the_reference_is_fresh() {
         let defaults = Defaults::of(&parse("[[destinations]]\n[[sources]]"));
-        let mut page = "# Agent configuration\n\n<!-- Generated from crates/ctl/src/agent/config.rs. -->\n\n\
+        let mut page = "# Agent configuration\n\n<!-- Generated from crates/recovery/src/agent/config.rs. -->\n\n\
                         `ferrite agent --config FILE` reads these options, and `--check-config` validates them.\n\
                         [Schedule backups](../operate/schedule-backups.md) has an example.\n"
             .to_owned();

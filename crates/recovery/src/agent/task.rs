@@ -1,0 +1,197 @@
+//! What each kind of task does. No task overwrites data that only an operator may give up.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use backup::Location;
+use backup::log::clock;
+use base::{MonoTime, Span, WallTime, runtime};
+use client::Keyspace;
+use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKind};
+
+use super::{Error, Notice, Result, Worker, destination_place};
+use crate::failures::{INCOMPLETE, sanitize};
+use crate::scheduled::Archive;
+use crate::schedules::Link;
+use crate::{Cluster, Feeds, FollowOptions, Follower, Selection, standby};
+
+/// How long GC waits for a log that has stopped.
+const LOG_HISTORY: Duration = Duration::from_secs(24 * 3600);
+/// A backup or a prune that makes no progress for this long fails, so that it holds back neither GC nor the next backup.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A survey lists every file, so the pause after it grows with its duration.
+const SURVEY_PAUSE_FACTOR: u32 = 30;
+const SURVEY_PAUSE_MAX: Duration = Duration::from_secs(1800);
+
+pub struct Task<'a> {
+    worker: &'a Worker<'a>,
+    link: &'a Link,
+    schedule: String,
+    run: Run,
+    spec: Spec,
+    place: Place,
+    pruned: WallTime,
+}
+
+impl<'a> Task<'a> {
+    pub fn new(worker: &'a Worker<'a>, link: &'a Link, assignment: Assignment) -> Task<'a> {
+        Task {
+            worker,
+            link,
+            schedule: assignment.schedule,
+            run: assignment.run.unwrap_or_default(),
+            spec: assignment.spec.unwrap_or_default(),
+            place: assignment.place.unwrap_or_default(),
+            pruned: WallTime(assignment.pruned_ms),
+        }
+    }
+
+    pub fn kind(&self) -> TaskKind {
+        self.run.kind()
+    }
+
+    /// Returns the report of a run that has not failed. A follower runs until it is stopped, or until a switchover.
+    pub async fn perform(&self) -> Result<Report> {
+        let kind = TaskKind::try_from(self.run.kind).map_err(|_| Error::UnknownTask(self.run.kind))?;
+        if kind == TaskKind::Standby {
+            return Box::pin(self.follow_source()).await;
+        }
+        let (location, cluster) = (self.location()?, self.worker.site.connect().await?);
+        let archive = Archive::open(&cluster, location.clone()).await?;
+        if kind == TaskKind::Log {
+            return tokio::select! {
+                biased;
+                never = self.keep_surveying(&archive, &cluster) => match never {},
+                outcome = Box::pin(self.follow_log(&cluster, location)) => outcome,
+            };
+        }
+        let progressed = Cell::new(runtime::now());
+        let on_progress = |_: backup::Progress| progressed.set(runtime::now());
+        let work = async {
+            let mut report = if kind == TaskKind::Backup {
+                self.back_up(&archive, &on_progress).await?
+            } else {
+                self.prune(&archive, &on_progress).await?
+            };
+            report.catalog = Some(archive.survey().await?);
+            Ok(report)
+        };
+        tokio::select! {
+            biased;
+            error = stall(&progressed) => Err(error),
+            outcome = Box::pin(work) => outcome,
+        }
+    }
+
+    /// The schedule's directory.
+    fn location(&self) -> Result<Location> {
+        let name = self.spec.place.clone();
+        let destination = self.worker.places.destination(&name)?;
+        let place = destination_place(&name, &destination);
+        if place != self.place {
+            let (old, new) = (self.place.to_string(), place.to_string());
+            return Err(Error::PlaceChanged { name, old, new });
+        }
+        Ok(destination.join(&self.schedule))
+    }
+
+    fn selection(&self) -> Selection {
+        Selection {
+            keyspace: self.spec.keyspace_id.map(Keyspace::Id),
+            ..Selection::default()
+        }
+    }
+
+    async fn back_up(&self, archive: &Archive<'_>, on_progress: backup::Report<'_>) -> Result<Report> {
+        let started = clock::format(WallTime(self.run.started_ms)).replace([':', '-'], "");
+        let name = format!("{}Z-{}", started.split('.').next().unwrap_or_default(), self.run.id);
+        let taken = archive.back_up(&name, self.selection(), self.spec.rate_limit, on_progress);
+        let crate::Outcome { summary, warnings, .. } = taken.await?;
+        warnings.into_iter().map(Notice::Warning).for_each(self.worker.notify);
+        let (pairs, location) = (summary.totals.pairs, summary.location);
+        (self.worker.notify)(Notice::BackedUp { pairs, location });
+        let mut report = Report::new(self.run.id, Outcome::Succeeded);
+        report.snapshot_ms = summary.snapshot_time.0;
+        if !summary.incomplete_keyspaces.is_empty() {
+            report.error = sanitize(&format!("{INCOMPLETE}: {}", summary.incomplete_keyspaces.join(", ")));
+        }
+        Ok(report)
+    }
+
+    async fn prune(&self, archive: &Archive<'_>, on_progress: backup::Report<'_>) -> Result<Report> {
+        let keep = Duration::from_millis(self.spec.keep_ms);
+        for deleted in archive.prune(self.pruned, keep, on_progress).await? {
+            (self.worker.notify)(Notice::Deleted(deleted.into()));
+        }
+        Ok(Report::new(self.run.id, Outcome::Succeeded))
+    }
+
+    async fn follow_log(&self, cluster: &Cluster, to: Location) -> Result<Report> {
+        let Worker { site, stop, notify, .. } = *self.worker;
+        let endpoints = Vec::from_iter(site.endpoints.iter().map(String::as_str));
+        let follower = Follower {
+            cluster,
+            feeds: &Feeds::connect(cluster, &endpoints, site.options.clone()).await?,
+            options: &FollowOptions {
+                to,
+                selection: self.selection(),
+                kind: None,
+                interval: site.timings.scheduled_log,
+                keep_history: LOG_HISTORY,
+                rate_limit: self.spec.rate_limit,
+            },
+            stop,
+            notify: &|notice| notify(Notice::Log(notice)),
+            report: &|_| {},
+        };
+        follower.run().await?;
+        Ok(Report::new(self.run.id, Outcome::Stopped))
+    }
+
+    async fn follow_source(&self) -> Result<Report> {
+        let Worker { site, stop, notify, .. } = *self.worker;
+        let follower = standby::Follower {
+            source: &self.worker.places.source(&self.spec.place)?,
+            target: site,
+            options: &standby::FollowOptions::default(),
+            stop,
+            notify: &|notice| {
+                if !notice.is_progress() {
+                    notify(Notice::Standby(notice));
+                }
+            },
+        };
+        if !follower.run().await?.iter().all(|stopped| stopped.is_caught_up) {
+            return Err(Error::FollowerEnded);
+        }
+        // A switchover has fenced the source. It removes the schedule next, and if it is given up, another run resumes.
+        Ok(Report::new(self.run.id, Outcome::Stopped))
+    }
+
+    /// Reports what can be restored. PD keeps the previous answer, with its time, while that fails.
+    async fn keep_surveying(&self, archive: &Archive<'_>, cluster: &Cluster) -> Infallible {
+        let pause_min = cluster.timings().scheduled_log;
+        let mut pause = pause_min;
+        loop {
+            runtime::sleep(pause).await;
+            let (started, mut report) = (runtime::now(), Report::new(self.run.id, Outcome::Running));
+            let surveyed = archive.survey().await;
+            let usual = (runtime::now().since(started) * SURVEY_PAUSE_FACTOR).clamp(pause_min, SURVEY_PAUSE_MAX);
+            // One slow survey, as during an outage, must not leave PD without news for long.
+            pause = usual.min(2 * pause);
+            match surveyed {
+                Ok(catalog) => report.catalog = Some(catalog),
+                Err(error) => (self.worker.notify)(Notice::NotSurveyed(error)),
+            }
+            let _repeated_later = self.link.report(&report).await;
+        }
+    }
+}
+
+async fn stall(progressed: &Cell<MonoTime>) -> Error {
+    while runtime::now() < progressed.get() + STALL_TIMEOUT {
+        runtime::sleep((progressed.get() + STALL_TIMEOUT).since(runtime::now())).await;
+    }
+    Error::Stalled(Span(STALL_TIMEOUT))
+}
