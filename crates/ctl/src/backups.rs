@@ -1,9 +1,11 @@
 //! `backup` and `restore`.
 
 mod catalog;
+mod claim;
 pub mod failures;
 mod log;
 mod prune;
+mod retention;
 pub mod schedule;
 
 use std::cell::RefCell;
@@ -59,7 +61,10 @@ impl BackupArgs {
     }
 
     pub fn uses_cluster(&self) -> bool {
-        matches!(self.action, Action::Create(_) | Action::Follow(_) | Action::Schedule(_))
+        matches!(
+            self.action,
+            Action::Create(_) | Action::Follow(_) | Action::Schedule(_) | Action::Claim(_)
+        )
     }
 }
 
@@ -81,6 +86,7 @@ enum Action {
         read: ReadArgs,
     },
     Prune(prune::PruneArgs),
+    Claim(claim::ClaimArgs),
 }
 
 /// Back up a running cluster, a keyspace or a key range.
@@ -212,6 +218,7 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
         Action::Schedule(args) => Box::pin(schedule::run(global, out, args)).await,
         Action::List { url, read } => catalog::list(out, &read.load(url)?).await,
         Action::Verify { url, read } => catalog::verify(out, &read.load(url)?).await,
+        Action::Claim(args) => Box::pin(claim::run(global, out, args)).await,
         Action::Prune(args) => prune::run(out, args).await,
     }
 }

@@ -1,7 +1,7 @@
 //! [`Owner`]: lets only one cluster write to a directory of backups, even among exact copies of its disks.
 //!
 //! A copy has all that its original had, so no stored secret distinguishes them. What each does *afterwards* can. Before a writer
-//! publishes or deletes anything, it stores a new random mark in PD, adds a [`Record`] of that mark to the directory, and lists the
+//! publishes anything, it stores a new random mark in PD, adds a [`Record`] of that mark to the directory, and lists the
 //! directory again. It continues only if its PD knows every record there.
 //!
 //! ```text

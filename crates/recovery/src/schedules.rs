@@ -1,5 +1,7 @@
 //! [`Link`]: the calls of PD's service for backup schedules.
 
+mod commands;
+
 use std::time::Duration;
 
 use base::level::LevelError;
@@ -13,6 +15,7 @@ use proto::jobs::{CONTINUOUS_BACKUP, Jobs};
 use tls::Channel;
 use tonic::{Code, Response, Status};
 
+pub use self::commands::find;
 use crate::{Connections, Site, forget, lease};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,6 +33,12 @@ pub enum Error {
     Rejected(String),
     #[error("PD's leader has not responded in time, so the result is unknown; repeat the command")]
     Timeout,
+    #[error("there is no schedule {0}; see `ferrite ctl backup schedule`")]
+    Unknown(String),
+    #[error("schedule {0} was paused")]
+    Paused(String),
+    #[error("the backup stays requested, but cannot start: {0}")]
+    CannotStart(String),
     #[error("schedule {schedule} is paused, but {kind} job {id} still runs; stop its command, and repeat this one")]
     StillRunning { schedule: String, kind: String, id: String },
     #[error(transparent)]

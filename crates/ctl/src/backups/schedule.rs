@@ -6,19 +6,17 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base::{MonoTime, Span};
-use pd::backups::{ProblemKind, check_name, problems};
+use base::Span;
+use pd::backups::{check_name, problems};
 use pd_server::backups::Summary;
 use proto::ferrite_agent::edit::Kind;
-use proto::ferrite_agent::{Backups, Done, Outcome, Schedule, Spec, TaskKind};
+use proto::ferrite_agent::{Backups, Done, Outcome, Schedule, Spec};
 use recovery::lease;
 use recovery::schedules::Link;
 
-use super::parse_rate;
+use super::{parse_rate, retention};
 use crate::Args;
 use crate::output::Output;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,7 +62,11 @@ enum Action {
     },
     /// Continue a paused schedule. One backup makes up for those that it has missed.
     Resume {
-        name: String,
+        #[arg(required_unless_present = "moved")]
+        name: Option<String>,
+        /// Confirm that this cluster has moved to new addresses and is no copy, and continue all that the move has paused.
+        #[arg(long, conflicts_with = "name")]
+        moved: bool,
     },
     /// Stop and remove a schedule; exit code 1 if there is none of this name. Its backups stay.
     Remove {
@@ -137,10 +139,20 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
             let is_standby = find(name)?.spec().is_standby;
             ensure!(!(*wait && is_standby), "a standby takes no backups; omit --wait");
             link.edit(name, Kind::RunNow(Done {})).await?;
-            return Ok(!wait || wait_for_backup(&link, out, name, backups.last_run_id).await?);
+            if *wait {
+                let run = link.wait_for_backup(name, backups.last_run_id).await?;
+                out.card(show::run_fields(&run))?;
+                return Ok(run.outcome() == Outcome::Succeeded && run.error.is_empty());
+            }
         }
         Action::Pause { name } => _ = link.pause(find(name)?).await?,
-        Action::Resume { name } => link.edit(&find(name)?.name, Kind::SetPaused(false)).await?,
+        Action::Resume { name: Some(name), .. } => link.resume(find(name)?).await?,
+        Action::Resume { name: None, .. } => {
+            ensure!(keyspace.is_none(), "--moved applies to the whole cluster; omit --keyspace");
+            for name in link.resume_moved().await? {
+                eprintln!("resumed schedule {name}");
+            }
+        }
         Action::Remove { name, .. } if backups.schedules.iter().all(|schedule| schedule.name != *name) => {
             eprintln!("there is no such schedule; see `ferrite ctl backup schedule`");
             return Ok(false);
@@ -182,8 +194,7 @@ pub async fn create_standby(global: &Args, name: &str, source: &str) -> Result<(
 }
 
 fn find<'a>(backups: &'a Backups, name: &str, keyspace: Option<u32>) -> Result<&'a Schedule> {
-    let found = backups.schedules.iter().find(|schedule| schedule.name == name);
-    let schedule = found.with_context(|| format!("there is no schedule {name}; see `ferrite ctl backup schedule`"))?;
+    let schedule = recovery::schedules::find(backups, name)?;
     ensure!(
         keyspace.is_none() || keyspace == schedule.spec().keyspace_id,
         "schedule {name} covers other keys than --keyspace; omit that flag"
@@ -207,6 +218,7 @@ async fn create(link: &Link, args: &CreateArgs, keyspace_id: Option<u32>) -> Res
         is_continuous: args.continuous,
         ..Spec::default()
     });
+    warn_of_short_retention(&spec);
     add(link, &args.name, spec).await
 }
 
@@ -222,6 +234,7 @@ async fn add(link: &Link, name: &str, spec: Spec) -> Result<()> {
 
 async fn set(link: &Link, schedule: &Schedule, options: &Options, yes: bool) -> Result<()> {
     let (old, new) = (schedule.spec(), options.apply(schedule.spec().clone()));
+    warn_of_short_retention(&new);
     let keeps_less = new.keep_ms > 0 && (old.keep_ms == 0 || new.keep_ms < old.keep_ms);
     ensure!(
         yes || !keeps_less,
@@ -230,33 +243,8 @@ async fn set(link: &Link, schedule: &Schedule, options: &Options, yes: bool) -> 
     Ok(link.edit(&schedule.name, Kind::Replace(new)).await?)
 }
 
-/// Waits for a backup whose run is newer than `last_run_id`. Returns true if it has succeeded.
-async fn wait_for_backup(link: &Link, out: &mut Output<impl Write>, name: &str, last_run_id: u64) -> Result<bool> {
-    let mut had_agent = MonoTime::now();
-    loop {
-        let (backups, now_ms) = link.list().await?;
-        let schedule = find(&backups, name, None)?;
-        let mut new = schedule
-            .history
-            .iter()
-            .filter(|run| run.id > last_run_id && run.kind() == TaskKind::Backup);
-        if let Some(run) = new.find(|run| run.outcome() != Outcome::Stopped) {
-            out.card(show::run_fields(run))?;
-            return Ok(run.outcome() == Outcome::Succeeded && run.error.is_empty());
-        }
-        ensure!(!schedule.is_paused, "schedule {name} was paused");
-        let mut obstacles = problems(schedule, &backups.agents, now_ms);
-        obstacles.retain(|problem| matches!(problem.kind, ProblemKind::NoAgent | ProblemKind::AgentDiffers));
-        match obstacles.first().filter(|_| schedule.runs().next().is_none()) {
-            Some(obstacle) => ensure!(
-                MonoTime::now().since(had_agent) < link.connections.timings().job_wait,
-                "the backup stays requested, but cannot start: {}",
-                obstacle.text
-            ),
-            None => had_agent = MonoTime::now(),
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+fn warn_of_short_retention(spec: &Spec) {
+    retention::maybe_warn(Duration::from_millis(spec.keep_ms), Duration::from_millis(spec.every_ms));
 }
 
 impl Options {
