@@ -322,6 +322,13 @@ groups:
           severity: warning
         annotations:
           summary: "A scheduled backup is overdue: see `ferrite ctl backup schedule`"
+      - alert: FerriteClusterMoved
+        expr: avg by (job) (ferrite_health_condition{code="cluster_moved", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The schedules are paused after a start at new addresses: see `ferrite ctl status`"
       - alert: FerriteAgentMissing
         expr: avg by (job) (ferrite_health_condition{code="agent_missing", severity="warning"}) >= 0.5
         for: 5m
@@ -430,9 +437,14 @@ groups:
         annotations:
           summary: "Transactions wait for each other on {{ $labels.instance }}: see `ferrite ctl locks`"
       - alert: FerriteBackupOld
-        expr: time() - max by (job) (ferrite_pd_last_backup_timestamp_seconds > 0) > 26 * 3600
+        # Each schedule has its own limit. Without one, the rule expects a backup each day.
+        expr: >-
+          min by (job, schedule) (ferrite_pd_schedule_backup_age_seconds)
+          > max by (job, schedule) (ferrite_pd_schedule_backup_age_limit_seconds)
+          or (time() - max by (job) (ferrite_pd_last_backup_timestamp_seconds > 0) > 26 * 3600
+          unless on (job) ferrite_pd_schedule_backup_age_seconds)
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "The last successful backup is {{ $value | humanizeDuration }} old: see `ferrite ctl job` and PD's log"
+          summary: "The last successful backup{{ with $labels.schedule }} of schedule {{ . }}{{ end }} is {{ $value | humanizeDuration }} old: see `ferrite ctl job` and PD's log"

@@ -120,6 +120,7 @@ async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
         "operator_count": topology.operator_count,
         "operators": topology.operators,
         "last_backup_ms": topology.jobs.last_backup_ms,
+        "backup_age_ms_max": topology.jobs.backup_age_ms_max,
     })))
 }
 

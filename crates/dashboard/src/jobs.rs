@@ -21,6 +21,8 @@ const JOBS_MAX: usize = 10;
 pub struct JobsView {
     /// The time of the snapshot of the latest successful backup.
     pub last_backup_ms: Option<u64>,
+    /// The age at which that backup is old, if a schedule has a backup.
+    pub backup_age_ms_max: Option<u64>,
     running: Vec<Job>,
     unfinished: Vec<Job>,
     backups: Vec<Problem>,
@@ -82,6 +84,7 @@ impl JobsView {
         let is_abandoned = |job: &&record::Job| !has_own_reason(job) && !jobs.running.iter().any(|other| continues(other, job));
         JobsView {
             last_backup_ms: pd_server::jobs::last_backup_time(jobs, clock).map(|time| time.0),
+            backup_age_ms_max: backups.schedules.iter().filter_map(pd::backups::age_ms_max).min(),
             backups: failed_commands(&jobs.failed)
                 .into_iter()
                 .chain(schedule_problems(backups, now))

@@ -24,6 +24,7 @@
  * @typedef {{regions: number, bytes: number, regions_blocked: number, seconds_left: number | null}} Repair
  * @typedef {{cluster_id: string, time_ms: number, health: Health, stores: Store[], members: Member[], regions: number,
  *   regions_down: number, regions_lacking: number, faults: Fault[], operator_count: number, operators: Operator[],
+ *   backup_age_ms_max?: number | null,
  *   last_backup_ms: number | null, broken_links?: BrokenLink[], zones?: Zone[], repair?: Repair}} Overview
  *
  * @typedef {{start_ms: number, step_ms: number, slots: number}} Timeline

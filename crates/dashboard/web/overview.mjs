@@ -47,14 +47,15 @@ const replication = ({ regions_down, regions_lacking, stores, members }) => {
   return [`${format.integer(stores.reduce((sum, store) => sum + store.regions, 0))} replicas`];
 };
 
-/** Matches the alert FerriteBackupOld. */
-const BACKUP_AGE_SECONDS_MAX = 26 * 3600;
+/** Matches the alert FerriteBackupOld in a cluster without schedules. */
+const BACKUP_AGE_MS_MAX = 26 * 3600 * 1000;
 
 /** @type {(overview: Overview) => [value: string, note: string, tone?: 'warn']} */
-const lastBackup = ({ last_backup_ms, time_ms }) => {
+const lastBackup = ({ last_backup_ms, backup_age_ms_max, time_ms }) => {
   if (typeof last_backup_ms !== 'number') return ['–', 'none yet'];
   const seconds = Math.max(0, Math.round((time_ms - last_backup_ms) / 1000));
-  return [`${format.age(seconds)} ago`, format.dateTime(last_backup_ms), seconds > BACKUP_AGE_SECONDS_MAX ? 'warn' : undefined];
+  const isOld = seconds * 1000 > (backup_age_ms_max ?? BACKUP_AGE_MS_MAX);
+  return [`${format.age(seconds)} ago`, format.dateTime(last_backup_ms), isOld ? 'warn' : undefined];
 };
 
 /** @type {(overview: Overview, history: History) => HTMLElement} */

@@ -1,16 +1,20 @@
 //! Reports the backups, restores and migrations that `ferrite ctl` records in the etcd store, in PD's log and metrics.
 
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use base::{ClockMap, Ts, WallTime, runtime};
 use futures::StreamExt;
 use pd::Handle;
+use pd::backups::age_ms_max;
 pub use pd::backups::without_keys;
 use pd::role::{Role, Roles};
+use prometheus::core::Collector;
 use prometheus::{IntGauge, IntGaugeVec};
 use prost::Message;
 use proto::etcdserverpb::RangeRequest;
+use proto::ferrite_agent::Backups;
 use proto::ferrite_backup::{Job, StandbyCheckpoint};
 use proto::jobs::{FOLLOWERS, Jobs, RUNNING, STANDBY};
 use proto::mvccpb::Event;
@@ -30,6 +34,22 @@ static LAST_BACKUP: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_pd_last_backup_timestamp_seconds",
         "Unix time of the snapshot of the latest successful `ferrite ctl backup create`, or 0 if there was none.",
+    )
+});
+
+static SCHEDULE_AGE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_pd_schedule_backup_age_seconds",
+        "Age of the latest verified backup of each schedule that has one.",
+        &["schedule"],
+    )
+});
+
+static SCHEDULE_AGE_MAX: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_pd_schedule_backup_age_limit_seconds",
+        "Age at which a schedule's latest backup is old: its interval, that backup's duration, and up to 2 hours for retries.",
+        &["schedule"],
     )
 });
 
@@ -150,7 +170,27 @@ async fn update_metrics(handle: &Handle) -> Result<i64, pd::Error> {
         LAG.with_label_values(&[kind])
             .set(highest.unwrap_or_default().as_secs() as i64);
     }
+    update_schedule_metrics(&*crate::backups::read(handle).await?, WallTime::now());
     Ok(revision)
+}
+
+fn update_schedule_metrics(backups: &Backups, now: WallTime) {
+    let mut current = BTreeSet::new();
+    for schedule in &backups.schedules {
+        let Some(max_ms) = age_ms_max(schedule) else { continue };
+        let age_ms = now.0.saturating_sub(schedule.backup_snapshot_ms);
+        for (gauge, ms) in [(&SCHEDULE_AGE, age_ms), (&SCHEDULE_AGE_MAX, max_ms)] {
+            gauge.with_label_values(&[&schedule.name]).set((ms / 1000) as i64);
+        }
+        current.insert(schedule.name.as_str());
+    }
+    for gauge in [&SCHEDULE_AGE, &SCHEDULE_AGE_MAX] {
+        let families = gauge.collect();
+        let labels = families[0].get_metric().iter().flat_map(prometheus::proto::Metric::get_label);
+        for removed in labels.filter(|label| !current.contains(label.value())) {
+            let _is_gone = gauge.remove_label_values(&[removed.value()]);
+        }
+    }
 }
 
 /// Logs the creation and the deletion of a running record. Its last value holds the job's result.

@@ -25,7 +25,7 @@ use proto::ferrite_agent::change::Kind;
 use proto::ferrite_agent::{Agent, Assignment, Backups, Catalog, Change, Outcome, Report, Run};
 
 pub(crate) use self::liveness::Liveness;
-pub use self::problems::{Problem, ProblemKind, problems};
+pub use self::problems::{Problem, ProblemKind, age_ms_max, problems};
 pub use self::runs::due_ms;
 use crate::Error;
 

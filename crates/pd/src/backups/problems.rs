@@ -6,6 +6,8 @@ use super::runs::{accepts, due_ms};
 
 /// A backup may wait this long for an agent, unless its interval is shorter. One that runs may take its whole interval.
 const START_MS_MAX: u64 = 3600 * 1000;
+/// The time for retries before the latest backup counts as old, unless the interval is shorter.
+const RETRY_MS_MAX: u64 = 2 * 3600 * 1000;
 const FOLLOWER_START_MS_MAX: u64 = 5 * 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,6 +93,16 @@ pub fn problems<'a>(schedule: &'a Schedule, agents: &[Agent], now_ms: u64) -> Ve
         add(ProblemKind::AgentDiffers, None, None, text);
     }
     found
+}
+
+/// Returns the age at which the schedule's latest backup is old, or `None` if it has none. The next one starts an interval after
+/// its snapshot, and takes about as long as it did.
+pub fn age_ms_max(schedule: &Schedule) -> Option<u64> {
+    let every_ms = schedule.spec().every_ms;
+    let is_backup = |run: &&Run| run.kind() == TaskKind::Backup && run.outcome() == Outcome::Succeeded;
+    let latest = schedule.history.iter().rfind(is_backup);
+    let duration_ms = latest.map_or(0, |run| run.ended_ms.saturating_sub(run.started_ms));
+    (schedule.backup_snapshot_ms > 0).then(|| every_ms + duration_ms + every_ms.min(RETRY_MS_MAX))
 }
 
 fn is_overdue(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {
