@@ -21,6 +21,8 @@
 
 mod claim;
 pub(crate) mod marks;
+#[cfg(test)]
+mod tests;
 
 use std::cell::RefCell;
 

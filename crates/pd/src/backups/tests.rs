@@ -121,6 +121,35 @@ fn missed_backups_run_once_and_the_times_do_not_drift() {
 }
 
 #[test]
+fn a_move_pauses_the_running_schedules_until_they_are_resumed() {
+    let mut bench = Bench::new(nightly());
+    bench.edit("b", Edit::Create(nightly())).unwrap();
+    bench.edit("b", Edit::SetPaused(true)).unwrap();
+    assert_eq!(bench.claim(&agent(1, "")).len(), 1);
+    on_move(&mut bench.backups, bench.now_ms);
+    assert_eq!((bench.claim(&agent(1, "")), bench.problems()), (vec![], vec!["moved"]));
+    bench.edit("a", Edit::SetPaused(false)).unwrap();
+    assert_eq!(bench.work(&agent(2, "")), [TaskKind::Backup, TaskKind::Prune]);
+    assert!(bench.problems().is_empty());
+}
+
+#[test]
+fn the_age_limit_of_a_backup_follows_its_interval_and_its_duration() {
+    for (every_ms, duration_ms, expected) in [
+        (HOUR, 0, 2 * HOUR),
+        (DAY, 0, 26 * HOUR),
+        (7 * DAY, 3 * HOUR, 7 * DAY + 5 * HOUR),
+    ] {
+        let mut bench = Bench::new(Spec { every_ms, ..nightly() });
+        let run = bench.claim(&agent(1, "")).remove(0);
+        assert_eq!(age_ms_max(bench.schedule()), None);
+        bench.now_ms += duration_ms;
+        bench.succeed(&run);
+        assert_eq!(age_ms_max(bench.schedule()), Some(expected));
+    }
+}
+
+#[test]
 fn a_jump_of_the_clock_ages_the_backups_by_one_interval() {
     let (mut bench, mut catalog) = (
         Bench::new(Spec {

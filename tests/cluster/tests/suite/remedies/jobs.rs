@@ -4,7 +4,7 @@ use std::process::Command;
 
 use client::{ClientOptions, RawClient};
 use dashboard::Condition::*;
-use test_cluster::Agent;
+use test_cluster::{Agent, Part};
 use testkit::Process;
 
 use super::{Outcome, Site};
@@ -13,6 +13,7 @@ cases! {
     long backup_failed: BackupFailed;
     long backup_overdue: BackupOverdue, AgentMissing;
     long agents_disagree: AgentsIdle, AgentsDisagree;
+    long cluster_moved: ClusterMoved, BackupFailed;
     long job_lagging: JobRunning, JobRetrying, JobLagging;
     long job_unfinished: JobUnfinished;
 }
@@ -89,6 +90,42 @@ fn agents_disagree() -> Outcome {
     assert!(reason.message.contains("agent b has"), "{reason:?}");
     second.stop().unwrap();
     let _second = agent(&site, "b", "far");
+    site.finish()
+}
+
+/// The operator resumes the schedule in a copy, so the original has to take its directory back.
+fn cluster_moved() -> Outcome {
+    let [mut site, mut other] = [(); 2].map(|()| Site::with_parts(&[Part::Both], "", |_, _| {}));
+    site.boot();
+    let first = agent(&site, "a", "far");
+    site.ctl(&["backup", "schedule", "create", "daily", "--to", "far", "--every", "1d"]);
+    let back_up = ["backup", "schedule", "run", "daily", "--wait"];
+    site.retry(&back_up);
+    first.stop().unwrap();
+    site.cluster.nodes[0].stop();
+    let [from, to] = [&site, &other].map(|site| site.cluster.nodes[0].data_dir());
+    assert!(Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
+
+    std::mem::swap(&mut site.cluster, &mut other.cluster);
+    site.cluster.start_all();
+    let second = agent(&site, "b", "far");
+    let reason = site.must_report(ClusterMoved, "In a copy, remove the schedules");
+    site.follow(&reason, "backup schedule resume", &[]);
+    site.retry(&back_up);
+    site.must_be_healthy();
+    second.stop().unwrap();
+
+    std::mem::swap(&mut site.cluster, &mut other.cluster);
+    site.cluster.start_all();
+    let (_third, directory) = (agent(&site, "c", "far"), path(&site, "far/daily"));
+    assert!(!site.cluster.ctl(&back_up).status.success());
+    let reason = site.must_report(BackupFailed, "Fix the cause");
+    assert!(reason.message.contains(&format!("backup claim {directory}`")), "{reason:?}");
+    let prune = ["backup", "prune", &directory, "--keep", "0", "--yes"];
+    assert!(!site.cluster.ctl(&prune).status.success());
+    site.ctl(&["backup", "claim", &directory, "--yes"]);
+    site.must_be_healthy();
+    assert!(site.ctl(&prune).contains("foreign"));
     site.finish()
 }
 
