@@ -38,6 +38,7 @@ use self::name::{SegmentKind, SegmentName};
 pub use self::verify::{LogSummary, verify};
 use crate::directory::Directory;
 use crate::error::Defect;
+use crate::ownership::{self, Branch, Ownership};
 use crate::{Error, Result, span};
 
 /// The name of the log's directory.
@@ -71,6 +72,8 @@ pub struct Interval {
 pub struct Log {
     pub directory: Directory,
     pub header: LogHeader,
+    /// Of the directory above. The tracks have only the segments of its history.
+    pub ownership: Ownership,
     pub tracks: Vec<Track>,
     /// It has no jumps if its file is corrupt or missing, which is `clock_error`.
     pub clock: ClockMap,
@@ -152,14 +155,24 @@ impl Log {
         for span in &header.spans {
             tracks.push(Track::list(directory.join(track_name(span))?, span.clone()).await?);
         }
+        // A claim precedes the segments of its branch, so it is read after them.
+        let parent = directory.join("..")?;
+        let ownership = Ownership::read(&parent).await?;
+        let mut segments = tracks.iter().flat_map(|track| &track.segments);
+        if segments.any(|name| !ownership.knows(Branch::of_segment(&name.id))) {
+            let path = format!("a record in {}", parent.show(ownership::DIRECTORY));
+            return Err(Error::Missing { path });
+        }
+        tracks.iter_mut().for_each(|track| track.drop_foreign(&ownership));
         // The follower stores a jump before the segments after it, so the clock is read last.
-        let (clock, clock_error) = match clock::read(&directory).await {
+        let (clock, clock_error) = match clock::read(&directory, ownership.term().unwrap_or_default()).await {
             Err(error) if error.is_bad_backup() => (ClockMap::default(), Some(error)),
             read => (read?, None),
         };
         Ok(Some(Log {
             directory,
             header,
+            ownership,
             tracks,
             clock,
             clock_error,
@@ -179,7 +192,7 @@ impl Log {
 
     /// Returns `None` if their file is damaged, or if only releases before 0.5.0 have written the log.
     pub(crate) async fn tenants(&self) -> Result<Option<LogTenants>> {
-        match newest::read(&self.directory, TENANTS).await {
+        match newest::read(&self.directory, &self.ownership.branch().prefix(TENANTS)).await {
             Err(error) if error.is_bad_backup() => Ok(None),
             read => read,
         }
@@ -233,6 +246,14 @@ impl Track {
             files,
             is_end_known,
         })
+    }
+
+    fn drop_foreign(&mut self, ownership: &Ownership) {
+        let is_own = |name: &SegmentName| ownership.has(Branch::of_segment(&name.id), name.to);
+        self.segments.retain(is_own);
+        if ownership.branch() != Branch::default() {
+            self.files.retain(|file| SegmentName::parse(file).as_ref().is_none_or(is_own));
+        }
     }
 
     /// The segment after which the follower resumes.

@@ -13,6 +13,7 @@
 //! second branch        c---d      the directory's history is a, b, c, d
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use base::Ts;
@@ -26,7 +27,7 @@ use crate::{Result, random_id};
 pub const DIRECTORY: &str = "OWNER";
 
 /// The default is a directory's first branch, which includes all that releases before 0.6.0 have written.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Branch(pub u64);
 
 /// One cluster's time as the owner.
@@ -55,6 +56,7 @@ pub struct Ownership {
     pub records: Vec<Record>,
     /// The branches that lead to the current one, each with the timestamp at which the history leaves it.
     ancestors: Vec<(Branch, Ts)>,
+    branches: BTreeSet<Branch>,
     is_disputed: bool,
 }
 
@@ -91,6 +93,7 @@ impl Ownership {
         }
         Ownership {
             is_disputed: records.last().is_some_and(|last| names.contains(&last.term.dispute_marker())),
+            branches: records.iter().map(|record| record.term.branch()).collect(),
             records,
             ancestors,
         }
@@ -114,6 +117,11 @@ impl Ownership {
     /// Returns true if another copy of the owner has tried to write. Only an operator knows which one is the original.
     pub fn is_disputed(&self) -> bool {
         self.is_disputed
+    }
+
+    /// Returns false if the records of this branch were lost.
+    pub fn knows(&self, branch: Branch) -> bool {
+        branch == Branch::default() || self.branches.contains(&branch)
     }
 
     /// Returns true if what `branch` has written up to `ts` belongs to the owner's history.

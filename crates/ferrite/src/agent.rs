@@ -76,6 +76,12 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode> {
     outcome.map(|()| ExitCode::SUCCESS)
 }
 
+/// Fails unless an agent can start with the configuration in `path`.
+pub fn check_config(path: &Path) -> Result<()> {
+    Config::load(path)?.check()?;
+    Ok(())
+}
+
 async fn supervise(path: &Path, config: &Config, agent: Agent) -> Result<()> {
     let (signal, stop, site) = (stop_signal()?, &Stop::default(), &config.site()?);
     let credentials = &Credentials::load(config)?;

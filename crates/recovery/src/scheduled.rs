@@ -14,6 +14,7 @@ use backup::{Error, Location, ReadOptions, Report, Result, catalog};
 use base::{WallTime, runtime};
 use proto::ferrite_backup::Format;
 
+use crate::owner::Owner;
 use crate::{Cluster, CreateOptions, Outcome, Selection};
 
 /// The storage may be why an attempt has failed. A prune deletes what is left of it.
@@ -37,24 +38,26 @@ pub struct Archive<'a> {
 }
 
 impl<'a> Archive<'a> {
-    /// Rejects the directory of another cluster, so that a restored copy cannot prune the backups of its original.
+    /// Rejects the directory of another cluster, or of another copy of this one. Without an owner, its backups show whose it is.
     pub async fn open(cluster: &'a Cluster, location: Location) -> Result<Archive<'a>, ArchiveError> {
-        let is_foreign = |entry: &Entry| match (&entry.header, &entry.summary) {
+        let is_of_other = |entry: &Entry| match (&entry.header, &entry.summary) {
             (Some(header), _) => header.cluster_id != cluster.pd().cluster_id(),
             (None, Err(Error::File { defect, .. })) => {
                 matches!(defect, Defect::NeedsKey | Defect::WrongKey(_) | Defect::NotEncrypted)
             }
             (None, _) => false,
         };
-        if catalog::list(&location, &ReadOptions::default())
-            .await?
+        let backups = catalog::list(&location, &ReadOptions::default()).await?;
+        // A stray backup in the directory itself is not the schedule's.
+        if backups
             .iter()
-            .any(is_foreign)
+            .any(|entry| entry.location != location && !entry.is_foreign && is_of_other(entry))
         {
             let location = location.to_string();
             return Err(ArchiveError::Foreign { location });
         }
         let directory = Directory::open(location)?;
+        Owner::open(cluster, &directory).await?;
         Ok(Archive { cluster, directory })
     }
 
@@ -66,6 +69,7 @@ impl<'a> Archive<'a> {
         rate_limit: Option<u64>,
         report: Report<'_>,
     ) -> Result<Outcome, ArchiveError> {
+        Owner::open(self.cluster, &self.directory).await?.confirm().await?;
         let directory = self.directory.join(name)?;
         let options = CreateOptions {
             to: directory.location.clone(),
@@ -105,6 +109,8 @@ impl<'a> Archive<'a> {
                     return Err(ArchiveError::KeptBackupDamaged { location, source });
                 }
             }
+            // All that the plan has seen is this cluster's. The check writes nothing, so it works on a full disk.
+            Owner::open(self.cluster, &self.directory).await?;
             Ok(())
         };
         let now = WallTime(horizon.0 + keep.as_millis() as u64);
@@ -116,6 +122,7 @@ impl<'a> Archive<'a> {
     pub async fn survey(&self) -> Result<proto::ferrite_agent::Catalog> {
         let listed = self.cluster.timestamp().await?;
         let catalog = catalog::Catalog::read(&self.directory.location, &ReadOptions::default()).await?;
+        Owner::open(self.cluster, &self.directory).await?;
         catalog.report(listed, self.cluster.clock_map().await?.time_of(listed)).await
     }
 }

@@ -24,12 +24,12 @@ impl Log {
             let is_covered = span::select(&track.span, &backup.spans).as_ref() == Some(&track.span);
             reach(&track.segments, Ts(backup.snapshot_ts)).filter(|_| is_covered)
         };
-        let is_same_cluster = backup.cluster_id == self.header.cluster_id;
+        let is_same_history = backup.cluster_id == self.header.cluster_id && self.ownership.has_backup(backup);
         self.tracks
             .iter()
             .map(of_track)
             .collect::<Option<_>>()
-            .filter(|_| is_same_cluster)
+            .filter(|_| is_same_history)
     }
 
     /// The times that can be restored from `base`. They start when it had finished, because it read raw data until then.

@@ -8,6 +8,7 @@ use proto::ferrite_backup::LogClock;
 
 use super::{IDENTITY, newest};
 use crate::directory::Directory;
+use crate::ownership::{Branch, Term};
 use crate::{Error, Result};
 
 const PREFIX: &str = "CLOCK_";
@@ -37,11 +38,23 @@ pub fn format(time: WallTime) -> String {
 }
 
 /// Returns the map of the log in `directory`. A log that only release 0.3.0 has written has no jumps.
-pub async fn read(directory: &Directory) -> Result<ClockMap> {
+pub async fn read(directory: &Directory, term: Term) -> Result<ClockMap> {
+    let jumps = |stored: LogClock| Vec::from_iter(pd::tso::decode_jumps(&stored.jumps));
+    if term.number > 0 {
+        if let Some(stored) = newest::read(directory, &term.branch().prefix(PREFIX)).await? {
+            return Ok(ClockMap::new(jumps(stored)));
+        }
+        // The parent's later jumps are those of another copy of the cluster.
+        let inherited = newest::read(directory, &term.parent.prefix(PREFIX))
+            .await?
+            .unwrap_or_default();
+        let is_shared = |jump: &Jump| jump.from_ms <= term.fork_ts.physical_ms();
+        return Ok(ClockMap::new(jumps(inherited).into_iter().filter(is_shared)));
+    }
     // The identity is written after the first map.
     let is_required = directory.exists(IDENTITY).await?;
     match newest::read::<LogClock>(directory, PREFIX).await? {
-        Some(stored) => Ok(ClockMap::new(pd::tso::decode_jumps(&stored.jumps))),
+        Some(stored) => Ok(ClockMap::new(jumps(stored))),
         None if is_required => Err(Error::Missing {
             path: directory.show(&format!("{PREFIX}*")),
         }),
@@ -50,9 +63,9 @@ pub async fn read(directory: &Directory) -> Result<ClockMap> {
 }
 
 /// Replaces the map of the log in `directory`. `now` is a new timestamp.
-pub async fn write(directory: &Directory, clock: &ClockMap, now: Ts) -> Result<()> {
+pub async fn write(directory: &Directory, branch: Branch, clock: &ClockMap, now: Ts) -> Result<()> {
     let jumps = pd::tso::encode_jumps(clock.jumps());
-    newest::write(directory, PREFIX, &LogClock { jumps }, now).await
+    newest::write(directory, &branch.prefix(PREFIX), &LogClock { jumps }, now).await
 }
 
 /// Returns PD's jumps, and those of the log that PD has forgotten or lost.
@@ -108,14 +121,14 @@ mod tests {
     async fn only_a_log_without_an_identity_may_lack_its_clock() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::open(Location::parse(path.path().to_str().unwrap()).unwrap()).unwrap();
-        assert_eq!(read(&directory).await.unwrap(), ClockMap::default());
+        assert_eq!(read(&directory, Term::default()).await.unwrap(), ClockMap::default());
         std::fs::write(path.path().join(IDENTITY), "").unwrap();
-        assert!(matches!(read(&directory).await, Err(Error::Missing { .. })));
+        assert!(matches!(read(&directory, Term::default()).await, Err(Error::Missing { .. })));
 
         let clock = ClockMap::new([jump(10, 20)]);
-        write(&directory, &ClockMap::default(), Ts(9)).await.unwrap();
-        write(&directory, &clock, Ts(10)).await.unwrap();
-        assert_eq!(read(&directory).await.unwrap(), clock);
+        write(&directory, Branch(0), &ClockMap::default(), Ts(9)).await.unwrap();
+        write(&directory, Branch(0), &clock, Ts(10)).await.unwrap();
+        assert_eq!(read(&directory, Term::default()).await.unwrap(), clock);
         assert_eq!(directory.names().await.unwrap().files.len(), 2);
     }
 }

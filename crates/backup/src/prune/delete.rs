@@ -15,6 +15,7 @@ use super::{Decision, LogDecision, Place, Plan, judge};
 use crate::blocking::unblock;
 use crate::catalog::{self, pruning_marker};
 use crate::directory::Directory;
+use crate::ownership::Ownership;
 use crate::stored::Entry;
 use crate::summary::{MANIFEST, STARTED};
 use crate::{Error, ReadOptions, Result, hold};
@@ -23,6 +24,11 @@ use crate::{Error, ReadOptions, Result, hold};
 ///
 /// Fails with [`Error::Changed`] if the plan no longer holds, and with [`Error::NotDeleted`] if a deletion is rejected.
 pub async fn apply(plan: &Plan) -> Result<()> {
+    // The newest backups may be those of a copy of the cluster.
+    if Ownership::read(&plan.directory).await?.is_disputed() {
+        let location = plan.directory.location.to_string();
+        return Err(Error::Disputed { location });
+    }
     if plan.decisions.iter().all(Decision::is_kept) && plan.log.as_ref().is_none_or(|log| log.files() == 0) {
         return Ok(());
     }

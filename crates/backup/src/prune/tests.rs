@@ -235,7 +235,7 @@ async fn the_kept_times_are_those_of_the_clock() {
         cause: base::clock_map::JumpCause::Raise,
     };
     let directory = plan.directory.join("log").unwrap();
-    crate::log::clock::write(&directory, &ClockMap::new([jump]), ts(99))
+    crate::log::clock::write(&directory, crate::ownership::Branch(0), &ClockMap::new([jump]), ts(99))
         .await
         .unwrap();
     assert_eq!(backups.prune().await, [Delete, KeepRecent]);

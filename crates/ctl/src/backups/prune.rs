@@ -1,6 +1,7 @@
 //! `backup prune`.
 
 use std::io::Write;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use backup::ReadOptions;
@@ -53,6 +54,11 @@ pub async fn run(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool>
         if let Some(error) = entry.broken.as_ref().filter(|_| *verdict != Verdict::Delete) {
             eprintln!("warning: {} is kept, but cannot be restored: {error}", entry.location);
         }
+    }
+    let mut times = decisions.iter().rev().filter_map(|decision| decision.entry.snapshot_time());
+    if let (Some(newest), Some(previous)) = (times.next(), times.next()) {
+        let minutes = newest.0.saturating_sub(previous.0) / 60_000;
+        super::retention::maybe_warn(args.keep.0, Duration::from_secs(60 * minutes));
     }
     let old_log = plan.log.as_ref().filter(|log| log.files() > 0);
     let rows = decisions.iter().map(backup_row).chain(plan.log.as_ref().and_then(log_row));

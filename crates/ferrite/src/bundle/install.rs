@@ -283,7 +283,7 @@ impl Installation {
         let agent = staging.join(STAGING).join(AGENT_CONFIG);
         fs::create_dir_all(staging.join(STAGING))?;
         private_file::write(&agent, &with_staged_paths(AGENT_CONFIG))?;
-        ctl::check_agent_config(&agent).context("the backup agent would not start")?;
+        crate::agent::check_config(&agent).context("the backup agent would not start")?;
         Ok(config)
     }
 

@@ -60,7 +60,7 @@ impl Site {
 
     fn config(&self, root: &str) -> Config {
         let dir = self.path(root).join("etc/ferrite");
-        ctl::check_agent_config(&dir.join(AGENT_CONFIG)).unwrap();
+        crate::agent::check_config(&dir.join(AGENT_CONFIG)).unwrap();
         let config = Config::load(&dir.join(SERVER_CONFIG), None).unwrap();
         assert_eq!(crate::node::start_errors(&config), [""; 0]);
         config

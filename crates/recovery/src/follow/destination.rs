@@ -88,7 +88,8 @@ impl<'a> Destination<'a> {
         match clock::read(directory, owner.term()).await {
             Ok(stored) => {
                 self.clock.replace(stored);
-                self.is_clock_stored.set(has_identity);
+                // A later branch may only have inherited it.
+                self.is_clock_stored.set(has_identity && owner.branch() == Branch::default());
             }
             Err(error) if error.is_bad_backup() => self.is_clock_stored.set(false),
             Err(error) => return Err(error),

@@ -11,6 +11,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use backup::directory::Directory;
 use backup::log::{self, newest};
+use backup::ownership::Ownership;
 use backup::policy::Record;
 use backup::stored::is_removed;
 use backup::{Error, ReadOptions, Result, catalog, policy};
@@ -92,7 +93,11 @@ impl SavedPolicy {
             let directory = parent.join(log::DIRECTORY)?;
             match directory.read_message::<LogHeader>(log::HEADER).await {
                 Ok((header, _)) if header.cluster_id == cluster_id => {
-                    match newest::read::<LogTenants>(&directory, log::TENANTS).await {
+                    let read = async {
+                        let prefix = Ownership::read(&parent).await?.branch().prefix(log::TENANTS);
+                        newest::read::<LogTenants>(&directory, &prefix).await
+                    };
+                    match read.await {
                         Ok(logged) => records.extend(logged.and_then(|logged| logged.policy).map(|policy| Record {
                             policy,
                             spans: header.spans,
