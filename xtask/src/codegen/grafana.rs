@@ -2,22 +2,31 @@
 
 use serde_json::{Value, json};
 
-use self::Query::{Active, Age, Gauge, HitShare, P99, Rate};
+use self::Query::{Active, Age, Busiest, Conditions, Gauge, Highest, HitShare, Latest, P99, Rate};
 
 pub const PATH: &str = "docs/grafana.json";
 const PANELS_PER_LINE: usize = 3;
 const WIDTH: usize = 24 / PANELS_PER_LINE;
 const HEIGHT: usize = 8;
+const BUSIEST_MAX: usize = 8;
 
 #[derive(Clone, Copy)]
 enum Query {
     Gauge,
+    /// A gauge that several nodes report for the whole cluster.
+    Highest,
     Rate,
+    /// The highest rates above zero.
+    Busiest,
     P99,
     /// The series of a gauge that are not zero on some node.
     Active,
-    /// The time since a gauge's timestamp.
+    /// Like `Active`, for the health codes that match a regular expression.
+    Conditions(&'static str),
+    /// The time since a gauge's oldest timestamp.
     Age,
+    /// The time since a gauge's newest timestamp.
+    Latest,
     /// The share of a counter's rate that has the outcome `hit`.
     HitShare,
 }
@@ -47,7 +56,7 @@ const SECTIONS: &[(&str, &[Panel])] = &[
         ("Leaders", Gauge, "ferrite_raftstore_leaders", "store", "short"),
     ]),
     ("Requests", &[
-        ("Throughput", Rate, "ferrite_server_request_seconds_count", "rpc", "reqps"),
+        ("Throughput of the busiest RPCs", Busiest, "ferrite_server_request_seconds_count", "rpc", "reqps"),
         ("Latency, p99", P99, "ferrite_server_request_seconds", "rpc", "s"),
         ("Errors", Rate, "ferrite_server_request_errors_total", "kind", "reqps"),
         ("Throughput by node", Rate, "ferrite_server_request_seconds_count", "instance", "reqps"),
@@ -78,6 +87,20 @@ const SECTIONS: &[(&str, &[Panel])] = &[
         ("Compaction backlog", Gauge, "ferrite_engine_compaction_backlog_bytes", "store", "bytes"),
         ("Cache hits", HitShare, "ferrite_engine_cache_lookups_total", "cache", "percentunit"),
         ("Corrupt replicas", Gauge, "ferrite_raftstore_corrupt_replicas", "instance", "short"),
+    ]),
+    ("Backups and standbys", &[
+        ("Age of the latest backup", Latest, "ferrite_pd_last_backup_timestamp_seconds", "job", "s"),
+        ("Lag of log backups and standbys", Highest, "ferrite_pd_job_lag_seconds", "kind", "s"),
+        ("Problems of jobs", Conditions("(backup|agent|job).*"), "ferrite_health_condition", "code", "short"),
+        ("Backup writes", Rate, "ferrite_backup_written_bytes_total", "instance", "binBps"),
+        ("Restored data", Rate, "ferrite_backup_restored_bytes_total", "instance", "binBps"),
+        ("Unfinished restores and migrations", Highest, "ferrite_pd_unfinished_jobs", "job", "short"),
+    ]),
+    ("Tenants", &[
+        ("Requests of tenants", Rate, "ferrite_server_tenant_requests_total", "instance", "reqps"),
+        ("Throttled by a rate quota", Rate, "ferrite_server_tenant_throttled_total", "instance", "reqps"),
+        ("Denied requests", Rate, "ferrite_server_requests_denied_total", "instance", "reqps"),
+        ("A space quota is reached", Conditions("keyspace_full"), "ferrite_health_condition", "code", "short"),
     ]),
 ];
 
@@ -120,19 +143,40 @@ fn variable(name: &str, query: &str) -> Value {
     json!({ "name": name, "type": "query", "datasource": datasource(), "query": query, "refresh": 2, "multi": true, "includeAll": true })
 }
 
-fn panel(id: usize, left: usize, top: usize, (title, query, metric, label, unit): Panel) -> Value {
-    let filter = r#"{job=~"$job", instance=~"$instance"}"#;
-    let expression = match query {
-        Gauge => format!("sum by ({label}) ({metric}{filter})"),
-        Rate => format!("sum by ({label}) (rate({metric}{filter}[$__rate_interval]))"),
-        P99 => format!("histogram_quantile(0.99, sum by (le, {label}) (rate({metric}_bucket{filter}[$__rate_interval]))) > 0"),
-        Active => format!("max by ({label}) ({metric}{filter}) > 0"),
-        Age => format!("time() - min by ({label}) ({metric}{filter} > 0)"),
-        HitShare => {
-            let rate = |filter: &str| format!("sum by ({label}) (rate({metric}{filter}[$__rate_interval]))");
-            format!("{} / {}", rate(&filter.replace('}', r#", outcome="hit"}"#)), rate(filter))
+/// Many metrics appear only with their first event. Until then, the result is one series named `none`, so a panel has no data only
+/// if no node is scraped.
+fn expression(query: Query, metric: &str, label: &str) -> String {
+    let filter = r#"job=~"$job", instance=~"$instance""#;
+    let series = format!("{metric}{{{filter}}}");
+    let rate = |series: &str| format!("sum by ({label}) (rate({series}[$__rate_interval]))");
+    let values = match query {
+        Gauge => format!("sum by ({label}) ({series})"),
+        Highest => format!("max by ({label}) ({series})"),
+        Rate => rate(&series),
+        Busiest => format!("topk({BUSIEST_MAX}, {} > 0)", rate(&series)),
+        P99 => {
+            format!("histogram_quantile(0.99, sum by (le, {label}) (rate({metric}_bucket{{{filter}}}[$__rate_interval]))) > 0")
         }
+        Active => format!("max by ({label}) ({series}) > 0"),
+        Conditions(codes) => format!(r#"max by ({label}) ({metric}{{{filter}, code=~"{codes}"}}) > 0"#),
+        Age => format!("time() - min by ({label}) ({series} > 0)"),
+        Latest => format!("time() - max by ({label}) ({series} > 0)"),
+        HitShare => format!(
+            "{} / {}",
+            rate(&format!(r#"{metric}{{{filter}, outcome="hit"}}"#)),
+            rate(&series)
+        ),
     };
+    let absent = match query {
+        Gauge | Highest | Rate | Busiest | Active | Conditions(_) => "0",
+        // For example, an age of zero would claim a fresh backup.
+        P99 | Age | Latest | HitShare => "NaN",
+    };
+    format!(r#"{values} or on () label_replace({absent} * max(ferrite_server_ready{{{filter}}}), "{label}", "none", "", "")"#)
+}
+
+fn panel(id: usize, left: usize, top: usize, (title, query, metric, label, unit): Panel) -> Value {
+    let expression = expression(query, metric, label);
     json!({
         "id": id,
         "type": "timeseries",
