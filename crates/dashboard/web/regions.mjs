@@ -7,6 +7,16 @@ import * as format from './format.mjs';
 import { key, toHex } from './keys.mjs';
 
 const STATE_TONES = /** @type {const} */ ({ up: 'good', lagging: 'warn', down: 'bad' });
+const MIB = 1 << 20;
+
+/** A leader reports whole MiB, and zero until it has measured the region. @type {(region: Region) => string} */
+const size = ({ bytes }) => {
+  if (bytes === 0) return 'unknown';
+  return bytes <= MIB ? 'up to 1 MiB' : format.bytes(bytes);
+};
+
+/** @type {(region: Region) => string} */
+const keyCount = ({ bytes, key_count }) => (bytes === 0 ? 'unknown' : format.count(key_count));
 
 /** @type {(params: URLSearchParams) => Node} */
 const search = params => {
@@ -49,9 +59,10 @@ const list = ({ regions, next }, total) => {
       ['Start key', region => key(region.start_key, 'unbounded')],
       ['End key', region => key(region.end_key, 'unbounded')],
       ['Stores', region => row(...region.replicas.map(replicaBadge))],
-      ['Size', region => format.bytes(region.bytes), 'number'],
-      ['Keys', region => format.count(region.key_count), 'number'],
+      ['Size', size, 'number'],
+      ['Keys', keyCount, 'number'],
     ]),
+    muted('Sizes and keys are estimates that include old versions. By default, a leader reports them once a minute.'),
   );
 };
 
@@ -67,7 +78,7 @@ const detail = (region, { stores }) => [
     ['Region', String(region.id), `version ${region.version}, membership version ${region.conf_version}`],
     ['Start key', key(region.start_key, 'unbounded'), 'inclusive'],
     ['End key', key(region.end_key, 'unbounded'), 'exclusive'],
-    ['Size', format.bytes(region.bytes), `about ${format.count(region.key_count)} keys`],
+    ['Size', size(region), `keys at the last report: ${keyCount(region)}`],
   ),
   card(
     'Replicas',
