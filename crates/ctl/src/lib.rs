@@ -32,6 +32,7 @@ mod point_in_time;
 mod profile;
 mod progress;
 mod range;
+mod retire;
 mod role;
 mod rule;
 mod safe_to_stop;
@@ -69,6 +70,7 @@ use text::Form;
 pub use backup::redact_urls;
 pub use help::with_grouped_help;
 pub use offline::{LoadSettings, Settings};
+pub use retire::{remove_host, revoke_host};
 
 const EXAMPLES: &str = r#"Examples:
   ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN work in input and output
@@ -148,10 +150,24 @@ pub struct Args {
     )]
     pub ca_path: Option<PathBuf>,
     /// Client certificate (PEM).
-    #[arg(long, value_name = "FILE", env = "FERRITE_CERT_PATH", global = true, requires_all = ["ca_path", "key_path"], help_heading = "Connection")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "FERRITE_CERT_PATH",
+        global = true,
+        requires = "key_path",
+        help_heading = "Connection"
+    )]
     pub cert_path: Option<PathBuf>,
     /// Private key of the client certificate (PEM).
-    #[arg(long, value_name = "FILE", env = "FERRITE_KEY_PATH", global = true, requires_all = ["ca_path", "cert_path"], help_heading = "Connection")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "FERRITE_KEY_PATH",
+        global = true,
+        requires = "cert_path",
+        help_heading = "Connection"
+    )]
     pub key_path: Option<PathBuf>,
     /// Change grants, quotas and keyspace states even in a standby or a fenced cluster. A standby's follower undoes that.
     #[arg(long, global = true, hide_short_help = true, help_heading = "Connection")]

@@ -107,7 +107,7 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
     Ok(true)
 }
 
-async fn state(probes: &dashboard::Client, member: &Member) -> &'static str {
+pub(super) async fn state(probes: &dashboard::Client, member: &Member) -> &'static str {
     let address = member.client_urls.first().map_or("", |url| net::addr::strip_scheme(url));
     match probes.node_state(address).await {
         Ok(state) if state.writes.get(address).is_some_and(|writes| writes.forked_replicas > 0) => "forked",
@@ -184,7 +184,7 @@ async fn transfer(client: &RawClient, to: &Member, deadline: MonoTime) -> anyhow
 }
 
 /// Returns when the leader confirms that the member is no longer needed. Its absence from the list does not prove that.
-async fn remove(client: &RawClient, member: &Member, deadline: MonoTime) -> anyhow::Result<()> {
+pub(super) async fn remove(client: &RawClient, member: &Member, deadline: MonoTime) -> anyhow::Result<()> {
     let (cluster_id, member_id) = (client.pd().cluster_id(), member.member_id);
     while MonoTime::now() < deadline {
         let is_done = match leader(client).await? {

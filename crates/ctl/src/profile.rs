@@ -10,6 +10,10 @@ impl Args {
     /// Takes the connection's options from the profile. Flags override `--profile`, which overrides the variables. Those
     /// override `FERRITE_PROFILE`. `matches` are what `self` was parsed from.
     pub fn apply_profile(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        if self.cert_path.is_some() && self.ca_path.is_none() && self.profile.is_none() {
+            let message = "--cert-path requires --ca-path or --profile\n";
+            return Err(clap::Error::raw(ErrorKind::MissingRequiredArgument, message));
+        }
         let Some(path) = &self.profile else { return Ok(()) };
         let profile =
             Profile::load(path).map_err(|error| clap::Error::raw(ErrorKind::Io, format!("{}\n", base::log::chain(&error))))?;

@@ -95,10 +95,13 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, stop: &SafeToStopArg
     Ok(is_safe)
 }
 
-/// Returns why the node must not stop, or `None` if there is no such node.
 async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Option<Vec<String>>> {
-    let client = super::connect(args).await?;
-    let mut nodes = nodes(&client).await?;
+    reasons(&super::connect(args).await?, probes, name, args.timeout.0).await
+}
+
+/// Returns why the node must not stop, or `None` if there is no such node.
+pub async fn reasons(client: &RawClient, probes: &Client, name: &str, timeout: Duration) -> anyhow::Result<Option<Vec<String>>> {
+    let mut nodes = nodes(client).await?;
     let states = join_all(nodes.iter().map(async |node| match node.part {
         Part::RemovedStore(_) => None,
         Part::Store(_) | Part::Member { .. } => probes.node_state(&node.address).await.ok(),
@@ -106,7 +109,7 @@ async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Optio
     let states = states.await;
     nodes.iter_mut().zip(states).for_each(|(node, state)| node.state = state);
     join_all(nodes.iter_mut().map(|node| add_member_links(probes, node))).await;
-    let health = super::inspect::summary(&client).await.map(|summary| summary.health);
+    let health = super::inspect::summary(client).await.map(|summary| summary.health);
     if let Some(health) = &health {
         add_collected(&mut nodes, health);
     }
@@ -121,7 +124,7 @@ async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Optio
             limit: PAGE as u32,
         };
         // Before the scan, so that a region that is reported in between counts as unknown.
-        let faults = asked(&client, |mut link| async move { link.check_rules(request).await })
+        let faults = asked(client, |mut link| async move { link.check_rules(request).await })
             .await?
             .faults;
         let page = client.pd().scan_regions(start, Bytes::new(), PAGE).await?;
@@ -135,7 +138,7 @@ async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Optio
         }
     }
     nodes.retain(|node| check.stopping.contains(&node.address));
-    let of_files = check_files(probes, &nodes, health.as_ref(), args.timeout.0).await;
+    let of_files = check_files(probes, &nodes, health.as_ref(), timeout).await;
     Ok(Some([check.reasons(), of_files].concat()))
 }
 

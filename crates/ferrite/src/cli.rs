@@ -308,12 +308,25 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         // The future is boxed because tokio polls it in several places, and each would get its own compiled copy of `ctl`.
         Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
         Command::Agent(args) => ctl_runtime()?.block_on(crate::agent::run(args).boxed_local()),
-        Command::Bundle(args) => bundle::run(&args).map(|()| ExitCode::SUCCESS),
+        Command::Bundle(args) => bundle::run(&args, &Ctl).map(|()| ExitCode::SUCCESS),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "ferrite", &mut script);
             print(&script)
         }
+    }
+}
+
+/// Serves `ferrite bundle`, because only this module uses `ctl`.
+struct Ctl;
+
+impl bundle::Admin for Ctl {
+    fn remove_host(&self, profile: &client::Profile, host: &str) -> anyhow::Result<()> {
+        ctl_runtime()?.block_on(ctl::remove_host(profile, host).boxed_local())
+    }
+
+    fn revoke_host(&self, profile: &client::Profile, host: &str) -> anyhow::Result<()> {
+        ctl_runtime()?.block_on(ctl::revoke_host(profile, host).boxed_local())
     }
 }
 

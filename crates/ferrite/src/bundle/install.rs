@@ -11,12 +11,11 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use issuer::private_file;
 use tls::{NodeCertificate, Pem};
 
-use super::{AGENT_CONFIG, Bundle, CA, CONFIG_DIR, DATA_DIR, KEYS, SERVER_CONFIG, identity_files, lock, merge, systemd};
+use super::{AGENT_CONFIG, Bundle, CA, CONFIG_DIR, DATA_DIR, KEYS, RECORD, RETIREMENT_FORMAT, SERVER_CONFIG};
+use super::{erase, identity_files, lock, merge, remove_if_exists, systemd};
 use crate::config::Config;
 use crate::node::start_errors;
 
-/// The last bundle, without its keys. It distinguishes local edits from the bundle's own settings.
-const RECORD: &str = "installed-bundle.json";
 const STAGING: &str = ".staging";
 /// Exists from a change of the agent's settings until its restart, which a later command may have to make up for.
 const AGENT_CHANGED: &str = ".agent-changed";
@@ -28,7 +27,8 @@ pub const PACKAGED: [(&str, &str); 2] = [
 
 /// Install a bundle in /etc/ferrite, and start or reload the node and its backup agent. Run it as root.
 ///
-/// It keeps the node's encryption keys and the settings that you have edited, and never restarts a running node.
+/// It keeps the node's encryption keys and the settings that you have edited, and never restarts a running node. The bundle
+/// of a retired host instead stops the node and the agent, and erases their keys.
 #[derive(Debug, clap::Args)]
 pub struct InstallArgs {
     /// The bundle [default: standard input].
@@ -61,6 +61,9 @@ pub fn run(args: &InstallArgs) -> Result<()> {
         None => (PathBuf::from(CONFIG_DIR), Some(systemd::service_group()?)),
     };
     let _lock = lock(&dir)?;
+    if bundle.format == RETIREMENT_FORMAT {
+        return erase::run(&dir, bundle, group.is_some());
+    }
     let config = dir.join(SERVER_CONFIG);
     let old_config = Config::load(&config, None);
     let staged = Installation::prepare(&dir, group, bundle).and_then(Installation::stage);
@@ -80,7 +83,10 @@ pub fn run(args: &InstallArgs) -> Result<()> {
     let was_running = systemd::start_or_reload(marker.exists()).context("the files are installed, but not in use")?;
     let _often_absent = fs::remove_file(marker);
     if let (true, Ok(old), Ok(new)) = (was_running, old_config, Config::load(&config, None)) {
-        for option in old.with_reloadable(&new).changed_options(&new) {
+        let mut options = old.with_reloadable(&new).changed_options(&new);
+        // A running node learns PD's members from PD.
+        options.retain(|option| option != "pd.initial-cluster" && option != "pd.join");
+        for option in options {
             eprintln!("{option} applies only after a restart; see docs/operate/restart.md");
         }
     }
@@ -90,15 +96,11 @@ pub fn run(args: &InstallArgs) -> Result<()> {
 impl Installation {
     /// Only reads `dir`.
     fn prepare(dir: &Path, group: Option<u32>, bundle: Bundle) -> Result<Installation> {
-        let record = dir.join(RECORD);
-        let previous = private_file::read_optional(&record)?.map(|text| Bundle::parse(&text));
         let mut installation = Installation {
             dir: dir.to_owned(),
             group,
             bundle,
-            previous: previous
-                .transpose()
-                .with_context(|| format!("delete the damaged {}", record.display()))?,
+            previous: Bundle::installed(dir)?,
             files: BTreeMap::new(),
             notes: Vec::new(),
         };
@@ -107,6 +109,7 @@ impl Installation {
         }
         installation.add_certificates()?;
         installation.check_succession()?;
+        installation.track_removed_authorities()?;
         installation.add_settings()?;
         installation.add_keys()?;
         Ok(installation)
@@ -120,19 +123,14 @@ impl Installation {
         self.previous.as_ref()?.file(name).ok()
     }
 
-    fn check_succession(&mut self) -> Result<()> {
+    /// Returns true if the new settings name this file.
+    fn is_in_use(&self, path: &Path) -> bool {
+        self.files.values().any(|file| file.contains(&*path.to_string_lossy()))
+    }
+
+    fn check_succession(&self) -> Result<()> {
         let Some(previous) = &self.previous else { return Ok(()) };
-        ensure!(
-            previous.host == self.bundle.host,
-            "the bundle is for {}, but this node is {1}; install {1}.bundle",
-            self.bundle.host,
-            previous.host
-        );
-        // It could remove a newer node from the allowed names.
-        ensure!(
-            previous.created_ms <= self.bundle.created_ms,
-            "the bundle is older than the installed one; run `ferrite bundle create` again"
-        );
+        self.bundle.check_follows(previous)?;
         if let Some(host) = previous.hosts.iter().find(|host| !self.bundle.known_hosts.contains(*host)) {
             bail!(
                 "the bundle is from an old copy of the directory, which does not know {host} and would lock it out; run \
@@ -141,10 +139,32 @@ impl Installation {
         }
         let added = self.bundle.hosts.iter().filter(|host| !previous.hosts.contains(host));
         for host in added.filter(|host| previous.known_hosts.contains(*host)) {
-            self.notes.push(format!(
-                "warning: {host} was removed earlier, and now has the rights of a node again"
-            ));
+            ensure!(
+                self.bundle.returns.get(host) > previous.returns.get(host),
+                "the bundle is from an old copy of the directory, and would give the removed host {host} the rights of a node \
+                 again; use the current copy, or run `ferrite bundle retire {host}` in this one"
+            );
         }
+        Ok(())
+    }
+
+    /// A CA that was removed may have leaked. It returns only if the operator has put it into the node's own file.
+    fn track_removed_authorities(&mut self) -> Result<()> {
+        let Some(previous) = &self.previous else { return Ok(()) };
+        let local = merge::certificates(&self.local(CA)?.unwrap_or_default());
+        let (new, mut removed) = (
+            merge::certificates(self.bundle.file(CA)?),
+            previous.removed_authorities.clone(),
+        );
+        ensure!(
+            new.iter().all(|one| !removed.contains(one) || local.contains(one)),
+            "the bundle is from an old copy of the directory, and would bring back a CA that was removed; use the current copy, \
+             or replace its certificates/{CA} with {}",
+            self.dir.join(CA).display()
+        );
+        removed.extend(merge::certificates(previous.file(CA)?));
+        removed.retain(|one| !new.contains(one));
+        self.bundle.removed_authorities = removed;
         Ok(())
     }
 
@@ -197,7 +217,7 @@ impl Installation {
         for name in KEYS {
             let (path, text) = (self.dir.join(name), self.bundle.file(name)?);
             if path.symlink_metadata().is_err() {
-                if self.files.values().any(|file| file.contains(&*path.to_string_lossy())) {
+                if self.is_in_use(&path) {
                     self.files.insert(name.to_owned(), text.to_owned());
                 }
             } else if path.is_file() && self.local(name)?.is_some_and(|local| local.trim() != text.trim()) {
@@ -306,6 +326,13 @@ impl Installation {
                 Some(_) if self.local(name)?.as_ref() == self.files.get(name) => {}
                 Some(target) => self.write(name, &target).context(REPEAT)?,
                 None => fs::rename(staged, &path).with_context(|| format!("{REPEAT}: replace {}", path.display()))?,
+            }
+        }
+        if let Some(renamed) = self.previous.as_ref().filter(|previous| previous.host != self.bundle.host) {
+            for path in identity_files(&renamed.host).map(|name| self.dir.join(name)) {
+                if !self.is_in_use(&path) {
+                    remove_if_exists(&path).context(REPEAT)?;
+                }
             }
         }
         File::open(&self.dir).and_then(|dir| dir.sync_all()).context(REPEAT)?;

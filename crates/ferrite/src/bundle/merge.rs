@@ -11,6 +11,9 @@ use anyhow::{Result, anyhow, ensure};
 use toml::Value;
 use toml::de::{DeTable, DeValue};
 
+/// The lists that are merged name by name.
+const HOST_LISTS: [&str; 2] = ["peer-allowed-cn", "admin-allowed-cn"];
+
 pub struct Merged {
     pub text: String,
     /// The keys of the edited settings for which the bundle has a new value.
@@ -41,7 +44,9 @@ pub fn settings(base: &str, local: &str, new: &str) -> Result<Merged> {
             [_, _, None] if section.starts_with("[[") || section == "[backup]" => continue,
             [base, local, new] if local == base => new.cloned(),
             // An empty list allows every name.
-            [base, Some(Value::Array(local)), Some(Value::Array(new))] if key == "peer-allowed-cn" && !local.is_empty() => {
+            [base, Some(Value::Array(local)), Some(Value::Array(new))]
+                if HOST_LISTS.contains(&key.as_str()) && !local.is_empty() =>
+            {
                 let base = base.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
                 Some(Value::Array(list(base, local, new)))
             }
@@ -57,13 +62,16 @@ pub fn settings(base: &str, local: &str, new: &str) -> Result<Merged> {
 
 /// Merges files of CA certificates. The result has all those of `new`, which the node's certificate may need.
 pub fn authorities(base: &str, local: &str, new: &str) -> String {
-    const END: &str = "-----END CERTIFICATE-----";
-    let [base, local, new] = [base, local, new].map(|text| {
-        let blocks = text.split_inclusive(END).filter(|block| block.ends_with(END));
-        Vec::from_iter(blocks.filter_map(|block| Some(block[block.rfind("-----BEGIN")?..].replace('\r', "") + "\n")))
-    });
+    let [base, local, new] = [base, local, new].map(certificates);
     let added = local.iter().filter(|block| !base.contains(block) && !new.contains(block));
     new.iter().chain(added).map(String::as_str).collect()
+}
+
+/// Splits a PEM file into its certificates.
+pub fn certificates(text: &str) -> Vec<String> {
+    const END: &str = "-----END CERTIFICATE-----";
+    let blocks = text.split_inclusive(END).filter(|block| block.ends_with(END));
+    Vec::from_iter(blocks.filter_map(|block| Some(block[block.rfind("-----BEGIN")?..].replace('\r', "") + "\n")))
 }
 
 fn list(base: &[Value], local: &[Value], new: &[Value]) -> Vec<Value> {

@@ -45,6 +45,12 @@ pub fn start_or_reload(is_agent_changed: bool) -> Result<bool> {
     Ok(was_running)
 }
 
+/// Stops both units, also after a reboot.
+pub fn disable() -> Result<()> {
+    systemctl(&["disable", "--now", AGENT])?;
+    systemctl(&["disable", "--now", NODE]).map(drop)
+}
+
 fn launch(verb: &str, unit: &str) -> Result<()> {
     // This lifts the limit on restarts. It fails for a unit that has never run.
     let _ = systemctl(&["reset-failed", unit]);

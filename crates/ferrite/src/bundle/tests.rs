@@ -1,5 +1,8 @@
 //! Creates bundles and installs them below temporary roots. `cargo xtask deploy` runs the resulting clusters.
 
+mod hosts;
+
+use std::cell::{Cell, RefCell};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
@@ -17,7 +20,34 @@ struct Cli {
 }
 
 /// The operator's directory `ours` for three nodes, and the root `node` with the bundle of `db-1`.
-struct Site(TempDir);
+struct Site(TempDir, FakeCluster);
+
+/// Records the changes that `retire` asks for.
+#[derive(Default)]
+struct FakeCluster {
+    calls: RefCell<Vec<String>>,
+    failing: Cell<&'static str>,
+}
+
+impl FakeCluster {
+    fn call(&self, verb: &str, profile: &Profile, host: &str) -> Result<()> {
+        ensure!(verb != self.failing.get(), "cannot {verb}");
+        self.calls
+            .borrow_mut()
+            .push(format!("{verb} {host} at {}", profile.endpoints[0]));
+        Ok(())
+    }
+}
+
+impl Admin for FakeCluster {
+    fn remove_host(&self, profile: &Profile, host: &str) -> Result<()> {
+        self.call("remove", profile, host)
+    }
+
+    fn revoke_host(&self, profile: &Profile, host: &str) -> Result<()> {
+        self.call("revoke", profile, host)
+    }
+}
 
 const CONFIG: &str = "node/etc/ferrite/ferrite.toml";
 const MASTER_KEY: &str = "node/etc/ferrite/master.key";
@@ -25,7 +55,10 @@ const MASTER_KEY: &str = "node/etc/ferrite/master.key";
 impl Site {
     fn new() -> Site {
         // Each command syncs a dozen files.
-        let site = Site(TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap());
+        let site = Site(
+            TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap(),
+            FakeCluster::default(),
+        );
         for (name, text) in install::PACKAGED {
             site.write(&format!("node/etc/ferrite/{name}"), text);
         }
@@ -50,7 +83,7 @@ impl Site {
     fn run(&self, line: &str) -> Result<(), String> {
         let words = ["bundle"].into_iter().chain(line.split_whitespace());
         let cli = Cli::try_parse_from(words.map(|word| word.replace('@', self.0.path().to_str().unwrap())));
-        run(&cli.unwrap().args).map_err(|error| format!("{error:#}"))
+        run(&cli.unwrap().args, &self.1).map_err(|error| format!("{error:#}"))
     }
 
     fn renew(&self, args: &str) {
@@ -83,7 +116,7 @@ impl Site {
 }
 
 #[test]
-fn a_node_gets_the_configuration_of_the_manual_and_an_entry_port() {
+fn a_node_gets_the_configuration_of_the_manual_with_an_entry_port_and_grants() {
     let site = Site::new();
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/deploy-by-hand.md")).unwrap();
     let by_hand = page
@@ -94,7 +127,10 @@ fn a_node_gets_the_configuration_of_the_manual_and_an_entry_port() {
         .replace("HOST", "db-1")
         .replace("\"/", &format!("\"{}/", site.path("node").display()));
     let by_hand = Config::parse("page", &by_hand, None).unwrap();
-    assert_eq!(site.config("node").changed_options(&by_hand), ["server.entry-addr"]);
+    assert_eq!(
+        site.config("node").changed_options(&by_hand),
+        ["server.entry-addr", "server.require-grants"]
+    );
 
     let (ca_key, bundle) = (site.read("ours/certificates/ca.key"), site.read("ours/db-1.bundle"));
     assert!(!bundle.contains(ca_key.lines().nth(2).unwrap()));
@@ -106,7 +142,7 @@ fn a_node_gets_the_configuration_of_the_manual_and_an_entry_port() {
             "{secret}"
         );
     }
-    let profile = client::Profile::load(site.path("ours/admin.profile")).unwrap();
+    let profile = Profile::load(site.path("ours/admin.profile")).unwrap();
     assert_eq!(profile.endpoints, ["db-1:2379", "db-2:2379", "db-3:2379"]);
 }
 
@@ -205,11 +241,19 @@ fn the_ca_changes_only_in_three_steps() {
     trust(&new);
     site.run("create --dir @/ours").unwrap();
     site.must_reject("ours/db-1.bundle", "both CAs");
-    for authorities in [format!("{old}{new}"), new] {
-        trust(&authorities);
+    let both = format!("{old}{new}");
+    for authorities in [&both, &new, &new] {
+        trust(authorities);
         site.renew("");
-        assert_eq!(site.read("node/etc/ferrite/ca.pem"), authorities);
+        assert_eq!(site.read("node/etc/ferrite/ca.pem"), *authorities);
     }
+
+    // A copy of the directory from the second step.
+    trust(&both);
+    site.run("create --dir @/ours").unwrap();
+    site.must_reject("ours/db-1.bundle", "bring back a CA");
+    site.write("node/etc/ferrite/ca.pem", &both);
+    site.renew("");
 }
 
 #[test]
@@ -238,6 +282,14 @@ fn invalid_arguments_leave_the_plan_as_it_was() {
         ("bank", "rights of a node"),
         ("--api-version v1", "cannot change"),
         ("--backup-to backups", "absolute"),
+        ("--pd-member db-9", "of the hosts"),
+        ("a b c d e --pd-member a,b,c,d,e", "1 to 7"),
+        ("--rename db-9=db-4", "not one of the hosts"),
+        ("--rename db-1=db-2", "already a host"),
+        ("--rename db-1=../a", "not a host name"),
+        ("--rename db-1=bank", "rights of a node"),
+        ("--standby-of @/ours", "another cluster"),
+        ("--standby-of @/nowhere", "does not exist"),
     ] {
         let error = site.run(&format!("create --dir @/ours {args}")).unwrap_err();
         assert!(error.contains(reason) && site.read("ours/cluster.toml") == plan, "{error}");

@@ -44,6 +44,12 @@ impl Zones {
         self.0.get(host)
     }
 
+    pub fn rename(&mut self, old: &str, new: &str) {
+        if let Some(zone) = self.0.remove(old) {
+            self.0.insert(new.to_owned(), zone);
+        }
+    }
+
     /// Applies the arguments, drops the hosts that have left the plan, and checks the result.
     pub fn update(&mut self, hosts: &[String], args: &[ZoneArg]) -> Result<()> {
         let mut seen = BTreeSet::new();

@@ -348,7 +348,7 @@ impl PdConfig {
 }
 
 /// The limit on PD members. More members slow down every write and add little fault tolerance.
-const MEMBERS_MAX: usize = 7;
+pub(crate) const MEMBERS_MAX: usize = 7;
 
 impl Config {
     /// Returns one line for each invalid value. It changes nothing, but reads the files in `[security]` and checks whether the
@@ -576,7 +576,7 @@ impl Config {
         if self.server.require_grants
             && let Some(obstacle) = security.grant_obstacle()
         {
-            errors.add("server.require-grants", "true", &format!("false, because {obstacle}"));
+            errors.add("server.require-grants", "true", format_args!("false, because {obstacle}"));
         }
         let paths = [
             ("security.ca-path", &security.ca_path),

@@ -1,0 +1,75 @@
+//! `bundle create --standby-of`: lets a cluster's agents read another cluster, its primary.
+//!
+//! Both have one CA, so that a tenant's certificate works in either. Each agent uses its node's certificate, which the primary
+//! lists as an admin. So the hosts share no private key, and the access of one can be revoked alone.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use issuer::private_file;
+
+use super::CA;
+use super::directory::{CERTIFICATES, Directory};
+use super::plan::{PD_PORT, Plan, Source};
+
+const CA_KEY: &str = "ca.key";
+
+pub struct Primary {
+    dir: Directory,
+    pub plan: Plan,
+}
+
+impl Primary {
+    pub fn open(path: &Path) -> Result<Primary> {
+        let (dir, plan) = Directory::open(path).context("--standby-of must be the directory of another cluster")?;
+        Ok(Primary { dir, plan })
+    }
+
+    /// Changes both plans, and writes nothing.
+    pub fn admit(&mut self, dir: &Directory, standby: &mut Plan) -> Result<()> {
+        ensure!(
+            standby.api_version == self.plan.api_version,
+            "the primary has API {}, and its standby needs the same",
+            self.plan.api_version.name()
+        );
+        for host in &standby.hosts {
+            let is_known = self.plan.known_hosts.contains(host) || dir.certificate_path(host).exists();
+            let is_client = self.dir.has_tenant(host) || (self.dir.certificate_path(host).exists() && !is_known);
+            ensure!(
+                !is_client && !self.plan.hosts.contains(host),
+                "the primary has a host or a client named {host}; use the host's full name or its IP address"
+            );
+        }
+        self.plan.standby_hosts.retain(|host| !standby.known_hosts.contains(host));
+        self.plan.standby_hosts.extend(standby.hosts.clone());
+        standby.primary = Some(Source {
+            pd_addr: self.plan.members(PD_PORT),
+            agents: standby.hosts.clone(),
+        });
+        Ok(())
+    }
+
+    /// Gives a new cluster the primary's CA. Any other must already have it.
+    pub fn share_authority(&self, dir: &Directory, is_new: bool) -> Result<()> {
+        let (from, to) = (self.dir.join(CERTIFICATES), dir.join(CERTIFICATES));
+        if is_new && !to.join(CA_KEY).exists() {
+            fs::create_dir_all(&to).with_context(|| format!("create {}", to.display()))?;
+            for name in [CA, CA_KEY] {
+                private_file::write(&to.join(name), &private_file::read(&from.join(name))?)?;
+            }
+        }
+        ensure!(
+            private_file::read(&from.join(CA_KEY))? == private_file::read(&to.join(CA_KEY))?,
+            "{} has another CA than the primary; create the standby in an empty directory, or see docs/operate/rotate-certificates.md",
+            to.display()
+        );
+        Ok(())
+    }
+
+    /// Returns the commands that install the primary's new bundles.
+    pub fn write(&self) -> Result<String> {
+        self.dir.write_plan(&self.plan)?;
+        self.dir.write_bundles(&self.plan)
+    }
+}
