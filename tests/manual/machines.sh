@@ -59,6 +59,7 @@ deploy() {
   local n
   ferrite ctl certificates db-1 db-2 db-3 admin prometheus
   (umask 077; openssl rand -hex 32 >master.key)
+  eval "$(grep '> admin.profile' docs/operate/deploy-by-hand.md)"
   # shellcheck disable=SC2094 # the argument names a block of the page
   block_of deploy-by-hand.md ferrite.toml >ferrite.toml
   for n in 1 2 3; do
@@ -72,7 +73,7 @@ deploy() {
 
 await_cluster() {
   local n
-  eval "$(block_of deploy.md admin.env)"
+  export FERRITE_PROFILE=$PWD/admin.profile
   for n in 1 2 3; do ssh db-$n systemctl start ferrite; done
   retry ferrite ctl rule check --strict
 }
@@ -121,11 +122,11 @@ on_machine() {
       --cert "/etc/ferrite/$name.pem" --key "/etc/ferrite/$name.key" "https://$name:20180/ready"
   }
   agent_unit() {
-    if [[ $1 == restart && -s ~/agent ]]; then
+    if [[ $1 =~ restart|stop|disable && -s ~/agent ]]; then
       kill "$(<~/agent)"
       rm ~/agent
     fi
-    [[ -s ~/agent ]] || { ferrite agent --config /etc/ferrite/agent.toml &>>~/agent-journal & echo $! >~/agent; }
+    [[ -s ~/agent || $1 =~ stop|disable ]] || { ferrite agent --config /etc/ferrite/agent.toml &>>~/agent-journal & echo $! >~/agent; }
   }
   systemctl() {
     [[ $1 != reset-failed && ($1 != enable || $* == *--now*) ]] || return 0
