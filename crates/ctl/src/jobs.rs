@@ -6,9 +6,10 @@ use anyhow::{Result, bail, ensure};
 use backup::Coverage;
 use base::{ClockMap, WallTime};
 use pd::backups::{Problem, problems};
+use pd::role::Role;
 use proto::ferrite_agent::{Backups, Schedule};
 use proto::ferrite_backup::{Family, Job};
-use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY};
+use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY, SWITCHOVER};
 use recovery::schedules::Link;
 use recovery::{Cluster, LostJobs, Selection, failures, forget, lease};
 
@@ -163,10 +164,13 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
     }
     let consequence = match job.kind.as_str() {
         CONTINUOUS_BACKUP => "GC may then remove the changes that the continuous backup has not written".to_owned(),
-        STANDBY if job.is_switched_over() => {
-            format!("{keys} then accept writes again, although another cluster has taken them over")
+        STANDBY if Role::of(job) == Role::Fenced => {
+            format!("{keys} then accept writes again, which leaves two primaries unless their standby is lost or unpromoted")
         }
-        STANDBY => format!("the standby of {keys} can then no longer be promoted, and may keep parts of transactions"),
+        STANDBY => {
+            format!("the standby of {keys} can then no longer be promoted, may keep parts of transactions, and accepts writes")
+        }
+        SWITCHOVER => "this cluster then no longer reports the switchover, and its source may stay fenced".to_owned(),
         RESTORE => format!("the restore job may have written {keys} only in part, and backups would then copy that state"),
         PROMOTE if jobs.succeeded.contains(job) => format!("`standby follow --yes` may then overwrite {keys}"),
         kind => format!("the {kind} job may have written {keys} only in part"),

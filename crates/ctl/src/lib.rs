@@ -308,7 +308,10 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
         Command::Standby(standby) => return finish(standby::run(&args, &mut out, standby).boxed_local().await, out),
         Command::Promote(promote) => {
-            return finish(standby::promote::run(&args, &mut out, promote).boxed_local().await, out);
+            return finish(
+                standby::promote::run(&args, &mut out, &promote.forced()).boxed_local().await,
+                out,
+            );
         }
         Command::SwitchOver(switch) => {
             let done = standby::switch_over::run(&args, &mut out, switch);

@@ -12,16 +12,17 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Replaces a store's rejection of a fenced write, because only PD knows the role and the primary.
 pub async fn explain(site: &Site, error: anyhow::Error) -> anyhow::Error {
-    if crate::client_error(&error).and_then(client::Error::abort_kind) != Some(AbortKind::Fenced) {
+    let fenced = crate::client_error(&error).filter(|cause| cause.abort_kind() == Some(AbortKind::Fenced));
+    let Some(rejection) = fenced.map(ToString::to_string) else {
         return error;
-    }
+    };
     let Some(entry) = find(site).await else { return error };
     let advice = if entry.is_switching {
         "see `ferrite ctl status`"
     } else {
         "write there"
     };
-    let contexts = error.chain().take_while(|cause| !cause.is::<client::Error>());
+    let contexts = error.chain().take_while(|cause| cause.to_string() != rejection);
     let contexts = String::from_iter(contexts.map(|context| format!("{context}: ")));
     anyhow!("{contexts}a standby or a fenced cluster rejects writes: {entry}; {advice}")
 }

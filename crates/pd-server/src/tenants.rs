@@ -89,7 +89,9 @@ pub(crate) async fn change(handle: &Handle, kind: Kind) -> Result<Option<Keyspac
 }
 
 async fn check_role(handle: &Handle, kind: &Kind, sender: Sender) -> Result<(), pd::Error> {
-    roles(handle).await?.check_change(kind, sender, &handle.status().tenants)
+    roles(handle)
+        .await?
+        .check_change(kind, sender, handle.cluster().0, &handle.status().tenants)
 }
 
 async fn apply(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {

@@ -26,7 +26,9 @@ mod follow;
 mod losses;
 mod promote;
 mod source_clock;
+mod source_probe;
 mod switch_over;
+mod switchover_job;
 mod undo;
 pub mod unlisted;
 mod whole;
@@ -130,7 +132,7 @@ impl Route {
 
     /// The subject of the standby's job.
     fn subject(&self) -> String {
-        format!("cluster {}", self.from.pd().cluster_id())
+        switchover_job::subject(self.from.pd().cluster_id())
     }
 
     /// Returns the latest checkpoint of this migration among `jobs`.

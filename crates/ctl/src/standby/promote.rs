@@ -2,9 +2,10 @@
 
 use std::io::Write;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use backup::Coverage;
 use recovery::standby::{Promotion, unlisted};
+use recovery::transfer::Error;
 
 use super::fields::{key_fields, standby_fields};
 use crate::Args;
@@ -15,7 +16,7 @@ use crate::transfer::print_notices;
 ///
 /// Stop `standby follow` first. The source may be unreachable. Without --yes, the command only prints the source's time that
 /// each standby has reached, and the number of keys that it would undo. See docs/operate/fail-over.md.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct PromoteArgs {
     /// Promote only these jobs of `ferrite ctl job` [default: every standby].
     #[arg(value_name = "JOB")]
@@ -26,6 +27,19 @@ pub struct PromoteArgs {
     /// Confirm that the source's later changes are given up.
     #[arg(long)]
     yes: bool,
+    /// Promote although the source still responds. Both clusters then accept writes.
+    #[arg(long)]
+    force: bool,
+}
+
+impl PromoteArgs {
+    /// For the older spelling `ferrite ctl promote`, with which scripts finish a migration from a running source.
+    pub fn forced(&self) -> PromoteArgs {
+        PromoteArgs {
+            force: true,
+            ..self.clone()
+        }
+    }
 }
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs) -> Result<bool> {
@@ -37,6 +51,14 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
         ids: &args.ids,
         notify: &print_notices(),
     };
+    match Box::pin(promotion.check_source()).await {
+        Err(error @ Error::SourceWorks { .. }) if args.force || !args.yes => eprintln!("warning: {error}"),
+        Err(error @ Error::SourceWorks { .. }) => bail!(
+            "nothing was promoted: {error}; run `ferrite ctl standby switch-over`, or pass --force if no application can write \
+             to the source"
+        ),
+        checked => checked?,
+    }
     let mut rows = Vec::new();
     if args.yes {
         for (standby, count) in promotion.run().await? {

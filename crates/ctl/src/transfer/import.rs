@@ -11,6 +11,7 @@ use backup::Coverage;
 use base::{ByteSize, KeyRange, MonoTime, codec};
 use bytes::Bytes;
 use futures::future::join_all;
+use pd::role::Role;
 use recovery::transfer::{Chunk, Dataset, KeySet, Record, Totals, target};
 use recovery::{Selection, breaks};
 use storage::ApiVersion;
@@ -109,8 +110,13 @@ async fn fenced_ranges(cluster: &Dataset, range: &KeyRange) -> Option<KeySet> {
     let fences = listed.ok().and_then(Result::ok).unwrap_or_default().fences;
     let api = cluster.keyspace_id.map_or(ApiVersion::V1, |_| ApiVersion::V2);
     let mut fenced: Option<KeySet> = None;
-    for fence in fences {
-        fenced.get_or_insert_default().insert(&Coverage::of(api, &[fence.span]).range);
+    // A standby has no fence below cluster level 4, or if its follower is no admin.
+    let roles = tokio::time::timeout(LIMIT_TIMEOUT, Box::pin(recovery::lease::roles(connections))).await;
+    let roles = roles.ok().and_then(Result::ok).unwrap_or_default();
+    let standbys = roles.entries().iter().filter(|entry| entry.role == Role::Standby);
+    let standbys = standbys.filter_map(|entry| backup::span::select(&entry.span, &spans));
+    for span in fences.into_iter().map(|fence| fence.span).chain(standbys) {
+        fenced.get_or_insert_default().insert(&Coverage::of(api, &[span]).range);
     }
     fenced
 }
@@ -134,7 +140,7 @@ impl Checks {
     fn check(&self, record: &Record) -> anyhow::Result<()> {
         ensure!(
             !self.fenced.contains(&record.key),
-            "the key belongs to a standby; import into its primary, which `ferrite ctl standby status` names"
+            "the key belongs to a standby or is fenced; import into the primary, which `ferrite ctl status` names"
         );
         if let (Some(_), Some(error)) = (record.ttl, self.ttl_error) {
             bail!("{error}");

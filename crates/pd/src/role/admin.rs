@@ -19,15 +19,21 @@ pub enum Sender {
 }
 
 impl Roles {
-    /// Fails if `change` belongs in another cluster. `policy` is this cluster's.
-    pub fn check_change(&self, change: &Kind, sender: Sender, policy: &Policy) -> Result<(), Error> {
+    /// Fails if `change` belongs in another cluster. `cluster_id` and `policy` are this cluster's.
+    pub fn check_change(&self, change: &Kind, sender: Sender, cluster_id: u64, policy: &Policy) -> Result<(), Error> {
         // An older follower stores a record without a link before its first change.
         let is_older_standby = |entry: &Entry| entry.role == Role::Standby && entry.state.link.is_none();
         if sender == Sender::OlderRelease && self.entries.iter().any(is_older_standby) {
             return Ok(());
         }
+        // A keyspace can follow another one of the same cluster. Revoking all grants of a name then reaches both.
+        let is_unscoped = matches!(change, Kind::Revoke(list) if list.grants.iter().all(|grant| grant.scope.is_none()));
+        let mut missed = self
+            .entries
+            .iter()
+            .filter(|entry| !is_unscoped || entry.primary.cluster_id != cluster_id);
         reject(
-            self.entries.iter().find(|entry| self.governs(entry, change, policy)),
+            missed.find(|entry| self.governs(entry, change, policy)),
             "; if that cluster is lost, or the change is only for this one, pass --ignore-role to `ferrite ctl`",
         )
     }

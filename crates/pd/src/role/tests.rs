@@ -190,9 +190,14 @@ fn only_the_changes_that_belong_in_the_primary_are_rejected() {
         let roles = roles(&jobs);
         let checked = changes
             .iter()
-            .map(|(name, change)| (*name, roles.check_change(change, sender, &policy)));
+            .map(|(name, change)| (*name, roles.check_change(change, sender, 1, &policy)));
         let checked = checked.chain([("create", roles.check_new_keyspace())]);
         let rejected = Vec::from_iter(checked.filter_map(|(name, outcome)| outcome.is_err().then_some(name)));
         assert_eq!(rejected.join(" "), expected, "{sender:?} {jobs:?}");
     }
+    let within_cluster_7 = roles(&standby(Some(SHOP), &carrying));
+    assert_eq!(
+        within_cluster_7.check_change(&changes[0].1, Sender::Admin, 7, &policy),
+        Ok(())
+    );
 }

@@ -81,6 +81,7 @@ pub struct Stopped {
 
 /// What the sessions of a follower share. There are two for a whole cluster.
 struct Group<'a> {
+    source: &'a Site,
     options: &'a FollowOptions,
     /// The session of the first one also copies the keyspaces, grants and quotas.
     routes: &'a [Route],
@@ -133,6 +134,7 @@ impl Follower<'_> {
             notify(Notice::TikvSource);
         }
         let group = Group {
+            source: self.source,
             options,
             routes,
             connections: &route.to.connections,

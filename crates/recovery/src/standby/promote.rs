@@ -1,4 +1,4 @@
-//! [`Promotion`]: returns a standby to its recovery point, and ends its job. It does not contact the source.
+//! [`Promotion`]: returns a standby to its recovery point, and ends its job. It does not need the source.
 //!
 //! It takes the fence over, undoes the changes after the point, records the promotion as a break, and lifts the fence. The break
 //! makes the point unreadable, so a repetition that finds it skips the undo. Applications may have written by then.
@@ -10,7 +10,9 @@ use backup::Coverage;
 use base::log::chain;
 use base::{Ts, runtime};
 use client::KeyRange;
+use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
+use pd::role::Role;
 use prost::Message;
 use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
 use proto::ferrite_tenant::SetState;
@@ -18,7 +20,7 @@ use proto::ferrite_tenant::change::Kind;
 use proto::jobs::{PROMOTE, STANDBY};
 use proto::keyspacepb::KeyspaceState;
 
-use super::{Standby, begun_jobs, fence, safe_point_name, target_hold, undo, unlisted};
+use super::{Standby, begun_jobs, fence, safe_point_name, source_probe, switchover_job, target_hold, undo, unlisted};
 use crate::breaks::{self, Break, Cause, History};
 use crate::lease::Lease;
 use crate::schedules::Link;
@@ -44,6 +46,17 @@ pub struct Promotion<'a> {
 }
 
 impl Promotion<'_> {
+    /// Fails with [`Error::SourceWorks`] if [`Promotion::run`] is known to leave two primaries. Changes nothing.
+    pub async fn check_source(&self) -> Result<()> {
+        let cluster = self.target.connect().await?;
+        let standbys = select(&cluster, self.ids, keyspace_id(self.target, &cluster).await?, &|_| {}).await?;
+        let probes = standbys
+            .iter()
+            .map(|standby| source_probe::find_working(self.target, &cluster, standby));
+        let working = join_all(probes).await.into_iter().flatten().next();
+        working.map_or(Ok(()), |primary| Err(Error::SourceWorks { primary }))
+    }
+
     /// Returns each standby with the number of keys that [`Promotion::run`] would undo, if they can be counted. Changes nothing.
     pub async fn preview(&self) -> Result<Vec<(Standby, Option<u64>)>> {
         let (cluster, mut previews) = (self.target.connect().await?, Vec::new());
@@ -72,6 +85,7 @@ impl Promotion<'_> {
                 Err(error) if is_still_following(&error) => return Err(Error::StillFollowing { keys }),
                 outcome => outcome?,
             };
+            switchover_job::forget_ended(&cluster, state.source_cluster_id).await?;
             let name = safe_point_name(&state);
             (self.notify)(Notice::SourceGcHeld { name });
             if span.family() != Family::Txn {
@@ -106,7 +120,7 @@ pub(super) async fn select(cluster: &Cluster, ids: &[String], keyspace: Option<u
     if keyspace.is_some() {
         if jobs
             .iter()
-            .any(|job| !job.is_switched_over() && Coverage::of(cluster.api(), &job.spans) == Coverage::default())
+            .any(|job| Role::of(job) != Role::Fenced && Coverage::of(cluster.api(), &job.spans) == Coverage::default())
         {
             return Err(Error::PartOfWhole);
         }
@@ -115,16 +129,12 @@ pub(super) async fn select(cluster: &Cluster, ids: &[String], keyspace: Option<u
             return Err(Error::OtherKeyspace { id: id.clone() });
         }
     }
-    for job in jobs.extract_if(.., |job| job.is_switched_over()) {
+    for job in jobs.extract_if(.., |job| Role::of(job) == Role::Fenced) {
         let (keys, subject) = (
             Coverage::of(cluster.api(), &job.spans),
             job.subject.escape_debug().to_string(),
         );
-        notify(Notice::FencedKeys {
-            keys,
-            subject,
-            id: job.id.escape_debug().to_string(),
-        });
+        notify(Notice::FencedKeys { keys, subject });
     }
     let mut standbys: Vec<Standby> = Vec::new();
     for span in jobs.iter().flat_map(|job| &job.spans) {

@@ -1,11 +1,12 @@
 //! [`Switchover`]: promotes standbys without losing a write, while their source and their followers run.
 //!
 //! 1. It waits until the followers have caught up. Nothing has changed so far.
-//! 2. It stores a job in the source that names the standby, and fences the keys there.
+//! 2. It stores a job in the target, and then one in the source that names the standby. It fences the keys in the source.
 //! 3. A transaction that has its locks can still commit, so it resolves all locks. A timestamp after that follows every write,
 //!    and the job records it.
 //! 4. Each follower reads that timestamp from the source's jobs, reaches it, and exits.
 //! 5. It promotes the standbys.
+//! 6. It records that in the source, and ends its job in the target. Until then, both report an unfinished switchover.
 //!
 //! A repetition continues after the recorded steps. The source's job has the kind of a standby, which explains the fence to all
 //! other commands. Removing the job opens the keys, and a follower in the other direction takes it over.
@@ -18,12 +19,12 @@ use base::log::chain;
 use base::{ClusterLevel, Ts, runtime};
 use client::KeyRange;
 use futures::future::join_all;
-use pd::role::{Role, Roles};
+use pd::role::{Entry, Role, Roles};
 use prost::Message;
-use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, PROMOTE, STANDBY, SWITCHED_OVER};
+use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint, StandbyLink};
+use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, PROMOTE, STANDBY, SWITCHED_OVER, SWITCHOVER};
 
-use super::{Standby, begun_jobs, fence, promote, safe_point_name, target_hold, whole};
+use super::{Standby, begun_jobs, fence, promote, safe_point_name, switchover_job, target_hold, whole};
 use crate::lease::{self, Lease};
 use crate::tenants::Tenants;
 use crate::transfer::origin::Origin;
@@ -70,6 +71,8 @@ struct Part {
     from: Dataset,
     range: KeyRange,
     origin: Origin,
+    /// For the source's record, so it has the addresses of the target.
+    link: StandbyLink,
 }
 
 impl Switchover<'_> {
@@ -90,6 +93,10 @@ impl Switchover<'_> {
             source: self.source.connect().await.map_err(Error::unreachable_source)?,
         };
         let keyspace = keyspace_id(self.target, &session.target).await?;
+        if is_confirmed {
+            // An earlier run may have been killed after its promotions, or a failover may have overtaken it.
+            Box::pin(session.conclude()).await?;
+        }
         let finished = Box::pin(session.find_finished(keyspace)).await?;
         if !finished.is_empty() {
             if is_confirmed {
@@ -111,8 +118,15 @@ impl Switchover<'_> {
         if !is_confirmed {
             return Ok(Switched::Ready(standbys));
         }
-        let finished = Box::pin(session.finish(&parts, &mut standbys)).await;
-        finished.map_err(|error| Error::SwitchoverUnfinished { source: Box::new(error) })?;
+        let subject = switchover_job::subject(session.source.id());
+        let job = Lease::hold(&session.target, SWITCHOVER, subject, Vec::new(), async |lease| {
+            let ids = parts.iter().map(|part| part.id.clone()).collect();
+            switchover_job::begin(&session.target, lease, ids).await?;
+            Box::pin(session.finish(&parts, &mut standbys)).await?;
+            Box::pin(session.record_promotions()).await
+        });
+        job.await.map_err(unfinished)?;
+        Box::pin(session.conclude()).await.map_err(unfinished)?;
         Ok(Switched::Done(standbys))
     }
 }
@@ -134,7 +148,7 @@ impl Session<'_> {
             let span = Selection::client_span(standby.state.source_keyspace_id, &standby.keys.range, standby.is_txn());
             // A failover during the switchover may have promoted an earlier point.
             let has_last_write = |job: &Job| {
-                job.is_switched_over()
+                Role::of(job) == Role::Fenced
                     && checkpoint_of(job).id == standby.state.id
                     && (1..=standby.state.source_ts).contains(&job.snapshot_ts)
             };
@@ -179,7 +193,14 @@ impl Session<'_> {
             ..Coverage::of(self.target.api(), std::slice::from_ref(span))
         };
         let from = super::connect(self.job.source, self.source.api(), &keys, span.family() == Family::Txn).await?;
+        // A follower of release 0.5.0 records no link.
+        let link = state.link.clone().unwrap_or_else(|| StandbyLink {
+            is_whole_cluster: keys == Coverage::default() && state.carried.is_none(),
+            ..StandbyLink::default()
+        });
+        let endpoints = self.job.target.endpoints.clone();
         Ok(Part {
+            link: StandbyLink { endpoints, ..link },
             id: state.id.clone(),
             span: span.clone(),
             origin: Origin::new(&from, &keys.range).await?,
@@ -208,12 +229,42 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Ends both clusters' reports of the switchovers whose standbys are promoted.
+    async fn conclude(&self) -> Result<()> {
+        self.record_promotions().await?;
+        Ok(switchover_job::forget_ended(&self.target, self.source.id()).await?)
+    }
+
+    /// Records in the source which of its fenced keys have a new primary.
+    async fn record_promotions(&self) -> Result<()> {
+        let (here, there) = (lease::list(&self.target).await?, lease::recorded(&self.source).await?);
+        let fenced = Vec::from_iter(there.unfinished.iter().filter_map(Entry::of));
+        for promotion in here.succeeded.iter().filter(|job| job.kind == PROMOTE) {
+            let state = checkpoint_of(promotion);
+            let is_awaited = !state.id.is_empty() && fenced.iter().any(|entry| entry.is_switching && entry.state.id == state.id);
+            let Some(span) = promotion.spans.first().filter(|_| is_awaited) else {
+                continue;
+            };
+            let part = self.connect(span, &state).await?;
+            // After a failover, the fence may be incomplete.
+            Box::pin(self.close(&part)).await?;
+            let subject = switchover_job::subject(self.target.id());
+            let job = Lease::hold(&self.source, STANDBY, subject, vec![part.source_span()], async |lease| {
+                let closed = part.origin.survey().await?.final_ts(&part.id);
+                lease.set_snapshot_ts(closed.ok_or(Error::SourceReopened)?);
+                part.begin(lease, false).await
+            });
+            job.await?;
+        }
+        Ok(())
+    }
+
     /// Fences the keys in the source, and returns a timestamp after their last write.
     async fn close(&self, part: &Part) -> Result<Ts> {
         if let Some(ts) = part.origin.survey().await?.final_ts(&part.id) {
             return Ok(ts);
         }
-        let subject = format!("cluster {}", self.target.pd().cluster_id());
+        let subject = switchover_job::subject(self.target.id());
         let job = Lease::hold(&self.source, STANDBY, subject, vec![part.source_span()], async |lease| {
             self.close_with_lease(part, lease).await
         });
@@ -227,13 +278,7 @@ impl Session<'_> {
         if let Some(ts) = part.origin.survey().await?.final_ts(&part.id) {
             return Ok(ts);
         }
-        let state = StandbyCheckpoint {
-            id: part.id.clone(),
-            ..StandbyCheckpoint::default()
-        };
-        lease.set_checkpoint(state.encode_to_vec().into());
-        lease.set_progress(Progress::phase(SWITCHED_OVER));
-        lease.begin().await?;
+        part.begin(lease, true).await?;
         let owner = fence::new_owner(&self.source, lease).await?;
         if !breaks::fence(&self.source, &[part.source_span()], owner).await? {
             return Err(Error::CannotFence);
@@ -286,6 +331,19 @@ impl Part {
         Selection::client_span(self.from.keyspace_id, &self.range, self.from.is_txn())
     }
 
+    /// Stores the source's record, which makes the keys [`Role::Fenced`].
+    async fn begin(&self, lease: &Lease<'_>, is_switching: bool) -> Result<()> {
+        let state = StandbyCheckpoint {
+            id: self.id.clone(),
+            link: Some(self.link.clone()),
+            is_switching,
+            ..StandbyCheckpoint::default()
+        };
+        lease.set_checkpoint(state.encode_to_vec().into());
+        lease.set_progress(Progress::phase(SWITCHED_OVER));
+        Ok(lease.begin().await?)
+    }
+
     /// Fails if one of the source's `jobs` writes the keys, or has given them to another standby.
     fn check_alone<'j>(&self, jobs: impl IntoIterator<Item = &'j Job>) -> Result<()> {
         // A killed run of this command may have held its lease without having stored anything.
@@ -301,4 +359,8 @@ impl Part {
             None => Ok(()),
         }
     }
+}
+
+fn unfinished(error: Error) -> Error {
+    Error::SwitchoverUnfinished { source: Box::new(error) }
 }

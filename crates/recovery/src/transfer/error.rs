@@ -9,6 +9,7 @@ use base::level::LevelError;
 use base::log::chain;
 use bytes::Bytes;
 use client::{AbortKind, WatchError};
+use pd::role::Primary;
 use tonic::Code;
 
 use crate::breaks::Cause;
@@ -141,6 +142,8 @@ pub enum Error {
     StoppedBeforeStart,
 
     // Promotions.
+    #[error("the source, {primary}, still responds, so a promotion can leave two primaries")]
+    SourceWorks { primary: Primary },
     #[error("a follower has taken the keys over; see `ferrite ctl job`")]
     TakenOver,
     #[error("cannot count the keys to undo; check `ferrite ctl status`, or raise --timeout")]
@@ -183,8 +186,8 @@ pub enum Error {
 
     // Switchovers.
     #[error(
-        "the switchover is unfinished, and the source may reject writes; repeat the command to finish it, or, if `ferrite ctl \
-         job` shows no promotion here, open the source again with `ferrite ctl job remove` there"
+        "the switchover is unfinished, and the source may reject writes; repeat the command to finish it, or see \
+         docs/operate/switch-over.md"
     )]
     SwitchoverUnfinished { source: Box<Error> },
     #[error("another command has ended the standby; see `ferrite ctl job`")]

@@ -46,7 +46,7 @@ pub enum Notice {
     SourceGcHeld { name: String },
     SourceRawFeedEnabled,
     IncompleteKeyspace { id: u32 },
-    FencedKeys { keys: Coverage, subject: String, id: String },
+    FencedKeys { keys: Coverage, subject: String },
     ScheduleRemoved { name: String },
     SourceGcNotReleased { error: String },
 }
@@ -131,9 +131,9 @@ impl fmt::Display for Notice {
                 f,
                 "warning: keyspace {id} is incomplete, because a restore or a standby was writing it in the source"
             ),
-            Notice::FencedKeys { keys, subject, id } => write!(
+            Notice::FencedKeys { keys, subject } => write!(
                 f,
-                "{keys} were switched over to {subject}; `ferrite ctl job remove {id}` opens them again"
+                "{keys} were switched over to {subject}, and are fenced here; see `ferrite ctl status`"
             ),
             Notice::ScheduleRemoved { name } => write!(f, "removed schedule {name}"),
             Notice::SourceGcNotReleased { error } => write!(

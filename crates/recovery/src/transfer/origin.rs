@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use base::Ts;
 use client::KeyRange;
+use pd::role::Role;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
 use proto::jobs::{Jobs, PROMOTE, RESTORE, RUNNING};
@@ -95,8 +96,7 @@ impl Origin {
                 format!("the keys to read are a standby, and {cause} has destroyed its recovery point; let its follower catch up")
             }),
             None => history.fences.first().map(|_| {
-                "the keys to read are a standby whose job was lost; run `ferrite ctl standby promote --as-is` in its cluster"
-                    .to_owned()
+                "the keys to read are a standby whose job was lost; run `ferrite ctl standby follow --yes` there".to_owned()
             }),
         };
         reason.map_or(Ok(snapshot), |reason| Err(Unready(reason).into()))
@@ -136,7 +136,9 @@ impl Survey {
         let overlaps =
             |other: &Span| other.family == span.family && KeyRange::new(&other.start, &other.end).intersection(&range).is_some();
         let on_span = |jobs: Vec<Job>| Vec::from_iter(jobs.into_iter().filter(|job| job.spans.iter().any(overlaps)));
-        let (switched_over, begun) = on_span(stored.unfinished).into_iter().partition(Job::is_switched_over);
+        let (switched_over, begun) = on_span(stored.unfinished)
+            .into_iter()
+            .partition(|job| Role::of(job) == Role::Fenced);
         Survey {
             is_txn: span.family() == Family::Txn,
             begun,

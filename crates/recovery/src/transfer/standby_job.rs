@@ -1,10 +1,12 @@
 //! Reads the state of a standby from job records.
 
+use pd::role::Role;
 use prost::Message;
 use proto::ferrite_backup::{Job, Span, StandbyCheckpoint};
 
+/// Returns true for a follower, a promotion, and the source's record of a switchover.
 pub fn is_standby(job: &Job) -> bool {
-    [proto::jobs::STANDBY, proto::jobs::PROMOTE].contains(&job.kind.as_str())
+    Role::of(job) != Role::Primary
 }
 
 /// Returns the checkpoint of the latest standby or promotion on exactly these keys.

@@ -2,7 +2,8 @@
 
 use backup::Coverage;
 use base::Ts;
-use proto::ferrite_backup::{Job, StandbyCheckpoint};
+use pd::role::Role;
+use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbyLink};
 use storage::ApiVersion;
 
 use super::{Group, Session, tenants};
@@ -65,6 +66,12 @@ impl Session<'_> {
             check_no_other_standby(predecessors)?;
             self.create(successor).await?;
         }
+        let link = StandbyLink {
+            endpoints: self.group.source.endpoints.clone(),
+            is_whole_cluster: self.group.options.is_all(),
+            skips_grants: self.group.options.skip_grants,
+        };
+        self.update(|state| state.link = Some(link));
         self.lease.set_gc_barrier(safe_point_name(&self.state.borrow()));
         Ok(self.lease.begin().await?)
     }
@@ -138,7 +145,8 @@ fn is_unrelated(route: &Route, promotion: &Job) -> bool {
 /// Returns the source's promotion if the target's `jobs` show that it has switched over to that source. Following loses nothing
 /// then.
 async fn successor(route: &Route, jobs: &[Job]) -> Result<Option<StandbyCheckpoint>> {
-    let is_own = |job: &&Job| job.is_switched_over() && job.snapshot_ts > 0 && job.spans == std::slice::from_ref(&route.span);
+    let is_own =
+        |job: &&Job| Role::of(job) == Role::Fenced && job.snapshot_ts > 0 && job.spans == std::slice::from_ref(&route.span);
     let Some(job) = jobs.iter().find(is_own) else {
         return Ok(None);
     };
@@ -153,6 +161,6 @@ async fn successor(route: &Route, jobs: &[Job]) -> Result<Option<StandbyCheckpoi
 
 /// A follower must not overwrite a standby with an empty cluster that has taken the address of the lost source.
 fn check_no_other_standby(mut unfinished: Vec<Job>) -> Result<()> {
-    unfinished.retain(|job| !job.is_switched_over());
+    unfinished.retain(|job| Role::of(job) != Role::Fenced);
     lease::check_no_recovery_point(&unfinished).context("the standby follows another source or key range")
 }

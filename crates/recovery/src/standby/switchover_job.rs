@@ -1,0 +1,48 @@
+//! The record of a switchover in its target, from which the status reports an interrupted one.
+
+use pd::role::Role;
+use prost::Message;
+use proto::ferrite_backup::{Job, SwitchoverCheckpoint};
+use proto::jobs::{RUNNING, SWITCHOVER, UNFINISHED};
+
+use crate::Connections;
+use crate::lease::{self, Lease};
+use crate::transfer::standby_job::checkpoint_of;
+
+/// Records a switchover of these standbys, in place of its earlier attempts.
+pub(super) async fn begin(target: &Connections, lease: &Lease<'_>, standby_ids: Vec<String>) -> backup::Result<()> {
+    let checkpoint = SwitchoverCheckpoint { standby_ids };
+    lease.set_checkpoint(checkpoint.encode_to_vec().into());
+    lease.begin().await?;
+    let stopped = lease::list(target).await?.unfinished;
+    forget(target, &stopped, |id| checkpoint.standby_ids.contains(id)).await
+}
+
+/// Deletes the switchovers that have no standby left. A killed one may still count as running.
+pub(super) async fn forget_ended(target: &Connections, source_id: u64) -> backup::Result<()> {
+    let mut jobs = lease::recorded(target).await?.unfinished;
+    let left = Vec::from_iter(
+        jobs.iter()
+            .filter(|job| Role::of(job) == Role::Standby)
+            .map(|job| checkpoint_of(job).id),
+    );
+    jobs.retain(|job| job.subject == subject(source_id));
+    forget(target, &jobs, |id| !left.contains(id)).await
+}
+
+/// The subject of each record of a standby or a switchover names the other cluster.
+pub(super) fn subject(cluster_id: u64) -> String {
+    format!("cluster {cluster_id}")
+}
+
+/// Deletes the switchovers among `jobs` whose standbys are all selected.
+async fn forget(target: &Connections, jobs: &[Job], is_selected: impl Fn(&String) -> bool) -> backup::Result<()> {
+    for job in jobs.iter().filter(|job| job.kind == SWITCHOVER) {
+        let checkpoint = SwitchoverCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default();
+        if checkpoint.standby_ids.iter().all(&is_selected) {
+            let ops = [RUNNING, UNFINISHED].map(|prefix| lease::delete(prefix, &job.id));
+            lease::transact(target, None, ops.into()).await?;
+        }
+    }
+    Ok(())
+}
