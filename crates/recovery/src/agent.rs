@@ -61,6 +61,7 @@ pub enum Error {
 /// What a worker adds to the agent's log.
 pub enum Notice {
     Log(crate::Notice),
+    LogSuspended,
     Standby(transfer::Notice),
     /// About a backup that has succeeded.
     Warning(String),
@@ -84,6 +85,7 @@ impl fmt::Display for Notice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Notice::Log(notice) => write!(f, "{notice}"),
+            Notice::LogSuspended => write!(f, "the log is suspended while its keys are a standby"),
             Notice::Standby(notice) => write!(f, "{notice}"),
             Notice::Warning(text) => write!(f, "warning: {text}"),
             Notice::BackedUp { pairs, location } => write!(f, "wrote and verified {pairs} pairs in {location}"),

@@ -9,12 +9,13 @@ use backup::log::clock;
 use base::{MonoTime, Span, WallTime, runtime};
 use client::Keyspace;
 use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKind};
+use proto::jobs::CONTINUOUS_BACKUP;
 
 use super::{Error, Notice, Result, Worker, destination_place};
 use crate::failures::{INCOMPLETE, sanitize};
 use crate::scheduled::Archive;
 use crate::schedules::Link;
-use crate::{Cluster, Feeds, FollowOptions, Follower, Selection, standby};
+use crate::{Cluster, Feeds, FollowOptions, Follower, Selection, forget, lease, standby};
 
 /// How long GC waits for a log that has stopped.
 const LOG_HISTORY: Duration = Duration::from_secs(24 * 3600);
@@ -145,8 +146,43 @@ impl<'a> Task<'a> {
             notify: &|notice| notify(Notice::Log(notice)),
             report: &|_| {},
         };
-        follower.run().await?;
+        while self.wait_while_standby(cluster, &follower.options.to).await? {
+            match Box::pin(follower.run()).await {
+                Ok(_) => break,
+                Err(backup::Error::Standby) if self.is_log_suspended(cluster).await? => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
         Ok(Report::new(self.run.id, Outcome::Stopped))
+    }
+
+    /// Waits until the keys can have a log. Returns false if the run is stopped first.
+    async fn wait_while_standby(&self, cluster: &Cluster, log: &Location) -> Result<bool> {
+        let mut is_announced = false;
+        while self.is_log_suspended(cluster).await? {
+            if !std::mem::replace(&mut is_announced, true) {
+                (self.worker.notify)(Notice::LogSuspended);
+            }
+            // The log will continue from a new base, so its stopped job must neither hold back GC nor count as lag.
+            let stopped = lease::list(cluster).await?.unfinished;
+            for job in stopped
+                .iter()
+                .filter(|job| job.kind == CONTINUOUS_BACKUP && job.subject == log.to_string())
+            {
+                forget(cluster, job).await?;
+            }
+            if runtime::timeout(cluster.timings().job_renewal, self.worker.stop.requested())
+                .await
+                .is_ok()
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn is_log_suspended(&self, cluster: &Cluster) -> Result<bool> {
+        Ok(lease::roles(cluster).await?.suspends_log(self.spec.keyspace_id))
     }
 
     async fn follow_source(&self) -> Result<Report> {
