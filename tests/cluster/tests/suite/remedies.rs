@@ -30,6 +30,7 @@ mod full_disks;
 mod jobs;
 mod nodes;
 mod placement;
+mod roles;
 mod security;
 mod site;
 mod slow;
@@ -52,6 +53,7 @@ fn every_condition_has_a_case() {
         placement::COVERED,
         security::COVERED,
         upgrades::COVERED,
+        roles::COVERED,
         jobs::COVERED,
     ];
     let covered = covered.concat();

@@ -236,6 +236,7 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     assert_eq!(column(&east, &["standby"], "role"), ["fenced"; 2]);
     assert!(follower.0.wait().unwrap().success());
     must_say(&east, "put --keyspace late key stray", 2, "standby");
+    must_say(&east, "keyspace disable late", 2, "is fenced after a switchover");
     let moved = Clients::of_keyspace(&west, "late").await;
     moved.must_both_be(&[("key", "last")]).await;
     must_say(&west, "get --keyspace closed key", 2, "is disabled");
@@ -247,6 +248,16 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     // The old primary has nothing to lose, so it follows without --yes.
     let follower = follow_source(&east, &west, &["--all"]);
     wait_until("the reversed standby", async || is_following(&east).await).await;
+    for line in [
+        "revoke app",
+        "keyspace create stray",
+        "keyspace enable closed",
+        "put --keyspace late key stray",
+        "standby promote --yes",
+    ] {
+        must_say(&east, line, 2, &format!(" at {}", west.endpoints()[0]));
+    }
+    ctl(&east, "keyspace enable closed --ignore-role", 0);
     must_say(&west, &repetition, 0, "already switched over");
     assert_eq!(stop(follower), Some(0));
     moved.put_both("lost", "1").await;

@@ -198,6 +198,28 @@ fn a_switchover_is_no_failure_of_its_standby() {
     assert!(!agent.log().contains("ended by itself"), "{}", agent.log());
 }
 
+#[test]
+#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
+fn a_switchover_suspends_the_log_until_the_cluster_is_the_primary_again() {
+    let (east, west, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
+    let _agent = agent(&east, &dir, "a", &dir.at("far"));
+    ctl(&east, "backup schedule create daily --to far --every 1d --continuous");
+    for (name, source, target, state) in [("b", &east, &west, "ok"), ("c", &west, &east, "log-suspended")] {
+        let config = format!("[[sources]]\nname = 'other'\npd-addr = {:?}", source.endpoints());
+        let _agent = Agent::start(name, dir.0.path(), &target.endpoints(), &config).unwrap();
+        ctl(target, "standby start other");
+        wait_for_row(target, "backup schedule", |row| {
+            row["name"] == "standby" && row["state"] == "ok"
+        });
+        wait_for_row(&east, "backup schedule", |row| {
+            row["name"] == "daily" && row["state"] == state
+        });
+        wait_for_row(&east, "status", |row| row["verdict"] == "healthy");
+        ctl(target, &format!("standby switch-over --from {} --yes", source.endpoints()[0]));
+    }
+    wait_for_window(&east);
+}
+
 #[tokio::test]
 async fn a_failed_or_killed_command_is_reported_until_its_destination_has_its_keys() {
     let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
