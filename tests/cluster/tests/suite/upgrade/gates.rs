@@ -88,6 +88,9 @@ async fn use_features(cluster: &Cluster) {
     let revived = cluster.ctl(&["restore", "--from", full.to_str().unwrap(), "--revive-expired", "--dry-run"]);
     let is_rejected = String::from_utf8_lossy(&revived.stderr).contains("level 5");
     assert_eq!(is_rejected, !has_level_5, "{revived:?}");
+    let revocations = [proto::ferrite_tenant::Revocation::of_name("app", 1)];
+    let revoked = ::recovery::access::copy(&::recovery::Connections::new(txn.pd()), &revocations).await;
+    assert!(revoked.unwrap_err().to_string().contains("requires cluster level 6"));
     run(&["compact"]);
     run(&["member", "transfer-leader", "pd-2"]);
 }
