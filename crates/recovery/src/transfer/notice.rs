@@ -115,7 +115,8 @@ impl fmt::Display for Notice {
             Notice::Following => write!(f, "following the source; see `ferrite ctl standby status`"),
             Notice::GrantsSkipped => write!(
                 f,
-                "warning: the standby gets no grants or quotas, because that requires the admin role in both clusters"
+                "warning: the standby gets no grants, quotas or revoked certificates, because that requires the admin role \
+                 in both clusters"
             ),
             Notice::GrantsNotEnforced { warning } => write!(f, "warning: {warning}"),
             Notice::NotCounted { error } => write!(f, "warning: {error}"),

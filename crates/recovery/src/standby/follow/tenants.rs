@@ -4,6 +4,8 @@
 //!
 //! A standby of a whole cluster, and an old primary that follows its successor, get exactly the source's grants. Any other target
 //! also keeps its own. The job records which ones came from the source before it grants them, so no kill leaves one behind.
+//!
+//! Every standby adds the source's revoked certificates to its own, even if it skips the grants.
 
 mod changes;
 
@@ -21,6 +23,7 @@ use proto::ferrite_tenant::{Enforcement, Policy, SetState};
 use proto::keyspacepb::KeyspaceState;
 
 use super::{Group, Session};
+use crate::injected_bugs::{self, Bug};
 use crate::tenants::{self, Tenants};
 use crate::transfer::{Context, Dataset, Error, Notice, Result};
 use crate::{Connections, Selection};
@@ -56,7 +59,7 @@ impl Session<'_> {
         if !self.group.is_first(self.route) || tenants_ts.get() == Ts::MAX {
             return Ok(None);
         }
-        if self.origin.is_ferrite() && (options.is_all() || !options.skip_grants) {
+        if self.origin.is_ferrite() {
             let source = Connections::new(self.route.from.pd());
             let mut copier = Copier {
                 session: self,
@@ -114,6 +117,12 @@ impl Copier<'_> {
         let both = Tenants::read(connections).await?.zip(Tenants::read(&self.source).await?);
         self.pause = (runtime::now().since(started) * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
         if let Some((target, source)) = both {
+            // These come first, because the source may have renewed a grant after it revoked a certificate of that name.
+            let revocations = proto::revocation::missing(&target.policy.revocations, &source.policy.revocations);
+            if !revocations.is_empty() && !injected_bugs::on(Bug::StandbyForgetsRevocations) {
+                self.session.lease.check().await?;
+                Box::pin(crate::access::copy(connections, &revocations)).await?;
+            }
             if route.to.has_all_keyspaces {
                 Box::pin(self.copy_keyspaces(&source, &target)).await?;
             }
@@ -182,7 +191,7 @@ impl Copier<'_> {
         if state.borrow().source_ts > 0 {
             // The source's PD may have been rebuilt since the first copy. What it has forgotten was not revoked.
             let known = BTreeSet::from_iter(source.keyspaces.iter().map(|keyspace| keyspace.id));
-            if source.policy.version == 0 || route.from.keyspace_id.is_some_and(|id| !known.contains(&id)) {
+            if source.policy.is_untouched() || route.from.keyspace_id.is_some_and(|id| !known.contains(&id)) {
                 return Ok(());
             }
             if group.options.is_all() {
