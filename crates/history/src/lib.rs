@@ -11,6 +11,7 @@
 
 pub mod check;
 mod recorder;
+pub mod timeline;
 
 use std::collections::BTreeMap;
 use std::io::BufRead;

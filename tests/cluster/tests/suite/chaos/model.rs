@@ -3,8 +3,6 @@
 //! A write with an unknown outcome may take effect late, even after a later write was acknowledged. It therefore stays possible
 //! until a read returns it, or until it is so old that no connection can still hold its request.
 
-pub mod timeline;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,14 +12,7 @@ use base::MonoTime;
 /// Longer than any pause of a process, plus any deadline.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(90);
 
-/// The name of a value, or `None` for an absent key.
-pub type Value = Option<String>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Raw,
-    Txn,
-}
+pub use history::timeline::{Kind, Value};
 
 #[derive(Clone, Debug, Default)]
 pub struct Model(BTreeMap<String, Register>);

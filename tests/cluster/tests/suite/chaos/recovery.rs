@@ -1,7 +1,7 @@
 //! Random sequences of an operator's actions on real processes, checked against a model.
 //!
 //! A [`World`] is a primary cluster, a spare one for its standby, and directories of backups. A writer keeps writing raw and
-//! transactional keys, and a [`crate::chaos::model::timeline`] holds every state that they have had. Each [`Step`] runs `ferrite ctl`,
+//! transactional keys, and a [`history::timeline`] holds every state that they have had. Each [`Step`] runs `ferrite ctl`,
 //! and may kill a process meanwhile. The command must do one of these:
 //!
 //! - exit 0 with a state that the model allows;

@@ -2,7 +2,7 @@
 
 use base::{Ts, WallTime};
 
-use crate::chaos::model::timeline::Window;
+use history::timeline::Window;
 
 /// How far a cluster may err when it converts a time to a timestamp.
 const PRECISION_MS: u64 = 500;

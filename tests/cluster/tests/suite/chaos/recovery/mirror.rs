@@ -15,7 +15,7 @@ use super::term::Term;
 use super::update::EXPIRED;
 use super::{RETRY_INTERVAL, TIMEOUT, pause, wait};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::{Consistency, State, View, Window};
+use history::timeline::{Consistency, State, View, Window};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -24,8 +24,8 @@ use super::command::{Call, Follower, Outcome};
 use super::step::COUNTER;
 use super::{TIMEOUT, retry, wait};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::State;
 use crate::chaos::value;
+use history::timeline::State;
 
 /// Halves the election timeout. The leases of jobs and the timeout of stores have no options.
 const CONFIG: &str = r#"

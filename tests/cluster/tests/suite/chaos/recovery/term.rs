@@ -16,8 +16,8 @@ use super::site::{Clients, Values};
 use super::step::{self, QUIET_ZONE, Step, TIMED_ZONE};
 use super::{KINDS, retry, wait};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::{Consistency, State, Timeline, View, Visibility, Window, Write};
 use crate::chaos::value;
+use history::timeline::{Consistency, State, Timeline, View, Visibility, Window, Write};
 
 /// No two terms use the same value.
 const VALUES_PER_TERM: u64 = 1_000_000;

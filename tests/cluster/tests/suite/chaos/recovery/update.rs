@@ -21,8 +21,8 @@ use super::site::{DEADLINE, Values, named};
 use super::step::{COUNTER, EXPIRED_ZONE};
 use super::term::Term;
 use super::wait;
-use crate::chaos::model::timeline::{State, View, Window};
 use crate::chaos::model::{Kind, Value};
+use history::timeline::{State, View, Window};
 
 /// An expiry in the past. All expiries here are Unix milliseconds.
 pub const EXPIRED: u64 = 1000;

@@ -33,7 +33,7 @@ use super::term::Term;
 use super::writer::Writer;
 use super::{KINDS, Scenario};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::{View, Window};
+use history::timeline::{View, Window};
 
 /// The file that lists a world's steps and commands.
 pub const JOURNAL: &str = "journal.log";

@@ -23,7 +23,7 @@ use super::term::{Change, Term};
 use super::update::{Method, Update};
 use super::{KINDS, TIMEOUT, pause};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::{Visibility, Window};
+use history::timeline::{Visibility, Window};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const KEYS_PER_WRITE: usize = 3;

@@ -13,13 +13,13 @@ use recovery::{Connections, Selection, breaks};
 
 use super::tenant::{Tenant, describe, keyspace_id, may_read};
 use super::{On, TRIAL, World};
-use crate::chaos::model::timeline::Window;
 use crate::chaos::recovery::command::Follower;
 use crate::chaos::recovery::operator::{Expect, Operator, timestamp};
 use crate::chaos::recovery::site::{ADMIN, Site};
 use crate::chaos::recovery::step::{Step, Variant};
 use crate::chaos::recovery::term::Origin;
 use crate::chaos::recovery::{KINDS, TIMEOUT, pause, retry, wait};
+use history::timeline::Window;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A store learns of a removal within a second, and looks for its data once per second.

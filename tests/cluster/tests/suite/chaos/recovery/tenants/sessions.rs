@@ -13,13 +13,13 @@ use rand::rngs::StdRng;
 
 use super::{On, World};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::Window;
 use crate::chaos::recovery::operator::{Expect, Operator};
 use crate::chaos::recovery::site::Clients;
 use crate::chaos::recovery::step::Step;
 use crate::chaos::recovery::term::Term;
 use crate::chaos::recovery::update::EXPIRED;
 use crate::chaos::recovery::{KINDS, retry, wait};
+use history::timeline::Window;
 
 /// All are in the timed zone.
 const SESSIONS: &str = "ts";

@@ -12,13 +12,13 @@ use super::crew::{Crew, SCHEDULE, runner};
 use super::tenant::{AUDITOR, Tenant, describe, keyspace_id, may_read};
 use super::{On, World};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::Window;
 use crate::chaos::recovery::command::Follower;
 use crate::chaos::recovery::operator::{Expect, Operator};
 use crate::chaos::recovery::site::{Clients, Values};
 use crate::chaos::recovery::step::{Step, Variant};
 use crate::chaos::recovery::term::Origin;
 use crate::chaos::recovery::{KINDS, retry};
+use history::timeline::Window;
 
 /// A standby of one tenant's transactional keys in another keyspace of the primary.
 pub struct Move {

@@ -11,12 +11,12 @@ use recovery::tenants::Tenants;
 
 use super::sessions::Sessions;
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::{Visibility, Window};
 use crate::chaos::recovery::site::{Clients, Site};
 use crate::chaos::recovery::step::TIMED_ZONE;
 use crate::chaos::recovery::term::{Change, Origin, Term};
 use crate::chaos::recovery::writer::Writer;
 use crate::chaos::recovery::{KINDS, retry, wait};
+use history::timeline::{Visibility, Window};
 
 /// The certificate whose grants come and go.
 pub const AUDITOR: &str = "auditor";

@@ -9,11 +9,11 @@ use anyhow::{Context, Result, ensure};
 use base::Ts;
 use serde_json::Value;
 
-use crate::chaos::model::timeline::Window;
 use crate::chaos::recovery::command::{Follower, Outcome};
 use crate::chaos::recovery::retry;
 use crate::chaos::recovery::site::Site;
 use crate::chaos::recovery::term::Term;
+use history::timeline::Window;
 
 pub struct Archive {
     pub term: Arc<Term>,

@@ -6,10 +6,10 @@ use base::{Ts, WallTime};
 use super::World;
 use super::archive::Listing;
 use super::execute::{Expect, On, Operator, timestamp};
-use crate::chaos::model::timeline::{Visibility, Window};
 use crate::chaos::recovery::KINDS;
 use crate::chaos::recovery::step::{Step, Variant};
 use crate::chaos::recovery::term::{Change, Origin};
+use history::timeline::{Visibility, Window};
 
 /// Covers the precision of a backup's time.
 const AGE_MARGIN_MS: u64 = 1000;

@@ -7,10 +7,10 @@ use serde_json::json;
 use super::World;
 use super::execute::{Expect, timestamp};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::{Visibility, Window};
 use crate::chaos::recovery::site::Values;
 use crate::chaos::recovery::step::{self, Step, Variant};
 use crate::chaos::recovery::term::{Change, Origin};
+use history::timeline::{Visibility, Window};
 
 /// Timestamps that are further apart than this have jumped, and a time near a jump may be taken for a skipped timestamp.
 const JUMP_MS_MIN: u64 = 60_000;

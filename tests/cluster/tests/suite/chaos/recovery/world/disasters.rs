@@ -8,11 +8,11 @@ use proto::metapb::PeerRole;
 
 use super::execute::{Expect, On, Operator};
 use super::{WRITES_PER_STEP, World};
-use crate::chaos::model::timeline::{Visibility, Window};
 use crate::chaos::recovery::site::Site;
 use crate::chaos::recovery::step::{Step, Variant};
 use crate::chaos::recovery::term::{Change, Origin};
 use crate::chaos::recovery::{KINDS, pause, retry, wait};
+use history::timeline::{Visibility, Window};
 
 const REPLICAS: usize = 3;
 /// Enough for the followers to receive some of them.

@@ -6,13 +6,13 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::World;
-use crate::chaos::model::timeline::Window;
 use crate::chaos::recovery::command::Follower;
 use crate::chaos::recovery::operator::crash;
 pub use crate::chaos::recovery::operator::{Expect, Operator, timestamp};
 use crate::chaos::recovery::pause;
 use crate::chaos::recovery::site::Site;
 use crate::chaos::recovery::step::{Kill, Victim};
+use history::timeline::Window;
 
 /// Long enough for a follower to store a new recovery point.
 const TOOLS_KILL_PAUSE: Duration = Duration::from_secs(4);

@@ -8,10 +8,10 @@ use base::Ts;
 use super::World;
 use super::archive::Listing;
 use super::execute::{Expect, Operator, timestamp};
-use crate::chaos::model::timeline::Window;
 use crate::chaos::recovery::retry;
 use crate::chaos::recovery::step::{Step, Variant};
 use crate::chaos::recovery::term::Origin;
+use history::timeline::Window;
 
 /// The manual says to start a follower again if it does not exit 0.
 pub const STOPS_MAX: usize = 3;

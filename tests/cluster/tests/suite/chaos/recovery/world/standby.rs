@@ -14,13 +14,13 @@ use super::execute::{Expect, On, Operator, timestamp};
 use super::log::STOPS_MAX;
 use super::{WRITES_PER_STEP, World};
 use crate::chaos::model::Kind;
-use crate::chaos::model::timeline::{Visibility, Window};
 use crate::chaos::recovery::command::Follower;
 use crate::chaos::recovery::site::{Site, Values};
 use crate::chaos::recovery::step::{Step, Variant};
 use crate::chaos::recovery::term::{Change, Origin, Term};
 use crate::chaos::recovery::writer::Writer;
 use crate::chaos::recovery::{KINDS, retry};
+use history::timeline::{Visibility, Window};
 
 pub struct Standby {
     /// For transactional and for raw data.

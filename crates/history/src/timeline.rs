@@ -17,11 +17,18 @@ use std::fmt;
 use anyhow::{Result, bail};
 use base::Ts;
 
-use super::{Kind, Value};
-
 /// The size of a report: the keys that it describes, and the writes that it lists for each.
 const KEYS_REPORTED: usize = 6;
 const WRITES_REPORTED: usize = 6;
+
+/// The name of a value, or `None` for an absent key.
+pub type Value = Option<String>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Raw,
+    Txn,
+}
 
 /// The names of values, by key.
 pub type State = BTreeMap<String, String>;
@@ -74,7 +81,7 @@ pub enum Consistency {
     PerKey,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Timeline {
     /// The writes of each key are in order.
     writes: Vec<Write>,
@@ -276,4 +283,5 @@ fn set<'a>(state: &mut Borrowed<'a>, key: &'a str, value: Option<&'a str>) {
     };
 }
 
+#[cfg(test)]
 mod tests;
