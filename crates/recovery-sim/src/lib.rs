@@ -1,3 +1,44 @@
-//! Runs the recovery jobs against whole clusters in one process, under virtual time.
+//! The recovery model: random sequences of an operator's actions on whole clusters, in one thread and under virtual time.
+//!
+//! The jobs of the `recovery` crate, the client, PD's state machine and the services of PD and the stores are production code.
+//! Raft, sockets and disks are left out. A seed and a list of [`Step`]s determine a run:
+//!
+//! ```text
+//! follow,clone,follow:on=2,restore-latest:on=1:kill@40
+//! ```
+//!
+//! This starts a log backup, clones the cluster's disks, and points the clone at the same directory. It then restores the latest
+//! time into another cluster, kills that command after 40 of its messages, and repeats it. An application writes throughout.
+//!
+//! The model keeps every state that each cluster's keys have had, and what each job has reported as restorable. It requires that:
+//!
+//! - a command that succeeds leaves a state from that history, as a client reads it;
+//! - any other command leaves the data as it was, or a job that its repetition finishes;
+//! - a command succeeds if its preconditions hold;
+//! - whatever was reported as restorable stays so, until its retention ends or its storage is damaged.
+//!
+//! | Modules | Contents |
+//! |---|---|
+//! | `process`, `network`, `bucket` | The executor, and what connects its processes |
+//! | `store`, `servers` | A cluster's servers |
+//! | `step`, `shrink` | Sequences. They are pure |
+//! | `world` | Performs the steps, and checks their results |
+//! | `campaign` | Runs, sweeps and reports sequences |
+//!
+//! To add an action, list it in `step`, and perform it in `world`.
 
+mod bucket;
+mod campaign;
+mod network;
+mod process;
+mod servers;
+mod shrink;
+mod step;
 pub mod store;
+#[cfg(test)]
+mod tests;
+mod world;
+
+pub use self::campaign::{Run, sweep};
+pub use self::step::{Sequence, Step};
+pub use self::world::Counts;

@@ -1,4 +1,4 @@
-//! The values that keys with a single writer may have. [`Model`] knows the current ones, and [`timeline`] those of any past time.
+//! The values that keys with a single writer may have. [`Model`] knows the current ones, and `history::timeline` the past ones.
 //!
 //! A write with an unknown outcome may take effect late, even after a later write was acknowledged. It therefore stays possible
 //! until a read returns it, or until it is so old that no connection can still hold its request.

@@ -1,0 +1,290 @@
+//! [`Step`]: one action of the operator with its arguments, and its text for replays. It is pure.
+
+use std::fmt;
+use std::str::FromStr;
+
+use anyhow::{Context, Result, bail};
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+
+/// The prefixes of the keys. On API V2, each is in a keyspace of its own.
+pub const ZONES: [&str; 2] = ["a", "b"];
+/// The directories below the destination. A schedule has the name of its directory.
+pub const DIRECTORIES: [&str; 2] = ["one", "two"];
+
+/// A sequence starts with one of these, so that its other steps have something to work on.
+const OPENINGS: &[Action] = &[Action::Follow, Action::Schedule, Action::Backup];
+/// What can happen while a command is paused.
+const MEANWHILE: &[Action] = &[
+    Action::Restart,
+    Action::Outage,
+    Action::Split,
+    Action::Gc,
+    Action::Backup,
+    Action::Prune,
+    Action::Clone,
+    Action::Move,
+];
+const FAULTS: [(Fault, &str); 4] = [
+    (Fault::Kill, "kill"),
+    (Fault::Abandon, "abandon"),
+    (Fault::Lose, "lose"),
+    (Fault::Stall, "stall"),
+];
+
+struct Row {
+    action: Action,
+    name: &'static str,
+    weight: u32,
+    /// About how many messages its command sends and receives. Zero if it cannot be interrupted.
+    messages: u32,
+}
+
+macro_rules! actions {
+    ($($(#[$doc:meta])* $action:ident = ($name:literal, $weight:literal, $messages:literal),)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Action {
+            $($(#[$doc])* $action,)*
+        }
+
+        const ROWS: &[Row] = &[$(Row { action: Action::$action, name: $name, weight: $weight, messages: $messages },)*];
+    };
+}
+
+actions! {
+    Wait = ("wait", 3, 0),
+    Split = ("split", 1, 0),
+    /// Crashes all servers of a cluster.
+    Restart = ("restart", 1, 0),
+    Gc = ("gc", 2, 0),
+    /// Deletes raw keys, or destroys transactional ones with their history.
+    DeleteRange = ("delete-range", 2, 0),
+    /// Starts a copy of a cluster's disks that cannot know that it is one.
+    Clone = ("clone", 3, 0),
+    /// Starts a copy at new addresses.
+    Move = ("move", 2, 0),
+    Claim = ("claim", 2, 50),
+    Backup = ("backup", 5, 100),
+    Increment = ("increment", 3, 100),
+    /// A backup whose location is the directory itself.
+    Stray = ("stray", 1, 100),
+    Prune = ("prune", 4, 80),
+    Follow = ("follow", 5, 400),
+    StopFollower = ("stop-follower", 2, 80),
+    KillFollower = ("kill-follower", 1, 0),
+    /// Creates or resumes a schedule, and waits for a backup.
+    Schedule = ("schedule", 5, 600),
+    PauseSchedule = ("pause-schedule", 1, 20),
+    RemoveSchedule = ("remove-schedule", 1, 40),
+    KillAgent = ("kill-agent", 1, 0),
+    /// Restores a backup by its name.
+    Restore = ("restore", 4, 250),
+    RestoreTs = ("restore-ts", 3, 350),
+    RestoreClock = ("restore-clock", 2, 350),
+    RestoreLatest = ("restore-latest", 4, 350),
+    Flashback = ("flashback", 3, 120),
+    /// The storage fails for a while.
+    Outage = ("outage", 1, 0),
+    /// Loses or corrupts a file, or rolls a directory back.
+    Damage = ("damage", 2, 0),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// Kills the command, which the operator repeats.
+    Kill,
+    /// Kills the command, and the operator goes on to the next step.
+    Abandon,
+    /// Loses the message.
+    Lose,
+    /// Pauses the command until its lease has expired.
+    Stall,
+    /// Pauses the command during another action.
+    Meanwhile(Action),
+}
+
+/// A fault at a request before it has an effect, or at a response after it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Interruption {
+    pub fault: Fault,
+    /// How many messages pass first.
+    pub at: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Step {
+    pub action: Action,
+    /// 0 is the first cluster, 1 an unrelated one, and 2 the latest copy.
+    pub on: usize,
+    /// An index of [`DIRECTORIES`].
+    pub dir: usize,
+    /// One of [`ZONES`], or empty for all keys.
+    pub keys: &'static str,
+    /// Selects among the action's variants, such as how far back a restore goes.
+    pub pick: usize,
+    pub interruption: Option<Interruption>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sequence(pub Vec<Step>);
+
+impl Action {
+    pub fn name(self) -> &'static str {
+        ROWS[self as usize].name
+    }
+}
+
+impl Step {
+    pub fn plain(action: Action) -> Step {
+        Step {
+            action,
+            on: 0,
+            dir: 0,
+            keys: "",
+            pick: 0,
+            interruption: None,
+        }
+    }
+
+    fn draw(action: Action, random: &mut SmallRng) -> Step {
+        let messages = ROWS[action as usize].messages;
+        let meanwhile = Fault::Meanwhile(one_of(MEANWHILE, random));
+        let (plain, _) = one_of(&FAULTS, random);
+        Step {
+            action,
+            on: one_of(&[0, 0, 0, 1, 2, 2], random),
+            dir: random.random_ratio(1, 6).into(),
+            keys: one_of(&["", "", "", ZONES[0], ZONES[1]], random),
+            pick: random.random_range(0..8),
+            interruption: (messages > 0 && random.random_ratio(1, 2)).then(|| Interruption {
+                fault: one_of(&[plain, meanwhile], random),
+                at: random.random_range(0..messages),
+            }),
+        }
+    }
+}
+
+impl Sequence {
+    /// Each sequence uses only some of the actions, so that those meet each other often.
+    pub fn draw(seed: u64) -> Sequence {
+        let random = &mut SmallRng::seed_from_u64(seed);
+        let opening = Step::draw(one_of(OPENINGS, random), random);
+        let rows = Vec::from_iter(
+            ROWS.iter()
+                .filter(|row| row.action == opening.action || random.random_ratio(1, 2)),
+        );
+        let mut steps = vec![Step {
+            on: 0,
+            dir: 0,
+            ..opening
+        }];
+        for _ in 0..random.random_range(3..10) {
+            let row = rows
+                .choose_weighted(random, |row| row.weight)
+                .expect("the opening has a weight");
+            steps.push(Step::draw(row.action, random));
+        }
+        Sequence(steps)
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Fault::Meanwhile(action) => action.name(),
+            _ => {
+                FAULTS
+                    .iter()
+                    .find(|(fault, _)| fault == self)
+                    .expect("every fault has a name")
+                    .1
+            }
+        })
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.action.name())?;
+        for (name, number) in [("on", self.on), ("dir", self.dir), ("pick", self.pick)] {
+            if number > 0 {
+                write!(f, ":{name}={number}")?;
+            }
+        }
+        if !self.keys.is_empty() {
+            write!(f, ":keys={}", self.keys)?;
+        }
+        self.interruption
+            .map_or(Ok(()), |Interruption { fault, at }| write!(f, ":{fault}@{at}"))
+    }
+}
+
+impl fmt::Display for Sequence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Vec::from_iter(self.0.iter().map(Step::to_string)).join(","))
+    }
+}
+
+impl FromStr for Action {
+    type Err = anyhow::Error;
+
+    fn from_str(name: &str) -> Result<Action> {
+        let action = ROWS.iter().find(|row| row.name == name).map(|row| row.action);
+        action.with_context(|| format!("expected one of {:?}", Vec::from_iter(ROWS.iter().map(|row| row.name))))
+    }
+}
+
+impl FromStr for Step {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Step> {
+        let mut parts = text.split(':');
+        let mut step = Step::plain(parts.next().unwrap_or_default().parse()?);
+        for part in parts {
+            match (part.split_once('='), part.split_once('@')) {
+                (Some(("on", on @ ("0" | "1" | "2"))), _) => step.on = on.parse()?,
+                (Some(("dir", dir @ ("0" | "1"))), _) => step.dir = dir.parse()?,
+                (Some(("pick", pick)), _) => step.pick = pick.parse()?,
+                (Some(("keys", keys)), _) => step.keys = ZONES.into_iter().find(|zone| *zone == keys).context("unknown keys")?,
+                (_, Some((name, at))) => {
+                    let fault = match FAULTS.iter().find(|row| row.1 == name) {
+                        Some((fault, _)) => *fault,
+                        None => Fault::Meanwhile(name.parse()?),
+                    };
+                    step.interruption = Some(Interruption { fault, at: at.parse()? });
+                }
+                _ => bail!("expected on=0|1|2, dir=0|1, pick=N, keys=a|b or FAULT@N instead of {part:?}"),
+            }
+        }
+        Ok(step)
+    }
+}
+
+impl FromStr for Sequence {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Sequence> {
+        let parse = |step: &str| step.parse().with_context(|| format!("invalid step {step:?}"));
+        text.split(',').map(parse).collect::<Result<_>>().map(Sequence)
+    }
+}
+
+fn one_of<T: Copy>(choices: &[T], random: &mut SmallRng) -> T {
+    *choices.choose(random).expect("there is a choice")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_action_is_drawn_and_survives_its_text() {
+        let all = Sequence((0..200).flat_map(|seed| Sequence::draw(seed).0).collect());
+        assert_eq!(all.to_string().parse::<Sequence>().unwrap(), all);
+        assert!(ROWS.iter().all(|row| all.0.iter().any(|step| step.action == row.action)));
+        for invalid in ["dance", "restore:keys=z", "restore:kill", "restore:dir=2", "restore:dance@1"] {
+            assert!(invalid.parse::<Sequence>().is_err(), "{invalid}");
+        }
+    }
+}

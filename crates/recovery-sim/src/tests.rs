@@ -1,0 +1,60 @@
+//! A few seconds of the model: fixed seeds, coarse sweeps, and a sequence for each injected bug.
+
+use crate::{Run, sweep};
+
+/// Each bug with a sequence that passes without it, and a part of the failure that it causes.
+const BUGS: &[(&str, &str, &str)] = &[
+    ("owner-is-not-checked", "follow,clone,follow:on=2,follow", "two histories"),
+    ("moved-cluster-keeps-schedules", "schedule,move", "still runs"),
+    (
+        "takeover-keeps-foreign-history",
+        "follow,clone,follow,claim:on=2,restore-latest:on=1",
+        "wrong data",
+    ),
+    (
+        "latest-ignores-backups",
+        "follow,stop-follower,backup",
+        "`latest` has restored",
+    ),
+    ("catalog-skips-schedules", "schedule", "is not listed"),
+    ("stray-backup-hides-directory", "schedule,stray", "is not listed"),
+];
+
+fn must_pass(run: &Run) {
+    assert!(run.failure.is_none(), "{run}");
+}
+
+#[test]
+fn random_sequences_pass() {
+    (0..12).for_each(|seed| must_pass(&Run::draw(seed)));
+}
+
+#[test]
+fn a_seed_determines_its_run() {
+    for seed in 12..16 {
+        assert_eq!(Run::draw(seed).lines, Run::draw(seed).lines);
+    }
+}
+
+#[test]
+fn a_killed_command_is_finished_by_its_repetition() {
+    for (seed, steps) in (0..).zip(["backup:kill@0", "backup,restore:kill@0", "wait,flashback:pick=3:kill@0"]) {
+        let runs = sweep(seed, steps.parse().unwrap(), 17).inspect(must_pass).count();
+        assert!(runs > 3, "{steps} was interrupted only {runs} times");
+    }
+}
+
+#[test]
+fn every_injected_bug_is_found() {
+    for (bug, steps, symptom) in BUGS {
+        let [sound, broken] = [None, Some(*bug)].map(|injected| {
+            base::injected_bugs::inject(injected);
+            Run::replay(1, steps.parse().unwrap())
+        });
+        must_pass(&sound);
+        assert!(
+            broken.failure.as_ref().is_some_and(|text| text.contains(symptom)),
+            "{bug}: {broken}"
+        );
+    }
+}

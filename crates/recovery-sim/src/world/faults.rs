@@ -1,0 +1,151 @@
+//! What happens to clusters and to storage without a recovery command.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use backup::ownership;
+use base::{Ts, codec, runtime};
+use bytes::Bytes;
+use client::{KeyRange, TxnClient};
+use history::timeline::{Kind, State, Visibility, Window};
+use proto::kvrpcpb::UnsafeDestroyRangeRequest;
+use proto::tikvpb::tikv_client::TikvClient;
+
+use super::World;
+use super::cluster::{keys, replacement, site};
+use crate::process::below;
+use crate::servers::Servers;
+use crate::step::{Step, ZONES};
+
+/// The durations of restarts, outages and rollbacks are multiples of this.
+const UNIT: Duration = Duration::from_millis(300);
+
+impl World {
+    pub(super) async fn split(&mut self, step: Step) -> Result<()> {
+        let key = keys("").take(1 + step.pick).last().unwrap_or_default();
+        let (txn, _) = self.clusters[step.on].clients(&key);
+        // A flashback forbids splits.
+        let _maybe_split = runtime::timeout(UNIT, txn.pd().split_regions(vec![txn.border(key)])).await;
+        Ok(())
+    }
+
+    pub(super) async fn restart(&mut self, step: Step) -> Result<()> {
+        let servers = &mut self.clusters[step.on].servers;
+        let image = servers.image();
+        servers.kill();
+        runtime::sleep(UNIT * step.pick as u32).await;
+        *servers = Servers::start(&self.network, step.on, image).await?;
+        Ok(())
+    }
+
+    /// Advances the safe point as far as the jobs let it.
+    pub(super) async fn collect_garbage(&mut self, step: Step) -> Result<()> {
+        let (cluster, site) = (&mut self.clusters[step.on], site(step.on));
+        let now = cluster.now().await?;
+        cluster.past.collected = now;
+        let client = TxnClient::connect(&site.endpoints, site.options).await?;
+        // A flashback blocks the scan for locks.
+        let reached = runtime::timeout(UNIT, client.gc(now))
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or(Ts(0));
+        self.journal.note(format_args!("the safe point is {reached}"));
+        self.count(if reached == now { "done" } else { "held back" });
+        self.wait(UNIT * step.pick as u32).await
+    }
+
+    pub(super) async fn delete_range(&mut self, step: Step) -> Result<()> {
+        let (cluster, zone) = (&mut self.clusters[step.on], step.keys.max(ZONES[0]));
+        if !cluster.is_settled() {
+            return Ok(());
+        }
+        cluster.quiesce().await;
+        let (from, kind) = (cluster.now().await?, [Kind::Raw, Kind::Txn][step.pick % 2]);
+        let (txn, raw) = cluster.clients(zone);
+        match kind {
+            Kind::Raw => raw.delete_range(KeyRange::prefix(zone)).await?,
+            Kind::Txn => destroy(txn, KeyRange::prefix(zone)).await?,
+        }
+        cluster
+            .record(
+                "a range deletion",
+                kind,
+                replacement(zone, &State::new()),
+                Visibility::PerKey,
+                from,
+            )
+            .await?;
+        let now = cluster.now().await?;
+        cluster.past.timeline.add_break(zone, Window::up_to(now));
+        Ok(())
+    }
+
+    /// The outage outlasts the step, so that a paused command meets it.
+    pub(super) async fn fail_storage(&mut self, step: Step) -> Result<()> {
+        self.bucket.fail_for(UNIT * (2 + step.pick as u32));
+        self.wait(UNIT).await
+    }
+
+    pub(super) async fn await_storage(&mut self) -> Result<()> {
+        while self.bucket.is_failing() {
+            self.wait(UNIT).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn damage(&mut self, step: Step) -> Result<()> {
+        let directory = self.directories[step.dir].path.clone();
+        let mut saved = self.bucket.with(|objects| objects.clone());
+        saved.retain(|path, _| path.starts_with(&directory));
+        // Only its records protect a directory from a clone.
+        let files = Vec::from_iter(saved.keys().filter(|path| !path.contains(ownership::DIRECTORY)));
+        if files.is_empty() {
+            return Ok(());
+        }
+        self.directories[step.dir].is_damaged = true;
+        let file = files[below(files.len())].clone();
+        match step.pick {
+            0..3 => {
+                self.journal.note(format_args!("lose {file}"));
+                self.bucket.with(|objects| objects.remove(&file));
+            }
+            3..5 => {
+                self.journal.note(format_args!("corrupt {file}"));
+                let mut content = saved[&file].content.to_vec();
+                let at = below(content.len().max(1));
+                content.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1);
+                self.bucket
+                    .with(|objects| _ = objects.entry(file).and_modify(|object| object.content = content.into()));
+            }
+            5 => {
+                self.journal.note("lose all files");
+                self.bucket.take(&directory);
+            }
+            _ => {
+                self.wait(UNIT * step.pick as u32).await?;
+                self.journal.note("roll the directory back to the start of the step");
+                self.bucket.take(&directory);
+                self.bucket.with(|objects| objects.extend(saved));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// No command does this, so the request goes to each store, as TiDB's does.
+async fn destroy(txn: &TxnClient, range: KeyRange) -> Result<()> {
+    let wire = |key| Bytes::from(codec::first_key_from(&txn.border(key)));
+    let request = UnsafeDestroyRangeRequest {
+        context: None,
+        start_key: wire(range.start),
+        end_key: wire(range.end),
+    };
+    let dialer = txn.pd().dialer();
+    for store in txn.pd().stores(true).await? {
+        let mut client = TikvClient::new(dialer.channel(dialer.endpoint(&store.address)?));
+        let response = client.unsafe_destroy_range(request.clone()).await?.into_inner();
+        ensure!(response.region_error.is_none() && response.error.is_empty(), "{response:?}");
+    }
+    Ok(())
+}

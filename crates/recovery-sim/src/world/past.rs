@@ -1,0 +1,47 @@
+//! [`Past`]: the states and timestamps that a cluster has had. A copy starts with its original's. It is pure.
+
+use base::{Ts, WallTime};
+use history::timeline::{Timeline, Window};
+
+#[derive(Clone, Default)]
+pub struct Past {
+    pub timeline: Timeline,
+    /// The timestamps that the model has taken, each with its time.
+    pub samples: Vec<(Ts, WallTime)>,
+    /// GC may have dropped the versions before this.
+    pub collected: Ts,
+}
+
+/// A moment in the past of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Point {
+    pub cluster: usize,
+    pub ts: Ts,
+}
+
+impl Past {
+    /// Returns a sample that is `eighths` of the way from the latest one back to `since`.
+    pub fn back(&self, eighths: usize, since: Ts) -> (Ts, WallTime) {
+        let last = self.samples.len() - 1;
+        let first = self.samples.partition_point(|(ts, _)| *ts < since).min(last);
+        self.samples[last - (last - first) * eighths.min(8) / 8]
+    }
+
+    /// Returns a time that is not after `ts`.
+    pub fn time_before(&self, ts: Ts) -> WallTime {
+        let earlier = self.samples.iter().rfind(|(sample, _)| *sample <= ts);
+        earlier.map(|(_, time)| *time).unwrap_or_default()
+    }
+
+    /// Returns the timestamps that may have been issued within `margin_ms` of `time`.
+    pub fn window_of(&self, time: WallTime, margin_ms: u64) -> Window {
+        let before = self.samples.iter().rfind(|(_, sample)| sample.0 + margin_ms < time.0);
+        let after = self.samples.iter().find(|(_, sample)| sample.0 > time.0 + margin_ms);
+        Window::new(before.map_or(Ts(0), |(ts, _)| *ts), after.map_or(Ts::MAX, |(ts, _)| *ts))
+    }
+
+    /// Returns true if no restore or range deletion has changed these keys since `ts`.
+    pub fn is_unbroken_since(&self, keys: &str, ts: Ts) -> bool {
+        !self.timeline.is_broken(keys, Window::new(ts, Ts::MAX))
+    }
+}

@@ -1,0 +1,220 @@
+//! [`Restore`]: what the operator asks to restore, whether that must succeed, and whose data it may return.
+
+use std::cell::RefCell;
+
+use anyhow::{Context, Result, ensure};
+use backup::log::Target;
+use backup::summary::Summary;
+use backup::{Error, ReadOptions};
+use base::Ts;
+use history::timeline::Window;
+use recovery::{Plan, RestoreOptions, Selection};
+
+use super::World;
+use super::backups::Backup;
+use super::changes::{Goal, Origin};
+use super::directory::location;
+use super::past::Point;
+use crate::step::{Action, Step};
+
+/// How far a time on the clock may be from its timestamp, because each restart of PD skips up to 3 seconds.
+const CLOCK_MARGIN_MS: u64 = 10_000;
+
+#[derive(Clone)]
+pub struct Restore {
+    dir: usize,
+    path: String,
+    to_time: Option<Target>,
+    /// The point that is asked for. For `latest`, the newest one that was promised at the start.
+    point: Option<Point>,
+    /// How often the directory had been claimed at the start.
+    claims: usize,
+}
+
+impl Restore {
+    /// Runs the command, and keeps what it restores in `announced`.
+    pub async fn run(
+        &self,
+        cluster: &recovery::Cluster,
+        selection: Selection,
+        announced: &RefCell<Option<Summary>>,
+    ) -> Result<()> {
+        let mut options = RestoreOptions {
+            from: location(&self.path),
+            to_time: self.to_time,
+            allow_gaps: false,
+            read: ReadOptions::default(),
+            selection,
+            destination: None,
+            replace: true,
+            restart: false,
+            skip_rules: false,
+            force_rules: false,
+            skip_space_check: false,
+            allow_empty: true,
+            revive_expired: false,
+            skip_grants: false,
+            allow_stale_grants: false,
+        };
+        let announce = |plan: &Plan| drop(announced.replace(Some(plan.summary.clone())));
+        loop {
+            let earlier = announced.borrow().as_ref().map(|summary| Target::Ts(summary.snapshot_ts));
+            match recovery::restore(cluster, &options, &|_| {}, &announce, &|_| {}).await {
+                // The latest time has moved since the interruption, and the error names the one to resume.
+                Err(Error::Unfinished(_)) if matches!(options.to_time, Some(Target::Latest)) && earlier.is_some() => {
+                    options.to_time = earlier;
+                }
+                outcome => return Ok(outcome.map(drop)?),
+            }
+        }
+    }
+}
+
+impl World {
+    pub(super) async fn restore(&mut self, mut step: Step) -> Result<()> {
+        self.finish_change(step.on).await?;
+        self.observe().await?;
+        let (dir, directory) = (step.dir, &self.directories[step.dir]);
+        let mut path = directory.path.clone();
+        let (to_time, point) = match (step.action, &directory.promises[..]) {
+            (Action::RestoreLatest, _) => (Some(Target::Latest), self.newest_point(dir)),
+            (Action::Restore, _) | (_, []) => {
+                let backups = self.backups.iter().rev().filter(|backup| backup.dir == dir);
+                let Some(backup) = backups.take(1 + step.pick / 2).last() else {
+                    return Ok(());
+                };
+                step.keys = step.keys.max(backup.keys);
+                if step.action == Action::Restore {
+                    path.clone_from(&backup.path);
+                }
+                (
+                    (step.action != Action::Restore).then_some(Target::Ts(backup.snapshot.ts)),
+                    Some(backup.snapshot),
+                )
+            }
+            (action, [first, ..]) => {
+                let last = directory.promises[directory.promises.len() - 1];
+                let (ts, time) = self.clusters[last.cluster].past.back(1 + step.pick, first.ts);
+                let ts = ts.min(last.ts);
+                let target = if action == Action::RestoreTs {
+                    Target::Ts(ts)
+                } else {
+                    Target::Time(time)
+                };
+                (Some(target), Some(Point { ts, ..last }))
+            }
+        };
+        self.journal.note(format_args!("restore {point:?} from {path}"));
+        let claims = directory.claims;
+        self.change(
+            step,
+            Goal::Restore(Restore {
+                dir,
+                path,
+                to_time,
+                point,
+                claims,
+            }),
+        )
+        .await
+    }
+
+    /// An unfinished restore holds its backup, so no prune may keep it from finishing.
+    pub(super) fn must_restore(&self, restore: &Restore, keys: &str, is_unfinished: bool) -> bool {
+        let directory = &self.directories[restore.dir];
+        let Some(point) = restore
+            .point
+            .filter(|_| !directory.is_damaged && directory.claims == restore.claims)
+        else {
+            return false;
+        };
+        let source = &self.clusters[point.cluster];
+        let is_unbroken_since = |ts| source.change.is_none() && source.past.is_unbroken_since("", ts);
+        let is_unshared = directory.users.len() == 1;
+        match restore.to_time {
+            None => {
+                let is_whole = |backup: &Backup| !backup.is_partial && keys.starts_with(backup.keys) && self.is_needed(backup);
+                // The name of a stray backup is that of its directory too.
+                restore.path != directory.path && (is_unfinished || self.backup_at(&restore.path, point.ts).is_some_and(is_whole))
+            }
+            Some(Target::Latest) => {
+                (is_unshared && is_unfinished)
+                    || ((is_unshared || directory.promises.contains(&point)) && is_unbroken_since(point.ts))
+            }
+            Some(Target::Ts(_)) => {
+                let earlier = directory.promises.iter().rfind(|promise| promise.ts <= point.ts);
+                let is_promised = earlier.is_some_and(|promise| promise.ts == point.ts || is_unbroken_since(promise.ts));
+                (is_unshared && is_unfinished) || (is_promised && self.is_retained(restore.dir, point))
+            }
+            Some(Target::Time(_)) => is_unshared && is_unfinished,
+        }
+    }
+
+    /// Checks that the restore has chosen the right point, and returns what the data may be there.
+    pub(super) fn origins(&self, restore: &Restore, summary: &Summary) -> Result<Vec<Origin>> {
+        let (ts, directory) = (summary.snapshot_ts, &self.directories[restore.dir]);
+        self.journal.note(format_args!("it has chosen {ts} of {}", summary.location));
+        let is_reclaimed = directory.claims != restore.claims;
+        match (restore.to_time, restore.point) {
+            (Some(Target::Latest), Some(newest)) => ensure!(
+                ts >= newest.ts || directory.is_damaged || is_reclaimed,
+                "`latest` has restored {ts}, but {newest:?} was reported as restorable"
+            ),
+            (Some(Target::Time(time)), Some(point)) => {
+                let window = self.clusters[point.cluster].past.window_of(time, CLOCK_MARGIN_MS);
+                ensure!(window.contains(ts), "it has restored {ts} for a time {window}");
+            }
+            (_, Some(point)) => ensure!(ts == point.ts, "it has restored {ts} instead of {point:?}"),
+            (_, None) => {}
+        }
+        let of_backup = self.backup_at(&summary.location, ts).map(|backup| {
+            let cluster = backup.snapshot.cluster;
+            let raw = Window::new(ts, self.clusters[cluster].past.window_of(backup.finished, 0).to);
+            Origin {
+                raw,
+                ..Origin::at(cluster, ts)
+            }
+        });
+        if restore.to_time.is_none() {
+            return Ok(vec![of_backup.context("it has restored another backup")?]);
+        }
+        let heirs = self.heirs(restore.dir);
+        ensure!(
+            !heirs.is_empty(),
+            "{} holds two histories: {:?}",
+            directory.path,
+            directory.lineage
+        );
+        let is_inherited = |origin: &Origin| {
+            heirs.iter().any(|heir| {
+                self.inherits(
+                    *heir,
+                    Point {
+                        cluster: origin.cluster,
+                        ts,
+                    },
+                )
+            })
+        };
+        Ok(match of_backup {
+            Some(origin) => Vec::from_iter(Some(origin).filter(is_inherited)),
+            None => heirs.iter().map(|heir| Origin::at(*heir, ts)).collect(),
+        })
+    }
+
+    /// The newest point with all keys that `latest` must consider.
+    fn newest_point(&self, dir: usize) -> Option<Point> {
+        let directory = &self.directories[dir];
+        let is_whole =
+            |backup: &&Backup| backup.dir == dir && backup.keys.is_empty() && !backup.is_partial && !backup.is_disowned;
+        let snapshots = self.backups.iter().filter(is_whole).map(|backup| backup.snapshot);
+        let owned = snapshots.filter(|point| directory.users.len() == 1 || directory.lineage.contains(point));
+        owned.chain(directory.promises.iter().copied()).max_by_key(|point| point.ts)
+    }
+
+    fn backup_at(&self, location: &str, ts: Ts) -> Option<&Backup> {
+        self.backups
+            .iter()
+            .find(|backup| backup.snapshot.ts == ts && location.ends_with(&backup.path))
+    }
+}
