@@ -2,7 +2,6 @@
 
 mod catalog;
 mod claim;
-pub mod failures;
 mod log;
 mod prune;
 mod retention;
@@ -209,11 +208,11 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
     match &args.action {
         Action::Create(args) => {
             let (keys, outcome) = (args.keys.parse(global, out), create(global, out, args).await);
-            failures::record(global, proto::jobs::BACKUP, &args.to, keys, outcome).await
+            record_failure(global, proto::jobs::BACKUP, &args.to, keys, outcome).await
         }
         Action::Follow(args) => {
             let (keys, outcome) = (args.keys.parse(global, out), Box::pin(log::follow(global, out, args)).await);
-            failures::record(global, proto::jobs::CONTINUOUS_BACKUP, &args.to, keys, outcome).await
+            record_failure(global, proto::jobs::CONTINUOUS_BACKUP, &args.to, keys, outcome).await
         }
         Action::Schedule(args) => Box::pin(schedule::run(global, out, args)).await,
         Action::List { url, read } => catalog::list(out, &read.load(url)?).await,
@@ -300,6 +299,24 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
         recovery::create(cluster, &options, report).await
     })
     .await
+}
+
+/// Records `outcome` in PD if it is a failure, and returns it.
+async fn record_failure(global: &Args, kind: &str, url: &str, keys: Result<Selection>, outcome: Result<bool>) -> Result<bool> {
+    let (site, selection) = (&crate::site(global), keys.ok());
+    let command = recovery::failures::Command {
+        site,
+        kind,
+        url,
+        selection,
+    };
+    match &outcome {
+        // It is about printing the result.
+        Err(error) if error.is::<std::io::Error>() => {}
+        Err(error) => command.record(Err(&**error)).await,
+        Ok(is_complete) => command.record(Ok(*is_complete)).await,
+    }
+    outcome
 }
 
 /// Returns false if the backup has an incomplete keyspace.

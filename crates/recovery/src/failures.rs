@@ -4,20 +4,63 @@
 //! runs, and its success deletes it.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
-use backup::{Result, random_id, span};
+use backup::{Error, Location, Result, random_id, span};
+use base::runtime;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::ferrite_backup::{Job, Span};
-use proto::jobs::{CONTINUOUS_BACKUP, FAILED};
+use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FAILED};
 
 use crate::lease::{self, delete, put, shorten, transact};
 use crate::metadata::Metadata;
-use crate::{Cluster, Connections, Selection};
+use crate::{Cluster, Connections, Selection, Site};
 
 /// Why a backup that has finished counts as failed.
 pub const INCOMPLETE: &str = "it cannot restore the keyspaces that have an unfinished restore or migration";
 /// Only the latest ones are kept.
 const RECORDS_MAX: usize = 16;
+/// The cluster itself may be why the command has failed.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A backup or a continuous backup without a schedule. Nobody may read its output, so PD records its failure.
+pub struct Command<'a> {
+    pub site: &'a Site,
+    /// One of the constants in `proto::jobs`.
+    pub kind: &'a str,
+    /// As the operator has written it, so it may be invalid.
+    pub url: &'a str,
+    /// `None` if it is invalid.
+    pub selection: Option<Selection>,
+}
+
+impl Command<'_> {
+    /// Records `outcome` if it is a failure and PD responds. A backup with an incomplete keyspace has `Ok(false)`.
+    pub async fn record(&self, outcome: Result<bool, &(dyn std::error::Error + 'static)>) {
+        let error = match outcome {
+            Ok(false) if self.kind == BACKUP => INCOMPLETE.to_owned(),
+            Ok(_) => return,
+            Err(error) => match error.downcast_ref() {
+                Some(Error::Client(client::Error::PdUnreachable { .. })) => return,
+                _ => describe(error),
+            },
+        };
+        let subject = Location::parse(self.url)
+            .map(|location| location.to_string())
+            .unwrap_or_default();
+        let attempt = async {
+            record(
+                &self.site.connect().await?,
+                self.kind,
+                subject,
+                self.selection.as_ref(),
+                error,
+            )
+            .await
+        };
+        let _best_effort = runtime::timeout(RECORD_TIMEOUT, Box::pin(attempt)).await;
+    }
+}
 
 /// Describes an error for PD: on one line, and without keys and credentials.
 pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
@@ -35,7 +78,7 @@ pub(crate) fn sanitize(text: &str) -> String {
 }
 
 /// Records why a command has failed, possibly before it became a job. `error` must contain no keys, values or credentials.
-pub async fn record(cluster: &Cluster, kind: &str, subject: String, selection: Option<&Selection>, error: String) -> Result<()> {
+async fn record(cluster: &Cluster, kind: &str, subject: String, selection: Option<&Selection>, error: String) -> Result<()> {
     let (jobs, now_ms) = (lease::list(cluster).await?, cluster.timestamp().await?.physical_ms());
     let is_same = |job: &Job| job.kind == kind && job.subject == subject;
     // A follower that has once started is reported by its own record.
