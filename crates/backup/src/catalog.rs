@@ -12,13 +12,11 @@
 //! of each backup. `reach` and `points` decide what can be restored, and read nothing. See RFC 36.
 
 mod find;
-#[cfg(test)]
-pub(crate) mod fixture;
 mod points;
 mod reach;
 mod report;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod verify;
 mod windows;
 

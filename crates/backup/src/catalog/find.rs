@@ -66,6 +66,7 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
         }
     };
     choice.warnings.extend(series.dispute(&choice));
+    choice.warnings.extend(series.omitted_keys(&choice, selection));
     if is_one_backup && target == Target::Latest {
         choice.warnings.extend(newer_neighbor(&series, choice.ts).await);
     }

@@ -193,6 +193,16 @@ impl<'a> Series<'a> {
         })
     }
 
+    /// Returns a warning if the backup of `choice` has selected keys outside the range of the log.
+    pub fn omitted_keys(&self, choice: &Choice, selection: &Selection) -> Option<String> {
+        let header = choice.backup.header.as_ref()?;
+        let saved = selection.overlap(self.api, &header.spans, &header.keyspaces).ok()?;
+        let (keys, location) = (Coverage::of(self.api, &self.keys), &choice.backup.location);
+        (Coverage::of(self.api, &saved) != keys).then(|| {
+            format!("the log limits this restore to {keys}, but {location} has more; restore that without --to-time to get them")
+        })
+    }
+
     /// Explains what can be restored instead of `ts`.
     pub fn outside(&self, catalogs: &[Catalog], ts: Ts) -> Error {
         let map = self.log.map(|log| log.clock.clone()).unwrap_or_default();

@@ -1,14 +1,16 @@
 //! Finds the points of made-up backups. All times are in days, and a log of N days ends just before day N.
 
+pub mod fixture;
+
 use std::fs;
 use std::time::Duration;
 
 use base::WallTime;
 use client::{KeyRange, Keyspace};
-use proto::ferrite_backup::{Manifest, Mark, Marks};
+use proto::ferrite_backup::{LogHeader, Manifest, Mark, Marks};
 use proto::keyspacepb::KeyspaceMeta;
 
-use super::fixture::{Backups, DAY_MS, ts};
+use self::fixture::{Backups, DAY_MS, ts};
 use super::*;
 use crate::log::Target;
 use crate::prune::{self, Verdict};
@@ -132,6 +134,26 @@ async fn latest_names_each_newer_backup_that_is_no_point_of_its_keys() {
             format!("{source}; {others}")
         );
     }
+}
+
+#[tokio::test]
+async fn a_newer_backup_does_not_widen_the_range_of_a_log() {
+    let backups = Backups::new();
+    let spans = vec![span::of_client(None, &KeyRange::prefix("a"), true)];
+    backups.add_log("log", 3);
+    backups.write_message(
+        "log/LOG",
+        &LogHeader {
+            spans: spans.clone(),
+            ..LogHeader::default()
+        },
+    );
+    backups.add("whole", 4);
+    let point = find(&backups.location(""), Target::Latest, &Selection::default())
+        .await
+        .unwrap();
+    assert_eq!((point.ts, point.keys), (ts(4), spans));
+    assert!(point.warnings[0].contains("whole has more"), "{:?}", point.warnings);
 }
 
 #[tokio::test]

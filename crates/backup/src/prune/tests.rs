@@ -8,7 +8,7 @@ use proto::ferrite_backup::Manifest;
 
 use super::Verdict::{Delete, KeepBase, KeepBroken, KeepLatest, KeepLink, KeepRecent, KeepRestore, KeepWindow};
 use super::*;
-use crate::catalog::fixture::{Backups, DAY_MS, ts};
+use crate::catalog::tests::fixture::{Backups, DAY_MS, ts};
 use crate::hold::Hold;
 use crate::summary::{MANIFEST, STARTED};
 
