@@ -142,29 +142,14 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
-    /// Run random sequences of backups, restores, flashbacks, recoveries and promotions, with kills, against a model.
+    /// Run fixed sequences of backups, restores, flashbacks, recoveries and promotions, with kills, against a model.
     ///
     /// Each command must succeed with a state that the manual allows, or fail and change nothing, or be completed by its
-    /// repetition. A failure is shrunk, and prints the command that replays it. See docs/internals/testing.md.
+    /// repetition. `cargo xtask recovery-sim` draws random sequences. See docs/internals/testing.md.
     Recovery {
-        /// How long, in seconds. A run of 1800 or more must reach every ordered pair of actions.
-        #[arg(long, default_value_t = 1800)]
-        seconds: u32,
-        /// How many independent pairs of clusters run at once.
-        #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(0..=64))]
-        worlds: u32,
-        /// How many more pairs have API V2 and tenants.
-        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(0..=64), conflicts_with = "replay")]
-        tenant_worlds: u32,
         /// Run only these steps, such as `backup,delete-txn:keys=a,restore`. Repeat it to run several sequences at once.
-        #[arg(long, value_name = "STEPS", conflicts_with_all = ["seconds", "worlds", "shrink_seconds", "keep_going"])]
+        #[arg(long, value_name = "STEPS")]
         replay: Vec<String>,
-        /// How long to search for a shorter sequence after a failure, in seconds.
-        #[arg(long, default_value_t = 600)]
-        shrink_seconds: u32,
-        /// Continue after a failure, and shrink none.
-        #[arg(long)]
-        keep_going: bool,
         /// Use the debug build.
         #[arg(long)]
         dev: bool,
@@ -322,24 +307,7 @@ pub fn run(args: &Args) -> Result<bool> {
             let name = "failover::random_times_and_a_promoted_standby_have_the_exact_total";
             (name, *dev, vec![("FERRITE_CHAOS_FAILOVER_ROUNDS", *rounds)])
         }
-        Chaos::Recovery {
-            seconds,
-            worlds,
-            tenant_worlds,
-            shrink_seconds,
-            keep_going,
-            dev,
-            ..
-        } => {
-            let variables = vec![
-                ("FERRITE_CHAOS_RECOVERY_SECONDS", *seconds),
-                ("FERRITE_CHAOS_WORLDS", *worlds),
-                ("FERRITE_CHAOS_TENANT_WORLDS", *tenant_worlds),
-                ("FERRITE_CHAOS_SHRINK_SECONDS", *shrink_seconds),
-                ("FERRITE_CHAOS_KEEP_GOING", u32::from(*keep_going)),
-            ];
-            ("recovery::recovery", *dev, variables)
-        }
+        Chaos::Recovery { dev, .. } => ("recovery::recovery", *dev, vec![("FERRITE_CHAOS_RECOVERY_LONG", 1)]),
         Chaos::Network { seconds, dev } => {
             let seconds = ("FERRITE_CHAOS_NETWORK_SECONDS", *seconds);
             ("network::network", *dev, vec![seconds])

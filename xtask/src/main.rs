@@ -25,6 +25,7 @@ mod npm;
 mod packages;
 mod pgo;
 mod platforms;
+mod recovery_sim;
 mod rustc;
 mod scope;
 mod seed;
@@ -68,6 +69,7 @@ enum Verb {
     Nightly(nightly::Args),
     NewMachine(new_machine::Args),
     Sim(sim::Args),
+    RecoverySim(recovery_sim::Args),
     Loom(loom::Args),
     Platform(platforms::Args),
     Bench(bench::Args),
@@ -94,6 +96,7 @@ fn main() -> std::process::ExitCode {
         Verb::Nightly(args) => nightly::run(&args),
         Verb::NewMachine(args) => new_machine::run(&args),
         Verb::Sim(args) => sim::run(&args),
+        Verb::RecoverySim(args) => Ok(recovery_sim::run(&args)),
         Verb::Loom(_) => loom::run(),
         Verb::Platform(args) => platforms::run(&args),
         Verb::Bench(args) => bench::run(&args),

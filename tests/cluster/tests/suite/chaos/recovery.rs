@@ -1,4 +1,5 @@
-//! Random sequences of an operator's actions on real processes, checked against a model.
+//! Fixed sequences of an operator's actions on real processes, checked against a model. The crate `recovery-sim` draws random
+//! ones, but cannot reach the command line, local directories, TLS, or the recovery of PD and of regions.
 //!
 //! A [`World`] is a primary cluster, a spare one for its standby, and directories of backups. A writer keeps writing raw and
 //! transactional keys, and a [`history::timeline`] holds every state that they have had. Each [`Step`] runs `ferrite ctl`,
@@ -9,19 +10,16 @@
 //! - be interrupted, and then do one of the above when it is repeated.
 //!
 //! Most of a step's time is spent waiting for leases and timeouts, so several worlds run at once, each on a thread with blocking
-//! code. They share a [`Coverage`], which steers them to the rarest ordered pairs of actions. A failure is [shrunk](shrink) by
-//! replaying parts of its sequence.
+//! code.
 //!
-//! A world of [`tenants`] has API V2, TLS, and a writer and a timeline for each keyspace. It has its own actions and coverage.
+//! A world of [`tenants`] has API V2, TLS, and a writer and a timeline for each keyspace. It has its own actions.
 //!
-//! To add an action, list it in [`step`], and perform it in [`world`] or [`tenants`].
+//! To add an action, list it in [`step`], perform it in [`world`] or [`tenants`], and add it to a sequence.
 
 mod clock;
 mod command;
-mod coverage;
 mod mirror;
 mod operator;
-mod shrink;
 mod site;
 mod step;
 mod tenants;
@@ -31,16 +29,11 @@ mod world;
 mod writer;
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::Result;
 use base::MonoTime;
-use coverage::Coverage;
-use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use step::{Action, PRELUDE, Setting, Step};
+use step::{Setting, Step};
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 use world::World;
@@ -51,31 +44,29 @@ use crate::chaos::{count, runtime};
 /// The limit for anything that must succeed eventually.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// A run of this length must reach every ordered pair of actions. On a slow machine, it may take this much longer to do so.
-const FULL_RUN: Duration = Duration::from_secs(1800);
-/// A world is replaced after this many steps, which keeps failing sequences short enough to shrink.
-const STEPS_MAX: usize = 30;
 const KINDS: [Kind; 2] = [Kind::Txn, Kind::Raw];
-/// The environment variable that starts a random campaign of that length.
-const SECONDS: &str = "FERRITE_CHAOS_RECOVERY_SECONDS";
-/// These run without a campaign, whose steps depend on timing. Together they have every action but the agents', which
-/// `backup::schedules` tests.
-const FIXED_SEQUENCES: [&str; 3] = [
+const WORLDS_AT_ONCE: usize = 3;
+const SHORT_SEQUENCES: [&str; 3] = [
     "follow,backup,delete-txn:keys=a,restore-ts:back=3,import-raw,flashback-ts:back=2,restore,prune,make-hole,recover-offline",
     "standby,import-txn:keys=b,switch-over,recover-pd",
     "toggle-grant,abandon-trial,keyspace-to-latest,move-in,backup-cluster,create-keyspace,cluster-from-log,standby-all",
 ];
+/// `cargo xtask cluster recovery` adds these. They have all other steps.
+const LONG_SEQUENCES: [&str; 6] = [
+    "follow,backup,standby,found-pd,backup-incremental,restore-clock:back=3,recover-online:kill=command@200,restore-latest,\
+     recover-pd,flashback-clock:back=2,backup-standby,fail-over:kill=spare@100",
+    "follow-kill,delete-raw:keys=a,backup:kill=primary@50,remount,follow,destroy-txn:keys=c,roll-back,follow-stop,prune-link,\
+     restore-allow-empty:keys=b:kill=tools@100,lose-backups,follow,restore-latest",
+    "standby-kill,delete-atomic:keys=a,standby-stop,recover-offline,standby,switch-over:kill=command@200,standby-reverse,\
+     standby-forget",
+    "set-quota:back=2,backup-keyspace,disable-keyspace,keyspace-to-backup:kill=command@200,trial,remove-during-backup,\
+     keyspace-to-ts:back=2,restore-expired,prune-tenants,cluster-from-backup",
+    "finish-move,standby-all,standby-agent-kill,toggle-grant,standby-agent-pause,switch-all,remove-keyspace,fail-all",
+    "agents,agent-kill,create-keyspace,agent-pause:back=1,agent-kill:back=1,agent-windows",
+];
 
 /// A world of either [`Setting`].
 trait Scenario {
-    /// Returns the action that must come first, if `action` would have nothing to work on.
-    fn lacks(&self, _action: Action) -> Option<Action> {
-        None
-    }
-
-    /// Returns true if a command of the last step has failed, as it was allowed to.
-    fn was_rejected(&self) -> bool;
-
     /// Performs a step, after the one that it lacks, and checks the world.
     fn perform(&mut self, step: Step) -> Result<()>;
 
@@ -83,19 +74,6 @@ trait Scenario {
     fn finish(&mut self) -> Result<()> {
         Ok(())
     }
-}
-
-struct Campaign<'a> {
-    setting: Setting,
-    seed: u64,
-    worlds: usize,
-    end: MonoTime,
-    /// How long it continues after `end` while a pair is missing.
-    overtime: Duration,
-    /// A failure ends only its own world, and is not shrunk.
-    keeps_going: bool,
-    coverage: Mutex<Coverage>,
-    has_failed: &'a AtomicBool,
 }
 
 struct Failure {
@@ -111,100 +89,18 @@ fn recovery() {
     let runtime = runtime();
     let _context = runtime.enter();
     let seed = count("FERRITE_CHAOS_SEED", 1);
-    let fixed = std::env::var_os(SECONDS).is_none().then(|| FIXED_SEQUENCES.join(" "));
-    let commands: Vec<String> = match std::env::var("FERRITE_CHAOS_REPLAY").ok().or(fixed) {
-        Some(text) => {
-            let parse = |sequence: &str| step::parse_sequence(sequence).expect("FERRITE_CHAOS_REPLAY has valid steps");
-            let failures = replay(seed, &Vec::from_iter(text.split(' ').map(parse)));
-            failures.into_iter().map(Failure::report).collect()
-        }
-        None => {
-            let worlds = [
-                (Setting::Plain, count("FERRITE_CHAOS_WORLDS", 2)),
-                (Setting::Tenants, count("FERRITE_CHAOS_TENANT_WORLDS", 1)),
-            ];
-            let has_failed = AtomicBool::new(false);
-            in_parallel(worlds.len(), |index| explore(seed, worlds[index], &has_failed)).concat()
-        }
-    };
+    let mut fixed = SHORT_SEQUENCES.to_vec();
+    if count("FERRITE_CHAOS_RECOVERY_LONG", 0) > 0 {
+        fixed.extend(LONG_SEQUENCES);
+    }
+    let text = std::env::var("FERRITE_CHAOS_REPLAY").unwrap_or_else(|_| fixed.join(" "));
+    let parse = |sequence: &str| step::parse_sequence(sequence).expect("FERRITE_CHAOS_REPLAY has valid steps");
+    let mut commands = Vec::new();
+    for sequences in Vec::from_iter(text.split(' ').map(parse)).chunks(WORLDS_AT_ONCE) {
+        let failures = in_parallel(sequences.len(), |index| run_world(seed, &sequences[index]));
+        commands.extend(failures.into_iter().flatten().map(Failure::report));
+    }
     assert!(commands.is_empty(), "recovery failed; to replay:\n{}", commands.join("\n"));
-}
-
-/// Returns the commands that replay the failures.
-fn explore(seed: u64, (setting, worlds): (Setting, u64), has_failed: &AtomicBool) -> Vec<String> {
-    if worlds == 0 {
-        return Vec::new();
-    }
-    let duration = Duration::from_secs(count(SECONDS, 0));
-    let campaign = Campaign {
-        seed,
-        setting,
-        worlds: worlds as usize,
-        end: MonoTime::now() + duration,
-        overtime: if duration < FULL_RUN { Duration::ZERO } else { FULL_RUN },
-        keeps_going: count("FERRITE_CHAOS_KEEP_GOING", 0) > 0,
-        coverage: Mutex::new(Coverage::new(setting)),
-        has_failed,
-    };
-    let found = in_parallel(campaign.worlds, |thread| campaign.run_worlds(thread as u64)).concat();
-    let coverage = campaign.coverage.lock();
-    println!("recovery, {setting:?}, seed {seed}: {coverage}");
-    assert!(
-        has_failed.load(Relaxed) || duration < FULL_RUN || coverage.is_complete(),
-        "a run of {duration:?} must reach every ordered pair of actions"
-    );
-    let mut commands = Vec::from_iter(found.iter().map(|(seed, steps)| replay_command(*seed, steps)));
-    if let Some((seed, steps)) = found.first().filter(|_| !campaign.keeps_going) {
-        commands.extend(shrink_failure(*seed, steps, campaign.worlds).map(Failure::report));
-    }
-    commands
-}
-
-impl Campaign<'_> {
-    /// Runs one world after another. Reports the failures, and returns their seeds and steps.
-    fn run_worlds(&self, thread: u64) -> Vec<(u64, Vec<Step>)> {
-        let (mut random, mut found) = (
-            StdRng::seed_from_u64((self.seed << 8) | ((self.setting as u64) << 7) | thread),
-            Vec::new(),
-        );
-        while !self.is_over() {
-            let seed = u64::from(random.random::<u32>());
-            let next = |world: &dyn Scenario, done: &[Step]| {
-                self.record(seed, world, done);
-                (!self.is_over() && done.len() < STEPS_MAX).then(|| self.draw(world, done, &mut random))
-            };
-            if let Some(failure) = run_world(self.setting, seed, next) {
-                self.has_failed.store(true, Relaxed);
-                found.push((seed, failure.steps.clone()));
-                failure.report();
-            }
-        }
-        found
-    }
-
-    fn draw(&self, world: &dyn Scenario, done: &[Step], random: &mut StdRng) -> Step {
-        if let Some(action) = PRELUDE.get(done.len()).filter(|_| self.setting == Setting::Plain) {
-            return Step::plain(*action);
-        }
-        let previous = done.last().map(|step| step.action());
-        let coverage = self.coverage.lock();
-        let action = coverage.choose(previous, |action| world.lacks(action), random);
-        coverage.draw(action, random)
-    }
-
-    fn record(&self, seed: u64, world: &dyn Scenario, done: &[Step]) {
-        let Some((step, earlier)) = done.split_last() else { return };
-        let mut coverage = self.coverage.lock();
-        coverage.record(earlier.last().map(|step| step.action()), *step, world.was_rejected());
-        let left = self.end.since(MonoTime::now()).as_secs();
-        println!("world {seed}: {step} passed; {} pairs, {left} s left", coverage.reached());
-    }
-
-    fn is_over(&self) -> bool {
-        let is_complete = self.coverage.lock().is_complete();
-        let end = if is_complete { self.end } else { self.end + self.overtime };
-        MonoTime::now() >= end || (self.has_failed.load(Relaxed) && !self.keeps_going)
-    }
 }
 
 impl Failure {
@@ -222,60 +118,27 @@ impl Failure {
     }
 }
 
-/// Returns the shortest failure of the same step that replays have found in time.
-fn shrink_failure(seed: u64, steps: &[Step], worlds: usize) -> Option<Failure> {
-    let end = MonoTime::now() + Duration::from_secs(count("FERRITE_CHAOS_SHRINK_SECONDS", 60));
-    let (variant, mut shortest) = (steps.last()?.variant, None::<Failure>);
-    shrink::shrink(steps.to_vec(), worlds, |candidates| {
-        if MonoTime::now() >= end {
-            return None;
-        }
-        let failures = replay(seed, candidates).into_iter();
-        let alike = failures.filter(|failure| failure.steps.last().is_some_and(|step| step.variant == variant));
-        let failure = alike.min_by_key(|failure| failure.steps.len())?;
-        println!("shrunk to {}", step::format_sequence(&failure.steps));
-        Some(shortest.insert(failure).steps.clone())
-    });
-    shortest
-}
-
-/// Runs each sequence in a world of its own.
-fn replay(seed: u64, sequences: &[Vec<Step>]) -> Vec<Failure> {
-    let run = |index: usize| {
-        let setting = sequences[index]
-            .first()
-            .map_or(Setting::Plain, |step| step.action().setting());
-        run_world(setting, seed, |_, done| sequences[index].get(done.len()).copied())
-    };
-    in_parallel(sequences.len(), run).into_iter().flatten().collect()
-}
-
 fn replay_command(seed: u64, steps: &[Step]) -> String {
     let dev = if cfg!(debug_assertions) { " --dev" } else { "" };
     let sequence = step::format_sequence(steps);
     format!("cargo xtask cluster recovery{dev} --seed {seed} --replay '{sequence}'")
 }
 
-/// Performs steps in a new world, until `next` returns none. `next` gets the steps that have passed.
-fn run_world(setting: Setting, seed: u64, next: impl FnMut(&dyn Scenario, &[Step]) -> Option<Step>) -> Option<Failure> {
+/// Performs steps in a new world.
+fn run_world(seed: u64, sequence: &[Step]) -> Option<Failure> {
     let dir = TempDir::with_prefix("ferrite-recovery").expect("a temporary directory");
     let mut steps = Vec::new();
-    let error = perform_all(setting, dir.path(), seed, &mut steps, next).err()?;
+    let error = perform_all(dir.path(), seed, sequence, &mut steps).err()?;
     Some(Failure { seed, steps, error, dir })
 }
 
-fn perform_all(
-    setting: Setting,
-    dir: &Path,
-    seed: u64,
-    steps: &mut Vec<Step>,
-    mut next: impl FnMut(&dyn Scenario, &[Step]) -> Option<Step>,
-) -> Result<()> {
+fn perform_all(dir: &Path, seed: u64, sequence: &[Step], steps: &mut Vec<Step>) -> Result<()> {
+    let setting = sequence.first().map_or(Setting::Plain, |step| step.action().setting());
     let mut world: Box<dyn Scenario> = match setting {
         Setting::Plain => Box::new(World::start(dir, seed)?),
         Setting::Tenants => Box::new(tenants::World::start(dir, seed)?),
     };
-    while let Some(step) = next(&*world, steps.as_slice()) {
+    for &step in sequence {
         steps.push(step);
         world.perform(step)?;
     }

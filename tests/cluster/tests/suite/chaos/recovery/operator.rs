@@ -55,8 +55,6 @@ pub trait Operator {
     /// Adds a line to the journal.
     fn record_line(&self, text: &str);
 
-    fn on_rejection(&mut self);
-
     fn on_repetition(&mut self) -> Result<()> {
         Ok(())
     }
@@ -87,7 +85,6 @@ pub trait Operator {
                     expect != Expect::Success,
                     "`ctl {line}` fails, although its preconditions hold: {outcome}"
                 );
-                self.on_rejection();
                 return Ok(None);
             }
             repetitions += u32::from(!must_wait);

@@ -6,9 +6,6 @@ use std::fmt;
 use std::str::FromStr;
 
 use anyhow::{Context, Result, bail};
-use rand::Rng;
-use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
 
 /// The prefixes of the keys. The writer leaves [`QUIET_ZONE`] alone, so it is often empty.
 pub const ZONES: [&str; 3] = ["a", "b", "c"];
@@ -21,9 +18,6 @@ pub const TIMED_ZONE: &str = "t";
 pub const COUNTER: &str = "a5";
 const KEYS_PER_ZONE: u32 = 6;
 
-/// A random world starts with these, so that most actions meet a log, a backup and a standby.
-pub const PRELUDE: [Action; 3] = [Action::Follow, Action::Backup, Action::Standby];
-
 /// The kind of a world. Each has its own actions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting {
@@ -32,7 +26,7 @@ pub enum Setting {
     Tenants,
 }
 
-/// The unit of coverage.
+/// A group of variants that one function performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
     Backup,
@@ -128,75 +122,75 @@ pub enum Variant {
     AgentWindows,
 }
 
-/// A variant, its name, its action, and its weight among the variants of that action.
-type Row = (Variant, &'static str, Action, usize);
+/// A variant, its name and its action.
+type Row = (Variant, &'static str, Action);
 
 /// The rows of an action are adjacent, and the first is its plain form.
 static VARIANTS: [Row; 64] = [
-    (Variant::BackupFull, "backup", Action::Backup, 1),
-    (Variant::BackupIncremental, "backup-incremental", Action::Backup, 1),
-    (Variant::BackupStandby, "backup-standby", Action::Backup, 1),
-    (Variant::Follow, "follow", Action::Follow, 3),
-    (Variant::FollowStop, "follow-stop", Action::Follow, 1),
-    (Variant::FollowKill, "follow-kill", Action::Follow, 1),
-    (Variant::Restore, "restore", Action::Restore, 2),
-    (Variant::RestoreAllowEmpty, "restore-allow-empty", Action::Restore, 1),
-    (Variant::RestoreTs, "restore-ts", Action::RestoreTime, 1),
-    (Variant::RestoreClock, "restore-clock", Action::RestoreTime, 1),
-    (Variant::RestoreLatest, "restore-latest", Action::RestoreTime, 1),
-    (Variant::FlashbackTs, "flashback-ts", Action::Flashback, 1),
-    (Variant::FlashbackClock, "flashback-clock", Action::Flashback, 1),
-    (Variant::DeleteRaw, "delete-raw", Action::DeleteRange, 1),
-    (Variant::DeleteAtomic, "delete-atomic", Action::DeleteRange, 1),
-    (Variant::DeleteTxn, "delete-txn", Action::DeleteRange, 1),
-    (Variant::DestroyTxn, "destroy-txn", Action::DeleteRange, 1),
-    (Variant::ImportRaw, "import-raw", Action::Import, 1),
-    (Variant::ImportTxn, "import-txn", Action::Import, 1),
-    (Variant::FoundPd, "found-pd", Action::RecoverPd, 1),
-    (Variant::RecoverPd, "recover-pd", Action::RecoverPd, 1),
-    (Variant::RecoverOnline, "recover-online", Action::RecoverRegions, 1),
-    (Variant::RecoverOffline, "recover-offline", Action::RecoverRegions, 1),
-    (Variant::LoseBackups, "lose-backups", Action::DamageBackups, 1),
-    (Variant::Remount, "remount", Action::DamageBackups, 1),
-    (Variant::RollBack, "roll-back", Action::DamageBackups, 1),
-    (Variant::MakeHole, "make-hole", Action::DamageBackups, 1),
-    (Variant::Prune, "prune", Action::Prune, 1),
-    (Variant::PruneLink, "prune-link", Action::Prune, 1),
-    (Variant::Standby, "standby", Action::Standby, 4),
-    (Variant::StandbyStop, "standby-stop", Action::Standby, 1),
-    (Variant::StandbyKill, "standby-kill", Action::Standby, 1),
-    (Variant::StandbyReverse, "standby-reverse", Action::Standby, 1),
-    (Variant::StandbyForget, "standby-forget", Action::Standby, 1),
-    (Variant::SwitchOver, "switch-over", Action::Promote, 1),
-    (Variant::FailOver, "fail-over", Action::Promote, 1),
-    (Variant::CreateKeyspace, "create-keyspace", Action::Keyspaces, 1),
-    (Variant::RemoveKeyspace, "remove-keyspace", Action::Keyspaces, 1),
-    (Variant::RemoveDuringBackup, "remove-during-backup", Action::Keyspaces, 1),
-    (Variant::DisableKeyspace, "disable-keyspace", Action::Keyspaces, 1),
-    (Variant::ToggleGrant, "toggle-grant", Action::Access, 1),
-    (Variant::SetQuota, "set-quota", Action::Access, 1),
-    (Variant::BackupCluster, "backup-cluster", Action::TenantBackup, 1),
-    (Variant::BackupKeyspace, "backup-keyspace", Action::TenantBackup, 1),
-    (Variant::PruneTenants, "prune-tenants", Action::TenantBackup, 1),
-    (Variant::KeyspaceToLatest, "keyspace-to-latest", Action::TenantRestore, 1),
-    (Variant::KeyspaceToTs, "keyspace-to-ts", Action::TenantRestore, 1),
-    (Variant::KeyspaceToBackup, "keyspace-to-backup", Action::TenantRestore, 1),
-    (Variant::RestoreExpired, "restore-expired", Action::TenantRestore, 1),
-    (Variant::Trial, "trial", Action::Trial, 1),
-    (Variant::AbandonTrial, "abandon-trial", Action::Trial, 1),
-    (Variant::ClusterFromLog, "cluster-from-log", Action::NewCluster, 1),
-    (Variant::ClusterFromBackup, "cluster-from-backup", Action::NewCluster, 1),
-    (Variant::MoveIn, "move-in", Action::Move, 2),
-    (Variant::FinishMove, "finish-move", Action::Move, 1),
-    (Variant::StandbyAll, "standby-all", Action::ClusterStandby, 1),
-    (Variant::StandbyAgentKill, "standby-agent-kill", Action::ClusterStandby, 1),
-    (Variant::StandbyAgentPause, "standby-agent-pause", Action::ClusterStandby, 1),
-    (Variant::SwitchAll, "switch-all", Action::ClusterStandby, 1),
-    (Variant::FailAll, "fail-all", Action::ClusterStandby, 1),
-    (Variant::Agents, "agents", Action::Agents, 1),
-    (Variant::AgentKill, "agent-kill", Action::Agents, 3),
-    (Variant::AgentPause, "agent-pause", Action::Agents, 3),
-    (Variant::AgentWindows, "agent-windows", Action::Agents, 1),
+    (Variant::BackupFull, "backup", Action::Backup),
+    (Variant::BackupIncremental, "backup-incremental", Action::Backup),
+    (Variant::BackupStandby, "backup-standby", Action::Backup),
+    (Variant::Follow, "follow", Action::Follow),
+    (Variant::FollowStop, "follow-stop", Action::Follow),
+    (Variant::FollowKill, "follow-kill", Action::Follow),
+    (Variant::Restore, "restore", Action::Restore),
+    (Variant::RestoreAllowEmpty, "restore-allow-empty", Action::Restore),
+    (Variant::RestoreTs, "restore-ts", Action::RestoreTime),
+    (Variant::RestoreClock, "restore-clock", Action::RestoreTime),
+    (Variant::RestoreLatest, "restore-latest", Action::RestoreTime),
+    (Variant::FlashbackTs, "flashback-ts", Action::Flashback),
+    (Variant::FlashbackClock, "flashback-clock", Action::Flashback),
+    (Variant::DeleteRaw, "delete-raw", Action::DeleteRange),
+    (Variant::DeleteAtomic, "delete-atomic", Action::DeleteRange),
+    (Variant::DeleteTxn, "delete-txn", Action::DeleteRange),
+    (Variant::DestroyTxn, "destroy-txn", Action::DeleteRange),
+    (Variant::ImportRaw, "import-raw", Action::Import),
+    (Variant::ImportTxn, "import-txn", Action::Import),
+    (Variant::FoundPd, "found-pd", Action::RecoverPd),
+    (Variant::RecoverPd, "recover-pd", Action::RecoverPd),
+    (Variant::RecoverOnline, "recover-online", Action::RecoverRegions),
+    (Variant::RecoverOffline, "recover-offline", Action::RecoverRegions),
+    (Variant::LoseBackups, "lose-backups", Action::DamageBackups),
+    (Variant::Remount, "remount", Action::DamageBackups),
+    (Variant::RollBack, "roll-back", Action::DamageBackups),
+    (Variant::MakeHole, "make-hole", Action::DamageBackups),
+    (Variant::Prune, "prune", Action::Prune),
+    (Variant::PruneLink, "prune-link", Action::Prune),
+    (Variant::Standby, "standby", Action::Standby),
+    (Variant::StandbyStop, "standby-stop", Action::Standby),
+    (Variant::StandbyKill, "standby-kill", Action::Standby),
+    (Variant::StandbyReverse, "standby-reverse", Action::Standby),
+    (Variant::StandbyForget, "standby-forget", Action::Standby),
+    (Variant::SwitchOver, "switch-over", Action::Promote),
+    (Variant::FailOver, "fail-over", Action::Promote),
+    (Variant::CreateKeyspace, "create-keyspace", Action::Keyspaces),
+    (Variant::RemoveKeyspace, "remove-keyspace", Action::Keyspaces),
+    (Variant::RemoveDuringBackup, "remove-during-backup", Action::Keyspaces),
+    (Variant::DisableKeyspace, "disable-keyspace", Action::Keyspaces),
+    (Variant::ToggleGrant, "toggle-grant", Action::Access),
+    (Variant::SetQuota, "set-quota", Action::Access),
+    (Variant::BackupCluster, "backup-cluster", Action::TenantBackup),
+    (Variant::BackupKeyspace, "backup-keyspace", Action::TenantBackup),
+    (Variant::PruneTenants, "prune-tenants", Action::TenantBackup),
+    (Variant::KeyspaceToLatest, "keyspace-to-latest", Action::TenantRestore),
+    (Variant::KeyspaceToTs, "keyspace-to-ts", Action::TenantRestore),
+    (Variant::KeyspaceToBackup, "keyspace-to-backup", Action::TenantRestore),
+    (Variant::RestoreExpired, "restore-expired", Action::TenantRestore),
+    (Variant::Trial, "trial", Action::Trial),
+    (Variant::AbandonTrial, "abandon-trial", Action::Trial),
+    (Variant::ClusterFromLog, "cluster-from-log", Action::NewCluster),
+    (Variant::ClusterFromBackup, "cluster-from-backup", Action::NewCluster),
+    (Variant::MoveIn, "move-in", Action::Move),
+    (Variant::FinishMove, "finish-move", Action::Move),
+    (Variant::StandbyAll, "standby-all", Action::ClusterStandby),
+    (Variant::StandbyAgentKill, "standby-agent-kill", Action::ClusterStandby),
+    (Variant::StandbyAgentPause, "standby-agent-pause", Action::ClusterStandby),
+    (Variant::SwitchAll, "switch-all", Action::ClusterStandby),
+    (Variant::FailAll, "fail-all", Action::ClusterStandby),
+    (Variant::Agents, "agents", Action::Agents),
+    (Variant::AgentKill, "agent-kill", Action::Agents),
+    (Variant::AgentPause, "agent-pause", Action::Agents),
+    (Variant::AgentWindows, "agent-windows", Action::Agents),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -246,37 +240,12 @@ impl Action {
             Setting::Tenants
         }
     }
-
-    pub fn all(setting: Setting) -> Vec<Action> {
-        let mut actions = Vec::from_iter(VARIANTS.iter().map(|row| row.2));
-        actions.dedup();
-        actions.retain(|action| action.setting() == setting);
-        actions
-    }
 }
 
 impl Step {
     pub fn plain(action: Action) -> Step {
         let first = VARIANTS.iter().find(|row| row.2 == action);
         Step::of(first.expect("every action has a variant").0)
-    }
-
-    pub fn draw(action: Action, random: &mut StdRng) -> Step {
-        use Action::{Backup, DeleteRange, Flashback, Import, Prune, Restore, RestoreTime};
-        let rows = VARIANTS.iter().filter(|row| row.2 == action);
-        let variants = Vec::from_iter(rows.flat_map(|row| std::iter::repeat_n(row.0, row.3)));
-        let mut step = Step::of(*variants.choose(random).expect("every action has a variant"));
-        if matches!(action, Backup | Restore | RestoreTime | Flashback | DeleteRange | Import) && random.random_ratio(3, 5) {
-            step.prefix = ZONES[random.random_range(0..ZONES.len())];
-        }
-        if matches!(action, Restore | RestoreTime | Flashback | Prune) {
-            step.back = random.random_range(0..8_usize).min(random.random_range(0..8_usize));
-        }
-        if action.setting() == Setting::Tenants {
-            (step.back, step.tenant) = (random.random_range(0..8), random.random_range(0..6));
-        }
-        step.kill = random.random_ratio(1, 3).then(|| Kill::draw(random));
-        step
     }
 
     pub fn action(self) -> Action {
@@ -309,19 +278,6 @@ impl Step {
     fn row(self) -> Row {
         let row = VARIANTS.iter().find(|row| row.0 == self.variant);
         *row.expect("every variant has a row")
-    }
-}
-
-impl Kill {
-    /// Commands take between some tens of milliseconds and seconds, so the delay is drawn on a logarithmic scale.
-    fn draw(random: &mut StdRng) -> Kill {
-        let victims = [Victim::Command, Victim::Primary];
-        let victims = Vec::from_iter(VICTIMS.iter().map(|(victim, _)| *victim).chain(victims));
-        let shortest = 25_u64 << random.random_range(0..6_u32);
-        Kill {
-            victim: victims[random.random_range(0..victims.len())],
-            after_ms: random.random_range(shortest..2 * shortest),
-        }
     }
 }
 
@@ -398,15 +354,9 @@ pub fn format_sequence(steps: &[Step]) -> String {
 }
 
 #[test]
-fn every_step_survives_its_text() {
-    let mut random = <StdRng as rand::SeedableRng>::seed_from_u64(1);
-    let actions = [Setting::Plain, Setting::Tenants]
-        .map(Action::all)
-        .concat()
-        .into_iter()
-        .cycle()
-        .take(2000);
-    let steps = Vec::from_iter(actions.map(|action| Step::draw(action, &mut random)));
+fn every_step_is_in_a_sequence_and_survives_its_text() {
+    let sequences = [&super::SHORT_SEQUENCES[..], &super::LONG_SEQUENCES].concat();
+    let steps = parse_sequence(&sequences.join(",")).unwrap();
     assert_eq!(parse_sequence(&format_sequence(&steps)).unwrap(), steps);
     assert!(VARIANTS.iter().all(|row| steps.iter().any(|step| step.variant == row.0)));
     for invalid in ["dance", "restore:keys=z", "restore:kill=command", "restore:speed=1"] {

@@ -56,7 +56,6 @@ pub struct World {
     /// A new cluster, while a restore into it is checked.
     scratch: Option<Site>,
     kill: Option<Kill>,
-    was_rejected: bool,
     authority: Authority,
     dir: PathBuf,
     names_used: u64,
@@ -92,7 +91,6 @@ impl World {
             has_failed_over: false,
             scratch: None,
             kill: None,
-            was_rejected: false,
             authority,
             dir: dir.to_owned(),
             names_used: 0,
@@ -195,17 +193,13 @@ impl World {
 }
 
 impl Scenario for World {
-    fn was_rejected(&self) -> bool {
-        self.was_rejected
-    }
-
     fn perform(&mut self, step: Step) -> Result<()> {
         self.note(&format!(
             "STEP {step} (the primary is {}, at {})",
             self.primary.name,
             self.now()?
         ));
-        (self.kill, self.was_rejected) = (step.kill, false);
+        self.kill = step.kill;
         let outcome = self.act(step).and_then(|()| self.check());
         // A server that has exited explains any other error.
         let mut running = [&mut self.primary, &mut self.spare]
@@ -260,9 +254,5 @@ impl Operator for World {
 
     fn record_line(&self, text: &str) {
         self.note(text);
-    }
-
-    fn on_rejection(&mut self) {
-        self.was_rejected = true;
     }
 }

@@ -58,7 +58,6 @@ pub struct World {
     /// The current step's kill, until it is done.
     kill: Option<Kill>,
     previous: Option<Action>,
-    was_rejected: bool,
     dir: PathBuf,
     names_used: u64,
     seed: u64,
@@ -81,7 +80,6 @@ impl World {
             spare,
             kill: None,
             previous: None,
-            was_rejected: false,
             dir: dir.to_owned(),
             names_used: 0,
             seed,
@@ -92,9 +90,8 @@ impl World {
         world.check()?;
         Ok(world)
     }
-}
 
-impl Scenario for World {
+    /// Returns the action that must come first, if `action` would have nothing to work on.
     fn lacks(&self, action: Action) -> Option<Action> {
         match action {
             Action::Restore if self.backups.is_empty() => Some(Action::Backup),
@@ -104,11 +101,9 @@ impl Scenario for World {
             _ => None,
         }
     }
+}
 
-    fn was_rejected(&self) -> bool {
-        self.was_rejected
-    }
-
+impl Scenario for World {
     fn perform(&mut self, step: Step) -> Result<()> {
         if let Some(action) = self.lacks(step.action()) {
             self.perform(Step::plain(action))?;
@@ -116,7 +111,6 @@ impl Scenario for World {
         let now = self.term().now()?;
         self.note(&format!("STEP {step} (the primary is {}, at {now})", self.primary.name));
         self.kill = step.kill;
-        self.was_rejected = false;
         let outcome = self.act(step).and_then(|()| self.check());
         self.previous = Some(step.action());
         // A server that has exited explains any other error.

@@ -68,8 +68,4 @@ impl Operator for World {
     fn record_line(&self, text: &str) {
         self.note(text);
     }
-
-    fn on_rejection(&mut self) {
-        self.was_rejected = true;
-    }
 }
