@@ -48,8 +48,8 @@ impl Tenants {
             }) => return Ok(None),
             described => described?,
         };
-        // Release 0.4.0 names no obstacle.
-        let is_plain = described.obstacle.is_empty() && !cluster.pd().dialer().is_secure();
+        // Release 0.4.0 names no obstacle. A simulated network has no TLS, but its clusters carry grants.
+        let is_plain = described.obstacle.is_empty() && !cluster.pd().dialer().is_secure() && !base::runtime::is_simulated();
         Ok(Some(Tenants {
             keyspaces: described.keyspaces,
             policy: described.policy.unwrap_or_default(),
