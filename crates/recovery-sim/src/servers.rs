@@ -12,6 +12,7 @@ use net::tenants::Registry;
 use pd::log::Stored;
 use pd::shell::InlinePd;
 use pd::{Handle, MemberId};
+use pd_server::peers::Peers;
 use proto::ferrite_pd::Member;
 use storage::ApiVersion;
 use tls::Dialer;
@@ -140,7 +141,8 @@ async fn serve(network: &Network, cluster: usize, image: &Image, pd: Handle) -> 
     for served in store::start(&image.disks, pd.clone(), &addresses).await? {
         network.listen(&served.address, served.routes);
     }
-    network.listen(&Servers::pd_address(cluster), pd_routes(pd));
+    let peers = Peers::new(pd.clone(), member(cluster), image.pd.identity.clone());
+    network.listen(&Servers::pd_address(cluster), pd_routes(pd).add_service(peers.into_server()));
     Ok(())
 }
 
