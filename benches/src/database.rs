@@ -80,6 +80,24 @@ impl Database {
         Ok(command)
     }
 
+    /// Returns `ferrite agent`, with one destination of this name in the cluster's directory.
+    pub fn agent_command(&self, destination: &str) -> Result<Command> {
+        let (file, url, pd) = (
+            self.dir.path().join("agent.toml"),
+            self.dir.path().join(destination),
+            self.pd_address(),
+        );
+        fs::create_dir_all(&url)?;
+        let agent = format!("[agent]\nname = \"bench\"\npd-addr = [{pd:?}]\n");
+        fs::write(
+            &file,
+            format!("{agent}[[destinations]]\nname = {destination:?}\nurl = {url:?}\n"),
+        )?;
+        let mut command = Command::new(&self.binary);
+        command.args(["agent", "--config"]).arg(file).kill_on_drop(true);
+        Ok(command)
+    }
+
     /// Runs [`Database::ctl_command`], which must succeed, and returns its output.
     pub async fn ctl(&self, line: &str) -> Result<String> {
         let output = compare::output(&mut self.ctl_command(line)?).await;

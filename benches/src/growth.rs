@@ -6,7 +6,9 @@
 //! For example, eight inserts and a GC round make the first cluster read 2 MiB. If they make the one with ten times the data read
 //! 20 MiB, GC is reading data that has no garbage.
 
+mod coordinator;
 mod counts;
+mod jobs;
 mod setup;
 mod work;
 
@@ -27,7 +29,8 @@ const RUNS_MAX: usize = 3;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Use small clusters that run at the same time, omit the one with 30 stores, and ignore CPU time. It suits a debug build.
+    /// Use small clusters that run at the same time, omit the one with 30 stores and the jobs on all data, and ignore CPU time.
+    /// It suits a debug build.
     #[arg(long)]
     small: bool,
     /// Grow only these dimensions.
@@ -78,7 +81,8 @@ pub async fn run(args: &Args) -> Result<bool> {
 async fn measure_base(args: &Args, size: Size) -> Result<Vec<(Work, Counts)>> {
     let (mut subject, mut base) = (Subject::start(&args.ferrite, &args.dir, size).await?, Vec::new());
     for &work in Work::value_variants() {
-        if work == Work::Idle || args.only.is_empty() || args.only.contains(&work) {
+        let is_default = args.only.is_empty() && !(args.small && work.is_on_all_data());
+        if work == Work::Idle || is_default || args.only.contains(&work) {
             let counts = work.measure(&mut subject).await.with_context(|| name(&work))?;
             eprintln!("size N: {} took {:.1} s", name(&work), counts.seconds);
             base.push((work, counts));
@@ -99,13 +103,17 @@ async fn measure_grown(args: &Args, size: Size, dimension: Dimension, base: &[(W
                 1.0
             }
         };
-        let mut excessive = Vec::from_iter(Count::ALL.into_iter().filter(|count| !args.small || *count != Count::Cpu));
+        let mut excessive = Vec::from_iter(
+            Count::ALL
+                .into_iter()
+                .filter(|count| !args.small || !matches!(count, Count::Cpu | Count::JobCpu)),
+        );
         let mut grown = Counts::UNKNOWN;
         for _ in 0..RUNS_MAX {
             let counts = work.measure(&mut subject).await.with_context(|| name(&work))?;
             excessive.retain(|count| counts.exceeds(*count, scale(*count) * base[*count], idle.as_ref()));
             grown = grown.min(&counts);
-            if excessive.is_empty() {
+            if excessive.is_empty() || work == Work::UnsafeRecovery {
                 break;
             }
         }

@@ -16,6 +16,8 @@ const MESSAGE_METRICS: [&str; 3] = [
     "ferrite_pd_batch_requests_sum",
 ];
 
+const KINDS: usize = 6;
+
 #[derive(Clone, Copy, PartialEq)]
 pub enum Count {
     /// Through system calls, so the page cache hides nothing.
@@ -24,10 +26,20 @@ pub enum Count {
     Written,
     Messages,
     Cpu,
+    /// Of the command or the agent that coordinates a job. The other counts are the servers'.
+    JobCpu,
+    JobMemory,
 }
 
 impl Count {
-    pub const ALL: [Count; 4] = [Count::Read, Count::Written, Count::Messages, Count::Cpu];
+    pub const ALL: [Count; KINDS] = [
+        Count::Read,
+        Count::Written,
+        Count::Messages,
+        Count::Cpu,
+        Count::JobCpu,
+        Count::JobMemory,
+    ];
 
     pub fn title(self) -> &'static str {
         match self {
@@ -35,6 +47,8 @@ impl Count {
             Count::Written => "KiB written",
             Count::Messages => "Messages",
             Count::Cpu => "CPU, ms",
+            Count::JobCpu => "Job's CPU, ms",
+            Count::JobMemory => "Job's MiB",
         }
     }
 
@@ -42,14 +56,15 @@ impl Count {
     fn floor(self) -> f64 {
         match self {
             Count::Read | Count::Written => 256.0,
-            Count::Messages | Count::Cpu => 50.0,
+            Count::Messages | Count::Cpu | Count::JobCpu => 50.0,
+            Count::JobMemory => 32.0,
         }
     }
 }
 
 #[derive(Clone, Copy)]
 pub struct Counts {
-    counts: [f64; 4],
+    counts: [f64; KINDS],
     pub seconds: f64,
 }
 
@@ -63,9 +78,14 @@ impl Index<Count> for Counts {
 
 impl Counts {
     pub const UNKNOWN: Counts = Counts {
-        counts: [f64::INFINITY; 4],
+        counts: [f64::INFINITY; KINDS],
         seconds: f64::INFINITY,
     };
+
+    pub fn with(mut self, count: Count, value: f64) -> Counts {
+        self.counts[count as usize] = value;
+        self
+    }
 
     pub fn min(&self, other: &Counts) -> Counts {
         Counts {
@@ -83,7 +103,7 @@ impl Counts {
 
 /// The counters of each process when a measurement began. A process that starts later counts from zero.
 pub struct Meter {
-    before: BTreeMap<u32, [f64; 4]>,
+    before: BTreeMap<u32, [f64; KINDS]>,
     began: MonoTime,
 }
 
@@ -108,7 +128,7 @@ impl Meter {
     }
 }
 
-fn read_kernel(database: &Database, counters: &mut BTreeMap<u32, [f64; 4]>) -> Result<()> {
+fn read_kernel(database: &Database, counters: &mut BTreeMap<u32, [f64; KINDS]>) -> Result<()> {
     for node in database.running() {
         let pid = node.process()?.id();
         let counts = counters.entry(pid).or_default();
@@ -119,7 +139,7 @@ fn read_kernel(database: &Database, counters: &mut BTreeMap<u32, [f64; 4]>) -> R
     Ok(())
 }
 
-fn read_messages(database: &Database, counters: &mut BTreeMap<u32, [f64; 4]>) -> Result<()> {
+fn read_messages(database: &Database, counters: &mut BTreeMap<u32, [f64; KINDS]>) -> Result<()> {
     for node in database.running() {
         let page = node.page("/metrics")?;
         let series = page
@@ -138,7 +158,7 @@ mod tests {
     #[test]
     fn a_count_may_double_apart_from_the_idle_rate() {
         let counts = |count, seconds| Counts {
-            counts: [count; 4],
+            counts: [count; KINDS],
             seconds,
         };
         let exceeds = |count, expected| counts(count, 2.0).exceeds(Count::Messages, expected, Some(&counts(500.0, 10.0)));

@@ -233,14 +233,19 @@ impl Subject {
         .await
     }
 
-    async fn load(&self) -> Result<()> {
-        let (batches, options) = (self.size.rows / BATCH_ROWS, TxnOptions::default);
-        let rows = |batch| batch * BATCH_ROWS..(batch + 1) * BATCH_ROWS;
+    /// Writes all rows of the busy regions.
+    pub async fn write_rows(&self) -> Result<()> {
+        let batches = self.size.rows / BATCH_ROWS;
         for_each(BUSY_REGIONS * batches, async |at| {
             let keys = rows(at % batches).map(|row| row_key(at / batches, row));
-            self.commit(keys, at * BATCH_ROWS, options()).await
+            self.commit(keys, at * BATCH_ROWS, TxnOptions::default()).await
         })
-        .await?;
+        .await
+    }
+
+    async fn load(&self) -> Result<()> {
+        let (batches, options) = (self.size.rows / BATCH_ROWS, TxnOptions::default);
+        self.write_rows().await?;
         for_each(2 * batches, async |at| {
             let pairs = rows(at).map(|row| (raw_key(row), self.values.get(row)));
             Ok(self.database.raw.batch_put(pairs).await?)
@@ -255,6 +260,10 @@ impl Subject {
         }
         Ok(())
     }
+}
+
+fn rows(batch: u64) -> std::ops::Range<u64> {
+    batch * BATCH_ROWS..(batch + 1) * BATCH_ROWS
 }
 
 /// Runs `task` for each number below `count`, a few at a time.

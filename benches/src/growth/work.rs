@@ -1,4 +1,4 @@
-//! The work that every cluster does. Each kind can be repeated, and prepares itself before its measurement starts.
+//! The work that every cluster does. Each kind but the last can be repeated, and prepares itself before it is measured.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -9,7 +9,9 @@ use client::{Isolation, KeyRange, Mutation, Pair, ScanOptions, TxnClient, TxnOpt
 use futures::TryStreamExt;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::coordinator::Coordinator;
 use super::counts::{Count, Counts, Meter};
+use super::jobs;
 use super::setup::{BUSY_REGIONS, Dimension, HOT_KEY, Subject, idle_key, raw_key, row_key};
 use crate::database::{KEYSPACE, TIMEOUT, options, poll};
 
@@ -24,8 +26,9 @@ const SAFE_POINT_METRIC: &str = "ferrite_txn_gc_safe_point_timestamp_seconds";
 const AFTERMATH: Duration = Duration::from_secs(3);
 
 /// In the order of a run. The idle rate comes first, because the others need it. GC follows the work that uses the hot
-/// key's versions. Restarts come last, because followers check their membership more often for a while after one.
-#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+/// key's versions. Restarts follow all small work, because followers check their membership more often for a while after one. The
+/// [`jobs`] on all data come last, because they change the cluster.
+#[derive(Clone, Copy, PartialEq, PartialOrd, clap::ValueEnum)]
 pub enum Work {
     Idle,
     HibernatedGets,
@@ -50,12 +53,33 @@ pub enum Work {
     Failover,
     Restart,
     PdRestart,
+    FullBackup,
+    ListBackups,
+    Prune,
+    Schedule,
+    FullRestore,
+    LogReplay,
+    StandbyCopy,
+    Standby,
+    UnsafeRecovery,
 }
 
 impl Work {
+    pub fn is_on_all_data(self) -> bool {
+        self >= Work::FullBackup
+    }
+
     /// Returns true if the larger cluster has ten times as much of this work to do, as far as `count` is concerned.
     pub fn grows_with(self, dimension: Dimension, count: Count) -> bool {
         match dimension {
+            _ if count == Count::JobMemory || matches!(self, Work::ListBackups | Work::Standby) => false,
+            // A job calls each region and each store, and a backup has a file for each region and a record of each tenant.
+            Dimension::Regions | Dimension::Stores | Dimension::Tenants if self.is_on_all_data() => true,
+            Dimension::Data if self.is_on_all_data() => match self {
+                Work::Prune | Work::UnsafeRecovery => false,
+                // Only a standby's rows pass through the job.
+                _ => count != Count::JobCpu || self == Work::StandbyCopy,
+            },
             // A hibernated follower checks its membership now and then, and its leader reports to PD.
             Dimension::Regions if self == Work::Idle => matches!(count, Count::Messages | Count::Cpu),
             // Each region elects a leader, or reports to PD.
@@ -101,6 +125,15 @@ impl Work {
             Work::Restart => restart(subject, 1..=subject.size.stores as usize).await,
             Work::PdRestart => restart(subject, 0..=0).await,
             Work::Gc => gc(subject).await,
+            Work::FullBackup => jobs::backup(subject, "full").await,
+            Work::ListBackups => jobs::list(subject).await,
+            Work::Prune => jobs::prune(subject).await,
+            Work::Schedule => jobs::schedule(subject).await,
+            Work::FullRestore => jobs::restore(subject).await,
+            Work::LogReplay => jobs::replay_log(subject).await,
+            Work::StandbyCopy => jobs::standby(subject).await.map(|[copy, _]| copy),
+            Work::Standby => jobs::standby(subject).await.map(|[_, follow]| follow),
+            Work::UnsafeRecovery => jobs::recover_regions(subject).await,
         }
     }
 }
@@ -317,14 +350,14 @@ async fn run_ctl(subject: &Subject, lines: &[String]) -> Result<Counts> {
 }
 
 async fn job(subject: &Subject, line: &str) -> Result<Counts> {
-    run_ctl(subject, &[job_line(subject, line, JOB_PREFIX)]).await
+    Coordinator::run(&subject.database, &job_line(subject, line, JOB_PREFIX)).await
 }
 
 async fn incremental_backup(subject: &Subject) -> Result<Counts> {
     let line = |line| job_line(subject, line, "busy/");
     subject.database.ctl(&line("backup create --to FILE")).await?;
     insert_into_each_region(subject).await?;
-    run_ctl(subject, &[line("backup create --base FILE --to FILE-next")]).await
+    Coordinator::run(&subject.database, &line("backup create --base FILE --to FILE-next")).await
 }
 
 async fn log_backup(subject: &Subject) -> Result<Counts> {
