@@ -14,7 +14,7 @@ pub const ZONES: [&str; 2] = ["a", "b"];
 pub const DIRECTORIES: [&str; 2] = ["one", "two"];
 
 /// A sequence starts with one of these, so that its other steps have something to work on.
-const OPENINGS: &[Action] = &[Action::Follow, Action::Schedule, Action::Backup];
+const OPENINGS: &[Action] = &[Action::Follow, Action::Schedule, Action::Backup, Action::Standby];
 /// What can happen while a command is paused.
 const MEANWHILE: &[Action] = &[
     Action::Restart,
@@ -25,6 +25,7 @@ const MEANWHILE: &[Action] = &[
     Action::Prune,
     Action::Clone,
     Action::Move,
+    Action::Tenant,
 ];
 const FAULTS: [(Fault, &str); 4] = [
     (Fault::Kill, "kill"),
@@ -84,6 +85,18 @@ actions! {
     RestoreClock = ("restore-clock", 2, 350),
     RestoreLatest = ("restore-latest", 4, 350),
     Flashback = ("flashback", 3, 120),
+    /// Starts or resumes a standby. After a promotion, it runs in the other direction.
+    Standby = ("standby", 3, 500),
+    StopStandby = ("stop-standby", 1, 100),
+    SwitchOver = ("switch-over", 4, 600),
+    /// Opens the source of an abandoned switchover again.
+    GiveUp = ("give-up", 1, 0),
+    FailOver = ("fail-over", 3, 250),
+    /// Does what the status advises.
+    Advice = ("advice", 2, 500),
+    /// Changes a grant, a quota or the state of a keyspace.
+    Tenant = ("tenant", 4, 12),
+    RevokeCertificate = ("revoke-certificate", 2, 12),
     /// The storage fails for a while.
     Outage = ("outage", 1, 0),
     /// Loses or corrupts a file, or rolls a directory back.

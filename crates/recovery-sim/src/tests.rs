@@ -18,6 +18,19 @@ const BUGS: &[(&str, &str, &str)] = &[
     ),
     ("catalog-skips-schedules", "schedule", "is not listed"),
     ("stray-backup-hides-directory", "schedule,stray", "is not listed"),
+    ("role-ignores-switchover", "switch-over", "its status is healthy"),
+    ("role-allows-admin-changes", "tenant,standby,tenant:on=1,wait", "was undone"),
+    ("role-advises-promote", "standby,advice", "two primaries"),
+    (
+        "standby-forgets-revocations",
+        "revoke-certificate,fail-over",
+        "the standby lacks",
+    ),
+    (
+        "restore-forgets-revocations",
+        "revoke-certificate,schedule",
+        "the restore lacks",
+    ),
 ];
 
 fn must_pass(run: &Run) {

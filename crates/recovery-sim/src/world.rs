@@ -14,8 +14,12 @@ mod journal;
 mod logs;
 mod operator;
 mod past;
+mod promotions;
 mod restores;
+mod roles;
 mod schedules;
+mod standbys;
+mod tenants;
 
 use std::time::Duration;
 
@@ -27,6 +31,7 @@ use self::cluster::Cluster;
 use self::directory::Directory;
 pub use self::journal::{Counts, Journal};
 use self::operator::Turn;
+use self::standbys::{Pair, Replication};
 use crate::bucket::Bucket;
 use crate::network::Network;
 use crate::step::{Action, DIRECTORIES, Sequence, Step};
@@ -44,6 +49,8 @@ pub struct World {
     directories: [Directory; DIRECTORIES.len()],
     /// All that were finished, in that order.
     backups: Vec<Backup>,
+    pair: Option<Pair>,
+    replication: Option<Replication>,
     turn: Turn,
 }
 
@@ -63,6 +70,8 @@ impl World {
             unrelated: None,
             directories: DIRECTORIES.map(Directory::new),
             backups: Vec::new(),
+            pair: None,
+            replication: None,
             turn: Turn::new(Step::plain(Action::Wait)),
         }
     }
@@ -128,6 +137,13 @@ impl World {
             Action::KillAgent => self.kill_agent(step).await,
             Action::Restore | Action::RestoreTs | Action::RestoreClock | Action::RestoreLatest => self.restore(step).await,
             Action::Flashback => self.flash_back(step).await,
+            Action::Standby => self.run_standby(step).await,
+            Action::StopStandby => self.stop_standby(step).await,
+            Action::SwitchOver => self.switch_over(step).await,
+            Action::GiveUp => self.give_up_switchover().await,
+            Action::FailOver => self.fail_over(step).await,
+            Action::Advice => self.follow_advice(step).await,
+            Action::Tenant | Action::RevokeCertificate => self.change_setting(step).await,
             Action::Outage => self.fail_storage(step).await,
             Action::Damage => self.damage(step).await,
         }
@@ -140,6 +156,8 @@ impl World {
             let checked = cluster.check().await;
             checked.with_context(|| format!("in cluster {}", cluster.index))?;
         }
+        self.check_roles().await?;
+        self.check_settings().await?;
         self.observe().await?;
         self.check_backups_exist()
     }
@@ -149,7 +167,9 @@ impl World {
         for on in 0..self.clusters.len() {
             self.finish_change(on).await?;
         }
+        self.finish_standby().await?;
         self.check().await?;
+        self.replication = None;
         self.clusters.iter_mut().for_each(Cluster::lose);
         self.observe().await?;
         self.check_catalog().await?;

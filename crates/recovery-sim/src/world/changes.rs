@@ -130,10 +130,11 @@ impl World {
     /// Fails unless `found` is a state of `origin`.
     pub(super) fn check_origin(&self, origin: Origin, kind: Kind, keys: &'static str, found: &State) -> Result<()> {
         let window = if kind == Kind::Txn { origin.txn } else { origin.raw };
-        self.clusters[origin.cluster]
-            .past
-            .timeline
-            .check(View::new(kind, keys, window), found)
+        let view = View::new(kind, keys, window);
+        if self.is_state_of_standby(origin.cluster, view, found) {
+            return Ok(());
+        }
+        self.clusters[origin.cluster].past.timeline.check(view, found)
     }
 
     async fn pursue_change(&mut self, on: usize) -> Result<()> {
@@ -194,13 +195,16 @@ impl World {
                 .iter()
                 .try_for_each(|(kind, state)| self.check_origin(origin, *kind, change.keys, state))
         };
-        let checked = origins.into_iter().rev().map(check).reduce(Result::or);
+        let checked = origins.iter().copied().rev().map(check).reduce(Result::or);
         checked.unwrap_or_else(|| Err(anyhow!("it is not the data of the directory's owner")))?;
         for (kind, state) in found {
             let changes = replacement(change.keys, &state);
             self.clusters[on]
                 .record(author, kind, changes, visibility, change.started)
                 .await?;
+        }
+        if let Goal::Restore(restore) = &change.goal {
+            self.check_restored_settings(on, restore.dir, &origins).await?;
         }
         Ok(())
     }

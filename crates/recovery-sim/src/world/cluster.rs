@@ -9,6 +9,7 @@ use bytes::Bytes;
 use client::{Api, ClientOptions, KeyRange, Keyspace, Pd, RawClient, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt as _;
 use history::timeline::{Kind, State, Value, View, Visibility, Window, Write};
+use pd::role::Role;
 use proto::jobs::{FLASHBACK, Jobs, RESTORE};
 use proto::keyspacepb::KeyspaceMeta;
 use recovery::{Connections, Selection, Site};
@@ -37,6 +38,8 @@ pub struct Cluster {
     pub index: usize,
     pub servers: Servers,
     pub past: Past,
+    /// It is not a primary from when the operator starts a standby in it, or a switchover from it.
+    pub role: Role,
     /// For a copy, the last moment that it shares with its original.
     pub fork: Option<Point>,
     /// A restore or a flashback that runs, or was abandoned. The application leaves its keys alone.
@@ -71,6 +74,7 @@ impl Cluster {
             index,
             servers: Servers::start(network, index, image).await?,
             past,
+            role: Role::Primary,
             fork: None,
             change: None,
             followers: Default::default(),
@@ -99,7 +103,7 @@ impl Cluster {
 
     /// Returns true if it must accept writes, and its timeline has all of them.
     pub fn is_primary(&self) -> bool {
-        self.servers.is_running()
+        self.servers.is_running() && self.role == Role::Primary
     }
 
     /// Returns true if nothing in the cluster may prevent a backup.

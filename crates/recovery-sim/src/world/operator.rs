@@ -181,7 +181,7 @@ impl World {
         if self.clusters[on].is_primary() {
             self.clusters[on].write_something().await?;
         }
-        Ok(())
+        self.write_during_switchover().await
     }
 
     async fn interrupt(&mut self, trapped: Trapped) -> Result<()> {

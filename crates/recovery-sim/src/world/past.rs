@@ -1,5 +1,7 @@
 //! [`Past`]: the states and timestamps that a cluster has had. A copy starts with its original's. It is pure.
 
+use std::collections::BTreeMap;
+
 use base::{Ts, WallTime};
 use history::timeline::{Timeline, Window};
 
@@ -10,7 +12,31 @@ pub struct Past {
     pub samples: Vec<(Ts, WallTime)>,
     /// GC may have dropped the versions before this.
     pub collected: Ts,
+    /// The timeline lacks what a follower has written in these periods.
+    pub as_standby: Vec<Period>,
+    pub settings: Settings,
 }
+
+/// A time in which a cluster was a standby.
+#[derive(Clone, Copy)]
+pub struct Period {
+    pub source: usize,
+    pub keys: &'static str,
+    pub window: Window,
+}
+
+/// Something that an admin turns on or off. The number of a grant or a quota is the index of its zone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Setting {
+    Grant(usize),
+    Quota(usize),
+    /// A keyspace without data exists and is enabled.
+    SpareKeyspace,
+    Revocation(usize),
+}
+
+/// The settings whose value is known, each with a timestamp by which it had that value.
+pub type Settings = BTreeMap<Setting, (bool, Ts)>;
 
 /// A moment in the past of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +45,26 @@ pub struct Point {
     pub ts: Ts,
 }
 
+impl Setting {
+    pub fn is_permanent(self) -> bool {
+        matches!(self, Setting::Revocation(_))
+    }
+}
+
 impl Past {
+    pub fn on_standby_started(&mut self, source: usize, keys: &'static str, now: Ts) {
+        let window = Window::new(now, Ts::MAX);
+        self.as_standby.push(Period { source, keys, window });
+        self.timeline.add_break(keys, Window::up_to(now));
+        self.settings.retain(|setting, _| setting.is_permanent());
+    }
+
+    pub fn on_promoted(&mut self, now: Ts) {
+        let period = self.as_standby.last_mut().expect("only a standby is promoted");
+        period.window.to = now;
+        self.timeline.add_break(period.keys, Window::up_to(now));
+    }
+
     /// Returns a sample that is `eighths` of the way from the latest one back to `since`.
     pub fn back(&self, eighths: usize, since: Ts) -> (Ts, WallTime) {
         let last = self.samples.len() - 1;

@@ -22,7 +22,7 @@ const CLOCK_MARGIN_MS: u64 = 10_000;
 
 #[derive(Clone)]
 pub struct Restore {
-    dir: usize,
+    pub dir: usize,
     path: String,
     to_time: Option<Target>,
     /// The point that is asked for. For `latest`, the newest one that was promised at the start.

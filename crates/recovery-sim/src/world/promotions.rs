@@ -1,0 +1,238 @@
+//! Switches over and fails over, and checks what the new primary holds.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use base::Ts;
+use history::timeline::{Kind, View, Visibility, Window};
+use pd::role::{Entry, Role};
+use proto::ferrite_backup::{Family, Job};
+use proto::jobs::{PROMOTE, SWITCHOVER};
+use recovery::standby::{Promotion, Switched, Switchover};
+use recovery::{Site, lease, transfer};
+
+use super::World;
+use super::cluster::{replacement, site};
+use super::standbys::{Pair, Phase};
+use crate::process::{Trapped, below};
+use crate::servers::{Servers, TIMINGS};
+use crate::step::{Action, Step};
+
+/// The default of `--wait`.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A follower is frozen at one of its next messages, which it sends within this time.
+const FREEZE_WITHIN: (usize, Duration) = (40, Duration::from_secs(3));
+
+impl World {
+    /// Starts a standby if there is none. After a promotion, it either repeats the command or switches back.
+    pub(super) async fn switch_over(&mut self, step: Step) -> Result<()> {
+        if let Some(pair) = self.pair {
+            self.finish_change(pair.source).await?;
+        }
+        if self.pair.is_none_or(|pair| pair.phase == Phase::Starting || step.pick >= 4) {
+            self.prepare_standby(step).await?;
+        }
+        let pair = *self.pair_mut();
+        if matches!(pair.phase, Phase::Starting | Phase::Promoting) {
+            return Ok(());
+        }
+        let is_due = matches!(pair.phase, Phase::Following | Phase::Switching);
+        if is_due {
+            self.finish_change(pair.source).await?;
+            self.supervise_standby().await?;
+            (self.pair_mut().phase, self.clusters[pair.source].role) = (Phase::Switching, Role::Fenced);
+        }
+        let notify = self.notices();
+        let command = async move |target: Site| {
+            let switchover = Switchover {
+                source: &site(pair.source),
+                target: &target,
+                ids: &[],
+                wait: CATCH_UP_TIMEOUT,
+                notify: &notify,
+            };
+            Ok(switchover.run().await?)
+        };
+        let exit = self.execute(pair.target, command).await?;
+        let Some(switched) = self.judge(exit, true)? else {
+            return Ok(());
+        };
+        let is_done = matches!(switched, Switched::Done(_) | Switched::AlreadyDone(_));
+        ensure!(is_done || pair.phase == Phase::Promoted, "the command has found no standby");
+        self.check_switchover_ended(pair).await?;
+        if is_due {
+            self.adopt_promotion(Phase::Switched).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives up an interrupted switchover as the manual says: removes its jobs, unless the target shows a promotion.
+    pub(super) async fn give_up_switchover(&mut self) -> Result<()> {
+        let Some(pair) = self.pair.filter(|pair| pair.phase == Phase::Switching) else {
+            return Ok(());
+        };
+        self.wait(TIMINGS.job_wait).await?;
+        let jobs = self.clusters[pair.target].jobs().await?;
+        if jobs.unfinished.iter().chain(&jobs.succeeded).any(|job| job.kind == PROMOTE) {
+            return Ok(());
+        }
+        for on in [pair.source, pair.target] {
+            let cluster = site(on).connect().await?;
+            let is_of_switchover = |job: &&Job| job.kind == SWITCHOVER || Role::of(job) == Role::Fenced;
+            for job in lease::list(&cluster).await?.unfinished.iter().filter(is_of_switchover) {
+                ensure!(recovery::forget(&cluster, job).await?, "job {} still runs", job.id);
+            }
+        }
+        (self.pair_mut().phase, self.clusters[pair.source].role) = (Phase::Following, Role::Primary);
+        self.count("done");
+        self.check_switchover_ended(pair).await
+    }
+
+    /// Promotes the standby, by force or while its source is down. The source returns afterwards, and so may a frozen follower.
+    pub(super) async fn fail_over(&mut self, step: Step) -> Result<()> {
+        if self
+            .pair
+            .is_none_or(|pair| matches!(pair.phase, Phase::Switched | Phase::Promoted))
+        {
+            self.prepare_standby(step).await?;
+        }
+        let (pair, is_forced) = (*self.pair_mut(), step.pick >= 6);
+        if pair.is_following() && self.recovery_point(pair).await? == Ts(0) {
+            return Ok(());
+        }
+        if pair.phase == Phase::Following {
+            self.check_promotion_is_refused(pair).await?;
+        }
+        let frozen = if step.pick % 4 < 2 {
+            self.freeze_follower().await?
+        } else {
+            None
+        };
+        self.replication.take_if(|_| frozen.is_none());
+        let image = (!is_forced).then(|| self.clusters[pair.source].servers.image());
+        if !is_forced {
+            self.clusters[pair.source].servers.kill();
+            // An action that interrupts this one needs a running cluster.
+            self.turn.step.on = pair.target;
+        }
+        self.pair_mut().is_exclusive = false;
+        self.promote(is_forced).await?;
+        if let Some(image) = image {
+            self.clusters[pair.source].servers = Servers::start(&self.network, pair.source, image).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn promote(&mut self, is_forced: bool) -> Result<()> {
+        self.pair_mut().phase = Phase::Promoting;
+        let (on, notify) = (self.pair_mut().target, self.notices());
+        let command = async move |target: Site| {
+            let promotion = Promotion {
+                target: &target,
+                ids: &[],
+                notify: &notify,
+            };
+            if !is_forced {
+                promotion.check_source().await?;
+            }
+            Ok(promotion.run().await?)
+        };
+        let exit = self.execute(on, command).await?;
+        if self.judge(exit, true)?.is_some() {
+            self.adopt_promotion(Phase::Promoted).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the standby, which puts its data to the test.
+    pub(super) async fn finish_standby(&mut self) -> Result<()> {
+        match self.pair.map(|pair| pair.phase) {
+            None | Some(Phase::Switched | Phase::Promoted) => Ok(()),
+            Some(Phase::Promoting) => {
+                self.perform(Step {
+                    pick: 6,
+                    ..Step::plain(Action::FailOver)
+                })
+                .await
+            }
+            Some(_) => self.perform(Step::plain(Action::SwitchOver)).await,
+        }
+    }
+
+    async fn prepare_standby(&mut self, step: Step) -> Result<()> {
+        self.perform(Step {
+            action: Action::Standby,
+            interruption: None,
+            ..step
+        })
+        .await
+    }
+
+    async fn check_promotion_is_refused(&self, pair: Pair) -> Result<()> {
+        let promotion = Promotion {
+            target: &site(pair.target),
+            ids: &[],
+            notify: &|_| {},
+        };
+        let checked = promotion.check_source().await;
+        ensure!(
+            matches!(checked, Err(transfer::Error::SourceWorks { .. })),
+            "a promotion beside a working source returns {checked:?}"
+        );
+        Ok(())
+    }
+
+    /// Pauses the follower, as if the operator could not reach its machine. It continues when the result is dropped.
+    async fn freeze_follower(&mut self) -> Result<Option<Trapped>> {
+        let Some(replication) = &self.replication else {
+            return Ok(None);
+        };
+        let (messages, limit) = FREEZE_WITHIN;
+        let trap = replication.program.process.trap(below(messages) as u32);
+        Ok(self.drive(limit, trap).await?.transpose()?)
+    }
+
+    /// Checks the promoted keys and tenants against the source's past, and makes the target a primary.
+    async fn adopt_promotion(&mut self, phase: Phase) -> Result<()> {
+        let pair = *self.pair_mut();
+        let jobs = self.clusters[pair.target].jobs().await?;
+        let promotions = Vec::from_iter(jobs.succeeded.iter().filter_map(Entry::of));
+        for &kind in pair.kinds() {
+            let of_kind = promotions
+                .iter()
+                .filter(|entry| (entry.span.family() == Family::Txn) == (kind == Kind::Txn));
+            let state = of_kind.map(|entry| &entry.state).max_by_key(|state| state.source_ts);
+            let state = state.with_context(|| format!("the {kind:?} keys were not promoted"))?;
+            let window = match (phase, kind) {
+                (Phase::Switched, _) => Window::at(Ts::MAX),
+                (_, Kind::Txn) => Window::at(Ts(state.source_ts)),
+                (_, Kind::Raw) => Window::new(Ts(state.source_ts), Ts::MAX),
+            };
+            let found = self.clusters[pair.target].read(kind, pair.keys).await?;
+            let source = &self.clusters[pair.source];
+            // The command warns of a keyspace that it has copied during a restore, and raw writes cannot be undone.
+            let may_be_incomplete = !state.incomplete_keyspaces.is_empty() || (kind == Kind::Raw && source.change.is_some());
+            if phase == Phase::Switched || !may_be_incomplete {
+                let checked = source.past.timeline.check(View::new(kind, pair.keys, window), &found);
+                checked.context("the standby was promoted with wrong data")?;
+            }
+            if kind == Kind::Txn {
+                self.inherit_settings(Pair { phase, ..pair }, Ts(state.source_ts)).await?;
+            }
+            let changes = replacement(pair.keys, &found);
+            self.clusters[pair.target]
+                .record("a standby", kind, changes, Visibility::Restore, pair.since)
+                .await?;
+        }
+        let target = &mut self.clusters[pair.target];
+        let now = target.now().await?;
+        target.past.on_promoted(now);
+        target.role = Role::Primary;
+        self.pair_mut().phase = phase;
+        // A supervisor may start the follower again, which must leave the new primary alone.
+        if below(4) == 0 {
+            self.supervise_standby().await?;
+        }
+        Ok(())
+    }
+}

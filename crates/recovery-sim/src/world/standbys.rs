@@ -1,0 +1,272 @@
+//! [`Pair`]: a primary and its standby. Starts and stops the follower, in either direction.
+//!
+//! ```text
+//! Starting -> Following -> Switching -> Switched -> Starting, with the clusters exchanged
+//!                     \        |
+//!                      -> Promoting -> Promoted -> the same, and the old primary loses its later writes
+//! ```
+
+use std::rc::Rc;
+
+use anyhow::{Context, Result, ensure};
+use base::log::chain;
+use base::{Ts, runtime};
+use client::Api;
+use history::timeline::{Kind, State, View, Window};
+use pd::role::{Role, Roles};
+use proto::ferrite_agent::{Spec, edit};
+use recovery::follower::{RESTART_PAUSE, Stop};
+use recovery::schedules::Link;
+use recovery::standby::{FollowOptions, Follower, Scope};
+use recovery::transfer::{self, Keys, Notice};
+use recovery::{Site, lease};
+
+use super::World;
+use super::cluster::{KINDS, site, zones};
+use super::operator::TIMEOUT;
+use crate::process::{Process, Program};
+use crate::step::Step;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Starting,
+    /// The standby has caught up once.
+    Following,
+    Switching,
+    Switched,
+    Promoting,
+    Promoted,
+}
+
+#[derive(Clone, Copy)]
+pub struct Pair {
+    pub source: usize,
+    pub target: usize,
+    /// Empty for the whole cluster. A standby of one zone has only its transactional keys.
+    pub keys: &'static str,
+    pub phase: Phase,
+    /// No key may accept writes in both clusters. Only a failover ends that.
+    pub is_exclusive: bool,
+    /// The target's timestamp before it became a standby.
+    pub since: Ts,
+    /// The target's agent runs the follower.
+    pub is_scheduled: bool,
+    /// The target had data of its own.
+    pub overwrites: bool,
+}
+
+/// `standby follow`, under a supervisor that restarts it after a failure.
+pub struct Replication {
+    pub program: Program<()>,
+    stop: Rc<Stop>,
+}
+
+impl Pair {
+    pub fn kinds(&self) -> &'static [Kind] {
+        if self.keys.is_empty() { &KINDS } else { &[Kind::Txn] }
+    }
+
+    pub fn is_following(&self) -> bool {
+        matches!(self.phase, Phase::Starting | Phase::Following)
+    }
+}
+
+impl World {
+    /// Creates or resumes the standby, and waits until it has caught up. After a promotion, the old primary becomes the standby.
+    pub(super) async fn run_standby(&mut self, step: Step) -> Result<()> {
+        match self.pair {
+            None => {
+                let unrelated = self.resolve(1).await?;
+                let target = if step.on == unrelated { 0 } else { unrelated };
+                self.begin_pair(step.on, target, step.keys).await?;
+            }
+            Some(old) if matches!(old.phase, Phase::Switched | Phase::Promoted) => {
+                self.count("reversed");
+                self.begin_pair(old.target, old.source, old.keys).await?;
+            }
+            Some(pair) if pair.is_following() => {}
+            Some(_) => return Ok(()),
+        }
+        let pair = *self.pair_mut();
+        if step.pick % 2 == 1 && pair.keys.is_empty() && (!pair.overwrites || pair.phase == Phase::Following) {
+            (self.pair_mut().is_scheduled, self.replication) = (true, None);
+        }
+        let goal = self.clusters[pair.source].now().await?;
+        let process = self.supervise_standby().await?;
+        self.turn.aim_at(process);
+        let is_reached = async |world: &mut World| {
+            world.supervise_standby().await?;
+            Ok(world.recovery_point(pair).await? >= goal)
+        };
+        if self
+            .await_goal(|world| world.clusters[pair.source].is_settled(), is_reached)
+            .await?
+        {
+            let pair = self.pair_mut();
+            (pair.phase, pair.is_exclusive) = (Phase::Following, true);
+        }
+        Ok(())
+    }
+
+    /// Kills the follower, or lets it catch up and exit.
+    pub(super) async fn stop_standby(&mut self, step: Step) -> Result<()> {
+        let Some((pair, mut replication)) = self.pair.zip(self.replication.take()) else {
+            return Ok(());
+        };
+        if step.pick % 2 == 1 || pair.phase != Phase::Following || !replication.program.process.is_alive() {
+            self.count("killed");
+            return Ok(());
+        }
+        self.turn.aim_at(replication.program.process);
+        replication.stop.request();
+        self.drive(TIMEOUT, replication.program.exit())
+            .await?
+            .context("the follower does not stop")?;
+        self.count("done");
+        Ok(())
+    }
+
+    /// Starts the follower or its agent unless it runs.
+    pub(super) async fn supervise_standby(&mut self) -> Result<Process> {
+        let pair = *self.pair_mut();
+        if pair.is_scheduled {
+            if pair.is_following() {
+                let spec = Spec {
+                    place: pair.source.to_string(),
+                    is_standby: true,
+                    ..Spec::default()
+                };
+                Link::connect(&site(pair.target))
+                    .await?
+                    .edit("standby", edit::Kind::Create(spec))
+                    .await?;
+            }
+            return Ok(self.supervise_agent(pair.target));
+        }
+        let running = self.replication.take().filter(|it| it.program.process.is_alive());
+        let replication = running.unwrap_or_else(|| self.start_replication(pair));
+        Ok(self.replication.insert(replication).program.process)
+    }
+
+    /// Returns the source's timestamp that all keys of the standby have reached, or zero.
+    pub(super) async fn recovery_point(&self, pair: Pair) -> Result<Ts> {
+        let roles = Roles::of(&self.clusters[pair.target].jobs().await?);
+        let standbys = roles.entries().iter().filter(|entry| entry.role == Role::Standby);
+        let mut points = Vec::from_iter(standbys.map(|entry| Ts(entry.state.source_ts)));
+        points.resize(pair.kinds().len(), Ts(0));
+        Ok(points.into_iter().min().unwrap_or_default())
+    }
+
+    /// Returns true if a cluster was a standby in `window`, and a backup of it may hold `found`.
+    pub(super) fn is_state_of_standby(&self, cluster: usize, view: View, found: &State) -> bool {
+        let has_had = |cluster: usize, keys: &'static str| {
+            let mut found = found.clone();
+            found.retain(|key, _| key.starts_with(keys));
+            let view = View::new(view.kind, keys, Window::up_to(Ts::MAX));
+            self.clusters[cluster].past.timeline.check(view, &found).is_ok()
+        };
+        let periods = self.clusters[cluster].past.as_standby.iter();
+        let mut periods = periods.filter(|period| period.window.overlaps(view.window));
+        periods.any(|period| match (view.kind, period.keys) {
+            // Raw keys are read as they are, also during the first copy.
+            (Kind::Raw, keys) => keys.is_empty(),
+            (Kind::Txn, "") => has_had(period.source, view.prefix),
+            (Kind::Txn, keys) => zones(view.prefix).all(|zone| has_had(if zone == keys { period.source } else { cluster }, zone)),
+        })
+    }
+
+    pub(super) fn pair_mut(&mut self) -> &mut Pair {
+        self.pair.as_mut().expect("a standby was started")
+    }
+
+    /// Returns a function that adds a job's notices to the journal.
+    pub(super) fn notices(&self) -> impl Fn(Notice) + Clone + use<> {
+        let journal = self.journal.clone();
+        move |notice| journal.note(format_args!("standby: {notice}"))
+    }
+
+    async fn begin_pair(&mut self, source: usize, target: usize, keys: &'static str) -> Result<()> {
+        self.replication = None;
+        self.finish_change(target).await?;
+        let is_exclusive = self.pair.is_some_and(|old| old.phase == Phase::Switched);
+        let cluster = &mut self.clusters[target];
+        let mut overwrites = false;
+        if !is_exclusive {
+            for kind in KINDS {
+                overwrites |= !cluster.read(kind, keys).await?.is_empty();
+            }
+            // The record of an earlier promotion protects the keys, until the operator removes it.
+            let connections = site(target).connect().await?;
+            for job in lease::list(&connections).await?.succeeded {
+                if job.kind == proto::jobs::PROMOTE {
+                    ensure!(recovery::forget(&connections, &job).await?, "job {} still runs", job.id);
+                }
+            }
+        }
+        let since = cluster.now().await?;
+        cluster.role = Role::Standby;
+        cluster.past.on_standby_started(source, keys, since);
+        self.pair = Some(Pair {
+            source,
+            target,
+            keys,
+            phase: Phase::Starting,
+            is_exclusive,
+            since,
+            is_scheduled: false,
+            overwrites,
+        });
+        Ok(())
+    }
+
+    fn start_replication(&self, pair: Pair) -> Replication {
+        let selection = self.clusters[pair.source].selection(pair.keys);
+        let [source, target] = [pair.source, pair.target].map(|cluster| -> Site {
+            let mut site = site(cluster);
+            site.options.api = selection.keyspace.clone().map_or(Api::V1, Api::V2);
+            site
+        });
+        let keys = Keys {
+            is_txn: true,
+            range: selection.range,
+        };
+        let options = FollowOptions {
+            scope: if pair.keys.is_empty() { Scope::All } else { Scope::Keys(keys) },
+            overwrite: pair.overwrites,
+            allow_empty: true,
+            ..FollowOptions::default()
+        };
+        let (stop, journal, notify) = (Rc::new(Stop::default()), self.journal.clone(), self.notices());
+        let signal = stop.clone();
+        let program = Process::new(pair.target).start(Box::pin(async move {
+            while !signal.is_requested() {
+                // A failure also requests the stop, so each run has its own.
+                let (source, target, options, stop) = (&source, &target, &options, &Stop::default());
+                let follower = Follower {
+                    source,
+                    target,
+                    options,
+                    stop,
+                    notify: &notify,
+                };
+                let forward = async {
+                    signal.requested().await;
+                    stop.request();
+                    std::future::pending().await
+                };
+                let outcome = tokio::select! {
+                    biased;
+                    never = forward => never,
+                    outcome = follower.run() => outcome,
+                };
+                let Err(error) = outcome else { return };
+                journal.note(format_args!("standby: error: {}", chain(&error)));
+                if matches!(error.root(), transfer::Error::Promoted { .. }) {
+                    return;
+                }
+                runtime::sleep(RESTART_PAUSE).await;
+            }
+        }));
+        Replication { program, stop }
+    }
+}
