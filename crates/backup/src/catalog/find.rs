@@ -19,6 +19,8 @@ pub struct Point {
     pub replay: Option<Continuation>,
     /// The directory of the backup and the log.
     pub directory: Location,
+    /// All directories of its cluster that were found. Each may record newer grants and revocations.
+    pub neighbors: Vec<Location>,
     /// The selected keys. The backup may have more.
     pub keys: Vec<Span>,
     /// Name whatever `latest` has passed over.
@@ -70,7 +72,16 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
     if is_one_backup && target == Target::Latest {
         choice.warnings.extend(newer_neighbor(&series, choice.ts).await);
     }
+    let is_of_cluster = |catalog: &&Catalog| {
+        let mut headers = catalog.backups.iter().filter_map(super::Entry::finished_header);
+        headers.any(|header| header.cluster_id == series.cluster_id)
+    };
+    let neighbors = catalogs
+        .iter()
+        .filter(is_of_cluster)
+        .map(|catalog| catalog.location().clone());
     let mut point = Point {
+        neighbors: neighbors.collect(),
         ts: choice.ts,
         backup: choice.backup.location.clone(),
         replay: None,

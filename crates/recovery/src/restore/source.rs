@@ -98,7 +98,7 @@ impl Source {
                 "{base} also has a kind of data that the log does not follow, which was not restored"
             ));
         }
-        source.neighbors = vec![point.directory];
+        source.neighbors = point.neighbors;
         Ok(source)
     }
 
