@@ -129,7 +129,10 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, command: &TenantArgs
     // An admin may have reduced the grants of a tenant that still has some.
     let is_reduced = replaces && !scopes.is_empty() && !scopes.contains(&scope);
     if !is_reduced && !scopes.contains(&scope) {
-        link.grant(name, vec![scope], Access::Write).await?;
+        let before = link.grant(name, vec![scope], Access::Write).await?;
+        if !replaces {
+            crate::tenants::warn_of_earlier_certificates(name, before);
+        }
     }
 
     // The admin's profile may name a load balancer.

@@ -117,8 +117,16 @@ pub async fn grant(args: &Args, form: Form, grant: &GrantArgs) -> anyhow::Result
         AccessArg::Read => Access::Read,
         AccessArg::Write => Access::Write,
     };
-    link.grant(&grant.name, scopes, access).await?;
+    let before = link.grant(&grant.name, scopes, access).await?;
+    warn_of_earlier_certificates(&grant.name, before);
     Ok(true)
+}
+
+/// Follows every grant but a cluster's first, because PD does not know whether the name has lost one before, or why.
+pub(crate) fn warn_of_earlier_certificates(name: &str, before: Enforcement) {
+    if before != Enforcement::Unset {
+        eprintln!("the grant also applies to any earlier certificate of {name:?} that is not revoked; {IF_LEAKED}");
+    }
 }
 
 pub async fn revoke(args: &Args, form: Form, revoke: &RevokeArgs) -> anyhow::Result<bool> {
@@ -230,24 +238,20 @@ impl Link {
         Ok(changed.unconfirmed.is_empty())
     }
 
-    /// Adds grants, and says whether they are enforced.
-    pub async fn grant(&mut self, name: &str, scopes: Vec<Scope>, access: Access) -> anyhow::Result<()> {
+    /// Adds grants, and says whether they are enforced. Returns the enforcement before the change.
+    pub async fn grant(&mut self, name: &str, scopes: Vec<Scope>, access: Access) -> anyhow::Result<Enforcement> {
         let before = self.describe().await?;
         self.change(Kind::Grant(list(name, scopes.into_iter().map(Some), access)))
             .await?;
-        let policy = before.policy.unwrap_or_default();
-        // PD does not know whether the name had a grant before, or why it lost it.
-        if policy.enforcement() != Enforcement::Unset {
-            eprintln!("the grant also applies to earlier certificates of {name:?} that are not revoked; {IF_LEAKED}");
-        }
-        match policy.enforcement() {
+        let enforcement = before.policy.unwrap_or_default().enforcement();
+        match enforcement {
             Enforcement::Unset if !before.requires_grants => {
                 eprintln!("grants are now enforced: other certificates need one too, except for admins and peers")
             }
             Enforcement::Off => eprintln!("grants are not enforced: run `ferrite ctl grants on` when all are in place"),
             Enforcement::Unset | Enforcement::On => {}
         }
-        Ok(())
+        Ok(enforcement)
     }
 
     /// Looks up a keyspace by its name or id.
