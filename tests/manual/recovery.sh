@@ -55,7 +55,8 @@ deploy_east() {
   add_machine 1
   add_machine 4
   use_default_keyspace
-  ferrite bundle create db-1 --dir east --api-version "$API"
+  mkdir -p /mnt/backups
+  ferrite bundle create db-1 --dir east --api-version "$API" --backup-to /mnt/backups
   ssh db-1 ferrite bundle install <east/db-1.bundle
   retry ferrite ctl apply put orders/1 paid put orders/2 shipped --profile east/admin.profile
 }
