@@ -403,7 +403,7 @@ impl<'a> Series<'a> {
             (Some(_), _) if entry.is_foreign => ("is newer, but is a backup of a copy of the cluster".to_owned(), false),
             (Some(_), Err(_)) => ("is newer, but has not finished".to_owned(), false),
             (Some(header), Ok(summary)) if !self.is_covered_by(&header.spans) => {
-                (format!("is newer, but covers only {}", summary.coverage), false)
+                (format!("is newer, but is limited to {}", summary.coverage), false)
             }
             (Some(_), Ok(_)) => match &entry.broken {
                 Some(error) => (format!("is newer, but cannot be restored ({error})"), true),

@@ -122,7 +122,7 @@ async fn latest_names_each_newer_backup_that_is_no_point_of_its_keys() {
     backups.add_with("foreign", 5, |manifest| manifest.cluster_id = 7).await;
     backups.add_as(STARTED, "running", 6, None);
     let others = "running is newer, but has not finished; foreign is newer, but is a backup of another cluster, 7";
-    let part = "part is newer, but covers only keys with prefix \"a\"";
+    let part = "part is newer, but is limited to keys with prefix \"a\"";
     assert_eq!(backups.latest("").await, format!("base + log; {others}; {part}"));
     for (prefix, source) in [("ab", "part"), ("b", "base + log")] {
         let selection = Selection {
