@@ -95,6 +95,9 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("Stage",          Admin,  Denied,   Routine(opaque, opaque)),
         rpc("ChecksumRegion", Admin,  Denied,   Unlogged),
         rpc("ChecksumFiles",  Admin,  Denied,   Unlogged),
+        rpc("SortChanges",    Admin,  Denied,   Unlogged),
+        rpc("ReadRun",        Admin,  Denied,   Unlogged),
+        rpc("KeepRuns",       Admin,  Denied,   Unlogged),
         rpc("GetLimits",      Client, Allowed,  Unlogged),
     ]),
     ("debugpb.Debug", &[
