@@ -40,5 +40,5 @@ mod tests;
 mod world;
 
 pub use self::campaign::{Run, sweep};
-pub use self::step::{Sequence, Step};
+pub use self::step::{Action, Sequence, Step};
 pub use self::world::Counts;

@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use recovery_sim::{Counts, Run, Sequence, sweep};
+use recovery_sim::{Action, Counts, Run, Sequence, sweep};
 
 /// Checks backups, restores and standbys against a model, in random sequences
 #[derive(Parser)]
@@ -22,6 +22,9 @@ struct Args {
     /// Move the last interruption of the steps through all later messages of its command
     #[arg(long, requires = "replay")]
     sweep: bool,
+    /// Leave out the steps with these actions
+    #[arg(long, value_name = "ACTIONS", value_delimiter = ',')]
+    without: Vec<Action>,
     /// Enable an injected bug
     #[arg(long, value_name = "BUG", value_parser = bug)]
     inject: Option<&'static str>,
@@ -62,7 +65,8 @@ fn main() -> ExitCode {
 
 impl Args {
     fn runs(&self, seed: u64) -> Box<dyn Iterator<Item = Run>> {
-        let sequence = self.replay.clone().unwrap_or_else(|| Sequence::draw(seed));
+        let mut sequence = self.replay.clone().unwrap_or_else(|| Sequence::draw(seed));
+        sequence.0.retain(|step| !self.without.contains(&step.action));
         if self.sweep {
             Box::new(sweep(seed, sequence, 1))
         } else {

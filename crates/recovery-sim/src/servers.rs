@@ -22,8 +22,15 @@ use crate::network::Network;
 use crate::process::Process;
 use crate::store::{self, Disks};
 
-/// Virtual seconds are not free, because followers work in each.
-pub const TIMINGS: Timings = Timings::SHORT;
+/// Short waits and few heartbeats, because the followers' calls in each virtual second are most of a run's cost.
+pub const TIMINGS: Timings = {
+    let mut timings = Timings::DEFAULT;
+    timings.job_lease = Timings::SHORT.job_lease;
+    timings.job_wait = Timings::SHORT.job_wait;
+    timings.job_renewal = Duration::from_secs(1);
+    timings.scheduled_log = Duration::from_secs(2);
+    timings
+};
 const MEMBER: MemberId = MemberId(1);
 /// PD expires leases and runs this often.
 const TICK: Duration = Duration::from_millis(500);

@@ -13,9 +13,9 @@ use super::cluster::site;
 use super::operator::{Exit, TIMEOUT};
 use super::past::Point;
 use crate::process::{Process, Program};
+use crate::servers::TIMINGS;
 use crate::step::{Action, Step};
 
-const INTERVAL: Duration = Duration::from_secs(1);
 const KEEP_HISTORY: Duration = Duration::from_secs(24 * 3600);
 
 pub struct Follower {
@@ -82,7 +82,7 @@ impl World {
             to: self.directories[dir].location(),
             selection: Selection::default(),
             kind: None,
-            interval: INTERVAL,
+            interval: TIMINGS.scheduled_log,
             keep_history: KEEP_HISTORY,
             rate_limit: None,
         };
