@@ -338,17 +338,20 @@ impl RawClient {
                 },
             )
             .await?;
-        Ok(match (response.not_found, response.ttl) {
-            (true, _) => None,
-            (false, 0) => Some(Ttl::Forever),
-            (false, seconds) => Some(Ttl::Left(Duration::from_secs(seconds))),
-        })
+        Ok((!response.not_found).then(|| ttl_of(response.ttl)))
     }
 
     /// Streams the pairs of a range in order. The scan is not a snapshot: each page sees the writes that completed before it
     /// was read.
     pub fn scan(&self, range: impl Into<KeyRange>, options: ScanOptions) -> BoxStream<'static, Result<Pair, Error>> {
         let cursor = Cursor::new(self.router.form.wire_range(range.into()), options);
+        scan::pairs(self.clone(), cursor)
+    }
+
+    /// Like [`RawClient::scan`], with each pair's TTL. Check for cluster level 6 first: other stores report [`Ttl::Forever`].
+    #[doc(hidden)]
+    pub fn scan_with_ttls(&self, range: KeyRange) -> BoxStream<'static, Result<(Pair, Ttl), Error>> {
+        let cursor = Cursor::new(self.router.form.wire_range(range), ScanOptions::default());
         scan::pairs(self.clone(), cursor)
     }
 
@@ -458,10 +461,8 @@ impl RawClient {
     fn wire_keys(&self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Vec<Bytes> {
         keys.into_iter().map(|key| self.router.form.wire(key.into())).collect()
     }
-}
 
-impl Pages for RawClient {
-    async fn next_page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
+    async fn scan_page(&self, cursor: &mut Cursor, ferrite_need_ttl: bool) -> Result<Vec<kvrpcpb::KvPair>, Error> {
         let mut call = self.begin();
         let make = |page: Page| kvrpcpb::RawScanRequest {
             context: Some(self.from.context().into()),
@@ -470,6 +471,7 @@ impl Pages for RawClient {
             limit: page.limit as u32,
             key_only: page.options.keys_only,
             reverse: page.options.reverse,
+            ferrite_need_ttl,
             ..Default::default()
         };
         let Some((part, response)) = cursor.ask(&self.router, &mut call, make).await? else {
@@ -479,7 +481,28 @@ impl Pages for RawClient {
         if response.kvs.iter().all(|pair| pair.error.is_none()) {
             cursor.advance(part, &response.kvs, true);
         }
-        self.router.user_pairs(response.kvs)
+        Ok(response.kvs)
+    }
+}
+
+impl Pages for RawClient {
+    async fn next_page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
+        self.router.user_pairs(self.scan_page(cursor, false).await?)
+    }
+}
+
+impl Pages<(Pair, Ttl)> for RawClient {
+    async fn next_page(&self, cursor: &mut Cursor) -> Result<Vec<(Pair, Ttl)>, Error> {
+        let pairs = self.scan_page(cursor, true).await?;
+        let ttls = Vec::from_iter(pairs.iter().map(|pair| ttl_of(pair.ferrite_expires_at)));
+        Ok(self.router.user_pairs(pairs)?.into_iter().zip(ttls).collect())
+    }
+}
+
+fn ttl_of(seconds: u64) -> Ttl {
+    match seconds {
+        0 => Ttl::Forever,
+        _ => Ttl::Left(Duration::from_secs(seconds)),
     }
 }
 

@@ -104,6 +104,7 @@ impl Services {
                 limit,
                 key_only,
                 reverse,
+                with_ttl: false,
             };
             return pairs(self.raw.scan(call, CF, range, scan).await?.decode());
         };

@@ -37,6 +37,8 @@ pub struct Scan {
     pub limit: usize,
     pub key_only: bool,
     pub reverse: bool,
+    /// Each pair also has the result of [`Raw::ttl`].
+    pub with_ttl: bool,
 }
 
 /// A checksum of user keys and values. It does not depend on their order or on region boundaries.
@@ -156,10 +158,15 @@ impl Raw {
                 }
                 let end = pairs.len().saturating_add(scan.limit);
                 while pairs.len() < end {
-                    let has_more = rows.read_batch(api, wall, |key, value| {
+                    let has_more = rows.read_batch(api, wall, |key, value, expiry| {
                         let value: &[u8] = if scan.key_only { &[] } else { value };
                         quota.take(key.len() + value.len())?;
-                        pairs.push(key, value, 0, (0, 0));
+                        let ttl = if scan.with_ttl {
+                            expiry.saturating_sub(wall.seconds())
+                        } else {
+                            0
+                        };
+                        pairs.push(key, value, 0, (ttl, 0));
                         Ok(pairs.len() < end)
                     })?;
                     if !has_more {
@@ -192,7 +199,7 @@ impl Raw {
             for (lower, upper) in bounds {
                 slice_timer.batch().await;
                 let mut rows = Rows::new(&*snapshot, cf, lower, upper, false)?;
-                let mut add = |key: &[u8], value: &[u8]| -> Result<bool> {
+                let mut add = |key: &[u8], value: &[u8], _expiry: u64| -> Result<bool> {
                     let mut digest = CRC.digest();
                     digest.update(key);
                     digest.update(value);
@@ -299,17 +306,17 @@ impl Rows {
         })
     }
 
-    /// Lends the user keys and values of the next batch to `visit`, without the expired ones. Returns false if the range has
-    /// ended or `visit` has returned false.
+    /// Lends the user keys, values and expiries of the next batch to `visit`, without the expired ones. Returns false if the range
+    /// has ended or `visit` has returned false.
     fn read_batch(
         &mut self,
         api: ApiVersion,
         now: WallTime,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>,
+        mut visit: impl FnMut(&[u8], &[u8], u64) -> Result<bool>,
     ) -> Result<bool> {
         let mut read = |key: &[u8], stored: &[u8]| -> Result<bool> {
             match api::split_value(api, stored, now)? {
-                Some((value, _)) => visit(&api::user_key_of(api, key)?, value),
+                Some((value, expiry)) => visit(&api::user_key_of(api, key)?, value, expiry),
                 None => Ok(true),
             }
         };

@@ -152,12 +152,14 @@ impl Handler for Encoded<RawScanRequest> {
             cf,
             reverse,
             end_key,
+            ferrite_need_ttl,
         } = self.0;
         let range = KeyRange { start_key, end_key };
         let scan = storage::raw::Scan {
             limit: limit as usize,
             key_only,
             reverse,
+            with_ttl: ferrite_need_ttl,
         };
         let work = |call| async move { handlers.raw.scan(&call, &cf, range, scan).await };
         handlers.run_raw_range(context, arrival, work, fill).await
