@@ -95,6 +95,12 @@ impl<'a> Lease<'a> {
     where
         E: From<Error> + Describe,
     {
+        if changes_data(&job) && Role::of(&job) == Role::Primary {
+            // `begin` decides this. Checking first names the primary, instead of advising to stop its follower.
+            let mut holders = recorded(connections).await?.unfinished;
+            holders.retain(|other| span::overlap(&other.spans, &job.spans));
+            check_no_recovery_point(&holders)?;
+        }
         let job = Job {
             id: random_id(),
             started_ms: now_ms(connections).await?,

@@ -163,7 +163,7 @@ impl<'a> Task<'a> {
             if !std::mem::replace(&mut is_announced, true) {
                 (self.worker.notify)(Notice::LogSuspended);
             }
-            // The log will continue from a new base, so its stopped job must neither hold back GC nor count as lag.
+            // The log will copy the keys again, so its stopped job must neither hold back GC nor count as lag.
             let stopped = lease::list(cluster).await?.unfinished;
             for job in stopped
                 .iter()
