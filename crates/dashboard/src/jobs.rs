@@ -1,5 +1,7 @@
 //! The backups, restores and migrations that the dashboard and `ferrite ctl status` show. Their keys are left out.
 
+use std::collections::BTreeSet;
+
 use base::{ClockMap, WallTime};
 use pd::Handle;
 use pd::backups::{ProblemKind, problems};
@@ -108,12 +110,16 @@ impl JobsView {
     pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
         let running = self.running.iter();
         let running = running.filter(|job| job.kind != BACKUP && (job.is_lagging || job.retrying.is_empty()));
-        self.unfinished
+        let all = self
+            .unfinished
             .iter()
             .map(Job::while_unfinished)
             .chain(self.running.iter().filter_map(Job::while_retrying))
             .chain(running.map(Job::while_running))
-            .chain(self.backups.iter().chain(&self.roles).filter_map(Problem::finding))
+            .chain(self.backups.iter().chain(&self.roles).filter_map(Problem::finding));
+        // A standby has a job for each kind of data.
+        let mut seen = BTreeSet::new();
+        all.filter(move |finding| seen.insert((finding.condition, finding.text.clone(), finding.action.clone())))
     }
 }
 

@@ -170,6 +170,7 @@ fn only_the_changes_that_belong_in_the_primary_are_rejected() {
                 state: 1,
             }),
         ),
+        ("certificate", Kind::RevokeCertificates(Default::default())),
     ];
     let carrying = StandbyCheckpoint {
         carried: Some(policy.clone()),
