@@ -23,6 +23,7 @@ pub mod intervals;
 mod listing;
 pub mod name;
 pub mod newest;
+pub mod verifier;
 mod verify;
 
 use std::collections::BTreeSet;
@@ -35,7 +36,7 @@ use storage::ApiVersion;
 pub use self::clock::time;
 pub use self::holes::Hole;
 use self::name::{SegmentKind, SegmentName};
-pub use self::verify::{LogSummary, verify};
+pub use self::verify::{LogSummary, verify, verify_after};
 use crate::directory::Directory;
 use crate::error::Defect;
 use crate::ownership::{self, Branch, Ownership};

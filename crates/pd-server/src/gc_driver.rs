@@ -128,7 +128,7 @@ impl Collector {
     }
 
     async fn age(&self, scope: Scope, now: Ts) -> Result<(), pd::Error> {
-        let life = self.life;
+        let life = pd::backups::gc_life_time(&*crate::backups::read(&self.handle).await?, self.life);
         ask(&self.handle, Request::Gc(GcRequest::Age { scope, now, life }))
             .await
             .map(drop)

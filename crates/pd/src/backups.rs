@@ -10,7 +10,7 @@
 //! 03:20  The machine of a continues. PD ignores the report of run 1, which then stops.
 //! ```
 //!
-//! A lost run may thus overlap its successor, and safety must not depend on the claim. Each backup has a directory of its own,
+//! A lost run may thus overlap its successor, and safety must not depend on the claim. Only one of two runs commits a backup,
 //! followers hold job leases and fences, and a prune deletes only times that PD no longer reports.
 
 mod edit;
@@ -19,6 +19,8 @@ mod problems;
 mod runs;
 #[cfg(test)]
 mod tests;
+
+use std::time::Duration;
 
 use prost::Message;
 use proto::ferrite_agent::change::Kind;
@@ -61,6 +63,20 @@ pub fn without_keys(error: &str) -> String {
     format!("{before}<hidden>{after}")
 }
 
+/// Extends GC's `life` time slightly where it would end just as a schedule's next increment needs its base. With daily backups and
+/// the default of a day, that adds 30 minutes.
+pub fn gc_life_time(backups: &Backups, life: Duration) -> Duration {
+    let running = backups
+        .schedules
+        .iter()
+        .filter(|schedule| !schedule.is_paused && schedule.spec().chain_len_max() > 1);
+    let intervals = running.map(|schedule| Duration::from_millis(schedule.spec().every_ms));
+    intervals
+        .filter(|every| *every <= life)
+        .map(|every| every + every / 48)
+        .fold(life, Duration::max)
+}
+
 /// Returns the current runs that are `selected`.
 pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<Assignment> {
     let mut found = Vec::new();
@@ -71,6 +87,8 @@ pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<As
             spec: schedule.spec.clone(),
             place: schedule.place.clone(),
             pruned_ms: schedule.pruned_ms,
+            requested_ms: schedule.requested_ms,
+            log_verified_ts: schedule.log_verified_ts,
         }));
     }
     found

@@ -54,6 +54,20 @@ impl Schedule {
 }
 
 impl Spec {
+    /// The most backups in a chain, which is a full backup and its increments.
+    pub const CHAIN_LEN_LIMIT: u64 = 168;
+    const CHAIN_LEN_DEFAULT: u64 = 7;
+
+    /// The most backups in one of this schedule's chains. By default, a chain spans at most half the retention.
+    pub fn chain_len_max(&self) -> u64 {
+        let intervals = |span_ms: u64| span_ms.checked_div(self.every_ms).unwrap_or(0).max(1);
+        match (self.full_every_ms, self.keep_ms) {
+            (0, 0) if !self.is_standby => Spec::CHAIN_LEN_DEFAULT,
+            (0, keep_ms) => intervals(keep_ms / 2).min(Spec::CHAIN_LEN_DEFAULT),
+            (full_every_ms, _) => intervals(full_every_ms),
+        }
+    }
+
     pub fn kind_name(&self) -> &'static str {
         match (self.is_standby, self.is_continuous) {
             (true, _) => STANDBY,

@@ -128,6 +128,7 @@ impl Cluster {
         let request = CheckFileRequest {
             storage: location.to_wire(),
             file: Some(file.clone()),
+            ..CheckFileRequest::default()
         };
         let call = async |channel| BackupStoreClient::new(channel).check_file(request).await;
         self.call_store(store, call).await.map(drop)

@@ -7,6 +7,8 @@ base::injected_bugs! {
         RestoreForgetsRevocations = "restore-forgets-revocations",
         /// A standby accepts the certificates that its primary has revoked.
         StandbyForgetsRevocations = "standby-forgets-revocations",
+        /// `backup schedule run` is satisfied by a resumed backup, whose snapshot is older than that command.
+        ResumedBackupServesLaterRequest = "resumed-backup-serves-later-request",
         /// A copy of a cluster writes to the directory of its original.
         OwnerIsNotChecked = "owner-is-not-checked",
     }

@@ -3,22 +3,25 @@
 //! A verified backup has a marker file. The full backups of a log's follower have none at first, and neither has a backup whose
 //! process was killed before it could verify it. A prune verifies those before it relies on them.
 
+mod back_up;
+mod next;
+mod verify;
+
 use std::time::Duration;
 
 use backup::directory::Directory;
 use backup::error::Defect;
+use backup::log::{self, Log};
 use backup::prune::{self, Verdict};
-use backup::stored::{Backup, Entry, verified_marker};
-use backup::summary::{MANIFEST, STARTED};
+use backup::stored::Entry;
 use backup::{Error, Location, ReadOptions, Report, Result, catalog};
-use base::{WallTime, runtime};
-use proto::ferrite_backup::Format;
+use base::{ClusterLevel, Ts, WallTime};
+use client::Keyspace;
+use proto::ferrite_agent::Spec;
 
+use self::verify::Stores;
 use crate::owner::Owner;
-use crate::{Cluster, CreateOptions, Outcome, Selection};
-
-/// The storage may be why an attempt has failed. A prune deletes what is left of it.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::{Cluster, Selection};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
@@ -35,11 +38,14 @@ pub enum ArchiveError {
 pub struct Archive<'a> {
     cluster: &'a Cluster,
     directory: Directory,
+    spec: &'a Spec,
+    level: ClusterLevel,
+    stores: Stores<'a>,
 }
 
 impl<'a> Archive<'a> {
     /// Rejects the directory of another cluster, or of another copy of this one. Without an owner, its backups show whose it is.
-    pub async fn open(cluster: &'a Cluster, location: Location) -> Result<Archive<'a>, ArchiveError> {
+    pub async fn open(cluster: &'a Cluster, location: Location, spec: &'a Spec) -> Result<Archive<'a>, ArchiveError> {
         let is_of_other = |entry: &Entry| match (&entry.header, &entry.summary) {
             (Some(header), _) => header.cluster_id != cluster.pd().cluster_id(),
             (None, Err(Error::File { defect, .. })) => {
@@ -58,42 +64,27 @@ impl<'a> Archive<'a> {
         }
         let directory = Directory::open(location)?;
         Owner::open(cluster, &directory).await?;
-        Ok(Archive { cluster, directory })
+        let level = cluster.level().await?;
+        Ok(Archive {
+            cluster,
+            directory,
+            spec,
+            level,
+            stores: Stores::new(cluster, level, spec.rate_limit),
+        })
     }
 
-    /// Takes a full backup and verifies it. No other attempt may use `name`, because a failure deletes its files.
-    pub async fn back_up(
-        &self,
-        name: &str,
-        selection: Selection,
-        rate_limit: Option<u64>,
-        report: Report<'_>,
-    ) -> Result<Outcome, ArchiveError> {
-        Owner::open(self.cluster, &self.directory).await?.confirm().await?;
-        let directory = self.directory.join(name)?;
-        let options = CreateOptions {
-            to: directory.location.clone(),
-            format: Format::Ferrite,
-            kind: None,
-            base: None,
-            selection,
-            rate_limit,
-            keep_history: None,
-            allow_empty: true,
-            is_log_base: false,
-            records_failure: false,
-        };
-        let error = match Box::pin(crate::create(self.cluster, &options, report)).await {
-            Ok(outcome) => match verify(&directory, report).await? {
-                None => return Ok(outcome),
-                // A restore to a time would choose it as its base.
-                Some(defect) => ArchiveError::NewBackupDamaged(defect.into()),
-            },
-            Err(error) => error.into(),
-        };
-        let is_damaged = matches!(error, ArchiveError::NewBackupDamaged(_));
-        let _best_effort = runtime::timeout(DISCARD_TIMEOUT, discard(&directory, is_damaged)).await;
-        Err(error)
+    /// Checks the segments of the log that end after `ts`. Returns how far the log had come, and its first defect.
+    pub async fn verify_log(&self, ts: Ts, report: Report<'_>) -> Result<(Ts, Option<Error>)> {
+        if self.spec.is_continuous
+            && self.level >= ClusterLevel::V0_6
+            && let Some(log) = Log::open(&self.directory).await?
+        {
+            let confirmed = log.confirmed();
+            let summary = log::verify_after(log, ts, &self.stores, report).await?;
+            return Ok((confirmed, summary.errors.into_iter().next()));
+        }
+        Ok((ts, None))
     }
 
     /// Deletes what only the times up to `horizon` need, which is at least `keep` ago. Returns the deleted backups.
@@ -103,7 +94,7 @@ impl<'a> Archive<'a> {
                 if *verdict != Verdict::Delete
                     && entry.restorable_header().is_some()
                     && !entry.is_verified().await?
-                    && let Some(defect) = verify(&entry.directory, report).await?
+                    && let Some(defect) = self.stores.verify_backup(&entry.directory, report).await?
                 {
                     let (location, source) = (entry.location.to_string(), defect.into());
                     return Err(ArchiveError::KeptBackupDamaged { location, source });
@@ -127,35 +118,10 @@ impl<'a> Archive<'a> {
     }
 }
 
-/// Reads every pair of a backup, and marks it unless it has a defect. Returns the first defect.
-async fn verify(directory: &Directory, report: Report<'_>) -> Result<Option<Error>> {
-    let defect = match catalog::verify(&directory.location, &ReadOptions::default(), report).await {
-        Err(error) if error.is_bad_backup() => Some(error),
-        verified => verified?.1.into_iter().next(),
-    };
-    if defect.is_none() {
-        let name = verified_marker(&Backup::read(directory.clone()).await?.manifest.id);
-        match directory.create_message(&name, &()).await {
-            // A run that PD has given up may verify the same backup.
-            Err(Error::Exists { .. }) => {}
-            created => created?,
-        }
+/// The keys that a schedule covers.
+pub fn selection(spec: &Spec) -> Selection {
+    Selection {
+        keyspace: spec.keyspace_id.map(Keyspace::Id),
+        ..Selection::default()
     }
-    Ok(defect)
-}
-
-/// Deletes a backup that is damaged or incomplete. Its markers go last, so that a prune finds it after an interruption.
-async fn discard(directory: &Directory, is_damaged: bool) -> Result<()> {
-    let files = directory.names().await?.files;
-    if is_damaged || !files.contains(MANIFEST) {
-        let (markers, data): (Vec<_>, Vec<_>) = files
-            .into_iter()
-            .partition(|name| [MANIFEST, STARTED].contains(&name.as_str()));
-        directory.delete(&data).await?;
-        directory.delete(&markers).await?;
-        if let Some(path) = directory.local_path() {
-            let _not_empty = tokio::fs::remove_dir(path).await;
-        }
-    }
-    Ok(())
 }

@@ -2,18 +2,14 @@
 
 use base::{ClockMap, Ts};
 use futures::{StreamExt, stream};
-use proto::ferrite_backup::DataFile;
+use proto::ferrite_backup::{Contents, DataFile};
 
 use super::name::SegmentName;
-use super::{Hole, Log, Track, changes};
-use crate::blocking::unblock;
+use super::verifier::{Local, Verifier};
+use super::{Hole, Log, Track};
 use crate::directory::Directory;
-use crate::error::Defect;
-use crate::stored;
 use crate::summary::Totals;
-use crate::{Error, Location, Progress, Report, Result, span};
-
-const SEGMENTS_AT_ONCE: usize = 4;
+use crate::{Error, Location, Progress, Report, Result};
 
 /// The result of [`verify`].
 #[derive(Default)]
@@ -32,18 +28,28 @@ pub struct LogSummary {
 
 /// Checks the files of the log at `location`, and that no segment is missing between them. Returns `None` if it is not a log.
 pub async fn verify(location: &Location, report: Report<'_>) -> Result<Option<LogSummary>> {
-    let Some(mut log) = Log::read(Directory::open(location.clone())?).await? else {
+    let Some(log) = Log::read(Directory::open(location.clone())?).await? else {
         return Ok(None);
     };
+    verify_after(log, Ts(0), &Local, report).await.map(Some)
+}
+
+/// Like [`verify`], for the segments that end after `ts`.
+pub async fn verify_after(mut log: Log, ts: Ts, verifier: &impl Verifier, report: Report<'_>) -> Result<LogSummary> {
+    let is_new = |name: &&SegmentName| name.to > ts;
     let (mut summary, mut files) = (LogSummary::default(), Vec::new());
     summary.errors.extend(log.clock_error.take());
-    let total = log.tracks.iter().map(|track| track.segments.len() as u64).sum();
+    let total = log
+        .tracks
+        .iter()
+        .map(|track| track.segments.iter().filter(is_new).count() as u64)
+        .sum();
     let mut progress = Progress::start("verify", total, report);
     for track in &log.tracks {
-        summary.errors.extend(missing_files(track, &log.clock));
-        let mut checks = stream::iter(&track.segments)
-            .map(|name| verify_segment(track, name))
-            .buffered(SEGMENTS_AT_ONCE);
+        summary.errors.extend(missing_files(track, ts, &log.clock));
+        let mut checks = stream::iter(track.segments.iter().filter(is_new))
+            .map(|name| verify_segment(track, name, verifier))
+            .buffered(verifier.concurrency());
         while let Some(checked) = checks.next().await {
             match checked {
                 Err(error) if error.is_bad_backup() => summary.errors.push(error),
@@ -55,39 +61,37 @@ pub async fn verify(location: &Location, report: Report<'_>) -> Result<Option<Lo
     (summary.segments, summary.totals) = (total, Totals::of(files.iter()));
     (summary.id, summary.holes) = (super::read_id(&log.directory).await?, log.holes());
     summary.clock = log.clock;
-    Ok(Some(summary))
+    Ok(summary)
 }
 
 /// Returns the segment's data files.
-async fn verify_segment(track: &Track, name: &SegmentName) -> Result<Vec<DataFile>> {
+async fn verify_segment(track: &Track, name: &SegmentName, verifier: &impl Verifier) -> Result<Vec<DataFile>> {
     let (directory, segment) = (&track.directory, track.read(name).await?);
     for file in &segment.changes {
-        let (body, span, times) = (directory.read_expected(file).await?, track.span.clone(), (name.from, name.to));
-        let strays = unblock(move || {
-            changes::decode(&body, |version| {
-                !span::contains(&span, version.key) || version.commit_ts <= times.0 || version.commit_ts > times.1
-            })
-        });
-        if !strays
-            .await
-            .map_err(|defect| directory.defective(&file.name, defect))?
-            .is_empty()
-        {
-            return Err(directory.defective(&file.name, Defect::Corrupt("a change is outside its range or interval")));
-        }
+        let contents = Contents {
+            span: Some(track.span.clone()),
+            ts: name.to.0,
+            changes_after_ts: Some(name.from.0),
+        };
+        verifier.verify(directory, file, contents).await?;
     }
     let mut files = segment.changes;
     for replacement in segment.replacements {
         for piece in replacement.pieces {
-            let (span, file) = (span::of(&piece), piece.file.unwrap_or_default());
-            stored::verify_file(directory, span, &file, Ts(replacement.ts)).await?;
+            let contents = Contents {
+                span: piece.span,
+                ts: replacement.ts,
+                changes_after_ts: None,
+            };
+            let file = piece.file.unwrap_or_default();
+            verifier.verify(directory, &file, contents).await?;
             files.push(file);
         }
     }
     Ok(files)
 }
 
-fn missing_files(track: &Track, clock: &ClockMap) -> Vec<Error> {
+fn missing_files(track: &Track, ts: Ts, clock: &ClockMap) -> Vec<Error> {
     let mut paths = Vec::new();
     for name in track.files.iter().filter_map(|file| SegmentName::parse(file)) {
         let absent = name.change_files().find(|file| !track.files.contains(file));
@@ -98,9 +102,17 @@ fn missing_files(track: &Track, clock: &ClockMap) -> Vec<Error> {
                 .iter()
                 .any(|whole| whole.from <= name.from && name.to <= whole.to)
         };
-        paths.extend(absent.filter(|_| !is_replaced()).map(|file| track.directory.show(&file)));
+        paths.extend(
+            absent
+                .filter(|_| name.to > ts && !is_replaced())
+                .map(|file| track.directory.show(&file)),
+        );
     }
-    for hole in track.holes().iter().filter(|hole| !hole.is_interruption) {
+    for hole in track
+        .holes()
+        .iter()
+        .filter(|hole| !hole.is_interruption && hole.times.to > ts)
+    {
         let (directory, times) = (&track.directory.location, hole.times.display(clock));
         paths.push(format!("the part of {directory} from {times}"));
     }

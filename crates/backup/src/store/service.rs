@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status};
 use super::export::Exported;
 use super::{BackupService, Served, describe, import_error};
 use crate::data_file::stored_files;
+use crate::log::verifier::{Local, Verifier};
 use crate::summary::{BR_INDEX, MANIFEST, STARTED};
 use crate::{Error, Location, log, random_id};
 
@@ -26,6 +27,13 @@ impl BackupService {
 
     async fn check(&self, request: CheckFileRequest) -> Served<Done> {
         let (slot, file) = (self.slot().await?, request.file.unwrap_or_default());
+        if let Some(contents) = request.contents {
+            let directory = self.open(&slot, request.storage, &file.name).await?;
+            Local.verify(&directory, &file, contents).await?;
+            let (pacer, rate) = (self.pacer.clone(), request.rate_limit.unwrap_or(self.rate_limit()));
+            slot.run(move || pacer.pay(file.size, rate)).await;
+            return Ok(Done {});
+        }
         // The caller has just read these itself.
         let must_exist = stored_files(&file)
             .iter()

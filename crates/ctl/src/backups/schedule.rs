@@ -99,15 +99,19 @@ struct CreateArgs {
     #[arg(long)]
     continuous: bool,
     /// The released spelling of `standby start`.
-    #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["to", "every", "at", "keep", "rate_limit", "continuous"])]
+    #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["to", "every", "full_every", "at", "keep", "rate_limit", "continuous"])]
     standby_of: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
 struct Options {
-    /// The time between two full backups, such as 24h.
+    /// The time between two backups, such as 24h.
     #[arg(long, value_name = "SPAN", value_parser = parse_span_ms)]
     every: Option<u64>,
+    /// The time between two full backups, such as 7d. The others are increments, for which GC is held back [default: auto, which
+    /// is up to 7 intervals if GC keeps versions for that interval anyway].
+    #[arg(long, value_name = "SPAN|auto", value_parser = parse_full_every_ms)]
+    full_every: Option<u64>,
     /// Align the backups with this time of day in UTC [default: the time of the schedule's creation].
     #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day_ms)]
     at: Option<u64>,
@@ -251,6 +255,7 @@ impl Options {
     fn apply(&self, spec: Spec) -> Spec {
         Spec {
             every_ms: self.every.unwrap_or(spec.every_ms),
+            full_every_ms: self.full_every.unwrap_or(spec.full_every_ms),
             anchor_ms: self.at.or(spec.anchor_ms),
             keep_ms: self.keep.unwrap_or(spec.keep_ms),
             rate_limit: self.rate_limit.or(spec.rate_limit),
@@ -263,6 +268,10 @@ fn parse_span_ms(text: &str) -> Result<u64> {
     let span: Span = text.parse().map_err(anyhow::Error::msg)?;
     // PD checks the range, but would take zero for `forever`.
     Ok(span.0.as_millis().max(1).try_into()?)
+}
+
+fn parse_full_every_ms(text: &str) -> Result<u64> {
+    if text == "auto" { Ok(0) } else { parse_span_ms(text) }
 }
 
 fn parse_keep_ms(text: &str) -> Result<u64> {

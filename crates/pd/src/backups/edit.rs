@@ -27,6 +27,10 @@ pub fn check(edit: &Edit) -> Result<(), Error> {
             "a standby follows the whole cluster all the time, and has no options",
         )),
         _ if !is_span(spec.every_ms) => Err(invalid("--every must be from 1s to 36500d")),
+        _ if spec.chain_len_max() > Spec::CHAIN_LEN_LIMIT => Err(invalid(format!(
+            "--full-every must be at most {} times --every",
+            Spec::CHAIN_LEN_LIMIT
+        ))),
         _ if spec.keep_ms != 0 && !is_span(spec.keep_ms) => Err(invalid("--keep must be from 1s to 36500d")),
         _ => Ok(()),
     }
@@ -56,6 +60,7 @@ pub fn apply(backups: &mut Backups, edit: &Edit, now_ms: u64) -> Result<(), Erro
             return Err(invalid(format!("schedule {name} is paused: resume it first")));
         }
         (Kind::RunNow(_), Some(schedule)) => {
+            schedule.requested_ms = now_ms;
             for task in &mut schedule.tasks {
                 task.is_wanted |= task.kind() == TaskKind::Backup;
                 task.failures = 0;

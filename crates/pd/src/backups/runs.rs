@@ -103,6 +103,7 @@ pub fn on_report(backups: &mut Backups, report: &Report, now_ms: u64) {
     if (task.kind(), report.outcome()) == (TaskKind::Backup, Outcome::Succeeded) {
         schedule.backup_started_ms = task.running.as_ref().map_or(now_ms, |run| run.started_ms);
         schedule.backup_snapshot_ms = report.snapshot_ms.min(now_ms);
+        schedule.log_verified_ts = schedule.log_verified_ts.max(report.log_verified_ts);
         maybe_request_prune(schedule, report.catalog.as_ref().map_or(&[], |catalog| &catalog.windows));
     }
     if report.outcome() != Outcome::Running {

@@ -150,6 +150,19 @@ fn the_age_limit_of_a_backup_follows_its_interval_and_its_duration() {
 }
 
 #[test]
+fn gc_waits_only_for_an_increment_that_it_would_just_miss() {
+    let life = |keep_ms, life_ms| {
+        let bench = Bench::new(Spec { keep_ms, ..nightly() });
+        gc_life_time(&bench.backups, Duration::from_millis(life_ms)).as_millis() as u64
+    };
+    assert_eq!(
+        [0, HOUR, DAY, 2 * DAY].map(|ms| life(0, ms)),
+        [0, HOUR, DAY + HOUR / 2, 2 * DAY]
+    );
+    assert_eq!(life(DAY, DAY), DAY);
+}
+
+#[test]
 fn a_jump_of_the_clock_ages_the_backups_by_one_interval() {
     let (mut bench, mut catalog) = (
         Bench::new(Spec {

@@ -1,13 +1,14 @@
 //! Serves the requests about backup schedules, and notices lost agents. [`crate::backups`] has the rules.
 
-use proto::ferrite_agent::Change;
 use proto::ferrite_agent::change::Kind;
+use proto::ferrite_agent::{Change, Edit, edit};
 
 use super::*;
 
 impl<T> Machine<T> {
     pub(super) fn plan_backups(&mut self, wall: WallTime, change: Kind) -> Result<Step, Error> {
-        let allowed = self.state.cluster_level().require(ClusterLevel::V0_5, "a backup schedule");
+        let (level, feature) = required_level(&change);
+        let allowed = self.state.cluster_level().require(level, feature);
         allowed.map_err(|error| Error::Invalid {
             reason: error.to_string(),
         })?;
@@ -26,6 +27,16 @@ impl<T> Machine<T> {
                 self.propose(command(wall, change), None, effects);
             }
         }
+    }
+}
+
+fn required_level(change: &Kind) -> (ClusterLevel, &'static str) {
+    match change {
+        Kind::Edit(Edit {
+            kind: Some(edit::Kind::Create(spec) | edit::Kind::Replace(spec)),
+            ..
+        }) if spec.full_every_ms > 0 => (ClusterLevel::V0_6, "--full-every"),
+        _ => (ClusterLevel::V0_5, "a backup schedule"),
     }
 }
 

@@ -5,17 +5,15 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use backup::Location;
-use backup::log::clock;
-use base::{MonoTime, Span, WallTime, runtime};
-use client::Keyspace;
+use base::{MonoTime, Span, Ts, WallTime, runtime};
 use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKind};
 use proto::jobs::CONTINUOUS_BACKUP;
 
 use super::{Error, Notice, Result, Worker, destination_place};
 use crate::failures::{INCOMPLETE, sanitize};
-use crate::scheduled::Archive;
+use crate::scheduled::{Archive, selection};
 use crate::schedules::Link;
-use crate::{Cluster, Feeds, FollowOptions, Follower, Selection, forget, lease, standby};
+use crate::{Cluster, Feeds, FollowOptions, Follower, forget, lease, standby};
 
 /// How long GC waits for a log that has stopped.
 const LOG_HISTORY: Duration = Duration::from_secs(24 * 3600);
@@ -33,6 +31,8 @@ pub struct Task<'a> {
     spec: Spec,
     place: Place,
     pruned: WallTime,
+    requested_ms: u64,
+    log_verified: Ts,
 }
 
 impl<'a> Task<'a> {
@@ -45,6 +45,8 @@ impl<'a> Task<'a> {
             spec: assignment.spec.unwrap_or_default(),
             place: assignment.place.unwrap_or_default(),
             pruned: WallTime(assignment.pruned_ms),
+            requested_ms: assignment.requested_ms,
+            log_verified: Ts(assignment.log_verified_ts),
         }
     }
 
@@ -59,7 +61,7 @@ impl<'a> Task<'a> {
             return Box::pin(self.follow_source()).await;
         }
         let (location, cluster) = (self.location()?, self.worker.site.connect().await?);
-        let archive = Archive::open(&cluster, location.clone()).await?;
+        let archive = Archive::open(&cluster, location.clone(), &self.spec).await?;
         if kind == TaskKind::Log {
             return tokio::select! {
                 biased;
@@ -97,26 +99,27 @@ impl<'a> Task<'a> {
         Ok(destination.join(&self.schedule))
     }
 
-    fn selection(&self) -> Selection {
-        Selection {
-            keyspace: self.spec.keyspace_id.map(Keyspace::Id),
-            ..Selection::default()
-        }
-    }
-
     async fn back_up(&self, archive: &Archive<'_>, on_progress: backup::Report<'_>) -> Result<Report> {
-        let started = clock::format(WallTime(self.run.started_ms)).replace([':', '-'], "");
-        let name = format!("{}Z-{}", started.split('.').next().unwrap_or_default(), self.run.id);
-        let taken = archive.back_up(&name, self.selection(), self.spec.rate_limit, on_progress);
+        let taken = Box::pin(archive.back_up(&self.run, self.requested_ms, on_progress));
         let crate::Outcome { summary, warnings, .. } = taken.await?;
         warnings.into_iter().map(Notice::Warning).for_each(self.worker.notify);
         let (pairs, location) = (summary.totals.pairs, summary.location);
         (self.worker.notify)(Notice::BackedUp { pairs, location });
         let mut report = Report::new(self.run.id, Outcome::Succeeded);
         report.snapshot_ms = summary.snapshot_time.0;
+        let mut defects = Vec::new();
         if !summary.incomplete_keyspaces.is_empty() {
-            report.error = sanitize(&format!("{INCOMPLETE}: {}", summary.incomplete_keyspaces.join(", ")));
+            defects.push(format!("{INCOMPLETE}: {}", summary.incomplete_keyspaces.join(", ")));
         }
+        // The new backup is the remedy for damage before its snapshot, so the run succeeds in any case.
+        match archive.verify_log(self.log_verified, on_progress).await {
+            Ok((end, defect)) => {
+                report.log_verified_ts = end.min(summary.snapshot_ts).0;
+                defects.extend(defect.map(|defect| format!("the log is damaged, so some times cannot be restored: {defect}")));
+            }
+            Err(error) => defects.push(format!("the log could not be verified: {error}")),
+        }
+        report.error = sanitize(&defects.join("; "));
         Ok(report)
     }
 
@@ -136,7 +139,7 @@ impl<'a> Task<'a> {
             feeds: &Feeds::connect(cluster, &endpoints, site.options.clone()).await?,
             options: &FollowOptions {
                 to,
-                selection: self.selection(),
+                selection: selection(&self.spec),
                 kind: None,
                 interval: site.timings.scheduled_log,
                 keep_history: LOG_HISTORY,

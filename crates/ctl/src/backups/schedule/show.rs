@@ -33,6 +33,7 @@ pub fn schedules(
             ("keep", span(spec.keep_ms)),
             ("last_backup", time(schedule.backup_snapshot_ms)),
             ("next_backup", has_next.then(|| time(due_ms(schedule, now_ms))).into()),
+            ("full_every", span(spec.full_every_ms)),
             ("problem", problems.first().map(|problem| text(problem)).into()),
         ]
     };

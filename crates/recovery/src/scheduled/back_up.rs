@@ -1,0 +1,160 @@
+//! One run of a schedule's backup.
+
+use std::time::Duration;
+
+use backup::directory::Directory;
+use backup::stored::{Backup, verified_marker};
+use backup::summary::{MANIFEST, STARTED};
+use backup::{Error, Location, ReadOptions, Report, Result, catalog};
+use base::{ClusterLevel, runtime};
+use proto::ferrite_agent::Run;
+use proto::ferrite_backup::Format;
+
+use super::next::{self, Earlier};
+use super::{Archive, ArchiveError, selection};
+use crate::injected_bugs::{self, Bug};
+use crate::metadata::Metadata;
+use crate::owner::Owner;
+use crate::{CreateOptions, Outcome};
+
+/// The storage may be why an attempt has failed. A prune deletes what is left of it.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// With `--full-every`, GC waits this long for an increment that is late.
+const INCREMENT_DELAY_MAX: Duration = Duration::from_secs(1800);
+
+impl Archive<'_> {
+    /// Returns a verified backup for `run`. It first finishes that of a failed run, which is enough if its snapshot is newer than
+    /// the operator's last request, at `requested_ms`, and less than an interval old.
+    pub async fn back_up(&self, run: &Run, requested_ms: u64, report: Report<'_>) -> Result<Outcome, ArchiveError> {
+        Owner::open(self.cluster, &self.directory).await?.confirm().await?;
+        let (mut earlier, mut warnings) = (self.earlier().await?, Vec::new());
+        if let Some(last) = earlier.last()
+            && !self.is_verified(last).await?
+        {
+            let outdated_ms = requested_ms.max(run.started_ms.saturating_sub(self.spec.every_ms));
+            let is_fresh = last.snapshot_ms > outdated_ms || injected_bugs::on(Bug::ResumedBackupServesLaterRequest);
+            match self.resume(last, run.started_ms, report).await? {
+                Some(outcome) if is_fresh => return Ok(outcome),
+                _ => earlier = self.earlier().await?,
+            }
+        }
+        let location = |is_increment| self.directory.location.join(&next::name(run, is_increment));
+        let mut increment = None;
+        if let Some(base) = next::base(&earlier, self.spec, run.started_ms)
+            && self.is_verified(base).await?
+        {
+            match self.write(location(true), Some(base.location.clone()), report).await {
+                Err(error) if error.is_bad_backup() => warnings.push(format!("the backup is a full one: {error}")),
+                written => increment = Some(written?),
+            }
+        }
+        let (location, mut outcome) = match increment {
+            Some(outcome) => (location(true), outcome),
+            None => (location(false), self.write(location(false), None, report).await?),
+        };
+        self.verify_new(&location, report).await?;
+        outcome.warnings.extend(warnings);
+        Ok(outcome)
+    }
+
+    /// The schedule's own backups, oldest first. Below cluster level 6, no run continues them.
+    async fn earlier(&self) -> Result<Vec<Earlier>> {
+        if self.level < ClusterLevel::V0_6 {
+            return Ok(Vec::new());
+        }
+        let keyspaces = Metadata::of_cluster(self.cluster).await?.keyspaces;
+        let spans = selection(self.spec).spans(self.cluster.api, &keyspaces)?;
+        let mut entries = catalog::list(&self.directory.location, &ReadOptions::default()).await?;
+        entries.sort_by_key(|entry| entry.header.as_ref().map(|header| header.snapshot_ts));
+        Ok(entries.iter().filter_map(|entry| Earlier::of(entry, &spans)).collect())
+    }
+
+    async fn is_verified(&self, earlier: &Earlier) -> Result<bool> {
+        let directory = Directory::open(earlier.location.clone())?;
+        Ok(earlier.is_finished && directory.exists(&verified_marker(&earlier.id)).await?)
+    }
+
+    /// Finishes and verifies the backup of a failed run. Returns `None` if it is of no use.
+    async fn resume(&self, last: &Earlier, now_ms: u64, report: Report<'_>) -> Result<Option<Outcome>, ArchiveError> {
+        if !last.is_worth_resuming(self.spec, now_ms) {
+            discard(&last.location, false).await;
+            return Ok(None);
+        }
+        let outcome = match self.write(last.location.clone(), last.base.clone(), report).await {
+            // Only its verification is left.
+            Err(Error::Exists { .. }) => Outcome {
+                summary: Backup::open(&last.location).await?.summary(),
+                resumed_files: None,
+                selected_pairs: None,
+                verified_pairs: None,
+                warnings: Vec::new(),
+            },
+            Err(error) if is_final(&error) => return Ok(None),
+            written => written?,
+        };
+        self.verify_new(&last.location, report).await?;
+        Ok(Some(outcome))
+    }
+
+    /// Starts or resumes a backup. After a failure, its files stay only if the next run can use them.
+    async fn write(&self, to: Location, base: Option<Location>, report: Report<'_>) -> Result<Outcome> {
+        let (spec, every) = (self.spec, Duration::from_millis(self.spec.every_ms));
+        let options = CreateOptions {
+            to,
+            format: Format::Ferrite,
+            kind: None,
+            base,
+            selection: selection(self.spec),
+            rate_limit: spec.rate_limit,
+            // Only an operator who has asked for increments pays for them with old versions.
+            keep_history: (spec.full_every_ms > 0 && spec.chain_len_max() > 1).then(|| every + INCREMENT_DELAY_MAX.min(every)),
+            allow_empty: true,
+            is_log_base: false,
+            records_failure: false,
+        };
+        let written = Box::pin(crate::create(self.cluster, &options, report)).await;
+        if written
+            .as_ref()
+            .is_err_and(|error| is_final(error) || self.level < ClusterLevel::V0_6)
+        {
+            discard(&options.to, false).await;
+        }
+        written
+    }
+
+    async fn verify_new(&self, location: &Location, report: Report<'_>) -> Result<(), ArchiveError> {
+        let Some(defect) = self.stores.verify_backup(&Directory::open(location.clone())?, report).await? else {
+            return Ok(());
+        };
+        // A restore to a time would choose it as its base.
+        discard(location, true).await;
+        Err(ArchiveError::NewBackupDamaged(defect.into()))
+    }
+}
+
+/// Returns true if repeating the backup at the same location would fail again.
+fn is_final(error: &Error) -> bool {
+    error.is_bad_backup() || matches!(error, Error::CannotResume { .. })
+}
+
+/// Deletes a backup that is damaged or incomplete, as far as that is possible soon.
+async fn discard(location: &Location, is_damaged: bool) {
+    let _best_effort = runtime::timeout(DISCARD_TIMEOUT, delete(location, is_damaged)).await;
+}
+
+/// The markers go last, so that a prune finds the backup after an interruption.
+async fn delete(location: &Location, is_damaged: bool) -> Result<()> {
+    let directory = Directory::open(location.clone())?;
+    let files = directory.names().await?.files;
+    if is_damaged || !files.contains(MANIFEST) {
+        let (markers, data): (Vec<_>, Vec<_>) = files
+            .into_iter()
+            .partition(|name| [MANIFEST, STARTED].contains(&name.as_str()));
+        directory.delete(&data).await?;
+        directory.delete(&markers).await?;
+        if let Some(path) = directory.local_path() {
+            let _not_empty = tokio::fs::remove_dir(path).await;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! Has the stores read a schedule's files back, so that no single link limits the size of a backup.
+
+use std::cell::Cell;
+
+use backup::directory::Directory;
+use backup::log::verifier::{Local, Verifier};
+use backup::stored::{Backup, verified_marker};
+use backup::{Error, Progress, Report, Result};
+use base::ClusterLevel;
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::backup_store_client::BackupStoreClient;
+use proto::ferrite_backup::{CheckFileRequest, Contents, DataFile};
+use tokio::sync::Semaphore;
+use tonic::Code;
+
+use crate::Cluster;
+
+pub struct Stores<'a> {
+    cluster: &'a Cluster,
+    /// Below cluster level 6, a store would only compare the checksum, so this process reads the files.
+    is_supported: bool,
+    rate_limit: Option<u64>,
+    turn: Cell<usize>,
+    /// Limits the files that this process has in memory.
+    downloads: Semaphore,
+}
+
+impl<'a> Stores<'a> {
+    pub fn new(cluster: &'a Cluster, level: ClusterLevel, rate_limit: Option<u64>) -> Stores<'a> {
+        Stores {
+            cluster,
+            is_supported: level >= ClusterLevel::V0_6,
+            rate_limit,
+            turn: Cell::new(0),
+            downloads: Semaphore::new(Local.concurrency()),
+        }
+    }
+
+    /// Checks every pair of a backup, but not of its bases, and marks it unless it has a defect. Returns the first defect.
+    pub async fn verify_backup(&self, directory: &Directory, report: Report<'_>) -> Result<Option<Error>> {
+        let id = match self.verify_files(directory, report).await {
+            Err(error) if error.is_bad_backup() => return Ok(Some(error)),
+            verified => verified?,
+        };
+        match directory.create_message(&verified_marker(&id), &()).await {
+            // A run that PD has given up may verify the same backup.
+            Ok(()) | Err(Error::Exists { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the backup's ID.
+    async fn verify_files(&self, directory: &Directory, report: Report<'_>) -> Result<String> {
+        let backup = Backup::read(directory.clone()).await?;
+        let mut progress = Progress::start("verify", backup.summary().totals.bytes, report);
+        let checks = stream::iter(backup.files()).map(async |(span, file)| {
+            let contents = Contents {
+                span: Some(span),
+                ts: backup.manifest.snapshot_ts,
+                changes_after_ts: None,
+            };
+            self.verify(directory, file, contents).await.map(|()| file.bytes)
+        });
+        let mut checks = checks.buffer_unordered(self.concurrency());
+        while let Some(bytes) = checks.try_next().await? {
+            progress.advance(bytes, bytes, report);
+        }
+        Ok(backup.manifest.id.clone())
+    }
+}
+
+impl Verifier for Stores<'_> {
+    fn concurrency(&self) -> usize {
+        self.cluster.concurrency()
+    }
+
+    async fn verify(&self, directory: &Directory, file: &DataFile, contents: Contents) -> Result<()> {
+        if self.is_supported {
+            let request = CheckFileRequest {
+                storage: directory.location.to_wire(),
+                file: Some(file.clone()),
+                contents: Some(contents.clone()),
+                rate_limit: self.rate_limit,
+            };
+            let check = async |channel| BackupStoreClient::new(channel).check_file(request.clone()).await;
+            let on_store = async |store| self.cluster.call_store(store, &check).await.map(drop);
+            match self
+                .cluster
+                .call_any_store(self.turn.replace(self.turn.get() + 1), on_store)
+                .await
+            {
+                // The store may only lack a mount or a permission. A backup is deleted as damaged only if this process agrees.
+                Err(Error::Rpc {
+                    code: Code::FailedPrecondition,
+                    ..
+                }) => {}
+                checked => return checked,
+            }
+        }
+        let _permit = self.downloads.acquire().await;
+        Local.verify(directory, file, contents).await
+    }
+}
