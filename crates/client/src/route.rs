@@ -7,7 +7,7 @@ mod restore;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use base::{RegionId, runtime};
 use bytes::Bytes;
@@ -38,6 +38,7 @@ pub(crate) struct Router {
     pub jitter: Seeds,
     /// Sent with every request. Zero is none.
     pub fence_token: AtomicU64,
+    pub is_background: AtomicBool,
     stores: Stores,
     cache: Mutex<RegionCache>,
     /// Held while asking PD for a region's new leader, so that waiting requests share the result.
@@ -72,6 +73,7 @@ impl Router {
             form,
             options,
             fence_token: AtomicU64::new(0),
+            is_background: AtomicBool::new(false),
             stores,
             cache: Mutex::default(),
             looking: Default::default(),

@@ -3,10 +3,10 @@
 use std::io::Write;
 
 use anyhow::ensure;
-use base::ByteSize;
+use base::{ByteSize, Span};
 use proto::ferrite_pd::{KeyspacesRequest, MakeKeyspaceRequest};
 use proto::ferrite_tenant::change::Kind;
-use proto::ferrite_tenant::{SetQuota, SetState, Usage};
+use proto::ferrite_tenant::{Priority, SetQuota, SetState, Usage};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use serde_json::Value;
 
@@ -22,9 +22,12 @@ Examples:
   ferrite ctl --keyspace shop put greeting hello
   ferrite ctl keyspace create log --id 7       name the data that clients wrote under id 7
   ferrite ctl keyspace quota shop --space 10GiB --rate 5000
+  ferrite ctl keyspace quota log --gc-life-time 10m --priority low
   ferrite ctl keyspace usage
   ferrite ctl keyspace disable shop
   ferrite ctl keyspace remove shop --yes";
+
+const PRIORITIES: [(&str, Priority); 3] = [("low", Priority::Low), ("medium", Priority::Medium), ("high", Priority::High)];
 
 /// List, create, limit, disable or remove keyspaces (API V2).
 #[derive(Debug, clap::Args)]
@@ -48,7 +51,7 @@ enum Action {
     },
     /// Show the space, the request rate and the quotas of each keyspace.
     Usage,
-    /// Set the quotas of a keyspace. 0 removes one.
+    /// Set the quotas, the GC life time or the priority of a keyspace. 0 removes one.
     #[command(group = clap::ArgGroup::new("quota").required(true).multiple(true))]
     Quota {
         name: String,
@@ -58,6 +61,12 @@ enum Action {
         /// Requests per second, in all stores together.
         #[arg(long, value_name = "N", group = "quota")]
         rate: Option<u64>,
+        /// How long old versions stay readable, such as 10m or 7d, instead of pd.gc-life-time. GC removes older ones for good.
+        #[arg(long, value_name = "SPAN", value_parser = parse_life_time, group = "quota")]
+        gc_life_time: Option<Span>,
+        /// Its share of a busy store: low, medium or high. Its requests cannot ask for more.
+        #[arg(long, value_parser = parse_priority, group = "quota")]
+        priority: Option<Priority>,
     },
     /// Reject all reads and writes of a keyspace, and keep its data. Exit code 1 if a node that may be running has not
     /// confirmed it.
@@ -80,12 +89,20 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, keyspace: &KeyspaceA
         Action::List => list(args, out).await?,
         Action::Create { name, id } => create(args, out, name, *id).await?,
         Action::Usage => usage(args, out).await?,
-        Action::Quota { name, space, rate } => {
+        Action::Quota {
+            name,
+            space,
+            rate,
+            gc_life_time,
+            priority,
+        } => {
             let mut link = Link::connect(args).await?;
             let quota = SetQuota {
                 keyspace: link.keyspace(name).await?.id,
                 space_bytes: space.map(|space| space.0),
                 requests_per_second: *rate,
+                gc_life_time_ms: gc_life_time.map(|life| life.0.as_millis().try_into().unwrap_or(u64::MAX)),
+                priority: priority.map(i32::from),
             };
             link.change(Kind::SetQuota(quota)).await?;
         }
@@ -129,6 +146,8 @@ async fn usage(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<()> 
     let row = |(keyspace, usage): (&KeyspaceMeta, &Usage)| {
         let found = limited.binary_search_by_key(&keyspace.id, |limited| limited.id);
         let quota = found.ok().and_then(|at| limited[at].quota).unwrap_or_default();
+        let life = (quota.gc_life_time_ms > 0).then(|| Span::millis(quota.gc_life_time_ms).to_string());
+        let priority = PRIORITIES.into_iter().find(|(_, priority)| *priority == quota.priority());
         let mut row = fields(keyspace);
         row.extend([
             ("space", bytes(usage.space_bytes)),
@@ -139,6 +158,8 @@ async fn usage(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<()> 
             ("rate", (usage.requests_per_second.round() as u64).into()),
             ("rate_quota", Some(quota.requests_per_second).filter(|rate| *rate > 0).into()),
             ("throttled", (usage.throttled_per_second.round() as u64).into()),
+            ("gc_life_time", life.into()),
+            ("priority", priority.map(|(name, _)| name).into()),
         ]);
         row
     };
@@ -188,4 +209,18 @@ fn parse_space(text: &str) -> Result<ByteSize, String> {
         Ok(_) => Err(format!("add a unit, such as {text}GiB")),
         Err(_) => text.parse(),
     }
+}
+
+fn parse_life_time(text: &str) -> Result<Span, String> {
+    if text == "0" { Ok(Span::millis(0)) } else { text.parse() }
+}
+
+fn parse_priority(text: &str) -> Result<Priority, &'static str> {
+    let found = PRIORITIES
+        .into_iter()
+        .chain([("0", Priority::Unset)])
+        .find(|(name, _)| *name == text);
+    found
+        .map(|(_, priority)| priority)
+        .ok_or("expected low, medium, high, or 0 for none")
 }

@@ -13,6 +13,7 @@ use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, Request, StoreView};
 use pd_server::health::{Dependents, Faults, LatestSurvey, ZoneSurvey};
 use pd_server::peers::convert;
 use pd_server::service::{ask, gc_states};
+use proto::ferrite_tenant::Policy;
 use proto::metapb::{self, StoreState};
 use serde::{Deserialize, Serialize};
 
@@ -241,7 +242,7 @@ impl Reader {
             boundaries: evenly(survey.boundaries, BOUNDARIES_MAX).iter().map(hex::encode).collect(),
             operator_count,
             operators: operators.collect(),
-            safe_points: self.due_safe_points(&gc_states(pd).await?),
+            safe_points: self.due_safe_points(&gc_states(pd).await?, &status.tenants),
             shortfalls,
             jobs: JobsView::read(pd).await?,
             cluster_level: status.cluster_level,
@@ -256,17 +257,18 @@ impl Reader {
         })
     }
 
-    fn due_safe_points(&self, states: &GcStates) -> Vec<SafePoint> {
-        let is_automatic = !self.gc_life_time.is_zero();
+    fn due_safe_points(&self, states: &GcStates, tenants: &Policy) -> Vec<SafePoint> {
+        let life_of = |scope| pd::gc::life_time(tenants, scope).unwrap_or(self.gc_life_time);
         // After `ctl gc advance`, a safe point rests until it is as old as the life time.
         let age_seconds = |gc: &Gc| states.now_seconds.saturating_sub(gc.txn_safe_point.physical_ms() / 1000);
-        let is_aging = |gc: &Gc| is_automatic && age_seconds(gc) >= self.gc_life_time.as_secs();
-        let is_due = |(_, gc): &(Scope, &Gc)| is_aging(gc) || gc.gc_safe_point < gc.txn_safe_point;
+        let is_aging = |gc: &Gc, life: Duration| !life.is_zero() && age_seconds(gc) >= life.as_secs();
+        let is_due = |(scope, gc): &(Scope, &Gc)| is_aging(gc, life_of(*scope)) || gc.gc_safe_point < gc.txn_safe_point;
         let mut due: Vec<_> = states.scopes().filter(is_due).collect();
-        due.sort_by_key(|(_, gc)| gc.gc_safe_point);
+        // The most overdue come first.
+        due.sort_by_key(|(scope, gc)| u128::from(gc.gc_safe_point.physical_ms()) + life_of(*scope).as_millis());
         let describe = |(keyspace, gc): (Scope, &Gc)| {
-            let stall = if is_automatic && gc.client_until_seconds.is_none() {
-                self.gc_life_time
+            let stall = if !life_of(keyspace).is_zero() && gc.client_until_seconds.is_none() {
+                life_of(keyspace)
                     .saturating_mul(GC_STALL_LIFE_TIMES)
                     .clamp(GC_STALL_MIN, GC_STALL)
             } else {
@@ -386,7 +388,7 @@ mod tests {
         };
         let due = |seconds| {
             let reader = Reader::new(LatestSurvey::default(), Duration::from_secs(seconds));
-            reader.due_safe_points(&states).pop()
+            reader.due_safe_points(&states, &Policy::default()).pop()
         };
         let stall_seconds = [0, 1, 60, 86_400].map(|seconds| due(seconds).map(|due| due.stall_seconds));
         assert_eq!(stall_seconds, [None, Some(60), Some(600), Some(5400)]);

@@ -449,13 +449,18 @@ impl PdLink for StorePd {
     }
 
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error> {
-        let request = if self.reported_level.get() >= ClusterLevel::V0_6 {
+        let has_level_6 = self.reported_level.get() >= ClusterLevel::V0_6;
+        let request = if has_level_6 {
             pd::GcRequest::DistinctSafePoints
         } else {
             pd::GcRequest::SafePoints
         };
         match self.request_pd(Request::Gc(request), deadline).await? {
-            Reply::SafePoints(all) => Ok(all.into()),
+            Reply::SafePoints(mut all) => {
+                // No store trims the raw journal of a keyspace beyond that keyspace's safe point any more.
+                all.journal_floor = has_level_6.then_some(0);
+                Ok(all.into())
+            }
             other => mismatch(other),
         }
     }

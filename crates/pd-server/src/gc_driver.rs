@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use base::{ClusterLevel, MonoTime, Ts, runtime};
 use client::{AbortKind, Api, ClientOptions, GcPolicy, KeyRange, Keyspace, TlsOptions, TxnClient};
-use pd::gc::{Gc, GcStates, Scope};
+use pd::gc::{Gc, GcStates, Scope, life_time};
 use pd::{ClusterRequest, GcRequest, Handle, Liveness, Reply, Request};
 use proto::ferrite_raft as wire;
 use tls::Dialer;
@@ -48,6 +48,7 @@ pub async fn run(handle: Handle, reach: LocalPdEndpoint, life: Duration) {
         reach,
         life,
         aging: MonoTime::now(),
+        last_round: None,
         clients: Vec::new(),
     };
     let mut pause = PAUSE;
@@ -75,6 +76,8 @@ struct Collector {
     life: Duration,
     /// When the txn safe point is next advanced by age.
     aging: MonoTime,
+    /// When the keyspaces with their own life times were last considered.
+    last_round: Option<MonoTime>,
     clients: Vec<TxnClient>,
 }
 
@@ -99,7 +102,8 @@ impl Collector {
             states => states?,
         };
         let is_aging_due = MonoTime::now() >= self.aging;
-        if !is_aging_due && states.scopes().all(|(_, gc)| gc.txn_safe_point <= gc.gc_safe_point) {
+        let own_lives = self.take_due_life_times();
+        if !is_aging_due && own_lives.is_empty() && states.scopes().all(|(_, gc)| gc.txn_safe_point <= gc.gc_safe_point) {
             return Ok(None);
         }
         let Reply::Timestamps { last: now, .. } = ask(&self.handle, Request::Tso { count: 1 }).await? else {
@@ -110,8 +114,9 @@ impl Collector {
             self.age(None, now).await?;
         }
         self.age_keyspaces(now).await?;
+        self.age_by_own_life_times(own_lives, &states, now).await?;
         if is_aging_due {
-            self.aging = MonoTime::now() + (self.life / 10).clamp(AGING_MIN, AGING_MAX);
+            self.aging = MonoTime::now() + aging_interval(self.life);
         }
         states = gc_states(&self.handle).await?;
         // Transactions can still start below a txn safe point that is slightly ahead of the TSO.
@@ -122,7 +127,7 @@ impl Collector {
         let Some(up_to) = due.iter().map(|(_, target)| *target).max() else {
             return Ok(None);
         };
-        let locks = self.resolve_locks(up_to, &states).await?;
+        let locks = self.resolve_locks(up_to, &states, &due).await?;
         self.advance_gc_safe_points(due).await?;
         Ok(Some((up_to, locks)))
     }
@@ -136,9 +141,7 @@ impl Collector {
 
     async fn age_keyspaces(&self, now: Ts) -> Result<(), pd::Error> {
         if self.may_batch() {
-            for ids in self.keyspaces_to_age().await?.chunks(AGED_MAX) {
-                ask(&self.handle, Request::Gc(GcRequest::AgeKeyspaces(ids.to_vec()))).await?;
-            }
+            self.age_together(&self.keyspaces_to_age().await?, now).await?;
         }
         for id in self.keyspaces_to_age().await? {
             self.age(Some(id), now).await?;
@@ -146,13 +149,62 @@ impl Collector {
         Ok(())
     }
 
-    /// Returns the keyspaces that are behind the shared scope, or have a takeover or a pin that may have expired.
+    async fn age_together(&self, ids: &[u32], now: Ts) -> Result<(), pd::Error> {
+        for chunk in ids.chunks(AGED_MAX) {
+            let ids = chunk.to_vec();
+            ask(&self.handle, Request::Gc(GcRequest::AgeKeyspaces { ids, now })).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the keyspaces that must age now, by their own life time.
+    fn take_due_life_times(&mut self) -> BTreeMap<Duration, Vec<u32>> {
+        let (now, policy, mut due) = (
+            MonoTime::now(),
+            self.handle.status().tenants.clone(),
+            BTreeMap::<_, Vec<_>>::new(),
+        );
+        let last = self.last_round.replace(now);
+        for id in policy.keyspaces.iter().map(|keyspace| keyspace.id) {
+            if let Some(life) = life_time(&policy, Some(id))
+                && last.is_none_or(|last| aging_period(life, last) < aging_period(life, now))
+            {
+                due.entry(life).or_default().push(id);
+            }
+        }
+        due
+    }
+
+    async fn age_by_own_life_times(
+        &self,
+        due: BTreeMap<Duration, Vec<u32>>,
+        before: &GcStates,
+        now: Ts,
+    ) -> Result<(), pd::Error> {
+        for ids in due.values() {
+            self.age_together(ids, now).await?;
+        }
+        // A keyspace that a client or a TiDB holds back needs a command of its own.
+        let after = gc_states(&self.handle).await?;
+        for scope in Vec::from_iter(due.into_values().flatten().map(Some)) {
+            if after.of(scope).txn_safe_point == before.of(scope).txn_safe_point {
+                self.age(scope, now).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the keyspaces that follow the shared scope and are behind it, or have a takeover or a pin that may have expired.
     async fn keyspaces_to_age(&self) -> Result<Vec<u32>, pd::Error> {
         let GcStates { shared, keyspaces, .. } = gc_states(&self.handle).await?;
         let may_change = |gc: &Gc| {
             gc.txn_safe_point < shared.txn_safe_point || gc.client_until_seconds.is_some() || gc.pins().next().is_some()
         };
-        Ok(keyspaces.iter().filter(|(_, gc)| may_change(gc)).map(|(id, _)| *id).collect())
+        let policy = self.handle.status().tenants.clone();
+        let due = keyspaces
+            .iter()
+            .filter(|(id, gc)| may_change(gc) && life_time(&policy, Some(**id)).is_none());
+        Ok(due.map(|(id, _)| *id).collect())
     }
 
     /// Scopes with the same target advance in one step, so stores never need the safe points of those that follow the shared one.
@@ -183,15 +235,20 @@ impl Collector {
     }
 
     /// Resolves the locks up to `up_to` that are at or below the txn safe point of their scope. Returns their number.
-    async fn resolve_locks(&mut self, up_to: Ts, states: &GcStates) -> anyhow::Result<usize> {
+    async fn resolve_locks(&mut self, up_to: Ts, states: &GcStates, due: &[(Scope, Ts)]) -> anyhow::Result<usize> {
         if self.clients.is_empty() {
             self.clients = connect(&self.reach).await.context("connect to the local PD member")?;
         }
         let safe_points = SafePoints::from(wire::SafePoints {
             shared: states.shared.txn_safe_point.0,
             keyspaces: states.keyspaces.iter().map(|(id, gc)| (*id, gc.txn_safe_point.0)).collect(),
+            journal_floor: None,
         });
-        let ranges = self.ranges_to_scan(up_to).await?;
+        let mut ranges = self.ranges_to_scan(up_to).await?;
+        // A short life time must not make every round scan the regions of all other keyspaces.
+        if let Some(ids) = Option::<Vec<u32>>::from_iter(due.iter().map(|(scope, _)| *scope)) {
+            ranges = ranges::within_keyspaces(&ranges, &ids);
+        }
         let policy = Policy { safe_points, ranges };
         let mut locks = 0;
         for client in &self.clients {
@@ -244,6 +301,16 @@ impl GcPolicy for Policy {
         }
         is_malformed
     }
+}
+
+fn aging_interval(life: Duration) -> Duration {
+    (life / 10).clamp(AGING_MIN, AGING_MAX)
+}
+
+/// Numbers the intervals in which a life time ages once. Their lengths are powers of two, so that all life times share the rounds
+/// of the shortest one.
+fn aging_period(life: Duration, time: MonoTime) -> u64 {
+    time.since(MonoTime(0)).as_secs() >> aging_interval(life).as_secs().ilog2()
 }
 
 /// Connects one client for API V2 and one for API V1. Any keyspace will do for V2, because lock scans use complete keys. Only the

@@ -14,8 +14,9 @@
 //! barriers, or service safe points in the older interface, where the service `gc_worker` means the txn safe point itself.
 //!
 //! Each [`Scope`] has its own safe points and pins. The shared scope advances by age ([`clock`]), and the scope of a keyspace
-//! follows the shared one. A client that advances a txn safe point takes control of its scope. Automatic GC resumes when that
-//! client has made no call for its own retention plus `pd.gc-life-time`, and no TiDB server of that scope is running.
+//! follows the shared one, unless it has its own [`life_time`]. A client that advances a txn safe point takes control of its scope.
+//! Automatic GC resumes when that client has made no call for its own retention plus the life time, and no TiDB server of that
+//! scope is running.
 //!
 //! # Why it is safe
 //!
@@ -41,6 +42,7 @@ use std::time::Duration;
 
 use base::Ts;
 use proto::ferrite_pd::{AdvanceTxnSafePoint, Pin, PutServiceSafePoint, TsoGap};
+use proto::ferrite_tenant::Policy;
 
 pub(crate) use self::plan::{Decision, Planner};
 pub use self::scopes::Scopes;
@@ -66,8 +68,12 @@ pub enum GcRequest {
         now: Ts,
         life: Duration,
     },
-    /// Ages those of these keyspaces that no client or TiDB holds back, with one command. Requires cluster level 6.
-    AgeKeyspaces(Vec<u32>),
+    /// Ages those of these keyspaces that no client or TiDB holds back, and that have the life time of the first, with
+    /// one command. Requires cluster level 6.
+    AgeKeyspaces {
+        ids: Vec<u32>,
+        now: Ts,
+    },
     /// Advances the GC safe points of `scope` and of `more` keyspaces with one command. Requires cluster level 6.
     AdvanceGcSafePoints {
         scope: Scope,
@@ -384,6 +390,13 @@ impl Gc {
         self.pins
             .retain(|_, pin| pin.expires_at_seconds == 0 || pin.expires_at_seconds > now_seconds);
     }
+}
+
+/// Returns what replaces `pd.gc-life-time` in a scope, if anything does.
+pub fn life_time(policy: &Policy, scope: Scope) -> Option<Duration> {
+    let at = policy.keyspaces.binary_search_by_key(&scope?, |keyspace| keyspace.id).ok()?;
+    let life_ms = policy.keyspaces[at].quota?.gc_life_time_ms;
+    (life_ms > 0).then(|| Duration::from_millis(life_ms))
 }
 
 /// How long a client that advances the txn safe point to `target` retains versions, capped at 30 days.

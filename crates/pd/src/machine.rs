@@ -440,7 +440,7 @@ impl<T> Machine<T> {
                 Ok(Step::Reply(Reply::Keyspaces(found.into_iter().collect())))
             }
             Request::Keyspaces { start } => Ok(Step::Reply(Reply::Keyspaces(self.state.keyspaces.tail(start).to_vec()))),
-            Request::Tenants(request) => Ok(self.on_tenants(now, wall, request, effects)),
+            Request::Tenants(request) => self.on_tenants(now, wall, request, effects),
             Request::Backups => Ok(Step::Reply(Reply::Backups(self.state.backups.clone()))),
             Request::ChangeBackups(change) => self.plan_backups(wall, change),
             Request::Gc(request) => self.plan_gc(wall, request),

@@ -213,7 +213,11 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
 
 impl<'a> Job<'a> {
     fn gc_hold(&self) -> GcHold<'a> {
-        GcHold::new(self.cluster, Scope::Cluster, format!("backup-{}", self.header.id))
+        GcHold::new(
+            self.cluster,
+            Scope::of(&self.header.spans),
+            format!("backup-{}", self.header.id),
+        )
     }
 
     /// The header gets its snapshot later, because the wait for the lease may outlast a restore.

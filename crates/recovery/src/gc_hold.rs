@@ -5,10 +5,13 @@
 
 use std::time::Duration;
 
-use backup::{Error, Result};
-use base::{Ts, runtime};
+use backup::remote::retry;
+use backup::{Coverage, Error, Result};
+use base::{ClusterLevel, Ts, runtime};
+use proto::ferrite_backup::Span;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{self, KeyspaceScope, ResponseHeader};
+use storage::ApiVersion;
 use tonic::Code;
 
 use crate::Connections;
@@ -23,6 +26,20 @@ pub enum Scope {
     Keyspace(Option<u32>),
     /// Uses a service safe point instead of a barrier, so it also works with TiKV and with a tenant's certificate.
     Service(Option<u32>),
+    /// The raw and transactional keys of one keyspace. It holds the cluster on API V1, where they are ordinary keys, and below
+    /// cluster level 6, where only the shared safe point keeps the raw journal.
+    Tenant(u32),
+}
+
+impl Scope {
+    /// Returns the narrowest scope that protects a job's keys.
+    pub fn of(spans: &[Span]) -> Scope {
+        let mut ids = spans.iter().map(|span| Coverage::of_any(ApiVersion::V2, span).keyspace_id);
+        let first = ids.next().flatten();
+        first
+            .filter(|_| ids.all(|id| id == first))
+            .map_or(Scope::Cluster, Scope::Tenant)
+    }
 }
 
 pub struct GcHold<'a> {
@@ -51,10 +68,19 @@ impl<'a> GcHold<'a> {
 
     /// Takes, moves or renews the hold. Fails with [`Error::Collected`] if GC has passed `ts`.
     pub async fn set(&self, ts: Ts, ttl: Duration) -> Result<()> {
+        let Some(own) = self.tenant_scope().await? else {
+            return self.set_in(self.scope, ts, ttl).await;
+        };
+        self.set_in(own, ts, ttl).await?;
+        // The job may have started before the upgrade.
+        self.release_in(Scope::Cluster).await
+    }
+
+    async fn set_in(&self, scope: Scope, ts: Ts, ttl: Duration) -> Result<()> {
         let (header, barrier_id, ttl) = (self.connections.header(), self.name.clone(), ttl.max(Duration::from_secs(1)));
         let (barrier_ts, ttl_seconds) = (ts.0, ttl.as_secs().try_into().unwrap_or(i64::MAX));
-        match self.scope {
-            Scope::Cluster => {
+        match scope {
+            Scope::Cluster | Scope::Tenant(_) => {
                 let request = pdpb::SetGlobalGcBarrierRequest {
                     header,
                     barrier_id,
@@ -116,9 +142,16 @@ impl<'a> GcHold<'a> {
 
     /// Succeeds also if there is no such hold.
     pub async fn release(&self) -> Result<()> {
+        if let Some(own) = self.tenant_scope().await? {
+            self.release_in(own).await?;
+        }
+        self.release_in(self.scope).await
+    }
+
+    async fn release_in(&self, scope: Scope) -> Result<()> {
         let (header, barrier_id) = (self.connections.header(), self.name.clone());
-        match self.scope {
-            Scope::Cluster => {
+        match scope {
+            Scope::Cluster | Scope::Tenant(_) => {
                 let request = pdpb::DeleteGlobalGcBarrierRequest { header, barrier_id };
                 let delete = async |channel| PdClient::new(channel).delete_global_gc_barrier(request.clone()).await;
                 check(self.connections.call_pd(delete).await?.header)
@@ -141,9 +174,27 @@ impl<'a> GcHold<'a> {
         let _expires = self.release().await;
     }
 
+    /// Returns the keyspace of a [`Scope::Tenant`], if the cluster can hold it alone.
+    async fn tenant_scope(&self) -> Result<Option<Scope>> {
+        let Scope::Tenant(id) = self.scope else { return Ok(None) };
+        let stores = retry(async || Ok(self.connections.pd().stores(true).await?)).await?;
+        let mut labels = stores.iter().flat_map(|store| &store.labels);
+        let is_v2 = labels.any(|label| label.key == proto::API_LABEL && label.value == ApiVersion::V2.name());
+        Ok((is_v2 && self.connections.level().await? >= ClusterLevel::V0_6).then_some(Scope::Keyspace(Some(id))))
+    }
+
     /// Returns the timestamp that GC may have reached.
     async fn update_service(&self, keyspace_id: Option<u32>, ts: Ts, ttl: Duration) -> Result<Ts, client::Error> {
-        let update = |id| self.connections.pd().update_service_safe_point(&self.name, id, ts, ttl);
+        let pd = self.connections.pd();
+        let update = |id| pd.update_service_safe_point(&self.name, id, ts, ttl);
+        if keyspace_id.is_some() && pd.cluster_level().await? >= ClusterLevel::V0_6 {
+            let own = update(keyspace_id).await?;
+            // The job may have started before the upgrade.
+            return match pd.update_service_safe_point(&self.name, None, ts, Duration::ZERO).await {
+                Err(error) if !has_code(&error, Code::PermissionDenied) => Err(error),
+                _ => Ok(own),
+            };
+        }
         let global = match update(None).await {
             global if keyspace_id.is_none() => return global,
             // The keyspace of a tenant has its own safe point.

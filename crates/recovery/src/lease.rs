@@ -187,6 +187,7 @@ impl<'a> Lease<'a> {
         self.state.lock().has_begun = true;
         for earlier in predecessors {
             let (mut ops, gc_barrier) = (vec![delete(UNFINISHED, &earlier.id)], earlier.gc_barrier.clone());
+            let scope = Scope::of(&earlier.spans);
             let is_covered = |span: &Span| span::select(span, &job.spans).as_ref() == Some(span);
             if !earlier.spans.iter().all(is_covered) {
                 // The rest of its keys stays partly written. The new id stops the earlier command, in case it is only paused.
@@ -200,9 +201,7 @@ impl<'a> Lease<'a> {
             }
             self.write(|_| ops.clone()).await?;
             if !gc_barrier.is_empty() && gc_barrier != job.gc_barrier {
-                GcHold::new(self.connections, Scope::Cluster, &gc_barrier)
-                    .release_or_expire()
-                    .await;
+                GcHold::new(self.connections, scope, &gc_barrier).release_or_expire().await;
             }
         }
         Ok(())
@@ -498,7 +497,7 @@ pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
     ops.extend(changes_data(job).then(|| put(FORGOTTEN, "", job, 0)));
     let is_forgotten = transact(connections, is_stopped, ops).await?;
     if is_forgotten && !job.gc_barrier.is_empty() {
-        GcHold::new(connections, Scope::Cluster, &job.gc_barrier)
+        GcHold::new(connections, Scope::of(&job.spans), &job.gc_barrier)
             .release_or_expire()
             .await;
     }

@@ -164,8 +164,12 @@ fn safe_point_name(checkpoint: &StandbyCheckpoint) -> String {
 }
 
 /// Keeps the snapshot of the recovery point.
-fn target_hold<'a>(target: &'a Connections, checkpoint: &StandbyCheckpoint) -> GcHold<'a> {
-    GcHold::new(target, gc_hold::Scope::Cluster, safe_point_name(checkpoint))
+fn target_hold<'a>(target: &'a Connections, span: &Span, checkpoint: &StandbyCheckpoint) -> GcHold<'a> {
+    GcHold::new(
+        target,
+        gc_hold::Scope::of(std::slice::from_ref(span)),
+        safe_point_name(checkpoint),
+    )
 }
 
 fn set_state(lease: &Lease<'_>, state: &StandbyCheckpoint) {

@@ -243,6 +243,15 @@ impl TxnClient {
         *self.watches.follower.lock() = follower;
     }
 
+    /// For Ferrite's own tools: the requests of this client and its clones yield to others in a busy store.
+    #[doc(hidden)]
+    pub fn set_low_priority(&self) {
+        self.core
+            .router
+            .is_background
+            .store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// For Ferrite's own tools: the writes of this client and its clones succeed only while `owner` has fenced their keys. Zero
     /// makes them ordinary writes again.
     #[doc(hidden)]

@@ -158,6 +158,7 @@ fn totals_fields(totals: Totals, started: MonoTime) -> Vec<Field> {
 /// Also reads TiKV's TTL setting from its status ports.
 async fn connect(site: &Site, is_txn: bool) -> Result<Dataset, client::Error> {
     let mut dataset = Dataset::connect(site, is_txn).await?;
+    dataset.set_low_priority();
     if dataset.supports_ttl().await?.is_none() {
         dataset.tikv_has_ttl = crate::tikv::has_ttl(dataset.pd()).await?;
     }

@@ -209,10 +209,13 @@ impl Hub {
         let (range, checkpoint) = (&subscribed.range, subscribed.checkpoint);
         let state = FeedState::read_with_store_events(snapshot, subscribed.region, range)?;
         // A store raises its safe point before it removes anything, so this covers what the snapshot lacks.
-        let mut oldest = self.parts.safe_point.all().of_range(&range.start, &range.end);
-        if subscribed.is_raw {
-            oldest = oldest.max(state.journaled_since(range).ok_or(Error::RawFeedDisabled)?);
-        }
+        let safe_points = self.parts.safe_point.all();
+        let oldest = if subscribed.is_raw {
+            let enabled = state.journaled_since(range).ok_or(Error::RawFeedDisabled)?;
+            safe_points.of_journal_range(&range.start, &range.end).max(enabled)
+        } else {
+            safe_points.of_range(&range.start, &range.end)
+        };
         let mut events = Vec::from_iter(state.breaks());
         // The latest break decides which checkpoints are valid.
         events.sort_by_key(|event| (event.is_open, event.ts));

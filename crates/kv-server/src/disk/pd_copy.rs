@@ -62,7 +62,12 @@ mod tests {
 
     fn points(shared: u64, keyspaces: &[(u32, u64)]) -> SafePoints {
         let keyspaces = keyspaces.iter().copied().collect();
-        wire::SafePoints { shared, keyspaces }.into()
+        wire::SafePoints {
+            shared,
+            keyspaces,
+            journal_floor: None,
+        }
+        .into()
     }
 
     #[test]

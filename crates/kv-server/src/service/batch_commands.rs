@@ -203,19 +203,22 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
                 break;
             }
             let get = self.read.pop_front().expect("the gets are queued");
-            let is_admitted = match &get.request {
-                _ if !is_guarded => true,
-                Some(Request::Get(get)) => handlers.admit_at_once(tenant.as_ref(), get, arrival.now),
-                Some(Request::RawGet(get)) => handlers.admit_at_once(tenant.as_ref(), get, arrival.now),
-                _ => false,
+            let arrival = match &get.request {
+                _ if !is_guarded => Arrival {
+                    is_admitted: true,
+                    ..arrival
+                },
+                Some(Request::Get(get)) => handlers.admit_at_once(tenant.as_ref(), get, arrival),
+                Some(Request::RawGet(get)) => handlers.admit_at_once(tenant.as_ref(), get, arrival),
+                _ => arrival,
             };
             let response = match (&mut group, &get.request) {
-                (Some(group), Some(request)) if is_admitted => group.answer(index, request),
+                (Some(group), Some(request)) if arrival.is_admitted => group.answer(index, request),
                 _ => None,
             };
             match response {
                 Some(response) => self.push(get.id, Some(&response), &Pairs::default()),
-                None => self.start(cx, get, Arrival { is_admitted, ..arrival })?,
+                None => self.start(cx, get, arrival)?,
             }
         }
         Ok(())

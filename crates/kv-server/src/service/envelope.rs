@@ -44,6 +44,14 @@ impl Envelope {
         }
     }
 
+    /// Applies the priority of the request's keyspace. A request can still ask for a low one.
+    pub(super) fn in_keyspace(mut self, priority: Option<Priority>) -> Envelope {
+        if self.ctx.priority != Priority::Low {
+            self.ctx.priority = priority.unwrap_or(self.ctx.priority);
+        }
+        self
+    }
+
     /// Converts the envelope to the storage layer's call context.
     pub(super) fn into_call(self, arrival: Arrival) -> Call {
         Call {

@@ -11,6 +11,7 @@ mod resolve;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::priority::Priority;
 use base::{MonoTime, runtime};
 use bytes::Bytes;
 use engine::kv;
@@ -18,7 +19,7 @@ use net::access::TenantRule;
 use net::limits;
 use net::tenants::{Caller, Registry, Rights, Rules, Tenant, keyspace_of};
 use proto::errorpb;
-use proto::ferrite_tenant::Access;
+use proto::ferrite_tenant::{self, Access};
 use proto::kvrpcpb::{Mutation, Op};
 use storage::ApiVersion;
 use storage::call::OpKind;
@@ -80,6 +81,8 @@ pub(super) struct Check<'a> {
     /// `None` rejects a request that would have to wait, without counting it.
     delay_max: Option<Duration>,
     delay: Duration,
+    /// The lowest priority of the keyspaces so far.
+    priority: Option<Priority>,
     /// The keyspace of the previous key, which has already been charged.
     charged: Option<(u32, Option<&'a Meter>)>,
 }
@@ -107,10 +110,13 @@ impl Handlers {
             let max_execution_ms = request.context().map_or(0, |context| context.max_execution_duration_ms);
             let time_allowed = limits::time_allowed(arrival.timeout, max_execution_ms);
             match self.check(tenant.as_ref(), &request, arrival.now, Some(DELAY_MAX.min(time_allowed / 2))) {
-                Ok(Duration::ZERO) => {}
-                Ok(delay) => {
+                Ok((Duration::ZERO, priority)) => arrival.priority = priority,
+                Ok((delay, priority)) => {
                     Box::pin(runtime::sleep(delay)).await;
-                    arrival = arrival.after_delay(time_allowed);
+                    arrival = Arrival {
+                        priority,
+                        ..arrival.after_delay(time_allowed)
+                    };
                 }
                 Err(rejection) => {
                     let error = rejection.into_wire(tenant.as_ref(), Q::action, request.needs_region_error());
@@ -134,19 +140,24 @@ impl Handlers {
         Ok(response)
     }
 
-    /// Returns true if `request` may run now, and then charges it. Otherwise [`Handlers::guarded`] must decide.
-    pub(super) fn admit_at_once(&self, tenant: Option<&Tenant>, request: &impl Handler, now: MonoTime) -> bool {
-        self.check(tenant, request, now, None).is_ok()
+    /// Admits and charges `request` if it may run now. Otherwise [`Handlers::guarded`] must decide.
+    pub(super) fn admit_at_once(&self, tenant: Option<&Tenant>, request: &impl Handler, arrival: Arrival) -> Arrival {
+        let admit = |(_, priority)| Arrival {
+            is_admitted: true,
+            priority,
+            ..arrival
+        };
+        self.check(tenant, request, arrival.now, None).map_or(arrival, admit)
     }
 
-    /// Returns how long the request must wait.
+    /// Returns how long the request must wait, and the priority of its keyspace.
     fn check<Q: Handler>(
         &self,
         tenant: Option<&Tenant>,
         request: &Q,
         now: MonoTime,
         delay_max: Option<Duration>,
-    ) -> Result<Duration, Rejection> {
+    ) -> Result<(Duration, Option<Priority>), Rejection> {
         let Guard { registry, quotas, .. } = &self.guard;
         let (rules, meters) = (registry.limits_keyspaces().then(|| registry.rules()), quotas.meters());
         let mut check = Check {
@@ -157,13 +168,14 @@ impl Handlers {
             now,
             delay_max,
             delay: Duration::ZERO,
+            priority: None,
             charged: None,
         };
         // The listener does not see the commands of a batch.
         if Q::ROW.tenants == TenantRule::Denied {
             check.deny_tenants()?;
         }
-        request.check(&mut check).map(|()| check.delay)
+        request.check(&mut check).map(|()| (check.delay, check.priority))
     }
 }
 
@@ -310,6 +322,8 @@ impl Check<'_> {
 
     /// Takes one request from the rate quota. The cluster's own GC and backups resolve locks without one.
     fn meter(&mut self, usage: Use, keyspace: u32) -> Verdict {
+        let priority = self.rules.and_then(|rules| priority_of(rules, keyspace));
+        self.priority = self.priority.into_iter().chain(priority).min();
         let is_metered = usage.lane() == Lane::Requests || self.rights.is_some();
         if let Some(meter) = self.meters.get(&keyspace).filter(|_| is_metered) {
             let delay = meter.admit(usage.lane(), self.now, self.delay_max).ok_or(Rejection::Busy)?;
@@ -343,6 +357,15 @@ impl Rejection {
         } else {
             WireError::Text(message)
         }
+    }
+}
+
+fn priority_of(rules: &Rules, keyspace: u32) -> Option<Priority> {
+    match rules.keyspace(keyspace)?.quota?.priority() {
+        ferrite_tenant::Priority::Unset => None,
+        ferrite_tenant::Priority::Low => Some(Priority::Low),
+        ferrite_tenant::Priority::Medium => Some(Priority::Medium),
+        ferrite_tenant::Priority::High => Some(Priority::High),
     }
 }
 

@@ -166,7 +166,7 @@ impl Handlers {
         finish: impl FnOnce(&mut A, &Trace),
     ) -> Result<A, Status> {
         let mut timed = Timed::new(A::METHOD, arrival.now);
-        let envelope = Envelope::of(context.as_deref());
+        let envelope = Envelope::of(context.as_deref()).in_keyspace(arrival.priority);
         drop(context);
         self.check_cluster(&envelope)?;
         let outcome = timed

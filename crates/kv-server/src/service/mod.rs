@@ -31,6 +31,7 @@ pub mod unsafe_recovery;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::priority::Priority;
 use base::{ClusterId, MonoTime, StoreId, WallTime, runtime};
 use engine::kv::Kv;
 use net::limits::{self, Admission};
@@ -98,6 +99,8 @@ struct Arrival {
     batched: bool,
     /// Whether the guard has already admitted and charged it.
     is_admitted: bool,
+    /// The priority of its keyspace, if the guard has found one.
+    priority: Option<Priority>,
 }
 
 impl Arrival {
@@ -109,6 +112,7 @@ impl Arrival {
             timeout,
             batched: false,
             is_admitted: false,
+            priority: None,
         }
     }
 

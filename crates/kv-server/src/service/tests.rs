@@ -9,6 +9,7 @@ mod gets;
 mod model;
 mod ops;
 mod outcomes;
+mod priorities;
 mod reads;
 mod safety;
 mod txn;

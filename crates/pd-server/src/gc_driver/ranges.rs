@@ -37,6 +37,19 @@ pub async fn to_scan(dialer: &Dialer, cluster_id: u64, stores: &[Store], max_ts:
     gaps.unwrap_or_else(|| vec![KeyRange::default()])
 }
 
+/// Returns the parts of the ascending `ranges` that have transactional keys of these keyspaces.
+pub(super) fn within_keyspaces(ranges: &[KeyRange], ids: &[u32]) -> Vec<KeyRange> {
+    let mut parts = Vec::new();
+    for id in ids {
+        let [_, keys] = net::tenants::keyspace_ranges(*id);
+        let [start, end] = [keys.start, keys.end].map(|bound| Bytes::from(base::codec::encode_bytes(&bound)));
+        let first = ranges.partition_point(|range| !range.end.is_empty() && range.end <= start);
+        let keys = KeyRange { start, end };
+        parts.extend(ranges[first..].iter().map_while(|range| range.intersection(&keys)));
+    }
+    parts
+}
+
 async fn ask(dialer: &Dialer, cluster_id: u64, store: &Store, max_ts: Ts) -> anyhow::Result<Vec<RegionKeyRange>> {
     let channel = dialer.channel(dialer.endpoint(&store.address)?.connect_timeout(CONNECT_TIMEOUT));
     let mut client = ReplicaReadsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -91,5 +104,22 @@ mod tests {
             gaps(&[("k", "m"), ("b", "f"), ("c", "d"), ("e", "g")]),
             ["".."b", "g".."k", "m"..""].map(KeyRange::from)
         );
+    }
+
+    #[test]
+    fn a_round_for_keyspaces_scans_only_their_keys() {
+        let key = |id, rest: &[u8]| Bytes::from(base::codec::encode_bytes(&[&[b'x', 0, 0, id], rest].concat()));
+        let range = |start, end| KeyRange { start, end };
+        let awake = [
+            range(Bytes::new(), key(1, b"a")),
+            range(key(1, b"c"), key(2, b"")),
+            range(key(3, b"a"), Bytes::new()),
+        ];
+        let expected = [
+            range(key(1, b""), key(1, b"a")),
+            awake[1].clone(),
+            range(key(4, b""), key(5, b"")),
+        ];
+        assert_eq!(within_keyspaces(&awake, &[1, 2, 4]), expected);
     }
 }

@@ -8,11 +8,14 @@ use base::{ClusterLevel, Ts, WallTime};
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::{self as record, Pin};
 use proto::ferrite_raft::SafePoints;
+use proto::ferrite_tenant::Policy;
 
 use super::clock::{self, GAP_MIN_MS};
 use super::owner::tenant_of;
 use super::tidb::has_running_tidb;
-use super::{GC_WORKER, Gc, GcRequest, GcStates, Scope, Scopes, ServiceSafePoint, TTL_FOREVER, is_global, retention_seconds};
+use super::{
+    GC_WORKER, Gc, GcRequest, GcStates, Scope, Scopes, ServiceSafePoint, TTL_FOREVER, is_global, life_time, retention_seconds,
+};
 use crate::Error;
 use crate::cluster::keyspaces;
 use crate::etcd::Etcd;
@@ -28,6 +31,7 @@ const PIN_NAME_BYTES_MAX: usize = 512;
 pub(crate) struct Planner<'a> {
     pub scopes: &'a Scopes,
     pub etcd: &'a Etcd,
+    pub tenants: &'a Policy,
     pub tso_bound_ms: u64,
     pub feature_level: u32,
 }
@@ -62,14 +66,14 @@ impl Planner<'_> {
                     &self.gc_states(now_seconds).only_distinct(),
                 )));
             }
-            GcRequest::AgeKeyspaces(_) | GcRequest::AdvanceGcSafePoints { .. }
+            GcRequest::AgeKeyspaces { .. } | GcRequest::AdvanceGcSafePoints { .. }
                 if ClusterLevel::from(self.feature_level) < ClusterLevel::V0_6 =>
             {
                 return Err(invalid(
                     "advancing several keyspaces at once requires cluster level 6".to_owned(),
                 ));
             }
-            GcRequest::AgeKeyspaces(ids) => return Ok(self.plan_joint_aging(ids, now_seconds)),
+            GcRequest::AgeKeyspaces { ids, now } => return Ok(self.plan_joint_aging(ids, now, now_seconds)),
             GcRequest::AdvanceGcSafePoints { scope, more, target } => Command::AdvanceGcSafePoint(record::AdvanceGcSafePoint {
                 keyspace: self.check_scope(scope)?,
                 target: target.0,
@@ -217,8 +221,10 @@ impl Planner<'_> {
     }
 
     fn plan_aging(&self, scope: Scope, now: Ts, life: Duration, now_seconds: u64) -> Decision {
+        let own = life_time(self.tenants, scope);
+        let life = own.unwrap_or(life);
         let target = match scope {
-            Some(_) => self.scopes.shared.txn_safe_point,
+            Some(_) => self.keyspace_target(own, now, now_seconds),
             None if life.is_zero() => Ts::default(),
             None => self.scopes.gaps.before(now, life.as_millis() as u64),
         };
@@ -241,10 +247,23 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_joint_aging(&self, mut ids: Vec<u32>, now_seconds: u64) -> Decision {
+    /// Returns how far the keyspaces with this life time may age.
+    fn keyspace_target(&self, life: Option<Duration>, now: Ts, now_seconds: u64) -> Ts {
+        let Some(life) = life else {
+            return self.scopes.shared.txn_safe_point;
+        };
+        // BR, TiCDC and earlier releases protect all keyspaces with a service safe point in the shared scope.
+        let pins = self.scopes.shared.live_pins(now_seconds).map(|pin| Ts(pin.ts));
+        pins.fold(self.scopes.gaps.before(now, life.as_millis() as u64), Ts::min)
+    }
+
+    fn plan_joint_aging(&self, mut ids: Vec<u32>, now: Ts, now_seconds: u64) -> Decision {
+        let life = life_time(self.tenants, ids.first().copied());
+        ids.retain(|id| life_time(self.tenants, Some(*id)) == life);
+        let target = self.keyspace_target(life, now, now_seconds).0;
         let command = |id| record::AdvanceTxnSafePoint {
             keyspace: Some(id),
-            target: self.scopes.shared.txn_safe_point.0,
+            target,
             now_seconds,
             // The command ends no takeover, even if one is applied before it.
             lease_seconds: u64::MAX,
@@ -278,6 +297,7 @@ fn gc_safe_points(states: &GcStates) -> SafePoints {
     SafePoints {
         shared: states.shared.gc_safe_point.0,
         keyspaces: states.keyspaces.iter().map(|(id, gc)| (*id, gc.gc_safe_point.0)).collect(),
+        journal_floor: None,
     }
 }
 

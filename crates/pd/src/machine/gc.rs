@@ -15,6 +15,7 @@ impl<T> Machine<T> {
         let planner = Planner {
             scopes: &self.state.gc,
             etcd: &self.state.etcd,
+            tenants: &self.state.tenants,
             tso_bound_ms: self.state.tso_bound_ms,
             feature_level: self.state.feature_level,
         };

@@ -1,22 +1,34 @@
 //! Serves the requests about grants and quotas. [`crate::state`] applies their changes.
 
 use proto::ferrite_tenant::change::Kind;
-use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy, RevokeCertificates};
+use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy, Priority, RevokeCertificates};
 use proto::keyspacepb::KeyspaceState;
 
 use super::*;
 use crate::cluster::usage::Layout;
 use crate::request::TenantRequest;
 
+/// From a second to ten years.
+const GC_LIFE_TIMES_MS: std::ops::RangeInclusive<u64> = 1000..=3650 * 86_400_000;
+
 impl<T> Machine<T> {
-    pub(super) fn on_tenants(&mut self, now: MonoTime, wall: WallTime, request: TenantRequest, effects: &mut Effects<T>) -> Step {
+    pub(super) fn on_tenants(
+        &mut self,
+        now: MonoTime,
+        wall: WallTime,
+        request: TenantRequest,
+        effects: &mut Effects<T>,
+    ) -> Result<Step, Error> {
         let command = |kind| {
             let (now_ms, kind) = (wall.0, Some(kind));
             Command::Tenants(Change { now_ms, kind })
         };
         self.update_usage(now);
-        match request {
-            TenantRequest::Change(kind) => Step::Propose(command(kind)),
+        Ok(match request {
+            TenantRequest::Change(kind) => {
+                check_quotas(&kind, self.state.cluster_level())?;
+                Step::Propose(command(kind))
+            }
             TenantRequest::Describe => Step::Reply(Reply::Tenants(Box::new(self.describe_tenants()))),
             TenantRequest::Full { limit } => {
                 let full = self.usage.full().filter_map(|id| self.state.keyspaces.get(id).ok());
@@ -39,7 +51,7 @@ impl<T> Machine<T> {
                 }
                 Step::Reply(Reply::TenantSync(Box::new(self.usage.sync(now, report))))
             }
-        }
+        })
     }
 
     fn describe_tenants(&self) -> DescribeResponse {
@@ -71,5 +83,30 @@ impl<T> Machine<T> {
             replicas: self.state.max_peer_count as usize,
             has_region_reports: self.state.cluster_level() >= ClusterLevel::V0_4,
         }
+    }
+}
+
+/// Checks the GC life times and the priorities that a change sets.
+fn check_quotas(change: &Kind, level: ClusterLevel) -> Result<(), Error> {
+    let check = |life_ms: u64, priority: i32| {
+        let reason = match level.require(ClusterLevel::V0_6, "a keyspace's GC life time or priority") {
+            Err(error) if (life_ms, priority) != (0, 0) => error.to_string(),
+            _ if life_ms > 0 && !GC_LIFE_TIMES_MS.contains(&life_ms) => {
+                format!("invalid GC life time {life_ms}ms: expected 0, or 1s to 3650d")
+            }
+            _ if Priority::try_from(priority).is_err() => format!("unknown priority {priority}"),
+            _ => return Ok(()),
+        };
+        Err(Error::Invalid { reason })
+    };
+    match change {
+        Kind::SetQuota(set) => check(set.gc_life_time_ms(), set.priority.unwrap_or_default()),
+        Kind::Adopt(adoption) => {
+            let keyspaces = adoption.policy.iter().flat_map(|policy| &policy.keyspaces);
+            keyspaces
+                .filter_map(|limited| limited.quota)
+                .try_for_each(|quota| check(quota.gc_life_time_ms, quota.priority))
+        }
+        _ => Ok(()),
     }
 }

@@ -62,6 +62,12 @@ impl State {
             Kind::RevokeCertificates(request) => revoke_certificates(&mut policy, &request.revocations)?,
             Kind::PatchConfig(patch) => return Ok(Reply::Keyspaces(vec![self.keyspaces.patch_config(patch)?])),
         }
+        for limited in &policy.keyspaces {
+            // From this command on, the shared safe point must not pass the keyspace's own life time.
+            if limited.quota.is_some_and(|quota| quota.gc_life_time_ms > 0) && !self.gc.keyspaces.contains_key(&limited.id) {
+                self.gc.separate(limited.id);
+            }
+        }
         policy.has_only_revocations = policy.is_untouched() && matches!(kind, Kind::RevokeCertificates(_));
         // A PD that is rebuilt without its data must still continue above the version that the stores hold.
         policy.version = change.now_ms.max(policy.version + 1);
@@ -182,6 +188,8 @@ impl State {
         update_keyspace(policy, self.live_keyspace(set.keyspace)?, |quota| Quota {
             space_bytes: set.space_bytes.unwrap_or(quota.space_bytes),
             requests_per_second: set.requests_per_second.unwrap_or(quota.requests_per_second),
+            gc_life_time_ms: set.gc_life_time_ms.unwrap_or(quota.gc_life_time_ms),
+            priority: set.priority.unwrap_or(quota.priority),
         });
         Ok(())
     }

@@ -167,7 +167,7 @@ fn change_of(api: ApiVersion, setting: Setting, is_on: bool) -> Kind {
         Setting::Quota(zone) => Kind::SetQuota(SetQuota {
             keyspace: zone as u32,
             space_bytes: Some(if is_on { QUOTA_BYTES } else { 0 }),
-            requests_per_second: None,
+            ..SetQuota::default()
         }),
         Setting::SpareKeyspace => {
             let state = if is_on {

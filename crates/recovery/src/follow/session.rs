@@ -105,9 +105,13 @@ impl<'a> Session<'a> {
             let started = self.start(&log, &owner).await;
             if started.is_err() && !self.has_begun.get() && log.tracks.iter().all(|track| track.segments.is_empty()) {
                 // There is nothing to resume, and no job record would point to the barrier.
-                GcHold::new(self.follower.cluster, Scope::Cluster, &self.barrier)
-                    .release_or_expire()
-                    .await;
+                GcHold::new(
+                    self.follower.cluster,
+                    Scope::of(&self.destination.header.spans),
+                    &self.barrier,
+                )
+                .release_or_expire()
+                .await;
             }
             let recorders = started?;
             self.begin().await?;
@@ -154,7 +158,7 @@ impl<'a> Session<'a> {
         self.hold_gc(oldest.unwrap_or(now)).await?;
         let returned = self.lost_log.borrow_mut().take_if(|(id, _)| *id == *self.log_id.borrow());
         if returned.is_some() {
-            GcHold::new(cluster, Scope::Cluster, self.lost_barrier())
+            GcHold::new(cluster, Scope::of(&self.destination.header.spans), self.lost_barrier())
                 .release_or_expire()
                 .await;
         }
@@ -286,7 +290,10 @@ impl<'a> Session<'a> {
     }
 
     async fn hold(&self, name: &str, ts: Ts, time: Duration) -> Result<()> {
-        match GcHold::new(self.follower.cluster, Scope::Cluster, name).set(ts, time).await {
+        match GcHold::new(self.follower.cluster, Scope::of(&self.destination.header.spans), name)
+            .set(ts, time)
+            .await
+        {
             // The stores may not have collected anything yet. If they have, the feed fails.
             Err(Error::Collected(_)) => Ok(()),
             held => held,

@@ -190,7 +190,7 @@ pub(super) async fn promote(site: &Site, cluster: &Cluster, span: &Span) -> Resu
         promote_with_lease(cluster, &target, span, &range, lease).await
     });
     let (state, undone) = job.await?;
-    target_hold(cluster, &state).release_or_expire().await;
+    target_hold(cluster, span, &state).release_or_expire().await;
     Ok((state, undone))
 }
 

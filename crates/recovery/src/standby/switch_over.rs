@@ -102,7 +102,7 @@ impl Switchover<'_> {
             if is_confirmed {
                 // The earlier run may have been killed right after its last promotion.
                 for Standby { span, state, .. } in &finished {
-                    target_hold(&session.target, state).release().await?;
+                    target_hold(&session.target, span, state).release().await?;
                     let part = session.connect(span, state).await?;
                     part.from.gc_hold(safe_point_name(state)).release().await?;
                 }

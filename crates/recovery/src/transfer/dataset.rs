@@ -93,6 +93,14 @@ impl Dataset {
         matches!(self.client, Client::Txn(_))
     }
 
+    /// Lets applications go first in a busy store.
+    pub fn set_low_priority(&self) {
+        match &self.client {
+            Client::Raw(client) => client.set_low_priority(),
+            Client::Txn(client) => client.set_low_priority(),
+        }
+    }
+
     /// Zero clears the token.
     pub fn set_fence_token(&self, owner: Ts) {
         match &self.client {

@@ -115,7 +115,7 @@ fn trim(engine: &dyn Engine, from: &[u8], safe_points: &SafePoints) -> engine::R
         let entry = journal::Entry::decode(&key, &value)?;
         // Only encoded keys belong to a keyspace.
         let safe_point = if codec::is_encoded(&entry.key) {
-            safe_points.of(&entry.key)
+            safe_points.of_journal(&entry.key)
         } else {
             safe_points.lowest()
         };

@@ -10,6 +10,7 @@ use proto::ferrite_raft as wire;
 
 /// The first byte of a transactional key in API V2. Three bytes of keyspace id follow, and the encoding leaves all four in place.
 const TXN_MODE: u8 = b'x';
+const RAW_MODE: u8 = b'r';
 
 /// The safe point of every key at one moment. Cloning is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub struct SafePoints {
     /// For keys outside of `keyspaces`.
     shared: Ts,
     keyspaces: Arc<BTreeMap<u32, Ts>>,
+    /// Every raw journal may be trimmed up to here. Below cluster level 6 it equals `shared`, and then it stays behind.
+    journal_floor: Ts,
 }
 
 impl SafePoints {
@@ -31,12 +34,28 @@ impl SafePoints {
         self.bounds(start, end).1
     }
 
+    /// The safe point of the raw journal for an encoded key. A keyspace can keep its journal longer than others, but not shorter,
+    /// so the shared safe point is an upper bound for all.
+    pub fn of_journal(&self, key: &[u8]) -> Ts {
+        match keyspace_in(RAW_MODE, key) {
+            Some(id) => self.of_keyspace(id).max(self.journal_floor).min(self.shared),
+            None => self.of(key),
+        }
+    }
+
+    /// [`SafePoints::of_range`] for the raw journal.
+    pub fn of_journal_range(&self, start: &[u8], end: &[u8]) -> Ts {
+        match keyspace_in(RAW_MODE, start) {
+            Some(id) if !end.is_empty() && *end <= *end_of(RAW_MODE, id) => self.of_journal(start),
+            _ => self.of_range(start, end),
+        }
+    }
+
     /// A lower bound of the safe points in a range, and [`SafePoints::of_range`].
     pub(super) fn bounds(&self, start: &[u8], end: &[u8]) -> (Ts, Ts) {
         let ends_by = |limit: &[u8]| !end.is_empty() && end <= limit;
-        let end_of = |id: u32| codec::encode_bytes(&((u32::from(TXN_MODE) << 24) + id + 1).to_be_bytes());
         match keyspace_of(start) {
-            Some(id) if ends_by(&end_of(id)) => (self.of_keyspace(id), self.of_keyspace(id)),
+            Some(id) if ends_by(&end_of(TXN_MODE, id)) => (self.of_keyspace(id), self.of_keyspace(id)),
             None if ends_by(&[TXN_MODE]) || start.first() > Some(&TXN_MODE) => (self.shared, self.shared),
             first => {
                 let last = keyspace_of(end).unwrap_or(u32::MAX);
@@ -61,7 +80,9 @@ impl SafePoints {
     /// Returns true if the safe point of any key is higher here than in `other`.
     pub fn exceeds(&self, other: &SafePoints) -> bool {
         let mut ids = self.keyspaces.keys().chain(other.keyspaces.keys());
-        self.shared > other.shared || ids.any(|&id| self.of_keyspace(id) > other.of_keyspace(id))
+        self.shared > other.shared
+            || self.journal_floor > other.journal_floor
+            || ids.any(|&id| self.of_keyspace(id) > other.of_keyspace(id))
     }
 
     /// Returns the form sent to other stores, or `None` if [`SafePoints::lowest`] applies to every key.
@@ -69,6 +90,7 @@ impl SafePoints {
         (!self.keyspaces.is_empty()).then(|| wire::SafePoints {
             shared: self.shared.0,
             keyspaces: self.keyspaces.iter().map(|(id, ts)| (*id, ts.0)).collect(),
+            journal_floor: (self.journal_floor < self.shared).then_some(self.journal_floor.0),
         })
     }
 
@@ -83,6 +105,7 @@ impl SafePoints {
         SafePoints {
             shared: self.shared.max(other.shared),
             keyspaces: Arc::new(ids.map(higher).collect()),
+            journal_floor: self.journal_floor.max(other.journal_floor),
         }
     }
 }
@@ -92,6 +115,7 @@ impl From<Ts> for SafePoints {
         SafePoints {
             shared,
             keyspaces: Arc::default(),
+            journal_floor: shared,
         }
     }
 }
@@ -101,13 +125,23 @@ impl From<wire::SafePoints> for SafePoints {
         SafePoints {
             shared: Ts(wire.shared),
             keyspaces: Arc::new(wire.keyspaces.into_iter().map(|(id, ts)| (id, Ts(ts))).collect()),
+            journal_floor: Ts(wire.journal_floor.unwrap_or(wire.shared)),
         }
     }
 }
 
 fn keyspace_of(key: &[u8]) -> Option<u32> {
+    keyspace_in(TXN_MODE, key)
+}
+
+/// Returns the encoded key after all keys of a keyspace.
+fn end_of(mode: u8, id: u32) -> Vec<u8> {
+    codec::encode_bytes(&((u32::from(mode) << 24) + id + 1).to_be_bytes())
+}
+
+fn keyspace_in(mode: u8, key: &[u8]) -> Option<u32> {
     match *key {
-        [TXN_MODE, a, b, c, ..] => Some(u32::from_be_bytes([0, a, b, c])),
+        [first, a, b, c, ..] if first == mode => Some(u32::from_be_bytes([0, a, b, c])),
         _ => None,
     }
 }
@@ -161,8 +195,10 @@ impl SafePoint {
         if to.shared <= all.shared && Arc::ptr_eq(&to.keyspaces, &all.keyspaces) {
             return;
         }
-        let union = all.union(to);
-        let raised = if union == *to { to.clone() } else { union };
+        let mut raised = all.union(to);
+        if raised.keyspaces == to.keyspaces {
+            raised.keyspaces = to.keyspaces.clone();
+        }
         if raised != *all {
             self.0.highest.store(raised.highest().0, SeqCst);
             self.0.lowest.store(raised.lowest().0, SeqCst);
@@ -178,7 +214,12 @@ mod tests {
 
     fn points(shared: u64, keyspaces: &[(u32, u64)]) -> SafePoints {
         let keyspaces = keyspaces.iter().copied().collect();
-        wire::SafePoints { shared, keyspaces }.into()
+        wire::SafePoints {
+            shared,
+            keyspaces,
+            journal_floor: None,
+        }
+        .into()
     }
 
     #[test]
@@ -194,6 +235,21 @@ mod tests {
         assert_eq!(of_range(b"x\0\0\0", b"x\0\0\x01k"), 90);
         assert_eq!(points.bounds(b"", b""), (Ts(10), Ts(90)));
         assert_eq!(points.bounds(&key(b"x\0\0\x02k"), &key(b"x\0\0\x09")), (Ts(10), Ts(50)));
+    }
+
+    #[test]
+    fn a_keyspace_keeps_what_is_left_of_its_raw_journal_from_level_6_on() {
+        let (store, key) = (SafePoint::default(), |id| codec::encode_bytes(&[RAW_MODE, 0, 0, id]));
+        let journals = |points: SafePoints| [1, 2, 3, 4].map(|id| points.of_journal_range(&key(id), &key(id + 1)).0);
+        store.raise_each(&points(50, &[(1, 90), (2, 10)]));
+        assert_eq!(journals(store.all()), [50; 4]);
+        store.raise_each(&SafePoints {
+            journal_floor: Ts(0),
+            ..points(70, &[(1, 90), (2, 10), (3, 60)])
+        });
+        assert_eq!(journals(store.all()), [70, 50, 60, 70]);
+        assert_eq!(store.all().of_journal_range(&key(2), &key(4)), Ts(70));
+        assert_eq!(store.all().to_wire().map(SafePoints::from), Some(store.all()));
     }
 
     #[test]

@@ -22,6 +22,7 @@ fn limited(id: u32, space_bytes: u64, requests_per_second: u64) -> KeyspacePolic
         quota: Some(Quota {
             space_bytes,
             requests_per_second,
+            ..Quota::default()
         }),
         ..Default::default()
     }

@@ -8,6 +8,8 @@ use super::*;
 const QUOTA: Quota = Quota {
     space_bytes: 100,
     requests_per_second: 900,
+    gc_life_time_ms: 0,
+    priority: 0,
 };
 
 struct Rig {

@@ -22,7 +22,7 @@ pub(super) fn service(scope: Scope, service: &str, ts: Ts, ttl_seconds: i64) -> 
     })
 }
 
-fn barrier(scope: Scope, name: &str, ts: Ts, ttl_seconds: i64) -> Request {
+pub(super) fn barrier(scope: Scope, name: &str, ts: Ts, ttl_seconds: i64) -> Request {
     let name = name.to_owned();
     Request::Gc(GcRequest::PutBarrier {
         scope,
@@ -32,13 +32,13 @@ fn barrier(scope: Scope, name: &str, ts: Ts, ttl_seconds: i64) -> Request {
     })
 }
 
-fn seconds_before(ts: Ts, seconds: u64) -> Ts {
+pub(super) fn seconds_before(ts: Ts, seconds: u64) -> Ts {
     Ts::compose(ts.physical_ms() - seconds * 1000, 0)
 }
 
 impl Bench {
     /// Lets the cluster run, with stores that request timestamps, and returns the last one.
-    fn run_for(&mut self, seconds: u64) -> Ts {
+    pub(super) fn run_for(&mut self, seconds: u64) -> Ts {
         for _ in 0..seconds / 10 {
             self.must_tso(1);
             self.wall.0 += 10_000;
@@ -47,7 +47,7 @@ impl Bench {
     }
 
     /// Does the GC driver's automatic step and returns the txn safe point.
-    fn age(&mut self, scope: Scope) -> Ts {
+    pub(super) fn age(&mut self, scope: Scope) -> Ts {
         let now = self.must_tso(1);
         self.must_ask(Request::Gc(GcRequest::Age { scope, now, life: LIFE }));
         self.machine.state().gc.of(scope).txn_safe_point
@@ -331,7 +331,14 @@ fn an_operator_advances_up_to_the_barriers_and_does_not_take_over() {
 #[test]
 fn idle_keyspaces_advance_together_and_are_not_sent_to_stores() {
     let (mut bench, ids) = (Bench::bootstrapped(), Vec::from_iter(1..=200));
-    assert!(bench.ask(Request::Gc(GcRequest::AgeKeyspaces(ids.clone()))).is_err());
+    assert!(
+        bench
+            .ask(Request::Gc(GcRequest::AgeKeyspaces {
+                ids: ids.clone(),
+                now: Ts(0)
+            }))
+            .is_err()
+    );
     bench.machine.state.feature_level = ClusterLevel::V0_6.into();
     // Keyspace 1 was deleted, a barrier holds 2, a client controls 3, and a TiDB reads 4.
     ids[1..].iter().for_each(|id| bench.machine.state.gc.separate(*id));
@@ -348,7 +355,10 @@ fn idle_keyspaces_advance_together_and_are_not_sent_to_stores() {
     bench.run_for(200);
     let (target, applied) = (bench.age(None), bench.machine.applied());
 
-    bench.must_ask(Request::Gc(GcRequest::AgeKeyspaces(ids.clone())));
+    bench.must_ask(Request::Gc(GcRequest::AgeKeyspaces {
+        ids: ids.clone(),
+        now: Ts(0),
+    }));
     bench.must_ask(Request::Gc(GcRequest::AdvanceGcSafePoints {
         scope: None,
         more: ids.clone(),

@@ -167,7 +167,7 @@ fn a_keyspace_is_deleted_in_steps_with_all_that_pd_holds_for_it() {
     let quota = SetQuota {
         keyspace: SHOP,
         space_bytes: Some(1),
-        requests_per_second: None,
+        ..SetQuota::default()
     };
     change(&mut bench, Kind::SetQuota(quota)).unwrap();
     for key in ["/keyspaces/tidb/1024/a", "/keyspaces/tidb/10240/a"] {
@@ -317,6 +317,7 @@ fn a_keyspace_is_full_from_its_space_quota_on() {
             keyspace: SHOP,
             space_bytes: Some(quota),
             requests_per_second: Some(1),
+            ..SetQuota::default()
         };
         change(&mut bench, Kind::SetQuota(quota)).unwrap();
         let usage = vec![Usage {
@@ -332,4 +333,40 @@ fn a_keyspace_is_full_from_its_space_quota_on() {
         let full = bench.must_ask(Request::Tenants(TenantRequest::Full { limit: 9 }));
         assert!(matches!(&full, Reply::Keyspaces(full) if full.len() == expected), "{full:?}");
     }
+}
+
+#[test]
+fn a_keyspace_ages_by_its_own_life_time_from_level_6_on() {
+    use super::gc::{barrier, seconds_before};
+    let life = |keyspace, life_ms| {
+        Kind::SetQuota(SetQuota {
+            keyspace,
+            gc_life_time_ms: Some(life_ms),
+            ..SetQuota::default()
+        })
+    };
+    let mut bench = cluster(current_store(1, "v2"));
+    bench.machine.state.feature_level = ClusterLevel::V0_5.into();
+    assert!(change(&mut bench, life(SHOP, 10_000)).is_err());
+    bench.machine.state.feature_level = ClusterLevel::V0_6.into();
+    assert!(change(&mut bench, life(SHOP, 999)).is_err() && change(&mut bench, life(SHOP, u64::MAX)).is_err());
+    change(&mut bench, life(SHOP, 10_000)).unwrap();
+    change(&mut bench, life(0, 300_000)).unwrap();
+
+    let now = bench.run_for(10);
+    bench.must_ask(Request::Gc(GcRequest::AgeKeyspaces { ids: vec![SHOP, 0], now }));
+    assert_eq!(
+        bench.machine.state().gc.of(Some(SHOP)).txn_safe_point,
+        seconds_before(now, 10)
+    );
+    let ages = |bench: &mut Bench| [None, Some(SHOP), Some(0)].map(|scope| bench.age(scope));
+    assert_eq!(ages(&mut bench), [100, 10, 300].map(|age| seconds_before(now, age)));
+
+    // The job of one keyspace holds only that one, and a tool for the whole cluster holds all.
+    bench.must_ask(barrier(Some(0), "backup", now, 9999));
+    let later = bench.run_for(400);
+    assert_eq!(ages(&mut bench), [seconds_before(later, 100), seconds_before(later, 10), now]);
+    bench.must_ask(barrier(None, "br", later, 9999));
+    bench.run_for(400);
+    assert_eq!(ages(&mut bench), [later, later, now]);
 }

@@ -74,7 +74,9 @@ impl Session<'_> {
             0 => checked_ts(&state),
             point => checked_ts(&state).min(Ts(point)),
         };
-        target_hold(self.connections, &state).set(ts, TARGET_HISTORY).await
+        target_hold(self.connections, &self.route.span, &state)
+            .set(ts, TARGET_HISTORY)
+            .await
     }
 
     /// Returns the damage, or records that there is none.

@@ -343,7 +343,11 @@ fn run_model(seed: u64) -> usize {
                 points[moved] = (points[moved] + 1).max(now - random(100));
                 points = if seed.is_multiple_of(3) { points } else { [points[moved]; 2] };
                 let (shared, keyspaces) = (points[0], [(2, points[1])].into());
-                let safe_points = SafePoints::from(proto::ferrite_raft::SafePoints { shared, keyspaces });
+                let safe_points = SafePoints::from(proto::ferrite_raft::SafePoints {
+                    shared,
+                    keyspaces,
+                    journal_floor: None,
+                });
                 let (needed, ..) = leader.classify(&safe_points);
                 let written = leader.collect(safe_points.clone());
                 if !written.is_empty() {

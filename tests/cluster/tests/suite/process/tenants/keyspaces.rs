@@ -200,3 +200,34 @@ async fn a_rate_quota_paces_only_its_keyspace() {
     ctl(&cluster, "keyspace quota shop --rate 0");
     send(&shop, 1000).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_life_time_collects_only_its_keyspace_despite_the_backup_of_another() {
+    let ((cluster, _, shop, other), dir) = (start().await, tempfile::tempdir().expect("a directory"));
+    let options = ClientOptions {
+        api: keyspace(0),
+        ..ClientOptions::default()
+    };
+    let default = TxnClient::connect(&cluster.endpoints(), options).await.expect("connect");
+    other.put("k", "v").await.expect("put");
+    let to = dir.path().display();
+    ctl(
+        &cluster,
+        &format!("--keyspace other backup create --to {to}/one --keep-history 1h"),
+    );
+    let old = shop.pd().timestamp().await.expect("a timestamp");
+
+    ctl(&cluster, "keyspace quota shop --gc-life-time 1s --priority low");
+    let shown = usage(&cluster);
+    assert_eq!([&shown["gc_life_time"], &shown["priority"]], ["1s", "low"]);
+    wait_until("GC has passed the backup of the other keyspace", async || {
+        let read = shop.snapshot(old).get("k").await;
+        read.is_err_and(|error| error.to_string().contains("older than"))
+    })
+    .await;
+    default
+        .snapshot(old)
+        .get("k")
+        .await
+        .expect("other keyspaces keep their history");
+}
