@@ -176,29 +176,37 @@ impl World {
 
     /// Checks that the keys have the state that the change returns to, and adds it to the timeline.
     async fn adopt(&mut self, on: usize, change: &Change) -> Result<()> {
+        let mut keys = change.keys;
         let (author, kinds, visibility, origins) = match &change.goal {
             Goal::Flashback { to, .. } => ("a flashback", &KINDS[..1], Visibility::Atomic, vec![Origin::at(on, *to)]),
             Goal::Restore(restore) => {
                 let summary = change.announced.borrow().clone().context("it has announced no plan")?;
                 let now = self.clusters[on].now().await?;
-                self.clusters[on].past.timeline.add_break(change.keys, Window::up_to(now));
+                self.clusters[on].past.timeline.add_break(keys, Window::up_to(now));
                 self.observe().await?;
+                // Without a selection, a restore has the keys of its backup.
+                if let Some(backup) = self
+                    .backup_at(&summary.location, summary.snapshot_ts)
+                    .filter(|_| keys.is_empty())
+                {
+                    keys = backup.keys;
+                }
                 ("a restore", &KINDS[..], Visibility::Restore, self.origins(restore, &summary)?)
             }
         };
         let mut found = Vec::new();
         for &kind in kinds {
-            found.push((kind, self.clusters[on].read(kind, change.keys).await?));
+            found.push((kind, self.clusters[on].read(kind, keys).await?));
         }
         let check = |origin| {
             found
                 .iter()
-                .try_for_each(|(kind, state)| self.check_origin(origin, *kind, change.keys, state))
+                .try_for_each(|(kind, state)| self.check_origin(origin, *kind, keys, state))
         };
         let checked = origins.iter().copied().rev().map(check).reduce(Result::or);
         checked.unwrap_or_else(|| Err(anyhow!("it is not the data of the directory's owner")))?;
         for (kind, state) in found {
-            let changes = replacement(change.keys, &state);
+            let changes = replacement(keys, &state);
             self.clusters[on]
                 .record(author, kind, changes, visibility, change.started)
                 .await?;

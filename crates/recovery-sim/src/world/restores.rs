@@ -83,7 +83,9 @@ impl World {
                 let Some(backup) = backups.take(1 + step.pick / 2).last() else {
                     return Ok(());
                 };
-                step.keys = step.keys.max(backup.keys);
+                if step.keys.is_empty() {
+                    step.keys = backup.keys;
+                }
                 if step.action == Action::Restore {
                     path.clone_from(&backup.path);
                 }
@@ -212,7 +214,7 @@ impl World {
         owned.chain(directory.promises.iter().copied()).max_by_key(|point| point.ts)
     }
 
-    fn backup_at(&self, location: &str, ts: Ts) -> Option<&Backup> {
+    pub(super) fn backup_at(&self, location: &str, ts: Ts) -> Option<&Backup> {
         self.backups
             .iter()
             .find(|backup| backup.snapshot.ts == ts && location.ends_with(&backup.path))
