@@ -110,7 +110,12 @@ impl Encoder {
     }
 
     /// Returns the file's description and content, or `None` if it has no pairs.
-    pub fn finish(mut self, name: String) -> Option<(DataFile, Bytes)> {
+    pub fn finish(self, name: String) -> Option<(DataFile, Bytes)> {
+        (self.pairs > 0).then(|| self.seal(name))
+    }
+
+    /// Like [`Encoder::finish`], but the file may be empty.
+    pub fn seal(mut self, name: String) -> (DataFile, Bytes) {
         if !self.block.is_empty() {
             self.end_block();
         }
@@ -125,7 +130,7 @@ impl Encoder {
             has_exact_expiries: self.has_exact_expiries,
             ..DataFile::default()
         };
-        (self.pairs > 0).then(|| (file, self.file.into()))
+        (file, self.file.into())
     }
 
     fn end_block(&mut self) {

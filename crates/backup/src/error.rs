@@ -167,6 +167,9 @@ pub enum Error {
         time: String,
         ts: Ts,
     },
+    /// Another attempt, or another store, may succeed.
+    #[error("the sorted changes of the log are unavailable: {0}")]
+    Run(String),
     #[error("cannot sort the log in a temporary file; set TMPDIR to a directory with enough free space")]
     TemporaryFile(#[source] std::io::Error),
     #[error("the change feed failed")]

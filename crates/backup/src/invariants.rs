@@ -4,7 +4,6 @@
 //! Each is checked where the value is built, and holds for any input. A defect in a stored file is an [`Error`](crate::Error).
 
 use base::Ts;
-use bytes::Bytes;
 use proto::ferrite_backup::{LogSegment, Piece, Span};
 
 use crate::log::name::{SegmentKind, SegmentName};
@@ -57,17 +56,6 @@ pub fn check_segment(name: &SegmentName, segment: &LogSegment, [written, confirm
         replaced.is_none_or(|old| old.kind == SegmentKind::Idle && name.from <= old.from && old.to <= name.to),
         "segment {name} may replace only an idle one that it covers"
     );
-}
-
-/// Panics unless the files that a restore has sorted from a log ascend, and none crosses one of the ascending `boundaries`.
-pub fn check_sorted_changes<'a>(spans: impl Iterator<Item = &'a Span>, boundaries: &[Bytes]) {
-    let mut previous_end: &[u8] = b"";
-    for Span { start, end, .. } in spans {
-        assert!(*previous_end <= **start && start < end, "the sorted changes must ascend");
-        let next = boundaries.get(boundaries.partition_point(|boundary| boundary <= start));
-        assert!(next.is_none_or(|boundary| end <= boundary), "a file crosses a boundary");
-        previous_end = end;
-    }
 }
 
 /// Panics unless a restore ingests its layers in ascending order. Otherwise an older version could override a newer one.

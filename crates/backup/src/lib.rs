@@ -38,6 +38,7 @@ pub mod remote;
 pub mod retry;
 pub mod rewrite;
 pub mod selection;
+pub mod sort;
 pub mod span;
 pub mod store;
 pub mod stored;

@@ -7,18 +7,22 @@ mod export;
 mod pace;
 mod paths;
 mod restore;
+mod runs;
 mod service;
 mod source;
 mod speed_limit;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{ByteSize, ClusterId, RegionId, runtime};
+use base::{ByteSize, ClusterId, RegionId, StoreId, runtime};
 use engine::Cf;
 use engine::kv::{self, Kv, RegionSnapshot, view};
+use futures::future::BoxFuture;
 use proto::backup::StorageBackend;
+use proto::errorpb;
 use proto::ferrite_backup::{Family, RegionSpan, Span};
 use proto::metapb::Region;
 use storage::ApiVersion;
@@ -38,6 +42,9 @@ const REQUESTS_MAX: usize = 4096;
 /// For taking a snapshot or deleting a range.
 const REGION_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Asks PD for the address of a store.
+pub type StoreAddress = Box<dyn Fn(StoreId) -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
+
 /// What the service runs on.
 pub struct Parts {
     pub config: BackupConfig,
@@ -55,6 +62,10 @@ pub struct Parts {
     pub entry_max: ByteSize,
     /// The limit on the downloaded files that are kept for reuse.
     pub download_cache: ByteSize,
+    /// For temporary files, on the disk that `free_space` measures.
+    pub scratch_dir: PathBuf,
+    pub dialer: tls::Dialer,
+    pub store_address: StoreAddress,
 }
 
 /// Serves `ferrite ctl` and BR. Cheap to clone.
@@ -69,6 +80,7 @@ pub struct BackupService {
     speed_limit: Arc<speed_limit::SpeedLimit>,
     downloads: Arc<downloads::Downloads>,
     clients: Arc<Clients>,
+    runs: Arc<runs::Runs>,
 }
 
 /// The right to use one thread and to hold one file in memory.
@@ -87,6 +99,7 @@ impl BackupService {
             speed_limit: Arc::default(),
             downloads: Arc::new(downloads::Downloads::new(parts.download_cache)),
             clients: Arc::default(),
+            runs: Arc::default(),
             parts: Arc::new(parts),
         }
     }
@@ -162,7 +175,14 @@ impl Slot {
 impl From<Error> for WireError {
     fn from(error: Error) -> WireError {
         tracing::warn!(%error, "backup or restore request failed");
-        WireError::Text(error.to_string())
+        let message = error.to_string();
+        match error {
+            Error::Run(_) => WireError::Region(Box::new(errorpb::Error {
+                message,
+                ..errorpb::Error::default()
+            })),
+            _ => WireError::Text(message),
+        }
     }
 }
 

@@ -20,7 +20,7 @@ const LAYERS: [&[&str]; 11] = [
     &["ownership", "tikv"],
     &["stored"],
     &["log"],
-    &["catalog", "invariants"],
+    &["catalog", "invariants", "sort"],
     &["hold"],
     &["prune", "remote", "store"],
 ];

@@ -16,7 +16,7 @@ mod ingest;
 mod placement;
 mod plan;
 mod replay;
-mod sorter;
+mod sort;
 mod source;
 mod verify;
 mod work;

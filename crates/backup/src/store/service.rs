@@ -3,7 +3,8 @@
 use proto::ferrite_backup::backup_store_server::{BackupStore, BackupStoreServer};
 use proto::ferrite_backup::{
     CheckFileRequest, Checksum, ChecksumFilesRequest, ChecksumRegionRequest, Done, ExportRequest, ExportResponse, Limits,
-    LimitsRequest, ProbeResponse, RegionSpan, StageRequest, StageResponse, StoredFile,
+    LimitsRequest, ProbeResponse, RegionSpan, RunIds, RunPage, RunSlice, SortRequest, SortResponse, StageRequest, StageResponse,
+    StoredFile,
 };
 use storage::error::WireError;
 use tonic::{Request, Response, Status};
@@ -101,6 +102,18 @@ impl BackupStore for BackupService {
 
     async fn stage(&self, request: Request<StageRequest>) -> Reply<StageResponse> {
         reply(self.stage_span(request.into_inner()).await)
+    }
+
+    async fn sort_changes(&self, request: Request<SortRequest>) -> Reply<SortResponse> {
+        reply(self.sort(request.into_inner()).await)
+    }
+
+    async fn read_run(&self, request: Request<RunSlice>) -> Reply<RunPage> {
+        reply(self.runs.read(request.into_inner()).await.map_err(WireError::from))
+    }
+
+    async fn keep_runs(&self, request: Request<RunIds>) -> Reply<RunIds> {
+        Ok(Response::new(self.runs.keep(request.into_inner())))
     }
 
     async fn get_limits(&self, _: Request<LimitsRequest>) -> Reply<Limits> {

@@ -35,6 +35,8 @@ enum Content {
     /// The body of the file.
     Ferrite(Bytes),
     Tikv(Tables),
+    /// Blocks of the sorted changes of a log.
+    Sorted(Vec<Bytes>),
 }
 
 /// The pairs of a file that a restore uses, and their keys in the target.
@@ -51,6 +53,13 @@ impl BackupService {
     /// Downloads and verifies a file. With `keep`, the next request for it needs no download.
     pub(super) async fn load(&self, slot: &Slot, stored: StoredFile, keep: bool) -> Result<Source, Error> {
         let mut file = stored.file.unwrap_or_default();
+        if let Some(slice) = file.run.take() {
+            return Ok(Source {
+                directory: self.open(slot, stored.storage, &file.name).await?,
+                name: file.name,
+                content: Content::Sorted(self.read_slice(slice).await?),
+            });
+        }
         let names = Vec::from_iter(stored_files(&file).into_iter().map(|(name, _)| name.to_owned()));
         let (mut opened, mut contents) = (None, Vec::new());
         for name in names.iter().take(Tables::FILES_MAX) {
@@ -86,6 +95,7 @@ impl Source {
         let body = match &self.content {
             Content::Ferrite(body) => body,
             Content::Tikv(tables) => return tables.for_each(family, visit),
+            Content::Sorted(blocks) => return crate::sort::for_each(blocks, visit),
         };
         let defective = |defect| self.directory.defective(&self.name, defect);
         let mut decoder = Decoder::new(body, family).map_err(defective)?;
@@ -98,7 +108,7 @@ impl Source {
     /// Checks that the pairs can be read, unless the checksum proves it. Blocks.
     pub fn check(&self) -> Result<(), Error> {
         match &self.content {
-            Content::Ferrite(_) => Ok(()),
+            Content::Ferrite(_) | Content::Sorted(_) => Ok(()),
             Content::Tikv(tables) => tables.check(),
         }
     }
@@ -108,6 +118,7 @@ impl Source {
         READ.inc_by(match &self.content {
             Content::Ferrite(body) => body.len() as u64,
             Content::Tikv(tables) => tables.stored_bytes(),
+            Content::Sorted(blocks) => blocks.iter().map(|block| block.len() as u64).sum(),
         });
         writer.finish().map_err(import_error)
     }

@@ -173,6 +173,9 @@ impl Node {
             disk_reserve: ByteSize(0),
             entry_max: raftstore::Config::default().entry_max,
             download_cache: MEMORY,
+            scratch_dir: std::env::temp_dir(),
+            dialer: tls::Dialer::plain(),
+            store_address: kv_server::adapters::backups::store_address(self.host.member().link.clone()),
         })
     }
 

@@ -21,6 +21,8 @@ use crate::layout::{Extent, maybe_isolate, split_and_scatter};
 
 /// A region usually has at least this many files, and ingests them one at a time.
 const FILES_PER_REGION: usize = 2;
+/// A piece of a log can span many regions, of which this many ingest it at once.
+const REGIONS_PER_CHUNK: usize = 4;
 
 impl Run<'_> {
     /// Clears, splits and scatters the target range.
@@ -65,6 +67,12 @@ impl Run<'_> {
     }
 
     async fn ingest_part(&self, part: &Part) -> Result<()> {
+        if part.chunk.is_some() {
+            let (spans, ingest) = (std::slice::from_ref(&part.span), async |route: &Route| {
+                self.ingest(part, route).await
+            });
+            return self.cluster.visit_regions(spans, REGIONS_PER_CHUNK, ingest).await;
+        }
         let step = async |route: Route| self.ingest(part, &route).await.map(|()| route.span.end);
         self.cluster.walk(part.span.clone(), step).await
     }
@@ -100,13 +108,15 @@ impl Run<'_> {
                 targets.push(peer);
             }
         }
+        // A store that the region needs has failed, perhaps because it cannot reach the holder of sorted changes.
+        let relays = part.chunk.is_some() && (!has_quorum(&targets) || cluster.is_suspect(route.leader.store_id).await);
         if !has_quorum(&targets) {
             targets = peers.iter().collect();
         }
         let request = StageRequest {
             target: Some(cluster.region_span(route)),
             storage: part.location.to_wire(),
-            file: Some(part.load()?),
+            file: Some(part.load(cluster, &route.span, self.work.rewrite.as_ref(), relays).await?),
             uuid: Bytes::from(random_id()),
             rewrite: self.work.rewrite.clone(),
             revival: self.work.revival,

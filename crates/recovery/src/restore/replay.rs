@@ -1,27 +1,25 @@
 //! [`Replay`]: turns a log into two more layers on top of its base, so that a restore to a time works like any other.
 //!
 //! 1. A replacement cuts its range out of the base and out of earlier replacements. Its own files form the first layer.
-//! 2. The latest change of each key forms the second. The command sorts these, and sends them to the stores within its requests,
-//!    so the backup's location may be read-only.
+//! 2. The latest change of each key forms the second. The stores [sort](super::sort) these.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use backup::blocking::unblock;
 use backup::catalog::Continuation;
-use backup::log::{self, Interval, Log, Track, changes, clock, gaps, intervals};
+use backup::log::{self, Interval, Log, clock, gaps, intervals};
+use backup::sort::Filter;
 use backup::stored::is_removed;
-use backup::{Coverage, Error, Location, Progress, Report, Result, policy, span};
+use backup::{Coverage, Error, Location, Report, Result, policy, span};
 use base::{Ts, WallTime};
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
 use proto::ferrite_backup::{LogSegment, Manifest, Replacement, Span};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::sorter::{MEMORY_BYTES, Sorter};
+use super::sort::Changes;
 use super::source::{Part, Source};
-
-const FILES_AT_ONCE: usize = 4;
+use crate::Cluster;
 
 pub struct Replay {
     log: Log,
@@ -29,6 +27,18 @@ pub struct Replay {
     windows: Vec<Interval>,
     /// For each track, the timestamp after which its changes apply, and the segments that have them.
     segments: Vec<(Ts, Vec<LogSegment>)>,
+    base_files: u64,
+}
+
+/// What a log changes in its base.
+#[derive(Default)]
+pub struct Layers {
+    /// Ascending by layer.
+    pub parts: Vec<Part>,
+    /// Differs if the changes are cut into other parts, to which a checkpoint does not apply.
+    pub id: u64,
+    /// For each selected family of the log.
+    replaced: BTreeMap<i32, Replaced>,
 }
 
 /// The latest replacement of each key, as disjoint ranges by their start.
@@ -69,6 +79,7 @@ pub async fn extend(
         ts,
         windows,
         segments,
+        base_files: source.summary.totals.files,
     });
     Ok(())
 }
@@ -150,88 +161,64 @@ impl Replay {
         }))
     }
 
-    /// Adds the log to the parts of the base. Changes outside `selected` are left out.
-    pub async fn apply(&self, base: Vec<Part>, selected: &[Span], report: Report<'_>) -> Result<Vec<Part>> {
-        let layer = base.last().map_or(0, |part| part.layer + 1);
-        let mut parts = Vec::<Part>::new();
+    /// Sorts the changes of the `selected` keys. The parts get the two layers from `layer` on.
+    pub async fn layers(&self, cluster: &Cluster, selected: &[Span], layer: usize, report: Report<'_>) -> Result<Layers> {
+        // A store that lacks access would otherwise report a missing change file.
+        let (_, header) = self.log.directory.read(log::HEADER).await?;
+        cluster.check_access(&self.log.directory.location, &header).await?;
+        let mut layers = Layers::default();
         for (track, (start, segments)) in self.log.tracks.iter().zip(&self.segments) {
-            let Some(selected) = span::select(&track.span, selected) else {
+            let Some(span) = span::select(&track.span, selected) else {
                 continue;
             };
             let mut replacements = Vec::from_iter(segments.iter().flat_map(|segment| &segment.replacements));
             replacements.retain(|replacement| start.0 < replacement.ts && replacement.ts <= self.ts.0);
             replacements.sort_by_key(|replacement| replacement.ts);
-            let (mut replaced, first) = (Replaced::default(), parts.len());
+            let (replaced, location) = (layers.replaced.entry(span.family).or_default(), &track.directory.location);
             for replacement in replacements.into_iter().rev() {
-                parts.extend(replaced.add_earlier(replacement, layer, &track.directory.location));
+                layers.parts.extend(replaced.add_earlier(replacement, layer, location));
             }
-            for part in base.iter().filter(|part| part.span.family == selected.family) {
-                parts.extend(replaced.subtract(&part.span).into_iter().map(|span| Part {
-                    starts_region: part.starts_region && span.start == part.span.start,
+            let changes = Changes {
+                directory: &track.directory,
+                files: segments.iter().flat_map(|segment| &segment.changes).cloned().collect(),
+                filter: Filter {
                     span,
-                    ..part.clone()
-                }));
+                    after_ts: start.0,
+                    until_ts: self.ts.0,
+                    replaced: replaced.ranges(),
+                },
+                base_files: self.base_files,
+            };
+            for (piece, chunk) in Box::pin(changes.sort(cluster, report)).await? {
+                let span = span::of(&piece);
+                layers.id = xxh3_64_with_seed(&span.encode_to_vec(), layers.id);
+                layers.parts.push(Part {
+                    layer: layer + 1,
+                    location: location.clone(),
+                    file: piece.file.unwrap_or_default(),
+                    span,
+                    starts_region: false,
+                    chunk: Some(chunk),
+                });
             }
-            // The target's regions will start at these keys, and a file is sent to every region that it overlaps.
-            let mut boundaries = Vec::from_iter(parts[first..].iter().map(|part| part.span.start.clone()));
-            boundaries.sort();
-            let sorter = self.sort(track, *start, segments, selected, replaced, report).await?;
-            let chunks = unblock(move || sorter.finish(&boundaries))
-                .await
-                .map_err(Error::TemporaryFile)?;
-            parts.extend(chunks.into_iter().map(|(span, chunk)| Part {
-                layer: layer + 1,
-                location: track.directory.location.clone(),
-                file: chunk.file.clone(),
-                span,
-                starts_region: false,
-                chunk: Some(chunk),
-            }));
         }
-        parts.sort_by_key(|part| part.layer);
-        Ok(parts)
+        layers.parts.sort_by_key(|part| part.layer);
+        Ok(layers)
     }
+}
 
-    async fn sort(
-        &self,
-        track: &Track,
-        start: Ts,
-        segments: &[LogSegment],
-        selected: Span,
-        replaced: Replaced,
-        report: Report<'_>,
-    ) -> Result<Sorter> {
-        let key = track.directory.location.key().cloned();
-        let mut sorter = Sorter::new(selected.family(), MEMORY_BYTES, key).map_err(Error::TemporaryFile)?;
-        let (files, end) = (segments.iter().flat_map(|segment| &segment.changes), self.ts);
-        let phase = if log::track_name(&selected) == "txn" {
-            "sort"
-        } else {
-            "sort raw"
-        };
-        let mut progress = Progress::start(phase, files.clone().map(|file| file.bytes).sum(), report);
-        let filter = Arc::new((selected, replaced));
-        let reads = stream::iter(files).map(async |file| {
-            let (body, filter) = (track.directory.read_expected(file).await?, filter.clone());
-            let decoded = unblock(move || {
-                let (selected, replaced) = &*filter;
-                changes::decode(&body, |version| {
-                    let (key, ts) = (version.key, version.commit_ts);
-                    start < ts && ts <= end && span::contains(selected, key) && ts > replaced.ts_of(key)
-                })
-            });
-            let changes = decoded
-                .await
-                .map_err(|defect| track.directory.defective(&file.name, defect))?;
-            Ok::<_, Error>((changes, file.bytes))
-        });
-        let mut reads = reads.buffered(FILES_AT_ONCE);
-        while let Some((changes, bytes)) = reads.try_next().await? {
-            let added = unblock(move || sorter.extend(changes).map(|()| sorter));
-            sorter = added.await.map_err(Error::TemporaryFile)?;
-            progress.advance(bytes, bytes, report);
-        }
-        Ok(sorter)
+impl Layers {
+    /// Returns what the replacements leave of a part of the base, and nothing if the log lacks its family.
+    pub fn cut(&self, part: Part) -> Vec<Part> {
+        let rest = self
+            .replaced
+            .get(&part.span.family)
+            .map(|replaced| replaced.subtract(&part.span));
+        Vec::from_iter(rest.into_iter().flatten().map(|span| Part {
+            starts_region: part.starts_region && span.start == part.span.start,
+            span,
+            ..part.clone()
+        }))
     }
 }
 
@@ -279,10 +266,12 @@ impl Replaced {
         parts
     }
 
-    /// When `key` was last replaced, or zero.
-    fn ts_of(&self, key: &[u8]) -> Ts {
-        let containing = self.preceding(key).filter(|(range, _)| span::contains(range, key));
-        containing.map_or(Ts(0), |(_, ts)| *ts)
+    fn ranges(&self) -> Vec<Replacement> {
+        Vec::from_iter(self.0.values().map(|(span, ts)| Replacement {
+            span: Some(span.clone()),
+            ts: ts.0,
+            pieces: Vec::new(),
+        }))
     }
 
     /// The last range that starts at or before `key`.
@@ -357,7 +346,10 @@ mod tests {
         assert_eq!(replaced.subtract(&span("e-j")), [span("h-j")]);
         assert_eq!(replaced.subtract(&span("j-k")), [span("j-k")]);
         assert_eq!(replaced.subtract(&span("y-z")), []);
-        let times = ["b", "c", "d", "f", "h", "z"].map(|key| replaced.ts_of(key.as_bytes()).0);
-        assert_eq!(times, [0, 7, 9, 7, 0, 8]);
+        let ranges = Vec::from_iter(replaced.ranges().into_iter().map(|range| (range.span.unwrap(), range.ts)));
+        assert_eq!(
+            ranges,
+            [("c-d", 7), ("d-f", 9), ("f-h", 7), ("x-", 8)].map(|(text, ts)| (span(text), ts))
+        );
     }
 }

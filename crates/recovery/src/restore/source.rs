@@ -6,11 +6,12 @@ use backup::stored::Backup;
 use backup::summary::Summary;
 use backup::tikv::TikvBackup;
 use backup::{Error, Location, ReadOptions, Result, Selection, catalog};
-use proto::ferrite_backup::{DataFile, Family, Span, StoredFile};
+use proto::ferrite_backup::{DataFile, Family, Rewrite, Span, StoredFile};
 use proto::ferrite_tenant::Policy;
 
 use super::replay::{self, Replay};
-use super::sorter::Chunk;
+use super::sort::Chunk;
+use crate::Cluster;
 use crate::metadata::Metadata;
 
 pub struct Source {
@@ -49,7 +50,7 @@ pub struct Part {
     pub span: Span,
     /// A region of the source cluster started here.
     pub starts_region: bool,
-    /// Set if the command has made the file, which is then not in the location.
+    /// Set if the part has sorted changes of a log. `file` then only states their totals.
     pub chunk: Option<Chunk>,
 }
 
@@ -170,19 +171,18 @@ impl Source {
 }
 
 impl Part {
-    /// Describes the file for a request to a store. Includes its content if the store cannot download it.
-    pub fn load(&self) -> Result<DataFile> {
-        let content = self.chunk.as_ref().map(Chunk::read).transpose();
-        Ok(DataFile {
-            content: content.map_err(Error::TemporaryFile)?.unwrap_or_default(),
-            ..self.file.clone()
-        })
+    /// Describes the file for one attempt of a request. See [`Chunk::load`].
+    pub async fn load(&self, cluster: &Cluster, within: &Span, rewrite: Option<&Rewrite>, relays: bool) -> Result<DataFile> {
+        match &self.chunk {
+            Some(chunk) => Box::pin(chunk.load(cluster, within, rewrite, relays)).await,
+            None => Ok(self.file.clone()),
+        }
     }
 
-    pub fn stored_file(&self) -> Result<StoredFile> {
+    pub async fn stored_file(&self, cluster: &Cluster, within: &Span, rewrite: Option<&Rewrite>) -> Result<StoredFile> {
         Ok(StoredFile {
             storage: self.location.to_wire(),
-            file: Some(self.load()?),
+            file: Some(self.load(cluster, within, rewrite, false).await?),
             span: Some(self.span.clone()),
         })
     }

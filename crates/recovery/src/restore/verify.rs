@@ -132,17 +132,22 @@ async fn sum_files(
     }
     let mut parts = Vec::from_iter(segment.parts.iter().map(|index| &work.parts[*index]));
     parts.sort_by_key(|part| std::cmp::Reverse(part.layer));
-    let request = ChecksumFilesRequest {
-        span: Some(segment.span.clone()),
-        files: parts.iter().map(|part| part.stored_file()).collect::<Result<_>>()?,
-        rewrite: work.rewrite.clone(),
-        revival: work.revival,
-        expiry_cutoff_seconds,
+    let attempt = async |store| {
+        let mut files = Vec::new();
+        for part in &parts {
+            files.push(part.stored_file(cluster, &segment.span, work.rewrite.as_ref()).await?);
+        }
+        let request = ChecksumFilesRequest {
+            span: Some(segment.span.clone()),
+            files,
+            rewrite: work.rewrite.clone(),
+            revival: work.revival,
+            expiry_cutoff_seconds,
+        };
+        let call = async |channel| BackupStoreClient::new(channel).checksum_files(request).await;
+        cluster.call_store(store, call).await
     };
-    let call = async |channel| BackupStoreClient::new(channel).checksum_files(request.clone()).await;
-    cluster
-        .call_any_store(turn, async |store| cluster.call_store(store, &call).await)
-        .await
+    cluster.call_any_store(turn, attempt).await
 }
 
 async fn sum_target(cluster: &Cluster, span: &Span, expiry_cutoff_seconds: u64) -> Result<Checksum> {

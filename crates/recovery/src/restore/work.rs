@@ -75,7 +75,11 @@ impl Work {
                 Some(gap) => return Err(gap),
                 None => {}
             }
-            source.parts = replay.apply(source.parts, &selected, report).await?;
+            let layer = source.parts.last().map_or(0, |part| part.layer + 1);
+            let layers = replay.layers(cluster, &selected, layer, report).await?;
+            source.id = format!("{}/{:x}", source.id, layers.id);
+            source.parts = source.parts.into_iter().flat_map(|part| layers.cut(part)).collect();
+            source.parts.extend(layers.parts);
         }
         let translate = |span: &Span| {
             let span = span::select(span, &selected)?;

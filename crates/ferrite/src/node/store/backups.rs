@@ -48,6 +48,9 @@ impl Backups {
             disk_reserve: config.server.disk_reserve,
             entry_max: config.raft.entry_max,
             download_cache: config.memory_budgets().downloads,
+            scratch_dir: config.server.data_dir.join("store"),
+            dialer: base.security.dialer.clone(),
+            store_address: kv_server::adapters::backups::store_address(base.pd.link.clone()),
         });
         Backups {
             imports: ImportService::new(importer, service.clone(), identity),
