@@ -11,6 +11,7 @@
 //! Restores, listings, verifications, prunes and the schedules' reports to PD all start from a catalog. It holds only the header
 //! of each backup. `reach` and `points` decide what can be restored, and read nothing. See RFC 36.
 
+mod cache;
 mod find;
 mod points;
 mod reach;
@@ -25,6 +26,7 @@ use std::collections::BTreeMap;
 use base::Ts;
 use futures::{StreamExt, stream};
 
+pub use self::cache::Cache;
 pub use self::find::{Continuation, Point, find};
 pub use self::reach::Reach;
 pub use self::verify::{Verified, verify, verify_all};
@@ -36,7 +38,7 @@ use crate::ownership::{self, Ownership};
 use crate::stored::Backup;
 pub use crate::stored::Entry;
 pub use crate::summary::{Summary, Totals};
-use crate::{Error, Location, ReadOptions, Result};
+use crate::{Error, Location, ReadOptions, Report, Result, sections};
 
 /// The top directory of an ext4 volume has this one, which only root can read.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -54,7 +56,7 @@ pub struct Catalog {
 impl Catalog {
     /// Reads one directory. It opens no data file.
     pub async fn read(location: &Location, options: &ReadOptions) -> Result<Catalog> {
-        Catalog::of(Directory::open(location.clone())?, options).await
+        Catalog::of(Directory::open(location.clone())?, options, None).await
     }
 
     /// Returns the catalog of `location`, followed by those of the schedules and other directories of backups directly below it.
@@ -71,7 +73,7 @@ impl Catalog {
             if is_log || backup.is_some_and(|entry| !entry.may_have_directories) {
                 continue;
             }
-            let mut catalog = match Catalog::of(directory.clone(), options).await {
+            let mut catalog = match Catalog::of(directory.clone(), options, None).await {
                 Ok(catalog) if catalog.has_more_than_itself() => catalog,
                 Ok(_) => continue,
                 Err(error) => Catalog {
@@ -95,10 +97,10 @@ impl Catalog {
         Ok(below)
     }
 
-    pub(crate) async fn of(directory: Directory, options: &ReadOptions) -> Result<Catalog> {
+    pub(crate) async fn of(directory: Directory, options: &ReadOptions, cache: Option<&Cache>) -> Result<Catalog> {
         // The log comes first. Whatever is written to it later only extends the windows.
         let mut log = Log::open(&directory).await?;
-        let (mut backups, ownership) = read_backups(&directory, options).await?;
+        let (mut backups, ownership) = read_backups(&directory, options, cache).await?;
         if injected_bugs::on(Bug::StrayBackupHidesDirectory)
             && let Some(at) = backups.iter().position(|entry| entry.location == directory.location)
         {
@@ -110,6 +112,14 @@ impl Catalog {
             log,
             ownership,
         })
+    }
+
+    /// Also finds the backups with sections that lack a data file. It lists all their files, a few sections at a time.
+    pub(crate) async fn check_files_exist(&mut self, report: Report<'_>) {
+        for entry in &mut self.backups {
+            entry.check_sections(report).await;
+        }
+        check_chains(&mut self.backups, Backup::open_whole_chain).await;
     }
 
     pub fn location(&self) -> &Location {
@@ -132,7 +142,7 @@ impl Catalog {
 
 /// Returns [`Catalog::backups`], for a caller that has the log already or does not need it.
 pub async fn list(location: &Location, options: &ReadOptions) -> Result<Vec<Entry>> {
-    Ok(read_backups(&Directory::open(location.clone())?, options).await?.0)
+    Ok(read_backups(&Directory::open(location.clone())?, options, None).await?.0)
 }
 
 /// Returns true if there is a backup or a log below `location`, which may be a backup itself.
@@ -156,8 +166,8 @@ pub(crate) async fn candidates(parent: &Directory) -> Result<Vec<Directory>> {
     Ok(directories)
 }
 
-async fn read_backups(parent: &Directory, options: &ReadOptions) -> Result<(Vec<Entry>, Ownership)> {
-    let mut backups = describe(candidates(parent).await?, options).await;
+async fn read_backups(parent: &Directory, options: &ReadOptions, cache: Option<&Cache>) -> Result<(Vec<Entry>, Ownership)> {
+    let mut backups = describe(candidates(parent).await?, options, cache).await;
     // A claim precedes its backups, so it is read after them.
     let ownership = Ownership::read(parent).await?;
     for entry in &mut backups {
@@ -170,18 +180,27 @@ async fn children(parent: &Directory) -> Result<Vec<Directory>> {
     let names = parent.list().await?.directories;
     let names = names
         .iter()
-        .filter(|name| ![LOST_AND_FOUND, ownership::DIRECTORY].contains(&name.as_str()));
+        .filter(|name| ![LOST_AND_FOUND, ownership::DIRECTORY, sections::DIRECTORY].contains(&name.as_str()));
     names.map(|name| parent.join(name)).collect()
 }
 
 /// Describes the backups in `directories`, oldest first.
-pub(crate) async fn describe(directories: Vec<Directory>, options: &ReadOptions) -> Vec<Entry> {
-    let read = stream::iter(directories)
-        .map(|directory| Entry::read(directory, options))
-        .buffered(FILES_AT_ONCE);
-    let mut entries: Vec<Entry> = read.flat_map(stream::iter).collect().await;
+pub(crate) async fn describe(directories: Vec<Directory>, options: &ReadOptions, cache: Option<&Cache>) -> Vec<Entry> {
+    if let Some(cache) = cache {
+        cache.keep_only(&directories);
+    }
+    let read = stream::iter(directories).map(async |directory| match cache {
+        Some(cache) => cache.entry(directory, options).await,
+        None => Entry::read(directory, options).await,
+    });
+    let mut entries: Vec<Entry> = read.buffered(FILES_AT_ONCE).flat_map(stream::iter).collect().await;
     entries.sort_by_key(|entry| entry.summary.as_ref().map_or(Ts::MAX, |summary| summary.snapshot_ts));
-    // Bases come before their increments, so a chain is read again only if it is broken or leaves the directory.
+    check_chains(&mut entries, Backup::check_chain_cheaply).await;
+    entries
+}
+
+/// Marks the increments whose bases are broken. `entries` ascend by time, so `check` runs only if a chain is broken or leaves them.
+async fn check_chains<T>(entries: &mut [Entry], check: impl AsyncFn(Directory) -> Result<T>) {
     let mut restorable = BTreeMap::new();
     for entry in entries
         .iter_mut()
@@ -191,13 +210,12 @@ pub(crate) async fn describe(directories: Vec<Directory>, options: &ReadOptions)
         if let Some(link) = &header.base
             && restorable.get(&entry.location.join(&link.path).to_string()) != Some(&link.id)
         {
-            entry.broken = Backup::open_whole_chain(entry.directory.clone()).await.err();
+            entry.broken = check(entry.directory.clone()).await.err();
         }
         if entry.broken.is_none() {
             restorable.insert(entry.location.to_string(), header.id.clone());
         }
     }
-    entries
 }
 
 /// The name of the file with which a prune announces that it deletes the backup with this ID.

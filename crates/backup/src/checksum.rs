@@ -38,6 +38,11 @@ pub fn is_equal(sum: &Checksum, other: &Checksum) -> bool {
     (sum.pairs, sum.hash) == (other.pairs, other.hash)
 }
 
+/// Reduces a sum to what [`is_equal`] compares, in 8 bytes.
+pub fn fingerprint(sum: &Checksum) -> u64 {
+    sum.hash ^ xxh3_64(&sum.pairs.to_le_bytes())
+}
+
 /// The number of pairs that a client can read.
 pub fn live_pairs(sum: &Checksum) -> u64 {
     sum.pairs.saturating_sub(sum.expired_pairs)

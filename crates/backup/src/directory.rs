@@ -21,7 +21,7 @@ use crate::error::Defect;
 use crate::location::{Client, Clients, Rejection, describe};
 use crate::{Error, Location, Result, envelope, local};
 
-/// Files are read into memory. The manifest of a million regions is smaller than this.
+/// Files are read into memory, so a larger one is neither read nor written.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 /// Every service with a request that deletes many objects accepts this many.
 const DELETES_PER_BATCH: usize = 256;
@@ -32,6 +32,10 @@ pub struct Directory {
     client: Arc<Client>,
     prefix: Path,
 }
+
+/// Differs after a file was replaced. In a local directory, it also differs after any other file was created or deleted.
+#[derive(PartialEq)]
+pub(crate) struct Stamp(object_store::ObjectMeta, Option<(i64, i64)>);
 
 impl Directory {
     pub fn open(location: Location) -> Result<Directory> {
@@ -114,6 +118,30 @@ impl Directory {
         }
     }
 
+    /// Downloads nothing. Returns `None` if the file is missing or cannot be accessed.
+    pub(crate) async fn stamp(&self, name: &str) -> Option<Stamp> {
+        let changed = match self.local_path() {
+            Some(path) => unblock(move || listing::change_time(&path)).await.ok()?,
+            None => None,
+        };
+        let path = self.path(name).ok()?;
+        let head = || async { self.client.store().head(&path).await };
+        Some(Stamp(self.client.call(head).await.ok()?, changed))
+    }
+
+    /// Returns true if the directory's own name is a symbolic link.
+    pub(crate) async fn is_link(&self) -> bool {
+        let Some(path) = self.local_path() else { return false };
+        unblock(move || path.is_symlink()).await
+    }
+
+    /// A prefix in a bucket disappears by itself.
+    pub async fn remove_if_empty(&self) {
+        if let Some(path) = self.local_path() {
+            let _not_empty = unblock(move || std::fs::remove_dir(path)).await;
+        }
+    }
+
     /// Returns the content of a file of any format, without verifying more than its encryption.
     pub async fn download(&self, name: &str) -> Result<Bytes> {
         let path = self.path(name)?;
@@ -189,6 +217,12 @@ impl Directory {
     }
 
     async fn put(&self, name: &str, content: Bytes, options: PutOptions) -> Result<()> {
+        if content.len() as u64 + envelope::ENCRYPTION_BYTES > FILE_BYTES_MAX {
+            return Err(Error::TooLarge {
+                path: self.show(name),
+                bytes: content.len(),
+            });
+        }
         let (path, owned_name) = (self.path(name)?, name.to_owned());
         let content = match self.location.key().cloned() {
             Some(key) => unblock(move || envelope::encrypt(&key, &owned_name, &content)).await.into(),

@@ -5,11 +5,15 @@
 use crc_fast::CrcAlgorithm::Crc64Xz;
 
 use crypto::{MasterKey, Purpose};
+use prost::Message;
+use proto::ferrite_backup::Manifest;
 
 use crate::error::Defect;
 
 const MAGIC: &[u8; 8] = b"FRBACKUP";
 const VERSION: u32 = 1;
+/// A manifest with sections. Releases before 0.6.0 must not take it for a corrupt one, or they would prune its base.
+const VERSION_WITH_SECTIONS: u32 = 2;
 /// The version of the outer envelope. The bit is apart from the versions of the inner file, which can then advance.
 const ENCRYPTED: u32 = 1 << 8;
 /// What [`encrypt`] adds to a file.
@@ -18,6 +22,19 @@ pub const ENCRYPTION_BYTES: u64 = (MAGIC.len() + 4 + MasterKey::OVERHEAD_BYTES +
 /// Starts a file. The caller appends the body and calls [`seal`].
 pub fn begin() -> Vec<u8> {
     [&MAGIC[..], &VERSION.to_le_bytes()].concat()
+}
+
+/// Returns the whole file of a finished or an unfinished manifest.
+pub fn of_manifest(manifest: &Manifest) -> Vec<u8> {
+    let version = if manifest.sections.is_empty() {
+        VERSION
+    } else {
+        VERSION_WITH_SECTIONS
+    };
+    let mut file = [&MAGIC[..], &version.to_le_bytes()].concat();
+    manifest.encode(&mut file).expect("a vector grows");
+    seal(&mut file);
+    file
 }
 
 /// Appends the checksum and returns it.
@@ -34,7 +51,7 @@ pub fn has_header(file: &[u8]) -> bool {
 /// Verifies a file, and returns its body and checksum.
 pub fn open(file: &[u8]) -> Result<(&[u8], u64), Defect> {
     match verify(file)? {
-        (VERSION, body, checksum) => Ok((body, checksum)),
+        (VERSION | VERSION_WITH_SECTIONS, body, checksum) => Ok((body, checksum)),
         (other, ..) => Err(Defect::Version(other)),
     }
 }
@@ -117,8 +134,8 @@ mod tests {
 
     #[test]
     fn a_newer_version_is_named() {
-        let mut newer = b"FRBACKUP\x02\0\0\0".to_vec();
+        let mut newer = b"FRBACKUP\x03\0\0\0".to_vec();
         seal(&mut newer);
-        assert_eq!(open(&newer), Err(Defect::Version(2)));
+        assert_eq!(open(&newer), Err(Defect::Version(3)));
     }
 }

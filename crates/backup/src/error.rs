@@ -43,6 +43,11 @@ pub enum Error {
          and on the machine that runs the command; otherwise use object storage"
     )]
     NotShared { path: String },
+    #[error(
+        "{path} would have {bytes} bytes, which is too large to read back; select fewer keys, or use Ferrite's format after \
+         `ferrite ctl upgrade finish`"
+    )]
+    TooLarge { path: String, bytes: usize },
     #[error("{path} is missing")]
     Missing { path: String },
     #[error("{path} {defect}")]

@@ -37,6 +37,7 @@ pub mod prune;
 pub mod remote;
 pub mod retry;
 pub mod rewrite;
+pub mod sections;
 pub mod selection;
 pub mod sort;
 pub mod span;

@@ -24,7 +24,7 @@ use crate::directory::Directory;
 use crate::log::Log;
 use crate::retry::{Limit, Retry};
 use crate::stored::Entry;
-use crate::{Error, Location, ReadOptions, Result};
+use crate::{Error, Location, ReadOptions, Report, Result};
 
 /// An incomplete backup may still be running, so it is kept for at least this long after its last write.
 const INCOMPLETE_AGE_MIN: Duration = Duration::from_secs(24 * 3600);
@@ -98,7 +98,7 @@ pub struct LogDecision {
 
 /// Decides about the backups at and directly below `location`, and about their log.
 pub async fn plan(location: &Location, keep: Duration, now: WallTime) -> Result<Plan> {
-    Plan::new(Directory::open(location.clone())?, keep, now).await
+    Plan::new(Directory::open(location.clone())?, keep, now, &|_| {}).await
 }
 
 /// Plans and deletes, and starts again if the directory changes meanwhile. `check` can reject each plan before it is applied.
@@ -106,12 +106,13 @@ pub async fn run<E: From<Error>>(
     location: &Location,
     keep: Duration,
     now: WallTime,
+    report: Report<'_>,
     check: impl AsyncFn(&Plan) -> Result<(), E>,
 ) -> Result<Plan, E> {
     let attempt = async || {
-        let plan = plan(location, keep, now).await?;
+        let plan = Plan::new(Directory::open(location.clone())?, keep, now, report).await?;
         match check(&plan).await {
-            Ok(()) => apply(&plan).await.map(|()| Ok(plan)),
+            Ok(()) => apply(&plan, report).await.map(|()| Ok(plan)),
             Err(rejection) => Ok(Err(rejection)),
         }
     };
@@ -127,10 +128,12 @@ impl Plan {
             .map(|decision| &decision.entry.location)
     }
 
-    async fn new(directory: Directory, keep: Duration, now: WallTime) -> Result<Plan> {
+    async fn new(directory: Directory, keep: Duration, now: WallTime, report: Report<'_>) -> Result<Plan> {
+        let mut catalog = Catalog::of(directory, &ReadOptions::default(), None).await?;
+        catalog.check_files_exist(report).await;
         let Catalog {
             directory, backups, log, ..
-        } = Catalog::of(directory, &ReadOptions::default()).await?;
+        } = catalog;
         // Without its jumps, a timestamp seems younger than it is, which only keeps more.
         let clock = log.as_ref().map(|log| log.clock.clone()).unwrap_or_default();
         let mut decisions = judge::backups(&directory, backups, keep, now).await?;

@@ -1,17 +1,22 @@
 //! One stored backup: its manifest, its chain of bases, and the checks of its files.
 
+use std::collections::BTreeSet;
+
 use base::{Ts, WallTime};
-use proto::ferrite_backup::{DataFile, Family, Manifest, Span};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use prost::Message;
+use proto::ferrite_backup::{DataFile, Manifest, Span};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
 use crate::blocking::unblock;
 use crate::data_file::Decoder;
-use crate::directory::{Directory, Listing};
+use crate::directory::Directory;
 use crate::error::Defect;
+use crate::sections::{self, Section};
 use crate::summary::{BR_INDEX, MANIFEST, STARTED, Summary, Totals};
 use crate::tikv::TikvBackup;
-use crate::{Coverage, Error, Location, ReadOptions, Result, span};
+use crate::{Coverage, Error, Location, ReadOptions, Report, Result, span};
 
 /// A backup that a [`Catalog`](crate::catalog::Catalog) has found.
 pub struct Entry {
@@ -22,10 +27,12 @@ pub struct Entry {
     /// A copy of the directory's owner has taken it. Only a restore that names the backup uses it.
     pub is_foreign: bool,
     pub directory: Directory,
-    /// The manifest without its pieces. An incomplete backup has one too, and a finished one in TiKV's format has none.
+    /// The manifest without its pieces and sections. An incomplete backup has one too, and a finished one in TiKV's format has none.
     pub header: Option<Manifest>,
     /// Other backups may be below this one. Release 0.5.0 could write a backup into the directory of a schedule.
     pub(crate) may_have_directories: bool,
+    /// `broken` then shows a missing data file only after [`Entry::check_sections`].
+    has_sections: bool,
 }
 
 pub struct Backup {
@@ -99,6 +106,29 @@ impl Entry {
         }
     }
 
+    /// Lists the data files of each section, and sets `broken` if one is missing.
+    pub(crate) async fn check_sections(&mut self, report: Report<'_>) {
+        if self.has_sections && self.broken.is_none() {
+            self.broken = match Backup::read(self.directory.clone()).await {
+                Ok(backup) => backup.check_files_exist(report).await.err(),
+                Err(error) => Some(error),
+            };
+        }
+    }
+
+    /// Copies an entry without errors. `directory` has the connections for the copy.
+    pub(crate) fn clone_if_whole(&self, directory: Directory) -> Option<Entry> {
+        let summary = self.summary.as_ref().ok().filter(|_| self.broken.is_none())?;
+        Some(Entry {
+            location: self.location.clone(),
+            summary: Ok(summary.clone()),
+            broken: None,
+            directory,
+            header: self.header.clone(),
+            ..*self
+        })
+    }
+
     pub(crate) fn unreadable(directory: Directory, error: Error) -> Entry {
         Entry {
             location: directory.location.clone(),
@@ -108,6 +138,7 @@ impl Entry {
             header: None,
             is_foreign: false,
             may_have_directories: true,
+            has_sections: false,
         }
     }
 
@@ -122,7 +153,7 @@ impl Entry {
                 Err(error) => read = Err(error),
             }
         }
-        let mut may_have_directories = true;
+        let (mut may_have_directories, mut has_sections) = (true, false);
         let (summary, broken, header) = match read {
             Err(Error::Missing { .. }) => return None,
             Err(Error::WrittenByBr { .. }) => match TikvBackup::read(directory.clone(), options).await {
@@ -131,17 +162,10 @@ impl Entry {
             },
             Err(error) => (Err(error), None, started),
             Ok(backup) => {
-                let checked = backup.check_files_exist().await;
+                let checked = backup.check_cheaply().await;
                 may_have_directories = !checked.as_ref().is_ok_and(Vec::is_empty);
-                let (summary, broken, pieces) = (backup.summary(), checked.err(), Vec::new());
-                (
-                    Ok(summary),
-                    broken,
-                    Some(Manifest {
-                        pieces,
-                        ..backup.manifest
-                    }),
-                )
+                has_sections = !backup.manifest.sections.is_empty();
+                (Ok(backup.summary()), checked.err(), Some(backup.manifest))
             }
         };
         Some(Entry {
@@ -149,7 +173,14 @@ impl Entry {
             summary,
             broken,
             directory,
-            header,
+            header: header.map(|header| {
+                detach(&Manifest {
+                    pieces: Vec::new(),
+                    sections: Vec::new(),
+                    ..header
+                })
+            }),
+            has_sections,
             is_foreign: false,
             may_have_directories,
         })
@@ -171,12 +202,7 @@ impl Backup {
             Err(Error::Missing { .. }) => directory.read_message::<Manifest>(MANIFEST).await?,
             read => read?,
         };
-        let pieces = manifest.pieces.len();
-        let gaps = span::arrange(&manifest.spans, &mut manifest.pieces);
-        let knows_families = manifest.spans.iter().all(|span| Family::try_from(span.family).is_ok());
-        if pieces == 0 || pieces != manifest.pieces.len() || !gaps.is_empty() || !knows_families {
-            return Err(directory.defective(MANIFEST, Defect::Corrupt("its files do not cover its key ranges")));
-        }
+        sections::check_manifest(&directory, &mut manifest)?;
         Ok(Backup {
             directory,
             manifest,
@@ -193,9 +219,16 @@ impl Backup {
     pub async fn open_whole_chain(directory: Directory) -> Result<Vec<Backup>> {
         let chain = Backup::read_chain(directory).await?;
         for backup in &chain {
-            backup.check_files_exist().await?;
+            backup.check_files_exist(&|_| {}).await?;
         }
         Ok(chain)
+    }
+
+    pub(crate) async fn check_chain_cheaply(directory: Directory) -> Result<()> {
+        for backup in Backup::read_chain(directory).await? {
+            backup.check_cheaply().await?;
+        }
+        Ok(())
     }
 
     async fn read_chain(directory: Directory) -> Result<Vec<Backup>> {
@@ -223,11 +256,40 @@ impl Backup {
         Ok(chain)
     }
 
-    pub fn files(&self) -> impl Iterator<Item = (Span, &DataFile)> {
-        self.manifest
-            .pieces
+    /// Reads the sections, and returns each data file with its directory and its keys.
+    pub fn files(&self) -> impl Stream<Item = Result<(Directory, Span, DataFile)>> + Unpin {
+        let files_of = |section: Section| {
+            let files = Vec::from_iter(section.files().map(|(span, file)| (span, file.clone())));
+            let directory = section.directory;
+            stream::iter(files).map(move |(span, file)| Ok((directory.clone(), span, file)))
+        };
+        sections::read_all(&self.directory, &self.manifest)
+            .map_ok(files_of)
+            .try_flatten()
+    }
+
+    /// The families that have a data file.
+    pub fn families(&self) -> BTreeSet<i32> {
+        let Manifest { pieces, sections, .. } = &self.manifest;
+        let own = pieces
             .iter()
-            .filter_map(|piece| Some((span::of(piece), piece.file.as_ref()?)))
+            .filter(|piece| piece.file.is_some())
+            .map(|piece| span::of(piece).family);
+        own.chain(sections.iter().flat_map(|section| section.families.iter().copied()))
+            .collect()
+    }
+
+    pub fn totals(&self) -> Totals {
+        let Manifest { pieces, sections, .. } = &self.manifest;
+        let of_sections = sections.iter().map(|section| Totals {
+            files: section.files,
+            pairs: section.pairs,
+            bytes: section.bytes,
+            stored_bytes: section.stored_bytes,
+        });
+        of_sections
+            .chain([Totals::of(pieces.iter().filter_map(|piece| piece.file.as_ref()))])
+            .sum()
     }
 
     pub fn summary(&self) -> Summary {
@@ -240,7 +302,7 @@ impl Backup {
             snapshot_time: snapshot_time(&self.manifest),
             api_version: self.manifest.api_version.clone(),
             base: self.manifest.base.as_ref().map(|base| location.join(&base.path).to_string()),
-            totals: Totals::of(self.files().map(|(_, file)| file)),
+            totals: self.totals(),
             cluster_id: self.manifest.cluster_id,
             coverage: Coverage::of(api(&self.manifest), &self.manifest.spans),
             keyspaces: whole_keyspaces(&self.manifest)
@@ -250,27 +312,34 @@ impl Backup {
         }
     }
 
-    /// Returns the names of the subdirectories, which the same listing shows.
-    async fn check_files_exist(&self) -> Result<Vec<String>> {
-        let Listing {
-            files: sizes,
-            directories,
-            ..
-        } = self.directory.list().await?;
-        let is_bad = |file: &&DataFile| sizes.get(&file.name) != Some(&file.size);
-        let Some(name) = self.files().map(|(_, file)| file).find(is_bad).map(|file| &file.name) else {
-            return Ok(directories);
-        };
-        if sizes.contains_key(name) {
-            return Err(self.directory.defective(name, Defect::Corrupt("it has the wrong size")));
-        }
-        let path = self.directory.show(name);
-        if self.directory.exists(name).await? {
-            let reason = "it exists, but the listing of its directory omits it".to_owned();
-            return Err(Error::Storage { path, reason });
-        }
-        Err(Error::Missing { path })
+    /// Checks that every data file exists and has its size.
+    pub async fn check_files_exist(&self, report: Report<'_>) -> Result<()> {
+        sections::check_files_exist(&self.directory, &self.manifest, report).await
     }
+
+    /// Checks the files that the manifest lists itself, or else that no deletion has begun. Returns the subdirectories that may
+    /// have other backups.
+    async fn check_cheaply(&self) -> Result<Vec<String>> {
+        let Some(index) = sections::index_of(&self.manifest, 0) else {
+            return Section::read(&self.directory, &self.manifest, 0)
+                .await?
+                .check_files_exist()
+                .await;
+        };
+        let first = Section::empty(&self.directory, &self.manifest, 0)?.directory;
+        // Only a download states the cause of a failure.
+        if first.stamp(&index.name).await.is_none() {
+            first.download(&index.name).await?;
+        }
+        let mut directories = self.directory.list().await?.directories;
+        directories.retain(|name| name != sections::DIRECTORY);
+        Ok(directories)
+    }
+}
+
+/// Copies a message. Its keys otherwise keep the whole buffer in memory from which it was decoded.
+pub fn detach<M: Message + Default>(message: &M) -> M {
+    M::decode(message.encode_to_vec().as_slice()).expect("a message decodes its own encoding")
 }
 
 /// Reads every pair of a data file.

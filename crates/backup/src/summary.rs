@@ -48,11 +48,24 @@ pub struct Totals {
 
 impl Totals {
     pub fn of<'a>(files: impl Iterator<Item = &'a DataFile>) -> Totals {
-        files.fold(Totals::default(), |sum, file| Totals {
-            files: sum.files + 1,
-            pairs: sum.pairs + file.pairs,
-            bytes: sum.bytes + file.bytes,
-            stored_bytes: sum.stored_bytes + file.size,
+        files
+            .map(|file| Totals {
+                files: 1,
+                pairs: file.pairs,
+                bytes: file.bytes,
+                stored_bytes: file.size,
+            })
+            .sum()
+    }
+}
+
+impl std::iter::Sum for Totals {
+    fn sum<I: Iterator<Item = Totals>>(all: I) -> Totals {
+        all.fold(Totals::default(), |sum, more| Totals {
+            files: sum.files + more.files,
+            pairs: sum.pairs + more.pairs,
+            bytes: sum.bytes + more.bytes,
+            stored_bytes: sum.stored_bytes + more.stored_bytes,
         })
     }
 }

@@ -17,7 +17,7 @@ const LAYERS: [&[&str]; 11] = [
     &["error", "summary"],
     &["envelope", "location", "retry", "selection"],
     &["data_file", "directory"],
-    &["ownership", "tikv"],
+    &["ownership", "sections", "tikv"],
     &["stored"],
     &["log"],
     &["catalog", "invariants", "sort"],

@@ -1,6 +1,7 @@
 //! Takes a backup. If a break in history makes its snapshot unreadable, it starts over at a new one.
 
 mod digests;
+mod exporter;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,18 +11,17 @@ use backup::catalog::pruning_marker;
 use backup::data_file::stored_files;
 use backup::directory::{Directory, Listing};
 use backup::ownership::{self, Ownership, mark_of};
-use backup::remote::Route;
 use backup::stored::{Backup, is_removed};
 use backup::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
 use backup::tikv::{self, TikvBackup};
-use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, invariants, random_id, span};
-use base::{ClusterLevel, Ts, runtime};
-use futures::{StreamExt, TryStreamExt, stream};
+use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, envelope, random_id, sections, span};
+use base::{ClusterLevel, Ts};
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Family, Format, Manifest, Piece, Span};
+use proto::ferrite_backup::{Base, Format, Manifest};
 use storage::ApiVersion;
-use tokio::sync::Notify;
 
+use self::exporter::Contents;
 use self::snapshot::Survey;
 use crate::gc_hold::{GcHold, Scope};
 use crate::kind::{self, Kind};
@@ -29,12 +29,10 @@ use crate::lease::Lease;
 use crate::metadata::Metadata;
 use crate::owner::{Owner, marks};
 use crate::tenants::{self, Tenants};
-use crate::{Cluster, Outcome, Selection, export, history, pools};
+use crate::{Cluster, Outcome, Selection, history, pools};
 
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long GC waits for the repetition of an interrupted backup.
 const GC_HOLD_TTL: Duration = Duration::from_secs(3600);
-const CHECKPOINT_SUFFIX: &str = ".checkpoint";
 const OF_COPY: &str = "it was taken by another copy of this cluster, or before a rollback of its disks";
 const REQUESTS_AT_ONCE: usize = 16;
 /// One command gives up after this many broken snapshots.
@@ -70,7 +68,9 @@ struct Job<'a> {
     base: Option<Backup>,
     /// Without pieces.
     header: Manifest,
-    pieces: Mutex<Vec<Piece>>,
+    /// The data files that this run has written, and those that it has adopted from an interrupted one.
+    written_files: Mutex<u64>,
+    resumed_files: Mutex<u64>,
     /// The IDs of the snapshots that were given up. A store may still write a file for one.
     abandoned: Vec<String>,
     /// The manifest can mark a keyspace as incomplete, so that a job on one keyspace does not fail the backup of all others.
@@ -93,11 +93,10 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
         return Err(Error::NotForOneBackup { location });
     }
     let mut job = Job::plan(cluster, options, directory).await?;
-    let resumed_files = if files.contains_key(STARTED) {
-        Some(job.resume(&files).await?)
-    } else {
-        None
-    };
+    let is_resumed = files.contains_key(STARTED);
+    if is_resumed {
+        job.resume().await?;
+    }
     let (subject, spans) = (options.to.to_string(), job.header.spans.clone());
     Lease::hold(cluster, proto::jobs::BACKUP, subject, spans, async |lease| {
         let report = |progress: Progress| {
@@ -107,25 +106,23 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
         if options.records_failure {
             lease.expect_success().await?;
         }
-        run_until_readable(&mut job, lease, resumed_files, &report).await
+        run_until_readable(&mut job, lease, is_resumed, &report).await
     })
     .await
 }
 
-async fn run_until_readable(
-    job: &mut Job<'_>,
-    lease: &Lease<'_>,
-    mut resumed_files: Option<u64>,
-    report: Report<'_>,
-) -> Result<Outcome> {
+async fn run_until_readable(job: &mut Job<'_>, lease: &Lease<'_>, mut is_resumed: bool, report: Report<'_>) -> Result<Outcome> {
     let mut warnings = Vec::new();
     loop {
+        if !is_resumed && job.options.format == Format::Ferrite && job.cluster.level().await? >= ClusterLevel::V0_6 {
+            job.header.sections = exporter::plan(job.cluster, &job.header.spans).await?;
+        }
         let mut survey = Survey::take(job.cluster, &job.header.spans).await?;
         if job.isolates_keyspaces {
             survey.isolate_keyspaces(&mut job.header.incomplete_keyspaces, !job.options.is_log_base);
         }
         survey.check_restores()?;
-        if resumed_files.is_none() {
+        if !is_resumed {
             survey.choose(&mut job.header, !job.options.is_log_base).await?;
             if let Some(base) = &job.base {
                 survey.check_increment(&job.header, base)?;
@@ -140,16 +137,16 @@ async fn run_until_readable(
             job.skips_unchanged = is_own && !is_in_doubt && job.cluster.level().await? >= ClusterLevel::V0_6;
         }
         lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
-        let reason = if resumed_files.is_some() && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
+        let reason = if is_resumed && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
             "a restore has changed its keys since it started".to_owned()
         } else {
-            match run(job, resumed_files.is_some(), report).await {
+            match run(job, is_resumed, report).await {
                 Ok(summary) => {
                     warnings.extend(survey.warnings(&job.header));
                     warnings.extend(job.removal_warnings(&summary));
                     return Ok(Outcome {
                         summary,
-                        resumed_files,
+                        resumed_files: is_resumed.then(|| *job.resumed_files.lock()),
                         selected_pairs: None,
                         verified_pairs: None,
                         warnings,
@@ -167,7 +164,7 @@ async fn run_until_readable(
             )));
         }
         warnings.push(format!("the backup started over at a new snapshot ({reason})"));
-        resumed_files = None;
+        is_resumed = false;
     }
 }
 
@@ -193,7 +190,7 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
             error,
             Error::Base { .. } | Error::NoData(_) | Error::PoolMoved(_) | Error::Removed { .. }
         );
-        if is_final || (!is_resumed && job.files_written() == 0) {
+        if is_final || (!is_resumed && *job.written_files.lock() == 0) {
             job.abandon().await;
             hold.release_or_expire().await;
         }
@@ -284,15 +281,16 @@ impl<'a> Job<'a> {
             owner,
             base,
             header,
-            pieces: Mutex::default(),
+            written_files: Mutex::default(),
+            resumed_files: Mutex::default(),
             abandoned: Vec::new(),
             isolates_keyspaces,
             skips_unchanged: false,
         })
     }
 
-    /// Adopts the snapshot and the pieces of an interrupted run. Returns the number of files that it had finished.
-    async fn resume(&mut self, files: &BTreeMap<String, u64>) -> Result<u64> {
+    /// Adopts the snapshot and the sections of an interrupted run.
+    async fn resume(&mut self) -> Result<()> {
         let (started, _) = self.directory.read_message::<Manifest>(STARTED).await?;
         if started.format != self.header.format {
             return Err(self.cannot_resume("it has another format".to_owned()));
@@ -308,22 +306,7 @@ impl<'a> Job<'a> {
             return Err(self.cannot_resume("its directory was claimed since it started".to_owned()));
         }
         self.header = started;
-        let names = files
-            .keys()
-            .filter(|name| self.owns(name) && name.ends_with(CHECKPOINT_SUFFIX));
-        let reads = stream::iter(names).map(|name| self.directory.read_message::<BackupCheckpoint>(name));
-        let mut reads = reads.buffer_unordered(REQUESTS_AT_ONCE);
-        while let Some(read) = reads.next().await {
-            let pieces = match read {
-                // Its ranges are exported again.
-                Err(error) if error.is_bad_backup() => continue,
-                read => read?.0.pieces,
-            };
-            self.pieces
-                .lock()
-                .extend(pieces.into_iter().filter(|piece| missing_file(piece, files).is_none()));
-        }
-        Ok(self.files_written())
+        Ok(())
     }
 
     /// Deletes what was written, and takes a new ID, so that no checkpoint of the old snapshot can be adopted.
@@ -334,108 +317,43 @@ impl<'a> Job<'a> {
             return Err(self.cannot_resume(reason.to_owned()));
         }
         self.abandoned.push(std::mem::replace(&mut self.header.id, random_id()));
-        self.pieces.get_mut().clear();
+        (self.written_files, self.resumed_files) = Default::default();
         self.header.incomplete_keyspaces.clear();
         Ok(())
     }
 
     async fn write(&self, is_new: bool, report: Report<'_>) -> Result<()> {
         if is_new {
-            self.directory.create_message(STARTED, &self.header).await?;
+            self.directory
+                .create(STARTED, envelope::of_manifest(&self.header).into())
+                .await?;
         }
         let (_, marker) = self.directory.read(STARTED).await?;
         self.cluster.check_access(&self.options.to, &marker).await?;
-        let gaps = span::arrange(&self.header.spans, &mut self.pieces.lock());
-        let saved = self.pieces.lock().len();
-        let finished = Notify::new();
         let (spans, snapshot_ts) = (&self.header.spans, Ts(self.header.snapshot_ts));
-        let export = async {
-            tokio::select! {
-                biased;
-                error = Box::pin(pools::watch_backup(self.cluster, spans, snapshot_ts)) => Err(error),
-                exported = self.export_all(gaps, report) => exported.map(|()| finished.notify_one()),
-            }
+        let contents = tokio::select! {
+            biased;
+            error = Box::pin(pools::watch_backup(self.cluster, spans, snapshot_ts)) => return Err(error),
+            exported = Box::pin(exporter::export_all(self, !is_new, report)) => exported?,
         };
-        tokio::try_join!(export, self.save_checkpoints(saved, &finished))?;
         Box::pin(pools::check_backup(self.cluster, spans, snapshot_ts)).await?;
-        self.commit().await
-    }
-
-    async fn export_all(&self, gaps: Vec<Span>, report: Report<'_>) -> Result<()> {
-        let base = self.base.as_ref().map(|base| &base.manifest);
-        let backups = Vec::from_iter(base.into_iter().chain([&self.header]));
-        let parts = self.cluster.partition(&snapshot::cut(gaps, &backups)).await?;
-        let progress = Mutex::new(Progress::start("backup", parts.len() as u64, report));
-        // The families of a region count as done together, since most of them are empty.
-        let exports = stream::iter(parts.chunk_by(|a, b| a.start == b.start)).map(async |families| {
-            for part in families {
-                let mut request = ExportRequest {
-                    storage: self.options.to.to_wire(),
-                    backup_id: self.header.id.clone(),
-                    snapshot_ts: snapshot::ts_of(&self.header, part).0,
-                    base_ts: base.map_or(0, |base| snapshot::ts_of(base, part).0),
-                    rate_limit: self.options.rate_limit,
-                    format: self.header.format,
-                    skips_unchanged: self.skips_unchanged,
-                    ..ExportRequest::default()
-                };
-                let step = async |route: Route| {
-                    let piece = self.export(&route, &mut request).await?;
-                    progress
-                        .lock()
-                        .advance(0, piece.file.as_ref().map_or(0, |file| file.bytes), report);
-                    let end = span::of(&piece).end;
-                    self.pieces.lock().push(piece);
-                    Ok(end)
-                };
-                self.cluster.walk(part.clone(), step).await?;
-            }
-            progress.lock().advance(families.len() as u64, 0, report);
-            Ok(())
-        });
-        exports.buffer_unordered(self.cluster.concurrency()).try_collect().await
-    }
-
-    async fn export(&self, route: &Route, request: &mut ExportRequest) -> Result<Piece> {
-        let piece = export::piece(self.cluster, route, request).await?;
-        if self.options.format == Format::Tikv && piece.file.as_ref().is_some_and(|file| file.tikv.is_none()) {
-            return Err(Error::OldStore(route.leader.store_id));
-        }
-        Ok(piece)
-    }
-
-    /// Periodically records the pieces after the first `saved`.
-    async fn save_checkpoints(&self, mut saved: usize, finished: &Notify) -> Result<()> {
-        while runtime::timeout(CHECKPOINT_INTERVAL, finished.notified()).await.is_err() {
-            let pieces = self.pieces.lock()[saved..].to_vec();
-            if pieces.iter().all(|piece| piece.file.is_none()) {
-                continue;
-            }
-            saved += pieces.len();
-            // Raw pieces are newer than the snapshot, so a copy that resumes this backup must not adopt them.
-            if let Some(owner) = &self.owner
-                && pieces.iter().any(|piece| span::of(piece).family() != Family::Txn)
-            {
-                owner.confirm().await?;
-            }
-            let name = format!("{}_{}{CHECKPOINT_SUFFIX}", self.header.id, random_id());
-            self.directory.create_message(&name, &BackupCheckpoint { pieces }).await?;
-        }
-        Ok(())
+        Box::pin(self.commit(contents, report)).await
     }
 
     /// Writes the manifest if the backup is whole.
-    async fn commit(&self) -> Result<()> {
-        let mut pieces = self.pieces.lock().clone();
-        span::arrange(&self.header.spans, &mut pieces);
-        invariants::check_manifest(&self.header.spans, &pieces);
-        let header = self.final_header().await?;
+    async fn commit(&self, contents: Contents, report: Report<'_>) -> Result<()> {
+        let Contents { mut pieces, sections } = contents;
+        let mut manifest = Manifest {
+            sections,
+            ..self.final_header().await?
+        };
         let matches_base = self
             .base
             .as_ref()
-            .is_none_or(|base| digests::complete(&mut pieces, &base.manifest.pieces));
+            .is_none_or(|base| digests::complete(&mut pieces, digests::of(&base.manifest)));
+        let has_files = *self.written_files.lock() + *self.resumed_files.lock() > 0;
         // An increment without changes has no files either, but its snapshot has a digest.
-        if !self.options.allow_empty && pieces.iter().all(|piece| piece.file.is_none() && piece.digest == 0) {
+        if !self.options.allow_empty && !has_files && pieces.iter().all(|piece| piece.digest == 0) {
             return Err(Error::NoData(Coverage::of(self.cluster.api, &self.header.spans)));
         }
         if let Some(base) = self.base.as_ref().filter(|_| !matches_base) {
@@ -449,48 +367,40 @@ impl<'a> Job<'a> {
         if let (Some(base), Some(link)) = (&self.base, &self.header.base) {
             check_base(base, self.directory.join(&link.path)?).await?;
         }
-        let files = self.directory.list().await?.files;
-        if let Some(name) = pieces.iter().find_map(|piece| missing_file(piece, &files)) {
-            return Err(Error::Missing {
-                path: self.directory.show(name),
-            });
+        for (section, sum) in manifest.sections.iter_mut().zip(&pieces) {
+            section.digest = sum.digest;
         }
-        if is_finished(&files) {
+        if manifest.sections.is_empty() {
+            manifest.pieces = pieces;
+        }
+        sections::check_files_exist(&self.directory, &manifest, report).await?;
+        if is_finished(&self.directory.list().await?.files) {
             return Err(Error::Exists {
                 location: self.options.to.to_string(),
             });
         }
         // A log is replayed from `snapshot_ts`, so it cannot continue keys that were read earlier. It requires a `finished_ts`.
-        let is_one_snapshot = snapshot::oldest_ts(&self.header).0 == self.header.snapshot_ts;
-        let mut manifest = Manifest {
-            pieces,
-            finished_ts: if is_one_snapshot {
-                self.cluster.timestamp().await?.0
-            } else {
-                0
-            },
-            ..header
-        };
+        if snapshot::oldest_ts(&self.header).0 == self.header.snapshot_ts {
+            manifest.finished_ts = self.cluster.timestamp().await?.0;
+        }
         // The directory may have got its owner, or another term, since the job started.
         if let Some(owner) = Owner::of_parent(self.cluster, &self.directory).await? {
             owner.confirm().await?;
             manifest.branch = owner.branch().0;
         }
         match self.options.format {
-            Format::Ferrite => self.directory.create_message(MANIFEST, &manifest).await?,
+            Format::Ferrite => {
+                self.directory
+                    .create(MANIFEST, envelope::of_manifest(&manifest).into())
+                    .await?
+            }
             Format::Tikv => {
                 let index = tikv::encode_index(self.cluster.api, &manifest);
                 self.directory.create(BR_INDEX, index).await?;
             }
         }
-        let used: BTreeSet<_> = manifest
-            .pieces
-            .iter()
-            .filter_map(|piece| piece.file.as_ref())
-            .flat_map(stored_files)
-            .map(|(name, _)| name)
-            .collect();
-        self.clean_up(files.keys().filter(|name| !used.contains(name.as_str()))).await;
+        let _left_behind = self.discard_unused(&manifest).await;
+        self.directory.discard(STARTED).await;
         Ok(())
     }
 
@@ -536,26 +446,45 @@ impl<'a> Job<'a> {
             && let Ok(listing) = self.directory.list().await
             && !is_finished(&listing.files)
         {
-            self.clean_up(listing.files.keys()).await;
+            self.discard(&self.directory, listing.files.keys()).await;
+            // The marker goes last, so that an interrupted call leaves a backup that can be listed and pruned.
+            if self.header.sections.is_empty() || sections::delete(&self.directory, &self.header.id, &|_| {}).await.is_ok() {
+                self.directory.discard(STARTED).await;
+            }
         }
     }
 
-    /// Deletes the marker last, so that an interrupted call leaves a backup that can be listed and pruned.
-    async fn clean_up(&self, unused: impl Iterator<Item = &String>) {
+    /// Deletes the checkpoints of a finished backup, and the files of failed attempts.
+    async fn discard_unused(&self, manifest: &Manifest) -> Result<()> {
+        let mut all = sections::read_all(&self.directory, manifest).enumerate();
+        while let Some((number, section)) = all.next().await {
+            let section = section?;
+            let files = section
+                .files()
+                .map(|(_, file)| file)
+                .chain(sections::index_of(manifest, number));
+            let used = BTreeSet::from_iter(files.flat_map(stored_files).map(|(name, _)| name));
+            let names = section.directory.names().await?.files;
+            self.discard(&section.directory, names.iter().filter(|name| !used.contains(name.as_str())))
+                .await;
+        }
+        for id in &self.abandoned {
+            sections::delete(&self.directory, id, &|_| {}).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes those of the files that this job has written.
+    async fn discard(&self, directory: &Directory, names: impl Iterator<Item = &String>) {
         let is_abandoned = |name: &str| self.abandoned.iter().any(|id| name.starts_with(id.as_str()));
-        let own = unused.filter(|name| self.owns(name) || is_abandoned(name));
+        let own = names.filter(|name| self.owns(name) || is_abandoned(name));
         stream::iter(own)
-            .for_each_concurrent(REQUESTS_AT_ONCE, |name| self.directory.discard(name))
+            .for_each_concurrent(REQUESTS_AT_ONCE, |name| directory.discard(name))
             .await;
-        self.directory.discard(STARTED).await;
     }
 
     fn owns(&self, name: &str) -> bool {
         name.split_once('_').is_some_and(|(id, _)| id == self.header.id)
-    }
-
-    fn files_written(&self) -> u64 {
-        self.pieces.lock().iter().filter(|piece| piece.file.is_some()).count() as u64
     }
 
     fn cannot_resume(&self, reason: String) -> Error {
@@ -592,12 +521,6 @@ async fn is_of_copy(cluster: &Cluster, backup: &Manifest) -> Result<bool> {
 
 fn is_finished(files: &BTreeMap<String, u64>) -> bool {
     files.contains_key(MANIFEST) || files.contains_key(BR_INDEX)
-}
-
-/// The name of a file of the piece that `files` does not list with its full size.
-fn missing_file<'a>(piece: &'a Piece, files: &BTreeMap<String, u64>) -> Option<&'a str> {
-    let mut stored = stored_files(piece.file.as_ref()?).into_iter();
-    stored.find_map(|(name, size)| (files.get(name) != Some(&size)).then_some(name))
 }
 
 fn bad_base(base: &Backup, reason: impl Into<String>) -> Error {

@@ -12,12 +12,15 @@
 //! format: they all work on a `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.
 
 mod access;
+mod batches;
 mod ingest;
 mod placement;
 mod plan;
 mod replay;
 mod sort;
 mod source;
+#[cfg(test)]
+mod tests;
 mod verify;
 mod work;
 
@@ -246,5 +249,5 @@ fn files_done(work: &Work, earlier: &[Job]) -> Option<usize> {
     let saved = checkpoints.find(|saved| *saved == work.checkpoint(saved.files_done))?;
     usize::try_from(saved.files_done)
         .ok()
-        .filter(|done| *done <= work.parts.len())
+        .filter(|done| *done <= work.batches.part_count())
 }

@@ -14,7 +14,7 @@ use backup::error::Defect;
 use backup::log::{self, Log};
 use backup::prune::{self, Verdict};
 use backup::stored::Entry;
-use backup::{Error, Location, ReadOptions, Report, Result, catalog};
+use backup::{Error, Location, Report, Result, catalog};
 use base::{ClusterLevel, Ts, WallTime};
 use client::Keyspace;
 use proto::ferrite_agent::Spec;
@@ -38,6 +38,7 @@ pub enum ArchiveError {
 pub struct Archive<'a> {
     cluster: &'a Cluster,
     directory: Directory,
+    cache: catalog::Cache,
     spec: &'a Spec,
     level: ClusterLevel,
     stores: Stores<'a>,
@@ -53,7 +54,8 @@ impl<'a> Archive<'a> {
             }
             (None, _) => false,
         };
-        let backups = catalog::list(&location, &ReadOptions::default()).await?;
+        let cache = catalog::Cache::default();
+        let backups = cache.list(&location).await?;
         // A stray backup in the directory itself is not the schedule's.
         if backups
             .iter()
@@ -68,6 +70,7 @@ impl<'a> Archive<'a> {
         Ok(Archive {
             cluster,
             directory,
+            cache,
             spec,
             level,
             stores: Stores::new(cluster, level, spec.rate_limit),
@@ -105,14 +108,14 @@ impl<'a> Archive<'a> {
             Ok(())
         };
         let now = WallTime(horizon.0 + keep.as_millis() as u64);
-        let plan = prune::run(&self.directory.location, keep, now, verify_kept).await?;
+        let plan = prune::run(&self.directory.location, keep, now, report, verify_kept).await?;
         Ok(plan.deleted().cloned().collect())
     }
 
     /// Returns what the archive can restore, in the form that PD stores.
     pub async fn survey(&self) -> Result<proto::ferrite_agent::Catalog> {
         let listed = self.cluster.timestamp().await?;
-        let catalog = catalog::Catalog::read(&self.directory.location, &ReadOptions::default()).await?;
+        let catalog = self.cache.read(&self.directory.location).await?;
         Owner::open(self.cluster, &self.directory).await?;
         catalog.report(listed, self.cluster.clock_map().await?.time_of(listed)).await
     }

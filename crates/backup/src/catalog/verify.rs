@@ -3,15 +3,18 @@
 use std::collections::BTreeSet;
 
 use base::Ts;
-use futures::{StreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 
 use super::{Catalog, FILES_AT_ONCE};
 use crate::directory::Directory;
 use crate::log::{self, LogSummary};
 use crate::stored::{Backup, verify_file};
-use crate::summary::{MANIFEST, Summary, Totals};
+use crate::summary::{MANIFEST, Summary};
 use crate::tikv::TikvBackup;
 use crate::{Error, Location, Progress, ReadOptions, Report, Result};
+
+/// The verification of a backup stops after this many.
+const BAD_FILES_MAX: usize = 1000;
 
 /// What [`verify_all`] has found in one directory.
 pub enum Verified {
@@ -100,22 +103,25 @@ async fn verify_chain(
         Err(Error::WrittenByBr { .. }) => {
             let backup = TikvBackup::read(Directory::open(location.clone())?, options).await?;
             let checks = backup.files().map(|(_, file)| (file.bytes, backup.verify_file(file)));
-            return run_checks(backup.summary(), checks, report).await;
+            return run_checks(backup.summary(), stream::iter(checks), report).await;
         }
         chain => chain?,
     };
     let unchecked = chain
         .iter()
         .filter(|backup| !valid.contains(&backup.directory.location.to_string()));
-    let checks = unchecked.flat_map(|backup| {
-        backup.files().map(move |(span, file)| {
-            (
-                file.bytes,
-                verify_file(&backup.directory, span, file, Ts(backup.manifest.snapshot_ts)),
-            )
+    let checks = stream::iter(unchecked).flat_map(|backup| {
+        let ts = Ts(backup.manifest.snapshot_ts);
+        backup.files().map(move |file| {
+            let bytes = file.as_ref().map_or(0, |(.., file)| file.bytes);
+            let check = async move {
+                let (directory, span, file) = file?;
+                verify_file(&directory, span, &file, ts).await
+            };
+            (bytes, check)
         })
     });
-    let totals = Totals::of(chain.iter().flat_map(Backup::files).map(|(_, file)| file));
+    let totals = chain.iter().map(Backup::totals).sum();
     run_checks(
         Summary {
             totals,
@@ -130,15 +136,17 @@ async fn verify_chain(
 /// Each check comes with the size of its keys and values.
 async fn run_checks(
     summary: Summary,
-    checks: impl Iterator<Item = (u64, impl Future<Output = Result<()>>)>,
+    checks: impl Stream<Item = (u64, impl Future<Output = Result<()>>)> + Unpin,
     report: Report<'_>,
 ) -> Result<(Summary, Vec<Error>)> {
     let mut progress = Progress::start("verify", summary.totals.bytes, report);
-    let mut checks = stream::iter(checks)
+    let mut checks = checks
         .map(|(bytes, check)| async move { (bytes, check.await) })
         .buffered(FILES_AT_ONCE);
     let mut bad_files = Vec::new();
-    while let Some((bytes, outcome)) = checks.next().await {
+    while bad_files.len() < BAD_FILES_MAX
+        && let Some((bytes, outcome)) = checks.next().await
+    {
         match outcome {
             Err(error) if error.is_bad_backup() => bad_files.push(error),
             outcome => outcome?,

@@ -140,7 +140,7 @@ fn examine(path: &Path) -> io::Result<Option<Kind>> {
 }
 
 /// Opens the directory, because only that makes an NFS client ask the server.
-fn change_time(directory: &Path) -> io::Result<Option<(i64, i64)>> {
+pub fn change_time(directory: &Path) -> io::Result<Option<(i64, i64)>> {
     match File::open(directory.join(".")).and_then(|opened| opened.metadata()) {
         Ok(metadata) => Ok(Some((metadata.ctime(), metadata.ctime_nsec()))),
         Err(error) if is_absent(&error) => Ok(None),

@@ -12,18 +12,20 @@ use base::WallTime;
 use proto::ferrite_backup::Manifest;
 
 use super::{Decision, LogDecision, Place, Plan, judge};
-use crate::blocking::unblock;
 use crate::catalog::{self, pruning_marker};
 use crate::directory::Directory;
 use crate::ownership::Ownership;
 use crate::stored::Entry;
 use crate::summary::{MANIFEST, STARTED};
-use crate::{Error, ReadOptions, Result, hold};
+use crate::{Error, Progress, ReadOptions, Report, Result, hold, sections};
+
+/// Each step reports progress, but also lists its directory.
+const FILES_PER_STEP: usize = 16 * 1024;
 
 /// Deletes the backups that `plan` does not keep, and then the log's old files. It is safe to interrupt and to repeat.
 ///
 /// Fails with [`Error::Changed`] if the plan no longer holds, and with [`Error::NotDeleted`] if a deletion is rejected.
-pub async fn apply(plan: &Plan) -> Result<()> {
+pub async fn apply(plan: &Plan, report: Report<'_>) -> Result<()> {
     // The newest backups may be those of a copy of the cluster.
     if Ownership::read(&plan.directory).await?.is_disputed() {
         let location = plan.directory.location.to_string();
@@ -32,12 +34,12 @@ pub async fn apply(plan: &Plan) -> Result<()> {
     if plan.decisions.iter().all(Decision::is_kept) && plan.log.as_ref().is_none_or(|log| log.files() == 0) {
         return Ok(());
     }
-    confirm(plan, &Plan::new(plan.directory.clone(), plan.keep, plan.now).await?)?;
-    delete_backups(plan).await?;
+    confirm(plan, &Plan::new(plan.directory.clone(), plan.keep, plan.now, report).await?)?;
+    delete_backups(plan, report).await?;
     if let Some(decision) = &plan.log {
         for (track, groups) in decision.log.tracks.iter().zip(&decision.old_files) {
             for files in groups {
-                track.directory.delete(files).await?;
+                delete_files(&track.directory, files, report).await?;
             }
         }
     }
@@ -74,14 +76,14 @@ fn needs_old_file(planned: &LogDecision, fresh: &LogDecision) -> bool {
 }
 
 /// A retention rule rejects the newest deletions first, so a rejection stops only those that would break the rejected backup.
-async fn delete_backups(plan: &Plan) -> Result<()> {
+async fn delete_backups(plan: &Plan, report: Report<'_>) -> Result<()> {
     let mut known = BTreeSet::from_iter(plan.decisions.iter().map(|decision| decision.entry.location.to_string()));
     let (mut still_needed, mut rejection) = (BTreeSet::<&str>::new(), None);
     let is_deleted = |decision: &&Decision| !decision.is_kept() && decision.place == Place::Here;
     for decision in plan.decisions.iter().rev().filter(is_deleted) {
         let Some(id) = decision.id() else { continue };
         if !still_needed.contains(id) {
-            match mark_and_delete(plan, &known, &decision.entry, id).await {
+            match mark_and_delete(plan, &known, &decision.entry, id, report).await {
                 Ok(()) => {
                     // A new backup may take the name.
                     known.remove(&decision.entry.location.to_string());
@@ -96,20 +98,18 @@ async fn delete_backups(plan: &Plan) -> Result<()> {
     rejection.map_or(Ok(()), Err)
 }
 
-async fn mark_and_delete(plan: &Plan, known: &BTreeSet<String>, entry: &Entry, id: &str) -> Result<()> {
+async fn mark_and_delete(plan: &Plan, known: &BTreeSet<String>, entry: &Entry, id: &str, report: Report<'_>) -> Result<()> {
     let (directory, marker) = (&entry.directory, pruning_marker(id));
     if directory.exists(MANIFEST).await? {
         // Pruning must also work on a full disk, and with credentials that cannot write.
         let _may_fail = directory.create_message(&marker, &()).await;
     }
     let deleted = match check_directory(plan, known, id).await {
-        Ok(()) => delete_backup(entry, id, plan.now).await,
+        Ok(()) => delete_backup(entry, id, plan.now, report).await,
         Err(error) => Err(error),
     };
     directory.discard(&marker).await;
-    if let Some(path) = directory.local_path() {
-        let _not_empty = unblock(move || std::fs::remove_dir(path)).await;
-    }
+    directory.remove_if_empty().await;
     deleted
 }
 
@@ -123,7 +123,7 @@ async fn check_directory(plan: &Plan, known: &BTreeSet<String>, id: &str) -> Res
         }
     }
     directories.retain(|directory| !known.contains(&directory.location.to_string()));
-    for entry in judge::conclusive(catalog::describe(directories, &ReadOptions::default()).await)? {
+    for entry in judge::conclusive(catalog::describe(directories, &ReadOptions::default(), None).await)? {
         let base = entry.header.as_ref().and_then(|header| header.base.as_ref());
         if base.is_some_and(|base| base.id == id) {
             return Err(changed(&plan.directory, format!("{} needs an old backup", entry.location)));
@@ -133,7 +133,7 @@ async fn check_directory(plan: &Plan, known: &BTreeSet<String>, id: &str) -> Res
 }
 
 /// Deletes only the files with this ID, so those of other programs stay, and so does a new backup with the same name.
-async fn delete_backup(entry: &Entry, id: &str, now: WallTime) -> Result<()> {
+async fn delete_backup(entry: &Entry, id: &str, now: WallTime, report: Report<'_>) -> Result<()> {
     let (directory, prefix) = (&entry.directory, format!("{id}_"));
     let mut files = directory.names().await?.files;
     if entry.summary.is_err() && files.contains(MANIFEST) {
@@ -143,7 +143,8 @@ async fn delete_backup(entry: &Entry, id: &str, now: WallTime) -> Result<()> {
         return Err(changed(directory, format!("{} is being restored", entry.location)));
     }
     files.retain(|name| name.starts_with(&prefix));
-    directory.delete(&Vec::from_iter(files)).await?;
+    delete_files(directory, &Vec::from_iter(files), report).await?;
+    sections::delete(directory, &prefix, report).await?;
 
     let mut markers = Vec::new();
     for name in [STARTED, MANIFEST] {
@@ -154,6 +155,15 @@ async fn delete_backup(entry: &Entry, id: &str, now: WallTime) -> Result<()> {
         }
     }
     directory.delete(&markers).await
+}
+
+async fn delete_files(directory: &Directory, files: &[String], report: Report<'_>) -> Result<()> {
+    let mut progress = Progress::start("delete", files.len() as u64, report);
+    for step in files.chunks(FILES_PER_STEP) {
+        directory.delete(step).await?;
+        progress.advance(step.len() as u64, 0, report);
+    }
+    Ok(())
 }
 
 fn changed(directory: &Directory, reason: String) -> Error {

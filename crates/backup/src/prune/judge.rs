@@ -11,7 +11,7 @@ use crate::blocking::unblock;
 use crate::directory::Directory;
 use crate::log::{self, Log};
 use crate::stored::{self, Backup, Entry};
-use crate::{Result, hold};
+use crate::{Result, hold, sections};
 
 /// The backups that are stored in the directory itself.
 #[derive(Default)]
@@ -123,7 +123,7 @@ async fn judge(parent: &Directory, entry: &Entry, place: Place, keep: Duration, 
     }
     // A large backup, or a resumed one, can run long after its snapshot.
     let may_be_running = entry.summary.is_err()
-        && (snapshot_age < INCOMPLETE_AGE_MIN || age(entry.directory.list().await?.modified.0) < INCOMPLETE_AGE_MIN);
+        && (snapshot_age < INCOMPLETE_AGE_MIN || age(last_write(&entry.directory, id).await?.0) < INCOMPLETE_AGE_MIN);
     if snapshot_age < keep || may_be_running {
         return Ok(Verdict::KeepRecent);
     }
@@ -136,6 +136,14 @@ async fn judge(parent: &Directory, entry: &Entry, place: Place, keep: Duration, 
         return Ok(Verdict::KeepWindow);
     }
     Ok(Verdict::Delete)
+}
+
+async fn last_write(directory: &Directory, id: &str) -> Result<WallTime> {
+    let mut last = directory.list().await?.modified;
+    for section in sections::directories(directory, id).await? {
+        last = last.max(section.list().await?.modified);
+    }
+    Ok(last)
 }
 
 async fn inspect(directory: &Directory) -> Result<Links> {

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::local::is_absent;
+use crate::sections;
 
 /// The kernel follows no more.
 const HOPS_MAX: usize = 40;
@@ -31,11 +32,11 @@ pub fn inspect(directory: &Path) -> io::Result<Links> {
         is_link: is_link(directory)?,
         targets: BTreeSet::new(),
     };
-    for entry in unless_absent(fs::read_dir(directory))?.into_iter().flatten() {
-        let entry = entry?;
-        if unless_absent(entry.file_type())?.is_some_and(|kind| kind.is_symlink()) {
-            follow(entry.path(), &mut links.targets)?;
-        }
+    follow_all(directory, &mut links.targets)?;
+    let sections = directory.join(sections::DIRECTORY);
+    follow_all(&sections, &mut links.targets)?;
+    for section in unless_absent(fs::read_dir(sections))?.into_iter().flatten() {
+        follow_all(&section?.path(), &mut links.targets)?;
     }
     Ok(links)
 }
@@ -47,6 +48,16 @@ pub fn is_link(path: &Path) -> io::Result<bool> {
         .is_some_and(Metadata::is_symlink))
 }
 
+fn follow_all(directory: &Path, targets: &mut BTreeSet<Identity>) -> io::Result<()> {
+    for entry in unless_absent(fs::read_dir(directory))?.into_iter().flatten() {
+        let entry = entry?;
+        if unless_absent(entry.file_type())?.is_some_and(|kind| kind.is_symlink()) {
+            follow(entry.path(), targets)?;
+        }
+    }
+    Ok(())
+}
+
 fn follow(mut path: PathBuf, directories: &mut BTreeSet<Identity>) -> io::Result<()> {
     for _ in 0..HOPS_MAX {
         let Some(target) = unless_absent(fs::read_link(&path))? else {
@@ -55,6 +66,9 @@ fn follow(mut path: PathBuf, directories: &mut BTreeSet<Identity>) -> io::Result
         path.pop();
         path.push(target);
         directories.extend(path.parent().map(identity).transpose()?.flatten());
+        // A file of a section belongs to the backup above it.
+        let sections = path.ancestors().take(3).find(|above| above.ends_with(sections::DIRECTORY));
+        directories.extend(sections.and_then(Path::parent).map(identity).transpose()?.flatten());
         if !is_link(&path)? {
             break;
         }

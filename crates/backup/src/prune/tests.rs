@@ -39,7 +39,7 @@ impl Backups {
 
     async fn prune(&self) -> Vec<Verdict> {
         let plan = self.plan().await;
-        apply(&plan).await.unwrap();
+        apply(&plan, &|_| {}).await.unwrap();
         verdicts(&plan)
     }
 }
@@ -144,7 +144,7 @@ async fn nothing_is_deleted_if_the_plan_no_longer_holds() {
         }
         let plan = backups.plan().await;
         change(&backups);
-        assert!(matches!(apply(&plan).await, Err(Error::Changed { .. })));
+        assert!(matches!(apply(&plan, &|_| {}).await, Err(Error::Changed { .. })));
         assert_eq!([backups.names("mon").len(), backups.names("tue").len()], [2, 2]);
     }
 }
@@ -156,7 +156,7 @@ async fn an_unmounted_directory_is_not_reported_as_pruned() {
     backups.add("tue", 2);
     let plan = backups.plan().await;
     fs::rename(backups.0.path().join("backups"), backups.0.path().join("away")).unwrap();
-    assert!(matches!(apply(&plan).await, Err(Error::Changed { .. })));
+    assert!(matches!(apply(&plan, &|_| {}).await, Err(Error::Changed { .. })));
 }
 
 #[tokio::test]
@@ -167,7 +167,7 @@ async fn a_second_prune_spares_a_new_backup_with_a_deleted_name() {
     let slow = backups.plan().await;
     backups.prune().await;
     backups.add("mon", 99);
-    apply(&slow).await.unwrap();
+    apply(&slow, &|_| {}).await.unwrap();
     assert_eq!(backups.names("mon"), ["99_0.data", MANIFEST]);
 }
 
@@ -180,11 +180,11 @@ async fn the_log_is_trimmed_only_if_both_listings_agree() {
     let plan = backups.plan().await;
     assert_eq!(verdicts(&plan), [KeepWindow, KeepRecent]);
     backups.add_as(STARTED, "unseen", 70, None);
-    assert!(matches!(apply(&plan).await, Err(Error::Changed { .. })));
+    assert!(matches!(apply(&plan, &|_| {}).await, Err(Error::Changed { .. })));
     assert_eq!(backups.names("log/txn").len(), 99);
 
     fs::remove_dir_all(backups.path("unseen")).unwrap();
-    apply(&plan).await.unwrap();
+    apply(&plan, &|_| {}).await.unwrap();
     assert_eq!(backups.names("log/txn").len(), 20);
     assert_eq!(backups.prune().await, [KeepWindow, KeepRecent]);
 }
@@ -254,7 +254,7 @@ async fn a_restore_keeps_its_backup_and_log_until_its_hold_is_released_or_expire
     for hold in [&first, &second] {
         hold.take(WallTime(99 * DAY_MS)).await.unwrap();
     }
-    assert!(matches!(apply(&outdated).await, Err(Error::Changed { .. })));
+    assert!(matches!(apply(&outdated, &|_| {}).await, Err(Error::Changed { .. })));
     for hold in [first, second] {
         assert_eq!(backups.prune().await, [KeepRestore, KeepLatest]);
         assert!(backups.names("log/txn").len() >= 4);

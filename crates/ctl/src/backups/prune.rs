@@ -38,7 +38,10 @@ pub async fn run(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool>
     let (location, _) = args.key.location_to_read(&args.url)?;
     // Deleting comes first, because a closed pipe ends the command without an error.
     let plan = if args.yes && !args.dry_run {
-        prune::run(&location, args.keep.0, WallTime::now(), async |_| anyhow::Ok(())).await?
+        prune::run(&location, args.keep.0, WallTime::now(), &super::progress_bars(), async |_| {
+            anyhow::Ok(())
+        })
+        .await?
     } else {
         prune::plan(&location, args.keep.0, WallTime::now()).await?
     };

@@ -99,7 +99,7 @@ impl World {
         );
         self.observe().await?;
         let command = async move |_| {
-            let plan = prune::run(&location, keep, runtime::wall(), async |_| Ok::<_, Error>(())).await?;
+            let plan = prune::run(&location, keep, runtime::wall(), &|_| {}, async |_| Ok::<_, Error>(())).await?;
             Ok(plan.deleted().count())
         };
         // A step within this one must know what may be gone.

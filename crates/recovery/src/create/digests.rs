@@ -8,11 +8,28 @@
 //! Otherwise the stores skip the unchanged keys, whose share of the digest follows from the base. For example, the base has
 //! `a ^ b`, and a store reports that `b` has become `c`. The unchanged keys have `a`, so the new digest is `a ^ c`.
 
-use proto::ferrite_backup::Piece;
+use proto::ferrite_backup::{Manifest, Piece};
+
+/// The digest of a finished backup.
+pub fn of(manifest: &Manifest) -> u64 {
+    manifest
+        .sections
+        .iter()
+        .fold(sum(&manifest.pieces).digest, |sum, section| sum ^ section.digest)
+}
+
+/// Returns a piece that stands for all of `pieces` in [`complete`].
+pub fn sum(pieces: &[Piece]) -> Piece {
+    pieces.iter().fold(Piece::default(), |sum, piece| Piece {
+        digest: sum.digest ^ piece.digest,
+        base_digest: sum.base_digest ^ piece.base_digest,
+        skips_unchanged: sum.skips_unchanged || piece.skips_unchanged,
+        ..sum
+    })
+}
 
 /// Adds the skipped keys to the digests of `pieces`. Returns false if none were skipped, and the base's snapshot has changed.
-pub fn complete(pieces: &mut [Piece], base: &[Piece]) -> bool {
-    let of_base = base.iter().fold(0, |sum, piece| sum ^ piece.digest);
+pub fn complete(pieces: &mut [Piece], of_base: u64) -> bool {
     let mut missing = pieces.iter().fold(of_base, |sum, piece| sum ^ piece.base_digest);
     for piece in pieces.iter_mut().filter(|piece| piece.skips_unchanged) {
         piece.digest ^= missing;
@@ -36,8 +53,8 @@ mod tests {
         };
         let [a, b, c] = [1, 2, 4];
         let mut increment = [piece(0, 0, true), piece(b, c, true)];
-        assert!(complete(&mut increment, &[piece(0, a ^ b, false)]));
-        assert!(complete(&mut [piece(a ^ c, a ^ c, false)], &increment));
-        assert!(!complete(&mut [piece(c, c, false)], &increment));
+        assert!(complete(&mut increment, a ^ b));
+        assert!(complete(&mut [piece(a ^ c, a ^ c, false)], sum(&increment).digest));
+        assert!(!complete(&mut [piece(c, c, false)], sum(&increment).digest));
     }
 }

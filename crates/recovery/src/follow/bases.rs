@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use backup::catalog::{self, Reach};
+use backup::catalog::Reach;
 use backup::log::{self, Log};
 use backup::stored::Entry;
-use backup::{Error, Location, ReadOptions, Result};
+use backup::{Error, Location, Result};
 use base::{Ts, runtime};
 use proto::ferrite_backup::Format;
 
@@ -77,7 +77,7 @@ impl Session<'_> {
         let Follower { options, notify, .. } = self.follower;
         let confirmed = Vec::from_iter(self.positions.iter().map(|position| position.get().confirmed));
         let log = self.destination.open().await?;
-        let backups = catalog::list(&options.to, &ReadOptions::default()).await?;
+        let backups = self.destination.backups.list(&options.to).await?;
         let leading = Vec::from_iter(backups.iter().filter(|entry| leads_to(&log, entry, &confirmed)));
         let finished = leading.iter().filter_map(|entry| entry.restorable_header());
         let base_ts = finished.map(|header| Ts(header.finished_ts)).filter(|ts| *ts > Ts(0)).min();

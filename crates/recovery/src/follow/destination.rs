@@ -26,6 +26,7 @@ pub struct Destination<'a> {
     /// The directory of the log.
     directory: Directory,
     pub header: LogHeader,
+    pub backups: backup::catalog::Cache,
     branch: Cell<Branch>,
     clock: RefCell<ClockMap>,
     is_clock_stored: Cell<bool>,
@@ -44,6 +45,7 @@ impl<'a> Destination<'a> {
             directory: parent.join(log::DIRECTORY)?,
             parent,
             header,
+            backups: Default::default(),
             branch: Cell::default(),
             clock: RefCell::default(),
             is_clock_stored: Cell::new(false),

@@ -36,32 +36,37 @@ impl Run<'_> {
         });
         cleared.await?;
         for span in &self.work.spans {
-            let parts = self.work.parts.iter().filter(|part| part.span.family == span.family);
-            maybe_isolate(cluster, span, parts.map(|part| part.file.bytes).sum()).await?;
+            let bytes = self.work.batches.bytes_by_family.get(&span.family);
+            maybe_isolate(cluster, span, bytes.copied().unwrap_or(0)).await?;
         }
         let extent = |part: &Part| Extent {
             start: part.span.start.clone(),
             bytes: part.file.bytes,
             starts_region: part.starts_region,
         };
-        split_and_scatter(cluster, self.work.parts.iter().map(extent).collect(), self.report).await?;
+        let mut batches = self.work.batches.parts_from(0);
+        while let Some(parts) = batches.try_next().await? {
+            split_and_scatter(cluster, parts.iter().map(extent).collect(), self.report).await?;
+        }
         self.set_checkpoint(Some(0));
         self.lease.save().await
     }
 
     /// Ingests the parts after the first `done`.
     pub(super) async fn ingest_all(&self, mut done: usize) -> Result<()> {
-        let parts = &self.work.parts[done..];
-        let mut progress = Progress::start("restore", parts.iter().map(|part| part.file.bytes).sum(), self.report);
-        for layer in parts.chunk_by(|a, b| a.layer == b.layer) {
-            let ingests = stream::iter(layer).map(async |part| self.ingest_part(part).await.map(|()| part.file.bytes));
-            let mut ingests = ingests.buffered(FILES_PER_REGION * self.cluster.concurrency());
-            while let Some(bytes) = ingests.try_next().await? {
-                done += 1;
-                self.set_checkpoint(Some(done));
-                progress.advance(bytes, bytes, self.report);
+        let mut progress = Progress::start("restore", self.work.batches.remaining(done).await?.bytes, self.report);
+        let mut batches = self.work.batches.parts_from(done);
+        while let Some(parts) = batches.try_next().await? {
+            for layer in parts.chunk_by(|a, b| a.layer == b.layer) {
+                let ingests = stream::iter(layer).map(async |part| self.ingest_part(part).await.map(|()| part.file.bytes));
+                let mut ingests = ingests.buffered(FILES_PER_REGION * self.cluster.concurrency());
+                while let Some(bytes) = ingests.try_next().await? {
+                    done += 1;
+                    self.set_checkpoint(Some(done));
+                    progress.advance(bytes, bytes, self.report);
+                }
+                self.lease.save().await?;
             }
-            self.lease.save().await?;
         }
         Ok(())
     }

@@ -70,9 +70,9 @@ pub async fn make(
     resumed_files: Option<usize>,
 ) -> Result<(Plan, Metadata, Access)> {
     let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
-    if work.parts.iter().any(|part| part.file.has_expiries) {
+    if work.batches.has_expiries {
         let level = retry(async || Ok(cluster.pd().cluster_level().await?)).await?;
-        let supported = if work.parts.iter().any(|part| part.file.has_exact_expiries) {
+        let supported = if work.batches.has_exact_expiries {
             level.require(ClusterLevel::V0_5, "a TTL in milliseconds")
         } else {
             level.require(ClusterLevel::V0_4, "a TTL on a transactional key")
@@ -96,7 +96,7 @@ pub async fn make(
     let placement = PlacementChanges::new(&metadata.placement, &existing.placement, &stores, regions_with_data == 0);
     metadata.placement = placement.install;
     let replicas = replicas.max(rules.replicas_max).max(metadata.placement.replicas as usize);
-    let remaining = Totals::of(work.parts[resumed_files.unwrap_or(0)..].iter().map(|part| &part.file));
+    let remaining = work.batches.remaining(resumed_files.unwrap_or(0)).await?;
     let bytes_per_store = estimate_bytes_per_store(remaining, replicas, stores.len());
     if !options.skip_space_check {
         check_space(&limits, bytes_per_store)?;

@@ -6,9 +6,10 @@ use backup::stored::Backup;
 use backup::summary::Summary;
 use backup::tikv::TikvBackup;
 use backup::{Error, Location, ReadOptions, Result, Selection, catalog};
-use proto::ferrite_backup::{DataFile, Family, Rewrite, Span, StoredFile};
+use proto::ferrite_backup::{DataFile, Family, Manifest, Rewrite, Span, StoredFile};
 use proto::ferrite_tenant::Policy;
 
+use super::batches::Files;
 use super::replay::{self, Replay};
 use super::sort::Chunk;
 use crate::Cluster;
@@ -33,9 +34,8 @@ pub struct Source {
     pub probes: Vec<(Location, DataFile)>,
     /// The directory and the ID of each backup that a prune could delete, increments first.
     pub prunable: Vec<(Directory, String)>,
-    /// In ascending order of layer.
-    pub parts: Vec<Part>,
-    /// The log that is yet to be added to `parts`, for a restore to a time.
+    pub files: Files,
+    /// The log that is yet to be added to `files`, for a restore to a time.
     pub replay: Option<Replay>,
     pub warnings: Vec<String>,
 }
@@ -68,7 +68,7 @@ impl Source {
                     location: location.to_string(),
                 });
             }
-            chain => Source::of_chain(&chain?),
+            chain => Source::of_chain(chain?),
         };
         if is_directory {
             source.neighbors.push(location.clone());
@@ -83,17 +83,31 @@ impl Source {
     pub async fn at(location: &Location, target: Target, selection: &Selection) -> Result<Source> {
         let point = catalog::find(location, target, selection).await?;
         let chain = Backup::open_chain(&point.backup).await?;
+        let header = Manifest {
+            pieces: Vec::new(),
+            ..chain[0].manifest.clone()
+        };
+        // Only the transactional data of a base is part of its increment.
+        let mut families = chain[0].families();
+        families.extend(
+            chain
+                .iter()
+                .flat_map(Backup::families)
+                .find(|family| *family == i32::from(Family::Txn)),
+        );
         let mut source = Source {
             spans: point.keys,
             outdated: point.outdated,
             warnings: point.warnings,
-            ..Source::of_chain(&chain)
+            ..Source::of_chain(chain)
         };
         if let Some(continuation) = point.replay {
-            replay::extend(&mut source, &chain[0].manifest, continuation, &point.directory, point.ts).await?;
+            replay::extend(&mut source, &header, continuation, &point.directory, point.ts).await?;
         }
-        let is_followed = |part: &Part| source.spans.iter().any(|span| span.family == part.span.family);
-        if !source.parts.iter().all(is_followed) {
+        if !families
+            .iter()
+            .all(|family| source.spans.iter().any(|span| span.family == *family))
+        {
             let base = &point.backup;
             source.warnings.push(format!(
                 "{base} also has a kind of data that the log does not follow, which was not restored"
@@ -125,28 +139,17 @@ impl Source {
             outdated: None,
             probes: vec![(location.clone(), backup.index_file.clone())],
             prunable: Vec::new(),
-            parts: parts.collect(),
+            files: Files {
+                of_tikv: parts.collect(),
+                ..Files::default()
+            },
             replay: None,
             warnings: Vec::new(),
         })
     }
 
-    /// `chain` starts with the newest backup. Every backup has all raw data, so only that one's is used.
-    fn of_chain(chain: &[Backup]) -> Source {
-        let mut parts = Vec::new();
-        for (layer, backup) in chain.iter().rev().enumerate() {
-            let is_newest = layer + 1 == chain.len();
-            parts.extend(backup.manifest.pieces.iter().filter_map(|piece| {
-                Some(Part {
-                    layer,
-                    file: piece.file.clone()?,
-                    span: piece.span.clone().filter(|span| is_newest || span.family() == Family::Txn)?,
-                    location: backup.directory.location.clone(),
-                    starts_region: piece.starts_region,
-                    chunk: None,
-                })
-            }));
-        }
+    /// `chain` starts with the newest backup.
+    fn of_chain(chain: Vec<Backup>) -> Source {
         let probe = |backup: &Backup| (backup.directory.location.clone(), backup.manifest_file.clone());
         let manifest = &chain[0].manifest;
         Source {
@@ -163,7 +166,10 @@ impl Source {
                 .iter()
                 .map(|backup| (backup.directory.clone(), backup.manifest.id.clone()))
                 .collect(),
-            parts,
+            files: Files {
+                chain: chain.into_iter().rev().collect(),
+                ..Files::default()
+            },
             replay: None,
             warnings: Vec::new(),
         }

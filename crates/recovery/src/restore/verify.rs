@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use backup::remote::Route;
 use backup::{Coverage, Error, Progress, Report, Result, checksum, span};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Checksum, ChecksumFilesRequest, ChecksumRegionRequest, Span};
 
+use super::batches::Batches;
+use super::source::Part;
 use super::work::Work;
 use crate::Cluster;
 
@@ -27,7 +29,9 @@ struct Segment {
 }
 
 pub struct Expected {
-    segments: Vec<(Segment, Checksum)>,
+    /// One for each segment, which is 24 MB for a million regions.
+    fingerprints: Vec<u64>,
+    total: Checksum,
     /// The sums leave out the raw pairs that had expired by this Unix time.
     expiry_cutoff_seconds: u64,
 }
@@ -36,44 +40,37 @@ impl Expected {
     /// Has the stores read the files, in parallel.
     pub async fn read(cluster: &Cluster, work: &Work, report: Report<'_>) -> Result<Expected> {
         let expiry_cutoff_seconds = now_seconds(cluster).await?;
-        let extents = Vec::from_iter(work.parts.iter().map(|part| (part.layer, &part.span)));
-        let mut progress = Progress::start("check", work.summary.totals.bytes, report);
-        let all = Vec::from_iter(work.spans.iter().flat_map(|span| cut(span, &extents)));
-        let sums = stream::iter(all).enumerate().map(async |(turn, segment)| {
-            let sum = sum_files(cluster, work, &segment, expiry_cutoff_seconds, turn).await;
-            sum.map(|sum| (segment, sum))
-        });
-        let (mut sums, mut segments) = (sums.buffer_unordered(cluster.concurrency()), Vec::new());
-        while let Some((segment, sum)) = sums.try_next().await? {
-            let parts = segment.parts.iter().map(|index| &work.parts[*index]);
-            let starting = parts.filter(|part| span::contains(&segment.span, &part.span.start));
+        let mut progress = Progress::start("check", work.batches.remaining(0).await?.bytes, report);
+        let sums = segments(&work.batches).enumerate().map(async |(turn, segment)| {
+            let (span, parts) = segment?;
+            let starting = parts.iter().filter(|part| span::contains(&span, &part.span.start));
             let bytes: u64 = starting.map(|part| part.file.bytes).sum();
+            let sum = sum_files(cluster, work, &span, parts, expiry_cutoff_seconds, turn).await;
+            sum.map(|sum| (turn, bytes, sum))
+        });
+        let mut sums = sums.buffer_unordered(cluster.concurrency());
+        let (mut fingerprints, mut total) = (Vec::new(), Checksum::default());
+        while let Some((turn, bytes, sum)) = sums.try_next().await? {
+            fingerprints.resize(fingerprints.len().max(turn + 1), 0);
+            fingerprints[turn] = checksum::fingerprint(&sum);
+            checksum::add(&mut total, sum);
             progress.advance(bytes, bytes, report);
-            if segment.parts.is_empty() {
-                // Its regions can be compared in parallel.
-                let spans = cluster.partition(&[segment.span]).await?;
-                segments.extend(spans.into_iter().map(|span| (Segment { span, parts: Vec::new() }, sum)));
-            } else {
-                segments.push((segment, sum));
-            }
         }
         Ok(Expected {
-            segments,
+            fingerprints,
+            total,
             expiry_cutoff_seconds,
         })
     }
 
     /// The number of selected pairs that no later layer deletes, and that have not expired.
     pub fn pairs(&self) -> u64 {
-        self.segments.iter().map(|(_, sum)| checksum::live_pairs(sum)).sum()
+        checksum::live_pairs(&self.total)
     }
 
     /// The number of selected pairs that no client will be able to read.
     pub fn expired_pairs(&self) -> u64 {
-        self.segments
-            .iter()
-            .map(|(_, sum)| sum.expired_pairs + sum.omitted_pairs)
-            .sum()
+        self.total.expired_pairs + self.total.omitted_pairs
     }
 
     pub fn warning(&self, work: &Work) -> Option<String> {
@@ -89,31 +86,60 @@ impl Expected {
 
     /// Returns the number of compared pairs that are live, or fails with [`Error::Mismatch`].
     pub async fn compare(&self, cluster: &Cluster, work: &Work, report: Report<'_>) -> Result<u64> {
-        let mut progress = Progress::start("verify", self.segments.len() as u64, report);
-        let comparisons = stream::iter(0..self.segments.len()).map(async |turn| {
-            let (segment, expected) = &self.segments[turn];
-            let found = sum_target(cluster, &segment.span, self.expiry_cutoff_seconds).await?;
-            if checksum::is_equal(&found, expected) {
-                return Ok(checksum::live_pairs(&found));
+        let mut progress = Progress::start("verify", self.fingerprints.len() as u64, report);
+        let ranges = segments(&work.batches).enumerate().then(async |(turn, segment)| {
+            let (span, parts) = segment?;
+            // The regions of an empty segment can be compared in parallel.
+            let spans = if parts.is_empty() {
+                cluster.partition(&[span]).await?
+            } else {
+                vec![span]
+            };
+            Ok::<_, Error>(stream::iter(spans).map(move |span| Ok::<_, Error>((turn, span, parts.clone()))))
+        });
+        let comparisons = Box::pin(ranges).try_flatten().map(async |range| {
+            let (turn, span, parts) = range?;
+            let found = sum_target(cluster, &span, self.expiry_cutoff_seconds).await?;
+            if checksum::fingerprint(&found) == self.fingerprints[turn] {
+                return Ok((turn, checksum::live_pairs(&found)));
             }
-            compare_with_files(cluster, work, segment, turn).await
+            compare_with_files(cluster, work, &span, parts, turn)
+                .await
+                .map(|pairs| (turn, pairs))
         });
         let (mut comparisons, mut pairs) = (comparisons.buffer_unordered(cluster.concurrency()), 0);
-        while let Some(compared) = comparisons.try_next().await? {
+        while let Some((turn, compared)) = comparisons.try_next().await? {
             pairs += compared;
-            progress.advance(1, 0, report);
+            progress.advance((turn as u64 + 1).saturating_sub(progress.done), 0, report);
         }
         Ok(pairs)
     }
 }
 
-async fn compare_with_files(cluster: &Cluster, work: &Work, segment: &Segment, turn: usize) -> Result<u64> {
+/// Returns the keys and the parts of each segment of the target range, in the same order each time.
+pub(super) fn segments(batches: &Batches) -> impl Stream<Item = Result<(Span, Vec<Part>)>> + Unpin {
+    let of_batches = stream::iter(&batches.all).then(move |batch| async move {
+        let parts = batches.load(batch).await?;
+        let extents = Vec::from_iter(parts.iter().map(|part| (part.layer, &part.span)));
+        let segments = Vec::from_iter(batch.spans.iter().flat_map(|span| cut(span, &extents)));
+        let resolve = move |segment: Segment| {
+            Ok((
+                segment.span,
+                Vec::from_iter(segment.parts.iter().map(|index| parts[*index].clone())),
+            ))
+        };
+        Ok::<_, Error>(stream::iter(segments).map(resolve))
+    });
+    Box::pin(of_batches).try_flatten()
+}
+
+async fn compare_with_files(cluster: &Cluster, work: &Work, span: &Span, parts: Vec<Part>, turn: usize) -> Result<u64> {
     let expiry_cutoff_seconds = now_seconds(cluster).await? + EXPIRY_MARGIN.as_secs();
-    let found = sum_target(cluster, &segment.span, expiry_cutoff_seconds).await?;
-    match sum_files(cluster, work, segment, expiry_cutoff_seconds, turn).await? {
+    let found = sum_target(cluster, span, expiry_cutoff_seconds).await?;
+    match sum_files(cluster, work, span, parts, expiry_cutoff_seconds, turn).await? {
         expected if checksum::is_equal(&expected, &found) => Ok(checksum::live_pairs(&found)),
         expected => Err(Error::Mismatch {
-            keys: Coverage::of(cluster.api, std::slice::from_ref(&segment.span)),
+            keys: Coverage::of(cluster.api, std::slice::from_ref(span)),
             found: found.pairs,
             expected: expected.pairs,
         }),
@@ -123,22 +149,22 @@ async fn compare_with_files(cluster: &Cluster, work: &Work, segment: &Segment, t
 async fn sum_files(
     cluster: &Cluster,
     work: &Work,
-    segment: &Segment,
+    span: &Span,
+    mut parts: Vec<Part>,
     expiry_cutoff_seconds: u64,
     turn: usize,
 ) -> Result<Checksum> {
-    if segment.parts.is_empty() {
+    if parts.is_empty() {
         return Ok(Checksum::default());
     }
-    let mut parts = Vec::from_iter(segment.parts.iter().map(|index| &work.parts[*index]));
     parts.sort_by_key(|part| std::cmp::Reverse(part.layer));
     let attempt = async |store| {
         let mut files = Vec::new();
         for part in &parts {
-            files.push(part.stored_file(cluster, &segment.span, work.rewrite.as_ref()).await?);
+            files.push(part.stored_file(cluster, span, work.rewrite.as_ref()).await?);
         }
         let request = ChecksumFilesRequest {
-            span: Some(segment.span.clone()),
+            span: Some(span.clone()),
             files,
             rewrite: work.rewrite.clone(),
             revival: work.revival,

@@ -1,11 +1,10 @@
 //! [`Work`]: the selected part of a backup, translated to the keys of the target.
 
 use backup::hold::Hold;
-use backup::rewrite::Prefixes;
 use backup::selection::find_keyspace;
 use backup::stored::{is_removed, keyspace_name};
-use backup::summary::{Summary, Totals};
-use backup::{Coverage, Error, Location, Report, Result, invariants, policy, span};
+use backup::summary::Summary;
+use backup::{Coverage, Error, Location, Report, Result, policy, span};
 use base::ClusterLevel;
 use base::expiry::ExpiryClock;
 use client::Keyspace;
@@ -15,7 +14,8 @@ use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
 use super::access::SavedPolicy;
-use super::source::{Part, Source};
+use super::batches::{Batches, Mapping};
+use super::source::Source;
 use super::{Destination, RestoreOptions};
 use crate::metadata::Metadata;
 use crate::{Cluster, lease, tenants};
@@ -40,8 +40,7 @@ pub struct Work {
     pub metadata: Metadata,
     pub probes: Vec<(Location, DataFile)>,
     pub hold: Hold,
-    /// In the order of ingestion. Their spans are within the target range.
-    pub parts: Vec<Part>,
+    pub batches: Batches,
     pub warnings: Vec<String>,
 }
 
@@ -75,30 +74,19 @@ impl Work {
                 Some(gap) => return Err(gap),
                 None => {}
             }
-            let layer = source.parts.last().map_or(0, |part| part.layer + 1);
-            let layers = replay.layers(cluster, &selected, layer, report).await?;
+            let layers = replay.layers(cluster, &selected, source.files.chain.len(), report).await?;
             source.id = format!("{}/{:x}", source.id, layers.id);
-            source.parts = source.parts.into_iter().flat_map(|part| layers.cut(part)).collect();
-            source.parts.extend(layers.parts);
+            source.files.log = Some(layers);
         }
-        let translate = |span: &Span| {
-            let span = span::select(span, &selected)?;
-            match &rewrite {
-                Some(rewrite) => Prefixes::new(rewrite, api, span.family()).rewrite_span(&span),
-                None => Some(span),
-            }
+        let mapping = Mapping {
+            api,
+            selected,
+            rewrite: rewrite.clone(),
+            removed,
         };
-        let spans = Vec::from_iter(selected.iter().filter_map(translate));
-        let (mut parts, mut files) = (Vec::new(), Vec::new());
-        for part in &source.parts {
-            let kept = translate(&part.span)
-                .map(|span| span::outside(&span, &removed))
-                .unwrap_or_default();
-            files.extend(kept.first().map(|_| &part.file));
-            parts.extend(kept.into_iter().map(|span| Part { span, ..part.clone() }));
-        }
-        invariants::check_layers(parts.iter().map(|part| part.layer));
-        if parts.is_empty() && !options.allow_empty {
+        let spans = Vec::from_iter(mapping.selected.iter().filter_map(|span| mapping.translate(span)));
+        let batches = Batches::new(source.files, mapping, report).await?;
+        if batches.part_count() == 0 && !options.allow_empty {
             return Err(Error::NoData(coverage));
         }
         let mut metadata = source.metadata;
@@ -118,7 +106,7 @@ impl Work {
             api,
             backup_id: source.id,
             summary: Summary {
-                totals: Totals::of(files.into_iter()),
+                totals: batches.totals,
                 coverage,
                 ..source.summary
             },
@@ -133,7 +121,7 @@ impl Work {
             rewrite,
             metadata,
             probes: source.probes,
-            parts,
+            batches,
             warnings: source.warnings,
         };
         if options.revive_expired {

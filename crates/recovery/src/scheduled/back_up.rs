@@ -5,7 +5,7 @@ use std::time::Duration;
 use backup::directory::Directory;
 use backup::stored::{Backup, verified_marker};
 use backup::summary::{MANIFEST, STARTED};
-use backup::{Error, Location, ReadOptions, Report, Result, catalog};
+use backup::{Error, Location, Report, Result, sections};
 use base::{ClusterLevel, runtime};
 use proto::ferrite_agent::Run;
 use proto::ferrite_backup::Format;
@@ -64,7 +64,7 @@ impl Archive<'_> {
         }
         let keyspaces = Metadata::of_cluster(self.cluster).await?.keyspaces;
         let spans = selection(self.spec).spans(self.cluster.api, &keyspaces)?;
-        let mut entries = catalog::list(&self.directory.location, &ReadOptions::default()).await?;
+        let mut entries = self.cache.list(&self.directory.location).await?;
         entries.sort_by_key(|entry| entry.header.as_ref().map(|header| header.snapshot_ts));
         Ok(entries.iter().filter_map(|entry| Earlier::of(entry, &spans)).collect())
     }
@@ -145,16 +145,15 @@ async fn discard(location: &Location, is_damaged: bool) {
 /// The markers go last, so that a prune finds the backup after an interruption.
 async fn delete(location: &Location, is_damaged: bool) -> Result<()> {
     let directory = Directory::open(location.clone())?;
-    let files = directory.names().await?.files;
-    if is_damaged || !files.contains(MANIFEST) {
+    let files = directory.list().await?.files;
+    if is_damaged || !files.contains_key(MANIFEST) {
+        sections::delete(&directory, "", &|_| {}).await?;
         let (markers, data): (Vec<_>, Vec<_>) = files
-            .into_iter()
+            .into_keys()
             .partition(|name| [MANIFEST, STARTED].contains(&name.as_str()));
         directory.delete(&data).await?;
         directory.delete(&markers).await?;
-        if let Some(path) = directory.local_path() {
-            let _not_empty = tokio::fs::remove_dir(path).await;
-        }
+        directory.remove_if_empty().await;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use backup::log::verifier::{Local, Verifier};
 use backup::stored::{Backup, verified_marker};
 use backup::{Error, Progress, Report, Result};
 use base::ClusterLevel;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{CheckFileRequest, Contents, DataFile};
 use tokio::sync::Semaphore;
@@ -53,13 +53,14 @@ impl<'a> Stores<'a> {
     async fn verify_files(&self, directory: &Directory, report: Report<'_>) -> Result<String> {
         let backup = Backup::read(directory.clone()).await?;
         let mut progress = Progress::start("verify", backup.summary().totals.bytes, report);
-        let checks = stream::iter(backup.files()).map(async |(span, file)| {
+        let checks = backup.files().map(async |found| {
+            let (directory, span, file) = found?;
             let contents = Contents {
                 span: Some(span),
                 ts: backup.manifest.snapshot_ts,
                 changes_after_ts: None,
             };
-            self.verify(directory, file, contents).await.map(|()| file.bytes)
+            self.verify(&directory, &file, contents).await.map(|()| file.bytes)
         });
         let mut checks = checks.buffer_unordered(self.concurrency());
         while let Some(bytes) = checks.try_next().await? {
