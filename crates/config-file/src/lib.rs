@@ -72,7 +72,7 @@ impl Source {
         LoadError::Form {
             path: self.name.clone(),
             line,
-            message: secret::redact(message).into_owned(),
+            message: without_keys(message),
         }
     }
 
@@ -111,6 +111,11 @@ impl Source {
 /// paths, so such a file must not load.
 pub fn find_key_as_path(text: &str) -> Option<(usize, String)> {
     key_as_path(DeTable::parse(text).ok()?.get_ref())
+}
+
+/// Removes keys from a parser's message, which quotes a value of the wrong type.
+pub fn without_keys(message: &str) -> String {
+    Vec::from_iter(secret::redact(message).split('"').map(secret::hide)).join("\"")
 }
 
 fn key_as_path(table: &DeTable<'_>) -> Option<(usize, String)> {
@@ -196,6 +201,7 @@ mod tests {
             "[log]\nlevel = \"secret",
             "[log]\nlevel = [\"secret\"]",
             "[[pools]]\nsize-max = '-----BEGIN PRIVATE KEY----- secret'",
+            &format!("[[pools]]\nsize-max = '{}'", "secret".repeat(11)),
             "\nlog = 3",
             "\n[log",
         ] {

@@ -86,7 +86,7 @@ fn parse_error(name: &str, text: &str, error: &toml::de::Error) -> LoadError {
     LoadError::Invalid {
         path: name.to_owned(),
         line: line_of(text, error.span().map_or(0, |span| span.start)),
-        message: base::secret::redact(error.message()).replace('\n', "; "),
+        message: config_file::without_keys(error.message()).replace('\n', "; "),
     }
 }
 
