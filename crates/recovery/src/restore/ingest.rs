@@ -4,28 +4,34 @@
 //! Ingesting a file twice is harmless within one layer. It is not once the next layer has started, because GC may have removed a
 //! delete that hid the older version. The checkpoint is therefore saved at the end of each layer.
 
+use std::rc::Rc;
+
 use backup::remote::Route;
 use backup::{Error, Progress, Result, random_id};
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join_all, try_join};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{StageRequest, StageResponse};
 use proto::import_sstpb::MultiIngestRequest;
 use proto::import_sstpb::import_sst_client::ImportSstClient;
 use proto::metapb::{Peer, PeerRole};
+use tokio::sync::mpsc;
 
 use super::Run;
 use super::source::Part;
-use crate::layout::{Extent, maybe_isolate, split_and_scatter};
+use crate::layout::{Extent, Layout, maybe_isolate};
 
 /// A region usually has at least this many files, and ingests them one at a time.
 const FILES_PER_REGION: usize = 2;
 /// A piece of a log can span many regions, of which this many ingest it at once.
 const REGIONS_PER_CHUNK: usize = 4;
 
+/// The parts of one batch, and their regions.
+type Planned = (Vec<Part>, Rc<Layout>);
+
 impl Run<'_> {
-    /// Clears, splits and scatters the target range.
+    /// Clears the target range, and splits it from its neighbors.
     pub(super) async fn prepare(&self) -> Result<()> {
         let cluster = self.cluster;
         // Even a range without live keys is cleared, because its deletes would hide the older versions in the backup.
@@ -39,26 +45,46 @@ impl Run<'_> {
             let bytes = self.work.batches.bytes_by_family.get(&span.family);
             maybe_isolate(cluster, span, bytes.copied().unwrap_or(0)).await?;
         }
+        self.set_checkpoint(Some(0));
+        self.lease.save().await
+    }
+
+    /// Ingests the parts after the first `done`, while it creates their regions.
+    pub(super) async fn ingest_all(&self, done: usize) -> Result<()> {
+        // The layout waits one batch ahead. That bounds the memory, and PD would merge regions that stay empty for long.
+        let (sender, receiver) = mpsc::channel(1);
+        let (lay_out, ingest) = (
+            Box::pin(self.lay_out(done, sender)),
+            Box::pin(self.ingest_batches(done, receiver)),
+        );
+        try_join(lay_out, ingest).await.map(drop)
+    }
+
+    async fn lay_out(&self, done: usize, planned: mpsc::Sender<Planned>) -> Result<()> {
         let extent = |part: &Part| Extent {
             start: part.span.start.clone(),
             bytes: part.file.bytes,
             starts_region: part.starts_region,
         };
-        let mut batches = self.work.batches.parts_from(0);
-        while let Some(parts) = batches.try_next().await? {
-            split_and_scatter(cluster, parts.iter().map(extent).collect(), self.report).await?;
-        }
-        self.set_checkpoint(Some(0));
-        self.lease.save().await
-    }
-
-    /// Ingests the parts after the first `done`.
-    pub(super) async fn ingest_all(&self, mut done: usize) -> Result<()> {
-        let mut progress = Progress::start("restore", self.work.batches.remaining(done).await?.bytes, self.report);
         let mut batches = self.work.batches.parts_from(done);
         while let Some(parts) = batches.try_next().await? {
+            let layout = Rc::new(Layout::new(parts.iter().map(extent).collect()));
+            if planned.send((parts, layout.clone())).await.is_err() {
+                break;
+            }
+            layout.build(self.cluster, done > 0).await?;
+        }
+        Ok(())
+    }
+
+    async fn ingest_batches(&self, mut done: usize, mut planned: mpsc::Receiver<Planned>) -> Result<()> {
+        let mut progress = Progress::start("restore", self.work.batches.remaining(done).await?.bytes, self.report);
+        while let Some((parts, layout)) = planned.recv().await {
             for layer in parts.chunk_by(|a, b| a.layer == b.layer) {
-                let ingests = stream::iter(layer).map(async |part| self.ingest_part(part).await.map(|()| part.file.bytes));
+                let ingests = stream::iter(layer).map(async |part| {
+                    layout.wait_for(&part.span).await;
+                    self.ingest_part(part).await.map(|()| part.file.bytes)
+                });
                 let mut ingests = ingests.buffered(FILES_PER_REGION * self.cluster.concurrency());
                 while let Some(bytes) = ingests.try_next().await? {
                     done += 1;
