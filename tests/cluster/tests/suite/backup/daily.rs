@@ -140,3 +140,25 @@ async fn a_keyspace_is_restored_into_another_one() {
         .await;
     shop.must_both_be(&[("key", "live")]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_backup_of_many_regions_has_sections_and_continues_a_small_one() {
+    let (cluster, backups) = (Cluster::one(&[]), Backups::new());
+    let clients = Clients::of(&cluster).await;
+    let [root, small, large, last] = ["", "small", "large", "last"].map(|name| backups.at(name));
+    clients.put_both("a", "1").await;
+    must_succeed(&cluster, &["backup", "create", "--to", &small]);
+    let borders = (0..64).map(|number| clients.txn.border(bytes(&format!("k{number:02}"))));
+    assert_eq!(clients.txn.pd().split_regions(borders.collect()).await.unwrap().0, 100);
+    clients.put_both("z", "2").await;
+    must_succeed(&cluster, &["backup", "create", "--to", &large, "--base", &small]);
+    assert_eq!(files(format!("{large}/SECTIONS"), "").len(), 1);
+    must_succeed(&cluster, &["backup", "verify", &root]);
+
+    clients.put_both("z", "3").await;
+    must_succeed(&cluster, &["restore", "--from", &large, "--yes"]);
+    clients.must_both_be(&[("a", "1"), ("z", "2")]).await;
+    must_succeed(&cluster, &["backup", "create", "--to", &last]);
+    must_succeed(&cluster, &["backup", "prune", &root, "--keep", "0", "--yes"]);
+    assert_eq!(files(&root, ""), [Path::new(&last)]);
+}
