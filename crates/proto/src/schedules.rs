@@ -123,7 +123,7 @@ impl Report {
 impl TaskKind {
     /// Returns true if the task runs until it is stopped.
     pub fn is_follower(self) -> bool {
-        matches!(self, TaskKind::Log | TaskKind::Standby)
+        matches!(self, TaskKind::Log | TaskKind::Standby | TaskKind::Helper)
     }
 
     /// The kind of its job, if it has one.
@@ -133,6 +133,7 @@ impl TaskKind {
             TaskKind::Prune => "prune",
             TaskKind::Log => CONTINUOUS_BACKUP,
             TaskKind::Standby => STANDBY,
+            TaskKind::Helper => "helper",
         }
     }
 }
