@@ -138,6 +138,10 @@ pub enum Error {
     CannotFollow { location: String, reason: String },
     #[error("the log in {location} is incomplete: {reason}; check that its storage is mounted, and was not rolled back")]
     LogLost { location: String, reason: &'static str },
+    #[error("the change feed has made no progress for {0}; check `ferrite ctl status`, and this machine's network")]
+    FeedStalled(base::Span),
+    #[error("a helper was lost during a segment of the log; see `ferrite ctl backup schedule`")]
+    HelperLost,
     #[error(
         "cannot back up a standby continuously, because its keys may hold parts of transactions; back up its primary, or \
          select other keys"

@@ -11,7 +11,7 @@ import { answer, timelines } from './restorable.mjs';
 /** Any other state is a warning. @type {Record<string, Tone>} */
 const TONES = { ok: 'good', succeeded: 'good', running: 'info', starting: 'info', stopped: 'plain', failed: 'bad' };
 /** @type {Record<string, string>} */
-const KINDS = { backup: 'Backup', 'continuous-backup': 'Log backup', prune: 'Prune', standby: 'Standby' };
+const KINDS = { backup: 'Backup', 'continuous-backup': 'Log backup', helper: 'Helper', prune: 'Prune', standby: 'Standby' };
 
 /** @type {(state: string, ...details: string[]) => Child} */
 const status = (state, ...details) =>

@@ -14,6 +14,7 @@
 //! followers hold job leases and fences, and a prune deletes only times that PD no longer reports.
 
 mod edit;
+mod helpers;
 mod liveness;
 mod problems;
 mod runs;
@@ -81,14 +82,19 @@ pub fn gc_life_time(backups: &Backups, life: Duration) -> Duration {
 pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<Assignment> {
     let mut found = Vec::new();
     for schedule in &backups.schedules {
-        found.extend(schedule.runs().filter(|run| selected(run)).map(|run| Assignment {
-            schedule: schedule.name.clone(),
-            run: Some(run.clone()),
-            spec: schedule.spec.clone(),
-            place: schedule.place.clone(),
-            pruned_ms: schedule.pruned_ms,
-            requested_ms: schedule.requested_ms,
-            log_verified_ts: schedule.log_verified_ts,
+        found.extend(schedule.runs().filter(|run| selected(run)).map(|run| {
+            Assignment {
+                schedule: schedule.name.clone(),
+                run: Some(run.clone()),
+                spec: schedule.spec.clone(),
+                place: schedule.place.clone(),
+                helper_ids: helpers::tasks(schedule)
+                    .filter_map(|task| Some(task.running.as_ref()?.id))
+                    .collect(),
+                pruned_ms: schedule.pruned_ms,
+                requested_ms: schedule.requested_ms,
+                log_verified_ts: schedule.log_verified_ts,
+            }
         }));
     }
     found
@@ -104,9 +110,12 @@ pub(crate) fn plan(backups: &Backups, change: &Kind, now_ms: u64) -> Result<bool
         }
         Kind::Report(report) => {
             check_report(report)?;
-            let task = runs::find(backups, report.run_id).map(|(schedule, task)| &backups.schedules[schedule].tasks[task]);
+            let Some((schedule, task)) = runs::find(backups, report.run_id) else {
+                return Ok(false);
+            };
+            let (schedule, task) = (&backups.schedules[schedule], &backups.schedules[schedule].tasks[task]);
             let has_news = report.outcome() != Outcome::Running || report.catalog.is_some();
-            Ok(task.is_some_and(|task| has_news || (report.is_settled && task.failure.is_some())))
+            Ok(has_news || (report.is_settled && task.failure.is_some()) || helpers::requested(schedule, task, report).is_some())
         }
         Kind::LoseAgent(_) | Kind::LoseRun(_) => Ok(true),
     }

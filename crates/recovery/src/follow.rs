@@ -4,11 +4,13 @@
 
 mod bases;
 mod destination;
+pub(crate) mod divided;
 pub(crate) mod feeds;
 mod recorder;
 mod session;
 mod spans;
 mod standby;
+mod uploads;
 
 use std::fmt;
 use std::time::Duration;
@@ -18,6 +20,7 @@ use base::{Ts, runtime};
 use proto::ferrite_backup::{Family, Job, LogHeader};
 
 use self::destination::Destination;
+use self::divided::Division;
 pub use self::feeds::Feeds;
 use self::session::{Outcome, Session};
 use crate::follower::{RESTART_PAUSE, Stop};
@@ -55,6 +58,11 @@ pub enum Notice {
     Standby(Coverage),
     /// Some keys are copied again, because of this cause.
     Copying(String),
+    /// The number of processes that read one kind of data has changed.
+    Divided {
+        data: &'static str,
+        processes: usize,
+    },
     TakingBase(String),
     /// Times from this one on can be restored.
     Restorable(String),
@@ -87,6 +95,11 @@ impl Follower<'_> {
     /// Runs until it is stopped. Once it has started, it fails only if another follower or cluster has taken over its log, if
     /// credentials expire, or if all its transactional keys become a standby.
     pub async fn run(&self) -> Result<Stopped> {
+        self.run_with(None).await
+    }
+
+    /// Like [`Follower::run`]. With a `division`, it uses helpers when the load requires them.
+    pub(crate) async fn run_with(&self, division: Option<&Division<'_>>) -> Result<Stopped> {
         let destination = Destination::new(self.cluster, &self.options.to, self.header().await?)?;
         let log_id = destination.inspect().await?;
         if log_id.is_none() {
@@ -105,7 +118,7 @@ impl Follower<'_> {
         let outcome = Outcome::default();
         let is_drained = loop {
             let attempt = Lease::hold_job(self.cluster, job.clone(), async |lease| {
-                let session = Session::new(self, &destination, lease, &outcome);
+                let session = Session::new(self, division, &destination, lease, &outcome);
                 self.stop.drain(self.cluster.pd(), session.run()).await
             });
             match attempt.await {
@@ -166,6 +179,7 @@ impl fmt::Display for Notice {
                 format!("warning: copying keys again because of {cause}; `ferrite ctl backup list` shows their gap")
             }
             Notice::JobLost => "warning: PD no longer has the record of this job; starting a new job for the same log".to_owned(),
+            Notice::Divided { data, processes } => format!("processes that now read the {data} changes: {processes}"),
             Notice::TakingBase(location) => format!("taking a full backup in {location}"),
             Notice::Restorable(time) => format!("the times after {time} can be restored"),
             Notice::Retrying(error) => format!("warning: will retry: {}", base::log::chain(error)),

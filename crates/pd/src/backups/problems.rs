@@ -110,7 +110,7 @@ fn is_overdue(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {
     match task.kind() {
         TaskKind::Backup if task.running.is_some() && task.failure.is_none() => now_ms > due_ms(schedule, now_ms) + every_ms,
         TaskKind::Backup => now_ms > due_ms(schedule, now_ms) + every_ms.min(START_MS_MAX),
-        TaskKind::Prune => false,
+        TaskKind::Prune | TaskKind::Helper => false,
         TaskKind::Log | TaskKind::Standby => {
             let since_ms = task.last.as_ref().map_or(schedule.created_ms, |run| run.ended_ms);
             task.running.is_none() && now_ms > since_ms + FOLLOWER_START_MS_MAX

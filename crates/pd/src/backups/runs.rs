@@ -2,6 +2,8 @@
 
 use proto::ferrite_agent::{Agent, Backups, Outcome, Place, Report, Run, Schedule, Task, TaskKind, Window};
 
+use super::helpers;
+
 pub const HISTORY_MAX: usize = 20;
 /// It doubles with each failure in a row.
 const BACKOFF_MS_MIN: u64 = 2000;
@@ -41,16 +43,26 @@ pub fn next_claim(backups: &Backups, agent: &Agent, now_ms: u64) -> Option<(usiz
             .flat_map(Schedule::runs)
             .filter(|run| run.agent_id == agent.id)
     };
-    let has_room = |is_follower: bool| {
-        let max = if is_follower { agent.max_followers } else { agent.max_jobs };
-        own().filter(|run| run.kind().is_follower() == is_follower).count() < max as usize
+    let has_room = |kind: TaskKind| {
+        let max = if kind.is_follower() {
+            agent.max_followers
+        } else {
+            agent.max_jobs
+        };
+        own().filter(|run| are_alike(run.kind(), kind)).count() < max as usize
     };
     let candidates = backups.schedules.iter().enumerate().filter_map(|(index, schedule)| {
         agent.place_of(schedule).filter(|place| accepts(schedule, place))?;
+        let has_failed_here = |task: &Task| {
+            task.last.as_ref().is_some_and(|run| run.agent_name == agent.name) && is_backing_off(schedule, task, agent, now_ms)
+        };
+        let may_help = helpers::may_join(schedule, agent) && !helpers::tasks(schedule).any(has_failed_here);
         let can_start = |task: &Task| {
-            is_due(schedule, task, now_ms)
-                && !is_backing_off(schedule, task, agent, now_ms)
-                && has_room(task.kind().is_follower())
+            let is_ready = match task.kind() {
+                TaskKind::Helper => may_help && task.running.is_none(),
+                _ => is_due(schedule, task, now_ms) && !is_backing_off(schedule, task, agent, now_ms),
+            };
+            is_ready && has_room(task.kind())
         };
         Some((index, schedule.tasks.iter().position(can_start)?))
     });
@@ -96,6 +108,9 @@ pub fn on_report(backups: &mut Backups, report: &Report, now_ms: u64) {
     {
         schedule.catalog = Some(catalog.clone());
     }
+    if let Some(count) = helpers::requested(schedule, &schedule.tasks[index], report) {
+        helpers::resize(schedule, count);
+    }
     let task = &mut schedule.tasks[index];
     if report.is_settled && task.kind().is_follower() {
         task.failure = None;
@@ -129,6 +144,8 @@ pub fn end(schedule: &mut Schedule, task: usize, outcome: Outcome, error: &str, 
     match outcome {
         // A backup that lacks a keyspace is reported, but not repeated, because it protects the others.
         Outcome::Succeeded => (task.failures, task.failure) = (0, (!error.is_empty()).then(|| run.clone())),
+        // Other processes take over a helper's keys, so the schedule has not failed.
+        Outcome::Failed if task.kind() == TaskKind::Helper => task.failures = task.failures.saturating_add(1),
         Outcome::Failed => (task.failures, task.failure) = (task.failures.saturating_add(1), Some(run.clone())),
         Outcome::Running | Outcome::Stopped => {}
     }
@@ -166,9 +183,14 @@ fn horizon_ms(schedule: &Schedule, windows: &[Window]) -> u64 {
     newer_ms.saturating_sub(left_ms)
 }
 
+/// Backups and prunes share their limits. Helpers have their own, so that they keep no log or standby from starting.
+fn are_alike(a: TaskKind, b: TaskKind) -> bool {
+    a.is_follower() == b.is_follower() && (a == TaskKind::Helper) == (b == TaskKind::Helper)
+}
+
 fn is_due(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {
     let is_follower = task.kind().is_follower();
-    let is_busy = schedule.runs().any(|run| run.kind().is_follower() == is_follower);
+    let is_busy = schedule.runs().any(|run| are_alike(run.kind(), task.kind()));
     let is_time = task.kind() == TaskKind::Backup && due_ms(schedule, now_ms) <= now_ms;
     !schedule.is_paused && !is_busy && (is_follower || is_time || task.is_wanted)
 }

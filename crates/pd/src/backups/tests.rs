@@ -37,6 +37,7 @@ fn agent(id: u64, key: &str) -> Agent {
         places: vec![place],
         max_jobs: 1,
         max_followers: 2,
+        runs_helpers: true,
     }
 }
 
@@ -333,4 +334,46 @@ fn after_random_faults_no_reported_time_is_pruned_and_all_schedules_recover() {
         }
         assert_eq!(bench.problems(), [""; 0], "seed {seed}");
     }
+}
+
+#[test]
+fn helpers_run_on_other_agents_and_their_loss_is_no_failure() {
+    let mut bench = Bench::new(Spec {
+        is_continuous: true,
+        ..nightly()
+    });
+    let claim = |bench: &mut Bench, agent: Agent, kind: TaskKind| {
+        Vec::from_iter(bench.claim(&agent).iter().filter(|run| run.kind() == kind).map(|run| run.id))
+    };
+    let request = |bench: &mut Bench, run_id: u64, helpers: Option<u32>| {
+        bench
+            .change(Kind::Report(Report {
+                helpers,
+                ..Report::new(run_id, Outcome::Running)
+            }))
+            .unwrap();
+        assignments(&bench.backups, |run| run.id == run_id).remove(0).helper_ids
+    };
+    let log = claim(&mut bench, agent(1, ""), TaskKind::Log)[0];
+    assert!(claim(&mut bench, agent(2, ""), TaskKind::Helper).is_empty());
+    request(&mut bench, log, Some(2));
+    let older = Agent {
+        runs_helpers: false,
+        ..agent(9, "")
+    };
+    assert!(claim(&mut bench, older, TaskKind::Helper).is_empty());
+    let runs = [1, 2, 3, 4].map(|id| claim(&mut bench, agent(id, ""), TaskKind::Helper));
+    assert_eq!(runs.each_ref().map(Vec::len), [0, 1, 1, 0]);
+
+    bench.change(Kind::LoseRun(runs[1][0])).unwrap();
+    assert_eq!(request(&mut bench, log, Some(u32::MAX)), runs[2]);
+    assert!(bench.problems().is_empty() && helpers::tasks(bench.schedule()).count() < AGENTS_MAX);
+    assert!(claim(&mut bench, agent(2, ""), TaskKind::Helper).is_empty(), "it backs off");
+    assert_eq!(request(&mut bench, log, Some(1)), runs[2]);
+
+    bench.change(Kind::LoseRun(log)).unwrap();
+    bench.now_ms += 60_000;
+    let successor = claim(&mut bench, agent(4, ""), TaskKind::Log)[0];
+    assert_eq!(request(&mut bench, successor, None), runs[2]);
+    assert!(request(&mut bench, successor, Some(0)).is_empty());
 }

@@ -6,12 +6,20 @@ use proto::ferrite_agent::{Change, Edit, edit};
 use super::*;
 
 impl<T> Machine<T> {
-    pub(super) fn plan_backups(&mut self, wall: WallTime, change: Kind) -> Result<Step, Error> {
+    pub(super) fn plan_backups(&mut self, wall: WallTime, mut change: Kind) -> Result<Step, Error> {
         let (level, feature) = required_level(&change);
         let allowed = self.state.cluster_level().require(level, feature);
         allowed.map_err(|error| Error::Invalid {
             reason: error.to_string(),
         })?;
+        if self.state.cluster_level() < ClusterLevel::V0_6 {
+            // A member of an earlier release would not start the same runs.
+            match &mut change {
+                Kind::Claim(agent) => agent.runs_helpers = false,
+                Kind::Report(report) => report.helpers = None,
+                Kind::Edit(_) | Kind::LoseAgent(_) | Kind::LoseRun(_) => {}
+            }
+        }
         self.agents.on_request(&change);
         Ok(if crate::backups::plan(&self.state.backups, &change, wall.0)? {
             Step::Propose(command(wall, change))

@@ -31,6 +31,7 @@ struct Child {
 pub fn start(cluster: usize, journal: Journal) -> Agent {
     let sources = (0..CLUSTERS_MAX).map(|source| agent::source_place(&source.to_string()));
     let agent = ferrite_agent::Agent {
+        runs_helpers: true,
         id: 0,
         name: "agent".to_owned(),
         places: sources

@@ -140,6 +140,7 @@ impl Config {
         }
         require(errors.is_empty(), &errors.join("\n"))?;
         Ok(Agent {
+            runs_helpers: true,
             id: 0,
             name,
             places,

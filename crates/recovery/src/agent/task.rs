@@ -10,7 +10,9 @@ use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKi
 use proto::jobs::CONTINUOUS_BACKUP;
 
 use super::{Error, Notice, Result, Worker, destination_place};
+use crate::crew::Crew;
 use crate::failures::{INCOMPLETE, sanitize};
+use crate::follow::divided::{Division, Helper};
 use crate::scheduled::{Archive, selection};
 use crate::schedules::Link;
 use crate::{Cluster, Feeds, FollowOptions, Follower, forget, lease, standby};
@@ -26,6 +28,7 @@ const SURVEY_PAUSE_MAX: Duration = Duration::from_secs(1800);
 pub struct Task<'a> {
     worker: &'a Worker<'a>,
     link: &'a Link,
+    pub crew: Crew,
     schedule: String,
     run: Run,
     spec: Spec,
@@ -40,6 +43,7 @@ impl<'a> Task<'a> {
         Task {
             worker,
             link,
+            crew: Crew::default(),
             schedule: assignment.schedule,
             run: assignment.run.unwrap_or_default(),
             spec: assignment.spec.unwrap_or_default(),
@@ -61,6 +65,9 @@ impl<'a> Task<'a> {
             return Box::pin(self.follow_source()).await;
         }
         let (location, cluster) = (self.location()?, self.worker.site.connect().await?);
+        if kind == TaskKind::Helper {
+            return Box::pin(self.help_log(&cluster, location)).await;
+        }
         let archive = Archive::open(&cluster, location.clone(), &self.spec).await?;
         if kind == TaskKind::Log {
             return tokio::select! {
@@ -133,10 +140,9 @@ impl<'a> Task<'a> {
 
     async fn follow_log(&self, cluster: &Cluster, to: Location) -> Result<Report> {
         let Worker { site, stop, notify, .. } = *self.worker;
-        let endpoints = Vec::from_iter(site.endpoints.iter().map(String::as_str));
         let follower = Follower {
             cluster,
-            feeds: &Feeds::connect(cluster, &endpoints, site.options.clone()).await?,
+            feeds: &self.feeds(cluster).await?,
             options: &FollowOptions {
                 to,
                 selection: selection(&self.spec),
@@ -150,7 +156,8 @@ impl<'a> Task<'a> {
             report: &|_| {},
         };
         while self.wait_while_standby(cluster, &follower.options.to).await? {
-            match Box::pin(follower.run()).await {
+            let division = Division::new(&self.schedule, &self.crew);
+            match Box::pin(follower.run_with(Some(&division))).await {
                 Ok(_) => break,
                 Err(backup::Error::Standby) if self.is_log_suspended(cluster).await? => {}
                 Err(error) => return Err(error.into()),
@@ -159,11 +166,31 @@ impl<'a> Task<'a> {
         Ok(Report::new(self.run.id, Outcome::Stopped))
     }
 
+    async fn help_log(&self, cluster: &Cluster, to: Location) -> Result<Report> {
+        let helper = Helper {
+            cluster,
+            feeds: &self.feeds(cluster).await?,
+            schedule: &self.schedule,
+            to,
+            id: self.run.id,
+            stop: self.worker.stop,
+        };
+        helper.run().await?;
+        Ok(Report::new(self.run.id, Outcome::Stopped))
+    }
+
+    async fn feeds(&self, cluster: &Cluster) -> Result<Feeds> {
+        let site = self.worker.site;
+        let endpoints = Vec::from_iter(site.endpoints.iter().map(String::as_str));
+        Ok(Feeds::connect(cluster, &endpoints, site.options.clone()).await?)
+    }
+
     /// Waits until the keys can have a log. Returns false if the run is stopped first.
     async fn wait_while_standby(&self, cluster: &Cluster, log: &Location) -> Result<bool> {
         let mut is_announced = false;
         while self.is_log_suspended(cluster).await? {
             if !std::mem::replace(&mut is_announced, true) {
+                self.crew.request(0);
                 (self.worker.notify)(Notice::LogSuspended);
             }
             // The log will copy the keys again, so its stopped job must neither hold back GC nor count as lag.

@@ -11,6 +11,7 @@ use proto::ferrite_agent::{Outcome, Report};
 use super::task::Task;
 use super::{Error, Notice, Places, Result};
 use crate::Site;
+use crate::crew::Crew;
 use crate::follower::Stop;
 use crate::schedules::Link;
 
@@ -41,10 +42,12 @@ impl Worker<'_> {
                 let _lost_either_way = link.report(&Error::Orphaned.report(self.run_id)).await;
                 return Ok(());
             }
-            () = self.heartbeats(&link) => None,
+            () = self.heartbeats(&link, &task.crew) => None,
             outcome = &mut work => Some(outcome),
         };
         if outcome.is_none() && task.kind().is_follower() {
+            // Without heartbeats, the loss of a helper would go unnoticed.
+            task.crew.set_helpers(Vec::new());
             self.stop.request();
             let _stopped_either_way = runtime::timeout(STOP_TIMEOUT, &mut work).await;
         }
@@ -69,15 +72,18 @@ impl Worker<'_> {
     }
 
     /// Returns when PD no longer has the run.
-    async fn heartbeats(&self, link: &Link) {
+    async fn heartbeats(&self, link: &Link, crew: &Crew) {
         let (started, timings) = (runtime::now(), self.site.timings);
         let mut report = Report::new(self.run_id, Outcome::Running);
         loop {
             runtime::sleep(timings.job_renewal).await;
             // A follower that does not get its lease fails after `job_wait`.
             report.is_settled = runtime::now().since(started) > timings.job_wait + 2 * timings.job_renewal;
-            if let Ok(None) = link.report(&report).await {
-                return;
+            report.helpers = crew.requested();
+            match link.report(&report).await {
+                Ok(Some(assignment)) => crew.set_helpers(assignment.helper_ids),
+                Ok(None) => return,
+                Err(_) => {}
             }
         }
     }

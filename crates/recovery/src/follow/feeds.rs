@@ -24,10 +24,12 @@ use crate::follower::PROGRESS_INTERVAL;
 
 /// The name of a log's feeds. Stores of release 0.3.0 ignore [`Follower::Backup`], and recognize them by it.
 const FEED_NAME: &str = "backup follow";
+/// A divided log reads its feeds in rounds, and the changes of the next round wait in this buffer.
+const ROUND_BUFFER_BYTES: usize = 256 << 20;
 
 /// Clients that see keys with their keyspace prefix.
 pub struct Feeds {
-    api: ApiVersion,
+    pub(super) api: ApiVersion,
     txn: TxnClient,
     raw: RawClient,
 }
@@ -52,8 +54,19 @@ impl Feeds {
     }
 
     pub(super) async fn watch(&self, span: &Span, after: Option<Ts>) -> Result<Watch> {
+        self.open(span, after, WatchOptions::default().buffer_bytes_max).await
+    }
+
+    pub(super) async fn watch_in_rounds(&self, span: &Span, after: Ts) -> Result<Watch> {
+        self.open(span, Some(after), ROUND_BUFFER_BYTES).await
+    }
+
+    async fn open(&self, span: &Span, after: Option<Ts>, buffer_bytes_max: usize) -> Result<Watch> {
         let ([start, end], is_txn) = (span::user_bounds(self.api, span), span.family() == Family::Txn);
-        let options = watch_options(after, !is_txn && self.api == ApiVersion::V2);
+        let options = WatchOptions {
+            buffer_bytes_max,
+            ..watch_options(after, !is_txn && self.api == ApiVersion::V2)
+        };
         let range = KeyRange { start, end };
         Ok(if is_txn {
             self.txn.watch(range, options).await?

@@ -2,13 +2,13 @@
 
 mod fallback;
 mod ranges;
+mod rounds;
 
 use std::cell::Cell;
 use std::time::Duration;
 
-use backup::blocking::unblock;
 use backup::log::Track;
-use backup::log::changes::{self, Change};
+use backup::log::changes::Change;
 use backup::log::name::{self, SegmentKind, SegmentName};
 use backup::{Coverage, Error, Result, invariants};
 use base::{Ts, runtime};
@@ -19,15 +19,15 @@ use proto::keyspacepb::KeyspaceMeta;
 
 use self::fallback::Fallback;
 use self::ranges::{Bridge, Recopy};
+use super::divided::Coordinator;
 use super::session::Session;
 use super::spans::SpanSet;
+use super::uploads::{FILE_BYTES, Uploads};
 use super::{Notice, feeds, standby};
 use crate::breaks::Cause;
 use crate::follower::{PD_TIMEOUT, Pending};
 use crate::owner::{Owner, Ticket};
 
-/// Buffered changes are written to a file at this size.
-const FILE_BYTES: usize = 32 << 20;
 /// Ranges are copied once this many are owed, and before a segment ends.
 const OWED_MAX: usize = 256;
 /// If the cluster is lost, the changes since the last check for a standby cannot be confirmed.
@@ -56,7 +56,9 @@ pub(super) struct Recorder<'a> {
     owner: &'a Owner<'a>,
     track: &'a Track,
     position: &'a Cell<Position>,
-    watch: Watch,
+    /// Absent while the track is divided.
+    watch: Option<Watch>,
+    coordinator: Option<Coordinator<'a>>,
     bridge: Option<Bridge>,
     /// The first checkpoint.
     started: Ts,
@@ -84,6 +86,8 @@ pub(super) struct Recorder<'a> {
     id: String,
     buffer: Vec<Change>,
     buffer_bytes: usize,
+    /// The files that follow those in `segment`.
+    uploads: Uploads,
     fallback: Option<Fallback>,
     /// The ticket of the previous fallback, which PD can forget.
     spent: Option<Ticket>,
@@ -131,7 +135,10 @@ impl<'a> Recorder<'a> {
             owner,
             track,
             position,
-            watch,
+            watch: Some(watch),
+            coordinator: session
+                .division
+                .map(|division| Coordinator::new(session.follower, division, track, checkpoint)),
             bridge,
             started: checkpoint,
             checkpoint,
@@ -149,6 +156,7 @@ impl<'a> Recorder<'a> {
             id: owner.branch().segment_id(),
             buffer: Vec::new(),
             buffer_bytes: 0,
+            uploads: Uploads::default(),
             fallback: None,
             spent: None,
             end_files: last.map(SegmentName::all_files).unwrap_or_default(),
@@ -185,10 +193,11 @@ impl<'a> Recorder<'a> {
         let mut fallback_due = now;
         while !session.is_done() {
             let wait = due.since(runtime::now()).max(interval / 10).min(END_CHECK_INTERVAL);
-            if let Ok(batch) = runtime::timeout(wait, self.watch.next()).await {
+            if let Ok(batch) = runtime::timeout(wait, self.watch().next()).await {
                 self.on_batch(batch.expect("a feed ends only after an error")?).await?;
             }
             if (self.is_urgent() || runtime::now() >= due) && self.try_end_segment().await? {
+                Box::pin(self.maybe_record_in_rounds()).await?;
                 (due, end_due) = (runtime::now() + interval, runtime::now() + END_CHECK_INTERVAL);
             }
             if runtime::now() >= standby_due && self.checked < self.checkpoint {
@@ -212,11 +221,19 @@ impl<'a> Recorder<'a> {
         self.session.follower.stop.is_reached(self.confirmed) || (!position.can_have_base && self.confirmed > position.confirmed)
     }
 
+    fn watch(&mut self) -> &mut Watch {
+        self.watch.as_mut().expect("the track is undivided")
+    }
+
     async fn on_batch(&mut self, batch: ChangeBatch) -> Result<()> {
-        self.on_changes(batch.changes, self.watch.details().to_vec()).await?;
-        let breaks = self.watch.breaks().to_vec();
+        let (details, breaks) = (self.watch().details().to_vec(), self.watch().breaks().to_vec());
+        self.on_changes(batch.changes, details).await?;
         breaks.iter().for_each(|found| self.on_break(found));
-        self.checkpoint = batch.checkpoint;
+        self.on_checkpoint(batch.checkpoint).await
+    }
+
+    async fn on_checkpoint(&mut self, checkpoint: Ts) -> Result<()> {
+        self.checkpoint = checkpoint;
         self.confirmed = self.pending.confirm(self.checkpoint).unwrap_or(self.confirmed);
         let pd = self.session.follower.cluster.pd();
         if let Ok(Ok(now)) = runtime::timeout(PD_TIMEOUT, pd.timestamp()).await {
@@ -237,6 +254,9 @@ impl<'a> Recorder<'a> {
             self.latest_ts = self.latest_ts.max(ts);
             match change.kind {
                 ChangeKind::Put | ChangeKind::Delete => {
+                    if let Some(coordinator) = &mut self.coordinator {
+                        coordinator.on_change(&change);
+                    }
                     let change = feeds::stored_change(api, track.span.family(), change, details);
                     self.buffer_bytes += change.memory_bytes();
                     self.buffer.push(change);
@@ -335,15 +355,16 @@ impl<'a> Recorder<'a> {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let name = name::change_file(self.position.get().written, &self.id, self.segment.changes.len() as u32);
-        let buffer = std::mem::take(&mut self.buffer);
+        let name = name::change_file(self.position.get().written, &self.id, self.file_count() as u32);
         self.buffer_bytes = 0;
-        let (file, content) = unblock(move || changes::encode(buffer, name))
+        self.uploads
+            .start(&self.track.directory, name, std::mem::take(&mut self.buffer))
             .await
-            .expect("there are changes");
-        self.track.directory.write(&file.name, content).await?;
-        self.segment.changes.push(file);
-        Ok(())
+    }
+
+    /// Returns the number of the next segment's change files, written or not.
+    fn file_count(&self) -> usize {
+        self.segment.changes.len() + self.uploads.count()
     }
 
     /// The segment's own file is written last, so a crash leaves only unused data.
@@ -353,6 +374,7 @@ impl<'a> Recorder<'a> {
         destination.confirm_files(track, &self.end_files).await?;
         self.owner.redeem(ticket).await?;
         self.write_changes().await?;
+        self.segment.changes.extend(self.uploads.finish().await?);
         let (clock, keyspaces) = tokio::join!(destination.update_clock(), destination.update_tenants());
         clock?;
         if let Some(keyspaces) = keyspaces?.filter(|keyspaces| *keyspaces != self.keyspaces) {

@@ -10,6 +10,7 @@ use base::{MonoTime, Ts, runtime};
 use futures::future::select_all;
 
 use super::destination::Destination;
+use super::divided::Division;
 use super::recorder::{Position, Recorder};
 use super::{Follower, Notice, is_final, standby};
 use crate::follower::RESTART_PAUSE;
@@ -26,7 +27,8 @@ const FINAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Session<'a> {
     pub follower: &'a Follower<'a>,
     pub destination: &'a Destination<'a>,
-    lease: &'a Lease<'a>,
+    pub division: Option<&'a Division<'a>>,
+    pub lease: &'a Lease<'a>,
     outcome: &'a Outcome,
     barrier: String,
     has_begun: Cell<bool>,
@@ -55,12 +57,14 @@ pub(super) struct Outcome {
 impl<'a> Session<'a> {
     pub fn new(
         follower: &'a Follower<'a>,
+        division: Option<&'a Division<'a>>,
         destination: &'a Destination<'a>,
         lease: &'a Lease<'a>,
         outcome: &'a Outcome,
     ) -> Session<'a> {
         Session {
             follower,
+            division,
             destination,
             lease,
             outcome,

@@ -44,6 +44,7 @@ fn a_run_outlasts_its_agent_and_an_outage_of_pd_but_not_its_own_silence() {
         ..Place::default()
     };
     let claim = Request::ChangeBackups(Kind::Claim(Agent {
+        runs_helpers: true,
         name: "x".to_owned(),
         places: vec![place],
         max_jobs: 1,

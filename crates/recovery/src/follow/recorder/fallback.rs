@@ -37,7 +37,7 @@ impl Recorder<'_> {
             let new = Fallback {
                 ticket,
                 checkpoint: self.checkpoint,
-                files: self.segment.changes.len(),
+                files: self.file_count(),
                 changes: self.buffer.len(),
             };
             self.spent = self.fallback.replace(new).map(|old| old.ticket);
@@ -53,7 +53,7 @@ impl Recorder<'_> {
         }
         // A file, a gap or a replacement cannot be divided.
         let is_divisible = self.segment.gaps.is_empty() && self.segment.replacements.is_empty();
-        if let Some(fallback) = fallback.filter(|fallback| is_divisible && fallback.files == self.segment.changes.len()) {
+        if let Some(fallback) = fallback.filter(|fallback| is_divisible && fallback.files == self.file_count()) {
             let (checkpoint, confirmed) = (self.checkpoint, self.confirmed);
             let later = self.buffer.split_off(fallback.changes);
             (self.checkpoint, self.confirmed) = (fallback.checkpoint, confirmed.min(fallback.checkpoint));

@@ -79,6 +79,39 @@ async fn another_agent_continues_the_log_of_a_killed_one() {
     }
 }
 
+#[tokio::test]
+#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
+async fn a_divided_log_loses_no_change_with_its_helper() {
+    let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
+    let (clients, url) = (Clients::of(&cluster).await, dir.at("far"));
+    ctl(&cluster, "backup schedule create daily --to far --every 1d --continuous");
+    let first = agent(&cluster, &dir, "first", &url);
+    wait_for_window(&cluster);
+    let mut second = agent(&cluster, &dir, "second", &url);
+    let batches = std::cell::Cell::new(0);
+    let write = async || {
+        let batch = batches.replace(batches.get() + 1);
+        let keys = Vec::from_iter((0..200).map(|key| format!("{key}/{batch}")));
+        clients
+            .commit(&Vec::from_iter(keys.iter().map(|key| (key.as_str(), Some("1")))))
+            .await;
+    };
+    wait_until("the log is divided", async || {
+        write().await;
+        first.log().contains("txn changes: 2")
+    })
+    .await;
+    write().await;
+    wait_for_window(&cluster);
+    second.process.kill();
+    write().await;
+    let (expected, time) = (clients.txn_pairs().await, wait_for_window(&cluster));
+
+    ctl(&cluster, "backup schedule remove daily --yes");
+    ctl(&cluster, &format!("restore --from {url}/daily --to-time {time} --yes"));
+    assert_eq!(clients.txn_pairs().await, expected);
+}
+
 #[test]
 fn nothing_is_pruned_while_a_kept_backup_is_damaged_or_belongs_to_another_cluster() {
     let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
