@@ -1,5 +1,7 @@
 //! `backup follow` and `restore --to-time`.
 
+use std::cell::{Cell, RefCell};
+
 use backup::prune::Verdict;
 use test_cluster::Part;
 
@@ -295,4 +297,58 @@ async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
 
 pub fn restore<'a>(from: &'a str, time: &'a str, args: &[&'a str]) -> Vec<&'a str> {
     [&["restore", "--from", from, "--to-time", time], args].concat()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_restore_sorts_again_what_a_restarted_store_has_lost() {
+    let (cluster, backups) = (Cluster::start(&[Part::Pd, Part::Store], &[]), Backups::new());
+    let (clients, url) = (Clients::of(&cluster).await, backups.at("all"));
+    let follower = follow_log(&cluster, &url, &["--txn"]);
+    let mut ts = must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    for key in ["b", "c"] {
+        clients.commit(&[("a", Some(key)), (key, Some("logged"))]).await;
+        ts = must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    }
+    must_stop(follower);
+    clients.commit(&[("a", None)]).await;
+
+    let options = ::recovery::RestoreOptions {
+        from: backup::Location::parse(&url).unwrap(),
+        to_time: Some(backup::log::Target::Ts(ts)),
+        allow_gaps: false,
+        read: backup::ReadOptions::default(),
+        selection: backup::Selection::default(),
+        destination: None,
+        replace: true,
+        restart: false,
+        skip_rules: false,
+        force_rules: false,
+        skip_space_check: false,
+        allow_empty: false,
+        revive_expired: false,
+        skip_grants: false,
+        allow_stale_grants: false,
+    };
+    let target = ::recovery::Cluster::connect(&[&cluster.endpoints()[0]], ClientOptions::default())
+        .await
+        .unwrap();
+    let (cluster, restarts) = (RefCell::new(cluster), Cell::new(0));
+    // The store loses its runs after each step of the sort.
+    let restart = |progress: backup::Progress| {
+        if ["sort", "merge"].contains(&progress.phase) && progress.done == progress.total {
+            let store = &mut cluster.borrow_mut().nodes[1];
+            store.kill();
+            store.start();
+            store.must_be_ready();
+            restarts.set(restarts.get() + 1);
+        }
+    };
+    Box::pin(::recovery::restore(&target, &options, &restart, &|_| {}, &|_| {}))
+        .await
+        .unwrap();
+    assert_eq!(restarts.get(), 2);
+    assert_eq!(
+        clients.txn_pairs().await,
+        pairs(&[("a", "c"), ("b", "logged"), ("c", "logged")])
+    );
 }
