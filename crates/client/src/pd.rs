@@ -258,17 +258,30 @@ impl Pd {
 
     /// Returns up to `limit` regions that overlap `[start, end)`, in key order. Both keys are encoded as region boundaries.
     /// An empty `end` is unbounded, and so is a `limit` of 0.
+    ///
+    /// A long list takes several requests, so it can have overlapping regions if some have merged in between.
     pub async fn scan_regions(&self, start: Bytes, end: Bytes, limit: usize) -> Result<Vec<pdpb::Region>, Error> {
-        self.scan_regions_within(&mut self.begin(), &start, &end, limit).await
+        let (mut regions, mut start) = (Vec::new(), start);
+        loop {
+            let page = self
+                .scan_page(&mut self.begin(), &start, &end, limit.saturating_sub(regions.len()))
+                .await?;
+            regions.extend(page.regions);
+            match regions.last().and_then(|last: &pdpb::Region| last.region.as_ref()) {
+                Some(last) if page.ferrite_has_more && last.end_key > start => start = last.end_key.clone(),
+                _ => return Ok(regions),
+            }
+        }
     }
 
-    pub(crate) async fn scan_regions_within(
+    /// Returns the first of those regions. There are fewer than `limit` if their keys are long.
+    pub(crate) async fn scan_page(
         &self,
         call: &mut Call,
         start: &Bytes,
         end: &Bytes,
         limit: usize,
-    ) -> Result<Vec<pdpb::Region>, Error> {
+    ) -> Result<pdpb::ScanRegionsResponse, Error> {
         let limit = i32::try_from(limit).unwrap_or(i32::MAX);
         let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
@@ -278,10 +291,11 @@ impl Pd {
                 start_key,
                 end_key,
                 limit,
+                ferrite_is_paged: true,
             };
             async move { client.scan_regions(request).await }
         });
-        Ok(response.await?.regions)
+        response.await
     }
 
     /// Returns up to `limit` regions that overlap ascending, disjoint ranges of boundaries. Returns none if PD lacks or denies the

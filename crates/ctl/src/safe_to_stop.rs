@@ -124,13 +124,11 @@ pub async fn reasons(client: &RawClient, probes: &Client, name: &str, timeout: D
             limit: PAGE as u32,
         };
         // Before the scan, so that a region that is reported in between counts as unknown.
-        let faults = asked(client, |mut link| async move { link.check_rules(request).await })
-            .await?
-            .faults;
-        let page = client.pd().scan_regions(start, Bytes::new(), PAGE).await?;
+        let checked = asked(client, |mut link| async move { link.check_rules(request).await }).await?;
+        let page = client.pd().scan_regions(start, checked.next_key, PAGE).await?;
         for region in &page {
             let id = region.region.as_ref().map(|meta| meta.id);
-            check.add_region(region, faults.iter().any(|fault| Some(fault.region_id) == id));
+            check.add_region(region, checked.faults.iter().any(|fault| Some(fault.region_id) == id));
         }
         match page.last().and_then(|last| last.region.as_ref()) {
             Some(last) => start = last.end_key.clone(),

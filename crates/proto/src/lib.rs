@@ -9,6 +9,7 @@ pub mod batch;
 mod cause;
 pub mod identity;
 pub mod jobs;
+pub mod page;
 pub mod revocation;
 mod rpc;
 mod schedules;

@@ -56,9 +56,6 @@ pub(crate) struct Shared {
     pub(super) jitter: Seeds,
 }
 
-/// Fits a page of 1,024 regions with the longest keys, which `ScanRegions` lists twice.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
-
 /// A connection to the member that was the leader when it was opened, or to a member that relays to it.
 pub(crate) struct Link {
     /// The first hop of `path`.
@@ -85,7 +82,7 @@ impl Link {
             url,
             path,
             is_entry,
-            client: PdClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX),
+            client: PdClient::new(channel.clone()),
             lacks_batch_scan: AtomicBool::new(false),
             has_tso_frames: reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
             clock: ClockClient::new(channel.clone()),

@@ -133,8 +133,8 @@ impl Router {
         if simulator::current().is_some() {
             return Ok(());
         }
-        match self.pd.scan_regions_within(call, start, end, REGIONS_AHEAD).await {
-            Ok(found) => self.learn_all(found),
+        match self.pd.scan_page(call, start, end, REGIONS_AHEAD).await {
+            Ok(page) => self.learn_all(page.regions),
             Err(error) if error.is_rejection() => Ok(()),
             Err(error) => Err(call.failed(error)),
         }

@@ -59,6 +59,8 @@ const CLIENT_WAIT: Duration = Duration::from_millis(500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The regions in one request of step 4, and the concurrent requests.
 const RESOLVE_REGIONS_MAX: usize = 256;
+/// PD holds the lock-free ranges of all stores at once. GC scans those that do not fit.
+const LOCK_FREE_BYTES_MAX: usize = 8 << 20;
 const RESOLVE_REQUESTS_MAX: usize = 8;
 /// The concurrent requests for single regions that replace one such request.
 const SINGLE_REQUESTS_MAX: usize = 16;
@@ -176,9 +178,12 @@ impl StoreResolvedTs {
             "timestamp {} is ahead of the placement driver",
             request.max_ts
         );
-        Ok(LockFreeRangesResponse {
-            ranges: tracker.asleep_ranges(),
-        })
+        let (mut ranges, mut bytes) = (tracker.asleep_ranges(), 0);
+        ranges.retain(|range| {
+            bytes += range.start.len() + range.end.len();
+            bytes <= LOCK_FREE_BYTES_MAX
+        });
+        Ok(LockFreeRangesResponse { ranges })
     }
 
     fn check_identity(&self, cluster_id: u64, store_id: u64) -> anyhow::Result<()> {

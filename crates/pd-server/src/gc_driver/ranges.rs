@@ -16,7 +16,6 @@ use tracing::debug;
 /// The first request after a store has started reads all its regions.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Returns the ranges that may have locks of transactions up to `max_ts`. A store that fails, or runs 0.2.0, excludes nothing.
 pub async fn to_scan(dialer: &Dialer, cluster_id: u64, stores: &[Store], max_ts: Ts) -> Vec<KeyRange> {
@@ -52,7 +51,7 @@ pub(super) fn within_keyspaces(ranges: &[KeyRange], ids: &[u32]) -> Vec<KeyRange
 
 async fn ask(dialer: &Dialer, cluster_id: u64, store: &Store, max_ts: Ts) -> anyhow::Result<Vec<RegionKeyRange>> {
     let channel = dialer.channel(dialer.endpoint(&store.address)?.connect_timeout(CONNECT_TIMEOUT));
-    let mut client = ReplicaReadsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let mut client = ReplicaReadsClient::new(channel);
     let request = LockFreeRangesRequest {
         cluster_id,
         store_id: store.id,

@@ -22,6 +22,7 @@ use crate::access::checked;
 
 /// The most concurrent requests per stream. Responses keep their order, and further requests wait in the stream's window.
 const STREAM_PIPELINE: usize = 32;
+const PAGE_REGIONS_MAX: usize = 1024;
 
 type Outcome<T> = Result<Response<T>, Status>;
 
@@ -224,23 +225,24 @@ impl Pd for PdService {
             start_key,
             limit,
             end_key,
+            ferrite_is_paged: is_paged,
         } = call.into_inner();
         let ranges = vec![KeyRange {
             start: start_key,
             end: end_key,
         }];
         self.check_cluster(header.clone())?;
-        let found = viewer
-            .client
-            .scan(&viewer.regions, header.as_ref(), ranges, limit_of(limit), false);
+        let limit = if is_paged { Some(paged_limit(limit)) } else { limit_of(limit) };
+        let found = viewer.client.scan(&viewer.regions, header.as_ref(), ranges, limit, false);
         self.respond(found.await.map(|infos| {
-            let mut regions = regions(&infos);
+            let mut regions = if is_paged { first_page(&infos) } else { regions(&infos) };
             // Of the clients that call this, only PD's Go client sets a caller id.
             if header.as_ref().is_some_and(|header| !header.caller_id.is_empty()) {
                 regions.iter_mut().for_each(hide_down_peers);
             }
             let (region_metas, leaders) = in_lists(&regions);
             ScanRegionsResponse {
+                ferrite_has_more: regions.len() < infos.len(),
                 region_metas,
                 leaders,
                 regions,
@@ -273,8 +275,13 @@ impl Pd for PdService {
             limit_of(limit),
             contain_all_key_range,
         );
+        // Ferrite's clients only fill their cache with this, and look up what is missing.
+        let is_paged = !contain_all_key_range
+            && header
+                .as_ref()
+                .is_some_and(|header| header.caller_component == proto::CLIENT_COMPONENT);
         self.respond(found.await.map(|infos| BatchScanRegionsResponse {
-            regions: regions(&infos),
+            regions: if is_paged { first_page(&infos) } else { regions(&infos) },
             header: None,
         }))
     }
@@ -686,6 +693,16 @@ impl PdService {
 
 fn regions(infos: &[Arc<RegionInfo>]) -> Vec<Region> {
     infos.iter().map(|info| found!(info => Region)).collect()
+}
+
+fn first_page(infos: &[Arc<RegionInfo>]) -> Vec<Region> {
+    let mut regions = infos.iter().take(PAGE_REGIONS_MAX).map(|info| found!(info => Region));
+    proto::page::take(&mut regions, prost::Message::encoded_len)
+}
+
+/// One region beyond the page shows that there are more.
+fn paged_limit(limit: i32) -> usize {
+    limit_of(limit).unwrap_or(usize::MAX).min(PAGE_REGIONS_MAX + 1)
 }
 
 /// A limit of zero or less means none.

@@ -305,6 +305,7 @@ async fn regions_are_found_and_always_have_a_leader() {
     );
 
     let scan = ScanRegionsRequest {
+        ferrite_is_paged: false,
         header: header(),
         start_key: Bytes::new(),
         limit: 0,

@@ -172,13 +172,14 @@ impl<T> Machine<T> {
             end: Bytes::new(),
         };
         let mut report = RuleReport::default();
-        let mut covered_to = start;
+        let (mut covered_to, mut key_bytes) = (start, 0);
         for info in self.regions.scan(&range, limit + 1) {
             let region = &info.region;
             if region.start_key > *covered_to {
                 report.faults.push((RegionId(0), unreported(covered_to, &region.start_key)));
+                key_bytes += covered_to.len() + region.start_key.len();
             }
-            if report.regions == limit {
+            if report.regions == limit || key_bytes >= proto::page::BYTES {
                 report.next = Some(region.start_key.clone());
                 return Reply::RulesChecked(report);
             }

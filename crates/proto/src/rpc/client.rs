@@ -31,6 +31,9 @@ impl<T> Transport for T where
 {
 }
 
+/// Fits each list that has a limit of its own instead of pages, such as all keyspaces. See docs/reference/limits.md.
+pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
 /// Generates a service's client. Invoke it in a separate module.
 macro_rules! client {
     ($(#[$client_doc:meta])* $client:ident {
@@ -57,11 +60,14 @@ macro_rules! client {
 
         impl<T: client::Transport> $client<T> {
             pub fn new(channel: T) -> Self {
-                let limits = Limits::default();
+                let limits = Limits {
+                    received_bytes: client::RESPONSE_BYTES_MAX,
+                    ..Limits::default()
+                };
                 Self { channel, limits }
             }
 
-            /// Sets the maximum response size. The default is 4 MiB.
+            /// Sets the maximum response size. The default is 64 MiB.
             #[must_use]
             pub fn max_decoding_message_size(mut self, bytes: usize) -> Self {
                 self.limits.received_bytes = bytes;
