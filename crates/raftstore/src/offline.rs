@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use base::{PeerId, RegionId, StoreId};
 use engine::{Engine, keys};
 use prost::Message;
-use proto::ferrite_raft::{ApplyState, Command, region_state};
+use proto::ferrite_raft::{ApplyState, Command, RegionState, region_state};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
 use crate::command::membership;
@@ -131,50 +131,8 @@ impl Facts {
 
 /// Reads the state of all regions on a store, ordered by region ID.
 pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Vec<Facts>> {
-    let mut all = Vec::new();
-    let mut seen = BTreeSet::new();
-    for record in records::read_region_states(engine)? {
-        let region = record.region.clone().unwrap_or_default();
-        let id = RegionId(region.id);
-        seen.insert(id);
-        let apply: ApplyState = records::read(engine, &keys::apply_state(id), "apply state")?.unwrap_or_default();
-        let applied = LogPosition {
-            index: apply.applied_index,
-            term: apply.applied_term,
-        };
-        let entries = log;
-        let found = find(entries, id, applied)?;
-        let found = continued_log(&found, &apply).unwrap_or(found);
-        let log = log_facts(&found);
-        let is_later = |run: &LogPosition| run.index > applied.index && run.term > applied.term;
-        let commit = log.commit.max(applied.index).min(log.last.index);
-        let known = match record.state() {
-            region_state::State::Tombstone => region.clone(),
-            _ => with_members(region.clone(), applied.index, commit, entries)?,
-        };
-        let state = match record.state() {
-            region_state::State::Tombstone => State::Tombstone,
-            _ if applied.index < log.truncated.index => State::Applying,
-            region_state::State::Merging => State::Merging,
-            region_state::State::Normal => State::Normal,
-        };
-        let lineage = entries.lineage(id);
-        all.push(Facts {
-            store,
-            region,
-            known,
-            peer: PeerId(record.peer_id),
-            state,
-            merging: merging_of(&record),
-            merged_into: RegionId(record.merged_into),
-            since: record.since.unwrap_or_default(),
-            applied,
-            log,
-            later_terms: found.term_runs.into_iter().filter(is_later).collect(),
-            idle_entries: count_idle_entries(entries, id, &lineage::branch(&lineage, log.last, commit)),
-            lineage,
-        });
-    }
+    let mut all = read_from(store, engine, log, RegionId(0))?.collect::<Result<Vec<_>>>()?;
+    let seen = BTreeSet::from_iter(all.iter().map(Facts::id));
     for id in log.regions().into_iter().filter(|id| !seen.contains(id)) {
         let region = Region {
             id: id.0,
@@ -198,6 +156,63 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
     }
     all.sort_by_key(Facts::id);
     Ok(all)
+}
+
+/// Reads the regions one by one, in the order of their IDs from `first` on. It leaves out those in [`State::Empty`].
+pub fn read_from<'a>(
+    store: StoreId,
+    engine: &'a dyn Engine,
+    log: &'a dyn RaftLog,
+    first: RegionId,
+) -> Result<impl Iterator<Item = Result<Facts>> + 'a> {
+    Ok(records::region_states_from(engine, first)?.map(move |record| facts_of(store, engine, log, &record?)))
+}
+
+/// Returns `None` if the store has never had data of the region.
+pub fn read_one(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog, id: RegionId) -> Result<Option<Facts>> {
+    let record: Option<RegionState> = records::read(engine, &keys::region_state(id), "region state")?;
+    record.map(|record| facts_of(store, engine, log, &record)).transpose()
+}
+
+fn facts_of(store: StoreId, engine: &dyn Engine, entries: &dyn RaftLog, record: &RegionState) -> Result<Facts> {
+    let region = record.region.clone().unwrap_or_default();
+    let id = RegionId(region.id);
+    let apply: ApplyState = records::read(engine, &keys::apply_state(id), "apply state")?.unwrap_or_default();
+    let applied = LogPosition {
+        index: apply.applied_index,
+        term: apply.applied_term,
+    };
+    let found = find(entries, id, applied)?;
+    let found = continued_log(&found, &apply).unwrap_or(found);
+    let log = log_facts(&found);
+    let is_later = |run: &LogPosition| run.index > applied.index && run.term > applied.term;
+    let commit = log.commit.max(applied.index).min(log.last.index);
+    let known = match record.state() {
+        region_state::State::Tombstone => region.clone(),
+        _ => with_members(region.clone(), applied.index, commit, entries)?,
+    };
+    let state = match record.state() {
+        region_state::State::Tombstone => State::Tombstone,
+        _ if applied.index < log.truncated.index => State::Applying,
+        region_state::State::Merging => State::Merging,
+        region_state::State::Normal => State::Normal,
+    };
+    let lineage = entries.lineage(id);
+    Ok(Facts {
+        store,
+        region,
+        known,
+        peer: PeerId(record.peer_id),
+        state,
+        merging: merging_of(record),
+        merged_into: RegionId(record.merged_into),
+        since: record.since.unwrap_or_default(),
+        applied,
+        log,
+        later_terms: found.term_runs.into_iter().filter(is_later).collect(),
+        idle_entries: count_idle_entries(entries, id, &lineage::branch(&lineage, log.last, commit)),
+        lineage,
+    })
 }
 
 /// The search for a log's last write ends after this many entries.

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, StoreId, Ts};
-use engine::kv::{FeedState, breaks, feed_state, region_range};
+use engine::kv::{FeedState, Range, breaks, feed_state, region_range};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
@@ -38,6 +38,8 @@ use crate::snapshot::Snapshots;
 use crate::store::{self, Store};
 use crate::{Error, region};
 
+/// The steps in one request to a running store.
+pub const STEPS_MAX: usize = 1024;
 /// The size of the entries that are applied at once.
 const APPLY_BYTES: u64 = 8 << 20;
 
@@ -64,6 +66,8 @@ pub struct UnsafeRecovery {
     log: Arc<dyn RaftLog>,
     appliers: BTreeMap<RegionId, Applier>,
     peers: BTreeMap<RegionId, PeerId>,
+    /// The ranges whose breaks are durable.
+    noted: BTreeMap<RegionId, Range>,
 }
 
 impl UnsafeRecovery {
@@ -91,6 +95,7 @@ impl UnsafeRecovery {
             log,
             appliers: BTreeMap::new(),
             peers: BTreeMap::new(),
+            noted: BTreeMap::new(),
         };
         for (peer, applier) in found {
             unsafe_recovery.register(peer.peer_id(), applier);
@@ -158,7 +163,8 @@ impl UnsafeRecovery {
             ..found.state
         };
         self.write_state(id, state)?;
-        let mut batch = self.break_of(&region)?;
+        self.note_breaks(&[&region])?;
+        let mut batch = Batch::new();
         batch.put(Cf::Local, keys::region_state(id), record.encode_to_vec());
         self.engine
             .write(batch)
@@ -234,24 +240,34 @@ impl UnsafeRecovery {
             truncated_index: INITIAL.index,
             truncated_term: INITIAL.term,
         };
-        let noted = self.engine.write(self.break_of(&made)?);
-        noted.map_err(|source| Error::Engine { act: "write", source })?;
-        self.sync()?;
+        self.note_breaks(&[&made])?;
         self.clear(&made)?;
         store::write_regions(&*self.engine, &*self.log, self.store.id(), std::slice::from_ref(&made))?;
         self.write_state(id, state)?;
         Ok(made)
     }
 
-    /// Returns a batch that notes an undated break for all data of a region.
-    fn break_of(&self, region: &Region) -> Result<Batch> {
+    /// Notes an undated break for all data of these regions. Each step does that itself, but rewrites the store's whole list of
+    /// breaks, so call this before many steps.
+    pub fn note_breaks(&mut self, regions: &[&Region]) -> Result<()> {
+        let ranges = regions.iter().map(|region| (RegionId(region.id), region_range(region)));
+        let new = Vec::from_iter(ranges.filter(|(id, range)| self.noted.get(id) != Some(range)));
+        if new.is_empty() {
+            return Ok(());
+        }
         let state = FeedState::read(&*self.engine.snapshot(), feed_state::UNDATED);
         let (mut state, mut batch) = (state.map_err(|source| Error::Engine { act: "read", source })?, Batch::new());
-        for event in breaks::of_all_data(Cause::UnsafeRecovery, &region_range(region), Ts(0)..Ts(0)) {
-            state.record(event);
-        }
+        let events = new
+            .iter()
+            .flat_map(|(_, range)| breaks::of_all_data(Cause::UnsafeRecovery, range, Ts(0)..Ts(0)));
+        state.record_all(&Vec::from_iter(events));
         state.write(feed_state::UNDATED, &mut batch);
-        Ok(batch)
+        self.engine
+            .write(batch)
+            .map_err(|source| Error::Engine { act: "write", source })?;
+        self.sync()?;
+        self.noted.extend(new);
+        Ok(())
     }
 
     /// Deletes any log and data that an earlier region left in this unowned range.

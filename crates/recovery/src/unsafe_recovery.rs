@@ -1,9 +1,10 @@
 //! [`Recovery`]: recovers regions that have lost a majority of their voters or have forked, in a running cluster.
 //!
-//! It queries every surviving store, makes a plan, and sends it to the stores. It keeps no state, so it can be interrupted and
-//! repeated.
+//! It queries every surviving store, makes a plan, and sends each store its steps in batches. All stores work at once. It keeps no
+//! state, so it can be interrupted and repeated.
 
 mod calls;
+mod survivor;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,16 +13,20 @@ use std::time::Duration;
 use base::{RegionId, StoreId, runtime};
 use client::Pd;
 use futures::StreamExt;
+use futures::future::{join_all, try_join_all};
 use proto::ferrite_pd::schedule::Kind;
-use proto::ferrite_rescue::{DigestRequest, GoOnRequest, ResolveForkRequest};
+use proto::ferrite_rescue::rescue_client::RescueClient;
+use proto::ferrite_rescue::{DigestRequest, GoOnAllRequest};
 use proto::metapb::{Region, Store, StoreState};
 use raftstore::offline::Facts;
 use raftstore::region;
 use raftstore::region::quarantine::Quarantine;
-use raftstore::unsafe_recovery::{Plan, PlanError, Quarantines, RecoveryStep, Step, plan};
+use raftstore::unsafe_recovery::{Plan, PlanError, Quarantines, Step, plan};
+use tls::Channel;
 
-use self::calls::{change_store, within};
+use self::calls::{change_store, survey, within};
 pub use self::calls::{dial, report};
+use self::survivor::{Outcome, Survivor};
 
 /// The interval between queries of the stores.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -29,7 +34,10 @@ const PAUSE: Duration = Duration::from_millis(500);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of one request when the recovery runs inside PD.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-const PROBES_IN_FLIGHT: usize = 16;
+const PROBES_PER_STORE: usize = 16;
+
+/// A connection to each store that is not removed.
+type Links = BTreeMap<u64, RescueClient<Channel>>;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -47,10 +55,12 @@ pub enum Error {
         advice: &'static str,
         source: Box<Error>,
     },
+    #[error("store {0} is running, but has not reported its replicas; see its log, and repeat the command")]
+    Unreported(u64, #[source] Box<Error>),
     #[error("remove store {0}")]
     NotRemoved(StoreId, #[source] Box<Error>),
     #[error("store {0} has failed a step; start or upgrade it, and repeat the command")]
-    Step(u64, #[source] tonic::Status),
+    Step(u64, #[source] Box<Error>),
     #[error("PD has no leader; see `ferrite ctl member`")]
     NoPdLeader,
     #[error("PD does not know its leader")]
@@ -158,13 +168,14 @@ impl Recovery<'_> {
 
     /// Makes a plan from the reports of all surviving stores.
     async fn plan(&self) -> Result<(Plan, Quarantines)> {
-        let lost = &self.loss.lost;
-        let all = self.pd.stores(true).await?;
-        let (mut stores, mut quarantines) = (Vec::new(), Quarantines::new());
-        for store in all.iter().filter(|store| !lost.contains(&StoreId(store.id))) {
-            let id = store.id;
-            let facts = report(self.pd, store, self.timeout).await;
-            let (facts, quarantine) = facts.map_err(silent(id, "add it to --lost-stores"))?;
+        let mut all = self.pd.stores(true).await?;
+        all.retain(|store| !self.loss.lost.contains(&StoreId(store.id)));
+        let reports = try_join_all(
+            all.iter()
+                .map(|store| survey(self.pd, store, self.timeout, "add it to --lost-stores")),
+        );
+        let (reports, mut stores, mut quarantines) = (reports.await?, Vec::new(), Quarantines::new());
+        for (&Store { id, .. }, (facts, quarantine)) in all.iter().zip(reports) {
             stores.push((StoreId(id), facts));
             if quarantine != Quarantine::default() {
                 quarantines.insert(StoreId(id), quarantine);
@@ -179,11 +190,10 @@ impl Recovery<'_> {
         let (mut last_progress, mut seen, mut committed) = (runtime::now(), BTreeSet::new(), BTreeSet::new());
         loop {
             let (mut plan, quarantines) = self.plan().await?;
-            let (round, stores) = (plan.next_round(&self.loss.keep), self.pd.stores(true).await?);
+            let (round, links) = (plan.next_round(&self.loss.keep), self.dial_all().await?);
             let (mut rejections, before) = (BTreeMap::new(), seen.len() + committed.len());
-            for step in &round {
+            for (step, outcome) in self.execute(&round, &links, &quarantines).await? {
                 let (id, store) = (step.best.id(), step.best.store);
-                let outcome = self.order(find(&stores, store.0)?, step, &quarantines).await?;
                 let is_new = seen.insert((id, store, outcome.clone()));
                 match outcome {
                     Ok(done) if is_new => (self.notify)(Notice::Stepped { region: id, store, done }),
@@ -193,8 +203,11 @@ impl Recovery<'_> {
             }
             if plan.is_finished() {
                 plan.recovered.retain(|region| !committed.contains(&region.id));
-                let probes = Vec::from_iter(plan.recovered.iter().map(|region| self.probe(region, &stores)));
-                let outcomes: Vec<_> = futures::stream::iter(probes).buffered(PROBES_IN_FLIGHT).collect().await;
+                let probes = Vec::from_iter(plan.recovered.iter().map(|region| self.probe(region, &links)));
+                let outcomes: Vec<_> = futures::stream::iter(probes)
+                    .buffered(PROBES_PER_STORE * links.len().max(1))
+                    .collect()
+                    .await;
                 for (region, outcome) in plan.recovered.iter().zip(outcomes) {
                     match outcome {
                         Ok(()) => committed.extend([region.id]),
@@ -222,12 +235,12 @@ impl Recovery<'_> {
     }
 
     /// Commits an entry that changes no data, through the leader to which PD sends clients.
-    async fn probe(&self, recovered: &Region, stores: &[Store]) -> Result<()> {
+    async fn probe(&self, recovered: &Region, links: &Links) -> Result<()> {
         let pd = self.pd;
         let routed = pd.region_by_id(RegionId(recovered.id)).await?;
         let is_current = |known: &Region| region::epoch(known).version >= region::epoch(recovered).version;
         let leader = routed.leader.filter(|_| routed.region.as_ref().is_some_and(is_current));
-        let mut link = dial(pd, find(stores, leader.ok_or(Error::NoRegionLeader)?.store_id)?)?;
+        let mut link = find(links, leader.ok_or(Error::NoRegionLeader)?.store_id)?;
         let request = DigestRequest {
             cluster_id: pd.cluster_id(),
             region_id: recovered.id,
@@ -244,42 +257,41 @@ impl Recovery<'_> {
         }
     }
 
-    /// Sends a step to its store. Returns what the replica has done, or the reason for a rejection.
-    async fn order(&self, store: &Store, step: &Step, quarantines: &Quarantines) -> Result<Result<&'static str, String>> {
-        let (cluster_id, region_id) = (self.pd.cluster_id(), step.best.region.id);
-        let resolve = |discards| ResolveForkRequest {
-            cluster_id,
-            region_id,
-            discards,
-        };
-        let go_on = |above, rolls_back| GoOnRequest {
-            cluster_id,
-            region_id,
+    async fn dial_all(&self) -> Result<Links> {
+        let stores = self.pd.stores(true).await?;
+        stores.iter().map(|store| Ok((store.id, dial(self.pd, store)?))).collect()
+    }
+
+    /// The steps of one round do not depend on each other.
+    async fn execute<'s>(&self, round: &'s [Step], links: &Links, quarantines: &Quarantines) -> Result<Vec<(&'s Step, Outcome)>> {
+        let common = &GoOnAllRequest {
+            cluster_id: self.pd.cluster_id(),
             lost_stores: self.loss.lost.iter().map(|store| store.0).collect(),
-            above,
-            rolls_back,
             quarantines: quarantines
                 .iter()
                 .map(|(store, quarantine)| (store.0, quarantine.0))
                 .collect(),
+            steps: Vec::new(),
         };
-        let mut link = dial(self.pd, store)?;
-        let (answer, done) = match step.order() {
-            Err(reason) => return Ok(Err(reason.to_owned())),
-            Ok(RecoveryStep::ApplyLog) => (link.go_on(go_on(None, false)).await, "applies its log"),
-            Ok(RecoveryStep::OnlyVoter { above, rolls_back }) => {
-                (link.go_on(go_on(Some(above), rolls_back)).await, "is the only voter")
-            }
-            Ok(RecoveryStep::Stop) => (link.resolve_fork(resolve(false)).await, "has stopped"),
-            Ok(RecoveryStep::Discard) => (link.resolve_fork(resolve(true)).await, "is discarded"),
-        };
-        let refused = answer.map_err(|status| Error::Step(store.id, status))?.into_inner().refused;
-        Ok(if refused.is_empty() { Ok(done) } else { Err(refused) })
+        let mut by_store = BTreeMap::<u64, Vec<&Step>>::new();
+        for step in round {
+            by_store.entry(step.best.store.0).or_default().push(step);
+        }
+        let (stores, mut calls) = (Vec::from_iter(by_store.keys().copied()), Vec::new());
+        for (store, steps) in by_store {
+            let link = find(links, store)?;
+            calls.push(Survivor { link, common }.execute(steps));
+        }
+        let mut outcomes = Vec::new();
+        for (store, done) in stores.into_iter().zip(join_all(calls).await) {
+            outcomes.extend(done.map_err(|error| Error::Step(store, error.into()))?);
+        }
+        Ok(outcomes)
     }
 }
 
-fn find(stores: &[Store], id: u64) -> Result<&Store> {
-    stores.iter().find(|store| store.id == id).ok_or(Error::RemovedStore(id))
+fn find(links: &Links, store: u64) -> Result<RescueClient<Channel>> {
+    links.get(&store).cloned().ok_or(Error::RemovedStore(store))
 }
 
 /// Describes what [`Recovery::run`] has left to do.
@@ -336,22 +348,16 @@ pub async fn remove_failed_stores(pd: &Pd, mut lost: Vec<u64>, notify: &(dyn Fn(
 
 async fn unlisted_stores(pd: &Pd) -> Result<Vec<u64>> {
     let (listed, mut named) = (pd.stores(true).await?, BTreeSet::new());
-    for store in &listed {
-        let (facts, _) = report(pd, store, REQUEST_TIMEOUT)
-            .await
-            .map_err(silent(store.id, "name it as failed"))?;
+    let reports = try_join_all(
+        listed
+            .iter()
+            .map(|store| survey(pd, store, REQUEST_TIMEOUT, "name it as failed")),
+    );
+    for (facts, _) in reports.await? {
         named.extend(facts.iter().flat_map(|facts| &facts.known.peers).map(|peer| peer.store_id));
     }
     named.retain(|id| listed.iter().all(|store| store.id != *id));
     Ok(named.into_iter().collect())
-}
-
-fn silent(store: u64, advice: &'static str) -> impl Fn(Error) -> Error {
-    move |error| Error::Silent {
-        store,
-        advice,
-        source: error.into(),
-    }
 }
 
 #[cfg(test)]

@@ -231,6 +231,8 @@ fn execute(survivors: &Survivors, round: &[Step], failed: &mut BTreeSet<RegionId
             continue;
         }
         let mut unsafe_recovery = disk.unsafe_recovery()?;
+        let continuing = steps.iter().filter(|step| matches!(step.choice, Choice::OnlyVoter { .. }));
+        unsafe_recovery.note_breaks(&Vec::from_iter(continuing.map(|step| &step.best.region)))?;
         for step in steps {
             let id = step.best.id();
             match execute_step(&mut unsafe_recovery, step) {

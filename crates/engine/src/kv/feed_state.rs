@@ -189,6 +189,14 @@ impl FeedState {
         self.normalize();
     }
 
+    /// Like [`FeedState::record`], but sorts only once.
+    pub fn record_all(&mut self, events: &[RangeEvent]) {
+        if !events.is_empty() {
+            self.0.events.extend_from_slice(events);
+            self.normalize();
+        }
+    }
+
     /// Drops the breaks that end at or below the GC safe point. Each replica does so by itself, so applying an entry must not
     /// depend on breaks that have ended.
     pub fn drop_collected(&mut self, safe_point: Ts) {

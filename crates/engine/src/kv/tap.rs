@@ -153,7 +153,7 @@ impl Tap {
         let _exclusive = self.store_state.lock();
         let old = FeedState::read(&*engine.snapshot(), feed_state::STORE)?;
         let mut state = old.clone();
-        events.iter().for_each(|event| state.record(event.clone()));
+        state.record_all(events);
         state.drop_collected(self.collected());
         let has_changed = state != old;
         if has_changed {

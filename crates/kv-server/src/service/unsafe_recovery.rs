@@ -17,20 +17,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId, Ts};
-use engine::kv::region_range;
+use engine::kv::{Range, region_range};
+use futures::future::join_all;
+use prost::Message;
 use proto::ferrite_raft::Cause;
 use proto::ferrite_rescue::rescue_server::{Rescue, RescueServer};
 use proto::ferrite_rescue::{
-    DigestAnswer, DigestRequest, FamilyDigest, GoOnAnswer, GoOnRequest, Ledger, LedgerRequest, ReportAnswer, ReportRequest,
-    ResolveForkRequest, ScanReplicaAnswer, ScanReplicaRequest,
+    DigestAnswer, DigestRequest, FamilyDigest, GoOnAllAnswer, GoOnAllRequest, GoOnAnswer, GoOnRequest, GoOnStep, Ledger,
+    LedgerRequest, RegionFacts, ReportAnswer, ReportRequest, ResolveForkRequest, ScanReplicaAnswer, ScanReplicaRequest,
 };
 use proto::metapb::StoreState;
 use raftstore::data::digest;
+use raftstore::offline;
 use raftstore::offline::wire::to_wire;
-use raftstore::offline::{self, Facts};
 use raftstore::region::quarantine::Quarantine;
 use raftstore::shell::RaftStore;
-use raftstore::unsafe_recovery::{RecoveryStep, lost_voters};
+use raftstore::unsafe_recovery::{Quarantines, RecoveryStep, STEPS_MAX, lost_voters};
 use storage::ApiVersion;
 use storage::feed::Feeds;
 use tokio::sync::oneshot;
@@ -40,10 +42,13 @@ use tracing::warn;
 use crate::pd_client::{self, PdLink};
 use crate::tasks::marks::Marks;
 
-/// The maximum number of regions in a response. Each takes about 300 bytes.
+/// The maximum number of regions in a response. It also has a limit in bytes.
 const PAGE: usize = 1000;
 /// The timeout for a request to PD or to a region.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The range whose history a step breaks, if any, or the reason why the step must not be executed.
+type Checked = Result<Option<Range>, String>;
 
 /// The unsafe recovery service of one store.
 pub struct UnsafeRecoveryService {
@@ -84,16 +89,30 @@ impl UnsafeRecoveryService {
         }
     }
 
-    async fn facts(&self) -> Result<Vec<Facts>, Status> {
-        let raft = self.raft.clone();
-        let read = move || offline::read(raft.store_id(), &**raft.engine(), &**raft.raft_log());
-        let facts = tokio::task::spawn_blocking(read).await;
-        let facts = facts.map_err(|_| Status::unavailable("the store is shutting down"))?;
-        facts.map_err(|error| Status::internal(base::log::chain(&error).to_string()))
+    /// Returns the reason for each step's failure, which is empty if it has succeeded.
+    async fn execute(&self, request: GoOnAllRequest) -> Result<Vec<String>, Status> {
+        self.check_cluster(request.cluster_id)?;
+        let count = request.steps.len();
+        if count > STEPS_MAX {
+            return Err(Status::invalid_argument(format!(
+                "{count} steps exceed the limit of {STEPS_MAX}"
+            )));
+        }
+        let checked = match self.prepare(&request).await {
+            Ok(checked) => checked,
+            Err(reason) => return Ok(vec![reason; count]),
+        };
+        let steps = request.steps.iter().zip(checked);
+        let outcomes = join_all(steps.map(|(step, checked)| self.go_on_if(checked, *step, &request.lost_stores)));
+        Ok(outcomes
+            .await
+            .into_iter()
+            .map(|outcome| outcome.err().unwrap_or_default())
+            .collect())
     }
 
-    /// Checks the two safety conditions. Returns the replica's state, or the reason why the step must not be executed.
-    async fn check(&self, request: &GoOnRequest) -> Result<Facts, String> {
+    /// Checks the two safety conditions, and records the breaks. Returns the result of each step's check.
+    async fn prepare(&self, request: &GoOnAllRequest) -> Result<Vec<Checked>, String> {
         let lost: BTreeSet<StoreId> = request.lost_stores.iter().copied().map(StoreId).collect();
         for &store in &lost {
             self.link.forget_store(store);
@@ -104,47 +123,53 @@ impl UnsafeRecoveryService {
                 Err(error) => return Err(base::log::chain(&error).to_string()),
             }
         }
-        let facts = self.facts().await.map_err(|status| status.message().to_owned())?;
-        let id = RegionId(request.region_id);
-        let facts = facts.iter().find(|facts| facts.id() == id && facts.state.holds_range());
-        let facts = facts.ok_or_else(|| "this store has no data for the region".to_owned())?;
-        let quarantines = request
-            .quarantines
-            .iter()
-            .map(|(store, id)| (StoreId(*store), Quarantine(*id)));
-        match lost_voters(&facts.known, &lost, &quarantines.collect()) {
-            None if !facts.lineage.is_stopped => Err("the region still has a majority of its voters".to_owned()),
-            _ => Ok(facts.clone()),
-        }
+        let quarantines = Quarantines::from_iter(
+            request
+                .quarantines
+                .iter()
+                .map(|(store, id)| (StoreId(*store), Quarantine(*id))),
+        );
+        let (raft, steps) = (self.raft.clone(), request.steps.clone());
+        let check = move || Vec::from_iter(steps.iter().map(|step| check_step(&raft, step, &lost, &quarantines)));
+        let checked = tokio::task::spawn_blocking(check)
+            .await
+            .map_err(|_| "the store is shutting down")?;
+        let broken = Vec::from_iter(checked.iter().flatten().flatten().cloned());
+        self.record_breaks(broken).await?;
+        Ok(checked)
     }
 
     /// The lost writes can have any earlier timestamp.
-    async fn record_break(&self, facts: &Facts) -> Result<(), String> {
-        // The rest of the log may change the range.
-        if facts.applied.index != facts.log.last.index {
-            return Err("its log is not applied yet: try again".to_owned());
+    async fn record_breaks(&self, mut ranges: Vec<Range>) -> Result<(), String> {
+        if ranges.is_empty() {
+            return Ok(());
         }
+        ranges.dedup_by(|next, kept| {
+            let continues = !kept.end.is_empty() && kept.end == next.start;
+            if continues {
+                kept.end = next.end.clone();
+            }
+            continues
+        });
         let now = self.link.timestamp(MonoTime::now() + TIMEOUT).await;
         let now = now.map_err(|error| base::log::chain(&error).to_string())?;
-        let range = region_range(&facts.region);
-        let recorded = self.feeds.record_store_break(Cause::UnsafeRecovery, &range, Ts(0)..now).await;
+        let recorded = self
+            .feeds
+            .record_store_break(Cause::UnsafeRecovery, &ranges, Ts(0)..now)
+            .await;
         recorded.map_err(|error| base::log::chain(&error).to_string())
     }
 
-    async fn execute(&self, request: &GoOnRequest) -> Result<(), String> {
-        let facts = self.check(request).await?;
-        if request.above.is_some() {
-            self.record_break(&facts).await?;
-        }
-        let step = match request.above {
-            None => RecoveryStep::ApplyLog,
-            Some(above) => RecoveryStep::OnlyVoter {
-                above,
-                rolls_back: request.rolls_back,
-            },
-        };
-        warn!(region_id = request.region_id, ?step, lost_stores = ?request.lost_stores, "region recovered without its lost voters");
-        self.order(RegionId(request.region_id), step).await
+    async fn go_on_if(&self, checked: Checked, step: GoOnStep, lost_stores: &[u64]) -> Result<(), String> {
+        checked?;
+        let GoOnStep {
+            region_id,
+            above,
+            rolls_back,
+        } = step;
+        let step = above.map_or(RecoveryStep::ApplyLog, |above| RecoveryStep::OnlyVoter { above, rolls_back });
+        warn!(region_id, ?step, ?lost_stores, "region recovered without its lost voters");
+        self.order(RegionId(region_id), step).await
     }
 
     async fn order(&self, region: RegionId, step: RecoveryStep) -> Result<(), String> {
@@ -164,13 +189,12 @@ impl Rescue for UnsafeRecoveryService {
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportAnswer>, Status> {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
-        let facts = self.facts().await?;
-        let selected = facts
-            .iter()
-            .filter(|facts| facts.state.holds_range() && facts.region.id > request.after_region);
+        let (raft, first) = (self.raft.clone(), RegionId(request.after_region.saturating_add(1)));
+        let page = tokio::task::spawn_blocking(move || report_page(&raft, first)).await;
+        let page = page.map_err(|_| Status::unavailable("the store is shutting down"))?;
         Ok(Response::new(ReportAnswer {
             store_id: self.raft.store_id().0,
-            regions: selected.take(PAGE).map(to_wire).collect(),
+            regions: page.map_err(|error| Status::internal(base::log::chain(&error).to_string()))?,
             quarantine: self.raft.quarantine().0,
         }))
     }
@@ -189,9 +213,23 @@ impl Rescue for UnsafeRecoveryService {
 
     async fn go_on(&self, request: Request<GoOnRequest>) -> Result<Response<GoOnAnswer>, Status> {
         let request = request.into_inner();
-        self.check_cluster(request.cluster_id)?;
-        let refused = self.execute(&request).await.err().unwrap_or_default();
+        let batch = GoOnAllRequest {
+            cluster_id: request.cluster_id,
+            lost_stores: request.lost_stores,
+            quarantines: request.quarantines,
+            steps: vec![GoOnStep {
+                region_id: request.region_id,
+                above: request.above,
+                rolls_back: request.rolls_back,
+            }],
+        };
+        let refused = self.execute(batch).await?.concat();
         Ok(Response::new(GoOnAnswer { refused }))
+    }
+
+    async fn go_on_all(&self, request: Request<GoOnAllRequest>) -> Result<Response<GoOnAllAnswer>, Status> {
+        let refused = self.execute(request.into_inner()).await?;
+        Ok(Response::new(GoOnAllAnswer { refused }))
     }
 
     async fn resolve_fork(&self, request: Request<ResolveForkRequest>) -> Result<Response<GoOnAnswer>, Status> {
@@ -263,4 +301,36 @@ impl UnsafeRecoveryService {
             Ok(Err(_)) | Err(_) => Err("the request timed out".to_owned()),
         }
     }
+}
+
+/// Reads only the replicas of this page.
+fn report_page(raft: &RaftStore, first: RegionId) -> Result<Vec<RegionFacts>, raftstore::Error> {
+    let all = offline::read_from(raft.store_id(), &**raft.engine(), &**raft.raft_log(), first)?;
+    let held = all.filter_map(|read| {
+        read.map(|facts| facts.state.holds_range().then(|| to_wire(&facts)))
+            .transpose()
+    });
+    let page = proto::page::take(&mut held.take(PAGE), |read| read.as_ref().map_or(0, Message::encoded_len));
+    page.into_iter().collect()
+}
+
+fn check_step(raft: &RaftStore, step: &GoOnStep, lost: &BTreeSet<StoreId>, quarantines: &Quarantines) -> Checked {
+    let facts = offline::read_one(
+        raft.store_id(),
+        &**raft.engine(),
+        &**raft.raft_log(),
+        RegionId(step.region_id),
+    );
+    let facts = facts.map_err(|error| base::log::chain(&error).to_string())?;
+    let facts = facts
+        .filter(|facts| facts.state.holds_range())
+        .ok_or("this store has no data for the region")?;
+    if lost_voters(&facts.known, lost, quarantines).is_none() && !facts.lineage.is_stopped {
+        return Err("the region still has a majority of its voters".to_owned());
+    }
+    // The rest of the log may change the range.
+    if step.above.is_some() && facts.applied.index != facts.log.last.index {
+        return Err("its log is not applied yet: try again".to_owned());
+    }
+    Ok(step.above.map(|_| region_range(&facts.region)))
 }

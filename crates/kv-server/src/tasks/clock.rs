@@ -160,7 +160,7 @@ impl ClockFollower {
         let (map, breaks) = self.fetch(now, deadline).await?;
         for (cause, span) in breaks {
             let feeds = self.feeds.get().and_then(Weak::upgrade).context("the store is not running")?;
-            let recorded = feeds.record_store_break(cause, &kv::Range::default(), span.clone()).await;
+            let recorded = feeds.record_store_break(cause, &[kv::Range::default()], span.clone()).await;
             recorded.context("record a break in history")?;
             log_break(cause, &span);
         }

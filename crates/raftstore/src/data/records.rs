@@ -138,17 +138,24 @@ pub fn write_regions(engine: &dyn Engine, log: &dyn RaftLog, store: StoreId, reg
 
 /// Reads the states of all regions, including tombstones.
 pub fn read_region_states(engine: &dyn Engine) -> Result<Vec<RegionState>> {
+    region_states_from(engine, RegionId(0))?.collect()
+}
+
+/// Reads those states one by one, in the order of their IDs from `first` on.
+pub fn region_states_from(engine: &dyn Engine, first: RegionId) -> Result<impl Iterator<Item = Result<RegionState>>> {
     let failed = |source| Error::Engine { act: "scan", source };
-    let (start, end) = keys::REGION_LOCAL;
-    let mut cursor = engine.snapshot().cursor(Cf::Local, start, end).map_err(failed)?;
-    let mut states = Vec::new();
-    while let Some((key, value)) = cursor.next().map_err(failed)? {
-        if keys::parse_region_local(&key).is_some_and(|(_, what)| what == b'm') {
-            states.push(RegionState::decode(value).map_err(|source| Error::Decode {
-                what: "region state",
-                source,
-            })?);
+    let (start, (_, end)) = (keys::region_state(first), keys::REGION_LOCAL);
+    let mut cursor = engine.snapshot().cursor(Cf::Local, &start, end).map_err(failed)?;
+    let mut next = move || -> Result<Option<RegionState>> {
+        while let Some((key, value)) = cursor.next().map_err(failed)? {
+            if keys::parse_region_local(&key).is_some_and(|(_, what)| what == b'm') {
+                let what = "region state";
+                return RegionState::decode(value)
+                    .map(Some)
+                    .map_err(|source| Error::Decode { what, source });
+            }
         }
-    }
-    Ok(states)
+        Ok(None)
+    };
+    Ok(std::iter::from_fn(move || next().transpose()))
 }

@@ -151,6 +151,7 @@ pub fn plan(
         given: &given,
         replicas: &replicas,
         best: &best,
+        overlaps: overlaps(&best),
         gives_up_merges,
     };
     let forked;
@@ -259,10 +260,16 @@ struct View<'a> {
     given: &'a BTreeSet<StoreId>,
     replicas: &'a BTreeMap<RegionId, Vec<&'a Facts>>,
     best: &'a BTreeMap<RegionId, &'a Facts>,
+    overlaps: BTreeMap<RegionId, BTreeSet<RegionId>>,
     gives_up_merges: bool,
 }
 
 impl View<'_> {
+    /// Returns the best replicas of the other regions in a region's range, in the order of their IDs.
+    fn overlapping(&self, id: RegionId) -> impl Iterator<Item = &Facts> {
+        self.overlaps.get(&id).into_iter().flatten().map(|other| self.best[other])
+    }
+
     fn others(&self, best: &Facts) -> Vec<StoreId> {
         let all = self.replicas.get(&best.id()).into_iter().flatten();
         all.map(|facts| facts.store).filter(|&store| store != best.store).collect()
@@ -322,12 +329,10 @@ impl View<'_> {
     /// Checks that no region with an equal or newer version overlaps this one, as a later split or merge would cause.
     fn check_range(&self, best: &Facts) -> Result<(), String> {
         let version = region::epoch(&best.region).version;
-        let newer = |other: &&&Facts| {
-            other.id() != best.id()
-                && region::overlap(&other.region, &best.region)
-                && region::epoch(&other.region).version >= version
-        };
-        match self.best.values().find(newer) {
+        match self
+            .overlapping(best.id())
+            .find(|other| region::epoch(&other.region).version >= version)
+        {
             Some(other) => Err(format!(
                 "region {} overlaps its range and is newer: the remaining replicas of this region are stale",
                 other.id()
@@ -352,6 +357,21 @@ impl View<'_> {
             ))
         }
     }
+}
+
+/// Finds the regions that overlap each region, in one pass over the key space.
+fn overlaps(best: &BTreeMap<RegionId, &Facts>) -> BTreeMap<RegionId, BTreeSet<RegionId>> {
+    let mut regions = Vec::from_iter(best.values().map(|facts| &facts.region));
+    regions.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+    let (mut found, mut open) = (BTreeMap::<_, BTreeSet<_>>::new(), Vec::<&Region>::new());
+    for next in regions {
+        open.retain(|earlier| region::overlap(earlier, next));
+        for (one, other) in open.iter().flat_map(|earlier| [(earlier.id, next.id), (next.id, earlier.id)]) {
+            found.entry(RegionId(one)).or_default().insert(RegionId(other));
+        }
+        open.push(next);
+    }
+    found
 }
 
 /// The ranges between the regions, as the best replicas know them.

@@ -15,7 +15,7 @@ use proto::metapb::Store;
 use raftstore::offline::Facts;
 use raftstore::offline::wire::from_wire;
 use raftstore::region::quarantine::Quarantine;
-use tls::Channel;
+use tls::{Channel, Handshake};
 use tonic::{Code, Response, Status};
 
 use super::{Error, PAUSE, Result};
@@ -52,6 +52,34 @@ pub async fn report(pd: &Pd, store: &Store, time: Duration) -> Result<(Vec<Facts
             None => return Ok((facts, Quarantine(answer.quarantine))),
         }
     }
+}
+
+/// Like [`report`], but an error gives `advice` for a lost store only if the store also fails to answer an empty request.
+pub async fn survey(pd: &Pd, store: &Store, time: Duration, advice: &'static str) -> Result<(Vec<Facts>, Quarantine)> {
+    let source = match report(pd, store, time).await {
+        Ok(report) => return Ok(report),
+        Err(error) => Box::new(error),
+    };
+    let request = ReportRequest {
+        cluster_id: pd.cluster_id(),
+        after_region: u64::MAX,
+    };
+    let is_running = match within(time, dial(pd, store)?.report(request)).await {
+        Ok(answer) => answer.store_id == store.id,
+        Err(Error::Rpc(status)) if is_from_store(&status) => true,
+        Err(_) => matches!(pd.dialer().probe(&store.address).await, Handshake::Rejected(_)),
+    };
+    let store = store.id;
+    Err(if is_running {
+        Error::Unreported(store, source)
+    } else {
+        Error::Silent { store, advice, source }
+    })
+}
+
+/// Returns false for an error of the connection, of an entry port, or of another cluster's store at that address.
+fn is_from_store(status: &Status) -> bool {
+    std::error::Error::source(status).is_none() && !matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)
 }
 
 /// Has PD's leader record that a store is lost.

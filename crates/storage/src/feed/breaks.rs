@@ -75,14 +75,18 @@ impl Feeds {
     ///
     /// Call it before the range resolves a timestamp from `span.end` on. Otherwise the consumers that have already passed that
     /// timestamp end with `checkpoint_too_old`, and miss the break if they resume.
-    pub async fn record_store_break(&self, cause: Cause, range: &Range, span: std::ops::Range<Ts>) -> engine::Result<()> {
-        let events = breaks::of_all_data(cause, range, span);
+    pub async fn record_store_break(&self, cause: Cause, ranges: &[Range], span: std::ops::Range<Ts>) -> engine::Result<()> {
+        let events = Vec::from_iter(
+            ranges
+                .iter()
+                .flat_map(|range| breaks::of_all_data(cause, range, span.clone())),
+        );
         let (engine, tap, inbox) = (self.parts.engine.clone(), self.parts.tap.clone(), self.inbox.clone());
         let record = move || {
             let recorded = tap.record_on_store(&*engine, &events, Batch::new());
             // After a failed sync, snapshots have the break too.
             if !matches!(recorded, Ok(false)) {
-                inbox.post(events.map(Event::StoreBreak));
+                inbox.post(events.into_iter().map(Event::StoreBreak));
             }
             recorded.map(drop)
         };

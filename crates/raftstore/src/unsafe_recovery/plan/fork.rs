@@ -181,8 +181,7 @@ impl<'a> Search<'a> {
         if !own.iter().copied().any(Facts::is_forked) {
             return None;
         }
-        let range = &self.view.best[&id].region;
-        let overlapping = self.view.best.values().filter(|other| overlap(&other.region, range));
+        let overlapping = self.view.overlapping(id);
         let is_apart = |other: &&Facts| own.iter().all(|facts| facts.store != other.store);
         let others = overlapping
             .map(|other| self.replicas(other.id()))

@@ -68,6 +68,27 @@ fn choices(plan: &Plan) -> Vec<(u64, Choice)> {
 }
 
 #[test]
+fn one_pass_finds_every_pair_of_overlapping_regions() {
+    let ranges = [
+        ("c", "d"),
+        ("", "b"),
+        ("a", "f"),
+        ("b", "c"),
+        ("e", ""),
+        ("b", "d"),
+        ("x", "y"),
+    ];
+    let all = Vec::from_iter((1..).zip(ranges).map(|(id, range)| facts(1, id, range, 2, &[1], (6, 8))));
+    let found = overlaps(&all.iter().map(|facts| (facts.id(), facts)).collect());
+    for one in &all {
+        let others = all
+            .iter()
+            .filter(|other| *other != one && region::overlap(&one.region, &other.region));
+        assert_eq!(found[&one.id()], others.map(Facts::id).collect());
+    }
+}
+
+#[test]
 fn quarantined_peers_count_as_lost_voters_but_can_have_the_best_log() {
     let replica = |store, index| (StoreId(store), vec![whole(store, &[1, 2, 3], (6, index))]);
     let stores = [replica(1, 8), replica(2, 9), replica(3, 7)];
