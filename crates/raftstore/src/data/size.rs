@@ -15,6 +15,9 @@ use proto::metapb::Region;
 use crate::config::Config;
 use samples::Samples;
 
+/// A split key is not shortened below this length, so that it keeps its keyspace and stays recognizable.
+const SHORT_KEY_BYTES: usize = 32;
+
 /// The estimated size of a region.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Measured {
@@ -131,7 +134,13 @@ fn cuts(region: &Region, limits: &Limits, total: Weight, samples: &BTreeMap<Byte
         let enough_left = total.without(seen).reaches(limits, 2);
         let is_inside = *key > region.start_key && (region.end_key.is_empty() || *key < region.end_key);
         if part.reaches(limits, 1) && enough_left && is_inside && cuts.len() < crate::region::split::SPLIT_MAX {
-            cuts.push(prefer_encoded(key, limits, samples));
+            let cut = prefer_encoded(key, limits, samples);
+            let earlier = cuts.last().unwrap_or(&region.start_key);
+            let floor = samples
+                .range(..key.clone())
+                .next_back()
+                .map(|(previous, _)| previous.max(earlier));
+            cuts.push(floor.and_then(|floor| shorten(&cut, floor)).unwrap_or(cut));
             part = Weight::default();
         }
     }
@@ -153,6 +162,31 @@ fn prefer_encoded(cut: &Bytes, limits: &Limits, samples: &BTreeMap<Bytes, Weight
         }
     }
     cut.clone()
+}
+
+/// Returns a prefix of a long split key that is still above `floor`, because every heartbeat, route and backup repeats a boundary.
+///
+/// A memcomparable key stays one. TiDB's keys stay whole, because it decodes row handles from boundaries.
+fn shorten(cut: &[u8], floor: &[u8]) -> Option<Bytes> {
+    let is_encoded = codec::is_encoded(cut);
+    let key = if is_encoded {
+        codec::first_key_from(cut)
+    } else {
+        cut.to_vec()
+    };
+    if matches!(key[..], [b't', 0x80, ..] | [b'x', _, _, _, b't', 0x80, ..]) {
+        return None;
+    }
+    let lengths = std::iter::successors(Some(SHORT_KEY_BYTES), |length| Some(2 * length));
+    let prefixes = lengths.take_while(|length| *length < key.len()).map(|length| &key[..length]);
+    let mut boundaries = prefixes.map(|prefix| {
+        if is_encoded {
+            codec::encode_bytes(prefix)
+        } else {
+            prefix.to_vec()
+        }
+    });
+    boundaries.find(|boundary| boundary[..] > *floor).map(Bytes::from)
 }
 
 /// Returns a key that splits the region into two halves of equal size, if there is one.
@@ -212,6 +246,35 @@ mod tests {
         assert!((205..=215).contains(&at), "{first}");
         let small = measure(&engine, &region("k0100", "k0200"), &limits(20_000, 30_000)).expect("memory reads");
         assert_eq!((small.bytes, small.cuts.len()), (9_600, 0));
+    }
+
+    #[test]
+    fn long_split_keys_keep_only_what_distinguishes_them() {
+        let cases: [(&[u8], usize); 4] = [
+            (b"common prefix", 32),
+            (&[b'p'; 100], 128),
+            (&[b'p'; 600], 1000),
+            (b"t\x80 a table", 1000),
+        ];
+        for ((prefix, expected), is_encoded) in cases.into_iter().flat_map(|case| [(case, false), (case, true)]) {
+            let keys = Vec::from_iter((0..100).map(|number| {
+                let mut key = [prefix, &[number]].concat();
+                key.resize(1000, b'x');
+                if is_encoded { codec::encode_bytes(&key) } else { key }
+            }));
+            let engine = filled(keys.iter().map(|key| (Cf::RawDefault, key.clone())));
+            let cut = middle(&engine, &region("", "")).expect("memory reads").expect("a middle");
+            let length = if is_encoded {
+                codec::decode_bytes(&cut).expect("encoded").0.len()
+            } else {
+                cut.len()
+            };
+            let left = keys.iter().filter(|key| key[..] < cut[..]).count();
+            assert!(
+                length == expected && (45..=55).contains(&left),
+                "{length} bytes after {left} keys"
+            );
+        }
     }
 
     #[test]
