@@ -104,7 +104,7 @@ fn first_seed(args: &Args, injected: Option<Bug>) -> u64 {
 
 fn run_one(args: &Args, seed: u64, injected: Option<Bug>) -> bool {
     let workload = workload(args, injected);
-    println!("seed {seed:x}: {}", Options::swarm_of(seed, workload));
+    println!("seed {seed:x}: {}", Options::of_seed(seed, workload));
     let task = Task {
         seed,
         workload,

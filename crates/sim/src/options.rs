@@ -111,6 +111,8 @@ pub struct Options {
     pub key_operations: u64,
     /// Bytes of padding in each value, in addition to its unique part.
     pub value_bytes: usize,
+    /// Raw keys are padded to this length.
+    pub key_bytes: usize,
     /// How long faults are injected.
     pub chaos: Duration,
     /// The time within which every client and region must make progress after healing.
@@ -227,6 +229,7 @@ impl Options {
             replica_reads: 0.0,
             key_operations: 400,
             value_bytes: 0,
+            key_bytes: 0,
             chaos: Duration::from_secs(10),
             heal: Duration::from_secs(30),
             network: NetworkOptions::healthy(),
@@ -297,8 +300,9 @@ impl Options {
     pub fn boundary(&self, letter: char) -> Bytes {
         let key = [self.txn.key_prefix, letter.to_string().as_bytes()].concat();
         match self.api {
-            ApiVersion::V1 | ApiVersion::V1Ttl => key.into(),
-            ApiVersion::V2 => codec::encode_bytes(&key).into(),
+            // The encoding leaves only the first eight bytes in their place.
+            ApiVersion::V1 | ApiVersion::V1Ttl if key.len() <= 8 => key.into(),
+            _ => codec::encode_bytes(&key).into(),
         }
     }
 }

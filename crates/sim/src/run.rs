@@ -54,7 +54,7 @@ thread_local! {
 
 /// Runs a seed with its own mix of faults. Any panic counts as a failure, so the assertions in the code act as checks too.
 pub fn run(task: Task) -> (Report, History) {
-    run_with(task, Options::swarm_of(task.seed, task.workload))
+    run_with(task, Options::of_seed(task.seed, task.workload))
 }
 
 /// Runs a seed with the given options. The history is empty after a panic.

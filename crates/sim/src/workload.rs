@@ -19,6 +19,7 @@ pub const LETTERS: [char; 4] = ['a', 'b', 'c', 'd'];
 pub struct Generator {
     workload: Workload,
     reads: f64,
+    key_bytes: usize,
     value_bytes: usize,
     key_operations: u64,
     /// Operations so far by letter and kind.
@@ -28,10 +29,11 @@ pub struct Generator {
 }
 
 impl Generator {
-    pub fn new(workload: Workload, reads: f64, value_bytes: usize, key_operations: u64) -> Generator {
+    pub fn new(workload: Workload, reads: f64, key_bytes: usize, value_bytes: usize, key_operations: u64) -> Generator {
         Generator {
             workload,
             reads,
+            key_bytes,
             value_bytes,
             key_operations,
             counts: BTreeMap::new(),
@@ -50,6 +52,7 @@ impl Generator {
         let kind = if list { 'l' } else { 'r' };
         let count = self.counts.entry((letter, kind)).or_default();
         let key = format!("{letter}{kind}{}", *count / self.key_operations);
+        let key = format!("{key:.<0$}", self.key_bytes);
         *count += 1;
         self.keys.insert(key.clone());
         match (rng.chance(self.reads), list) {
@@ -104,7 +107,7 @@ mod tests {
     #[test]
     fn values_are_unique_and_keys_are_replaced() {
         let mut rng = Rng::stream(1, "workload");
-        let mut generator = Generator::new(Workload::All, 0.5, 4, 10);
+        let mut generator = Generator::new(Workload::All, 0.5, 0, 4, 10);
         let ops: Vec<_> = (0..100)
             .map(|n| generator.next(&mut rng, n % 4, LETTERS[n as usize % 2]))
             .collect();

@@ -38,7 +38,7 @@ const EDGES: &[(&str, &str)] = &[
     ("ctl", "base crypto config-file proto tls issuer engine raftstore txn pd client net storage backup recovery kv-server pd-server dashboard"),
     ("ferrite", "base crypto config-file proto tls issuer http-guard engine raftstore txn pd client net storage backup recovery kv-server pd-server entry http-api dashboard ctl"),
     ("history", "base"),
-    ("sim", "base crypto proto engine raftstore txn feed pd client storage history"),
+    ("sim", "base crypto proto limits engine raftstore txn feed pd client storage history"),
     ("recovery-sim", "base crypto proto tls engine raftstore txn feed pd client net storage backup recovery kv-server pd-server history"),
     ("blob-store", "base"),
     ("chassis", "base config-file tls http-guard client"),

@@ -87,6 +87,7 @@ impl fmt::Display for Options {
         )?;
         write!(f, " pipelined={} shared_locks={}", txn.pipelined, txn.shared_locks)?;
         write!(f, " replays={} value_padding={}", txn.replays, txn.value_padding)?;
+        write!(f, " key_bytes={} key_prefix_bytes={}", self.key_bytes, txn.key_prefix.len())?;
         write!(f, " members={} executes_operators={}", self.members, self.executes_operators)?;
         if let Some(links) = &self.broken_links {
             write!(f, " broken_links={links:?}")?;

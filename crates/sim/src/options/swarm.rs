@@ -26,6 +26,10 @@ const IDLE_FEED_SEEDS: u64 = 5;
 /// Of this many consecutive seeds, the first [`SESSION_SEEDS`] have store sessions. The others run as during an upgrade.
 const LEVEL_SEEDS: u64 = 47;
 const SESSION_SEEDS: u64 = 28;
+/// One in this many seeds of the basic workloads has the longest keys.
+const LONG_KEY_SEEDS: u64 = 41;
+/// It leaves room for the names of the transactional workloads' keys.
+const LONG_PREFIX: &[u8] = &[b'k'; limits::KEY_BYTES_MAX - 8];
 /// A lease of 800 ms on a slow clock must end within 900 ms on a fast one.
 const CLOCK_DRIFT_PERCENT_MAX: u64 = 5;
 
@@ -53,6 +57,19 @@ impl TxnOptions {
 
 impl Options {
     /// Returns the options of `seed` for a workload.
+    pub fn of_seed(seed: u64, workload: Workload) -> Options {
+        let mut options = Options::swarm_of(seed, workload);
+        if seed % LONG_KEY_SEEDS == 3 {
+            match workload {
+                Workload::Register | Workload::Append | Workload::All => options.key_bytes = limits::KEY_BYTES_MAX,
+                Workload::Txn => options.txn.key_prefix = LONG_PREFIX,
+                _ => {}
+            }
+        }
+        options
+    }
+
+    /// Returns those options with short keys, for the workloads that build on another.
     pub fn swarm_of(seed: u64, workload: Workload) -> Options {
         match workload {
             Workload::Feeds => Options::swarm_feeds(seed),
