@@ -170,8 +170,8 @@ impl Router {
         let mut learned = 0;
         while learned < regions_max {
             let page = REGIONS_AT_ONCE.min(regions_max - learned);
-            let reply = self.pd.scan_regions_within(call, &start, &end, page).await?;
-            let full = reply.len() >= page;
+            let reply = self.pd.scan_page(call, &start, &end, page).await?;
+            let (full, reply) = (reply.ferrite_has_more || reply.regions.len() >= page, reply.regions);
             let last = reply
                 .last()
                 .and_then(|reply| reply.region.as_ref())

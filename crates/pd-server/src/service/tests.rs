@@ -702,3 +702,43 @@ async fn region_scans_hide_down_peers_from_the_go_client() {
         assert_eq!((found.region.unwrap().peers, found.down_peers.len()), (expected, 1));
     }
 }
+
+#[tokio::test]
+async fn regions_with_long_keys_come_in_pages_only_on_request() {
+    const COUNT: u8 = 100;
+    let (pd, mut wire) = must_start().await;
+    let key = |at: u8| Bytes::from(vec![at; if at.is_multiple_of(COUNT) { 0 } else { 8192 }]);
+    for at in 0..COUNT {
+        let region = metapb::Region {
+            start_key: key(at),
+            end_key: key(at + 1),
+            ..region(1000 + u64::from(at), b"", b"", 9)
+        };
+        let info = pd::RegionInfo {
+            leader: region.peers[0],
+            region,
+            term: 1,
+            ..Default::default()
+        };
+        ask(pd.pd.handle(), pd::ClusterRequest::RegionHeartbeat(info)).await.unwrap();
+    }
+    for (ferrite_is_paged, count) in [(false, 100), (true, 65)] {
+        let request = ScanRegionsRequest {
+            header: header(),
+            ferrite_is_paged,
+            ..Default::default()
+        };
+        let page = wire.scan_regions(request).await.unwrap().into_inner();
+        assert_eq!((page.regions.len(), page.ferrite_has_more), (count, ferrite_is_paged));
+    }
+    let raw = client::RawClient::connect(&[pd.address.to_string().as_str()], Default::default())
+        .await
+        .unwrap();
+    for (limit, count) in [(0, 100), (65, 65), (70, 70)] {
+        let found = raw.pd().scan_regions(Bytes::new(), Bytes::new(), limit).await.unwrap();
+        assert!(
+            found.into_iter().map(|one| one.region.unwrap().id).eq(1000..1000 + count),
+            "{limit}"
+        );
+    }
+}
