@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use backup::Progress;
-use base::{Ts, WallTime};
+use base::{ClusterLevel, Ts, WallTime};
 use bytes::Bytes;
 use client::{KeyRange, ScanOptions, Ttl};
 use futures::stream::BoxStream;
@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use super::{Chunk, Client, Context, Dataset, Error, Notice, Notify, Record, Result, Totals};
 use crate::gc_hold::{GcHold, is_denial};
 
-/// Raw scans do not return TTLs, so each key takes one more request.
+/// TiKV's raw scans, and those below cluster level 6, return no TTLs. Each key then takes one more request.
 const TTL_REQUESTS_IN_FLIGHT: usize = 256;
 const REGIONS_PER_PAGE: usize = 1000;
 
@@ -110,10 +110,22 @@ impl Source<'_> {
             Some(notify) => Some(RangeProgress::start("copy", self.cluster, &range, notify).await?),
             None => None,
         };
-        let (mut pairs, mut totals) = (self.scan(range).fuse(), Totals::default());
-        let mut chunk = self.read_chunk(&mut pairs).await?;
+        let (pairs, lacks_ttls) = match &self.cluster.client {
+            Client::Raw(client) if self.reads_ttl && self.cluster.pd().cluster_level().await? >= ClusterLevel::V0_6 => {
+                let pairs = client.scan_with_ttls(range);
+                (
+                    pairs
+                        .map_ok(|((key, value), ttl)| with_ttl(Record::new(key, value), ttl))
+                        .boxed(),
+                    false,
+                )
+            }
+            _ => (self.scan(range), self.reads_ttl),
+        };
+        let (mut pairs, mut totals) = (pairs.fuse(), Totals::default());
+        let mut chunk = self.read_chunk(&mut pairs, lacks_ttls).await?;
         while let Some(last) = chunk.records.last() {
-            let (written, next) = futures::join!(write(&chunk.records), self.read_chunk(&mut pairs));
+            let (written, next) = futures::join!(write(&chunk.records), self.read_chunk(&mut pairs, lacks_ttls));
             written?;
             totals.add(&chunk);
             if let Some(progress) = &mut progress {
@@ -128,7 +140,11 @@ impl Source<'_> {
     }
 
     /// Returns an empty chunk only at the end of the scan.
-    async fn read_chunk(&self, pairs: &mut (impl Stream<Item = Result<Record, client::Error>> + Unpin)) -> Result<Chunk> {
+    async fn read_chunk(
+        &self,
+        pairs: &mut (impl Stream<Item = Result<Record, client::Error>> + Unpin),
+        lacks_ttls: bool,
+    ) -> Result<Chunk> {
         loop {
             let mut chunk = Chunk::default();
             while !chunk.is_full()
@@ -144,7 +160,7 @@ impl Source<'_> {
                     .iter_mut()
                     .for_each(|record| record.ttl = record.expires_at.ms().map(left));
             }
-            if !self.reads_ttl || chunk.records.is_empty() {
+            if !lacks_ttls || chunk.records.is_empty() {
                 return Ok(chunk);
             }
             let live = self.add_ttls(chunk).await?;
@@ -157,16 +173,21 @@ impl Source<'_> {
     async fn add_ttls(&self, chunk: Chunk) -> Result<Chunk> {
         let requests = futures::stream::iter(chunk.records).map(|record| async { (self.ttl(&record.key).await, record) });
         let (mut responses, mut live) = (requests.buffered(TTL_REQUESTS_IN_FLIGHT), Chunk::default());
-        while let Some((ttl, mut record)) = responses.next().await {
-            record.ttl = match ttl? {
-                None => continue,
-                Some(Ttl::Forever) => None,
-                Some(Ttl::Left(ttl)) => Some(ttl),
-            };
-            live.push(record);
+        while let Some((ttl, record)) = responses.next().await {
+            if let Some(ttl) = ttl? {
+                live.push(with_ttl(record, ttl));
+            }
         }
         Ok(live)
     }
+}
+
+fn with_ttl(record: Record, ttl: Ttl) -> Record {
+    let ttl = match ttl {
+        Ttl::Forever => None,
+        Ttl::Left(ttl) => Some(ttl),
+    };
+    Record { ttl, ..record }
 }
 
 /// Decides whether to request TTLs. Probing is not an option: TiKV panics on a TTL request unless TTLs are enabled.
