@@ -5,6 +5,7 @@
 
 mod checkpoint;
 pub(crate) mod checks;
+pub(crate) mod cuts;
 pub(crate) mod damage;
 mod dataset;
 mod error;

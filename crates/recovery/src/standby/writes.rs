@@ -1,15 +1,21 @@
 //! [`Writes`]: puts and deletes for the target, from a feed or from the difference between two ranges.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use client::KeyRange;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::lease::Lease;
-use crate::transfer::source::Source;
+use crate::transfer::cuts::Cuts;
+use crate::transfer::source::{RangeProgress, Source};
 use crate::transfer::{CHUNK_BYTES_MAX, CHUNK_RECORDS_MAX, Client, Dataset, Notify, Record, Result, target};
+
+/// A copy reads this many slices at once, so that the distance to the source does not set its speed. Each holds two chunks and
+/// two pages, or about 10 MiB.
+const SLICES_AT_ONCE: usize = 8;
 
 /// A buffer in which the last write of a key wins. It is written whenever it is full.
 pub struct Writes<'a> {
@@ -81,8 +87,53 @@ impl<'a> Writes<'a> {
         on_progress: impl Fn(&Bytes),
     ) -> Result<()> {
         self.flush().await?;
+        let cuts = Cuts::read(source.cluster, &range).await?;
+        let slices = cuts.slices();
+        let progress = RefCell::new(notify.map(|notify| RangeProgress::new("copy", source.cluster, cuts, notify)));
+        // How far each unfinished slice has come.
+        let positions = RefCell::new(BTreeMap::from_iter(
+            slices.iter().map(|slice| slice.start.clone()).enumerate(),
+        ));
+        let report = |bytes: usize| {
+            let Some(key) = positions.borrow().values().next().cloned() else {
+                return;
+            };
+            on_progress(&key);
+            if let Some(progress) = progress.borrow_mut().as_mut() {
+                progress.advance(&key, bytes);
+            }
+        };
+        let (to, lease) = (self.to, self.lease);
+        let copy_slice = async |index: usize, slice: KeyRange| {
+            let on_chunk = |last: &Bytes, bytes: usize| {
+                positions.borrow_mut().insert(index, last.clone());
+                report(bytes);
+            };
+            Writes::new(to, lease).copy_slice(source, slice, &check, on_chunk).await?;
+            positions.borrow_mut().remove(&index);
+            report(0);
+            Result::<()>::Ok(())
+        };
+        let copies = stream::iter(slices)
+            .enumerate()
+            .map(|(index, slice)| copy_slice(index, slice));
+        copies.buffer_unordered(SLICES_AT_ONCE).try_collect::<()>().await?;
+        if let Some(progress) = progress.take() {
+            progress.finish();
+        }
+        Ok(())
+    }
+
+    /// Calls `on_chunk` with the last key and the size of each chunk that is done.
+    async fn copy_slice(
+        &mut self,
+        source: &Source<'_>,
+        range: KeyRange,
+        check: impl AsyncFn() -> Result<()>,
+        on_chunk: impl Fn(&Bytes, usize),
+    ) -> Result<()> {
         let mut existing = Existing::scan(self.to, range.clone()).await?;
-        // A raw scan does not show TTLs, so equal values prove nothing if there can be any.
+        // The target's scan does not show raw TTLs, so equal values prove nothing if there can be any.
         let compares = !source.reads_ttl;
         let write = async |records: &[Record]| {
             check().await?;
@@ -96,11 +147,11 @@ impl<'a> Writes<'a> {
             }
             self.flush().await?;
             if let Some(last) = records.last() {
-                on_progress(&last.key);
+                on_chunk(&last.key, records.iter().map(Record::size).sum());
             }
             Ok(())
         };
-        source.copy(notify, range, write).await?;
+        source.copy(None, range, write).await?;
         check().await?;
         self.delete_before(&mut existing, None).await?;
         self.flush().await

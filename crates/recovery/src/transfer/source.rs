@@ -9,12 +9,12 @@ use client::{KeyRange, ScanOptions, Ttl};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 
+use super::cuts::Cuts;
 use super::{Chunk, Client, Context, Dataset, Error, Notice, Notify, Record, Result, Totals};
 use crate::gc_hold::{GcHold, is_denial};
 
 /// TiKV's raw scans, and those below cluster level 6, return no TTLs. Each key then takes one more request.
 const TTL_REQUESTS_IN_FLIGHT: usize = 256;
-const REGIONS_PER_PAGE: usize = 1000;
 
 /// Whether to read the TTL of each raw key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,7 +202,7 @@ fn reads_ttl(is_supported: Option<bool>, policy: Option<TtlPolicy>) -> Result<bo
 /// The progress of a scan, estimated from the number of regions that it has passed.
 pub(crate) struct RangeProgress<'a> {
     cluster: &'a Dataset,
-    boundaries: Vec<Bytes>,
+    cuts: Cuts,
     progress: Progress,
     notify: Notify<'a>,
 }
@@ -214,46 +214,29 @@ impl<'a> RangeProgress<'a> {
         range: &KeyRange,
         notify: Notify<'a>,
     ) -> Result<RangeProgress<'a>> {
-        // A very high key stands in for an unbounded end, which would include the regions of later keyspaces.
-        let end = if range.end.is_empty() {
-            Bytes::from_static(&[0xff; 16])
-        } else {
-            range.end.clone()
-        };
-        let (mut start, end) = (cluster.boundary(range.start.clone()), cluster.boundary(end));
-        let mut boundaries = Vec::new();
-        while start < end {
-            let page = cluster
-                .pd()
-                .scan_regions(start.clone(), end.clone(), REGIONS_PER_PAGE)
-                .await?;
-            let ends = page.into_iter().filter_map(|region| Some(region.region?.end_key));
-            boundaries.extend(ends.filter(|key| start < *key && *key < end));
-            match boundaries.last() {
-                Some(last) if *last > start => start = last.clone(),
-                _ => break,
-            }
-        }
+        Ok(RangeProgress::new(phase, cluster, Cuts::read(cluster, range).await?, notify))
+    }
+
+    pub fn new(phase: &'static str, cluster: &'a Dataset, cuts: Cuts, notify: Notify<'a>) -> RangeProgress<'a> {
         // A single region gives no estimate, so only the size and the rate are shown.
-        let regions = if boundaries.is_empty() { 0 } else { boundaries.len() + 1 };
+        let regions = if cuts.regions() == 1 { 0 } else { cuts.regions() };
         let progress = Progress {
-            total: regions as u64,
+            total: regions,
             ..Progress::phase(phase)
         };
         let started = RangeProgress {
             cluster,
-            boundaries,
+            cuts,
             progress,
             notify,
         };
         started.report();
-        Ok(started)
+        started
     }
 
     pub fn advance(&mut self, key: &Bytes, bytes: usize) {
-        let position = self.cluster.boundary(key.clone());
         self.progress.bytes += bytes as u64;
-        self.progress.done = self.boundaries.partition_point(|boundary| *boundary <= position) as u64;
+        self.progress.done = self.cuts.regions_before(key);
         self.report();
     }
 

@@ -16,7 +16,7 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_RECORDS_MAX: usize = 1024;
 const BATCHES_IN_FLIGHT: usize = 16;
 /// The mode byte and the keyspace id, which start every key in API V2.
-const PREFIX_BYTES: usize = 4;
+pub(super) const PREFIX_BYTES: usize = 4;
 /// Repeats a write with an unknown outcome. That is safe because it reads nothing.
 const RETRY: Retry = Retry {
     limit: Limit::Attempts(4),
