@@ -7,6 +7,8 @@ base::injected_bugs! {
         RestoreForgetsRevocations = "restore-forgets-revocations",
         /// A standby accepts the certificates that its primary has revoked.
         StandbyForgetsRevocations = "standby-forgets-revocations",
+        /// A divided standby takes a recovery point before all parts have reached it.
+        StandbyIgnoresSlowPart = "standby-ignores-slow-part",
         /// `backup schedule run` is satisfied by a resumed backup, whose snapshot is older than that command.
         ResumedBackupServesLaterRequest = "resumed-backup-serves-later-request",
         /// A copy of a cluster writes to the directory of its original.

@@ -29,6 +29,7 @@ mod source_clock;
 mod source_probe;
 mod switch_over;
 mod switchover_job;
+mod uncopied;
 mod undo;
 pub mod unlisted;
 mod whole;
@@ -52,7 +53,7 @@ use crate::transfer::{Client, Dataset, Error, Keys, Result};
 use crate::{Cluster, Connections, Selection, Site};
 
 pub use self::compare::compare;
-pub use self::follow::{FollowOptions, Follower, Stopped};
+pub use self::follow::{Division, FollowOptions, Follower, Helper, Stopped};
 pub use self::promote::Promotion;
 pub use self::switch_over::{Switched, Switchover};
 
@@ -180,7 +181,7 @@ fn set_state(lease: &Lease<'_>, state: &StandbyCheckpoint) {
 /// Drops the recovery point of a standby that differs from its source, and schedules a copy.
 fn invalidate(state: &mut StandbyCheckpoint, range: &KeyRange) {
     (state.source_ts, state.source_time_ms, state.target_ts) = (0, 0, 0);
-    state.uncopied = Some(range.start.clone());
+    uncopied::reset(state, range);
 }
 
 fn watch_options(after: Option<Ts>, progress_interval: Duration) -> WatchOptions {

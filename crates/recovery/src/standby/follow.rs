@@ -1,10 +1,17 @@
 //! [`Follower`]: keeps the standby up to date.
 //!
 //! After `start`, the follower makes attempts until it is stopped. Each one prepares the `target` and its `tenants`, copies what
-//! remains to be copied, and then runs the `replay` of the feed.
+//! remains to be copied, and then runs the `replay` of the feed. For a large source, a `crew` of processes copies and applies.
 
+mod apply;
 mod backlog;
+mod board;
+mod crew;
+mod division;
+mod helper;
+mod host;
 mod lineage;
+mod part;
 mod replay;
 mod start;
 mod target;
@@ -17,33 +24,33 @@ use backup::retry::{Limit, Retry};
 use base::log::chain;
 use base::{Ts, runtime};
 use bytes::Bytes;
-use client::{KeyRange, WatchError};
+use client::KeyRange;
 use futures::StreamExt;
 use futures::future::{OptionFuture, join_all};
 use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
 use storage::ApiVersion;
 
+use self::apply::Applier;
+pub use self::division::Division;
+pub use self::helper::Helper;
+use self::host::Host;
 use super::fence::Fence;
 use super::writes::Writes;
-use super::{Route, Scope, Standby, compare, safe_point_name, set_state, source_clock, watch, watch_options};
+use super::{Route, Scope, Standby, compare, safe_point_name, set_state, source_clock, uncopied, watch, watch_options};
 use crate::follow::feeds;
 use crate::follower::{RESTART_PAUSE, Stop};
 use crate::lease::Lease;
+use crate::transfer::cuts::Cuts;
 use crate::transfer::origin::{Origin, Snapshot, Survey};
-use crate::transfer::source::Source;
-use crate::transfer::{Comparison, Context, Dataset, Error, Notice, Notify, Result, TtlPolicy, Unready, api_version};
+use crate::transfer::{Comparison, Context, Dataset, Error, Notice, Notify, Result, TtlPolicy, api_version};
 use crate::{Connections, Selection, Site};
 
 /// How long the source keeps the changes for a follower that has stopped.
 const SOURCE_HISTORY: Duration = Duration::from_secs(24 * 3600);
 const SAFE_POINT_INTERVAL: Duration = Duration::from_secs(15);
 const REGIONS_AT_ONCE: usize = 8;
-/// Waits for a valid state of the source.
-const WAIT: Retry = Retry {
-    limit: Limit::None,
-    pause_min: Duration::from_millis(100),
-    pause_max: Duration::from_secs(3),
-};
+/// Of a session that waits for the first copy of the grants.
+const GRANTS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RESTART: Retry = Retry::every(RESTART_PAUSE, Limit::None);
 
 /// The default follows a whole cluster, and destroys nothing in the target.
@@ -93,6 +100,9 @@ struct Group<'a> {
     tenants_ts: Cell<Ts>,
     /// The job of the last route is stored. A promotion before that would miss its keys.
     have_all_begun: Cell<bool>,
+    division: Option<Division<'a>>,
+    /// The number of processes that the largest route has asked for.
+    processes: Cell<u32>,
 }
 
 /// Follows one route while it holds the lease.
@@ -110,6 +120,14 @@ struct Session<'a> {
     fence: Cell<Option<Fence>>,
     /// A survey has found a job that makes some states of the source invalid.
     was_unsettled: Cell<bool>,
+    /// Of the source's regions, once they were counted for a division.
+    cuts: RefCell<Option<Cuts>>,
+}
+
+/// The keys that an attempt copies first.
+struct CopyPlan {
+    snapshot: Snapshot,
+    ranges: Vec<KeyRange>,
 }
 
 impl FollowOptions {
@@ -121,6 +139,16 @@ impl FollowOptions {
 impl Follower<'_> {
     /// Runs until it is stopped, or until a switchover. A failure of one kind of data requests the stop, which ends the other.
     pub async fn run(&self) -> Result<Vec<Stopped>> {
+        self.follow(None).await
+    }
+
+    /// Like [`Follower::run`], and shares a large cluster with the [`Helper`]s that are running.
+    pub async fn run_divided(&self, division: Division<'_>) -> Result<Vec<Stopped>> {
+        assert!(self.options.is_all(), "helpers follow only a whole cluster");
+        self.follow(Some(division)).await
+    }
+
+    async fn follow(&self, division: Option<Division<'_>>) -> Result<Vec<Stopped>> {
         let Follower {
             options, stop, notify, ..
         } = *self;
@@ -142,6 +170,8 @@ impl Follower<'_> {
             notify,
             tenants_ts: Cell::default(),
             have_all_begun: Cell::new(false),
+            division,
+            processes: Cell::new(1),
         };
         if options.is_all() {
             Box::pin(group.check_all()).await?;
@@ -186,7 +216,7 @@ async fn hold_lease(group: &Group<'_>, route: &Route) -> Result<(StandbyCheckpoi
         if stop.is_requested() {
             return Err(Error::StoppedBeforeGrants);
         }
-        runtime::sleep(WAIT.pause_min).await;
+        runtime::sleep(GRANTS_POLL_INTERVAL).await;
     }
     let attempt = async || {
         let (subject, spans) = (route.subject(), vec![route.span.clone()]);
@@ -202,6 +232,7 @@ async fn hold_lease(group: &Group<'_>, route: &Route) -> Result<(StandbyCheckpoi
                 phase: Cell::new(""),
                 fence: Cell::new(None),
                 was_unsettled: Cell::new(false),
+                cuts: RefCell::default(),
             };
             Box::pin(session.begin()).await?;
             if group.routes.last().is_some_and(|last| last.span == route.span) {
@@ -250,6 +281,9 @@ impl Session<'_> {
     /// Copies the differences whenever the feed cannot continue.
     async fn follow(&self) -> Result<()> {
         while let Err(error) = self.attempt().await {
+            if matches!(error, Error::HelpersChanged) {
+                continue;
+            }
             let reason = self.reason_to_copy(&error).await.ok_or(error)?;
             self.notify(Notice::Recopying { reason });
             self.restart_copy().await?;
@@ -258,12 +292,13 @@ impl Session<'_> {
     }
 
     async fn reason_to_copy(&self, error: &Error) -> Option<String> {
-        match error.root() {
-            Error::ChangesCollected | Error::Feed(WatchError::CheckpointTooOld { .. } | WatchError::FeedDisabled) => {}
-            Error::Recopy(reason) => return Some((*reason).to_owned()),
-            _ => return None,
+        if let Error::Recopy(reason) = error.root() {
+            return Some(reason.clone());
         }
-        let applied = Ts(self.state.borrow().applied_ts);
+        if !error.needs_copy() {
+            return None;
+        }
+        let applied = self.applied_ts();
         let since = source_clock::describe(self.route.from.pd(), applied).await;
         Some(format!("the source no longer has the changes after {since}"))
     }
@@ -272,15 +307,22 @@ impl Session<'_> {
         Box::pin(self.prepare_target()).await?;
         self.hold_source().await?;
         let tenants = Box::pin(self.copy_tenants()).await?;
+        Box::pin(self.end_division()).await?;
+        let helpers = Box::pin(self.choose_helpers()).await?;
         let work = async {
-            let copied = Box::pin(self.copy()).await?;
-            replay::run(self, copied).await
+            let plan = Box::pin(self.plan_copy()).await?;
+            if helpers.is_empty() {
+                Box::pin(self.follow_alone(plan)).await
+            } else {
+                Box::pin(crew::run(self, &helpers, plan)).await
+            }
         };
         tokio::select! {
             biased;
             Some(error) = OptionFuture::from(tenants.map(|tenants| Box::pin(tenants.keep_copying()))) => return Err(error),
             error = Box::pin(self.keep_safe_points()) => return Err(error),
             error = Box::pin(self.keep_checking_target()) => return Err(error),
+            error = Box::pin(self.keep_checking_helpers(&helpers)) => return Err(error),
             outcome = Box::pin(work) => outcome?,
         }
         self.check_target().await
@@ -299,67 +341,51 @@ impl Session<'_> {
         let mut probe = watch(from, range, options).await.context("watch the source")?;
         let start = probe.checkpoint();
         probe.next().await.transpose().context("watch the source")?;
-        self.update(|state| (state.applied_ts, state.uncopied) = (start.0, Some(range.start.clone())));
+        self.update(|state| {
+            state.applied_ts = start.0;
+            uncopied::reset(state, range);
+        });
         Ok(())
     }
 
-    /// Copies the keys that remain. Returns the snapshot if those were all keys.
-    async fn copy(&self) -> Result<Option<Snapshot>> {
-        let uncopied = self.state.borrow().uncopied.clone();
-        let Some(mut start) = uncopied else { return Ok(None) };
+    /// Chooses the snapshot for the keys that remain to be copied.
+    async fn plan_copy(&self) -> Result<Option<CopyPlan>> {
+        if self.state.borrow().uncopied.is_none() {
+            return Ok(None);
+        }
         // A break makes earlier snapshots unreadable. A later one is as good, because the feed follows.
-        let (snapshot, range) = (self.wait_for_snapshot().await?, &self.route.range);
-        let applied = Ts(self.state.borrow().applied_ts);
-        if snapshot.ts < applied {
+        let (snapshot, all) = (self.wait_for_snapshot().await?, &self.route.range);
+        if snapshot.ts < self.applied_ts() {
             // The source is a standby. The feed must start at its recovery point.
-            start = range.start.clone();
-            self.update(|state| (state.applied_ts, state.uncopied) = (snapshot.ts.0, Some(start.clone())));
+            self.update(|state| {
+                state.applied_ts = snapshot.ts.0;
+                uncopied::reset(state, all);
+            });
             self.hold_source().await?;
         }
         self.set_phase("copy");
-        let on_progress = |key: &Bytes| {
-            self.update(|state| state.uncopied = Some(key.clone()));
-            self.lease.set_retrying(None);
-        };
-        let (mut writes, rest) = (Writes::new(&self.route.to, self.lease), KeyRange::new(&start, &range.end));
-        self.copy_range(&mut writes, snapshot.ts, rest, Some(self.group.notify), on_progress)
-            .await?;
-        self.update(|state| state.uncopied = None);
-        Ok((start == range.start).then_some(snapshot))
+        let ranges = uncopied::ranges(&self.state.borrow(), all).ranges().to_vec();
+        Ok(Some(CopyPlan { snapshot, ranges }))
     }
 
-    /// Raw writes cannot be undone, so a raw copy fails before it writes anything that it has read during a restore.
-    async fn copy_range(
-        &self,
-        writes: &mut Writes<'_>,
-        ts: Ts,
-        range: KeyRange,
-        notify: Option<Notify<'_>>,
-        on_progress: impl Fn(&Bytes),
-    ) -> Result<()> {
-        let source = Source {
-            cluster: &self.route.from,
-            ts,
-            reads_ttl: self.state.borrow().keeps_ttl,
-        };
-        let started = self.route.from.pd().timestamp().await?;
-        let check = async || {
-            if !self.route.from.is_txn() {
-                self.survey().await?.check_since(started)?;
+    /// Copies and follows all keys in this process.
+    async fn follow_alone(&self, plan: Option<CopyPlan>) -> Result<()> {
+        if let Some(CopyPlan { snapshot, ranges }) = &plan {
+            for range in ranges {
+                let (notify, on_progress) = (Some(self.group.notify), |key: &Bytes| self.on_copied(range, Some(key)));
+                self.copy_range(&mut self.writes(), snapshot.ts, range.clone(), notify, on_progress)
+                    .await?;
+                self.on_copied(range, None);
             }
-            Ok::<_, Error>(())
-        };
-        Box::pin(writes.copy(&source, range, notify, check, on_progress)).await
+        }
+        self.set_phase("follow");
+        let applier = Applier::open(self, &self.route.range, self.applied_ts()).await?;
+        replay::run(self, replay::Writer::Alone(applier), plan).await
     }
 
-    /// Reads the source's jobs. Fails with [`Error::Cycle`] if they follow the target.
-    async fn survey(&self) -> Result<Survey> {
-        let survey = self.origin.survey().await?;
-        self.store_upstream(survey.begun.iter().chain(&survey.confined)).await?;
-        if !survey.is_settled() {
-            self.was_unsettled.set(true);
-        }
-        Ok(survey)
+    fn on_copied(&self, part: &KeyRange, next: Option<&Bytes>) {
+        self.update(|state| uncopied::advance(state, &self.route.range, part, next));
+        self.lease.set_retrying(None);
     }
 
     async fn store_upstream<'j>(&self, jobs: impl IntoIterator<Item = &'j Job>) -> Result<()> {
@@ -381,46 +407,6 @@ impl Session<'_> {
             self.lease.save().await?;
         }
         Ok(())
-    }
-
-    /// Waits until the source's jobs and breaks show a valid state.
-    async fn wait_for_snapshot(&self) -> Result<Snapshot> {
-        let snapshot = async || {
-            self.survey().await?;
-            self.origin.snapshot().await
-        };
-        Box::pin(self.wait_for(snapshot)).await
-    }
-
-    /// Waits until the source's jobs show a valid state.
-    async fn wait_for_jobs(&self) -> Result<Snapshot> {
-        let snapshot = async || {
-            let now = self.route.from.pd().timestamp().await?;
-            Ok::<_, Error>(self.survey().await?.snapshot(now)?)
-        };
-        Box::pin(self.wait_for(snapshot)).await
-    }
-
-    /// Repeats `check` while it fails with [`Unready`]. A short wait is not reported.
-    async fn wait_for<T>(&self, check: impl AsyncFn() -> Result<T>) -> Result<T> {
-        let (started, is_reported) = (runtime::now(), Cell::new(false));
-        let is_unready = |error: &Error| {
-            let Error::Unready(Unready(reason)) = error else {
-                return false;
-            };
-            if runtime::now().since(started) >= WAIT.pause_max && !is_reported.replace(true) {
-                self.notify(Notice::Waiting { reason: reason.clone() });
-                self.lease.set_progress(backup::Progress::phase("wait"));
-                self.lease.set_retrying(Some(reason.clone()));
-            }
-            true
-        };
-        let outcome = WAIT.run(check, is_unready).await;
-        if is_reported.get() {
-            self.set_phase(self.phase.get());
-            self.lease.set_retrying(None);
-        }
-        outcome
     }
 
     /// Returns only if the source has collected changes that are still needed.
@@ -462,13 +448,12 @@ impl Session<'_> {
         (self.group.notify)(notice);
     }
 
-    fn source_ts(&self) -> Ts {
-        Ts(self.state.borrow().source_ts)
+    fn applied_ts(&self) -> Ts {
+        Ts(self.state.borrow().applied_ts)
     }
 
-    fn set_phase(&self, phase: &'static str) {
-        self.phase.set(phase);
-        self.lease.set_progress(backup::Progress::phase(phase));
+    fn source_ts(&self) -> Ts {
+        Ts(self.state.borrow().source_ts)
     }
 
     /// The lease stores the change in PD within seconds. An earlier state is valid too, since changes can be applied again.
@@ -476,6 +461,48 @@ impl Session<'_> {
         let mut state = self.state.borrow_mut();
         change(&mut state);
         set_state(self.lease, &state);
+    }
+}
+
+impl Host for Session<'_> {
+    fn route(&self) -> &Route {
+        self.route
+    }
+
+    fn origin(&self) -> &Origin {
+        self.origin
+    }
+
+    fn keeps_ttl(&self) -> bool {
+        self.state.borrow().keeps_ttl
+    }
+
+    fn writes(&self) -> Writes<'_> {
+        Writes::new(&self.route.to, Some(self.lease))
+    }
+
+    /// Reads the source's jobs. Fails with [`Error::Cycle`] if they follow the target.
+    async fn survey(&self) -> Result<Survey> {
+        let survey = self.origin.survey().await?;
+        self.store_upstream(survey.begun.iter().chain(&survey.confined)).await?;
+        if !survey.is_settled() {
+            self.was_unsettled.set(true);
+        }
+        Ok(survey)
+    }
+
+    fn set_phase(&self, phase: &'static str) {
+        self.phase.set(phase);
+        self.lease.set_progress(backup::Progress::phase(phase));
+    }
+
+    fn set_waiting(&self, reason: Option<&str>) {
+        self.lease.set_retrying(reason.map(str::to_owned));
+        let Some(reason) = reason.map(str::to_owned) else {
+            return self.set_phase(self.phase.get());
+        };
+        self.lease.set_progress(backup::Progress::phase("wait"));
+        self.notify(Notice::Waiting { reason });
     }
 }
 

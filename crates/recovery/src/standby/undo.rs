@@ -21,7 +21,7 @@ const KEYS_PER_READ: usize = 256;
 /// Makes the range equal to its snapshot at `ts`, and returns the number of keys that differed. Leaves raw data as it is.
 pub(super) async fn run(target: &Dataset, range: &KeyRange, ts: Ts, lease: &Lease<'_>) -> Result<u64> {
     let Client::Txn(client) = &target.client else { return Ok(0) };
-    let (mut writes, mut undone) = (Writes::new(target, lease), 0);
+    let (mut writes, mut undone) = (Writes::new(target, Some(lease)), 0);
     let clock = target.expiry_clock().await?;
     for _ in 0..PASSES_MAX {
         let (now, undone_before) = (client.timestamp().await?, undone);

@@ -20,7 +20,7 @@ const SLICES_AT_ONCE: usize = 8;
 /// A buffer in which the last write of a key wins. It is written whenever it is full.
 pub struct Writes<'a> {
     to: &'a Dataset,
-    lease: &'a Lease<'a>,
+    lease: Option<&'a Lease<'a>>,
     /// `None` is a delete.
     pending: BTreeMap<Bytes, Option<Record>>,
     bytes: usize,
@@ -33,7 +33,7 @@ struct Existing {
 }
 
 impl<'a> Writes<'a> {
-    pub fn new(to: &'a Dataset, lease: &'a Lease<'a>) -> Writes<'a> {
+    pub fn new(to: &'a Dataset, lease: Option<&'a Lease<'a>>) -> Writes<'a> {
         Writes {
             to,
             lease,

@@ -1,5 +1,6 @@
 //! [`Dataset`]: the client through which a transfer reads or writes one kind of data.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use base::expiry::ExpiryClock;
@@ -27,6 +28,7 @@ pub struct Dataset {
     pub deadline: Duration,
     /// TiKV's `storage.enable-ttl`, if the caller knows it. TiKV's protocol does not show it.
     pub tikv_has_ttl: Option<bool>,
+    fence_token: Cell<Ts>,
 }
 
 pub(crate) enum Client {
@@ -72,6 +74,7 @@ impl Dataset {
             has_all_keyspaces,
             deadline,
             tikv_has_ttl: None,
+            fence_token: Cell::default(),
         })
     }
 
@@ -101,8 +104,13 @@ impl Dataset {
         }
     }
 
+    pub fn fence_token(&self) -> Ts {
+        self.fence_token.get()
+    }
+
     /// Zero clears the token.
     pub fn set_fence_token(&self, owner: Ts) {
+        self.fence_token.set(owner);
         match &self.client {
             Client::Raw(client) => client.set_fence_token(owner),
             Client::Txn(client) => client.set_fence_token(owner),

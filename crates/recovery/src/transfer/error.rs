@@ -52,7 +52,15 @@ pub enum Error {
     Output(#[source] io::Error),
     /// A follower must copy all differences, for this reason.
     #[error("{0}")]
-    Recopy(&'static str),
+    Recopy(String),
+    /// A follower divides its keys again.
+    #[error("a helper has started or stopped")]
+    HelpersChanged,
+    /// The text names no key.
+    #[error("a helper has failed: {0}")]
+    Helper(String),
+    #[error("this agent's source is cluster {found}, but the standby follows cluster {expected}; check its [[sources]]")]
+    OtherSource { found: u64, expected: u64 },
 
     // Any transfer.
     #[error(
@@ -234,6 +242,14 @@ impl Error {
         matches!(self.root(), Error::Client(error) if error.abort_kind() == Some(AbortKind::BrokenHistory))
     }
 
+    /// Returns true if a standby's feed cannot continue from its position.
+    pub(crate) fn needs_copy(&self) -> bool {
+        match self.root() {
+            Error::Feed(error) => matches!(error, WatchError::CheckpointTooOld { .. } | WatchError::FeedDisabled),
+            other => matches!(other, Error::Recopy(_) | Error::ChangesCollected),
+        }
+    }
+
     /// Returns true if the caller's role does not allow a job's call.
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self.root(), Error::Job(backup::Error::Rpc { code, .. }) if *code == Code::PermissionDenied)
@@ -242,7 +258,12 @@ impl Error {
     /// Describes the error for the record of a job that retries.
     pub(crate) fn without_keys(&self) -> String {
         match self.root() {
-            root @ (Error::Client(_) | Error::Feed(_) | Error::Job(_) | Error::Unready(_)) => chain(root).to_string(),
+            root @ (Error::Client(_)
+            | Error::Feed(_)
+            | Error::Job(_)
+            | Error::Unready(_)
+            | Error::Helper(_)
+            | Error::Recopy(_)) => chain(root).to_string(),
             _ => SEE_OUTPUT.to_owned(),
         }
     }

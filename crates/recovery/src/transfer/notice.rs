@@ -38,6 +38,7 @@ pub enum Notice {
     Unfenced { remedy: &'static str },
     SwitchedOver,
     Following,
+    Divided { is_txn: bool, parts: usize },
     GrantsSkipped,
     GrantsNotEnforced { warning: String },
 
@@ -112,6 +113,10 @@ impl fmt::Display for Notice {
                 "warning: the standby accepts the writes of other clients, and may lose them; to reject them, {remedy}"
             ),
             Notice::SwitchedOver => write!(f, "the source is fenced for a switchover, and the standby has all its writes"),
+            Notice::Divided { is_txn, parts } => {
+                let data = if *is_txn { "transactional" } else { "raw" };
+                write!(f, "divided the {data} keys among {parts} processes")
+            }
             Notice::Following => write!(f, "following the source; see `ferrite ctl standby status`"),
             Notice::GrantsSkipped => write!(
                 f,

@@ -36,7 +36,13 @@ pub async fn write(cluster: &Dataset, records: &[Record]) -> Result<()> {
 }
 
 /// Like [`write()`], and also deletes keys. No write is sent, and no transaction commits, after the lease has expired.
-pub(crate) async fn write_fenced(cluster: &Dataset, lease: &Lease<'_>, puts: &[Record], deletes: Vec<Bytes>) -> Result<()> {
+/// Without a lease, the client must have a fence token.
+pub(crate) async fn write_fenced(
+    cluster: &Dataset,
+    lease: Option<&Lease<'_>>,
+    puts: &[Record],
+    deletes: Vec<Bytes>,
+) -> Result<()> {
     let deletes = Vec::from_iter(deletes.into_iter().map(|key| Record::new(key, Bytes::new())));
     let put = apply(cluster, puts, async |batch| {
         write_fenced_batch(&cluster.client, lease, Operation::Put, batch).await
@@ -116,14 +122,16 @@ async fn put_expiring_batch(client: &TxnClient, batch: &[&Record], deadline: Dur
 }
 
 /// Limits each attempt to the time for which the lease is known to be valid.
-async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Operation, batch: &[&Record]) -> Result<()> {
+async fn write_fenced_batch(client: &Client, lease: Option<&Lease<'_>>, operation: Operation, batch: &[&Record]) -> Result<()> {
     let write = async || match client {
         Client::Raw(client) => within_lease(lease, write_raw(client, operation, batch)).await,
         Client::Txn(client) => {
             let mut txn = client.begin(TxnOptions::default());
-            // In this order, a pause between the two calls only lowers the limit.
-            let (start_ts, left) = (txn.start_ts().await?, lease.time_left().await?);
-            txn.limit_commit_ts(earliest_ts_after(start_ts, left));
+            if let Some(lease) = lease {
+                // In this order, a pause between the two calls only lowers the limit.
+                let (start_ts, left) = (txn.start_ts().await?, lease.time_left().await?);
+                txn.limit_commit_ts(earliest_ts_after(start_ts, left));
+            }
             for record in batch {
                 match operation {
                     Operation::Put => put_record(&mut txn, record).await?,
@@ -141,7 +149,11 @@ async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Opera
 }
 
 /// Cancels a raw write when the lease may have expired.
-pub(crate) async fn within_lease(lease: &Lease<'_>, write: impl Future<Output = Result<(), client::Error>>) -> Result<()> {
+pub(crate) async fn within_lease(
+    lease: Option<&Lease<'_>>,
+    write: impl Future<Output = Result<(), client::Error>>,
+) -> Result<()> {
+    let Some(lease) = lease else { return Ok(write.await?) };
     let written = runtime::timeout(lease.time_left().await?, write).await;
     Ok(written.map_err(|_| Error::WriteTimeout)??)
 }

@@ -3,37 +3,35 @@
 //! Each round takes some batches of the feed, and only then reads the source's jobs. So the follower knows every restore and
 //! standby that had begun by the time of those changes, also if the source's cluster level records no breaks.
 //!
-//! - The changes of an unfinished restore are skipped, and its keys are copied when it has ended. No point lies in between.
-//! - If the source is a transactional standby, the changes after its recovery point wait, so that both have the same points.
-//! - A standby of all keyspaces skips nothing, so that a restore of one keyspace does not hold up the points of the others.
+//! No point lies within a restore. If the source is a transactional standby, the changes after its recovery point wait, so that
+//! both have the same points.
 
 use std::time::Duration;
 
-use base::expiry::Expiry;
 use base::{MonoTime, Ts, runtime};
-use client::{Break, Change, ChangeDetails, ChangeKind, KeyRange, Watch};
-use futures::{FutureExt, StreamExt};
 
-use super::Session;
-use super::backlog::{Backlog, Event};
-use crate::breaks::Cause;
+use super::apply::{Applied, Applier};
+use super::crew::Crew;
+use super::host::Host;
+use super::{CopyPlan, Session};
 use crate::follower::{PROGRESS_INTERVAL, Pending};
 use crate::standby::source_clock::SourceClock;
-use crate::standby::writes::Writes;
-use crate::standby::{watch, watch_options};
-use crate::transfer::origin::{Snapshot, Survey};
-use crate::transfer::{Error, KeySet, Notice, Record, Result};
+use crate::transfer::{Error, Notice, Result};
 
-/// A backlog is written in large batches, with a recovery point after at most this many of the feed's.
-const BATCHES_PER_ROUND: usize = 16;
 /// A standby that is following stores a new recovery point every two seconds.
 const STALLED_AFTER: Duration = Duration::from_secs(6);
 
+/// Who writes the changes.
+pub(super) enum Writer<'a> {
+    Alone(Applier<'a, Session<'a>>),
+    Crew(Crew<'a>),
+}
+
 struct Replay<'a> {
     session: &'a Session<'a>,
-    feed: Watch,
-    backlog: Backlog,
-    writes: Writes<'a>,
+    writer: Writer<'a>,
+    /// The result of the latest round.
+    applied: Applied,
     clock: SourceClock<'a>,
     /// Timestamps of the source and of the target, and the keyspaces that are incomplete there.
     pending: Pending<(Ts, Ts, Vec<u32>)>,
@@ -41,34 +39,23 @@ struct Replay<'a> {
     final_ts: Option<Ts>,
     /// No earlier state of the source can be a recovery point, usually because the target has later changes.
     earliest: Ts,
-    /// The keys of the restores that have begun and not ended.
-    restoring: KeySet,
-    /// The keys to copy at the end of this round, and whether a break other than a restore is among the reasons.
-    stale: KeySet,
-    is_recovered: bool,
     /// The source's own recovery point, and when it was first seen.
     source_point: (Ts, MonoTime),
     is_announced: bool,
 }
 
-/// Returns once a request to stop or a switchover is fulfilled. `copied` is the snapshot of which the target has just become a
-/// whole copy.
-pub(super) async fn run(session: &Session<'_>, copied: Option<Snapshot>) -> Result<()> {
-    let (route, applied) = (session.route, Ts(session.state.borrow().applied_ts));
-    session.set_phase("follow");
+/// Returns once a request to stop or a switchover is fulfilled. `copied` is what the attempt has just copied.
+pub(super) async fn run<'a>(session: &'a Session<'a>, writer: Writer<'a>, copied: Option<CopyPlan>) -> Result<()> {
+    let whole_copy = copied.filter(|plan| plan.ranges == std::slice::from_ref(&session.route.range));
     let mut replay = Replay {
         session,
+        writer,
+        applied: Applied::default(),
         // An earlier run may have written any change until now.
-        earliest: earliest_after(session, copied).await?,
-        feed: watch(&route.from, &route.range, watch_options(Some(applied), PROGRESS_INTERVAL)).await?,
-        backlog: Backlog::new(applied),
-        writes: Writes::new(&route.to, session.lease),
-        clock: SourceClock::new(route.from.pd()).await?,
+        earliest: session.earliest_after(whole_copy.map(|plan| plan.snapshot)).await?,
+        clock: SourceClock::new(session.route.from.pd()).await?,
         pending: Pending::default(),
         final_ts: None,
-        restoring: KeySet::default(),
-        stale: KeySet::default(),
-        is_recovered: false,
         source_point: (Ts(0), runtime::now()),
         is_announced: false,
     };
@@ -89,12 +76,22 @@ pub(super) async fn run(session: &Session<'_>, copied: Option<Snapshot>) -> Resu
     Ok(())
 }
 
-/// Returns the first timestamp that can be a recovery point after a copy.
-async fn earliest_after(session: &Session<'_>, copied: Option<Snapshot>) -> Result<Ts> {
-    match copied.filter(|snapshot| snapshot.is_recovery_point) {
-        Some(snapshot) => Ok(snapshot.ts),
-        // A raw scan, or a store of release 0.3.0, may have returned later data.
-        None => Ok(session.route.from.pd().timestamp().await?),
+impl Writer<'_> {
+    /// Chooses the changes of the next round.
+    async fn prepare(&mut self) -> Result<()> {
+        match self {
+            Writer::Alone(applier) if applier.has_backlog() => runtime::sleep(PROGRESS_INTERVAL).await,
+            Writer::Alone(applier) => applier.fill().await?,
+            Writer::Crew(crew) => crew.choose_goal().await?,
+        }
+        Ok(())
+    }
+
+    async fn apply(&mut self, limit: Ts) -> Result<Applied> {
+        match self {
+            Writer::Alone(applier) => applier.apply(limit).await,
+            Writer::Crew(crew) => crew.apply(limit).await,
+        }
     }
 }
 
@@ -102,7 +99,7 @@ impl Replay<'_> {
     /// Returns the source's own recovery point, if it has one.
     async fn round(&mut self) -> Result<Option<Ts>> {
         let session = self.session;
-        self.fill().await?;
+        self.writer.prepare().await?;
         let read_jobs = async || {
             let survey = session.survey().await?;
             let source_point = survey.recovery_point()?;
@@ -114,134 +111,23 @@ impl Replay<'_> {
         if survey.is_settled() && session.was_unsettled.take() {
             self.earliest = self.earliest.max(session.route.from.pd().timestamp().await?);
         }
-        while let Some(event) = self.backlog.pop(source_point.unwrap_or(Ts::MAX)) {
-            self.earliest = self.earliest.max(event.ts());
-            match event {
-                Event::Change(change, _) if change.kind.is_range() => self.apply_range(change, &survey).await?,
-                Event::Change(change, details) => self.apply_key(change, details).await?,
-                Event::Break(found) => self.on_break(&found),
-            }
+        let applied = self.writer.apply(source_point.unwrap_or(Ts::MAX)).await?;
+        if applied.disruptions != self.applied.disruptions {
+            self.pending = Pending::default();
         }
-        self.writes.flush().await?;
-        self.copy_stale().await?;
-        let position = self.backlog.position();
+        (self.applied, self.earliest) = (applied, self.earliest.max(applied.earliest));
+        let position = applied.position;
         session.update(|state| state.applied_ts = position.0);
         if let Some(point) = self.pending.confirm(position.min(session.point_limit())) {
             self.publish(point).await?;
         }
         let ts = source_point.unwrap_or(position);
-        let is_exact = (self.earliest..=position).contains(&ts) && self.restoring.is_empty() && survey.check_since(ts).is_ok();
+        let is_exact = (self.earliest..=position).contains(&ts) && !applied.is_restoring && survey.check_since(ts).is_ok();
         let (from, to) = (session.route.from.pd(), session.route.to.pd());
         if is_exact && let Ok((read_ts, target_ts)) = futures::try_join!(from.timestamp(), to.timestamp()) {
             self.pending.push((ts, target_ts, survey.incomplete_keyspaces(ts)), read_ts);
         }
         Ok(source_point)
-    }
-
-    async fn fill(&mut self) -> Result<()> {
-        if !self.backlog.is_empty() {
-            runtime::sleep(PROGRESS_INTERVAL).await;
-            return Ok(());
-        }
-        let (mut next, mut batches) = (Some(self.feed.next().await), 0);
-        while let Some(batch) = next {
-            let batch = batch.ok_or(Error::FeedEnded)??;
-            self.backlog.push(batch, self.feed.details(), self.feed.breaks());
-            batches += 1;
-            next = (batches < BATCHES_PER_ROUND)
-                .then(|| self.feed.next().now_or_never())
-                .flatten();
-        }
-        Ok(())
-    }
-
-    async fn apply_key(&mut self, change: Change, details: ChangeDetails) -> Result<()> {
-        let Change { key, value, .. } = change;
-        if self.restoring.contains(&key) {
-            return Ok(());
-        }
-        let expiry = change.expires_at.filter(|_| self.session.state.borrow().keeps_ttl);
-        let ttl = expiry.map(|expiry| Duration::from_secs(expiry.saturating_sub(runtime::wall().seconds())));
-        // A transactional key keeps its exact expiry, even one that has passed, and the source's sweep deletes it.
-        let expires_at = Expiry::from_ms(details.expires_at_ms.filter(|_| self.session.route.to.is_txn()).unwrap_or(0));
-        if change.kind == ChangeKind::Put && ttl != Some(Duration::ZERO) {
-            let record = Record {
-                key,
-                value,
-                ttl,
-                expires_at,
-            };
-            self.writes.put(record).await
-        } else {
-            self.writes.delete(key).await
-        }
-    }
-
-    async fn apply_range(&mut self, change: Change, survey: &Survey) -> Result<()> {
-        let session = self.session;
-        // This may be a step of a restore that has recorded no break. Raw writes could not be undone if it never ended.
-        if !session.route.to.is_txn() && self.restoring.is_empty() && survey.check_since(change.commit_ts).is_err() {
-            session.wait_for_jobs().await?;
-            return Err(Error::Recopy("the source was restored"));
-        }
-        if change.kind == ChangeKind::DeleteRange {
-            self.pending = Pending::default();
-        }
-        for range in self.restoring.outside(KeyRange::new(&change.key, &change.end_key)) {
-            if change.kind == ChangeKind::DeleteRange {
-                self.writes.clear(range).await?;
-            } else if session.route.to.has_all_keyspaces {
-                // The later steps of a restore make the time of this one unreadable.
-                self.stale.insert(&range);
-            } else {
-                session
-                    .copy_range(&mut self.writes, change.commit_ts, range, None, |_| {})
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
-    fn on_break(&mut self, found: &Break) {
-        // What the feed delivered shortly before the break may lack writes.
-        self.pending = Pending::default();
-        let range = KeyRange::new(&found.key, &found.end_key);
-        if !found.has_ended {
-            if !self.session.route.to.has_all_keyspaces {
-                self.restoring.insert(&range);
-            }
-            return;
-        }
-        self.stale.insert(&range);
-        if found.cause == Cause::Restore {
-            self.restoring.remove(&range);
-        } else {
-            self.is_recovered = true;
-        }
-    }
-
-    /// The feed's position is not stored before this has finished, so that an interrupted run gets the breaks again.
-    async fn copy_stale(&mut self) -> Result<()> {
-        let (session, stale) = (self.session, std::mem::take(&mut self.stale));
-        if stale.is_empty() {
-            return Ok(());
-        }
-        // A recovery may have lost the source's jobs or damaged its standby. A restore ends region by region, so it would be too
-        // expensive to list the breaks each time.
-        let snapshot = if std::mem::take(&mut self.is_recovered) {
-            session.wait_for_snapshot().await?
-        } else {
-            session.wait_for_jobs().await?
-        };
-        session.set_phase("copy");
-        for range in stale.ranges() {
-            session
-                .copy_range(&mut self.writes, snapshot.ts, range.clone(), None, |_| {})
-                .await?;
-        }
-        self.earliest = self.earliest.max(earliest_after(session, Some(snapshot)).await?);
-        session.set_phase("follow");
-        Ok(())
     }
 
     /// Reaches the source's recovery point `ts` if that has stopped advancing, and then returns true.
@@ -252,13 +138,13 @@ impl Replay<'_> {
         if self.source_point.0 != ts {
             self.source_point = (ts, runtime::now());
         }
-        if runtime::now().since(self.source_point.1) < STALLED_AFTER || self.backlog.position() < ts {
+        if runtime::now().since(self.source_point.1) < STALLED_AFTER || self.applied.position < ts {
             return Ok(false);
         }
         if session.source_ts() < ts {
             if self.earliest > ts {
                 return Err(Error::Recopy(
-                    "the source is a standby that has stopped, and this one may be ahead of it",
+                    "the source is a standby that has stopped, and this one may be ahead of it".to_owned(),
                 ));
             }
             if session.wait_for_snapshot().await?.ts != ts {

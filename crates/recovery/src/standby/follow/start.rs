@@ -6,6 +6,7 @@ use pd::role::Role;
 use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbyLink};
 use storage::ApiVersion;
 
+use super::host::Host;
 use super::{Group, Session, tenants};
 use crate::lease;
 use crate::standby::losses::Losses;
