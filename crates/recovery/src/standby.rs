@@ -53,7 +53,7 @@ use crate::transfer::{Client, Dataset, Error, Keys, Result};
 use crate::{Cluster, Connections, Selection, Site};
 
 pub use self::compare::compare;
-pub use self::follow::{Division, FollowOptions, Follower, Helper, Stopped};
+pub use self::follow::{FollowOptions, Follower, Helper, Stopped};
 pub use self::promote::Promotion;
 pub use self::switch_over::{Switched, Switchover};
 

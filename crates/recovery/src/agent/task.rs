@@ -15,7 +15,7 @@ use crate::failures::{INCOMPLETE, sanitize};
 use crate::follow::divided::{Division, Helper};
 use crate::scheduled::{Archive, selection};
 use crate::schedules::Link;
-use crate::{Cluster, Feeds, FollowOptions, Follower, forget, lease, standby};
+use crate::{Cluster, Feeds, FollowOptions, Follower, forget, lease, standby, transfer};
 
 /// How long GC waits for a log that has stopped.
 const LOG_HISTORY: Duration = Duration::from_secs(24 * 3600);
@@ -61,7 +61,7 @@ impl<'a> Task<'a> {
     /// Returns the report of a run that has not failed. A follower runs until it is stopped, or until a switchover.
     pub async fn perform(&self) -> Result<Report> {
         let kind = TaskKind::try_from(self.run.kind).map_err(|_| Error::UnknownTask(self.run.kind))?;
-        if kind == TaskKind::Standby {
+        if self.spec.is_standby {
             return Box::pin(self.follow_source()).await;
         }
         let (location, cluster) = (self.location()?, self.worker.site.connect().await?);
@@ -217,18 +217,32 @@ impl<'a> Task<'a> {
 
     async fn follow_source(&self) -> Result<Report> {
         let Worker { site, stop, notify, .. } = *self.worker;
+        let source = &self.worker.places.source(&self.spec.place)?;
+        let notify = &|notice: transfer::Notice| {
+            if !notice.is_progress() {
+                notify(Notice::Standby(notice));
+            }
+        };
+        if self.kind() == TaskKind::Helper {
+            let helper = standby::Helper {
+                source,
+                target: site,
+                id: self.run.id,
+                stop,
+                notify,
+            };
+            helper.run().await?;
+            return Ok(Report::new(self.run.id, Outcome::Stopped));
+        }
         let follower = standby::Follower {
-            source: &self.worker.places.source(&self.spec.place)?,
+            source,
             target: site,
             options: &standby::FollowOptions::default(),
             stop,
-            notify: &|notice| {
-                if !notice.is_progress() {
-                    notify(Notice::Standby(notice));
-                }
-            },
+            notify,
         };
-        if !follower.run().await?.iter().all(|stopped| stopped.is_caught_up) {
+        let results = follower.run_divided(&self.crew).await?;
+        if !results.iter().all(|stopped| stopped.is_caught_up) {
             return Err(Error::FollowerEnded);
         }
         // A switchover has fenced the source. It removes the schedule next, and if it is given up, another run resumes.

@@ -1,18 +1,18 @@
 //! [`Follower`]: keeps the standby up to date.
 //!
 //! After `start`, the follower makes attempts until it is stopped. Each one prepares the `target` and its `tenants`, copies what
-//! remains to be copied, and then runs the `replay` of the feed. For a large source, a `crew` of processes copies and applies.
+//! remains to be copied, and then runs the `replay` of the feed. For a large source, several processes do that in `rounds`.
 
 mod apply;
 mod backlog;
 mod board;
-mod crew;
 mod division;
 mod helper;
 mod host;
 mod lineage;
 mod part;
 mod replay;
+mod rounds;
 mod start;
 mod target;
 mod tenants;
@@ -31,12 +31,12 @@ use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
 use storage::ApiVersion;
 
 use self::apply::Applier;
-pub use self::division::Division;
 pub use self::helper::Helper;
 use self::host::Host;
 use super::fence::Fence;
 use super::writes::Writes;
 use super::{Route, Scope, Standby, compare, safe_point_name, set_state, source_clock, uncopied, watch, watch_options};
+use crate::crew::Crew;
 use crate::follow::feeds;
 use crate::follower::{RESTART_PAUSE, Stop};
 use crate::lease::Lease;
@@ -100,9 +100,7 @@ struct Group<'a> {
     tenants_ts: Cell<Ts>,
     /// The job of the last route is stored. A promotion before that would miss its keys.
     have_all_begun: Cell<bool>,
-    division: Option<Division<'a>>,
-    /// The number of processes that the largest route has asked for.
-    processes: Cell<u32>,
+    crew: Option<&'a Crew>,
 }
 
 /// Follows one route while it holds the lease.
@@ -122,6 +120,8 @@ struct Session<'a> {
     was_unsettled: Cell<bool>,
     /// Of the source's regions, once they were counted for a division.
     cuts: RefCell<Option<Cuts>>,
+    /// The number of processes that this route can use. It only grows.
+    parts: Cell<u32>,
 }
 
 /// The keys that an attempt copies first.
@@ -142,13 +142,13 @@ impl Follower<'_> {
         self.follow(None).await
     }
 
-    /// Like [`Follower::run`], and shares a large cluster with the [`Helper`]s that are running.
-    pub async fn run_divided(&self, division: Division<'_>) -> Result<Vec<Stopped>> {
+    /// Like [`Follower::run`], and shares a large cluster with the [`Helper`]s that it requests from `crew`.
+    pub async fn run_divided(&self, crew: &Crew) -> Result<Vec<Stopped>> {
         assert!(self.options.is_all(), "helpers follow only a whole cluster");
-        self.follow(Some(division)).await
+        self.follow(Some(crew)).await
     }
 
-    async fn follow(&self, division: Option<Division<'_>>) -> Result<Vec<Stopped>> {
+    async fn follow(&self, crew: Option<&Crew>) -> Result<Vec<Stopped>> {
         let Follower {
             options, stop, notify, ..
         } = *self;
@@ -170,8 +170,7 @@ impl Follower<'_> {
             notify,
             tenants_ts: Cell::default(),
             have_all_begun: Cell::new(false),
-            division,
-            processes: Cell::new(1),
+            crew,
         };
         if options.is_all() {
             Box::pin(group.check_all()).await?;
@@ -233,6 +232,7 @@ async fn hold_lease(group: &Group<'_>, route: &Route) -> Result<(StandbyCheckpoi
                 fence: Cell::new(None),
                 was_unsettled: Cell::new(false),
                 cuts: RefCell::default(),
+                parts: Cell::new(1),
             };
             Box::pin(session.begin()).await?;
             if group.routes.last().is_some_and(|last| last.span == route.span) {
@@ -314,7 +314,7 @@ impl Session<'_> {
             if helpers.is_empty() {
                 Box::pin(self.follow_alone(plan)).await
             } else {
-                Box::pin(crew::run(self, &helpers, plan)).await
+                Box::pin(rounds::run(self, &helpers, plan)).await
             }
         };
         tokio::select! {

@@ -7,23 +7,18 @@ use base::{ClusterLevel, runtime};
 
 use super::Session;
 use super::board::Board;
+use crate::crew::Crew;
 use crate::standby::fence::Fence;
 use crate::transfer::cuts::Cuts;
 use crate::transfer::{Client, Error, Result};
 
 const PARTS_MAX: u64 = 32;
+/// One process is enough for this many regions of one kind of data, or about 50 GB. The model divides any two.
+const REGIONS_PER_PART: u64 = 512;
+const PACE_INTERVAL: Duration = Duration::from_secs(300);
 /// A count lists all regions of the source, so the pause after it is this multiple of its duration, up to the following limit.
 const COUNT_PAUSE_FACTOR: u32 = 100;
 const COUNT_PAUSE_MAX: Duration = Duration::from_secs(3600);
-
-/// How a follower gets [`Helper`](super::Helper)s.
-#[derive(Clone, Copy)]
-pub struct Division<'a> {
-    /// One process is enough for this many regions of the source, of one kind of data.
-    pub regions_per_part: u64,
-    /// Receives the number of processes that the follower can use, including its own, whenever that grows.
-    pub request: &'a dyn Fn(u32),
-}
 
 impl Session<'_> {
     /// Stops the helpers of an earlier attempt. The new fence rejects their writes, but a transaction with locks could commit.
@@ -44,16 +39,11 @@ impl Session<'_> {
 
     /// Returns the running helpers that this route can use, and forgets the silent ones.
     pub(super) async fn choose_helpers(&self) -> Result<Vec<u64>> {
-        let Some(division) = self.group.division else {
+        let Some(crew) = self.group.crew else {
             return Ok(Vec::new());
         };
         let (board, mut helpers) = (Board(&self.route.to), Vec::new());
-        let is_small = self
-            .cuts
-            .borrow()
-            .as_ref()
-            .is_none_or(|cuts| cuts.regions() <= division.regions_per_part);
-        if is_small || self.fence.get() != Some(Fence::Held) {
+        if self.parts.get() == 1 || self.fence.get() != Some(Fence::Held) {
             return Ok(helpers);
         }
         let now_ms = self.connections.timestamp().await?.physical_ms();
@@ -64,13 +54,15 @@ impl Session<'_> {
                 board.remove_report(id).await?;
             }
         }
-        helpers.truncate(self.group.processes.get() as usize - 1);
+        let running = crew.helpers();
+        helpers.retain(|id| running.contains(id));
+        helpers.truncate(self.parts.get() as usize - 1);
         Ok(helpers)
     }
 
     /// Returns only if a new attempt is needed.
     pub(super) async fn keep_checking_helpers(&self, current: &[u64]) -> Error {
-        let Some(division) = self.group.division else {
+        let Some(crew) = self.group.crew else {
             return std::future::pending().await;
         };
         let check = async {
@@ -91,31 +83,50 @@ impl Session<'_> {
         tokio::select! {
             biased;
             error = check => error,
-            never = self.keep_counting(division) => match never {},
+            never = self.keep_counting(crew) => match never {},
+            never = self.keep_pace(crew, current.len() as u64 + 1) => match never {},
         }
     }
 
-    async fn keep_counting(&self, division: Division<'_>) -> Infallible {
+    async fn keep_counting(&self, crew: &Crew) -> Infallible {
         loop {
             let started = runtime::now();
             // The attempt itself reports a cluster that is unavailable.
-            let took = self.count_regions(division).await.map(|()| runtime::now().since(started));
+            let took = self.count_regions(crew).await.map(|()| runtime::now().since(started));
             let pause = took.unwrap_or_default() * COUNT_PAUSE_FACTOR;
             runtime::sleep(pause.clamp(self.connections.timings().job_lease, COUNT_PAUSE_MAX)).await;
         }
     }
 
-    async fn count_regions(&self, division: Division<'_>) -> Result<()> {
-        if self.connections.level().await? < ClusterLevel::V0_6 {
-            return Ok(());
-        }
-        let cuts = Cuts::read(&self.route.from, &self.route.range).await?;
-        let parts = cuts.regions().div_ceil(division.regions_per_part).min(PARTS_MAX) as u32;
-        self.cuts.replace(Some(cuts));
-        if parts > self.group.processes.get() {
-            self.group.processes.set(parts);
-            (division.request)(parts);
+    async fn count_regions(&self, crew: &Crew) -> Result<()> {
+        if self.connections.level().await? >= ClusterLevel::V0_6 {
+            let cuts = Cuts::read(&self.route.from, &self.route.range).await?;
+            let parts = cuts
+                .regions()
+                .div_ceil(if runtime::is_simulated() { 1 } else { REGIONS_PER_PART });
+            self.cuts.replace(Some(cuts));
+            self.request_parts(crew, parts);
         }
         Ok(())
+    }
+
+    /// Doubles the processes of a standby that falls behind, because its source is small but busy.
+    async fn keep_pace(&self, crew: &Crew, parts: u64) -> Infallible {
+        loop {
+            let before = self.applied_ts();
+            runtime::sleep(PACE_INTERVAL).await;
+            let advance_ms = self.applied_ts().physical_ms().saturating_sub(before.physical_ms());
+            // One that has not advanced at all is copying, or waits for its source.
+            if advance_ms > 0 && Duration::from_millis(advance_ms) < PACE_INTERVAL * 3 / 4 {
+                self.request_parts(crew, 2 * parts);
+            }
+        }
+    }
+
+    fn request_parts(&self, crew: &Crew, parts: u64) {
+        let regions = self.cuts.borrow().as_ref().map_or(1, Cuts::regions);
+        self.parts.set(self.parts.get().max(parts.min(regions).min(PARTS_MAX) as u32));
+        // Both kinds of data share the helpers.
+        crew.request(crew.requested().unwrap_or(0).max(self.parts.get() - 1));
     }
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use base::{MonoTime, Ts, runtime};
 
 use super::apply::{Applied, Applier};
-use super::crew::Crew;
 use super::host::Host;
+use super::rounds::Rounds;
 use super::{CopyPlan, Session};
 use crate::follower::{PROGRESS_INTERVAL, Pending};
 use crate::standby::source_clock::SourceClock;
@@ -24,7 +24,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(6);
 /// Who writes the changes.
 pub(super) enum Writer<'a> {
     Alone(Applier<'a, Session<'a>>),
-    Crew(Crew<'a>),
+    Divided(Rounds<'a>),
 }
 
 struct Replay<'a> {
@@ -82,7 +82,7 @@ impl Writer<'_> {
         match self {
             Writer::Alone(applier) if applier.has_backlog() => runtime::sleep(PROGRESS_INTERVAL).await,
             Writer::Alone(applier) => applier.fill().await?,
-            Writer::Crew(crew) => crew.choose_goal().await?,
+            Writer::Divided(rounds) => rounds.choose_goal().await?,
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ impl Writer<'_> {
     async fn apply(&mut self, limit: Ts) -> Result<Applied> {
         match self {
             Writer::Alone(applier) => applier.apply(limit).await,
-            Writer::Crew(crew) => crew.apply(limit).await,
+            Writer::Divided(rounds) => rounds.apply(limit).await,
         }
     }
 }

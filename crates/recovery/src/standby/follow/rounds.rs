@@ -1,4 +1,4 @@
-//! [`Crew`]: leads the parts of a divided standby from one recovery point to the next.
+//! [`Rounds`]: leads the parts of a divided standby from one recovery point to the next.
 //!
 //! A recovery point is one timestamp of the target for all keys, so the parts advance in rounds. Each applies the changes up to the
 //! round's goal, and then waits. The follower takes the target's timestamp while all are waiting.
@@ -31,7 +31,7 @@ use crate::transfer::{Error, Notice, Result};
 const ROUND: Duration = Duration::from_secs(10);
 const STEP_MS_MIN: u64 = 10_000;
 
-pub(super) struct Crew<'a> {
+pub(super) struct Rounds<'a> {
     session: &'a Session<'a>,
     own: &'a Part<'a>,
     helpers: &'a [u64],
@@ -70,7 +70,7 @@ pub(super) async fn run(session: &Session<'_>, helpers: &[u64], plan: Option<Cop
     runtime::reach("divided standby");
 
     let own = Part::new(route, session.origin, spec(&ranges[0]), session.group.notify);
-    let crew = Crew {
+    let rounds = Rounds {
         session,
         own: &own,
         helpers: &helpers[..parts - 1],
@@ -83,9 +83,9 @@ pub(super) async fn run(session: &Session<'_>, helpers: &[u64], plan: Option<Cop
         step_ms: STEP_MS_MIN,
     };
     let lead = async {
-        crew.wait_for_copy(&ranges).await?;
+        rounds.wait_for_copy(&ranges).await?;
         session.set_phase("follow");
-        replay::run(session, replay::Writer::Crew(crew), plan).await
+        replay::run(session, replay::Writer::Divided(rounds), plan).await
     };
     tokio::select! {
         biased;
@@ -94,7 +94,7 @@ pub(super) async fn run(session: &Session<'_>, helpers: &[u64], plan: Option<Cop
     }
 }
 
-impl Crew<'_> {
+impl Rounds<'_> {
     pub async fn choose_goal(&mut self) -> Result<()> {
         let now = self.session.route.from.pd().timestamp().await?;
         let backlog_ms = now.physical_ms().saturating_sub(self.applied.position.physical_ms());
