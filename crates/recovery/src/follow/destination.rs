@@ -57,16 +57,19 @@ impl<'a> Destination<'a> {
 
     /// Fails if the location is unusable, and changes nothing. Returns the ID of its log, if it has one. The ID may be empty.
     pub async fn inspect(&self) -> Result<Option<String>> {
-        let files = self.parent.list().await?.files;
-        if [MANIFEST, STARTED, BR_INDEX, log::HEADER]
-            .iter()
-            .any(|name| files.contains_key(*name))
-        {
-            return Err(self.unusable("it is a backup or a log; pass the directory that contains it".into()));
-        }
         match self.check_header().await {
             Ok(()) => log::read_id(&self.directory).await.map(Some),
-            Err(Error::Missing { .. }) => Ok(None),
+            // A stray backup beside an existing log must not keep its follower from resuming.
+            Err(Error::Missing { .. }) => {
+                let files = self.parent.list().await?.files;
+                if [MANIFEST, STARTED, BR_INDEX, log::HEADER]
+                    .iter()
+                    .any(|name| files.contains_key(*name))
+                {
+                    return Err(self.unusable("it is a backup or a log; pass the directory that contains it".into()));
+                }
+                Ok(None)
+            }
             Err(error) => Err(error),
         }
     }
