@@ -28,10 +28,12 @@ impl Run {
         Run::replay(seed, Sequence::draw(seed))
     }
 
-    /// The seed selects the API version, the number of stores, the writes, and the order of all events.
+    /// The seed selects the shape of the clusters, the writes, and the order of all events.
     pub fn replay(seed: u64, sequence: Sequence) -> Run {
         let (network, bucket, journal) = (Network::default(), Bucket::default(), Journal::default());
+        let sites = process::Sites::default();
         let parts: Vec<Box<dyn Any + Send + Sync>> = vec![
+            Box::new(sites.clone()),
             Box::new(Arc::new(network.clone()) as Arc<dyn tls::Network>),
             Box::new(Arc::new(bucket.clone()) as Arc<dyn ObjectStore>),
         ];
@@ -40,7 +42,8 @@ impl Run {
             Ok(outcome) => outcome.err().map(|error| format!("{error:#}")),
             Err(_printed) => Some("a task has panicked".to_owned()),
         };
-        let (lines, counts) = journal.take();
+        let (lines, mut counts) = journal.take();
+        sites.lock().iter().for_each(|site| counts.add("(coverage)", site, 1));
         Run {
             seed,
             sequence,

@@ -21,7 +21,7 @@
 //! |---|---|
 //! | `process`, `network`, `bucket` | The executor, and what connects its processes |
 //! | `store`, `servers` | A cluster's servers |
-//! | `step`, `shrink` | Sequences. They are pure |
+//! | `step`, `shrink`, `shape` | Sequences, and the clusters that they run on. They are pure |
 //! | `world` | Performs the steps, and checks their results |
 //! | `campaign` | Runs, sweeps and reports sequences |
 //!
@@ -32,6 +32,7 @@ mod campaign;
 mod network;
 mod process;
 mod servers;
+mod shape;
 mod shrink;
 mod step;
 pub mod store;

@@ -5,7 +5,7 @@
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -27,6 +27,9 @@ const EPOCH_MS: u64 = 1_798_761_600_000;
 const POLLS_MAX: u64 = 10_000_000;
 
 thread_local!(static EXECUTOR: RefCell<Option<Rc<Executor>>> = const { RefCell::new(None) });
+
+/// A part that collects the coverage sites of a run.
+pub type Sites = Arc<Mutex<BTreeSet<&'static str>>>;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Process(usize);
@@ -53,7 +56,8 @@ struct Trap {
 #[derive(Default)]
 struct Entry {
     cluster: usize,
-    parent: Option<Process>,
+    /// Its first ancestor.
+    root: Option<Process>,
     is_dead: bool,
     /// While the process is paused, its tasks that are ready.
     parked: Option<Vec<Waker>>,
@@ -140,7 +144,8 @@ impl Process {
     /// Creates a process that shares this one's trap.
     pub fn child(self) -> Process {
         let child = Process::new(self.cluster());
-        child.update(|entry| entry.parent = Some(self));
+        let root = self.update(|entry| entry.root.unwrap_or(self));
+        child.update(|entry| entry.root = Some(root));
         child
     }
 
@@ -178,7 +183,7 @@ impl Process {
         }
     }
 
-    /// Lets this many messages of the process and its children pass, and pauses the one that sends or receives the next. There is
+    /// Lets this many messages of the process and its descendants pass, and pauses the one that sends or receives the next. There is
     /// one trap at a time, and dropping the result removes it.
     pub fn trap(self, messages: u32) -> oneshot::Receiver<Trapped> {
         let (sender, receiver) = oneshot::channel();
@@ -202,7 +207,7 @@ impl Process {
 
     fn maybe_trap(self, describe: impl FnOnce() -> String) -> Option<oneshot::Receiver<()>> {
         let is_due = |trap: &mut Trap| {
-            let is_watched = self.update(|entry| !entry.is_dead && (trap.process == self || Some(trap.process) == entry.parent));
+            let is_watched = self.update(|entry| !entry.is_dead && (trap.process == self || Some(trap.process) == entry.root));
             let left = trap.messages_left.checked_sub(is_watched.into());
             trap.messages_left = left.unwrap_or_default();
             left.is_none()
@@ -315,7 +320,11 @@ impl Simulator for Runtime {
         executor().spawn(Process::current(), task);
     }
 
-    fn reach(&self, _site: &'static str) {}
+    fn reach(&self, site: &'static str) {
+        if let Some(sites) = runtime::simulated::<Sites>() {
+            sites.lock().insert(site);
+        }
+    }
 
     fn parts(&self) -> &[Box<dyn Any + Send + Sync>] {
         &self.parts

@@ -14,12 +14,12 @@ use pd::shell::InlinePd;
 use pd::{Handle, MemberId};
 use pd_server::peers::Peers;
 use proto::ferrite_pd::Member;
-use storage::ApiVersion;
 use tls::Dialer;
 use tonic::service::Routes;
 
 use crate::network::Network;
 use crate::process::Process;
+use crate::shape::Shape;
 use crate::store::{self, Disks};
 
 /// Short waits and few heartbeats, because the followers' calls in each virtual second are most of a run's cost.
@@ -39,7 +39,7 @@ const TICK: Duration = Duration::from_millis(500);
 pub struct Image {
     pd: Stored,
     disks: Disks,
-    stores: usize,
+    shape: Shape,
 }
 
 /// Dropping it kills them.
@@ -50,11 +50,11 @@ pub struct Servers {
 }
 
 impl Image {
-    pub fn empty(api: ApiVersion, stores: usize, boundaries: Vec<Bytes>) -> Image {
+    pub fn empty(shape: Shape, boundaries: Vec<Bytes>) -> Image {
         Image {
             pd: Stored::founding(MEMBER, vec![member(0)]),
-            disks: Disks::new(api, stores, boundaries),
-            stores,
+            disks: Disks::new(shape.api, shape.stores, boundaries),
+            shape,
         }
     }
 
@@ -77,10 +77,10 @@ impl Servers {
             client_urls: me.client_urls,
             peer_urls: me.peer_urls,
             cluster_id_if_new: net::random_id(),
-            max_peer_count_if_new: image.stores as u32,
+            max_peer_count_if_new: image.shape.stores as u32,
             settings_if_new: None,
             split_keys_if_new: Default::default(),
-            level_if_new: ClusterLevel::NEWEST,
+            level_if_new: image.shape.level,
             merge_after: Duration::ZERO,
             timings: TIMINGS,
         };
@@ -116,8 +116,17 @@ impl Servers {
         Image {
             pd,
             disks: self.image.disks.copy(),
-            stores: self.image.stores,
+            shape: self.image.shape,
         }
+    }
+
+    pub async fn raise_level(&self, level: ClusterLevel) -> Result<()> {
+        let request = pd::Request::RaiseClusterLevel {
+            level,
+            members: [MEMBER].into(),
+        };
+        self.with_pd(async |pd| pd_server::service::ask(&pd, request).await).await?;
+        Ok(())
     }
 
     pub fn kill(&self) {
@@ -144,7 +153,7 @@ impl Drop for Servers {
 }
 
 async fn serve(network: &Network, cluster: usize, image: &Image, pd: Handle) -> Result<()> {
-    let addresses = Vec::from_iter((0..image.stores).map(|store| format!("cluster-{cluster}:{}", 20160 + store)));
+    let addresses = Vec::from_iter((0..image.shape.stores).map(|store| format!("cluster-{cluster}:{}", 20160 + store)));
     for served in store::start(&image.disks, pd.clone(), &addresses).await? {
         network.listen(&served.address, served.routes);
     }

@@ -20,6 +20,7 @@ const MEANWHILE: &[Action] = &[
     Action::Restart,
     Action::Outage,
     Action::Split,
+    Action::Upgrade,
     Action::Gc,
     Action::Backup,
     Action::Prune,
@@ -58,6 +59,8 @@ actions! {
     Split = ("split", 1, 0),
     /// Crashes all servers of a cluster.
     Restart = ("restart", 1, 0),
+    /// Finishes the upgrade of all clusters.
+    Upgrade = ("upgrade", 2, 0),
     Gc = ("gc", 2, 0),
     /// Deletes raw keys, or destroys transactional ones with their history.
     DeleteRange = ("delete-range", 2, 0),
@@ -78,7 +81,7 @@ actions! {
     Schedule = ("schedule", 5, 600),
     PauseSchedule = ("pause-schedule", 1, 20),
     RemoveSchedule = ("remove-schedule", 1, 40),
-    KillAgent = ("kill-agent", 1, 0),
+    KillAgent = ("kill-agent", 2, 0),
     /// Restores a backup by its name.
     Restore = ("restore", 4, 250),
     RestoreTs = ("restore-ts", 3, 350),
@@ -143,6 +146,10 @@ pub struct Step {
 pub struct Sequence(pub Vec<Step>);
 
 impl Action {
+    pub fn needs_newest_level(self) -> bool {
+        matches!(self, Action::Claim | Action::RevokeCertificate)
+    }
+
     pub fn name(self) -> &'static str {
         ROWS[self as usize].name
     }
@@ -192,7 +199,7 @@ impl Sequence {
             dir: 0,
             ..opening
         }];
-        for _ in 0..random.random_range(3..10) {
+        for _ in 0..random.random_range(3..8) {
             let row = rows
                 .choose_weighted(random, |row| row.weight)
                 .expect("the opening has a weight");

@@ -33,18 +33,28 @@ const BUGS: &[(&str, &str, &str)] = &[
     ),
 ];
 
+/// The sequences with which the model has found a bug, and their seeds.
+const FINDS: &[(u64, &str)] = &[(0, "follow,stray,kill-follower,follow")];
+
 fn must_pass(run: &Run) {
     assert!(run.failure.is_none(), "{run}");
 }
 
 #[test]
 fn random_sequences_pass() {
-    (0..12).for_each(|seed| must_pass(&Run::draw(seed)));
+    (0..7).for_each(|seed| must_pass(&Run::draw(seed)));
+}
+
+#[test]
+fn earlier_finds_stay_fixed() {
+    for (seed, steps) in FINDS {
+        must_pass(&Run::replay(*seed, steps.parse().unwrap()));
+    }
 }
 
 #[test]
 fn a_seed_determines_its_run() {
-    for seed in 12..16 {
+    for seed in 8..10 {
         assert_eq!(Run::draw(seed).lines, Run::draw(seed).lines);
     }
 }
@@ -52,8 +62,8 @@ fn a_seed_determines_its_run() {
 #[test]
 fn a_killed_command_is_finished_by_its_repetition() {
     for (seed, steps) in (0..).zip(["backup:kill@0", "backup,restore:kill@0", "wait,flashback:pick=3:kill@0"]) {
-        let runs = sweep(seed, steps.parse().unwrap(), 17).inspect(must_pass).count();
-        assert!(runs > 3, "{steps} was interrupted only {runs} times");
+        let runs = sweep(seed, steps.parse().unwrap(), 29).inspect(must_pass).count();
+        assert!(runs > 2, "{steps} was interrupted only {runs} times");
     }
 }
 

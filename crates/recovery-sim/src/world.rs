@@ -24,7 +24,6 @@ mod tenants;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use storage::ApiVersion;
 
 use self::backups::Backup;
 use self::cluster::Cluster;
@@ -34,11 +33,11 @@ use self::operator::Turn;
 use self::standbys::{Pair, Replication};
 use crate::bucket::Bucket;
 use crate::network::Network;
+use crate::shape::Shape;
 use crate::step::{Action, DIRECTORIES, Sequence, Step};
 
 pub struct World {
-    api: ApiVersion,
-    stores: usize,
+    shape: Shape,
     network: Network,
     bucket: Bucket,
     journal: Journal,
@@ -57,12 +56,7 @@ pub struct World {
 impl World {
     pub fn new(seed: u64, network: Network, bucket: Bucket, journal: Journal) -> World {
         World {
-            api: if seed.is_multiple_of(2) {
-                ApiVersion::V1
-            } else {
-                ApiVersion::V2
-            },
-            stores: if seed % 8 < 6 { 1 } else { 2 },
+            shape: Shape::of(seed),
             network,
             bucket,
             journal,
@@ -77,6 +71,7 @@ impl World {
     }
 
     pub async fn run(mut self, sequence: Sequence) -> Result<()> {
+        self.journal.note(format_args!("{:?}", self.shape));
         let first = self.add_cluster().await?;
         self.clusters[first].fill().await?;
         for step in sequence.0 {
@@ -102,8 +97,7 @@ impl World {
 
     async fn add_cluster(&mut self) -> Result<usize> {
         let index = self.clusters.len();
-        self.clusters
-            .push(Cluster::create(&self.network, index, self.api, self.stores).await?);
+        self.clusters.push(Cluster::create(&self.network, index, self.shape).await?);
         Ok(index)
     }
 
@@ -119,7 +113,11 @@ impl World {
     }
 
     async fn act(&mut self, step: Step) -> Result<()> {
+        if step.action.needs_newest_level() {
+            self.upgrade().await?;
+        }
         match step.action {
+            Action::Upgrade => self.upgrade().await,
             Action::Wait => self.wait(Duration::from_secs(1 + step.pick as u64)).await,
             Action::Split => self.split(step).await,
             Action::Restart => self.restart(step).await,
@@ -173,9 +171,10 @@ impl World {
         self.clusters.iter_mut().for_each(Cluster::lose);
         self.observe().await?;
         self.check_catalog().await?;
+        self.verify_files().await?;
         let on = self.add_cluster().await?;
         for dir in 0..DIRECTORIES.len() {
-            if !self.directories[dir].users.is_empty() {
+            if self.backups.iter().any(|backup| backup.dir == dir) {
                 let action = Action::RestoreLatest;
                 self.perform(Step {
                     on,

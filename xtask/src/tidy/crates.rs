@@ -39,7 +39,7 @@ const EDGES: &[(&str, &str)] = &[
     ("ferrite", "base crypto config-file proto tls issuer http-guard engine raftstore txn pd client net storage backup recovery kv-server pd-server entry http-api dashboard ctl"),
     ("history", "base"),
     ("sim", "base crypto proto limits engine raftstore txn feed pd client storage history"),
-    ("recovery-sim", "base crypto proto tls engine raftstore txn feed pd client net storage backup recovery kv-server pd-server history"),
+    ("recovery-sim", "base crypto proto tls limits engine raftstore txn feed pd client net storage backup recovery kv-server pd-server history"),
     ("blob-store", "base"),
     ("chassis", "base config-file tls http-guard client"),
     ("build-cache", "base tls http-guard client blob-store chassis"),

@@ -1,4 +1,4 @@
-//! [`Agent`]: `ferrite agent`, with a simulated process for each worker.
+//! [`Agents`]: the `ferrite agent`s of a cluster, with a simulated process for each worker.
 
 use std::io;
 use std::rc::Rc;
@@ -13,10 +13,14 @@ use super::cluster::site;
 use super::copies::CLUSTERS_MAX;
 use super::directory::{DESTINATION, location};
 use super::journal::Journal;
-use crate::process::{Process, Program};
+use crate::process::{Process, Program, below};
 
-/// Dropping it kills the agent and its workers, as the loss of their machine would.
-pub type Agent = Program<()>;
+/// A killed agent takes its workers along, as the loss of their machine would.
+pub struct Agents {
+    /// The ancestor of all agents and workers. It has no tasks.
+    pub root: Process,
+    running: Vec<Program<()>>,
+}
 
 /// The one destination, and each cluster as the source whose name is its index.
 struct Config;
@@ -28,21 +32,42 @@ struct Child {
     stop: Rc<Stop>,
 }
 
-pub fn start(cluster: usize, journal: Journal) -> Agent {
+impl Agents {
+    pub fn new(cluster: usize) -> Agents {
+        Agents {
+            root: Process::new(cluster),
+            running: Vec::new(),
+        }
+    }
+
+    /// Starts agents until this many run.
+    pub fn supervise(&mut self, count: usize, journal: &Journal) {
+        self.running.retain(|agent| agent.process.is_alive());
+        self.running.resize_with(count, || start(self.root.child(), journal.clone()));
+    }
+
+    pub fn kill_one(&mut self) {
+        if !self.running.is_empty() {
+            self.running.remove(below(self.running.len()));
+        }
+    }
+}
+
+fn start(process: Process, journal: Journal) -> Program<()> {
     let sources = (0..CLUSTERS_MAX).map(|source| agent::source_place(&source.to_string()));
     let agent = ferrite_agent::Agent {
         runs_helpers: true,
         id: 0,
-        name: "agent".to_owned(),
+        name: format!("agent-{:x}", base::runtime::random() as u32),
         places: sources
             .chain([agent::destination_place(DESTINATION, &location(DESTINATION))])
             .collect(),
         max_jobs: 2,
         max_followers: 4,
     };
-    Process::new(cluster).start(async move {
+    process.start(async move {
         let supervisor = Supervisor {
-            site: &site(cluster),
+            site: &site(process.cluster()),
             agent,
             launcher: &Machine(journal),
             stop: &Stop::default(),

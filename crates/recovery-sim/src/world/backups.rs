@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use backup::summary::MANIFEST;
+use backup::summary::{MANIFEST, STARTED};
 use backup::{Error, envelope, prune};
 use base::{Ts, WallTime, runtime};
 use prost::Message as _;
@@ -81,15 +81,21 @@ impl World {
         let (step, path) = (Step { keys: "", ..step }, self.directories[step.dir].path.clone());
         self.enter(step.on, step.dir);
         let mut exit = self.create(step, &path, None).await?;
-        let is_vacant = self
-            .bucket
-            .with(|objects| !objects.contains_key(&format!("{path}/{}", backup::summary::STARTED)));
-        if matches!(exit, Exit::Failed(_)) && is_vacant && self.directories[step.dir].users == [step.on].into() {
+        if matches!(exit, Exit::Failed(_))
+            && !self.has_stray_backup(step.dir)
+            && self.directories[step.dir].users == [step.on].into()
+        {
             let elsewhere = format!("elsewhere/{}", runtime::now().0);
             exit = self.create(step, &elsewhere, None).await?;
             self.bucket.move_all(&elsewhere, &path);
         }
         self.judge(exit, false).map(drop)
+    }
+
+    pub(super) fn has_stray_backup(&self, dir: usize) -> bool {
+        let paths = [STARTED, MANIFEST].map(|name| format!("{}/{name}", self.directories[dir].path));
+        self.bucket
+            .with(|objects| paths.iter().any(|path| objects.contains_key(path)))
     }
 
     pub(super) async fn prune(&mut self, step: Step) -> Result<()> {
@@ -155,6 +161,9 @@ impl World {
             };
             let manifest = Manifest::decode(envelope::open(&object.content)?.0)?;
             let is_by_hand = path.contains(BY_HAND) || path == self.directories[dir].path;
+            if !is_by_hand && manifest.base.is_some() {
+                self.journal.count(Action::Schedule, "increments");
+            }
             let snapshot = Point {
                 cluster: object.cluster,
                 ts: Ts(manifest.snapshot_ts),

@@ -45,6 +45,10 @@ pub struct Origin {
 }
 
 impl Change {
+    pub fn is_restore_within(&self, keys: &str) -> bool {
+        matches!(self.goal, Goal::Restore(_)) && self.keys.starts_with(keys)
+    }
+
     /// Returns the same change in a copy of its cluster.
     pub fn fork(&self) -> Change {
         Change {
@@ -66,7 +70,7 @@ impl Origin {
 
 impl World {
     pub(super) async fn flash_back(&mut self, mut step: Step) -> Result<()> {
-        if self.api == ApiVersion::V2 && step.keys.is_empty() {
+        if self.shape.api == ApiVersion::V2 && step.keys.is_empty() {
             step.keys = ZONES[0];
         }
         self.finish_change(step.on).await?;

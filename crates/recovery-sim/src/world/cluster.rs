@@ -15,13 +15,14 @@ use proto::keyspacepb::KeyspaceMeta;
 use recovery::{Connections, Selection, Site};
 use storage::ApiVersion;
 
-use super::agent::Agent;
+use super::agent::Agents;
 use super::changes::Change;
 use super::logs::Follower;
 use super::past::{Past, Point};
 use crate::network::Network;
 use crate::process::below;
 use crate::servers::{Image, Servers, TIMINGS};
+use crate::shape::Shape;
 use crate::step::{DIRECTORIES, ZONES};
 
 pub const KINDS: [Kind; 2] = [Kind::Txn, Kind::Raw];
@@ -45,8 +46,8 @@ pub struct Cluster {
     /// A restore or a flashback that runs, or was abandoned. The application leaves its keys alone.
     pub change: Option<Change>,
     pub followers: [Option<Follower>; DIRECTORIES.len()],
-    pub agent: Option<Agent>,
-    api: ApiVersion,
+    pub agents: Option<Agents>,
+    shape: Shape,
     /// One pair for each zone.
     clients: Vec<(TxnClient, RawClient)>,
     writes: usize,
@@ -54,11 +55,11 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts a cluster without data. On API V2, it has the keyspaces of all zones.
-    pub async fn create(network: &Network, index: usize, api: ApiVersion, stores: usize) -> Result<Cluster> {
-        let boundary: &[u8] = if api == ApiVersion::V2 { b"x\0\0\0a2" } else { b"a2" };
-        let image = Image::empty(api, stores, vec![codec::encode_bytes(boundary).into()]);
-        let cluster = Cluster::start(network, index, api, image, Past::default()).await?;
-        if api == ApiVersion::V2 {
+    pub async fn create(network: &Network, index: usize, shape: Shape) -> Result<Cluster> {
+        let boundary: &[u8] = if shape.api == ApiVersion::V2 { b"x\0\0\0a2" } else { b"a2" };
+        let image = Image::empty(shape, vec![codec::encode_bytes(boundary).into()]);
+        let cluster = Cluster::start(network, index, shape, image, Past::default()).await?;
+        if shape.api == ApiVersion::V2 {
             let keyspace = KeyspaceMeta {
                 id: 1,
                 name: ZONES[1].to_owned(),
@@ -69,7 +70,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    pub async fn start(network: &Network, index: usize, api: ApiVersion, image: Image, past: Past) -> Result<Cluster> {
+    pub async fn start(network: &Network, index: usize, shape: Shape, image: Image, past: Past) -> Result<Cluster> {
         let mut cluster = Cluster {
             index,
             servers: Servers::start(network, index, image).await?,
@@ -78,8 +79,8 @@ impl Cluster {
             fork: None,
             change: None,
             followers: Default::default(),
-            agent: None,
-            api,
+            agents: None,
+            shape,
             clients: Vec::new(),
             writes: 0,
         };
@@ -98,7 +99,7 @@ impl Cluster {
     /// Kills its servers and daemons for good.
     pub fn lose(&mut self) {
         self.servers.kill();
-        (self.followers, self.agent) = Default::default();
+        (self.followers, self.agents) = Default::default();
     }
 
     /// Returns true if it must accept writes, and its timeline has all of them.
@@ -122,7 +123,7 @@ impl Cluster {
 
     pub fn selection(&self, keys: &'static str) -> Selection {
         let mut selection = Selection::default();
-        match self.api {
+        match self.shape.api {
             _ if keys.is_empty() => {}
             ApiVersion::V2 => selection.keyspace = Some(Keyspace::Id(zone_index(keys) as u32)),
             ApiVersion::V1 | ApiVersion::V1Ttl => selection.range = KeyRange::prefix(keys),
@@ -158,7 +159,7 @@ impl Cluster {
     /// Draws a transaction or a raw write, unless no keys are free.
     pub fn draw_write(&mut self) -> Option<(Kind, Changes)> {
         let mut zones = Some(self.free_zones()).filter(|zones| !zones.is_empty())?;
-        if self.api == ApiVersion::V2 {
+        if self.shape.api == ApiVersion::V2 {
             zones = vec![zones[below(zones.len())]];
         }
         let (kind, count) = [(Kind::Raw, 1), (Kind::Txn, 1), (Kind::Txn, 3)][below(3)];
@@ -184,7 +185,7 @@ impl Cluster {
         let padded = |name: &String| Bytes::from(name.clone() + &" ".repeat(VALUE_BYTES[below(VALUE_BYTES.len())]));
         let pairs = changes
             .iter()
-            .map(|(key, name)| (Bytes::from(key.clone()), name.as_ref().map(padded)));
+            .map(|(key, name)| (self.shape.key(key), name.as_ref().map(padded)));
         if kind == Kind::Txn {
             txn.write(pairs.collect(), TxnOptions::default()).await?;
         } else {
@@ -242,7 +243,7 @@ impl Cluster {
             };
             while let Some((key, value)) = pairs.try_next().await? {
                 state.insert(
-                    str::from_utf8(&key)?.to_owned(),
+                    str::from_utf8(key.trim_ascii_end())?.to_owned(),
                     str::from_utf8(value.trim_ascii_end())?.to_owned(),
                 );
             }

@@ -27,10 +27,10 @@ impl World {
         }
         let (ts, image) = (original.now().await?, original.servers.image());
         let image = if is_moved { image.moved(index)? } else { image };
-        let mut copy = Cluster::start(&self.network, index, self.api, image, original.past.clone()).await?;
+        let mut copy = Cluster::start(&self.network, index, self.shape, image, original.past.clone()).await?;
         copy.fork = Some(Point { cluster: step.on, ts });
         copy.change = original.change.as_ref().map(|change| change.fork());
-        let has_agent = original.agent.is_some();
+        let has_agent = original.agents.is_some();
         self.clusters.push(copy);
         self.journal.note(format_args!("cluster {index} is a copy as of {ts}"));
         self.count("done");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use backup::catalog::Catalog;
+use backup::catalog::{self, Catalog, Verified};
 use backup::{Location, ReadOptions};
 use base::{Ts, WallTime, runtime};
 use proto::jobs::CONTINUOUS_BACKUP;
@@ -128,6 +128,25 @@ impl World {
             directory.keep.into_iter().for_each(|keep| directory.on_pruned(keep));
         }
         self.discover_backups()
+    }
+
+    /// Checks that `backup verify` accepts every log, and every backup that must be restorable.
+    pub(super) async fn verify_files(&self) -> Result<()> {
+        let needed = Vec::from_iter(self.backups.iter().filter(|backup| self.is_needed(backup)));
+        for dir in BTreeSet::from_iter(needed.iter().map(|backup| backup.dir)) {
+            for (place, verified) in
+                catalog::verify_all(&self.directories[dir].location(), &ReadOptions::default(), &|_| {}).await?
+            {
+                let matters =
+                    matches!(verified, Verified::Log(_)) || needed.iter().any(|backup| place.to_string().ends_with(&backup.path));
+                ensure!(
+                    !matters || verified.errors().is_empty(),
+                    "{place} is invalid: {:?}",
+                    verified.errors()
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Checks that a listing of the destination shows all that must be restorable.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use backup::ownership;
-use base::{Ts, codec, runtime};
+use base::{ClusterLevel, Ts, codec, runtime};
 use bytes::Bytes;
 use client::{KeyRange, TxnClient};
 use history::timeline::{Kind, State, Visibility, Window};
@@ -25,7 +25,7 @@ impl World {
         let key = keys("").take(1 + step.pick).last().unwrap_or_default();
         let (txn, _) = self.clusters[step.on].clients(&key);
         // A flashback forbids splits.
-        let _maybe_split = runtime::timeout(UNIT, txn.pd().split_regions(vec![txn.border(key)])).await;
+        let _maybe_split = runtime::timeout(UNIT, txn.pd().split_regions(vec![txn.border(self.shape.key(&key))])).await;
         Ok(())
     }
 
@@ -35,6 +35,17 @@ impl World {
         servers.kill();
         runtime::sleep(UNIT * step.pick as u32).await;
         *servers = Servers::start(&self.network, step.on, image).await?;
+        Ok(())
+    }
+
+    /// The stores learn of the new level within a second.
+    pub(super) async fn upgrade(&mut self) -> Result<()> {
+        if std::mem::replace(&mut self.shape.level, ClusterLevel::NEWEST) < ClusterLevel::NEWEST {
+            for cluster in self.clusters.iter().filter(|cluster| cluster.servers.is_running()) {
+                cluster.servers.raise_level(ClusterLevel::NEWEST).await?;
+            }
+            self.count("upgraded");
+        }
         Ok(())
     }
 

@@ -44,7 +44,7 @@ impl Counts {
         self.0.values().filter_map(|outcomes| outcomes.get(outcome)).sum()
     }
 
-    fn add(&mut self, action: &'static str, outcome: &'static str, count: u64) {
+    pub(crate) fn add(&mut self, action: &'static str, outcome: &'static str, count: u64) {
         *self.0.entry(action).or_default().entry(outcome).or_default() += count;
     }
 }

@@ -34,7 +34,7 @@ impl World {
             world.supervise_follower(step);
             Ok(world.has_logged(step, goal))
         };
-        self.await_goal(|world| world.must_back_up(step), is_reached).await.map(drop)
+        self.await_goal(|world| world.must_log(step), is_reached).await.map(drop)
     }
 
     /// A follower that stops in order promises everything up to the request.
@@ -58,14 +58,19 @@ impl World {
             None => Exit::Killed,
         };
         // The follower of a schedule may have the log.
-        let is_undisturbed = !self.turn.is_interrupted && self.clusters[cluster].agent.is_none();
-        if let Some(ts) = self.judge(exit, is_undisturbed && self.must_back_up(step))? {
+        let is_undisturbed = !self.turn.is_interrupted && self.clusters[cluster].agents.is_none();
+        if let Some(ts) = self.judge(exit, is_undisturbed && self.must_log(step))? {
             self.directories[step.dir].promises.push(Point {
                 cluster,
                 ts: ts.max(goal),
             });
         }
         Ok(())
+    }
+
+    /// No new log starts in a directory that is itself a backup.
+    pub(super) fn must_log(&self, step: Step) -> bool {
+        self.must_back_up(step) && !(self.has_stray_backup(step.dir) && self.directories[step.dir].promises.is_empty())
     }
 
     pub(super) fn has_logged(&self, step: Step, goal: Ts) -> bool {

@@ -72,7 +72,10 @@ impl Restore {
 
 impl World {
     pub(super) async fn restore(&mut self, mut step: Step) -> Result<()> {
-        self.finish_change(step.on).await?;
+        let may_supersede = step.action == Action::Restore && step.interruption.is_none();
+        if !may_supersede {
+            self.finish_change(step.on).await?;
+        }
         self.observe().await?;
         let (dir, directory) = (step.dir, &self.directories[step.dir]);
         let mut path = directory.path.clone();
@@ -108,17 +111,26 @@ impl World {
         };
         self.journal.note(format_args!("restore {point:?} from {path}"));
         let claims = directory.claims;
-        self.change(
-            step,
-            Goal::Restore(Restore {
-                dir,
-                path,
-                to_time,
-                point,
-                claims,
-            }),
-        )
-        .await
+        let restore = Restore {
+            dir,
+            path,
+            to_time,
+            point,
+            claims,
+        };
+        // Instead of repeating an abandoned restore, the operator may restore something else over it.
+        if may_supersede
+            && self.clusters[step.on].is_primary()
+            && self.must_restore(&restore, step.keys, false)
+            && self.directories[dir].keep.is_none()
+            && self.clusters[step.on]
+                .change
+                .take_if(|change| change.is_restore_within(step.keys))
+                .is_some()
+        {
+            self.count("over another");
+        }
+        self.change(step, Goal::Restore(restore)).await
     }
 
     /// An unfinished restore holds its backup, so no prune may keep it from finishing.

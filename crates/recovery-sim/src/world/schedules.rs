@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
-use proto::ferrite_agent::{Done, Schedule, Spec, edit};
+use anyhow::{Result, ensure};
+use base::ClusterLevel;
+use proto::ferrite_agent::{Done, Outcome, Run, Schedule, Spec, TaskKind, edit};
 use recovery::Site;
 use recovery::schedules::Link;
 
+use super::World;
+use super::agent::Agents;
 use super::cluster::site;
 use super::directory::DESTINATION;
-use super::{World, agent};
 use crate::process::Process;
 use crate::step::{Action, DIRECTORIES, Step};
 
@@ -28,6 +30,11 @@ impl World {
         let spec = existing.and_then(|schedule| schedule.spec).unwrap_or_else(|| Spec {
             place: DESTINATION.to_owned(),
             every_ms: EVERY.as_millis() as u64,
+            full_every_ms: if self.shape.level < ClusterLevel::V0_6 {
+                0
+            } else {
+                EVERY.as_millis() as u64 * [3, 1, 0][step.pick % 3]
+            },
             is_continuous: step.pick.is_multiple_of(2),
             keep_ms: if step.pick < 6 { KEEP.as_millis() as u64 } else { 0 },
             ..Spec::default()
@@ -36,6 +43,7 @@ impl World {
             self.directories[step.dir].keep = Some(KEEP);
         }
         let (has_log, goal) = (spec.is_continuous, self.clusters[on].now().await?);
+        let last_run_id = link.list().await?.0.last_run_id;
         for edit in [
             edit::Kind::Create(spec),
             edit::Kind::SetPaused(false),
@@ -47,14 +55,26 @@ impl World {
         self.turn.aim_at(agent);
         let is_reached = async |world: &mut World| {
             world.supervise_agent(on);
-            let mut snapshots = world
+            // `schedule run` waits for this.
+            let is_awaited =
+                |run: &Run| run.id > last_run_id && run.kind() == TaskKind::Backup && run.outcome() == Outcome::Succeeded;
+            if (has_log && !world.has_logged(step, goal))
+                || !find(&link, name).await?.is_some_and(|it| it.history.iter().any(is_awaited))
+            {
+                return Ok(false);
+            }
+            world.discover_backups()?;
+            let mut own = world
                 .backups
                 .iter()
-                .filter(|backup| backup.dir == step.dir)
-                .map(|backup| backup.snapshot);
-            Ok(snapshots.any(|point| point.cluster == on && point.ts > goal) && (!has_log || world.has_logged(step, goal)))
+                .filter(|backup| backup.dir == step.dir && backup.snapshot.cluster == on);
+            ensure!(
+                own.any(|backup| backup.snapshot.ts > goal),
+                "the requested run has succeeded, but its backup is older than {goal}"
+            );
+            Ok(true)
         };
-        self.await_goal(|world| world.must_back_up(step), is_reached).await.map(drop)
+        self.await_goal(|world| world.must_log(step), is_reached).await.map(drop)
     }
 
     pub(super) async fn stop_schedule(&mut self, step: Step) -> Result<()> {
@@ -81,21 +101,23 @@ impl World {
 
     /// Kills an agent with its workers. Its successor starts a little later, or with the next schedule.
     pub(super) async fn kill_agent(&mut self, step: Step) -> Result<()> {
-        if let Some(agent) = &self.clusters[step.on].agent {
-            agent.process.kill();
-            if step.pick < 4 {
-                self.wait(Duration::from_secs(step.pick as u64)).await?;
-                self.supervise_agent(step.on);
-            }
+        let Some(agents) = &mut self.clusters[step.on].agents else {
+            return Ok(());
+        };
+        agents.kill_one();
+        self.count("done");
+        self.wait(Duration::from_secs(step.pick as u64)).await?;
+        if step.pick < 4 {
+            self.supervise_agent(step.on);
         }
         Ok(())
     }
 
-    /// Starts a cluster's agent unless it runs.
+    /// Starts those of a cluster's agents that do not run.
     pub(super) fn supervise_agent(&mut self, on: usize) -> Process {
-        let slot = &mut self.clusters[on].agent;
-        slot.take_if(|agent| !agent.process.is_alive());
-        slot.get_or_insert_with(|| agent::start(on, self.journal.clone())).process
+        let agents = self.clusters[on].agents.get_or_insert_with(|| Agents::new(on));
+        agents.supervise(self.shape.agents, &self.journal);
+        agents.root
     }
 }
 

@@ -28,7 +28,7 @@ impl World {
     /// Turns a setting on or off, in a cluster of any role. A command that succeeds must have a lasting effect.
     pub(super) async fn change_setting(&mut self, step: Step) -> Result<()> {
         let (on, zone) = (step.on, step.pick % ZONES.len());
-        let setting = match (step.action, self.api, step.pick) {
+        let setting = match (step.action, self.shape.api, step.pick) {
             (Action::RevokeCertificate, ..) => Setting::Revocation(step.pick),
             (_, ApiVersion::V2, 4 | 5) => Setting::Quota(zone),
             (_, ApiVersion::V2, 6 | 7) => Setting::SpareKeyspace,
@@ -54,7 +54,7 @@ impl World {
         let earlier = cluster.past.settings.remove(&setting);
         self.journal.note(format_args!("set {setting:?} to {is_on}"));
 
-        let change = change_of(self.api, setting, is_on);
+        let change = change_of(self.shape.api, setting, is_on);
         let exit = self.execute(on, async move |site| send_as_admin(&site, change).await).await?;
         let is_done = self.judge(exit, must_succeed)?.is_some();
         let now = self.clusters[on].now().await?;
