@@ -70,7 +70,7 @@ impl Host {
     }
 }
 
-/// Only leaders serve reads.
+/// Every replica has applied all committed entries, so no read waits.
 impl Kv for Host {
     fn snapshot(&self, ctx: &Context, _: MonoTime, reply: Reply<SnapshotRef>) {
         reply(self.read(ctx));
@@ -81,7 +81,11 @@ impl Kv for Host {
     }
 
     fn snapshot_at(&self, ctx: &Context, _: u64, reply: Reply<SnapshotRef>) {
-        reply(self.read(ctx));
+        reply(
+            self.regions
+                .check_replica(self.index, ctx)
+                .map(|led| Arc::new(self.view(led)) as SnapshotRef),
+        );
     }
 
     fn write(&self, ctx: &Context, changes: Vec<Modify>, _: MonoTime, reply: Reply<()>) {

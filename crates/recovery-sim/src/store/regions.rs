@@ -157,6 +157,13 @@ impl Regions {
         if ctx.term != 0 && ctx.term != led.term {
             return Err(Error::StaleCommand);
         }
+        self.check_replica(store, ctx)
+    }
+
+    /// Checks the epoch of a request that a follower may serve.
+    pub fn check_replica(&self, store: usize, ctx: &Context) -> Result<Leadership, Error> {
+        let led = self.groups.lock().get(&ctx.region).map(Group::leadership);
+        let led = led.ok_or(Error::RegionNotFound { region: ctx.region })?;
         region::check_context(&led.region, PeerId(led.region.peers[store].id), ctx)?;
         Ok(led)
     }
