@@ -100,6 +100,8 @@ struct Group<'a> {
     tenants_ts: Cell<Ts>,
     /// The job of the last route is stored. A promotion before that would miss its keys.
     have_all_begun: Cell<bool>,
+    /// The number of routes that are being followed.
+    following: tokio::sync::watch::Sender<usize>,
     crew: Option<&'a Crew>,
 }
 
@@ -170,13 +172,14 @@ impl Follower<'_> {
             notify,
             tenants_ts: Cell::default(),
             have_all_begun: Cell::new(false),
+            following: tokio::sync::watch::Sender::new(routes.len()),
             crew,
         };
         if options.is_all() {
             Box::pin(group.check_all()).await?;
         }
         let sessions = routes.iter().map(async |route| {
-            let (state, is_caught_up) = Box::pin(hold_lease(&group, route)).await.inspect_err(|_| stop.request())?;
+            let (state, is_caught_up) = Box::pin(follow_route(&group, route)).await.inspect_err(|_| stop.request())?;
             Ok(Stopped {
                 standby: route.standby(state),
                 is_caught_up,
@@ -208,9 +211,34 @@ impl Follower<'_> {
     }
 }
 
+/// A switchover can end one route, and be given up before it ends the other. No supervisor would restart a process that still
+/// runs, so the first route resumes by itself.
+async fn follow_route(group: &Group<'_>, route: &Route) -> Result<(StandbyCheckpoint, bool)> {
+    let (origin, mut following) = (Origin::new(&route.from, &route.range).await?, group.following.subscribe());
+    loop {
+        let (state, is_caught_up) = Box::pin(hold_lease(group, route, &origin)).await?;
+        group.following.send_modify(|count| *count -= 1);
+        let reopened = async {
+            while !origin.survey().await.is_ok_and(|survey| survey.final_ts(&state.id).is_none()) {
+                runtime::sleep(RESTART_PAUSE).await;
+            }
+        };
+        let is_reopened = tokio::select! {
+            biased;
+            () = group.stop.requested() => false,
+            _ = following.wait_for(|count| *count == 0) => false,
+            () = Box::pin(reopened) => true,
+        };
+        if !is_reopened {
+            return Ok((state, is_caught_up));
+        }
+        group.following.send_modify(|count| *count += 1);
+    }
+}
+
 /// Takes the lease again whenever the target's PD was unreachable for long.
-async fn hold_lease(group: &Group<'_>, route: &Route) -> Result<(StandbyCheckpoint, bool)> {
-    let (Group { connections, stop, .. }, origin) = (group, &Origin::new(&route.from, &route.range).await?);
+async fn hold_lease(group: &Group<'_>, route: &Route, origin: &Origin) -> Result<(StandbyCheckpoint, bool)> {
+    let Group { connections, stop, .. } = group;
     while !group.is_first(route) && group.tenants_ts.get() == Ts(0) {
         if stop.is_requested() {
             return Err(Error::StoppedBeforeGrants);

@@ -76,6 +76,10 @@ impl Promotion<'_> {
     pub async fn run(&self) -> Result<Vec<(Standby, u64)>> {
         let cluster = self.target.connect().await?;
         let (standbys, mut promoted) = (self.find(&cluster).await?, Vec::new());
+        if standbys.is_empty() {
+            // A command may have been killed after its last promotion, and a switchover cannot be repeated without its source.
+            switchover_job::forget_ended(&cluster, None).await?;
+        }
         for Standby { span, state, .. } in &standbys {
             check_point(&cluster, span, state).await.context("nothing was promoted")?;
         }
@@ -85,7 +89,7 @@ impl Promotion<'_> {
                 Err(error) if is_still_following(&error) => return Err(Error::StillFollowing { keys }),
                 outcome => outcome?,
             };
-            switchover_job::forget_ended(&cluster, state.source_cluster_id).await?;
+            switchover_job::forget_ended(&cluster, Some(state.source_cluster_id)).await?;
             let name = safe_point_name(&state);
             (self.notify)(Notice::SourceGcHeld { name });
             if span.family() != Family::Txn {

@@ -232,7 +232,7 @@ impl Session<'_> {
     /// Ends both clusters' reports of the switchovers whose standbys are promoted.
     async fn conclude(&self) -> Result<()> {
         self.record_promotions().await?;
-        Ok(switchover_job::forget_ended(&self.target, self.source.id()).await?)
+        Ok(switchover_job::forget_ended(&self.target, Some(self.source.id())).await?)
     }
 
     /// Records in the source which of its fenced keys have a new primary.

@@ -18,15 +18,15 @@ pub(super) async fn begin(target: &Connections, lease: &Lease<'_>, standby_ids: 
     forget(target, &stopped, |id| checkpoint.standby_ids.contains(id)).await
 }
 
-/// Deletes the switchovers that have no standby left. A killed one may still count as running.
-pub(super) async fn forget_ended(target: &Connections, source_id: u64) -> backup::Result<()> {
+/// Deletes the switchovers from one source, or from all, that have no standby left. A killed one may still count as running.
+pub(super) async fn forget_ended(target: &Connections, source_id: Option<u64>) -> backup::Result<()> {
     let mut jobs = lease::recorded(target).await?.unfinished;
     let left = Vec::from_iter(
         jobs.iter()
             .filter(|job| Role::of(job) == Role::Standby)
             .map(|job| checkpoint_of(job).id),
     );
-    jobs.retain(|job| job.subject == subject(source_id));
+    jobs.retain(|job| source_id.is_none_or(|id| job.subject == subject(id)));
     forget(target, &jobs, |id| !left.contains(id)).await
 }
 
