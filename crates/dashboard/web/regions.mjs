@@ -62,7 +62,7 @@ const list = ({ regions, next }, total) => {
       ['Size', size, 'number'],
       ['Keys', keyCount, 'number'],
     ]),
-    muted('Sizes and keys are estimates that include old versions. By default, a leader reports them once a minute.'),
+    muted('Sizes and keys are estimates that include old versions. They can be about two minutes old.'),
   );
 };
 

@@ -21,7 +21,7 @@ enum Query {
     P99,
     /// The series of a gauge that are not zero on some node.
     Active,
-    /// Like `Active`, for the health codes that match a regular expression.
+    /// Like `Active`, for the problems whose health codes match a regular expression.
     Conditions(&'static str),
     /// The time since a gauge's oldest timestamp.
     Age,
@@ -158,7 +158,7 @@ fn expression(query: Query, metric: &str, label: &str) -> String {
             format!("histogram_quantile(0.99, sum by (le, {label}) (rate({metric}_bucket{{{filter}}}[$__rate_interval]))) > 0")
         }
         Active => format!("max by ({label}) ({series}) > 0"),
-        Conditions(codes) => format!(r#"max by ({label}) ({metric}{{{filter}, code=~"{codes}"}}) > 0"#),
+        Conditions(codes) => format!(r#"max by ({label}) ({metric}{{{filter}, code=~"{codes}", severity!="notice"}}) > 0"#),
         Age => format!("time() - min by ({label}) ({series} > 0)"),
         Latest => format!("time() - max by ({label}) ({series} > 0)"),
         HitShare => format!(
