@@ -4,21 +4,24 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use backup::ownership;
-use base::{ClusterLevel, Ts, codec, runtime};
+use base::{ClusterLevel, codec, runtime};
 use bytes::Bytes;
 use client::{KeyRange, TxnClient};
 use history::timeline::{Kind, State, Visibility, Window};
+use pd_server::gc_driver::{self, LocalPdEndpoint};
+use pd_server::service::gc_states;
 use proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use proto::tikvpb::tikv_client::TikvClient;
 
 use super::World;
-use super::cluster::{keys, replacement, site};
+use super::cluster::{keys, replacement};
 use crate::process::below;
 use crate::servers::Servers;
 use crate::step::{Step, ZONES};
 
 /// The durations of restarts, outages and rollbacks are multiples of this.
 const UNIT: Duration = Duration::from_millis(300);
+const LIFE_TIME: Duration = Duration::from_millis(1);
 
 impl World {
     pub(super) async fn split(&mut self, step: Step) -> Result<()> {
@@ -49,20 +52,21 @@ impl World {
         Ok(())
     }
 
-    /// Advances the safe point as far as the jobs let it.
+    /// Lets PD's driver advance all safe points as far as the jobs allow.
     pub(super) async fn collect_garbage(&mut self, step: Step) -> Result<()> {
-        let (cluster, site) = (&mut self.clusters[step.on], site(step.on));
-        let now = cluster.now().await?;
-        cluster.past.collected = now;
-        let client = TxnClient::connect(&site.endpoints, site.options).await?;
-        // A flashback blocks the scan for locks.
-        let reached = runtime::timeout(UNIT, client.gc(now))
-            .await
-            .ok()
-            .and_then(Result::ok)
-            .unwrap_or(Ts(0));
+        let (cluster, address) = (&mut self.clusters[step.on], Servers::pd_address(step.on));
+        let started = cluster.now().await?;
+        runtime::sleep(3 * LIFE_TIME).await;
+        let collect = async move |pd: pd::Handle| {
+            let driver = gc_driver::run(pd.clone(), LocalPdEndpoint { address, tls: None }, LIFE_TIME);
+            let _one_round = runtime::timeout(UNIT, driver).await;
+            gc_states(&pd).await
+        };
+        let states = cluster.servers.with_pd(collect).await?;
+        cluster.past.collected = cluster.now().await?;
+        let reached = states.lowest_gc_safe_point();
         self.journal.note(format_args!("the safe point is {reached}"));
-        self.count(if reached == now { "done" } else { "held back" });
+        self.count(if reached >= started { "done" } else { "held back" });
         self.wait(UNIT * step.pick as u32).await
     }
 

@@ -25,11 +25,13 @@ pub struct Period {
     pub window: Window,
 }
 
-/// Something that an admin turns on or off. The number of a grant or a quota is the index of its zone.
+/// Something that an admin turns on or off. The number of a grant, a quota or a life time is the index of its zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Setting {
     Grant(usize),
     Quota(usize),
+    /// A GC life time together with a priority.
+    LifeTime(usize),
     /// A keyspace without data exists and is enabled.
     SpareKeyspace,
     Revocation(usize),

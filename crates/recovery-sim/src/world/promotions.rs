@@ -103,8 +103,8 @@ impl World {
         if pair.phase == Phase::Following {
             self.check_promotion_is_refused(pair).await?;
         }
-        let frozen = if step.pick % 4 < 2 {
-            self.freeze_follower().await?
+        let frozen = if matches!(step.pick % 4, 0 | 3) {
+            self.freeze_follower(pair).await?
         } else {
             None
         };
@@ -182,14 +182,21 @@ impl World {
         Ok(())
     }
 
-    /// Pauses the follower, as if the operator could not reach its machine. It continues when the result is dropped.
-    async fn freeze_follower(&mut self) -> Result<Option<Trapped>> {
-        let Some(replication) = &self.replication else {
+    /// Pauses the follower or a process of the agents, as if its machine were cut off. It continues when the result is dropped.
+    async fn freeze_follower(&mut self, pair: Pair) -> Result<Option<Trapped>> {
+        let agents = self.clusters[pair.target].agents.as_ref().filter(|_| pair.is_scheduled);
+        let by_hand = self.replication.as_ref().map(|replication| replication.program.process);
+        let Some(process) = by_hand.or(agents.map(|agents| agents.root)) else {
             return Ok(None);
         };
         let (messages, limit) = FREEZE_WITHIN;
-        let trap = replication.program.process.trap(below(messages) as u32);
-        Ok(self.drive(limit, trap).await?.transpose()?)
+        let frozen = self.drive(limit, process.trap(below(messages) as u32)).await?.transpose()?;
+        if pair.is_scheduled && self.shape.agents > 1 && self.clusters[pair.source].is_settled() {
+            // The other parts of a divided standby get ahead.
+            self.clusters[pair.source].fill().await?;
+            self.wait(limit).await?;
+        }
+        Ok(frozen)
     }
 
     /// Checks the promoted keys and tenants against the source's past, and makes the target a primary.

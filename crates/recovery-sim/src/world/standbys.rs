@@ -25,6 +25,7 @@ use super::World;
 use super::cluster::{KINDS, site, zones};
 use super::operator::TIMEOUT;
 use crate::process::{Process, Program};
+use crate::servers::TIMINGS;
 use crate::step::Step;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +91,9 @@ impl World {
         let pair = *self.pair_mut();
         if step.pick % 2 == 1 && pair.keys.is_empty() && (!pair.overwrites || pair.phase == Phase::Following) {
             (self.pair_mut().is_scheduled, self.replication) = (true, None);
+        }
+        if step.pick % 4 == 3 {
+            self.await_division().await?;
         }
         let goal = self.clusters[pair.source].now().await?;
         let process = self.supervise_standby().await?;
@@ -183,6 +187,21 @@ impl World {
     pub(super) fn notices(&self) -> impl Fn(Notice) + Clone + use<> {
         let journal = self.journal.clone();
         move |notice| journal.note(format_args!("standby: {notice}"))
+    }
+
+    /// Gives several agents the time to divide the standby, so that the following faults meet its helpers.
+    async fn await_division(&mut self) -> Result<()> {
+        let (pair, deadline) = (*self.pair_mut(), runtime::now() + 2 * TIMINGS.job_lease);
+        while pair.is_scheduled && self.shape.agents > 1 && runtime::now() < deadline {
+            self.supervise_standby().await?;
+            let roles = Roles::of(&self.clusters[pair.target].jobs().await?);
+            if roles.entries().iter().any(|entry| entry.state.is_divided) {
+                self.count("divided");
+                break;
+            }
+            self.wait(TIMINGS.job_renewal).await?;
+        }
+        Ok(())
     }
 
     async fn begin_pair(&mut self, source: usize, target: usize, keys: &'static str) -> Result<()> {

@@ -1,13 +1,13 @@
 //! Changes grants, quotas, keyspaces and revocations, and checks that the changes last, also through standbys and backups.
 
 use anyhow::{Context, Result, ensure};
-use base::Ts;
+use base::{ClusterLevel, Ts};
 use pd::role::Role;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
 use proto::ferrite_tenant::{
-    Access, Change, ChangeRequest, Grant, GrantList, Revocation, RevokeCertificates, SetQuota, SetState,
+    Access, Change, ChangeRequest, Grant, GrantList, Priority, Revocation, RevokeCertificates, SetQuota, SetState,
 };
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use recovery::tenants::{self, Tenants};
@@ -23,6 +23,7 @@ use crate::step::{Action, Step, ZONES};
 /// A keyspace without data, beside those of the zones.
 const SPARE_KEYSPACE: u32 = ZONES.len() as u32;
 const QUOTA_BYTES: u64 = 1 << 40;
+const LIFE_TIME_MS: u64 = 1000;
 
 impl World {
     /// Turns a setting on or off, in a cluster of any role. A command that succeeds must have a lasting effect.
@@ -30,6 +31,7 @@ impl World {
         let (on, zone) = (step.on, step.pick % ZONES.len());
         let setting = match (step.action, self.shape.api, step.pick) {
             (Action::RevokeCertificate, ..) => Setting::Revocation(step.pick),
+            (_, ApiVersion::V2, 2 | 3) if self.shape.level >= ClusterLevel::V0_6 => Setting::LifeTime(zone),
             (_, ApiVersion::V2, 4 | 5) => Setting::Quota(zone),
             (_, ApiVersion::V2, 6 | 7) => Setting::SpareKeyspace,
             _ => Setting::Grant(zone),
@@ -84,7 +86,7 @@ impl World {
             // A fenced cluster still accepts a revocation for itself.
             Setting::Revocation(_) => *ts <= point,
             _ if pair.keys.is_empty() => *ts <= point || pair.phase == Phase::Switched,
-            Setting::Quota(zone) => *ts <= point && *is_on && ZONES[zone] == pair.keys,
+            Setting::Quota(zone) | Setting::LifeTime(zone) => *ts <= point && *is_on && ZONES[zone] == pair.keys,
             // A cluster with other data does not start to enforce grants.
             Setting::Grant(_) | Setting::SpareKeyspace => false,
         });
@@ -138,12 +140,14 @@ impl World {
 
 fn is_set(tenants: &Tenants, setting: Setting) -> bool {
     let policy = &tenants.policy;
+    let quota = |zone: usize| {
+        let keyspace = policy.keyspaces.iter().find(|keyspace| keyspace.id == zone as u32);
+        keyspace.and_then(|keyspace| keyspace.quota).unwrap_or_default()
+    };
     match setting {
         Setting::Grant(zone) => policy.grants.iter().any(|grant| grant.name == ZONES[zone]),
-        Setting::Quota(zone) => policy
-            .keyspaces
-            .iter()
-            .any(|keyspace| keyspace.id == zone as u32 && keyspace.quota.is_some()),
+        Setting::Quota(zone) => quota(zone).space_bytes == QUOTA_BYTES,
+        Setting::LifeTime(zone) => (quota(zone).gc_life_time_ms, quota(zone).priority()) == (LIFE_TIME_MS, Priority::Low),
         Setting::SpareKeyspace => spare_keyspace(tenants) == Some(KeyspaceState::Enabled),
         Setting::Revocation(number) => policy.revocations.contains(&revocation(number)),
     }
@@ -167,6 +171,12 @@ fn change_of(api: ApiVersion, setting: Setting, is_on: bool) -> Kind {
         Setting::Quota(zone) => Kind::SetQuota(SetQuota {
             keyspace: zone as u32,
             space_bytes: Some(if is_on { QUOTA_BYTES } else { 0 }),
+            ..SetQuota::default()
+        }),
+        Setting::LifeTime(zone) => Kind::SetQuota(SetQuota {
+            keyspace: zone as u32,
+            gc_life_time_ms: Some(if is_on { LIFE_TIME_MS } else { 0 }),
+            priority: Some(if is_on { Priority::Low } else { Priority::Unset }.into()),
             ..SetQuota::default()
         }),
         Setting::SpareKeyspace => {
