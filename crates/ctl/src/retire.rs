@@ -1,12 +1,14 @@
 //! The cluster's side of `ferrite bundle retire`. It combines `store drain`, `member remove` and `certificates revoke`.
 //!
-//! A store is drained even if it is down, so that it may still return until each of its replicas has a replacement. Only if PD has
-//! no place for those is it removed as lost, and then only if `safe-to-stop` finds that every region has a quorum without it.
+//! A store is drained even if it is down, so that it may still return until each of its replicas has a replacement. It is then
+//! removed as lost, or at once if PD has no place for them. In both cases, `safe-to-stop` must first find that every region has a
+//! quorum without it.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use base::{MonoTime, WallTime};
+use bytes::Bytes;
 use client::{Api, ClientOptions, Profile, RawClient};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_tenant::Revocation;
@@ -14,7 +16,7 @@ use proto::metapb::StoreState;
 use proto::pdpb::Member;
 use recovery::Cluster;
 
-use crate::{member, safe_to_stop, schedule};
+use crate::{inspect, member, safe_to_stop, schedule};
 
 /// The timeout of each step but the drain. It exceeds the time after which PD considers a store down.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -110,13 +112,7 @@ impl<'a> Removal<'a> {
         loop {
             let is_down = self.probes.node_state(&store.address).await.is_err();
             if is_down {
-                let reasons = safe_to_stop::reasons(&self.client, &self.probes, &store.id.to_string(), TIMEOUT).await?;
-                let reasons = reasons.unwrap_or_default().join("; ");
-                ensure!(
-                    reasons.is_empty(),
-                    "store {} is down, and still needed: {reasons}; see docs/operate/recover.md",
-                    store.id
-                );
+                self.check_dispensable(store.id).await?;
             }
             match schedule::change(&self.client, Kind::DrainStore(store.id), TIMEOUT).await {
                 Ok(_) => {
@@ -151,16 +147,51 @@ impl<'a> Removal<'a> {
             eprintln!("the cluster has no store on {}", self.host);
             return Ok(());
         };
-        loop {
-            let stores = self.client.pd().stores(true).await?;
-            match stores.iter().find(|store| store.id == id).map(|store| store.state()) {
-                Some(StoreState::Offline) => tokio::time::sleep(POLL_PAUSE).await,
-                Some(StoreState::Up) => bail!("the drain of store {id} was canceled"),
-                Some(StoreState::Tombstone) | None => break,
+        let mut drained_to = Bytes::new();
+        while let Some(store) = self.client.pd().stores(true).await?.iter().find(|store| store.id == id) {
+            ensure!(store.state() != StoreState::Up, "the drain of store {id} was canceled");
+            // PD ends a drain only when the store itself confirms that it is empty.
+            if self.probes.node_state(&store.address).await.is_err() && self.is_drained(id, &mut drained_to).await? {
+                self.check_dispensable(id).await?;
+                let _rejected_after_a_recent_heartbeat = schedule::change(&self.client, Kind::LoseStore(id), TIMEOUT).await;
             }
+            tokio::time::sleep(POLL_PAUSE).await;
         }
         eprintln!("removed store {id}");
         Ok(())
+    }
+
+    async fn check_dispensable(&self, store: u64) -> Result<()> {
+        let reasons = safe_to_stop::reasons(&self.client, &self.probes, &store.to_string(), TIMEOUT).await?;
+        let reasons = reasons.unwrap_or_default().join("; ");
+        ensure!(
+            reasons.is_empty(),
+            "store {store} is down, and still needed: {reasons}; see docs/operate/recover.md"
+        );
+        Ok(())
+    }
+
+    /// Advances `key` to the first region that has a replica on the store, or that PD does not know. Returns true if there is none.
+    async fn is_drained(&self, store: u64, key: &mut Bytes) -> Result<bool> {
+        loop {
+            let page = self
+                .client
+                .pd()
+                .scan_regions(key.clone(), Bytes::new(), inspect::PAGE)
+                .await?;
+            if page.is_empty() {
+                return Ok(false);
+            }
+            for region in page.into_iter().filter_map(|found| found.region) {
+                if region.start_key > *key || region.peers.iter().any(|peer| peer.store_id == store) {
+                    return Ok(false);
+                }
+                if region.end_key.is_empty() {
+                    return Ok(true);
+                }
+                *key = region.end_key;
+            }
+        }
     }
 }
 
