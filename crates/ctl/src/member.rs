@@ -107,7 +107,7 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
     Ok(true)
 }
 
-pub(super) async fn state(probes: &dashboard::Client, member: &Member) -> &'static str {
+async fn state(probes: &dashboard::Client, member: &Member) -> &'static str {
     let address = member.client_urls.first().map_or("", |url| net::addr::strip_scheme(url));
     match probes.node_state(address).await {
         Ok(state) if state.writes.get(address).is_some_and(|writes| writes.forked_replicas > 0) => "forked",

@@ -1,8 +1,7 @@
 //! The cluster's side of `ferrite bundle retire`. It combines `store drain`, `member remove` and `certificates revoke`.
 //!
 //! A store is drained even if it is down, so that it may still return until each of its replicas has a replacement. It is then
-//! removed as lost, or at once if PD has no place for them. In both cases, `safe-to-stop` must first find that every region has a
-//! quorum without it.
+//! removed as lost, or at once if PD has no place for them. `safe-to-stop` must first find that every region has a quorum without it.
 
 use std::time::Duration;
 
@@ -48,10 +47,10 @@ pub async fn remove_host(profile: &Profile, host: &str) -> Result<()> {
     finished.with_context(|| format!("the retirement of {host} is unfinished; repeat the command"))
 }
 
-/// Revokes all certificates that the host has had so far. Fails unless every node has confirmed that.
-pub async fn revoke_host(profile: &Profile, host: &str) -> Result<()> {
+/// Revokes the host's certificates that were issued before `cutoff`. Fails unless every node has confirmed that.
+pub async fn revoke_host(profile: &Profile, host: &str, cutoff: WallTime) -> Result<()> {
     let cluster = Cluster::connect(&endpoints(profile, host), options(profile)).await?;
-    let revocation = Revocation::of_name(host, WallTime::now().0);
+    let revocation = Revocation::of_name(host, cutoff.0);
     let unconfirmed = recovery::access::revoke(&cluster, vec![revocation], false).await?;
     ensure!(
         unconfirmed.is_empty(),
@@ -82,7 +81,7 @@ impl<'a> Removal<'a> {
         let learners = member::learners(&self.client).await?;
         let (mut before, mut after) = (Voters::default(), Voters::default());
         for voter in members.iter().filter(|member| !learners.contains(&member.member_id)) {
-            let is_up = member::state(&self.probes, voter).await == "up";
+            let is_up = self.is_ready(voter.client_urls.first().map_or("", String::as_str)).await;
             before.add(is_up);
             if voter != own {
                 after.add(is_up);
@@ -110,7 +109,7 @@ impl<'a> Removal<'a> {
         let Some(store) = stores.pop() else { return Ok(None) };
         let deadline = MonoTime::now() + TIMEOUT;
         loop {
-            let is_down = self.probes.node_state(&store.address).await.is_err();
+            let is_down = !self.is_ready(&store.address).await;
             if is_down {
                 self.check_dispensable(store.id).await?;
             }
@@ -150,9 +149,8 @@ impl<'a> Removal<'a> {
         let mut drained_to = Bytes::new();
         while let Some(store) = self.client.pd().stores(true).await?.iter().find(|store| store.id == id) {
             ensure!(store.state() != StoreState::Up, "the drain of store {id} was canceled");
-            // PD ends a drain only when the store itself confirms that it is empty.
-            if self.probes.node_state(&store.address).await.is_err() && self.is_drained(id, &mut drained_to).await? {
-                self.check_dispensable(id).await?;
+            // PD ends a drain only when the store itself confirms that it is empty. The first pass may have taken hours.
+            if self.is_drained(id, &mut drained_to).await? && self.is_drained(id, &mut Bytes::new()).await? {
                 let _rejected_after_a_recent_heartbeat = schedule::change(&self.client, Kind::LoseStore(id), TIMEOUT).await;
             }
             tokio::time::sleep(POLL_PAUSE).await;
@@ -161,8 +159,14 @@ impl<'a> Removal<'a> {
         Ok(())
     }
 
+    /// A node whose certificate was revoked still responds, but is not ready.
+    async fn is_ready(&self, url: &str) -> bool {
+        let state = self.probes.node_state(net::addr::strip_scheme(url)).await;
+        state.is_ok_and(|state| state.obstacles.is_empty())
+    }
+
     async fn check_dispensable(&self, store: u64) -> Result<()> {
-        let reasons = safe_to_stop::reasons(&self.client, &self.probes, &store.to_string(), TIMEOUT).await?;
+        let reasons = safe_to_stop::reasons(&self.client, &self.probes, &store.to_string(), None).await?;
         let reasons = reasons.unwrap_or_default().join("; ");
         ensure!(
             reasons.is_empty(),

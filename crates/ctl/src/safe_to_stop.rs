@@ -96,11 +96,17 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, stop: &SafeToStopArg
 }
 
 async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Option<Vec<String>>> {
-    reasons(&super::connect(args).await?, probes, name, args.timeout.0).await
+    reasons(&super::connect(args).await?, probes, name, Some(args.timeout.0)).await
 }
 
-/// Returns why the node must not stop, or `None` if there is no such node.
-pub async fn reasons(client: &RawClient, probes: &Client, name: &str, timeout: Duration) -> anyhow::Result<Option<Vec<String>>> {
+/// Returns why the node must not stop, or `None` if there is no such node. With `files_timeout`, it must also be able to start
+/// again.
+pub async fn reasons(
+    client: &RawClient,
+    probes: &Client,
+    name: &str,
+    files_timeout: Option<Duration>,
+) -> anyhow::Result<Option<Vec<String>>> {
     let mut nodes = nodes(client).await?;
     let states = join_all(nodes.iter().map(async |node| match node.part {
         Part::RemovedStore(_) => None,
@@ -135,6 +141,9 @@ pub async fn reasons(client: &RawClient, probes: &Client, name: &str, timeout: D
             None => break,
         }
     }
+    let Some(timeout) = files_timeout else {
+        return Ok(Some(check.reasons()));
+    };
     nodes.retain(|node| check.stopping.contains(&node.address));
     let of_files = check_files(probes, &nodes, health.as_ref(), timeout).await;
     Ok(Some([check.reasons(), of_files].concat()))

@@ -30,7 +30,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use base::FileLock;
+use base::{FileLock, WallTime};
 use client::Profile;
 use issuer::private_file;
 use serde::{Deserialize, Serialize};
@@ -79,8 +79,8 @@ enum Action {
 pub trait Admin {
     /// Returns when the cluster has no store and no PD member on the host.
     fn remove_host(&self, profile: &Profile, host: &str) -> Result<()>;
-    /// Returns when no node accepts a certificate that the host has had so far.
-    fn revoke_host(&self, profile: &Profile, host: &str) -> Result<()>;
+    /// Returns when no node accepts a certificate of the host that was issued before `cutoff`.
+    fn revoke_host(&self, profile: &Profile, host: &str, cutoff: WallTime) -> Result<()>;
 }
 
 /// Everything that one node needs. It has no `Debug`, because it contains keys.

@@ -325,8 +325,8 @@ impl bundle::Admin for Ctl {
         ctl_runtime()?.block_on(ctl::remove_host(profile, host).boxed_local())
     }
 
-    fn revoke_host(&self, profile: &client::Profile, host: &str) -> anyhow::Result<()> {
-        ctl_runtime()?.block_on(ctl::revoke_host(profile, host).boxed_local())
+    fn revoke_host(&self, profile: &client::Profile, host: &str, cutoff: base::WallTime) -> anyhow::Result<()> {
+        ctl_runtime()?.block_on(ctl::revoke_host(profile, host, cutoff).boxed_local())
     }
 }
 

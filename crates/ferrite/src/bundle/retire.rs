@@ -3,13 +3,14 @@
 //! It keeps no state of its own. Each step does what is left, so a repetition completes an interrupted run, and also corrects an old
 //! copy of the directory.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use base::WallTime;
 use client::Profile;
 
 use super::Admin;
-use super::directory::{ADMIN_PROFILE, Directory, PLAN, UPDATE_COPY};
+use super::directory::{ADMIN_PROFILE, CERTIFICATES, Directory, PLAN, UPDATE_COPY};
 use super::plan::Plan;
 
 /// Remove a host for good, whether it runs or not: its store, its PD member, its agent and its access.
@@ -39,7 +40,11 @@ pub fn run(args: &RetireArgs, admin: &dyn Admin) -> Result<()> {
     names.iter().try_for_each(|name| admin.remove_host(&profile, name))?;
 
     let unfinished = || format!("the retirement of {host} is unfinished; repeat the command");
-    let revoke = |profile: &Profile| names.iter().try_for_each(|name| admin.revoke_host(profile, name));
+    let revoke = |profile: &Profile| {
+        names
+            .iter()
+            .try_for_each(|name| admin.revoke_host(profile, name, cutoff(&args.dir, name)))
+    };
     // PD rejects this if a running node has the host's certificate at another address. New bundles would lock that node out.
     revoke(&profile).with_context(unfinished)?;
     let plan = update_files(args).with_context(unfinished)?;
@@ -50,6 +55,12 @@ pub fn run(args: &RetireArgs, admin: &dyn Admin) -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Returns a time after the host's last certificate, even if the clock was ahead when that was issued.
+fn cutoff(dir: &Path, host: &str) -> WallTime {
+    let last = tls::Credential::load(&dir.join(CERTIFICATES).join(format!("{host}.pem")).into());
+    WallTime::now().max(WallTime(last.map_or(0, |last| last.issued_at.0.saturating_add(1))))
 }
 
 fn open_without_host(RetireArgs { host, dir, .. }: &RetireArgs) -> Result<(Directory, Plan)> {

@@ -26,6 +26,7 @@ struct Site(TempDir, FakeCluster);
 #[derive(Default)]
 struct FakeCluster {
     calls: RefCell<Vec<String>>,
+    cutoff_ms: Cell<u64>,
     failing: Cell<&'static str>,
 }
 
@@ -44,7 +45,8 @@ impl Admin for FakeCluster {
         self.call("remove", profile, host)
     }
 
-    fn revoke_host(&self, profile: &Profile, host: &str) -> Result<()> {
+    fn revoke_host(&self, profile: &Profile, host: &str, cutoff: WallTime) -> Result<()> {
+        self.cutoff_ms.set(cutoff.0);
         self.call("revoke", profile, host)
     }
 }

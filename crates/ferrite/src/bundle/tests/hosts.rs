@@ -71,6 +71,15 @@ fn a_rejected_retirement_changes_no_file() {
 }
 
 #[test]
+fn a_certificate_from_a_clock_that_was_ahead_is_revoked_too() {
+    let (site, ahead) = (Site::new(), WallTime(WallTime::now().0 + 3_600_000));
+    let issuer = issuer::Issuer::open(&site.path("ours/certificates")).unwrap().unwrap();
+    issuer.issue_after(&issuer::Subject::named("db-3"), 1, ahead).unwrap();
+    site.retire("db-3").unwrap();
+    assert!(site.1.cutoff_ms.get() > issuer.latest("db-3").unwrap().issued_at.0);
+}
+
+#[test]
 fn only_the_retired_node_erases_its_secrets() {
     let site = Site::new();
     site.renew("--backup-to /mnt/backups");
