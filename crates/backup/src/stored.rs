@@ -32,7 +32,7 @@ pub struct Entry {
     /// Other backups may be below this one. Release 0.5.0 could write a backup into the directory of a schedule.
     pub(crate) may_have_directories: bool,
     /// `broken` then shows a missing data file only after [`Entry::check_sections`].
-    has_sections: bool,
+    pub(crate) has_sections: bool,
 }
 
 pub struct Backup {
