@@ -157,6 +157,7 @@ impl Access {
         }
         target.policy = current.policy;
         let mut access = Access::decide(saved, &target);
+        warnings.extend(tenants::fit_to_level(cluster, &mut access.policy).await?);
         if access.has_entries()
             && let Err(error) = cluster
                 .level()

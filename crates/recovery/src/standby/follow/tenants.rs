@@ -40,6 +40,8 @@ pub(super) struct Copier<'a> {
     source: Connections,
     /// The operator has been warned that the target enforces no grants.
     is_open: bool,
+    /// The same for the quotas that its cluster level cannot store.
+    lacks_level: bool,
     pause: Duration,
 }
 
@@ -65,6 +67,7 @@ impl Session<'_> {
                 session: self,
                 source,
                 is_open: false,
+                lacks_level: false,
                 pause: PAUSE_MIN,
             };
             let Err(error) = copier.copy().await else {
@@ -186,6 +189,11 @@ impl Copier<'_> {
         ) = (self.session, self.translate(&source.policy, target));
         if !self.copy_enforcement(source.policy.enforcement(), target).await? {
             wanted.grants.clear();
+        }
+        if let Some(warning) = tenants::fit_to_level(self.session.connections, &mut wanted).await?
+            && !std::mem::replace(&mut self.lacks_level, true)
+        {
+            self.session.notify(Notice::QuotasIncomplete { warning });
         }
         let mut current = target.policy.clone();
         if state.borrow().source_ts > 0 {

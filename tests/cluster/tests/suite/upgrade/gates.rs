@@ -91,6 +91,14 @@ async fn use_features(cluster: &Cluster) {
     let revocations = [proto::ferrite_tenant::Revocation::of_name("app", 1)];
     let revoked = ::recovery::access::copy(&::recovery::Connections::new(txn.pd()), &revocations).await;
     assert!(revoked.unwrap_err().to_string().contains("requires cluster level 6"));
+    for setting in ["--gc-life-time=7d", "--priority=low"] {
+        must_exit(
+            cluster,
+            &["keyspace", "quota", "shop", setting],
+            2,
+            "requires cluster level 6",
+        );
+    }
     run(&["compact"]);
     run(&["member", "transfer-leader", "pd-2"]);
 }
