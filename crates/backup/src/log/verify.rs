@@ -37,7 +37,7 @@ pub async fn verify(location: &Location, report: Report<'_>) -> Result<Option<Lo
 /// Like [`verify`], for the segments that end after `ts`.
 pub async fn verify_after(mut log: Log, ts: Ts, verifier: &impl Verifier, report: Report<'_>) -> Result<LogSummary> {
     let is_new = |name: &&SegmentName| name.to > ts;
-    let (mut summary, mut files) = (LogSummary::default(), Vec::new());
+    let mut summary = LogSummary::default();
     summary.errors.extend(log.clock_error.take());
     let total = log
         .tracks
@@ -53,12 +53,12 @@ pub async fn verify_after(mut log: Log, ts: Ts, verifier: &impl Verifier, report
         while let Some(checked) = checks.next().await {
             match checked {
                 Err(error) if error.is_bad_backup() => summary.errors.push(error),
-                checked => files.extend(checked?),
+                checked => summary.totals = [summary.totals, Totals::of(checked?.iter())].into_iter().sum(),
             }
             progress.advance(1, 0, report);
         }
     }
-    (summary.segments, summary.totals) = (total, Totals::of(files.iter()));
+    summary.segments = total;
     (summary.id, summary.holes) = (super::read_id(&log.directory).await?, log.holes());
     summary.clock = log.clock;
     Ok(summary)
