@@ -11,7 +11,7 @@ use proto::ferrite_agent::{Backups, Schedule};
 use proto::ferrite_backup::{Family, Job};
 use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY, SWITCHOVER};
 use recovery::schedules::Link;
-use recovery::{Cluster, LostJobs, Selection, failures, forget, lease};
+use recovery::{Cluster, LostJobs, Selection, forget, lease};
 
 use super::backups::SelectionArgs;
 use super::output::{Field, Output, clock_time};
@@ -159,7 +159,7 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
             yes,
             "there may be no recent backup of {keys}: pass --yes to remove the failed job"
         );
-        failures::dismiss(cluster, job).await?;
+        lease::failed::dismiss(cluster, job).await?;
         return Ok(true);
     }
     let consequence = match job.kind.as_str() {

@@ -1,25 +1,18 @@
-//! The records of failed backups, which `ferrite ctl status` reports until their keys are backed up to their destination.
-//!
-//! A backup records itself as failed when it starts, so that a killed one leaves a trace too. The record is hidden while the job
-//! runs, and its success deletes it.
+//! Describes the failure of a command or a task for PD, and records that of a backup.
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
-use backup::{Error, Location, Result, random_id, span};
+use backup::{Error, Location, Result, random_id};
 use base::runtime;
-use proto::etcdserverpb::request_op::Request as Op;
-use proto::ferrite_backup::{Job, Span};
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FAILED};
+use proto::ferrite_backup::Job;
+use proto::jobs::{BACKUP, CONTINUOUS_BACKUP};
 
-use crate::lease::{self, delete, put, shorten, transact};
+use crate::lease::{self, shorten};
 use crate::metadata::Metadata;
-use crate::{Cluster, Connections, Selection, Site};
+use crate::{Cluster, Selection, Site};
 
 /// Why a backup that has finished counts as failed.
 pub const INCOMPLETE: &str = "it cannot restore the keyspaces that have an unfinished restore or migration";
-/// Only the latest ones are kept.
-const RECORDS_MAX: usize = 16;
 /// The cluster itself may be why the command has failed.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -98,59 +91,7 @@ async fn record(cluster: &Cluster, kind: &str, subject: String, selection: Optio
         ..Job::default()
     });
     (job.ended_ms, job.error) = (now_ms, shorten(Some(error)));
-    store(cluster, &job).await
-}
-
-/// Deletes the record of a failed job.
-pub async fn dismiss(connections: &Connections, job: &Job) -> Result<()> {
-    transact(connections, None, vec![delete(FAILED, &name(job))]).await.map(drop)
-}
-
-pub(crate) async fn store(connections: &Connections, job: &Job) -> Result<()> {
-    let mut others = others(connections, job).await?;
-    // A destination that keeps failing must not displace the failures of the others.
-    others.sort_by_key(|other| (destination(other) == destination(job), Reverse(other.started_ms)));
-    let oldest = others.iter().skip(RECORDS_MAX - 1).take(RECORDS_MAX);
-    let ops = oldest
-        .map(|old| delete(FAILED, &name(old)))
-        .chain([put(FAILED, &name(job), job, 0)]);
-    transact(connections, None, ops.collect()).await.map(drop)
-}
-
-/// Returns the deletions of the failures that the success of `job` makes up for.
-pub(crate) async fn resolved_by(connections: &Connections, job: &Job) -> Result<Vec<Op>> {
-    // The kind of data is ignored, because the remedy for a failure can be --raw or --txn.
-    let is_covered = |span: &Span| span::select(span, &job.spans).as_ref() == Some(span);
-    let mut resolved = others(connections, job).await?;
-    resolved.retain(|other| other.kind == job.kind && (other.spans.is_empty() || other.spans.iter().any(is_covered)));
-    // A command with an invalid location has no subject.
-    resolved.retain(|other| other.subject.is_empty() || destination(other) == destination(job));
-    Ok(resolved
-        .iter()
-        .take(2 * RECORDS_MAX)
-        .chain([job])
-        .map(|job| delete(FAILED, &name(job)))
-        .collect())
-}
-
-async fn others(connections: &Connections, job: &Job) -> Result<Vec<Job>> {
-    let mut failed = lease::list(connections).await?.failed;
-    failed.retain(|other| name(other) != name(job));
-    Ok(failed)
-}
-
-fn name(job: &Job) -> String {
-    format!("{} {}", job.kind, job.subject)
-}
-
-/// Returns the parts of a location that a series of jobs shares. Each backup has a new name, and may be filed under its date.
-fn destination(job: &Job) -> Vec<&str> {
-    let mut parts = Vec::from_iter(job.subject.split('/'));
-    if job.kind != CONTINUOUS_BACKUP {
-        parts.pop();
-        parts.retain(|part| !part.bytes().all(|byte| byte.is_ascii_digit() || b"-_.:TZ".contains(&byte)));
-    }
-    parts
+    lease::failed::store(cluster, &job).await
 }
 
 #[cfg(test)]

@@ -14,6 +14,8 @@
 //! An expired lease is taken again only if no other job can have changed the keys meanwhile. A job that has begun knows that
 //! because its unfinished record still exists. Any other job looks for records that are newer than its first lease.
 
+pub mod failed;
+
 use std::time::Duration;
 
 use backup::{Error, Progress, Result, random_id, redact_urls, span};
@@ -37,8 +39,8 @@ use proto::mvccpb::KeyValue;
 use tokio::sync::Semaphore;
 use tonic::{Code, Response};
 
+use crate::Connections;
 use crate::gc_hold::{GcHold, Scope};
-use crate::{Connections, failures};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ERROR_CHARS_MAX: usize = 500;
@@ -159,7 +161,7 @@ impl<'a> Lease<'a> {
     /// Makes a backup count as failed unless it succeeds.
     pub(crate) async fn expect_success(&self) -> Result<()> {
         let job = self.state.lock().job.clone();
-        failures::store(self.connections, &job).await
+        failed::store(self.connections, &job).await
     }
 
     /// Records the job as unfinished. Call this before the first change to the data.
@@ -268,7 +270,7 @@ impl<'a> Lease<'a> {
             return Ok(Vec::new());
         }
         let job = self.state.lock().job.clone();
-        failures::resolved_by(self.connections, &job).await
+        failed::resolved_by(self.connections, &job).await
     }
 
     fn unfinished_record(&self, job: &Job) -> Vec<Op> {

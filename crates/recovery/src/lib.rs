@@ -1,4 +1,16 @@
-//! The coordinators of a backup and of a restore. Both can be interrupted at any point, and resume when they are run again.
+//! The jobs that protect and recover a cluster's data: backups, logs, restores, flashbacks, standbys, migrations, unsafe recovery,
+//! and the agent that runs them on a schedule.
+//!
+//! A job takes options, reports notices, and returns a typed outcome, as [`Follower`] does. `ferrite ctl` only parses and prints.
+//! Every job can be interrupted at any point, and its repetition finishes it. The jobs share these parts:
+//!
+//! - a [`lease`] on their keys, whose record in PD also holds their progress;
+//! - a [`gc_hold`] on the history that they read;
+//! - the check of a directory's [`owner`];
+//! - one [retry loop](backup::retry).
+//!
+//! The crate reaches clusters through [`tls::Channel`], storage through `ObjectStore`, and time through [`base::runtime`], so
+//! `recovery-sim` runs it unchanged in one thread. The modules form layers, which `tests.rs` lists and enforces.
 
 pub mod access;
 pub mod agent;
@@ -27,6 +39,8 @@ pub mod schedules;
 mod site;
 pub mod standby;
 pub mod tenants;
+#[cfg(test)]
+mod tests;
 pub mod text;
 pub mod transfer;
 pub mod unsafe_recovery;

@@ -1,0 +1,28 @@
+//! Enforces the order of the modules.
+
+/// A top-level module may use itself and the layers before its own.
+const LAYERS: [&[&str]; 7] = [
+    &[
+        "cluster",
+        "crew",
+        "follower",
+        "gc_hold",
+        "injected_bugs",
+        "point_in_time",
+        "tenants",
+        "text",
+        "unsafe_recovery",
+        "Outcome",
+    ],
+    &["access", "export", "kind", "layout", "lease", "metadata", "pools", "site"],
+    &["failures", "forget", "owner", "rules"],
+    &["create", "flashback", "restore", "schedules"],
+    &["follow", "scheduled", "transfer"],
+    &["standby"],
+    &["agent"],
+];
+
+#[test]
+fn modules_use_only_earlier_layers() {
+    testkit::assert_layers(env!("CARGO_MANIFEST_DIR"), "crate", &LAYERS);
+}
