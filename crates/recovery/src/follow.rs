@@ -66,9 +66,15 @@ pub enum Notice {
     TakingBase(String),
     /// Times from this one on can be restored.
     Restorable(String),
-    Retrying(Error),
+    Retrying(String),
     /// PD no longer has the job, so the follower starts another one.
     JobLost,
+}
+
+impl Notice {
+    fn retrying(error: &Error) -> Notice {
+        Notice::Retrying(base::log::chain(error).to_string())
+    }
 }
 
 /// How a continuous backup has stopped.
@@ -126,7 +132,7 @@ impl Follower<'_> {
                 Err(error) if !outcome.has_started.get() || is_final(&error) => return Err(error),
                 // PD was unreachable, or has lost the job. If another follower has taken over, the next attempt fails.
                 Err(Error::LeaseLost) => (self.notify)(Notice::JobLost),
-                Err(error) => (self.notify)(Notice::Retrying(error)),
+                Err(error) => (self.notify)(Notice::retrying(&error)),
             }
             if runtime::timeout(RESTART_PAUSE, self.stop.requested()).await.is_ok() {
                 break false;
@@ -182,7 +188,7 @@ impl fmt::Display for Notice {
             Notice::Divided { data, processes } => format!("processes that now read the {data} changes: {processes}"),
             Notice::TakingBase(location) => format!("taking a full backup in {location}"),
             Notice::Restorable(time) => format!("the times after {time} can be restored"),
-            Notice::Retrying(error) => format!("warning: will retry: {}", base::log::chain(error)),
+            Notice::Retrying(error) => format!("warning: will retry: {error}"),
         };
         f.write_str(&backup::redact_urls(&text))
     }

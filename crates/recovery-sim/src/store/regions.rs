@@ -102,6 +102,7 @@ impl Regions {
         term: Arc<AtomicU64>,
         mut events: mpsc::UnboundedReceiver<PdEvent>,
     ) -> Arc<Regions> {
+        // Bounded by the requests in flight.
         let (proposals, mut proposed) = mpsc::unbounded_channel();
         let regions = Arc::new(Regions {
             members,

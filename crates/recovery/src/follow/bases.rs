@@ -32,7 +32,7 @@ impl Session<'_> {
                 Err(error) if error.has_expired_credentials() || matches!(error, Error::LogLost { .. }) => return error,
                 Err(error) => {
                     self.set_base_error(Some(&error));
-                    (self.follower.notify)(Notice::Retrying(error));
+                    (self.follower.notify)(Notice::retrying(&error));
                     RETRY_PAUSE
                 }
             };

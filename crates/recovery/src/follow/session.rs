@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use backup::log::name::SegmentName;
 use backup::log::{Interval, Log, intervals};
+use backup::retry::{Limit, Retry};
 use backup::{Error, Progress, ReadOptions, Result, catalog};
 use base::{MonoTime, Ts, runtime};
 use futures::future::select_all;
@@ -82,12 +83,9 @@ impl<'a> Session<'a> {
 
     /// Returns once a request to stop is fulfilled.
     pub async fn run(&self) -> Result<()> {
-        loop {
-            let Err(error) = Box::pin(self.attempt()).await else {
-                return Ok(());
-            };
-            if !self.outcome.has_started.get() || is_final(&error) || matches!(error, Error::LeaseLost) {
-                return Err(error);
+        let should_retry = |error: &Error| {
+            if !self.outcome.has_started.get() || is_final(error) || matches!(error, Error::LeaseLost) {
+                return false;
             }
             self.log_error.replace(Some(error.describe()));
             if matches!(error, Error::LogLost { .. } | Error::CannotFollow { .. }) {
@@ -95,9 +93,12 @@ impl<'a> Session<'a> {
                 self.base_error.replace(Some(error.describe()));
             }
             self.publish_errors();
-            (self.follower.notify)(Notice::Retrying(error));
-            runtime::sleep(RESTART_PAUSE).await;
-        }
+            (self.follower.notify)(Notice::retrying(error));
+            true
+        };
+        Retry::every(RESTART_PAUSE, Limit::None)
+            .run(async || self.attempt().await, should_retry)
+            .await
     }
 
     async fn attempt(&self) -> Result<()> {
