@@ -270,7 +270,7 @@ impl Permissions {
 
 /// Records the denial of a request with a revoked certificate, and returns the response in the form that its client expects.
 pub(crate) fn deny_revoked(path: &str, caller: &Caller, certificate: &Certificate) -> Response {
-    let reason = caller.deny("connect", crate::revoked::denial(certificate));
+    let reason = caller.deny_revoked(certificate);
     if is_rpc_path(path) {
         Status::permission_denied(reason).into_http()
     } else if path.starts_with(DATA_PREFIX) {

@@ -157,16 +157,31 @@ impl Auditor {
     /// Records a denied request. `origin` is its caller if it was forwarded. After [`REPEATS_MAX`] lines, only every doubling
     /// of the count gets one, so a client in a loop cannot fill the disk.
     pub fn record_denial(&self, origin: Option<&str>, action: &str, reason: &str) {
+        let action = truncate(action.to_owned(), ACTION_BYTES_MAX);
+        let count = self
+            .denials
+            .lock()
+            .count(MonoTime::now(), self.caller_and_via(origin).0, &action);
+        self.write_denial(origin, &action, reason, count);
+    }
+
+    /// Like [`Auditor::record_denial`], but counts by serial number, because each attempt with a revoked certificate is a new
+    /// connection.
+    pub fn record_revoked(&self, origin: Option<&str>, serial: &str, reason: &str) {
+        static ATTEMPTS: LazyLock<Mutex<Repeats>> = LazyLock::new(Mutex::default);
+        let count = ATTEMPTS.lock().count(MonoTime::now(), serial, "");
+        self.write_denial(origin, "connect", reason, count);
+    }
+
+    fn write_denial(&self, origin: Option<&str>, action: &str, reason: &str, count: u32) {
         DENIALS.inc();
         let (caller, via) = self.caller_and_via(origin);
-        let action = truncate(action.to_owned(), ACTION_BYTES_MAX);
-        let count = self.denials.lock().count(MonoTime::now(), caller, &action);
         if count <= REPEATS_MAX || count.is_power_of_two() {
             let line = Line {
                 message: "denied request",
                 caller: Some(caller),
                 via,
-                action: Some(&action),
+                action: Some(action),
                 status: Some("PermissionDenied"),
                 response: Some(reason),
                 count: (count > 1).then_some(count),

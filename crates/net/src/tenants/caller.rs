@@ -149,6 +149,17 @@ impl Caller {
         message
     }
 
+    /// Like [`Caller::deny`], for a caller with this revoked certificate.
+    pub(crate) fn deny_revoked(&self, certificate: &Certificate) -> String {
+        let message = crate::revoked::denial(certificate);
+        if let Some(identity) = &self.0 {
+            identity
+                .auditor
+                .record_revoked(identity.origin().as_deref(), &certificate.serial, &message);
+        }
+        message
+    }
+
     /// Marks a request as forwarded on behalf of this caller.
     pub fn forward(&self, headers: &mut HeaderMap) {
         match self.0.as_ref().and_then(|identity| identity.certificate.clone()) {

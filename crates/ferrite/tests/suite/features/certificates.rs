@@ -91,6 +91,13 @@ async fn a_new_tenant_connects_with_its_profile() {
     ctl_as("admin", &dir, "tenant replace shop", 0);
     let error = leaked.get("raw").await.unwrap_err();
     assert!(format!("{error:?}").contains("was revoked"), "{error:?}");
+    for _ in 0..30 {
+        leaked.get("raw").await.unwrap_err();
+    }
+    assert!(
+        cluster.nodes[0].log().matches("was revoked").count() < 25,
+        "each attempt is logged"
+    );
     assert!(ctl_as("shop", &dir, "put greeting bye", 2).contains("permission denied"));
     let deadline = base::MonoTime::now() + test_cluster::TIMEOUT;
     while let Err(error) = client.get("raw").await {
