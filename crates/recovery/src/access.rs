@@ -29,23 +29,34 @@ pub async fn check_level(cluster: &Connections) -> Result<()> {
 }
 
 /// Adds the revocations of another cluster. Returns the running nodes that have not confirmed all of them.
+///
+/// # Errors
+/// Fails if one would lock out the caller or a running node. It first adds the others, because a failover may come before the remedy.
 pub async fn copy(cluster: &Connections, revocations: &[Revocation]) -> Result<Vec<String>> {
-    let mut unconfirmed = Vec::new();
-    for chunk in revocations.chunks(PER_REQUEST_MAX) {
+    if !revocations.is_empty() {
+        check_level(cluster).await?;
+    }
+    let (mut chunks, mut unconfirmed, mut refusal) = (Vec::from_iter(revocations.chunks(PER_REQUEST_MAX)), Vec::new(), None);
+    while let Some(chunk) = chunks.pop() {
         let request = RevokeCertificates {
             revocations: chunk.to_vec(),
             force: false,
             is_copy: true,
         };
-        // A node that confirms a change also has the earlier ones.
-        let changed = tenants::change(cluster, Kind::RevokeCertificates(request)).await;
-        unconfirmed = changed.map_err(|error| match error {
-            Error::Rpc {
-                code: Code::FailedPrecondition | Code::InvalidArgument,
+        match tenants::change(cluster, Kind::RevokeCertificates(request)).await {
+            // A node that confirms a change also has the earlier ones.
+            Ok(nodes) => unconfirmed = nodes,
+            Err(Error::Rpc {
+                code: Code::FailedPrecondition,
                 ..
-            } => Error::Revocations(error.to_string()),
-            other => other,
-        })?;
+            }) if chunk.len() > 1 => chunks.extend(chunk.chunks(chunk.len().div_ceil(2))),
+            Err(Error::Rpc {
+                code: Code::FailedPrecondition | Code::InvalidArgument,
+                message,
+                ..
+            }) => refusal = Some(message),
+            Err(error) => return Err(error),
+        }
     }
-    Ok(unconfirmed)
+    refusal.map_or(Ok(unconfirmed), |reason| Err(Error::Revocations(reason)))
 }

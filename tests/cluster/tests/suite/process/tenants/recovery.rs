@@ -107,6 +107,15 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
         readers(&new, "DEFAULT") == [false, true, false]
     })
     .await;
+
+    // A revocation that would lock out a node holds back no other.
+    let copied = ["c", "db", "e"].map(|name| proto::ferrite_tenant::Revocation::of_name(name, base::WallTime::now().0));
+    let error = ::recovery::access::copy(&Connections::new(new.txn("ops", keyspace(0)).await.pd()), &copied).await;
+    assert!(error.unwrap_err().to_string().contains("would lock out"));
+    assert_eq!(
+        ["\nc ", "\ndb ", "\ne "].map(|row| revoked(&new).contains(row)),
+        [true, false, true]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
