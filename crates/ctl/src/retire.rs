@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base::{MonoTime, WallTime};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Profile, RawClient};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_tenant::Revocation;
-use proto::metapb::StoreState;
+use proto::metapb::{Store, StoreState};
 use proto::pdpb::Member;
 use recovery::Cluster;
 
@@ -20,6 +20,8 @@ use crate::{inspect, member, safe_to_stop, schedule};
 /// The timeout of each step but the drain. It exceeds the time after which PD considers a store down.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_PAUSE: Duration = Duration::from_secs(1);
+/// Identifies PD's rejection of a drain for which the other stores do not suffice.
+const NO_PLACE: &str = "could not finish";
 
 struct Removal<'a> {
     client: RawClient,
@@ -54,7 +56,7 @@ pub async fn revoke_host(profile: &Profile, host: &str, cutoff: WallTime) -> Res
     let unconfirmed = recovery::access::revoke(&cluster, vec![revocation], false).await?;
     ensure!(
         unconfirmed.is_empty(),
-        "{} did not confirm the revocation",
+        "{} did not confirm the revocation; start or retire each of them",
         unconfirmed.join(", ")
     );
     eprintln!("revoked the certificates of {host} in cluster {}", cluster.id());
@@ -100,6 +102,19 @@ impl<'a> Removal<'a> {
     /// Returns the ID of the host's store, if it still had one.
     async fn start_store_removal(&self) -> Result<Option<u64>> {
         let mut stores = self.client.pd().stores(true).await?;
+        let is_labeled = |store: &&Store| {
+            store
+                .labels
+                .iter()
+                .any(|label| label.key == "host" && label.value == self.host)
+        };
+        if let Some(Store { id, address, .. }) = stores
+            .iter()
+            .filter(is_labeled)
+            .find(|store| !is_on(self.host, &store.address))
+        {
+            bail!("its store {id} advertises another name, {address}; first follow docs/operate/remove-store.md");
+        }
         stores.retain(|store| is_on(self.host, &store.address));
         ensure!(
             stores.len() <= 1,
@@ -118,8 +133,8 @@ impl<'a> Removal<'a> {
                     eprintln!("draining store {}; `ferrite ctl status` shows the time left", store.id);
                     return Ok(Some(store.id));
                 }
-                Err(error) if !is_down => return Err(error),
-                Err(_) => {}
+                Err(error) if is_down && error.to_string().contains(NO_PLACE) => {}
+                Err(error) => return Err(error),
             }
             match schedule::change(&self.client, Kind::LoseStore(store.id), TIMEOUT).await {
                 Ok(_) => {
