@@ -127,6 +127,10 @@ impl Exporter<'_> {
         } else {
             Vec::new()
         };
+        // A store takes a missing directory for a missing mount, so an empty checkpoint creates it.
+        if !self.job.header.sections.is_empty() && section.directory.local_path().is_some() {
+            self.save_checkpoint(&section.directory, Vec::new()).await?;
+        }
         let gaps = span::arrange(&section.spans, &mut saved);
         *self.job.resumed_files.lock() += saved.iter().filter(|piece| piece.file.is_some()).count() as u64;
         let (exported, finished) = (Mutex::default(), Notify::new());
@@ -235,10 +239,14 @@ impl Exporter<'_> {
             }
             saved += pieces.len();
             self.confirm_raw(&pieces).await?;
-            let name = format!("{}_{}{CHECKPOINT_SUFFIX}", self.job.header.id, random_id());
-            directory.create_message(&name, &BackupCheckpoint { pieces }).await?;
+            self.save_checkpoint(directory, pieces).await?;
         }
         Ok(())
+    }
+
+    async fn save_checkpoint(&self, directory: &Directory, pieces: Vec<Piece>) -> Result<()> {
+        let name = format!("{}_{}{CHECKPOINT_SUFFIX}", self.job.header.id, random_id());
+        directory.create_message(&name, &BackupCheckpoint { pieces }).await
     }
 
     /// Raw pieces are newer than the snapshot, so a copy that resumes this backup must not adopt them.
