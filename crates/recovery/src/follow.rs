@@ -63,6 +63,8 @@ pub enum Notice {
         data: &'static str,
         processes: usize,
     },
+    /// The report of this run is missing or invalid.
+    HelperExcluded(u64),
     TakingBase(String),
     /// Times from this one on can be restored.
     Restorable(String),
@@ -186,6 +188,9 @@ impl fmt::Display for Notice {
             }
             Notice::JobLost => "warning: PD no longer has the record of this job; starting a new job for the same log".to_owned(),
             Notice::Divided { data, processes } => format!("processes that now read the {data} changes: {processes}"),
+            Notice::HelperExcluded(id) => {
+                format!("warning: helper run {id} has left no valid report; check that its agent has the same storage")
+            }
             Notice::TakingBase(location) => format!("taking a full backup in {location}"),
             Notice::Restorable(time) => format!("the times after {time} can be restored"),
             Notice::Retrying(error) => format!("warning: will retry: {error}"),

@@ -16,6 +16,7 @@ use tls::Channel;
 use tonic::{Code, Response, Status};
 
 pub use self::commands::find;
+use crate::follow::divided::forget_rounds;
 use crate::{Connections, Site, forget, lease};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -140,6 +141,7 @@ impl Link {
         {
             forget(&self.connections, job).await?;
         }
+        forget_rounds(&self.connections, &schedule.name).await?;
         self.edit(&schedule.name, edit::Kind::Remove(Done {})).await
     }
 

@@ -40,10 +40,12 @@ pub struct Task<'a> {
 
 impl<'a> Task<'a> {
     pub fn new(worker: &'a Worker<'a>, link: &'a Link, assignment: Assignment) -> Task<'a> {
+        let crew = Crew::default();
+        crew.set_helpers(assignment.helper_ids);
         Task {
             worker,
             link,
-            crew: Crew::default(),
+            crew,
             schedule: assignment.schedule,
             run: assignment.run.unwrap_or_default(),
             spec: assignment.spec.unwrap_or_default(),

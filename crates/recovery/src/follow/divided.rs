@@ -21,13 +21,19 @@ mod share;
 use std::cell::Cell;
 use std::time::Duration;
 
+use backup::directory::Directory;
 use backup::log::name;
-use base::{Timings, Ts};
+use backup::{Error, Result};
+use base::{Timings, Ts, runtime};
 use proto::ferrite_backup::{Family, LogRound};
 
+pub(crate) use self::board::forget_rounds;
 pub(super) use self::coordinator::Coordinator;
 pub(crate) use self::helper::Helper;
 use crate::crew::Crew;
+
+/// A process gives up if its feed or its storage is silent for this long. Another one may be able to reach them.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Lets the log of a schedule use helpers.
 pub(crate) struct Division<'a> {
@@ -58,6 +64,14 @@ impl<'a> Division<'a> {
 fn report_name(round: &LogRound, helper_id: u64) -> String {
     let from = name::prefix(Ts(round.segment_from_ts));
     format!("{from}_{}_{}_{helper_id}.report", round.segment_id, round.until_ts)
+}
+
+/// Limits a call to `directory`. A helper that hangs in its storage still sends heartbeats, and would keep its keys.
+async fn unless_stalled<T>(directory: &Directory, call: impl Future<Output = Result<T>>) -> Result<T> {
+    runtime::timeout(STALL_TIMEOUT, call).await.map_err(|_| Error::Storage {
+        path: directory.location.to_string(),
+        reason: format!("it has not responded for {}", base::Span(STALL_TIMEOUT)),
+    })?
 }
 
 fn poll_interval(timings: Timings) -> Duration {

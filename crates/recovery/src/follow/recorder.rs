@@ -186,6 +186,9 @@ impl<'a> Recorder<'a> {
     async fn record(&mut self) -> Result<()> {
         if let Some(bridge) = self.bridge.take() {
             self.cross(bridge).await?;
+        } else if let Some(coordinator) = &mut self.coordinator {
+            coordinator.inherit().await?;
+            Box::pin(self.maybe_record_in_rounds()).await?;
         }
         let (session, now) = (self.session, runtime::now());
         let interval = session.follower.options.interval;

@@ -14,8 +14,10 @@ use proto::etcdserverpb::response_op::Response;
 use proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use proto::ferrite_backup::{LogRound, Span};
 
-use crate::Connections;
+use crate::{Connections, lease};
 
+/// Followed by the names of a schedule, a track, and one of the keys below.
+const PREFIX: &str = "/ferrite/logs";
 const ROUND: &str = "round";
 /// Its version counts the round's files.
 const FILES: &str = "progress/files";
@@ -38,7 +40,7 @@ pub struct Posted {
 
 impl<'a> Board<'a> {
     pub fn new(cluster: &'a Connections, schedule: &str, track: &Span) -> Board<'a> {
-        let prefix = format!("/ferrite/logs/{schedule}/{}/", track_name(track));
+        let prefix = format!("{PREFIX}/{schedule}/{}/", track_name(track));
         Board { cluster, prefix }
     }
 
@@ -133,4 +135,17 @@ impl<'a> Board<'a> {
         let range = base::KeyRange::prefix(format!("{}{directory}", self.prefix));
         (range.start, range.end)
     }
+}
+
+/// Deletes the rounds of a schedule whose runs have ended.
+pub(crate) async fn forget_rounds(cluster: &Connections, schedule: &str) -> Result<()> {
+    let range = base::KeyRange::prefix(format!("{PREFIX}/{schedule}/"));
+    let request = DeleteRangeRequest {
+        key: range.start,
+        range_end: range.end,
+        ..DeleteRangeRequest::default()
+    };
+    lease::transact(cluster, None, vec![Op::RequestDeleteRange(request)])
+        .await
+        .map(drop)
 }

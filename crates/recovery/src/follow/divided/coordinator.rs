@@ -7,7 +7,7 @@ use backup::Result;
 use backup::log::{REQUESTS_AT_ONCE, Track, name};
 use base::{MonoTime, Timings, Ts, runtime};
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use proto::ferrite_backup::{DataFile, LogEvent, LogLoad, LogReport, LogRound, LogShare};
 
 use super::balance::{self, Meter};
@@ -41,6 +41,8 @@ pub(in crate::follow) struct Coordinator<'a> {
     wanted: (usize, MonoTime),
     /// The helpers that were available when `shares` were cut, and when that was.
     planned: (Vec<u64>, MonoTime),
+    /// The live helpers whose reports did not arrive, because they write to another directory.
+    excluded: Vec<u64>,
     /// Empty while the track is undivided.
     shares: Vec<LogShare>,
     /// The longest time that the next round may cover, so that a backlog is written in steps.
@@ -72,10 +74,32 @@ impl<'a> Coordinator<'a> {
             measured: checkpoint,
             wanted: (0, now),
             planned: (Vec::new(), now),
+            excluded: Vec::new(),
             shares: Vec::new(),
             step: STEP_MIN,
             next_round: now,
         }
+    }
+
+    /// Starts from the ranges of the last round. One process might take very long to end a first segment alone.
+    pub async fn inherit(&mut self) -> Result<()> {
+        if !self.division.crew.helpers().is_empty() {
+            let spans = self
+                .board
+                .read(0)
+                .await?
+                .round
+                .shares
+                .into_iter()
+                .filter_map(|share| share.span);
+            let keys = Vec::from_iter(spans.map(|span| backup::span::user_bounds(self.follower.cluster.api, &span)[0].clone()));
+            self.wanted.0 = keys.len().saturating_sub(1);
+            self.loads = vec![LogLoad {
+                work: keys.len() as u64,
+                keys,
+            }];
+        }
+        Ok(())
     }
 
     pub fn on_change(&mut self, change: &client::Change) {
@@ -84,18 +108,21 @@ impl<'a> Coordinator<'a> {
 
     /// Adapts the ranges to the load and to the live helpers. Returns true if the track is divided after `checkpoint`.
     pub async fn plan(&mut self, checkpoint: Ts) -> Result<bool> {
-        if self.shares.is_empty() {
+        if self.shares.is_empty() && checkpoint > self.measured {
             let load = self.meter.take();
             self.on_loads(vec![load], checkpoint);
         }
         let mut helpers = self.division.crew.helpers();
+        self.excluded.retain(|id| helpers.contains(id));
+        helpers.retain(|id| !self.excluded.contains(id));
         helpers.truncate(self.wanted.0);
         if self.shares.is_empty() || helpers != self.planned.0 || (self.is_old(self.planned.1) && self.is_uneven()) {
             let shares = self.cut(&helpers);
             if shares.len() != self.shares.len() {
                 let (data, processes) = (backup::log::track_name(&self.track.span), shares.len().max(1));
                 (self.follower.notify)(Notice::Divided { data, processes });
-                if shares.is_empty() {
+                // A coordinator that stops leaves its ranges to its successor.
+                if shares.is_empty() && !self.follower.stop.is_requested() {
                     self.own.close();
                     self.board.post(&LogRound::default()).await?;
                 }
@@ -176,11 +203,20 @@ impl<'a> Coordinator<'a> {
             let name = report_name(round, share.helper_id);
             let read = directory.read_message::<LogReport>(&name).await;
             directory.discard(&name).await;
-            read.map(|(report, _)| report)
+            (share.helper_id, read)
         });
-        let mut reports: Vec<LogReport> = reads.buffered(REQUESTS_AT_ONCE).try_collect().await?;
-        reports.insert(0, own);
-        Ok(Some(reports).filter(|reports| reports.iter().all(|report| report.round.as_ref() == Some(round))))
+        let mut reports = vec![own];
+        for (helper_id, read) in reads.buffered(REQUESTS_AT_ONCE).collect::<Vec<_>>().await {
+            match read {
+                Ok((report, _)) if report.round.as_ref() == Some(round) => reports.push(report),
+                Err(error) if !error.is_bad_backup() => return Err(error),
+                _ => {
+                    (self.follower.notify)(Notice::HelperExcluded(helper_id));
+                    self.excluded.push(helper_id);
+                }
+            }
+        }
+        Ok((reports.len() == round.shares.len()).then_some(reports))
     }
 
     /// Rates are per second of the feed, so a backlog shows the load that has caused it.

@@ -11,7 +11,7 @@ use proto::ferrite_backup::{LogHeader, Span};
 
 use super::board::{Board, Posted};
 use super::share::Share;
-use super::{poll_interval, report_name};
+use super::{poll_interval, report_name, unless_stalled};
 use crate::follower::Stop;
 use crate::{Cluster, Feeds};
 
@@ -30,7 +30,7 @@ impl Helper<'_> {
     /// Runs until it is stopped. Any error ends it, so that its ranges move to other processes.
     pub async fn run(&self) -> Result<()> {
         let log = Directory::open(self.to.clone())?.join(log::DIRECTORY)?;
-        let (header, _) = log.read_message::<LogHeader>(log::HEADER).await?;
+        let (header, _) = unless_stalled(&log, log.read_message::<LogHeader>(log::HEADER)).await?;
         tokio::select! {
             biased;
             () = self.stop.requested() => Ok(()),
@@ -45,9 +45,8 @@ impl Helper<'_> {
             let work = async {
                 if let Some(span) = self.own_span(&posted, track) {
                     if let Some(report) = Box::pin(share.record(&board, &posted, &span)).await? {
-                        directory
-                            .create_message(&report_name(&posted.round, self.id), &report)
-                            .await?;
+                        let name = report_name(&posted.round, self.id);
+                        unless_stalled(&directory, directory.create_message(&name, &report)).await?;
                         board.set_done(&posted, self.id).await?;
                     }
                 } else {

@@ -1,7 +1,6 @@
 //! [`Share`]: writes the changes of one key range, one round at a time.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use backup::directory::Directory;
 use backup::log::changes::Change;
@@ -14,11 +13,9 @@ use proto::ferrite_backup::{LogEvent, LogReport, Span};
 
 use super::balance::Meter;
 use super::board::{Board, Posted};
+use super::{STALL_TIMEOUT, unless_stalled};
 use crate::follow::feeds::{self, Feeds};
 use crate::follow::uploads::{FILE_BYTES, Uploads};
-
-/// A process whose feed is silent for this long gives up. Another one may be able to reach the stores.
-const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct Share<'a> {
     feeds: &'a Feeds,
@@ -75,7 +72,11 @@ impl<'a> Share<'a> {
                 let Some(name) = self.new_file(board, posted).await? else {
                     return Ok(None);
                 };
-                uploads.start(self.directory, name, std::mem::take(&mut buffer)).await?;
+                unless_stalled(
+                    self.directory,
+                    uploads.start(self.directory, name, std::mem::take(&mut buffer)),
+                )
+                .await?;
                 buffer_bytes = 0;
             }
             if is_complete {
@@ -83,7 +84,7 @@ impl<'a> Share<'a> {
             }
             feed.receive().await?;
         }
-        let changes = uploads.finish().await?;
+        let changes = unless_stalled(self.directory, uploads.finish()).await?;
         self.feed = Some(Feed { position: until, ..feed });
         Ok(Some(LogReport {
             round: Some(posted.round.clone()),
@@ -112,7 +113,7 @@ impl<'a> Share<'a> {
             return Ok(None);
         };
         let name = name::change_file(Ts(posted.round.segment_from_ts), &posted.round.segment_id, index);
-        if self.directory.exists(&name).await? {
+        if unless_stalled(self.directory, self.directory.exists(&name)).await? {
             return Err(Error::Exists {
                 location: self.directory.show(&name),
             });
