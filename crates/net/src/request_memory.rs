@@ -219,7 +219,7 @@ impl Reservation {
     async fn unless_stalled(&self, step: impl Future<Output = Result<(), Status>>) -> Result<(), Status> {
         let mut step = pin!(step);
         loop {
-            match tokio::time::timeout(self.pool.step_timeout, step.as_mut()).await {
+            match base::runtime::timeout(self.pool.step_timeout, step.as_mut()).await {
                 Ok(outcome) => return outcome,
                 Err(_) if self.pool.is_used_up() => {
                     return Err(Status::deadline_exceeded(format!(
