@@ -266,7 +266,11 @@ async fn hold_lease(group: &Group<'_>, route: &Route, origin: &Origin) -> Result
             if group.routes.last().is_some_and(|last| last.span == route.span) {
                 group.have_all_begun.set(true);
             }
-            let is_caught_up = stop.drain(route.from.pd(), Box::pin(session.run())).await?;
+            let is_caught_up = match stop.drain(route.from.pd(), Box::pin(session.run())).await {
+                // The helpers have stopped too. Taking their keys over would last longer than a stop may.
+                Err(Error::HelpersChanged) => false,
+                drained => drained?,
+            };
             Ok::<_, Error>((session.state.take(), is_caught_up))
         });
         job.await
@@ -296,7 +300,7 @@ impl Session<'_> {
     /// Returns once a request to stop is fulfilled. Every failure but [`Error::Cycle`] is retried.
     async fn run(&self) -> Result<()> {
         let is_transient = |error: &Error| {
-            if matches!(error, Error::Cycle) {
+            if matches!(error, Error::Cycle | Error::HelpersChanged) {
                 return false;
             }
             self.lease.set_retrying(Some(error.without_keys()));
@@ -309,7 +313,7 @@ impl Session<'_> {
     /// Copies the differences whenever the feed cannot continue.
     async fn follow(&self) -> Result<()> {
         while let Err(error) = self.attempt().await {
-            if matches!(error, Error::HelpersChanged) {
+            if matches!(error, Error::HelpersChanged) && !self.stop.is_requested() {
                 continue;
             }
             let reason = self.reason_to_copy(&error).await.ok_or(error)?;

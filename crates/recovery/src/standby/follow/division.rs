@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use base::{ClusterLevel, runtime};
+use base::{ClusterLevel, Timings, runtime};
 
 use super::Session;
 use super::board::Board;
@@ -13,7 +13,7 @@ use crate::transfer::cuts::Cuts;
 use crate::transfer::{Client, Error, Result};
 
 const PARTS_MAX: u64 = 32;
-/// One process is enough for this many regions of one kind of data, or about 50 GB. The model divides any two.
+/// One process is enough for this many regions of one kind of data, or about 50 GB. Tests divide any two.
 const REGIONS_PER_PART: u64 = 512;
 const PACE_INTERVAL: Duration = Duration::from_secs(300);
 /// A count lists all regions of the source, so the pause after it is this multiple of its duration, up to the following limit.
@@ -101,9 +101,8 @@ impl Session<'_> {
     async fn count_regions(&self, crew: &Crew) -> Result<()> {
         if self.connections.level().await? >= ClusterLevel::V0_6 {
             let cuts = Cuts::read(&self.route.from, &self.route.range).await?;
-            let parts = cuts
-                .regions()
-                .div_ceil(if runtime::is_simulated() { 1 } else { REGIONS_PER_PART });
+            let is_test = runtime::is_simulated() || self.connections.timings() == Timings::SHORT;
+            let parts = cuts.regions().div_ceil(if is_test { 1 } else { REGIONS_PER_PART });
             self.cuts.replace(Some(cuts));
             self.request_parts(crew, parts);
         }
@@ -126,7 +125,9 @@ impl Session<'_> {
     fn request_parts(&self, crew: &Crew, parts: u64) {
         let regions = self.cuts.borrow().as_ref().map_or(1, Cuts::regions);
         self.parts.set(self.parts.get().max(parts.min(regions).min(PARTS_MAX) as u32));
-        // Both kinds of data share the helpers.
-        crew.request(crew.requested().unwrap_or(0).max(self.parts.get() - 1));
+        // Both kinds of data share the helpers, so a small one must not dismiss those of the previous follower.
+        if self.parts.get() - 1 > crew.requested().unwrap_or(0) {
+            crew.request(self.parts.get() - 1);
+        }
     }
 }

@@ -13,8 +13,9 @@ use super::part::Part;
 use crate::Site;
 use crate::follower::Stop;
 use crate::lease::shorten;
-use crate::standby::{Route, Scope};
+use crate::standby::{Route, Scope, begun_jobs};
 use crate::transfer::origin::Origin;
+use crate::transfer::standby_job::latest_checkpoint;
 use crate::transfer::{Error, Notify, Result};
 
 /// Offers its help to the follower of a whole cluster, and follows the parts that it is given.
@@ -44,6 +45,10 @@ impl Helper<'_> {
 
     async fn serve(&self, route: &Route) -> Result<Infallible> {
         let (board, origin) = (Board(&route.to), Origin::new(&route.from, &route.range).await?);
+        // Failing before the first report spares the follower a division.
+        if let Some(state) = latest_checkpoint(&begun_jobs(&route.to.connections).await?.running, &route.span) {
+            check_source(route, state.source_cluster_id)?;
+        }
         let (idle, mut last_owner) = (RefCell::default(), 0);
         loop {
             let spec = tokio::select! {
@@ -51,10 +56,7 @@ impl Helper<'_> {
                 failed = self.keep_reporting(route, &idle) => return failed,
                 spec = self.next_part(board, last_owner) => spec?,
             };
-            let (found, expected) = (route.from.pd().cluster_id(), spec.source_cluster_id);
-            if found != expected {
-                return Err(Error::OtherSource { found, expected });
-            }
+            check_source(route, spec.source_cluster_id)?;
             last_owner = spec.fence_owner;
             let part = Part::new(route, &origin, spec, self.notify);
             tokio::select! {
@@ -97,6 +99,13 @@ impl Helper<'_> {
                 runtime::sleep(POLL_INTERVAL / 2).await;
             }
         }
+    }
+}
+
+fn check_source(route: &Route, expected: u64) -> Result<()> {
+    match route.from.pd().cluster_id() {
+        found if found == expected => Ok(()),
+        found => Err(Error::OtherSource { found, expected }),
     }
 }
 

@@ -4,8 +4,9 @@
 
 use std::cell::RefCell;
 use std::convert::Infallible;
+use std::time::Duration;
 
-use base::Ts;
+use base::{Span, Ts, runtime};
 use bytes::Bytes;
 use client::KeyRange;
 use proto::ferrite_backup::{StandbyPart, StandbyReport};
@@ -19,6 +20,9 @@ use crate::standby::uncopied::from_wire;
 use crate::standby::writes::Writes;
 use crate::transfer::origin::{Origin, Survey};
 use crate::transfer::{Notice, Notify, Result};
+
+/// A feed waits for unreachable stores without an error, but another process may be able to reach them.
+const FEED_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct Part<'a> {
     route: &'a Route,
@@ -72,7 +76,8 @@ impl<'a> Part<'a> {
                 .expect("the part owns the sender");
             let mut applied = applier.apply(goal).await?;
             while applied.position < goal {
-                applier.fill().await?;
+                let filled = runtime::timeout(FEED_TIMEOUT, applier.fill()).await;
+                filled.map_err(|_| backup::Error::FeedStalled(Span(FEED_TIMEOUT)))??;
                 applied = applier.apply(goal).await?;
             }
             reached = goal;

@@ -28,8 +28,9 @@ use crate::standby::uncopied::to_wire;
 use crate::transfer::{Error, Notice, Result};
 
 /// A backlog is applied in rounds of about this duration, because only a finished round is stored as progress.
-const ROUND: Duration = Duration::from_secs(10);
-const STEP_MS_MIN: u64 = 10_000;
+const ROUND: Duration = Duration::from_secs(60);
+/// More than an idle round ever takes. Otherwise the goals would never reach the present.
+const STEP_MS_MIN: u64 = 60_000;
 
 pub(super) struct Rounds<'a> {
     session: &'a Session<'a>,

@@ -112,6 +112,37 @@ async fn a_divided_log_loses_no_change_with_its_helper() {
     assert_eq!(clients.txn_pairs().await, expected);
 }
 
+#[tokio::test]
+#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
+async fn a_divided_standby_outlives_its_helper() {
+    let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
+    let (clients, from) = (Clients::of(&source).await, format!("--from {}", source.endpoints()[0]));
+    let config = format!("[[sources]]\nname = 'east'\npd-addr = {:?}", source.endpoints());
+    let start = |name| Agent::start(name, dir.0.path(), &target.endpoints(), &config).unwrap();
+    let write = async |value: &str| {
+        clients.commit(&[("a", Some(value)), ("z", Some(value))]).await;
+        clients.put_both("y", value).await;
+    };
+    ctl(&source, "region --txn --split-at m");
+    write("copied").await;
+    let first = start("first");
+    ctl(&target, "standby start east");
+    wait_for_text(&target, "get y", "copied");
+    let mut second = start("second");
+    wait_until("the division", async || first.log().matches("among 2").count() >= 2).await;
+
+    write("divided").await;
+    // Without --yes, this only waits for a recovery point after the writes.
+    must_fail(&target, &words(&format!("standby switch-over {from}")), 2, "pass --yes");
+    ctl(&target, &format!("standby compare {from}"));
+    second.process.kill();
+    write("last").await;
+    ctl(&target, &format!("standby switch-over {from} --yes"));
+    let promoted = Clients::of(&target).await;
+    assert_eq!(promoted.txn_pairs().await, clients.txn_pairs().await);
+    assert_eq!(promoted.raw_pairs().await, clients.raw_pairs().await);
+}
+
 #[test]
 fn nothing_is_pruned_while_a_kept_backup_is_damaged_or_belongs_to_another_cluster() {
     let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
