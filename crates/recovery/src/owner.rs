@@ -30,7 +30,7 @@ use backup::directory::Directory;
 use backup::error::Rival;
 use backup::ownership::{self, Branch, Ownership, Record, Term};
 use backup::{Error, Location, Result};
-use base::{ClusterLevel, runtime};
+use base::{ClusterLevel, Ts, runtime};
 use proto::ferrite_backup::{Mark, Marks};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -41,6 +41,8 @@ use crate::injected_bugs::{self, Bug};
 
 /// Each new record deletes this many old ones at most. They accumulate while the storage forbids deletes.
 const DISCARDS_MAX: usize = 4;
+/// A recovered PD member that is further behind the directory counts as an old copy.
+const RECOVERY_LAG_MS_MAX: u64 = 3600 * 1000;
 
 /// One writer's access to a directory, for one term.
 pub(crate) struct Owner<'a> {
@@ -199,9 +201,9 @@ impl<'a> Owner<'a> {
             if term == self.term && unknown(&self.marks.borrow()).is_none() {
                 continue;
             }
-            // A recovery of PD may lose marks. It is a break in history, after which a log copies its keys again.
-            if let Some(record) = unknown(&marks::of_claim(self.connections, term.claim).await?)
-                && (found.is_disputed() || record.mark.ts > marks::lost_until(self.connections).await?)
+            let known = marks::of_claim(self.connections, term.claim).await?;
+            if let Some(record) = unknown(&known)
+                && (found.is_disputed() || !may_be_lost(&record.mark, &known, marks::lost_until(self.connections).await?))
             {
                 return Ok(Some(record));
             }
@@ -219,4 +221,11 @@ impl<'a> Owner<'a> {
         let location = self.location.to_string();
         Error::NotOwner { location, rival }
     }
+}
+
+/// Returns true if the recovery of PD at `recovery_ts` explains why `known` lacks `mark`. Such a recovery is a break in history,
+/// after which a log copies its keys again. A PD that was rebuilt from the stores has no marks, but no schedules either.
+fn may_be_lost(mark: &Mark, known: &Marks, recovery_ts: u64) -> bool {
+    let lag_ms = Ts(mark.ts.saturating_sub(known.floor_ts)).physical_ms();
+    mark.ts <= recovery_ts && (known.floor_ts == 0 || lag_ms <= RECOVERY_LAG_MS_MAX)
 }

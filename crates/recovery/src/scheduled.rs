@@ -93,10 +93,15 @@ impl<'a> Archive<'a> {
     /// Deletes what only the times up to `horizon` need, which is at least `keep` ago. Returns the deleted backups.
     pub async fn prune(&self, horizon: WallTime, keep: Duration, report: Report<'_>) -> Result<Vec<Location>, ArchiveError> {
         let verify_kept = async |plan: &prune::Plan| {
+            let kept = plan.decisions.iter().filter(|decision| decision.verdict != Verdict::Delete);
+            let headers = kept.filter_map(|decision| decision.entry.restorable_header());
+            let (full, increments): (Vec<_>, Vec<_>) = headers.partition(|header| header.base.is_none());
+            // Everything will depend on one full backup, which may have been damaged since its verification.
+            let leaves_one_chain = full.len() == 1 && !increments.is_empty() && plan.deleted().next().is_some();
             for prune::Decision { entry, verdict, .. } in &plan.decisions {
                 if *verdict != Verdict::Delete
                     && entry.restorable_header().is_some()
-                    && !entry.is_verified().await?
+                    && (leaves_one_chain || !entry.is_verified().await?)
                     && let Some(defect) = self.stores.verify_backup(&entry.directory, report).await?
                 {
                     let (location, source) = (entry.location.to_string(), defect.into());

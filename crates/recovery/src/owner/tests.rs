@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use base::Ts;
 use client::Pd;
 use proto::etcdserverpb::PutRequest;
 use proto::etcdserverpb::request_op::Request as Op;
@@ -144,4 +143,23 @@ async fn a_moved_cluster_writes_only_after_a_confirmation() {
     assert!(!pair.ownership().await.is_disputed());
     marks::confirm_move(&pair.copy).await.unwrap();
     pair.write(&pair.copy).await.unwrap();
+}
+
+#[test]
+fn a_recovery_of_pd_does_not_excuse_an_old_copy() {
+    let at = |minutes: u64| Ts::compose(minutes * 60_000, 0).0;
+    let mark = Mark { ts: at(500), token: 1 };
+    for (floor, recovery, expected) in [
+        (499, 501, true),
+        (0, 501, true),
+        (100, 501, false),
+        (498, 499, false),
+        (0, 0, false),
+    ] {
+        let known = Marks {
+            floor_ts: at(floor),
+            marks: Vec::new(),
+        };
+        assert_eq!(may_be_lost(&mark, &known, at(recovery)), expected, "{floor} {recovery}");
+    }
 }
