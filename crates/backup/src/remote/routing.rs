@@ -47,43 +47,22 @@ impl Connections {
 
     /// Passes the regions that overlap `span` to `visit`, in key order.
     pub async fn scan_regions(&self, span: &Span, mut visit: impl FnMut(pdpb::Region) -> Result<()>) -> Result<()> {
-        let mut start = span.start.clone();
-        loop {
-            let scan = async || {
-                Ok(self
-                    .pd()
-                    .scan_regions(start.clone(), span.end.clone(), REGIONS_PER_PAGE)
-                    .await?)
-            };
-            let page = retry(scan).await?;
-            let last = page.get(REGIONS_PER_PAGE - 1).and_then(|found| found.region.as_ref());
-            let rest = last.and_then(|region| span::after(span, &region.end_key));
+        let mut remaining = Some(span.clone());
+        while let Some(span) = remaining {
+            let (page, rest) = self.scan_page(&span).await?;
             page.into_iter().try_for_each(&mut visit)?;
-            let Some(rest) = rest else { return Ok(()) };
-            start = rest.start;
+            remaining = rest;
         }
+        Ok(())
     }
 
     /// Cuts `spans` at the current region boundaries, so that the parts can run in parallel. Returns them in key order.
     pub async fn partition(&self, spans: &[Span]) -> Result<Vec<Span>> {
         // A new phase of a job must not use the routes from before the previous one.
         self.routes.forget();
-        let mut parts = Vec::new();
-        for span in spans {
-            let mut rest = span.clone();
-            let cut = |found: pdpb::Region| {
-                let start = found.region.unwrap_or_default().start_key;
-                if start > rest.start && span::is_before(&start, &rest.end) {
-                    parts.push(Span {
-                        end: start.clone(),
-                        ..rest.clone()
-                    });
-                    rest.start = start;
-                }
-                Ok(())
-            };
-            self.scan_regions(span, cut).await?;
-            parts.push(rest);
+        let (mut parts, mut remaining) = (Vec::new(), spans.to_vec());
+        while !remaining.is_empty() {
+            parts.extend(self.take_parts(&mut remaining).await?);
         }
         parts.sort_by(|a, b| a.start.cmp(&b.start));
         Ok(parts)
@@ -112,8 +91,52 @@ impl Connections {
         visit: impl AsyncFn(&Route) -> Result<()>,
     ) -> Result<()> {
         let step = async |route| visit(&route).await.map(|()| route.span.end);
-        let walks = stream::iter(self.partition(spans).await?).map(|part| self.walk(part, &step));
-        walks.buffer_unordered(concurrency).try_collect().await
+        self.routes.forget();
+        let mut remaining = spans.to_vec();
+        while !remaining.is_empty() {
+            let walks = stream::iter(self.take_parts(&mut remaining).await?).map(|part| self.walk(part, &step));
+            walks.buffer_unordered(concurrency).try_collect::<()>().await?;
+        }
+        Ok(())
+    }
+
+    /// Removes one page of regions from the start of each span. Returns those parts in key order.
+    async fn take_parts(&self, remaining: &mut Vec<Span>) -> Result<Vec<Span>> {
+        let mut parts = Vec::new();
+        for mut span in std::mem::take(remaining) {
+            let (page, rest) = self.scan_page(&span).await?;
+            if let Some(rest) = rest {
+                span.end.clone_from(&rest.start);
+                remaining.push(rest);
+            }
+            for found in page {
+                let start = found.region.unwrap_or_default().start_key;
+                if start > span.start && span::is_before(&start, &span.end) {
+                    parts.push(Span {
+                        end: start.clone(),
+                        ..span.clone()
+                    });
+                    span.start = start;
+                }
+            }
+            parts.push(span);
+        }
+        parts.sort_by(|a, b| a.start.cmp(&b.start));
+        Ok(parts)
+    }
+
+    /// Returns the first regions of `span`, and what they leave of it.
+    async fn scan_page(&self, span: &Span) -> Result<(Vec<pdpb::Region>, Option<Span>)> {
+        let scan = async || {
+            Ok(self
+                .pd()
+                .scan_regions(span.start.clone(), span.end.clone(), REGIONS_PER_PAGE)
+                .await?)
+        };
+        let page = retry(scan).await?;
+        let last = page.get(REGIONS_PER_PAGE - 1).and_then(|found| found.region.as_ref());
+        let rest = last.and_then(|region| span::after(span, &region.end_key));
+        Ok((page, rest))
     }
 
     async fn route(&self, span: &Span, is_retry: bool) -> Result<Route> {
