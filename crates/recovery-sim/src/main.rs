@@ -34,10 +34,21 @@ struct Args {
     /// Print what happens in every sequence
     #[arg(long)]
     verbose: bool,
+    /// Log to standard error; `recovery_sim=debug` shows every message
+    #[arg(long, value_name = "FILTER")]
+    log: Option<String>,
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let Some(Err(error)) = args
+        .log
+        .as_ref()
+        .map(|filter| base::log::init(filter, base::log::LogFormat::Text))
+    {
+        println!("invalid --log: {error}");
+        return ExitCode::from(2);
+    }
     base::injected_bugs::inject(args.inject);
     let (mut counts, mut runs, mut failures) = (Counts::default(), 0, 0);
     for run in (args.seed..).take(args.sequences as usize).flat_map(|seed| args.runs(seed)) {

@@ -196,7 +196,14 @@ impl Process {
     }
 
     /// Carries a request of this process, or a response to it. Returns false if the message is lost.
-    pub async fn transmit(self, describe: impl FnOnce() -> String) -> bool {
+    pub async fn transmit(self, describe: impl Fn() -> String) -> bool {
+        tracing::debug!(
+            ms = runtime::now().0 / 1_000_000,
+            cluster = self.cluster(),
+            process = self.0,
+            "{}",
+            describe()
+        );
         let is_delivered = match self.maybe_trap(describe) {
             Some(loss) => loss.await.is_err(),
             None => true,
