@@ -297,7 +297,12 @@ impl Track {
     /// The files that hold only changes up to `ts`: first the segments, oldest first, and then their data. The last segment is
     /// never among them.
     pub fn files_up_to(&self, ts: Ts) -> [Vec<String>; 2] {
-        let needed = self.segments.iter().filter(|name| name.to > ts).chain(self.last());
+        // A backup finds the start of its replay in the segment that has confirmed `ts`, and that one may end there.
+        let needed = self
+            .segments
+            .iter()
+            .filter(|name| name.to > ts || name.confirmed == ts)
+            .chain(self.last());
         let Some(floor) = needed.map(|name| name.from).min() else {
             return Default::default();
         };

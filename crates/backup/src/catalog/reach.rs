@@ -71,9 +71,11 @@ fn reach(segments: &[SegmentName], snapshot_ts: Ts) -> Option<Reach> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Location;
+    use crate::directory::Directory;
 
     /// Each segment is its start, its end and its confirmed timestamp.
-    fn reach_of(segments: &[[u64; 3]], snapshot_ts: u64) -> Option<(u64, u64)> {
+    fn names(segments: &[[u64; 3]]) -> Vec<SegmentName> {
         let names = segments.iter().map(|&[from, to, confirmed]| SegmentName {
             from: Ts(from),
             to: Ts(to),
@@ -82,7 +84,11 @@ mod tests {
             files: 0,
             kind: SegmentKind::Plain,
         });
-        reach(&Vec::from_iter(names), Ts(snapshot_ts)).map(|reach| (reach.start.0, reach.end.0))
+        names.collect()
+    }
+
+    fn reach_of(segments: &[[u64; 3]], snapshot_ts: u64) -> Option<(u64, u64)> {
+        reach(&names(segments), Ts(snapshot_ts)).map(|reach| (reach.start.0, reach.end.0))
     }
 
     #[test]
@@ -91,6 +97,22 @@ mod tests {
         assert_eq!(reach_of(&log, 15), None);
         assert_eq!(reach_of(&log, 29), Some((18, 38)));
         assert_eq!(reach_of(&log, 30), Some((28, 38)));
+    }
+
+    #[test]
+    fn pruning_keeps_the_segment_that_has_confirmed_the_start() {
+        let segments = names(&[[10, 20, 18], [20, 30, 30], [30, 50, 48]]);
+        let before = reach(&segments, Ts(40)).unwrap();
+        let mut track = Track {
+            span: Default::default(),
+            directory: Directory::open(Location::parse("/unused").unwrap()).unwrap(),
+            files: segments.iter().map(SegmentName::to_string).collect(),
+            segments,
+            is_end_known: true,
+        };
+        let [pruned, _] = track.files_up_to(before.start);
+        track.segments.retain(|name| !pruned.contains(&name.to_string()));
+        assert_eq!((pruned.len(), reach(&track.segments, Ts(40))), (1, Some(before)));
     }
 
     #[test]
