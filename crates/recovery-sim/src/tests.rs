@@ -34,7 +34,11 @@ const BUGS: &[(&str, &str, &str)] = &[
 ];
 
 /// The sequences with which the model has found a bug, and their seeds.
-const FINDS: &[(u64, &str)] = &[(0, "follow,stray,kill-follower,follow")];
+const FINDS: &[(u64, &str)] = &[
+    (0, "follow,stray,kill-follower,follow"),
+    (0, "switch-over:abandon@175,give-up"),
+    (1, "switch-over:abandon@440,fail-over"),
+];
 
 fn must_pass(run: &Run) {
     assert!(run.failure.is_none(), "{run}");
@@ -80,4 +84,19 @@ fn every_injected_bug_is_found() {
             "{bug}: {broken}"
         );
     }
+}
+
+/// The seeds have several agents, and decide which of their processes is frozen.
+#[test]
+fn a_divided_standby_that_ignores_its_slowest_part_is_found() {
+    let run = |seed| Run::replay(seed, "fail-over:pick=3".parse().unwrap());
+    base::injected_bugs::inject(Some("standby-ignores-slow-part"));
+    let is_found = |seed: &u64| {
+        run(*seed)
+            .failure
+            .is_some_and(|text| text.contains("promoted with wrong data"))
+    };
+    let seed = (3..60).step_by(5).find(is_found).expect("a seed freezes a helper");
+    base::injected_bugs::inject(None);
+    must_pass(&run(seed));
 }

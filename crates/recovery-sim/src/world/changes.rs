@@ -216,7 +216,7 @@ impl World {
                 .await?;
         }
         if let Goal::Restore(restore) = &change.goal {
-            self.check_restored_settings(on, restore.dir, &origins).await?;
+            self.check_restored_settings(on, restore.dir, keys, &origins).await?;
         }
         Ok(())
     }

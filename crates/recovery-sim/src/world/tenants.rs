@@ -58,7 +58,9 @@ impl World {
 
         let change = change_of(self.shape.api, setting, is_on);
         let exit = self.execute(on, async move |site| send_as_admin(&site, change).await).await?;
-        let is_done = self.judge(exit, must_succeed)?.is_some();
+        // PD rejects the revocation of a grant that is already gone.
+        let is_moot = self.turn.is_interrupted && !is_on && !is_set(&self.tenants(on).await?, setting);
+        let is_done = self.judge(exit, must_succeed && !is_moot)?.is_some();
         let now = self.clusters[on].now().await?;
         let settings = &mut self.clusters[on].past.settings;
         // If another change has interrupted this one, either may have been the last.
@@ -102,15 +104,15 @@ impl World {
         Ok(())
     }
 
-    /// Every restore brings the revocations along. One into a new cluster, after the loss of all others, brings all settings.
-    pub(super) async fn check_restored_settings(&self, on: usize, dir: usize, origins: &[Origin]) -> Result<()> {
+    /// Every restore brings the revocations along. One of all keys into a new cluster brings all settings.
+    pub(super) async fn check_restored_settings(&self, on: usize, dir: usize, keys: &str, origins: &[Origin]) -> Result<()> {
         let ([origin], directory) = (origins, &self.directories[dir]) else {
             return Ok(());
         };
         if directory.is_damaged {
             return Ok(());
         }
-        let is_new = !self.clusters[0].servers.is_running() && dir == 0 && directory.users.len() == 1;
+        let is_new = keys.is_empty() && !self.clusters[0].servers.is_running() && dir == 0 && directory.users.len() == 1;
         let mut due = self.clusters[origin.cluster].past.settings.clone();
         due.retain(|setting, (_, ts)| *ts <= origin.txn.from && (is_new || setting.is_permanent()));
         self.check_has(on, &due)
