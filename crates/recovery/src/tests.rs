@@ -1,7 +1,7 @@
 //! Enforces the order of the modules.
 
 /// A top-level module may use itself and the layers before its own.
-const LAYERS: [&[&str]; 7] = [
+const LAYERS: [&[&str]; 9] = [
     &[
         "cluster",
         "crew",
@@ -16,8 +16,10 @@ const LAYERS: [&[&str]; 7] = [
     ],
     &["access", "export", "kind", "layout", "lease", "metadata", "pools", "site"],
     &["failures", "forget", "owner", "rules"],
-    &["create", "flashback", "restore", "schedules"],
-    &["follow", "scheduled", "transfer"],
+    &["create", "flashback", "restore"],
+    &["follow", "scheduled"],
+    &["schedules"],
+    &["transfer"],
     &["standby"],
     &["agent"],
 ];

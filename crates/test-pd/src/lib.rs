@@ -44,6 +44,7 @@ impl TestPd {
         let address = listener.local_addr().expect("the test PD works");
         let pd = open_alone(&dir.path().join("pd"), format!("http://{address}"));
         let routes = tonic::service::Routes::from(routes(pd.handle().clone()));
+        let routes = ::pd_server::etcd::add(routes, pd.handle().clone());
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         let serve = tonic::transport::Server::builder()
             .add_routes(routes)
