@@ -24,6 +24,8 @@ const REGION_BYTES: u64 = 96 << 20;
 const ISOLATED_BYTES_MIN: u64 = 8 << 20;
 /// The regions of a group are split by one store, and scattered together.
 const GROUP_REGIONS: usize = 32;
+/// One group keeps this many stores busy. More groups at once would only delay the first one, and with it the data.
+const STORES_PER_GROUP: usize = 4;
 /// With no more stores, each usually has a replica of every region.
 const REPLICAS: usize = 3;
 const SCATTER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,7 +85,7 @@ impl Layout {
             }
             Ok(group.end)
         });
-        let mut built = Box::pin(built.try_buffered(cluster.stores.len()));
+        let mut built = Box::pin(built.try_buffered(cluster.stores.len().div_ceil(STORES_PER_GROUP)));
         while let Some(end) = built.try_next().await? {
             cluster.routes.forget();
             self.ready.send_replace(end);
