@@ -17,16 +17,19 @@ use proto::ferrite_backup::{LogSegment, Manifest, Replacement, Span};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::sort::Changes;
+use super::sort::{Changes, FileList};
 use super::source::{Part, Source};
 use crate::Cluster;
+
+/// The change files of this many segments are in memory in decoded form.
+const SEGMENTS_AT_ONCE: usize = 64;
 
 pub struct Replay {
     log: Log,
     ts: Ts,
     windows: Vec<Interval>,
-    /// For each track, the timestamp after which its changes apply, and the segments that have them.
-    segments: Vec<(Ts, Vec<LogSegment>)>,
+    /// For each track, the timestamp after which its changes apply, its segments without their files, and those files.
+    segments: Vec<(Ts, Vec<LogSegment>, FileList)>,
     base_files: u64,
 }
 
@@ -62,9 +65,16 @@ pub async fn extend(
     let mut segments = Vec::new();
     for (track, reach) in log.tracks.iter().zip(reaches) {
         let names = track.segments.iter().filter(|name| name.to > reach.start && name.from < ts);
-        segments.push((reach.start, track.read_all(names).await?));
+        let (mut read, mut files) = (Vec::new(), FileList::default());
+        for names in Vec::from_iter(names).chunks(SEGMENTS_AT_ONCE) {
+            for mut segment in track.read_all(names.iter().copied()).await? {
+                files.append(&std::mem::take(&mut segment.changes));
+                read.push(segment);
+            }
+        }
+        segments.push((reach.start, read, files));
     }
-    let read = Vec::from_iter(segments.iter().flat_map(|(_, read)| read));
+    let read = Vec::from_iter(segments.iter().flat_map(|(_, read, _)| read));
     source.metadata.keyspaces = restored_keyspaces(&log, ts, &manifest.keyspaces, &read, &keyspaces);
     // The log has a gap for as long as they are incomplete.
     source.incomplete.clear();
@@ -167,7 +177,7 @@ impl Replay {
         let (_, header) = self.log.directory.read(log::HEADER).await?;
         cluster.check_access(&self.log.directory.location, &header).await?;
         let mut layers = Layers::default();
-        for (track, (start, segments)) in self.log.tracks.iter().zip(&self.segments) {
+        for (track, (start, segments, files)) in self.log.tracks.iter().zip(&self.segments) {
             let Some(span) = span::select(&track.span, selected) else {
                 continue;
             };
@@ -180,7 +190,7 @@ impl Replay {
             }
             let changes = Changes {
                 directory: &track.directory,
-                files: segments.iter().flat_map(|segment| &segment.changes).cloned().collect(),
+                files,
                 filter: Filter {
                     span,
                     after_ts: start.0,

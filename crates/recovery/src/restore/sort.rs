@@ -8,6 +8,7 @@
 //!
 //! Below cluster level 6, the command sorts all files into one run, and sends the pieces within its requests.
 
+mod files;
 mod holders;
 mod tasks;
 
@@ -25,6 +26,7 @@ use prost::Message;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{DataFile, Family, Piece, Rewrite, RunSlice, SortRequest, SortResponse, Span};
 
+pub use self::files::FileList;
 use self::holders::{Holder, Holders};
 use self::tasks::Sizes;
 use crate::Cluster;
@@ -38,7 +40,7 @@ const REPLACED_BYTES_MAX: usize = 32 << 20;
 pub struct Changes<'a> {
     pub directory: &'a Directory,
     /// Of two changes with the same key and timestamp, that of the later file wins.
-    pub files: Vec<DataFile>,
+    pub files: &'a FileList,
     pub filter: Filter,
     /// The number of files of the base, which estimates the target's regions.
     pub base_files: u64,
@@ -59,8 +61,9 @@ enum Place {
 }
 
 struct Task {
-    /// It lacks the slices, whose holders can change.
+    /// It lacks the files, and the slices, whose holders can change.
     request: SortRequest,
+    files: FileList,
     /// The tasks of the first step that have keys in its span.
     inputs: Vec<Arc<Task>>,
     /// Selects the first store to try.
@@ -73,7 +76,7 @@ struct Task {
 impl Changes<'_> {
     /// Returns ascending pieces.
     pub async fn sort(self, cluster: &Cluster, report: Report<'_>) -> Result<Vec<(Piece, Chunk)>> {
-        let sizes = Sizes::new(self.files.iter().map(sort::weight).sum(), self.base_files);
+        let sizes = Sizes::new(self.files.weight, self.base_files);
         let fits = self.filter.replaced.iter().map(Message::encoded_len).sum::<usize>() <= REPLACED_BYTES_MAX;
         let phase = if self.filter.span.family() == Family::Txn {
             "sort"
@@ -97,10 +100,16 @@ impl Changes<'_> {
 
     async fn sort_here(self, sizes: Sizes, phase: &'static str, report: Report<'_>) -> Result<(Place, Vec<Piece>)> {
         let mut sorter = Sorter::new(self.filter, LOCAL_MEMORY_BYTES, std::env::temp_dir())?;
-        let mut progress = Progress::start(phase, self.files.len() as u64, report);
-        for files in self.files.chunks(FILES_PER_REPORT) {
-            sorter = sorter.add_files(self.directory, files).await?;
-            progress.advance(files.len() as u64, files.iter().map(|file| file.bytes).sum(), report);
+        let mut progress = Progress::start(phase, self.files.weight, report);
+        let mut rest = self.files.decode().peekable();
+        while rest.peek().is_some() {
+            let files = Vec::from_iter(rest.by_ref().take(FILES_PER_REPORT));
+            sorter = sorter.add_files(self.directory, &files).await?;
+            progress.advance(
+                files.iter().map(sort::weight).sum(),
+                files.iter().map(|file| file.bytes).sum(),
+                report,
+            );
         }
         let sorted = unblock(move || sorter.finish(sizes.piece_bytes)).await?;
         Ok((Place::Command(Arc::new(sorted.run)), sorted.pieces))
@@ -114,9 +123,12 @@ impl Changes<'_> {
         report: Report<'_>,
     ) -> Result<Vec<(Place, Vec<Piece>)>> {
         let holders = Arc::new(Holders::start(cluster));
-        let task = |turn, request, inputs| {
+        let task = |turn, mut request: SortRequest, inputs| {
+            let mut files = FileList::default();
+            files.append(&std::mem::take(&mut request.files));
             let (holders, result) = (holders.clone(), futures::lock::Mutex::default());
             Arc::new(Task {
+                files,
                 request,
                 inputs,
                 turn,
@@ -124,13 +136,8 @@ impl Changes<'_> {
                 result,
             })
         };
-        let requests = tasks::by_files(&self.directory.location, self.files, &self.filter, sizes);
-        let sorts = Vec::from_iter(
-            requests
-                .into_iter()
-                .enumerate()
-                .map(|(turn, request)| task(turn, request, Vec::new())),
-        );
+        let requests = tasks::by_files(&self.directory.location, self.files.decode(), &self.filter, sizes);
+        let sorts = Vec::from_iter(requests.enumerate().map(|(turn, request)| task(turn, request, Vec::new())));
         let sorted = run_all(cluster, &sorts, phase, report).await?;
 
         let requests = tasks::by_keys(&sorted, &self.filter, sizes).into_iter().enumerate();
@@ -218,6 +225,7 @@ impl Task {
             let slices = stream::iter(&self.inputs).map(|input| input.slice(cluster, span.clone()));
             let request = SortRequest {
                 slices: slices.buffered(cluster.concurrency()).try_collect().await?,
+                files: self.files.decode().collect(),
                 ..self.request.clone()
             };
             let call = async |channel| {

@@ -15,6 +15,8 @@ use crate::Connections;
 /// The sum of both is well below the minute for which a store keeps a run.
 const INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// A store that fails for this long has lost its runs. Sorting again takes longer than a short outage.
+const OUTAGE_MAX: Duration = Duration::from_secs(20);
 
 /// The runs of each store.
 type Held = Mutex<BTreeMap<u64, BTreeSet<u64>>>;
@@ -53,26 +55,37 @@ impl Holders {
 }
 
 async fn keep_renewing(cluster: Connections, held: Arc<Held>) {
+    let mut failing_since = BTreeMap::new();
     loop {
         runtime::sleep(INTERVAL).await;
         let (stores, mut renewals) = (held.lock().clone(), Vec::new());
         for (store, runs) in stores.into_iter().filter(|(_, runs)| !runs.is_empty()) {
             renewals.push(renew(&cluster, &held, store, runs));
         }
-        join_all(renewals).await;
+        let started = runtime::now();
+        for (store, has_responded) in join_all(renewals).await {
+            if has_responded {
+                failing_since.remove(&store);
+            } else if runtime::now().since(*failing_since.entry(store).or_insert(started)) >= OUTAGE_MAX {
+                failing_since.remove(&store);
+                held.lock().remove(&store);
+            }
+        }
     }
 }
 
-/// A store that does not respond has lost all its runs.
-async fn renew(cluster: &Connections, held: &Held, store: u64, runs: BTreeSet<u64>) {
+/// Forgets the runs that the store no longer has. Returns the store, and whether it has responded.
+async fn renew(cluster: &Connections, held: &Held, store: u64, runs: BTreeSet<u64>) -> (u64, bool) {
     let request = RunIds {
         runs: runs.iter().copied().collect(),
     };
     let call = move |channel: tls::Channel| async move { BackupStoreClient::new(channel).keep_runs(request).await };
     let kept = runtime::timeout(TIMEOUT, cluster.call_store(store, call)).await;
-    let kept = BTreeSet::from_iter(kept.ok().and_then(Result::ok).unwrap_or_default().runs);
+    let Ok(Ok(kept)) = kept else { return (store, false) };
+    let kept = BTreeSet::from_iter(kept.runs);
     held.lock()
         .entry(store)
         .or_default()
         .retain(|run| kept.contains(run) || !runs.contains(run));
+    (store, true)
 }

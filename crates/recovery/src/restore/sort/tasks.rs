@@ -40,9 +40,15 @@ impl Sizes {
 }
 
 /// Returns the tasks of the first step. They keep the order of the files.
-pub fn by_files(location: &Location, files: Vec<DataFile>, filter: &Filter, sizes: Sizes) -> Vec<SortRequest> {
-    let (mut tasks, mut files) = (Vec::new(), files.into_iter().peekable());
-    while files.peek().is_some() {
+pub fn by_files(
+    location: &Location,
+    files: impl Iterator<Item = DataFile>,
+    filter: &Filter,
+    sizes: Sizes,
+) -> impl Iterator<Item = SortRequest> {
+    let mut files = files.peekable();
+    std::iter::from_fn(move || {
+        files.peek()?;
         let (mut task, mut bytes) = (request(filter, filter.span.clone(), sizes.sample_bytes), 0);
         task.storage = location.to_wire();
         while let Some(file) = files.next_if(|_| bytes < sizes.task_bytes && task.files.len() < FILES_PER_TASK_MAX) {
@@ -50,9 +56,8 @@ pub fn by_files(location: &Location, files: Vec<DataFile>, filter: &Filter, size
             task.stored_bytes += file.size;
             task.files.push(file);
         }
-        tasks.push(task);
-    }
-    tasks
+        Some(task)
+    })
 }
 
 /// Returns the tasks of the second step in key order, each with the ascending indexes of the `runs` that it must read.
@@ -138,12 +143,9 @@ mod tests {
             (32_768, 32 << 20, 512),
             (20_000, 1, 5),
         ] {
-            let tasks = by_files(
-                &location,
-                vec![file(bytes); count],
-                &Filter::default(),
-                Sizes::new(count as u64 * bytes, 1),
-            );
+            let (mut files, filter) = (super::super::FileList::default(), Filter::default());
+            vec![file(bytes); count].chunks(7).for_each(|some| files.append(some));
+            let tasks = Vec::from_iter(by_files(&location, files.decode(), &filter, Sizes::new(files.weight, 1)));
             assert_eq!(
                 (tasks.len(), tasks.iter().map(|task| task.files.len()).sum::<usize>()),
                 (expected, count)
