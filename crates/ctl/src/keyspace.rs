@@ -62,8 +62,8 @@ enum Action {
         #[arg(long, value_name = "N", group = "quota")]
         rate: Option<u64>,
         /// How long old versions stay readable, such as 10m or 7d, instead of pd.gc-life-time. GC removes older ones for good.
-        #[arg(long, value_name = "SPAN", value_parser = parse_life_time, group = "quota")]
-        gc_life_time: Option<Span>,
+        #[arg(long = "gc-life-time", value_name = "SPAN", value_parser = parse_life_time, group = "quota")]
+        gc_life: Option<Span>,
         /// Its share of a busy store: low, medium or high. Its requests cannot ask for more.
         #[arg(long, value_parser = parse_priority, group = "quota")]
         priority: Option<Priority>,
@@ -93,10 +93,10 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, keyspace: &KeyspaceA
             name,
             space,
             rate,
-            gc_life_time,
+            gc_life,
             priority,
         } => {
-            if gc_life_time.is_some() || priority.is_some() {
+            if gc_life.is_some() || priority.is_some() {
                 // A PD leader of release 0.5.0 would ignore both, and report success.
                 let level = connect(args).await?.pd().cluster_level().await?;
                 level.require(ClusterLevel::V0_6, "a keyspace's GC life time or priority")?;
@@ -106,7 +106,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, keyspace: &KeyspaceA
                 keyspace: link.keyspace(name).await?.id,
                 space_bytes: space.map(|space| space.0),
                 requests_per_second: *rate,
-                gc_life_time_ms: gc_life_time.map(|life| life.0.as_millis().try_into().unwrap_or(u64::MAX)),
+                gc_life_time_ms: gc_life.map(|life| life.0.as_millis().try_into().unwrap_or(u64::MAX)),
                 priority: priority.map(i32::from),
             };
             link.change(Kind::SetQuota(quota)).await?;

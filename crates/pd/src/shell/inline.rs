@@ -24,6 +24,7 @@ pub struct InlinePd {
 impl InlinePd {
     pub fn start(options: Options, state: record::State) -> InlinePd {
         let (handle, index) = (Handle::not_started(options.member), FOUNDING.index);
+        // Bounded by `IN_FLIGHT_MAX`.
         let (sender, tasks) = mpsc::channel();
         let machine = Machine::new(options, State::from_record(state), index);
         handle.inbox.start(machine, sender);
