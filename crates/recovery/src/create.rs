@@ -122,6 +122,7 @@ async fn run_until_readable(job: &mut Job<'_>, lease: &Lease<'_>, mut is_resumed
             survey.isolate_keyspaces(&mut job.header.incomplete_keyspaces, !job.options.is_log_base);
         }
         survey.check_restores()?;
+        survey.check_flashbacks()?;
         if !is_resumed {
             survey.choose(&mut job.header, !job.options.is_log_base).await?;
             if let Some(base) = &job.base {

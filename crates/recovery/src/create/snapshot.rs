@@ -14,7 +14,7 @@ use pd::role::Role;
 use prost::Message;
 use proto::ferrite_backup::{Family, Job, Manifest, Span, StandbyCheckpoint, StandbyPoint};
 use proto::ferrite_raft::RangeEvent;
-use proto::jobs::{Jobs, RESTORE};
+use proto::jobs::{FLASHBACK, Jobs, RESTORE};
 
 use super::bad_base;
 use crate::breaks::{self, Break, Cause, History};
@@ -94,6 +94,16 @@ impl<'a> Survey<'a> {
         match self.history.open_restore() {
             Some(open) => Err(Error::Unfinished(history::unfinished_restore(self.cluster.api, open))),
             None => Ok(()),
+        }
+    }
+
+    /// Fails if an interrupted flashback has left keys closed. Waiting for them would keep the lease from its repetition.
+    pub fn check_flashbacks(&self) -> Result<()> {
+        match self.jobs.unfinished.iter().find(|job| job.kind == FLASHBACK) {
+            Some(Job { id, .. }) if !self.history.closed.is_empty() => Err(Error::Unfinished(format!(
+                "flashback job {id} on these keys is unfinished, and they cannot be read; repeat its command"
+            ))),
+            _ => Ok(()),
         }
     }
 
