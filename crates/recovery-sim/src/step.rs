@@ -146,6 +146,10 @@ pub struct Step {
 pub struct Sequence(pub Vec<Step>);
 
 impl Action {
+    fn is_of_standby(self) -> bool {
+        (Action::Standby as usize..=Action::Advice as usize).contains(&(self as usize))
+    }
+
     pub fn needs_newest_level(self) -> bool {
         matches!(self, Action::Claim | Action::RevokeCertificate)
     }
@@ -190,16 +194,16 @@ impl Sequence {
     pub fn draw(seed: u64) -> Sequence {
         let random = &mut SmallRng::seed_from_u64(seed);
         let opening = Step::draw(one_of(OPENINGS, random), random);
-        let rows = Vec::from_iter(
-            ROWS.iter()
-                .filter(|row| row.action == opening.action || random.random_ratio(1, 2)),
-        );
+        // A standby doubles the cost of a sequence.
+        let may_have_standby = opening.action == Action::Standby || random.random_ratio(1, 5);
+        let allowed = ROWS.iter().filter(|row| may_have_standby || !row.action.is_of_standby());
+        let rows = Vec::from_iter(allowed.filter(|row| row.action == opening.action || random.random_ratio(1, 2)));
         let mut steps = vec![Step {
             on: 0,
             dir: 0,
             ..opening
         }];
-        for _ in 0..random.random_range(3..8) {
+        for _ in 0..random.random_range(2..7) {
             let row = rows
                 .choose_weighted(random, |row| row.weight)
                 .expect("the opening has a weight");

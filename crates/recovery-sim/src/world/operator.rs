@@ -19,7 +19,7 @@ use crate::step::{Fault, Step};
 /// The limit for anything that must end. It outlasts the retries of a job and the backoff of a schedule.
 pub const TIMEOUT: Duration = Duration::from_secs(150);
 /// How long the model waits for something that need not happen.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PATIENCE: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The pause between two writes grows from the first to the second, because most commands are short.
 const WRITE_PAUSES: [Duration; 2] = [Duration::from_millis(30), Duration::from_secs(2)];
