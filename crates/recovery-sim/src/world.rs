@@ -138,7 +138,7 @@ impl World {
             Action::Standby => self.run_standby(step).await,
             Action::StopStandby => self.stop_standby(step).await,
             Action::SwitchOver => self.switch_over(step).await,
-            Action::GiveUp => self.give_up_switchover().await,
+            Action::GiveUp => self.give_up_switchover(step).await,
             Action::FailOver => self.fail_over(step).await,
             Action::Advice => self.follow_advice(step).await,
             Action::Tenant | Action::RevokeCertificate => self.change_setting(step).await,

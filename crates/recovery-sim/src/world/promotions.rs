@@ -16,12 +16,14 @@ use super::cluster::{replacement, site};
 use super::standbys::{Pair, Phase};
 use crate::process::{Trapped, below};
 use crate::servers::{Servers, TIMINGS};
-use crate::step::{Action, Step};
+use crate::step::{Action, Fault, Interruption, Step};
 
 /// The default of `--wait`.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A follower is frozen at one of its next messages, which it sends within this time.
 const FREEZE_WITHIN: (usize, Duration) = (40, Duration::from_secs(3));
+/// A switchover changes the clusters with about these of its messages.
+const SWITCHING_MESSAGES: std::ops::Range<usize> = 100..450;
 
 impl World {
     /// Starts a standby if there is none. After a promotion, it either repeats the command or switches back.
@@ -67,7 +69,8 @@ impl World {
     }
 
     /// Gives up an interrupted switchover as the manual says: removes its jobs, unless the target shows a promotion.
-    pub(super) async fn give_up_switchover(&mut self) -> Result<()> {
+    pub(super) async fn give_up_switchover(&mut self, step: Step) -> Result<()> {
+        self.maybe_abandon_switchover(step).await?;
         let Some(pair) = self.pair.filter(|pair| pair.phase == Phase::Switching) else {
             return Ok(());
         };
@@ -90,6 +93,9 @@ impl World {
 
     /// Promotes the standby, by force or while its source is down. The source returns afterwards, and so may a frozen follower.
     pub(super) async fn fail_over(&mut self, step: Step) -> Result<()> {
+        if matches!(step.pick, 4 | 5) {
+            self.maybe_abandon_switchover(step).await?;
+        }
         if self
             .pair
             .is_none_or(|pair| matches!(pair.phase, Phase::Switched | Phase::Promoted))
@@ -159,7 +165,28 @@ impl World {
         }
     }
 
-    async fn prepare_standby(&mut self, step: Step) -> Result<()> {
+    /// Kills a switchover halfway, unless one has begun. Random steps alone rarely meet that state.
+    pub(super) async fn maybe_abandon_switchover(&mut self, step: Step) -> Result<()> {
+        if self.pair.is_some_and(|pair| !pair.is_following()) {
+            return Ok(());
+        }
+        let at = (SWITCHING_MESSAGES.start + below(SWITCHING_MESSAGES.len())) as u32;
+        let (action, interruption) = (
+            Action::SwitchOver,
+            Some(Interruption {
+                fault: Fault::Abandon,
+                at,
+            }),
+        );
+        self.perform(Step {
+            action,
+            interruption,
+            ..step
+        })
+        .await
+    }
+
+    pub(super) async fn prepare_standby(&mut self, step: Step) -> Result<()> {
         self.perform(Step {
             action: Action::Standby,
             interruption: None,

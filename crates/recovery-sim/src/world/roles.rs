@@ -74,6 +74,9 @@ impl World {
 
     /// Runs the first command that the status of either cluster names, as an operator who knows nothing else.
     pub(super) async fn follow_advice(&mut self, step: Step) -> Result<()> {
+        if step.pick >= 4 {
+            self.maybe_abandon_switchover(step).await?;
+        }
         let Some(pair) = self.pair.filter(|pair| pair.phase != Phase::Starting) else {
             return Ok(());
         };

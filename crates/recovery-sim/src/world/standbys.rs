@@ -114,6 +114,9 @@ impl World {
 
     /// Kills the follower, or lets it catch up and exit.
     pub(super) async fn stop_standby(&mut self, step: Step) -> Result<()> {
+        if self.pair.is_none() {
+            self.prepare_standby(Step { pick: 0, ..step }).await?;
+        }
         let Some((pair, mut replication)) = self.pair.zip(self.replication.take()) else {
             return Ok(());
         };
