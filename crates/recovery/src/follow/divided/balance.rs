@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use proto::ferrite_backup::LogLoad;
 
-const SAMPLES_MAX: usize = 256;
+/// One sample must be enough to cut 64 ranges. It has at least half this many keys.
+const SAMPLES_MAX: usize = 2048;
 /// Longer keys are truncated, which keeps a round small.
 const KEY_BYTES_MAX: usize = 512;
 /// This many bytes count as much as one more change.
