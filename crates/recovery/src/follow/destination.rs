@@ -68,7 +68,7 @@ impl<'a> Destination<'a> {
                 {
                     return Err(self.unusable("it is a backup or a log; pass the directory that contains it".into()));
                 }
-                Ok(None)
+                self.check_no_later_backup().await.map(|()| None)
             }
             Err(error) => Err(error),
         }
@@ -101,6 +101,7 @@ impl<'a> Destination<'a> {
         }
         self.store_clock(&self.cluster.pd().clock_map().await?).await?;
         if !has_identity {
+            self.check_no_later_backup().await?;
             match directory
                 .create_message(log::IDENTITY, &LogIdentity { id: random_id() })
                 .await
@@ -207,6 +208,26 @@ impl<'a> Destination<'a> {
             return Err(self.unusable(format!(
                 "its log follows the {data} data of {keys}; select the same, or choose a new location"
             )));
+        }
+        Ok(())
+    }
+
+    /// A copy of the cluster may take backups here until the directory has an owner. If its timestamps are ahead, a new log would
+    /// pass such a snapshot and use it as a base. Once there is an owner, every backup of a copy that can still finish is listed.
+    async fn check_no_later_backup(&self) -> Result<()> {
+        let backups = self.backups.list(&self.parent.location).await?;
+        let now = self.cluster.timestamp().await?;
+        for entry in backups.into_iter().filter(|entry| !entry.is_foreign) {
+            match (entry.header, entry.summary) {
+                (Some(header), _) if header.cluster_id == self.header.cluster_id && header.snapshot_ts > now.0 => {
+                    return Err(self.unusable(format!(
+                        "{} is a backup of another copy of this cluster, with later timestamps; move it, or choose a new location",
+                        entry.location
+                    )));
+                }
+                (None, Err(error)) if error.is_inconclusive() && !error.is_denied() => return Err(error),
+                _ => {}
+            }
         }
         Ok(())
     }
