@@ -35,6 +35,7 @@ const BUGS: &[(&str, &str, &str)] = &[
 
 /// The sequences with which the model has found a bug, and their seeds.
 const FINDS: &[(u64, &str)] = &[
+    (0, "clone,backup:on=2,follow,wait:pick=4"),
     (0, "follow,stray,kill-follower,follow"),
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),

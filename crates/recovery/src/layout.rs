@@ -4,6 +4,7 @@
 //!
 //! This only affects speed: a file can be ingested into any regions.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use backup::remote::retry;
@@ -14,7 +15,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::Span;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{GetOperatorRequest, OperatorStatus, ScatterRegionRequest};
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 use crate::Cluster;
 
@@ -42,7 +43,9 @@ pub struct Extent {
 pub struct Layout {
     keys: Vec<Bytes>,
     /// The number of `keys` whose regions are in place.
-    ready: watch::Sender<usize>,
+    ready: Cell<usize>,
+    /// A watch channel would wake its waiters in a random order, which a simulation cannot replay.
+    advanced: Notify,
 }
 
 /// Splits at the bounds of a `span` that will receive `bytes`. A region applies nothing else during an ingestion, so writes to
@@ -59,7 +62,8 @@ impl Layout {
     pub fn new(extents: Vec<Extent>) -> Layout {
         Layout {
             keys: split_keys(extents),
-            ready: watch::Sender::new(0),
+            ready: Cell::new(0),
+            advanced: Notify::new(),
         }
     }
 
@@ -88,7 +92,8 @@ impl Layout {
         let mut built = Box::pin(built.try_buffered(cluster.stores.len().div_ceil(STORES_PER_GROUP)));
         while let Some(end) = built.try_next().await? {
             cluster.routes.forget();
-            self.ready.send_replace(end);
+            self.ready.set(end);
+            self.advanced.notify_waiters();
         }
         Ok(())
     }
@@ -98,7 +103,9 @@ impl Layout {
         let needed = self.keys.partition_point(|key| span::is_before(key, &span.end));
         // The first split also changes the region before it.
         let needed = needed.max(self.keys.len().min(1));
-        drop(self.ready.subscribe().wait_for(|ready| *ready >= needed).await);
+        while self.ready.get() < needed {
+            self.advanced.notified().await;
+        }
     }
 }
 
@@ -196,7 +203,7 @@ mod tests {
             (2, [true, true, false]),
             (3, [true; 3]),
         ] {
-            layout.ready.send_replace(ready);
+            layout.ready.set(ready);
             assert_eq!(["b", "d", ""].map(may_start), expected);
         }
     }

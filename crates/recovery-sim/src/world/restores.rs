@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use anyhow::{Context, Result, ensure};
-use backup::log::Target;
+use backup::log::{self, Target};
 use backup::summary::Summary;
 use backup::{Error, ReadOptions};
 use base::Ts;
@@ -63,6 +63,10 @@ impl Restore {
                 // The latest time has moved since the interruption, and the error names the one to resume.
                 Err(Error::Unfinished(_)) if matches!(options.to_time, Some(Target::Latest)) && earlier.is_some() => {
                     options.to_time = earlier;
+                }
+                // A log has no base yet. The time that the error names must still be the newest that was promised.
+                Err(Error::NotLatest { ts, .. }) if options.to_time == Some(Target::Latest) => {
+                    options.to_time = Some(Target::Ts(ts))
                 }
                 outcome => return Ok(outcome.map(drop)?),
             }
@@ -152,8 +156,15 @@ impl World {
                 restore.path != directory.path && (is_unfinished || self.backup_at(&restore.path, point.ts).is_some_and(is_whole))
             }
             Some(Target::Latest) => {
+                // A log can end in the gap of a break, even if a backup has followed that break.
+                let header = format!("{}/{}/{}", directory.path, log::DIRECTORY, log::HEADER);
+                let since = match directory.promises.last() {
+                    Some(promise) => promise.ts.min(point.ts),
+                    None if self.bucket.with(|objects| objects.contains_key(&header)) => Ts(0),
+                    None => point.ts,
+                };
                 (is_unshared && is_unfinished)
-                    || ((is_unshared || directory.promises.contains(&point)) && is_unbroken_since(point.ts))
+                    || ((is_unshared || directory.promises.contains(&point)) && is_unbroken_since(since))
             }
             Some(Target::Ts(_)) => {
                 let earlier = directory.promises.iter().rfind(|promise| promise.ts <= point.ts);
