@@ -82,7 +82,13 @@ impl JobsView {
         // The limit must not hide the jobs that affect the verdict.
         running.sort_by_key(|job| (job.kind != FLASHBACK, job.retrying.is_empty(), !job.is_lagging));
         running.truncate(JOBS_MAX);
-        let has_own_reason = |job: &record::Job| job.kind == SWITCHOVER || Role::of(job) == Role::Fenced;
+        let has_own_reason = |job: &record::Job| {
+            let is_switching = roles
+                .entries()
+                .iter()
+                .any(|entry| entry.is_switching && job.spans.contains(&entry.span));
+            job.kind == SWITCHOVER || Role::of(job) == Role::Fenced || (Role::of(job) == Role::Standby && is_switching)
+        };
         let is_abandoned = |job: &&record::Job| !has_own_reason(job) && !jobs.running.iter().any(|other| continues(other, job));
         JobsView {
             last_backup_ms: pd_server::jobs::last_backup_time(jobs, clock).map(|time| time.0),
@@ -254,7 +260,6 @@ fn continues(running: &record::Job, unfinished: &record::Job) -> bool {
     let is_successor = match (running.kind.as_str(), unfinished.kind.as_str()) {
         (CONTINUOUS_BACKUP, CONTINUOUS_BACKUP) => running.subject == unfinished.subject,
         (PROMOTE, STANDBY) => true,
-        (SWITCHOVER, STANDBY) => return running.subject == unfinished.subject,
         (new, old) => new == old,
     };
     is_successor && running.spans == unfinished.spans

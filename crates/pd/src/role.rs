@@ -23,7 +23,7 @@ use std::fmt;
 
 use base::codec;
 use prost::Message;
-use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
+use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint, SwitchoverCheckpoint};
 use proto::jobs::{Jobs, PROMOTE, STANDBY, SWITCHOVER};
 
 pub use self::admin::Sender;
@@ -65,7 +65,7 @@ pub struct Entry {
     pub extent: Extent,
     pub span: Span,
     pub primary: Primary,
-    /// The keys are fenced, and their standby is not known to be promoted.
+    /// A switchover of the keys is unfinished, so the other cluster may reject writes too.
     pub is_switching: bool,
     pub state: StandbyCheckpoint,
 }
@@ -108,6 +108,17 @@ impl Roles {
         let mut entries = Vec::from_iter(begun.into_iter().filter_map(Entry::of));
         entries.sort_by_key(|Entry { span, .. }| (span.family, span.start.clone(), span.end.clone()));
         entries.dedup_by(|earlier, later| earlier.span == later.span);
+        for job in jobs
+            .running
+            .iter()
+            .chain(&jobs.unfinished)
+            .filter(|job| job.kind == SWITCHOVER)
+        {
+            let switchover = SwitchoverCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default();
+            for entry in entries.iter_mut().filter(|entry| entry.role == Role::Standby) {
+                entry.is_switching |= switchover.standby_ids.contains(&entry.state.id);
+            }
+        }
         let interrupted = jobs.unfinished.iter().filter(|job| job.kind == SWITCHOVER).cloned().collect();
         Roles { entries, interrupted }
     }
@@ -203,7 +214,8 @@ impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Entry { extent, primary, .. } = self;
         match (self.role, self.is_switching) {
-            (Role::Standby, _) => write!(f, "{extent} is a standby of {primary}"),
+            (Role::Standby, true) => write!(f, "{extent} is a standby in an unfinished switchover from {primary}"),
+            (Role::Standby, false) => write!(f, "{extent} is a standby of {primary}"),
             (_, true) => write!(f, "{extent} is fenced by an unfinished switchover to {primary}"),
             (_, false) => write!(f, "{extent} is fenced after a switchover to {primary}"),
         }

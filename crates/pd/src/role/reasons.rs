@@ -57,6 +57,9 @@ impl Entry {
     fn reason(&self) -> Reason {
         let (kind, action) = match (self.role, self.extent) {
             (Role::Standby, _) if injected_bugs::on(Bug::PromoteAdvised) => (ReasonKind::Standby, "Run `ferrite ctl promote`."),
+            (Role::Standby, _) if self.is_switching => {
+                (ReasonKind::Standby, "It accepts writes once the switchover has finished.")
+            }
             (Role::Standby, _) => (
                 ReasonKind::Standby,
                 "Send writes and admin commands there. `ferrite ctl standby switch-over` moves them here. If that cluster is \
@@ -70,7 +73,7 @@ impl Entry {
             (_, Extent::Cluster) => (
                 ReasonKind::ClusterFenced,
                 "Point all applications at that cluster, because reads here are stale. Then make this cluster its standby with \
-                 `ferrite ctl standby follow`, or shut it down.",
+                 `ferrite ctl standby start` or `ferrite ctl standby follow`, or shut it down.",
             ),
             _ => (
                 ReasonKind::KeysFenced,

@@ -122,6 +122,22 @@ fn a_follower_takes_fenced_keys_over_only_once_it_has_begun() {
 }
 
 #[test]
+fn the_target_of_an_unfinished_switchover_sends_no_writes_to_its_source() {
+    let checkpoint = SwitchoverCheckpoint {
+        standby_ids: vec![String::new()],
+    };
+    let switchover = Job {
+        kind: SWITCHOVER.to_owned(),
+        checkpoint: checkpoint.encode_to_vec().into(),
+        ..Job::default()
+    };
+    let [txn, raw] = standby(None, &linked(true, false));
+    let roles = roles(&[txn, raw, switchover]);
+    assert!(roles.find(None).unwrap().is_switching);
+    assert!(roles.reasons().iter().all(|reason| !reason.action.contains("Send writes")));
+}
+
+#[test]
 fn many_standbys_do_not_hide_a_switchover() {
     let state = linked(false, false);
     let jobs = (0..100)

@@ -133,12 +133,15 @@ pub(super) async fn select(cluster: &Cluster, ids: &[String], keyspace: Option<u
             return Err(Error::OtherKeyspace { id: id.clone() });
         }
     }
+    let mut announced = BTreeSet::new();
     for job in jobs.extract_if(.., |job| Role::of(job) == Role::Fenced) {
         let (keys, subject) = (
             Coverage::of(cluster.api(), &job.spans),
             job.subject.escape_debug().to_string(),
         );
-        notify(Notice::FencedKeys { keys, subject });
+        if announced.insert((keys.to_string(), subject.clone())) {
+            notify(Notice::FencedKeys { keys, subject });
+        }
     }
     let mut standbys: Vec<Standby> = Vec::new();
     for span in jobs.iter().flat_map(|job| &job.spans) {
