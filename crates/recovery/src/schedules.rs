@@ -36,6 +36,11 @@ pub enum Error {
     Timeout,
     #[error("there is no schedule {0}; see `ferrite ctl backup schedule`")]
     Unknown(String),
+    #[error(
+        "schedule {0} is paused, because the cluster has started at new addresses. If it replaces the cluster at the old ones, run \
+         `ferrite ctl backup schedule resume --moved`. In a copy, remove the schedule"
+    )]
+    Moved(String),
     #[error("schedule {0} was paused")]
     Paused(String),
     #[error("the backup stays requested, but cannot start: {0}")]

@@ -15,10 +15,10 @@ pub fn find<'a>(backups: &'a Backups, name: &str) -> Result<&'a Schedule> {
 }
 
 impl Link {
-    /// If a start at new addresses has paused the schedule, this also confirms that the cluster is no copy.
+    /// Fails if a start at new addresses has paused the schedule, because only [`Link::resume_moved`] says that this is no copy.
     pub async fn resume(&self, schedule: &Schedule) -> Result<()> {
         if schedule.is_moved {
-            marks::confirm_move(&self.connections).await?;
+            return Err(Error::Moved(schedule.name.clone()));
         }
         self.edit(&schedule.name, Kind::SetPaused(false)).await
     }

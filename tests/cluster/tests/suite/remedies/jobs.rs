@@ -110,6 +110,8 @@ fn cluster_moved() -> Outcome {
     site.cluster.start_all();
     let second = agent(&site, "b", "far");
     let reason = site.must_report(ClusterMoved, "In a copy, remove the schedules");
+    let by_name = site.cluster.ctl(&["backup", "schedule", "resume", "daily"]);
+    assert_eq!(by_name.status.code(), Some(2), "{by_name:?}");
     site.follow(&reason, "backup schedule resume", &[]);
     site.retry(&back_up);
     site.must_be_healthy();
