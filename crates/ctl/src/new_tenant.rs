@@ -149,6 +149,15 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, command: &TenantArgs
         ("keyspace", keyspace.clone().unwrap_or_default()),
     ];
     write_profile(&path, &settings, &issuer.issue_after(&Subject::named(name), *days, cutoff)?.0)?;
+    let is_used = |endpoint: &String| endpoints(args).contains(&endpoint.as_str()) || entries.contains(endpoint);
+    if let Some(kept) = tenant.profile.filter(|kept| replaces && !kept.endpoints.iter().any(is_used)) {
+        eprintln!(
+            "warning: {file} keeps the endpoints {}, which this command did not use. If they are another cluster's, as after a \
+             switchover, edit them, and run `ferrite ctl certificates revoke --name {name} --keep {file}` in that cluster too",
+            kept.endpoints.join(","),
+            file = path.display()
+        );
+    }
     if is_reduced {
         eprintln!("warning: {name} has other grants, but none for the keys of its profile; add it with `ferrite ctl grant`");
     } else {

@@ -76,11 +76,20 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, revoke: &RevokeArgs)
 
 /// Returns false, after a warning, if a node has not confirmed the revocation.
 pub async fn apply(args: &Args, cluster: &Connections, revocation: Revocation, force: bool) -> Result<bool> {
+    // A repetition by name alone would also revoke a certificate that was handed out in the meantime.
+    let check = match revocation.serial.as_str() {
+        "" => format!(
+            "run `ferrite ctl certificates revoke --name {} --keep FILE` with its new profile or certificate. Omit --keep only \
+             if it has none",
+            revocation.name
+        ),
+        _ => "repeat the command".to_owned(),
+    };
     let unconfirmed = recovery::access::revoke(cluster, vec![revocation], force).await?;
     if !unconfirmed.is_empty() {
         eprintln!(
             "warning: the revocation is recorded, but not confirmed by {}. A node accepts the certificate until it reaches PD. \
-             Start, reconnect or remove each one, and repeat the command.",
+             Start, reconnect or remove each one, and then {check}.",
             unconfirmed.join(", ")
         );
     }
