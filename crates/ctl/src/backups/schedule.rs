@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base::Span;
 use pd::backups::{check_name, problems};
+use pd::role::Role;
 use pd_server::backups::Summary;
 use proto::ferrite_agent::edit::Kind;
 use proto::ferrite_agent::{Backups, Done, Outcome, Schedule, Spec};
@@ -168,7 +169,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
             );
             let schedule = find(name)?;
             link.remove(schedule).await?;
-            if schedule.spec().is_standby {
+            if schedule.spec().is_standby && is_standby(&link).await? {
                 eprintln!("the cluster stays a standby until `ferrite ctl standby promote`; see `ferrite ctl job`");
             } else if schedule.spec().is_continuous {
                 eprintln!("raw writes are still journaled; unless something else watches them, run `ferrite ctl feed disable`");
@@ -194,7 +195,26 @@ pub async fn create_standby(global: &Args, name: &str, source: &str) -> Result<(
         is_standby: true,
         ..Spec::default()
     };
-    add(&Link::connect(&crate::site(global)).await?, name, spec).await
+    let link = Link::connect(&crate::site(global)).await?;
+    let (backups, _) = link.list().await?;
+    // This corrects a mistyped source.
+    if let Ok(old) = find(&backups, name, None)
+        && old.spec().is_standby
+        && old.spec().place != source
+    {
+        ensure!(
+            !is_standby(&link).await?,
+            "schedule {name} already follows source {}; to change that, first run `ferrite ctl backup schedule \
+             remove {name} --yes`",
+            old.spec().place
+        );
+        link.remove(old).await?;
+    }
+    add(&link, name, spec).await
+}
+
+async fn is_standby(link: &Link) -> Result<bool> {
+    Ok(lease::roles(&link.connections).await?.of_cluster() == Role::Standby)
 }
 
 fn find<'a>(backups: &'a Backups, name: &str, keyspace: Option<u32>) -> Result<&'a Schedule> {

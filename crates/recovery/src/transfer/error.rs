@@ -194,8 +194,8 @@ pub enum Error {
 
     // Switchovers.
     #[error(
-        "the switchover is unfinished, and the source may reject writes; repeat the command to finish it, or see \
-         docs/operate/switch-over.md"
+        "the switchover is unfinished unless another command has finished it, and the source may reject writes; repeat the \
+         command, or see docs/operate/switch-over.md"
     )]
     SwitchoverUnfinished { source: Box<Error> },
     #[error("another command has ended the standby; see `ferrite ctl job`")]

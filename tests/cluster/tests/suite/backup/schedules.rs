@@ -227,13 +227,15 @@ fn a_promotion_ends_the_schedule_of_its_standby() {
     let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let config = format!("[[sources]]\nname = 'east'\npd-addr = {:?}", source.endpoints());
     let _agent = Agent::start("a", dir.0.path(), &target.endpoints(), &config).unwrap();
-    ctl(&target, "backup schedule create mirror --standby-of east");
+    ctl(&target, "standby start mistyped");
+    ctl(&target, "standby start east");
     for value in ["copied", "followed"] {
         for kind in ["", " --txn"] {
             ctl(&source, &format!("put key {value}{kind}"));
             wait_for_text(&target, &format!("get key{kind}"), value);
         }
     }
+    must_fail(&target, &words("standby start mistyped"), 2, "already follows source east");
     wait_for_row(&target, "promote --yes", |_| true);
     assert_eq!(ctl(&target, "backup schedule"), Value::Null);
     assert_eq!(ctl(&target, "get key --txn")["value"], "followed");
