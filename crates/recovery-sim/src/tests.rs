@@ -40,6 +40,8 @@ const FINDS: &[(u64, &str)] = &[
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),
     (1, "switch-over:abandon@440,fail-over"),
+    (220, "switch-over:pick=3:abandon@220,give-up"),
+    (388, "switch-over:pick=5:abandon@388,fail-over:pick=5"),
 ];
 
 fn must_pass(run: &Run) {

@@ -9,7 +9,7 @@ use base::{ClusterLevel, runtime};
 use client::Pd;
 use proto::ferrite_agent::backup_schedules_client::BackupSchedulesClient;
 use proto::ferrite_agent::{
-    Agent, Assignment, Backups, ClaimRequest, Done, Edit, EditRequest, ListRequest, Report, ReportRequest, Schedule, edit,
+    Agent, Assignment, Backups, ClaimRequest, Done, Edit, EditRequest, ListRequest, Report, ReportRequest, Schedule, Spec, edit,
 };
 use proto::jobs::{CONTINUOUS_BACKUP, Jobs};
 use tls::Channel;
@@ -148,6 +148,22 @@ impl Link {
         }
         forget_rounds(&self.connections, &schedule.name).await?;
         self.edit(&schedule.name, edit::Kind::Remove(Done {})).await
+    }
+
+    /// Creates the schedule of a standby, or resumes the one that an interrupted switchover or promotion has left paused.
+    pub async fn start_standby(&self, name: &str, source: &str) -> Result<()> {
+        let spec = Spec {
+            place: source.to_owned(),
+            is_standby: true,
+            ..Spec::default()
+        };
+        self.edit(name, edit::Kind::Create(spec)).await?;
+        let (backups, _) = self.list().await?;
+        let schedule = find(&backups, name)?;
+        if schedule.is_paused && !schedule.is_moved {
+            self.edit(name, edit::Kind::SetPaused(false)).await?;
+        }
+        Ok(())
     }
 
     /// Connects at any cluster level.

@@ -155,7 +155,9 @@ async fn connect(site: &Site, api: ApiVersion, keys: &Coverage, is_txn: bool) ->
 /// Lists the jobs, without the commands that have only just started. The records of their predecessors still have the state.
 async fn begun_jobs(cluster: &Connections) -> backup::Result<proto::jobs::Jobs> {
     let mut jobs = lease::list(cluster).await?;
-    jobs.running.retain(|job| !job.checkpoint.is_empty());
+    // A promotion that is killed after its success keeps its lease for a while.
+    let has_succeeded = |job: &Job| jobs.succeeded.iter().any(|other| other.id == job.id);
+    jobs.running.retain(|job| !job.checkpoint.is_empty() && !has_succeeded(job));
     Ok(jobs)
 }
 

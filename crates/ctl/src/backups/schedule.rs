@@ -190,11 +190,6 @@ pub async fn create_standby(global: &Args, name: &str, source: &str) -> Result<(
     );
     check_name("the schedule", name)?;
     check_name("the source", source).context("pass a name from the agents' configuration, not an address or a file")?;
-    let spec = Spec {
-        place: source.to_owned(),
-        is_standby: true,
-        ..Spec::default()
-    };
     let link = Link::connect(&crate::site(global)).await?;
     let (backups, _) = link.list().await?;
     // This corrects a mistyped source.
@@ -210,7 +205,8 @@ pub async fn create_standby(global: &Args, name: &str, source: &str) -> Result<(
         );
         link.remove(old).await?;
     }
-    add(&link, name, spec).await
+    link.start_standby(name, source).await?;
+    warn_of_problems(&link, name).await
 }
 
 async fn is_standby(link: &Link) -> Result<bool> {
@@ -243,12 +239,12 @@ async fn create(link: &Link, args: &CreateArgs, keyspace_id: Option<u32>) -> Res
         ..Spec::default()
     });
     warn_of_short_retention(&spec);
-    add(link, &args.name, spec).await
+    link.edit(&args.name, Kind::Create(spec)).await?;
+    warn_of_problems(link, &args.name).await
 }
 
 /// Also warns if no agent can run the schedule.
-async fn add(link: &Link, name: &str, spec: Spec) -> Result<()> {
-    link.edit(name, Kind::Create(spec)).await?;
+async fn warn_of_problems(link: &Link, name: &str) -> Result<()> {
     let (backups, now_ms) = link.list().await?;
     for problem in problems(find(&backups, name, None)?, &backups.agents, now_ms) {
         eprintln!("warning: {}; see `ferrite ctl status`", problem.text);

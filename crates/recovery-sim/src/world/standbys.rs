@@ -14,7 +14,6 @@ use base::{Ts, runtime};
 use client::Api;
 use history::timeline::{Kind, State, View, Window};
 use pd::role::{Role, Roles};
-use proto::ferrite_agent::{Spec, edit};
 use recovery::follower::{RESTART_PAUSE, Stop};
 use recovery::schedules::Link;
 use recovery::standby::{FollowOptions, Follower, Scope};
@@ -138,15 +137,8 @@ impl World {
         let pair = *self.pair_mut();
         if pair.is_scheduled {
             if pair.is_following() {
-                let spec = Spec {
-                    place: pair.source.to_string(),
-                    is_standby: true,
-                    ..Spec::default()
-                };
-                Link::connect(&site(pair.target))
-                    .await?
-                    .edit("standby", edit::Kind::Create(spec))
-                    .await?;
+                let link = Link::connect(&site(pair.target)).await?;
+                link.start_standby("standby", &pair.source.to_string()).await?;
             }
             return Ok(self.supervise_agent(pair.target));
         }
