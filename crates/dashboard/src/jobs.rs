@@ -87,7 +87,11 @@ impl JobsView {
                 .entries()
                 .iter()
                 .any(|entry| entry.is_switching && job.spans.contains(&entry.span));
-            job.kind == SWITCHOVER || Role::of(job) == Role::Fenced || (Role::of(job) == Role::Standby && is_switching)
+            let is_moved = backups.owner(job).is_some_and(|schedule| schedule.is_moved);
+            is_moved
+                || job.kind == SWITCHOVER
+                || Role::of(job) == Role::Fenced
+                || (Role::of(job) == Role::Standby && is_switching)
         };
         let is_abandoned = |job: &&record::Job| !has_own_reason(job) && !jobs.running.iter().any(|other| continues(other, job));
         JobsView {
