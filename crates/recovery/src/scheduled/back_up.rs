@@ -119,6 +119,16 @@ impl Archive<'_> {
         {
             discard(&options.to, false).await;
         }
+        // A base may have been damaged since its own verification. This comes after the export, for which GC does not wait long.
+        if options.base.is_some()
+            && matches!(written, Ok(_) | Err(Error::Exists { .. }))
+            && let Err(error) = Box::pin(self.stores.verify_bases(&options.to, report)).await
+        {
+            if error.is_bad_backup() {
+                discard(&options.to, true).await;
+            }
+            return Err(error);
+        }
         written
     }
 

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use backup::directory::Directory;
 use backup::log::verifier::{Local, Verifier};
 use backup::stored::{Backup, verified_marker};
-use backup::{Error, Progress, Report, Result};
+use backup::{Error, Location, Progress, Report, Result};
 use base::ClusterLevel;
 use futures::{StreamExt, TryStreamExt};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -47,6 +47,14 @@ impl<'a> Stores<'a> {
             Ok(()) | Err(Error::Exists { .. }) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Checks every pair of the backups that an increment depends on.
+    pub async fn verify_bases(&self, increment: &Location, report: Report<'_>) -> Result<()> {
+        for base in Backup::open_chain(increment).await?.into_iter().skip(1) {
+            self.verify_files(&base.directory, report).await?;
+        }
+        Ok(())
     }
 
     /// Returns the backup's ID.
