@@ -68,8 +68,10 @@ impl World {
                 .backups
                 .iter()
                 .filter(|backup| backup.dir == step.dir && backup.snapshot.cluster == on);
+            // A backup of a standby reads its recovery point, which can precede the request.
+            let is_standby = world.clusters[on].role == pd::role::Role::Standby;
             ensure!(
-                own.any(|backup| backup.snapshot.ts > goal),
+                own.any(|backup| is_standby || backup.snapshot.ts > goal),
                 "the requested run has succeeded, but its backup is older than {goal}"
             );
             Ok(true)
