@@ -77,7 +77,9 @@ impl World {
         match self.pair {
             None => {
                 let unrelated = self.resolve(1).await?;
-                let target = if step.on == unrelated { 0 } else { unrelated };
+                // A cluster cannot follow its own copy.
+                let id = |cluster: usize| self.clusters[cluster].pd().cluster_id();
+                let target = if id(step.on) == id(unrelated) { 0 } else { unrelated };
                 self.begin_pair(step.on, target, step.keys).await?;
             }
             Some(old) if matches!(old.phase, Phase::Switched | Phase::Promoted) => {
