@@ -96,7 +96,9 @@ impl Origin {
                 format!("the keys to read are a standby, and {cause} has destroyed its recovery point; let its follower catch up")
             }),
             None => history.fences.first().map(|_| {
-                "the keys to read are a standby whose job was lost; run `ferrite ctl standby follow --yes` there".to_owned()
+                "the keys to read are a standby whose job was lost; run `ferrite ctl standby follow --yes` there or, if its \
+                 source is lost, `ferrite ctl standby promote --as-is`"
+                    .to_owned()
             }),
         };
         reason.map_or(Ok(snapshot), |reason| Err(Unready(reason).into()))
