@@ -16,6 +16,11 @@ const BUGS: &[(&str, &str, &str)] = &[
         "follow,stop-follower,backup",
         "`latest` has restored",
     ),
+    (
+        "resumed-backup-serves-later-request",
+        "schedule:pick=1:abandon@192,wait:pick=3,schedule:pick=1",
+        "is older than",
+    ),
     ("catalog-skips-schedules", "schedule", "is not listed"),
     ("stray-backup-hides-directory", "schedule,stray", "is not listed"),
     ("role-ignores-switchover", "switch-over", "its status is healthy"),
