@@ -87,8 +87,10 @@ impl Past {
         Window::new(before.map_or(Ts(0), |(ts, _)| *ts), after.map_or(Ts::MAX, |(ts, _)| *ts))
     }
 
-    /// Returns true if no restore or range deletion has changed these keys since `ts`.
+    /// Returns true if no restore, standby or range deletion has changed these keys since `ts`.
     pub fn is_unbroken_since(&self, keys: &str, ts: Ts) -> bool {
-        !self.timeline.is_broken(keys, Window::new(ts, Ts::MAX))
+        let has_keys = |period: &Period| period.keys.starts_with(keys) || keys.starts_with(period.keys);
+        let was_standby = self.as_standby.iter().any(|it| has_keys(it) && ts <= it.window.to);
+        !was_standby && !self.timeline.is_broken(keys, Window::new(ts, Ts::MAX))
     }
 }
