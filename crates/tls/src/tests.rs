@@ -197,7 +197,7 @@ fn each_file_error_is_one_clear_line() {
     let old = Files::new(dir.path(), "old");
     old.write(&[&ours], &ours.issue_until("old", 2001)).expect("writes");
     let message = |options: ServerOptions| {
-        let error = Acceptor::new(&options).err().expect("the files are invalid");
+        let error = Acceptor::new(&options).expect_err("the files are invalid");
         let line = base::log::chain(&error).to_string();
         assert!(!line.contains('\n'), "{line}");
         line
