@@ -18,6 +18,9 @@ pub fn backups(decisions: &mut [Decision], log: Option<&Log>, oldest: Ts) {
     {
         keep_window(log, decisions, end);
     }
+    if let Some(log) = log {
+        keep_future_window(log, decisions, oldest);
+    }
     keep_needed(decisions);
 }
 
@@ -52,6 +55,17 @@ fn keep_window(log: &Log, decisions: &mut [Decision], oldest: Ts) {
                 break;
             }
         }
+    }
+}
+
+/// A log that has not reached `oldest` may only lag. Its follower reports the times from there on when it catches up.
+fn keep_future_window(log: &Log, decisions: &mut [Decision], oldest: Ts) {
+    let is_base = |header: &Manifest| (1..=oldest.0).contains(&header.finished_ts) && log.reaches(header).is_some();
+    if let Some(base) = decisions
+        .iter_mut()
+        .rfind(|decision| restorable_here(decision).is_some_and(is_base))
+    {
+        base.keep(Verdict::KeepWindow);
     }
 }
 

@@ -190,17 +190,27 @@ async fn the_log_is_trimmed_only_if_both_listings_agree() {
 }
 
 #[tokio::test]
+async fn a_lagging_log_keeps_the_base_of_the_recent_times() {
+    let backups = Backups::new();
+    backups.add_log("log", 85);
+    backups.add("sun", 70);
+    backups.add("mon", 80);
+    backups.add("tue", 95);
+    assert_eq!(backups.prune().await, [Delete, KeepWindow, KeepRecent]);
+}
+
+#[tokio::test]
 async fn a_log_whose_end_is_unknown_may_reach_the_recent_times() {
     let backups = Backups::new();
     backups.add_log("log", 85);
     backups.add("mon", 80);
-    backups.add("tue", 95);
+    backups.add("tue", 88);
     let mut plan = backups.plan().await;
-    assert_eq!(verdicts(&plan), [Delete, KeepRecent]);
+    assert_eq!(verdicts(&plan), [Delete, KeepLatest]);
     let mut log = plan.log.take().unwrap().log;
     log.tracks[0].is_end_known = false;
     decide::backups(&mut plan.decisions, Some(&log), ts(90));
-    assert_eq!(verdicts(&plan), [KeepWindow, KeepRecent]);
+    assert_eq!(verdicts(&plan), [KeepWindow, KeepLatest]);
 }
 
 #[tokio::test]
