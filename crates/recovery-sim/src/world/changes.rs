@@ -166,7 +166,12 @@ impl World {
         self.clusters[on].forget_ended_change().await?;
         let is_unfinished = self.clusters[on].change.is_some();
         let must_succeed = match &change.goal {
-            Goal::Restore(restore) => self.must_restore(restore, change.keys, is_unfinished),
+            Goal::Restore(restore) => {
+                // A copy that was taken during the restore shares its hold on the backup, and either may have released it.
+                let mut forks = self.clusters.iter().filter_map(|cluster| cluster.fork);
+                let is_copied = forks.any(|fork| fork.cluster == change.step.on && fork.ts > change.started);
+                self.must_restore(restore, change.keys, is_unfinished && !is_copied)
+            }
             Goal::Flashback { to, is_possible } => is_unfinished || (*is_possible && self.clusters[on].past.collected <= *to),
         };
         if self.judge(exit, must_succeed)?.is_some() {
