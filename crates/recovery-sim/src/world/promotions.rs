@@ -8,11 +8,13 @@ use history::timeline::{Kind, View, Visibility, Window};
 use pd::role::{Entry, Role};
 use proto::ferrite_backup::{Family, Job};
 use proto::jobs::{PROMOTE, SWITCHOVER};
+use recovery::follower::DRAIN_TIMEOUT;
 use recovery::standby::{Promotion, Switched, Switchover};
 use recovery::{Site, lease, transfer};
 
 use super::World;
 use super::cluster::{replacement, site};
+use super::operator::Exit;
 use super::standbys::{Pair, Phase};
 use crate::process::{Trapped, below};
 use crate::servers::{Servers, TIMINGS};
@@ -130,7 +132,7 @@ impl World {
     }
 
     pub(super) async fn promote(&mut self, is_forced: bool) -> Result<()> {
-        self.pair_mut().phase = Phase::Promoting;
+        let was_interrupted = std::mem::replace(&mut self.pair_mut().phase, Phase::Promoting) == Phase::Promoting;
         let (on, notify) = (self.pair_mut().target, self.notices());
         let command = async move |target: Site| {
             let promotion = Promotion {
@@ -143,7 +145,15 @@ impl World {
             }
             Ok(promotion.run().await?)
         };
-        let exit = self.execute(on, command).await?;
+        let mut exit = self.execute(on, command.clone()).await?;
+        if let Exit::Failed(error) = &exit
+            && matches!(error.downcast_ref(), Some(transfer::Error::StillFollowing { .. }))
+            && was_interrupted
+        {
+            // A frozen worker has resumed since its schedule was removed, and tries to catch up before it exits.
+            self.wait(DRAIN_TIMEOUT).await?;
+            exit = self.execute(on, command).await?;
+        }
         if self.judge(exit, true)?.is_some() {
             self.adopt_promotion(Phase::Promoted).await?;
         }

@@ -169,6 +169,9 @@ impl World {
             Some(Target::Ts(_)) => {
                 let earlier = directory.promises.iter().rfind(|promise| promise.ts <= point.ts);
                 let is_promised = earlier.is_some_and(|promise| promise.ts == point.ts || is_unbroken_since(promise.ts));
+                // The log has a gap for the keys of a standby.
+                let mut periods = source.past.as_standby.iter();
+                let is_promised = is_promised && !periods.any(|it| it.window.contains(point.ts) && it.keys.starts_with(keys));
                 (is_unshared && is_unfinished) || (is_promised && self.is_retained(restore.dir, point))
             }
             Some(Target::Time(_)) => is_unshared && is_unfinished,

@@ -163,7 +163,10 @@ pub enum Error {
     CannotUndo,
     #[error("clients keep writing to the standby; stop them, and repeat the command")]
     StillWritten,
-    #[error("the standby of {keys} is still following its source: stop `ferrite ctl standby follow` first")]
+    #[error(
+        "the standby of {keys} is still following its source: stop `ferrite ctl standby follow` first, or, if an agent is still \
+         stopping it, repeat the command in a minute"
+    )]
     StillFollowing { keys: Coverage },
     #[error(
         "this cluster has a standby whose job was lost, so its recovery point is unknown; see `ferrite ctl standby promote --as-is`, \
