@@ -42,6 +42,10 @@ const BUGS: &[(&str, &str, &str)] = &[
 const FINDS: &[(u64, &str)] = &[
     (0, "clone,backup:on=2,follow,wait:pick=4"),
     (0, "follow,stray,kill-follower,follow"),
+    (
+        106_561,
+        "schedule,backup:pick=4:gc@75,prune:pick=2,schedule:pick=4:abandon@263",
+    ),
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),
     (1, "switch-over:abandon@440,fail-over"),
