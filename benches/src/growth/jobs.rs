@@ -79,7 +79,7 @@ pub async fn schedule(subject: &Subject) -> Result<Counts> {
         Ok(())
     };
     let counts = agent.during(database, work).await?;
-    database.ctl(&format!("backup schedule remove {name}")).await?;
+    database.ctl(&format!("backup schedule remove {name} --yes")).await?;
     agent.stop().await?;
     Ok(counts)
 }
