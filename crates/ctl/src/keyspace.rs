@@ -61,7 +61,7 @@ enum Action {
         /// Requests per second, in all stores together.
         #[arg(long, value_name = "N", group = "quota")]
         rate: Option<u64>,
-        /// How long old versions stay readable, such as 10m or 7d, instead of pd.gc-life-time. GC removes older ones for good.
+        /// How long old versions stay readable, such as 10m or 7d, instead of pd.gc-life-time. GC removes older ones permanently.
         #[arg(long = "gc-life-time", value_name = "SPAN", value_parser = parse_life_time, group = "quota")]
         gc_life: Option<Span>,
         /// Its share of a busy store: low, medium or high. Its requests cannot ask for more.

@@ -13,7 +13,7 @@ use super::Admin;
 use super::directory::{ADMIN_PROFILE, CERTIFICATES, Directory, PLAN, UPDATE_COPY};
 use super::plan::Plan;
 
-/// Remove a host for good, whether it runs or not: its store, its PD member, its agent and its access.
+/// Remove a host permanently, even if it has died: its store, its PD member, its agent and its access.
 ///
 /// It connects with admin.profile, and waits until the store's data has moved. It changes nothing if the cluster cannot do without
 /// the host. It then updates the plan, the profiles and the bundles. If it is interrupted, repeat it.

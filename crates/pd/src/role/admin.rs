@@ -38,7 +38,7 @@ impl Roles {
         )
     }
 
-    /// A new keyspace would take an id that the primary may give to another one, which stops the standby for good.
+    /// A new keyspace would take an id that the primary may give to another one, which stops the standby permanently.
     pub fn check_new_keyspace(&self) -> Result<(), Error> {
         reject(
             self.entries.iter().find(|entry| self.has_all_tenants(entry)),

@@ -96,7 +96,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Kills its servers and daemons for good.
+    /// Kills its servers and daemons permanently.
     pub fn lose(&mut self) {
         self.servers.kill();
         (self.followers, self.agents) = Default::default();
