@@ -51,19 +51,16 @@ const replicaBadge = ({ store, role, state }) => {
 const list = ({ regions, next }, total) => {
   const paging = row(`${regions.length} of ${format.integer(total)}`, link(href('regions'), 'First page'));
   if (next) paging.append(link(href('regions', { from: String(next) }), 'Next page'));
-  return card(
-    'Regions in key order',
-    paging,
-    table(regions, 'No leader reports a region here.', [
-      ['Region', region => regionLink(region.id)],
-      ['Start key', region => key(region.start_key, 'unbounded')],
-      ['End key', region => key(region.end_key, 'unbounded')],
-      ['Stores', region => row(...region.replicas.map(replicaBadge))],
-      ['Size', size, 'number'],
-      ['Keys', keyCount, 'number'],
-    ]),
-    muted('Sizes and keys are estimates that include old versions. They can be about two minutes old.'),
-  );
+  const rows = table(regions, 'No leader reports a region here.', [
+    ['Region', region => regionLink(region.id)],
+    ['Start key', region => key(region.start_key, 'unbounded')],
+    ['End key', region => key(region.end_key, 'unbounded')],
+    ['Stores', region => row(...region.replicas.map(replicaBadge))],
+    ['Size', size, 'number'],
+    ['Keys', keyCount, 'number'],
+  ]);
+  const note = muted('Sizes and keys are estimates that include old versions. They can be about two minutes old.');
+  return card('Regions in key order', paging, el('div', '', rows, el('p', '', note)));
 };
 
 /** A store that responds knows its role better than PD does. @type {(replica: Replica) => string} */
